@@ -246,7 +246,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         if let Some(replica) = self.store.replica()
             && entry.header.kind > EntryKind::KEYSPACE
         {
-            use crate::raft::format::Body;
+            use crate::replicated_log::format::Body;
             return match replica.executed(entry, self.position)? {
                 Some(Body::Write { batch, .. }) => self.decode_batch(batch),
                 Some(Body::Keyspace(command)) => {

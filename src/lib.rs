@@ -80,11 +80,11 @@ mod keyspace;
 mod load;
 mod machine;
 mod options;
-#[cfg(feature = "replicated")]
-mod raft;
 mod read_only;
 #[cfg(feature = "replicated")]
 pub mod replicated;
+#[cfg(feature = "replicated")]
+mod replicated_log;
 mod statistics;
 mod store;
 pub mod testing;

@@ -120,7 +120,7 @@ impl Store {
 
     /// Returns this node's replica, if the store is replicated. This works on a closed store too.
     #[cfg(feature = "replicated")]
-    pub(crate) fn replica(&self) -> Option<&crate::raft::replica::Replica> {
+    pub(crate) fn replica(&self) -> Option<&crate::replicated_log::ReplicatedLog> {
         match &self.access {
             Access::Writing { writer, .. } => writer.replica(),
             Access::Reading { .. } => None,

@@ -48,9 +48,9 @@ const WAL_DIVISOR: usize = 8;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone)]
-pub struct MemoryBudget(Arc<Shared>);
+pub struct MemoryBudget(Arc<SharedBudget>);
 
-struct Shared {
+struct SharedBudget {
     limit: AtomicUsize,
     /// The number of engines that use the budget.
     members: AtomicUsize,
@@ -85,7 +85,7 @@ impl MemoryUsage {
 impl MemoryBudget {
     /// Creates a budget of `limit` bytes.
     pub fn new(limit: usize) -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(SharedBudget {
             limit: AtomicUsize::new(limit),
             members: AtomicUsize::new(0),
             memtables: Arc::default(),

@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use strandline_engine::{Changes, Entry, EntryHeader, EntryKind, KeyspaceId, StateMachine};
 use strandline_replication::{
-    Envelope, Event, Index, Member, MemberRole, Options, Outcome, Output, Replica, ReplicaId, Role,
+    Envelope, Event, Index, Member, MemberRole, Options, Outcome, Output, RaftReplica, ReplicaId,
+    Role,
 };
 use strandline_wal::disk::RealDisk;
 
@@ -37,7 +38,7 @@ fn count_of(value: &[u8]) -> u64 {
 
 /// Three replicas and the network between them.
 struct Group {
-    replicas: BTreeMap<u64, Replica>,
+    replicas: BTreeMap<u64, RaftReplica>,
     network: VecDeque<Envelope>,
     /// The applied index of each replica.
     applied: BTreeMap<u64, Index>,
@@ -113,7 +114,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         options.db.background = false;
         options.db.wal.segment_size = 1 << 20;
         let disk = Arc::new(RealDisk::open(&home, None)?);
-        replicas.insert(id, Replica::open(disk, &home, options, Box::new(Tally))?);
+        replicas.insert(id, RaftReplica::open(disk, &home, options, Box::new(Tally))?);
     }
     let (network, applied) = (VecDeque::new(), BTreeMap::new());
     let mut group = Group { replicas, network, applied, accepted: None };

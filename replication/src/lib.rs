@@ -1,6 +1,6 @@
 //! Raft replication for a Strandline store.
 //!
-//! A [`Replica`] is a state machine: [`Replica::step`] takes one [`Event`] and adds its effects to
+//! A [`RaftReplica`] is a state machine: [`RaftReplica::step`] takes one [`Event`] and adds its effects to
 //! an [`Output`]. It has no clock, thread or socket, and its only randomness comes from a seed. A
 //! simulator can therefore run a whole cluster in one thread. The [`group`] module adds request
 //! forwarding and reply matching on top of it.
@@ -10,7 +10,7 @@
 //!      |      |       |       |       |         |
 //!      +------+-------+---+---+-------+---------+
 //!                         v
-//!                      Replica ---> hard state (term and vote), log (entries)
+//!                      RaftReplica ---> hard state (term and vote), log (entries)
 //!                         |
 //!         +---------------+----------------+
 //!         v               v                v
@@ -31,7 +31,7 @@
 //!
 //! - step [`Event::Tick`] at regular intervals, and [`Event::Received`] for each message from a
 //!   peer;
-//! - step [`Event::LogMoved`] whenever the hook given to [`Replica::set_log_hook`] is called;
+//! - step [`Event::LogMoved`] whenever the hook given to [`RaftReplica::set_log_hook`] is called;
 //! - send [`Output::messages`] after each step;
 //! - run [`Output::apply`], preferably on another thread, and step [`Event::Applied`] with the
 //!   result.
@@ -48,39 +48,40 @@
 
 pub mod cluster;
 mod consensus;
-mod core;
+mod driver_interface;
 pub mod election_rules;
 mod error;
 #[cfg(test)]
 mod golden;
 pub mod group;
 mod ids;
+mod membership;
 mod message;
 mod options;
 mod read;
 mod recovery;
 mod replica;
+mod replica_core;
+mod replicated_state;
 mod snapshot;
-mod state;
-mod step;
 mod storage;
 
 use serde::{Deserialize, Serialize};
 
 pub use consensus::CommitGate;
+pub use driver_interface::applier::{Applied, ApplyTask};
+pub use driver_interface::event::{Event, Outcome, Output, RejectReason};
+pub use driver_interface::status::{Participation, PeerState, PeerStatus, Role, Status, Transfer};
 pub use error::{Error, Result};
 pub use group::{Request, SESSION_WINDOW, SESSIONS_MAX};
+pub use membership::{Member, MemberRole, Membership, MembershipChange};
 pub use message::codec::{decode, decode_shared, encode};
 pub use message::{Body, Envelope, FileOffer, Message, SnapshotBody, VoteKind};
 pub use options::{LeaseOptions, Options};
-pub use replica::Replica;
+pub use replica::RaftReplica;
 pub use replica::found::{found_group, replication_state_len};
 pub use replica::open::{SetAside, identity, set_aside};
 pub use snapshot::staging::{Staging, Wrote};
-pub use state::membership::{Member, MemberRole, Membership, MembershipChange};
-pub use step::applier::{Applied, ApplyTask};
-pub use step::event::{Event, Outcome, Output, RejectReason};
-pub use step::status::{Participation, PeerState, PeerStatus, Role, Status, Transfer};
 
 pub use storage::hard_state::{HardState, RecoveryStatus, inspect_hard_state, stored_replica};
 pub use strandline_engine::Index;

@@ -4,7 +4,7 @@ use strandline_engine::DbOptions;
 
 use crate::{Error, Member, MemberRole, ReplicaId, Result};
 
-/// Options of a [`Replica`](crate::Replica).
+/// Options of a [`RaftReplica`](crate::RaftReplica).
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The replica's id. It is saved when the directory is created and must match on every open. An
@@ -23,7 +23,7 @@ pub struct Options {
     /// The number of ticks between heartbeats. Default: 2.
     pub heartbeat_ticks: u32,
     /// Enables leader leases, which confirm reads without contacting a quorum. The driver must then
-    /// call [`Replica::set_time`](crate::Replica::set_time). Default: off.
+    /// call [`RaftReplica::set_time`](crate::RaftReplica::set_time). Default: off.
     pub lease: Option<LeaseOptions>,
     /// For this many ticks after it is opened, a replica neither votes nor campaigns, because it
     /// may have granted a lease before it stopped. If any replica uses leases, this must be at
@@ -56,7 +56,7 @@ pub struct Options {
     /// match its role in the membership and cannot change for a directory.
     pub is_witness: bool,
     /// Whether the cluster map assigns the replica's id, through a
-    /// [`GroupReplica`](crate::group::GroupReplica). `id` then only names the node, `members` must
+    /// [`GroupMember`](crate::group::GroupMember). `id` then only names the node, `members` must
     /// be empty, and a new directory is [dormant](crate::Participation::Dormant). Default: off.
     pub starts_dormant: bool,
     /// Whether a directory whose hard state or log is too corrupt to open is renamed to

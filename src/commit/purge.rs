@@ -121,7 +121,7 @@ fn prepare(
     let reads = Reads {
         #[cfg(feature = "replicated")]
         proof: match writer.replica() {
-            Some(_) => crate::raft::proof::prove(&set, snapshot)?,
+            Some(_) => crate::replicated_log::proof::prove(&set, snapshot)?,
             None => Vec::new(),
         },
         set,

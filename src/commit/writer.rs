@@ -36,7 +36,7 @@ use super::journal::Journal;
 use crate::keys::layout::Layout;
 use crate::keys::overlay::{Layered, Overlay};
 #[cfg(feature = "replicated")]
-use crate::raft::{proposer::Ticket, replica::Replica};
+use crate::replicated_log::{ReplicatedLog, proposer::Ticket};
 use crate::write::history::{Footprint, History, ReadSet};
 use crate::write::turns::{Claim, PlaceId, Turns};
 use crate::write::waiting::PeriodicSync;
@@ -51,7 +51,7 @@ pub(crate) enum Log {
     Local(Mutex<Journal>),
     ReadOnly,
     #[cfg(feature = "replicated")]
-    Replicated(Replica),
+    Replicated(ReplicatedLog),
 }
 
 /// The outcome of [`Writer::append`], to be passed to [`Writer::finish`].
@@ -109,7 +109,7 @@ impl Writer {
     }
 
     #[cfg(feature = "replicated")]
-    pub(crate) fn replica(&self) -> Option<&Replica> {
+    pub(crate) fn replica(&self) -> Option<&ReplicatedLog> {
         match &self.log {
             Log::Replicated(replica) => Some(replica),
             _ => None,

@@ -259,7 +259,7 @@ impl Transaction {
             write.reads = Some(Reads {
                 #[cfg(feature = "replicated")]
                 proof: match open.store.replica() {
-                    Some(_) => crate::raft::proof::prove(&set, &open.snapshot)?,
+                    Some(_) => crate::replicated_log::proof::prove(&set, &open.snapshot)?,
                     None => Vec::new(),
                 },
                 set,

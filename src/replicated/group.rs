@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use strandline_node::{MemberRole, NodeId};
 
-use crate::raft::replica::Replica;
+use crate::replicated_log::ReplicatedLog;
 use crate::store::Store;
 use crate::{Db, Position, Result, Snapshot};
 
@@ -55,7 +55,7 @@ impl Db {
 }
 
 impl Group {
-    fn replica(&self) -> Result<&Replica> {
+    fn replica(&self) -> Result<&ReplicatedLog> {
         self.0.lifecycle().check()?;
         Ok(self.0.replica().expect("only a replicated store has a group"))
     }

@@ -10,8 +10,8 @@ use strandline_node as node;
 use strandline_node::backup::{Layout, prepare_founder, replaying};
 use strandline_wal::disk::{RealDisk, SyncMethod};
 
-use crate::raft::applier::Applier;
-use crate::raft::format::INTERNAL;
+use crate::replicated_log::format::INTERNAL;
+use crate::replicated_log::machine::RequestMachine;
 use crate::store::is_of_node;
 use crate::write::INTERNAL_KEYSPACE;
 use crate::{Db, Error, Result};
@@ -68,5 +68,5 @@ fn convert(dir: &Path) -> Result<()> {
     Db::open(dir)?.close()?;
     let engine = open()?;
     prepare_founder(&engine, dir)?;
-    Ok(engine.close_with_machine_state(replaying(Box::new(Applier::new())).state())?)
+    Ok(engine.close_with_machine_state(replaying(Box::new(RequestMachine::new())).state())?)
 }

@@ -14,9 +14,9 @@ use super::local_data::bring_local_store;
 use super::{ModeChange, NodeOptions};
 use crate::backup::{self, Point, Restored, Target};
 use crate::commit::writer::Log;
-use crate::raft::applier::Applier;
-use crate::raft::proposer::Proposer;
-use crate::raft::replica::Replica;
+use crate::replicated_log::ReplicatedLog;
+use crate::replicated_log::machine::RequestMachine;
+use crate::replicated_log::proposer::Proposer;
 use crate::store::{Lifecycle, Store};
 use crate::write::lock;
 use crate::write::turns::Turns;
@@ -146,7 +146,7 @@ impl Node {
         let node = self.member()?;
         let stores = &self.0.stores;
         let turns = Arc::new(Turns::new());
-        let applier = Applier::with_turns(Arc::clone(&turns));
+        let applier = RequestMachine::with_turns(Arc::clone(&turns));
         let recent = applier.recent_writes();
         let disk = Arc::new(RealDisk::open(node.dir(), Some(SyncMethod::PortableFsync))?);
 
@@ -159,7 +159,7 @@ impl Node {
         let id = group.id();
         let engine = group.db().clone();
         let proposer = Proposer::new(group, node.dir(), timeout);
-        let replica = Replica::start(proposer, recent, turns, node.clone(), owns_node)?;
+        let replica = ReplicatedLog::start(proposer, recent, turns, node.clone(), owns_node)?;
 
         let store =
             Arc::new(Store::new(engine, Log::Replicated(replica), disk, node.dir(), options)?);
@@ -251,6 +251,6 @@ pub fn restore(
     dir: impl AsRef<Path>,
     point: &Point,
 ) -> backup::Result<Vec<Restored>> {
-    let applier = |_| Box::new(Applier::new()) as _;
+    let applier = |_| Box::new(RequestMachine::new()) as _;
     node::backup::restore(target, dir, point, &GroupOptions::default(), applier)
 }

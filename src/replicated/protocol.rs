@@ -8,17 +8,17 @@ use strandline_replication::group;
 
 use crate::keys::overlay::{Layered, Overlay};
 use crate::keys::range::Bounds;
-use crate::raft::applier::Applier;
-use crate::raft::format::Body;
-use crate::raft::proof::prove;
+use crate::replicated_log::format::Body;
+use crate::replicated_log::machine::RequestMachine;
+use crate::replicated_log::proof::prove;
 use crate::write::history::ReadSet;
 
-pub use crate::raft::format::{Outcome, Reply};
-pub use crate::raft::session::Session;
+pub use crate::replicated_log::format::{Outcome, Reply};
+pub use crate::replicated_log::session::Session;
 
 /// Returns the state machine that every replica runs.
 pub fn applier() -> Box<dyn group::Machine> {
-    Box::new(Applier::new())
+    Box::new(RequestMachine::new())
 }
 
 /// A committed state, with the writes that a process has proposed since on top.

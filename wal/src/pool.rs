@@ -143,7 +143,7 @@ impl Job {
         self.pool.cancel(self.id);
 
         let caller = std::thread::current().id();
-        let runs_elsewhere = |state: &mut State| {
+        let runs_elsewhere = |state: &mut PoolState| {
             let mut running = state.queues.iter().flat_map(|queue| &queue.running);
             running.any(|slice| slice.job == self.id && slice.thread != caller)
         };
@@ -168,7 +168,7 @@ type Slice = Box<dyn FnMut() -> Next + Send>;
 
 #[derive(Default)]
 struct Pool {
-    state: Mutex<State>,
+    state: Mutex<PoolState>,
     /// Wakes the timer thread.
     alarm_moved: Condvar,
     /// Signalled when a slice of a cancelled job has ended.
@@ -176,7 +176,7 @@ struct Pool {
 }
 
 #[derive(Default)]
-struct State {
+struct PoolState {
     jobs: BTreeMap<u64, Entry>,
     next_id: u64,
     queues: [Queue; LANES.len()],
@@ -213,7 +213,7 @@ struct Running {
     since: Instant,
 }
 
-impl State {
+impl PoolState {
     /// Queues a job that is asleep. A running job is queued by its worker.
     fn make_ready(&mut self, id: u64) {
         let Some(entry) = self.jobs.get_mut(&id) else { return };
@@ -269,7 +269,7 @@ impl Pool {
         Arc::clone(&current.get_or_insert_with(|| (process, Arc::default())).1)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, PoolState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -317,7 +317,7 @@ impl Pool {
 
     /// Finds a thread for the jobs that are ready, and wakes the timer thread if it must act
     /// sooner than it planned.
-    fn dispatch(&self, state: &mut State, now: Instant) {
+    fn dispatch(&self, state: &mut PoolState, now: Instant) {
         let needed = if state.wake_worker(now) { Some(now) } else { state.next_alarm(now) };
 
         // A worker that is on its way calls this again.
@@ -390,10 +390,10 @@ impl Pool {
     /// Runs one slice of the first job in `lane`, without the lock.
     fn run_slice<'a>(
         &'a self,
-        mut state: MutexGuard<'a, State>,
+        mut state: MutexGuard<'a, PoolState>,
         lane: Lane,
         thread: ThreadId,
-    ) -> MutexGuard<'a, State> {
+    ) -> MutexGuard<'a, PoolState> {
         let since = Instant::now();
         let queue = &mut state.queues[lane as usize];
         let id = queue.ready.pop_front().expect("the lane has a job ready");

@@ -19,12 +19,12 @@ const READ_LEN_MAX: u64 = 1 << 20;
 pub(super) struct Spool {
     path: PathBuf,
     file: File,
-    state: Mutex<State>,
+    state: Mutex<SpoolState>,
     appended: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct SpoolState {
     /// The unread part of the file.
     start: u64,
     end: u64,
@@ -44,7 +44,7 @@ impl Spool {
         let file = File::options().read(true).write(true).create_new(true).open(path);
         let file =
             file.map_err(|source| Error::Path { operation: "create", path: path.into(), source })?;
-        let state = Mutex::new(State { received: offset, ..State::default() });
+        let state = Mutex::new(SpoolState { received: offset, ..SpoolState::default() });
         Ok(Spool { path: path.into(), file, state, appended: Condvar::new() })
     }
 
@@ -111,7 +111,7 @@ impl Spool {
         move |source| Error::Path { operation, path: self.path.clone(), source }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, SpoolState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

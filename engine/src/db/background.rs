@@ -52,7 +52,7 @@ pub(crate) struct Background {
     is_closing: AtomicBool,
     /// Whether entries wait for a sync of the WAL that no writer may ever ask for.
     is_sync_due: AtomicBool,
-    state: Mutex<State>,
+    state: Mutex<BackgroundState>,
     pub(super) scrubber: Scrubber,
     /// Empty in a store whose owner drives the work.
     jobs: OnceLock<Jobs>,
@@ -73,7 +73,7 @@ struct Poll {
 }
 
 #[derive(Default)]
-struct State {
+struct BackgroundState {
     /// The last error of background work. The next success clears it.
     error: Option<Error>,
     /// The flushed index and the time at which work began to fail without progress. A full disk
@@ -218,7 +218,7 @@ impl Background {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, BackgroundState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -1,7 +1,7 @@
 //! Runs replicated groups, for the server and for `strandline::replicated`. Programs should use
 //! that module instead of this crate.
 //!
-//! A [`Node`] is one process's membership in a cluster. It hosts one or more [`Group`]s, each a
+//! A [`Node`] is one process's membership in a cluster. It hosts one or more [`GroupHandle`]s, each a
 //! log replicated by Raft, a storage engine and a state machine. Any node accepts writes and reads.
 //!
 //! ```
@@ -59,7 +59,7 @@ pub mod transport;
 pub use error::{Error, Result};
 pub use group::client::Proposed;
 pub use group::network::services::{REQUEST_LEN_MAX, RequestError, service};
-pub use group::{ClusterStatus, Group, GroupStatus, TICK};
+pub use group::{ClusterStatus, GroupHandle, GroupStatus, TICK};
 pub use joining::Joining;
 pub use node::{Groups, Hosted, Node, check_zone};
 pub use options::{GroupOptions, NodeOptions};

@@ -21,7 +21,7 @@ use strandline_replication::cluster::{
     NodeEntry,
 };
 use strandline_replication::group::{
-    ClusterId, Failure, GroupConfig, GroupId, GroupReplica, Machine, NodeId, NodeList, Refusal,
+    ClusterId, Failure, GroupConfig, GroupId, GroupMember, Machine, NodeId, NodeList, Refusal,
 };
 use strandline_replication::{Options, ReplicaId, SetAside};
 use strandline_wal::disk::{Disk, RealDisk};
@@ -34,14 +34,14 @@ use crate::group::network::services::{RequestError, service};
 use crate::introduction::Caller;
 use crate::sync::lock;
 use crate::transport::{DatagramStats, link};
-use crate::{Error, Group, GroupOptions, ModeChange, NodeOptions, Result, TICK};
+use crate::{Error, GroupHandle, GroupOptions, ModeChange, NodeOptions, Result, TICK};
 use host::HostThread;
 
 pub use host::Hosted;
 pub use planner::check_zone;
 
 /// The groups that are open on a node.
-pub type Groups = Arc<BTreeMap<GroupId, Group>>;
+pub type Groups = Arc<BTreeMap<GroupId, GroupHandle>>;
 
 /// A node of a cluster: its directory, its identity and its connections to the other nodes.
 ///
@@ -245,7 +245,11 @@ impl Node {
     /// [`Error::WrongDirectory`] if the directory belongs to another node or cluster,
     /// [`Error::InvalidInput`] if the group is already open or the machine's
     /// [keyspaces](Machine::keyspaces) are invalid, and storage errors.
-    pub fn group(&self, options: GroupOptions, machine: impl Machine + 'static) -> Result<Group> {
+    pub fn group(
+        &self,
+        options: GroupOptions,
+        machine: impl Machine + 'static,
+    ) -> Result<GroupHandle> {
         self.open_group(&options, Box::new(machine))
     }
 
@@ -266,7 +270,7 @@ impl Node {
         name: &str,
         options: GroupOptions,
         machine: impl Machine + 'static,
-    ) -> Result<Group> {
+    ) -> Result<GroupHandle> {
         self.group(self.select(name, options)?, machine)
     }
 
@@ -332,7 +336,7 @@ impl Node {
     }
 
     /// Returns this node's replica of a group, if it is open.
-    pub fn hosted(&self, group: GroupId) -> Option<Group> {
+    pub fn hosted(&self, group: GroupId) -> Option<GroupHandle> {
         self.inner.groups.borrow().get(&group).filter(|group| !group.is_closed()).cloned()
     }
 
@@ -422,10 +426,10 @@ impl Node {
     pub fn hand_over(&self, timeout: std::time::Duration) -> bool {
         self.inner.is_stopping.store(true, Ordering::Relaxed);
         let groups = self.groups();
-        groups.values().for_each(Group::resign);
+        groups.values().for_each(GroupHandle::resign);
 
         let began = std::time::Instant::now();
-        let mut pending: Vec<&Group> = groups.values().collect();
+        let mut pending: Vec<&GroupHandle> = groups.values().collect();
         pending.retain(|group| {
             let status = group.status();
             status.is_leader
@@ -459,7 +463,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// As for [`Group::close`].
+    /// As for [`GroupHandle::close`].
     pub fn close(&self) -> Result<()> {
         let closed = self.close_groups();
         closed.and(self.inner.network.stop())
@@ -486,8 +490,8 @@ impl Node {
         *storage = Storage { disk: None, is_closed: true };
         let groups = self.inner.groups.send_replace(Groups::default());
         // All transfers start now, so that their waiting times overlap.
-        groups.values().for_each(Group::begin_close);
-        let closed: Vec<Result<()>> = groups.values().map(Group::close).collect();
+        groups.values().for_each(GroupHandle::begin_close);
+        let closed: Vec<Result<()>> = groups.values().map(GroupHandle::close).collect();
         drop(storage);
         closed.into_iter().chain(host).collect()
     }
@@ -513,7 +517,7 @@ impl Node {
         inner.upgrade().map(|inner| Node { _upkeep: None, inner })
     }
 
-    fn open_group(&self, options: &GroupOptions, machine: Box<dyn Machine>) -> Result<Group> {
+    fn open_group(&self, options: &GroupOptions, machine: Box<dyn Machine>) -> Result<GroupHandle> {
         let Inner { dir, network, .. } = &*self.inner;
         let id = options.db.group;
         let mut storage = lock(&self.inner.storage);
@@ -535,7 +539,7 @@ impl Node {
         };
         let replica_options = self.identify(replica_options);
         let replica =
-            GroupReplica::open(disk, dir, replica_options, config, machine).map_err(|error| {
+            GroupMember::open(disk, dir, replica_options, config, machine).map_err(|error| {
                 match error {
                     strandline_replication::Error::Identity { reason } => {
                         self.wrong_directory(reason)
@@ -567,7 +571,7 @@ impl Node {
             network: network.clone(),
             retention_bytes_max: options.retention_bytes_max,
         };
-        let group = Group::start_replicated(replica, site, options)?;
+        let group = GroupHandle::start_replicated(replica, site, options)?;
         self.inner
             .groups
             .send_modify(|groups| drop(Arc::make_mut(groups).insert(id, group.clone())));

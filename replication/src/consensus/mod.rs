@@ -46,7 +46,7 @@ pub(crate) use self::pipeline::Pipeline;
 use self::store::{Store, snapshot};
 use self::wire::generated_entry;
 use crate::message::Message;
-use crate::state::machine::SnapshotMeta;
+use crate::replicated_state::machine::SnapshotMeta;
 use crate::storage::log::Log;
 use crate::{Error, Membership, MembershipChange, Options, ReplicaId, Result, Role, Term};
 

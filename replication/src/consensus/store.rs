@@ -8,7 +8,7 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use super::members::conf_state;
 use crate::ReplicaId;
-use crate::state::machine::SnapshotMeta;
+use crate::replicated_state::machine::SnapshotMeta;
 use crate::storage::log::Log;
 
 pub(super) struct Store {

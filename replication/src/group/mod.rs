@@ -1,6 +1,6 @@
 //! One node's part in a replication group, without clocks, threads or sockets.
 //!
-//! A [`Replica`](crate::Replica) replicates log entries. This module adds what clients need on top
+//! A [`RaftReplica`](crate::RaftReplica) replicates log entries. This module adds what clients need on top
 //! of that: a write can be proposed on any node, and its proposer learns the outcome and the reply.
 //!
 //! ```text
@@ -14,7 +14,7 @@
 //!                                                              +---> Completion, to the proposer
 //! ```
 //!
-//! The `node` crate drives [`GroupReplica`] with threads and TCP, and the simulator drives the same
+//! The `node` crate drives [`GroupMember`] with threads and TCP, and the simulator drives the same
 //! code with a virtual clock and network. A group that is not replicated uses only the lower half
 //! of the diagram.
 //!
@@ -43,7 +43,7 @@ pub use mode::{Candidate, InSyncTracker, LeaderView};
 pub use mode::{Hop, ModeMessage, ModeStatus, RelayedAck};
 pub use proposals::{Completion, CompletionSink, Failure, Proposal, Tag, Waiter};
 pub use refusal::Refusal;
-pub use replica::{Effects, GroupConfig, GroupReplica, Input};
+pub use replica::{Effects, GroupConfig, GroupMember, Input};
 pub use reply_cache::{CACHED_REPLY_LEN_MAX, ReplyCache, RequestState};
 pub use round::{ROUND, round_entry};
 pub use sessions::{Request, SESSION_WINDOW, SESSIONS_MAX};

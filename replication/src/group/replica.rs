@@ -1,4 +1,4 @@
-//! [`GroupReplica`]: a replica that accepts requests on any node.
+//! [`GroupMember`]: a replica that accepts requests on any node.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::cluster::{ClusterMap, MapChange};
 use crate::{
-    Applied, ApplyTask, CommitGate, Error, Event, Index, Options, Outcome, Output, Replica,
+    Applied, ApplyTask, CommitGate, Error, Event, Index, Options, Outcome, Output, RaftReplica,
     ReplicaId, Result, Role,
 };
 
@@ -37,7 +37,7 @@ const TRACE_ELECTIONS: u64 = 12;
 /// This bit marks the token of a read that confirms a round. The other bits are its serial number.
 const ROUND_TOKEN: u64 = 1 << 62;
 
-/// The settings of a [`GroupReplica`] beyond those of its replica.
+/// The settings of a [`GroupMember`] beyond those of its replica.
 #[derive(Clone, Debug)]
 pub struct GroupConfig {
     /// The nodes that are known at startup, including this one.
@@ -46,7 +46,7 @@ pub struct GroupConfig {
     pub tick_us: u64,
 }
 
-/// An event for a [`GroupReplica`].
+/// An event for a [`GroupMember`].
 ///
 /// A driver works in rounds. It passes all inputs that are ready and ends the round with `Flush`,
 /// or with `Tick` if one is due. Proposals, reads and replies wait for the end of the round, so
@@ -137,9 +137,9 @@ struct Offer {
 }
 
 /// One node's member of a replicated group. It adds forwarding, reply delivery, the leader's clock
-/// and the cluster map to a [`Replica`].
-pub struct GroupReplica {
-    replica: Replica,
+/// and the cluster map to a [`RaftReplica`].
+pub struct GroupMember {
+    replica: RaftReplica,
     shared: Arc<Shared>,
     nodes: Arc<NodeList>,
     map: Option<Arc<ClusterMap>>,
@@ -171,12 +171,12 @@ pub struct GroupReplica {
     output: Output,
 }
 
-impl GroupReplica {
+impl GroupMember {
     /// Opens or creates the replica in `dir`. `options.seed` must differ each time.
     ///
     /// # Errors
     ///
-    /// As for [`Replica::open`].
+    /// As for [`RaftReplica::open`].
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -197,7 +197,7 @@ impl GroupReplica {
         let follower = PlanFollower::new(options.db.group, options.election_ticks);
         let needs_map = options.starts_dormant;
 
-        let mut replica = Replica::open(disk, dir, options, machine)?;
+        let mut replica = RaftReplica::open(disk, dir, options, machine)?;
         // Only the map can tell whether a majority is enough, and the node may have lost its copy.
         replica.set_commit_gate(needs_map.then(CommitGate::default));
 
@@ -328,11 +328,11 @@ impl GroupReplica {
     }
 
     /// The replica, for its status and its store.
-    pub fn replica(&self) -> &Replica {
+    pub fn replica(&self) -> &RaftReplica {
         &self.replica
     }
 
-    /// See [`Replica::set_retention_bytes_max`].
+    /// See [`RaftReplica::set_retention_bytes_max`].
     pub fn set_retention_bytes_max(&mut self, bytes: u64) {
         self.replica.set_retention_bytes_max(bytes);
     }
@@ -403,7 +403,7 @@ impl GroupReplica {
     }
 
     /// The time on the steady clock up to which all committed writes are known to be applied here.
-    /// See [`Replica::fresh_us`].
+    /// See [`RaftReplica::fresh_us`].
     pub fn fresh_us(&self) -> Option<u64> {
         self.replica.fresh_us().filter(|_| self.knows_time())
     }
@@ -427,7 +427,7 @@ impl GroupReplica {
     ///
     /// # Errors
     ///
-    /// As for [`Replica::close`].
+    /// As for [`RaftReplica::close`].
     pub fn close(self) -> Result<()> {
         self.replica.close()
     }
@@ -940,7 +940,7 @@ impl GroupReplica {
     }
 }
 
-impl std::fmt::Debug for GroupReplica {
+impl std::fmt::Debug for GroupMember {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("GroupReplica").field("replica", &self.replica).finish_non_exhaustive()
     }
@@ -990,7 +990,7 @@ pub(super) mod tests {
         }
     }
 
-    pub(in crate::group) fn open(id: u64) -> GroupReplica {
+    pub(in crate::group) fn open(id: u64) -> GroupMember {
         let nodes = NodeList::parse_peers(id, "1=localhost:1,2=localhost:2,3=localhost:3").unwrap();
         let member = |id| Member { id: ReplicaId(id), role: MemberRole::Voter };
         let mut db = DbOptions { background: false, ..DbOptions::default() };
@@ -999,7 +999,7 @@ pub(super) mod tests {
         let options = Options { id: ReplicaId(id), members, seed: id, db, ..Options::default() };
         let config = GroupConfig { nodes, tick_us: TICK_US };
         let disk = SimulatedDisk::new(id);
-        GroupReplica::open(disk, Path::new("/node"), options, config, Box::new(Echo)).unwrap()
+        GroupMember::open(disk, Path::new("/node"), options, config, Box::new(Echo)).unwrap()
     }
 
     fn command(text: &[u8]) -> Vec<u8> {
@@ -1010,7 +1010,7 @@ pub(super) mod tests {
     type LossRule = Box<dyn Fn(NodeId, &PeerMessage) -> bool>;
 
     struct Cluster {
-        nodes: Vec<GroupReplica>,
+        nodes: Vec<GroupMember>,
         now: Now,
         drops: LossRule,
         completions: Arc<Mutex<Vec<Completion>>>,

@@ -25,8 +25,8 @@
 //! A read in the second half of a lease starts a renewal, so under load no read waits for a round.
 
 use super::rounds::RoundStart;
-use crate::core::Core;
 use crate::message::{Body, Message};
+use crate::replica_core::Core;
 use crate::{Options, Term};
 
 /// The leader's lease and the follower's quiet period.

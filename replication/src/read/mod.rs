@@ -15,8 +15,8 @@ use strandline_wal::canary;
 
 use self::lease::Lease;
 use self::rounds::{RoundStart, Rounds};
-use crate::core::Core;
 use crate::message::{Body, Message};
+use crate::replica_core::Core;
 use crate::{Options, Outcome, Output, RejectReason, ReplicaId, Result, Term};
 
 /// Further reads are rejected while this many are waiting.
@@ -58,7 +58,7 @@ impl Reads {
         &mut self.lease
     }
 
-    /// See [`Replica::fresh_us`](crate::Replica::fresh_us).
+    /// See [`RaftReplica::fresh_us`](crate::RaftReplica::fresh_us).
     pub(crate) fn fresh_us(&self) -> Option<u64> {
         self.rounds.fresh_us()
     }

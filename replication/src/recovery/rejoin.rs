@@ -60,9 +60,9 @@ use strandline_engine::Index;
 use strandline_wal::canary;
 
 use crate::consensus::Progress;
-use crate::core::Core;
 use crate::election_rules::{self as rules, Admission, CandidateLog};
 use crate::message::{Body, Message, VoteKind};
+use crate::replica_core::Core;
 use crate::{Output, RecoveryStatus, ReplicaId, Result, Term};
 
 /// A peer counts as recovering for this many election timeouts after its last probe.

@@ -19,9 +19,9 @@
 
 use strandline_engine::{Db, Entry, Index};
 
-use crate::core::Core;
 use crate::message::SnapshotBody;
-use crate::state::machine::Shared;
+use crate::replica_core::Core;
+use crate::replicated_state::machine::Shared;
 use crate::{MemberRole, Membership, Output, ReplicaId, Result, Role, Term};
 
 /// The bytes scrubbed per tick after a peer could not use a snapshot from this replica.

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use strandline_engine::{Entry, Index};
 
 use super::Next;
-use crate::core::Core;
+use crate::replica_core::Core;
 use crate::{HardState, RecoveryStatus, ReplicaId, Result, Term};
 
 /// The tail is fetched after this many election timeouts without a leader.

@@ -8,10 +8,10 @@
 use bytes::Bytes;
 use strandline_engine::{Entry, EntryKind, Index};
 
-use super::Replica;
+use super::RaftReplica;
 use crate::{Body, Envelope, RecoveryStatus};
 
-impl Replica {
+impl RaftReplica {
     /// Whether a proposal, a read, a durable write or an applied task needs only a brief step now.
     pub(crate) fn is_steady(&self) -> bool {
         let core = &self.core;

@@ -8,10 +8,10 @@
 //! timeouts to try. As leader it replicates its log, proposes nothing but the empty entry of its
 //! term, sends no snapshots, and transfers leadership as soon as it can.
 
-use crate::core::Core;
 use crate::read::lease::Lease;
 use crate::recovery::rejoin;
 use crate::recovery::state::StateRepair;
+use crate::replica_core::Core;
 use crate::{MemberRole, ReplicaId};
 
 /// A witness campaigns after this many election timeouts without a leader.

@@ -7,7 +7,7 @@ use strandline_engine::{Db, DbOptions, GroupId, Index};
 use strandline_wal::disk::Disk;
 
 use crate::ids::DirectoryId;
-use crate::state::machine::Replicated;
+use crate::replicated_state::machine::Replicated;
 use crate::storage::hard_state::{HardState, HardStateFile};
 use crate::{Member, MemberRole, Membership, ReplicaId, Result, Term};
 

@@ -28,9 +28,9 @@ use strandline_engine::{EntryKind, Index};
 
 use super::proposal::new_entry;
 use super::reconfigure::reset_members;
-use crate::core::Core;
+use crate::membership::encode_forced_members;
 use crate::recovery::Next;
-use crate::state::membership::encode_forced_members;
+use crate::replica_core::Core;
 use crate::storage::log::Appended;
 use crate::{HardState, Member, MemberRole, Participation, ReplicaId, Result, Term};
 

@@ -31,7 +31,6 @@ use self::monitor::Monitor;
 use self::proposal::Proposals;
 use self::space::FullDisks;
 use crate::consensus::{Progress, Ready};
-use crate::core::Core;
 use crate::message::validate::{Recipient, validate};
 use crate::message::{Body, Message, READ_CONTEXT_LEN, SnapshotBody, batching};
 use crate::read::Reads;
@@ -40,6 +39,7 @@ use crate::recovery::rejoin::Rejoin;
 use crate::recovery::state::{Resign, StateRepair};
 use crate::recovery::tail::TailRepair;
 use crate::recovery::{self, Next};
+use crate::replica_core::Core;
 use crate::snapshot::receive::{Installed, Receiver};
 use crate::snapshot::retention::Retention;
 use crate::snapshot::send::{ChunkRequest, Sender};
@@ -49,7 +49,7 @@ use crate::{
 };
 
 /// One replica of a store. See the [crate documentation](crate) for how to drive it.
-pub struct Replica {
+pub struct RaftReplica {
     core: Core,
     identity: Identity,
     set_aside: Option<SetAside>,
@@ -74,7 +74,7 @@ pub struct Replica {
     failure: Option<String>,
 }
 
-impl Replica {
+impl RaftReplica {
     /// Opens the replica in `dir`, creating it if the directory is empty.
     ///
     /// # Errors
@@ -87,7 +87,7 @@ impl Replica {
         dir: &Path,
         options: Options,
         machine: Box<dyn StateMachine>,
-    ) -> Result<Replica> {
+    ) -> Result<RaftReplica> {
         let (core, set_aside) = open::open_core(&disk, dir, options, machine)?;
         let state = core.hard_state.get();
         let run_id = open::run_id(core.options.seed, state.open_count);
@@ -151,12 +151,12 @@ impl Replica {
         result
     }
 
-    /// Like [`step`](Replica::step), but applies committed entries on the calling thread. A slow
+    /// Like [`step`](RaftReplica::step), but applies committed entries on the calling thread. A slow
     /// command then delays heartbeats, so this suits tools and tests rather than servers.
     ///
     /// # Errors
     ///
-    /// The same as for [`step`](Replica::step).
+    /// The same as for [`step`](RaftReplica::step).
     pub fn step_and_apply(&mut self, event: Event, output: &mut Output) -> Result<()> {
         let result = self.step(event, output);
         while let Some(task) = output.apply.take() {
@@ -182,7 +182,7 @@ impl Replica {
             .inspect_err(|error| self.failure = Some(error.to_string()))
     }
 
-    /// Sets the current time in microseconds, for leases and [`fresh_us`](Replica::fresh_us).
+    /// Sets the current time in microseconds, for leases and [`fresh_us`](RaftReplica::fresh_us).
     ///
     /// Read the clock after an event has arrived and call this before stepping it. The clock must
     /// be monotonic and keep running while the system is suspended, like Linux's `CLOCK_BOOTTIME`.
@@ -212,7 +212,7 @@ impl Replica {
     }
 
     /// The latest time at which the state is known to have been current: it contains every entry
-    /// that was committed by then. The time is on the clock of [`set_time`](Replica::set_time).
+    /// that was committed by then. The time is on the clock of [`set_time`](RaftReplica::set_time).
     ///
     /// Returns `None` if the state is corrupt, the replica is not active, or no read or
     /// [`Event::KeepFresh`] has completed.
@@ -971,7 +971,7 @@ impl Replica {
     }
 }
 
-impl std::fmt::Debug for Replica {
+impl std::fmt::Debug for RaftReplica {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("Replica").field("status", &self.status()).finish_non_exhaustive()
     }

@@ -7,11 +7,11 @@ use strandline_engine::{Commit, Db, GroupId, Index, StateMachine, group_dir};
 use strandline_wal::disk::Disk;
 use strandline_wal::{Recovery, Tail, Wal};
 
-use crate::core::Core;
+use crate::driver_interface::applier::Applier;
 use crate::ids::{DirectoryId, NodeId};
 use crate::recovery::state::check_opened;
-use crate::state::machine::{ReplicatedMachine, Shared};
-use crate::step::applier::Applier;
+use crate::replica_core::Core;
+use crate::replicated_state::machine::{ReplicatedMachine, Shared};
 use crate::storage::hard_state::{HARD_STATE_FILE, HardState, HardStateFile};
 use crate::storage::log::Log;
 use crate::{Error, Membership, Options, Result};
@@ -220,7 +220,7 @@ mod tests {
     use strandline_wal::disk::SimulatedDisk;
 
     use super::*;
-    use crate::{Participation, Replica, ReplicaId};
+    use crate::{Participation, RaftReplica, ReplicaId};
 
     struct Nothing;
 
@@ -236,11 +236,11 @@ mod tests {
 
     const DIR: &str = "/node";
 
-    fn open(disk: &Arc<SimulatedDisk>, cluster: u64, id: u64) -> Result<Replica> {
+    fn open(disk: &Arc<SimulatedDisk>, cluster: u64, id: u64) -> Result<RaftReplica> {
         let db = DbOptions { background: false, ..DbOptions::default() };
         let options =
             Options { id: ReplicaId(id), cluster, starts_dormant: true, db, ..Options::default() };
-        Replica::open(disk.clone(), Path::new(DIR), options, Box::new(Nothing))
+        RaftReplica::open(disk.clone(), Path::new(DIR), options, Box::new(Nothing))
     }
 
     #[test]

@@ -10,8 +10,8 @@ use strandline_engine::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind, Index};
 use super::lag::LagLimit;
 use super::reconfigure;
 use super::space::FullDisks;
-use crate::core::Core;
-use crate::state::membership::{encode_changes, encode_initial_members};
+use crate::membership::{encode_changes, encode_initial_members};
+use crate::replica_core::Core;
 use crate::storage::log::Appended;
 use crate::{MembershipChange, Outcome, Output, RejectReason, Result};
 

@@ -1,13 +1,13 @@
 //! Checks proposed membership changes, and carries out those that are committed.
 //!
-//! [`membership`](crate::state::membership) explains why these steps are safe.
+//! [`membership`](crate::membership) explains why these steps are safe.
 
 use strandline_engine::Index;
 use strandline_wal::canary;
 
-use crate::core::Core;
-use crate::state::membership::MembershipEntry;
-use crate::step::applier::TaskResult;
+use crate::driver_interface::applier::TaskResult;
+use crate::membership::MembershipEntry;
+use crate::replica_core::Core;
 use crate::{HardState, Member, MembershipChange, RejectReason, ReplicaId, Result, Term};
 
 /// Why this leader cannot propose `changes` now, if it cannot.

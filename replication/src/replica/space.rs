@@ -20,8 +20,8 @@ use strandline_engine::Index;
 use strandline_wal::canary;
 
 use crate::consensus::Progress;
-use crate::core::Core;
 use crate::message::Body;
+use crate::replica_core::Core;
 use crate::{Output, ReplicaId};
 
 /// A report is forgotten after this many election timeouts.

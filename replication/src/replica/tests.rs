@@ -17,13 +17,13 @@ impl StateMachine for Nothing {
 }
 
 /// Opens a new replica 1 in a group of `count` voters.
-fn open(disk: &Arc<SimulatedDisk>, count: u64) -> Replica {
+fn open(disk: &Arc<SimulatedDisk>, count: u64) -> RaftReplica {
     let member = |id| Member { id: ReplicaId(id), role: MemberRole::Voter };
     let mut db = DbOptions { background: false, ..DbOptions::default() };
     db.wal.background = false;
     let members = (1..=count).map(member).collect();
     let options = Options { id: ReplicaId(1), members, db, ..Options::default() };
-    Replica::open(disk.clone(), Path::new("/store"), options, Box::new(Nothing)).unwrap()
+    RaftReplica::open(disk.clone(), Path::new("/store"), options, Box::new(Nothing)).unwrap()
 }
 
 fn command(term: u64) -> Vec<u8> {
@@ -31,7 +31,7 @@ fn command(term: u64) -> Vec<u8> {
 }
 
 /// A sole leader that has applied some entries and flushed none.
-pub(crate) fn sole_leader() -> Replica {
+pub(crate) fn sole_leader() -> RaftReplica {
     let mut replica = open(&SimulatedDisk::new(1), 1);
     let mut output = Output::default();
     while replica.db().applied() < Index(5) {
@@ -86,10 +86,10 @@ fn no_message_waits_for_truncated_entries() {
 }
 
 /// The private parts that the tests of the recovery modules drive directly.
-pub(crate) fn parts(replica: &mut Replica) -> (&mut Core, &mut LogRepair, &mut TailRepair) {
+pub(crate) fn parts(replica: &mut RaftReplica) -> (&mut Core, &mut LogRepair, &mut TailRepair) {
     (&mut replica.core, &mut replica.log_repair, &mut replica.tail_repair)
 }
 
-pub(crate) fn restart_raft(replica: &mut Replica) {
+pub(crate) fn restart_raft(replica: &mut RaftReplica) {
     replica.restart_raft().unwrap();
 }

@@ -16,10 +16,10 @@ use strandline_wal::disk::Disk;
 
 use super::CHUNK_LEN_MAX;
 use super::staging::{self, Staging, Wrote};
-use crate::core::Core;
 use crate::message::{FileOffer, SnapshotBody};
 use crate::recovery::state::keeps_log;
-use crate::state::machine::SnapshotMeta;
+use crate::replica_core::Core;
+use crate::replicated_state::machine::SnapshotMeta;
 use crate::{Error, Output, ReplicaId, Result, Transfer};
 
 /// The staging directory, next to the directory of the state.

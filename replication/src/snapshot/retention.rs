@@ -25,7 +25,7 @@ use strandline_engine::Index;
 use strandline_wal::{Lsn, Stats, canary};
 
 use super::send::{Pin, Sender};
-use crate::core::Core;
+use crate::replica_core::Core;
 
 /// A witness flushes after this many entries. It has no data to fill a memtable, and its log cannot
 /// be trimmed without a flush.

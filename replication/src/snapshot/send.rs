@@ -7,10 +7,10 @@ use strandline_engine::{Checkpoint, CheckpointFile, Index};
 use strandline_wal::disk::Pacer;
 
 use super::CHUNK_LEN_MAX;
-use crate::core::Core;
 use crate::message::{FileOffer, SnapshotBody};
 use crate::recovery::rejoin::Rejoin;
-use crate::state::machine::SnapshotMeta;
+use crate::replica_core::Core;
+use crate::replicated_state::machine::SnapshotMeta;
 use crate::{MemberRole, Output, ReplicaId, Result, Transfer};
 
 /// The number of fetch requests queued for one peer. Further ones are dropped.

@@ -68,7 +68,7 @@ pub(crate) type Result<T = ()> = std::result::Result<T, FeedError>;
 
 /// The data of a group at one index.
 #[derive(Debug)]
-struct State {
+struct FeedState {
     view: View,
     epochs: [u32; DATABASE_COUNT],
     restores: u64,
@@ -76,8 +76,8 @@ struct State {
     last_entry: (Index, Option<u64>),
 }
 
-impl State {
-    fn take(db: &Db, shared: &Shared, slots: &SlotSet) -> Result<State> {
+impl FeedState {
+    fn take(db: &Db, shared: &Shared, slots: &SlotSet) -> Result<FeedState> {
         db.check_running()?;
         let (view, counters) = shared.published.snapshot(db)?;
         if counters.shard.is_some_and(|shard| !slots.is_subset(&shard.ownership.open)) {
@@ -91,7 +91,7 @@ impl State {
             (view.index(), None)
         };
         let epochs = counters.databases.epochs();
-        Ok(State { view, epochs, restores: counters.restores, last_entry })
+        Ok(FeedState { view, epochs, restores: counters.restores, last_entry })
     }
 
     fn head(&self, database: usize, name: &[u8]) -> Result<Option<Head>> {
@@ -130,7 +130,7 @@ pub struct Feed {
     slots: SlotSet,
     changed: Arc<ChangedKeys>,
     /// The state that the receiver has, or is about to get.
-    sent: State,
+    sent: FeedState,
     /// The marker for patches, if the receiver is an export.
     marker: Option<Vec<u8>>,
 }
@@ -138,7 +138,7 @@ pub struct Feed {
 /// The differences between the state that a receiver has and that of its [`Feed`].
 #[derive(Debug)]
 pub struct Changes {
-    before: State,
+    before: FeedState,
     changed: Changed,
 }
 
@@ -152,7 +152,7 @@ impl Feed {
         let (changed, unnoted) = shared.listeners.add();
         loop {
             // A round that is being installed does not know of this feed, so it must be in the view.
-            let sent = State::take(&db, &shared, &slots)?;
+            let sent = FeedState::take(&db, &shared, &slots)?;
             if sent.view.index() >= unnoted {
                 return Ok(Feed { db, shared, slots, changed, sent, marker: None });
             }
@@ -239,7 +239,7 @@ impl Feed {
     ///
     /// Any [`FeedError`].
     pub fn advance(&mut self) -> Result<Changes> {
-        let state = State::take(&self.db, &self.shared, &self.slots)?;
+        let state = FeedState::take(&self.db, &self.shared, &self.slots)?;
         if state.restores != self.sent.restores {
             return Err(FeedError::Replaced);
         }

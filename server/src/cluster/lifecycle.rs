@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use strandline_node::{Group, Node};
+use strandline_node::{GroupHandle, Node};
 use strandline_replication::cluster::{CommitRule, GroupPlan};
 use strandline_replication::{Participation, RecoveryStatus};
 
@@ -54,7 +54,7 @@ async fn await_catch_up(cluster: Weak<ClusterState>, node: Node) {
     }
 }
 
-async fn has_caught_up(node: &Node, group: &Group, plan: &GroupPlan) -> bool {
+async fn has_caught_up(node: &Node, group: &GroupHandle, plan: &GroupPlan) -> bool {
     let Some(status) = group.status().cluster.map(|cluster| cluster.replica) else { return false };
     let needs_in_sync_set = plan.commit == CommitRule::All && !group.is_witness();
     let votes =

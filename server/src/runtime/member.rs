@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use strandline_node::{Group, GroupId, Hosted, Node};
+use strandline_node::{GroupHandle, GroupId, Hosted, Node};
 use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE};
 use strandline_wal::disk::{Disk, RealDisk};
@@ -153,7 +153,7 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
     let disk = disk.clone();
     let machine = Box::new(RedisMachine::new(redis.clone()));
 
-    let on_change = move |group: Option<&Group>| {
+    let on_change = move |group: Option<&GroupHandle>| {
         let Some(server) = server.upgrade() else { return };
         let Some(group) = group else {
             server.remove_store(id);

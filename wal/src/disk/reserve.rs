@@ -69,7 +69,7 @@ pub struct Reserve {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     /// The lock also guards the length of the ballast.
-    state: Mutex<State>,
+    state: Mutex<ReserveState>,
     /// The results of the last measurement, and the time at which they expire, in microseconds.
     spare: AtomicU64,
     required: AtomicU64,
@@ -82,7 +82,7 @@ pub struct Reserve {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct ReserveState {
     /// The stores that rely on the reserve.
     stores: Vec<Weak<UsageSource>>,
     /// The last time at which the ballast was not too large.
@@ -96,7 +96,7 @@ impl Usage {
     }
 }
 
-impl State {
+impl ReserveState {
     fn usage(&self) -> Usage {
         let usages = self.stores.iter().filter_map(Weak::upgrade).map(|source| source());
         usages.fold(Usage::default(), |all, one| Usage {
@@ -318,7 +318,7 @@ impl Reserve {
         micros(self.disk.now())
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, ReserveState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use strandline_engine::{Db, DbOptions, GroupId, Worked};
 use strandline_replication::group::{
-    Completion, Effects, GroupConfig, GroupReplica, Input, Machine, NodeId, NodeList, Now,
+    Completion, Effects, GroupConfig, GroupMember, Input, Machine, NodeId, NodeList, Now,
     PeerMessage, Proposal, Tag, Waiter,
 };
 use strandline_replication::{Error, Member, MemberRole, Options, ReplicaId};
@@ -70,7 +70,7 @@ pub(crate) struct Replica<P> {
 
 /// The part of a replica that a crash destroys.
 pub(crate) struct Process<P> {
-    pub(crate) group: GroupReplica,
+    pub(crate) group: GroupMember,
     pub(crate) program: P,
     completions: Arc<Mutex<Vec<Completion>>>,
     scheduled_writes: BTreeSet<u64>,
@@ -180,7 +180,7 @@ impl<S: Replicated> World<S> {
         let (machine, program) = S::program(self, place);
         let replica = self.replica(place);
         let group =
-            GroupReplica::open(replica.disk.mount(), Path::new("/r"), options, config, machine);
+            GroupMember::open(replica.disk.mount(), Path::new("/r"), options, config, machine);
         replica.process = Some(Process {
             group: group.map_err(|error| stopped(place, error))?,
             program,

@@ -13,7 +13,7 @@ use strandline_engine::{Db, Index, StateMachine};
 use strandline_replication::group::GroupMachine;
 use strandline_wal::disk::{RealDisk, SyncMethod, replace_file};
 
-use crate::{Group, GroupId, GroupOptions, Machine, Node};
+use crate::{GroupHandle, GroupId, GroupOptions, Machine, Node};
 
 pub use strandline_backup::{
     Archive, Archiver, Backup, Catalog, Created, Error, Point, Progress, Pruned, Restored, Result,
@@ -35,7 +35,7 @@ impl Node {
     /// # Errors
     ///
     /// [`Error::Unavailable`] on a witness, or if the node is fenced.
-    pub fn archiver(&self, group: &Group, target: &Target) -> Result<Archiver> {
+    pub fn archiver(&self, group: &GroupHandle, target: &Target) -> Result<Archiver> {
         archiver(Some(self), group, self.dir(), REPLICATED, target)
     }
 }

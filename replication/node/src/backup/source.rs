@@ -1,4 +1,4 @@
-//! A [`Group`] as the source of backups.
+//! A [`GroupHandle`] as the source of backups.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use strandline_wal::disk::{RealDisk, SyncMethod};
 
 use crate::node::layout::Layout;
 use crate::sync::until;
-use crate::{Group, Node};
+use crate::{GroupHandle, Node};
 
 /// How long a node waits for the leader to confirm that its state is current.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// As for [`Node::archiver`], or if the name of a local store cannot be saved.
 pub fn archiver(
     node: Option<&Node>,
-    group: &Group,
+    group: &GroupHandle,
     dir: &Path,
     program: &'static str,
     target: &Target,
@@ -45,7 +45,7 @@ pub fn archiver(
 struct GroupSource {
     /// `None` for a local group.
     node: Option<Node>,
-    group: Group,
+    group: GroupHandle,
     program: &'static str,
 }
 

@@ -1,4 +1,4 @@
-//! Steps a [`GroupReplica`] and carries out its effects.
+//! Steps a [`GroupMember`] and carries out its effects.
 //!
 //! ```text
 //! callers ---- proposals, queries --+                       +--> transport: messages
@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use crossbeam::channel::{Receiver, Sender};
 use strandline_replication::cluster::ControlInput;
 use strandline_replication::group::{
-    Copies, Effects, Failure, GroupId, GroupReplica, Input, ModeStatus, NodeId, Now, PeerMessage,
+    Copies, Effects, Failure, GroupId, GroupMember, Input, ModeStatus, NodeId, Now, PeerMessage,
     Refusal,
 };
 use strandline_replication::{
@@ -76,7 +76,7 @@ pub(super) struct Helpers {
 }
 
 pub(super) struct Driver {
-    replica: GroupReplica,
+    replica: GroupMember,
     site: Site,
     mailbox: Arc<Mailbox>,
     requests: Receiver<Request>,
@@ -123,7 +123,7 @@ pub(super) struct Driver {
 impl Driver {
     /// Returns the driver, and a channel that disconnects when it has ended.
     pub(super) fn new(
-        mut replica: GroupReplica,
+        mut replica: GroupMember,
         site: Site,
         mailbox: Arc<Mailbox>,
         requests: Receiver<Request>,

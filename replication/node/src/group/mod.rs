@@ -1,4 +1,4 @@
-//! [`Group`]: one log, one storage engine and one state machine.
+//! [`GroupHandle`]: one log, one storage engine and one state machine.
 //!
 //! A group is either *replicated*, where an entry is committed once a majority has it on disk, or
 //! *local*, where it is committed once this node has it on disk. Callers use the same methods for
@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use strandline_engine::{Checkpoint, Db, DbOptions, Durability, Index};
 use strandline_replication::group::{
-    AdminCommand, Copies, GroupId, GroupMachine, GroupReplica, LogId, Machine, NodeId, NodeList,
+    AdminCommand, Copies, GroupId, GroupMachine, GroupMember, LogId, Machine, NodeId, NodeList,
     Refusal, Shared, Waiter,
 };
 use strandline_replication::{Participation, Status};
@@ -46,7 +46,7 @@ pub use driver::TICK;
 
 /// A handle to a group. Clones refer to the same group and can be used from any thread.
 #[derive(Clone)]
-pub struct Group {
+pub struct GroupHandle {
     inner: Arc<Inner>,
 }
 
@@ -54,7 +54,7 @@ struct Inner {
     id: GroupId,
     db: Db,
     shared: Arc<Shared>,
-    /// See [`Group::progress`].
+    /// See [`GroupHandle::progress`].
     progress: Arc<Notify>,
     applied_at_open: Index,
     request_timeout: Duration,
@@ -98,7 +98,7 @@ pub struct ClusterStatus {
     pub has_panicked: bool,
 }
 
-impl Group {
+impl GroupHandle {
     /// Opens or creates a group that is not replicated.
     ///
     /// # Errors
@@ -109,7 +109,7 @@ impl Group {
         dir: &Path,
         mut options: DbOptions,
         machine: impl Machine + 'static,
-    ) -> strandline_engine::Result<Group> {
+    ) -> strandline_engine::Result<GroupHandle> {
         let id = options.group;
         options.wal.events = true;
         // The suspect tail is logged before it is fenced off.
@@ -126,7 +126,7 @@ impl Group {
         db.log().fence()?;
         let applied_at_open = db.applied();
         let kind = Kind::Local(Local::start(&db, shared.clone(), &keyspaces)?);
-        Ok(Group {
+        Ok(GroupHandle {
             inner: Arc::new(Inner {
                 id,
                 db,
@@ -140,10 +140,10 @@ impl Group {
     }
 
     pub(crate) fn start_replicated(
-        replica: GroupReplica,
+        replica: GroupMember,
         site: Site,
         options: &GroupOptions,
-    ) -> Result<Group> {
+    ) -> Result<GroupHandle> {
         let db = replica.replica().db().clone();
         let shared = replica.shared().clone();
         log_recovery(&db);
@@ -153,7 +153,7 @@ impl Group {
         let applied_at_open = db.applied();
         let id = site.group;
         let kind = Kind::Replicated(Replicated::start(replica, site, options, progress.clone())?);
-        Ok(Group {
+        Ok(GroupHandle {
             inner: Arc::new(Inner {
                 id,
                 db,
@@ -461,7 +461,7 @@ impl Group {
     }
 }
 
-impl std::fmt::Debug for Group {
+impl std::fmt::Debug for GroupHandle {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("Group").field("db", &self.inner.db).finish_non_exhaustive()
     }

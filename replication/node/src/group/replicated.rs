@@ -13,8 +13,7 @@ use futures_timer::Delay;
 use strandline_engine::Db;
 use strandline_replication::ApplyTask;
 use strandline_replication::group::{
-    AdminCommand, Copies, Failure, GroupReplica, Input, LogId, ModeStatus, Proposal, Refusal,
-    Waiter,
+    AdminCommand, Copies, Failure, GroupMember, Input, LogId, ModeStatus, Proposal, Refusal, Waiter,
 };
 use tokio::sync::{Notify, oneshot};
 
@@ -71,7 +70,7 @@ struct Running {
 
 impl Replicated {
     pub(super) fn start(
-        replica: GroupReplica,
+        replica: GroupMember,
         site: Site,
         options: &GroupOptions,
         progress: Arc<Notify>,
@@ -317,10 +316,7 @@ fn start_helpers(db: &Db, mailbox: &Arc<Mailbox>, tasks: Receiver<ApplyTask>) ->
     Ok(Helpers { commit, apply })
 }
 
-fn start_executor(
-    replica: &GroupReplica,
-    mailbox: &Arc<Mailbox>,
-) -> Result<Option<ExecutorThread>> {
+fn start_executor(replica: &GroupMember, mailbox: &Arc<Mailbox>) -> Result<Option<ExecutorThread>> {
     let Some(execution) = replica.execution() else { return Ok(None) };
 
     let mailbox = mailbox.clone();

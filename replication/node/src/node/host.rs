@@ -29,7 +29,7 @@ use strandline_wal::disk::Disk;
 
 use super::{Inner, Node};
 use crate::sync::{join, lock};
-use crate::{Error, Group, GroupOptions, Result};
+use crate::{Error, GroupHandle, GroupOptions, Result};
 
 /// How often the replicas are compared with the map.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(25);
@@ -52,7 +52,7 @@ pub struct Hosted {
     pub on_change: OnChange,
 }
 
-type OnChange = Box<dyn FnMut(Option<&Group>) + Send>;
+type OnChange = Box<dyn FnMut(Option<&GroupHandle>) + Send>;
 
 impl Hosted {
     /// Wraps a machine whose owner need not be told when its group opens and closes.
@@ -104,13 +104,13 @@ struct Host {
     options: GroupOptions,
     factory: Factory,
     /// The replicas that are open, or have failed to open.
-    replicas: BTreeMap<GroupId, Replica>,
+    replicas: BTreeMap<GroupId, HostedReplica>,
     /// The version of the map for which unneeded directories were last deleted.
     swept_version: Option<u64>,
 }
 
 #[derive(Default)]
-struct Replica {
+struct HostedReplica {
     /// Present while the replica is open.
     on_change: Option<OnChange>,
     /// When the replica was last opened, or failed to open.
@@ -120,7 +120,7 @@ struct Replica {
     pause: Duration,
 }
 
-impl Replica {
+impl HostedReplica {
     /// Notes that the replica has failed, and returns whether its pause is over.
     fn is_due(&mut self) -> bool {
         if self.reopen_at.is_none() {

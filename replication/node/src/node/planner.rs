@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{Inner, Node};
 use crate::group::network::services::service;
-use crate::{Error, Group, Result};
+use crate::{Error, GroupHandle, Result};
 
 /// The pause between rounds while the map is changing.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
@@ -85,7 +85,7 @@ pub(super) async fn describe(node: &Node, subject: NodeId) -> Option<String> {
 }
 
 fn report(
-    group: &Group,
+    group: &GroupHandle,
     slot_bytes: impl Fn(GroupId) -> Vec<(u16, u64)>,
 ) -> Option<(u64, Term, GroupReport)> {
     let status = group.status().cluster.filter(|status| !status.has_stopped)?.replica;

@@ -11,7 +11,7 @@ use futures_timer::Delay;
 use strandline_replication::group::{Failure, GroupId, LogId, NodeId, PeerMessage, Refusal};
 
 use super::{Inner, Node};
-use crate::Group;
+use crate::GroupHandle;
 use crate::group::network::services::{REQUEST_TIMEOUT, RequestError, service};
 use crate::sync::until;
 
@@ -50,7 +50,7 @@ fn is_local(refusal: &Refusal) -> bool {
     matches!(refusal, NoLeader | LeaderUnreachable(_) | Leaving | Stopped | Closed)
 }
 
-async fn propose_locally(group: Option<Group>, entry: &[u8]) -> Outcome {
+async fn propose_locally(group: Option<GroupHandle>, entry: &[u8]) -> Outcome {
     let group = group.ok_or(Failure::Refused(Refusal::NoLeader))?;
     let outcome = until(&mut Delay::new(OUTCOME_TIMEOUT), group.propose(entry).outcome()).await;
     outcome.unwrap_or(Err(Failure::Unknown))

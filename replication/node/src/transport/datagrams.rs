@@ -84,7 +84,7 @@ struct Recipient {
 }
 
 #[derive(Default)]
-struct State {
+struct DatagramState {
     /// `None` once the transport has stopped.
     socket: Option<UdpSocket>,
     recipients: BTreeMap<NodeId, Recipient>,
@@ -95,14 +95,17 @@ struct State {
 /// A node's UDP socket and the keys of its peers.
 pub(super) struct Datagrams {
     own: NodeId,
-    state: Mutex<State>,
+    state: Mutex<DatagramState>,
 }
 
 impl Datagrams {
     pub(super) fn bind(own: NodeId, address: SocketAddr) -> io::Result<Datagrams> {
         let socket = UdpSocket::bind(address)?;
         socket.set_nonblocking(true)?;
-        Ok(Datagrams { own, state: Mutex::new(State { socket: Some(socket), ..State::default() }) })
+        Ok(Datagrams {
+            own,
+            state: Mutex::new(DatagramState { socket: Some(socket), ..DatagramState::default() }),
+        })
     }
 
     /// Releases the port.
@@ -174,7 +177,7 @@ impl Datagrams {
     }
 
     fn open<'a>(&self, bytes: &'a [u8]) -> Option<(NodeId, &'a [u8])> {
-        let State { senders, stats, .. } = &mut *lock(&self.state);
+        let DatagramState { senders, stats, .. } = &mut *lock(&self.state);
         let has_valid_len = (HEADER_LEN + TAG_LEN..=DATAGRAM_LEN_MAX).contains(&bytes.len());
         if !has_valid_len || !bytes.starts_with(&MAGIC) {
             stats.malformed += 1;

@@ -84,7 +84,7 @@ impl Security {
 /// A handle to the connections to all other nodes.
 #[derive(Clone)]
 pub struct Peers {
-    shared: Arc<Shared>,
+    shared: Arc<Transport>,
 }
 
 impl std::fmt::Debug for Peers {
@@ -99,7 +99,7 @@ impl std::fmt::Debug for Peers {
 }
 
 /// The state shared between the transport's thread and the senders.
-struct Shared {
+struct Transport {
     identity: Identity,
     /// One queue per peer, each with its own lock. The map is replaced as a whole.
     outgoing: RwLock<Arc<Queues>>,
@@ -142,7 +142,7 @@ pub enum Direction {
     From,
 }
 
-impl Shared {
+impl Transport {
     fn has_ended(&self, peer: NodeId, direction: Direction) {
         if let (Some(datagrams), Direction::To) = (&self.datagrams, direction) {
             datagrams.stop_sending(peer);
@@ -198,7 +198,7 @@ impl Peers {
         });
 
         let queue = |node: &NodeInfo| (node.id, Arc::default());
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(Transport {
             identity,
             outgoing: RwLock::new(Arc::new(nodes.others().map(queue).collect())),
             datagrams: datagrams.ok(),
@@ -330,7 +330,7 @@ impl Peers {
 }
 
 /// Closes all queues when it is dropped.
-struct Closing(Arc<Shared>);
+struct Closing(Arc<Transport>);
 
 impl Drop for Closing {
     fn drop(&mut self) {
@@ -341,7 +341,7 @@ impl Drop for Closing {
 
 /// Dials and accepts connections until the transport is stopped.
 async fn run(
-    shared: &Arc<Shared>,
+    shared: &Arc<Transport>,
     listener: std::net::TcpListener,
     inbox: &Inbox,
     greeter: &Arc<dyn Greeter>,
@@ -380,7 +380,7 @@ async fn run(
     }
 }
 
-async fn receive_datagrams(shared: Arc<Shared>) {
+async fn receive_datagrams(shared: Arc<Transport>) {
     let Some(datagrams) = &shared.datagrams else { return };
     let take = |from, payload: &[u8]| shared.report(from, PeerEvent::Datagram(payload));
     if let Err(error) = datagrams.receive_into(take).await {
@@ -393,7 +393,7 @@ type Calls = BTreeMap<NodeId, (Arc<Outgoing>, AbortHandle)>;
 
 /// Starts a dialing task for each new queue, and stops the tasks whose queue is gone.
 fn dial_all(
-    shared: &Arc<Shared>,
+    shared: &Arc<Transport>,
     greeter: &Arc<dyn Greeter>,
     tasks: &mut JoinSet<()>,
     calls: &mut Calls,
@@ -432,7 +432,7 @@ fn pass_on_panic(ended: Result<(), JoinError>) {
 
 /// Keeps a connection to one node.
 async fn keep_connected(
-    shared: Arc<Shared>,
+    shared: Arc<Transport>,
     greeter: Arc<dyn Greeter>,
     node: NodeInfo,
     outgoing: Arc<Outgoing>,

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use strandline_engine::EntryKind;
 use strandline_node::{
-    Batch, Changes, Entry, EntryHeader, Error, Failure, Group, GroupOptions, Joining, KeyspaceId,
-    Machine, Node, NodeOptions, Read, ReplyBuffer, StorageError,
+    Batch, Changes, Entry, EntryHeader, Error, Failure, GroupHandle, GroupOptions, Joining,
+    KeyspaceId, Machine, Node, NodeOptions, Read, ReplyBuffer, StorageError,
 };
 use tempfile::TempDir;
 
@@ -38,7 +38,7 @@ pub(crate) struct Cluster {
     /// The `HOST:PORT` of each node, and of one more that can join.
     pub(crate) peers: Vec<String>,
     pub(crate) options: GroupOptions,
-    pub(crate) groups: Vec<Group>,
+    pub(crate) groups: Vec<GroupHandle>,
 }
 
 /// Returns an address that no other test in this process gets. Its port is below the ephemeral
@@ -113,7 +113,11 @@ impl Cluster {
         options.expect("the list is valid").init(founds_alone).join_timeout(PATIENCE)
     }
 
-    pub(crate) fn open(&self, id: u64, options: NodeOptions) -> strandline_node::Result<Group> {
+    pub(crate) fn open(
+        &self,
+        id: u64,
+        options: NodeOptions,
+    ) -> strandline_node::Result<GroupHandle> {
         let node = Node::open(self.dir.path().join(id.to_string()), options)?;
         node.group(self.options.clone(), Counter)
     }
@@ -135,7 +139,7 @@ pub(crate) fn wait_for<T>(mut condition: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-pub(crate) fn term(group: &Group) -> u64 {
+pub(crate) fn term(group: &GroupHandle) -> u64 {
     group.status().cluster.expect("the group is replicated").replica.term.0
 }
 
@@ -154,7 +158,7 @@ pub(crate) trait Writes {
     }
 }
 
-impl Writes for Group {
+impl Writes for GroupHandle {
     fn commit(&self, kind: EntryKind, body: &[u8]) -> strandline_node::Result<Vec<u8>> {
         let entry = [&EntryHeader::of_kind(kind).encode()[..], body].concat();
         loop {
@@ -169,7 +173,7 @@ impl Writes for Group {
     }
 }
 
-pub(crate) fn get(group: &Group, key: &str) -> Option<Vec<u8>> {
+pub(crate) fn get(group: &GroupHandle, key: &str) -> Option<Vec<u8>> {
     let view = group.read().expect("a majority answers");
     view.get(KeyspaceId::DEFAULT, key.as_bytes())
         .expect("it is readable")

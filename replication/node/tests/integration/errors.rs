@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_node::{
-    Changes, Entry, Error, Group, GroupId, Joining, KeyspaceId, Machine, Node, NodeId, NodeOptions,
-    Refusal, ReplyBuffer, Secret, StorageError,
+    Changes, Entry, Error, GroupHandle, GroupId, Joining, KeyspaceId, Machine, Node, NodeId,
+    NodeOptions, Refusal, ReplyBuffer, Secret, StorageError,
 };
 use strandline_wal::disk::RealDisk;
 
@@ -123,15 +123,15 @@ fn a_local_group_does_not_open_after_a_panic_during_replay() {
     let Cluster { dir, options, .. } = Cluster::new(1);
     let (dir, options) = (dir.path(), options.db);
     let disk = Arc::new(RealDisk::open(dir, None).unwrap());
-    let group = Group::open_local(disk.clone(), dir, options.clone(), Counter).unwrap();
+    let group = GroupHandle::open_local(disk.clone(), dir, options.clone(), Counter).unwrap();
     assert_eq!(group.execute(b"count").unwrap(), [1]);
     group.close().unwrap();
 
-    let error = Group::open_local(disk.clone(), dir, options.clone(), Broken).unwrap_err();
+    let error = GroupHandle::open_local(disk.clone(), dir, options.clone(), Broken).unwrap_err();
     assert!(matches!(error, StorageError::ApplyPanicked { .. }), "{error}");
     assert!(error.to_string().contains("a bug in the machine"), "{error}");
 
-    let group = Group::open_local(disk, dir, options, Counter).unwrap();
+    let group = GroupHandle::open_local(disk, dir, options, Counter).unwrap();
     assert_eq!(get(&group, "count"), Some(vec![1]));
 }
 

@@ -6,16 +6,18 @@ use std::sync::mpsc;
 
 use pollster::block_on;
 use strandline_engine::EntryKind;
-use strandline_node::{EntryHeader, Failure, Group, GroupId, Node, NodeId, Refusal, RequestError};
+use strandline_node::{
+    EntryHeader, Failure, GroupHandle, GroupId, Node, NodeId, Refusal, RequestError,
+};
 
 use crate::cluster::{Cluster, Counter, PATIENCE, Writes, get, term, wait_for};
 
 const ECHO: u8 = 128;
 
 /// Opens the group with this name on all nodes, and waits until each replica has taken part in it.
-fn open_group(cluster: &Cluster, nodes: &[Node], name: &str) -> Vec<Group> {
+fn open_group(cluster: &Cluster, nodes: &[Node], name: &str) -> Vec<GroupHandle> {
     let open = |node: &Node| node.named_group(name, cluster.options.clone(), Counter).unwrap();
-    let groups: Vec<Group> = nodes.iter().map(open).collect();
+    let groups: Vec<GroupHandle> = nodes.iter().map(open).collect();
     groups.iter().for_each(|group| drop(group.read().unwrap()));
     groups
 }

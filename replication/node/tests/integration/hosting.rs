@@ -9,7 +9,8 @@ use pollster::block_on;
 use strandline_node::cluster::joining::ClusterSettings;
 use strandline_node::cluster::{Balancing, DatabaseChange, MapChange};
 use strandline_node::{
-    Changes, Entry, Error, Group, GroupId, Hosted, Machine, Node, NodeId, ReplyBuffer, StorageError,
+    Changes, Entry, Error, GroupHandle, GroupId, Hosted, Machine, Node, NodeId, ReplyBuffer,
+    StorageError,
 };
 
 use crate::cluster::{Cluster, Counter, Writes, get, wait_for};
@@ -34,7 +35,7 @@ fn create_database(node: &Node, name: &str, copies: u8) -> GroupId {
 }
 
 /// Waits until `group` has three voters, none of them on `absent`, and returns their nodes.
-fn wait_for_voters(group: &Group, absent: NodeId) -> Vec<NodeId> {
+fn wait_for_voters(group: &GroupHandle, absent: NodeId) -> Vec<NodeId> {
     wait_for(|| {
         let status = group.status().cluster?.replica;
         let nodes: Vec<_> = status.membership.voters().into_iter().map(NodeId::hosting).collect();

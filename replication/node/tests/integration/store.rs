@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use strandline_node::{
-    CommitRule, Error, Group, Joining, KeyspaceId, Mode, NodeId, Read, Refusal, Route,
+    CommitRule, Error, GroupHandle, Joining, KeyspaceId, Mode, NodeId, Read, Refusal, Route,
 };
 
 use crate::cluster::{Cluster, Counter, PATIENCE, Writes, get, term, wait_for};
@@ -26,8 +26,8 @@ fn a_group_can_be_founded_as_a_chain_that_waits_for_all_members() {
     wait_for(|| cluster.groups[0].put("key", b"value").ok());
     let index = cluster.groups.iter().map(|group| group.db().applied()).max().unwrap();
     assert!(cluster.groups.iter().all(|group| group.db().durable() >= index));
-    let status = |group: &Group| group.mode_status().unwrap();
-    let is_link = |group: &&Group| status(group).downstream.len() == 1;
+    let status = |group: &GroupHandle| group.mode_status().unwrap();
+    let is_link = |group: &&GroupHandle| status(group).downstream.len() == 1;
     wait_for(|| (cluster.groups.iter().filter(is_link).count() == 2).then_some(()));
 }
 

@@ -6,7 +6,9 @@ use super::identity::{self, Verdict};
 use super::steps::{self, Step};
 use crate::cluster::{ClusterMap, GroupPlan, Leaving, MapChange};
 use crate::group::{GroupId, NodeId};
-use crate::{Event, MemberRole, MembershipChange, Replica, ReplicaId, Result, Role, Status, Term};
+use crate::{
+    Event, MemberRole, MembershipChange, RaftReplica, ReplicaId, Result, Role, Status, Term,
+};
 
 /// The tokens of the follower's own requests. Drivers count up from 0.
 const CHANGE_TOKEN: u64 = u64::MAX;
@@ -107,7 +109,7 @@ impl PlanFollower {
     /// the events with which to step the replica.
     pub(in crate::group) fn review(
         &mut self,
-        replica: &mut Replica,
+        replica: &mut RaftReplica,
         map: &ClusterMap,
         suspected: &BTreeSet<NodeId>,
         changes: &mut Vec<MapChange>,

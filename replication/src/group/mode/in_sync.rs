@@ -49,7 +49,7 @@ pub struct Candidate {
 }
 
 /// Maintains the in-sync set for one leader in one term. Servers use it through
-/// [`GroupReplica`](crate::group::GroupReplica); it is public for the model check.
+/// [`GroupMember`](crate::group::GroupMember); it is public for the model check.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct InSyncTracker {
     /// The replicas that are waited for, but are not in the set yet.

@@ -35,7 +35,7 @@ use self::relay::Relay;
 pub use self::status::{Hop, ModeStatus};
 use super::{Effects, GroupId, NodeId, PeerMessage, Refusal};
 use crate::cluster::{ClusterMap, CommitRule, GroupPlan, InSyncChange, MapChange};
-use crate::{Body, Envelope, Replica, Term};
+use crate::{Body, Envelope, RaftReplica, Term};
 
 /// The replica's logical time.
 #[derive(Clone, Copy, Debug)]
@@ -97,7 +97,7 @@ impl ModeLayer {
     }
 
     /// Must be called whenever the replica's role, term or leader changes.
-    pub(super) fn role_changed(&mut self, replica: &Replica) {
+    pub(super) fn role_changed(&mut self, replica: &RaftReplica) {
         let status = replica.status();
         self.term = status.term;
         self.followed = status.leader.filter(|id| *id != status.id).map(NodeId::hosting);
@@ -110,7 +110,7 @@ impl ModeLayer {
     }
 
     /// Measures the members' progress, and reviews the chain and the in-sync set.
-    pub(super) fn tick(&mut self, replica: &mut Replica, effects: &mut Effects) {
+    pub(super) fn tick(&mut self, replica: &mut RaftReplica, effects: &mut Effects) {
         self.ticks += 1;
         if self.leader.is_some() {
             self.review_as_leader(replica, true, effects);
@@ -118,7 +118,7 @@ impl ModeLayer {
     }
 
     /// Reacts to a new map.
-    pub(super) fn review(&mut self, replica: &mut Replica, effects: &mut Effects) {
+    pub(super) fn review(&mut self, replica: &mut RaftReplica, effects: &mut Effects) {
         match self.leader {
             Some(_) => self.review_as_leader(replica, false, effects),
             None if self.map_version == 0 => {}
@@ -127,7 +127,12 @@ impl ModeLayer {
         }
     }
 
-    fn review_as_leader(&mut self, replica: &mut Replica, is_tick: bool, effects: &mut Effects) {
+    fn review_as_leader(
+        &mut self,
+        replica: &mut RaftReplica,
+        is_tick: bool,
+        effects: &mut Effects,
+    ) {
         let Some(leader) = self.leader.as_mut().filter(|_| !replica.has_stopped()) else { return };
         let status = replica.status();
         if is_tick {
@@ -256,7 +261,7 @@ impl ModeLayer {
         self.plan.commit == CommitRule::All && self.plan.min_in_sync > 2 - u8::from(has_witness)
     }
 
-    pub(super) fn status(&self, replica: &Replica) -> ModeStatus {
+    pub(super) fn status(&self, replica: &RaftReplica) -> ModeStatus {
         let own = NodeId::hosting(replica.hard_state().id);
         let hops = match &self.leader {
             Some(leader) => leader.hops(&replica.status(), self.timing),

@@ -12,7 +12,7 @@ use crate::cluster::{Mode, ModeChange, Route};
 use crate::group::proposals::lock;
 use crate::group::replica::tests::Echo;
 use crate::group::{
-    Completion, Failure, GroupConfig, GroupReplica, Input, NodeList, Now, Proposal, Tag, Waiter,
+    Completion, Failure, GroupConfig, GroupMember, Input, NodeList, Now, Proposal, Tag, Waiter,
 };
 use crate::{Member, MemberRole, Options, ReplicaId};
 
@@ -24,7 +24,7 @@ const CHAIN: Mode = Mode { route: Route::Chain, commit: CommitRule::Majority, mi
 const PIPELINE: Mode = Mode { commit: CommitRule::All, ..CHAIN };
 
 struct Cluster {
-    nodes: Vec<GroupReplica>,
+    nodes: Vec<GroupMember>,
     map: Arc<ClusterMap>,
     now: Now,
     queue: VecDeque<(u64, Input)>,
@@ -60,7 +60,7 @@ impl Cluster {
             let options = Options { in_flight_messages_max, ..options };
             let config = GroupConfig { nodes: nodes(id.0), tick_us: TICK_US };
             let disk = SimulatedDisk::new(id.0);
-            GroupReplica::open(disk, Path::new("/node"), options, config, Box::new(Echo)).unwrap()
+            GroupMember::open(disk, Path::new("/node"), options, config, Box::new(Echo)).unwrap()
         };
         let mut cluster = Self {
             nodes: members.iter().map(open).collect(),
@@ -87,7 +87,7 @@ impl Cluster {
         1..=u64::try_from(self.nodes.len()).unwrap()
     }
 
-    fn node(&mut self, id: u64) -> &mut GroupReplica {
+    fn node(&mut self, id: u64) -> &mut GroupMember {
         &mut self.nodes[usize::try_from(id - 1).unwrap()]
     }
 

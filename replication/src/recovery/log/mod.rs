@@ -38,8 +38,8 @@ use strandline_wal::{Corruption, Lsn, canary};
 
 use super::Next;
 use super::tail::TailRepair;
-use crate::core::Core;
 use crate::message::Body;
+use crate::replica_core::Core;
 use crate::storage::log::Log;
 use crate::{Output, ReplicaId, Result, Term};
 

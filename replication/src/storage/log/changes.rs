@@ -1,7 +1,7 @@
 //! Queries about the membership entries in the log that are not yet applied.
 
 use super::Log;
-use crate::state::membership::MembershipEntry;
+use crate::membership::MembershipEntry;
 use crate::{HardState, Membership};
 
 impl Log {

@@ -17,8 +17,8 @@ use bytes::Bytes;
 use strandline_engine::{Db, ENTRY_HEADER_LEN, Entry, EntryKind, Index};
 use strandline_wal::{Lsn, Reader, Records};
 
-use crate::state::membership::{self, MembershipEntry};
-use crate::state::terms::Terms;
+use crate::membership::{self, MembershipEntry};
+use crate::replicated_state::terms::Terms;
 use crate::{Error, Result};
 
 /// The bytes of entries to cache. The cache is larger if more than this is not yet durable.

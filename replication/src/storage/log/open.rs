@@ -9,8 +9,8 @@ use strandline_wal::Lsn;
 
 use super::{Log, corrupt, header_of};
 use crate::Result;
-use crate::state::machine::Replicated;
-use crate::state::terms::Terms;
+use crate::replicated_state::machine::Replicated;
+use crate::replicated_state::terms::Terms;
 
 /// The bytes read per step when the whole log is scrubbed.
 const SCRUB_LEN: u64 = 1 << 20;

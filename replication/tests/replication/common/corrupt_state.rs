@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use strandline_replication::{Event, Options, RejectReason, Replica, Role};
+use strandline_replication::{Event, Options, RaftReplica, RejectReason, Role};
 use strandline_wal::disk::simulated::{Fault, Random, Survival};
 
 use super::{Cluster, options, voters};
@@ -135,7 +135,7 @@ pub fn cut_power_throughout(
         disk.set_survival(Survival::of(500));
         disk.fail_at(disk.operations() + 1 + at, Fault::PowerCut);
         cluster.rounds(100);
-        let status = cluster.node(id).replica.take().as_ref().map(Replica::status);
+        let status = cluster.node(id).replica.take().as_ref().map(RaftReplica::status);
         disk.clear_faults();
         if disk.restart().is_none() {
             disk.power_cut();

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use strandline_engine::{Changes, Entry, KeyspaceId, Read};
 use strandline_replication::cluster::{ClusterMap, GroupPlan, MapChange, Placement};
 use strandline_replication::group::{
-    AdminCommand, ClusterId, Completion, Effects, GroupConfig, GroupId, GroupReplica, Input, LogId,
+    AdminCommand, ClusterId, Completion, Effects, GroupConfig, GroupId, GroupMember, Input, LogId,
     Machine, NodeId, NodeInfo, NodeList, Now, PeerMessage, Proposal, ReplyBuffer, Tag, Waiter,
 };
 use strandline_replication::{MemberRole, Options, Participation, Role, Status};
@@ -36,7 +36,7 @@ impl Machine for Keys {
 pub struct Groups {
     pub map: Arc<ClusterMap>,
     pub disks: BTreeMap<u64, Arc<SimulatedDisk>>,
-    pub running: BTreeMap<u64, GroupReplica>,
+    pub running: BTreeMap<u64, GroupMember>,
     /// The nodes that reach only each other, and receive no maps.
     pub apart: BTreeSet<u64>,
     pub queue: VecDeque<(u64, u64, PeerMessage)>,
@@ -89,7 +89,7 @@ impl Groups {
             ..options(id, &[], self.opened)
         };
         let replica =
-            GroupReplica::open(disk.mount(), Path::new(DIR), options, config, Box::new(Keys));
+            GroupMember::open(disk.mount(), Path::new(DIR), options, config, Box::new(Keys));
         self.running.insert(id, replica.unwrap());
     }
 

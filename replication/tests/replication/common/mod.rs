@@ -21,8 +21,8 @@ use std::sync::Arc;
 
 use strandline_engine::Index;
 use strandline_replication::{
-    ApplyTask, Envelope, Error, Event, Options, Outcome, Output, RejectReason, Replica, ReplicaId,
-    Role, decode, encode,
+    ApplyTask, Envelope, Error, Event, Options, Outcome, Output, RaftReplica, RejectReason,
+    ReplicaId, Role, decode, encode,
 };
 use strandline_wal::disk::SimulatedDisk;
 use strandline_wal::disk::simulated::Random;
@@ -45,7 +45,7 @@ pub fn stride() -> usize {
 pub struct Node {
     pub id: u64,
     pub disk: Arc<SimulatedDisk>,
-    pub replica: Option<Replica>,
+    pub replica: Option<RaftReplica>,
     pub applied: Applied,
     pub options: Options,
     pub outcomes: Vec<Outcome>,
@@ -179,7 +179,7 @@ impl Cluster {
         self.nodes.get_mut(&id).unwrap()
     }
 
-    pub fn replica(&self, id: u64) -> &Replica {
+    pub fn replica(&self, id: u64) -> &RaftReplica {
         self.nodes[&id].replica.as_ref().unwrap()
     }
 
@@ -197,7 +197,8 @@ impl Cluster {
         if node.has_reserve {
             disk = strandline_engine::with_reserve(disk, Path::new(DIR));
         }
-        let opened = Replica::open(disk, Path::new(DIR), node.options.clone(), Box::new(machine));
+        let opened =
+            RaftReplica::open(disk, Path::new(DIR), node.options.clone(), Box::new(machine));
         node.disk.set_stepped(true);
         let opened = opened?;
         let corruption = opened.status().state_corruption;

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use common::{Applied, Cluster, DIR, Recorder, options, voters};
 use strandline_replication::{
-    Body, Envelope, Event, Index, Message, Options, RecoveryStatus, Replica, ReplicaId, Term,
+    Body, Envelope, Event, Index, Message, Options, RaftReplica, RecoveryStatus, ReplicaId, Term,
 };
 
 /// A cluster whose memtables are so large that nothing is flushed.
@@ -317,7 +317,8 @@ fn a_log_without_any_valid_entry_opens() {
             }
             let machine = Recorder { applied: Applied::default(), count: 0 };
             let options = cluster.nodes[&1].options.clone();
-            let opened = Replica::open(disk.mount(), Path::new(DIR), options, Box::new(machine));
+            let opened =
+                RaftReplica::open(disk.mount(), Path::new(DIR), options, Box::new(machine));
             opened_corrupt +=
                 u32::from(opened.is_ok_and(|replica| replica.status().is_log_corrupt));
             cluster.step(1, Event::LogMoved);

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use strandline_engine::{Batch, Changes, Entry, Index, KeyspaceId, StateMachine};
 use strandline_replication::{
-    ApplyTask, Event, Member, MemberRole, Options, Outcome, Output, Replica, ReplicaId, Role,
+    ApplyTask, Event, Member, MemberRole, Options, Outcome, Output, RaftReplica, ReplicaId, Role,
 };
 use strandline_wal::disk::{RealDisk, SyncMethod};
 
@@ -51,7 +51,7 @@ fn options(id: u64) -> Options {
 
 /// Runs a replica until it is stopped. Returns its applied index and digest.
 fn run(
-    mut replica: Replica,
+    mut replica: RaftReplica,
     inbox: &Receiver<Input>,
     network: &[Sender<Input>],
     cut: &AtomicBool,
@@ -104,7 +104,7 @@ fn start(dir: &std::path::Path, cut: &Arc<AtomicBool>) -> Vec<Node> {
         let home = dir.join(id.to_string());
         std::fs::create_dir_all(&home).unwrap();
         let disk = Arc::new(RealDisk::open(&home, Some(SyncMethod::BufferedFdatasync)).unwrap());
-        let replica = Replica::open(disk, &home, options(id), Box::new(Batches)).unwrap();
+        let replica = RaftReplica::open(disk, &home, options(id), Box::new(Batches)).unwrap();
         let moved = Mutex::new(senders[at].clone());
         replica.set_log_hook(Box::new(move || {
             let _ = moved.lock().unwrap().send(Input::Event(Event::LogMoved));

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use strandline_node::{AdminCommand, Group, Refusal};
+use strandline_node::{AdminCommand, GroupHandle, Refusal};
 use tokio::time::timeout;
 
 use crate::clients::{Context, Next};
@@ -35,7 +35,7 @@ pub(crate) fn transfer(context: &Context<'_>, command: AdminCommand) -> Next {
 }
 
 /// Runs a cluster command. A leadership transfer succeeds only once the new leader is known.
-async fn run_admin_command(group: &Group, command: AdminCommand) -> Result<(), String> {
+async fn run_admin_command(group: &GroupHandle, command: AdminCommand) -> Result<(), String> {
     start_admin_command(group, command.clone()).await?;
     let target = match command {
         AdminCommand::Transfer(target) => Some(target),
@@ -60,7 +60,7 @@ async fn run_admin_command(group: &Group, command: AdminCommand) -> Result<(), S
     }
 }
 
-async fn start_admin_command(group: &Group, command: AdminCommand) -> Result<(), String> {
+async fn start_admin_command(group: &GroupHandle, command: AdminCommand) -> Result<(), String> {
     let result = timeout(COMMAND_MAX, group.admin(command)).await.map_err(|_| COMMAND_TIMED_OUT)?;
     result.map_err(|refusal| match (&refusal, group.status().cluster) {
         (Refusal::NotLeader(id), Some(cluster)) => match cluster.nodes.get(*id) {

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use strandline_node::{Completion, Failure, Group, LogId, Refusal, Tag, Waiter};
+use strandline_node::{Completion, Failure, GroupHandle, LogId, Refusal, Tag, Waiter};
 use strandline_redis::resp::Protocol;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -52,7 +52,7 @@ impl Proposer {
     /// Proposes `batch` once, and waits until `timeout` after `began` for its outcome.
     pub(in crate::connection) async fn propose(
         &mut self,
-        group: &Group,
+        group: &GroupHandle,
         batch: &mut Batch,
         protocol: Protocol,
         began: Instant,
@@ -76,7 +76,7 @@ impl Proposer {
 
     /// Hands the batch to the group. The event loop returns the `cost` permits when the completion
     /// arrives, even if this connection has stopped waiting.
-    fn submit(&mut self, group: &Group, batch: &mut Batch, protocol: Protocol, cost: u32) {
+    fn submit(&mut self, group: &GroupHandle, batch: &mut Batch, protocol: Protocol, cost: u32) {
         self.batch_number += 1;
         self.slot.expect(self.batch_number);
         let waiter = Waiter {
@@ -94,7 +94,7 @@ impl Proposer {
     /// has occupied the executor within the last `timeout`.
     async fn finished(
         &self,
-        group: &Group,
+        group: &GroupHandle,
         deadline: Instant,
         timeout: Duration,
     ) -> Option<Completion> {

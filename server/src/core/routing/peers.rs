@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use strandline_node::{Group, GroupId, Index, Node, NodeId, service};
+use strandline_node::{GroupHandle, GroupId, Index, Node, NodeId, service};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::session::{Broker, Counts};
 use strandline_replication::cluster::{ClusterMap, Health};
@@ -280,7 +280,7 @@ async fn ask_all<T: DeserializeOwned>(core: &Core, request: &Request) -> Vec<(No
 }
 
 /// Asks the leader of a group for its commit index.
-pub(crate) async fn committed_by_leader(node: &Node, group: &Group) -> Option<Index> {
+pub(crate) async fn committed_by_leader(node: &Node, group: &GroupHandle) -> Option<Index> {
     let request = Request::Committed(group.id().0);
     ask::<Option<u64>>(node, group.status().leader?, &request).await?.map(Index)
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use strandline_engine::{Db, EntryHeader, EntryKind, Index, View};
-use strandline_node::{Group, GroupId, MemberRole};
+use strandline_node::{GroupHandle, GroupId, MemberRole};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::executor::OPCODE_RELEASE;
 use strandline_redis::executor::expiry::Backlog;
@@ -33,7 +33,7 @@ pub struct Deletion {
 /// The store of a standalone server, or a cluster node's replica of one group.
 #[derive(Debug)]
 pub struct Store {
-    group: Group,
+    group: GroupHandle,
     database: String,
     redis: Arc<Shared>,
     role: Arc<dyn Role>,
@@ -48,7 +48,7 @@ pub struct Store {
 impl Store {
     /// Wraps a group of `database`. `dir` is the node's directory.
     pub(crate) fn new(
-        group: Group,
+        group: GroupHandle,
         redis: Arc<Shared>,
         database: String,
         role: Arc<dyn Role>,
@@ -103,7 +103,7 @@ impl Store {
     }
 
     /// The group, through which all writes go.
-    pub fn group(&self) -> &Group {
+    pub fn group(&self) -> &GroupHandle {
         &self.group
     }
 
@@ -242,7 +242,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// As for [`Group::close`].
+    /// As for [`GroupHandle::close`].
     pub fn close(&self) -> strandline_node::Result<()> {
         self.group.close()
     }
@@ -285,7 +285,7 @@ mod tests {
         let [source, store] = [1, 2].map(|seed| {
             let (disk, dir) = (SimulatedDisk::new(seed), Path::new("/node"));
             let machine = Paused(paused.clone());
-            let group = Group::open_local(disk.clone(), dir, DbOptions::default(), machine);
+            let group = GroupHandle::open_local(disk.clone(), dir, DbOptions::default(), machine);
             let role = Arc::new(crate::cluster::elected::Elected);
             Store::new(group.unwrap(), Arc::default(), String::new(), role, disk, dir.into())
         });

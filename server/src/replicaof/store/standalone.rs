@@ -6,7 +6,7 @@ use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use strandline_engine::{DbOptions, Error, Index, Result};
-use strandline_node::Group;
+use strandline_node::GroupHandle;
 use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_replication::group::Failure;
@@ -61,7 +61,7 @@ impl StandaloneStore {
         full_sync::remove_replaced_store(&file, dir)?;
         let redis = Arc::new(Shared::default());
         let group =
-            Group::open_local(disk.clone(), dir, options, RedisMachine::new(redis.clone()))?;
+            GroupHandle::open_local(disk.clone(), dir, options, RedisMachine::new(redis.clone()))?;
         full_sync::install_staged(&mut file, group.db())?;
         if let Some(layout) = restored {
             // The file marks the directory as standalone, so it can no longer found a cluster.

@@ -11,7 +11,7 @@ use super::fault::Operation;
 use super::file::{SimulatedFile, SimulatedLock};
 use super::names::FileId;
 use super::queue::SimulatedQueue;
-use super::state::{State, lock_state};
+use super::state::{DiskState, lock_state};
 use crate::{Error, Result, canary};
 
 /// The amount by which the simulated clock advances at each event.
@@ -27,7 +27,7 @@ impl SimulatedDisk {
         &self,
         operation: Operation,
         path: &Path,
-        perform: impl FnOnce(&mut State) -> io::Result<T>,
+        perform: impl FnOnce(&mut DiskState) -> io::Result<T>,
     ) -> Result<T> {
         let mut state = lock_state(&self.state);
         let Some(fault) = state.begin(self.generation, operation, path, 0, &[])? else {
@@ -42,7 +42,7 @@ impl SimulatedDisk {
 }
 
 /// Opens or creates a file and increments its user count.
-fn open_file(state: &mut State, path: &Path, mode: OpenMode) -> io::Result<(FileId, u64)> {
+fn open_file(state: &mut DiskState, path: &Path, mode: OpenMode) -> io::Result<(FileId, u64)> {
     let file = match mode {
         OpenMode::Read | OpenMode::Immutable | OpenMode::Write | OpenMode::Log => {
             state.names.file(path)?
@@ -53,7 +53,7 @@ fn open_file(state: &mut State, path: &Path, mode: OpenMode) -> io::Result<(File
     Ok((file, state.generation))
 }
 
-fn create_file(state: &mut State, path: &Path) -> io::Result<FileId> {
+fn create_file(state: &mut DiskState, path: &Path) -> io::Result<FileId> {
     let file = state.new_file();
     let created = state.names.create(path, file);
     if created.is_err() {
@@ -63,7 +63,7 @@ fn create_file(state: &mut State, path: &Path) -> io::Result<FileId> {
 }
 
 /// Takes a lock, or returns `None` if it is already held.
-fn lock_file(state: &mut State, path: &Path) -> io::Result<Option<(FileId, u64)>> {
+fn lock_file(state: &mut DiskState, path: &Path) -> io::Result<Option<(FileId, u64)>> {
     let file = match state.names.file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => create_file(state, path)?,
         found => found?,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::super::{File, Lock, OpenMode, io_error};
 use super::fault::{self, Operation};
 use super::names::FileId;
-use super::state::{Shared, State, bounded, lock_state, to_u64};
+use super::state::{DiskState, Shared, bounded, lock_state, to_u64};
 use crate::{Error, Result};
 
 /// An open file. It keeps an unlinked file alive, and stops working after a crash.
@@ -59,7 +59,7 @@ impl SimulatedFile {
     }
 
     /// Rejects a durable write that a real disk would reject.
-    pub(super) fn check_log(&self, state: &State, offset: u64, len: usize) -> Result<()> {
+    pub(super) fn check_log(&self, state: &DiskState, offset: u64, len: usize) -> Result<()> {
         if !self.is_log() {
             return Err(Error::InvalidOption {
                 reason: format!("{} was not opened for durable writes", self.path.display()),
@@ -74,7 +74,7 @@ impl SimulatedFile {
 
     fn check_aligned(
         &self,
-        state: &State,
+        state: &DiskState,
         operation: Operation,
         offset: u64,
         len: usize,

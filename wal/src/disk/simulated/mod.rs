@@ -109,7 +109,7 @@ pub use random::{PER_MILLE, Random};
 use super::ALIGNMENT_MAX;
 use image::SECTOR;
 use names::FileId;
-use state::{Shared, State, lock_state, to_u64};
+use state::{DiskState, Shared, lock_state, to_u64};
 
 /// An in-memory disk for crash testing. The [module documentation](self) describes its model.
 pub struct SimulatedDisk {
@@ -138,7 +138,7 @@ impl SimulatedDisk {
     /// Creates an empty disk. The seed determines every random decision, including the [`Survival`]
     /// probabilities.
     pub fn new(seed: u64) -> Arc<SimulatedDisk> {
-        let state = Arc::new(Mutex::new(State::new(seed)));
+        let state = Arc::new(Mutex::new(DiskState::new(seed)));
         Arc::new(SimulatedDisk { state, generation: None })
     }
 
@@ -471,7 +471,7 @@ impl fmt::Debug for SimulatedDisk {
     }
 }
 
-fn visible_file(state: &State, path: &Path) -> FileId {
+fn visible_file(state: &DiskState, path: &Path) -> FileId {
     match state.names.file(path) {
         Ok(file) => file,
         Err(error) => panic!("cannot corrupt {}: {error}", path.display()),

@@ -10,7 +10,7 @@ use super::disk::DEPTH_MAX;
 use super::fault::{self, Fault, Operation};
 use super::file::SimulatedFile;
 use super::names::FileId;
-use super::state::{Shared, State, bounded, lock_state, to_u64};
+use super::state::{DiskState, Shared, bounded, lock_state, to_u64};
 use crate::{Error, Result};
 
 /// Describes a durable write that is in flight.
@@ -54,7 +54,7 @@ impl Clone for Queue {
     }
 }
 
-impl State {
+impl DiskState {
     /// Returns the writes in flight, queue by queue and in submission order.
     pub(super) fn in_flight(&self) -> Vec<InFlight> {
         let flights = self.queues.values().flat_map(|queue| &queue.flights);
@@ -155,7 +155,7 @@ pub(super) struct SimulatedQueue {
     state: Shared,
     /// The simulated process that created the queue.
     generation: u64,
-    /// The key of this queue in [`State::queues`].
+    /// The key of this queue in [`DiskState::queues`].
     number: u64,
 }
 
@@ -168,7 +168,7 @@ impl SimulatedQueue {
         SimulatedQueue { state: Arc::clone(shared), generation: state.generation, number }
     }
 
-    fn start(&self, state: &mut State, write: &DurableWrite) -> Result<Submitted> {
+    fn start(&self, state: &mut DiskState, write: &DurableWrite) -> Result<Submitted> {
         let file: &dyn std::any::Any = &*write.file;
         let file = file
             .downcast_ref::<SimulatedFile>()

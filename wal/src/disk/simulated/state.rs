@@ -3,10 +3,10 @@
 //!
 //! Every operation has three steps:
 //!
-//! 1. [`State::begin`] rejects it if the disk is down or the handle belongs to an earlier process.
+//! 1. [`DiskState::begin`] rejects it if the disk is down or the handle belongs to an earlier process.
 //!    Otherwise it numbers the operation, adds it to the event hash and returns its planned fault.
 //! 2. The caller performs the operation, or as much of it as the fault allows.
-//! 3. If there was a fault, [`State::fail`] builds the error, and takes the disk down for a crash.
+//! 3. If there was a fault, [`DiskState::fail`] builds the error, and takes the disk down for a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -31,16 +31,16 @@ pub(super) const FILE_LEN_MAX: usize = 1 << 30;
 const STALE_MAX: usize = 1 << 20;
 
 /// The state, as shared by the disk and its files, locks and queues.
-pub(super) type Shared = Arc<Mutex<State>>;
+pub(super) type Shared = Arc<Mutex<DiskState>>;
 
 /// Locks the state. Poisoning is ignored so that one failing test thread causes only one panic.
-pub(super) fn lock_state(shared: &Shared) -> MutexGuard<'_, State> {
+pub(super) fn lock_state(shared: &Shared) -> MutexGuard<'_, DiskState> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The files, fault settings and counters of a simulated disk.
 #[derive(Clone)]
-pub(super) struct State {
+pub(super) struct DiskState {
     /// The main source of random decisions.
     pub(super) random: Random,
     /// Decides when orphaned writes complete. It is separate so that it does not affect `random`.
@@ -93,12 +93,12 @@ pub(super) struct State {
     pub(super) idle_time: std::time::Duration,
 }
 
-impl State {
+impl DiskState {
     pub(super) fn new(seed: u64) -> Self {
         let mut random = Random::new(seed);
         let survival = Survival::draw(&mut random);
 
-        State {
+        DiskState {
             random,
             orphan_timing: Random::new(seed.rotate_left(32)),
             orphaned_writes: Vec::new(),

@@ -24,7 +24,7 @@ use crate::disk::{Completion, DurableWrite, Submitted, WriteQueue};
 
 /// A [`WriteQueue`] that performs the writes of a blocking queue on a pool of threads.
 pub struct WriterThreads {
-    shared: Arc<Shared>,
+    shared: Arc<WritersShared>,
     /// The maximum number of threads.
     writers_max: usize,
     /// The threads started so far.
@@ -32,10 +32,10 @@ pub struct WriterThreads {
 }
 
 /// The state shared by the queue and its threads.
-struct Shared {
+struct WritersShared {
     /// The blocking queue.
     inner: Box<dyn WriteQueue>,
-    state: Mutex<State>,
+    state: Mutex<WritersState>,
     /// Signalled when a write is waiting or the queue is being dropped.
     work: Condvar,
     /// Signalled when a write completes.
@@ -44,7 +44,7 @@ struct Shared {
 }
 
 #[derive(Default)]
-struct State {
+struct WritersState {
     /// Writes that have been submitted but not started.
     waiting: VecDeque<DurableWrite>,
     /// Completions that have not been fetched.
@@ -76,7 +76,7 @@ impl WriterThreads {
         writers_max: usize,
         event_fd: EventFd,
     ) -> Self {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(WritersShared {
             inner,
             state: Mutex::default(),
             work: Condvar::new(),
@@ -118,8 +118,8 @@ impl WriterThreads {
     }
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl WritersShared {
+    fn lock(&self) -> MutexGuard<'_, WritersState> {
         // No code panics while the state is inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -22,14 +22,14 @@ const BUFFER_LEN: usize = 64 << 10;
 pub(in crate::fuzz::cluster) type Link = (u64, u64);
 
 #[derive(Debug, Default)]
-struct State {
+struct NetworkState {
     cut: BTreeSet<Link>,
     /// The number of times that the data on cut links has been discarded.
     resets: u64,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(in crate::fuzz::cluster) struct Network(Arc<(Mutex<State>, Condvar)>);
+pub(in crate::fuzz::cluster) struct Network(Arc<(Mutex<NetworkState>, Condvar)>);
 
 impl Network {
     /// Passes everything that arrives at `advertised` on to the peer port of `node`.
@@ -119,7 +119,7 @@ impl Network {
         state.unwrap_or_else(PoisonError::into_inner).resets == resets
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, NetworkState> {
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -11,7 +11,7 @@ use strandline_redis::error::Result;
 use strandline_redis::executor::{Calls, Host};
 use strandline_redis::resp::{Args, Reply};
 use strandline_replication::ReplicaId;
-use strandline_replication::group::{GroupReplica, Input, Load, Now, Round};
+use strandline_replication::group::{GroupMember, Input, Load, Now, Round};
 use strandline_scripting::Scripts;
 
 use crate::simulation::{Phase, Simulation};
@@ -43,7 +43,7 @@ impl Host for ScriptHost {
 }
 
 /// Runs any executor of a replica until it has nothing to do, and appends its rounds to `rounds`.
-pub(crate) fn run_rounds(group: &GroupReplica, now: Now, rounds: &mut VecDeque<Round>) {
+pub(crate) fn run_rounds(group: &GroupMember, now: Now, rounds: &mut VecDeque<Round>) {
     let Some(execution) = group.execution() else { return };
     let mut emit = |round, loads: Vec<Load>| {
         rounds.push_back(round);
@@ -55,7 +55,7 @@ pub(crate) fn run_rounds(group: &GroupReplica, now: Now, rounds: &mut VecDeque<R
 impl Simulation {
     /// Lets the executor of a node run, and passes its rounds to the replica.
     pub(crate) fn run_executor(&mut self, id: ReplicaId) -> CheckResult {
-        let execution = self.nodes[&id].group().and_then(GroupReplica::execution);
+        let execution = self.nodes[&id].group().and_then(GroupMember::execution);
         if execution.is_some_and(|execution| execution.is_runnable()) && !self.delays_apply() {
             let now = self.queue.now();
             self.node(id).run_executor(now);

@@ -17,10 +17,9 @@ use strandline_redis::executor::machine::Shared;
 use strandline_redis::session::Ticket;
 use strandline_replication::cluster::{ClusterMap, ControlConfig, Controller, DirectoryId};
 use strandline_replication::group::{
-    Completion, Effects, GroupConfig, GroupReplica, Input, NodeId, NodeList, Now, PeerMessage,
-    Round,
+    Completion, Effects, GroupConfig, GroupMember, Input, NodeId, NodeList, Now, PeerMessage, Round,
 };
-use strandline_replication::{Error, LeaseOptions, Options, Replica, ReplicaId, Result};
+use strandline_replication::{Error, LeaseOptions, Options, RaftReplica, ReplicaId, Result};
 use strandline_wal::canary;
 use strandline_wal::disk::Disk;
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk};
@@ -57,7 +56,7 @@ pub(crate) enum State {
     /// The process is not running.
     Down,
     /// The process is running.
-    Up(Box<GroupReplica>),
+    Up(Box<GroupMember>),
     /// The process stays down until the disk is replaced.
     Lost,
 }
@@ -251,7 +250,7 @@ impl Node {
             self.crash(Fault::Kill);
             return Ok(());
         };
-        let group = GroupReplica::open(disk, Path::new(DIR), options, config, Box::new(machine))?;
+        let group = GroupMember::open(disk, Path::new(DIR), options, config, Box::new(machine))?;
         self.controller = Some(controller);
         self.has_existed = true;
         self.health.refusals = 0;
@@ -354,16 +353,16 @@ impl Node {
 
     /// Returns the number of reads that the process has answered under a lease.
     pub(crate) fn lease_reads(&self) -> u64 {
-        self.replica().map_or(0, Replica::lease_reads)
+        self.replica().map_or(0, RaftReplica::lease_reads)
     }
 
     /// Returns the replica if it is running.
-    pub(crate) fn replica(&self) -> Option<&Replica> {
-        self.group().map(GroupReplica::replica)
+    pub(crate) fn replica(&self) -> Option<&RaftReplica> {
+        self.group().map(GroupMember::replica)
     }
 
     /// Returns the node's member of the group if it is running.
-    pub(crate) fn group(&self) -> Option<&GroupReplica> {
+    pub(crate) fn group(&self) -> Option<&GroupMember> {
         match &self.state {
             State::Up(group) => Some(group),
             State::Down | State::Lost => None,
@@ -524,7 +523,7 @@ impl Node {
 
     /// Visits the registers and traces in key order, and returns the applied index.
     fn visit(&self, mut visitor: impl FnMut(Vec<u8>, &[u8])) -> strandline_engine::Result<Index> {
-        let Some(db) = self.replica().map(Replica::db) else { return Ok(Index(0)) };
+        let Some(db) = self.replica().map(RaftReplica::db) else { return Ok(Index(0)) };
         let view = db.view();
         for key in (0..self.keys).map(register_key) {
             if let Some(value) = redis::get(db, &self.redis, Some(&view), &key)? {

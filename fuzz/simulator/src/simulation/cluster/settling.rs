@@ -178,7 +178,7 @@ impl Simulation {
     /// Returns true if no member is recovering and every member's log is durable and applied.
     fn is_at_rest(&self, members: &BTreeSet<ReplicaId>) -> bool {
         let replicas = members.iter().filter_map(|id| self.nodes[id].replica());
-        let mut statuses = replicas.map(strandline_replication::Replica::status);
+        let mut statuses = replicas.map(strandline_replication::RaftReplica::status);
         statuses.all(|status| {
             let is_written = status.last == status.durable && status.last == status.committed;
             is_written

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use strandline_replication::group::{GroupId, Input, NodeId};
 use strandline_replication::{
-    Event as ReplicaEvent, Participation, RecoveryStatus, Replica, ReplicaId, Role,
+    Event as ReplicaEvent, Participation, RaftReplica, RecoveryStatus, ReplicaId, Role,
 };
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 
@@ -380,7 +380,7 @@ impl Simulation {
             if !node.health.is_corrupt || !node.health.is_blank {
                 continue;
             }
-            let Some(status) = node.replica().map(Replica::status) else { continue };
+            let Some(status) = node.replica().map(RaftReplica::status) else { continue };
             let is_whole =
                 !status.is_log_corrupt && status.corrupt == 0 && status.state_corruption.is_none();
             let id = NodeId::hosting(node.id);

@@ -8,12 +8,12 @@ use strandline_replication::cluster::{ChangeError, MapChange};
 use strandline_replication::group::{AdminCommand, NodeId};
 
 use crate::sync::until;
-use crate::{ClusterStatus, Error, Group, Result};
+use crate::{ClusterStatus, Error, GroupHandle, Result};
 
 /// How long a command is given to take effect before it is sent again. All are idempotent.
 const REPEAT_INTERVAL: Duration = Duration::from_millis(50);
 
-impl Group {
+impl GroupHandle {
     /// Removes a node from this group. If it is then in no group, it leaves the cluster, and its id
     /// cannot be used again. Call this on any other member. A leader transfers its leadership
     /// first, and the removal waits until a majority of the remaining voters is running.

@@ -1,4 +1,4 @@
-//! The convenient methods of [`Group`]: single proposals, reads and administration.
+//! The convenient methods of [`GroupHandle`]: single proposals, reads and administration.
 //!
 //! A read or a command that the group refuses for a transient reason, such as an election, is
 //! retried until the request timeout. A proposal is never retried.
@@ -15,11 +15,11 @@ use strandline_replication::group::{Completion, CompletionSink, Failure, Refusal
 use tokio::sync::oneshot;
 
 use crate::sync::{lock, until};
-use crate::{Error, Group, Result};
+use crate::{Error, GroupHandle, Result};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-impl Group {
+impl GroupHandle {
     /// Returns a linearizable view: it contains every write that was acknowledged, on any node,
     /// before the call. Drop the view soon, because it keeps old data on disk.
     ///
@@ -110,7 +110,7 @@ impl Group {
     }
 }
 
-/// An entry that was passed to [`Group::propose`].
+/// An entry that was passed to [`GroupHandle::propose`].
 #[derive(Debug)]
 pub struct Proposed(oneshot::Receiver<Completion>);
 

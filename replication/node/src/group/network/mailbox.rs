@@ -61,13 +61,13 @@ pub(crate) struct Mailbox {
     pub(crate) queries: AtomicUsize,
     pub(crate) status: Mutex<(Arc<Status>, Arc<NodeList>)>,
     pub(crate) mode: Mutex<ModeStatus>,
-    /// See [`Group::progress`](crate::Group::progress).
+    /// See [`GroupHandle::progress`](crate::GroupHandle::progress).
     pub(crate) progress: Arc<Notify>,
-    /// See [`GroupReplica::fresh_us`]. It is 0 if unknown.
+    /// See [`GroupMember::fresh_us`]. It is 0 if unknown.
     pub(crate) fresh_us: AtomicU64,
     /// The staleness bound that a reader has asked for since the last tick, or 0.
     pub(crate) max_age_us: AtomicU64,
-    /// See [`GroupReplica::clock_offset_ms`].
+    /// See [`GroupMember::clock_offset_ms`].
     pub(crate) clock_offset_ms: AtomicI64,
     pub(crate) has_stopped: AtomicBool,
     /// Set before `has_stopped` if the state machine has panicked.

@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
 
 use super::failures::{FailureLog, Subject};
-use super::{Direction, EXHAUSTED_PAUSE, Inbox, Security, Shared};
+use super::{Direction, EXHAUSTED_PAUSE, Inbox, Security, Transport};
 use crate::transport::calls::{self, Greeter};
 use crate::transport::link::{self, Identity, Link};
 
@@ -105,7 +105,7 @@ impl Incoming {
 }
 
 /// Reports the end of a peer's connection when it is dropped.
-struct Ended<'a>(&'a Shared, NodeId);
+struct Ended<'a>(&'a Transport, NodeId);
 
 impl Drop for Ended<'_> {
     fn drop(&mut self) {
@@ -115,7 +115,7 @@ impl Drop for Ended<'_> {
 
 /// Authenticates a connection, and passes its frames to the inbox until it ends.
 pub(super) async fn answer(
-    shared: Arc<Shared>,
+    shared: Arc<Transport>,
     incoming: Arc<Incoming>,
     number: u64,
     stream: TcpStream,

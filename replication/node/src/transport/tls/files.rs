@@ -31,10 +31,10 @@ fn fingerprint(paths: &[PathBuf]) -> Fingerprint {
 pub(super) struct Reloading<T> {
     paths: Vec<PathBuf>,
     load: Box<dyn Fn() -> Result<T, Error> + Send + Sync>,
-    state: Mutex<State<T>>,
+    state: Mutex<FilesState<T>>,
 }
 
-struct State<T> {
+struct FilesState<T> {
     value: T,
     loaded: Fingerprint,
     /// The last version of the files that failed to load, so that it is reported only once.
@@ -56,7 +56,7 @@ impl<T: Clone> Reloading<T> {
     ) -> Result<Self, Error> {
         // Take the fingerprint first, so that a change during the load causes another one.
         let loaded = fingerprint(&paths);
-        let state = Mutex::new(State { value: load()?, loaded, rejected: Vec::new() });
+        let state = Mutex::new(FilesState { value: load()?, loaded, rejected: Vec::new() });
         Ok(Self { paths, load: Box::new(load), state })
     }
 

@@ -54,7 +54,7 @@ use crate::disk::{Completion, DurableWrite, Submitted, WriteQueue, io_error};
 pub(crate) const DEPTH_MAX: usize = 16;
 
 /// The state shared by the submitting threads and the waiting thread.
-struct State {
+struct RingState {
     /// The writes in flight.
     slots: [Option<PendingWrite>; DEPTH_MAX],
     /// Set when the kernel rejects a submission. The ring must not be used afterwards.
@@ -68,7 +68,7 @@ pub(crate) struct UringQueue {
     /// Invariant: the submission queue is accessed only under `state`, and the completion queue
     /// only under `waiter`.
     ring: IoUring,
-    state: Mutex<State>,
+    state: Mutex<RingState>,
     /// Held by the thread that takes completions. Lock it before `state`.
     waiter: Mutex<()>,
 }
@@ -85,7 +85,7 @@ impl UringQueue {
     pub(crate) fn new(dir: &Path) -> Result<Self> {
         let ring = set_up().map_err(|error| io_error("io_uring_setup", dir, 0, error))?;
         let slots = std::array::from_fn(|_| None);
-        let state = Mutex::new(State { slots, refused: false });
+        let state = Mutex::new(RingState { slots, refused: false });
         Ok(Self { event_fd: None, ring, state, waiter: Mutex::new(()) })
     }
 
@@ -102,13 +102,13 @@ impl UringQueue {
     }
 
     /// Locks the state. The slots stay consistent even after a panic, so poisoning is ignored.
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, RingState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Submits the remainder of the writes in `slots` with one system call. Returns how many of
     /// them, from the front, the kernel accepted. After an error it will never see the others.
-    fn start(&self, state: &mut State, slots: &[usize]) -> (usize, Result<()>) {
+    fn start(&self, state: &mut RingState, slots: &[usize]) -> (usize, Result<()>) {
         let mut pushed = 0;
         let mut result = Ok(());
         for slot in slots {
@@ -142,8 +142,8 @@ impl UringQueue {
     }
 
     /// Pushes an entry for the remainder of the write in `slot`.
-    fn push(&self, state: &mut State, slot: usize) -> Result<()> {
-        let State { slots, refused } = state;
+    fn push(&self, state: &mut RingState, slot: usize) -> Result<()> {
+        let RingState { slots, refused } = state;
         let flight = slots[slot].as_ref().expect("only a slot in use is started");
         let DurableWrite { offset, bytes, .. } = &flight.write;
         let file = RealFile::of(&flight.write)?;
@@ -187,7 +187,7 @@ impl UringQueue {
     }
 
     /// Processes one completion entry. Returns `None` if the write continues.
-    fn settle(&self, state: &mut State, slot: usize, result: i32) -> Option<Completion> {
+    fn settle(&self, state: &mut RingState, slot: usize, result: i32) -> Option<Completion> {
         let mut flight = state.slots[slot].take().expect("the kernel finishes slots in use");
         let id = flight.write.id;
         match flight.advance(result) {

@@ -1,7 +1,7 @@
 //! Numbers one process's requests, so that each is executed at most once and none overtakes another.
 //!
 //! Requests are proposed in *rounds*. A round is repeated with the same numbers until each request
-//! has a final reply, and the [applier](super::applier) recognizes a repeated number.
+//! has a final reply, and the [applier](super::machine) recognizes a repeated number.
 //!
 //! If a round is given up, its proposal may still be on its way. The session then skips a whole
 //! window of numbers, so that the first later request to be executed makes the old ones expire.

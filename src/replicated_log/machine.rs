@@ -31,14 +31,14 @@ use crate::write::{INTERNAL_KEYSPACE, lock};
 const STATE_MAGIC: [u8; 4] = *b"SLE1";
 
 /// The state machine of a replicated store's group.
-pub(crate) struct Applier {
+pub(crate) struct RequestMachine {
     replies: ReplyCache,
     recent: Arc<Mutex<RecentWrites>>,
     /// The line of an open store, which learns of the claims in the log. They decide nothing here.
     turns: Option<Arc<Turns>>,
 }
 
-impl Applier {
+impl RequestMachine {
     pub(crate) fn new() -> Self {
         Self { replies: ReplyCache::new(INTERNAL), recent: Arc::default(), turns: None }
     }
@@ -141,7 +141,7 @@ type Verdict = (Outcome, Vec<u8>);
 
 const DONE: Verdict = (Outcome::Done, Vec::new());
 
-impl group::Machine for Applier {
+impl group::Machine for RequestMachine {
     fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
         &[(INTERNAL_KEYSPACE, INTERNAL)]
     }
@@ -217,7 +217,7 @@ mod tests {
     impl Log {
         fn open(disk: &Arc<SimulatedDisk>) -> Self {
             let shared = Arc::<Shared>::default();
-            let machine = GroupMachine::new(Box::new(Applier::new()), shared.clone());
+            let machine = GroupMachine::new(Box::new(RequestMachine::new()), shared.clone());
             let options = DbOptions { background: false, ..DbOptions::default() };
             let db =
                 engine::Db::open_with(disk.mount(), "/db".as_ref(), options, Box::new(machine));
@@ -302,7 +302,7 @@ mod tests {
         let rows = view.range(INTERNAL, engine::Range::all()).map(Result::unwrap);
         assert_eq!(rows.map(|(key, value)| (key, value.to_vec())).collect::<Vec<_>>(), golden);
 
-        let mut restored = Applier::new();
+        let mut restored = RequestMachine::new();
         group::Machine::restore(&mut restored, &state).unwrap();
         assert_eq!(group::Machine::state(&restored), state);
     }

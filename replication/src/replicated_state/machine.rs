@@ -8,12 +8,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use strandline_engine::{Changes, Entry, EntryKind, Error, Index, Result, StateMachine};
 
-use crate::state::membership::{MembershipEntry, decode_entry};
-use crate::state::terms::Terms;
+use crate::membership::{MembershipEntry, decode_entry};
+use crate::replicated_state::terms::Terms;
 use crate::{Membership, Term};
 
 /// The replicated state, shared between the state machine and the
-/// [`Applier`](crate::step::applier::Applier). The lock is never held while the user's state machine
+/// [`Applier`](crate::driver_interface::applier::Applier). The lock is never held while the user's state machine
 /// runs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Shared(Arc<Mutex<Replicated>>);

@@ -1,4 +1,4 @@
-//! The inputs and outputs of [`Replica::step`](crate::Replica::step).
+//! The inputs and outputs of [`RaftReplica::step`](crate::RaftReplica::step).
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ pub enum Event {
         /// Identifies the read in its outcome.
         token: u64,
     },
-    /// Asks the replica to keep [`Replica::fresh_us`](crate::Replica::fresh_us) recent for the next
+    /// Asks the replica to keep [`RaftReplica::fresh_us`](crate::RaftReplica::fresh_us) recent for the next
     /// 100 ticks, so that bounded-stale reads need not contact the leader.
     KeepFresh {
         /// The largest acceptable age of the state, in microseconds.

@@ -2,5 +2,4 @@
 //! and is stored with the user's state in every flush and snapshot.
 
 pub(crate) mod machine;
-pub(crate) mod membership;
 pub(crate) mod terms;

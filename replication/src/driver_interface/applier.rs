@@ -26,9 +26,9 @@ use std::sync::{Arc, Weak};
 
 use strandline_engine::{Db, Index};
 
-use crate::state::machine::Shared;
-use crate::state::membership::MembershipEntry;
-use crate::state::terms::Terms;
+use crate::membership::MembershipEntry;
+use crate::replicated_state::machine::Shared;
+use crate::replicated_state::terms::Terms;
 use crate::storage::log::Log;
 use crate::{Error, Member, Membership, Result};
 

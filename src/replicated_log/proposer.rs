@@ -35,7 +35,7 @@ const APPLY_WAIT: Duration = Duration::from_millis(500);
 
 /// The queue between the writers and the thread.
 pub(crate) struct Proposer {
-    pub group: node::Group,
+    pub group: node::GroupHandle,
     /// The directory of the group's files.
     dir: PathBuf,
     timeout: Duration,
@@ -70,7 +70,7 @@ impl Ticket {
 }
 
 impl Proposer {
-    pub(crate) fn new(group: node::Group, node_dir: &Path, timeout: Duration) -> Self {
+    pub(crate) fn new(group: node::GroupHandle, node_dir: &Path, timeout: Duration) -> Self {
         let (waiting, arrived, settled, has_settled) = Default::default();
         let dir = group.id().dir(node_dir);
         Self { group, dir, timeout, waiting, arrived, settled, has_settled }

@@ -1,4 +1,13 @@
-//! The replicated log, as the [writer](crate::commit::writer) and the change feed use it.
+//! Carries the writes of a replicated store through its Raft group: their encoding, their proposal
+//! and their application. [`replicated`](crate::replicated) is the public interface.
+//! The [writer](crate::commit::writer) and the change feed use it through [`ReplicatedLog`].
+
+pub(crate) mod format;
+pub(crate) mod machine;
+pub(crate) mod proof;
+pub(crate) mod proposer;
+pub(crate) mod recent;
+pub(crate) mod session;
 
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -10,19 +19,19 @@ use strandline_node as node;
 use strandline_node::Refusal;
 use strandline_node::cluster::ChangeError;
 
-use super::format::{
+use self::format::{
     Body, INTERNAL, REQUEST, SKIPPED_SLOTS, WRITE_LEN_MAX, decode_request, skipped_key,
 };
-use super::proof::Proof;
-use super::proposer::{Proposer, Ticket};
-use super::recent::RecentWrites;
+use self::proof::Proof;
+use self::proposer::{Proposer, Ticket};
+use self::recent::RecentWrites;
 use crate::keys::overlay::Layered;
 use crate::write::turns::{Claim, PlaceId, Turns};
 use crate::write::{Action, Write, lock};
 use crate::{Error, Position, Result, StorageError};
 
 /// This node's replica of a store. Dropping it closes the replica.
-pub(crate) struct Replica {
+pub(crate) struct ReplicatedLog {
     proposer: Arc<Proposer>,
     recent: Arc<Mutex<RecentWrites>>,
     turns: Arc<Turns>,
@@ -33,7 +42,7 @@ pub(crate) struct Replica {
     owns_node: bool,
 }
 
-impl Replica {
+impl ReplicatedLog {
     pub(crate) fn start(
         proposer: Proposer,
         recent: Arc<Mutex<RecentWrites>>,
@@ -52,7 +61,7 @@ impl Replica {
         &self.node
     }
 
-    pub(crate) fn group(&self) -> &node::Group {
+    pub(crate) fn group(&self) -> &node::GroupHandle {
         &self.proposer.group
     }
 
@@ -165,7 +174,7 @@ impl Replica {
     }
 }
 
-impl Drop for Replica {
+impl Drop for ReplicatedLog {
     fn drop(&mut self) {
         // A caller that wants to see errors calls `close` explicitly.
         let _ = self.close();

@@ -2,13 +2,13 @@
 //!
 //! Reads, recovery, snapshots and proposals are separate types that keep their own state. Each
 //! receives the [`Core`] as an argument when it needs Raft, the log or the store.
-//! [`Replica`](crate::Replica) owns them all and fixes the order in which they run.
+//! [`RaftReplica`](crate::RaftReplica) owns them all and fixes the order in which they run.
 
 use strandline_engine::Db;
 
 use crate::consensus::{Consensus, Pipeline};
+use crate::driver_interface::applier::Applier;
 use crate::message::{Body, Message};
-use crate::step::applier::Applier;
 use crate::storage::hard_state::HardStateFile;
 use crate::storage::log::Log;
 use crate::{Envelope, Options, Output, RecoveryStatus, ReplicaId, Result, election_rules};
