@@ -78,7 +78,7 @@ impl Flush {
     /// If the disk fails. The flush must then be abandoned.
     pub(crate) fn step(&mut self, budget: usize) -> Result<bool> {
         let memtable = Arc::clone(&self.sealed.memtable);
-        let mut cursor = memtable.cursor();
+        let mut cursor = memtable.cursor(self.sealed.last);
         match &self.reached {
             Some((key, index)) => {
                 cursor.seek(key, *index)?;

@@ -202,8 +202,9 @@ mod tests {
             let part = usize::try_from(index * 5 % 3).unwrap();
             parts[part].insert(Index(index), batch.ops(), &mut scratch);
         }
-        let mut expected = whole.cursor();
-        let mut merged = MergeCursor::new(parts.iter().map(Memtable::cursor).collect());
+        // No version is shadowed at index 0.
+        let mut expected = whole.cursor(Index(0));
+        let mut merged = MergeCursor::new(parts.iter().map(|part| part.cursor(Index(0))).collect());
         expected.first().unwrap();
         merged.first().unwrap();
         // A fixed pattern with turns after runs of every length, which also leaves and re-enters

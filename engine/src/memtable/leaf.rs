@@ -109,6 +109,18 @@ impl Cells {
         (self.list[number].index, self.list[number].kind)
     }
 
+    /// Returns the key of the last cell, if that cell shadows all older versions for a reader at
+    /// `at`.
+    pub(super) fn last_shadowing(&self, at: Index) -> Option<&[u8]> {
+        let last = self.len().checked_sub(1)?;
+        (self.list[last].index <= at).then(|| self.key(last))
+    }
+
+    /// Reverses the numbers of the cells.
+    pub(super) fn reverse(&mut self) {
+        self.list.reverse();
+    }
+
     /// Returns the position of a cell in the sort order.
     pub(super) fn search_key(&self, number: usize) -> SearchKey<'_> {
         SearchKey::new(self.key(number), self.list[number].index)
@@ -186,6 +198,11 @@ impl<'a> SearchKey<'a> {
     pub(super) fn new(key: &'a [u8], index: Index) -> Self {
         Self { key, index }
     }
+
+    /// Returns the position that no version of `key` follows.
+    pub(super) fn oldest(key: &'a [u8]) -> Self {
+        Self::new(key, Index(0))
+    }
 }
 
 /// A sorted array of cells. The directory uses one of unbounded length for its separators.
@@ -250,9 +267,16 @@ impl Leaf {
         }
         let alike = self.prefixes[first..].partition_point(|prefix| *prefix == own);
         let order = &self.order[first..first + alike];
-        first
-            + order
-                .partition_point(|number| is_before(self.cells.compare(to_usize(*number), sought)))
+        let is_counted = |number: &u32| is_before(self.cells.compare(to_usize(*number), sought));
+
+        // Among the versions of a hot key, a search wants the newest or wants to pass them all.
+        match order {
+            [newest, ..] if !is_counted(newest) => first,
+            [_, between @ .., oldest] if !is_counted(oldest) => {
+                first + 1 + between.partition_point(is_counted)
+            }
+            _ => first + alike,
+        }
     }
 
     /// Counts the cells strictly before `sought`.
@@ -293,11 +317,44 @@ impl Leaf {
         self.cells.list.push(cell);
     }
 
-    /// Copies up to `len` cells, beginning at `start`.
-    pub(super) fn copy(&self, start: usize, len: usize, into: &mut Cells) {
-        let end = self.len().min(start.saturating_add(len));
-        for position in start.min(end)..end {
-            into.copy_from(&self.cells, self.number(position));
+    /// Returns whether a reader at `at` sees the cell before `position`, or a newer version, instead
+    /// of the cell at `position`.
+    fn is_shadowed(&self, position: usize, at: Index) -> bool {
+        let Some(before) = position.checked_sub(1) else { return false };
+        if self.prefixes.get(position) != Some(&self.prefixes[before]) {
+            return false;
+        }
+        let newer = self.cells.search_key(self.number(before));
+        newer.index <= at && newer.key == self.cells.key(self.number(position))
+    }
+
+    /// Copies cells from `position` onwards until `run` has `len_max`, and skips the versions that
+    /// they shadow for a reader at `at`.
+    pub(super) fn copy_forward(
+        &self,
+        mut position: usize,
+        at: Index,
+        run: &mut Cells,
+        len_max: usize,
+    ) {
+        while position < self.len() && run.len() < len_max {
+            let number = self.number(position);
+            run.copy_from(&self.cells, number);
+            position += 1;
+            if self.is_shadowed(position, at) {
+                position = self.count_up_to(&SearchKey::oldest(self.cells.key(number)));
+            }
+        }
+    }
+
+    /// Like [`copy_forward`](Leaf::copy_forward) for the cells before `end`, last first.
+    pub(super) fn copy_backward(&self, mut end: usize, at: Index, run: &mut Cells, len_max: usize) {
+        while end > 0 && run.len() < len_max {
+            end -= 1;
+            if self.is_shadowed(end, at) {
+                end = self.count_before(&SearchKey::new(self.cells.key(self.number(end)), at));
+            }
+            run.copy_from(&self.cells, self.number(end));
         }
     }
 
@@ -355,7 +412,7 @@ impl Leaf {
         part.order.extend(
             (0..end - start).map(|number| u32::try_from(number).expect("a leaf is bounded")),
         );
-        self.copy(start, end - start, &mut part.cells);
+        (start..end).for_each(|position| part.cells.copy_from(&self.cells, self.number(position)));
         part
     }
 }

@@ -4,6 +4,9 @@
 //! overwritten, so a reader at an index sees exactly the cells up to that index. A batch becomes
 //! visible only when the engine advances its applied index.
 //!
+//! The versions of a key are adjacent, newest first. The first one that a reader sees *shadows* the
+//! others, and cursors search past those, so a scan costs little more for a hot key.
+//!
 //! ```text
 //! bounds      [ m ........ | t ........ | ... ]      one level of separators, few and hot
 //!            /             |            |
@@ -205,9 +208,9 @@ impl Memtable {
         None
     }
 
-    /// Returns a cursor over all cells.
-    pub(crate) fn cursor(&self) -> MemtableCursor<&Self> {
-        MemtableCursor::new(self)
+    /// Returns a cursor for a reader at `at`.
+    pub(crate) fn cursor(&self, at: Index) -> MemtableCursor<&Self> {
+        MemtableCursor::new(self, at)
     }
 
     /// Estimates the bytes of the keys and values of the puts that `selects` accepts by their full
@@ -240,14 +243,20 @@ const RUN_LEN_MIN: usize = 4;
 /// The maximum number of cells that a cursor copies at once during a long scan.
 const RUN_LEN_MAX: usize = 256;
 
-/// A cursor over a memtable. It may or may not see cells inserted after it was created.
+/// A cursor over a memtable for a reader at one index. It skips most of the cells that are shadowed
+/// at that index, and no others. It may or may not see cells inserted after it was created.
+///
+/// It does return cells that are too new for the reader, because they could continue far beyond the
+/// range that the reader wants.
 ///
 /// It holds no lock between calls. Instead it copies a run of cells and fetches the next run when
 /// that one is exhausted.
 pub(crate) struct MemtableCursor<M> {
     /// A reference to the memtable, or an `Arc` for a cursor that borrows nothing.
     memtable: M,
-    /// A copy of consecutive cells.
+    /// The index of the reader.
+    reader: Index,
+    /// A copy of the cells around the position.
     run: Cells,
     /// A buffer for the next run.
     next_run: Cells,
@@ -271,59 +280,66 @@ enum RunStart<'s> {
 
 impl<M: Deref<Target = Memtable>> MemtableCursor<M> {
     /// Creates an invalid cursor.
-    pub(crate) fn new(memtable: M) -> Self {
+    pub(crate) fn new(memtable: M, reader: Index) -> Self {
         let run = Cells::default();
         let next_run = Cells::default();
-        Self { memtable, run, next_run, at: 0, run_len: RUN_LEN_MIN }
+        Self { memtable, reader, run, next_run, at: 0, run_len: RUN_LEN_MIN }
     }
 
     /// Copies a run of cells and moves to the one nearest to `from`.
     fn take(&mut self, from: RunStart<'_>) {
-        self.run.clear();
+        let Self { reader, run_len, .. } = *self;
+        let run = &mut self.run;
+        run.clear();
+
         let directory = self.memtable.directory();
+        let last = directory.leaves.len() - 1;
+        let mut number = match from {
+            RunStart::AtOrAfter(sought) | RunStart::After(sought) | RunStart::Before(sought) => {
+                directory.leaf_of(sought)
+            }
+            RunStart::Last => last,
+        };
+
+        // Count and copy under one lock. Otherwise a concurrent insert could shift the cells.
+        let leaf = directory.read_leaf(number);
         match from {
-            RunStart::AtOrAfter(sought) | RunStart::After(sought) => {
-                let mut number = directory.leaf_of(sought);
+            RunStart::AtOrAfter(sought) => {
+                leaf.copy_forward(leaf.count_before(sought), reader, run, run_len);
+            }
+            RunStart::After(sought) => {
+                leaf.copy_forward(leaf.count_up_to(sought), reader, run, run_len);
+            }
+            RunStart::Before(sought) => {
+                leaf.copy_backward(leaf.count_before(sought), reader, run, run_len);
+            }
+            RunStart::Last => leaf.copy_backward(leaf.len(), reader, run, run_len),
+        }
+        drop(leaf);
+
+        if matches!(from, RunStart::AtOrAfter(_) | RunStart::After(_)) {
+            while run.len() < run_len && number < last {
+                // The shadowed versions of the last key may fill many leaves.
+                let oldest = run.last_shadowing(reader).map(SearchKey::oldest);
+                let beyond = oldest.map(|oldest| (directory.leaf_of(&oldest), oldest));
+                let beyond = beyond.filter(|(covering, _)| *covering > number);
+
+                number = beyond.as_ref().map_or(number + 1, |(covering, _)| *covering);
                 let leaf = directory.read_leaf(number);
-                let mut start = match from {
-                    RunStart::After(_) => leaf.count_up_to(sought),
-                    _ => leaf.count_before(sought),
-                };
-
-                leaf.copy(start, self.run_len, &mut self.run);
-                drop(leaf);
-                while self.run.len() < self.run_len && number + 1 < directory.leaves.len() {
-                    (number, start) = (number + 1, 0);
-                    let missing = self.run_len - self.run.len();
-                    directory.read_leaf(number).copy(start, missing, &mut self.run);
-                }
-                self.at = 0;
+                let start = beyond.map_or(0, |(_, oldest)| leaf.count_up_to(&oldest));
+                leaf.copy_forward(start, reader, run, run_len);
             }
-            RunStart::Before(_) | RunStart::Last => {
-                let mut number = match from {
-                    RunStart::Before(sought) => directory.leaf_of(sought),
-                    _ => directory.leaves.len() - 1,
-                };
-
-                // Count and copy under one lock. Otherwise a concurrent insert could shift cells
-                // out of the copied range, and a backward scan would miss them.
-                let mut leaf = directory.read_leaf(number);
-                let mut end = match from {
-                    RunStart::Before(sought) => leaf.count_before(sought),
-                    _ => leaf.len(),
-                };
-                loop {
-                    let start = end.saturating_sub(self.run_len);
-                    leaf.copy(start, end - start, &mut self.run);
-                    if self.run.len() > 0 || number == 0 {
-                        break;
-                    }
-                    number -= 1;
-                    leaf = directory.read_leaf(number);
-                    end = leaf.len();
-                }
-                self.at = self.run.len().saturating_sub(1);
+            self.at = 0;
+        } else {
+            while run.len() < run_len && number > 0 {
+                // The version that the reader sees is in the leaf that covers it, or in the next.
+                let seen = run.last_shadowing(reader).map(|key| SearchKey::new(key, reader));
+                number = seen.map_or(number, |seen| directory.leaf_of(&seen) + 1).min(number - 1);
+                let leaf = directory.read_leaf(number);
+                leaf.copy_backward(leaf.len(), reader, run, run_len);
             }
+            run.reverse();
+            self.at = run.len().saturating_sub(1);
         }
 
         self.run_len = (self.run_len * 2).min(RUN_LEN_MAX);
@@ -440,7 +456,7 @@ mod tests {
     #[test]
     fn a_cursor_walks_both_ways_in_the_engines_order() {
         let memtable = filled();
-        let mut cursor = memtable.cursor();
+        let mut cursor = memtable.cursor(Index(0));
         let mut forward = Vec::new();
         cursor.first().unwrap();
         while let Some(cell) = cursor.cell() {
@@ -457,6 +473,41 @@ mod tests {
             cursor.prev().unwrap();
         }
         assert_eq!(backward, [c(2), c(1), b(1), b(2), b(3)]);
+    }
+
+    #[test]
+    fn a_cursor_skips_shadowed_versions_but_never_the_one_that_its_reader_sees() {
+        let mut random = strandline_wal::disk::simulated::Random::new(7);
+        let memtable = Memtable::new();
+        let mut scratch = Scratch::default();
+        let mut writes = Vec::new();
+        for index in 1..=4_000 {
+            // The versions of the first keys fill many leaves. Odd keys have equal prefixes.
+            let key = u8::try_from(random.below(40) >> random.below(6)).unwrap();
+            let key = [vec![0; 20 * usize::from(key % 2)], vec![key]].concat();
+            let mut batch = Batch::new();
+            batch.put(KeyspaceId::DEFAULT, &key, b"").unwrap();
+            memtable.insert(Index(index), batch.ops(), &mut scratch);
+            writes.push((full_key(KeyspaceId::DEFAULT, &key), Index(index)));
+        }
+
+        for at in (0..=4_000).step_by(125) {
+            let expected: std::collections::BTreeMap<_, _> = writes[..at].iter().cloned().collect();
+            for is_forward in [true, false] {
+                let mut cursor = memtable.cursor(Index(at as u64));
+                if is_forward { cursor.first() } else { cursor.last() }.unwrap();
+                let mut cells = Vec::new();
+                while let Some(cell) = cursor.cell() {
+                    cells.push((cell.key.to_vec(), cell.index));
+                    if is_forward { cursor.next() } else { cursor.prev() }.unwrap();
+                }
+
+                cells.retain(|(_, index)| index.0 <= at as u64);
+                assert!(cells.len() <= 2 * expected.len(), "{} cells at {at}", cells.len());
+                cells.sort();
+                assert_eq!(expected, cells.into_iter().collect(), "at {at}");
+            }
+        }
     }
 
     #[test]
@@ -506,7 +557,7 @@ mod tests {
             }
             let expected: Vec<(Vec<u8>, u64)> =
                 model.iter().map(|((key, _), index)| (key.clone(), *index)).collect();
-            let mut cursor = memtable.cursor();
+            let mut cursor = memtable.cursor(Index(0));
             let mut found = Vec::new();
             cursor.first().unwrap();
             while let Some(cell) = cursor.cell() {

@@ -145,11 +145,11 @@ impl State {
         std::iter::once(&self.active).chain(self.sealed.iter().map(|sealed| &sealed.memtable))
     }
 
-    /// Returns a cursor over the cells of all memtables and tables.
-    pub(crate) fn cursor(&self) -> StateCursor {
+    /// Returns a cursor over all memtables and tables for a reader at `at`.
+    pub(crate) fn cursor(&self, at: Index) -> StateCursor {
         let mut cursors: Vec<Box<dyn Cursor + Send>> = Vec::new();
         for memtable in self.memtables() {
-            cursors.push(Box::new(MemtableCursor::new(Arc::clone(memtable))));
+            cursors.push(Box::new(MemtableCursor::new(Arc::clone(memtable), at)));
         }
         for cursor in self.version.cursors(self.mode) {
             cursors.push(cursor);
@@ -245,7 +245,7 @@ impl View {
     /// Like [`Read::range`], but the iterator can outlive the view and move to another thread.
     pub fn scan(&self, keyspace: KeyspaceId, range: &Range) -> Scan {
         let state = Arc::clone(&self.state);
-        Scan(Visible::new(self.state.cursor(), state, self.index(), keyspace, range))
+        Scan(Visible::new(self.state.cursor(self.index), state, self.index(), keyspace, range))
     }
 
     /// Returns the length of the value of `key`, without reading a value file.
@@ -341,7 +341,13 @@ impl Read for View {
         keyspace: KeyspaceId,
         range: Range,
     ) -> Box<dyn Iterator<Item = Result<Pair>> + 'a> {
-        Box::new(Visible::new(self.state.cursor(), self.state(), self.index(), keyspace, &range))
+        Box::new(Visible::new(
+            self.state.cursor(self.index),
+            self.state(),
+            self.index(),
+            keyspace,
+            &range,
+        ))
     }
 
     fn range_bounded<'a>(
@@ -350,8 +356,13 @@ impl Read for View {
         range: Range,
         skip_limit: usize,
     ) -> Box<dyn Iterator<Item = Result<ScanItem>> + 'a> {
-        let mut scan =
-            Visible::new(self.state.cursor(), self.state(), self.index(), keyspace, &range);
+        let mut scan = Visible::new(
+            self.state.cursor(self.index),
+            self.state(),
+            self.index(),
+            keyspace,
+            &range,
+        );
         scan.limit_skips(skip_limit);
         Box::new(std::iter::from_fn(move || scan.next_item()))
     }

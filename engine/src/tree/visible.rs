@@ -63,7 +63,7 @@ pub(crate) struct Visible<S, C> {
 }
 
 impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
-    /// Prepares to scan `range` as of `at`. `cursor` must cover all cells of `state`.
+    /// Prepares to scan `range` as of `at`. `cursor` must be one of `state` for that index.
     pub(crate) fn new(cursor: C, state: S, at: Index, keyspace: KeyspaceId, range: &Range) -> Self {
         Self {
             cursor,

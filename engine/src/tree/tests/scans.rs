@@ -66,8 +66,13 @@ fn scan(view: &View, direction: Direction, limit: usize) -> (Vec<(u32, u32)>, us
     let moves = Counter::new(0);
     let state = view.state();
     let range = Range { direction, ..Range::all() };
-    let pairs =
-        Visible::new(Counting(state.cursor(), &moves), state, view.index(), KEYSPACE, &range);
+    let pairs = Visible::new(
+        Counting(state.cursor(view.index()), &moves),
+        state,
+        view.index(),
+        KEYSPACE,
+        &range,
+    );
     let pairs = pairs.take(limit).map(Result::unwrap);
     (pairs.map(|(key, value)| (decode(&key), decode(&value))).collect(), moves.get())
 }
