@@ -28,7 +28,7 @@ use super::malformed;
 pub const DATABASE_COUNT: usize = 16;
 
 /// The version of the formats in this module's parent.
-pub const FORMAT_VERSION: u8 = 6;
+pub const FORMAT_VERSION: u8 = 7;
 const HEADER_LEN: usize = 32;
 const DATABASE_LEN: usize = 20;
 /// The length of the encoded state in bytes.

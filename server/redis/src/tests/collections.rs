@@ -56,6 +56,25 @@ fn the_cost_of_an_operation_does_not_depend_on_earlier_deletions() {
 }
 
 #[test]
+fn single_changes_to_a_large_sorted_set_write_less_than_a_node_and_leave_no_rows() {
+    let mut random = Random::new(1);
+    let mut fixture = Fixture::new();
+    add(&mut fixture, "zadd", 0..3_000);
+
+    fixture.written = 0;
+    for _ in 0..2_000 {
+        fixture.run(&format!("zadd k {} m{}", random.below(3_000), random.below(6_000)));
+    }
+    assert!(fixture.written / 2_000 < 600, "{} bytes each", fixture.written / 2_000);
+
+    // Detached nodes must lose their deltas too.
+    fixture.run("zremrangebyrank k 1 -2");
+    while fixture.reclaim() {}
+    fixture.run("zpopmin k 2");
+    assert_eq!(fixture.rows(ELEMENTS), 0);
+}
+
+#[test]
 fn a_collection_that_is_emptied_by_pops_leaves_no_rows() {
     for (command, pop) in [("rpush", "rpop k 70"), ("sadd", "spop k 70"), ("zadd", "zpopmax k 70")]
     {

@@ -1,8 +1,9 @@
 //! A counted B+tree, stored in the rows of a collection.
 //!
-//! Each [`Node`] is one row under `t` and the node's id (8 bytes, big-endian). The root has id
-//! 0, and no other id is used twice. An inner node records how many ranks are below each child, so
-//! finding a key's rank, or the key at a rank, reads one node per level.
+//! Each [`Node`] has a page under `t` and the node's id as a varint, and may have a delta under that
+//! key followed by `+`. The root has id 0, and no other id is used twice. An inner node records how
+//! many ranks are below each child, so finding a key's rank, or the key at a rank, reads one node
+//! per level.
 //!
 //! Sorted sets and streams keep sorted keys in a tree. A list keeps a sequence of entries that are
 //! addressed only by rank, and of which each may cover many ranks.
@@ -12,17 +13,17 @@
 mod node;
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use strandline_engine::Direction;
 
 use super::Collection;
-use crate::encoding::number::ordered;
+use crate::encoding::number::push_varint;
 use crate::error::Result;
 use crate::state::apply::Apply;
 use crate::state::budget::Store;
-use node::Shape;
+use node::{Change, Row, Shape};
 pub(super) use node::{Corrupt, Entry, Node};
 
 const ROOT: u64 = 0;
@@ -55,33 +56,49 @@ pub(super) struct Tree {
     pub(super) last_id: u64,
     /// The modified nodes by id. `None` marks a deleted node.
     dirty: BTreeMap<u64, Option<Node>>,
+    /// The ids of the modified nodes that have a stored delta.
+    stored_deltas: BTreeSet<u64>,
 }
 
 impl Tree {
     pub(super) fn new(rows: Collection, len: u64, last_id: u64) -> Self {
-        Self { rows, len, last_id, dirty: BTreeMap::new() }
+        Self { rows, len, last_id, dirty: BTreeMap::new(), stored_deltas: BTreeSet::new() }
     }
 
     /// Opens a tree whose head is not at hand. Nothing may be inserted.
     pub(super) fn without_head(store: &dyn Store, rows: Collection) -> Result<Self> {
-        let root = rows.get(store, &node_key(ROOT))?;
-        let len = root.map_or(Ok(0), |root| Node::open(root)?.count())?;
-        Ok(Self::new(rows, len, ROOT))
+        let mut tree = Self::new(rows, 0, ROOT);
+        if tree.rows.get(store, &page_key(ROOT))?.is_some() {
+            tree.len = tree.read(store, ROOT)?.0.count()?;
+        }
+        Ok(tree)
+    }
+
+    /// Returns a stored node, and whether it has a delta.
+    fn read(&self, store: &dyn Store, id: u64) -> Result<(Node, bool)> {
+        let mut node = Node::open(id, self.rows.require(store, &page_key(id))?)?;
+        let delta = if node.takes_delta() { self.rows.get(store, &delta_key(id))? } else { None };
+        if let Some(delta) = &delta {
+            node.replay(delta)?;
+        }
+        Ok((node, delta.is_some()))
     }
 
     fn node(&self, store: &dyn Store, id: u64) -> Result<Cow<'_, Node>> {
         Ok(match self.dirty.get(&id) {
             Some(node) => Cow::Borrowed(node.as_ref().ok_or(Corrupt)?),
-            None => Cow::Owned(Node::open(self.rows.require(store, &node_key(id))?)?),
+            None => Cow::Owned(self.read(store, id)?.0),
         })
     }
 
     /// Takes a node out of the tree. It counts as deleted unless it is put back.
     pub(super) fn take(&mut self, store: &dyn Store, id: u64) -> Result<Node> {
-        Ok(match self.dirty.insert(id, None) {
-            Some(node) => node.ok_or(Corrupt)?,
-            None => Node::open(self.rows.require(store, &node_key(id))?)?,
-        })
+        if let Some(node) = self.dirty.insert(id, None) {
+            return Ok(node.ok_or(Corrupt)?);
+        }
+        let (node, has_delta) = self.read(store, id)?;
+        self.stored_deltas.extend(has_delta.then_some(id));
+        Ok(node)
     }
 
     /// Stores a node under a new id, and returns its parent's entry for it.
@@ -139,14 +156,15 @@ impl Tree {
         self.len = self.len.checked_add_signed(change).ok_or(Corrupt)?;
         while let Some(mut parent) = path.pop() {
             if step.node.len() == 0 {
-                parent.node.remove(parent.at..parent.at + 1)?;
+                parent.node.change(parent.at, Change::Remove(1))?;
             } else if let Some((bound, upper)) = step.node.split()? {
                 let upper = self.add(&bound, upper)?;
-                parent.node.add_count(parent.at, change - upper.count.cast_signed())?;
-                parent.node.insert(parent.at + 1, upper);
+                let lower_change = change - upper.count.cast_signed();
+                parent.node.change(parent.at, Change::AddCount(lower_change))?;
+                parent.node.change(parent.at + 1, Change::Insert(upper))?;
                 self.dirty.insert(step.id, Some(step.node));
             } else {
-                parent.node.add_count(parent.at, change)?;
+                parent.node.change(parent.at, Change::AddCount(change))?;
                 let is_small = step.node.is_small();
                 self.dirty.insert(step.id, Some(step.node));
                 if merges && is_small && parent.node.len() > 1 {
@@ -162,8 +180,8 @@ impl Tree {
         }
         if let Some((bound, upper)) = root.split()? {
             let lower = std::mem::replace(&mut root, Node::new(Shape::Inner));
-            root.insert(0, self.add(&[], lower)?);
-            root.insert(1, self.add(&bound, upper)?);
+            root.change(0, Change::Insert(self.add(&[], lower)?))?;
+            root.change(1, Change::Insert(self.add(&bound, upper)?))?;
         }
         self.dirty.insert(ROOT, Some(root).filter(|root| root.len() > 0));
         Ok(())
@@ -177,15 +195,17 @@ impl Tree {
         let right_node = self.node(store, right.child)?;
         let Some(merged) = left_node.merged(&right_node, right.key)? else { return Ok(()) };
 
-        self.dirty.extend([(left_id, Some(merged)), (right.child, None)]);
-        parent.add_count(at - 1, right.count.cast_signed())?;
-        Ok(parent.remove(at..at + 1)?)
+        self.take(store, left_id)?;
+        self.take(store, right.child)?;
+        self.dirty.insert(left_id, Some(merged));
+        parent.change(at - 1, Change::AddCount(right.count.cast_signed()))?;
+        Ok(parent.change(at, Change::Remove(1))?)
     }
 
     /// Inserts a key that is not in the tree.
     pub(super) fn insert(&mut self, store: &dyn Store, key: &[u8]) -> Result {
         let (path, mut step) = self.take_key(store, key)?;
-        step.node.insert(step.at, Entry { key, count: 1, child: 0 });
+        step.node.change(step.at, Change::Insert(Entry { key, count: 1, child: 0 }))?;
         self.put_back(store, (path, step), 1, false)
     }
 
@@ -195,7 +215,7 @@ impl Tree {
         if step.at == step.node.len() || step.node.entry(step.at)?.key != key {
             return Err(Corrupt.into());
         }
-        step.node.remove(step.at..step.at + 1)?;
+        step.node.change(step.at, Change::Remove(1))?;
         self.put_back(store, (path, step), -1, true)
     }
 
@@ -211,7 +231,7 @@ impl Tree {
         if rank > 0 || step.node.shape() != Shape::Counted {
             return Err(Corrupt.into());
         }
-        step.node.insert(step.at, Entry { key, count, child: 0 });
+        step.node.change(step.at, Change::Insert(Entry { key, count, child: 0 }))?;
         self.put_back(store, (path, step), count.cast_signed(), false)
     }
 
@@ -257,7 +277,7 @@ impl Tree {
 
             // Only the last step merges. An earlier merge would pull the next node of the range
             // into this one, and so on until the whole range had been read.
-            step.node.remove(step.at..end)?;
+            step.node.change(step.at, Change::Remove(end - step.at))?;
             remaining -= count;
             self.put_back(store, (path, step), -count.cast_signed(), remaining == 0)?;
         }
@@ -322,9 +342,17 @@ impl Tree {
     /// Writes the modified nodes to the collection.
     pub(super) fn flush(&mut self, apply: &mut Apply<'_, '_>) -> Result {
         for (id, node) in std::mem::take(&mut self.dirty) {
-            match node {
-                Some(node) => self.rows.put(apply, &node_key(id), &node.into_row())?,
-                None => self.rows.delete(apply, &node_key(id))?,
+            let had_delta = self.stored_deltas.remove(&id);
+            match node.map(|node| node.into_row(id, self.rows.is_packed())).transpose()? {
+                Some(Row::Delta(delta)) => {
+                    self.rows.put(apply, &delta_key(id), &delta)?;
+                    continue;
+                }
+                Some(Row::Page(page)) => self.rows.put(apply, &page_key(id), &page)?,
+                None => self.rows.delete(apply, &page_key(id))?,
+            }
+            if had_delta {
+                self.rows.delete(apply, &delta_key(id))?;
             }
         }
         Ok(())
@@ -361,8 +389,16 @@ impl Cursor<'_> {
     }
 }
 
-fn node_key(id: u64) -> [u8; 9] {
-    let mut key = [b't'; 9];
-    key[1..].copy_from_slice(&ordered(id));
+fn page_key(id: u64) -> Vec<u8> {
+    let mut key = Vec::with_capacity(8);
+    key.push(b't');
+    push_varint(&mut key, id);
+    key
+}
+
+/// Sorts directly after the page, so that both are usually in one block of a table.
+fn delta_key(id: u64) -> Vec<u8> {
+    let mut key = page_key(id);
+    key.push(b'+');
     key
 }

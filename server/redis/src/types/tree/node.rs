@@ -1,25 +1,29 @@
 //! A node of the counted tree: a slotted page that is searched and changed in its encoded form.
 //!
 //! ```text
-//! +---------+---------+------------+------------+---------+
-//! | entries | offsets | unused (2) | length (2) | tag (1) |
-//! +---------+---------+------------+------------+---------+
+//! +---------+---------+------------+---------+
+//! | entries | offsets | length (2) | tag (1) |
+//! +---------+---------+------------+---------+
 //! ```
 //!
 //! The offsets are in the order of the tree, and the entries in the order in which they were added.
-//! An insertion appends an entry and a removal leaves a hole, so most bytes of the row stay as they
-//! are. `unused` is the size of the holes, and `length` is the number of offsets.
+//! `length` is the number of offsets. An entry is a sized key, followed by the varints that the
+//! [`Shape`] calls for. A removal leaves a hole in memory, which is closed before the page is stored.
 //!
-//! An entry is a sized key, followed by the varints that the [`Shape`] calls for.
+//! Storing a kilobyte for each small [`Change`] would be wasteful. A node that receives them one at
+//! a time therefore has a second row, its *delta*, which lists the changes since the page was
+//! stored. Readers replay it. Bw-trees use deltas for the same reason (Levandoski et al., 2013).
 
 use std::ops::Range;
 
 use strandline_engine::Value;
 
-use crate::encoding::number::{push_sized, push_varint, take_sized, take_varint};
+use crate::encoding::number::{
+    push_signed, push_sized, push_varint, take_signed, take_sized, take_varint,
+};
 use crate::error::{Failure, malformed};
 
-/// A node is split above this size in bytes. Every change rewrites one node per level, so nodes are
+/// A node is split above this size in bytes. Every change copies one node per level, so nodes are
 /// much smaller than in a page-based tree. They also stay below the 1 KiB from which the engine
 /// moves a value to a value file.
 const NODE_LEN_MAX: usize = 1000;
@@ -27,9 +31,18 @@ const NODE_LEN_MAX: usize = 1000;
 const NODE_LEN_MIN: usize = NODE_LEN_MAX / 4;
 /// A node is rebuilt when its holes exceed this many bytes.
 const UNUSED_LEN_MAX: usize = NODE_LEN_MAX / 2;
-const TRAILER_LEN: usize = 5;
+/// A page gets no delta if one command has changed it more often than this. Bulk changes gain
+/// nothing from one, and it would cost each reader a lookup.
+const SMALL_CHANGES_MAX: usize = 4;
+const TRAILER_LEN: usize = 3;
 /// Set in the tag if each offset has four bytes instead of two.
 const WIDE: u8 = 4;
+/// Set in the tag if the page may have a delta.
+const TAKES_DELTA: u8 = 8;
+
+const INSERT: u64 = 0;
+const REMOVE: u64 = 1;
+const ADD_COUNT: u64 = 2;
 
 /// A node is malformed, or contradicts its parent.
 #[derive(Debug)]
@@ -64,6 +77,84 @@ pub(in crate::types) struct Entry<'a> {
     pub(in crate::types) child: u64,
 }
 
+impl<'a> Entry<'a> {
+    fn push(self, shape: Shape, out: &mut Vec<u8>) {
+        push_sized(out, self.key);
+        if shape != Shape::Keys {
+            push_varint(out, self.count);
+        }
+        if shape == Shape::Inner {
+            push_varint(out, self.child);
+        }
+    }
+
+    /// Decodes the fields that follow `key`.
+    fn take(shape: Shape, key: &'a [u8], bytes: &mut &[u8]) -> Option<Self> {
+        let count = if shape == Shape::Keys { 1 } else { take_varint(bytes)? };
+        let child = if shape == Shape::Inner { take_varint(bytes)? } else { 0 };
+        Some(Self { key, count, child })
+    }
+}
+
+/// A change at a position in a node.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Change<'a> {
+    Insert(Entry<'a>),
+    /// Removes this many entries.
+    Remove(usize),
+    /// Adds to the count of a child.
+    AddCount(i64),
+}
+
+impl<'a> Change<'a> {
+    fn push(self, at: usize, shape: Shape, out: &mut Vec<u8>) {
+        let mut begin = |kind: u64| push_varint(out, (at as u64) << 2 | kind);
+        match self {
+            Self::Insert(entry) => {
+                begin(INSERT);
+                entry.push(shape, out);
+            }
+            Self::Remove(len) => {
+                begin(REMOVE);
+                push_varint(out, len as u64);
+            }
+            Self::AddCount(change) => {
+                begin(ADD_COUNT);
+                push_signed(out, change);
+            }
+        }
+    }
+
+    /// Removes a position and its change from the start of a delta.
+    fn take(shape: Shape, bytes: &mut &'a [u8]) -> Option<(usize, Self)> {
+        let first = take_varint(bytes)?;
+        let change = match first & 3 {
+            INSERT => Self::Insert(Entry::take(shape, take_sized(bytes)?, bytes)?),
+            REMOVE => Self::Remove(take_varint(bytes)?.try_into().ok()?),
+            ADD_COUNT if shape == Shape::Inner => Self::AddCount(take_signed(bytes)?),
+            _ => return None,
+        };
+        Some(((first >> 2).try_into().ok()?, change))
+    }
+}
+
+/// All changes to a node since its page was stored.
+#[derive(Clone, Debug)]
+struct Delta {
+    /// The id under which the page is stored. A node that moves to another id needs a new page.
+    id: u64,
+    changes: Vec<u8>,
+    count: usize,
+}
+
+/// The row that a modified node writes.
+pub(super) enum Row {
+    /// Replaces the page. An old delta must be deleted.
+    Page(Vec<u8>),
+    /// Replaces the delta.
+    Delta(Vec<u8>),
+}
+
 #[derive(Clone, Debug)]
 enum Bytes {
     Stored(Value),
@@ -80,7 +171,12 @@ pub(in crate::types) struct Node {
     table_at: usize,
     /// The size of each offset in bytes.
     width: usize,
+    /// The size of the holes in bytes.
     unused: usize,
+    /// `None` if the next write must be a page.
+    delta: Option<Delta>,
+    /// The number of changes since the node, or the one that it was split from, was read.
+    changes: usize,
 }
 
 impl AsRef<[u8]> for Node {
@@ -94,38 +190,72 @@ impl AsRef<[u8]> for Node {
 
 impl Node {
     pub(super) fn new(shape: Shape) -> Self {
-        Self { bytes: Bytes::Changed(Vec::new()), shape, len: 0, table_at: 0, width: 2, unused: 0 }
+        let bytes = Bytes::Changed(Vec::new());
+        Self { bytes, shape, len: 0, table_at: 0, width: 2, unused: 0, delta: None, changes: 0 }
     }
 
-    /// Reads the trailer of a row. Each entry is checked when it is used.
-    pub(super) fn open(row: Value) -> Result<Self> {
-        let (body, &[a, b, c, d, tag]) = row.split_last_chunk::<TRAILER_LEN>().ok_or(Corrupt)?;
-        let [unused, len] = [[a, b], [c, d]].map(|bytes| usize::from(u16::from_le_bytes(bytes)));
+    /// Reads the trailer of the page with this id. Each entry is checked when it is used. If the
+    /// node [takes a delta](Self::takes_delta), the caller must [replay](Self::replay) it.
+    pub(super) fn open(id: u64, page: Value) -> Result<Self> {
+        let (body, &[low, high, tag]) = page.split_last_chunk::<TRAILER_LEN>().ok_or(Corrupt)?;
+        let len = usize::from(u16::from_le_bytes([low, high]));
         let shapes = [Shape::Keys, Shape::Inner, Shape::Counted];
-        let shape = *shapes.get(usize::from(tag & !WIDE)).ok_or(Corrupt)?;
+        let shape = *shapes.get(usize::from(tag & !(WIDE | TAKES_DELTA))).ok_or(Corrupt)?;
         let width = if tag & WIDE == 0 { 2 } else { 4 };
+        let delta = (tag & TAKES_DELTA != 0).then(|| Delta { id, changes: Vec::new(), count: 0 });
 
-        let table_at = body.len().checked_sub(len * width).filter(|at| len > 0 && *at > unused);
+        let table_at = body.len().checked_sub(len * width).filter(|at| len > 0 && *at > 0);
         let table_at = table_at.ok_or(Corrupt)?;
-        Ok(Self { bytes: Bytes::Stored(row), shape, len, table_at, width, unused })
+        Ok(Self { bytes: Bytes::Stored(page), len, table_at, width, delta, ..Self::new(shape) })
     }
 
-    pub(super) fn into_row(mut self) -> Vec<u8> {
-        let tag = self.shape as u8 | if self.width == 2 { 0 } else { WIDE };
-        let numbers = [self.unused, self.len].map(|number| {
-            u16::try_from(number).expect("a large node is split or rebuilt").to_le_bytes()
-        });
+    pub(super) fn takes_delta(&self) -> bool {
+        self.delta.is_some()
+    }
 
-        let mut row = std::mem::take(self.bytes_mut());
-        row.extend_from_slice(numbers.as_flattened());
-        row.push(tag);
-        row
+    /// Applies the stored delta to the page that was just opened.
+    pub(super) fn replay(&mut self, changes: &[u8]) -> Result {
+        let mut delta =
+            self.delta.take().filter(|_| changes.len() <= NODE_LEN_MAX).ok_or(Corrupt)?;
+        let mut rest = changes;
+        while !rest.is_empty() {
+            let (at, change) = Change::take(self.shape, &mut rest).ok_or(Corrupt)?;
+            self.apply(at, change)?;
+            delta.count += 1;
+        }
+
+        delta.changes.reserve(changes.len() + 64);
+        delta.changes.extend_from_slice(changes);
+        self.delta = Some(delta);
+        if self.len == 0 { Err(Corrupt) } else { Ok(()) }
+    }
+
+    /// Encodes the node for the id under which it is stored now. A packed collection rewrites all
+    /// of its rows anyway, so its pages take no delta.
+    pub(super) fn into_row(mut self, id: u64, is_packed: bool) -> Result<Row> {
+        if let Some(delta) = self.delta.take().filter(|delta| delta.id == id) {
+            return Ok(Row::Delta(delta.changes));
+        }
+        if self.unused > 0 {
+            self = self.part(0..self.len)?;
+        }
+
+        let takes_delta = !is_packed && !self.is_small() && self.changes <= SMALL_CHANGES_MAX;
+        let mut tag = self.shape as u8;
+        tag |= if self.width == 2 { 0 } else { WIDE };
+        tag |= if takes_delta { TAKES_DELTA } else { 0 };
+        let len = u16::try_from(self.len).expect("a large node is split");
+
+        let mut page = std::mem::take(self.bytes_mut());
+        page.extend_from_slice(&len.to_le_bytes());
+        page.push(tag);
+        Ok(Row::Page(page))
     }
 
     fn bytes_mut(&mut self) -> &mut Vec<u8> {
         if let Bytes::Stored(row) = &self.bytes {
-            // The spare room usually takes the next entry and the trailer.
-            let mut bytes = Vec::with_capacity(row.len() + 128);
+            // The spare room usually takes the delta, the next entry and the trailer.
+            let mut bytes = Vec::with_capacity(row.len() + 256);
             bytes.extend_from_slice(&row[..row.len() - TRAILER_LEN]);
             self.bytes = Bytes::Changed(bytes);
         }
@@ -169,13 +299,8 @@ impl Node {
         let key = take_sized(&mut rest).ok_or(Corrupt)?;
         let key_end = self.table_at - rest.len();
 
-        let mut number = || take_varint(&mut rest).ok_or(Corrupt);
-        let (count, child) = match self.shape {
-            Shape::Keys => (1, 0),
-            Shape::Counted => (number()?, 0),
-            Shape::Inner => (number()?, number()?),
-        };
-        Ok((Entry { key, count, child }, key_end, self.table_at - rest.len()))
+        let entry = Entry::take(self.shape, key, &mut rest).ok_or(Corrupt)?;
+        Ok((entry, key_end, self.table_at - rest.len()))
     }
 
     pub(in crate::types) fn entry(&self, at: usize) -> Result<Entry<'_>> {
@@ -236,7 +361,39 @@ impl Node {
         if rank == 0 { Ok((self.len, 0)) } else { Err(Corrupt) }
     }
 
-    pub(super) fn insert(&mut self, at: usize, entry: Entry<'_>) {
+    /// Changes the node at a position, and adds that to its delta.
+    pub(super) fn change(&mut self, at: usize, change: Change<'_>) -> Result {
+        self.apply(at, change)?;
+        self.changes += 1;
+
+        let size = self.size();
+        let Some(delta) = &mut self.delta else { return Ok(()) };
+        change.push(at, self.shape, &mut delta.changes);
+        delta.count += 1;
+
+        // Each change rewrites the whole delta. The bytes per change are fewest if a new page is
+        // stored as soon as the versions of the delta have together cost as much as one.
+        let len = delta.changes.len();
+        if delta.count * len / 2 > size || len > size.min(NODE_LEN_MAX) / 2 {
+            self.delta = None;
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, at: usize, change: Change<'_>) -> Result {
+        let following = self.len.checked_sub(at).ok_or(Corrupt)?;
+        match change {
+            Change::Insert(entry) => {
+                self.insert(at, entry);
+                Ok(())
+            }
+            Change::Remove(len) if len <= following => self.remove(at..at + len),
+            Change::AddCount(change) if following > 0 => self.add_count(at, change),
+            Change::Remove(_) | Change::AddCount(_) => Err(Corrupt),
+        }
+    }
+
+    fn insert(&mut self, at: usize, entry: Entry<'_>) {
         if self.width == 2 && self.table_at > usize::from(u16::MAX) {
             let table_at = self.table_at;
             let narrow = self.bytes_mut().split_off(table_at);
@@ -247,13 +404,7 @@ impl Node {
         let Self { shape, table_at, width, .. } = *self;
         let bytes = self.bytes_mut();
         let end = bytes.len();
-        push_sized(bytes, entry.key);
-        if shape != Shape::Keys {
-            push_varint(bytes, entry.count);
-        }
-        if shape == Shape::Inner {
-            push_varint(bytes, entry.child);
-        }
+        entry.push(shape, bytes);
 
         // Both parts were appended, so rotate them into their places.
         let entry_len = bytes.len() - end;
@@ -264,7 +415,7 @@ impl Node {
         self.len += 1;
     }
 
-    pub(super) fn remove(&mut self, positions: Range<usize>) -> Result {
+    fn remove(&mut self, positions: Range<usize>) -> Result {
         for at in positions.clone() {
             let bytes = self.as_ref();
             self.unused += self.parse(bytes, at)?.2 - self.offset(bytes, at);
@@ -275,13 +426,12 @@ impl Node {
         self.len -= positions.len();
 
         if self.unused > UNUSED_LEN_MAX {
-            *self = self.part(0..self.len)?;
+            *self = Self { delta: self.delta.take(), ..self.part(0..self.len)? };
         }
         Ok(())
     }
 
-    /// Adds `change` to the count of a child.
-    pub(super) fn add_count(&mut self, at: usize, change: i64) -> Result {
+    fn add_count(&mut self, at: usize, change: i64) -> Result {
         let varint_len = |number: u64| (number | 1).ilog2() as usize / 7 + 1;
         let (entry, count_at, _) = self.parse(self.as_ref(), at)?;
         let count = entry.count.checked_add_signed(change).ok_or(Corrupt)?;
@@ -300,9 +450,9 @@ impl Node {
         Ok(())
     }
 
-    /// Returns a node without holes that has a range of the entries.
+    /// Returns a node without holes or a delta that has a range of the entries.
     fn part(&self, positions: Range<usize>) -> Result<Node> {
-        let mut part = Node::new(self.shape);
+        let mut part = Node { changes: self.changes, ..Node::new(self.shape) };
         part.bytes_mut().reserve(NODE_LEN_MAX);
         part.extend(self, positions)?;
         Ok(part)
@@ -324,9 +474,6 @@ impl Node {
     /// If the node is too large, removes its upper half and returns that with its lower bound.
     pub(super) fn split(&mut self) -> Result<Option<(Vec<u8>, Node)>> {
         if self.fits(self.size(), self.len) {
-            if self.unused > 0 && self.size() + self.unused > NODE_LEN_MAX {
-                *self = self.part(0..self.len)?;
-            }
             return Ok(None);
         }
 
@@ -359,5 +506,27 @@ impl Node {
             .insert(self.len, if right.is_leaf() { first } else { Entry { key: bound, ..first } });
         merged.extend(right, 1..right.len)?;
         Ok(Some(merged))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deltas_have_the_documented_layout_and_invalid_ones_are_rejected() {
+        // An inner node whose children 1 and 2 have 5 and 6 ranks.
+        let page = b"\0\x05\x01\x01m\x06\x02\0\0\x03\0\x02\0\x09";
+        let replayed = |delta: &[u8]| {
+            let mut node = Node::open(7, page.to_vec().into())?;
+            node.replay(delta)?;
+            Ok::<_, Corrupt>((node.len(), node.count()?))
+        };
+
+        // Adds -2 at position 1, inserts a child with 9 ranks at 2, and removes the one at 0.
+        assert_eq!(replayed(b"\x06\x03\x08\x01x\x09\x03\x01\x01").unwrap(), (2, 13));
+        for delta in [&b"\x06"[..], b"\x03\0", b"\x0a\x02", b"\x05\x02", b"\x01\x02", b"\x02\x0b"] {
+            assert!(replayed(delta).is_err(), "{delta:?}");
+        }
     }
 }
