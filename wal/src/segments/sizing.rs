@@ -21,8 +21,8 @@ use crate::format::segment::segment_capacity;
 /// The ratio between consecutive sizes.
 const GROWTH: u64 = 4;
 /// The write rate alone leads to no larger size. A busy log holds about six segments besides its
-/// records, and starting one every 24 MiB costs little.
-const BUSY_SIZE_MAX: u64 = 24 << 20;
+/// records, and starting one every 16 MiB costs little. Each step fills them all with zeros again.
+const BUSY_SIZE_MAX: u64 = 16 << 20;
 /// The period over which written bytes are counted.
 const WINDOW: Duration = Duration::from_secs(5);
 /// The log counts as idle while it writes at most this fraction of a segment per window. The
@@ -210,7 +210,7 @@ mod tests {
     fn a_steady_rate_settles_on_one_size() {
         assert_eq!(sizes(BOUNDS.0, 10 << 10), [0; 0]);
         assert_eq!(sizes(BOUNDS.0, 1 << 20), [1024, 4096]);
-        assert_eq!(sizes(BOUNDS.0, 32 << 20), [1024, 4096, 16384, 24576]);
+        assert_eq!(sizes(BOUNDS.0, 32 << 20), [1024, 4096, 16384]);
         assert_eq!(sizes(BOUNDS.1, 2 << 20), [0; 0]);
         assert_eq!(sizes(BOUNDS.1, 500 << 10), [256, 1024, 4096]);
         assert_eq!(sizes(BOUNDS.1, 0), [256]);
