@@ -126,6 +126,7 @@ impl Cells {
         SearchKey::new(self.key(number), self.list[number].index)
     }
 
+    #[inline]
     fn compare(&self, number: usize, sought: &SearchKey<'_>) -> Order {
         compare((self.key(number), self.list[number].index), (sought.key, sought.index))
     }
@@ -179,6 +180,7 @@ fn to_usize(number: u32) -> usize {
 /// are padded with zeros, so equal prefixes do not imply equal keys.
 type Prefix = u128;
 
+#[inline]
 fn prefix_of(key: &[u8], shared_len: usize) -> Prefix {
     let key = key.get(shared_len..).unwrap_or_default();
     let mut bytes = [0; size_of::<Prefix>()];

@@ -30,7 +30,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use crossbeam_utils::sync::{ShardedLock, ShardedLockReadGuard};
 
 use crate::types::cursor::Cursor;
-use crate::types::key::{Cell, CellKind, Found, compare};
+use crate::types::key::{Cell, CellKind, Found, compare, write_full_key};
 use crate::{BATCH_LEN_MAX, Index, Op, OpKind, Result, Value};
 use leaf::{Cells, Leaf, NewCell, SearchKey};
 use sample::WriteSamples;
@@ -113,10 +113,7 @@ impl Memtable {
         let mut size = 0;
         let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         for op in ops {
-            let prefix = [24, 16, 8, 0].map(|shift| (op.keyspace.0 >> shift).to_le_bytes()[0]);
-            scratch.key.clear();
-            scratch.key.extend_from_slice(&prefix);
-            scratch.key.extend_from_slice(op.key);
+            write_full_key(&mut scratch.key, op.keyspace, op.key);
             let (kind, value) = match op.kind {
                 OpKind::Put(value) => (CellKind::Put, value),
                 OpKind::Delete => (CellKind::Delete, &[][..]),

@@ -15,9 +15,16 @@ pub(crate) const KEYSPACE_LEN: usize = 4;
 /// each keyspace is one contiguous range.
 pub(crate) fn full_key(keyspace: KeyspaceId, key: &[u8]) -> Vec<u8> {
     let mut full = Vec::with_capacity(KEYSPACE_LEN + key.len());
-    full.extend([24, 16, 8, 0].map(|shift| (keyspace.0 >> shift).to_le_bytes()[0]));
-    full.extend_from_slice(key);
+    write_full_key(&mut full, keyspace, key);
     full
+}
+
+/// Replaces the contents of `into` with a [`full_key`].
+#[expect(clippy::big_endian_bytes, reason = "keys must sort by keyspace")]
+pub(crate) fn write_full_key(into: &mut Vec<u8>, keyspace: KeyspaceId, key: &[u8]) {
+    into.clear();
+    into.extend_from_slice(&keyspace.0.to_be_bytes());
+    into.extend_from_slice(key);
 }
 
 /// The type of a cell. The numbers are part of the table format.
@@ -45,6 +52,7 @@ pub(crate) struct Cell<'a> {
 }
 
 /// Compares two positions: by full key ascending, then by index *descending*.
+#[inline]
 pub(crate) fn compare(a: (&[u8], Index), b: (&[u8], Index)) -> std::cmp::Ordering {
     a.0.cmp(b.0).then(b.1.cmp(&a.1))
 }

@@ -37,6 +37,7 @@ impl From<Vec<u8>> for Value {
 
 impl Deref for Value {
     type Target = [u8];
+    #[inline]
     fn deref(&self) -> &[u8] {
         &(*self.owner).as_ref()[self.range.clone()]
     }

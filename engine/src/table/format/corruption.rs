@@ -59,20 +59,24 @@ impl Bytes<'_> {
     /// # Panics
     ///
     /// If the slice is too short.
+    #[inline]
     pub(in crate::table) fn u16(self, at: usize) -> u16 {
         u16::from_le_bytes(self.array(at))
     }
 
     /// Reads the four-byte number at `at`.
+    #[inline]
     pub(in crate::table) fn u32(self, at: usize) -> u32 {
         u32::from_le_bytes(self.array(at))
     }
 
     /// Reads the eight-byte number at `at`.
+    #[inline]
     pub(in crate::table) fn u64(self, at: usize) -> u64 {
         u64::from_le_bytes(self.array(at))
     }
 
+    #[inline]
     fn array<const N: usize>(self, at: usize) -> [u8; N] {
         *self.0[at..].first_chunk().expect("the caller has checked the length")
     }

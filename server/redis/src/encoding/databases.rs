@@ -98,7 +98,7 @@ impl Databases {
 
     /// Returns the epoch of each database.
     pub(crate) fn epochs(&self) -> [u32; DATABASE_COUNT] {
-        self.list.map(|database| database.epoch)
+        std::array::from_fn(|number| self.list[number].epoch)
     }
 
     /// Returns the number of the database that has this epoch, or `None` if it was abandoned.

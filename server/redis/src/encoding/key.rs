@@ -89,7 +89,10 @@ pub fn expiry_key(expire_ms: u64, data_key: &[u8]) -> Vec<u8> {
 
 /// Returns the key of a row of the collection `id`.
 pub fn element_key(id: u64, row_key: &[u8]) -> Vec<u8> {
-    [&ordered(id), row_key].concat()
+    let mut key = Vec::with_capacity(ID_LEN + row_key.len());
+    key.extend_from_slice(&ordered(id));
+    key.extend_from_slice(row_key);
+    key
 }
 
 /// Returns the key of a position in the garbage queue, which is stored under the reserved id 0.

@@ -14,6 +14,7 @@ pub fn split_ordered(bytes: &[u8]) -> Option<(u64, &[u8])> {
 }
 
 /// Appends a number in LEB128: seven bits per byte, least significant first.
+#[inline]
 pub fn push_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
@@ -23,6 +24,7 @@ pub fn push_varint(out: &mut Vec<u8>, mut number: u64) {
 }
 
 /// Removes a LEB128 number from the start of `bytes`. Returns `None` if it is malformed.
+#[inline]
 pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {
@@ -46,6 +48,7 @@ pub fn take_signed(bytes: &mut &[u8]) -> Option<i64> {
 }
 
 /// Appends a byte string, preceded by its length in LEB128.
+#[inline]
 pub fn push_sized(out: &mut Vec<u8>, bytes: &[u8]) {
     push_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
@@ -53,6 +56,7 @@ pub fn push_sized(out: &mut Vec<u8>, bytes: &[u8]) {
 
 /// Removes a string that [`push_sized`] wrote from the start of `bytes`. Returns `None` if it is
 /// truncated.
+#[inline]
 pub fn take_sized<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = usize::try_from(take_varint(bytes)?).ok()?;
     bytes.split_off(..len)

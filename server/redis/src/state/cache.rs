@@ -139,11 +139,13 @@ impl Entry {
         Some(Self(bytes))
     }
 
+    #[inline]
     fn value_start(&self) -> usize {
         let key_len = u32::from_le_bytes([self.0[0], self.0[1], self.0[2], self.0[3]]);
         KEY_START + usize::try_from(key_len).expect("u32 fits")
     }
 
+    #[inline]
     fn key(&self) -> &[u8] {
         &self.0[KEY_START..self.value_start()]
     }
@@ -159,6 +161,7 @@ impl Entry {
 }
 
 impl Borrow<[u8]> for Entry {
+    #[inline]
     fn borrow(&self) -> &[u8] {
         self.key()
     }

@@ -155,7 +155,7 @@ impl Overlay {
 
     /// Puts a row, or deletes it if `value` is `None`.
     pub(crate) fn write(&mut self, keyspace: KeyspaceId, key: &[u8], value: Option<Value>) {
-        if value.is_some() {
+        if value.is_some() && !self.dead_runs.get_mut().is_empty() {
             self.split_dead_runs(keyspace, key);
         }
         let row = Row { value, stamp: self.stamp };
@@ -206,9 +206,8 @@ impl Overlay {
     /// Keeps the writes since `savepoint`. An enclosing savepoint can still undo them.
     pub(crate) fn release(&mut self, savepoint: Savepoint) {
         self.savepoint_stamp = savepoint.outer;
-        let is_needed = |undo: &Undo| {
-            savepoint.outer.is_some_and(|since| is_older(undo.previous.as_ref(), since))
-        };
+        let Some(since) = savepoint.outer else { return self.undo.truncate(savepoint.undo_len) };
+        let is_needed = |undo: &Undo| is_older(undo.previous.as_ref(), since);
         self.undo.extract_if(savepoint.undo_len.., |undo| !is_needed(undo)).for_each(drop);
     }
 

@@ -89,6 +89,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Decodes the fields that follow `key`.
+    #[inline]
     fn take(shape: Shape, key: &'a [u8], bytes: &mut &[u8]) -> Option<Self> {
         let count = if shape == Shape::Keys { 1 } else { take_varint(bytes)? };
         let child = if shape == Shape::Inner { take_varint(bytes)? } else { 0 };
@@ -287,12 +288,14 @@ impl Node {
         self.size() < NODE_LEN_MIN || self.len == 1
     }
 
+    #[inline]
     fn offset(&self, bytes: &[u8], at: usize) -> usize {
         let offset = &bytes[self.table_at + at * self.width..][..self.width];
         offset.iter().rfold(0, |offset, byte| offset << 8 | usize::from(*byte))
     }
 
     /// Returns an entry, and the positions of its key's end and of its own end.
+    #[inline]
     fn parse<'a>(&self, bytes: &'a [u8], at: usize) -> Result<(Entry<'a>, usize, usize)> {
         assert!(at < self.len, "the entry is in the node");
         let mut rest = bytes.get(self.offset(bytes, at)..self.table_at).ok_or(Corrupt)?;
