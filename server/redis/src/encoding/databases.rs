@@ -28,7 +28,7 @@ use super::malformed;
 pub const DATABASE_COUNT: usize = 16;
 
 /// The version of the formats in this module's parent.
-pub const FORMAT_VERSION: u8 = 6;
+pub const FORMAT_VERSION: u8 = 7;
 const HEADER_LEN: usize = 32;
 const DATABASE_LEN: usize = 20;
 /// The length of the encoded state in bytes.
@@ -98,7 +98,7 @@ impl Databases {
 
     /// Returns the epoch of each database.
     pub(crate) fn epochs(&self) -> [u32; DATABASE_COUNT] {
-        self.list.map(|database| database.epoch)
+        std::array::from_fn(|number| self.list[number].epoch)
     }
 
     /// Returns the number of the database that has this epoch, or `None` if it was abandoned.
