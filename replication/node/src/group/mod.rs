@@ -114,6 +114,7 @@ impl GroupHandle {
         options.wal.events = true;
         // The suspect tail is logged before it is fenced off.
         options.wal.keep_suspect_tail = true;
+
         let keyspaces = machine.keyspaces().to_vec();
         let request_timeout = GroupOptions::default().request_timeout;
         let shared = Arc::new(Shared::default());
@@ -124,6 +125,7 @@ impl GroupHandle {
         // After a panic during replay, the state lacks acknowledged writes and must not be served.
         db.check_running()?;
         db.log().fence()?;
+
         let applied_at_open = db.applied();
         let kind = Kind::Local(Local::start(&db, shared.clone(), &keyspaces)?);
         Ok(GroupHandle {

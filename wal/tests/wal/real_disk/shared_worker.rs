@@ -50,7 +50,7 @@ fn open_many_logs(disk: &RealDisk, dir: &Path) {
         for (log, wal) in (0..count).zip(&logs) {
             scope.spawn(move || {
                 for record in 0..3 {
-                    write(&wal, format!("{record} of {log}").as_bytes());
+                    write(wal, format!("{record} of {log}").as_bytes());
                 }
             });
         }
