@@ -62,7 +62,7 @@ impl Connection {
         };
 
         let slot = command.key_positions(args).next().map_or(0, |at| slot_of(args.at(at)));
-        let start = self.request_start(OPCODE_COMMAND, command.is_brief(), slot, seed);
+        let start = self.request_start(OPCODE_COMMAND, command.is_brief(args), slot, seed);
         let user = if command.runs_script() { self.state.login.description() } else { &[] };
         let arguments = [user].into_iter().chain(args.from(0));
         self.batch.push(start, arguments, role, (self.output.len(), is_muted));

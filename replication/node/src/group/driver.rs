@@ -28,7 +28,6 @@ use strandline_replication::{
 };
 use tokio::sync::oneshot;
 
-use super::executor::run_round;
 use super::health::Health;
 use super::notices::Notices;
 use super::worker::{LINGER, Worker};
@@ -229,33 +228,26 @@ impl Driver {
     /// Runs a round for one input on a thread that must not block. It never ticks, because a tick
     /// may use the disk.
     pub(super) fn brief_round(&mut self, input: Input) {
-        let has_proposals =
-            matches!(input, Input::Propose(_) | Input::Received(_, PeerMessage::Forward { .. }));
         // Installing entries calls back into the program, and a client's thread may hold its locks.
         let may_apply = matches!(input, Input::Received(..) | Input::Flush);
 
         self.handle(Request::Step(input));
-        if has_proposals {
-            self.execute_briefly();
-        }
         self.step(Input::Flush);
         self.end_round(may_apply);
     }
 
-    /// Runs the brief requests at the front of the executor's queue.
-    fn execute_briefly(&mut self) {
-        let Some(execution) = self.replica.execution().cloned() else { return };
-        let db = self.replica.replica().db().clone();
-
-        run_round(&execution, &db, true, |round| {
-            // The executor's thread may have queued an earlier round meanwhile.
-            let is_next = self.requests.is_empty();
-            if is_next && round.entry_len().is_none_or(|len| len <= BRIEF_LEN_MAX) {
-                self.step(Input::Round(round));
-            } else {
-                self.mailbox.step(Input::Round(round));
-            }
-        });
+    /// Like [`brief_round`](Self::brief_round), for proposals. Returns true if they have only been
+    /// queued for the executor, which the caller must then run. That happens outside the turn,
+    /// because even a brief command can meet a large value, and must not delay a heartbeat.
+    pub(super) fn brief_proposal(&mut self, proposals: Input) -> bool {
+        let executes = self.replica.is_leader() && self.replica.execution().is_some();
+        if executes {
+            self.step(proposals);
+            self.flush_peers();
+        } else {
+            self.brief_round(proposals);
+        }
+        executes
     }
 
     /// Handles `next` and the requests that are queued behind it, and ticks if that is due.

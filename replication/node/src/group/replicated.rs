@@ -13,13 +13,14 @@ use futures_timer::Delay;
 use strandline_engine::Db;
 use strandline_replication::ApplyTask;
 use strandline_replication::group::{
-    AdminCommand, Copies, Failure, GroupMember, Input, LogId, ModeStatus, Proposal, Refusal, Waiter,
+    AdminCommand, Copies, Execution, Failure, GroupMember, Input, LogId, ModeStatus, Proposal,
+    Refusal, Round, Waiter,
 };
 use tokio::sync::{Notify, oneshot};
 
 use super::ClusterStatus;
 use super::driver::{Driver, Helpers, Site};
-use super::executor::ExecutorThread;
+use super::executor::{ExecutorThread, run_round};
 use super::runner::Runner;
 use super::worker::{LINGER, Worker};
 use crate::group::network::Network;
@@ -48,6 +49,7 @@ thread_local! {
 pub(super) struct Replicated {
     db: Db,
     mailbox: Arc<Mailbox>,
+    execution: Option<Arc<Execution>>,
     peers: Peers,
     control: Arc<Control>,
     /// Proposals that were submitted since the last flush.
@@ -106,7 +108,9 @@ impl Replicated {
         // The replica has at most one apply task in flight.
         let (tasks, queue) = channel::bounded(1);
         let helpers = Arc::new(start_helpers(&db, &mailbox, queue)?);
-        let executor = start_executor(&replica, &mailbox)?;
+        let execution = replica.execution().cloned();
+        let start = |execution| start_executor(execution, &db, &mailbox);
+        let executor = execution.clone().map(start).transpose()?;
 
         let network = site.network.clone();
         network.routes().attach(site.group, mailbox.clone());
@@ -117,6 +121,7 @@ impl Replicated {
         Ok(Self {
             db,
             mailbox,
+            execution,
             peers: network.peers().clone(),
             control: network.control().clone(),
             proposals: Mutex::default(),
@@ -158,12 +163,15 @@ impl Replicated {
         }
 
         let input = Input::Propose(std::mem::take(&mut proposals));
-        match may_step.then(|| self.mailbox.brief_turn(&input)).flatten() {
-            Some(mut turn) => {
-                drop(proposals);
-                turn.run(|driver| driver.brief_round(input));
-            }
-            None => self.mailbox.step(input),
+        let Some(mut turn) = may_step.then(|| self.mailbox.brief_turn(&input)).flatten() else {
+            return self.mailbox.step(input);
+        };
+        drop(proposals);
+        let must_execute = turn.run(|driver| driver.brief_proposal(input)) == Some(true);
+        drop(turn);
+
+        if let Some(execution) = self.execution.as_ref().filter(|_| must_execute) {
+            run_round(execution, &self.db, true, |round| emit(&self.mailbox, execution, round));
         }
     }
 
@@ -316,17 +324,20 @@ fn start_helpers(db: &Db, mailbox: &Arc<Mailbox>, tasks: Receiver<ApplyTask>) ->
     Ok(Helpers { commit, apply })
 }
 
-fn start_executor(replica: &GroupMember, mailbox: &Arc<Mailbox>) -> Result<Option<ExecutorThread>> {
-    let Some(execution) = replica.execution() else { return Ok(None) };
-
+fn start_executor(
+    execution: Arc<Execution>,
+    db: &Db,
+    mailbox: &Arc<Mailbox>,
+) -> Result<ExecutorThread> {
     let mailbox = mailbox.clone();
-    let dropping = execution.clone();
-    let emit = move |round| {
-        let unsent = mailbox.step_here(Input::Round(round));
-        // The replica has ended, and has invalidated the round. This refuses it.
-        if let Some(Request::Step(Input::Round(round))) = unsent {
-            dropping.accept(round);
-        }
-    };
-    ExecutorThread::start(execution.clone(), replica.replica().db().clone(), emit).map(Some)
+    let source = execution.clone();
+    ExecutorThread::start(execution, db.clone(), move |round| emit(&mailbox, &source, round))
+}
+
+/// Passes a round of the executor to the replica.
+fn emit(mailbox: &Mailbox, execution: &Arc<Execution>, round: Round) {
+    // The replica has ended, and has invalidated the round. This refuses it.
+    if let Some(Request::Step(Input::Round(round))) = mailbox.step_here(Input::Round(round)) {
+        execution.accept(round);
+    }
 }

@@ -244,8 +244,15 @@ impl Command {
     }
 
     /// Returns whether the time of the command follows from the size of its arguments.
-    pub fn is_brief(&self) -> bool {
-        self.flags.contains(&"fast") || self.has(Trait::Brief)
+    pub fn is_brief(&self, args: Args<'_>) -> bool {
+        match self.name {
+            // Redis calls these fast, however many elements they take. Two digits allow for 99.
+            "lpop" | "rpop" | "spop" | "zpopmin" | "zpopmax" => {
+                args.get(2).is_none_or(|count| count.len() <= 2)
+            }
+            "xautoclaim" => false,
+            _ => self.flags.contains(&"fast") || self.has(Trait::Brief),
+        }
     }
 
     /// Returns whether this is `SCRIPT`, `FUNCTION` or a command that runs a script.

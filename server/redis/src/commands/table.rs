@@ -196,6 +196,18 @@ mod tests {
     use crate::tests::fixture::with_args;
 
     #[test]
+    fn a_pop_of_many_elements_is_not_brief() {
+        for (words, is_brief) in [
+            (&["lpop", "key"][..], true),
+            (&["spop", "key", "99"], true),
+            (&["zpopmin", "key", "1000000"], false),
+        ] {
+            let args = crate::session::OwnedArgs::new(words.iter().map(|word| word.as_bytes()));
+            assert_eq!(find(words[0].as_bytes()).unwrap().is_brief(args.args()), is_brief);
+        }
+    }
+
+    #[test]
     fn every_command_is_found_by_name() {
         for (index, command) in COMMANDS.iter().enumerate() {
             assert_eq!(command.name, command.name.to_lowercase());

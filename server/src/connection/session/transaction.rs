@@ -186,7 +186,7 @@ fn push_transaction(
         }
     }
 
-    let is_brief = queue.commands().all(|(command, _)| command.is_brief());
+    let is_brief = queue.commands().all(|(command, args)| command.is_brief(args));
     let seed = connection.randomness.draw();
     let (header, mut envelope) = connection.request_start(OPCODE_TRANSACTION, is_brief, 0, seed);
     envelope.ticket = watches.claim.as_ref().map_or(0, |claim| claim.ticket());
