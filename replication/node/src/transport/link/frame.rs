@@ -402,14 +402,14 @@ mod tests {
             ([1, 0, 1, 0, URGENT, 0, 0, 0], "too long"),
             ([1, 0, 4, 0, PIECE, 0, 0, 0], "too long"),
             ([0, 0, 0, 0, DATA, 0, 0, 1], "reserved"),
-            ([1, 0, 16, 6, DATA, 0, 0, 0], "too long"),
-            ([1, 0, 16, 6, REPLY, 0, 0, 0], "too long"),
+            ([1, 0, 16, 10, DATA, 0, 0, 0], "too long"),
+            ([1, 0, 16, 10, REPLY, 0, 0, 0], "too long"),
             ([1, 0, 64, 0, CONTROL, 0, 0, 0], "too long"),
             ([1, 0, 0, 0, 0, 0, 0, 0], "too long"),
         ] {
             let error = Opener::new(None).open(&header).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
-        assert_eq!(Opener::new(None).open(&[0, 0, 16, 6, 1, 0, 0, 0]).unwrap(), None);
+        assert_eq!(Opener::new(None).open(&[0, 0, 16, 10, 1, 0, 0, 0]).unwrap(), None);
     }
 }
