@@ -61,11 +61,8 @@ pub fn status(backups: &Backups) -> Option<Status> {
     Some(Status {
         last_backup_ms: all.iter().map(|status| status.last_backup_ms).min().unwrap_or(0),
         last_archive_ms: all.iter().map(|status| status.last_archive_ms).min().unwrap_or(0),
+        awaits_first_backup: all.iter().any(|status| status.last_backup_ms == 0),
         error: all.into_iter().find_map(|status| status.error),
-        awaits_first_backup: groups
-            .iter()
-            .filter_map(|id| known.get(id))
-            .any(|one| one.last_backup_ms == 0),
     })
 }
 

@@ -34,6 +34,8 @@ const OVERDUE_GRACE: Duration = Duration::from_secs(60);
 const STALLED_AFTER: Duration = Duration::from_secs(45);
 /// The reason that is reported for that.
 const STALLED: &str = "its log has not been archived for 45 seconds";
+/// The reason that is reported for a group on which no node reports.
+const UNREPORTED: &str = "no node reports on it; give all nodes the same backup-to";
 /// How long a shutdown waits for the last entries to be archived.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -63,6 +65,29 @@ pub(crate) fn review(backups: &Arc<Backups>) {
         announce_backup(backups, store.id(), worker);
         check_stalled(backups, store.id(), worker);
         check_overdue(backups, store.id(), worker);
+    }
+    check_unreported(backups);
+}
+
+/// Watches the groups for which this node cannot stand in. Their nodes may lack `backup-to`.
+fn check_unreported(backups: &Backups) {
+    let Some(node) = backups.core.node() else { return };
+    for group in groups(backups) {
+        // Nodes that are down have their own event.
+        let candidates = candidates(node, group);
+        if candidates.is_empty() || candidates.contains(&node.id()) {
+            continue;
+        }
+
+        let now = Instant::now();
+        let mut reporters = lock(&backups.reporters);
+        let is_silent =
+            reporters.entry(group).or_insert_with(|| Reporters::new(now)).take_alert(now);
+        drop(reporters);
+        if is_silent {
+            let reason = UNREPORTED.into();
+            backups.core.events.emit(Event::BackupFailed { group: group.0, reason });
+        }
     }
 }
 
@@ -198,7 +223,8 @@ impl Schedule {
         loop {
             if breaker.check(clock::steady_us()).is_ok() {
                 match self.work() {
-                    Ok(false) | Err(Error::Cancelled) => {}
+                    Ok(false) => self.repeat_report(),
+                    Err(Error::Cancelled) => {}
                     // A missing quorum has its own event, and a lasting one stalls the archive.
                     Err(Error::Unavailable(reason)) => tracing::debug!(reason, "a backup waits"),
                     result => {
@@ -280,13 +306,22 @@ impl Schedule {
         Ok(())
     }
 
+    /// Repeats the times of the last report, so that a node which has just started learns them.
+    fn repeat_report(&self) {
+        let Some(archiver) = &*lock(&self.shared.archiver) else { return };
+        let known = lock(&self.backups.groups).get(&self.group).cloned();
+        if known.is_some_and(|status| status.error.is_none()) {
+            publish(&self.backups, archiver, &self.url, None);
+        }
+    }
+
     /// Returns whether a success of this worker ends a failure that is open. That of another node
     /// which is still failing does not, unless this worker has just taken over.
     fn ends_failure(&self, is_first: bool) -> bool {
         let own = self.backups.core.node().map_or(0, |node| node.id().0);
         self.backups.core.events.open().iter().any(|record| match &record.event {
             Event::BackupFailed { group, reason } if *group == self.group.0 => {
-                is_first || record.reporter == own || reason == STALLED
+                is_first || record.reporter == own || reason == STALLED || reason == UNREPORTED
             }
             _ => false,
         })

@@ -39,7 +39,7 @@ pub struct Status {
     pub last_archive_ms: u64,
     /// The reason why the last attempt failed, if it did.
     pub error: Option<String>,
-    /// Whether a group is known to have no backup yet.
+    /// Whether there is a group for which no node has reported a backup.
     #[serde(skip)]
     pub awaits_first_backup: bool,
 }
@@ -79,14 +79,18 @@ pub(crate) struct Reporters {
     heard: Instant,
     /// The archived time that each node has reported last, and when that has changed.
     archived: BTreeMap<NodeId, (u64, Instant)>,
+    /// Whether an alert has been raised for the silence since `heard`.
+    has_alerted: bool,
 }
 
 impl Reporters {
     /// The silence after which the next node stands in. It is three intervals of the log archive.
     const SILENCE_MAX: Duration = Duration::from_secs(30);
+    /// The silence after which the second and the third node have failed to stand in.
+    const ALERT_AFTER: Duration = Duration::from_secs(75);
 
     pub(crate) fn new(now: Instant) -> Self {
-        Reporters { heard: now, archived: BTreeMap::new() }
+        Reporters { heard: now, archived: BTreeMap::new(), has_alerted: false }
     }
 
     /// Notes a report. A node that is behind repeats its archived time, which does not count as
@@ -101,8 +105,14 @@ impl Reporters {
         }
         if has_archived || time_ms == 0 || report.error.is_some() {
             self.heard = now;
+            self.has_alerted = false;
         }
         has_archived
+    }
+
+    /// Returns `true` once for each silence that shows that no node backs up the group.
+    pub(crate) fn take_alert(&mut self, now: Instant) -> bool {
+        now - self.heard >= Self::ALERT_AFTER && !std::mem::replace(&mut self.has_alerted, true)
     }
 
     /// Returns whether this node must archive the group. `preferred` has the live nodes that come
@@ -279,6 +289,17 @@ mod tests {
             assert!((day..2 * day).contains(&age.age(10 * DAY_MS, now_ms).unwrap()));
         }
         assert_eq!(age.age(400 * DAY_MS, 11 * DAY_MS), None);
+    }
+
+    #[test]
+    fn each_long_silence_raises_one_alert() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut reporters = Reporters::new(start);
+        assert_eq!([70, 80, 90].map(|now| reporters.take_alert(at(now))), [false, true, false]);
+
+        reporters.note(NodeId(1), &Status::default(), at(100));
+        assert_eq!([170, 180].map(|now| reporters.take_alert(at(now))), [false, true]);
     }
 
     #[test]

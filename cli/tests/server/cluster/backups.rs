@@ -59,6 +59,26 @@ fn a_node_that_returns_is_relied_on_only_once_it_archives() {
     await_backup();
 }
 
+/// Regression: a group on which no node had reported counted as backed up.
+#[test]
+fn all_is_not_well_while_no_node_backs_up_a_group() {
+    let cluster = Cluster::start(3);
+    cluster.leader();
+    let mut client = cluster.client(0);
+    client.await_answer("database create orders copies 1 nodes 2", "OK");
+    cluster.client(1).await_answer("select orders", "OK");
+    cluster.client(0).await_answer("select orders", "OK");
+
+    let target = cluster.dir.0.join("backups");
+    let url = target.to_str().unwrap();
+    assert_eq!(client.ask(&format!("config set backup-to {url}")), "OK");
+    let list = || String::from_utf8(strandline(&["backup", "list", url]).stdout).ok();
+    await_answer("the first group's backup", list, |text| text.contains("archived until"));
+
+    client.await_word("status", "No complete backup has been reported");
+    assert_eq!(client.ask("lastsave"), "0");
+}
+
 /// Returns the directory of a group's archive.
 fn archive(target: &Path, group: u64) -> PathBuf {
     let cluster = fs::read_dir(target).unwrap().next().unwrap().unwrap();

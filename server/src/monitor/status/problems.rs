@@ -155,7 +155,7 @@ pub(super) fn summary(snapshot: &Snapshot) -> String {
     }
 
     if snapshot.backup.as_ref().is_some_and(|backup| backup.awaits_first_backup) {
-        return "The first backup is not complete yet.".into();
+        return "No complete backup has been reported yet.".into();
     }
 
     let nodes = snapshot.nodes.len();
