@@ -29,6 +29,8 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// An entry is assumed to be committed within this many milliseconds after its time.
 const COMMIT_DELAY_MAX_MS: u64 = 600_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Another writer counts as gone when it has left no trace for this long.
+const RIVAL_GONE_AFTER: Duration = Duration::from_secs(300);
 
 /// The file that holds the name of a standalone store.
 const NAME_FILE: &str = "BACKUP-NAME";
@@ -169,6 +171,9 @@ pub struct Archiver {
     /// The latest times of the store's clock and of an entry in the era of the timeline.
     clock_ms: u64,
     entry_ms: u64,
+    /// The heads of the other timelines at the last look, and when another writer was last noticed.
+    other_heads: BTreeMap<String, Head>,
+    rival_seen: Option<Instant>,
     on_archived: Box<dyn Fn() + Send>,
     uploaded_bytes: u64,
 }
@@ -190,6 +195,8 @@ impl Archiver {
             archived_at: Instant::now(),
             clock_ms: 0,
             entry_ms: 0,
+            other_heads: BTreeMap::new(),
+            rival_seen: None,
             on_archived: Box::new(|| {}),
             uploaded_bytes: 0,
         }
@@ -212,6 +219,35 @@ impl Archiver {
     pub fn times_ms(&self) -> Option<(u64, u64)> {
         let timeline = self.timeline.as_ref()?;
         Some((timeline.backup_time_ms?, timeline.head.time_ms))
+    }
+
+    /// Returns whether a store with another history was found writing to the archive in the last
+    /// five minutes. That can happen among replicas, but a standalone store then has a running copy.
+    pub fn has_rival(&self) -> bool {
+        self.rival_seen.is_some_and(|seen| seen.elapsed() < RIVAL_GONE_AFTER)
+    }
+
+    /// Notes a [rival](Archiver::has_rival) if another timeline has advanced since the last call.
+    ///
+    /// # Errors
+    ///
+    /// If the target cannot be read.
+    pub fn look_for_rival(&mut self) -> Result<()> {
+        let own = self.timeline.as_ref().map(|timeline| timeline.id.as_str());
+        let mut heads = BTreeMap::new();
+        for name in self.archive.target.list(HEADS)? {
+            if let Some(id) = name.strip_suffix(".json").filter(|id| Some(*id) != own)
+                && let Some(head) = unless_damaged(self.archive.read_head(id))?
+            {
+                heads.insert(id.to_owned(), head);
+            }
+        }
+
+        if heads.iter().any(|(id, head)| self.other_heads.get(id).is_some_and(|old| old != head)) {
+            self.rival_seen = Some(Instant::now());
+        }
+        self.other_heads = heads;
+        Ok(())
     }
 
     /// Continues the archive's most recent timeline, if this store's log contains its last entry.
@@ -472,7 +508,10 @@ impl Archiver {
         }
         let catalog = self.archive.catalog()?;
         let has_backup = |id: &str| catalog.backups.iter().any(|backup| backup.0.timeline == id);
-        self.timeline.take_if(|timeline| !has_backup(&timeline.id));
+        let has_left = self.timeline.take_if(|timeline| !has_backup(&timeline.id)).is_some();
+        if has_left && catalog.backups.iter().any(|backup| backup.time_ms() > backup_time_ms) {
+            self.rival_seen = Some(Instant::now());
+        }
         self.resume_from(&catalog)
     }
 
@@ -508,6 +547,10 @@ impl Archiver {
         if let Some((index, fingerprint)) = foreign {
             self.await_committed(head.index + 1, applied)?;
             if Some(self.fingerprint(index)?) != fingerprint {
+                // A segment that cannot be read may be this store's own.
+                if fingerprint.is_some() {
+                    self.rival_seen = Some(Instant::now());
+                }
                 self.timeline = None;
                 return Err(Error::Gap(Index(head.index)));
             }

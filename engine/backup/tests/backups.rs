@@ -132,6 +132,7 @@ fn an_archiver_whose_backups_were_pruned_asks_for_a_new_backup() {
     write(&db, 0..1);
     assert!(matches!(scheduled.archive_log(), Err(Error::Gap(_))));
     assert_eq!(scheduled.times_ms(), None);
+    assert!(scheduled.has_rival());
 }
 
 #[test]
@@ -283,7 +284,9 @@ fn a_survivor_that_lacks_archived_entries_starts_a_new_timeline() {
 
         is_cut_off.store(false, Ordering::Relaxed);
         (0..new_entries).for_each(|key| _ = write(&survivor, key + 10..key + 11));
+        assert!(!first.has_rival());
         assert!(matches!(first.archive_log(), Err(Error::Gap(_))));
+        assert!(first.has_rival());
         let name = first.backup(&progress).unwrap().backup.name();
         assert_eq!(restore(&archive, &Point::Backup(name)).unwrap(), survivor.digest().unwrap());
         assert!(archive.verify(&progress).unwrap().problems.is_empty());

@@ -162,6 +162,17 @@ fn check_complete(
     Ok(())
 }
 
+/// Describes the problem if a copy of this standalone server writes to the same archive.
+fn rivalry(backups: &Backups, archiver: &Archiver) -> Option<String> {
+    (backups.core.node().is_none() && archiver.has_rival()).then(|| {
+        format!(
+            "another server writes to {}, so a restore may return its data; stop the copy of this \
+             server, and delete BACKUP-NAME in its directory",
+            archiver.archive().store_url()
+        )
+    })
+}
+
 /// Takes a backup with the `archiver` in `shared`. If `url` is the configured target, also reports
 /// it and applies the retention.
 fn back_up(
@@ -180,7 +191,7 @@ fn back_up(
         if configured_url(backups).as_deref() == Some(url) {
             let group = archiver.archive().group().0;
             let name = created.backup.name();
-            let problem = lock(&backups.incomplete).clone();
+            let problem = rivalry(backups, archiver).or_else(|| lock(&backups.incomplete).clone());
             if problem.is_none() {
                 backups.core.events.emit(Event::BackupCompleted { group, name });
             }
@@ -197,6 +208,11 @@ fn back_up(
 /// If slots have moved, a restore needs one moment that all archives cover. The previous backup is
 /// therefore kept until the other groups have been archived up to the newest.
 fn prune(backups: &Backups, shared: &SharedArchiver, archiver: &Archiver) {
+    // The newest backups may be those of the other server.
+    if rivalry(backups, archiver).is_some() {
+        return;
+    }
+
     let keep = backups.core.config().backup_keep;
     let needs_spare = keep == 1 && !have_others_caught_up(backups, archiver);
     shared.has_spare_backup.store(needs_spare, Ordering::Relaxed);

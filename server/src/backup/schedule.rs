@@ -17,7 +17,7 @@ use strandline_node::{GroupId, clock};
 
 use super::{
     announce, back_up, candidates, check_complete, configured_url, groups, have_others_caught_up,
-    open_archiver, prune, publish, publish_status,
+    open_archiver, prune, publish, publish_status, rivalry,
 };
 use crate::backup::state::{Age, Backups, Reporters, SharedArchiver, Status, Worker, lock};
 use crate::core::Store;
@@ -283,6 +283,9 @@ impl Schedule {
             self.newest = Age::since(created.backup.time_ms(), started);
         }
         self.archived = Some(started);
+        if self.backups.core.node().is_none() {
+            archiver.look_for_rival()?;
+        }
         self.check_target(archiver)?;
         Ok(true)
     }
@@ -302,7 +305,7 @@ impl Schedule {
             Err(Error::NoBackup(reason)) => Some(reason),
             checked => checked.map(|()| None)?,
         };
-        *lock(&backups.incomplete) = problem;
+        *lock(&backups.incomplete) = problem.or_else(|| rivalry(backups, archiver));
         Ok(())
     }
 

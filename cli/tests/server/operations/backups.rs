@@ -29,6 +29,28 @@ fn a_backup_started_by_bgsave_restores_the_state_before_a_mistake() {
     assert_eq!(Server::start_in(restored, "", |_| {}).client().ask("hget user name"), "ada");
 }
 
+/// Regression: both said that all was well, while restores alternated between their data.
+#[test]
+fn two_servers_that_write_to_one_archive_both_report_it() {
+    let flags = "--backup-every 1s --backup-keep 100";
+    let original = Server::start(&format!("{flags} --backup-to backups"));
+    let copy = Server::start(flags);
+    let mut clients = [original.client(), copy.client()];
+    assert_eq!(clients[0].ask("set who original"), "OK");
+    assert_eq!(clients[1].ask("set who copy"), "OK");
+    await_answer("lastsave", || Some(clients[0].ask("lastsave")), |time| time != "0");
+
+    let name = |server: &Server| server.dir.sibling("data").join("BACKUP-NAME");
+    std::fs::copy(name(&original), name(&copy)).unwrap();
+    let line = format!("config set backup-to {}", original.dir.sibling("backups").display());
+    assert_eq!(clients[1].ask(&line), "OK");
+
+    for client in &mut clients {
+        let is_reported = |info: &str| info.contains("another server writes");
+        await_answer("info", || Some(client.ask("info persistence")), is_reported);
+    }
+}
+
 #[test]
 fn an_rdb_file_is_imported_whole_or_not_at_all() {
     let server = Server::start("");
