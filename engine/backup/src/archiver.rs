@@ -474,16 +474,50 @@ impl Archiver {
 
     /// Checks that every object of a backup exists and is durable.
     fn check_complete(&self, manifest: &Manifest) -> Result<()> {
+        self.check_listed(manifest, manifest.index)?;
+        [CHUNKS, LOG].into_iter().try_for_each(|dir| self.archive.target.sync(dir))
+    }
+
+    /// Checks that the tables of the newest backup and the log after it are still in the target.
+    /// It reads only the manifest, and returns the number of objects that it has listed.
+    ///
+    /// # Errors
+    ///
+    /// If the target cannot be read. After [damage](Error::is_damage), take a new backup.
+    pub fn check_objects(&self) -> Result<usize> {
+        let Some(Timeline { head, backup_time_ms: Some(time_ms), .. }) = &self.timeline else {
+            return Ok(0);
+        };
+        let prefix = format!("{time_ms:013}-");
+        let find = || -> Result<Option<String>> {
+            let mut names = self.archive.target.list(BACKUPS)?.into_iter();
+            Ok(names.find(|name| name.starts_with(&prefix) && name.ends_with(".json")))
+        };
+        let Some(name) = find()? else { return Ok(0) };
+
+        let manifest = self.archive.read_json::<Manifest>(&format!("{BACKUPS}/{name}"));
+        match manifest.and_then(|manifest| self.check_listed(&manifest, head.index)) {
+            // The backup has been pruned meanwhile, which `archive_log` deals with.
+            Err(error) if error.is_damage() && find()?.is_none() => Ok(0),
+            checked => checked,
+        }
+    }
+
+    /// Checks that the target lists the tables of a backup, and its log up to `index`. Returns the
+    /// number of listed objects.
+    fn check_listed(&self, manifest: &Manifest, index: u64) -> Result<usize> {
         let chunks = self.chunks()?;
         if let Some(hash) = manifest.base.chunks().find(|hash| !chunks.contains(*hash)) {
             let url = self.archive.target.url_of(&format!("{CHUNKS}/{hash}"));
             return Err(Error::Missing { url });
         }
-        let last = self.archive.segments()?.after_base(manifest).1;
-        if last < manifest.index {
+
+        let segments = self.archive.segments()?;
+        let last = segments.after_base(manifest).1;
+        if last < index {
             return Err(self.archive.missing_log(last));
         }
-        [CHUNKS, LOG].into_iter().try_for_each(|dir| self.archive.target.sync(dir))
+        Ok(chunks.len() + segments.0.len())
     }
 
     /// Archives the entries that were applied since the last call.

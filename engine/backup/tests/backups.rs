@@ -519,6 +519,30 @@ fn damage_to_any_object_is_detected_and_never_restored() {
 }
 
 #[test]
+fn a_deleted_object_is_noticed_and_the_next_backup_does_without_it() {
+    for dir in ["chunks", "log"] {
+        let db = open(&SimulatedDisk::new(1));
+        let target = SimulatedDisk::new(2);
+        let mut archiver = archiver(&db, &target);
+        write(&db, 0..40);
+        archiver.backup(&Progress::default()).unwrap();
+        write(&db, 40..41);
+        archiver.archive_log().unwrap();
+        archiver.check_objects().unwrap();
+
+        let dir = Path::new("/backups/store-1/group-1").join(dir);
+        target.remove(&dir.join(&target.list(&dir).unwrap()[0])).unwrap();
+        assert!(archiver.check_objects().unwrap_err().is_damage());
+
+        // The name of a backup has its time in milliseconds.
+        std::thread::sleep(std::time::Duration::from_millis(5));
+        archiver.backup(&Progress::default()).unwrap();
+        archiver.check_objects().unwrap();
+        assert_eq!(restore(&archive(&target), &Point::Latest).unwrap(), db.digest().unwrap());
+    }
+}
+
+#[test]
 fn pruning_waits_for_the_lease_of_a_restore() {
     let (_db, target, _) = history();
     let (archive, progress) = (archive(&target), Progress::default());

@@ -25,6 +25,10 @@ use crate::core::events::Event;
 
 /// How often a worker checks whether anything is due, and retries after a failure.
 const TICK: Duration = Duration::from_secs(1);
+/// The interval between searches for deleted objects. An object store charges for listings, so it
+/// grows by as much for each [`OBJECTS_PER_INTERVAL`] objects.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const OBJECTS_PER_INTERVAL: usize = 5000;
 /// After several failures in a row, the target is tried at this interval.
 const BREAKER_COOLDOWN: Duration = Duration::from_secs(15);
 /// A backup is overdue after one and a half intervals and this much more.
@@ -150,6 +154,7 @@ fn start(backups: &Arc<Backups>, store: &Arc<Store>, url: &str) -> Worker {
         shared: archiver.clone(),
         started,
         archived: None,
+        next_check: started,
         newest: Age::default(),
     };
     let thread = std::thread::Builder::new().name("backup".into());
@@ -204,6 +209,32 @@ fn check_overdue(backups: &Backups, group: GroupId, worker: &mut Worker) {
     }
 }
 
+/// Returns whether the newest state can no longer be restored, if a check is due. The check then
+/// stays due, so a new backup is tried until one succeeds.
+fn lacks_objects(
+    backups: &Backups,
+    archiver: &Archiver,
+    next_check: &mut Instant,
+) -> backup::Result<bool> {
+    if Instant::now() < *next_check {
+        return Ok(false);
+    }
+
+    match archiver.check_objects() {
+        Ok(objects) => {
+            let intervals = 1 + (objects / OBJECTS_PER_INTERVAL) as u32;
+            *next_check = Instant::now() + CHECK_INTERVAL * intervals;
+            Ok(false)
+        }
+        Err(error) if error.is_damage() => {
+            let group = archiver.archive().group().0;
+            backups.core.events.emit(Event::BackupFailed { group, reason: error.to_string() });
+            Ok(true)
+        }
+        Err(error) => Err(error),
+    }
+}
+
 struct Schedule {
     backups: Arc<Backups>,
     group: GroupId,
@@ -213,6 +244,8 @@ struct Schedule {
     started: Instant,
     /// When the log was last archived.
     archived: Option<Instant>,
+    /// When the target is next searched for deleted objects.
+    next_check: Instant,
     newest: Age,
 }
 
@@ -277,7 +310,8 @@ impl Schedule {
             archived => archived?,
         }
         self.archived = None;
-        if is_backup_due(archiver) {
+        if is_backup_due(archiver) || lacks_objects(&self.backups, archiver, &mut self.next_check)?
+        {
             let created =
                 back_up(&self.backups, &self.shared, archiver, &self.url, &self.progress)?;
             self.newest = Age::since(created.backup.time_ms(), started);
