@@ -289,6 +289,7 @@ struct Download {
 
 /// Fetches the snapshots. Fails unless they continue what has been `copied` from the source before.
 fn download(args: &Options, nodes: &mut Nodes, copied: Option<&Positions>) -> Result<Download> {
+    let has_copy = copied.is_some();
     let copied = &copied.cloned().unwrap_or_default();
     let attempt = |nodes: &mut Nodes| {
         if args.follow {
@@ -329,6 +330,8 @@ fn download(args: &Options, nodes: &mut Nodes, copied: Option<&Positions>) -> Re
     for _ in 1..DOWNLOADS_MAX {
         match attempt(nodes) {
             Err(error) if nodes.fail_over(&error) => {}
+            // The only node may be restarting.
+            Err(Error::Connection { .. }) if has_copy => {}
             result => return result,
         }
         if !nodes.has_met_stranger() {

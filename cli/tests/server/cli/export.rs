@@ -187,6 +187,24 @@ fn an_export_continues_after_a_restart_of_the_source() {
     export.end(Signal::INT, 0);
 }
 
+/// Regression: the export gave up at the first connection that was refused.
+#[test]
+fn an_export_waits_for_a_source_that_is_down() {
+    let mut source = standalone();
+    let target = standalone();
+    source.run("set a 1");
+    let mut export = Export::start(WITH_HANGUP, source.port, &target);
+
+    source.kill();
+    assert!(export.messages.any(|line| line.unwrap().contains("copying all keys again")));
+    source.restart();
+    source.run("set b 2");
+
+    export.await_following();
+    export.end(Signal::INT, 0);
+    assert_eq!(target.ask("mget a b"), "1 2");
+}
+
 /// The export keeps reading its stream while its target hangs, and another export is healthy.
 #[test]
 fn an_export_whose_target_hangs_makes_no_progress() {
