@@ -211,6 +211,9 @@ impl Duties {
 
         // The replication offset must stand still during `CLIENT PAUSE`.
         if server.is_paused(true) {
+            if let Err(error) = self.cleanup.only_measure(store, expires) {
+                tracing::debug!(%error, "the backlogs were not measured");
+            }
             return PERIOD;
         }
 
@@ -245,20 +248,37 @@ struct Cleanup {
 impl Cleanup {
     /// Proposes one request for each backlog. Returns the most slices that an executed one had.
     fn work(&mut self, store: &Store, expires: bool) -> Result<Option<u16>> {
+        let due = self.search(store, expires)?;
+        let executed = due.iter().filter(|due| {
+            due.request.as_ref().is_some_and(|request| store.propose_housekeeping(request))
+        });
+        Ok(executed.map(|due| due.slices).max())
+    }
+
+    /// Deletes nothing. Without measurements, the monitor would take this thread for hung.
+    fn only_measure(&mut self, store: &Store, expires: bool) -> Result<()> {
+        if self.is_measurement_due() {
+            self.search(store, expires)?;
+        }
+        Ok(())
+    }
+
+    fn is_measurement_due(&self) -> bool {
+        self.measured.is_none_or(|measured| measured.elapsed() >= MEASURE_PERIOD)
+    }
+
+    /// Returns the backlogs that this node must work on, and measures them from time to time.
+    fn search(&mut self, store: &Store, expires: bool) -> Result<Vec<Due>> {
         let now_ms = clock::now_ms();
         let mut due = self.expiry.search(store.db(), store.redis(), now_ms, expires)?;
         if !store.is_primary() {
             due.clear();
         }
-        if self.measured.is_none_or(|measured| measured.elapsed() >= MEASURE_PERIOD) {
+        if self.is_measurement_due() {
             self.measured = Some(Instant::now());
             self.measure(store, &due, now_ms)?;
         }
-
-        let executed = due.iter().filter(|due| {
-            due.request.as_ref().is_some_and(|request| store.propose_housekeeping(request))
-        });
-        Ok(executed.map(|due| due.slices).max())
+        Ok(due)
     }
 
     /// Publishes the sizes and ages of the backlogs for the monitor.

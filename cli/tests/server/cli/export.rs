@@ -224,6 +224,24 @@ fn an_export_whose_target_hangs_makes_no_progress() {
     await_answer("the age", age_ms, |age_ms| age_ms.parse::<u64>().unwrap() > 2000);
 }
 
+/// Regression: nothing was measured, so even an empty server reported a stall.
+#[test]
+fn backlogs_are_measured_while_writes_are_paused() {
+    let node = standalone();
+    let mut client = node.client();
+    // The transaction keeps the key from expiring before the pause.
+    for line in ["multi", "set a 1 px 500", "client pause 600000 write", "exec"] {
+        assert!(!client.ask(line).starts_with('-'), "{line}");
+    }
+
+    let size = || {
+        let status: serde_json::Value = serde_json::from_str(&node.ask("status")).ok()?;
+        let backlogs = status["nodes"][0]["report"]["backlogs"].as_array()?;
+        Some(backlogs.iter().find(|backlog| backlog["name"] == "expiry")?["size"].to_string())
+    };
+    await_answer("the size", size, |size| size == "1");
+}
+
 /// Returns how often a server has run a command.
 fn calls(node: &Node, name: &str) -> String {
     let info = node.ask("info commandstats");
