@@ -66,18 +66,43 @@ pub(super) fn write(record: &Record<'_>, destination: &mut Destination) -> Resul
 
 /// Writes the elements of a large value to `key`.
 fn build(record: &Record<'_>, key: &[u8], destination: &mut Destination) -> Result<()> {
-    let mut stream = Stream::default();
+    let mut unseen = BTreeSet::new();
+    let mut last = StreamId::MAX;
     record.value.decode(|element| -> Result<()> {
-        if let Element::Pending { id, .. } = element {
-            stream.unseen.insert(id);
+        match element {
+            Element::Pending { id, .. } => _ = unseen.insert(id),
+            Element::StreamState { last_id, .. } => last = last_id,
+            _ => {}
         }
         Ok(())
     })?;
 
     let slice = Vec::new();
     let field_times = Vec::new();
+    let stream = Stream::default();
     let mut writer = Writer { key, destination, slice, slice_len: 0, field_times, stream };
-    record.value.decode(|element| writer.add(element))?;
+
+    // `XSETID` can leave pending IDs above the last one. Their placeholders can be trimmed only
+    // while the stream has no real entries, and an `XDEL` would forbid the lower last ID.
+    let above = last.next().map(|first| unseen.split_off(&first)).unwrap_or_default();
+    let has_groups = !above.is_empty();
+    if has_groups {
+        writer.stream.unseen = above;
+        writer.add_placeholders(StreamId::MAX)?;
+        record.value.decode(|element| match element {
+            Element::Pending { id, .. } if id > last => writer.add(element),
+            Element::Group { .. } | Element::Consumer { .. } => writer.add(element),
+            _ => Ok(()),
+        })?;
+        writer.end_stream()?;
+        writer.send(&[b"XSETID", key, b"0-0"])?;
+    }
+
+    writer.stream = Stream { unseen, has_groups, ..Stream::default() };
+    record.value.decode(|element| match element {
+        Element::Pending { id, .. } if id > last => Ok(()),
+        _ => writer.add(element),
+    })?;
     writer.end_slice()?;
     writer.end_stream()
 }
@@ -105,6 +130,8 @@ struct Stream {
     deleted: Vec<StreamId>,
     /// The command that sets the counters, which must come last.
     set_id: Option<Command>,
+    /// Whether the consumer groups have been created already.
+    has_groups: bool,
     group: Vec<u8>,
     consumer: Vec<u8>,
 }
@@ -154,7 +181,8 @@ impl Writer<'_> {
                 self.stream.group = name.to_vec();
                 let id = text(last_delivered);
                 let read = entries_read.map_or(text(-1), text);
-                self.send(&[b"XGROUP", b"CREATE", key, name, &id, b"ENTRIESREAD", &read])
+                let action: &[u8] = if self.stream.has_groups { b"SETID" } else { b"CREATE" };
+                self.send(&[b"XGROUP", action, key, name, &id, b"ENTRIESREAD", &read])
             }
             Element::Consumer { name, .. } => {
                 self.stream.consumer = name.to_vec();

@@ -274,6 +274,32 @@ fn a_large_key_is_built_under_another_name_and_then_only_changed() {
     assert_eq!(target.ask("zcard scores"), "1999");
 }
 
+/// Regression: they were dropped.
+#[test]
+fn a_large_stream_keeps_its_pending_entries_above_the_last_id() {
+    let source = standalone();
+    let target = standalone();
+    let mut client = source.client();
+    for line in [
+        "xadd s 3-0 f v",
+        "xadd s 9-0 f v",
+        "xgroup create s g 0",
+        "xreadgroup group g c streams s >",
+        "xtrim s maxlen 0",
+        "xsetid s 5-0",
+        "xadd s 6-0 f v",
+        "eval \"redis.call('xadd', 's', '7-0', 'f', string.rep('ab', 600000))\" 0",
+    ] {
+        assert!(!client.ask(line).starts_with('-'), "{line}");
+    }
+
+    Export::start(WITH_HANGUP, source.port, &target).end(Signal::INT, 0);
+    assert_eq!(calls(&target, "rename"), "1");
+    for line in ["xpending s g", "xlen s", "xadd s 8-0 f v"] {
+        assert_eq!(target.ask(line), source.ask(line), "{line}");
+    }
+}
+
 #[cfg(target_os = "linux")]
 #[test]
 fn the_password_in_a_url_is_not_in_the_list_of_processes() {
