@@ -132,6 +132,7 @@ fn an_archiver_whose_backups_were_pruned_asks_for_a_new_backup() {
     write(&db, 0..1);
     assert!(matches!(scheduled.archive_log(), Err(Error::Gap(_))));
     assert_eq!(scheduled.times_ms(), None);
+    assert!(scheduled.has_rival());
 }
 
 #[test]
@@ -283,7 +284,9 @@ fn a_survivor_that_lacks_archived_entries_starts_a_new_timeline() {
 
         is_cut_off.store(false, Ordering::Relaxed);
         (0..new_entries).for_each(|key| _ = write(&survivor, key + 10..key + 11));
+        assert!(!first.has_rival());
         assert!(matches!(first.archive_log(), Err(Error::Gap(_))));
+        assert!(first.has_rival());
         let name = first.backup(&progress).unwrap().backup.name();
         assert_eq!(restore(&archive, &Point::Backup(name)).unwrap(), survivor.digest().unwrap());
         assert!(archive.verify(&progress).unwrap().problems.is_empty());
@@ -512,6 +515,30 @@ fn damage_to_any_object_is_detected_and_never_restored() {
                 }
             }
         }
+    }
+}
+
+#[test]
+fn a_deleted_object_is_noticed_and_the_next_backup_does_without_it() {
+    for dir in ["chunks", "log"] {
+        let db = open(&SimulatedDisk::new(1));
+        let target = SimulatedDisk::new(2);
+        let mut archiver = archiver(&db, &target);
+        write(&db, 0..40);
+        archiver.backup(&Progress::default()).unwrap();
+        write(&db, 40..41);
+        archiver.archive_log().unwrap();
+        archiver.check_objects().unwrap();
+
+        let dir = Path::new("/backups/store-1/group-1").join(dir);
+        target.remove(&dir.join(&target.list(&dir).unwrap()[0])).unwrap();
+        assert!(archiver.check_objects().unwrap_err().is_damage());
+
+        // The name of a backup has its time in milliseconds.
+        std::thread::sleep(std::time::Duration::from_millis(5));
+        archiver.backup(&Progress::default()).unwrap();
+        archiver.check_objects().unwrap();
+        assert_eq!(restore(&archive(&target), &Point::Latest).unwrap(), db.digest().unwrap());
     }
 }
 

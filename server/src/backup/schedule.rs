@@ -17,7 +17,7 @@ use strandline_node::{GroupId, clock};
 
 use super::{
     announce, back_up, candidates, check_complete, configured_url, groups, have_others_caught_up,
-    open_archiver, prune, publish, publish_status,
+    open_archiver, prune, publish, publish_status, rivalry,
 };
 use crate::backup::state::{Age, Backups, Reporters, SharedArchiver, Status, Worker, lock};
 use crate::core::Store;
@@ -25,6 +25,10 @@ use crate::core::events::Event;
 
 /// How often a worker checks whether anything is due, and retries after a failure.
 const TICK: Duration = Duration::from_secs(1);
+/// The interval between searches for deleted objects. An object store charges for listings, so it
+/// grows by as much for each [`OBJECTS_PER_INTERVAL`] objects.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const OBJECTS_PER_INTERVAL: usize = 5000;
 /// After several failures in a row, the target is tried at this interval.
 const BREAKER_COOLDOWN: Duration = Duration::from_secs(15);
 /// A backup is overdue after one and a half intervals and this much more.
@@ -34,6 +38,8 @@ const OVERDUE_GRACE: Duration = Duration::from_secs(60);
 const STALLED_AFTER: Duration = Duration::from_secs(45);
 /// The reason that is reported for that.
 const STALLED: &str = "its log has not been archived for 45 seconds";
+/// The reason that is reported for a group on which no node reports.
+const UNREPORTED: &str = "no node reports on it; give all nodes the same backup-to";
 /// How long a shutdown waits for the last entries to be archived.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -63,6 +69,29 @@ pub(crate) fn review(backups: &Arc<Backups>) {
         announce_backup(backups, store.id(), worker);
         check_stalled(backups, store.id(), worker);
         check_overdue(backups, store.id(), worker);
+    }
+    check_unreported(backups);
+}
+
+/// Watches the groups for which this node cannot stand in. Their nodes may lack `backup-to`.
+fn check_unreported(backups: &Backups) {
+    let Some(node) = backups.core.node() else { return };
+    for group in groups(backups) {
+        // Nodes that are down have their own event.
+        let candidates = candidates(node, group);
+        if candidates.is_empty() || candidates.contains(&node.id()) {
+            continue;
+        }
+
+        let now = Instant::now();
+        let mut reporters = lock(&backups.reporters);
+        let is_silent =
+            reporters.entry(group).or_insert_with(|| Reporters::new(now)).take_alert(now);
+        drop(reporters);
+        if is_silent {
+            let reason = UNREPORTED.into();
+            backups.core.events.emit(Event::BackupFailed { group: group.0, reason });
+        }
     }
 }
 
@@ -125,6 +154,7 @@ fn start(backups: &Arc<Backups>, store: &Arc<Store>, url: &str) -> Worker {
         shared: archiver.clone(),
         started,
         archived: None,
+        next_check: started,
         newest: Age::default(),
     };
     let thread = std::thread::Builder::new().name("backup".into());
@@ -179,6 +209,32 @@ fn check_overdue(backups: &Backups, group: GroupId, worker: &mut Worker) {
     }
 }
 
+/// Returns whether the newest state can no longer be restored, if a check is due. The check then
+/// stays due, so a new backup is tried until one succeeds.
+fn lacks_objects(
+    backups: &Backups,
+    archiver: &Archiver,
+    next_check: &mut Instant,
+) -> backup::Result<bool> {
+    if Instant::now() < *next_check {
+        return Ok(false);
+    }
+
+    match archiver.check_objects() {
+        Ok(objects) => {
+            let intervals = 1 + (objects / OBJECTS_PER_INTERVAL) as u32;
+            *next_check = Instant::now() + CHECK_INTERVAL * intervals;
+            Ok(false)
+        }
+        Err(error) if error.is_damage() => {
+            let group = archiver.archive().group().0;
+            backups.core.events.emit(Event::BackupFailed { group, reason: error.to_string() });
+            Ok(true)
+        }
+        Err(error) => Err(error),
+    }
+}
+
 struct Schedule {
     backups: Arc<Backups>,
     group: GroupId,
@@ -188,6 +244,8 @@ struct Schedule {
     started: Instant,
     /// When the log was last archived.
     archived: Option<Instant>,
+    /// When the target is next searched for deleted objects.
+    next_check: Instant,
     newest: Age,
 }
 
@@ -198,7 +256,8 @@ impl Schedule {
         loop {
             if breaker.check(clock::steady_us()).is_ok() {
                 match self.work() {
-                    Ok(false) | Err(Error::Cancelled) => {}
+                    Ok(false) => self.repeat_report(),
+                    Err(Error::Cancelled) => {}
                     // A missing quorum has its own event, and a lasting one stalls the archive.
                     Err(Error::Unavailable(reason)) => tracing::debug!(reason, "a backup waits"),
                     result => {
@@ -251,12 +310,16 @@ impl Schedule {
             archived => archived?,
         }
         self.archived = None;
-        if is_backup_due(archiver) {
+        if is_backup_due(archiver) || lacks_objects(&self.backups, archiver, &mut self.next_check)?
+        {
             let created =
                 back_up(&self.backups, &self.shared, archiver, &self.url, &self.progress)?;
             self.newest = Age::since(created.backup.time_ms(), started);
         }
         self.archived = Some(started);
+        if self.backups.core.node().is_none() {
+            archiver.look_for_rival()?;
+        }
         self.check_target(archiver)?;
         Ok(true)
     }
@@ -276,8 +339,17 @@ impl Schedule {
             Err(Error::NoBackup(reason)) => Some(reason),
             checked => checked.map(|()| None)?,
         };
-        *lock(&backups.incomplete) = problem;
+        *lock(&backups.incomplete) = problem.or_else(|| rivalry(backups, archiver));
         Ok(())
+    }
+
+    /// Repeats the times of the last report, so that a node which has just started learns them.
+    fn repeat_report(&self) {
+        let Some(archiver) = &*lock(&self.shared.archiver) else { return };
+        let known = lock(&self.backups.groups).get(&self.group).cloned();
+        if known.is_some_and(|status| status.error.is_none()) {
+            publish(&self.backups, archiver, &self.url, None);
+        }
     }
 
     /// Returns whether a success of this worker ends a failure that is open. That of another node
@@ -286,7 +358,7 @@ impl Schedule {
         let own = self.backups.core.node().map_or(0, |node| node.id().0);
         self.backups.core.events.open().iter().any(|record| match &record.event {
             Event::BackupFailed { group, reason } if *group == self.group.0 => {
-                is_first || record.reporter == own || reason == STALLED
+                is_first || record.reporter == own || reason == STALLED || reason == UNREPORTED
             }
             _ => false,
         })

@@ -187,6 +187,24 @@ fn an_export_continues_after_a_restart_of_the_source() {
     export.end(Signal::INT, 0);
 }
 
+/// Regression: the export gave up at the first connection that was refused.
+#[test]
+fn an_export_waits_for_a_source_that_is_down() {
+    let mut source = standalone();
+    let target = standalone();
+    source.run("set a 1");
+    let mut export = Export::start(WITH_HANGUP, source.port, &target);
+
+    source.kill();
+    assert!(export.messages.any(|line| line.unwrap().contains("copying all keys again")));
+    source.restart();
+    source.run("set b 2");
+
+    export.await_following();
+    export.end(Signal::INT, 0);
+    assert_eq!(target.ask("mget a b"), "1 2");
+}
+
 /// The export keeps reading its stream while its target hangs, and another export is healthy.
 #[test]
 fn an_export_whose_target_hangs_makes_no_progress() {
@@ -204,6 +222,24 @@ fn an_export_whose_target_hangs_makes_no_progress() {
         Some(exports["age_ms"].to_string())
     };
     await_answer("the age", age_ms, |age_ms| age_ms.parse::<u64>().unwrap() > 2000);
+}
+
+/// Regression: nothing was measured, so even an empty server reported a stall.
+#[test]
+fn backlogs_are_measured_while_writes_are_paused() {
+    let node = standalone();
+    let mut client = node.client();
+    // The transaction keeps the key from expiring before the pause.
+    for line in ["multi", "set a 1 px 500", "client pause 600000 write", "exec"] {
+        assert!(!client.ask(line).starts_with('-'), "{line}");
+    }
+
+    let size = || {
+        let status: serde_json::Value = serde_json::from_str(&node.ask("status")).ok()?;
+        let backlogs = status["nodes"][0]["report"]["backlogs"].as_array()?;
+        Some(backlogs.iter().find(|backlog| backlog["name"] == "expiry")?["size"].to_string())
+    };
+    await_answer("the size", size, |size| size == "1");
 }
 
 /// Returns how often a server has run a command.
@@ -236,6 +272,32 @@ fn a_large_key_is_built_under_another_name_and_then_only_changed() {
     assert_eq!(source.ask("zrem scores m2"), "1");
     export.end(Signal::INT, 0);
     assert_eq!(target.ask("zcard scores"), "1999");
+}
+
+/// Regression: they were dropped.
+#[test]
+fn a_large_stream_keeps_its_pending_entries_above_the_last_id() {
+    let source = standalone();
+    let target = standalone();
+    let mut client = source.client();
+    for line in [
+        "xadd s 3-0 f v",
+        "xadd s 9-0 f v",
+        "xgroup create s g 0",
+        "xreadgroup group g c streams s >",
+        "xtrim s maxlen 0",
+        "xsetid s 5-0",
+        "xadd s 6-0 f v",
+        "eval \"redis.call('xadd', 's', '7-0', 'f', string.rep('ab', 600000))\" 0",
+    ] {
+        assert!(!client.ask(line).starts_with('-'), "{line}");
+    }
+
+    Export::start(WITH_HANGUP, source.port, &target).end(Signal::INT, 0);
+    assert_eq!(calls(&target, "rename"), "1");
+    for line in ["xpending s g", "xlen s", "xadd s 8-0 f v"] {
+        assert_eq!(target.ask(line), source.ask(line), "{line}");
+    }
 }
 
 #[cfg(target_os = "linux")]
