@@ -50,7 +50,7 @@ impl Db {
     pub fn archiver(&self, target: &Target) -> Result<Archiver> {
         let writer =
             self.store().writer().map_err(|error| Error::Unavailable(error.to_string()))?;
-        writer.check_writable().map_err(|error| Error::Unavailable(error.to_string()))?;
+        writer.check_writable().map_err(|error| Error::InvalidInput(error.to_string()))?;
         #[cfg(feature = "replicated")]
         if let Some(replica) = writer.replica() {
             check_default_store(replica.node())?;

@@ -10,16 +10,17 @@ use strandline_engine::{Entry, EntryKind, Index, KeyspaceCommand, KeyspaceId, Op
 use strandline_wal::Lsn;
 
 use crate::keys::layout::Layout;
+use crate::load::COMPLETE;
 use crate::store::Store;
-use crate::write::is_internal;
 use crate::write::waiting::block_on;
+use crate::write::{LOADS_KEYSPACE, is_internal};
 use crate::{Bytes, Error, KeyType, Result, Value, ValueType};
 
 /// A feed copies about this many bytes out of the WAL at a time.
 const READ_AHEAD_LEN: usize = 1 << 20;
 
-/// The number of a commit. Commits are numbered consecutively from 1, across restarts. In a
-/// replicated store the numbers have gaps, and are the same on every node.
+/// The number of a commit. The numbers rise from 1, across restarts, and have gaps where the store
+/// has made commits of its own. In a replicated store they are the same on every node.
 ///
 /// The position of a durable commit is permanent. If a crash loses commits at
 /// [`Durability::Memory`](crate::Durability::Memory), their positions are used again.
@@ -83,15 +84,20 @@ pub enum Change<K = Vec<u8>, V = Value> {
     CreateKeyspace(String),
     /// The keyspace with this name was dropped with all its keys.
     DropKeyspace(String),
+    /// The [load](crate::Db::load_keyspace) of the keyspace with this name is complete. Its pairs
+    /// were reported earlier, and become visible with this commit.
+    FinishLoad(String),
 }
 
-/// The commits of a store, in order and without gaps.
+/// The commits of a store, in order and without omissions.
 ///
 /// The feed returns only durable commits, so a crash never takes one back. To resume after a
 /// restart, save the position of the last commit that you processed. The WAL keeps old commits only
 /// as far as [`Options::retain_commits`](crate::Options::retain_commits) asks. A consumer that
 /// falls further behind gets [`Error::ChangesTrimmed`]. It must then take a snapshot, call
 /// [`Db::sync`](crate::Db::sync), copy the snapshot, and follow the changes after its position.
+/// The snapshot lacks a keyspace that was being loaded, so the consumer must start over once more
+/// if it gets [`Change::FinishLoad`] for a keyspace whose creation it has not seen in the feed.
 ///
 /// ```
 /// # let dir = tempfile::tempdir()?;
@@ -129,6 +135,12 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         position: Position,
         only: Option<KeyspaceId>,
     ) -> Result<Self> {
+        #[cfg(feature = "replicated")]
+        if store.is_stale_replica() {
+            let reason = "a stale replica has no change feed, because its log may be uncommitted";
+            return Err(Error::InvalidArgument(reason.into()));
+        }
+
         let wal = store.current()?.log().clone();
         let oldest = Position(wal.first().0 - 1);
         let last = Position(wal.last().0.max(store.applied().0));
@@ -284,14 +296,28 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     }
 
     fn decode_batch(&self, batch: &[u8]) -> Result<Vec<ChangeOf<K, V>>> {
+        let loads = self.store.engine()?.keyspace(LOADS_KEYSPACE);
         let mut changes = Vec::new();
         for op in engine::Batch::decode(batch) {
             let op = op?;
-            if self.covers(op.keyspace) {
+            if Some(op.keyspace) == loads && op.kind == OpKind::Put(COMPLETE) {
+                changes.extend(self.decode_completion(op.key)?);
+            } else if self.covers(op.keyspace) {
                 changes.extend(self.decode_op(op)?);
             }
         }
         Ok(changes)
+    }
+
+    /// Finds the keyspace of a load, which may have been dropped since.
+    fn decode_completion(&self, token: &[u8]) -> Result<Option<ChangeOf<K, V>>> {
+        let engine = self.store.engine()?;
+        let ids = (KeyspaceId::DEFAULT.0 + 1..).map(KeyspaceId);
+        let mut all = ids.map_while(|id| Some((id, Layout::decode(&engine.keyspace_name(id)?))));
+        let found = all.find(|(id, layout)| {
+            self.covers(*id) && layout.load().is_some_and(|own| own.to_le_bytes() == token)
+        });
+        Ok(found.map(|(_, layout)| Change::FinishLoad(layout.name().into())))
     }
 
     /// Returns `None` for an internal row, or one of the index of deadlines.

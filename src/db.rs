@@ -293,9 +293,13 @@ impl Db {
     /// # Errors
     ///
     /// The error of `body`, in which case nothing is written, or that of [`Batch::commit`].
-    /// [`Error::Conflict`] means that `body` itself keeps changing what it has read, outside of the
-    /// transaction. [`Error::NestedTransaction`] if this is called from the `body` of a transaction
-    /// in any store.
+    /// [`Error::NestedTransaction`] if this is called from the `body` of a transaction in any
+    /// store.
+    ///
+    /// [`Error::Conflict`] means that keys which `body` reads keep expiring while it runs, or that
+    /// it keeps changing what it has read outside of the transaction, or waits for a thread that
+    /// does. So do not take a lock in `body` that a writer of those keys holds: that writer stalls
+    /// in each of four attempts, for a second at first and then twice as long each time.
     pub fn transact<T, E: From<Error>>(
         &self,
         body: impl FnMut(&mut Transaction) -> Result<T, E>,
@@ -381,7 +385,8 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// Those of [`Options::open`]. The store then keeps its old state.
+    /// Those of [`Options::open`], and [`Error::Incompatible`] if the directory now holds a store
+    /// with other keyspaces. The store then keeps its old state.
     pub fn catch_up(&self) -> Result<Position> {
         self.store().replace_engine(read_only::recover)?;
         Ok(self.position())
@@ -402,7 +407,7 @@ impl Db {
     /// # Errors
     ///
     /// [`Error::ChangesTrimmed`] if those commits are no longer in the WAL, and
-    /// [`Error::InvalidArgument`] if the store has not reached `after`.
+    /// [`Error::InvalidArgument`] if the store has not reached `after`, or is a stale replica.
     pub fn changes(&self, after: Position) -> Result<ChangeFeed> {
         ChangeFeed::new(Arc::clone(self.store()), after, None)
     }

@@ -254,7 +254,8 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
 
 impl Keyspace {
     /// Atomically sets `key` to `new` if its value is `expected`, and returns whether it did.
-    /// `None` stands for a key that does not exist. This never fails with [`Error::Conflict`].
+    /// `None` stands for a key that does not exist. This never fails with [`Error::Conflict`]. Like
+    /// a plain put, it removes the key's time to live.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;

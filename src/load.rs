@@ -6,10 +6,12 @@
 //! keyspace. The row is written only once, so a load cannot both succeed and be dropped.
 
 use std::hash::{BuildHasher, RandomState};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
-use strandline_engine::KeyspaceId;
+use strandline_engine::{KeyspaceId, Read, View};
 
+use crate::handles::retry::refuse_nesting;
 use crate::keys::layout::Layout;
 use crate::write::LOADS_KEYSPACE;
 use crate::{
@@ -19,8 +21,14 @@ use crate::{
 /// A batch is committed once it has this many bytes. Other writes get their turn in between.
 const BATCH_SIZE: usize = 4 << 20;
 
-const COMPLETE: &[u8] = b"complete";
+pub(crate) const COMPLETE: &[u8] = b"complete";
 const ABANDONED: &[u8] = b"abandoned";
+
+/// Returns whether the load with this token is complete in `view`.
+pub(crate) fn is_complete(view: &View, token: u64) -> Result<bool> {
+    let Some(loads) = view.keyspace(LOADS_KEYSPACE) else { return Ok(false) };
+    Ok(view.get(loads, &token.to_le_bytes())?.is_some_and(|row| row == COMPLETE))
+}
 
 /// Takes the pairs of [`Db::load_keyspace`], which has an example.
 #[derive(Debug)]
@@ -60,8 +68,8 @@ impl Db {
     ///
     /// The keyspace cannot be opened until the call has succeeded. After an error or a crash it does
     /// not appear at all. The space of a load that has crashed returns when the same name is loaded
-    /// again. Only the change feed shows the pairs as they arrive, and a failed load as a keyspace
-    /// that is dropped.
+    /// again. Only the change feed shows the pairs as they arrive. They are followed by
+    /// [`FinishLoad`](crate::Change::FinishLoad), or by the drop of the keyspace if the load fails.
     ///
     /// ```
     /// # let db = strandline::Db::temporary()?;
@@ -77,11 +85,13 @@ impl Db {
     /// The error of `fill`, or those of [`typed_keyspace`](Db::typed_keyspace), with a name of at
     /// most 228 bytes. [`Error::InvalidArgument`] if the keyspace exists, and
     /// [`Error::KeyspaceDropped`] if a later load of the same name has taken over.
+    /// [`Error::NestedTransaction`] within the closure of a transaction.
     pub fn load_keyspace<K: KeyType, V: ValueType, E: From<Error>>(
         &self,
         name: &str,
         fill: impl FnOnce(&mut Loader<K, V>) -> Result<(), E>,
     ) -> Result<Keyspace<K, V>, E> {
+        refuse_nesting()?;
         let token = RandomState::new().hash_one(0);
         let wanted = Layout::of_load::<K, V>(name, token);
         wanted.check_name()?;
@@ -97,11 +107,13 @@ impl Db {
         };
 
         let mut loader = Loader { keyspace, batch: self.batch(), committed: Ok(()) };
-        if let Err(error) = fill(&mut loader).and_then(|()| Ok(loader.commit()?)) {
+        let run = || fill(&mut loader).and_then(|()| Ok(loader.commit()?));
+        let filled = catch_unwind(AssertUnwindSafe(run));
+        if !matches!(filled, Ok(Ok(()))) {
             // If this fails too, the keyspace stays hidden.
             let _ = self.abandon(loader.keyspace.id_in(self.store())?, wanted);
-            return Err(error);
         }
+        filled.unwrap_or_else(|panic| resume_unwind(panic))?;
 
         if !self.decide_load(token, COMPLETE)? {
             return Err(Error::KeyspaceDropped { name: name.into() }.into());
@@ -140,7 +152,6 @@ impl Db {
     /// Returns whether a keyspace is hidden because its load is not complete.
     pub(crate) fn is_loading(&self, layout: &Layout) -> Result<bool> {
         let Some(token) = layout.load() else { return Ok(false) };
-        let Some(loads) = self.store().engine()?.keyspace(LOADS_KEYSPACE) else { return Ok(true) };
-        Ok(self.store().get(loads, &token.to_le_bytes())?.is_none_or(|row| row != COMPLETE))
+        Ok(!is_complete(&*self.store().view()?, token)?)
     }
 }

@@ -130,7 +130,8 @@ impl Options {
     ///
     /// Any number of readers can share a directory with each other and with its writer. A reader
     /// sees every write that was acknowledged before it was opened, and later ones after
-    /// [`Db::catch_up`]. Until then, the files that it has open keep their space on the disk.
+    /// [`Db::catch_up`]. Until then, the files that it has open keep their space on the disk. Its
+    /// keys still expire by the system clock, even if the writer has renewed them meanwhile.
     pub fn read_only(mut self, is_read_only: bool) -> Self {
         self.is_read_only = is_read_only;
         self
@@ -150,7 +151,7 @@ impl Options {
     /// Needs the feature `replicated`.
     ///
     /// The data is consistent, but **may be stale**. Its last writes may also be ones that were
-    /// never acknowledged, and that the cluster discards.
+    /// never acknowledged, and that the cluster discards. It has no change feed.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;

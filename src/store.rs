@@ -77,7 +77,8 @@ impl Store {
         dir: &Path,
         options: &Options,
     ) -> Result<Self> {
-        let writer = Arc::new(Writer::new(engine, log, options)?);
+        let clock = options.is_simulated.then(|| Arc::clone(&disk));
+        let writer = Arc::new(Writer::new(engine, log, options)?.with_clock(clock));
         let access = if options.is_read_only {
             let options = Box::new(options.clone().into());
             Access::Reading { writer: Arc::new(writer.into()), options }
@@ -145,6 +146,14 @@ impl Store {
         matches!(self.access, Access::Reading { .. })
     }
 
+    #[cfg(feature = "replicated")]
+    pub(crate) fn is_stale_replica(&self) -> bool {
+        match &self.access {
+            Access::Reading { options, .. } => lock(options).stale_replica.is_some(),
+            Access::Writing { .. } => false,
+        }
+    }
+
     /// Gives a read-only store the engine that `recover` opens with the store's options.
     pub(crate) fn replace_engine(
         &self,
@@ -156,7 +165,15 @@ impl Store {
         // The options stay locked, so that an older state cannot replace a newer one.
         let options = lock(options);
         let engine = recover(&self.disk, &self.dir, &options)?;
-        let new = Arc::new(Writer::new(engine, Log::ReadOnly, &options)?);
+        if !continues(&engine, self.writer_unchecked().engine()) {
+            let expected = "the store that this reader has opened".into();
+            let found = "another store; open it anew".into();
+            let path = self.dir.clone();
+            return Err(strandline_wal::Error::Foreign { path, expected, found }.into());
+        }
+
+        let new = Writer::new(engine, Log::ReadOnly, &options)?;
+        let new = Arc::new(new.with_clock(self.simulated_disk().cloned()));
         let old = std::mem::replace(&mut *lock(writer), new);
         old.notify_listeners();
         Ok(())
@@ -184,12 +201,9 @@ impl Store {
         }
     }
 
-    /// Returns the time by which keys expire. A crash test has its disk's clock, to be repeatable.
+    /// Returns the time by which keys expire.
     pub(crate) fn now_ms(&self) -> u64 {
-        match self.simulated_disk() {
-            Some(disk) => disk.now().as_millis() as u64,
-            None => self.writer_unchecked().now_ms(),
-        }
+        self.writer_unchecked().now_ms()
     }
 
     pub(crate) fn wake_purger(&self) {
@@ -301,6 +315,12 @@ fn not_inherited(writer: &Writer, dir: &Path) -> NotInherited {
         return NotInherited::new(replica.group().id().log_dir(dir), Some(address));
     }
     NotInherited::new(engine::log_dir(dir), None)
+}
+
+/// Returns whether `new` can be a later state of `old`. Handles know a keyspace only by its number.
+fn continues(new: &engine::Db, old: &engine::Db) -> bool {
+    let keyspaces = old.view().keyspaces();
+    keyspaces.into_iter().all(|(id, name)| new.keyspace_name(id) == Some(name))
 }
 
 /// Recovers the engine and the journal of a store that is not replicated.

@@ -463,6 +463,7 @@ fn fields(change: Change) -> Fields {
         }
         Change::CreateKeyspace(keyspace) => ("create_keyspace", keyspace, None, None, None),
         Change::DropKeyspace(keyspace) => ("drop_keyspace", keyspace, None, None, None),
+        Change::FinishLoad(keyspace) => ("finish_load", keyspace, None, None, None),
     }
 }
 

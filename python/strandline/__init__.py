@@ -181,7 +181,7 @@ class Transaction(_Atomic, _Reads, MutableMapping[bytes, bytes]):
 
 
 class Change(NamedTuple):
-    """`kind` is put, delete, delete_range, create_keyspace or drop_keyspace.
+    """`kind` is put, delete, delete_range, create_keyspace, drop_keyspace or finish_load.
 
     For delete_range, `key` is the inclusive start and `value` the exclusive end, if there is one.
     `expires_at` is in seconds since the Unix epoch.

@@ -14,7 +14,7 @@ use strandline_wal::pool::{Job, Lane, Next};
 
 use super::writer::{Appended, Writer};
 use crate::Result;
-use crate::keys::layout::{Layout, due_bounds, split_index_key};
+use crate::keys::layout::{Deadline, Layout, due_bounds, split_index_key};
 use crate::keys::overlay::Layered;
 use crate::keys::range::Bounds;
 use crate::write::history::ReadSet;
@@ -128,6 +128,7 @@ fn prepare(
         sequence,
         is_speculative: false,
         is_retried: true,
+        deadline: Deadline::NEVER,
     };
     Ok(Some(Arc::new(Write { reads: Some(reads), ..Write::durable(Action::Batch(batch)) })))
 }

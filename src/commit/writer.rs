@@ -6,6 +6,9 @@
 //! transaction holds the `order` lock exclusively, while plain writes share it. Waiting for the
 //! disk happens after the lock is released, so concurrent transactions share an fsync.
 //!
+//! Expiry changes a key without a write, so a transaction is also invalid once a key that it saw
+//! has expired.
+//!
 //! A local WAL gets only the writes of a valid transaction, as an ordinary batch. In a replicated
 //! store the writer knows only this process's writes, so the replicas check the reads once more.
 //!
@@ -31,9 +34,10 @@ use std::time::{Duration, SystemTime};
 use event_listener::Event;
 use strandline_engine as engine;
 use strandline_engine::{Index, KeyspaceId, View, Worked};
+use strandline_wal::disk::Disk;
 
 use super::journal::Journal;
-use crate::keys::layout::Layout;
+use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::{Layered, Overlay};
 #[cfg(feature = "replicated")]
 use crate::replicated_log::{ReplicatedLog, proposer::Ticket};
@@ -79,6 +83,8 @@ pub(crate) struct Writer {
     committed: Arc<Event>,
     /// Whether anyone has ever listened to `committed`. Notifying takes a lock.
     has_listeners: AtomicBool,
+    /// The disk whose clock a crash test uses, to be repeatable.
+    clock: Option<Arc<dyn Disk>>,
 }
 
 impl Writer {
@@ -101,7 +107,13 @@ impl Writer {
             turns,
             committed,
             has_listeners: AtomicBool::new(false),
+            clock: None,
         })
+    }
+
+    pub(crate) fn with_clock(mut self, clock: Option<Arc<dyn Disk>>) -> Self {
+        self.clock = clock;
+        self
     }
 
     pub(crate) fn engine(&self) -> &engine::Db {
@@ -131,11 +143,20 @@ impl Writer {
 
     /// Returns the leader's time, in milliseconds since the Unix epoch.
     pub(crate) fn now_ms(&self) -> u64 {
+        if let Some(disk) = &self.clock {
+            return disk.now().as_millis() as u64;
+        }
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.replica() {
             return replica.group().now_ms();
         }
         SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64)
+    }
+
+    /// Returns whether a key that the transaction saw has expired since.
+    pub(crate) fn has_expired(&self, write: &Write) -> bool {
+        let deadline = write.reads.as_ref().map_or(Deadline::NEVER, |reads| reads.deadline);
+        deadline != Deadline::NEVER && deadline.has_passed(self.now_ms())
     }
 
     fn shared(&self) -> RwLockReadGuard<'_, ()> {
@@ -202,6 +223,9 @@ impl Writer {
         if let (Some(replica), Some(reads)) = (self.replica(), &write.reads)
             && replica.is_outdated(&reads.proof)?
         {
+            return Ok(Some(Appended::Conflict(0)));
+        }
+        if self.has_expired(write) {
             return Ok(Some(Appended::Conflict(0)));
         }
         if gives_way && self.turns.blocks(&footprint) {
@@ -557,6 +581,7 @@ mod tests {
             sequence,
             is_speculative: false,
             is_retried: false,
+            deadline: Deadline::NEVER,
             #[cfg(feature = "replicated")]
             proof: Vec::new(),
         };
@@ -594,6 +619,7 @@ mod tests {
             sequence: writer.begin_speculative().unwrap().1,
             is_speculative: true,
             is_retried: true,
+            deadline: Deadline::NEVER,
             #[cfg(feature = "replicated")]
             proof: Vec::new(),
         };

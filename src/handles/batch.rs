@@ -64,8 +64,10 @@ impl Batch {
 
         match edit {
             Edit::Put(key, value, deadline) if layout.expires() => {
-                // An index row alone has no effect, so it comes first in case the other is refused.
                 let deadline = deadline.unwrap_or(Deadline::NEVER);
+                layout.check_lengths(&key, value, deadline)?;
+
+                // An index row alone has no effect, so it comes first in case the other is refused.
                 if deadline != Deadline::NEVER {
                     push(&index_key(deadline, &key), OpKind::Put(b""))?;
                 }

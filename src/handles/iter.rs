@@ -61,7 +61,10 @@ impl Scan {
             if !layout.expires() {
                 return Ok(Some((key, content)));
             }
-            if let Some((_, value)) = layout.live(content.into_value(), self.now_ms)? {
+            if let Some((deadline, value)) = layout.live(content.into_value(), self.now_ms)? {
+                if let Some(recorder) = &self.recorder {
+                    recorder.record_live(&key, deadline);
+                }
                 let key = layout.key_of(key).expect("the scan covers only data rows");
                 return Ok(Some((key, Content::Value(value))));
             }

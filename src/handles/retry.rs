@@ -22,6 +22,10 @@ use crate::{Error, Result, StorageError};
 const ATTEMPTS_MAX: usize = 1000;
 const OVERRUNS_MAX: usize = 4;
 
+/// A turn cannot keep keys from expiring, so a conflict is also reported after this many attempts
+/// that a key did not outlive.
+const EXPIRIES_MAX: usize = 32;
+
 /// A claim escalates after this many attempts, or after two and this much time. One of the rivals
 /// commits in every round anyway, so escalation is needed only against starvation.
 const ESCALATE_AFTER_ATTEMPTS: usize = 16;
@@ -107,7 +111,7 @@ pub(crate) async fn transact_async<T: Send + 'static, E: From<Error> + Send + 's
 
 /// An inner transaction would wait for the turn of the outer one, and all other writers with it. It
 /// is refused even without a turn, so that the mistake shows before there is any contention.
-fn refuse_nesting() -> Result<()> {
+pub(crate) fn refuse_nesting() -> Result<()> {
     if closure::is_running() { Err(Error::NestedTransaction) } else { Ok(()) }
 }
 
@@ -135,6 +139,7 @@ fn retry<T, E: From<Error>>(
     let writer = store.writer()?;
     let mut kept: Option<Turn<'_>> = None;
     let mut overruns = 0;
+    let mut expiries = 0;
     for count in 1..ATTEMPTS_MAX {
         let is_late = count >= 2 && attempts.began.elapsed() >= ESCALATE_AFTER;
         let is_escalated = is_late || count >= ESCALATE_AFTER_ATTEMPTS;
@@ -160,7 +165,8 @@ fn retry<T, E: From<Error>>(
         }
 
         overruns += usize::from(attempts.longest >= length);
-        if overruns == OVERRUNS_MAX {
+        expiries += usize::from(writer.has_expired(&last));
+        if overruns == OVERRUNS_MAX || expiries == EXPIRIES_MAX {
             break;
         }
     }

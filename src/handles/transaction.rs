@@ -4,17 +4,20 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use strandline_engine::{Direction, KeyspaceId, Read};
+use strandline_engine::{Direction, KeyspaceId, Op, OpKind, Read};
 
 use super::batch::Edit;
 use super::iter::Scan;
 use super::view::Source;
-use crate::keys::layout::Deadline;
+use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::{Layered, Merge, Overlay};
 use crate::keys::range::Bounds;
+use crate::load::is_complete;
+#[cfg(feature = "replicated")]
+use crate::replicated_log::proof;
 use crate::store::Store;
 use crate::write::history::ReadSet;
-use crate::write::{Reads, Write, lock};
+use crate::write::{LOADS_KEYSPACE, Reads, Write, lock};
 use crate::{
     AsKey, AsPrefix, AsValue, Batch, Durability, Error, Iter, KeyRange, KeyType, Keyspace,
     Position, Readable, Result, Value, ValueType, View,
@@ -30,7 +33,8 @@ use crate::{
 ///
 /// - A scan counts as a read of the part of its range that it has passed.
 /// - An iterator includes the transaction's writes so far, but not those made while iterating.
-/// - Keys expire, and times to live start, by the time at which the transaction began.
+/// - Keys expire, and times to live start, by the time at which the transaction began. If a key
+///   that it has seen expires before the commit, that is a conflict like a deletion.
 /// - A transaction that only reads or only writes never conflicts.
 /// - A write that restores the old value can still cause a conflict.
 /// - A transaction also conflicts if it stays open while others write about 32 MiB of keys,
@@ -80,6 +84,22 @@ struct Workspace {
     writes: Overlay,
     keys_read: BTreeSet<(KeyspaceId, Vec<u8>)>,
     ranges_read: Vec<(KeyspaceId, Bounds)>,
+    /// The earliest deadline of the live rows that were read.
+    deadline: Option<Deadline>,
+    /// The expiring rows that the transaction has put itself. Reading them depends on nobody.
+    own_deadlines: BTreeSet<(KeyspaceId, Deadline, Vec<u8>)>,
+    /// The keyspaces that `writes` has emptied, because the snapshot has only a part of their load.
+    unloaded: BTreeSet<KeyspaceId>,
+}
+
+impl Workspace {
+    fn record_live(&mut self, keyspace: KeyspaceId, row_key: &[u8], deadline: Deadline) {
+        if deadline < self.deadline.unwrap_or(Deadline::NEVER)
+            && !self.own_deadlines.contains(&(keyspace, deadline, row_key.to_vec()))
+        {
+            self.deadline = Some(deadline);
+        }
+    }
 }
 
 impl std::fmt::Debug for Transaction {
@@ -191,7 +211,13 @@ impl Transaction {
         ttl: Duration,
     ) -> Result<()> {
         let deadline = Deadline::after(self.now_ms, ttl);
-        self.write(keyspace, Edit::Put(key.to_key()?, &value.to_value()?, Some(deadline)))
+        let key = key.to_key()?;
+        self.write(keyspace, Edit::Put(key.clone(), &value.to_value()?, Some(deadline)))?;
+
+        let id = keyspace.id_in(self.store())?;
+        let row_key = keyspace.layout().row_key(key).into_owned();
+        lock(&self.workspace).own_deadlines.insert((id, deadline, row_key));
+        Ok(())
     }
 
     /// Deletes `key`.
@@ -210,6 +236,7 @@ impl Transaction {
 
     fn write<K, V>(&mut self, keyspace: &Keyspace<K, V>, edit: Edit<'_>) -> Result<()> {
         self.open()?;
+        self.hide_partial_load(keyspace.id_in(self.store())?, keyspace.layout())?;
         self.batch.add(keyspace, edit, |op| lock(&self.workspace).writes.apply(op))
     }
 
@@ -247,25 +274,28 @@ impl Transaction {
     pub(super) fn into_write(self, is_retried: bool) -> Result<(OpenSnapshot, Write)> {
         self.open()?;
         let open = self.open?;
-        let needs_check = !self.batch.is_empty() || open.is_speculative;
+        let has_writes = !self.batch.is_empty();
+        let needs_check = has_writes || open.is_speculative;
         let mut write = self.batch.into_write();
 
         let workspace = lock(&self.workspace);
         let keys = workspace.keys_read.iter().map(|(id, key)| (*id, Bounds::of_key(key)));
         let set = ReadSet::new(keys.chain(workspace.ranges_read.iter().cloned()));
+        let deadline = workspace.deadline.filter(|_| has_writes).unwrap_or(Deadline::NEVER);
         drop(workspace);
 
         if needs_check && !set.ranges().is_empty() {
             write.reads = Some(Reads {
                 #[cfg(feature = "replicated")]
                 proof: match open.store.replica() {
-                    Some(_) => crate::replicated_log::proof::prove(&set, &open.snapshot)?,
+                    Some(_) => proof::limit(proof::prove(&set, &open.snapshot)?, deadline),
                     None => Vec::new(),
                 },
                 set,
                 sequence: open.sequence,
                 is_speculative: open.is_speculative,
                 is_retried,
+                deadline,
             });
         }
         Ok((open, write))
@@ -285,6 +315,33 @@ impl Transaction {
     fn source(&self, keyspace: KeyspaceId) -> Result<&OpenSnapshot> {
         let open = self.open()?;
         open.store.check_keyspace_in(&open.snapshot.view, keyspace).map(|()| open)
+    }
+
+    /// Makes a keyspace empty if its load was completed after the snapshot. The transaction has
+    /// then read that it is incomplete, and so cannot commit any write.
+    pub(super) fn hide_partial_load(&self, keyspace: KeyspaceId, layout: &Layout) -> Result<()> {
+        let Some(token) = layout.load() else { return Ok(()) };
+        let open = self.open()?;
+        let view = &open.snapshot.view;
+        if !view.has_keyspace(keyspace) || is_complete(view, token)? {
+            return Ok(());
+        }
+
+        // A speculative transaction can see the completion before it is in the view.
+        let loads = open.store.engine()?.keyspace(LOADS_KEYSPACE).ok_or(Error::Conflict)?;
+        let is_pending = self.row(loads, &token.to_le_bytes())?.is_some();
+
+        let mut workspace = lock(&self.workspace);
+        if !is_pending && workspace.unloaded.insert(keyspace) {
+            let kind = OpKind::DeleteRange { end: None };
+            workspace.writes.apply(&Op { keyspace, key: b"", kind });
+        }
+        Ok(())
+    }
+
+    /// Records that a row was read before its deadline.
+    pub(super) fn record_live(&self, keyspace: KeyspaceId, row_key: &[u8], deadline: Deadline) {
+        lock(&self.workspace).record_live(keyspace, row_key, deadline);
     }
 
     /// Records a read of `key`, and returns its new value if it was written.
@@ -341,6 +398,11 @@ pub(crate) struct ScanRecorder {
 }
 
 impl ScanRecorder {
+    /// Records that a row was read before its deadline.
+    pub(crate) fn record_live(&self, row_key: &[u8], deadline: Deadline) {
+        lock(&self.workspace).record_live(self.keyspace, row_key, deadline);
+    }
+
     /// Records a step of `merge`. Unless it has found a pair, the whole range counts as read.
     pub(crate) fn record(&mut self, merge: &mut Merge, direction: Direction, has_found: bool) {
         let workspace = &mut *lock(&self.workspace);

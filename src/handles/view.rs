@@ -65,8 +65,8 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
             }
         };
         let now_ms = view.now_ms();
-        let live = |row: Option<Value>| row.map_or(Ok(None), |row| layout.live(row, now_ms));
-        rows.into_iter().map(|row| view.decode(live(row)?)).collect()
+        let pairs = keys.iter().zip(rows);
+        pairs.map(|(key, row)| view.decode(view.live(id, key, row, now_ms)?)).collect()
     }
 
     /// Returns whether `key` exists. Like [`Iter::keys`], this does not read a large value.
@@ -154,11 +154,17 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
     }
 
     fn id(&self) -> Result<KeyspaceId> {
-        self.keyspace.id_in(match self.source {
-            Source::Latest => self.keyspace.store(),
-            Source::Snapshot(snapshot) => snapshot.store(),
-            Source::Transaction(tx) => tx.store(),
-        })
+        let layout = self.keyspace.layout();
+        match self.source {
+            Source::Latest => self.keyspace.id_in(self.keyspace.store()),
+            Source::Snapshot(snapshot) => {
+                snapshot.unless_loading(self.keyspace.id_in(snapshot.store())?, layout)
+            }
+            Source::Transaction(tx) => {
+                let id = self.keyspace.id_in(tx.store())?;
+                tx.hide_partial_load(id, layout).map(|()| id)
+            }
+        }
     }
 
     fn latest(&self) -> Snapshot {
@@ -186,7 +192,24 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
             Source::Snapshot(snapshot) => snapshot.row(id, &key)?,
             Source::Transaction(tx) => tx.row(id, &key)?,
         };
-        row.map_or(Ok(None), |row| layout.live(row, self.now_ms()))
+        self.live(id, &key, row, self.now_ms())
+    }
+
+    /// Splits a row unless it has expired. A transaction then depends on its deadline.
+    fn live(
+        &self,
+        id: KeyspaceId,
+        row_key: &[u8],
+        row: Option<Value>,
+        now_ms: u64,
+    ) -> Result<Option<(Deadline, Value)>> {
+        let entry = row.map_or(Ok(None), |row| self.keyspace.layout().live(row, now_ms))?;
+        if let (Source::Transaction(tx), Some((deadline, _))) = (self.source, &entry)
+            && *deadline != Deadline::NEVER
+        {
+            tx.record_live(id, row_key, *deadline);
+        }
+        Ok(entry)
     }
 
     fn decode(&self, entry: Option<(Deadline, Value)>) -> Result<Option<V::Owned>> {

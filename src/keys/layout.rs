@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use strandline_engine::KEYSPACE_NAME_LEN_MAX;
 
 use super::range::Bounds;
-use crate::{Error, Result, Value};
+use crate::{Error, KEY_LEN_MAX, Result, VALUE_LEN_MAX, Value};
 
 /// A data row is this tag and the key. Its value is the deadline and the value.
 const DATA: u8 = b'd';
@@ -148,6 +148,22 @@ impl Layout {
         Error::WrongType { keyspace: self.name.clone(), reason: reason.into() }
     }
 
+    /// Checks the lengths of a pair that gets a deadline, whose rows are longer than the pair.
+    pub(crate) fn check_lengths(&self, key: &[u8], value: &[u8], deadline: Deadline) -> Result<()> {
+        let key_overhead = if deadline == Deadline::NEVER { 1 } else { 1 + size_of::<Deadline>() };
+        let limits = [
+            ("key", key.len(), KEY_LEN_MAX - key_overhead),
+            ("value", value.len(), VALUE_LEN_MAX - size_of::<Deadline>()),
+        ];
+        match limits.into_iter().find(|(_, len, limit)| len > limit) {
+            Some((part, len, limit)) => Err(Error::InvalidArgument(format!(
+                "{part} has {len} bytes, but the limit in the expiring keyspace {:?} is {limit}",
+                self.name
+            ))),
+            None => Ok(()),
+        }
+    }
+
     /// Returns the key of the row that holds `key`.
     pub(crate) fn row_key<'a>(&self, key: Cow<'a, [u8]>) -> Cow<'a, [u8]> {
         if self.expires { [&[DATA], &*key].concat().into() } else { key }
@@ -202,6 +218,11 @@ pub(crate) fn due_bounds(now_ms: u64) -> Bounds {
 
 /// Removes the modules from the name of a type, so that the type can move between them.
 fn without_paths(name: &str) -> String {
+    // Any other `Bytes` is encoded, so it must not pass for the raw type.
+    if name.ends_with("::Bytes") && name != type_name::<crate::Bytes>() {
+        return "::Bytes".into();
+    }
+
     let is_in_name = |letter: char| letter.is_alphanumeric() || letter == '_';
     let mut parts: Vec<_> = name.split("::").collect();
     let last = parts.pop().unwrap_or_default();

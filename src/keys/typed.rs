@@ -3,7 +3,6 @@
 use std::borrow::{Borrow, Cow};
 use std::fmt::Display;
 
-use postcard::experimental::serialized_size;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use storekey::{Decode, Encode};
@@ -11,7 +10,7 @@ use storekey::{Decode, Encode};
 use super::types::{AsKey, AsPrefix, AsValue, KeyType, ValueType};
 use crate::{Error, Result, Value};
 
-impl<K: Encode + Decode + 'static> KeyType for K {
+impl<K: Encode + Decode + PartialEq + 'static> KeyType for K {
     type Owned = K;
 
     fn decode_key(key: Vec<u8>, keyspace: &str) -> Result<K> {
@@ -27,7 +26,7 @@ impl<V: Serialize + DeserializeOwned + 'static> ValueType for V {
     }
 }
 
-impl<K: Encode, T: Borrow<K>> AsKey<K> for T {
+impl<K: Encode + Decode + PartialEq, T: Borrow<K>> AsKey<K> for T {
     fn to_key(&self) -> Result<Cow<'_, [u8]>> {
         encode_key::<K>(self.borrow())
     }
@@ -38,10 +37,14 @@ impl<V: Serialize + DeserializeOwned, T: Borrow<V>> AsValue<V> for T {
         let value: &V = self.borrow();
         let bytes = rmp_serde::to_vec_named(value).map_err(unstorable)?;
 
-        // Finding out at the next read would be too late. `V` need not be comparable, but the size
-        // in another encoding shows what MessagePack can lose, such as the `Some` in `Some(None)`.
+        // Finding out at the next read would be too late. `V` need not be comparable, but its
+        // encodings are. The second shows what MessagePack loses, like the `Some` in `Some(None)`.
         let read: V = rmp_serde::from_slice(&bytes).map_err(unstorable)?;
-        if serialized_size(&read).ok() != serialized_size(value).ok() {
+        let again = rmp_serde::to_vec_named(&read).map_err(unstorable)?;
+
+        // `postcard` cannot encode a flattened struct, for which the first comparison must do.
+        let [before, after] = [value, &read].map(|v| postcard::to_stdvec(v).unwrap_or_default());
+        if !has_same_bytes(&bytes, &again) || !has_same_bytes(&before, &after) {
             return Err(unstorable("it would be read back as another value"));
         }
         Ok(bytes.into())
@@ -50,7 +53,7 @@ impl<V: Serialize + DeserializeOwned, T: Borrow<V>> AsValue<V> for T {
 
 macro_rules! prefix_of_tuple {
     ($($rest:ident),*) => {
-        impl<A: Encode, $($rest,)* T: Borrow<A>> AsPrefix<(A, $($rest),*)> for T {
+        impl<A: Encode + Decode + PartialEq, $($rest,)* T: Borrow<A>> AsPrefix<(A, $($rest),*)> for T {
             fn to_prefix(&self) -> Result<Cow<'_, [u8]>> {
                 encode_key::<A>(self.borrow())
             }
@@ -62,8 +65,27 @@ prefix_of_tuple!(B);
 prefix_of_tuple!(B, C);
 prefix_of_tuple!(B, C, D);
 
-fn encode_key<K: Encode>(key: &K) -> Result<Cow<'static, [u8]>> {
-    storekey::encode_vec(key).map(Cow::Owned).map_err(unstorable)
+fn encode_key<K: Encode + Decode + PartialEq>(key: &K) -> Result<Cow<'static, [u8]>> {
+    let bytes = storekey::encode_vec(key).map_err(unstorable)?;
+
+    // `storekey` misreads some keys with a sequence, and gives others the same bytes.
+    if !storekey::decode(&bytes[..]).is_ok_and(|read: K| read == *key) {
+        return Err(unstorable(
+            "it would be read back as another key; a key must have no NaN, and a sequence in it \
+             should be its last field and must have no empty elements",
+        ));
+    }
+    Ok(bytes.into())
+}
+
+/// Ignores the order of the bytes, because two equal hash maps list their entries differently.
+fn has_same_bytes(left: &[u8], right: &[u8]) -> bool {
+    let tally = |bytes: &[u8]| {
+        let mut counts = [0_usize; 256];
+        bytes.iter().for_each(|&byte| counts[usize::from(byte)] += 1);
+        counts
+    };
+    left == right || tally(left) == tally(right)
 }
 
 fn wrong_type(keyspace: &str, reason: impl Display) -> Error {

@@ -14,7 +14,12 @@ pub enum Bytes {}
 /// A type that the keys of a [`Keyspace`](crate::Keyspace) can have.
 ///
 /// Besides [`Bytes`], the feature `typed` admits all types that implement `Encode` and `Decode` of
-/// the `storekey` crate. Numbers, strings and tuples of them keep their order.
+/// the `storekey` crate, and `PartialEq`. Numbers, strings and tuples of them keep their order.
+/// `-0.0` and `0.0` are different keys.
+///
+/// A key that would not be read back as itself is refused, in writes and in reads. That applies to
+/// NaN, to a sequence with an empty string or sequence in it, and to some values of a field that
+/// follows a sequence. So make a `Vec` the last field of a key.
 pub trait KeyType: 'static {
     /// The type that a read returns.
     type Owned;
@@ -55,7 +60,7 @@ pub trait AsKey<K = Bytes> {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidArgument`](crate::Error::InvalidArgument) if it cannot be encoded.
+    /// [`Error::InvalidArgument`](crate::Error::InvalidArgument) if it could not be read back.
     fn to_key(&self) -> Result<Cow<'_, [u8]>>;
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use strandline_node::{self as node, GroupOptions};
 
 use super::{Mode, Secret};
-use crate::{Options, Result};
+use crate::{Error, Options, Result};
 
 /// The addresses of a node and of its peers, and how they talk to each other. The settings are
 /// checked when the node is opened.
@@ -89,7 +89,8 @@ impl NodeOptions {
     }
 
     /// Starts an election after one to two times this long without hearing from the leader. It
-    /// should be several round trips. The default and the minimum are 150 ms.
+    /// should be several round trips. The default and the minimum are 150 ms, and the maximum is
+    /// one hour.
     pub fn election_timeout(mut self, timeout: Duration) -> Self {
         self.group.election_timeout = timeout;
         self
@@ -117,6 +118,9 @@ impl NodeOptions {
     }
 
     pub(super) fn of_node(&self) -> Result<node::NodeOptions> {
+        if self.group.election_timeout > Duration::from_secs(3600) {
+            return Err(Error::InvalidArgument("election_timeout must be at most one hour".into()));
+        }
         self.node.clone()
     }
 

@@ -3,7 +3,8 @@
 //! Every decision depends only on the entry and on the stored pairs, so all replicas agree on it:
 //!
 //! 1. A request whose number was used before gets the cached reply of its first attempt.
-//! 2. A transaction is applied only if its proof still holds.
+//! 2. A transaction is applied only if its proof still holds, and no key that it saw has expired by
+//!    the time in the entry.
 //!
 //! No code of the program runs here, so nothing that it does can make the replicas differ.
 //!
@@ -75,7 +76,9 @@ impl RequestMachine {
         }
 
         let (outcome, detail) = match body {
-            Body::Write { proof, batch } => self.write(proof, batch, changes)?,
+            Body::Write { proof, batch } => {
+                self.write(proof, batch, entry.header.time_ms, changes)?
+            }
             Body::Claim { id, length_ms, claim } => self.announce(id, length_ms, claim),
             Body::Keyspace(command) => self.change_keyspaces(command, changes)?,
         };
@@ -88,11 +91,13 @@ impl RequestMachine {
         &self,
         proof: &[u8],
         batch: &[u8],
+        time_ms: u64,
         changes: &mut Changes<'_>,
     ) -> engine::Result<Verdict> {
         let proof = Proof::decode(proof)?;
         let written = lock(&self.recent).written(&proof);
-        if !proof.holds(changes, written.as_deref())? {
+        let has_expired = proof.deadline.is_some_and(|deadline| deadline.has_passed(time_ms));
+        if has_expired || !proof.holds(changes, written.as_deref())? {
             return Ok((Outcome::Conflict, Vec::new()));
         }
 
@@ -202,11 +207,14 @@ mod tests {
     use strandline_wal::disk::SimulatedDisk;
 
     use super::super::format::request_prefix;
-    use super::super::proof::prove;
+    use super::super::proof::{limit, prove};
     use super::*;
+    use crate::keys::layout::Deadline;
     use crate::keys::overlay::{Layered, Overlay};
     use crate::keys::range::Bounds;
     use crate::write::history::ReadSet;
+
+    const NOW_MS: u64 = 1000;
 
     /// One replica's log and applier, without the replication around them.
     struct Log {
@@ -241,7 +249,7 @@ mod tests {
         }
 
         fn send(&self, (session, number): (u64, u64), body: &Body<'_>) -> Reply {
-            let header = EntryHeader::of_kind(REQUEST);
+            let header = EntryHeader { time_ms: NOW_MS, ..EntryHeader::of_kind(REQUEST) };
             let mut entry = request_prefix(header, Request { session, number }, 7);
             body.encode_into(&mut entry);
             Reply::decode_all(&self.append(&entry).replies).unwrap().remove(0)
@@ -373,6 +381,16 @@ mod tests {
             assert_eq!(log.put((session, 1), &proof, "").outcome, Outcome::Done);
             assert_eq!(log.put((session, 2), &proof, "stale").outcome, Outcome::Conflict);
             assert_eq!(log.value(), "");
+        }
+    }
+
+    #[test]
+    fn a_transaction_is_applied_only_before_its_deadline() {
+        for (deadline, expected) in [(NOW_MS, Outcome::Conflict), (NOW_MS + 1, Outcome::Done)] {
+            let log = Log::open(&SimulatedDisk::new(1));
+            let session = log.session();
+            let proof = limit(log.prove(Bounds::default()), Deadline(deadline));
+            assert_eq!(log.put((session, 1), &proof, "").outcome, expected);
         }
     }
 

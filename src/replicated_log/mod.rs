@@ -196,7 +196,7 @@ impl From<node::Error> for Error {
             Node::Unknown | Node::Map(ChangeError::Unknown) => return Error::Unknown,
             Node::Refused(Refusal::DiskFull) => Error::DiskFull,
             Node::Refused(Refusal::Stopped) => Error::Storage,
-            Node::Refused(Refusal::Invalid(_))
+            Node::Refused(Refusal::Invalid(_) | Refusal::Witness)
             | Node::Map(ChangeError::Refused(_))
             | Node::PeerList(_)
             | Node::Secret(_)

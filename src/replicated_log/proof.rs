@@ -16,6 +16,7 @@ use strandline_engine::{Index, KeyspaceId, Pair, Read};
 use strandline_wal::canary;
 
 use super::format::{Input, encode_ranges, length, malformed, put_bytes};
+use crate::keys::layout::Deadline;
 use crate::keys::overlay::{Layered, Overlay};
 use crate::keys::range::Bounds;
 use crate::write::history::ReadSet;
@@ -31,12 +32,17 @@ const CUTS_LEN_MAX: usize = 2 << 20;
 /// The bytes that a pair or a cut counts besides its keys and values.
 const OVERHEAD: usize = 64;
 
+/// In place of the first byte of a part, this announces a deadline.
+const TAG_DEADLINE: u8 = 2;
+
 /// A decoded proof. An empty one has no parts, and always holds.
 #[derive(Default)]
 pub(crate) struct Proof {
     /// The index of the committed state that the transaction has read.
     pub at: Index,
     pub reads: ReadSet,
+    /// The transaction is valid only in an entry from before this time.
+    pub deadline: Option<Deadline>,
     parts: Vec<Part>,
 }
 
@@ -76,6 +82,15 @@ pub(crate) fn prove(reads: &ReadSet, snapshot: &Layered) -> engine::Result<Vec<u
     Ok(proof)
 }
 
+/// Makes an encoded proof fail from `deadline` on.
+pub(crate) fn limit(mut proof: Vec<u8>, deadline: Deadline) -> Vec<u8> {
+    if deadline != Deadline::NEVER {
+        proof.push(TAG_DEADLINE);
+        proof.extend_from_slice(&deadline.0.to_le_bytes());
+    }
+    proof
+}
+
 impl Proof {
     pub(crate) fn decode(bytes: &[u8]) -> engine::Result<Self> {
         if bytes.is_empty() {
@@ -86,8 +101,15 @@ impl Proof {
 
         let mut ranges = Vec::new();
         let mut parts = Vec::new();
+        let mut deadline = None;
         while !input.0.is_empty() {
-            let is_pending = input.array()? != [0];
+            let [tag] = input.array()?;
+            if tag == TAG_DEADLINE {
+                deadline = Some(Deadline(input.u64()?));
+                continue;
+            }
+
+            let is_pending = tag != 0;
             let hash = input.array()?;
             let first = ranges.len();
             ranges.extend(input.ranges()?);
@@ -98,7 +120,7 @@ impl Proof {
         if reads.ranges() != ranges {
             return Err(malformed("the ranges of a proof overlap or are out of order".into()));
         }
-        Ok(Self { at, reads, parts })
+        Ok(Self { at, reads, deadline, parts })
     }
 
     /// Returns whether `state` has the pairs from which the proof was made. `written` tells for each

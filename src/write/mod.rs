@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use strandline_engine as engine;
 use strandline_engine::KeyspaceId;
 
+use crate::keys::layout::Deadline;
 use crate::{Durability, Position};
 use history::ReadSet;
 
@@ -52,6 +53,8 @@ pub(crate) struct Reads {
     pub is_speculative: bool,
     /// Whether it will run again in a turn after a conflict, and so need not wait for anything.
     pub is_retried: bool,
+    /// When the first key that it saw expires. Others may act on that, so it must commit before.
+    pub deadline: Deadline,
     /// The keys that were read and a hash of their values, for the other replicas to check.
     #[cfg(feature = "replicated")]
     pub proof: Vec<u8>,

@@ -16,6 +16,7 @@ mod model;
 mod recovery;
 mod replicated;
 mod space;
+mod types;
 
 use std::time::{Duration, Instant};
 

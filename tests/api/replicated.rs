@@ -120,14 +120,21 @@ fn the_group_of_a_closed_store_reports_it() {
 }
 
 #[test]
+fn an_endless_election_timeout_is_refused() {
+    let cluster = Cluster::unfounded(2);
+    let options = cluster.options(1).election_timeout(std::time::Duration::MAX);
+    assert!(matches!(Node::open(cluster.dir(1), options), Err(Error::InvalidArgument(_))));
+}
+
+#[test]
 fn a_witness_writes_but_serves_no_reads() {
     let cluster = Cluster::unfounded(2);
     let nodes = [1, 2].map(|id| Node::open(cluster.dir(id), cluster.options(id).witness(id == 2)));
     let [db, witness] = nodes.map(|node| node.unwrap().store("default", &Db::options()).unwrap());
     witness.put("key", "").unwrap();
     assert_eq!(keys(db.iter()), "key");
-    assert!(matches!(witness.get("key"), Err(Error::Unavailable(_))));
-    assert!(matches!(witness.changes(Position::START), Err(Error::Unavailable(_))));
+    assert!(matches!(witness.get("key"), Err(Error::InvalidArgument(_))));
+    assert!(matches!(witness.changes(Position::START), Err(Error::InvalidArgument(_))));
 }
 
 #[test]
@@ -309,6 +316,7 @@ fn a_lone_survivor_is_read_and_copied_if_stale_data_is_asked_for() {
 
     let survivor = open(1, 1).unwrap();
     assert_eq!(keys(survivor.iter()), "flushed logged");
+    assert!(matches!(survivor.changes(survivor.position()), Err(Error::InvalidArgument(_))));
     survivor.checkpoint(cluster.dir(0)).unwrap();
     assert_eq!(keys(Db::open(cluster.dir(0)).unwrap().iter()), "flushed logged");
 }

@@ -118,6 +118,7 @@ impl State {
                 }
                 Change::CreateKeyspace(name) => drop(next.0.insert(name.clone(), Rc::default())),
                 Change::DropKeyspace(name) => drop(next.0.remove(name)),
+                Change::FinishLoad(_) => {}
             }
         }
         next

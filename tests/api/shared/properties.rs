@@ -1,12 +1,13 @@
 //! Keyspaces with types and with expiry, and the reads that all sources share.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use strandline::{Bytes, Change, Db, Error, Keyspace, Loader, Position, Readable};
 
 use super::open;
-use crate::{PATIENCE, keys};
+use crate::{PATIENCE, keys, wait_for};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -185,4 +186,73 @@ fn a_loaded_keyspace_appears_whole_or_not_at_all() {
     assert_eq!(other.keyspace_names().unwrap(), ["default", "loaded"]);
     assert_eq!(keys(other.keyspace("loaded").unwrap().iter()), "\0 \x01 \x02 \x03 \x04");
     other.keyspace("failed").unwrap();
+}
+
+#[test]
+fn a_transaction_conflicts_if_a_key_that_it_saw_has_expired() {
+    let (_place, db) = open();
+    let leases: Keyspace = db.expiring_keyspace("leases").unwrap();
+
+    // A slow machine needs a longer lease to see it at all.
+    let mut ttl = Duration::from_millis(25);
+    let (readers, mut own) = wait_for(|| {
+        ttl *= 2;
+        let mut own = db.transaction();
+        leases.put_with_ttl("job", "ada", ttl).unwrap();
+        own.put_with_ttl(&leases, "other", "bob", ttl).unwrap();
+
+        let readers = [(); 3].map(|()| db.transaction());
+        let is_seen = readers[0].get(&leases, "job").unwrap().is_some()
+            && readers[1].iter(&leases).next().is_some()
+            && readers[2].view(&leases).multi_get(&["job"]).unwrap()[0].is_some();
+        is_seen.then_some((readers, own))
+    });
+    wait_for(|| leases.get("job").unwrap().is_none().then_some(()));
+
+    for mut tx in readers {
+        tx.put(&db, "result", "ada").unwrap();
+        assert!(matches!(tx.commit(), Err(Error::Conflict)));
+    }
+    assert!(own.get(&leases, "other").unwrap().is_some());
+    own.put(&db, "result", "bob").unwrap();
+    own.commit().unwrap();
+}
+
+#[test]
+fn a_load_is_invisible_to_those_who_began_during_it_and_the_feed_marks_its_end() {
+    let (_place, db) = open();
+    let mut during = None;
+    let fill = |loader: &mut Loader| {
+        loader.put("first", vec![0; 4 << 20])?;
+        during = Some((db.snapshot(), db.transaction()));
+        Ok::<_, Error>(())
+    };
+    let loaded = db.load_keyspace("loaded", fill).unwrap();
+    assert_eq!(keys(db.snapshot().iter(&loaded)), "first");
+    assert_eq!(keys(db.transaction().iter(&loaded)), "first");
+
+    let (snapshot, mut tx) = during.unwrap();
+    assert_eq!(keys(snapshot.iter(&loaded)), "");
+    assert!(snapshot.get(&loaded, "first").unwrap().is_none());
+    tx.put(&loaded, "own", "").unwrap();
+    assert!(tx.get(&loaded, "first").unwrap().is_none());
+    assert_eq!(tx.view(&loaded).last().unwrap().unwrap().0, b"own");
+    assert_eq!(keys(tx.iter(&loaded)), "own");
+    assert!(matches!(tx.commit(), Err(Error::Conflict)));
+
+    let commit = db.changes(snapshot.position()).unwrap().next_timeout(PATIENCE).unwrap().unwrap();
+    assert_eq!(commit.changes, [Change::FinishLoad("loaded".into())]);
+}
+
+#[test]
+fn a_load_that_is_nested_or_panics_leaves_its_name_free() {
+    let (_place, db) = open();
+    let nested = db.transact(|_| db.load_keyspace("nested", |l: &mut Loader| l.put("key", "")));
+    assert!(matches!(nested, Err(Error::NestedTransaction)));
+
+    let fill = |_: &mut Loader| -> Result<(), Error> { panic!("the source has failed") };
+    assert!(catch_unwind(AssertUnwindSafe(|| db.load_keyspace("panicked", fill))).is_err());
+    for name in ["nested", "panicked"] {
+        assert_eq!(keys(db.keyspace(name).unwrap().iter()), "");
+    }
 }

@@ -1,0 +1,78 @@
+//! Keys, values and types that must not be mistaken for others.
+
+use std::collections::HashSet;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use strandline::{AsKey, Db, Error, KEY_LEN_MAX, Keyspace, VALUE_LEN_MAX};
+
+use crate::{PATIENCE, open};
+
+#[test]
+fn a_key_that_would_be_misread_is_refused() {
+    fn is_refused<K: AsKey<K>>(key: K) -> bool {
+        matches!(key.to_key(), Err(Error::InvalidArgument(_)))
+    }
+
+    assert!(is_refused((vec![7_u8], 300_u16, String::from("abc"))));
+    assert!(is_refused((vec![7_u8], 20_000_000_u32)));
+    assert!(is_refused(vec![String::from("a"), String::new()]));
+    // This has the bytes of `([], 0, "ab")`.
+    assert!(is_refused((vec![String::new()], b'a', String::from("b"))));
+    assert!(!is_refused((300_u16, String::new(), vec![0_u8, 1, 2])));
+}
+
+#[test]
+fn a_value_that_would_be_misread_is_refused() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Shape {
+        Open { sides: Option<u8> },
+        Round { radius: u8 },
+    }
+
+    fn is_refused<V: Serialize + DeserializeOwned + 'static>(value: V) -> bool {
+        let values = Db::temporary().unwrap().typed_keyspace::<u8, V>("values").unwrap();
+        matches!(values.put(0, value), Err(Error::InvalidArgument(_)))
+    }
+
+    assert!(is_refused(Some(())));
+    assert!(is_refused(Shape::Round { radius: 0 }));
+    assert!(!is_refused(Shape::Open { sides: None }));
+    assert!(!is_refused((0..300).collect::<HashSet<u32>>()));
+}
+
+#[test]
+fn another_type_named_bytes_is_not_the_raw_one() {
+    #[derive(Serialize, Deserialize)]
+    struct Bytes(u64);
+
+    let opened = Db::temporary().unwrap().typed_keyspace::<strandline::Bytes, Bytes>("default");
+    assert!(matches!(opened, Err(Error::WrongType { .. })));
+}
+
+#[test]
+fn the_limits_of_an_expiring_keyspace_count_only_the_bytes_of_the_caller() {
+    let db = Db::temporary().unwrap();
+    let sessions: Keyspace = db.expiring_keyspace("sessions").unwrap();
+    sessions.put_with_ttl(vec![0; KEY_LEN_MAX - 9], "", PATIENCE).unwrap();
+
+    for (key_len, value_len) in [(KEY_LEN_MAX - 8, 0), (0, VALUE_LEN_MAX - 7)] {
+        let put = sessions.put_with_ttl(vec![0; key_len], vec![0; value_len], PATIENCE);
+        let expected = format!("has {} bytes", key_len + value_len);
+        assert!(put.unwrap_err().to_string().contains(&expected));
+    }
+}
+
+#[test]
+fn a_reader_does_not_catch_up_with_another_store() {
+    let (dir, db) = open();
+    db.typed_keyspace::<u8, u64>("balances").unwrap().put(1, 5).unwrap();
+    let reader = Db::options().read_only(true).open(&dir).unwrap();
+    db.close().unwrap();
+
+    std::fs::remove_dir_all(&dir).unwrap();
+    Db::open(&dir).unwrap().keyspace("secrets").unwrap();
+    assert!(matches!(reader.catch_up(), Err(Error::Incompatible(_))));
+    assert_eq!(reader.typed_keyspace::<u8, u64>("balances").unwrap().get(1).unwrap(), Some(5));
+}
