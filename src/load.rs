@@ -5,7 +5,6 @@
 //! token as complete. A later load of the same name marks it as abandoned before it drops the
 //! keyspace. The row is written only once, so a load cannot both succeed and be dropped.
 
-use std::hash::{BuildHasher, RandomState};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
@@ -92,7 +91,7 @@ impl Db {
         fill: impl FnOnce(&mut Loader<K, V>) -> Result<(), E>,
     ) -> Result<Keyspace<K, V>, E> {
         refuse_nesting()?;
-        let token = RandomState::new().hash_one(0);
+        let token = self.store().new_token();
         let wanted = Layout::of_load::<K, V>(name, token);
         wanted.check_name()?;
 

@@ -1,8 +1,9 @@
 //! The state that all handles of a store share, and whether they may still use it.
 
 use std::borrow::Cow;
+use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use strandline_engine as engine;
@@ -41,6 +42,8 @@ pub(crate) struct Store {
     /// A store under a crash test starts no threads, so that its I/O happens in the same order in
     /// every run.
     is_simulated: bool,
+    /// The number of tokens that such a store has made.
+    tokens: AtomicU64,
     /// Holds one item for each [`RetryPermit`].
     retries: (async_channel::Sender<()>, async_channel::Receiver<()>),
 }
@@ -99,6 +102,7 @@ impl Store {
             disk,
             dir: dir.into(),
             is_simulated: options.is_simulated,
+            tokens: AtomicU64::new(0),
             retries: async_channel::bounded(RETRY_THREADS_MAX),
         })
     }
@@ -204,6 +208,16 @@ impl Store {
     /// Returns the time by which keys expire.
     pub(crate) fn now_ms(&self) -> u64 {
         self.writer_unchecked().now_ms()
+    }
+
+    /// Returns a number that no other call for this store returns, on any node or after a restart.
+    pub(crate) fn new_token(&self) -> u64 {
+        if !self.is_simulated {
+            return RandomState::new().hash_one(0);
+        }
+
+        // A crash test must write the same bytes in every run. Its clock outlives the store.
+        self.disk.now().as_nanos() as u64 + self.tokens.fetch_add(1, Ordering::Relaxed)
     }
 
     pub(crate) fn wake_purger(&self) {
