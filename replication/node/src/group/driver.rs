@@ -177,6 +177,9 @@ impl Driver {
     /// Runs a round on the driver's own thread, and returns when the next one is due at the latest.
     pub(super) fn busy_round(&mut self) -> Instant {
         self.round(self.requests.try_recv().ok());
+        if !self.requests.is_empty() {
+            return Instant::now();
+        }
         self.notices.due().map_or(self.next_tick, |due| due.min(self.next_tick))
     }
 
@@ -214,10 +217,6 @@ impl Driver {
 
     pub(super) fn must_stop(&self) -> bool {
         self.must_stop
-    }
-
-    pub(super) fn requests(&self) -> &Receiver<Request> {
-        &self.requests
     }
 
     /// Whether `input` may have a [brief round](Self::brief_round). It must not overtake a request.

@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use crossbeam::channel::Select;
+use crossbeam::sync::{Parker, Unparker};
 use strandline_replication::group::Input;
 use strandline_wal::pool::{Lane, Next};
 
@@ -90,12 +90,8 @@ impl Slot {
     }
 
     /// Runs on the driver's own thread. Returns `None` if the driver has ended.
-    fn run_until_idle(&self) -> Option<()> {
+    fn run_until_idle(&self, parker: &Parker) -> Option<()> {
         let mut turn = self.turn();
-        let requests = turn.run(|driver| driver.requests().clone())?;
-        let mut select = Select::new();
-        select.recv(&requests);
-
         while !turn.run(|driver| driver.is_idle())? {
             if turn.run(|driver| driver.must_stop())? {
                 let driver = turn.driver.take()?;
@@ -107,9 +103,10 @@ impl Slot {
             self.is_busy.store(true, Ordering::Release);
             let next_round = turn.run(Driver::busy_round)?;
 
-            // Requests are received only during a turn, so that no brief one overtakes them.
+            // Requests are received only during a turn, so that no brief one overtakes them. Waiting
+            // on the channel would also yield first, which can cost an election timeout under load.
             drop(turn);
-            let _ = select.ready_deadline(next_round);
+            parker.park_deadline(next_round);
             turn = self.turn();
         }
 
@@ -123,6 +120,8 @@ pub(super) struct Runner {
     slot: Arc<Slot>,
     busy: Worker,
     idle: Arc<Worker>,
+    /// Ends the wait between two rounds on the driver's own thread.
+    unparker: Unparker,
 }
 
 impl Runner {
@@ -133,12 +132,14 @@ impl Runner {
 
         let shared = slot.clone();
         let successor = idle.clone();
+        let parker = Parker::new();
+        let unparker = parker.unparker().clone();
         let busy = Worker::dedicated("replica", move || {
-            if shared.run_until_idle().is_some() {
+            if shared.run_until_idle(&parker).is_some() {
                 successor.wake();
             }
         })?;
-        Ok(Runner { slot, busy, idle })
+        Ok(Runner { slot, busy, idle, unparker })
     }
 
     pub(super) fn start(&self, driver: Driver) {
@@ -149,6 +150,11 @@ impl Runner {
     /// Gives the driver its own thread, unless it has one.
     pub(super) fn wake(&self) {
         self.busy.wake();
+    }
+
+    /// Tells a busy driver that a request has been queued.
+    pub(super) fn notify(&self) {
+        self.unparker.unpark();
     }
 
     /// Returns a turn if this thread may run a brief round for `input`. It does not wait.

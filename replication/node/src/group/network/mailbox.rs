@@ -92,6 +92,7 @@ impl Mailbox {
             self.has_work.store(true, Ordering::Release);
             self.runner.wake();
         }
+        self.runner.notify();
         None
     }
 
