@@ -146,7 +146,12 @@ impl Disk for CopyOnWrite {
     }
 
     fn profile(&self) -> Profile {
-        self.real.profile()
+        // Writes only reach memory, so recovery gains nothing from starting threads for them.
+        Profile { depth_max: 1, ..self.real.profile() }
+    }
+
+    fn now(&self) -> std::time::Duration {
+        self.real.now()
     }
 }
 
