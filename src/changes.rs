@@ -10,10 +10,9 @@ use strandline_engine::{Entry, EntryKind, Index, KeyspaceCommand, KeyspaceId, Op
 use strandline_wal::Lsn;
 
 use crate::keys::layout::Layout;
-use crate::load::COMPLETE;
 use crate::store::Store;
 use crate::write::waiting::block_on;
-use crate::write::{LOADS_KEYSPACE, is_internal};
+use crate::write::{COMPLETE, LOADS_KEYSPACE, is_internal};
 use crate::{Bytes, Error, KeyType, Result, Value, ValueType};
 
 /// A feed copies about this many bytes out of the WAL at a time.

@@ -8,11 +8,11 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
-use strandline_engine::{KeyspaceId, Read, View};
+use strandline_engine::KeyspaceId;
 
 use crate::handles::retry::refuse_nesting;
 use crate::keys::layout::Layout;
-use crate::write::LOADS_KEYSPACE;
+use crate::write::{COMPLETE, LOADS_KEYSPACE, is_complete};
 use crate::{
     AsKey, AsValue, Batch, Bytes, Db, Durability, Error, KeyType, Keyspace, Result, ValueType,
 };
@@ -20,14 +20,7 @@ use crate::{
 /// A batch is committed once it has this many bytes. Other writes get their turn in between.
 const BATCH_SIZE: usize = 4 << 20;
 
-pub(crate) const COMPLETE: &[u8] = b"complete";
 const ABANDONED: &[u8] = b"abandoned";
-
-/// Returns whether the load with this token is complete in `view`.
-pub(crate) fn is_complete(view: &View, token: u64) -> Result<bool> {
-    let Some(loads) = view.keyspace(LOADS_KEYSPACE) else { return Ok(false) };
-    Ok(view.get(loads, &token.to_le_bytes())?.is_some_and(|row| row == COMPLETE))
-}
 
 /// Takes the pairs of [`Db::load_keyspace`], which has an example.
 #[derive(Debug)]

@@ -171,7 +171,7 @@ impl Store {
         let engine = recover(&self.disk, &self.dir, &options)?;
         if !continues(&engine, self.writer_unchecked().engine()) {
             let expected = "the store that this reader has opened".into();
-            let found = "another store; open it anew".into();
+            let found = "another store; open it again".into();
             let path = self.dir.clone();
             return Err(strandline_wal::Error::Foreign { path, expected, found }.into());
         }

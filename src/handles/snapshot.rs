@@ -10,8 +10,8 @@ use super::view::Source;
 use crate::keys::layout::Layout;
 use crate::keys::overlay::{Layered, Merge, Overlay};
 use crate::keys::range::Bounds;
-use crate::load::is_complete;
 use crate::store::Store;
+use crate::write::is_complete;
 use crate::{
     AsKey, AsPrefix, Error, Iter, KeyRange, KeyType, Keyspace, Position, Readable, Result, Value,
     ValueType, View,

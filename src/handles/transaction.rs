@@ -12,12 +12,11 @@ use super::view::Source;
 use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::{Layered, Merge, Overlay};
 use crate::keys::range::Bounds;
-use crate::load::is_complete;
 #[cfg(feature = "replicated")]
 use crate::replicated_log::proof;
 use crate::store::Store;
 use crate::write::history::ReadSet;
-use crate::write::{LOADS_KEYSPACE, Reads, Write, lock};
+use crate::write::{LOADS_KEYSPACE, Reads, Write, is_complete, lock};
 use crate::{
     AsKey, AsPrefix, AsValue, Batch, Durability, Error, Iter, KeyRange, KeyType, Keyspace,
     Position, Readable, Result, Value, ValueType, View,

@@ -5,7 +5,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use strandline_engine as engine;
-use strandline_engine::KeyspaceId;
+use strandline_engine::{KeyspaceId, Read, View};
 
 use crate::keys::layout::Deadline;
 use crate::{Durability, Position};
@@ -21,6 +21,15 @@ pub(crate) const INTERNAL_KEYSPACE: &str = "strandline.internal";
 
 /// The keyspace that records the outcome of each [load](crate::load). Programs never see it.
 pub(crate) const LOADS_KEYSPACE: &str = "strandline.loads";
+
+/// The row with which that keyspace marks a load as complete.
+pub(crate) const COMPLETE: &[u8] = b"complete";
+
+/// Returns whether the load with this token is complete in `view`.
+pub(crate) fn is_complete(view: &View, token: u64) -> crate::Result<bool> {
+    let Some(loads) = view.keyspace(LOADS_KEYSPACE) else { return Ok(false) };
+    Ok(view.get(loads, &token.to_le_bytes())?.is_some_and(|row| row == COMPLETE))
+}
 
 pub(crate) fn is_internal(name: &str) -> bool {
     name == INTERNAL_KEYSPACE || name == LOADS_KEYSPACE

@@ -1,4 +1,4 @@
-//! What the other features ask of `REPLICAOF`.
+//! The interface of `REPLICAOF` for the other features.
 
 use std::fmt::Write;
 use std::sync::Arc;

@@ -32,7 +32,7 @@ pub(crate) enum Origin {
 
 pub(super) type Process = crate::driver::replicas::Process<Program>;
 
-/// What the server keeps for a replica.
+/// The server's state for one replica.
 pub(crate) struct Program {
     pub(super) redis: Arc<Shared>,
     /// The slot manager while the replica leads, and the token under which it waits.

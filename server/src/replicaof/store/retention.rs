@@ -105,7 +105,7 @@ impl Retention {
         let mut throttle = before.unwrap_or(fresh);
         let was_stalled = end.at.duration_since(throttle.progressed) > STALLED_AFTER;
         if was_stalled {
-            // What was written during a stall is not charged.
+            // Writes during a stall are not charged.
             throttle.balance_min = balance;
         }
         if throttle.progress != progress {
