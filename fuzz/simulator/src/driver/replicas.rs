@@ -27,7 +27,7 @@ pub(crate) type Place = (GroupId, ReplicaId);
 
 /// A scenario whose nodes run replicas of any state machine.
 pub(crate) trait Replicated: Scenario<Event: From<ReplicaEvent>> {
-    /// What a process keeps beside its replica.
+    /// The state of a process beside its replica.
     type Program;
 
     const NODES: &[ReplicaId];
