@@ -32,6 +32,7 @@ release=(
 
 # For short tests that cannot reuse what `cargo test` has built, optimisation costs more than it saves.
 unoptimised=(
+    --config 'profile.dev.package.strandline-disk.opt-level=0'
     --config 'profile.dev.package.strandline-wal.opt-level=0'
     --config 'profile.dev.package.strandline-engine.opt-level=0'
     --config 'profile.dev.package.strandline-replication.opt-level=0'

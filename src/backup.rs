@@ -32,8 +32,8 @@ pub use strandline_backup::{
     Target, Verified,
 };
 use strandline_backup::{EMBEDDED, Embedded, Restore, standalone_name};
+use strandline_disk::RealDisk;
 use strandline_engine::{DbOptions, GroupId};
-use strandline_wal::disk::RealDisk;
 
 use crate::Db;
 

@@ -4,9 +4,9 @@ use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 
+use strandline_disk::{Disk, RealDisk, SimulatedDisk, SyncMethod};
 use strandline_engine as engine;
 use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId};
-use strandline_wal::disk::{Disk, RealDisk, SimulatedDisk, SyncMethod};
 
 use crate::commit::journal::PageCache;
 use crate::handles::retry::{transact, transact_async};

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use strandline_disk::{Disk, RealDisk, SyncMethod};
 use strandline_engine::DbOptions;
-use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
 use crate::commit::journal::PageCache;
 use crate::store::is_of_node;

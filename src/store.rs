@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use strandline_disk::Disk;
+use strandline_disk::pool::Job;
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read, View};
-use strandline_wal::disk::Disk;
-use strandline_wal::pool::Job;
 
 use crate::commit::journal::{Journal, PageCache};
 use crate::commit::purge;

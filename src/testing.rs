@@ -9,8 +9,8 @@ use std::fmt::Debug;
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_wal::disk::SimulatedDisk;
-use strandline_wal::disk::simulated::{Fault, PER_MILLE, Survival};
+use strandline_disk::SimulatedDisk;
+use strandline_disk::simulated::{Fault, PER_MILLE, Survival};
 
 use crate::commit::journal::PageCache;
 use crate::commit::purge;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use ::protobuf::well_known_types::BytesValue;
 use raft_engine::{Config, Engine, LogBatch, ReadableSize, RecoveryMode};
 use serde::Serialize;
-use strandline_wal::disk::{RealDisk, SyncMethod};
+use strandline_disk::{RealDisk, SyncMethod};
 use strandline_wal::{Lsn, Options, Tail, Wal};
 
 use crate::random::Random;

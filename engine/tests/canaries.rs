@@ -7,7 +7,7 @@
 
 mod common;
 
-use strandline_wal::canary;
+use strandline_disk::canary;
 
 /// Runs a simulation with one seed.
 type Simulation = fn(u64) -> Result<u64, String>;

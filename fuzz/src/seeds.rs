@@ -1,9 +1,9 @@
 //! The initial corpus of each target: valid files and random operation sequences.
 
+use strandline_disk::simulated::Random;
 use strandline_engine::{Batch, EntryHeader, EntryKind, KeyspaceId};
 use strandline_redis::request::{self as command, Envelope};
 use strandline_wal::Lsn;
-use strandline_wal::disk::simulated::Random;
 use strandline_wal::frame::GroupHeader;
 use strandline_wal::record::{Kind, encode_header, encode_in_parts};
 

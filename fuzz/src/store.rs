@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use strandline_disk::SimulatedDisk;
 use strandline_engine::{Changes, Db, DbOptions, Entry, Options, Result, StateMachine};
-use strandline_wal::disk::SimulatedDisk;
 
 /// The store's directory.
 pub(crate) const DIR: &str = "/store";

@@ -8,12 +8,12 @@ use std::error::Error;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use strandline_disk::RealDisk;
 use strandline_engine::{Changes, Entry, EntryHeader, EntryKind, KeyspaceId, StateMachine};
 use strandline_replication::{
     Envelope, Event, Index, Member, MemberRole, Options, Outcome, Output, RaftReplica, ReplicaId,
     Role,
 };
-use strandline_wal::disk::RealDisk;
 
 /// Counts the votes for each name. It reads and writes only through `changes`, so every replica
 /// reaches the same state.

@@ -12,11 +12,11 @@ use std::panic::catch_unwind;
 use std::path::Path;
 
 use common::{Cluster, DIR, options, set, voters, workload};
+use strandline_disk::canary;
+use strandline_disk::simulated::Survival;
 use strandline_replication::{
     Body, Envelope, Event, MemberRole, MembershipChange, Options, ReplicaId, Role, VoteKind,
 };
-use strandline_wal::canary;
-use strandline_wal::disk::simulated::Survival;
 
 type Checker = fn(u64);
 

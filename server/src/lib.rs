@@ -22,7 +22,7 @@
 //! The command line and the tests start a server with [`runtime::start::start`].
 
 const _: () = assert!(
-    cfg!(any(debug_assertions, feature = "canary")) || !strandline_wal::canary::COMPILED,
+    cfg!(any(debug_assertions, feature = "canary")) || !strandline_disk::canary::COMPILED,
     "a release build of the server has no canaries unless its feature `canary` asks for them"
 );
 

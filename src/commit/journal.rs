@@ -17,9 +17,9 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use strandline_disk::{Disk, File, OpenMode};
 use strandline_engine as engine;
 use strandline_engine::Index;
-use strandline_wal::disk::{Disk, File, OpenMode};
 
 use crate::{Error, Result, StorageError};
 
@@ -295,8 +295,8 @@ fn records(salt: u32, mut rest: &[u8]) -> impl Iterator<Item = Record<'_>> {
 
 #[cfg(test)]
 mod tests {
-    use strandline_wal::disk::SimulatedDisk;
-    use strandline_wal::disk::simulated::Fault;
+    use strandline_disk::SimulatedDisk;
+    use strandline_disk::simulated::Fault;
 
     use super::*;
     use crate::{Db, Durability};

@@ -8,9 +8,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use strandline_disk::pool::{Job, Lane, Next};
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read};
-use strandline_wal::pool::{Job, Lane, Next};
 
 use super::writer::{Appended, Writer};
 use crate::Result;

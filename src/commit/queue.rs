@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use strandline_wal::pool::{self, Lane, Next};
+use strandline_disk::pool::{self, Lane, Next};
 
 use super::writer::Writer;
 use crate::write::{Done, Write, lock};

@@ -32,9 +32,9 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGua
 use std::time::{Duration, SystemTime};
 
 use event_listener::Event;
+use strandline_disk::Disk;
 use strandline_engine as engine;
 use strandline_engine::{Index, KeyspaceId, View, Worked};
-use strandline_wal::disk::Disk;
 
 use super::journal::Journal;
 use crate::keys::layout::{Deadline, Layout};
@@ -553,8 +553,8 @@ impl Drop for Turn<'_> {
 
 #[cfg(test)]
 mod tests {
+    use strandline_disk::SimulatedDisk;
     use strandline_engine::Read;
-    use strandline_wal::disk::SimulatedDisk;
 
     use super::*;
     use crate::commit::journal::PageCache;

@@ -305,7 +305,7 @@ impl Merge {
 
 #[cfg(test)]
 mod tests {
-    use strandline_wal::disk::SimulatedDisk;
+    use strandline_disk::SimulatedDisk;
 
     use super::*;
 

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use strandline_wal::Result as DiskResult;
-use strandline_wal::disk::{
+use strandline_disk::{
     Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, RealDisk, Submitted, WriteQueue,
     descriptors_max,
 };
+use strandline_wal::Result as DiskResult;
 
 use crate::write::lock;
 

@@ -15,8 +15,8 @@ mod replica;
 use std::path::Path;
 use std::sync::Arc;
 
+use strandline_disk::{Disk, RealDisk, SyncMethod};
 use strandline_engine as engine;
-use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
 use crate::commit::journal::{self, PageCache};
 use crate::commit::writer::Log;

@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use strandline_disk::Disk;
 use strandline_engine as engine;
 use strandline_engine::{Changes, Entry, EntryKind, Range, Read, StateMachine};
 use strandline_replication::group::GroupMachine;
 use strandline_replication::replication_state_len;
-use strandline_wal::disk::Disk;
 
 use crate::replicated_log::format::INTERNAL;
 use crate::replicated_log::machine::RequestMachine;

@@ -5,10 +5,10 @@
 
 use std::path::Path;
 
+use strandline_disk::{RealDisk, SyncMethod};
 use strandline_engine::{self as engine, DbOptions};
 use strandline_node as node;
 use strandline_node::backup::{Layout, prepare_founder, replaying};
-use strandline_wal::disk::{RealDisk, SyncMethod};
 
 use crate::replicated_log::format::INTERNAL;
 use crate::replicated_log::machine::RequestMachine;

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use strandline_disk::{RealDisk, SyncMethod};
 use strandline_node as node;
 use strandline_node::{GroupId, GroupOptions, Joining, NodeId};
 use strandline_replication::cluster::{DEFAULT_DATABASE, RecoveryPlan};
-use strandline_wal::disk::{RealDisk, SyncMethod};
 
 use super::local_data::bring_local_store;
 use super::{ModeChange, NodeOptions};

@@ -14,10 +14,10 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use strandline_disk::canary;
 use strandline_engine as engine;
 use strandline_engine::{Changes, Entry, KeyspaceCommand, KeyspaceId, OpKind, Read};
 use strandline_replication::group::{self, ReplyBuffer, ReplyCache, RequestState};
-use strandline_wal::canary;
 
 use super::format::{
     Body, INTERNAL, OPEN_SESSION, Outcome, REQUEST, Reply, decode_request, malformed, skipped_key,
@@ -201,10 +201,10 @@ impl group::Machine for RequestMachine {
 
 #[cfg(test)]
 mod tests {
+    use strandline_disk::SimulatedDisk;
     use strandline_engine::{DbOptions, Durability, EntryHeader, Index};
     use strandline_replication::Request;
     use strandline_replication::group::{Completion, GroupMachine, LogId, Shared, Tag, Waiter};
-    use strandline_wal::disk::SimulatedDisk;
 
     use super::super::format::request_prefix;
     use super::super::proof::{limit, prove};

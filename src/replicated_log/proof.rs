@@ -11,9 +11,9 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use sha2::{Digest, Sha256};
+use strandline_disk::canary;
 use strandline_engine as engine;
 use strandline_engine::{Index, KeyspaceId, Pair, Read};
-use strandline_wal::canary;
 
 use super::format::{Input, encode_ranges, length, malformed, put_bytes};
 use crate::keys::layout::Deadline;

@@ -7,8 +7,8 @@
 
 use std::collections::VecDeque;
 
+use strandline_disk::canary;
 use strandline_engine::Index;
-use strandline_wal::canary;
 
 use super::proof::Proof;
 use crate::write::history::Footprint;

@@ -8,11 +8,11 @@
 //!
 //! This module does no I/O. The [proposer](super::proposer) and the simulator drive it.
 
+use strandline_disk::canary;
 use strandline_engine as engine;
 use strandline_engine::EntryHeader;
 use strandline_replication::Request;
 use strandline_replication::group::{Completion, Failure, SESSION_WINDOW};
-use strandline_wal::canary;
 
 use super::format::{OPEN_SESSION, Outcome, Reply, request_prefix};
 

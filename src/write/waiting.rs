@@ -8,8 +8,8 @@ use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 use event_listener::Event;
+use strandline_disk::pool::{Job, Lane, Next};
 use strandline_wal::Wal;
-use strandline_wal::pool::{Job, Lane, Next};
 
 use crate::Result;
 use crate::write::lock;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_lite::future::block_on;
 use strandline::{Db, Durability, Error, MemoryBudget, Position, Snapshot};
+use strandline_disk::RealDisk;
 use strandline_engine as engine;
-use strandline_wal::disk::RealDisk;
 
 use crate::{keys, open};
 

@@ -1,9 +1,9 @@
 //! Large range deletions, compaction, size estimates and checkpoints on a real disk.
 
 use strandline::{Db, Durability, Error};
+use strandline_disk::simulated::Fault;
+use strandline_disk::{Disk, SimulatedDisk};
 use strandline_engine as engine;
-use strandline_wal::disk::simulated::Fault;
-use strandline_wal::disk::{Disk, SimulatedDisk};
 
 use crate::{keys, open};
 

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use strandline::testing::{TestDisk, crash_test};
 use strandline::{Db, Durability, Iter, Keyspace, Options, Result, Snapshot};
-use strandline_wal::disk::simulated::Random;
+use strandline_disk::simulated::Random;
 
 const KEYSPACES: [&str; 2] = ["default", "other"];
 

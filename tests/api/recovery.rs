@@ -2,10 +2,10 @@
 
 use strandline::replicated::protocol::{self, Session, Snapshot};
 use strandline::{Db, Error};
+use strandline_disk::SimulatedDisk;
 use strandline_engine as engine;
 use strandline_engine::{Changes, Entry, Index, KeyspaceId};
 use strandline_replication::group::{Completion, LogId, Machine, ReplyBuffer, Tag};
-use strandline_wal::disk::SimulatedDisk;
 
 use crate::cluster::Cluster;
 use crate::{keys, wait_for};

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use strandline::{Db, Position};
-use strandline_wal::disk::simulated::Random;
+use strandline_disk::simulated::Random;
 
 fn size_of(path: &Path) -> u64 {
     match path.read_dir() {

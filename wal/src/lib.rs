@@ -5,7 +5,8 @@
 //! commit).
 //!
 //! ```
-//! use strandline_wal::{Options, Wal, disk::RealDisk};
+//! use strandline_disk::RealDisk;
+//! use strandline_wal::{Options, Wal};
 //! # let dir = std::env::temp_dir().join(format!("strandline-first-{}", std::process::id()));
 //! # let disk = std::sync::Arc::new(RealDisk::open(&dir, None)?);
 //! let (wal, _) = Wal::open(disk, &dir, Options::default())?;
@@ -31,7 +32,8 @@
 //! An event loop opens the log with [`Options::events`] and calls [`Wal::pump`] whenever
 //! [`Wal::completion_fd`] is readable.
 //!
-//! A log owns no thread. Its background work runs on the [`pool`] of the process.
+//! A log owns no thread. Its background work runs on the [pool](strandline_disk::pool) of the
+//! process.
 //!
 //! # Source layout
 //!
@@ -47,16 +49,10 @@
 //! | `recovery` | opening a log after a crash |
 //! | `segments` | creating, sizing, recycling and removing segment files |
 //! | `format` | encoding and decoding |
-//! | [`pool`] | the threads for the background work of all logs and stores |
-//! | [`disk`] | the disk interface, with a real and a simulated implementation |
 
-pub mod canary;
-pub mod disk;
 mod driver;
-mod error;
 mod format;
 mod options;
-pub mod pool;
 mod read;
 mod recovery;
 mod repair;
@@ -68,7 +64,6 @@ mod write;
 
 pub use driver::DurableHook;
 pub use driver::scrub_state::Corruption;
-pub use error::{Error, Result};
 pub use format::segment::{SegmentHeader, SegmentId};
 pub use format::{frame, parts, record};
 pub use options::Options;
@@ -82,6 +77,7 @@ pub use repair::verify::{Verification, verify};
 pub use segments::removal::remove;
 pub use stats::histogram::Histogram;
 pub use stats::{Space, Stats};
+pub use strandline_disk::{Error, Result};
 pub use wal::Wal;
 
 /// A log sequence number: the position of a record in the local log. Records are numbered from 1

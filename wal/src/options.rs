@@ -48,7 +48,7 @@ pub struct Options {
     pub allow_corrupt_tail: bool,
     /// Fail instead of creating a new log if the directory holds none. The default is `false`.
     pub must_exist: bool,
-    /// Preallocate segments and mark an idle tail on the [pool](crate::pool). Without this, the
+    /// Preallocate segments and mark an idle tail on the [pool](strandline_disk::pool). Without this, the
     /// caller must call [`Wal::prepare`](crate::Wal::prepare). The default is `true`.
     pub background: bool,
     /// Perform all writes asynchronously and signal their completion on

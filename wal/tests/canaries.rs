@@ -2,7 +2,7 @@
 //!
 //! This is a separate binary because canaries are switched on for the whole process. Release builds
 //! contain no canaries.
-#![cfg(any(feature = "canary", debug_assertions))]
+#![cfg(debug_assertions)]
 
 #[path = "wal/common/mod.rs"]
 mod common;
@@ -11,7 +11,7 @@ use common::Family;
 use std::panic::catch_unwind;
 use std::time::Duration;
 
-use strandline_wal::canary;
+use strandline_disk::canary;
 
 /// A seed that takes longer than this is reported as a hang.
 const TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use ::strandline::{Db, Durability, MemoryBudget};
-use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
+use strandline_disk::{Disk, RealDisk, SyncMethod};
 use strandline_wal::{Lsn, Options, Wal};
 
 use crate::workloads::embedded::{Change, Key, MapOpener, OrderedMap, Visitor};

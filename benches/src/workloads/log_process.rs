@@ -16,7 +16,7 @@ use std::time::Instant;
 use ::protobuf::well_known_types::BytesValue;
 use ::raft_engine::{Engine, LogBatch, ReadableSize};
 use serde::{Deserialize, Serialize};
-use strandline_wal::disk::RealDisk;
+use strandline_disk::RealDisk;
 use strandline_wal::{Options, Wal};
 
 use crate::random::Random;

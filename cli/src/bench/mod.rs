@@ -23,9 +23,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use strandline_wal::disk::SyncMethod;
-use strandline_wal::disk::probe::PREFERENCE_ORDER;
-use strandline_wal::disk::simulated::Random;
+use strandline_disk::SyncMethod;
+use strandline_disk::probe::PREFERENCE_ORDER;
+use strandline_disk::simulated::Random;
 use tempfile::TempDir;
 
 use super::error::{self, Error, Result};

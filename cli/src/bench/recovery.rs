@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::{Value, json};
+use strandline_disk::SyncMethod;
 use strandline_engine::{Batch, Db, DbOptions, Durability, KeyspaceId, Options, Worked};
-use strandline_wal::disk::SyncMethod;
 
 use super::data_set::{DataSet, Found, STAMP_LEN};
 use super::facts::Facts;

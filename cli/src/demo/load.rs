@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 use strandline_client::{Cause, Connection, Failure, Reply};
-use strandline_wal::disk::simulated::Random;
+use strandline_disk::simulated::Random;
 
 use super::report::{Check, milliseconds, per_second};
 use super::{CONNECT_MAX, TICK};

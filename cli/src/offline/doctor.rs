@@ -1,6 +1,6 @@
 //! `strandline doctor`: reports what the disk and the system support, and recommends changes.
 //!
-//! Probing the disk (see [`strandline_wal::disk::probe`]) takes a second or two and leaves no files
+//! Probing the disk (see [`strandline_disk::probe`]) takes a second or two and leaves no files
 //! behind. The constants below are the thresholds for each recommendation.
 
 use std::fs;
@@ -10,8 +10,8 @@ use std::process::ExitCode;
 use clap::Args;
 use rustix::process::{Resource, getrlimit};
 use serde_json::{Value, json};
+use strandline_disk::{ProbeReport, ProbeResult, SyncMethod, probe};
 use strandline_node::memory;
-use strandline_wal::disk::{ProbeReport, ProbeResult, SyncMethod, probe};
 
 use crate::error::{self, Error, Result};
 

@@ -9,8 +9,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
+use strandline_disk::{Disk, RealDisk, SyncMethod};
 use strandline_server::replicaof::store::state_file;
-use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
 use crate::error::{self, Error, Result};
 

@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use clap::Args;
 use rustix::fs::FlockOperation;
+use strandline_disk::Disk;
 use strandline_engine::GroupId;
 use strandline_server::config::quoted;
-use strandline_wal::disk::Disk;
 
 use super::inspect::reading_disk;
 use crate::error::{Error, Result};

@@ -12,11 +12,11 @@ use std::process::ExitCode;
 use clap::Args;
 use serde_json::{Value, json};
 use strandline_backup::RESTORED_FILE;
+use strandline_disk::Disk;
 use strandline_engine::{ENTRY_HEADER_LEN, inspect_manifest, keyspace_create_entry};
 use strandline_redis::state::apply::KEYSPACES;
 use strandline_server::replicaof::store::state_file;
 use strandline_wal::Tail;
-use strandline_wal::disk::Disk;
 
 use super::store::{OfflineStore, StoreArgs};
 use crate::error::{self, Result};

@@ -47,7 +47,7 @@ fn serve(settings: &SettingFlags, config: Config) -> Result<()> {
     #[cfg(feature = "canary")]
     if let Some(number) = std::env::var(CANARY_VARIABLE).ok().and_then(|text| text.parse().ok()) {
         tracing::warn!("canary {number} is on: this server has a deliberate bug");
-        strandline_wal::canary::switch_on(number);
+        strandline_disk::canary::switch_on(number);
     }
 
     // The kernel drops signals that PID 1 does not handle, so install the handlers before the

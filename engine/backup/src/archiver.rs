@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use strandline_disk::{Disk, OpenMode, replace_file};
 use strandline_engine::{Checkpoint, Db, Entry, Index, LogHold};
 use strandline_wal::Lsn;
-use strandline_wal::disk::{Disk, OpenMode, replace_file};
 
 use crate::clock::SKEW_MAX_MS;
 use crate::format::{

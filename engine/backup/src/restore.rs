@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 
+use strandline_disk::{Disk, Lock, OpenMode, replace_file};
 use strandline_engine::{
     Db, DbOptions, Durability, Entry, EntryHeader, EntryKind, GroupId, Index, InstallProgress,
     RESTORING_FILE, StateMachine,
 };
-use strandline_wal::disk::{Disk, Lock, OpenMode, replace_file};
 
 use crate::format::{self, Base, Invalid, Manifest, SegmentName};
 use crate::lease::{Holder, Lease};

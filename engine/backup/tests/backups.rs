@@ -10,9 +10,9 @@ use strandline_backup::{
     Archive, Archiver, Backup, Embedded, Error, Point, Progress, Restore, Restored, Result, Source,
     Target, details_at,
 };
+use strandline_disk::simulated::Fault;
+use strandline_disk::{Disk, SimulatedDisk, replace_file};
 use strandline_engine::{Batch, Db, DbOptions, Durability, GroupId, Index, KeyspaceId, Range};
-use strandline_wal::disk::simulated::Fault;
-use strandline_wal::disk::{Disk, SimulatedDisk, replace_file};
 
 const DIR: &str = "/store";
 

@@ -10,7 +10,7 @@
 
 use std::ops::RangeInclusive;
 
-use strandline_wal::canary;
+use strandline_disk::canary;
 
 use super::picker::Task;
 use crate::manifest::VALUES;

@@ -15,7 +15,7 @@
 
 use std::sync::Arc;
 
-use strandline_wal::canary;
+use strandline_disk::canary;
 
 use crate::compaction::merge_cursor::MergeCursor;
 use crate::manifest::VALUES;

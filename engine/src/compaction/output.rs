@@ -9,8 +9,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
-use strandline_wal::canary;
-use strandline_wal::disk::Disk;
+use strandline_disk::{Disk, canary};
 
 use crate::manifest::LEVELS;
 use crate::manifest::version::{Level, Version, table_for};
@@ -284,7 +283,7 @@ mod tests {
         let key = |number: u8| full_key(KeyspaceId(1), &[number]);
         let tables = (0..100).map(|number| (key(number), 10)).collect();
         let below = Grandparents { tables, passed_max: 200, ..Grandparents::default() };
-        let disk: Arc<dyn Disk> = strandline_wal::disk::SimulatedDisk::new(1);
+        let disk: Arc<dyn Disk> = strandline_disk::SimulatedDisk::new(1);
         let storage = Storage {
             disk,
             dir: PathBuf::new(),

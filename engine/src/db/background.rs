@@ -1,4 +1,4 @@
-//! Runs the flushes and compactions of a store as jobs on the [pool](strandline_wal::pool).
+//! Runs the flushes and compactions of a store as jobs on the [pool](strandline_disk::pool).
 //!
 //! There is one job for flushes, one for each compaction slot and one for the
 //! [scrub](super::scrub). The first two kinds sleep until a memtable is sealed and then work in
@@ -6,15 +6,15 @@
 //! gradually instead of stopping abruptly.
 //!
 //! Table writes and WAL syncs share the disk, so the jobs pause as the disk's
-//! [I/O budget](strandline_wal::disk::IoBudget) requires. They stop pausing as soon as a backlog
+//! [I/O budget](strandline_disk::IoBudget) requires. They stop pausing as soon as a backlog
 //! builds up, long before writers would have to wait. Callers that run slices never pause.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use strandline_wal::disk::Pacer;
-use strandline_wal::pool::{Job, Lane, Next};
+use strandline_disk::Pacer;
+use strandline_disk::pool::{Job, Lane, Next};
 use strandline_wal::{Lsn, Wal};
 
 use super::commit::Committer;
@@ -476,7 +476,7 @@ mod tests {
     use std::path::Path;
     use std::sync::Arc;
 
-    use strandline_wal::disk::SimulatedDisk;
+    use strandline_disk::SimulatedDisk;
 
     use crate::{
         Batch, Changes, Db, DbOptions, Durability, Entry, EntryHeader, EntryKind, KeyspaceId,

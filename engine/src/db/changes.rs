@@ -463,7 +463,7 @@ mod tests {
         let base = Pairs(vec![(b"a", b"1"), (b"c", b"3"), (b"e", b"5")]);
         let keyspace = KeyspaceId::DEFAULT;
         for seed in 0..500 {
-            let mut random = strandline_wal::disk::simulated::Random::new(seed);
+            let mut random = strandline_disk::simulated::Random::new(seed);
             let mut batch = Batch::new();
             let mut changes = Changes::new(&base, &mut batch);
             let mut model: BTreeMap<_, _> =

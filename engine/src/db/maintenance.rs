@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use strandline_wal::disk::{Disk, OpenMode, Pacer};
+use strandline_disk::{Disk, OpenMode, Pacer};
 use strandline_wal::{Lsn, Wal};
 
 use crate::compaction::picker::ManualCompaction;

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use strandline_wal::disk::SyncMethod;
+use strandline_disk::SyncMethod;
 use strandline_wal::{Lsn, Recovery, Wal};
 
 use crate::db::background::Background;
@@ -84,7 +84,7 @@ pub struct DbOptions {
     /// its peers. Reads of a corrupt state fail until a checkpoint replaces it, and a corrupt WAL
     /// waits to be [repaired](strandline_wal::Wal::repair). The default is false.
     pub allow_corrupt_tail: bool,
-    /// Whether background work runs on the [pool](strandline_wal::pool) of the process. Otherwise
+    /// Whether background work runs on the [pool](strandline_disk::pool) of the process. Otherwise
     /// the caller must call [`Db::work`] and [`Db::scrub`] regularly. The default is true.
     pub background: bool,
     /// The rate at which the store's files are [scrubbed](Db::scrub) in the background. The stores
@@ -601,7 +601,7 @@ impl std::fmt::Debug for Db {
 mod tests {
     use std::path::Path;
 
-    use strandline_wal::disk::SimulatedDisk;
+    use strandline_disk::SimulatedDisk;
 
     use super::*;
     use crate::tree::tests::{BatchesOnly, returns};

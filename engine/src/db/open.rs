@@ -5,8 +5,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-use strandline_wal::disk::{Disk, RealDisk};
-use strandline_wal::pool::Lane;
+use strandline_disk::pool::Lane;
+use strandline_disk::{Disk, RealDisk};
 use strandline_wal::{Lsn, Options as WalOptions, Recovery, Wal};
 
 use super::{Commit, Db, DbOptions, Inner, space};
@@ -239,7 +239,7 @@ fn on_durable(committer: &Weak<Committer>, background: &Weak<Background>, durabl
 
 #[cfg(test)]
 mod tests {
-    use strandline_wal::disk::SimulatedDisk;
+    use strandline_disk::SimulatedDisk;
 
     use super::*;
     use crate::{Durability, EntryHeader, EntryKind, KeyspaceId, Options};

@@ -252,8 +252,8 @@ mod tests {
     use std::sync::mpsc::{Sender, channel};
     use std::time::Duration;
 
-    use strandline_wal::disk::SimulatedDisk;
-    use strandline_wal::disk::simulated::Fault;
+    use strandline_disk::SimulatedDisk;
+    use strandline_disk::simulated::Fault;
 
     use crate::tree::tests::{BatchesOnly, stage};
     use crate::{

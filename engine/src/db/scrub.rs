@@ -13,9 +13,9 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use strandline_disk::Pacer;
+use strandline_disk::pool::Next;
 use strandline_wal::Wal;
-use strandline_wal::disk::Pacer;
-use strandline_wal::pool::Next;
 
 use crate::stats::Counters;
 use crate::{Db, Engine};

@@ -8,8 +8,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use strandline_wal::disk::Disk;
-use strandline_wal::disk::reserve::{Reserve, ReservedDisk, Usage, UsageSource};
+use strandline_disk::Disk;
+use strandline_disk::reserve::{Reserve, ReservedDisk, Usage, UsageSource};
 
 use crate::types::keyspace_entry::{self, Decoded};
 use crate::{Batch, Db, Engine, Entry, EntryKind, Error, GroupId, Index, OpKind, Options, Result};

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::path::Path;
 
-use strandline_wal::disk::Disk;
+use strandline_disk::Disk;
 
 use super::edit::{Edit, Record, RecordBody, RecordPosition};
 use super::replay::{HEADER_LEN, Header, proof_of_durability, record_at};

@@ -19,8 +19,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_wal::canary;
-use strandline_wal::disk::{Disk, File, OpenMode, replace_file, twice};
+use strandline_disk::{Disk, File, OpenMode, canary, replace_file, twice};
 use strandline_wal::record::{Kind, encode_header};
 
 use crate::table::{TableId, file_name};

@@ -17,7 +17,7 @@
 
 use std::path::Path;
 
-use strandline_wal::canary;
+use strandline_disk::canary;
 use strandline_wal::record::{self, Kind, RECORD_HEADER_LEN};
 
 use super::contents::Contents;

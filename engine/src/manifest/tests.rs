@@ -1,6 +1,6 @@
 //! Tests of the manifest file: replay, corruption and crashes.
 
-use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
+use strandline_disk::simulated::{Fault, SimulatedDisk, Survival};
 
 use super::edit::tests::{sample, value_file};
 use super::edit::{Flushed, RecordBody};

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use strandline_wal::canary;
+use strandline_disk::canary;
 
 use super::contents::Contents;
 use super::edit::Edit;

@@ -474,7 +474,7 @@ mod tests {
 
     #[test]
     fn a_cursor_skips_shadowed_versions_but_never_the_one_that_its_reader_sees() {
-        let mut random = strandline_wal::disk::simulated::Random::new(7);
+        let mut random = strandline_disk::simulated::Random::new(7);
         let memtable = Memtable::new();
         let mut scratch = Scratch::default();
         let mut writes = Vec::new();
@@ -536,7 +536,7 @@ mod tests {
 
     #[test]
     fn many_leaves_match_a_sorted_map() {
-        let mut random = strandline_wal::disk::simulated::Random::new(7);
+        let mut random = strandline_disk::simulated::Random::new(7);
         for ascending in [false, true] {
             let memtable = Memtable::new();
             let mut scratch = Scratch::default();

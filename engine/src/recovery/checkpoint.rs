@@ -12,8 +12,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use strandline_wal::canary;
-use strandline_wal::disk::{Disk, OpenMode, replace_file};
+use strandline_disk::{Disk, OpenMode, canary, replace_file};
 
 use crate::manifest::contents::Contents;
 use crate::manifest::{CURRENT, encode_base, encode_current, manifest_name};

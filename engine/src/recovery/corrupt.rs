@@ -5,7 +5,7 @@
 //!
 //! - Reading a corrupt *block* always returns an error. The engine otherwise keeps working and
 //!   records it in [`Engine::corruption`].
-//! - Data that fails to read [twice](strandline_wal::disk::twice) counts as corrupt. A failed write
+//! - Data that fails to read [twice](strandline_disk::twice) counts as corrupt. A failed write
 //!   does not, because it says nothing about stored data.
 //! - If the manifest or a table's metadata is corrupt or missing, the engine opens *without
 //!   tables*, and every read fails. Nothing on disk changes until the checkpoint is installed. That
@@ -24,7 +24,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_wal::disk::Disk;
+use strandline_disk::Disk;
 use strandline_wal::{Error as Corruption, Lsn};
 
 use crate::error::as_corruption;

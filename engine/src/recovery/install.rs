@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use strandline_wal::canary;
+use strandline_disk::canary;
 
 use crate::compaction::output::Storage;
 use crate::manifest::contents::Contents;

@@ -10,7 +10,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_wal::disk::Disk;
+use strandline_disk::Disk;
 
 use crate::manifest::replay::replay;
 use crate::manifest::version::Version;
@@ -61,7 +61,7 @@ fn verify_named(disk: &Arc<dyn Disk>, dir: &Path, report: &mut VerifyReport) -> 
 mod tests {
     use std::path::PathBuf;
 
-    use strandline_wal::disk::{RealDisk, SyncMethod};
+    use strandline_disk::{RealDisk, SyncMethod};
 
     use super::*;
     use crate::{Db, DbOptions, KeyspaceId, state_dir};

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_wal::disk::Disk;
+use strandline_disk::Disk;
 
 use crate::table::{self, BlockCache, TableCursor, TableId, TableOptions, TableWriter};
 use crate::types::cursor::Cursor;

@@ -10,7 +10,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use strandline_wal::disk::{ReadRequest, read_together};
+use strandline_disk::{ReadRequest, read_together};
 
 use super::format::trailer::{Compression, Extent};
 use super::reader::Table;

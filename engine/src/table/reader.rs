@@ -10,8 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use strandline_wal::canary;
-use strandline_wal::disk::{Disk, File, OpenMode, ReadRequest, twice};
+use strandline_disk::{Disk, File, OpenMode, ReadRequest, canary, twice};
 
 use super::cursor::TableCursor;
 use super::format::block::{Block, Malformed, common_prefix_len};

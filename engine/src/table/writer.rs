@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use lz4_flex::block::{CompressTable, compress_into_with_table, get_maximum_output_size};
-use strandline_wal::disk::{Disk, File, OpenMode};
+use strandline_disk::{Disk, File, OpenMode};
 
 use super::digest::Digest;
 use super::format::block::BlockBuilder;

@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 
 use arc_swap::{ArcSwap, Guard};
-use strandline_wal::disk::Disk;
+use strandline_disk::Disk;
 
 use crate::compaction::backpressure::{self, Backlog, PRESSURE_MAX};
 use crate::compaction::flush::{Flush, Sealed};

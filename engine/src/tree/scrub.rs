@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use crc32fast::Hasher;
-use strandline_wal::disk::{File, OpenMode, twice};
+use strandline_disk::{File, OpenMode, twice};
 
 use crate::error::as_corruption;
 use crate::manifest::edit::Edit;

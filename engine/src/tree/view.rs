@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use arc_swap::Guard;
-use strandline_wal::disk::Pacer;
+use strandline_disk::Pacer;
 
 use crate::compaction::flush::Sealed;
 use crate::compaction::merge_cursor::MergeCursor;

@@ -183,7 +183,7 @@ fn first_ending_after(tombstones: &[Arc<RangeTombstone>], full_key: &[u8]) -> us
 
 #[cfg(test)]
 mod tests {
-    use strandline_wal::disk::simulated::Random;
+    use strandline_disk::simulated::Random;
 
     use super::*;
 

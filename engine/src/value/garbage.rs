@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use strandline_wal::canary;
+use strandline_disk::canary;
 
 use super::file::ValueFiles;
 use crate::Index;

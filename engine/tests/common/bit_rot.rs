@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use strandline_disk::simulated::{Random, SimulatedDisk};
 use strandline_engine::{Batch, Db, DbOptions, Durability, KeyspaceId, Range, Read, Worked};
 use strandline_wal::Lsn;
-use strandline_wal::disk::simulated::{Random, SimulatedDisk};
 
 use super::{DIR, Nothing, Pairs, options};
 

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use strandline_disk::simulated::{Random, SimulatedDisk};
 use strandline_engine::{Batch, Engine, Index, KeyspaceId, Options, Range, Read, Result, Worked};
-use strandline_wal::disk::simulated::{Random, SimulatedDisk};
 
 use super::Pairs;
 

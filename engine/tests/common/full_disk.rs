@@ -8,11 +8,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use strandline_disk::simulated::{Fault, Random, SimulatedDisk, Survival};
+use strandline_disk::{Disk, OpenMode};
 use strandline_engine::{
     Batch, Db, DbOptions, Durability, Error, KeyspaceId, Read, Result, Worked, with_reserve,
 };
-use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
-use strandline_wal::disk::{Disk, OpenMode};
 
 use super::{DIR, Pairs};
 

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use strandline_disk::simulated::{Random, SimulatedDisk};
 use strandline_engine::{
     Batch, Changes, Db, DbOptions, Durability, Entry, Error, KeyspaceId, Options, Range, Read,
     Result, StateMachine, Worked,
 };
-use strandline_wal::disk::simulated::{Random, SimulatedDisk};
 
 pub(crate) mod compactions;
 pub(crate) mod full_disk;

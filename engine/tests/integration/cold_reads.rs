@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use strandline_disk::simulated::{Random, SimulatedDisk};
 use strandline_engine::{
     Batch, Db, DbOptions, Durability, Error, KeyspaceId, MemoryBudget, Range, Read,
 };
-use strandline_wal::disk::simulated::{Random, SimulatedDisk};
 
 use crate::common::{DIR, Nothing, options};
 

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use strandline_disk::simulated::{Random, SimulatedDisk, Survival};
 use strandline_engine::{Db, DbOptions, KeyspaceId, Worked};
-use strandline_wal::disk::simulated::{Random, SimulatedDisk, Survival};
 
 use crate::common::{Nothing, options};
 

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
+use strandline_disk::simulated::{Random, SimulatedDisk};
 use strandline_engine::{Batch, Db, DbOptions, Durability, KeyspaceId, MemoryBudget, Worked};
-use strandline_wal::disk::simulated::{Random, SimulatedDisk};
 
 use crate::common::Nothing;
 

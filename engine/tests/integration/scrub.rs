@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use strandline_disk::{Disk, SimulatedDisk};
 use strandline_engine::{Db, DbOptions, KeyspaceId};
-use strandline_wal::disk::{Disk, SimulatedDisk};
 
 use crate::common::{DIR, open, options};
 

@@ -5,7 +5,7 @@
 //! prints its seed.
 
 use crate::common::{Model, bit_rot, check, full_disk, work};
-use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
+use strandline_disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 
 fn is_exhaustive() -> bool {
     number("STRANDLINE_EXHAUSTIVE", 0) == 1

@@ -27,7 +27,8 @@
 //! ```
 //! use std::io::Cursor; // required by the macro
 //! use strandline_openraft::LogStore;
-//! use strandline_wal::{Options, disk::RealDisk};
+//! use strandline_disk::RealDisk;
+//! use strandline_wal::Options;
 //! use std::sync::Arc;
 //!
 //! openraft::declare_raft_types!(pub Types: D = String, R = ());

@@ -14,7 +14,7 @@ use openraft::{
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use strandline_wal::disk::Disk;
+use strandline_disk::Disk;
 use strandline_wal::{Error, Lsn, Options, Wal};
 
 use crate::state::State;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use openraft::{LogId, NodeId, Vote};
 use serde::{Deserialize, Serialize};
-use strandline_wal::disk::{Disk, OpenMode, replace_file};
+use strandline_disk::{Disk, OpenMode, replace_file};
 use strandline_wal::record::{self, Kind};
 use strandline_wal::{Error, Result};
 

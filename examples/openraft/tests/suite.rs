@@ -10,10 +10,10 @@ use memory::{StateMachine, Types};
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use openraft::testing::{StoreBuilder, Suite, blank_ent, log_id};
 use openraft::{RaftLogReader, StorageError, Vote};
+use strandline_disk::simulated::Survival;
+use strandline_disk::{Disk, RealDisk, SimulatedDisk};
 use strandline_openraft::LogStore;
 use strandline_wal::Options;
-use strandline_wal::disk::simulated::Survival;
-use strandline_wal::disk::{Disk, RealDisk, SimulatedDisk};
 
 fn options() -> Options {
     Options { segment_size: 1 << 20, preallocated_segments: 1, ..Options::default() }

@@ -5,11 +5,11 @@
 
 use std::sync::{Arc, OnceLock};
 
+use strandline_disk::SimulatedDisk;
 use strandline_engine::{Batch, ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind, Index, Result};
 use strandline_redis::request::{self as command, Envelope};
 use strandline_redis::resp::Args;
 use strandline_redis::state::round;
-use strandline_wal::disk::SimulatedDisk;
 
 use crate::{Choices, store};
 

@@ -8,8 +8,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_wal::disk::SimulatedDisk;
-use strandline_wal::disk::simulated::{Fault, Survival};
+use strandline_disk::SimulatedDisk;
+use strandline_disk::simulated::{Fault, Survival};
 use strandline_wal::{Error, Lsn, Options, Reader, Result, Wal};
 
 use crate::Choices;

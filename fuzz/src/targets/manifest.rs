@@ -8,11 +8,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use strandline_disk::{Disk, SimulatedDisk};
 use strandline_engine::{
     Batch, Db, Durability, Error, KeyspaceId, Worked, inspect_manifest, inspect_table, state_dir,
     verify_state,
 };
-use strandline_wal::disk::{Disk, SimulatedDisk};
 
 use crate::corruption::{Corruption, edit};
 use crate::targets::segment::replace;

@@ -8,7 +8,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use strandline_wal::disk::{Disk, OpenMode, SimulatedDisk};
+use strandline_disk::{Disk, OpenMode, SimulatedDisk};
 use strandline_wal::frame::GroupHeader;
 use strandline_wal::{Error, Lsn, Options, SegmentHeader, Wal, inspect_segment, verify};
 

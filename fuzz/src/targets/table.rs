@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use strandline_disk::{Disk, SimulatedDisk};
 use strandline_engine::fuzzing::{Cell, Table, Walk, table_name, write_table};
 use strandline_engine::{Compression, Index, Result, inspect_table};
-use strandline_wal::disk::{Disk, SimulatedDisk};
 
 use crate::corruption::{Corruption, edit};
 use crate::targets::segment::replace;

@@ -14,7 +14,7 @@ use strandline::{
     AsKey, AsValue, Batch, Change, Db, Durability, Error, KeyType, Position, Readable, Snapshot,
     Transaction, ValueType,
 };
-use strandline_wal::disk::simulated::Fault;
+use strandline_disk::simulated::Fault;
 
 use crate::handle::{Handle, decode, with};
 use crate::machine::{Machine, STORE};

@@ -6,7 +6,7 @@
 use std::ops::Bound;
 
 use strandline::Durability;
-use strandline_wal::disk::simulated::{Fault, Random, Survival};
+use strandline_disk::simulated::{Fault, Random, Survival};
 
 use crate::Choices;
 use crate::program::{

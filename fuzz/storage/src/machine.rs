@@ -6,8 +6,8 @@ use std::time::SystemTime;
 
 use strandline::testing::TestDisk;
 use strandline::{Db, Error, Options};
-use strandline_wal::disk::simulated::{Fault, PER_MILLE, Survival};
-use strandline_wal::disk::{ALIGNMENT_MAX, Disk, SimulatedDisk};
+use strandline_disk::simulated::{Fault, PER_MILLE, Survival};
+use strandline_disk::{ALIGNMENT_MAX, Disk, SimulatedDisk};
 
 use crate::outcome::Tally;
 use crate::program::{Corruption, CorruptionKind, IDLE_TIME, Planned, Setup};

@@ -8,7 +8,7 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use strandline::Durability;
-use strandline_wal::disk::simulated::{Fault, Random, Survival};
+use strandline_disk::simulated::{Fault, Random, Survival};
 
 /// The keyspace that always exists.
 pub(crate) const DEFAULT: &str = "default";

@@ -57,7 +57,7 @@ fn a_disk_that_ignores_fsync_loses_a_write_in_a_few_steps() {
 #[cfg(debug_assertions)]
 #[test]
 fn every_canary_that_the_public_api_can_reach_is_caught() {
-    use strandline_wal::canary;
+    use strandline_disk::canary;
 
     /// A canary that is missed needs a new kind of step rather than more seeds.
     const SEEDS: u64 = 5000;

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
+use strandline_disk::{Disk, RealDisk};
 use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId, keyspace_create_entry, with_reserve};
 use strandline_replication::cluster::joining::{Answer, ClusterSettings, Purpose};
 use strandline_replication::cluster::{
@@ -24,7 +25,6 @@ use strandline_replication::group::{
     ClusterId, Failure, GroupConfig, GroupId, GroupMember, Machine, NodeId, NodeList, Refusal,
 };
 use strandline_replication::{Options, ReplicaId, SetAside};
-use strandline_wal::disk::{Disk, RealDisk};
 use tokio::sync::{oneshot, watch};
 
 use crate::clock::Randomness;

@@ -49,7 +49,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use strandline_wal::canary;
+use strandline_disk::canary;
 
 use crate::ids::NodeId;
 

@@ -3,7 +3,7 @@
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState,
 };
-use strandline_wal::canary;
+use strandline_disk::canary;
 
 use super::{Consensus, raft_error};
 use crate::{Member, MemberRole, Membership, MembershipChange, ReplicaId, Result};

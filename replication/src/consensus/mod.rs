@@ -34,8 +34,8 @@ use std::cell::Cell;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, HardState, Message as Raw, MessageType};
 use raft::{Config, RaftState, RawNode, SnapshotStatus, StateRole};
+use strandline_disk::canary;
 use strandline_engine::Index;
-use strandline_wal::canary;
 
 pub use self::commit_gate::CommitGate;
 use self::commit_gate::GateState;

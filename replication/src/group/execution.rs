@@ -36,8 +36,8 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
+use strandline_disk::canary;
 use strandline_engine::{Db, Index, Result, View};
-use strandline_wal::canary;
 
 use super::proposals::lock;
 use super::round::{self, ForwardedReply};

@@ -266,8 +266,8 @@ impl StateMachine for GroupMachine {
 mod tests {
     use std::sync::Mutex;
 
+    use strandline_disk::SimulatedDisk;
     use strandline_engine::{Batch, DbOptions, Durability, EntryHeader};
-    use strandline_wal::disk::SimulatedDisk;
 
     use super::*;
     use crate::group::proposals::lock;

@@ -21,8 +21,8 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use strandline_disk::canary;
 use strandline_engine::{EntryHeader, Index};
-use strandline_wal::canary;
 
 use super::round::ForwardedReply;
 use super::{LogId, NodeId, Refusal, ReplyBuffer};

@@ -4,9 +4,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use strandline_disk::{Disk, canary};
 use strandline_engine::{ENTRY_HEADER_LEN, Entry, EntryHeader};
-use strandline_wal::canary;
-use strandline_wal::disk::Disk;
 
 use super::membership::{self, PlanFollower};
 use super::mode::{ModeLayer, ModeStatus, Timing};
@@ -966,8 +965,8 @@ fn other_hosts(own: ReplicaId, peers: impl Iterator<Item = ReplicaId>) -> BTreeS
 
 #[cfg(test)]
 pub(super) mod tests {
+    use strandline_disk::SimulatedDisk;
     use strandline_engine::{Changes, DbOptions, EntryKind};
-    use strandline_wal::disk::SimulatedDisk;
 
     use super::*;
     use crate::group::{GroupId, ReplyBuffer};

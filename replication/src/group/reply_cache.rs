@@ -17,7 +17,7 @@ use std::ops::Bound;
 
 use strandline_engine::{Changes, Direction, Error, Index, KeyspaceId, Range, Read, Result};
 
-use strandline_wal::canary;
+use strandline_disk::canary;
 
 use super::sessions::{Request, SESSION_WINDOW, Sessions, Skipped};
 

@@ -10,8 +10,8 @@ pub(crate) mod lease;
 pub(crate) mod rounds;
 
 use bytes::Bytes;
+use strandline_disk::canary;
 use strandline_engine::Index;
-use strandline_wal::canary;
 
 use self::lease::Lease;
 use self::rounds::{RoundStart, Rounds};

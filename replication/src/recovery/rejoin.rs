@@ -56,8 +56,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use strandline_disk::canary;
 use strandline_engine::Index;
-use strandline_wal::canary;
 
 use crate::consensus::Progress;
 use crate::election_rules::{self as rules, Admission, CandidateLog};

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use strandline_disk::Disk;
 use strandline_engine::{Db, DbOptions, GroupId, Index};
-use strandline_wal::disk::Disk;
 
 use crate::ids::DirectoryId;
 use crate::replicated_state::machine::Replicated;

@@ -22,9 +22,8 @@ mod space;
 use std::path::Path;
 use std::sync::Arc;
 
+use strandline_disk::{Disk, canary};
 use strandline_engine::{Db, Index, StateMachine};
-use strandline_wal::canary;
-use strandline_wal::disk::Disk;
 
 use self::identity::{Assignment, Identity};
 use self::monitor::Monitor;

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use strandline_disk::Disk;
 use strandline_engine::{Commit, Db, GroupId, Index, StateMachine, group_dir};
-use strandline_wal::disk::Disk;
 use strandline_wal::{Recovery, Tail, Wal};
 
 use crate::driver_interface::applier::Applier;
@@ -216,8 +216,8 @@ fn create_hard_state(
 
 #[cfg(test)]
 mod tests {
+    use strandline_disk::SimulatedDisk;
     use strandline_engine::{Changes, DbOptions, Entry, Error as EngineError};
-    use strandline_wal::disk::SimulatedDisk;
 
     use super::*;
     use crate::{Participation, RaftReplica, ReplicaId};

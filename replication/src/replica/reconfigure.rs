@@ -2,8 +2,8 @@
 //!
 //! [`membership`](crate::membership) explains why these steps are safe.
 
+use strandline_disk::canary;
 use strandline_engine::Index;
-use strandline_wal::canary;
 
 use crate::driver_interface::applier::TaskResult;
 use crate::membership::MembershipEntry;

@@ -2,7 +2,7 @@
 //!
 //! A replica can only delete data after it has stored all earlier entries. The leader must
 //! therefore not append more than a quorum can store, and must not let a follower spend its whole
-//! [reserve](strandline_wal::disk::reserve). Followers report a full disk with
+//! [reserve](strandline_disk::reserve). Followers report a full disk with
 //! [`Body::DiskFull`], and the leader acts as follows:
 //!
 //! | disks that are full | entries that may add data |
@@ -16,8 +16,8 @@
 
 use std::collections::BTreeMap;
 
+use strandline_disk::canary;
 use strandline_engine::Index;
-use strandline_wal::canary;
 
 use crate::consensus::Progress;
 use crate::message::Body;

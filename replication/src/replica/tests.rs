@@ -2,8 +2,8 @@
 //! tests.
 
 use bytes::Bytes;
+use strandline_disk::SimulatedDisk;
 use strandline_engine::{Changes, DbOptions, Entry, EntryHeader, EntryKind};
-use strandline_wal::disk::SimulatedDisk;
 
 use super::*;
 use crate::Member;

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use strandline_disk::Disk;
 use strandline_engine::{CheckpointInstall, Index, InstallProgress};
-use strandline_wal::disk::Disk;
 
 use super::CHUNK_LEN_MAX;
 use super::staging::{self, Staging, Wrote};

@@ -21,8 +21,9 @@
 //! Writers also wait during a share of the ticks while garbage in value files piles up. They cannot
 //! help with a rewrite, as those of a local store do, because that would delay the protocol.
 
+use strandline_disk::canary;
 use strandline_engine::Index;
-use strandline_wal::{Lsn, Stats, canary};
+use strandline_wal::{Lsn, Stats};
 
 use super::send::{Pin, Sender};
 use crate::replica_core::Core;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use strandline_disk::Pacer;
 use strandline_engine::{Checkpoint, CheckpointFile, Index};
-use strandline_wal::disk::Pacer;
 
 use super::CHUNK_LEN_MAX;
 use crate::message::{FileOffer, SnapshotBody};

@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crc32fast::Hasher;
-use strandline_wal::disk::{Disk, File, OpenMode, Pacer, replace_file};
-use strandline_wal::{Result, canary};
+use strandline_disk::{Disk, File, OpenMode, Pacer, canary, replace_file};
+use strandline_wal::Result;
 
 use crate::Transfer;
 use crate::message::FileOffer;

@@ -17,9 +17,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use strandline_disk::{Disk, File, OpenMode, canary, replace_file, twice};
 use strandline_engine::Index;
-use strandline_wal::canary;
-use strandline_wal::disk::{Disk, File, OpenMode, replace_file, twice};
 
 use crate::ids::DirectoryId;
 use crate::{Error, ReplicaId, Result, Term};
@@ -378,8 +377,8 @@ pub fn stored_replica(
 
 #[cfg(test)]
 mod tests {
-    use strandline_wal::disk::SimulatedDisk;
-    use strandline_wal::disk::simulated::{Fault, Survival};
+    use strandline_disk::SimulatedDisk;
+    use strandline_disk::simulated::{Fault, Survival};
 
     use super::*;
 

@@ -13,6 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_backup::{EMBEDDED, Restore, format_time};
+use strandline_disk::RealDisk;
 use strandline_engine::{Db, DbOptions, GroupId, StateMachine};
 use strandline_node::backup::{
     Archive, Backup, DatabaseLayout, Error, Layout, Point, Progress, Restored, Result, replaying,
@@ -22,7 +23,6 @@ use strandline_redis::feed::{Feed, FeedError};
 use strandline_redis::slots::{Ownership, Step};
 use strandline_replication::cluster::{NODE_REPLICAS_MAX, SlotSet};
 use strandline_replication::group::round_entry;
-use strandline_wal::disk::RealDisk;
 
 use super::PROGRAM;
 

@@ -7,10 +7,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use strandline_disk::SyncMethod;
 use strandline_engine::Durability;
 use strandline_node::{CommitRule, Route};
 use strandline_redis::session::NotifyFlags;
-use strandline_wal::disk::SyncMethod;
 
 use super::OutputLimits;
 use super::deployment::{Need, Scope};

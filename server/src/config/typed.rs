@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use strandline_disk::SyncMethod;
 use strandline_engine::Durability;
 use strandline_node::{CommitRule, Route};
 use strandline_redis::session::NotifyFlags;
-use strandline_wal::disk::SyncMethod;
 
 use super::{OutputLimits, rate_limits, value};
 

@@ -26,7 +26,7 @@ pub fn raise(clients_max: usize) {
 /// Returns how many of `clients_max` clients fit within the limit.
 pub fn clients_at_most(clients_max: usize) -> usize {
     let limit = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
-    let reserved = RESERVED + strandline_wal::disk::descriptors_max();
+    let reserved = RESERVED + strandline_disk::descriptors_max();
     limit
         .map_or(clients_max, |files| clients_max.min(files.saturating_sub(reserved).max(files / 2)))
 }

@@ -97,8 +97,8 @@ impl Server {
 mod tests {
     use std::path::Path;
 
+    use strandline_disk::SimulatedDisk;
     use strandline_engine::DbOptions;
-    use strandline_wal::disk::SimulatedDisk;
 
     use super::*;
     use crate::config::{Config, Target};

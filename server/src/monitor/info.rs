@@ -230,7 +230,7 @@ fn backups(backups: &Backups, out: &mut String) -> std::fmt::Result {
 
 /// Writes the log's counters. Sizes are in bytes and times in microseconds.
 fn log(log: &strandline_wal::Stats, out: &mut String) -> std::fmt::Result {
-    let sync_method = log.sync_method.map_or("none", strandline_wal::disk::SyncMethod::name);
+    let sync_method = log.sync_method.map_or("none", strandline_disk::SyncMethod::name);
     let space = if log.space == Space::Full { "full" } else { "ok" };
     write!(
         out,

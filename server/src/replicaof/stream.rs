@@ -339,8 +339,8 @@ async fn receive(
 mod tests {
     use std::path::Path;
 
+    use strandline_disk::SimulatedDisk;
     use strandline_engine::{Batch, DbOptions, Durability, KeyspaceId};
-    use strandline_wal::disk::SimulatedDisk;
 
     use super::*;
 

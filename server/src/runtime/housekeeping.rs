@@ -323,8 +323,8 @@ impl Rate {
 mod tests {
     use std::path::Path;
 
+    use strandline_disk::SimulatedDisk;
     use strandline_engine::{Batch, DbOptions, Durability, Range, Read};
-    use strandline_wal::disk::SimulatedDisk;
 
     use super::*;
     use strandline_redis::encoding::DATA;

@@ -3,10 +3,10 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use strandline_disk::{Disk, RealDisk};
 use strandline_node::{GroupHandle, GroupId, Hosted, Node};
 use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE};
-use strandline_wal::disk::{Disk, RealDisk};
 
 use super::start;
 use crate::cluster::relay;

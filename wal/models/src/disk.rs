@@ -18,7 +18,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use strandline_wal::disk::{
+use strandline_disk::{
     Buffer, Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, Submitted, SyncMethod,
     WriteQueue,
 };

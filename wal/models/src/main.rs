@@ -23,7 +23,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use disk::{ModelDisk, Order};
-use strandline_wal::{Error, Lsn, Options, Result, Wal, canary};
+use strandline_disk::canary;
+use strandline_wal::{Error, Lsn, Options, Result, Wal};
 
 /// The body of one thread. Its arguments are the log, the disk and the thread's number.
 type Work = fn(&Wal, &ModelDisk, u8);

@@ -1,9 +1,10 @@
 //! Writes the marker that proves the tail durable, fences a suspect tail, and closes the log.
 
+use strandline_disk::io_error;
+
 use super::preallocation::ignore_full;
 use super::waiters::WakeReason;
 use super::{Shared, lock};
-use crate::disk::io_error;
 use crate::segments::create::unthrottled;
 use crate::write::Core;
 use crate::{Error, Lsn, Result};
@@ -185,8 +186,8 @@ impl Shared {
 mod tests {
     use std::path::Path;
 
-    use crate::disk::SimulatedDisk;
     use crate::{Options, Wal};
+    use strandline_disk::SimulatedDisk;
 
     /// The marker for an idle tail is still in flight when the log is closed.
     #[test]

@@ -14,11 +14,12 @@ use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use strandline_disk::{DurableWrite, Submitted, canary};
+
 use super::waiters::{Waiter, WakeReason};
 use super::{Shared, State};
-use crate::disk::{DurableWrite, Submitted};
 use crate::sync::{MutexGuard, yield_now};
-use crate::{Lsn, Result, canary};
+use crate::{Lsn, Result};
 
 /// How often a thread yields before it parks, if the tuner has found that yielding pays.
 const YIELDS_BEFORE_PARK: u32 = 3;
@@ -266,7 +267,7 @@ impl Shared {
         self.process(completions);
     }
 
-    fn process(&self, completions: Vec<crate::disk::Completion>) {
+    fn process(&self, completions: Vec<strandline_disk::Completion>) {
         let ended: Vec<_> = completions
             .into_iter()
             .map(|completion| (completion.id, self.or_retried(completion.result)))

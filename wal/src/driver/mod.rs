@@ -15,11 +15,12 @@ mod worker;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, PoisonError};
 
+use strandline_disk::{Disk, Lock, WriteQueue};
+
 use self::preallocation::Preallocator;
 use self::scrub_state::{ScrubCursor, ScrubState};
 use self::waiters::Waiters;
 use self::worker::WorkerLink;
-use crate::disk::{Disk, Lock, WriteQueue};
 use crate::recovery::{self, Recovery};
 use crate::segments::{LOCK_FILE, LiveSegment};
 use crate::sync::{Mutex, MutexGuard};

@@ -8,13 +8,15 @@ use std::sync::TryLockError;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use strandline_disk::canary;
+
 use super::waiters::WakeReason;
 use super::{Shared, lock};
 use crate::format::segment::{SegmentId, unfinished};
 use crate::segments::create::{Pace, create_segment, unthrottled};
 use crate::sync::Mutex;
 use crate::write::{Append, Refused};
-use crate::{Error, Lsn, Result, canary};
+use crate::{Error, Lsn, Result};
 
 /// How often a blocked append checks whether another thread has finished a segment.
 const POLL_INTERVAL: Duration = Duration::from_micros(200);

@@ -82,9 +82,9 @@ impl Shared {
 mod tests {
     use std::path::Path;
 
-    use crate::disk::SimulatedDisk;
-    use crate::disk::simulated::{Fault, Survival};
     use crate::{Lsn, Options, Result, Wal};
+    use strandline_disk::SimulatedDisk;
+    use strandline_disk::simulated::{Fault, Survival};
 
     fn open(disk: &SimulatedDisk) -> Result<Wal> {
         let options = Options {

@@ -23,8 +23,9 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use strandline_disk::canary;
+
 use crate::Lsn;
-use crate::canary;
 use crate::sync::{AtomicU8, AtomicU32, Ordering, Thread, current, futex, park, thread_local};
 
 /// The reason why a thread was woken.

@@ -1,4 +1,4 @@
-//! The background worker of a log, which is a job on the [pool](crate::pool). It preallocates
+//! The background worker of a log, which is a job on the [pool](strandline_disk::pool). It preallocates
 //! segments, writes footers, marks idle tails and shrinks idle logs. It creates at
 //! most one segment per turn.
 //!
@@ -8,10 +8,11 @@
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use strandline_disk::OpenMode;
+use strandline_disk::pool::{Job, Lane, Next};
+
 use super::throttle::Throttle;
 use super::{Shared, State};
-use crate::disk::OpenMode;
-use crate::pool::{Job, Lane, Next};
 use crate::segments::create::unthrottled;
 use crate::{Lsn, Result};
 
@@ -214,8 +215,8 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::SimulatedDisk;
     use crate::{Options, Wal};
+    use strandline_disk::SimulatedDisk;
 
     #[test]
     fn an_idle_log_frees_its_buffers_and_stays_readable() {

@@ -19,8 +19,9 @@
 //! header defines that end. Its entries stay correct, since a durable block is never rewritten
 //! during one use of a file. See `docs/format/log.md`.
 
+use strandline_disk::{ALIGNMENT_MAX, Buffer};
+
 use crate::Lsn;
-use crate::disk::{ALIGNMENT_MAX, Buffer};
 use crate::format::frame::{BLOCK_LEN, FORMAT_VERSION, u32_at, u64_at};
 use crate::format::segment::{FOOTER_LEN, GROUPS_START, Segment, SegmentHeader};
 

@@ -8,8 +8,9 @@
 
 use std::path::Path;
 
-use crate::canary;
-use crate::{Error, Lsn, disk::ALIGNMENT_MAX};
+use strandline_disk::{ALIGNMENT_MAX, canary};
+
+use crate::{Error, Lsn};
 
 /// Groups and segment headers start at multiples of this many bytes.
 pub(crate) const BLOCK_LEN: u64 = 4096;

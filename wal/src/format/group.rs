@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use strandline_disk::{ALIGNMENT_MAX, Buffer};
+
 use crate::Lsn;
-use crate::disk::{ALIGNMENT_MAX, Buffer};
 use crate::format::frame::{GROUP_HEADER_LEN, GroupDecodeError, GroupHeader};
 use crate::format::parts::{self, Checksums, PART_LEN};
 use crate::format::record::{

@@ -11,6 +11,8 @@
 //! the form, the reserved bytes and the payload, in that order. For a large payload in the log, it
 //! covers a [table of checksums](super::parts) instead of the payload. See `docs/format/log.md`.
 
+use strandline_disk::canary;
+
 use crate::format::parts::{self, PART_LEN};
 
 /// The size of a record header, in bytes.
@@ -180,7 +182,7 @@ fn finish_header(
 pub fn decode(bytes: &[u8]) -> Result<(Record<'_>, usize), DecodeError> {
     let framed = Framing::decode(bytes)?;
     match framed.corrupt_parts().next() {
-        Some(part) if !crate::canary::is_on(crate::canary::CHECKSUM_NOT_VERIFIED) => Err(part),
+        Some(part) if !canary::is_on(canary::CHECKSUM_NOT_VERIFIED) => Err(part),
         _ => Ok((Record { kind: framed.kind, payload: framed.payload }, framed.len)),
     }
 }
@@ -205,6 +207,7 @@ impl<'a> Framing<'a> {
         if payload_len > PAYLOAD_LEN_MAX {
             return Err(DecodeError::Length(length));
         }
+
         let is_in_parts = header[FORM_AT] == IN_PARTS;
         let table_len = if is_in_parts { parts::table_len(payload_len) } else { 0 };
         let body_len = payload_len + table_len;
@@ -216,10 +219,11 @@ impl<'a> Framing<'a> {
         if !is_known || header[FORM_AT + 1..] != [0; 2] {
             return Err(DecodeError::Reserved);
         }
+
         let (payload, table) = body.split_at(payload_len);
         let expected = u32::from_le_bytes([header[4], header[5], header[6], header[7]]);
         let found = checksum(header, if is_in_parts { table } else { payload });
-        if expected != found && !crate::canary::is_on(crate::canary::CHECKSUM_NOT_VERIFIED) {
+        if expected != found && !canary::is_on(canary::CHECKSUM_NOT_VERIFIED) {
             return Err(DecodeError::Checksum { expected, found });
         }
         Ok(Self { kind: Kind(header[8]), payload, table, len: RECORD_HEADER_LEN + body_len })

@@ -11,7 +11,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::disk::{Buffer, Disk, File, OpenMode};
+use strandline_disk::{Buffer, Disk, File, OpenMode};
+
 use crate::format::frame::{BLOCK_LEN, FORMAT_VERSION, u32_at, u64_at};
 use crate::{Error, Lsn, Result};
 
@@ -210,7 +211,7 @@ impl SegmentHeader {
 }
 
 /// The block size as a `usize`.
-const ALIGNED_BLOCK: usize = crate::disk::ALIGNMENT_MAX;
+const ALIGNED_BLOCK: usize = strandline_disk::ALIGNMENT_MAX;
 
 /// An open segment file.
 #[derive(Clone, Debug)]

@@ -10,7 +10,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::disk::{File, twice};
+use strandline_disk::{File, twice};
+
 use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
 use crate::format::group;
 use crate::format::segment::{Segment, SegmentHeader};
@@ -143,8 +144,8 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::disk::simulated::SimulatedDisk;
-    use crate::disk::{Disk, OpenMode};
+    use strandline_disk::simulated::SimulatedDisk;
+    use strandline_disk::{Disk, OpenMode};
 
     const BLOCK: usize = 4096;
 

@@ -6,7 +6,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::disk::Buffer;
+use strandline_disk::{Buffer, canary};
+
 use crate::driver::Shared;
 use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
 use crate::format::group;
@@ -19,7 +20,7 @@ use crate::recovery::walk::{Step, Walk};
 use crate::recovery::window::Window;
 use crate::segments::LiveSegment;
 use crate::write::Core;
-use crate::{Error, Lsn, Result, canary};
+use crate::{Error, Lsn, Result};
 
 /// The size of a read while searching for a valid group after corruption, in bytes.
 const RESYNC_READ_LEN: usize = 256 << 10;

@@ -17,8 +17,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::disk::parallel_map;
-use crate::disk::{ALIGNMENT_MAX, Disk};
+use strandline_disk::{ALIGNMENT_MAX, Disk, parallel_map};
+
 use crate::format::frame::{BLOCK_LEN, GROUP_HEADER_LEN, GroupHeader};
 use crate::format::segment::{
     FOOTER_LEN, GROUPS_START, HEADER_LEN, Segment, SegmentHeader, SegmentId,
@@ -279,8 +279,8 @@ fn read_index(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::{OpenMode, SimulatedDisk};
     use crate::{Options, Wal};
+    use strandline_disk::{OpenMode, SimulatedDisk};
 
     const DIR: &str = "/log";
 

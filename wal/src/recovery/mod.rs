@@ -45,17 +45,18 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use strandline_disk::{Disk, DurableWrite, WriteQueue, canary, write_now};
+
 use self::discovery::{Discovery, arrange, discover};
 use self::scan::{Scan, scan, scan_over_corruption};
 use self::tail_rewrite::TailRewrite;
 use self::window::Window;
-use crate::disk::{Disk, DurableWrite, WriteQueue, write_now};
 use crate::format::segment::{
     GROUPS_START, Segment, SegmentHeader, SegmentId, is_temporary, unfinished,
 };
 use crate::segments::create::{create_segment, unthrottled};
 use crate::segments::{FooterQueue, LiveSegment, SegmentSet};
-use crate::{Error, Lsn, Options, Result, canary};
+use crate::{Error, Lsn, Options, Result};
 
 /// How much of the newest segment is read at once, in bytes. This fits the processor's cache and is
 /// large enough to be placed in a huge page.

@@ -3,7 +3,8 @@
 use std::collections::VecDeque;
 use std::path::Path;
 
-use crate::disk::{ALIGNMENT_MAX, Buffer};
+use strandline_disk::{ALIGNMENT_MAX, Buffer};
+
 use crate::format::footer::Footer;
 use crate::format::frame::{
     BLOCK_LEN, FLAG_CLOSED, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader,
@@ -322,9 +323,9 @@ fn scan_remainder(segment: &Segment, header: &SegmentHeader, scan: &mut Scan, wi
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::{Disk, OpenMode, SimulatedDisk};
     use crate::format::record::{Kind, encode_header};
     use crate::format::segment::{GROUPS_START, SegmentId};
+    use strandline_disk::{Disk, OpenMode, SimulatedDisk};
 
     /// Regression: extra bytes after a group's last record passed recovery and then failed when
     /// read.

@@ -36,7 +36,8 @@ use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::disk::{Buffer, Disk, DurableWrite, WriteQueue, write_all, write_now};
+use strandline_disk::{Buffer, Disk, DurableWrite, WriteQueue, write_all, write_now};
+
 use crate::format::frame::BLOCK_LEN;
 use crate::format::group::{GroupLocation, PendingGroup};
 use crate::format::segment::{Segment, SegmentHeader};

@@ -2,7 +2,8 @@
 
 use std::ops::Range;
 
-use crate::disk::{ALIGNMENT_MAX, Buffer};
+use strandline_disk::{ALIGNMENT_MAX, Buffer};
+
 use crate::format::footer::Footer;
 use crate::format::frame::BLOCK_LEN;
 use crate::format::segment::{Segment, SegmentHeader};
@@ -154,8 +155,8 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::disk::{Disk, OpenMode, SimulatedDisk};
     use crate::format::segment::SegmentId;
+    use strandline_disk::{Disk, OpenMode, SimulatedDisk};
 
     const LEN: usize = 64 << 10;
 
@@ -174,7 +175,7 @@ mod tests {
         let disk = SimulatedDisk::new(1);
         let segments = [segment(&disk, 1, 0), segment(&disk, 2, 7)];
         let mut window = Window::of_len(3 * 4096);
-        let mut random = crate::disk::simulated::Random::new(5);
+        let mut random = strandline_disk::simulated::Random::new(5);
         for _ in 0..300 {
             let of = random.index(2);
             let (offset, len) = (4096 * random.index(16), 1 + random.index(20_000));

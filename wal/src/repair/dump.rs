@@ -3,8 +3,9 @@
 use std::fmt::Write;
 use std::path::Path;
 
+use strandline_disk::{Disk, OpenMode};
+
 use crate::Result;
-use crate::disk::{Disk, OpenMode};
 use crate::format::footer::Footer;
 use crate::format::frame::{
     BLOCK_LEN, FLAG_CLOSED, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader, u32_at, u64_at,

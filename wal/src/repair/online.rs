@@ -11,8 +11,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use strandline_disk::{Buffer, Disk, File, OpenMode};
+
 use super::judge::{verify_gap, verify_group};
-use crate::disk::{Buffer, Disk, File, OpenMode};
 use crate::driver::Shared;
 use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
 use crate::format::group::{FramedRecord, Group, GroupLocation, PendingGroup};
@@ -344,8 +345,8 @@ pub(crate) fn write_and_rename<T>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::SimulatedDisk;
     use crate::{Options, Wal};
+    use strandline_disk::SimulatedDisk;
 
     /// Regression: a sector failed between two reads, and the repaired segment got ones in place of
     /// a valid record.

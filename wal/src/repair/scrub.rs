@@ -122,9 +122,9 @@ fn report(shared: &Shared, header: &SegmentHeader, corruption: Corruption, done:
 
 #[cfg(test)]
 mod tests {
-    use crate::disk::{Disk, SimulatedDisk};
     use crate::record::{Kind, Record};
     use crate::{Options, Wal};
+    use strandline_disk::{Disk, SimulatedDisk};
 
     #[test]
     fn a_deleted_segment_is_found_and_repaired() {

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use crate::disk::Disk;
+use strandline_disk::Disk;
+
 use crate::recovery::Tail;
 use crate::repair::check::{Part, check};
 use crate::{Error, Lsn, Result};

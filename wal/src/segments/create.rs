@@ -7,9 +7,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::disk::{Buffer, Disk, File, OpenMode, SyncMethod, io_error};
+use strandline_disk::{Buffer, Disk, File, OpenMode, SyncMethod, canary, io_error};
+
 use crate::format::segment::{Segment, SegmentHeader, SegmentId, UNFINISHED};
-use crate::{Lsn, Result, canary};
+use crate::{Lsn, Result};
 
 /// The largest single write of zeros, in bytes.
 pub(crate) const SLICE_LEN_MAX: usize = 1 << 20;
@@ -131,7 +132,7 @@ fn write_free_segment(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::SimulatedDisk;
+    use strandline_disk::SimulatedDisk;
 
     #[test]
     fn an_existing_file_is_not_overwritten() {

@@ -7,8 +7,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use strandline_disk::File;
+
 use super::LiveSegment;
-use crate::disk::File;
 use crate::format::footer::Footer;
 use crate::format::segment::{Segment, SegmentHeader};
 

@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
+use strandline_disk::{Disk, Lock};
+
 use crate::Result;
-use crate::disk::{Disk, Lock};
 use crate::segments::LOCK_FILE;
 
 /// Present when the log's directory is the root of a file system. It is not ours to remove.

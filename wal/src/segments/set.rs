@@ -12,9 +12,10 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use strandline_disk::File;
+
 use super::{FooterQueue, FooterWrite, LiveSegment, SegmentPool};
 use crate::Lsn;
-use crate::disk::File;
 use crate::format::segment::{Segment, SegmentHeader};
 
 /// How many of the oldest segments may be recycled before a durable header records their trim.

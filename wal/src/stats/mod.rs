@@ -2,7 +2,8 @@
 
 pub(crate) mod histogram;
 
-use crate::disk::SyncMethod;
+use strandline_disk::SyncMethod;
+
 use crate::{Histogram, Lsn};
 
 /// Whether the log can get more disk space.
@@ -12,7 +13,7 @@ pub enum Space {
     /// Space is available.
     #[default]
     Normal,
-    /// The disk is full, or only its [reserve](crate::disk::reserve) is left. Appends continue while
+    /// The disk is full, or only its [reserve](strandline_disk::reserve) is left. Appends continue while
     /// that and the preallocated segments last, and resume when space is freed.
     Full,
     /// The log has stopped after a write error: see [`Error::Poisoned`](crate::Error::Poisoned).

@@ -4,7 +4,8 @@ use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::disk::{ALIGNMENT_MAX, Buffer, Disk};
+use strandline_disk::{ALIGNMENT_MAX, Buffer, Disk};
+
 use crate::driver::Shared;
 use crate::format::frame::GROUP_HEADER_LEN;
 use crate::format::group::{FramedRecord, PendingGroup};
@@ -18,7 +19,8 @@ use crate::{
 /// A write-ahead log in one directory. Cloning the handle is cheap, and clones share the log.
 ///
 /// ```
-/// use strandline_wal::{Options, Wal, disk::RealDisk};
+/// use strandline_disk::RealDisk;
+/// use strandline_wal::{Options, Wal};
 /// use std::sync::Arc;
 ///
 /// let dir = std::env::temp_dir().join(format!("strandline-doc-{}", std::process::id()));

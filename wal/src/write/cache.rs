@@ -3,8 +3,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use strandline_disk::Buffer;
+
 use crate::Lsn;
-use crate::disk::Buffer;
 use crate::format::group::Group;
 
 /// The memory for recent groups, in bytes. It holds a few of the largest groups, which is enough

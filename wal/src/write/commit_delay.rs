@@ -89,8 +89,8 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::disk::SimulatedDisk;
     use crate::{Options, Wal};
+    use strandline_disk::SimulatedDisk;
 
     fn micros(count: u64) -> Duration {
         Duration::from_micros(count)

@@ -23,6 +23,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use strandline_disk::{ALIGNMENT_MAX, Buffer, DurableWrite, File, canary};
+
 use super::append::{Append, Refused};
 use super::cache::{BufferPool, RecentGroups};
 use super::commit_delay::CommitDelay;
@@ -31,14 +33,13 @@ use super::in_flight::{InFlightWrites, WriteKind};
 use super::pending::PendingGroups;
 use super::plan::Plan;
 use super::retry::RetryBudget;
-use crate::disk::{ALIGNMENT_MAX, Buffer, DurableWrite, File};
 use crate::format::footer::Footer;
 use crate::format::frame::FLAG_CLOSED;
 use crate::format::group::{Group, GroupLocation, PendingGroup};
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader, segment_capacity};
 use crate::recovery::{Fence, Recovered};
 use crate::segments::{FooterWrite, LiveSegment, SegmentPool, SegmentSet};
-use crate::{Error, Lsn, Options, Result, Space, Stats, canary};
+use crate::{Error, Lsn, Options, Result, Space, Stats};
 
 #[derive(Debug)]
 enum Status {

@@ -41,8 +41,8 @@ impl RetryBudget {
 mod tests {
     use std::path::Path;
 
-    use crate::disk::SimulatedDisk;
     use crate::{Lsn, Options, Wal};
+    use strandline_disk::SimulatedDisk;
 
     const SEGMENT_SIZE: u64 = 256 << 10;
 

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use strandline_wal::disk::{Buffer, Disk, DurableWrite, OpenMode, RealDisk, Submitted};
+use strandline_disk::{Buffer, Disk, DurableWrite, OpenMode, RealDisk, Submitted};
 
 use super::results::{DiskLimit, Speed};
 use crate::bench::measure::{self, Plan};

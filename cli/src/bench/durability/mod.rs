@@ -15,7 +15,7 @@ use std::time::Duration;
 use clap::Args;
 use strandline::replicated::NodeOptions;
 use strandline::{Db, Durability};
-use strandline_wal::disk::probe;
+use strandline_disk::probe;
 
 use super::measure::{Counted, Plan};
 use super::recovery::{self, RecoveryArgs};

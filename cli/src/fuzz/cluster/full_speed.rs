@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use strandline_client::{Cause, Connection, Failure, Reply};
-use strandline_wal::disk::simulated::Random;
+use strandline_disk::simulated::Random;
 
 use super::check::Anomaly;
 use super::nemesis::{Fault, Nemesis, Step, Stop};

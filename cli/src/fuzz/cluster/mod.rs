@@ -22,7 +22,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, ValueEnum};
-use strandline_wal::disk::simulated::Random;
+use strandline_disk::simulated::Random;
 
 use crate::error::{Error, Result};
 use crate::harness::{progress_bar, require_free_space};

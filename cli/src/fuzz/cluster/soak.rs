@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use strandline_wal::disk::simulated::Random;
+use strandline_disk::simulated::Random;
 
 use super::check::Anomaly;
 use super::full_speed;

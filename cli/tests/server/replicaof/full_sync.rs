@@ -5,11 +5,11 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::sync::Arc;
 
+use strandline_disk::{RealDisk, SyncMethod};
 use strandline_engine::DbOptions;
 use strandline_server::config::{Config, Origin};
 use strandline_server::replicaof::store::StandaloneStore;
 use strandline_server::runtime::start::{RunningServer, start_with};
-use strandline_wal::disk::{RealDisk, SyncMethod};
 
 use super::harness::{Process, client_of};
 use crate::common::directory::Directory;

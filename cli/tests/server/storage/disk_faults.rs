@@ -6,15 +6,15 @@ use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
+use strandline_disk::{
+    Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, SimulatedDisk, Submitted,
+    WriteQueue, WriterThreads,
+};
 use strandline_engine::DbOptions;
 use strandline_server::config::{Config, Origin};
 use strandline_server::replicaof::store::StandaloneStore;
 use strandline_server::runtime::start::{RunningServer, start_with};
 use strandline_wal::Result;
-use strandline_wal::disk::{
-    Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, SimulatedDisk, Submitted,
-    WriteQueue, WriterThreads,
-};
 
 fn node(disk: Arc<dyn Disk>, write_timeout_ms: &str) -> RunningServer {
     node_with(disk, &[("write-timeout-ms", write_timeout_ms)])

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use strandline_wal::disk::{Disk, OpenMode, Pacer};
+use strandline_disk::{Disk, OpenMode, Pacer};
 use strandline_wal::{Error, Result};
 
 use super::{Objects, Outcome, checked_len};

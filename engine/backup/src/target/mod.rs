@@ -8,7 +8,7 @@ use std::fmt::Debug;
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
+use strandline_disk::{Disk, RealDisk, SyncMethod};
 
 use crate::{Error, Result};
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use strandline_wal::disk::SimulatedDisk;
+use strandline_disk::SimulatedDisk;
 
 use super::*;
 use crate::tree::tests::{BatchesOnly, returns};

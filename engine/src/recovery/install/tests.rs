@@ -1,7 +1,7 @@
 //! Tests of installing a checkpoint.
 
-use strandline_wal::disk::Disk;
-use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
+use strandline_disk::Disk;
+use strandline_disk::simulated::{Fault, SimulatedDisk, Survival};
 
 use super::*;
 use crate::tree::tests::{stage, tables};

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_wal::disk::{Disk, OpenMode};
+use strandline_disk::{Disk, OpenMode};
 
 use super::model::{Model, Random, disk_with, empty_disk, write};
 use crate::table::format::footer::HEADER_LEN;

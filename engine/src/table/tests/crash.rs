@@ -7,8 +7,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_wal::disk::Disk;
-use strandline_wal::disk::simulated::{Fault, Survival};
+use strandline_disk::Disk;
+use strandline_disk::simulated::{Fault, Survival};
 
 use super::model::{Model, Random, empty_disk};
 use crate::table::{

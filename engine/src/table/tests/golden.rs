@@ -10,7 +10,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_wal::disk::Disk;
+use strandline_disk::Disk;
 
 use super::model::{disk_with, empty_disk};
 use crate::Index;

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_wal::disk::simulated::SimulatedDisk;
-use strandline_wal::disk::{Disk, OpenMode, RealDisk};
+use strandline_disk::simulated::SimulatedDisk;
+use strandline_disk::{Disk, OpenMode, RealDisk};
 
 use crate::Index;
 use crate::table::{

@@ -5,7 +5,7 @@
 //! kind of fault. After a restart and a further power cut, the engine must match the model at its
 //! flushed index, and after replay at the last index.
 
-use strandline_wal::disk::simulated::Fault;
+use strandline_disk::simulated::Fault;
 
 use super::*;
 use crate::Error;

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_wal::disk::simulated::{Random, SimulatedDisk};
-use strandline_wal::disk::{Disk, OpenMode};
+use strandline_disk::simulated::{Random, SimulatedDisk};
+use strandline_disk::{Disk, OpenMode};
 
 use crate::{
     Batch, Changes, Checkpoint, Compression, Engine, Entry, Error, Index, KeyspaceId, OpKind,
@@ -198,7 +198,7 @@ fn open(disk: &Arc<SimulatedDisk>) -> Result<Engine> {
 #[cfg(any(feature = "canary", debug_assertions))]
 pub(crate) fn switch_on_canary() {
     if let Ok(number) = std::env::var("STRANDLINE_CANARY") {
-        strandline_wal::canary::switch_on(number.parse().unwrap());
+        strandline_disk::canary::switch_on(number.parse().unwrap());
     }
 }
 

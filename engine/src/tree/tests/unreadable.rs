@@ -2,7 +2,7 @@
 //! failure persists. Every sector of a small engine fails in turn, once or permanently, before or
 //! after the engine is opened.
 
-use strandline_wal::disk::simulated::Fault;
+use strandline_disk::simulated::Fault;
 use strandline_wal::{Error as Corruption, Lsn};
 
 use super::corruption::filled;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use strandline_wal::disk::simulated::Fault;
+use strandline_disk::simulated::Fault;
 
 use super::*;
 use crate::manifest::VALUES;

@@ -16,8 +16,8 @@ pub(crate) fn run(_: &[u8], _: &Common) -> ExitCode {
 #[cfg(any(feature = "canary", debug_assertions))]
 pub(crate) fn run(only: &[u8], options: &Common) -> ExitCode {
     use serde_json::json;
+    use strandline_disk::canary::switch_on;
     use strandline_simulator::runner::canaries::{CANARIES, search};
-    use strandline_wal::canary::switch_on;
 
     if let Some(number) = only.iter().find(|n| CANARIES.iter().all(|known| known.number != **n)) {
         eprintln!("the simulator has no canary {number}; omit --only to run all of them");

@@ -5,8 +5,8 @@
 
 pub(crate) mod replicas;
 
+use strandline_disk::simulated::Random;
 use strandline_replication::ReplicaId;
-use strandline_wal::disk::simulated::Random;
 
 use crate::hash::Hash;
 use crate::simulation::RunResult;

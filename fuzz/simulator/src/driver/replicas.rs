@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use strandline_disk::simulated::{Fault, SimulatedDisk};
 use strandline_engine::{Db, DbOptions, GroupId, Worked};
 use strandline_replication::group::{
     Completion, Effects, GroupConfig, GroupMember, Input, Machine, NodeId, NodeList, Now,
     PeerMessage, Proposal, Tag, Waiter,
 };
 use strandline_replication::{Error, Member, MemberRole, Options, ReplicaId};
-use strandline_wal::disk::simulated::{Fault, SimulatedDisk};
 
 use super::{Scenario, World};
 use crate::simulation::cluster::executor::run_rounds;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use strandline_disk::SimulatedDisk;
 use strandline_replication::cluster::joining::{
     Affiliation, Applicant, Introduction, PeerPositions, Position, Processes, Replies, Standing,
     Starts,
@@ -12,7 +13,6 @@ use strandline_replication::cluster::{
     ClusterMap, ControlConfig, Controller, DirectoryId, NodeEntry,
 };
 use strandline_replication::group::{ClusterId, NodeId};
-use strandline_wal::disk::SimulatedDisk;
 
 use super::{HOSTS, Host, LISTED, ProcessEvent, TICK, World, address};
 use crate::world::time::{MILLISECOND, SECOND, Time};

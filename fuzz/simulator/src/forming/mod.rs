@@ -21,8 +21,8 @@ mod operator;
 
 use std::collections::BTreeMap;
 
+use strandline_disk::simulated::Random;
 use strandline_replication::ReplicaId;
-use strandline_wal::disk::simulated::Random;
 
 use self::audit::Audit;
 use self::links::{Link, Payload};

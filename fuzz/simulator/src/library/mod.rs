@@ -16,10 +16,10 @@ mod clients;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use strandline_disk::simulated::{Fault, Random};
 use strandline_engine::GroupId;
 use strandline_replication::ReplicaId;
 use strandline_replication::group::{Completion, Input, Machine, Tag};
-use strandline_wal::disk::simulated::{Fault, Random};
 
 use self::audit::{Audit, AuditedMachine};
 use self::clients::Client;

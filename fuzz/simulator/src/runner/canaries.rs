@@ -14,7 +14,7 @@ use crate::world::violation::Checker;
 /// A deliberate bug and the conditions under which it must be found.
 #[derive(Debug)]
 pub struct Canary {
-    /// The number that enables it in `strandline_wal::canary`.
+    /// The number that enables it in `strandline_disk::canary`.
     pub number: u8,
     /// A short description of the bug.
     pub name: &'static str,

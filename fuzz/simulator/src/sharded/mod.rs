@@ -22,10 +22,10 @@ mod replicas;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use strandline_disk::simulated::{Fault, Random};
 use strandline_engine::{GroupId, Index};
 use strandline_replication::ReplicaId;
 use strandline_replication::cluster::{ClusterMap, MapChange, SlotSet};
-use strandline_wal::disk::simulated::{Fault, Random};
 
 use self::clients::Client;
 use self::messages::Scripts;

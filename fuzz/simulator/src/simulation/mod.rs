@@ -20,11 +20,11 @@ pub mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use strandline_disk::simulated::Random;
 use strandline_engine::Index;
 use strandline_replication::ReplicaId;
 use strandline_replication::cluster::ControlInput;
 use strandline_replication::group::{Input, NodeId, PeerMessage};
-use strandline_wal::disk::simulated::Random;
 
 use crate::hash::Hash;
 use crate::simulation::checkers::agreement::Oracle;

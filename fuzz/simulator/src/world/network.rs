@@ -14,8 +14,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use strandline_disk::simulated::Random;
 use strandline_replication::ReplicaId;
-use strandline_wal::disk::simulated::Random;
 
 use crate::world::time::Time;
 

@@ -9,9 +9,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_backup::{RESTORED_FILE, Restore};
+use strandline_disk::{RealDisk, SyncMethod, replace_file};
 use strandline_engine::{Db, Index, StateMachine};
 use strandline_replication::group::GroupMachine;
-use strandline_wal::disk::{RealDisk, SyncMethod, replace_file};
 
 use crate::{GroupHandle, GroupId, GroupOptions, Machine, Node};
 

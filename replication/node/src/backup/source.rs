@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use futures_timer::Delay;
 use strandline_backup::{Archiver, Error, Result, Source, Target, standalone_name};
+use strandline_disk::{RealDisk, SyncMethod};
 use strandline_engine::{Db, Index};
-use strandline_wal::disk::{RealDisk, SyncMethod};
 
 use crate::node::layout::Layout;
 use crate::sync::until;

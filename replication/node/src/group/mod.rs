@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use strandline_disk::Disk;
 use strandline_engine::{Checkpoint, Db, DbOptions, Durability, Index};
 use strandline_replication::group::{
     AdminCommand, Copies, GroupId, GroupMachine, GroupMember, LogId, Machine, NodeId, NodeList,
@@ -32,7 +33,6 @@ use strandline_replication::group::{
 };
 use strandline_replication::{Participation, Status};
 use strandline_wal::Tail;
-use strandline_wal::disk::Disk;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 

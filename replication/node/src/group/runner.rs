@@ -22,8 +22,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use crossbeam::sync::{Parker, Unparker};
+use strandline_disk::pool::{Lane, Next};
 use strandline_replication::group::Input;
-use strandline_wal::pool::{Lane, Next};
 
 use super::driver::Driver;
 use super::worker::Worker;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use strandline_wal::pool::{Job, Lane, Next};
+use strandline_disk::pool::{Job, Lane, Next};
 
 use crate::{Error, Result, StorageError};
 

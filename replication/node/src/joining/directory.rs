@@ -14,13 +14,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use strandline_backup::RESTORED_FILE;
+use strandline_disk::{Disk, Lock, RealDisk, SyncMethod, replace_file};
 use strandline_engine::{Db, with_reserve};
 use strandline_replication::cluster::{
     ClusterMap, ControlConfig, Controller, DEFAULT_DATABASE, Database, DirectoryId, GroupPlan,
     MAP_LOCK_FILE, MapChange, Placement,
 };
 use strandline_replication::{ReplicaId, found_group, stored_replica};
-use strandline_wal::disk::{Disk, Lock, RealDisk, SyncMethod, replace_file};
 
 use crate::clock::Randomness;
 use crate::group::network::control::{CONTROL_TICK, FENCED_FILE};

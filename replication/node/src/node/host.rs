@@ -21,11 +21,11 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use strandline_disk::Disk;
 use strandline_engine::MemoryBudget;
 use strandline_replication::cluster::ClusterMap;
 use strandline_replication::group::{GroupId, Machine};
 use strandline_replication::{Participation, ReplicaId, set_aside, stored_replica};
-use strandline_wal::disk::Disk;
 
 use super::{Inner, Node};
 use crate::sync::{join, lock};

@@ -8,8 +8,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use strandline_backup::{Archive, Error, Point, RESTORED_FILE, Result, details_at};
+use strandline_disk::{Disk, RealDisk, SyncMethod};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, SlotSet};
-use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
 use crate::GroupId;
 

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use strandline_disk::RealDisk;
 use strandline_node::{
     Changes, Entry, Error, GroupHandle, GroupId, Joining, KeyspaceId, Machine, Node, NodeId,
     NodeOptions, Refusal, ReplyBuffer, Secret, StorageError,
 };
-use strandline_wal::disk::RealDisk;
 
 use crate::cluster::{Cluster, Counter, Writes, get, wait_for};
 

@@ -7,7 +7,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use strandline_wal::canary;
+use strandline_disk::canary;
 
 use super::MapError;
 use crate::cluster::{ClusterMap, CommitRule, GroupPlan, Route};

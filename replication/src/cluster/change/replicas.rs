@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use strandline_wal::canary;
+use strandline_disk::canary;
 
 use super::MapError;
 use crate::Term;

@@ -1,7 +1,7 @@
 //! Starts, cancels and ends slot moves. The logs of the two groups decide a move's outcome, and the
 //! map only records it.
 
-use strandline_wal::canary;
+use strandline_disk::canary;
 
 use super::MapError;
 use super::databases::database_mut;

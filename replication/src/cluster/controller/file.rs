@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use strandline_wal::disk::{Disk, Lock, OpenMode, replace_file, twice};
+use strandline_disk::{Disk, Lock, OpenMode, replace_file, twice};
 
 use super::codec::{self, DecodeError, MESSAGE_LEN_MAX, Value};
 use crate::cluster::DirectoryId;
@@ -170,8 +170,8 @@ fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Record>> {
 
 #[cfg(test)]
 mod tests {
-    use strandline_wal::disk::SimulatedDisk;
-    use strandline_wal::disk::simulated::{Fault, Survival};
+    use strandline_disk::SimulatedDisk;
+    use strandline_disk::simulated::{Fault, Survival};
 
     use super::*;
     use crate::cluster::ClusterMap;

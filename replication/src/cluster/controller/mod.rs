@@ -18,9 +18,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_wal::canary;
-use strandline_wal::disk::Disk;
-use strandline_wal::disk::simulated::Random;
+use strandline_disk::simulated::Random;
+use strandline_disk::{Disk, canary};
 
 use self::attempt::{Attempt, Progress};
 use self::codec::{Envelope, Message, Value};
@@ -138,7 +137,7 @@ struct Timers {
 ///     ClusterMap, ControlConfig, ControlEffects, ControlInput, Controller, DirectoryId, MapChange,
 /// };
 /// use strandline_replication::group::{NodeInfo, NodeList};
-/// use strandline_wal::disk::SimulatedDisk;
+/// use strandline_disk::SimulatedDisk;
 ///
 /// let nodes = NodeList::parse_peers(1, "1=localhost:7101")?;
 /// let directory = DirectoryId(7);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use strandline_wal::disk::SimulatedDisk;
+use strandline_disk::SimulatedDisk;
 
 use super::*;
 use crate::cluster::detector::Heartbeat;

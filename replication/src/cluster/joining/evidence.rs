@@ -14,7 +14,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use strandline_wal::canary;
+use strandline_disk::canary;
 
 use super::{Affiliation, Introduction, Verdict};
 use crate::cluster::controller::codec;

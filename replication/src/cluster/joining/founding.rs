@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use strandline_wal::canary;
+use strandline_disk::canary;
 
 use super::{Applicant, ClusterSettings, Introduction, Standing};
 use crate::cluster::nodes::NodeList;

@@ -222,7 +222,7 @@ impl SlotTable {
 
 #[cfg(test)]
 mod tests {
-    use strandline_wal::disk::simulated::Random;
+    use strandline_disk::simulated::Random;
 
     use super::*;
 

@@ -12,7 +12,7 @@
 
 use std::cmp::Ordering;
 
-use strandline_wal::canary;
+use strandline_disk::canary;
 
 use crate::cluster::{ClusterMap, GroupPlan, MapChange};
 use crate::group::{GroupId, NodeId};

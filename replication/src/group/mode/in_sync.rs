@@ -17,7 +17,7 @@
 
 use std::collections::BTreeSet;
 
-use strandline_wal::canary;
+use strandline_disk::canary;
 
 use crate::cluster::{CommitRule, GroupPlan, InSyncChange};
 use crate::{CommitGate, Index, ReplicaId, Term};

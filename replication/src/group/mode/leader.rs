@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use strandline_wal::canary;
+use strandline_disk::canary;
 
 use super::chain::{Chain, Member};
 use super::progress::Progress;

@@ -3,7 +3,7 @@
 //! A member knows nothing about the chain's order. Each append lists the recipients that remain,
 //! and acknowledgements return to whichever node delivered the latest append.
 
-use strandline_wal::canary;
+use strandline_disk::canary;
 
 use super::{ModeMessage, RelayedAck};
 use crate::group::{NodeId, PeerMessage};

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use strandline_disk::SimulatedDisk;
 use strandline_engine::{DbOptions, EntryHeader, EntryKind};
-use strandline_wal::disk::SimulatedDisk;
 
 use super::*;
 use crate::cluster::{Mode, ModeChange, Route};

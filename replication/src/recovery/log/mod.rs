@@ -32,9 +32,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use strandline_disk::canary;
 use strandline_engine::{Entry, Index};
 use strandline_wal::record::{Kind, Record};
-use strandline_wal::{Corruption, Lsn, canary};
+use strandline_wal::{Corruption, Lsn};
 
 use super::Next;
 use super::tail::TailRepair;

@@ -7,8 +7,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use strandline_wal::disk::simulated::{Fault, Survival};
-use strandline_wal::disk::{Disk, OpenMode, SimulatedDisk};
+use strandline_disk::simulated::{Fault, Survival};
+use strandline_disk::{Disk, OpenMode, SimulatedDisk};
 
 use super::*;
 

@@ -417,8 +417,8 @@ fn corrupt(error: impl std::fmt::Display) -> Error {
 mod tests {
     use std::path::Path;
 
+    use strandline_disk::SimulatedDisk;
     use strandline_engine::{Changes, Commit, DbOptions, EntryHeader, StateMachine};
-    use strandline_wal::disk::SimulatedDisk;
 
     use super::*;
 

@@ -170,7 +170,7 @@ fn a_directory_belongs_to_one_replica() {
 
 #[test]
 fn a_disk_that_fails_stops_the_replica_and_not_the_group() {
-    use strandline_wal::disk::simulated::Fault;
+    use strandline_disk::simulated::Fault;
     let mut cluster = Cluster::new(3, 10);
     let leader = cluster.elect();
     for at in 0..10_u32 {

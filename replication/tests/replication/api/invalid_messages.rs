@@ -8,12 +8,12 @@ use crate::common;
 
 use bytes::Bytes;
 use common::{Cluster, command, voters};
+use strandline_disk::simulated::Random;
 use strandline_engine::EntryKind;
 use strandline_replication::{
     Body, Envelope, Event, FileOffer, Index, Membership, Message, Output, ReplicaId, SnapshotBody,
     Status, Term, VoteKind,
 };
-use strandline_wal::disk::simulated::Random;
 
 /// A number that is usually close to `about` and sometimes extreme.
 fn near(random: &mut Random, about: u64) -> u64 {

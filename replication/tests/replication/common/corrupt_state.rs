@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use strandline_disk::simulated::{Fault, Random, Survival};
 use strandline_replication::{Event, Options, RaftReplica, RejectReason, Role};
-use strandline_wal::disk::simulated::{Fault, Random, Survival};
 
 use super::{Cluster, options, voters};
 

@@ -1,7 +1,7 @@
 //! Controls the simulated disks of a cluster.
 
+use strandline_disk::{Disk as _, SimulatedDisk};
 use strandline_replication::Event;
-use strandline_wal::disk::{Disk as _, SimulatedDisk};
 
 use super::Cluster;
 

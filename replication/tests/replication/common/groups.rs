@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use strandline_disk::SimulatedDisk;
 use strandline_engine::{Changes, Entry, KeyspaceId, Read};
 use strandline_replication::cluster::{ClusterMap, GroupPlan, MapChange, Placement};
 use strandline_replication::group::{
@@ -12,7 +13,6 @@ use strandline_replication::group::{
     Machine, NodeId, NodeInfo, NodeList, Now, PeerMessage, Proposal, ReplyBuffer, Tag, Waiter,
 };
 use strandline_replication::{MemberRole, Options, Participation, Role, Status};
-use strandline_wal::disk::SimulatedDisk;
 
 use super::{DIR, command, options};
 

@@ -19,13 +19,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 
+use strandline_disk::SimulatedDisk;
+use strandline_disk::simulated::Random;
 use strandline_engine::Index;
 use strandline_replication::{
     ApplyTask, Envelope, Error, Event, Options, Outcome, Output, RaftReplica, RejectReason,
     ReplicaId, Role, decode, encode,
 };
-use strandline_wal::disk::SimulatedDisk;
-use strandline_wal::disk::simulated::Random;
 
 pub use disks::remove_log;
 pub use members::set;
@@ -193,7 +193,7 @@ impl Cluster {
         (node.task, node.result) = (None, None);
         let applied = node.applied.clone();
         let machine = Recorder { applied, count: 0 };
-        let mut disk: Arc<dyn strandline_wal::disk::Disk> = node.disk.mount();
+        let mut disk: Arc<dyn strandline_disk::Disk> = node.disk.mount();
         if node.has_reserve {
             disk = strandline_engine::with_reserve(disk, Path::new(DIR));
         }

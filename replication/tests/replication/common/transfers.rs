@@ -3,8 +3,8 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
+use strandline_disk::simulated::Random;
 use strandline_replication::{Body, Event, Options, SnapshotBody};
-use strandline_wal::disk::simulated::Random;
 
 use super::{Cluster, options, voters};
 

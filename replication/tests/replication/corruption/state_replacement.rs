@@ -8,8 +8,8 @@ use common::corrupt_state::{
     check_resigns, check_valid, cluster, cluster_of, corrupt_table, cut_power_throughout, files,
     fill, follower, is_corrupt, read_all, replaced, tables, write,
 };
+use strandline_disk::Disk as _;
 use strandline_replication::{Body, Event, RejectReason, ReplicaId};
-use strandline_wal::disk::Disk as _;
 
 /// Each file of the state gets a flipped bit at its start, middle or end, or is deleted.
 #[test]

@@ -9,8 +9,8 @@ use common::corrupt_state::{
     is_corrupt, read_all, replaced, tables, write,
 };
 use common::{Cluster, options, voters};
+use strandline_disk::Disk as _;
 use strandline_replication::{Event, Options, RejectReason, ReplicaId};
-use strandline_wal::disk::Disk as _;
 
 /// Checks that the state is valid again and that the unreadable file is gone.
 fn check_replaced(cluster: &mut Cluster, id: u64, path: &Path, context: &str) {

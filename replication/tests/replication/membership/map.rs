@@ -5,10 +5,10 @@ use crate::common;
 use std::path::Path;
 
 use common::groups::{GROUP, Groups};
+use strandline_disk::Disk as _;
 use strandline_replication::cluster::{ClusterMap, MapChange};
 use strandline_replication::group::{ClusterId, Input, NodeId};
 use strandline_replication::{MemberRole, Participation, RecoveryStatus};
-use strandline_wal::disk::Disk as _;
 
 fn lose_log(groups: &mut Groups, id: u64) {
     groups.stop(id);

@@ -4,11 +4,11 @@ use super::changes::{acknowledged, changed, votes};
 use crate::common;
 
 use common::{Cluster, options, set, voters};
+use strandline_disk::simulated::Survival;
 use strandline_replication::{
     Body, Envelope, Event, MemberRole, MembershipChange, Options, RecoveryStatus, RejectReason,
     ReplicaId, Role,
 };
-use strandline_wal::disk::simulated::Survival;
 
 /// Only the leader and a new voter have an entry. The third replica has the change that added the
 /// voter, but does not know that it is committed. After the leader has lost its log, its

@@ -8,11 +8,11 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use strandline_disk::{RealDisk, SyncMethod};
 use strandline_engine::{Batch, Changes, Entry, Index, KeyspaceId, StateMachine};
 use strandline_replication::{
     ApplyTask, Event, Member, MemberRole, Options, Outcome, Output, RaftReplica, ReplicaId, Role,
 };
-use strandline_wal::disk::{RealDisk, SyncMethod};
 
 struct Batches;
 

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use common::corrupt_state::{check_valid, cluster, fill, follower, replaced, tables, write};
 use common::{Cluster, options, set, voters};
+use strandline_disk::Disk as _;
 use strandline_replication::{Event, MemberRole, Options, RecoveryStatus, ReplicaId, Role};
-use strandline_wal::disk::Disk as _;
 
 /// The files of a replica whose paths contain `part`.
 fn files_of(cluster: &Cluster, id: u64, part: &str) -> Vec<PathBuf> {

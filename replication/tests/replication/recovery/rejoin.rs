@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use common::log_groups::log_groups;
 use common::{Cluster, options, set};
+use strandline_disk::simulated::Fault;
 use strandline_replication::{Event, MemberRole, RecoveryStatus, ReplicaId, Role};
-use strandline_wal::disk::simulated::Fault;
 
 fn acknowledged(cluster: &mut Cluster, id: u64, command: &[u8]) {
     let token = cluster.propose(id, &[command]);

@@ -93,7 +93,7 @@ fn a_snapshot_survives_crashes_of_either_side() {
         cluster.rounds(usize::try_from(rounds).unwrap());
         let victim = if seed % 3 == 0 { leader } else { away };
         let operations = cluster.nodes[&victim].disk.operations();
-        let fault = strandline_wal::disk::simulated::Fault::PowerCut;
+        let fault = strandline_disk::simulated::Fault::PowerCut;
         cluster.nodes[&victim].disk.fail_at(operations + 1 + seed % 40, fault);
         while cluster.nodes[&victim].stopped.is_none() {
             fill(&mut cluster, leader, 1);

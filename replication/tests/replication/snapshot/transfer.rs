@@ -8,8 +8,8 @@ use common::Cluster;
 use common::transfers::{
     cluster_with, fill, leave_behind, left_behind, offers_until, outrun_a_transfer, watched_round,
 };
+use strandline_disk::simulated::Fault;
 use strandline_replication::{Body, Envelope, Event, SnapshotBody};
-use strandline_wal::disk::simulated::Fault;
 
 /// A cluster with small tables that retains little log.
 fn cluster(seed: u64) -> Cluster {

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use strandline_disk::canary;
 use strandline_replication::group::NodeId;
-use strandline_wal::canary;
 
 use crate::commands::{BlockingRequest, Command};
 use crate::encoding::databases::DATABASE_COUNT;

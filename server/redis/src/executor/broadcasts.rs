@@ -6,8 +6,8 @@
 
 use std::collections::VecDeque;
 
+use strandline_disk::canary;
 use strandline_engine::Index;
-use strandline_wal::canary;
 
 use crate::session::Message;
 use crate::state::round::{self, Change};

@@ -19,8 +19,8 @@ use std::collections::VecDeque;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use strandline_disk::canary;
 use strandline_engine::{Db, Direction, EntryHeader, EntryKind, Range, Read};
-use strandline_wal::canary;
 
 use super::machine::Shared;
 use crate::encoding::databases::DATABASE_COUNT;

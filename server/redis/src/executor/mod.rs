@@ -31,9 +31,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use strandline_disk::canary;
 use strandline_engine::{Db, Entry, EntryHeader, EntryKind, Error, Index, Miss, Read, View};
 use strandline_replication::group::{Executor, Listener, NodeId, Progress, ReplyBuffer, Work};
-use strandline_wal::canary;
 
 use blocked::{Blocked, Waiter};
 use host::NoHost;

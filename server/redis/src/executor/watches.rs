@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use strandline_disk::canary;
 use strandline_replication::group::NodeId;
-use strandline_wal::canary;
 
 use crate::encoding::databases::DATABASE_COUNT;
 use crate::encoding::slot::slot_of;

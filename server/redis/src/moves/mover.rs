@@ -13,9 +13,9 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use strandline_disk::canary;
 use strandline_engine::{Db, GroupId, KeyspaceId, Range, Read, Result};
 use strandline_replication::cluster::{SlotMove, SlotSet};
-use strandline_wal::canary;
 
 use crate::commands::functions::Catalog;
 use crate::encoding::databases::Databases;

@@ -3,13 +3,13 @@
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 
+use strandline_disk::SimulatedDisk;
 use strandline_engine::{
     Changes, Db, DbOptions, Durability, Entry, GroupId, Index, KeyspaceId, Range, Read, Result,
     StateMachine,
 };
 use strandline_replication::cluster::{MoveIntent, SlotMove, SlotSet};
 use strandline_replication::group::{Machine, ReplyBuffer, Work};
-use strandline_wal::disk::SimulatedDisk;
 
 use super::mover::{Mover, MoverAction};
 use crate::commands::{Handler, table};

@@ -10,12 +10,12 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use strandline_disk::canary;
 use strandline_engine::{
     Batch, Changes, EntryHeader, Index, KEY_LEN_MAX, KeyspaceId, OpKind, Read, VALUE_LEN_MAX, Value,
 };
 use strandline_replication::Request;
 use strandline_replication::group::ReplyCache;
-use strandline_wal::canary;
 
 use super::budget::{
     Budget, ENTRY_REPLY_LEN_MAX, ENTRY_WRITE_LEN_MAX, NEW_ROWS_LEN_MAX, Slice, Store,

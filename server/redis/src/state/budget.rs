@@ -5,8 +5,8 @@
 
 use std::cell::Cell;
 
+use strandline_disk::canary;
 use strandline_engine::{KeyspaceId, Pair, Range, Read, ScanItem, Value};
-use strandline_wal::canary;
 
 use crate::encoding::ELEMENTS;
 use crate::error::{CommandError, Result};

@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, VecDeque, btree_map};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use strandline_disk::canary;
 use strandline_engine::{Direction, KeyspaceId, Pair, Range, Read, Result, Value};
-use strandline_wal::canary;
 
 use crate::encoding::ELEMENTS;
 use crate::encoding::number::{ordered, split_ordered};

@@ -13,8 +13,8 @@
 //! data types never write to a key that a task covers. The exception is the row of a member of a
 //! sorted set, which is therefore checked against the tree before it is deleted.
 
+use strandline_disk::canary;
 use strandline_engine::{Range, Read};
-use strandline_wal::canary;
 
 use super::list::{self, Run};
 use super::tree::{Corrupt, Tree};

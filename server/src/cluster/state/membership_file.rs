@@ -6,9 +6,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use strandline_disk::{Disk, RealDisk, SyncMethod, replace_file};
 use strandline_node::GroupId;
 use strandline_replication::cluster::{MAP_FILE, SlotSet};
-use strandline_wal::disk::{Disk, RealDisk, SyncMethod, replace_file};
 
 /// The name of the file in the node's directory.
 pub(crate) const MEMBERSHIP_FILE: &str = "membership.json";

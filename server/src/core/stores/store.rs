@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
+use strandline_disk::{Disk, SyncMethod};
 use strandline_engine::{Db, EntryHeader, EntryKind, Index, View};
 use strandline_node::{GroupHandle, GroupId, MemberRole};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
@@ -12,7 +13,6 @@ use strandline_redis::executor::OPCODE_RELEASE;
 use strandline_redis::executor::expiry::Backlog;
 use strandline_redis::executor::machine::Shared;
 use strandline_redis::request::{self, Envelope};
-use strandline_wal::disk::{Disk, SyncMethod};
 
 use super::{Role, admission_flags};
 
@@ -253,12 +253,12 @@ mod tests {
     use std::collections::BTreeSet;
     use std::sync::mpsc::{Sender, channel};
 
+    use strandline_disk::{SimulatedDisk, replace_file};
     use strandline_engine::{
         Batch, Changes, DbOptions, Durability, Entry, InstallProgress, KeyspaceId, Result,
     };
     use strandline_redis::executor::RedisExecutor;
     use strandline_replication::group::{Executor, Machine, ReplyBuffer};
-    use strandline_wal::disk::{SimulatedDisk, replace_file};
 
     use super::*;
 

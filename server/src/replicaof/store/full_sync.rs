@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use strandline_disk::Disk;
 use strandline_engine::{
     CheckpointInstall, Db, Error, Index, InstallProgress, Result, log_dir, state_dir,
 };
 use strandline_replication::{FileOffer, Staging, Wrote};
-use strandline_wal::disk::Disk;
 
 use super::state_file::{Content, StateFile};
 use super::timeline::TimelineHistory;
@@ -213,11 +213,11 @@ pub fn install_staged(file: &mut StateFile, db: &Db) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use strandline_disk::SimulatedDisk;
+    use strandline_disk::simulated::{Fault, Survival};
     use strandline_engine::{
         Batch, Changes, DbOptions, Durability, Entry, KeyspaceId, StateMachine, group_dir,
     };
-    use strandline_wal::disk::SimulatedDisk;
-    use strandline_wal::disk::simulated::{Fault, Survival};
 
     use super::*;
     use crate::replicaof::store::timeline::Timeline;

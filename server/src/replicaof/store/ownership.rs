@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
+use strandline_disk::{Disk, RealDisk, SyncMethod};
 use strandline_engine::{Db, Error, Result, group_dir, log_dir};
 use strandline_node::backup::{Layout, prepare_founder};
 use strandline_replication::cluster::MAP_FILE;
-use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
 use crate::core::Store;
 use crate::replicaof::store::state_file::STATE_FILE;
@@ -109,7 +109,7 @@ pub fn refuse_standalone_directory(
 
 #[cfg(test)]
 mod tests {
-    use strandline_wal::disk::{SimulatedDisk, replace_file};
+    use strandline_disk::{SimulatedDisk, replace_file};
     use strandline_wal::{Options, Wal};
 
     use super::*;

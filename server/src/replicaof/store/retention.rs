@@ -122,9 +122,9 @@ mod tests {
     use std::path::Path;
     use std::sync::Arc;
 
+    use strandline_disk::SimulatedDisk;
     use strandline_engine::{Batch, Db, DbOptions, Durability, Result};
     use strandline_redis::encoding::{DATA, key};
-    use strandline_wal::disk::SimulatedDisk;
 
     use super::*;
 

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
+use strandline_disk::{Disk, RealDisk};
 use strandline_engine::{DbOptions, Error, Index, Result};
 use strandline_node::GroupHandle;
 use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_replication::group::Failure;
-use strandline_wal::disk::{Disk, RealDisk};
 
 use super::link_state::LinkState;
 use super::read_failures::ReadFailures;

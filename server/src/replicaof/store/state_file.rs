@@ -6,8 +6,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use strandline_disk::{Disk, OpenMode, replace_file};
 use strandline_engine::{Index, group_dir};
-use strandline_wal::disk::{Disk, OpenMode, replace_file};
 
 use super::timeline::{TIMELINES_MAX, Timeline, TimelineHistory};
 use crate::config::{Target, quoted};
@@ -351,8 +351,8 @@ impl Rest<'_> {
 
 #[cfg(test)]
 mod tests {
-    use strandline_wal::disk::SimulatedDisk;
-    use strandline_wal::disk::simulated::{Fault, Survival};
+    use strandline_disk::SimulatedDisk;
+    use strandline_disk::simulated::{Fault, Survival};
 
     use super::*;
 

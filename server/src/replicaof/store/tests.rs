@@ -8,12 +8,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use strandline_disk::SimulatedDisk;
+use strandline_disk::simulated::{Random, Survival};
 use strandline_engine::{
     Batch, Changes, Db, DbOptions, Durability, Entry, Index, KeyspaceId, Result, StateMachine,
 };
 use strandline_wal::Lsn;
-use strandline_wal::disk::SimulatedDisk;
-use strandline_wal::disk::simulated::{Random, Survival};
 
 use super::state::ReplicationState;
 use super::state_file::StateFile;

@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
+use strandline_disk::{ALIGNMENT_MAX, Disk};
+
 use super::Check;
-use crate::disk::{ALIGNMENT_MAX, Disk};
 use crate::format::frame::{BLOCK_LEN, GROUP_HEADER_LEN, GroupHeader};
 use crate::format::segment::{GROUPS_START, SEGMENT_LEN_MIN, Segment, SegmentHeader, SegmentId};
 use crate::recovery::scan::{read_group, scan};

@@ -17,7 +17,8 @@ mod files;
 
 use std::path::Path;
 
-use crate::disk::Disk;
+use strandline_disk::Disk;
+
 use crate::format::frame::GroupHeader;
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
 use crate::recovery::Tail;

@@ -21,7 +21,8 @@ mod rewrite;
 
 use std::path::{Path, PathBuf};
 
-use crate::disk::{Disk, OpenMode};
+use strandline_disk::{Disk, OpenMode};
+
 use crate::format::segment::{Segment, SegmentHeader, SegmentId};
 use crate::recovery::Tail;
 use crate::repair::check::{Check, check};

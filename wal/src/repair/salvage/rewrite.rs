@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use crate::disk::{Disk, OpenMode};
+use strandline_disk::{Disk, OpenMode};
+
 use crate::format::frame::BLOCK_LEN;
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
 use crate::recovery::walk::{Gap, Step, Walk};

@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use strandline_wal::disk::{Disk, RealDisk, SimulatedDisk, SyncMethod};
+use strandline_disk::{Disk, RealDisk, SimulatedDisk, SyncMethod};
 use strandline_wal::{Error, Lsn, Options, Tail, Wal};
 
 use crate::common::read_back::contents_from;

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use strandline_wal::disk::{
+use strandline_disk::{
     Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, SimulatedDisk, Submitted,
     WriteQueue,
 };

@@ -2,7 +2,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_wal::disk::simulated::SimulatedDisk;
+use strandline_disk::simulated::SimulatedDisk;
 use strandline_wal::{Error, Lsn, Options, Space, Wal};
 
 const DIR: &str = "/log";

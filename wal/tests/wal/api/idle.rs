@@ -3,7 +3,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use strandline_wal::disk::{RealDisk, SimulatedDisk};
+use strandline_disk::{RealDisk, SimulatedDisk};
 use strandline_wal::{Options, Space, Wal};
 
 #[test]

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_wal::disk::SimulatedDisk;
+use strandline_disk::SimulatedDisk;
 use strandline_wal::{Error, Lsn, Options, Wal};
 
 use crate::common::read_back::contents_from;

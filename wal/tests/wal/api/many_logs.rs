@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Barrier};
 
-use strandline_wal::disk::simulated::{Fault, SimulatedDisk};
+use strandline_disk::simulated::{Fault, SimulatedDisk};
 use strandline_wal::{Error, Lsn, Options, Wal};
 
 use crate::common::read_back::read;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use strandline_wal::disk::SimulatedDisk;
+use strandline_disk::SimulatedDisk;
 use strandline_wal::{Lsn, Options, Wal};
 
 use crate::common::write;

@@ -1,7 +1,7 @@
 //! Records returned by a reader never change, even if their segment is recycled.
 use std::sync::Arc;
 
-use strandline_wal::disk::RealDisk;
+use strandline_disk::RealDisk;
 use strandline_wal::{Error, Lsn, Options, Records, Wal};
 
 const SEGMENT: u64 = 64 << 10;

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
+use strandline_disk::simulated::{Fault, SimulatedDisk, Survival};
 use strandline_wal::{Error, Lsn, Options, Wal};
 
 use crate::common::DIR;

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use strandline_wal::disk::RealDisk;
-use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
+use strandline_disk::RealDisk;
+use strandline_disk::simulated::{Fault, SimulatedDisk, Survival};
 use strandline_wal::{Error, Lsn, Options, Result, Space, Wal};
 
 use crate::common::DIR;

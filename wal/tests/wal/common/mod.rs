@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
+use strandline_disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 use strandline_wal::{Error, Lsn, Options, Reader, Wal};
 
 /// The directory of the log.

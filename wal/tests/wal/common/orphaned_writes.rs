@@ -1,7 +1,7 @@
 //! A scenario in which the writes of a killed process reach the disk late.
 use std::path::Path;
 
-use strandline_wal::disk::SimulatedDisk;
+use strandline_disk::SimulatedDisk;
 use strandline_wal::{Error, Lsn, Wal};
 
 use super::{DIR, options};

@@ -2,7 +2,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use strandline_wal::disk::simulated::SimulatedDisk;
+use strandline_disk::simulated::SimulatedDisk;
 use strandline_wal::frame::GroupHeader;
 use strandline_wal::{Error, Lsn, Wal};
 

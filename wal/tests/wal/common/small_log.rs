@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_wal::disk::simulated::{Random, SimulatedDisk};
+use strandline_disk::simulated::{Random, SimulatedDisk};
 use strandline_wal::{Lsn, Wal};
 
 use super::{DIR, options};

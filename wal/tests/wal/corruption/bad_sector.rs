@@ -6,8 +6,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_wal::disk::Disk;
-use strandline_wal::disk::simulated::SimulatedDisk;
+use strandline_disk::Disk;
+use strandline_disk::simulated::SimulatedDisk;
 use strandline_wal::frame::GroupHeader;
 use strandline_wal::record::{Kind, Record};
 use strandline_wal::{Error, Lsn, Options, Reader, Wal};
@@ -171,7 +171,7 @@ fn a_transient_read_error_is_retried() {
 fn a_segment_that_is_truncated_under_its_reader_is_an_error() {
     let parent = tempfile::tempdir().unwrap();
     let dir = parent.path();
-    let wal = written(&|| Arc::new(strandline_wal::disk::RealDisk::open(dir, None).unwrap()), dir);
+    let wal = written(&|| Arc::new(strandline_disk::RealDisk::open(dir, None).unwrap()), dir);
     let segment = second_segment(&wal);
     let path = (1..).map(|id| dir.join(format!("{id:016}.segment"))).find(|path| {
         // The first group follows the header block and records its first LSN.

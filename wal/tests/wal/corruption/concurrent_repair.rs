@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-use strandline_wal::disk::{Disk, File, Lock, OpenMode, Profile, RealDisk, SyncMethod, WriteQueue};
+use strandline_disk::{Disk, File, Lock, OpenMode, Profile, RealDisk, SyncMethod, WriteQueue};
 use strandline_wal::record::{Kind, Record};
 use strandline_wal::{Lsn, Options, Result, Wal};
 

@@ -18,8 +18,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_wal::disk::Disk;
-use strandline_wal::disk::simulated::SimulatedDisk;
+use strandline_disk::Disk;
+use strandline_disk::simulated::SimulatedDisk;
 use strandline_wal::record::{Kind, Record};
 use strandline_wal::{Options, Tail, Wal};
 

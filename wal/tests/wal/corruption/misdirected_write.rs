@@ -5,7 +5,7 @@
 //! `corruption`, seed 50386.)
 use std::path::Path;
 
-use strandline_wal::disk::simulated::SimulatedDisk;
+use strandline_disk::simulated::SimulatedDisk;
 use strandline_wal::{Error, Lsn, Options, Salvage, Tail, Wal, verify};
 
 use crate::common::sweep::extent;

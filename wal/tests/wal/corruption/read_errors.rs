@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_wal::disk::simulated::{Fault, SimulatedDisk};
+use strandline_disk::simulated::{Fault, SimulatedDisk};
 use strandline_wal::{Lsn, Options, Tail, Wal};
 
 use crate::common::{DIR, plain_options, write};

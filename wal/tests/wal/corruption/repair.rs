@@ -2,7 +2,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
+use strandline_disk::simulated::{Fault, SimulatedDisk, Survival};
 use strandline_wal::record::{Kind, Record};
 use strandline_wal::{Corruption, Error, Lsn, Wal};
 

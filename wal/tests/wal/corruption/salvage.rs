@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
-use strandline_wal::disk::{Disk, OpenMode};
+use strandline_disk::simulated::{Fault, SimulatedDisk, Survival};
+use strandline_disk::{Disk, OpenMode};
 use strandline_wal::{Lsn, Options, Positions, Salvage, Wal, verify};
 
 use crate::common::small_log::{End, Log, payload as small_payload, written};

@@ -6,7 +6,7 @@
 //! on.
 use std::path::Path;
 
-use strandline_wal::disk::simulated::{SimulatedDisk, Survival};
+use strandline_disk::simulated::{SimulatedDisk, Survival};
 use strandline_wal::{Lsn, Wal};
 
 use crate::common::read_back::contents;

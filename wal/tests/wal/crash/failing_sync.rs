@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use strandline_wal::disk::simulated::{SimulatedDisk, Survival};
+use strandline_disk::simulated::{SimulatedDisk, Survival};
 use strandline_wal::{Error, Lsn, Wal};
 
 use crate::common::read_back::read;

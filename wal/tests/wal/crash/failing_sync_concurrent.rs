@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use strandline_wal::disk::simulated::{SimulatedDisk, Survival};
+use strandline_disk::simulated::{SimulatedDisk, Survival};
 use strandline_wal::{Error, Lsn, Options, Wal};
 
 use crate::common::read_back::contents_from;

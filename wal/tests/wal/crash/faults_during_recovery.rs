@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use crate::common::read_back::read;
 use crate::common::{DIR, options, write};
-use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
+use strandline_disk::simulated::{Fault, SimulatedDisk, Survival};
 use strandline_wal::{Lsn, Wal};
 
 fn payload(lsn: u64) -> Vec<u8> {

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use strandline_wal::disk::Disk;
-use strandline_wal::disk::simulated::{Fault, SimulatedDisk};
+use strandline_disk::Disk;
+use strandline_disk::simulated::{Fault, SimulatedDisk};
 use strandline_wal::{Lsn, Options, Wal};
 
 use crate::common::write;

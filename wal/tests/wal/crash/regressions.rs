@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
+use strandline_disk::simulated::{Fault, SimulatedDisk, Survival};
 use strandline_wal::{Error, Lsn, Options, Recovery, Tail, Wal};
 
 use crate::common::read_back::contents;

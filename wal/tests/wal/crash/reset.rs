@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::common::sweep::stride;
 use crate::common::{DIR, options, write};
-use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
+use strandline_disk::simulated::{Fault, SimulatedDisk, Survival};
 use strandline_wal::{Error, Lsn, Wal};
 
 use crate::common::read_back::read;

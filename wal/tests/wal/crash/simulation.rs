@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::common::sweep::{extent, stride};
 use crate::common::{Family, Model, check, flip, misdirect, run, set_resizing, work};
-use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
+use strandline_disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 
 fn number(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(otherwise)

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_wal::disk::simulated::SimulatedDisk;
+use strandline_disk::simulated::SimulatedDisk;
 use strandline_wal::{Error, Lsn, Options, Recovery, Result, Tail, Wal, verify};
 
 use crate::common::read_back;

@@ -6,8 +6,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_wal::disk::Disk;
-use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
+use strandline_disk::Disk;
+use strandline_disk::simulated::{Fault, SimulatedDisk, Survival};
 use strandline_wal::record::{Kind, Record};
 use strandline_wal::{Error, Lsn, Options, Salvage, Wal, inspect_segment, verify};
 

@@ -13,8 +13,8 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_wal::disk::simulated::SimulatedDisk;
-use strandline_wal::disk::{Disk, OpenMode};
+use strandline_disk::simulated::SimulatedDisk;
+use strandline_disk::{Disk, OpenMode};
 use strandline_wal::{Lsn, Options, Tail, Wal, inspect_segment};
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v1");

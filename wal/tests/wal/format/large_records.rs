@@ -2,7 +2,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_wal::disk::simulated::{Random, SimulatedDisk};
+use strandline_disk::simulated::{Random, SimulatedDisk};
 use strandline_wal::parts::PART_LEN;
 use strandline_wal::record::{Kind, RECORD_HEADER_LEN, Record};
 use strandline_wal::{Error, Lsn, Options, Tail, Wal, verify};

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_wal::disk::simulated::SimulatedDisk;
+use strandline_disk::simulated::SimulatedDisk;
 use strandline_wal::frame::GroupHeader;
 use strandline_wal::record::{Kind, encode_header};
 use strandline_wal::{Error, Wal, verify};

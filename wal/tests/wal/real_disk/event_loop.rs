@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use strandline_wal::disk::{Buffer, Disk, DurableWrite, OpenMode, RealDisk, Submitted};
+use strandline_disk::{Buffer, Disk, DurableWrite, OpenMode, RealDisk, Submitted};
 use strandline_wal::{Lsn, Options, Wal};
 
 use super::on_every_sync_method;

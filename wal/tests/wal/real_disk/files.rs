@@ -1,7 +1,7 @@
 //! Files, directories, locks and mappings.
 
+use strandline_disk::{Disk, OpenMode, replace_file};
 use strandline_wal::Error;
-use strandline_wal::disk::{Disk, OpenMode, replace_file};
 
 use super::{on_every_sync_method, pattern, read};
 

@@ -8,7 +8,7 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_wal::disk::RealDisk;
+use strandline_disk::RealDisk;
 use strandline_wal::{Lsn, Options, Wal};
 
 use super::{CHILD_DIRECTORY, assert_passed, child_directory, rerun_in_child};

@@ -18,9 +18,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::Arc;
 
+use strandline_disk::probe::PREFERENCE_ORDER;
+use strandline_disk::{Buffer, Disk, File, RealDisk};
 use strandline_wal::Error;
-use strandline_wal::disk::probe::PREFERENCE_ORDER;
-use strandline_wal::disk::{Buffer, Disk, File, RealDisk};
 
 use crate::common::sweep::extent;
 

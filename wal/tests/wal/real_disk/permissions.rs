@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_wal::disk::{RealDisk, replace_file};
+use strandline_disk::{RealDisk, replace_file};
 use strandline_wal::{Options, Wal};
 
 use super::{assert_passed, child_directory, rerun_in_child};

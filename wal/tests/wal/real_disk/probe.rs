@@ -1,8 +1,8 @@
 //! Choosing a sync method.
 
+use strandline_disk::probe::PREFERENCE_ORDER;
+use strandline_disk::{Disk, ProbeResult, RealDisk, SyncMethod, probe};
 use strandline_wal::Error;
-use strandline_wal::disk::probe::PREFERENCE_ORDER;
-use strandline_wal::disk::{Disk, ProbeResult, RealDisk, SyncMethod, probe};
 
 use super::test_directories;
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use strandline_wal::disk::RealDisk;
+use strandline_disk::RealDisk;
 use strandline_wal::{Lsn, Options, Wal};
 
 use super::{assert_passed, child_directory, on_every_sync_method, rerun_in_child};

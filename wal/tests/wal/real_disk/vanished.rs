@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use strandline_wal::disk::RealDisk;
+use strandline_disk::RealDisk;
 use strandline_wal::{Error, Options, Wal};
 
 use super::on_every_sync_method;

@@ -4,10 +4,10 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use strandline_wal::Error;
-use strandline_wal::disk::{
+use strandline_disk::{
     ALIGNMENT_MAX, Disk, DurableWrite, OpenMode, RealDisk, Submitted, SyncMethod, WriteQueue,
 };
+use strandline_wal::Error;
 
 use super::{on_every_sync_method, pattern, read};
 

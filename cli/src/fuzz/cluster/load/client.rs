@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use strandline_client::{Cause, Connection, Failure, Options, Reply};
-use strandline_wal::disk::simulated::Random;
+use strandline_disk::simulated::Random;
 
 use crate::fuzz::cluster::history::{History, Outcome};
 use crate::fuzz::cluster::nodes::Endpoints;

@@ -10,7 +10,7 @@ mod records;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use strandline_wal::disk::simulated::Random;
+use strandline_disk::simulated::Random;
 
 use super::history::{Action, History, Outcome, Record, Step, Value};
 use super::nodes::Endpoints;

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use strandline_client::{Connection, Reply};
-use strandline_wal::disk::simulated::Random;
+use strandline_disk::simulated::Random;
 
 use super::client::{Answer, ask_words, unexpected};
 use super::{TAGS, key_name};

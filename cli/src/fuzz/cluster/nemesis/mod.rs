@@ -13,8 +13,8 @@ use std::time::{Duration, Instant, SystemTime};
 use clap::ValueEnum;
 use indicatif::ProgressBar;
 use rustix::process::Signal;
+use strandline_disk::simulated::Random;
 use strandline_redis::encoding::slot::slot_of;
-use strandline_wal::disk::simulated::Random;
 
 use super::Pace;
 use super::check::{self, Anomaly};

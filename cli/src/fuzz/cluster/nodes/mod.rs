@@ -17,7 +17,7 @@ use std::process::{Child, ExitStatus, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use rustix::process::Signal;
-use strandline_wal::disk::simulated::Random;
+use strandline_disk::simulated::Random;
 
 use crate::error::{Error, Result};
 use crate::harness::process::{self, ServerProcess};

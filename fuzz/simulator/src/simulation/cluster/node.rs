@@ -11,6 +11,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use strandline_disk::simulated::{Fault, Random, SimulatedDisk};
+use strandline_disk::{Disk, canary};
 use strandline_engine::{DbOptions, Index, Range, Read};
 use strandline_redis::executor::expiry::ActiveExpiry;
 use strandline_redis::executor::machine::Shared;
@@ -20,9 +22,6 @@ use strandline_replication::group::{
     Completion, Effects, GroupConfig, GroupMember, Input, NodeId, NodeList, Now, PeerMessage, Round,
 };
 use strandline_replication::{Error, LeaseOptions, Options, RaftReplica, ReplicaId, Result};
-use strandline_wal::canary;
-use strandline_wal::disk::Disk;
-use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk};
 
 use crate::hash::Digest;
 use crate::simulation::Event;

@@ -1,10 +1,10 @@
 //! Drives replica processes: starts them, delivers events, handles their output and crashes them.
 
+use strandline_disk::simulated::Fault;
 use strandline_engine::Worked;
 use strandline_replication::cluster::ControlInput;
 use strandline_replication::group::{Effects, GroupId, Input, NodeId, PeerMessage};
 use strandline_replication::{Error, Outcome, ReplicaId, Role};
-use strandline_wal::disk::simulated::Fault;
 
 use crate::simulation::checkers::promises::Promise;
 use crate::simulation::cluster::node::{State, host, is_detection, is_state_file};

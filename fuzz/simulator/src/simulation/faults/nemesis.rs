@@ -5,11 +5,11 @@
 
 use std::path::{Path, PathBuf};
 
+use strandline_disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 use strandline_replication::group::{GroupId, Input, NodeId};
 use strandline_replication::{
     Event as ReplicaEvent, Participation, RaftReplica, RecoveryStatus, ReplicaId, Role,
 };
-use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 
 use crate::simulation::cluster::node::{State, host};
 use crate::simulation::{Event, Phase, Simulation};

@@ -63,7 +63,7 @@ impl Simulation {
         let Some(id) = removed.or(may_lose.then_some(victim)) else { return };
         self.trace(|| format!("{id} is permanently lost"));
         self.stats.departures += 1;
-        let fault = strandline_wal::disk::simulated::Fault::PowerCut;
+        let fault = strandline_disk::simulated::Fault::PowerCut;
         let node = self.node(id);
         node.crash(fault);
         node.lose();

@@ -5,8 +5,8 @@
 //! rejection or a timeout. When the outcome of a write is unknown, a client with a session retries
 //! until it learns the outcome. A client without a session continues under a new client ID.
 
+use strandline_disk::simulated::Random;
 use strandline_replication::ReplicaId;
-use strandline_wal::disk::simulated::Random;
 
 use crate::simulation::workload::history::{CallId, CallKind};
 use crate::simulation::workload::operation::{Action, Answer, Operation};

@@ -11,6 +11,7 @@
 //! Registers live in database 0. Keys that expire live in database 1 and have no reference model,
 //! so the checkers only require that all replicas give the same replies and reach the same state.
 
+use strandline_disk::simulated::Random;
 use strandline_engine::{Db, EntryHeader, EntryKind, Error, Result, View};
 use strandline_redis::commands::{Handler, table};
 use strandline_redis::error::Failure;
@@ -20,7 +21,6 @@ use strandline_redis::request as requests;
 use strandline_redis::request::Envelope;
 use strandline_redis::resp::{Args, Protocol, Reply, Span};
 use strandline_redis::state::reader::{Reader, Source};
-use strandline_wal::disk::simulated::Random;
 
 use crate::simulation::workload::operation::{
     Action, Answer, Operation, read_register, register_key, register_value,

@@ -15,12 +15,12 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crossbeam::channel::{self, Receiver, Sender};
+use strandline_disk::{RealDisk, SyncMethod, replace_file};
 use strandline_replication::cluster::{
     ChangeError, ClusterMap, ControlEffects, ControlInput, Controller, DirectoryId, Health,
     Liveness, MAP_LEN_MAX, MapChange, MapError,
 };
 use strandline_replication::group::{NodeId, NodeInfo, NodeList};
-use strandline_wal::disk::{RealDisk, SyncMethod, replace_file};
 use tokio::sync::{oneshot, watch};
 
 use super::Routes;

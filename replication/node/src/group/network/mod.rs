@@ -26,10 +26,10 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use strandline_disk::pool::{Job, Lane, Next};
 use strandline_replication::cluster::joining::Position;
 use strandline_replication::cluster::{ClusterMap, ControlInput, Controller};
 use strandline_replication::group::{GroupId, Input, NodeId, NodeList, PeerMessage};
-use strandline_wal::pool::{Job, Lane, Next};
 
 use crate::group::network::calls::Calls;
 use crate::group::network::control::{Control, Unstarted};

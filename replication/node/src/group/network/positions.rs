@@ -12,11 +12,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use strandline_disk::{RealDisk, SyncMethod, replace_file};
 use strandline_replication::cluster::joining::{PeerPositions, Position, Starts};
 use strandline_replication::cluster::{ClusterMap, DirectoryId};
 use strandline_replication::group::{GroupId, NodeId};
 use strandline_replication::{RecoveryStatus, Status};
-use strandline_wal::disk::{RealDisk, SyncMethod, replace_file};
 
 use crate::sync::lock;
 

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use strandline_wal::disk::SimulatedDisk;
+use strandline_disk::SimulatedDisk;
 
 use super::*;
 
@@ -104,7 +104,7 @@ fn a_scrub_restores_a_corrupt_or_missing_file() {
     let path = Path::new("/node/groups/1/replication-state");
     let damages: [fn(&SimulatedDisk, &Path); 2] = [
         |disk, path| disk.flip_bit(path, 100),
-        |disk, path| strandline_wal::disk::Disk::remove(disk, path).unwrap(),
+        |disk, path| strandline_disk::Disk::remove(disk, path).unwrap(),
     ];
     for damage in damages {
         let disk = SimulatedDisk::new(1);

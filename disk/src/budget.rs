@@ -1,0 +1,217 @@
+//! Shares a device between the logs, which callers wait for, and background I/O, which can wait.
+//!
+//! A durable write queues behind whatever the device is doing. Flushes, compactions, scrubbing,
+//! snapshot transfers and backups therefore work in small slices. While a log on the device is
+//! committing, each slice is followed by a pause, so that most commits find the device idle. The
+//! pause is the shortest of:
+//!
+//! | limit | purpose |
+//! |---|---|
+//! | the time in which the logs write as many bytes as the slice | background work keeps up |
+//! | [`PAUSE_FACTOR`] times the duration of the slice | it always has a share of the device |
+//! | [`PAUSE_MAX`] | one slow slice does not stop it |
+//!
+//! The pauses of all users of a device follow each other on one timeline. More users therefore do
+//! not cause more I/O, and each of them gets its turn. While the logs are idle there are no pauses.
+//!
+//! Snapshot transfers are [urgent](Pacer::urgent), because a group lacks a copy until its transfer
+//! ends. They have shorter pauses, on a timeline of their own.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use super::Disk;
+
+const PAUSE_FACTOR: u32 = 16;
+/// All urgent users together take at most a quarter of the device's time.
+const URGENT_PAUSE_FACTOR: u32 = 3;
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// Shorter pauses are added up, because a replica cannot wait for less than one tick.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+/// The write rate of the logs is measured over at least this time.
+const WINDOW: Duration = Duration::from_millis(50);
+
+/// The budget for background I/O on one device. A [`Pacer`] draws on it.
+#[derive(Debug)]
+pub struct IoBudget {
+    /// The bytes of records that the logs have committed.
+    committed: AtomicU64,
+    timeline: Mutex<Timeline>,
+}
+
+#[derive(Debug)]
+struct Timeline {
+    /// Two readings of the committed bytes, at least one window apart. The older one is first.
+    samples: [(Instant, u64); 2],
+    /// The end of the last pause.
+    end: Instant,
+    /// The same for urgent users.
+    urgent_end: Instant,
+}
+
+impl Default for IoBudget {
+    fn default() -> Self {
+        let now = Instant::now();
+        let timeline = Timeline { samples: [(now, 0); 2], end: now, urgent_end: now };
+        Self { committed: AtomicU64::new(0), timeline: Mutex::new(timeline) }
+    }
+}
+
+impl IoBudget {
+    /// Returns the budget of the device that holds `dir`, or that will hold it once it exists.
+    pub(super) fn of_device(dir: &Path) -> Arc<IoBudget> {
+        static DEVICES: Mutex<BTreeMap<u64, Weak<IoBudget>>> = Mutex::new(BTreeMap::new());
+
+        let dir = std::path::absolute(dir).unwrap_or_default();
+        let existing = dir.ancestors().find_map(|dir| std::fs::metadata(dir).ok());
+        let device = existing.as_ref().map_or(0, std::os::unix::fs::MetadataExt::dev);
+
+        let mut devices = DEVICES.lock().unwrap_or_else(PoisonError::into_inner);
+        devices.retain(|_, budget| budget.strong_count() > 0);
+        let budget = devices.get(&device).and_then(Weak::upgrade).unwrap_or_default();
+        devices.insert(device, Arc::downgrade(&budget));
+        budget
+    }
+
+    /// Records that a log has committed `len` bytes of records.
+    pub fn note_commit(&self, len: u64) {
+        self.committed.fetch_add(len, Ordering::Relaxed);
+    }
+
+    /// Charges a slice of `len` bytes that ended `now`. Returns when its user may continue.
+    fn charge(&self, len: u64, took: Duration, now: Instant, is_urgent: bool) -> Instant {
+        let mut timeline = self.timeline.lock().unwrap_or_else(PoisonError::into_inner);
+        let committed = self.committed.load(Ordering::Relaxed);
+        if now >= timeline.samples[1].0 + WINDOW {
+            timeline.samples = [timeline.samples[1], (now, committed)];
+        }
+
+        let (since, before) = timeline.samples[0];
+        let (end, factor) = if is_urgent {
+            (&mut timeline.urgent_end, URGENT_PAUSE_FACTOR)
+        } else {
+            (&mut timeline.end, PAUSE_FACTOR)
+        };
+        if committed == before {
+            *end = now;
+            return now;
+        }
+
+        let seconds_per_byte = (now - since).as_secs_f64() / (committed - before) as f64;
+        let catch_up = Duration::try_from_secs_f64(seconds_per_byte * len as f64);
+        let pause = catch_up.unwrap_or(PAUSE_MAX).min(took * factor).min(PAUSE_MAX);
+        *end = now.max(*end) + pause;
+        *end
+    }
+}
+
+/// Paces one sequence of background I/O by the [`IoBudget`] of its disk. On a disk without a
+/// budget, such as the simulated one, it never pauses and reads no clock.
+#[derive(Debug, Default)]
+pub struct Pacer {
+    budget: Option<Arc<IoBudget>>,
+    resume_at: Option<Instant>,
+    is_urgent: bool,
+}
+
+impl Pacer {
+    /// The most bytes to read or write between two pauses. A writer also syncs after this many.
+    pub const SLICE_LEN: usize = 1 << 20;
+
+    /// Creates a pacer for I/O on `disk`.
+    pub fn new(disk: &dyn Disk) -> Pacer {
+        Pacer { budget: disk.io_budget().cloned(), resume_at: None, is_urgent: false }
+    }
+
+    /// Gives this pacer a larger share of the device, for work that restores a missing copy.
+    #[must_use]
+    pub fn urgent(self) -> Pacer {
+        Pacer { is_urgent: true, ..self }
+    }
+
+    /// Returns how long the caller should wait before its next slice, if at all.
+    pub fn pause(&self) -> Option<Duration> {
+        let left = self.resume_at?.saturating_duration_since(Instant::now());
+        (left >= PAUSE_MIN).then_some(left)
+    }
+
+    /// Runs a slice at once, and charges it as `len` bytes. This is for callers that must not
+    /// block. They check for a [`pause`](Pacer::pause) first.
+    pub fn run<T>(&mut self, len: usize, slice: impl FnOnce() -> T) -> T {
+        let Some(budget) = &self.budget else { return slice() };
+
+        let began = Instant::now();
+        let result = slice();
+        let now = Instant::now();
+        self.resume_at = Some(budget.charge(len as u64, now - began, now, self.is_urgent));
+        result
+    }
+
+    /// Sleeps until the pause is over, and then [runs](Pacer::run) a slice.
+    pub fn wait_and_run<T>(&mut self, len: usize, slice: impl FnOnce() -> T) -> T {
+        if let Some(pause) = self.pause() {
+            std::thread::sleep(pause);
+        }
+        self.run(len, slice)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    /// Returns the pauses, in milliseconds, after two simultaneous slices of 1 MiB each.
+    fn pauses(committed_per_second: u64, took_ms: u64) -> [u128; 2] {
+        let budget = IoBudget::default();
+        let now = budget.timeline.lock().unwrap().end + Duration::from_secs(1);
+        budget.note_commit(committed_per_second);
+
+        let took = Duration::from_millis(took_ms);
+        [(); 2].map(|()| (budget.charge(MIB, took, now, false) - now).as_millis())
+    }
+
+    #[test]
+    fn background_io_takes_turns_and_yields_only_as_far_as_it_can_afford() {
+        assert_eq!(pauses(0, 2), [0, 0], "the logs are idle");
+        assert_eq!(pauses(1000, 2), [32, 64], "small commits get most of the device");
+        assert_eq!(pauses(128 * MIB, 2), [7, 15], "a bulk load must not outrun it");
+        assert_eq!(pauses(1000, 60_000), [100, 200], "a slice that hung");
+    }
+
+    #[test]
+    fn urgent_io_pauses_less_and_does_not_wait_for_the_others() {
+        let budget = IoBudget::default();
+        let now = budget.timeline.lock().unwrap().end + Duration::from_secs(1);
+        budget.note_commit(1000);
+        let took = Duration::from_millis(2);
+
+        let ends = [false, true, true, false].map(|urgent| budget.charge(MIB, took, now, urgent));
+        assert_eq!(ends.map(|end| (end - now).as_millis()), [32, 6, 12, 64]);
+    }
+
+    #[test]
+    fn pauses_end_when_the_logs_become_idle() {
+        let budget = IoBudget::default();
+        let start = Instant::now();
+        budget.note_commit(100);
+
+        let pauses = [1, 2, 3].map(|windows| {
+            let now = start + windows * WINDOW;
+            budget.charge(MIB, WINDOW, now, false) - now
+        });
+        assert_eq!(pauses, [PAUSE_MAX, Duration::ZERO, Duration::ZERO]);
+    }
+
+    #[test]
+    fn directories_on_one_device_share_a_budget() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = IoBudget::of_device(dir.path());
+        let backups = IoBudget::of_device(&dir.path().join("not/created/yet"));
+        assert!(Arc::ptr_eq(&store, &backups));
+    }
+}

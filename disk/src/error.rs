@@ -1,0 +1,267 @@
+//! The errors of a disk and of the files on it. Each message says what happened and what to do next.
+
+use std::io;
+use std::path::PathBuf;
+
+use rustix::io::Errno;
+
+/// The result of an operation on a log or a disk.
+pub type Result<T> = std::result::Result<T, Error>;
+
+/// The remedy for data that is corrupt or unreadable.
+const REPAIR_ADVICE: &str = "make a copy of the directory, then run `strandline repair` on it \
+                             to see what can be repaired and what would be lost";
+
+/// An error of a log or a disk. [`Error::duplicate`] takes the place of `Clone`.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// A system call failed.
+    #[error(
+        "{operation} of {} at offset {offset} failed: {source}{}",
+        path.display(),
+        self.io_advice()
+    )]
+    Io {
+        /// The operation, such as `write` or `sync`.
+        operation: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The offset in bytes, or 0 if the operation has none.
+        offset: u64,
+        /// The error of the operating system.
+        source: io::Error,
+    },
+    /// Data that was durable no longer matches what was written.
+    #[error(
+        "{} is corrupt at offset {offset}: expected {expected}, found {found}; {REPAIR_ADVICE}",
+        path.display()
+    )]
+    Corruption {
+        /// The corrupt file.
+        path: PathBuf,
+        /// The offset of the corrupt structure, in bytes.
+        offset: u64,
+        /// A description of the expected content.
+        expected: String,
+        /// A description of the actual content.
+        found: String,
+    },
+    /// A file has a format version that this program does not support.
+    #[error(
+        "{} has format version {found}, but this program reads version {known}; \
+         use the version of the program that wrote it",
+        path.display()
+    )]
+    FormatVersion {
+        /// The file.
+        path: PathBuf,
+        /// The newest supported format version.
+        known: u16,
+        /// The format version of the file.
+        found: u16,
+    },
+    /// A structure has a valid checksum but an unknown value, so another program wrote it on
+    /// purpose. Nothing was changed.
+    #[error(
+        "{} has an unknown value at offset {offset}: expected {expected}, found {found}; \
+         the file is not corrupt, so open it with the program that wrote it",
+        path.display()
+    )]
+    Unknown {
+        /// The file.
+        path: PathBuf,
+        /// The offset of the unknown value, in bytes.
+        offset: u64,
+        /// A description of the supported values.
+        expected: String,
+        /// The actual value.
+        found: String,
+    },
+    /// A file belongs to another log or another program.
+    #[error(
+        "{} does not belong here: expected {expected}, found {found}; it may be part of another \
+         store, so check the settings and the mounts",
+        path.display()
+    )]
+    Foreign {
+        /// The file.
+        path: PathBuf,
+        /// A description of the expected file.
+        expected: String,
+        /// A description of the actual file.
+        found: String,
+    },
+    /// Another process, or another open log in this process, uses the directory.
+    #[error(
+        "{} is locked: another process uses this directory; stop it or choose another directory",
+        path.display()
+    )]
+    Locked {
+        /// The lock file.
+        path: PathBuf,
+    },
+    /// An open segment no longer has its path, because the file or a directory above it was
+    /// removed, renamed or replaced. The log stops, because recovery would not find its writes.
+    #[error(
+        "{} was removed, renamed or replaced while in use; put the data directory back or \
+         restore it from a backup, then restart",
+        path.display()
+    )]
+    Vanished {
+        /// The path that the file should have.
+        path: PathBuf,
+    },
+    /// The disk is full. The write was refused before anything changed, and appends succeed again
+    /// as soon as there is space.
+    #[error(
+        "no space for the log in {}: the write was refused; writes resume when space is freed",
+        path.display()
+    )]
+    Full {
+        /// The directory of the log.
+        path: PathBuf,
+    },
+    /// A write failed and could not be repeated in another segment. Every append returns this error
+    /// until the log is reopened.
+    #[error(
+        "the log stopped after a failed write ({reason}); no later write was acknowledged; \
+         check the disk, then reopen the log"
+    )]
+    Poisoned {
+        /// The message of the original error.
+        reason: String,
+    },
+    /// A record is too large.
+    #[error("a record of {size} bytes is over the limit of {size_max} bytes")]
+    TooLarge {
+        /// The size of the payload, in bytes.
+        size: usize,
+        /// The largest allowed size, in bytes.
+        size_max: usize,
+    },
+    /// An LSN has been trimmed or has not been written yet.
+    #[error("position {lsn} is not in the log, which holds {first} to {last}")]
+    OutOfRange {
+        /// The requested LSN.
+        lsn: u64,
+        /// The first LSN in the log.
+        first: u64,
+        /// The last LSN in the log.
+        last: u64,
+    },
+    /// The records supplied for a repair differ from the original ones. Nothing was changed.
+    #[error(
+        "the record supplied for position {lsn} differs from the original: expected {expected}, \
+         found {found}; repair from another copy"
+    )]
+    Mismatch {
+        /// The LSN of the first record that cannot be correct.
+        lsn: u64,
+        /// A description of what is known about the original.
+        expected: String,
+        /// A description of what was supplied.
+        found: String,
+    },
+    /// A setting is out of range or contradicts another.
+    #[error("invalid option: {reason}")]
+    InvalidOption {
+        /// The setting and the rule that it breaks.
+        reason: String,
+    },
+    /// The log has been closed.
+    #[error("the log is closed")]
+    Closed,
+}
+
+impl Error {
+    /// Copies the error. An inner `io::Error` keeps its kind and message.
+    pub fn duplicate(&self) -> Error {
+        match self {
+            Error::Io { operation, path, offset, source } => Error::Io {
+                operation,
+                path: path.clone(),
+                offset: *offset,
+                source: match source.raw_os_error() {
+                    Some(code) => io::Error::from_raw_os_error(code),
+                    None => io::Error::new(source.kind(), source.to_string()),
+                },
+            },
+            Error::Corruption { path, offset, expected, found } => Error::Corruption {
+                path: path.clone(),
+                offset: *offset,
+                expected: expected.clone(),
+                found: found.clone(),
+            },
+            Error::FormatVersion { path, known, found } => {
+                Error::FormatVersion { path: path.clone(), known: *known, found: *found }
+            }
+            Error::Unknown { path, offset, expected, found } => Error::Unknown {
+                path: path.clone(),
+                offset: *offset,
+                expected: expected.clone(),
+                found: found.clone(),
+            },
+            Error::Foreign { path, expected, found } => Error::Foreign {
+                path: path.clone(),
+                expected: expected.clone(),
+                found: found.clone(),
+            },
+            Error::Locked { path } => Error::Locked { path: path.clone() },
+            Error::Vanished { path } => Error::Vanished { path: path.clone() },
+            Error::Full { path } => Error::Full { path: path.clone() },
+            Error::Poisoned { reason } => Error::Poisoned { reason: reason.clone() },
+            Error::TooLarge { size, size_max } => {
+                Error::TooLarge { size: *size, size_max: *size_max }
+            }
+            Error::OutOfRange { lsn, first, last } => {
+                Error::OutOfRange { lsn: *lsn, first: *first, last: *last }
+            }
+            Error::Mismatch { lsn, expected, found } => {
+                Error::Mismatch { lsn: *lsn, expected: expected.clone(), found: found.clone() }
+            }
+            Error::InvalidOption { reason } => Error::InvalidOption { reason: reason.clone() },
+            Error::Closed => Error::Closed,
+        }
+    }
+
+    /// Whether the disk is full.
+    pub fn is_full(&self) -> bool {
+        match self {
+            Error::Full { .. } => true,
+            Error::Io { source, .. } => {
+                matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether stored data could not be read, because of a bad sector or a corrupt file system. A
+    /// failed write does not count.
+    pub fn is_unreadable(&self) -> bool {
+        let Error::Io { operation, source, .. } = self else { return false };
+        matches!(*operation, "open" | "stat" | "read")
+            && source.raw_os_error().map(Errno::from_raw_os_error).is_some_and(|errno| {
+                // Linux file systems report corrupt metadata as `EUCLEAN`.
+                #[cfg(target_os = "linux")]
+                if errno == Errno::UCLEAN {
+                    return true;
+                }
+                // Media errors of the block layer, and checksum failures of file systems.
+                matches!(errno, Errno::IO | Errno::NODATA | Errno::ILSEQ | Errno::BADMSG)
+            })
+    }
+
+    /// Whether a file or directory does not exist.
+    pub fn is_not_found(&self) -> bool {
+        matches!(self, Error::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
+    }
+
+    fn io_advice(&self) -> String {
+        if self.is_unreadable() {
+            format!("; the data there cannot be read, so {REPAIR_ADVICE}")
+        } else {
+            String::new()
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! The Linux backend.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, IoSliceMut};
+use std::num::NonZeroU64;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use memmap2::{Advice, MmapMut};
+use rustix::event::{EventfdFlags, eventfd};
+use rustix::fs::{AtFlags, FallocateFlags, IFlags, OFlags, StatxFlags};
+use rustix::io::{Errno, ReadWriteFlags};
+
+pub(crate) use rustix::fs::{fdatasync, fsync};
+
+use super::DirectAlignment;
+use crate::SyncMethod;
+
+/// The sync method for a disk on which no method can be tried or none gains anything.
+pub(crate) const FALLBACK_SYNC_METHOD: SyncMethod = SyncMethod::BufferedFdatasync;
+
+/// The magic number of btrfs in `statfs(2)`.
+const BTRFS: u64 = 0x9123_683e;
+
+/// Reserves the first `len` bytes of a file.
+pub(crate) fn fallocate(file: &File, len: u64) -> Result<(), Errno> {
+    rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len)
+}
+
+/// Makes `options` open files with `O_DIRECT`.
+pub(crate) fn bypass_page_cache(options: &mut OpenOptions) {
+    options.custom_flags(i32::try_from(OFlags::DIRECT.bits()).expect("open flags fit an i32"));
+}
+
+/// Asks the kernel for the alignment of direct I/O on an open file.
+pub(crate) fn direct_alignment(file: impl AsFd) -> DirectAlignment {
+    let Ok(facts) = rustix::fs::statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN) else {
+        return DirectAlignment::Unknown;
+    };
+    if facts.stx_mask & StatxFlags::DIOALIGN.bits() == 0 {
+        return DirectAlignment::Unknown;
+    }
+    if facts.stx_dio_offset_align == 0 {
+        return DirectAlignment::Impossible;
+    }
+    let larger = facts.stx_dio_offset_align.max(facts.stx_dio_mem_align);
+    usize::try_from(larger).map_or(DirectAlignment::Impossible, DirectAlignment::Bytes)
+}
+
+/// Turns off copy-on-write for an empty file on btrfs, if permitted. With copy-on-write, every
+/// overwrite needs new space, so even a preallocated file could not be written on a full disk.
+pub(crate) fn disable_copy_on_write(file: &File) {
+    if rustix::fs::fstatfs(file).is_ok_and(|facts| u64::try_from(facts.f_type) == Ok(BTRFS)) {
+        let _ = rustix::fs::ioctl_getflags(file)
+            .and_then(|flags| rustix::fs::ioctl_setflags(file, flags | IFlags::NOCOW));
+    }
+}
+
+/// Returns the magic number of the file system that holds `dir`.
+pub(crate) fn file_system_magic(dir: &Path) -> Option<u64> {
+    u64::try_from(rustix::fs::statfs(dir).ok()?.f_type).ok()
+}
+
+/// Returns the `/sys` directory of the whole disk that holds `dir`.
+pub(crate) fn device_directory(dir: &Path) -> Option<PathBuf> {
+    let number = fs::metadata(dir).ok()?.dev();
+    let major = rustix::fs::major(number);
+    let minor = rustix::fs::minor(number);
+    let node = fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).ok()?;
+    if node.join("partition").exists() { Some(node.parent()?.to_path_buf()) } else { Some(node) }
+}
+
+/// Asks for transparent huge pages. If there are none, the memory is only slower.
+pub(crate) fn advise_huge_pages(memory: &MmapMut) {
+    let _ = memory.advise(Advice::HugePage);
+}
+
+/// Turns off the kernel's read-ahead for a file. If that fails, reads are only larger.
+pub(crate) fn disable_read_ahead(file: &File) {
+    let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::Random);
+}
+
+/// Starts reading a range into the page cache.
+pub(crate) fn prefetch(file: &File, offset: u64, len: u64) {
+    // The kernel takes a length of 0 to mean the rest of the file.
+    if let Some(len) = NonZeroU64::new(len) {
+        let _ = rustix::fs::fadvise(file, offset, Some(len), rustix::fs::Advice::WillNeed);
+    }
+}
+
+/// Fills `into` from the page cache, and returns whether all bytes were there. Some file systems
+/// do not support this and always answer no.
+pub(crate) fn read_cached(file: &File, into: &mut [u8], offset: u64) -> bool {
+    let len = into.len();
+    rustix::io::preadv2(file, &mut [IoSliceMut::new(into)], offset, ReadWriteFlags::NOWAIT)
+        == Ok(len)
+}
+
+/// A non-blocking `eventfd`.
+#[derive(Debug)]
+pub(crate) struct Notifier(OwnedFd);
+
+impl Notifier {
+    pub(crate) fn new() -> io::Result<Self> {
+        Ok(Self(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?))
+    }
+
+    /// Makes the descriptor readable.
+    #[expect(clippy::host_endian_bytes, reason = "the kernel expects native byte order")]
+    pub(crate) fn notify(&self) {
+        // This only fails if the counter would overflow, and then the descriptor is readable.
+        let _ = rustix::io::write(&self.0, &1_u64.to_ne_bytes());
+    }
+
+    /// Makes the descriptor unreadable.
+    pub(crate) fn reset(&self) {
+        // This only fails if the counter is already zero.
+        let _ = rustix::io::read(&self.0, &mut [0_u8; 8]);
+    }
+}
+
+impl AsFd for Notifier {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::OpenMode;
+    use crate::real::file::{Access, RealFile};
+
+    #[test]
+    fn log_files_on_btrfs_disable_copy_on_write() {
+        let dir = tempfile::tempdir().unwrap();
+        if file_system_magic(dir.path()) != Some(BTRFS) {
+            return eprintln!("skipped: the temporary directory is not on btrfs");
+        }
+        let access = Access::of(SyncMethod::BufferedFdatasync, 1);
+        let file = RealFile::open(&dir.path().join("log"), OpenMode::CreateLog, access).unwrap();
+        assert!(rustix::fs::ioctl_getflags(&file).unwrap().contains(IFlags::NOCOW));
+    }
+}

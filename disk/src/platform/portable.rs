@@ -1,0 +1,98 @@
+//! The portable backend, for macOS and other Unix systems. It uses only POSIX calls, plus
+//! `F_FULLFSYNC` on Apple systems.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+
+use memmap2::MmapMut;
+use rustix::io::Errno;
+
+// On Apple systems, `fsync` only hands the data to the drive, which may keep it in a volatile
+// cache. `F_FULLFSYNC` also flushes that cache. There is deliberately no fallback for file systems
+// that reject it, because writes to them could not be acknowledged as durable.
+#[cfg(target_vendor = "apple")]
+pub(crate) use rustix::fs::fcntl_fullfsync as fsync;
+#[cfg(not(target_vendor = "apple"))]
+pub(crate) use rustix::fs::fsync;
+
+use super::DirectAlignment;
+use crate::SyncMethod;
+
+/// The sync method for a disk on which no method can be tried.
+pub(crate) const FALLBACK_SYNC_METHOD: SyncMethod = SyncMethod::PortableFsync;
+
+/// Syncs all metadata too, because not every system has a durable `fdatasync`.
+pub(crate) fn fdatasync(file: impl AsFd) -> Result<(), Errno> {
+    fsync(file)
+}
+
+/// Reports that blocks cannot be reserved. The caller then only sets the length.
+pub(crate) fn fallocate(_: &File, _: u64) -> Result<(), Errno> {
+    Err(Errno::OPNOTSUPP)
+}
+
+/// Does nothing, because no sync method of this backend uses direct I/O.
+pub(crate) fn bypass_page_cache(_: &mut OpenOptions) {}
+
+pub(crate) fn direct_alignment(_: impl AsFd) -> DirectAlignment {
+    DirectAlignment::Impossible
+}
+
+pub(crate) fn disable_copy_on_write(_: &File) {}
+
+pub(crate) fn file_system_magic(_: &Path) -> Option<u64> {
+    None
+}
+
+pub(crate) fn device_directory(_: &Path) -> Option<PathBuf> {
+    None
+}
+
+pub(crate) fn advise_huge_pages(_: &MmapMut) {}
+
+/// Does nothing. The system then reads ahead by its own rules, and needs no [`prefetch`].
+pub(crate) fn disable_read_ahead(_: &File) {}
+
+pub(crate) fn prefetch(_: &File, _: u64, _: u64) {}
+
+/// Answers no, because POSIX has no read that refuses to wait for the disk.
+pub(crate) fn read_cached(_: &File, _: &mut [u8], _: u64) -> bool {
+    false
+}
+
+/// A non-blocking socket pair that stands in for an `eventfd`.
+#[derive(Debug)]
+pub(crate) struct Notifier {
+    reader: UnixStream,
+    writer: UnixStream,
+}
+
+impl Notifier {
+    pub(crate) fn new() -> io::Result<Self> {
+        let (reader, writer) = UnixStream::pair()?;
+        reader.set_nonblocking(true)?;
+        writer.set_nonblocking(true)?;
+        Ok(Self { reader, writer })
+    }
+
+    /// Makes the descriptor readable.
+    pub(crate) fn notify(&self) {
+        // This only fails if the socket's buffer is full, and then the descriptor is readable.
+        let _ = (&self.writer).write_all(&[1]);
+    }
+
+    /// Makes the descriptor unreadable.
+    pub(crate) fn reset(&self) {
+        let mut bytes = [0; 256];
+        while (&self.reader).read(&mut bytes).is_ok_and(|count| count == bytes.len()) {}
+    }
+}
+
+impl AsFd for Notifier {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.reader.as_fd()
+    }
+}

@@ -1,0 +1,97 @@
+//! Creates, lists and syncs directories on the real disk.
+//!
+//! A new directory entry survives a power cut only after its parent has been synced. [`create_all`]
+//! syncs each directory that it creates before creating the next, so after a crash only the deepest
+//! existing directory can have an unsynced entry. That is why it also syncs the parent of the
+//! deepest directory that it finds.
+
+use std::ffi::OsString;
+use std::fs;
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use super::DIRECTORY_MODE;
+use crate::{Error, Result, io_error, platform};
+
+/// Returns the directory that contains `path`.
+pub(crate) fn parent_of(path: &Path) -> &Path {
+    match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        // A bare name is in the working directory, and the root is its own parent.
+        Some(_) => Path::new("."),
+        None => path,
+    }
+}
+
+/// Makes earlier changes to the entries of `dir` durable.
+pub(crate) fn sync(dir: &Path) -> Result<()> {
+    let file = fs::File::open(dir).map_err(|error| io_error("open directory", dir, 0, error))?;
+    platform::fsync(&file).map_err(|error| io_error("sync directory", dir, 0, error.into()))
+}
+
+fn is_unsyncable(kind: io::ErrorKind) -> bool {
+    matches!(kind, io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput)
+}
+
+/// Durably creates `dir` and its missing parents, accessible only to their owner.
+pub(crate) fn create_all(dir: &Path) -> Result<()> {
+    let mut missing: Vec<PathBuf> = Vec::new();
+    let mut deepest = dir.to_path_buf();
+    while !exists(&deepest)? {
+        let parent = parent_of(&deepest).to_path_buf();
+        missing.push(std::mem::replace(&mut deepest, parent));
+    }
+    match sync(parent_of(&deepest)) {
+        // We cannot have created a directory whose parent we cannot read or sync.
+        Err(Error::Io { source, .. }) if is_unsyncable(source.kind()) => {}
+        other => other?,
+    }
+    for dir in missing.iter().rev() {
+        match fs::DirBuilder::new().mode(DIRECTORY_MODE).create(dir) {
+            Ok(()) => {}
+            // Another thread or process created it first.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            Err(error) => return Err(io_error("create directory", dir, 0, error)),
+        }
+        sync(parent_of(dir))?;
+    }
+    if dir.is_dir() {
+        return Ok(());
+    }
+    Err(io_error("create directory", dir, 0, io::ErrorKind::NotADirectory.into()))
+}
+
+/// Returns whether a file or directory exists at `path`.
+pub(crate) fn exists(path: &Path) -> Result<bool> {
+    path.try_exists().map_err(|error| io_error("stat", path, 0, error))
+}
+
+/// Returns the names in `dir`, sorted. A name that is not UTF-8 is an [`Error::Foreign`].
+pub(crate) fn list(dir: &Path) -> Result<Vec<String>> {
+    let failed = |error| io_error("list", dir, 0, error);
+    let mut names = Vec::new();
+    for entry in fs::read_dir(dir).map_err(failed)? {
+        let entry = entry.map_err(failed)?;
+        names.push(entry.file_name().into_string().map_err(|name: OsString| Error::Foreign {
+            path: entry.path(),
+            expected: "a name in UTF-8".into(),
+            found: format!("{name:?}"),
+        })?);
+    }
+    names.sort_unstable();
+    Ok(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_path_has_a_directory_to_sync() {
+        assert_eq!(parent_of(Path::new("a/b")), Path::new("a"));
+        assert_eq!(parent_of(Path::new("a")), Path::new("."));
+        assert_eq!(parent_of(Path::new("/a")), Path::new("/"));
+        assert_eq!(parent_of(Path::new("/")), Path::new("/"));
+    }
+}

@@ -1,0 +1,379 @@
+//! An open file on the real disk.
+//!
+//! A file is either *buffered*, using the page cache, or *direct*, using `O_DIRECT`. A direct file
+//! is also read directly. After a process crash the page cache may differ from the disk, and
+//! recovery must see the disk. Unaligned reads are widened and go through an aligned bounce buffer.
+//!
+//! The offset and length of a direct write must be aligned, and are checked here. If only its
+//! memory is unaligned, the bytes are copied to a bounce buffer.
+//!
+//! [`File::sync`] makes one system call and never repeats it, not even after a signal, because a
+//! second sync can succeed although the first one lost data.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use super::path_check::PathCheck;
+use super::root::Identity;
+use super::transfer::write_fully;
+use super::{FILE_MODE, orphaned_writes};
+use crate::probe::trial::SECTOR;
+use crate::{
+    ALIGNMENT_MAX, Buffer, DurableWrite, Error, File, OpenMode, Result, SyncMethod, io_error,
+    platform,
+};
+
+/// The maximum size of a bounce buffer. It is large enough to amortize the system call, and small
+/// enough to allocate on every call.
+const BOUNCE_MAX: usize = 1 << 20;
+
+const _: () = assert!(BOUNCE_MAX.is_multiple_of(ALIGNMENT_MAX), "bounced pieces stay aligned");
+
+/// The number of files that this process has open for durable writes.
+static LOG_FILES: AtomicUsize = AtomicUsize::new(0);
+
+pub(super) fn open_log_files() -> usize {
+    LOG_FILES.load(Ordering::Relaxed)
+}
+
+/// The system call that syncs a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SyncCall {
+    /// `fdatasync`, which syncs the data and the metadata needed to read it, such as the length.
+    Fdatasync,
+    /// `fsync`, which also syncs all other metadata. Apple systems use `F_FULLFSYNC` instead.
+    Fsync,
+}
+
+/// How a disk opens its files. This depends on the sync method and the file system.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Access {
+    /// Whether log files are opened with `O_DIRECT`.
+    pub(crate) direct: bool,
+    /// The alignment of direct I/O in bytes: a power of two no larger than [`ALIGNMENT_MAX`].
+    pub(crate) alignment: usize,
+    /// The system call made by [`File::sync`].
+    pub(crate) sync: SyncCall,
+}
+
+impl Access {
+    /// Returns the settings for a sync method. `alignment` only matters for direct I/O.
+    pub(crate) fn of(sync_method: SyncMethod, alignment: usize) -> Self {
+        let direct = sync_method.is_direct();
+        // Buffered I/O needs no alignment, but aligning to a sector keeps one write from tearing
+        // another.
+        let alignment = if direct { alignment } else { SECTOR };
+        assert!(alignment.is_power_of_two(), "an alignment is a power of two");
+        assert!(alignment <= ALIGNMENT_MAX, "blocks of the log are aligned for every disk");
+        let sync = match sync_method {
+            SyncMethod::PortableFsync => SyncCall::Fsync,
+            _ => SyncCall::Fdatasync,
+        };
+        Self { direct, alignment, sync }
+    }
+}
+
+/// An open file.
+#[derive(Debug)]
+pub(crate) struct RealFile {
+    /// The descriptor, opened with `O_CLOEXEC`.
+    file: Arc<fs::File>,
+    /// Whether the file is marked for [`orphaned_writes`].
+    is_marked: AtomicBool,
+    /// The path used to open the file, for error messages.
+    path: PathBuf,
+    /// Whether the file was opened for durable writes.
+    log: bool,
+    /// Whether the file was opened with `O_DIRECT`.
+    direct: bool,
+    /// See [`Access::alignment`].
+    alignment: usize,
+    /// See [`Access::sync`].
+    sync: SyncCall,
+    /// Present if the file must keep its path while it receives durable writes.
+    path_check: Option<PathCheck>,
+}
+
+impl Drop for RealFile {
+    fn drop(&mut self) {
+        LOG_FILES.fetch_sub(usize::from(self.log), Ordering::Relaxed);
+        if *self.is_marked.get_mut() {
+            orphaned_writes::unmark(&self.file);
+        }
+    }
+}
+
+impl RealFile {
+    /// Opens or creates a file. A new file is accessible only to its owner.
+    pub(crate) fn open(path: &Path, mode: OpenMode, access: Access) -> Result<Self> {
+        let log = matches!(mode, OpenMode::Log | OpenMode::CreateLog);
+        let direct = log && access.direct;
+        let mut options = fs::OpenOptions::new();
+        options.read(true).write(mode != OpenMode::Read);
+        let create = matches!(mode, OpenMode::Create | OpenMode::CreateLog);
+        options.create_new(create).mode(FILE_MODE);
+        if direct {
+            platform::bypass_page_cache(&mut options);
+        }
+        let operation = if create { "create" } else { "open" };
+        let file = match options.open(path) {
+            // The kernel remounts a file system read-only after an error. Its files can still be
+            // read and verified.
+            Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem && !create => {
+                options.write(false).open(path)
+            }
+            opened => opened,
+        };
+        let file = file.map_err(|error| io_error(operation, path, 0, error))?;
+        if mode == OpenMode::CreateLog {
+            platform::disable_copy_on_write(&file);
+        }
+        let metadata = file.metadata().map_err(|error| io_error("stat", path, 0, error))?;
+        let path = path.to_path_buf();
+        let identity = Identity::of(&metadata);
+        let Access { alignment, sync, .. } = access;
+        // A new file is written under a temporary name and then renamed, so it is not checked.
+        let path_check = (mode == OpenMode::Log).then(|| PathCheck::new(&path, identity));
+        let file = Arc::new(file);
+        let is_marked = AtomicBool::new(false);
+
+        LOG_FILES.fetch_add(usize::from(log), Ordering::Relaxed);
+        Ok(Self { file, is_marked, path, log, direct, alignment, sync, path_check })
+    }
+
+    /// Returns the file of a durable write, after checking the write's alignment.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidOption`] if the file belongs to another disk or was not opened for
+    /// durable writes, and [`Error::Io`] of kind `InvalidInput` if the write is not aligned.
+    pub(crate) fn of(write: &DurableWrite) -> Result<&RealFile> {
+        let file: &dyn std::any::Any = &*write.file;
+        let file = file.downcast_ref::<RealFile>().ok_or_else(|| Error::InvalidOption {
+            reason: format!("cannot write to {:?}: the file belongs to another disk", write.file),
+        })?;
+        if !file.log {
+            return Err(Error::InvalidOption {
+                reason: format!("{} was not opened for durable writes", file.path.display()),
+            });
+        }
+        file.check_aligned(write.offset, write.bytes.len())?;
+        assert!(file.memory_is_aligned(&write.bytes), "a Buffer starts at an aligned address");
+        Ok(file)
+    }
+
+    /// Allows durable writes after the file has been unlinked on purpose.
+    pub(crate) fn without_path_check(mut self) -> Self {
+        self.path_check = None;
+        self
+    }
+
+    /// Fails with [`Error::Vanished`] if the file is found to have lost its path. Call this before
+    /// every durable write.
+    pub(crate) fn verify_path(&self) -> Result<()> {
+        self.path_check.as_ref().map_or(Ok(()), PathCheck::verify)
+    }
+
+    /// Marks the file for [`orphaned_writes`]. Call this before a write that can outlive the
+    /// process.
+    #[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
+    pub(crate) fn mark(&self) {
+        if !self.is_marked.load(Ordering::Relaxed) && orphaned_writes::mark(&self.file, &self.path)
+        {
+            self.is_marked.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the path used to open the file.
+    #[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// See [`Access::alignment`].
+    #[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
+    pub(crate) fn alignment(&self) -> usize {
+        self.alignment
+    }
+
+    /// Writes without syncing. The caller must have checked the alignment, including that of
+    /// `bytes`.
+    pub(crate) fn write_aligned(&self, bytes: &[u8], offset: u64) -> Result<()> {
+        let alignment = if self.direct { self.alignment } else { 1 };
+        write_fully(&self.path, bytes, offset, alignment, |rest, position| {
+            self.file.write_at(rest, position)
+        })
+    }
+
+    fn check_aligned(&self, offset: u64, len: usize) -> Result<()> {
+        let alignment = u64::try_from(self.alignment).expect("an alignment fits a u64");
+        if offset.is_multiple_of(alignment) && len.is_multiple_of(self.alignment) {
+            return Ok(());
+        }
+        let reason = format!("{len} bytes at {offset} are not aligned to {alignment} bytes");
+        let source = io::Error::new(io::ErrorKind::InvalidInput, reason);
+        Err(io_error("write", &self.path, offset, source))
+    }
+
+    fn memory_is_aligned(&self, bytes: &[u8]) -> bool {
+        bytes.as_ptr().addr().is_multiple_of(self.alignment)
+    }
+
+    /// Reads like [`read_buffered`], but uses only aligned memory and offsets.
+    fn read_direct(&self, into: &mut [u8], offset: u64) -> io::Result<usize> {
+        if self.memory_is_aligned(into) && self.check_aligned(offset, into.len()).is_ok() {
+            return self.read_pieces(into, offset);
+        }
+        let alignment = u64::try_from(self.alignment).expect("an alignment fits a u64");
+        let mut done = 0;
+        let mut bounce = Buffer::with_capacity(0);
+        while done < into.len() {
+            let position = position_after(offset, done)?;
+            // The number of unwanted bytes at the start of the first aligned block.
+            let skip = usize::try_from(position % alignment).expect("less than an alignment");
+            let wanted = (skip + (into.len() - done)).next_multiple_of(self.alignment);
+            bounce.resize(wanted.min(BOUNCE_MAX));
+            let start = position - position % alignment;
+            let held = self.read_pieces(bounce.as_mut_slice(), start)?;
+            let fresh = bounce.get(skip..held).unwrap_or_default();
+            let count = fresh.len().min(into.len() - done);
+            into[done..done + count].copy_from_slice(&fresh[..count]);
+            done += count;
+            if held < bounce.len() {
+                break;
+            }
+        }
+        Ok(done)
+    }
+
+    /// Reads into aligned memory from an aligned offset. The count is short only at the end of the
+    /// file.
+    fn read_pieces(&self, into: &mut [u8], offset: u64) -> io::Result<usize> {
+        let mut done = 0;
+        while done < into.len() {
+            let position = position_after(offset, done)?;
+            let count = match self.file.read_at(&mut into[done..], position) {
+                Ok(0) => break,
+                Ok(count) => count,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) => return Err(error),
+            };
+            let whole = count - count % self.alignment;
+            if whole == count {
+                done += count;
+                continue;
+            }
+            // A partial block means either the end of the file or a short read.
+            if position_after(position, count)? >= self.file.metadata()?.len() {
+                return Ok(done + count);
+            }
+            if whole == 0 {
+                let reason = format!("a direct read stopped after {count} bytes");
+                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, reason));
+            }
+            done += whole;
+        }
+        Ok(done)
+    }
+}
+
+/// Reads until `into` is full or the file ends.
+pub(super) fn read_buffered(file: &fs::File, into: &mut [u8], offset: u64) -> io::Result<usize> {
+    let mut done = 0;
+    while done < into.len() {
+        let position = position_after(offset, done)?;
+        match file.read_at(&mut into[done..], position) {
+            Ok(0) => break,
+            Ok(count) => done += count,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(done)
+}
+
+/// Returns `offset + count`, or an error on overflow.
+fn position_after(offset: u64, count: usize) -> io::Result<u64> {
+    let count = u64::try_from(count).map_err(|_| io::ErrorKind::InvalidInput)?;
+    offset.checked_add(count).ok_or_else(|| io::ErrorKind::InvalidInput.into())
+}
+
+impl AsFd for RealFile {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
+    }
+}
+
+impl File for RealFile {
+    fn read_at(&self, into: &mut [u8], offset: u64) -> Result<usize> {
+        let read = if self.direct {
+            self.read_direct(into, offset)
+        } else {
+            read_buffered(&self.file, into, offset)
+        };
+        read.map_err(|error| io_error("read", &self.path, offset, error))
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> Result<()> {
+        if !self.direct {
+            return self.write_aligned(bytes, offset);
+        }
+        self.check_aligned(offset, bytes.len())?;
+        if self.memory_is_aligned(bytes) {
+            return self.write_aligned(bytes, offset);
+        }
+        let mut position = offset;
+        let mut bounce = Buffer::with_capacity(bytes.len().min(BOUNCE_MAX));
+        for piece in bytes.chunks(BOUNCE_MAX) {
+            bounce.clear();
+            bounce.extend(piece);
+            self.write_aligned(&bounce, position)?;
+            position = super::transfer::offset_after(&self.path, position, piece.len())?;
+        }
+        Ok(())
+    }
+
+    fn sync(&self) -> Result<()> {
+        let (operation, result) = match self.sync {
+            SyncCall::Fdatasync => ("fdatasync", platform::fdatasync(&self.file)),
+            SyncCall::Fsync => ("fsync", platform::fsync(&self.file)),
+        };
+        result.map_err(|error| io_error(operation, &self.path, 0, error.into()))
+    }
+
+    fn len(&self) -> Result<u64> {
+        let metadata = self.file.metadata();
+        Ok(metadata.map_err(|error| io_error("stat", &self.path, 0, error))?.len())
+    }
+
+    fn allocate(&self, len: u64) -> Result<()> {
+        let set_len =
+            || self.file.set_len(len).map_err(|error| io_error("truncate", &self.path, len, error));
+        // `fallocate` cannot shorten a file, and rejects a length of zero.
+        if len == 0 || self.len()? > len {
+            set_len()?;
+        }
+        if len == 0 {
+            return Ok(());
+        }
+        loop {
+            match platform::fallocate(&self.file, len) {
+                Ok(()) => return Ok(()),
+                Err(rustix::io::Errno::INTR) => {}
+                // The file system cannot reserve blocks, so a later write will report a full disk.
+                Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => return set_len(),
+                Err(error) => return Err(io_error("allocate", &self.path, len, error.into())),
+            }
+        }
+    }
+}
+
+/// Opens a file as a trait object.
+pub(crate) fn open(path: &Path, mode: OpenMode, access: Access) -> Result<Arc<dyn File>> {
+    Ok(Arc::new(RealFile::open(path, mode, access)?))
+}

@@ -1,0 +1,143 @@
+//! The lock file that keeps two processes from using one directory.
+//!
+//! The lock is an exclusive, non-blocking `flock`. The file is never removed, because two processes
+//! could then lock different files with the same name. The kernel releases the lock when the
+//! process exits for any reason, so there are no stale locks. The file contains the process ID for
+//! the benefit of operators. Nothing reads it, so failing to write it on a full disk is not an
+//! error.
+//!
+//! An operator may still remove a file named `LOCK`, taking it for stale, so its directory is
+//! locked as well where the file system allows that.
+//!
+//! Writes submitted through io_uring can outlive their process, so taking the lock also waits for
+//! [`orphaned_writes`].
+//!
+//! On a network file system whose `flock` is local, the lock does not exclude other machines.
+
+use std::fs;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::FlockOperation;
+
+use super::{FILE_MODE, orphaned_writes};
+use crate::{Error, Lock, Result, io_error};
+
+/// The guard of a lock file.
+#[derive(Debug)]
+struct LockFile {
+    file: fs::File,
+    directory: Option<fs::File>,
+    path: PathBuf,
+    /// The ID of the process that took the lock.
+    holder: u32,
+}
+
+impl Lock for LockFile {}
+
+impl Drop for LockFile {
+    fn drop(&mut self) {
+        orphaned_writes::release(&self.path);
+        // Closing the descriptor is not enough, because a child process shares it between `fork`
+        // and `exec`. A forked child that drops this guard must not release its parent's lock.
+        if std::process::id() == self.holder {
+            for locked in self.directory.iter().chain([&self.file]) {
+                let _ = rustix::fs::flock(locked, FlockOperation::Unlock);
+            }
+        }
+    }
+}
+
+/// Takes the lock.
+///
+/// # Errors
+///
+/// Returns [`Error::Locked`] if the lock is held. Returns [`Error::Io`] if the file cannot be
+/// opened or locked, or if a write of an earlier process does not complete.
+pub(crate) fn lock(path: &Path) -> Result<Box<dyn Lock>> {
+    Ok(Box::new(take(path)?))
+}
+
+fn take(path: &Path) -> Result<LockFile> {
+    let mut options = fs::OpenOptions::new();
+    options.read(true).write(true).create(true).truncate(false).mode(FILE_MODE);
+    let file = options.open(path).map_err(|error| io_error("open", path, 0, error))?;
+    loop {
+        match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
+            Ok(()) => break,
+            Err(rustix::io::Errno::INTR) => {}
+            Err(rustix::io::Errno::WOULDBLOCK) => {
+                return Err(Error::Locked { path: path.to_path_buf() });
+            }
+            Err(error) => return Err(io_error("lock", path, 0, error.into())),
+        }
+    }
+    let directory = lock_directory(path)?;
+
+    // The process ID is only informational, so errors are ignored.
+    let holder = std::process::id();
+    let text = format!("{holder}\n");
+    let _ = file.set_len(0).and_then(|()| file.write_all_at(text.as_bytes(), 0));
+    orphaned_writes::wait(path)?;
+    Ok(LockFile { file, directory, path: path.to_path_buf(), holder })
+}
+
+/// Locks the directory of a file named `LOCK`. Other lock files may share a directory with one.
+fn lock_directory(path: &Path) -> Result<Option<fs::File>> {
+    let parent = path.parent().filter(|_| path.ends_with("LOCK"));
+    let Some(directory) = parent.and_then(|parent| fs::File::open(parent).ok()) else {
+        return Ok(None);
+    };
+
+    match rustix::fs::flock(&directory, FlockOperation::NonBlockingLockExclusive) {
+        Err(rustix::io::Errno::WOULDBLOCK) => Err(Error::Locked { path: path.to_path_buf() }),
+        // NFS can lock only files that are open for writing.
+        locked => Ok(locked.ok().map(|()| directory)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression test: a closed store could not be reopened while its process was spawning a
+    /// child.
+    #[test]
+    fn a_descriptor_inherited_by_a_child_does_not_keep_the_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("LOCK");
+        let held = take(&path).unwrap();
+        let childs = held.file.try_clone().unwrap();
+        assert!(matches!(take(&path), Err(Error::Locked { .. })));
+        drop(held);
+        take(&path).unwrap();
+        drop(childs);
+    }
+
+    #[test]
+    fn removing_the_file_does_not_release_the_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("LOCK");
+        let held = take(&path).unwrap();
+
+        fs::remove_file(&path).unwrap();
+        assert!(matches!(take(&path), Err(Error::Locked { .. })));
+
+        drop(held);
+        take(&path).unwrap();
+    }
+
+    /// Simulates a forked child that drops the guard.
+    #[test]
+    fn a_forked_child_does_not_release_the_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("LOCK");
+        let mut copied = take(&path).unwrap();
+        let parents = copied.file.try_clone().unwrap();
+        copied.holder += 1;
+        drop(copied);
+        assert!(matches!(take(&path), Err(Error::Locked { .. })));
+        drop(parents);
+        take(&path).unwrap();
+    }
+}

@@ -1,0 +1,213 @@
+//! The real disk: the operating system's files, and one [`SyncMethod`] for durable writes.
+//!
+//! The sync method and the alignment are chosen once, when the disk is opened;
+//! [`probe`](mod@crate::probe) explains how. Every file and directory that the disk creates
+//! is accessible only to its owner.
+//!
+//! ```
+//! use strandline_disk::{Disk, OpenMode, RealDisk};
+//!
+//! # let dir = std::env::temp_dir().join(format!("strandline-doc-{}", std::process::id()));
+//! let disk = RealDisk::open(&dir, None)?;
+//! println!("{}: {}", disk.profile().sync_method, disk.why());
+//! let path = dir.join("greeting");
+//! let file = disk.open(&path, OpenMode::Create)?;
+//! file.write_at(b"hello", 0)?;
+//! file.sync()?;
+//! disk.sync_dir(&dir)?;
+//! assert_eq!(file.len()?, 5);
+//! # disk.remove(&path)?;
+//! # std::fs::remove_dir(&dir).ok();
+//! # Ok::<(), strandline_disk::Error>(())
+//! ```
+
+pub(crate) mod directory;
+pub(crate) mod file;
+pub(super) mod immutable;
+mod lock_file;
+#[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
+mod orphaned_writes;
+mod path_check;
+mod root;
+pub(crate) mod transfer;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use self::file::Access;
+use self::immutable::ImmutableFile;
+use self::root::{Identity, Root};
+use crate::probe::trial::SECTOR;
+use crate::{
+    Disk, File, IoBudget, Lock, OpenMode, Profile, Result, SyncMethod, Volume, WriteQueue,
+    io_error, probe, sync_method,
+};
+
+/// The permissions of new files. They hold user data, so other users get no access.
+const FILE_MODE: u32 = 0o600;
+/// The permissions of new directories.
+const DIRECTORY_MODE: u32 = 0o700;
+
+/// The number of threads for parallel reads. More did not speed up small reads of many files.
+const READERS_MAX: usize = 4;
+
+/// The operating system's file system. It holds no descriptors, so any number can be open.
+///
+/// Paths keep the meaning that they had when the disk was opened, even if the working directory or
+/// a symbolic link changes. While a [lock](Disk::lock) is held, operations fail with
+/// [`Error::Vanished`](crate::Error::Vanished) if another directory has taken the place of the
+/// disk's own.
+#[derive(Clone, Debug)]
+pub struct RealDisk {
+    /// The directory that the disk was opened in, for errors that do not concern one file.
+    dir: PathBuf,
+    /// Resolves paths.
+    root: Arc<Root>,
+    /// How durable writes are made.
+    sync_method: SyncMethod,
+    /// How files are opened.
+    access: Access,
+    /// The reason for choosing this sync method.
+    why: String,
+    /// Whether the sync method was chosen automatically.
+    is_probed: bool,
+    /// Shared with every other disk of this process that is on the same device.
+    io_budget: Arc<IoBudget>,
+}
+
+impl RealDisk {
+    /// Opens the disk that holds `dir`, durably creating the directory if necessary.
+    ///
+    /// With `None`, the sync method is chosen by a few trial writes. With `Some`, the given method
+    /// is checked by one trial write. [`SyncMethod::PortableFsync`] is never checked, so it creates
+    /// and writes nothing, which makes it suitable for read-only tools.
+    ///
+    /// A full disk is opened without trial writes.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidOption`](crate::Error::InvalidOption) if the requested sync method
+    /// does not work in `dir`. Returns [`Error::Io`](crate::Error::Io) if the directory cannot be
+    /// created or written to.
+    pub fn open(dir: &Path, wanted: Option<SyncMethod>) -> Result<RealDisk> {
+        let (sync_method, alignment, why) = match wanted {
+            Some(SyncMethod::PortableFsync) => {
+                (SyncMethod::PortableFsync, SECTOR, "it was requested".into())
+            }
+            Some(sync_method) => {
+                directory::create_all(dir)?;
+                (sync_method, probe::check(dir, sync_method)?, "it was requested".into())
+            }
+            None => {
+                directory::create_all(dir)?;
+                let report = probe::probe_quickly(dir)?;
+                (report.chosen, report.direct_alignment.unwrap_or(SECTOR), report.why)
+            }
+        };
+        let access = Access::of(sync_method, alignment);
+        Ok(RealDisk {
+            dir: dir.to_path_buf(),
+            root: Arc::new(Root::new(dir)),
+            sync_method,
+            access,
+            why,
+            is_probed: wanted.is_none(),
+            io_budget: IoBudget::of_device(dir),
+        })
+    }
+
+    /// Returns a human-readable reason for the choice of sync method.
+    pub fn why(&self) -> &str {
+        &self.why
+    }
+}
+
+/// A lock that also keeps the disk bound to its directory.
+#[derive(Debug)]
+struct BoundLock {
+    _lock: Box<dyn Lock>,
+    _binding: Option<Arc<Identity>>,
+}
+
+impl Lock for BoundLock {}
+
+impl Disk for RealDisk {
+    fn create_dir_all(&self, dir: &Path) -> Result<()> {
+        directory::create_all(&self.root.resolve(dir)?)
+    }
+
+    fn list(&self, dir: &Path) -> Result<Vec<String>> {
+        directory::list(&self.root.resolve(dir)?)
+    }
+
+    fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>> {
+        if mode == OpenMode::Immutable {
+            return Ok(Arc::new(ImmutableFile::open(&self.root, path)?));
+        }
+        file::open(&self.root.resolve(path)?, mode, self.access)
+    }
+
+    fn exists(&self, path: &Path) -> Result<bool> {
+        directory::exists(&self.root.resolve(path)?)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> Result<()> {
+        fs::rename(self.root.resolve(from)?, self.root.resolve(to)?)
+            .map_err(|error| io_error("rename", from, 0, error))
+    }
+
+    fn remove(&self, path: &Path) -> Result<()> {
+        fs::remove_file(self.root.resolve(path)?)
+            .map_err(|error| io_error("remove", path, 0, error))
+    }
+
+    fn link(&self, from: &Path, to: &Path) -> Result<()> {
+        fs::hard_link(self.root.resolve(from)?, self.root.resolve(to)?)
+            .map_err(|error| io_error("link", to, 0, error))
+    }
+
+    fn sync_dir(&self, dir: &Path) -> Result<()> {
+        directory::sync(&self.root.resolve(dir)?)
+    }
+
+    fn lock(&self, path: &Path) -> Result<Box<dyn Lock>> {
+        let lock = lock_file::lock(&self.root.resolve(path)?)?;
+        Ok(Box::new(BoundLock { _lock: lock, _binding: self.root.bind() }))
+    }
+
+    fn write_queue(&self) -> Result<Box<dyn WriteQueue>> {
+        sync_method::write_queue(self.sync_method, &self.dir)
+    }
+
+    fn event_queue(&self) -> Result<Box<dyn WriteQueue>> {
+        sync_method::event_queue(self.sync_method, self.is_probed, &self.dir)
+    }
+
+    fn io_budget(&self) -> Option<&Arc<IoBudget>> {
+        Some(&self.io_budget)
+    }
+
+    fn volume(&self, dir: &Path) -> Option<Volume> {
+        let stats = rustix::fs::statvfs(&*self.root.resolve(dir).ok()?).ok()?;
+        let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
+        let total = bytes(stats.f_blocks);
+        let available = bytes(stats.f_bavail);
+
+        // Some network and FUSE file systems report a size of zero.
+        (total > 0).then_some(Volume { total, available })
+    }
+
+    fn profile(&self) -> Profile {
+        let depth_max = sync_method::depth_max(self.sync_method);
+        Profile { sync_method: self.sync_method, alignment: self.access.alignment, depth_max }
+    }
+
+    fn readers_max(&self) -> usize {
+        READERS_MAX
+    }
+
+    fn is_short_of_descriptors(&self) -> bool {
+        file::open_log_files() > immutable::descriptors_max()
+    }
+}

@@ -1,0 +1,482 @@
+//! The disk space that the stores in one directory keep in order to get out of a full disk.
+//!
+//! Deleting data needs space before it frees any: for the log, for the flush and for the output of
+//! compaction. The stores therefore stop growing while that space is still there.
+//!
+//! ```text
+//! |<-------------------------------- volume -------------------------------->|
+//! | data, logs and other programs |<--------------- spare ------------------>|
+//!                                 |  surplus  |<--------- required --------->|
+//!                                 |<----------- free ---------->|  ballast   |
+//! ```
+//!
+//! Another program can take free space, so a part of the required space is held in a preallocated
+//! *ballast* file. When a write through a [`ReservedDisk`] finds the disk full, the ballast shrinks
+//! by one step and the write is retried. Releasing all of it at once would hand it to a program
+//! that is still writing. The ballast grows back as soon as there is room. Its content is never
+//! read, so it needs no protection against crashes.
+//!
+//! See `docs/decisions/0185-disk-space-reserve.md`.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use super::{Disk, File, IoBudget, Lock, OpenMode, Profile, Volume, WriteQueue};
+use crate::{Result, canary};
+
+/// The name of the ballast file.
+const BALLAST_FILE: &str = "RESERVE";
+
+/// The working space is this fraction of the volume, up to [`WORKING_SPACE_MAX`].
+const VOLUME_DIVISOR: u64 = 8;
+/// Enough for the largest compaction with the engine's default sizes.
+const WORKING_SPACE_MAX: u64 = 1 << 30;
+
+/// The ballast of an empty store. It covers two small log segments, a manifest and a small table.
+const BALLAST_MIN: u64 = 1 << 20;
+/// The ballast also holds this fraction of the stored bytes, or the largest flush if that is more.
+const STORED_DIVISOR: u64 = 4;
+/// A closed store with less data keeps no ballast, because deleting it would free next to nothing.
+const TINY_STORE_LEN: u64 = 256 << 10;
+/// A release frees at least this fraction of the ballast, because each one costs an fsync.
+const RELEASE_DIVISOR: u64 = 16;
+const RELEASE_MIN: u64 = 64 << 10;
+
+/// A ballast that is too large shrinks only after this time, because memtables soon fill again.
+const SHRINK_AFTER: Duration = Duration::from_secs(5);
+/// The age at which a measurement is repeated.
+const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The disk space that one store uses, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Usage {
+    /// The size of its tables and value files.
+    pub stored: u64,
+    /// The size of its memtables, which flushes will add to that.
+    pub unflushed: u64,
+    /// The size of its largest memtable.
+    pub largest_flush: u64,
+}
+
+/// Reports the usage of one store. It must not write to the disk.
+pub type UsageSource = dyn Fn() -> Usage + Send + Sync;
+
+/// The space that is kept for deleting and reclaiming data. See the [module](self).
+#[derive(Debug)]
+pub struct Reserve {
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
+    /// The lock also guards the length of the ballast.
+    state: Mutex<ReserveState>,
+    /// The results of the last measurement, and the time at which they expire, in microseconds.
+    spare: AtomicU64,
+    required: AtomicU64,
+    floor: AtomicU64,
+    log_share: AtomicU64,
+    is_full: AtomicBool,
+    expires_us: AtomicU64,
+    /// The bytes that may still be admitted without measuring again.
+    allowance: AtomicI64,
+}
+
+#[derive(Debug, Default)]
+struct ReserveState {
+    /// The stores that rely on the reserve.
+    stores: Vec<Weak<UsageSource>>,
+    /// The last time at which the ballast was not too large.
+    needed_at: Duration,
+}
+
+impl Usage {
+    /// The size that the ballast should have, within the `working` space.
+    fn ballast_target(self, working: u64) -> u64 {
+        working.min(BALLAST_MIN + self.largest_flush.max(self.stored / STORED_DIVISOR))
+    }
+}
+
+impl ReserveState {
+    fn usage(&self) -> Usage {
+        let usages = self.stores.iter().filter_map(Weak::upgrade).map(|source| source());
+        usages.fold(Usage::default(), |all, one| Usage {
+            stored: all.stored + one.stored,
+            unflushed: all.unflushed + one.unflushed,
+            // Each flush lets a log be trimmed, which makes room for the next.
+            largest_flush: all.largest_flush.max(one.largest_flush),
+        })
+    }
+
+    /// Returns the length that a ballast of `held` bytes should have, if that is another one. The
+    /// `target` moves with every write and flush, so the file follows it only in large steps.
+    fn new_len(&mut self, now: Duration, held: u64, target: u64, spare: u64) -> Option<u64> {
+        // On a volume without any free block, the file system could not even extend a directory.
+        let len = (target + target / 4).min(spare.saturating_sub(RELEASE_MIN));
+        if held > 2 * target {
+            return (now.saturating_sub(self.needed_at) > SHRINK_AFTER).then_some(len);
+        }
+        self.needed_at = now;
+        (held < target && held < len && !canary::is_on(canary::RESERVE_NOT_HELD)).then_some(len)
+    }
+}
+
+impl Reserve {
+    /// The directory of the ballast file.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Counts a store's usage until the last reference to `source` is dropped.
+    pub fn register(&self, source: &Arc<UsageSource>) {
+        self.lock().stores.push(Arc::downgrade(source));
+        self.measure();
+    }
+
+    /// The most space that is kept for one flush or compaction, in bytes. It depends only on the
+    /// size of the volume. Stores choose the size of their files so that this is enough.
+    pub fn working_space(&self) -> u64 {
+        self.disk.volume(&self.dir).map_or(WORKING_SPACE_MAX, working_space)
+    }
+
+    /// Returns whether the stores may grow by `len` bytes.
+    pub fn admit(&self, len: u64) -> bool {
+        // The bytes are written to the log first and then to a table.
+        let len = len.saturating_mul(2);
+        let charge = i64::try_from(len).unwrap_or(i64::MAX);
+        if !self.is_full() && self.allowance.fetch_sub(charge, Ordering::Relaxed) < charge {
+            self.measure();
+        }
+
+        // The write that fills the disk may cross the limit, but must leave most of the reserve.
+        let is_admitted =
+            !self.is_full() && len <= self.spare().saturating_sub(self.required() / 2);
+        is_admitted || canary::is_on(canary::RESERVE_SPENT_ON_GROWTH)
+    }
+
+    /// Returns whether the stores must not grow.
+    pub fn is_full(&self) -> bool {
+        if self.now_us() >= self.expires_us.load(Ordering::Relaxed) {
+            self.measure();
+        }
+        self.is_full.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the disk is full or nearly so. Space is then worth more than writes.
+    pub fn is_low(&self) -> bool {
+        self.is_full() || self.surplus() < self.required()
+    }
+
+    /// The free bytes of the volume and those of the ballast, as of the last measurement.
+    pub fn spare(&self) -> u64 {
+        self.spare.load(Ordering::Relaxed)
+    }
+
+    /// The spare bytes that a replica may spend on entries that its leader has accepted. The rest is
+    /// half of the ballast, and is kept for a snapshot.
+    pub fn room(&self) -> u64 {
+        self.spare().saturating_sub(self.floor.load(Ordering::Relaxed))
+    }
+
+    /// The bytes of flushed log that one store may keep for other replicas.
+    pub fn log_share(&self) -> u64 {
+        self.log_share.load(Ordering::Relaxed)
+    }
+
+    /// The spare bytes by which the stores may still grow.
+    fn surplus(&self) -> u64 {
+        self.spare().saturating_sub(self.required())
+    }
+
+    fn required(&self) -> u64 {
+        self.required.load(Ordering::Relaxed)
+    }
+
+    /// Measures the free space and the stores, and brings the ballast to the size that they need.
+    pub fn measure(&self) {
+        let mut state = self.lock();
+        let now = self.disk.now();
+        self.expires_us.store(micros(now + MEASURE_INTERVAL), Ordering::Relaxed);
+
+        // Without an open store, the directory may belong to another process.
+        state.stores.retain(|store| store.strong_count() > 0);
+        let Some(volume) = self.disk.volume(&self.dir).filter(|_| !state.stores.is_empty()) else {
+            self.spare.store(u64::MAX, Ordering::Relaxed);
+            self.allowance.store(i64::MAX, Ordering::Relaxed);
+            return self.is_full.store(false, Ordering::Relaxed);
+        };
+
+        // No compaction writes more than is stored, so a small store needs only a small reserve.
+        let usage @ Usage { stored, unflushed, .. } = state.usage();
+        let working = working_space(volume);
+        let required = working.min(BALLAST_MIN + stored + unflushed) + unflushed;
+        let target = usage.ballast_target(working);
+
+        let ballast = self.open_ballast();
+        let held = ballast.as_ref().ok().and_then(|file| file.len().ok()).unwrap_or(0);
+        let spare = volume.available.saturating_add(held);
+        let new_len = state.new_len(now, held, target, spare);
+        let resized = ballast.and_then(|file| {
+            new_len.map_or(Ok(()), |len| self.resize_ballast(&*file, held, len, volume))
+        });
+        // A quota shows only here. Other errors also reach the stores, which report them better.
+        let is_refused = resized.is_err_and(|error| error.is_full());
+
+        // The margin keeps the stores from refusing and admitting writes in quick succession.
+        let margin = if self.is_full.load(Ordering::Relaxed) { required / 8 } else { 0 };
+        let surplus = spare.saturating_sub(required);
+        let allowance = (surplus / 2).min(target / 4);
+        let log_share = surplus.max(working / 2) / state.stores.len() as u64;
+        self.spare.store(spare, Ordering::Relaxed);
+        self.required.store(required, Ordering::Relaxed);
+        self.floor.store(target / 2, Ordering::Relaxed);
+        self.log_share.store(log_share, Ordering::Relaxed);
+        self.allowance.store(i64::try_from(allowance).unwrap_or(i64::MAX), Ordering::Relaxed);
+        self.is_full.store(is_refused || spare < required + margin, Ordering::Relaxed);
+    }
+
+    /// Stops counting the store with this `source`. If it is the last one, the ballast shrinks at
+    /// once to what that store needs. The store must still hold its lock on the directory.
+    pub fn shrink_for_close(&self, source: Arc<UsageSource>) {
+        let mut state = self.lock();
+        let usage = source();
+        let own = Arc::downgrade(&source);
+        state.stores.retain(|store| store.strong_count() > 0 && !store.ptr_eq(&own));
+        if !state.stores.is_empty() {
+            return;
+        }
+
+        let is_tiny = usage.stored + usage.unflushed < TINY_STORE_LEN;
+        let len = if is_tiny { 0 } else { usage.ballast_target(WORKING_SPACE_MAX) };
+        if let Ok(file) = self.open_ballast()
+            && file.len().is_ok_and(|held| held > len)
+        {
+            // A ballast that stays too large only takes space.
+            let _ = file.allocate(len);
+        }
+    }
+
+    /// Runs `write`, which needs about `len` bytes of space, and releases ballast until it fits.
+    /// It must be safe to repeat after a failure, which a sync is not.
+    pub fn retry<T>(&self, len: u64, mut write: impl FnMut() -> Result<T>) -> Result<T> {
+        loop {
+            match write() {
+                Err(error) if error.is_full() && matches!(self.release(len), Ok(true)) => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Shrinks the ballast by at least `len` bytes, or empties it. Returns whether it shrank.
+    fn release(&self, len: u64) -> Result<bool> {
+        let _state = self.lock();
+        let file = self.disk.open(&self.dir.join(BALLAST_FILE), OpenMode::Write)?;
+        let held = file.len()?;
+        let available = self.disk.volume(&self.dir).map_or(0, |volume| volume.available);
+        if held == 0 || len > held.saturating_add(available) {
+            return Ok(false);
+        }
+
+        let step = len.max(held / RELEASE_DIVISOR).max(RELEASE_MIN);
+        file.allocate(held.saturating_sub(step))?;
+        // A journaling file system reuses freed blocks only after a commit.
+        file.sync()?;
+
+        // The next measurement would take the space back before the write has been retried.
+        self.expires_us.store(micros(self.disk.now() + MEASURE_INTERVAL), Ordering::Relaxed);
+        self.is_full.store(true, Ordering::Relaxed);
+        Ok(true)
+    }
+
+    /// Changes the ballast from `held` to `len` bytes. `before` is the volume before that change.
+    fn resize_ballast(&self, file: &dyn File, held: u64, len: u64, before: Volume) -> Result<()> {
+        static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
+
+        file.allocate(len)?;
+        let available = self.disk.volume(&self.dir).map_or(0, |volume| volume.available);
+        if before.available.saturating_sub(available) >= len.saturating_sub(held) / 2 {
+            return Ok(());
+        }
+
+        // Without `fallocate` the new part is a hole, which reserves nothing until it is written.
+        // Appending keeps the length true if the disk fills up meanwhile.
+        file.allocate(held)?;
+        (held..len).step_by(ZEROS.len()).try_for_each(|offset| {
+            let rest = usize::try_from(len - offset).unwrap_or(usize::MAX);
+            file.write_at(&ZEROS[..rest.min(ZEROS.len())], offset)
+        })
+    }
+
+    fn open_ballast(&self) -> Result<Arc<dyn File>> {
+        let path = self.dir.join(BALLAST_FILE);
+        match self.disk.open(&path, OpenMode::Write) {
+            Err(error) if error.is_not_found() => self.disk.open(&path, OpenMode::Create),
+            opened => opened,
+        }
+    }
+
+    fn now_us(&self) -> u64 {
+        micros(self.disk.now())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, ReserveState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn working_space(volume: Volume) -> u64 {
+    (volume.total / VOLUME_DIVISOR).min(WORKING_SPACE_MAX)
+}
+
+fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// A disk with a [`Reserve`], on which its writes draw when the volume is full.
+#[derive(Debug)]
+pub struct ReservedDisk {
+    inner: Arc<dyn Disk>,
+    reserve: Arc<Reserve>,
+}
+
+impl ReservedDisk {
+    /// Wraps `inner`. The ballast file is created in `dir` when a store is
+    /// [registered](Reserve::register).
+    pub fn new(inner: Arc<dyn Disk>, dir: &Path) -> ReservedDisk {
+        let reserve = Reserve {
+            disk: Arc::clone(&inner),
+            dir: dir.to_path_buf(),
+            state: Mutex::default(),
+            spare: AtomicU64::new(u64::MAX),
+            required: AtomicU64::new(0),
+            floor: AtomicU64::new(0),
+            log_share: AtomicU64::new(u64::MAX),
+            is_full: AtomicBool::new(false),
+            expires_us: AtomicU64::new(0),
+            allowance: AtomicI64::new(0),
+        };
+        ReservedDisk { inner, reserve: Arc::new(reserve) }
+    }
+}
+
+#[warn(clippy::missing_trait_methods)]
+impl Disk for ReservedDisk {
+    fn create_dir_all(&self, dir: &Path) -> Result<()> {
+        self.reserve.retry(0, || self.inner.create_dir_all(dir))
+    }
+
+    fn list(&self, dir: &Path) -> Result<Vec<String>> {
+        self.inner.list(dir)
+    }
+
+    fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>> {
+        let inner = self.reserve.retry(0, || self.inner.open(path, mode))?;
+        Ok(match mode {
+            OpenMode::Write | OpenMode::Create => {
+                Arc::new(ReservedFile { inner, reserve: Arc::clone(&self.reserve) })
+            }
+            // Queues need the disk's own type of file. The log draws on the reserve itself.
+            OpenMode::Read | OpenMode::Immutable | OpenMode::Log | OpenMode::CreateLog => inner,
+        })
+    }
+
+    fn exists(&self, path: &Path) -> Result<bool> {
+        self.inner.exists(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> Result<()> {
+        self.reserve.retry(0, || self.inner.rename(from, to))
+    }
+
+    fn remove(&self, path: &Path) -> Result<()> {
+        self.reserve.retry(0, || self.inner.remove(path))
+    }
+
+    fn link(&self, from: &Path, to: &Path) -> Result<()> {
+        self.reserve.retry(0, || self.inner.link(from, to))
+    }
+
+    fn sync_dir(&self, dir: &Path) -> Result<()> {
+        self.inner.sync_dir(dir)
+    }
+
+    fn lock(&self, path: &Path) -> Result<Box<dyn Lock>> {
+        self.reserve.retry(0, || self.inner.lock(path))
+    }
+
+    fn write_queue(&self) -> Result<Box<dyn WriteQueue>> {
+        self.inner.write_queue()
+    }
+
+    fn event_queue(&self) -> Result<Box<dyn WriteQueue>> {
+        self.inner.event_queue()
+    }
+
+    fn io_budget(&self) -> Option<&Arc<IoBudget>> {
+        self.inner.io_budget()
+    }
+
+    fn volume(&self, dir: &Path) -> Option<Volume> {
+        self.inner.volume(dir)
+    }
+
+    fn reserve(&self) -> Option<&Reserve> {
+        Some(&self.reserve)
+    }
+
+    fn profile(&self) -> Profile {
+        self.inner.profile()
+    }
+
+    fn readers_max(&self) -> usize {
+        self.inner.readers_max()
+    }
+
+    fn is_short_of_descriptors(&self) -> bool {
+        self.inner.is_short_of_descriptors()
+    }
+
+    fn now(&self) -> Duration {
+        self.inner.now()
+    }
+}
+
+#[derive(Debug)]
+struct ReservedFile {
+    inner: Arc<dyn File>,
+    reserve: Arc<Reserve>,
+}
+
+#[warn(clippy::missing_trait_methods)]
+impl File for ReservedFile {
+    fn read_at(&self, into: &mut [u8], offset: u64) -> Result<usize> {
+        self.inner.read_at(into, offset)
+    }
+
+    fn read_cached(&self, into: &mut [u8], offset: u64) -> bool {
+        self.inner.read_cached(into, offset)
+    }
+
+    fn prefetch(&self, offset: u64, len: u64) {
+        self.inner.prefetch(offset, len);
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> Result<()> {
+        self.reserve.retry(bytes.len() as u64, || self.inner.write_at(bytes, offset))
+    }
+
+    fn sync(&self) -> Result<()> {
+        self.inner.sync()
+    }
+
+    fn len(&self) -> Result<u64> {
+        self.inner.len()
+    }
+
+    fn allocate(&self, len: u64) -> Result<()> {
+        self.reserve.retry(len, || self.inner.allocate(len))
+    }
+
+    fn is_empty(&self) -> Result<bool> {
+        self.inner.is_empty()
+    }
+}

@@ -1,0 +1,377 @@
+//! The directory tree of a simulated disk, both as the process sees it and as it is on the disk.
+//!
+//! Two maps take a directory entry to a file or directory. Every change is applied to the *visible*
+//! map immediately and appended to a list of unsynced changes. Syncing a directory applies its
+//! changes to the *durable* map. A power cut applies a random subset of the unsynced changes and
+//! discards the rest.
+//!
+//! Each change records the file that it affects, and has no effect if its source did not survive.
+//! For example, a rename that survives without the creation of its source leaves the old target in
+//! entry.
+//!
+//! A directory has an ID that is independent of its name, so renaming it keeps its entries.
+//! Directories are never removed, because [`Disk`](crate::Disk) has no such operation.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::path::{Component, Path, PathBuf};
+
+use super::random::Random;
+
+/// Identifies a file independently of its names, like an inode number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct FileId(pub(super) u64);
+
+/// Identifies a directory independently of its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct DirectoryId(u64);
+
+/// The root directory. Relative paths also start here.
+const ROOT: DirectoryId = DirectoryId(0);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Node {
+    Directory(DirectoryId),
+    File(FileId),
+}
+
+/// A name in a directory.
+type Entry = (DirectoryId, String);
+type Tree = BTreeMap<Entry, Node>;
+
+/// One atomic change to the directory tree.
+#[derive(Clone, Debug)]
+enum Change {
+    Make { at: Entry, node: Node },
+    Link { from: Entry, to: Entry, node: Node },
+    Move { from: Entry, to: Entry, node: Node },
+    Remove { at: Entry, node: Node },
+}
+
+impl Change {
+    fn entries(&self) -> [&Entry; 2] {
+        match self {
+            Change::Make { at, .. } | Change::Remove { at, .. } => [at, at],
+            Change::Link { from, to, .. } | Change::Move { from, to, .. } => [from, to],
+        }
+    }
+
+    fn node(&self) -> Node {
+        match self {
+            Change::Make { node, .. }
+            | Change::Link { node, .. }
+            | Change::Move { node, .. }
+            | Change::Remove { node, .. } => *node,
+        }
+    }
+
+    /// Applies the change, unless its source is missing from `tree`.
+    fn apply(&self, tree: &mut Tree) {
+        match self {
+            Change::Make { at, node } => {
+                tree.insert(at.clone(), *node);
+            }
+            Change::Link { from, to, node } => {
+                if tree.get(from) == Some(node) {
+                    tree.insert(to.clone(), *node);
+                }
+            }
+            Change::Move { from, to, node } => {
+                if tree.get(from) == Some(node) {
+                    tree.remove(from);
+                    tree.insert(to.clone(), *node);
+                }
+            }
+            Change::Remove { at, node } => {
+                if tree.get(at) == Some(node) {
+                    tree.remove(at);
+                }
+            }
+        }
+    }
+}
+
+/// The visible and the durable directory tree.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Names {
+    /// The tree that operations see.
+    visible: Tree,
+    /// The tree that survives every power cut.
+    durable: Tree,
+    /// The changes that are in `visible` but not in `durable`, oldest first, each with the
+    /// number of the operation that made it.
+    unsynced: Vec<(u64, Change)>,
+    /// The number of the current operation.
+    pub(super) operation: u64,
+    /// The number of directories ever created.
+    directory_count: u64,
+}
+
+impl Names {
+    /// Looks up a file.
+    pub(super) fn file(&self, path: &Path) -> io::Result<FileId> {
+        file_in(&self.visible, path)
+    }
+
+    /// Looks up a file in the durable tree.
+    pub(super) fn durable_file(&self, path: &Path) -> io::Result<FileId> {
+        file_in(&self.durable, path)
+    }
+
+    /// Looks up a directory.
+    pub(super) fn directory(&self, path: &Path) -> io::Result<DirectoryId> {
+        walk(&self.visible, &components(path)?)
+    }
+
+    /// Returns whether a file or directory exists at `path`.
+    pub(super) fn exists(&self, path: &Path) -> io::Result<bool> {
+        match self.file(path) {
+            Ok(_) => Ok(true),
+            Err(error) if error.kind() == ErrorKind::IsADirectory => Ok(true),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the names in a directory, sorted.
+    pub(super) fn list(&self, path: &Path) -> io::Result<Vec<String>> {
+        let directory = self.directory(path)?;
+        let names = self.visible.range((directory, String::new())..);
+        let inside = names.take_while(|((parent, _), _)| *parent == directory);
+        Ok(inside.map(|((_, name), _)| name.clone()).collect())
+    }
+
+    /// Adds a name for a new file.
+    pub(super) fn create(&mut self, path: &Path, file: FileId) -> io::Result<()> {
+        let at = entry(&self.visible, path)?;
+        if self.visible.contains_key(&at) {
+            return Err(ErrorKind::AlreadyExists.into());
+        }
+        self.change(Change::Make { at, node: Node::File(file) });
+        Ok(())
+    }
+
+    /// Creates a directory and its missing parents. With `durably`, every component of the path
+    /// becomes durable, including those that already existed.
+    pub(super) fn create_directories(&mut self, path: &Path, durably: bool) -> io::Result<()> {
+        let mut directory = ROOT;
+        for name in components(path)? {
+            let at = (directory, name.to_string());
+            directory = match self.visible.get(&at) {
+                Some(Node::Directory(found)) => *found,
+                Some(Node::File(_)) => return Err(ErrorKind::NotADirectory.into()),
+                None => {
+                    self.directory_count += 1;
+                    let made = DirectoryId(self.directory_count);
+                    self.change(Change::Make { at: at.clone(), node: Node::Directory(made) });
+                    made
+                }
+            };
+            if durably {
+                self.make_durable(|entry| *entry == at);
+            }
+        }
+        Ok(())
+    }
+
+    /// Renames `from` to `to`, replacing any file there.
+    pub(super) fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
+        let source = entry(&self.visible, from)?;
+        let target = entry(&self.visible, to)?;
+        let node = *self.visible.get(&source).ok_or(ErrorKind::NotFound)?;
+        match (node, self.visible.get(&target)) {
+            // POSIX specifies that renaming one hard link of a file onto another does nothing.
+            (_, Some(old)) if *old == node => return Ok(()),
+            (Node::File(_), Some(Node::Directory(_))) => {
+                return Err(ErrorKind::IsADirectory.into());
+            }
+            (Node::Directory(_), Some(Node::File(_))) => {
+                return Err(ErrorKind::NotADirectory.into());
+            }
+            (Node::Directory(_), Some(Node::Directory(_))) if !self.list(to)?.is_empty() => {
+                return Err(ErrorKind::DirectoryNotEmpty.into());
+            }
+            (Node::Directory(_), _) if to.starts_with(from) => {
+                return Err(ErrorKind::InvalidInput.into());
+            }
+            _ => {}
+        }
+        self.change(Change::Move { from: source, to: target, node });
+        Ok(())
+    }
+
+    /// Unlinks a file.
+    pub(super) fn remove(&mut self, path: &Path) -> io::Result<FileId> {
+        let file = self.file(path)?;
+        let at = entry(&self.visible, path)?;
+        self.change(Change::Remove { at, node: Node::File(file) });
+        Ok(file)
+    }
+
+    /// Unlinks a file in both the visible and the durable tree.
+    pub(super) fn lose(&mut self, path: &Path) -> io::Result<FileId> {
+        let file = self.file(path)?;
+        let at = entry(&self.visible, path)?;
+        // Apply earlier changes to this entry first, so that none of them can restore it.
+        self.make_durable(|entry| *entry == at);
+        self.visible.remove(&at);
+        self.durable.remove(&at);
+        Ok(file)
+    }
+
+    /// Creates a hard link.
+    pub(super) fn link(&mut self, from: &Path, to: &Path) -> io::Result<()> {
+        let node = Node::File(self.file(from)?);
+        let from = entry(&self.visible, from)?;
+        let to = entry(&self.visible, to)?;
+        if self.visible.contains_key(&to) {
+            return Err(ErrorKind::AlreadyExists.into());
+        }
+        self.change(Change::Link { from, to, node });
+        Ok(())
+    }
+
+    /// Makes the changes in one directory durable.
+    pub(super) fn sync(&mut self, directory: DirectoryId) {
+        self.make_durable(|(parent, _)| *parent == directory);
+    }
+
+    /// Applies each unsynced change with probability `per_mille`, in order, and discards the rest.
+    pub(super) fn power_cut(&mut self, per_mille: u32, random: &mut Random) {
+        for (_, change) in std::mem::take(&mut self.unsynced) {
+            if random.chance(per_mille) {
+                change.apply(&mut self.durable);
+            }
+        }
+        self.drop_unreachable();
+        self.visible = self.durable.clone();
+    }
+
+    /// Returns the numbers of the operations whose changes are unsynced.
+    pub(super) fn unsynced_operations(&self) -> impl Iterator<Item = u64> {
+        self.unsynced.iter().map(|(operation, _)| *operation)
+    }
+
+    /// Keeps the unsynced changes of these operations from ever reaching the disk.
+    pub(super) fn discard_unsynced(&mut self, operations: &Range<u64>) {
+        self.unsynced.retain(|(operation, _)| !operations.contains(operation));
+    }
+
+    /// Returns whether either tree or any unsynced change refers to this file.
+    pub(super) fn mentions(&self, file: FileId) -> bool {
+        let node = Node::File(file);
+        self.is_visible(file)
+            || self.durable.values().any(|found| *found == node)
+            || self.unsynced.iter().any(|(_, change)| change.node() == node)
+    }
+
+    /// Returns whether the file has a name in the visible tree.
+    pub(super) fn is_visible(&self, file: FileId) -> bool {
+        self.visible.values().any(|found| *found == Node::File(file))
+    }
+
+    /// Returns all visible files with their absolute paths, sorted.
+    pub(super) fn files(&self) -> Vec<(PathBuf, FileId)> {
+        let mut files = Vec::new();
+        let mut open = vec![(PathBuf::from("/"), ROOT)];
+        while let Some((path, directory)) = open.pop() {
+            for ((parent, name), node) in self.visible.range((directory, String::new())..) {
+                if *parent != directory {
+                    break;
+                }
+                match node {
+                    Node::Directory(inner) => open.push((path.join(name), *inner)),
+                    Node::File(file) => files.push((path.join(name), *file)),
+                }
+            }
+        }
+        files.sort();
+        files
+    }
+
+    /// Applies a change to the visible tree and records it as unsynced.
+    fn change(&mut self, change: Change) {
+        change.apply(&mut self.visible);
+        self.unsynced.push((self.operation, change));
+    }
+
+    /// Makes the changes to the chosen entries durable, together with the earlier changes that they
+    /// depend on. For example, a rename can only be durable if the creation of its file is.
+    fn make_durable(&mut self, chosen: impl Fn(&Entry) -> bool) {
+        let mut needed: BTreeSet<Entry> = BTreeSet::new();
+        let mut carried = vec![false; self.unsynced.len()];
+        for ((_, change), carried) in self.unsynced.iter().zip(&mut carried).rev() {
+            *carried = change.entries().iter().any(|at| chosen(at) || needed.contains(*at));
+            if *carried {
+                needed.extend(change.entries().into_iter().cloned());
+            }
+        }
+        let mut carried = carried.into_iter();
+        let durable = &mut self.durable;
+        self.unsynced.retain(|(_, change)| {
+            let carried = carried.next().expect("one mark for each change");
+            if carried {
+                change.apply(durable);
+            }
+            !carried
+        });
+    }
+
+    /// Drops the durable entries of directories that did not survive.
+    fn drop_unreachable(&mut self) {
+        let mut reached = BTreeSet::from([ROOT]);
+        let mut open = vec![ROOT];
+        while let Some(directory) = open.pop() {
+            for ((parent, _), node) in self.durable.range((directory, String::new())..) {
+                match node {
+                    _ if *parent != directory => break,
+                    Node::Directory(inner) if reached.insert(*inner) => open.push(*inner),
+                    Node::Directory(_) | Node::File(_) => {}
+                }
+            }
+        }
+        self.durable.retain(|(parent, _), _| reached.contains(parent));
+    }
+}
+
+/// Splits a path into names, skipping the root and `.`.
+fn components(path: &Path) -> io::Result<Vec<&str>> {
+    let mut names = Vec::new();
+    for component in path.components() {
+        match component {
+            Component::RootDir | Component::CurDir => {}
+            Component::Normal(name) => names.push(name.to_str().ok_or(ErrorKind::InvalidInput)?),
+            Component::ParentDir | Component::Prefix(_) => {
+                return Err(ErrorKind::InvalidInput.into());
+            }
+        }
+    }
+    Ok(names)
+}
+
+/// Returns the directory reached by following `names` from the root.
+fn walk(tree: &Tree, names: &[&str]) -> io::Result<DirectoryId> {
+    names.iter().try_fold(ROOT, |directory, name| {
+        match tree.get(&(directory, (*name).to_string())) {
+            Some(Node::Directory(found)) => Ok(*found),
+            Some(Node::File(_)) => Err(ErrorKind::NotADirectory.into()),
+            None => Err(ErrorKind::NotFound.into()),
+        }
+    })
+}
+
+/// Returns the directory entry for `path`. The parent directory must exist.
+fn entry(tree: &Tree, path: &Path) -> io::Result<Entry> {
+    let names = components(path)?;
+    let (last, parents) = names.split_last().ok_or(ErrorKind::IsADirectory)?;
+    Ok((walk(tree, parents)?, (*last).to_string()))
+}
+
+fn file_in(tree: &Tree, path: &Path) -> io::Result<FileId> {
+    match tree.get(&entry(tree, path)?) {
+        Some(Node::File(file)) => Ok(*file),
+        Some(Node::Directory(_)) => Err(ErrorKind::IsADirectory.into()),
+        None => Err(ErrorKind::NotFound.into()),
+    }
+}
