@@ -326,7 +326,7 @@ mod tests {
 
     #[test]
     fn the_golden_messages_are_read_and_written() {
-        let golden = include_str!("../../testdata/format/v5/backup-service.txt");
+        let golden = include_str!("../../testdata/format/v6/backup-service.txt");
         assert_json::<Message>(golden, "request");
         assert_json::<TaskState>(golden, "poll-reply");
     }

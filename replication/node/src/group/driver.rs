@@ -34,8 +34,8 @@ use super::worker::{LINGER, Worker};
 use crate::group::network::Network;
 use crate::group::network::mailbox::{Mailbox, OWN_CLOCK, Query, Request, Responder};
 use crate::sync::lock;
-use crate::transport::Frame;
 use crate::transport::link::PIECE_LEN;
+use crate::transport::{Frame, Peers, Stripe};
 use crate::{GroupOptions, StorageError, clock};
 
 /// The unit of a replica's logical time.
@@ -77,6 +77,8 @@ pub(super) struct Helpers {
 pub(super) struct Driver {
     replica: GroupMember,
     site: Site,
+    /// Sends on the group's stripe.
+    peers: Peers,
     mailbox: Arc<Mailbox>,
     requests: Receiver<Request>,
     tasks: Sender<ApplyTask>,
@@ -143,6 +145,7 @@ impl Driver {
         let (alive, ended) = crossbeam::channel::bounded(0);
         let driver = Self {
             replica,
+            peers: site.network.peers().on_stripe(Stripe::of(site.group)),
             site,
             mailbox,
             requests,
@@ -317,9 +320,8 @@ impl Driver {
     }
 
     fn flush_peers(&mut self) {
-        let peers = self.site.network.peers();
         for peer in self.unflushed.drain(..).filter(|_| !self.is_corked) {
-            peers.flush_to(peer);
+            self.peers.flush_to(peer);
         }
     }
 
@@ -587,7 +589,7 @@ impl Driver {
     /// Queues a message. Returns the id of a forwarded proposal that could not be queued; all other
     /// messages may be lost without notice.
     fn send(&mut self, to: NodeId, message: &PeerMessage) -> Option<u64> {
-        let peers = self.site.network.peers();
+        let peers = &self.peers;
         let append = large_append(message);
         // Raft repeats an unanswered append after every heartbeat, which would fill a slow link with
         // copies.

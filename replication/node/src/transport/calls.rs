@@ -14,6 +14,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::Security;
+use super::Stripe;
 use super::link::{Error, Identity, Link};
 
 /// The timeout for connecting. It allows for several lost packets.
@@ -64,7 +65,7 @@ pub(crate) async fn call(
     let local = local_ip(&stream)?;
 
     let identity = Identity::without_cluster(own, security.clone());
-    let mut link = Link::dial(stream, &identity, NodeId(0)).await?;
+    let mut link = Link::dial(stream, &identity, NodeId(0), Stripe::FIRST).await?;
     link.send_message(request(local)).await?;
     link.receive_message(within).await
 }

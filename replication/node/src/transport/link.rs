@@ -45,6 +45,7 @@ pub(crate) use handshake::{Identity, VERSION};
 use stream::Stream;
 pub(crate) use writer::Writer;
 
+use crate::transport::Stripe;
 use crate::transport::peers::Outgoing;
 use crate::transport::secret::{MAC_LEN, Secret};
 
@@ -65,6 +66,7 @@ pub(crate) struct Link {
     stream: Stream,
     /// The node at the other end.
     pub(crate) peer: NodeId,
+    pub(crate) stripe: Stripe,
     /// Whether the connection is a [call](super::calls), whose peer is only a claim.
     pub(crate) is_call: bool,
     /// The key of the datagrams from the dialer to the acceptor.
@@ -84,11 +86,12 @@ impl Link {
         stream: TcpStream,
         identity: &Identity,
         called: NodeId,
+        stripe: Stripe,
     ) -> Result<Link> {
         stream.set_nodelay(true).map_err(io_error("set up the connection"))?;
         let mut stream = in_time("negotiate TLS", Stream::dialled(stream, identity)).await?;
         let own = identity.hello(Role::Dialer, called, HelloStatus::Accepted, nonce()?);
-        let dialer = own.encode();
+        let dialer = Hello { stripe, ..own }.encode();
         write(&mut stream, &dialer, "send a hello").await?;
         let acceptor: [u8; HELLO_LEN] = read(&mut stream, "read a hello").await?;
         identity.check_acceptor(&Hello::decode(&acceptor, Role::Acceptor)?, called)?;
@@ -101,7 +104,7 @@ impl Link {
         status.check(identity.own)?;
         transcript.verify(secret, Role::Acceptor, &proof)?;
         let is_call = identity.cluster == NO_CLUSTER;
-        Ok(Link { is_call, ..Link::new(stream, secret, called, Role::Dialer, &transcript) })
+        Ok(Link { is_call, stripe, ..Link::new(stream, secret, called, Role::Dialer, &transcript) })
     }
 
     /// Performs the acceptor's handshake. `caller` is set to the node that the dialer claims to be,
@@ -119,8 +122,10 @@ impl Link {
         let mut stream = in_time("negotiate TLS", Stream::accepted(stream, identity)).await?;
         let dialer: [u8; HELLO_LEN] = read(&mut stream, "read a hello").await?;
         let mut is_call = false;
+        let mut stripe = Stripe::FIRST;
         let checked = Hello::decode(&dialer, Role::Dialer).and_then(|hello| {
             is_call = hello.cluster == NO_CLUSTER;
+            stripe = hello.stripe;
             *caller = identity.nodes.get().get(hello.from).map(|node| node.id);
             identity.check_dialer(&hello)?;
             stream.check_certificate()?;
@@ -159,7 +164,7 @@ impl Link {
         };
         write(&mut stream, &answer, "answer a proof").await?;
         verified?;
-        Ok(Link { is_call, ..Link::new(stream, secret, peer, Role::Acceptor, &transcript) })
+        Ok(Link { is_call, stripe, ..Link::new(stream, secret, peer, Role::Acceptor, &transcript) })
     }
 
     fn new(
@@ -178,7 +183,14 @@ impl Link {
         let secret = secret.filter(|_| matches!(stream, Stream::Plain(_)));
         let sealer = Sealer::new(transcript.key(secret, role));
         let opener = Opener::new(transcript.key(secret, other));
-        Link { stream, peer, is_call: false, datagram_key, role, sealer, opener }
+        let stripe = Stripe::FIRST;
+        Link { stream, peer, stripe, is_call: false, datagram_key, role, sealer, opener }
+    }
+
+    /// Makes the calling thread's runtime wait for this connection, instead of the one that has
+    /// performed the handshake.
+    pub(crate) fn move_to_this_thread(&mut self) -> Result<()> {
+        self.stream.register_here().map_err(io_error("move the connection to its thread"))
     }
 
     /// Sends the request or the response of a call.

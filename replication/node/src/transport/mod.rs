@@ -5,6 +5,7 @@ mod datagrams;
 pub mod link;
 pub mod peers;
 pub mod secret;
+mod stripe;
 #[cfg(feature = "tls")]
 pub mod tls;
 
@@ -13,3 +14,4 @@ pub use datagrams::DatagramStats;
 pub use link::Frame;
 pub use peers::{Inbox, Peers, Security};
 pub use secret::Secret;
+pub use stripe::Stripe;

@@ -1,5 +1,5 @@
-//! Maintains the connections to all other nodes. One thread receives, and sends what a sender cannot
-//! write at once.
+//! Maintains the connections to all other nodes. The thread of each [`Stripe`] receives, and sends
+//! what a sender cannot write at once.
 //!
 //! ```text
 //!   send(to, frame) --> queue of `to` --> connection that this node dialed --> node `to`
@@ -8,27 +8,28 @@
 //!
 //! Each node dials every other node and sends on that connection, so no two nodes need to agree on
 //! who dials. A broken connection is redialed with backoff. A new connection from a peer replaces
-//! its old one.
+//! its old one. All of this holds for each stripe separately.
 //!
-//! A queued frame arrives at most once and in order, except that [urgent](Frame::Urgent) frames may
-//! overtake others. When a connection breaks, its queued frames are dropped and its last sent
-//! frames may be lost.
+//! A queued frame arrives at most once and in the order of its stripe, except that
+//! [urgent](Frame::Urgent) frames may overtake others. When a connection breaks, its queued frames
+//! are dropped and its last sent frames may be lost.
 //!
 //! The node's [`Greeter`] approves each link before it is dialed, and answers the peers' calls.
 //! [`Peers::update`] changes the set of peers. The same port number also serves
-//! [datagrams](Peers::send_datagram), which are received on the same thread.
+//! [datagrams](Peers::send_datagram), which are received on the first stripe's thread.
 
 mod accept;
 mod failures;
 mod outgoing;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use crossbeam::sync::ShardedLock;
 use strandline_replication::group::NodeId;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
@@ -39,7 +40,9 @@ use super::calls::{self, Greeter};
 use super::datagrams::{DatagramStats, Datagrams};
 use super::link::{Error, Frame, Identity, Link};
 use super::secret::Secret;
+use super::stripe::{Stripe, StripeThreads};
 use crate::clock::Randomness;
+use crate::sync::lock;
 use accept::Incoming;
 pub(crate) use accept::answer_calls;
 pub(crate) use failures::PeerFault;
@@ -57,7 +60,7 @@ const EXHAUSTED_PAUSE: Duration = Duration::from_millis(50);
 /// How often [`Peers::drain`] checks the queues.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Receives every frame with its sender. It runs on the transport's thread, so it must not block.
+/// Receives every frame with its sender. It runs on a stripe's thread, so it must not block.
 pub type Inbox = Arc<dyn Fn(NodeId, Frame) + Send + Sync>;
 
 /// How nodes authenticate each other.
@@ -81,10 +84,11 @@ impl Security {
     }
 }
 
-/// A handle to the connections to all other nodes.
+/// A handle to the connections to all other nodes. It sends on one stripe.
 #[derive(Clone)]
 pub struct Peers {
     shared: Arc<Transport>,
+    stripe: Stripe,
 }
 
 impl std::fmt::Debug for Peers {
@@ -93,7 +97,7 @@ impl std::fmt::Debug for Peers {
         let connected = queues.iter().filter(|(_, outgoing)| outgoing.is_open());
         out.debug_struct("Peers")
             .field("own", &self.shared.identity.own)
-            .field("connected", &connected.map(|(id, _)| id.0).collect::<Vec<_>>())
+            .field("connected", &connected.map(|(route, _)| route).collect::<Vec<_>>())
             .finish_non_exhaustive()
     }
 }
@@ -101,8 +105,11 @@ impl std::fmt::Debug for Peers {
 /// The state shared between the transport's thread and the senders.
 struct Transport {
     identity: Identity,
-    /// One queue per peer, each with its own lock. The map is replaced as a whole.
-    outgoing: RwLock<Arc<Queues>>,
+    /// One queue per route, each with its own lock. The map is replaced as a whole.
+    outgoing: ShardedLock<Arc<Queues>>,
+    /// The stripes on which this node dials its peers.
+    stripes: Mutex<BTreeSet<Stripe>>,
+    threads: StripeThreads,
     /// `None` if the UDP port could not be bound.
     datagrams: Option<Datagrams>,
     failures: FailureLog,
@@ -110,16 +117,21 @@ struct Transport {
     ended: OnceLock<EndHook>,
     /// Called when a connection opens or a datagram arrives.
     events: OnceLock<EventHook>,
-    /// Notified when the list of nodes has changed.
+    /// Notified when the list of nodes or of stripes has changed.
     changed: Notify,
+    /// Notified when the first stripe has connected to a peer, so that the others follow at once.
+    reached: Notify,
     /// Notified to stop the thread.
     stopping: Notify,
 }
 
-type Queues = BTreeMap<NodeId, Arc<Outgoing>>;
+/// A peer, and one of the stripes to or from it.
+pub type Route = (NodeId, Stripe);
+
+type Queues = BTreeMap<Route, Arc<Outgoing>>;
 
 /// Called when a connection to or from a peer has ended.
-pub type EndHook = Box<dyn Fn(NodeId, Direction) + Send + Sync>;
+pub type EndHook = Box<dyn Fn(Route, Direction) + Send + Sync>;
 
 /// Receives each [`PeerEvent`]. It runs on the transport's thread, so it must not block.
 pub type EventHook = Box<dyn Fn(NodeId, PeerEvent<'_>) + Send + Sync>;
@@ -127,13 +139,13 @@ pub type EventHook = Box<dyn Fn(NodeId, PeerEvent<'_>) + Send + Sync>;
 /// A sign of life from a peer, other than a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerEvent<'a> {
-    /// The connection on which this node sends has opened.
+    /// The first stripe's connection on which this node sends has opened.
     Connected,
     /// An authenticated datagram with this payload has arrived for the first time.
     Datagram(&'a [u8]),
 }
 
-/// One of the two connections between this node and a peer.
+/// One of the two connections of a stripe between this node and a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     /// The one on which this node sends. If it ends, the peer's process has probably ended.
@@ -143,13 +155,19 @@ pub enum Direction {
 }
 
 impl Transport {
-    fn has_ended(&self, peer: NodeId, direction: Direction) {
-        if let (Some(datagrams), Direction::To) = (&self.datagrams, direction) {
+    fn has_ended(&self, route: Route, direction: Direction) {
+        let (peer, stripe) = route;
+        if let (Some(datagrams), Direction::To) = (self.datagrams_on(stripe), direction) {
             datagrams.stop_sending(peer);
         }
         if let Some(ended) = self.ended.get() {
-            ended(peer, direction);
+            ended(route, direction);
         }
+    }
+
+    /// The datagrams, if they take their keys from the connections of this stripe.
+    fn datagrams_on(&self, stripe: Stripe) -> Option<&Datagrams> {
+        self.datagrams.as_ref().filter(|_| stripe == Stripe::FIRST)
     }
 
     fn queues(&self) -> Arc<Queues> {
@@ -197,20 +215,23 @@ impl Peers {
             tracing::warn!(%error, "cannot bind the peer port for UDP; heartbeats will use TCP");
         });
 
-        let queue = |node: &NodeInfo| (node.id, Arc::default());
+        let queues = nodes.others().flat_map(routes_to).map(|route| (route, Arc::default()));
         let shared = Arc::new(Transport {
             identity,
-            outgoing: RwLock::new(Arc::new(nodes.others().map(queue).collect())),
+            outgoing: ShardedLock::new(Arc::new(queues.collect())),
+            stripes: Mutex::new([Stripe::FIRST].into()),
+            threads: StripeThreads::default(),
             datagrams: datagrams.ok(),
             events: OnceLock::new(),
             failures: FailureLog::default(),
             ended: OnceLock::new(),
             changed: Notify::new(),
+            reached: Notify::new(),
             stopping: Notify::new(),
         });
 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let peers = Peers { shared: shared.clone() };
+        let peers = Peers { shared: shared.clone(), stripe: Stripe::FIRST };
         let thread = std::thread::Builder::new().name("links".into()).spawn(move || {
             // Close the queues however the thread ends, so that senders notice.
             let closing = Closing(shared.clone());
@@ -223,30 +244,40 @@ impl Peers {
         Ok((peers, thread))
     }
 
+    /// Returns a handle that sends on `stripe`, and starts to dial the peers on it.
+    #[must_use]
+    pub fn on_stripe(&self, stripe: Stripe) -> Peers {
+        if lock(&self.shared.stripes).insert(stripe) {
+            self.shared.changed.notify_one();
+        }
+        Peers { shared: self.shared.clone(), stripe }
+    }
+
+    /// Calls `action` with this stripe's queue for a peer, unless the peer is unknown.
+    fn with_queue<T: Default>(&self, to: NodeId, action: impl FnOnce(&Outgoing) -> T) -> T {
+        let queues = self.shared.outgoing.read().unwrap_or_else(PoisonError::into_inner);
+        queues.get(&(to, self.stripe)).map(|outgoing| action(outgoing)).unwrap_or_default()
+    }
+
     /// Queues a frame without blocking. Returns false if the frame will certainly not be sent,
     /// because there is no connection, the queue is full or the frame is too long. A queued frame
     /// can still be lost.
     pub fn send(&self, to: NodeId, frame: Frame) -> bool {
-        let queues = self.shared.outgoing.read().unwrap_or_else(PoisonError::into_inner);
-        queues.get(&to).is_some_and(|outgoing| outgoing.push(frame))
+        self.with_queue(to, |outgoing| outgoing.push(frame))
     }
 
     /// Like [`send`](Self::send), but the frame may wait for the next [`flush`](Self::flush), so
     /// that many frames share one system call.
     pub(crate) fn send_corked(&self, to: NodeId, frame: Frame) -> bool {
-        let queues = self.shared.outgoing.read().unwrap_or_else(PoisonError::into_inner);
-        queues.get(&to).is_some_and(|outgoing| outgoing.push_corked(frame))
+        self.with_queue(to, |outgoing| outgoing.push_corked(frame))
     }
 
     /// Makes sure that the frames that are queued for one peer are sent.
     pub(crate) fn flush_to(&self, to: NodeId) {
-        let queues = self.shared.outgoing.read().unwrap_or_else(PoisonError::into_inner);
-        if let Some(outgoing) = queues.get(&to) {
-            outgoing.flush();
-        }
+        self.with_queue(to, Outgoing::flush);
     }
 
-    /// Makes sure that all queued frames are sent.
+    /// Makes sure that the queued frames of all stripes are sent.
     pub(crate) fn flush(&self) {
         let queues = self.shared.outgoing.read().unwrap_or_else(PoisonError::into_inner);
         queues.values().for_each(|outgoing| outgoing.flush());
@@ -281,20 +312,20 @@ impl Peers {
 
     /// Whether this node's connection to the peer is up.
     pub fn is_connected(&self, to: NodeId) -> bool {
-        self.shared.queues().get(&to).is_some_and(|outgoing| outgoing.is_open())
+        self.with_queue(to, Outgoing::is_open)
     }
 
     /// Returns the current end of the peer's queue, for [`is_sending`](Self::is_sending).
     pub fn queue_end(&self, to: NodeId) -> usize {
-        self.shared.queues().get(&to).map_or(0, |outgoing| outgoing.end())
+        self.with_queue(to, Outgoing::end)
     }
 
     /// Whether the frames that were queued for the peer before `end` have not all left yet.
     pub fn is_sending(&self, to: NodeId, end: usize) -> bool {
-        self.shared.queues().get(&to).is_some_and(|outgoing| outgoing.is_sending(end))
+        self.with_queue(to, |outgoing| outgoing.is_sending(end))
     }
 
-    /// Sets the function that the transport's thread calls when a connection ends.
+    /// Sets the function that is called when a connection ends. It must not block.
     pub fn set_end_hook(&self, ended: EndHook) {
         // Only the first hook takes effect.
         let _ = self.shared.ended.set(ended);
@@ -303,21 +334,22 @@ impl Peers {
     /// A peer that rejects this node's connections because their settings differ, if there is one.
     pub(crate) fn fault(&self) -> Option<(NodeId, PeerFault)> {
         let queues = self.shared.queues();
-        queues.keys().find_map(|peer| Some((*peer, self.shared.failures.fault(*peer)?)))
+        queues.keys().find_map(|(peer, _)| Some((*peer, self.shared.failures.fault(*peer)?)))
     }
 
     /// Adopts a new list of nodes. Connects to new and moved nodes, and disconnects from removed ones.
     pub fn update(&self, nodes: Arc<NodeList>) {
         let before = self.shared.queues();
         let old = self.shared.identity.nodes.get();
-        let queue = |node: &NodeInfo| {
+        let queues_to = |node: &NodeInfo| {
             let is_same = old.get(node.id).is_some_and(|old| old.peer_address == node.peer_address);
-            let kept = before.get(&node.id).filter(|_| is_same).cloned();
-            (node.id, kept.unwrap_or_default())
+            let kept = |route| before.get(&route).filter(|_| is_same).cloned();
+            Vec::from_iter(routes_to(node).map(|route| (route, kept(route).unwrap_or_default())))
         };
         let may_connect =
             |node: &&NodeInfo| self.shared.identity.is_protected() || node.is_loopback();
-        let queues: Queues = nodes.others().filter(may_connect).map(queue).collect();
+        let queues: Queues = nodes.others().filter(may_connect).flat_map(queues_to).collect();
+
         self.shared.identity.nodes.set(nodes);
         *self.shared.outgoing.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(queues);
         self.shared.changed.notify_one();
@@ -329,11 +361,17 @@ impl Peers {
     }
 }
 
-/// Closes all queues when it is dropped.
+fn routes_to(node: &NodeInfo) -> impl Iterator<Item = Route> + use<> {
+    let peer = node.id;
+    Stripe::all().map(move |stripe| (peer, stripe))
+}
+
+/// Ends the other threads and closes all queues when it is dropped.
 struct Closing(Arc<Transport>);
 
 impl Drop for Closing {
     fn drop(&mut self) {
+        self.0.threads.stop();
         self.0.queues().values().for_each(|outgoing| outgoing.close());
         self.0.datagrams.iter().for_each(Datagrams::close);
     }
@@ -367,7 +405,7 @@ async fn run(
                     sleep(EXHAUSTED_PAUSE).await;
                 }
             },
-            Some(ended) = tasks.join_next() => pass_on_panic(ended),
+            Some(ended) = tasks.join_next() => pass_on_panic(ended).unwrap_or(()),
             () = shared.changed.notified() => {
                 dial_all(shared, greeter, &mut tasks, &mut calls);
                 let nodes = shared.identity.nodes.get();
@@ -388,8 +426,8 @@ async fn receive_datagrams(shared: Arc<Transport>) {
     }
 }
 
-/// The queue and the dialing task of each peer.
-type Calls = BTreeMap<NodeId, (Arc<Outgoing>, AbortHandle)>;
+/// The queue and the dialing task of each route.
+type Calls = BTreeMap<Route, (Arc<Outgoing>, AbortHandle)>;
 
 /// Starts a dialing task for each new queue, and stops the tasks whose queue is gone.
 fn dial_all(
@@ -399,34 +437,36 @@ fn dial_all(
     calls: &mut Calls,
 ) {
     let queues = shared.queues();
-    calls.retain(|peer, (queue, task)| {
-        let is_kept = queues.get(peer).is_some_and(|kept| Arc::ptr_eq(kept, queue));
+    calls.retain(|route, (queue, task)| {
+        let is_kept = queues.get(route).is_some_and(|kept| Arc::ptr_eq(kept, queue));
         if !is_kept {
             task.abort();
             queue.close();
-            shared.has_ended(*peer, Direction::To);
+            shared.has_ended(*route, Direction::To);
         }
         is_kept
     });
+
     let nodes = shared.identity.nodes.get();
-    for (peer, queue) in queues.iter() {
-        if calls.contains_key(peer) {
+    let stripes = lock(&shared.stripes).clone();
+    for (route @ (peer, stripe), queue) in queues.iter() {
+        if calls.contains_key(route) || !stripes.contains(stripe) {
             continue;
         }
         // An even newer list may have dropped the node. Another notification follows in that case.
         let Some(node) = nodes.get(*peer).cloned() else { continue };
-        let task =
-            tasks.spawn(keep_connected(shared.clone(), greeter.clone(), node, queue.clone()));
-        calls.insert(*peer, (queue.clone(), task));
+        let task = keep_connected(shared.clone(), greeter.clone(), node, *stripe, queue.clone());
+        let task = tasks.spawn_on(task, &shared.threads.runtime(*stripe));
+        calls.insert(*route, (queue.clone(), task));
     }
 }
 
-/// Propagates a task's panic to the whole thread, so that it does not silently end one connection.
-fn pass_on_panic(ended: Result<(), JoinError>) {
-    if let Err(error) = ended
-        && error.is_panic()
-    {
-        std::panic::resume_unwind(error.into_panic());
+/// Returns the result of a task, unless it was aborted. A panic ends the whole transport, so that it
+/// does not silently end one connection.
+fn pass_on_panic<T>(ended: Result<T, JoinError>) -> Option<T> {
+    match ended {
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        ended => ended.ok(),
     }
 }
 
@@ -435,26 +475,31 @@ async fn keep_connected(
     shared: Arc<Transport>,
     greeter: Arc<dyn Greeter>,
     node: NodeInfo,
+    stripe: Stripe,
     outgoing: Arc<Outgoing>,
 ) {
     let subject = Subject::To(node.id);
     let mut randomness = Randomness::new();
     let mut pause = PAUSE_MIN;
     loop {
-        match connect(&shared.identity, greeter.clone(), &node).await {
+        let reached = shared.reached.notified();
+        match connect(&shared.identity, greeter.clone(), &node, stripe).await {
             Ok(Some((link, address))) => {
-                tracing::info!(peer = %node.id, address = node.peer_address, "linked");
                 shared.failures.clear(subject);
                 let began = Instant::now();
                 outgoing.open();
-                if let Some(datagrams) = &shared.datagrams {
+                if let Some(datagrams) = shared.datagrams_on(stripe) {
                     datagrams.start_sending(node.id, address, &link.datagram_key);
                 }
-                shared.report(node.id, PeerEvent::Connected);
+                if stripe == Stripe::FIRST {
+                    tracing::info!(peer = %node.id, address = node.peer_address, "linked");
+                    shared.report(node.id, PeerEvent::Connected);
+                    shared.reached.notify_waiters();
+                }
 
                 let error = link.send_from(&outgoing).await;
                 outgoing.close();
-                shared.has_ended(node.id, Direction::To);
+                shared.has_ended((node.id, stripe), Direction::To);
                 shared.failures.report(subject, &error);
 
                 // Keep backing off if the connection ended at once.
@@ -466,7 +511,10 @@ async fn keep_connected(
             Err(error) => shared.failures.report(subject, &error),
         }
 
-        sleep(jittered(pause, &mut randomness)).await;
+        tokio::select! {
+            () = sleep(jittered(pause, &mut randomness)) => {}
+            () = reached, if stripe != Stripe::FIRST => {}
+        }
         pause = (2 * pause).min(PAUSE_MAX);
     }
 }
@@ -477,13 +525,14 @@ async fn connect(
     identity: &Identity,
     greeter: Arc<dyn Greeter>,
     node: &NodeInfo,
+    stripe: Stripe,
 ) -> Result<Option<(Link, SocketAddr)>, Error> {
     if !greeter.approve(node.clone()).await? {
         return Ok(None);
     }
 
     let (stream, address) = calls::connect(&node.peer_address).await?;
-    Ok(Some((Link::dial(stream, identity, node.id).await?, address)))
+    Ok(Some((Link::dial(stream, identity, node.id, stripe).await?, address)))
 }
 
 /// Returns between half and all of `pause`, so that nodes do not redial in step.

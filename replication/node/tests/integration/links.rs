@@ -8,16 +8,17 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Barrier, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use proxy::{Proxy, Tampering};
 use strandline_node::transport::peers::QUEUE_BYTES_MAX;
-use strandline_node::transport::{Frame, Greeter, Greeting, Inbox, Peers, Secret, Security, link};
+use strandline_node::transport::{
+    Frame, Greeter, Greeting, Inbox, Peers, Secret, Security, Stripe, link,
+};
 use strandline_replication::cluster::{ClusterMap, MapChange};
-use strandline_replication::group::NodeId;
-use strandline_replication::group::{NodeInfo, NodeList};
+use strandline_replication::group::{GroupId, NodeId, NodeInfo, NodeList};
 
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
@@ -324,6 +325,37 @@ fn the_queue_for_a_node_that_does_not_read_is_bounded() {
     one.stop();
     peers.stop();
     thread.join().unwrap().unwrap();
+}
+
+#[test]
+fn a_blocked_thread_does_not_hold_up_the_groups_of_other_stripes() {
+    let listeners = [listener(), listener()];
+    let ports = [port(&listeners[0]), port(&listeners[1])];
+    let [one, two] = listeners;
+    let one = Running::start(nodes(1, &ports), one, None);
+
+    // Each frame blocks its thread until all four have arrived.
+    let arrived = Arc::new(Barrier::new(4));
+    let two = Running::from(|take| {
+        let inbox: Inbox = Arc::new(move |from, frame| {
+            if frame == message("block") {
+                arrived.wait();
+            }
+            take(from, frame);
+        });
+        Peers::start(nodes(2, &ports), two, Security::default(), inbox, Arc::new(Welcoming))
+    });
+
+    // The first thread performs the handshakes, so all stripes connect before it is blocked.
+    let stripes = [1, 2, 3, 4].map(|group| one.peers.on_stripe(Stripe::of(GroupId(group))));
+    for text in ["hello", "block"] {
+        stripes.iter().for_each(|peers| wait_for(|| peers.send(TWO, message(text))));
+        stripes.iter().for_each(|_| assert_eq!(two.next(), (ONE, message(text))));
+    }
+
+    two.stop();
+    wait_for(|| stripes.iter().all(|peers| !peers.is_connected(TWO)));
+    one.stop();
 }
 
 #[test]

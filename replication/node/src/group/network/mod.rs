@@ -2,15 +2,16 @@
 //!
 //! ```text
 //!                                   +--> group message --> the mailbox of that group's replica
-//! peers --> links thread --> frame -+--> control message --> control thread
+//! peers --> links threads -> frame -+--> control message --> control thread
 //!                                   +--> request --> services thread
 //!                                   +--> response --> the caller of `Node::request`
 //! ```
 //!
 //! Dispatching never blocks, and each destination has its own bounded queue. A busy group therefore
-//! cannot displace the frames that have arrived for another. The links thread handles a brief message
-//! itself, but spends at most half of its time on that. The groups' own threads take the rest, so
-//! that a busy node uses more cores.
+//! cannot displace the frames that have arrived for another. Groups are spread over several
+//! links threads by their [`Stripe`]. Such a thread handles a brief message itself, but spends at
+//! most half of its time on that. The groups' own threads take the rest, so that a busy node uses
+//! more cores.
 
 pub(crate) mod calls;
 pub(crate) mod control;
@@ -18,14 +19,16 @@ pub(crate) mod mailbox;
 pub(crate) mod positions;
 pub(crate) mod services;
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::TcpListener;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use crossbeam::sync::ShardedLock;
 use strandline_disk::pool::{Job, Lane, Next};
 use strandline_replication::cluster::joining::Position;
 use strandline_replication::cluster::{ClusterMap, ControlInput, Controller};
@@ -38,15 +41,20 @@ use crate::group::network::positions::Positions;
 use crate::group::network::services::{Exchange, Services};
 use crate::introduction::Caller;
 use crate::sync::{join, lock};
-use crate::transport::peers::{Direction, PeerEvent};
-use crate::transport::{Frame, Peers};
+use crate::transport::peers::{Direction, PeerEvent, Route};
+use crate::transport::{Frame, Peers, Stripe};
 use crate::{Error, Result};
 
 /// At shutdown, the last messages are given this long to leave.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// In each such period, the links thread steps replicas for at most half of the time.
+/// In each such period, a links thread steps replicas for at most half of the time.
 const STEPPING_PERIOD: Duration = Duration::from_millis(10);
+
+thread_local! {
+    /// The start of this links thread's [`STEPPING_PERIOD`], and the time that replicas took in it.
+    static STEPPING: Cell<(Instant, Duration)> = Cell::new((Instant::now(), Duration::ZERO));
+}
 
 /// A node's connections to its peers. The node and each open group hold a reference, and the
 /// threads stop when the last one is dropped.
@@ -87,7 +95,6 @@ impl Network {
             exchange: exchange.clone(),
             control: control.clone(),
             calls: calls.clone(),
-            stepping: Mutex::new((Instant::now(), Duration::ZERO)),
         });
         let receiver = dispatcher.clone();
         let inbox = Arc::new(move |from, frame| receiver.receive(from, frame));
@@ -97,7 +104,7 @@ impl Network {
         let (peers, links) = Peers::start(alone, listener, security, inbox, calls.clone())?;
         let receiver = dispatcher.clone();
         peers.set_event_hook(Box::new(move |peer, event| receiver.report(peer, event)));
-        peers.set_end_hook(Box::new(move |peer, direction| dispatcher.end(peer, direction)));
+        peers.set_end_hook(Box::new(move |route, direction| dispatcher.end(route, direction)));
         peers.update(Arc::new(nodes.clone()));
 
         let corked = peers.clone();
@@ -163,7 +170,7 @@ impl Drop for Network {
 /// The mailboxes of the node's open replicas.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
-    mailboxes: RwLock<BTreeMap<GroupId, Arc<Mailbox>>>,
+    mailboxes: ShardedLock<BTreeMap<GroupId, Arc<Mailbox>>>,
     /// The newest map and the suspected nodes, for replicas that open later.
     map: Mutex<Option<Arc<ClusterMap>>>,
     suspected: Mutex<BTreeSet<NodeId>>,
@@ -191,10 +198,14 @@ impl Routes {
         self.mailboxes.read().unwrap_or_else(PoisonError::into_inner).len()
     }
 
-    /// Passes an input to every open replica.
-    pub(crate) fn broadcast(&self, input: impl Fn() -> Input) {
+    /// Passes to each open replica the input for its group, if there is one.
+    fn broadcast(&self, input_for: impl Fn(GroupId) -> Option<Input>) {
         let mailboxes = self.mailboxes.read().unwrap_or_else(PoisonError::into_inner);
-        mailboxes.values().for_each(|mailbox| mailbox.step(input()));
+        for (group, mailbox) in mailboxes.iter() {
+            if let Some(input) = input_for(*group) {
+                mailbox.step(input);
+            }
+        }
     }
 
     fn mailbox(&self, group: GroupId) -> Option<Arc<Mailbox>> {
@@ -203,23 +214,21 @@ impl Routes {
 
     pub(crate) fn publish_map(&self, map: &Arc<ClusterMap>) {
         *lock(&self.map) = Some(map.clone());
-        self.broadcast(|| Input::Map(map.clone()));
+        self.broadcast(|_| Some(Input::Map(map.clone())));
     }
 
     pub(crate) fn publish_suspected(&self, suspected: &BTreeSet<NodeId>) {
         lock(&self.suspected).clone_from(suspected);
-        self.broadcast(|| Input::Suspected(suspected.clone()));
+        self.broadcast(|_| Some(Input::Suspected(suspected.clone())));
     }
 }
 
-/// Passes the events of the links thread to their destinations.
+/// Passes the events of the links threads to their destinations.
 struct Dispatcher {
     routes: Arc<Routes>,
     exchange: Arc<Exchange>,
     control: Arc<Control>,
     calls: Arc<Calls>,
-    /// The start of the current [`STEPPING_PERIOD`], and the time that replicas have taken in it.
-    stepping: Mutex<(Instant, Duration)>,
 }
 
 impl Dispatcher {
@@ -242,21 +251,27 @@ impl Dispatcher {
         };
 
         let began = Instant::now();
-        let (period, spent) = &mut *lock(&self.stepping);
-        if began >= *period + STEPPING_PERIOD {
-            *period = began;
-            *spent = Duration::ZERO;
+        let (mut period, mut spent) = STEPPING.get();
+        if began >= period + STEPPING_PERIOD {
+            period = began;
+            spent = Duration::ZERO;
         }
 
-        mailbox.receive_frame(from, frame, *spent < STEPPING_PERIOD / 2);
-        *spent += began.elapsed();
+        mailbox.receive_frame(from, frame, spent < STEPPING_PERIOD / 2);
+        STEPPING.set((period, spent + began.elapsed()));
     }
 
-    fn end(&self, peer: NodeId, direction: Direction) {
-        self.routes.broadcast(|| match direction {
-            Direction::To => Input::Disconnected(peer),
-            Direction::From => Input::Interrupted(peer),
+    fn end(&self, (peer, stripe): Route, direction: Direction) {
+        self.routes.broadcast(|group| {
+            (Stripe::of(group) == stripe).then_some(match direction {
+                Direction::To => Input::Disconnected(peer),
+                Direction::From => Input::Interrupted(peer),
+            })
         });
+        if stripe != Stripe::FIRST {
+            return;
+        }
+
         self.exchange.interrupt(peer);
         match direction {
             Direction::To => self.control.step(ControlInput::Disconnected(peer)),

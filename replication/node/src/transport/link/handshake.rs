@@ -19,12 +19,12 @@ use hmac::Mac;
 use strandline_replication::group::{ClusterId, NodeId, NodeInfo};
 
 use super::error::{Error, Result};
-use crate::transport::Security;
 use crate::transport::secret::{self, MAC_LEN, Secret};
+use crate::transport::{Security, Stripe};
 use strandline_replication::group::nodes::NodeList;
 
 /// The newest version of the handshake, the frames and the group messages.
-pub(crate) const VERSION: u16 = 5;
+pub(crate) const VERSION: u16 = 6;
 /// The number of versions before [`VERSION`] that this release also speaks. Two nodes connect if they
 /// share a version, which lets a cluster run two releases during a rolling upgrade.
 const OLDER_VERSIONS: u8 = 0;
@@ -47,8 +47,9 @@ const ROLE: usize = VERSION_AT + 2;
 const PROTECTION: usize = ROLE + 1;
 const STATUS: usize = PROTECTION + 1;
 const OLDER: usize = STATUS + 1;
-const RESERVED: usize = OLDER + 1;
-const CLUSTER: usize = RESERVED + 6;
+const STRIPE: usize = OLDER + 1;
+const RESERVED: usize = STRIPE + 1;
+const CLUSTER: usize = RESERVED + 5;
 const FROM: usize = CLUSTER + 8;
 const TO: usize = FROM + 8;
 const NONCE: usize = TO + 8;
@@ -166,6 +167,8 @@ pub(crate) struct Hello {
     pub(crate) version: u16,
     /// The number of versions before `version` that the sender also speaks.
     pub(crate) older_versions: u8,
+    /// The stripe that a dialer opens.
+    pub(crate) stripe: Stripe,
     pub(crate) role: Role,
     pub(crate) is_protected: bool,
     pub(crate) status: HelloStatus,
@@ -187,6 +190,7 @@ impl Hello {
         bytes[PROTECTION] = u8::from(self.is_protected);
         bytes[STATUS] = self.status.number();
         bytes[OLDER] = self.older_versions;
+        bytes[STRIPE] = self.stripe.number();
         bytes[CLUSTER..FROM].copy_from_slice(&self.cluster.to_le_bytes());
         bytes[FROM..TO].copy_from_slice(&self.from.0.to_le_bytes());
         bytes[TO..NONCE].copy_from_slice(&self.to.0.to_le_bytes());
@@ -226,6 +230,8 @@ impl Hello {
             return Err(Error::Hello { reason: "a reserved byte is not zero" });
         }
 
+        let stripe = Stripe::from_number(bytes[STRIPE]);
+        let stripe = stripe.ok_or(Error::Hello { reason: "the stripe is unknown" })?;
         let status = HelloStatus::from_number(bytes[STATUS])?;
         let from = NodeId(number_at(bytes, FROM));
         let to = NodeId(number_at(bytes, TO));
@@ -236,7 +242,18 @@ impl Hello {
         }
 
         let nonce = array_at(bytes, NONCE);
-        Ok(Hello { version, older_versions, role, is_protected, status, cluster, from, to, nonce })
+        Ok(Hello {
+            version,
+            older_versions,
+            stripe,
+            role,
+            is_protected,
+            status,
+            cluster,
+            from,
+            to,
+            nonce,
+        })
     }
 }
 
@@ -284,6 +301,7 @@ impl Identity {
         Hello {
             version: VERSION,
             older_versions: OLDER_VERSIONS,
+            stripe: Stripe::FIRST,
             role,
             is_protected: self.secret.is_some(),
             status,

@@ -1,6 +1,7 @@
 //! The byte stream of a peer connection: TCP, or TLS over TCP.
 
 use std::io::{self, IoSlice};
+use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -17,6 +18,21 @@ pub(crate) enum Stream {
     /// Encrypted, and authenticated by certificates.
     #[cfg(feature = "tls")]
     Tls(Box<tokio_rustls::TlsStream<TcpStream>>),
+}
+
+impl Stream {
+    /// Moves the socket to the current runtime. TLS does not give its socket back, so a duplicate
+    /// takes the socket's place.
+    pub(super) fn register_here(&mut self) -> io::Result<()> {
+        #[cfg_attr(not(feature = "tls"), allow(clippy::infallible_destructuring_match))]
+        let socket = match self {
+            Stream::Plain(socket) => socket,
+            #[cfg(feature = "tls")]
+            Stream::Tls(stream) => tokio_rustls::TlsStream::get_mut(stream).0,
+        };
+        *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
+        Ok(())
+    }
 }
 
 #[cfg(not(feature = "tls"))]

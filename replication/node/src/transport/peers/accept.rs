@@ -1,4 +1,5 @@
-//! Accepts peer connections, limits pending handshakes, and keeps one connection per node.
+//! Accepts peer connections, limits pending handshakes, and keeps one connection for each
+//! stripe of a node.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,10 +9,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use strandline_replication::group::NodeId;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, JoinHandle};
 
 use super::failures::{FailureLog, Subject};
-use super::{Direction, EXHAUSTED_PAUSE, Inbox, Security, Transport};
+use super::{Direction, EXHAUSTED_PAUSE, Inbox, Route, Security, Transport, pass_on_panic};
+use crate::transport::Stripe;
 use crate::transport::calls::{self, Greeter};
 use crate::transport::link::{self, Identity, Link};
 
@@ -31,8 +33,8 @@ pub(super) struct Incoming {
 struct Calls {
     /// By connection number, so the first is the oldest, with the remote address.
     unauthenticated: BTreeMap<u64, (IpAddr, AbortHandle)>,
-    /// By peer, with the connection number.
-    authenticated: BTreeMap<NodeId, (u64, AbortHandle)>,
+    /// By peer and stripe, with the connection number.
+    authenticated: BTreeMap<Route, (u64, AbortHandle)>,
 }
 
 impl Calls {
@@ -69,21 +71,29 @@ impl Incoming {
         calls.unauthenticated.insert(number, (address, task));
     }
 
-    /// Records that a connection has authenticated as `peer`, and closes that peer's older
-    /// connection.
-    fn prove(&self, number: u64, peer: NodeId) {
+    /// Records that a connection has authenticated, and calls `start` to receive on it. The older
+    /// connection on that route is closed first, so none of its frames arrives after a newer one.
+    fn prove<T>(
+        &self,
+        number: u64,
+        route: Route,
+        start: impl FnOnce() -> JoinHandle<T>,
+    ) -> JoinHandle<T> {
         let mut calls = self.lock();
         // An evicted connection's task was aborted, so it cannot get here.
-        let (_, task) =
-            calls.unauthenticated.remove(&number).expect("every caller is admitted first");
-        if let Some((_, older)) = calls.authenticated.insert(peer, (number, task)) {
+        calls.unauthenticated.remove(&number).expect("every caller is admitted first");
+        if let Some((_, older)) = calls.authenticated.remove(&route) {
             older.abort();
         }
+
+        let task = start();
+        calls.authenticated.insert(route, (number, task.abort_handle()));
+        task
     }
 
     /// Closes the connections from nodes that have been removed.
     pub(super) fn dismiss(&self, is_gone: impl Fn(NodeId) -> bool) {
-        self.lock().authenticated.retain(|peer, (_, task)| {
+        self.lock().authenticated.retain(|(peer, _), (_, task)| {
             let is_kept = !is_gone(*peer);
             if !is_kept {
                 task.abort();
@@ -105,7 +115,7 @@ impl Incoming {
 }
 
 /// Reports the end of a peer's connection when it is dropped.
-struct Ended<'a>(&'a Transport, NodeId);
+struct Ended<'a>(&'a Transport, Route);
 
 impl Drop for Ended<'_> {
     fn drop(&mut self) {
@@ -122,23 +132,40 @@ pub(super) async fn answer(
     (inbox, greeter): (Inbox, Arc<dyn Greeter>),
 ) {
     let mut caller = None;
-    let error = match accept_link(stream, &shared.identity, greeter, &mut caller).await {
-        Ok(None) => return incoming.forget(number),
+    let ended = match accept_link(stream, &shared.identity, greeter, &mut caller).await {
+        Ok(None) => None,
         Ok(Some(link)) => {
-            let peer = link.peer;
-            incoming.prove(number, peer);
-            if let Some(datagrams) = &shared.datagrams {
-                datagrams.accept_from(peer, &link.datagram_key);
+            let route = (link.peer, link.stripe);
+            if let Some(datagrams) = shared.datagrams_on(link.stripe) {
+                datagrams.accept_from(link.peer, &link.datagram_key);
             }
-            shared.failures.clear(Subject::From(Some(peer)));
-            // The guard also runs if this task is aborted in favour of a newer connection.
-            let _ended = Ended(&shared, peer);
-            link.receive_into(|frame| inbox(peer, frame)).await
+            shared.failures.clear(Subject::From(Some(link.peer)));
+
+            let runtime = shared.threads.runtime(link.stripe);
+            let start = || runtime.spawn(receive(shared.clone(), link, inbox));
+            pass_on_panic(incoming.prove(number, route, start).await)
         }
-        Err(error) => error,
+        Err(error) => Some(error),
     };
+
     incoming.forget(number);
-    shared.failures.report(Subject::From(caller), &error);
+    if let Some(error) = ended {
+        shared.failures.report(Subject::From(caller), &error);
+    }
+}
+
+/// Runs on the thread of the link's stripe, until the connection ends.
+async fn receive(shared: Arc<Transport>, mut link: Link, inbox: Inbox) -> link::Error {
+    let peer = link.peer;
+    // The guard also runs if this task is aborted in favour of a newer connection.
+    let _ended = Ended(&shared, (peer, link.stripe));
+
+    if link.stripe != Stripe::FIRST
+        && let Err(error) = link.move_to_this_thread()
+    {
+        return error;
+    }
+    link.receive_into(|frame| inbox(peer, frame)).await
 }
 
 /// Performs the handshake, and returns the link unless the connection was a call. A call counts as
@@ -194,8 +221,6 @@ pub(crate) async fn answer_calls(
 
 #[cfg(test)]
 mod tests {
-    use tokio::task::JoinHandle;
-
     use super::*;
 
     /// Registers a connection whose task runs until it is aborted.
@@ -208,6 +233,12 @@ mod tests {
 
     fn connect(incoming: &Incoming) -> (u64, JoinHandle<()>) {
         connect_from(incoming, 1)
+    }
+
+    /// Authenticates a connection, and returns the task that receives on it.
+    fn prove(incoming: &Incoming, number: u64, node: u64, stripe: u8) -> JoinHandle<()> {
+        let route = (NodeId(node), Stripe::from_number(stripe).unwrap());
+        incoming.prove(number, route, || tokio::spawn(std::future::pending()))
     }
 
     fn in_runtime(test: impl Future<Output = ()>) {
@@ -223,7 +254,7 @@ mod tests {
             assert!(first.await.unwrap_err().is_cancelled());
             assert_eq!(incoming.lock().unauthenticated.len(), UNAUTHENTICATED_MAX);
             // Authenticated and closed connections no longer count towards the limit.
-            incoming.prove(calls[0].0, NodeId(1));
+            drop(prove(&incoming, calls[0].0, 1, 0));
             incoming.forget(calls[1].0);
             let more = [connect(&incoming), connect(&incoming)];
             tokio::task::yield_now().await;
@@ -243,14 +274,13 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_connection_from_a_node_replaces_the_older() {
+    fn a_newer_connection_from_a_node_replaces_the_older_one_of_its_stripe() {
         in_runtime(async {
             let incoming = Incoming::default();
-            let [(older, older_task), (newer, newer_task), (other, other_task)] =
-                std::array::from_fn(|_| connect(&incoming));
-            incoming.prove(older, NodeId(1));
-            incoming.prove(other, NodeId(2));
-            incoming.prove(newer, NodeId(1));
+            let [older, newer, other] = std::array::from_fn(|_| connect(&incoming).0);
+            let older_task = prove(&incoming, older, 1, 0);
+            let other_task = prove(&incoming, other, 1, 1);
+            let newer_task = prove(&incoming, newer, 1, 0);
             assert!(older_task.await.unwrap_err().is_cancelled());
             // Cleaning up the older connection must not remove the newer one.
             incoming.forget(older);
