@@ -128,17 +128,8 @@ impl GroupHandle {
 
         let applied_at_open = db.applied();
         let kind = Kind::Local(Local::start(&db, shared.clone(), &keyspaces)?);
-        Ok(GroupHandle {
-            inner: Arc::new(Inner {
-                id,
-                db,
-                shared,
-                progress,
-                applied_at_open,
-                request_timeout,
-                kind,
-            }),
-        })
+        let inner = Inner { id, db, shared, progress, applied_at_open, request_timeout, kind };
+        Ok(GroupHandle { inner: Arc::new(inner) })
     }
 
     pub(crate) fn start_replicated(
@@ -155,17 +146,8 @@ impl GroupHandle {
         let applied_at_open = db.applied();
         let id = site.group;
         let kind = Kind::Replicated(Replicated::start(replica, site, options, progress.clone())?);
-        Ok(GroupHandle {
-            inner: Arc::new(Inner {
-                id,
-                db,
-                shared,
-                progress,
-                applied_at_open,
-                request_timeout,
-                kind,
-            }),
-        })
+        let inner = Inner { id, db, shared, progress, applied_at_open, request_timeout, kind };
+        Ok(GroupHandle { inner: Arc::new(inner) })
     }
 
     /// The group's id within its cluster.

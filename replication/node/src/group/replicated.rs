@@ -153,7 +153,8 @@ impl Replicated {
 
     /// The lock keeps each client's proposals in order, until they are queued or have their turn.
     fn send_proposals(&self, mut proposals: MutexGuard<'_, Vec<Proposal>>, may_step: bool) {
-        if self.is_closed() {
+        // A fenced node closes its groups on another thread, and must accept nothing meanwhile.
+        if self.is_closed() || self.fenced().is_some() {
             proposals
                 .drain(..)
                 .for_each(|late| late.waiter.fail(Failure::Refused(Refusal::Closed)));
@@ -179,6 +180,10 @@ impl Replicated {
         if self.is_witness {
             return Err(Refusal::Witness);
         }
+        if self.fenced().is_some() {
+            return Err(Refusal::Closed);
+        }
+
         let (responder, answer) = oneshot::channel();
         self.mailbox.read(responder)?;
         answer.await.unwrap_or(Err(Refusal::Closed))
@@ -211,7 +216,7 @@ impl Replicated {
     }
 
     pub(super) fn staleness(&self, max_age: Duration) -> Option<Duration> {
-        if self.is_witness || max_age.is_zero() {
+        if self.is_witness || max_age.is_zero() || self.fenced().is_some() {
             return None;
         }
         let max_age_us = u64::try_from(max_age.as_micros()).unwrap_or(u64::MAX);

@@ -66,6 +66,7 @@ fn a_younger_cluster_at_the_address_of_a_member_is_fenced_and_left_intact() {
     let cause = wait_for(|| stranger.fenced().map(str::to_owned));
     assert!(cause.contains("cluster"), "{cause}");
     assert!(group.put("key", b"late").is_err());
+    assert!(matches!(group.read_stale(Duration::from_secs(60)), Err(Error::Fenced(_))));
     assert_eq!(get(&members[0], "key"), Some(b"value".to_vec()));
 
     // A fenced node closes its groups on a thread of its own, which keeps the port until it is done.
