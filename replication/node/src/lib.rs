@@ -30,7 +30,7 @@
 //! | commit, twice | busy group | writes and syncs the log, and acknowledges what is durable |
 //! | `control` | node | decides the cluster map with the other nodes, and sends heartbeats |
 //! | `joining` | node without a cluster | calls the listed nodes until it has founded or joined one |
-//! | `links` | stripe, up to four | receives on the stripe's connections, handles brief messages, and sends long ones |
+//! | `links` | core, up to four, if there are as many groups | receives from peers, handles brief messages, and sends long ones |
 //! | `host` | node | opens and removes replicas as the cluster map says |
 //! | `services` | node | handles requests from other nodes |
 //!

@@ -65,7 +65,7 @@ pub(crate) async fn call(
     let local = local_ip(&stream)?;
 
     let identity = Identity::without_cluster(own, security.clone());
-    let mut link = Link::dial(stream, &identity, NodeId(0), Stripe::FIRST).await?;
+    let mut link = Link::dial(stream, &identity, NodeId(0), Stripe::ONLY).await?;
     link.send_message(request(local)).await?;
     link.receive_message(within).await
 }

@@ -122,7 +122,7 @@ impl Link {
         let mut stream = in_time("negotiate TLS", Stream::accepted(stream, identity)).await?;
         let dialer: [u8; HELLO_LEN] = read(&mut stream, "read a hello").await?;
         let mut is_call = false;
-        let mut stripe = Stripe::FIRST;
+        let mut stripe = Stripe::ONLY;
         let checked = Hello::decode(&dialer, Role::Dialer).and_then(|hello| {
             is_call = hello.cluster == NO_CLUSTER;
             stripe = hello.stripe;
@@ -183,7 +183,7 @@ impl Link {
         let secret = secret.filter(|_| matches!(stream, Stream::Plain(_)));
         let sealer = Sealer::new(transcript.key(secret, role));
         let opener = Opener::new(transcript.key(secret, other));
-        let stripe = Stripe::FIRST;
+        let stripe = Stripe::ONLY;
         Link { stream, peer, stripe, is_call: false, datagram_key, role, sealer, opener }
     }
 

@@ -30,7 +30,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam::sync::ShardedLock;
-use strandline_replication::group::NodeId;
+use strandline_replication::group::{GroupId, NodeId};
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
@@ -107,7 +107,7 @@ struct Transport {
     identity: Identity,
     /// One queue per route, each with its own lock. The map is replaced as a whole.
     outgoing: ShardedLock<Arc<Queues>>,
-    /// The stripes on which this node dials its peers.
+    /// The stripes on which this node dials its peers. It is locked while the queues are replaced.
     stripes: Mutex<BTreeSet<Stripe>>,
     threads: StripeThreads,
     /// `None` if the UDP port could not be bound.
@@ -167,7 +167,7 @@ impl Transport {
 
     /// The datagrams, if they take their keys from the connections of this stripe.
     fn datagrams_on(&self, stripe: Stripe) -> Option<&Datagrams> {
-        self.datagrams.as_ref().filter(|_| stripe == Stripe::FIRST)
+        self.datagrams.as_ref().filter(|_| stripe.is_first())
     }
 
     fn queues(&self) -> Arc<Queues> {
@@ -215,11 +215,12 @@ impl Peers {
             tracing::warn!(%error, "cannot bind the peer port for UDP; heartbeats will use TCP");
         });
 
-        let queues = nodes.others().flat_map(routes_to).map(|route| (route, Arc::default()));
+        let stripe = Stripe::of(GroupId::FIRST);
+        let queues = nodes.others().map(|node| ((node.id, stripe), Arc::default()));
         let shared = Arc::new(Transport {
             identity,
             outgoing: ShardedLock::new(Arc::new(queues.collect())),
-            stripes: Mutex::new([Stripe::FIRST].into()),
+            stripes: Mutex::new([stripe].into()),
             threads: StripeThreads::default(),
             datagrams: datagrams.ok(),
             events: OnceLock::new(),
@@ -231,7 +232,7 @@ impl Peers {
         });
 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let peers = Peers { shared: shared.clone(), stripe: Stripe::FIRST };
+        let peers = Peers { shared: shared.clone(), stripe };
         let thread = std::thread::Builder::new().name("links".into()).spawn(move || {
             // Close the queues however the thread ends, so that senders notice.
             let closing = Closing(shared.clone());
@@ -247,8 +248,9 @@ impl Peers {
     /// Returns a handle that sends on `stripe`, and starts to dial the peers on it.
     #[must_use]
     pub fn on_stripe(&self, stripe: Stripe) -> Peers {
-        if lock(&self.shared.stripes).insert(stripe) {
-            self.shared.changed.notify_one();
+        let mut stripes = lock(&self.shared.stripes);
+        if stripes.insert(stripe) {
+            self.replace_queues(&stripes, self.shared.identity.nodes.get());
         }
         Peers { shared: self.shared.clone(), stripe }
     }
@@ -339,16 +341,23 @@ impl Peers {
 
     /// Adopts a new list of nodes. Connects to new and moved nodes, and disconnects from removed ones.
     pub fn update(&self, nodes: Arc<NodeList>) {
+        self.replace_queues(&lock(&self.shared.stripes), nodes);
+    }
+
+    fn replace_queues(&self, stripes: &BTreeSet<Stripe>, nodes: Arc<NodeList>) {
         let before = self.shared.queues();
         let old = self.shared.identity.nodes.get();
-        let queues_to = |node: &NodeInfo| {
-            let is_same = old.get(node.id).is_some_and(|old| old.peer_address == node.peer_address);
-            let kept = |route| before.get(&route).filter(|_| is_same).cloned();
-            Vec::from_iter(routes_to(node).map(|route| (route, kept(route).unwrap_or_default())))
-        };
         let may_connect =
             |node: &&NodeInfo| self.shared.identity.is_protected() || node.is_loopback();
-        let queues: Queues = nodes.others().filter(may_connect).flat_map(queues_to).collect();
+
+        let mut queues = Queues::new();
+        for node in nodes.others().filter(may_connect) {
+            let is_same = old.get(node.id).is_some_and(|old| old.peer_address == node.peer_address);
+            for route in stripes.iter().map(|stripe| (node.id, *stripe)) {
+                let kept = before.get(&route).filter(|_| is_same).cloned();
+                queues.insert(route, kept.unwrap_or_default());
+            }
+        }
 
         self.shared.identity.nodes.set(nodes);
         *self.shared.outgoing.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(queues);
@@ -359,11 +368,6 @@ impl Peers {
     pub fn stop(&self) {
         self.shared.stopping.notify_one();
     }
-}
-
-fn routes_to(node: &NodeInfo) -> impl Iterator<Item = Route> + use<> {
-    let peer = node.id;
-    Stripe::all().map(move |stripe| (peer, stripe))
 }
 
 /// Ends the other threads and closes all queues when it is dropped.
@@ -448,9 +452,8 @@ fn dial_all(
     });
 
     let nodes = shared.identity.nodes.get();
-    let stripes = lock(&shared.stripes).clone();
     for (route @ (peer, stripe), queue) in queues.iter() {
-        if calls.contains_key(route) || !stripes.contains(stripe) {
+        if calls.contains_key(route) {
             continue;
         }
         // An even newer list may have dropped the node. Another notification follows in that case.
@@ -491,7 +494,7 @@ async fn keep_connected(
                 if let Some(datagrams) = shared.datagrams_on(stripe) {
                     datagrams.start_sending(node.id, address, &link.datagram_key);
                 }
-                if stripe == Stripe::FIRST {
+                if stripe.is_first() {
                     tracing::info!(peer = %node.id, address = node.peer_address, "linked");
                     shared.report(node.id, PeerEvent::Connected);
                     shared.reached.notify_waiters();
@@ -513,7 +516,7 @@ async fn keep_connected(
 
         tokio::select! {
             () = sleep(jittered(pause, &mut randomness)) => {}
-            () = reached, if stripe != Stripe::FIRST => {}
+            () = reached, if !stripe.is_first() => {}
         }
         pause = (2 * pause).min(PAUSE_MAX);
     }

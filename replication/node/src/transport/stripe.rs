@@ -5,7 +5,7 @@
 //! it, so a node with one group has one `links` thread and one connection to each peer.
 
 use std::io;
-use std::sync::Mutex;
+use std::sync::{LazyLock, Mutex};
 use std::thread::JoinHandle;
 
 use strandline_replication::group::GroupId;
@@ -14,35 +14,54 @@ use tokio::sync::oneshot;
 
 use crate::sync::lock;
 
-/// The number of stripes, which is part of the peer protocol. A `links` thread has about a sixth of
-/// the work of a replicated write, so four of them keep up with more than 16 cores.
-pub(super) const STRIPE_COUNT: u8 = 4;
+/// A `links` thread has about a sixth of the work of a replicated write, so four of them keep up
+/// with more than 16 cores.
+const COUNT_MAX: u8 = 4;
 
-/// Identifies one of a node's connections to each peer.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Stripe(u8);
+/// This node's number of stripes. More of them than cores would only make the batches smaller.
+static COUNT: LazyLock<u8> = LazyLock::new(|| {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    u8::try_from(cores).unwrap_or(u8::MAX).min(COUNT_MAX)
+});
+
+/// Identifies one of the connections from a node to a peer. The sender decides how many there are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Stripe {
+    number: u8,
+    count: u8,
+}
 
 impl Stripe {
-    /// The stripe of the first group, which also carries all frames that belong to no group.
-    pub const FIRST: Stripe = Stripe(0);
+    /// The stripe of a connection that carries no group's messages, such as a call.
+    pub(super) const ONLY: Stripe = Stripe { number: 0, count: 1 };
 
-    /// The stripe that carries the messages of `group`.
-    pub fn of(group: GroupId) -> Stripe {
-        let number = group.0.wrapping_sub(GroupId::FIRST.0) % u64::from(STRIPE_COUNT);
-        Stripe(u8::try_from(number).expect("it is below the count"))
+    /// Returns `None` unless `number` is below `count`, and that is at most 4.
+    pub fn new(number: u8, count: u8) -> Option<Stripe> {
+        (number < count && count <= COUNT_MAX).then_some(Stripe { number, count })
     }
 
-    pub(super) fn all() -> impl Iterator<Item = Stripe> {
-        (0..STRIPE_COUNT).map(Stripe)
+    /// The stripe on which this node sends the messages of `group`.
+    pub(crate) fn of(group: GroupId) -> Stripe {
+        Stripe { number: number_of(group, *COUNT), count: *COUNT }
     }
 
-    pub(super) fn from_number(number: u8) -> Option<Stripe> {
-        (number < STRIPE_COUNT).then_some(Stripe(number))
+    /// Whether this is the stripe that also carries all frames that belong to no group.
+    pub(crate) fn is_first(self) -> bool {
+        self.number == 0
     }
 
-    pub(super) fn number(self) -> u8 {
-        self.0
+    pub(crate) fn carries(self, group: GroupId) -> bool {
+        number_of(group, self.count) == self.number
     }
+
+    pub(super) fn encode(self) -> [u8; 2] {
+        [self.number, self.count]
+    }
+}
+
+fn number_of(group: GroupId, count: u8) -> u8 {
+    let number = group.0.wrapping_sub(GroupId::FIRST.0) % u64::from(count);
+    u8::try_from(number).expect("it is below the count")
 }
 
 /// The threads of all stripes but the first, which uses the transport's own thread.
@@ -50,7 +69,7 @@ impl Stripe {
 pub(super) struct StripeThreads(Mutex<Vec<StripeThread>>);
 
 struct StripeThread {
-    stripe: Stripe,
+    number: u8,
     runtime: Handle,
     /// Dropping it ends the thread.
     stop: oneshot::Sender<()>,
@@ -61,15 +80,15 @@ impl StripeThreads {
     /// Returns the runtime of a stripe, and starts its thread if necessary. It must be called on
     /// the transport's own thread, which also serves a stripe whose thread cannot be started.
     pub(super) fn runtime(&self, stripe: Stripe) -> Handle {
-        if stripe == Stripe::FIRST {
+        if stripe.is_first() {
             return Handle::current();
         }
 
         let mut threads = lock(&self.0);
-        if let Some(running) = threads.iter().find(|running| running.stripe == stripe) {
+        if let Some(running) = threads.iter().find(|running| running.number == stripe.number) {
             return running.runtime.clone();
         }
-        match StripeThread::start(stripe) {
+        match StripeThread::start(stripe.number) {
             Ok(started) => {
                 let runtime = started.runtime.clone();
                 threads.push(started);
@@ -93,7 +112,7 @@ impl StripeThreads {
 }
 
 impl StripeThread {
-    fn start(stripe: Stripe) -> io::Result<StripeThread> {
+    fn start(number: u8) -> io::Result<StripeThread> {
         let (stop, stopped) = oneshot::channel();
         let (report, started) = std::sync::mpsc::channel();
 
@@ -108,8 +127,26 @@ impl StripeThread {
             Err(error) => _ = report.send(Err(error)),
         };
 
-        let thread = std::thread::Builder::new().name(format!("links-{}", stripe.0)).spawn(run)?;
+        let thread = std::thread::Builder::new().name(format!("links-{number}")).spawn(run)?;
         let runtime = started.recv().map_err(io::Error::other)??;
-        Ok(StripeThread { stripe, runtime, stop, thread })
+        Ok(StripeThread { number, runtime, stop, thread })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_group_has_one_stripe_however_many_the_sender_has() {
+        for group in (1..10).map(GroupId) {
+            assert!(Stripe::of(group).carries(group));
+            for count in 1..=COUNT_MAX {
+                let stripes = (0..=count).filter_map(|number| Stripe::new(number, count));
+                assert_eq!(stripes.filter(|stripe| stripe.carries(group)).count(), 1);
+            }
+        }
+        assert!(Stripe::of(GroupId::FIRST).is_first());
+        assert_eq!(Stripe::new(0, COUNT_MAX + 1), None);
     }
 }

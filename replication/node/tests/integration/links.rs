@@ -18,7 +18,7 @@ use strandline_node::transport::{
     Frame, Greeter, Greeting, Inbox, Peers, Secret, Security, Stripe, link,
 };
 use strandline_replication::cluster::{ClusterMap, MapChange};
-use strandline_replication::group::{GroupId, NodeId, NodeInfo, NodeList};
+use strandline_replication::group::{NodeId, NodeInfo, NodeList};
 
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
@@ -347,7 +347,8 @@ fn a_blocked_thread_does_not_hold_up_the_groups_of_other_stripes() {
     });
 
     // The first thread performs the handshakes, so all stripes connect before it is blocked.
-    let stripes = [1, 2, 3, 4].map(|group| one.peers.on_stripe(Stripe::of(GroupId(group))));
+    let on_stripe = |number| one.peers.on_stripe(Stripe::new(number, 4).unwrap());
+    let stripes = [one.peers.clone(), on_stripe(1), on_stripe(2), on_stripe(3)];
     for text in ["hello", "block"] {
         stripes.iter().for_each(|peers| wait_for(|| peers.send(TWO, message(text))));
         stripes.iter().for_each(|_| assert_eq!(two.next(), (ONE, message(text))));

@@ -9,7 +9,7 @@
 //!
 //! Dispatching never blocks, and each destination has its own bounded queue. A busy group therefore
 //! cannot displace the frames that have arrived for another. Groups are spread over several
-//! links threads by their [`Stripe`]. Such a thread handles a brief message itself, but spends at
+//! links threads by their stripes. Such a thread handles a brief message itself, but spends at
 //! most half of its time on that. The groups' own threads take the rest, so that a busy node uses
 //! more cores.
 
@@ -42,7 +42,7 @@ use crate::group::network::services::{Exchange, Services};
 use crate::introduction::Caller;
 use crate::sync::{join, lock};
 use crate::transport::peers::{Direction, PeerEvent, Route};
-use crate::transport::{Frame, Peers, Stripe};
+use crate::transport::{Frame, Peers};
 use crate::{Error, Result};
 
 /// At shutdown, the last messages are given this long to leave.
@@ -263,12 +263,12 @@ impl Dispatcher {
 
     fn end(&self, (peer, stripe): Route, direction: Direction) {
         self.routes.broadcast(|group| {
-            (Stripe::of(group) == stripe).then_some(match direction {
+            stripe.carries(group).then_some(match direction {
                 Direction::To => Input::Disconnected(peer),
                 Direction::From => Input::Interrupted(peer),
             })
         });
-        if stripe != Stripe::FIRST {
+        if !stripe.is_first() {
             return;
         }
 

@@ -48,8 +48,8 @@ const PROTECTION: usize = ROLE + 1;
 const STATUS: usize = PROTECTION + 1;
 const OLDER: usize = STATUS + 1;
 const STRIPE: usize = OLDER + 1;
-const RESERVED: usize = STRIPE + 1;
-const CLUSTER: usize = RESERVED + 5;
+const RESERVED: usize = STRIPE + 2;
+const CLUSTER: usize = RESERVED + 4;
 const FROM: usize = CLUSTER + 8;
 const TO: usize = FROM + 8;
 const NONCE: usize = TO + 8;
@@ -190,7 +190,7 @@ impl Hello {
         bytes[PROTECTION] = u8::from(self.is_protected);
         bytes[STATUS] = self.status.number();
         bytes[OLDER] = self.older_versions;
-        bytes[STRIPE] = self.stripe.number();
+        bytes[STRIPE..RESERVED].copy_from_slice(&self.stripe.encode());
         bytes[CLUSTER..FROM].copy_from_slice(&self.cluster.to_le_bytes());
         bytes[FROM..TO].copy_from_slice(&self.from.0.to_le_bytes());
         bytes[TO..NONCE].copy_from_slice(&self.to.0.to_le_bytes());
@@ -230,7 +230,7 @@ impl Hello {
             return Err(Error::Hello { reason: "a reserved byte is not zero" });
         }
 
-        let stripe = Stripe::from_number(bytes[STRIPE]);
+        let stripe = Stripe::new(bytes[STRIPE], bytes[STRIPE + 1]);
         let stripe = stripe.ok_or(Error::Hello { reason: "the stripe is unknown" })?;
         let status = HelloStatus::from_number(bytes[STATUS])?;
         let from = NodeId(number_at(bytes, FROM));
@@ -301,7 +301,7 @@ impl Identity {
         Hello {
             version: VERSION,
             older_versions: OLDER_VERSIONS,
-            stripe: Stripe::FIRST,
+            stripe: Stripe::ONLY,
             role,
             is_protected: self.secret.is_some(),
             status,

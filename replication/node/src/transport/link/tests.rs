@@ -43,7 +43,7 @@ fn handshake(dialer: &Identity, called: u64, acceptor: &Identity) -> (Result<Lin
         let (dialled, accepted) = pair().await;
         let mut caller = None;
         tokio::join!(
-            Link::dial(dialled, dialer, NodeId(called), Stripe::FIRST),
+            Link::dial(dialled, dialer, NodeId(called), Stripe::ONLY),
             Link::accept(accepted, acceptor, &mut caller)
         )
     })
@@ -167,7 +167,7 @@ fn a_silent_peer_times_out() {
         let two = identity(2, None);
         let mut caller = None;
         let (dialled, accepted) = tokio::join!(
-            Link::dial(dialled, &one, NodeId(2), Stripe::FIRST),
+            Link::dial(dialled, &one, NodeId(2), Stripe::ONLY),
             Link::accept(accepted, &two, &mut caller)
         );
         let _silent = dialled.unwrap();
@@ -197,7 +197,7 @@ fn a_reflected_handshake_is_rejected() {
     for is_hello_repaired in [false, true] {
         let (dialled, ()) = block_on(async {
             let (dialled, accepted) = pair().await;
-            let dial = Link::dial(dialled, &one, NodeId(2), Stripe::FIRST);
+            let dial = Link::dial(dialled, &one, NodeId(2), Stripe::ONLY);
             tokio::join!(dial, mirror(accepted, is_hello_repaired))
         });
         let error = dialled.err().unwrap();
@@ -229,7 +229,7 @@ fn a_replayed_handshake_is_rejected() {
             [&dialer[..], &proof].concat()
         };
         let (dialled, recorded) =
-            tokio::join!(Link::dial(dialled, &one, NodeId(2), Stripe::FIRST), record);
+            tokio::join!(Link::dial(dialled, &one, NodeId(2), Stripe::ONLY), record);
         dialled.unwrap();
         recorded
     });
@@ -266,7 +266,7 @@ fn the_bytes_are_those_of_the_golden_file() {
     let two = identity(2, Some(SECRET));
     let nonce = |first: u8| std::array::from_fn(|at| first + u8::try_from(at).unwrap());
     let dialer = one.hello(Role::Dialer, NodeId(2), HelloStatus::Accepted, nonce(0));
-    let dialer = Hello { stripe: Stripe::from_number(2).unwrap(), ..dialer };
+    let dialer = Hello { stripe: Stripe::new(2, 4).unwrap(), ..dialer };
     let acceptor = two.hello(Role::Acceptor, NodeId(1), HelloStatus::Accepted, nonce(32));
     assert_eq!(dialer.encode()[..], golden["dialer's hello"]);
     assert_eq!(acceptor.encode()[..], golden["acceptor's hello"]);

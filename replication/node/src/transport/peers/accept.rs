@@ -13,7 +13,6 @@ use tokio::task::{AbortHandle, JoinHandle};
 
 use super::failures::{FailureLog, Subject};
 use super::{Direction, EXHAUSTED_PAUSE, Inbox, Route, Security, Transport, pass_on_panic};
-use crate::transport::Stripe;
 use crate::transport::calls::{self, Greeter};
 use crate::transport::link::{self, Identity, Link};
 
@@ -160,7 +159,7 @@ async fn receive(shared: Arc<Transport>, mut link: Link, inbox: Inbox) -> link::
     // The guard also runs if this task is aborted in favour of a newer connection.
     let _ended = Ended(&shared, (peer, link.stripe));
 
-    if link.stripe != Stripe::FIRST
+    if !link.stripe.is_first()
         && let Err(error) = link.move_to_this_thread()
     {
         return error;
@@ -222,6 +221,7 @@ pub(crate) async fn answer_calls(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::transport::Stripe;
 
     /// Registers a connection whose task runs until it is aborted.
     fn connect_from(incoming: &Incoming, host: u8) -> (u64, JoinHandle<()>) {
@@ -237,7 +237,7 @@ mod tests {
 
     /// Authenticates a connection, and returns the task that receives on it.
     fn prove(incoming: &Incoming, number: u64, node: u64, stripe: u8) -> JoinHandle<()> {
-        let route = (NodeId(node), Stripe::from_number(stripe).unwrap());
+        let route = (NodeId(node), Stripe::new(stripe, 2).unwrap());
         incoming.prove(number, route, || tokio::spawn(std::future::pending()))
     }
 
