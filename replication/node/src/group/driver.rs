@@ -361,6 +361,7 @@ impl Driver {
             self.busy_at = now;
         }
 
+        self.health.report_heartbeats(now, !self.replica.is_leader() || self.is_heard(&status));
         if self.replica.is_leader() {
             let log = self.replica.replica().db().log().stats();
             if let Some(reason) = self.health.reason_to_step_down(now, &status, &log) {
@@ -381,6 +382,13 @@ impl Driver {
         if self.announced.replace(current) != Some(current) {
             self.mailbox.progress.notify_waiters();
         }
+    }
+
+    /// Whether this node sends its own heartbeats to any other member. They use the first stripe.
+    fn is_heard(&self, status: &Status) -> bool {
+        let network = &self.site.network;
+        let mut nodes = status.peers.iter().map(|peer| NodeId::hosting(peer.id));
+        !network.control().is_stuck() && nodes.any(|node| network.peers().is_connected(node))
     }
 
     /// Finds out whether this replica is next to be removed, and whether its node leaves with it.

@@ -1,4 +1,5 @@
-//! Decides when a leader should give up leadership because of its disk or memory.
+//! Decides when a leader should give up leadership because of its disk, its memory, or because
+//! the other nodes take its node for dead.
 //!
 //! A leader with a stalled disk steps down only if a follower's disk has made more progress, so a
 //! machine on which every disk stalls keeps its leader. The successor may be unhealthy too, so
@@ -13,6 +14,11 @@ use crate::{GroupOptions, memory};
 
 /// The least time between two transfers.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A leader may go unheard for this many times the longest disk stall. Nothing shows that its
+/// successor is better off, so a brief stall of all disks must not count.
+const UNHEARD_STALLS: u32 = 4;
+
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Why a node should not lead.
@@ -26,6 +32,8 @@ pub(super) enum Problem {
     DiskFailing,
     #[error("the system is low on memory")]
     LowMemory,
+    #[error("the other nodes get no heartbeats from it, and so send it no clients")]
+    Unheard,
 }
 
 /// The positions in the log that reveal a stalled disk.
@@ -43,6 +51,8 @@ pub(super) struct Health {
     memory_free_min: u64,
     /// The durable index, and the last time that it moved or nothing was waiting.
     durable: (u64, Instant),
+    /// The first check of those in a row that found the node's heartbeats stopped.
+    unheard_since: Option<Instant>,
     /// Whether a proposal was refused for lack of space since the last check.
     was_disk_full: bool,
     memory_checked: Option<Instant>,
@@ -61,6 +71,7 @@ impl Health {
             disk_stall_max: options.disk_stall_max,
             memory_free_min: options.memory_free_min,
             durable: (0, Instant::now()),
+            unheard_since: None,
             was_disk_full: false,
             memory_checked: None,
             has_memory: true,
@@ -74,6 +85,11 @@ impl Health {
 
     pub(super) fn report_disk_full(&mut self) {
         self.was_disk_full = true;
+    }
+
+    /// Records whether the node's own heartbeats reach its peers. Raft's may do so without them.
+    pub(super) fn report_heartbeats(&mut self, now: Instant, are_heard: bool) {
+        self.unheard_since = (!are_heard).then(|| self.unheard_since.unwrap_or(now));
     }
 
     /// Logs each problem with the replica's state once, when it appears.
@@ -162,8 +178,14 @@ impl Health {
         let is_full =
             std::mem::take(&mut self.was_disk_full) || log.is_full || log.space == Space::Full;
         let waited = now.duration_since(self.durable.1);
-        if !self.disk_stall_max.is_zero() && waited > self.disk_stall_max {
+        let is_long = |time: Duration| !self.disk_stall_max.is_zero() && time > self.disk_stall_max;
+        if is_long(waited) {
             (successor > durable).then_some(Problem::DiskStalled)
+        } else if self
+            .unheard_since
+            .is_some_and(|since| is_long(now.duration_since(since) / UNHEARD_STALLS))
+        {
+            Some(Problem::Unheard)
         } else if is_full {
             Some(Problem::DiskFull)
         } else if log.is_failing || log.space == Space::Poisoned {
@@ -215,6 +237,22 @@ mod tests {
                 expected,
                 "{tenths}"
             );
+        }
+    }
+
+    #[test]
+    fn an_idle_leader_is_reported_once_its_node_has_long_been_unheard() {
+        let (mut health, now) = health(SECOND);
+        for (seconds, is_heard, expected) in [
+            (0, false, None),
+            (2, false, None),
+            (5, false, Some(Problem::Unheard)),
+            (6, true, None),
+            (20, false, None),
+        ] {
+            let at = now + SECOND * seconds;
+            health.report_heartbeats(at, is_heard);
+            assert_eq!(health.check(at, IDLE, &Stats::default(), || PLENTY), expected, "{seconds}");
         }
     }
 

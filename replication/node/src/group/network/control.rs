@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -25,6 +25,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::Routes;
 use crate::Result;
+use crate::clock::steady_us;
 use crate::sync::{join, lock};
 use crate::transport::{Frame, Peers};
 
@@ -81,6 +82,8 @@ impl Request {
 pub(crate) struct Control {
     requests: Sender<Request>,
     inbox_bytes: AtomicUsize,
+    /// The time of the last tick on the steady clock, in microseconds.
+    ticked_us: AtomicU64,
     is_authenticated: bool,
     directory: DirectoryId,
     /// Why the node has stopped serving.
@@ -105,6 +108,7 @@ impl Unstarted {
         let control = Arc::new(Control {
             requests,
             inbox_bytes: AtomicUsize::new(0),
+            ticked_us: AtomicU64::new(steady_us()),
             is_authenticated,
             directory: controller.directory(),
             fenced: OnceLock::new(),
@@ -166,6 +170,13 @@ impl Control {
             self.map.send_replace(None);
             let _ = self.send(Request::Fence);
         }
+    }
+
+    /// Whether the thread has missed many ticks, for example because it is saving the map to a hung
+    /// disk. The node sends no heartbeats meanwhile.
+    pub(crate) fn is_stuck(&self) -> bool {
+        let since_us = steady_us().saturating_sub(self.ticked_us.load(Ordering::Relaxed));
+        Duration::from_micros(since_us) > 10 * CONTROL_TICK
     }
 
     pub(crate) fn fenced(&self) -> Option<&str> {
@@ -271,6 +282,7 @@ impl Driver {
             if now >= next_tick {
                 next_tick = now + CONTROL_TICK;
                 self.step(ControlInput::Tick);
+                self.control.ticked_us.store(steady_us(), Ordering::Relaxed);
             }
         }
     }
