@@ -2,18 +2,30 @@
 //!
 //! The `tracing` subscriber is global to the process, so this state is too. A server that is
 //! embedded in another program does not call [`init`], and the other functions then do nothing.
+//!
+//! Any thread may log, and none may hang with a frozen disk or a full pipe. A separate thread
+//! therefore writes the messages, and the others wait for it only briefly.
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
 
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::{Registry, fmt, reload};
 
 use crate::config::{Config, LogFormat, LogLevel};
+
+/// A thread waits this long for its message to be written, so that a crash or an exit loses none.
+const WRITE_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// The most messages that wait for a stalled output. Further ones are only counted.
+const QUEUED_MAX: usize = 4096;
 
 static LEVEL: OnceLock<reload::Handle<LevelFilter, Registry>> = OnceLock::new();
 static FILE: Mutex<Option<(PathBuf, File)>> = Mutex::new(None);
@@ -27,12 +39,13 @@ pub fn init(config: &Config) -> io::Result<()> {
     if let Some(path) = &config.logfile {
         *FILE.lock().unwrap_or_else(PoisonError::into_inner) = Some((path.into(), open(path)?));
     }
-    // A failure to write a message, for example on a full disk, must not panic the calling thread.
-    let output = fmt::layer().with_writer(|| Output).with_target(false).log_internal_errors(false);
+
+    let output = fmt::layer().with_writer(Arc::new(Output::start(write)?)).with_target(false);
     let output = match config.log_format {
         LogFormat::Json => output.json().flatten_event(true).boxed(),
         LogFormat::Text | LogFormat::Legacy => output.boxed(),
     };
+
     let (filter, handle) = reload::Layer::new(level(config));
     LEVEL.get_or_init(|| handle);
     let subscriber = Registry::default().with(filter).with(output);
@@ -74,17 +87,82 @@ fn level(config: &Config) -> LevelFilter {
 }
 
 /// Writes to the log file, or to standard error if there is none.
-struct Output;
+fn write(message: &[u8]) {
+    // There is nowhere to report a failure, such as a full disk.
+    let _ = match &mut *FILE.lock().unwrap_or_else(PoisonError::into_inner) {
+        Some((_, file)) => file.write_all(message),
+        None => io::stderr().write_all(message),
+    };
+}
 
-impl Write for Output {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match &mut *FILE.lock().unwrap_or_else(PoisonError::into_inner) {
-            Some((_, file)) => file.write(bytes),
-            None => io::stderr().write(bytes),
+/// Passes messages to the thread that writes them.
+struct Output {
+    /// Each message comes with a channel that disconnects when it has been written.
+    messages: SyncSender<(Vec<u8>, mpsc::Sender<()>)>,
+    backlog: Arc<Backlog>,
+}
+
+#[derive(Default)]
+struct Backlog {
+    /// Whether a thread has given up waiting since the last write ended. No other waits meanwhile.
+    is_stalled: AtomicBool,
+    dropped: AtomicU64,
+}
+
+impl Output {
+    fn start(mut write: impl FnMut(&[u8]) + Send + 'static) -> io::Result<Output> {
+        let (messages, queued) = mpsc::sync_channel(QUEUED_MAX);
+        let output = Output { messages, backlog: Arc::default() };
+
+        let backlog = output.backlog.clone();
+        std::thread::Builder::new().name("logging".into()).spawn(move || {
+            for (message, written) in queued {
+                write(&message);
+                drop(written);
+
+                // The warning must not wait for this very thread, so the stall ends after it.
+                let dropped = backlog.dropped.swap(0, Ordering::Relaxed);
+                if dropped > 0 {
+                    backlog.is_stalled.store(true, Ordering::Relaxed);
+                    tracing::warn!(dropped, "log messages were lost because their output stalled");
+                }
+                backlog.is_stalled.store(false, Ordering::Relaxed);
+            }
+        })?;
+        Ok(output)
+    }
+}
+
+impl Write for &Output {
+    fn write(&mut self, message: &[u8]) -> io::Result<usize> {
+        let (written, wait) = mpsc::channel();
+        if self.messages.try_send((message.to_vec(), written)).is_err() {
+            self.backlog.dropped.fetch_add(1, Ordering::Relaxed);
+        } else if !self.backlog.is_stalled.load(Ordering::Relaxed)
+            && wait.recv_timeout(WRITE_TIMEOUT) == Err(RecvTimeoutError::Timeout)
+        {
+            self.backlog.is_stalled.store(true, Ordering::Relaxed);
         }
+        Ok(message.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stalled_output_blocks_no_thread_and_keeps_the_oldest_messages() {
+        let (sender, written) = mpsc::sync_channel(0);
+        let output = Output::start(move |message| _ = sender.send(message.to_vec())).unwrap();
+        let messages = (0..2 * QUEUED_MAX).map(|number| number.to_string().into_bytes());
+
+        messages.clone().for_each(|message| (&output).write_all(&message).unwrap());
+        assert!(output.backlog.dropped.load(Ordering::Relaxed) > 0);
+        assert!(written.iter().take(QUEUED_MAX).eq(messages.take(QUEUED_MAX)));
     }
 }
