@@ -148,6 +148,8 @@ fn print_outcome(args: &RecoverArgs, plan: &Plan, is_needed: bool) {
         outln!("a group without a copy is still unavailable; keep the lost nodes' directories");
     } else if !is_needed {
         outln!("there is nothing to recover");
+    } else if plan.is_recovered && plan.silent_nodes.is_empty() {
+        outln!("recovered");
     } else if plan.is_recovered {
         outln!("recovered; now start each lost node with an empty directory, or remove it");
     } else if args.accept_data_loss {

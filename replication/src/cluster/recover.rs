@@ -9,6 +9,9 @@
 //!
 //! Lost nodes stay in the map. One that returns receives the new version, which fences its old
 //! replicas. One that returns with an empty disk joins as usual.
+//!
+//! A node that was given up as lost may have been recovered too. Both sides then continue from the
+//! same version with different data, and only their [`Lineage`] tells them apart.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +20,33 @@ use serde::{Deserialize, Serialize};
 use super::{ClusterMap, DirectoryId, GroupPlan, MapChange, MapError, Placement};
 use crate::ids::{GroupId, LogId, NodeId};
 use crate::{Index, Participation, RecoveryStatus, ReplicaId, Role, Status, Term};
+
+/// Identifies the recoveries from which a map descends. Of two lineages that have diverged, the
+/// greater one prevails: that with more recoveries, or with the later one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Lineage {
+    count: usize,
+    last_ms: u64,
+}
+
+impl ClusterMap {
+    /// Summarizes [`recoveries_ms`](Self::recoveries_ms).
+    pub fn lineage(&self) -> Lineage {
+        let last_ms = self.recoveries_ms.last().copied().unwrap_or(0);
+        Lineage { count: self.recoveries_ms.len(), last_ms }
+    }
+
+    /// Whether this map has gone through all the recoveries of `other`.
+    pub(super) fn descends_from(&self, other: Lineage) -> bool {
+        let place = other.count.checked_sub(1);
+        place.is_none_or(|place| self.recoveries_ms.get(place) == Some(&other.last_ms))
+    }
+
+    /// Whether `other` comes from a separate recovery, over which this map prevails.
+    pub fn supersedes(&self, other: Lineage) -> bool {
+        self.lineage() > other && !self.descends_from(other)
+    }
+}
 
 /// The state of one node that has answered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -134,14 +164,17 @@ impl RecoveryPlan {
         })
     }
 
-    /// Returns `map` with all [`changes`](Self::changes), ready to be forced.
+    /// Returns `map` with all [`changes`](Self::changes), ready to be forced. `now_ms` is the wall
+    /// clock, which identifies this recovery.
     ///
     /// # Errors
     ///
     /// [`MapError`] if the plan was made for another map.
-    pub fn forced_map(&self, map: &ClusterMap) -> Result<ClusterMap, MapError> {
+    pub fn forced_map(&self, map: &ClusterMap, now_ms: u64) -> Result<ClusterMap, MapError> {
         let mut forced = map.clone();
-        forced.abandon_unclaimed_ids();
+        forced.recoveries_ms.push(now_ms);
+        forced.abandon_unclaimed_ids(now_ms);
+
         for change in self.changes() {
             forced = forced.apply(&change)?.unwrap_or(forced);
         }
@@ -152,14 +185,18 @@ impl RecoveryPlan {
 /// Whether the survivors have a leader or will elect one by themselves.
 fn can_elect(survivors: &[&Survivor]) -> bool {
     let Some(newest) = survivors.iter().max_by_key(|survivor| survivor.last) else { return false };
-    let is_sound = |id: &&ReplicaId| {
-        let survivor = survivors.iter().find(|survivor| survivor.placement.replica == **id);
-        survivor.is_some_and(|survivor| !survivor.is_recovering && !survivor.is_corrupt)
+    let has_quorum = |counts: fn(&Survivor) -> bool| {
+        let is_present = |id: &&ReplicaId| {
+            survivors.iter().any(|survivor| survivor.placement.replica == **id && counts(survivor))
+        };
+        let is_majority = |ids: &[ReplicaId]| 2 * ids.iter().filter(is_present).count() > ids.len();
+        let [voters, outgoing] = &newest.voters;
+        is_majority(voters) && (outgoing.is_empty() || is_majority(outgoing))
     };
-    let is_majority = |ids: &[ReplicaId]| 2 * ids.iter().filter(is_sound).count() > ids.len();
-    let [voters, outgoing] = &newest.voters;
-    survivors.iter().any(|survivor| survivor.is_leader)
-        || is_majority(voters) && (outgoing.is_empty() || is_majority(outgoing))
+
+    // A leader repairs its followers. One that has just lost them has only not noticed that yet.
+    survivors.iter().any(|survivor| survivor.is_leader) && has_quorum(|_| true)
+        || has_quorum(|survivor| !survivor.is_recovering && !survivor.is_corrupt)
 }
 
 fn rebuild(group: GroupId, plan: &GroupPlan, survivors: &[&Survivor]) -> Option<GroupRecovery> {

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 
 use super::{Inner, Node};
 use crate::group::network::services::service;
-use crate::{Error, GroupId, RequestError, Result};
+use crate::{Error, GroupId, RequestError, Result, clock};
 
 /// How long a node that is starting delays its report until its replicas are open.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -103,7 +103,8 @@ impl Node {
         }
         tracing::warn!(?plan, "recovering from a lost majority; acknowledged writes may be lost");
         if plan.forces_map {
-            let forced = plan.forced_map(&map).map_err(|error| Error::Map(error.into()))?;
+            let forced = plan.forced_map(&map, clock::now_ms());
+            let forced = forced.map_err(|error| Error::Map(error.into()))?;
             self.force_map(forced).await?;
         } else {
             for change in plan.changes() {

@@ -46,6 +46,10 @@ pub(super) fn relocate(
     address: &str,
     peer_address: &str,
 ) -> Result<(), MapError> {
+    if map.node_mut(id)?.peer_address != peer_address {
+        map.moved.insert(id);
+    }
+
     let entry = map.node_mut(id)?;
     entry.address = address.to_owned();
     entry.peer_address = peer_address.to_owned();
@@ -67,6 +71,7 @@ pub(super) fn remove(map: &mut ClusterMap, id: NodeId) -> Result<(), MapError> {
         return Err(MapError::Invalid(format!("node {id} is the only node of database {name}")));
     }
 
+    map.moved.remove(&id);
     if map.nodes.remove(&id).is_none() {
         return Ok(());
     }

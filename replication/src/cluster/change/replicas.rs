@@ -132,15 +132,19 @@ pub(super) fn recover(
     Ok(())
 }
 
-/// The generations that are skipped when a map is forced.
+/// The least number of generations that are skipped when a map is forced.
 const GENERATION_GAP: u32 = 100_000;
 
 impl ClusterMap {
     /// Prepares this version to be forced after a majority of the acceptors was lost. Versions that
     /// no survivor has seen may have allocated replica ids and given placements to directories, so
     /// none of those ids may be handed out again.
-    pub fn abandon_unclaimed_ids(&mut self) {
-        self.last_generation += GENERATION_GAP;
+    pub(in crate::cluster) fn abandon_unclaimed_ids(&mut self, now_ms: u64) {
+        // Another survivor may be recovering too, and its replicas must not pass for these.
+        let jitter =
+            u32::try_from(now_ms % u64::from(GENERATION_GAP)).expect("it is below the gap");
+        self.last_generation += GENERATION_GAP + jitter;
+
         let mut unclaimed = Vec::new();
         for (group, plan) in &self.groups {
             let places = plan.replicas.iter().enumerate();

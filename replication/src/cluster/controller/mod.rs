@@ -585,6 +585,11 @@ impl Controller {
         if map.version <= self.version() {
             return Ok(());
         }
+        if !map.descends_from(self.map.lineage()) {
+            let reason = "a peer has sent a map from a separate recovery of this cluster";
+            return Err(Error::Identity { reason: reason.into() });
+        }
+
         let Record { node, directory, .. } = *self.file.get();
         let acceptor = Acceptor::default();
         self.file.save(Record { node, directory, map: map.clone(), acceptor })?;

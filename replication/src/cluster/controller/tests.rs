@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use strandline_disk::SimulatedDisk;
 
 use super::*;
+use crate::cluster::RecoveryPlan;
 use crate::cluster::detector::Heartbeat;
 use crate::cluster::nodes::{NodeInfo, NodeList};
 use crate::cluster::paxos::Proposal;
@@ -323,6 +324,22 @@ fn a_forced_map_replaces_a_lost_majority() {
     cluster.step(1, ControlInput::Force { token: 0, map: Box::new((*cluster.map(1)).clone()) });
     assert_eq!(cluster.outcome(0).unwrap().version, 1_000_000);
     assert!(cluster.add(2, 6).unwrap().version > 1_000_000);
+}
+
+#[test]
+fn a_map_from_a_separate_recovery_is_not_adopted() {
+    let mut cluster = Cluster::founded(3);
+    cluster.drops = Box::new(|_, _, _| true);
+    for id in [1, 2] {
+        let mut map = RecoveryPlan::default().forced_map(&cluster.map(id), id).unwrap();
+        map.version = id * 1_000_000;
+        cluster.step(id, ControlInput::Force { token: id, map: Box::new(map) });
+    }
+
+    cluster.drops = Box::new(|_, _, _| false);
+    cluster.run(2000);
+    assert_eq!(cluster.map(1).recoveries_ms, [1]);
+    assert!(cluster.errors[0].to_string().contains("separate recovery"));
 }
 
 #[test]

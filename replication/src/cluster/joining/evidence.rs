@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | a second cluster under the same addresses | a member of a larger or older one that has a leader | [`must_yield`] |
 //! | a removed or replaced directory | a peer's newer map | [`check_link`] |
+//! | two separate recoveries | a peer's map has a greater lineage | [`check_link`] |
 //! | a clone | a peer still hears another process with this id | [`Processes`] |
 //! | a rollback | a peer has seen this directory further on | [`Starts`] |
 //!
@@ -29,7 +30,8 @@ const SILENCE_US: u64 = 600_000;
 pub const DUPLICATE_US: u64 = 2_000_000;
 
 /// Returns whether the member `own` must stop serving because of `other`, with which it has just
-/// exchanged a call. `is_listed` is whether the other node's map has a member at this one's address.
+/// exchanged a call. `is_listed` is whether the other node's map has a member at this one's address,
+/// although this one has never moved. One that has moved may just have been given a used address.
 ///
 /// The cluster with fewer nodes yields, or the younger of two equal ones, so that they do not both stop.
 /// It yields only if the other takes writes, so a node that is left over from a dead one does no harm.
@@ -52,6 +54,10 @@ pub fn must_yield(own: &Introduction, other: &Introduction, is_listed: bool) -> 
 
 /// Returns the objection of `map` to a link from `caller`, a member of the same cluster, if any.
 pub fn check_link(map: &ClusterMap, caller: &Introduction, place: &Affiliation) -> Option<Verdict> {
+    if map.supersedes(place.lineage) {
+        return Some(Verdict::Superseded);
+    }
+
     // An older map proves nothing.
     if map.version <= place.map_version {
         return None;

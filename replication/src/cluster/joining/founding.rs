@@ -149,7 +149,7 @@ fn agreed_founders<'a>(
     own: &'a Introduction,
     replies: &'a Replies,
 ) -> Result<Vec<&'a Introduction>, String> {
-    const INIT: &str = "to found a new cluster on this node, run `strandline cluster init`";
+    const INIT: &str = "if no cluster exists yet, run `strandline cluster init` to found one here";
 
     let mut founders = Vec::new();
     let mut silent = Vec::new();

@@ -32,7 +32,7 @@ mod tests;
 use serde::{Deserialize, Serialize};
 
 use super::controller::codec;
-use super::{Balancing, ClusterMap, Mode, NodeEntry, SlotSet};
+use super::{Balancing, ClusterMap, Lineage, Mode, NodeEntry, SlotSet};
 use crate::ids::{ClusterId, NodeId};
 use crate::{Error, Result};
 
@@ -95,7 +95,10 @@ pub struct Affiliation {
     pub node: NodeId,
     /// The version of its map.
     pub map_version: u64,
-    /// Whether it knows a running leader of any group, which shows that the cluster takes writes.
+    /// The recoveries from which that map descends.
+    pub lineage: Lineage,
+    /// Whether it hears a majority of the acceptors and the leader of some group, which shows that
+    /// the cluster takes writes.
     pub has_leader: bool,
 }
 
@@ -196,6 +199,8 @@ pub enum Verdict {
     Busy(String),
     /// The request cannot be granted unless an operator changes something.
     Refused(String),
+    /// The caller comes from a separate recovery of the cluster, which has been superseded.
+    Superseded,
 }
 
 impl Introduction {

@@ -29,6 +29,7 @@ fn member(host: &str, join: &str, cluster: u64, has_leader: bool) -> Introductio
         nodes: 2,
         node: NodeId(1),
         map_version: 1,
+        lineage: Default::default(),
         has_leader,
     };
     Introduction { standing: Standing::Member(place), ..waiting(host, join) }
@@ -124,6 +125,30 @@ fn an_old_cluster_of_one_node_yields_to_a_younger_one_of_several() {
 
     assert!(must_yield(&old, &young, true));
     assert!(!must_yield(&young, &old, true));
+}
+
+#[test]
+fn of_two_separate_recoveries_exactly_one_is_superseded() {
+    let recovered = |times: &[u64]| ClusterMap { recoveries_ms: times.to_vec(), ..three_nodes() };
+    let caller = member("a", "abc", 7, true);
+    let objects = |callee: &[u64], other: &[u64]| {
+        let lineage = recovered(other).lineage();
+        let place = Affiliation { lineage, ..*caller.affiliation().unwrap() };
+        check_link(&recovered(callee), &caller, &place) == Some(Verdict::Superseded)
+    };
+
+    let pairs: [(&[u64], &[u64], bool); 6] = [
+        (&[5], &[], false),
+        (&[5], &[5], false),
+        (&[5, 6], &[5], false),
+        (&[6], &[5], true),
+        (&[5, 7], &[5, 6], true),
+        (&[4, 6], &[5], true),
+    ];
+    for (greater, lesser, have_diverged) in pairs {
+        assert_eq!(objects(greater, lesser), have_diverged, "{greater:?} {lesser:?}");
+        assert!(!objects(lesser, greater));
+    }
 }
 
 #[test]

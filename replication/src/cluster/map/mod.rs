@@ -48,10 +48,15 @@ pub struct ClusterMap {
     pub founded_ms: u64,
     /// Starts at 1 and grows with every change.
     pub version: u64,
+    /// When each recovery from a lost majority forced a version, oldest first, in milliseconds since
+    /// the Unix epoch. Versions can be compared only if one such list starts with the other.
+    pub recoveries_ms: Vec<u64>,
     /// The Paxos acceptors that decide the next version: one, three or five nodes.
     pub acceptors: BTreeMap<NodeId, DirectoryId>,
     /// All nodes.
     pub nodes: BTreeMap<NodeId, NodeEntry>,
+    /// The nodes that have changed their peer address since they joined.
+    pub moved: BTreeSet<NodeId>,
     /// All databases, by name.
     pub databases: BTreeMap<String, Database>,
     /// All replication groups.
@@ -269,7 +274,9 @@ impl ClusterMap {
             cluster: nodes.cluster,
             founded_ms: 0,
             version: 1,
+            recoveries_ms: Vec::new(),
             acceptors: BTreeMap::new(),
+            moved: BTreeSet::new(),
             nodes: nodes.all().map(entry).collect(),
             databases: BTreeMap::from([(DEFAULT_DATABASE.to_owned(), database)]),
             groups: BTreeMap::from([(GroupId::FIRST, plan)]),

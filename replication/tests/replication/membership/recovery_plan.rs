@@ -35,7 +35,7 @@ fn a_group_with_a_majority_is_left_alone_when_the_acceptors_are_lost() {
     assert!(plan(&mut groups, &[1, 2, 5]).1.is_empty());
     let (map, plan) = plan(&mut groups, &[3, 4, 5]);
     assert!(plan.forces_map && plan.groups.is_empty());
-    assert_eq!(plan.forced_map(&map).unwrap().groups, map.groups);
+    assert_eq!(plan.forced_map(&map, 1).unwrap().groups, map.groups);
 }
 
 #[test]
@@ -57,6 +57,14 @@ fn a_group_continues_from_its_most_up_to_date_survivor() {
 }
 
 #[test]
+fn a_leader_that_has_just_lost_its_followers_is_recovered() {
+    let mut groups = Groups::start(3, &[]);
+    groups.transfer(1);
+    [2, 3].into_iter().for_each(|id| groups.stop(id));
+    assert_eq!(plan(&mut groups, &[1, 2, 3]).1.groups.len(), 1);
+}
+
+#[test]
 fn a_replica_that_has_received_nothing_is_not_a_copy() {
     let mut groups = Groups::start(3, &[]);
     (1..=3).for_each(|id| groups.stop(id));
@@ -73,7 +81,7 @@ fn a_forced_map_gives_no_unclaimed_id_to_a_directory() {
     groups.stop(4);
     let unclaimed = groups.plan().placement_on(NodeId(4)).unwrap().replica;
     let (map, plan) = plan(&mut groups, &[4]);
-    let forced = plan.forced_map(&map).unwrap();
+    let forced = plan.forced_map(&map, 1).unwrap();
     let id = forced.groups[&GROUP].placement_on(NodeId(4)).unwrap().replica;
     assert!(id.generation() > unclaimed.generation() + 1000);
 }

@@ -120,7 +120,9 @@ impl Simulation {
         self.trace(|| format!("the operator recovers through {via}: {recovery:?}"));
         self.stats.recoveries += 1;
         if recovery.forces_map {
-            let map = Box::new(recovery.forced_map(&map).expect("the plan was made for this map"));
+            // The count serves as the time, which only has to differ between recoveries.
+            let forced = recovery.forced_map(&map, self.stats.recoveries);
+            let map = Box::new(forced.expect("the plan was made for this map"));
             return self.control(via, ControlInput::Force { token: 0, map });
         }
         recovery.changes().try_for_each(|change| self.control(via, ControlInput::Suggest(change)))

@@ -155,14 +155,19 @@ impl Calls {
         let Some(map) = map else { return Standing::Out };
 
         let liveness = self.control.liveness();
-        let mut leaders = liveness.leaders.values();
+        let is_up = |node: &NodeId| liveness.health(*node) == Health::Up;
+        // A few nodes that are left over from a large cluster can still lead some of its groups.
+        let has_majority =
+            2 * map.acceptors.keys().filter(|node| is_up(node)).count() > map.acceptors.len();
+
         Standing::Member(Affiliation {
             cluster: map.cluster,
             founded_ms: map.founded_ms,
             nodes: map.nodes.len(),
             node: self.own,
             map_version: map.version,
-            has_leader: leaders.any(|leader| liveness.health(leader.node) == Health::Up),
+            lineage: map.lineage(),
+            has_leader: has_majority && liveness.leaders.values().any(|leader| is_up(&leader.node)),
         })
     }
 
@@ -187,7 +192,9 @@ impl Calls {
         }
 
         let Call { from, purpose, .. } = call;
-        self.yield_to(from, matches!(purpose, Purpose::Link(_)));
+        let has_moved = self.former_address.is_some()
+            || self.control.map().is_some_and(|map| map.moved.contains(&self.own));
+        self.yield_to(from, matches!(purpose, Purpose::Link(_)) && !has_moved);
         let Some(map) = self.control.map() else { return Verdict::Noted };
 
         match (&from.standing, purpose) {
@@ -325,6 +332,10 @@ impl Calls {
                 "another directory at another address has replaced it as node {}; {REJOIN}",
                 self.own
             )),
+            Verdict::Superseded => self.control.fence(format!(
+                "`cluster recover` has also been run on the side of node {peer}, and that recovery \
+                 prevails; writes to this node since its own recovery are not in the cluster; {REJOIN}"
+            )),
             Verdict::Removed(map) => self.control.step(ControlInput::Learned(map)),
             _ => {}
         }
@@ -361,6 +372,12 @@ impl Greeter for Calls {
             match from.affiliation() {
                 Some(other) if other.cluster != own.cluster => {
                     Err(Error::Cluster { found: other.cluster.0, expected: own.cluster.0 })
+                }
+                // That peer fences itself when it calls this node.
+                Some(other)
+                    if self.control.map().is_some_and(|map| map.supersedes(other.lineage)) =>
+                {
+                    Ok(false)
                 }
                 _ => Ok(is_approved),
             }
