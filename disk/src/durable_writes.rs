@@ -72,9 +72,9 @@ mod tests {
     use std::path::Path;
     use std::sync::{Arc, Barrier};
 
-    use super::super::simulated::{Fault, SimulatedDisk, Survival};
-    use super::super::{ALIGNMENT_MAX, Buffer, Completion, Disk, OpenMode};
     use super::*;
+    use crate::simulated::{Fault, SimulatedDisk, Survival};
+    use crate::{ALIGNMENT_MAX, Buffer, Completion, Disk, OpenMode};
 
     const BLOCK: u64 = 4096;
 

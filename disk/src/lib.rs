@@ -55,13 +55,11 @@ mod error;
 mod parallel;
 mod platform;
 pub mod pool;
-pub mod probe;
 mod read;
 pub mod real;
 pub mod reserve;
 mod retry;
 pub mod simulated;
-mod sync_method;
 
 pub use atomic_file::replace_file;
 pub use budget::{IoBudget, Pacer};
@@ -69,13 +67,13 @@ pub use buffer::Buffer;
 pub use durable_writes::{write_all, write_now};
 pub use error::{Error, Result};
 pub use parallel::parallel_map;
-pub use probe::{ProbeReport, ProbeResult, SyncMethodReport, probe};
 pub use read::{ReadRequest, read_together};
 pub use real::RealDisk;
 pub use real::immutable::descriptors_max;
+pub use real::probe::{ProbeReport, ProbeResult, SyncMethodReport, probe};
+pub use real::sync_method::WriterThreads;
 pub use retry::twice;
 pub use simulated::SimulatedDisk;
-pub use sync_method::WriterThreads;
 
 /// The mode in which a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

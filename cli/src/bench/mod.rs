@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use strandline_disk::SyncMethod;
-use strandline_disk::probe::PREFERENCE_ORDER;
+use strandline_disk::real::probe::PREFERENCE_ORDER;
 use strandline_disk::simulated::Random;
 use tempfile::TempDir;
 

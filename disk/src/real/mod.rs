@@ -1,7 +1,7 @@
 //! The real disk: the operating system's files, and one [`SyncMethod`] for durable writes.
 //!
 //! The sync method and the alignment are chosen once, when the disk is opened;
-//! [`probe`](mod@crate::probe) explains how. Every file and directory that the disk creates
+//! [`probe`](mod@probe) explains how. Every file and directory that the disk creates
 //! is accessible only to its owner.
 //!
 //! ```
@@ -28,7 +28,9 @@ mod lock_file;
 #[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
 mod orphaned_writes;
 mod path_check;
+pub mod probe;
 mod root;
+pub(crate) mod sync_method;
 pub(crate) mod transfer;
 
 use std::fs;
@@ -37,11 +39,10 @@ use std::sync::Arc;
 
 use self::file::Access;
 use self::immutable::ImmutableFile;
+use self::probe::trial::SECTOR;
 use self::root::{Identity, Root};
-use crate::probe::trial::SECTOR;
 use crate::{
-    Disk, File, IoBudget, Lock, OpenMode, Profile, Result, SyncMethod, Volume, WriteQueue,
-    io_error, probe, sync_method,
+    Disk, File, IoBudget, Lock, OpenMode, Profile, Result, SyncMethod, Volume, WriteQueue, io_error,
 };
 
 /// The permissions of new files. They hold user data, so other users get no access.

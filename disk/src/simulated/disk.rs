@@ -5,13 +5,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::{Disk, File, Lock, OpenMode, Profile, SyncMethod, Volume, WriteQueue, io_error};
 use super::SimulatedDisk;
 use super::fault::Operation;
 use super::file::{SimulatedFile, SimulatedLock};
 use super::names::FileId;
 use super::queue::SimulatedQueue;
 use super::state::{DiskState, lock_state};
+use crate::{Disk, File, Lock, OpenMode, Profile, SyncMethod, Volume, WriteQueue, io_error};
 use crate::{Error, Result, canary};
 
 /// The amount by which the simulated clock advances at each event.

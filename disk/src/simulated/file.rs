@@ -4,11 +4,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::super::{File, Lock, OpenMode, io_error};
 use super::fault::{self, Operation};
 use super::names::FileId;
 use super::state::{DiskState, Shared, bounded, lock_state, to_u64};
 use crate::{Error, Result};
+use crate::{File, Lock, OpenMode, io_error};
 
 /// An open file. It keeps an unlinked file alive, and stops working after a crash.
 pub(super) struct SimulatedFile {

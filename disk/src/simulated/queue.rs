@@ -5,12 +5,12 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::super::{Buffer, Completion, DurableWrite, Submitted, WriteQueue, io_error};
 use super::disk::DEPTH_MAX;
 use super::fault::{self, Fault, Operation};
 use super::file::SimulatedFile;
 use super::names::FileId;
 use super::state::{DiskState, Shared, bounded, lock_state, to_u64};
+use crate::{Buffer, Completion, DurableWrite, Submitted, WriteQueue, io_error};
 use crate::{Error, Result};
 
 /// Describes a durable write that is in flight.

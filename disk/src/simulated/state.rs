@@ -13,7 +13,6 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::super::{ALIGNMENT_MAX, io_error};
 use super::content::Content;
 use super::fault::{self, Counters, Fault, Operation, Survival};
 use super::image::SECTOR;
@@ -21,6 +20,7 @@ use super::names::{FileId, Names};
 use super::pages::Pages;
 use super::queue::{PendingWrite, Queue};
 use super::random::{Random, mix};
+use crate::{ALIGNMENT_MAX, io_error};
 use crate::{Error, Result};
 
 /// The maximum length of a simulated file. Each file is held in memory twice, so a larger offset is

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::Arc;
 
-use strandline_disk::probe::PREFERENCE_ORDER;
+use strandline_disk::real::probe::PREFERENCE_ORDER;
 use strandline_disk::{Buffer, Disk, File, RealDisk};
 use strandline_wal::Error;
 

@@ -1,6 +1,6 @@
 //! Choosing a sync method.
 
-use strandline_disk::probe::PREFERENCE_ORDER;
+use strandline_disk::real::probe::PREFERENCE_ORDER;
 use strandline_disk::{Disk, ProbeResult, RealDisk, SyncMethod, probe};
 use strandline_wal::Error;
 

@@ -15,8 +15,7 @@ use std::path::Path;
 
 pub use writer_threads::WriterThreads;
 
-use super::{SyncMethod, WriteQueue};
-use crate::{Error, Result};
+use crate::{Error, Result, SyncMethod, WriteQueue};
 
 /// Creates the queue of a sync method. `dir` is used in error messages.
 ///

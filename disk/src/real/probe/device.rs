@@ -156,7 +156,7 @@ const FILE_SYSTEMS: [(u64, &str); 15] = [
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::probe::PREFERENCE_ORDER;
+    use crate::real::probe::PREFERENCE_ORDER;
 
     fn device(cache: &str, fua: &str) -> Device {
         let dir = tempfile::tempdir().unwrap();

@@ -26,7 +26,7 @@ pub use self::trial::{TOGETHER, Timing};
 use self::device::{device_of, file_system_of};
 use self::trial::{Effort, TrialFile};
 use crate::platform::FALLBACK_SYNC_METHOD;
-use crate::sync_method::write_queue;
+use crate::real::sync_method::write_queue;
 use crate::{Error, Result, SyncMethod, io_error};
 
 /// The sync methods of the real disk, best first.
