@@ -164,7 +164,7 @@ fn check_complete(
 
 /// Describes the problem if a copy of this standalone server writes to the same archive.
 fn rivalry(backups: &Backups, archiver: &Archiver) -> Option<String> {
-    (backups.core.node().is_none() && archiver.has_rival()).then(|| {
+    (!backups.core.role.shares_archives() && archiver.has_rival()).then(|| {
         format!(
             "another server writes to {}, so a restore may return its data; stop the copy of this \
              server, and delete BACKUP-NAME in its directory",

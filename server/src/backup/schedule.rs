@@ -317,7 +317,7 @@ impl Schedule {
             self.newest = Age::since(created.backup.time_ms(), started);
         }
         self.archived = Some(started);
-        if self.backups.core.node().is_none() {
+        if !self.backups.core.role.shares_archives() {
             archiver.look_for_rival()?;
         }
         self.check_target(archiver)?;

@@ -101,7 +101,7 @@ impl Context<'_> {
 
     /// Returns whether the client sees a single server that consists of several nodes.
     pub(crate) fn covers_all_nodes(&self) -> bool {
-        self.core.node().is_some() && !self.shows_shards()
+        !self.shows_shards() && self.core.routing().has_several_nodes()
     }
 
     /// Switches the connection to the named database.

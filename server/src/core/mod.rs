@@ -117,6 +117,20 @@ impl Pause {
     }
 }
 
+/// The reason why a cluster node serves nothing.
+#[derive(Debug, thiserror::Error)]
+pub enum Absence {
+    /// It waits for a command that founds or meets a cluster.
+    #[error("{0}")]
+    Unformed(String),
+    /// It waits for the nodes in its `join` list.
+    #[error("{0}")]
+    Joining(String),
+    /// It was removed or is fenced.
+    #[error("{0}")]
+    Excluded(String),
+}
+
 /// The state that every feature of a server needs. It knows none of them.
 #[derive(Debug)]
 pub struct Core {
@@ -128,6 +142,8 @@ pub struct Core {
     node: OnceLock<Node>,
     /// Set if the server belongs to a cluster, or waits for one.
     joining: Option<Arc<Joining>>,
+    /// Whether `join` is set.
+    has_join_list: bool,
     /// `cluster-enabled`
     is_cluster_enabled: bool,
     /// The last result of [`routing`](Self::routing).
@@ -171,7 +187,7 @@ pub struct Core {
 }
 
 impl Core {
-    /// Creates the state of a server. `store` is that of the default database, if it is open.
+    /// Creates the state of a server. `store` is its only store, unless a cluster assigns them.
     pub(crate) fn new(
         role: Arc<dyn Role>,
         store: Option<Arc<Store>>,
@@ -179,6 +195,7 @@ impl Core {
         config: Config,
     ) -> Self {
         let redis = store.as_ref().map(|store| store.redis().clone());
+        let routing = store.as_ref().map(|store| Routing::single(store.id())).unwrap_or_default();
         let stores = Stores::default();
         if let Some(store) = store {
             stores.insert(store);
@@ -197,8 +214,9 @@ impl Core {
             role,
             node: OnceLock::new(),
             joining,
+            has_join_list: config.join.is_some(),
             is_cluster_enabled: config.cluster_enabled,
-            routing: Mutex::default(),
+            routing: Mutex::new(Arc::new(routing)),
             config: RwLock::new(config),
             live: Live::default(),
             scripts: Scripts::default(),
@@ -290,20 +308,25 @@ impl Core {
         }
     }
 
-    /// Returns why a cluster node serves nothing: it has no cluster yet, was removed or is fenced.
-    pub fn absence(&self) -> Option<String> {
+    /// Returns why this node serves nothing, if that is so.
+    pub fn absence(&self) -> Option<Absence> {
         let Some(node) = self.node() else {
             let waited = self.joining.as_ref()?.wait(Duration::ZERO);
-            return Some(
-                waited.map_or_else(|error| error.to_string(), |_| "this node is starting".into()),
-            );
+            let why =
+                waited.map_or_else(|error| error.to_string(), |_| "this node is starting".into());
+            return Some(if self.has_join_list {
+                Absence::Joining(why)
+            } else {
+                Absence::Unformed(why)
+            });
         };
 
         if let Some(cause) = node.fenced() {
-            return Some(format!("this node is fenced: {cause}"));
+            return Some(Absence::Excluded(format!("this node is fenced: {cause}")));
         }
         let is_removed = node.map().is_some_and(|map| !map.nodes.contains_key(&node.id()));
-        is_removed.then(|| "this node was removed from its cluster; stop it".into())
+        is_removed
+            .then(|| Absence::Excluded("this node was removed from its cluster; stop it".into()))
     }
 
     /// Starts to serve from a replica that has been opened.

@@ -97,11 +97,12 @@ pub(crate) fn tracking(
     let core = context.core;
     let state = &mut *context.state;
     let prefixes = check(options, prefixes, state.session.tracker.as_deref())?;
+
+    // The changes must come from the other nodes, or from a store that has the whole database.
     let needs_feeds = state.proxy.is_some() || !state.route.is_sharded();
-    if needs_feeds
-        && core.node().is_none()
-        && state.route.get().is_none_or(|store| store.is_sharded())
-    {
+    let feeds =
+        needs_feeds.then(|| feeds::subscribe(core, registry, state.route.database())).flatten();
+    if needs_feeds && feeds.is_none() && state.route.get().is_none_or(|store| store.is_sharded()) {
         return Err(CommandError::other(NO_REPLICA).into());
     }
 
@@ -117,9 +118,7 @@ pub(crate) fn tracking(
             queued: Vec::new(),
             queued_len: 0,
             has_sent: false,
-            feeds: needs_feeds
-                .then(|| feeds::subscribe(core, registry, state.route.database()))
-                .flatten(),
+            feeds,
         })
     });
     tracker.options = options;

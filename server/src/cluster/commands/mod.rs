@@ -55,7 +55,8 @@ fn slot(argument: &[u8]) -> Result<u16> {
 fn member(core: &Core) -> Result<(&Node, Arc<ClusterMap>)> {
     let found = core.node().and_then(|node| Some((node, node.map()?)));
     found.ok_or_else(|| {
-        error(core.absence().unwrap_or("this node does not belong to a cluster".into()))
+        let absence = core.absence().map(|absence| absence.to_string());
+        error(absence.unwrap_or("this node does not belong to a cluster".into()))
     })
 }
 

@@ -322,8 +322,7 @@ pub(in crate::connection) async fn complete_pause(
     timeout_ms: u64,
 ) -> bool {
     let route = &connection.state.route;
-    let is_alone = route.is_sharded() && connection.state.proxy.is_none();
-    if is_alone || connection.server.node().is_none() {
+    if route.is_sharded() && connection.state.proxy.is_none() {
         return timeout_ms == 0 || peers::finish_writes(&connection.server).await.is_some();
     }
 

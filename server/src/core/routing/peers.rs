@@ -311,7 +311,7 @@ pub(crate) async fn pause_others(core: &Core, timeout_ms: u64) -> bool {
 
     let Some(mut paused) = finish_writes(core).await else { return false };
     paused.extend(answers.into_iter().flat_map(|(_, led)| led));
-    core.routing().map().is_some_and(|map| map.groups.keys().all(|id| paused.contains(&id.0)))
+    core.routing().groups().is_some_and(|groups| groups.iter().all(|id| paused.contains(&id.0)))
 }
 
 /// Returns the lines of `CLIENT LIST` from the other nodes, each with whether it is a subscriber's.

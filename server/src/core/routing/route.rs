@@ -14,7 +14,7 @@ use strandline_redis::slots::{Closed, Ownership};
 use strandline_replication::cluster::{DEFAULT_DATABASE, Database};
 
 use super::Routing;
-use crate::core::{Core, Store};
+use crate::core::{Absence, Core, Store};
 
 /// The reply to a command that needs a replica on this node when there is none.
 pub const NO_REPLICA: &str =
@@ -282,22 +282,15 @@ impl Route {
 
     /// Returns the miss for a database that this node's map does not have.
     fn miss_database(&self, core: &Core) -> Miss {
-        let Some(absence) = core.absence() else {
-            return match &self.named {
-                Some(Named { name, .. }) => {
-                    Miss::permanent(format!("ERR database {name} has been dropped"))
-                }
-                None => Miss::transient(NO_REPLICA),
-            };
-        };
-
-        // A node with a list usually has its cluster a moment after its start.
-        match core.node() {
-            Some(_) => Miss::permanent(format!("CLUSTERDOWN {absence}")),
-            None if core.config().join.is_some() => {
-                Miss::transient(format!("CLUSTERDOWN {absence}"))
+        match (core.absence(), &self.named) {
+            (Some(Absence::Unformed(_)), _) => Miss::permanent(NOT_SERVED),
+            // A node with a list usually has its cluster a moment after its start.
+            (Some(Absence::Joining(why)), _) => Miss::transient(format!("CLUSTERDOWN {why}")),
+            (Some(Absence::Excluded(why)), _) => Miss::permanent(format!("CLUSTERDOWN {why}")),
+            (None, Some(Named { name, .. })) => {
+                Miss::permanent(format!("ERR database {name} has been dropped"))
             }
-            None => Miss::permanent(NOT_SERVED),
+            (None, None) => Miss::transient(NO_REPLICA),
         }
     }
 
@@ -325,10 +318,12 @@ impl Route {
     pub fn check_all(&self, core: &Core, is_write: bool) -> Result<(), Miss> {
         let routing = core.routing();
         let name = self.database();
-        if core.node().is_none() && core.config().join.is_none() {
-            return Ok(());
-        }
-        let (node, map) = core.node().zip(routing.map()).ok_or_else(|| self.miss_database(core))?;
+        let Some((node, map)) = core.node().zip(routing.map()) else {
+            // A node that no command has made part of a cluster is known to have no keys.
+            let is_empty = matches!(core.absence(), Some(Absence::Unformed(_)));
+            return if is_empty { Ok(()) } else { Err(self.miss_database(core)) };
+        };
+
         let groups =
             routing.database(name).map(|database| database.slots.groups()).unwrap_or_default();
         let is_led = |group: &GroupId| core.store(*group).is_some_and(|store| store.is_leader());

@@ -6,14 +6,16 @@ use std::sync::Arc;
 use strandline_node::{GroupId, NodeId};
 use strandline_replication::cluster::{ClusterMap, Database, Health, Liveness, SLOT_COUNT};
 
-/// One version of the cluster map, with this node's current knowledge of the leaders. It is empty on
-/// a standalone server and before a cluster has formed.
+/// One version of the cluster map, with this node's current knowledge of the leaders. The default is
+/// the empty table of a node that does not know its cluster.
 #[derive(Debug, Default)]
 pub struct Routing {
     map: Option<Arc<ClusterMap>>,
     liveness: Arc<Liveness>,
     /// The databases in which some slots have no group.
     incomplete: BTreeSet<String>,
+    /// The groups that exist, if they are known.
+    groups: Option<Vec<GroupId>>,
 }
 
 impl Routing {
@@ -21,7 +23,23 @@ impl Routing {
         let has_gaps = |database: &Database| database.slots.assigned().len() < SLOT_COUNT.into();
         let incomplete = map.databases.iter().filter(|(_, database)| has_gaps(database));
         let incomplete = incomplete.map(|(name, _)| name.clone()).collect();
-        Self { map: Some(map), liveness, incomplete }
+        let groups = Some(map.groups.keys().copied().collect());
+        Self { map: Some(map), liveness, incomplete, groups }
+    }
+
+    /// Returns the table of a server that has the only group, and no other nodes.
+    pub(crate) fn single(group: GroupId) -> Self {
+        Self { groups: Some(vec![group]), ..Self::default() }
+    }
+
+    /// Returns all groups, or `None` while they are unknown.
+    pub(crate) fn groups(&self) -> Option<&[GroupId]> {
+        self.groups.as_deref()
+    }
+
+    /// Whether there is more than one node that clients can connect to.
+    pub(crate) fn has_several_nodes(&self) -> bool {
+        self.map.as_ref().is_some_and(|map| map.nodes.len() > 1)
     }
 
     /// Whether this value was built from exactly these parts.

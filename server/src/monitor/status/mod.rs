@@ -208,7 +208,7 @@ impl Snapshot {
             time_ms: clock::now_ms(),
             node_id,
             cluster_id: monitor.core.node().map(|node| node.cluster_id().0),
-            absence: monitor.core.absence(),
+            absence: monitor.core.absence().map(|absence| absence.to_string()),
             backup: crate::backup::status(&monitor.backups),
             events: monitor.core.events.recent(),
             ..Snapshot::default()
