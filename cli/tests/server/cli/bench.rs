@@ -1,11 +1,12 @@
 //! Short runs of `bench` and `bench recovery`. No test asserts a time.
 
-use crate::common::process::clean_command;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
+use crate::common::process::{assert_exit, await_true, binary, clean_command, run_line};
+
 fn bench(arguments: &[&str]) -> Value {
-    let mut command = clean_command(env!("CARGO_BIN_EXE_strandline"));
+    let mut command = binary();
     let output = command.arg("bench").args(arguments).arg("--json").output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     let errors = String::from_utf8_lossy(&output.stderr);
@@ -70,9 +71,7 @@ fn another_file_is_neither_a_baseline_nor_overwritten_by_a_report() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "precious").unwrap();
     for flag in ["--baseline", "--report"] {
-        let mut command = clean_command(env!("CARGO_BIN_EXE_strandline"));
-        let output = command.args(["bench", flag]).arg(file.path()).output().unwrap();
-        assert_eq!(output.status.code(), Some(2), "{output:?}");
+        assert_exit(run_line(&format!("bench {flag} {}", file.path().display())), 2, "");
     }
     assert_eq!(std::fs::read(&file).unwrap(), b"precious");
 }
@@ -92,10 +91,10 @@ fn interrupt_a_run(signal: Signal) {
 
     // The unfinished report comes first, and then the directory of a measurement.
     let files = || temp.path().read_dir().unwrap().count();
-    while files() < 2 {
+    await_true("two files", || {
         assert_eq!(child.try_wait().unwrap(), None);
-        std::thread::sleep(std::time::Duration::from_millis(5));
-    }
+        files() >= 2
+    });
     kill_process(Pid::from_child(&child), signal).unwrap();
 
     assert_eq!(child.wait().unwrap().code(), Some(3));
@@ -105,11 +104,7 @@ fn interrupt_a_run(signal: Signal) {
 #[test]
 fn a_run_that_would_fill_the_disk_is_refused() {
     let temp = tempfile::tempdir().unwrap();
-    let mut command = clean_command(env!("CARGO_BIN_EXE_strandline"));
-    command.args(["bench", "recovery", "--stored-mib", "1048576", "--dir"]).arg(temp.path());
-    let output = command.output().unwrap();
-
-    assert_eq!(output.status.code(), Some(3), "{output:?}");
-    assert!(String::from_utf8_lossy(&output.stderr).contains("MiB free"), "{output:?}");
+    let line = format!("bench recovery --stored-mib 1048576 --dir {}", temp.path().display());
+    assert_exit(run_line(&line), 3, "MiB free");
     assert_eq!(temp.path().read_dir().unwrap().count(), 0);
 }

@@ -7,14 +7,18 @@ use std::path::{Path, PathBuf};
 use strandline_engine::{Db, DbOptions, KeyspaceId, log_dir, state_dir};
 
 use crate::common::directory::Directory;
-use crate::common::process::clean_command;
+use crate::common::process::{assert_exit, assert_has, clean_command, run_line};
 
 /// Runs a subcommand and returns its exit code and its combined output.
-fn run(arguments: &[&str], dir: &Path) -> (Option<i32>, String) {
-    let program = env!("CARGO_BIN_EXE_strandline");
-    let ended = clean_command(program).args(arguments).arg(dir).output().unwrap();
-    let output = [ended.stdout, ended.stderr].concat();
-    (ended.status.code(), String::from_utf8(output).unwrap())
+fn run(arguments: &str, dir: &Path) -> (i32, String) {
+    run_line(&format!("{arguments} {}", dir.display()))
+}
+
+/// Runs the first command in backquotes that begins with `start`.
+fn paste(advice: &str, start: &str) {
+    let mut commands = advice.split('`').skip(1).step_by(2);
+    let command = commands.find(|command| command.starts_with(start)).unwrap();
+    assert!(clean_command("sh").args(["-c", command]).status().unwrap().success());
 }
 
 fn open(dir: &Path) -> Db {
@@ -32,12 +36,14 @@ fn put(db: &Db, numbers: Range<u8>) {
 }
 
 /// Creates a closed store with 20 entries, of which the first is in a table.
-fn store(dir: &Path) {
-    let db = open(dir);
+fn store() -> Directory {
+    let dir = Directory::new();
+    let db = open(&dir.0);
     put(&db, 0..1);
     db.flush().unwrap();
     put(&db, 1..20);
     db.close().unwrap();
+    dir
 }
 
 fn corrupt_table(dir: &Path) {
@@ -56,12 +62,10 @@ fn file(dir: &Path, ending: &str, is_wanted: impl Fn(&[u8]) -> bool) -> PathBuf 
 /// A crash never shortens a file, so the missing entries must not be described as unacknowledged.
 #[test]
 fn entries_in_a_truncated_file_may_have_been_acknowledged() {
-    let dir = Directory::new();
-    store(&dir.0);
+    let dir = store();
     let segment = file(&log_dir(&dir.0), "segment", |bytes| bytes[6] == 2);
     fs::File::options().write(true).open(segment).unwrap().set_len(1 << 20).unwrap();
-    let (code, output) = run(&["repair"], &dir.0);
-    assert_eq!(code, Some(1), "{output}");
+    let output = assert_exit(run("repair", &dir.0), 1, "");
     assert!(output.contains("may have been acknowledged: the newest file was cut off"), "{output}");
     assert!(!output.contains("perhaps never"), "{output}");
 }
@@ -69,8 +73,7 @@ fn entries_in_a_truncated_file_may_have_been_acknowledged() {
 /// Restoring a single file can make a store worse, so the advice must not suggest it.
 #[test]
 fn a_corrupt_table_is_restored_with_everything_else() {
-    let dir = Directory::new();
-    store(&dir.0);
+    let dir = store();
     let db = open(&dir.0);
     put(&db, 20..100);
     db.flush().unwrap();
@@ -78,24 +81,21 @@ fn a_corrupt_table_is_restored_with_everything_else() {
     put(&db, 100..180);
     db.close().unwrap();
     corrupt_table(&dir.0);
-    let (code, output) = run(&["verify"], &dir.0);
+    let (code, output) = run("verify", &dir.0);
     let pasted = format!("`strandline repair {}`", dir.0.display());
-    assert!(code == Some(1) && output.contains(&pasted), "{output}");
-    let (code, output) = run(&["repair"], &dir.0);
+    assert!(code == 1 && output.contains(&pasted), "{output}");
+    let (code, output) = run("repair", &dir.0);
     let advice = "nothing was changed: restore the whole directory from one backup, never single files; if there is none, make a copy";
-    assert!(code == Some(1) && output.contains(advice), "{output}");
+    assert!(code == 1 && output.contains(advice), "{output}");
 }
 
 /// Restoring a backup would lose later writes, so rebuilding the tables is preferred.
 #[test]
 fn tables_are_rebuilt_from_a_complete_log() {
-    let dir = Directory::new();
-    store(&dir.0);
+    let dir = store();
     corrupt_table(&dir.0);
-    let (code, output) = run(&["repair"], &dir.0);
-    assert!(code == Some(1) && output.contains("has every entry since the first"), "{output}");
-    let pasted = output.split('`').nth(1).unwrap();
-    assert!(clean_command("sh").args(["-c", pasted]).status().unwrap().success());
+    let output = assert_exit(run("repair", &dir.0), 1, "has every entry since the first");
+    paste(&output, "");
     let db = open(&dir.0);
     for number in 0..20 {
         let found = db.get(KeyspaceId::DEFAULT, &[number]).unwrap().unwrap();
@@ -106,8 +106,7 @@ fn tables_are_rebuilt_from_a_complete_log() {
 /// The log may hold the only good copy of the data in a corrupt table.
 #[test]
 fn the_log_is_untouched_while_a_table_is_corrupt() {
-    let dir = Directory::new();
-    store(&dir.0);
+    let dir = store();
     let db = open(&dir.0);
     db.flush().unwrap();
     db.close().unwrap();
@@ -118,21 +117,18 @@ fn the_log_is_untouched_while_a_table_is_corrupt() {
     corrupt[1 << 20] ^= 1;
     fs::write(&segment, &corrupt).unwrap();
     corrupt_table(&dir.0);
-    for arguments in
-        [&["repair"][..], &["repair", "--apply"], &["repair", "--apply", "--lose-from", "1"]]
-    {
-        let (code, output) = run(arguments, &dir.0);
-        assert!(code == Some(1) && output.contains("the only good copy"), "{output}");
+    for arguments in ["repair", "repair --apply", "repair --apply --lose-from 1"] {
+        let output = assert_exit(run(arguments, &dir.0), 1, "the only good copy");
         assert!(!output.contains("without loss") && !output.contains("trimmed:"), "{output}");
         assert_eq!(fs::read(&segment).unwrap(), corrupt, "nothing is changed");
     }
-    let (_, output) = run(&["repair"], &dir.0);
-    let pasted = output.split('`').find(|command| command.starts_with("mv ")).unwrap();
-    assert!(clean_command("sh").args(["-c", pasted]).status().unwrap().success());
-    let (_, output) = run(&["repair"], &dir.0);
+    paste(&run("repair", &dir.0).1, "mv ");
+    let (_, output) = run("repair", &dir.0);
     let consent = output.split("--lose-from ").nth(1).unwrap().split('`').next().unwrap();
-    let (_, output) = run(&["repair", "--apply", "--lose-from", consent], &dir.0);
-    assert!(output.contains("repaired: the log continues"), "{output}");
+    assert_has(
+        run(&format!("repair --apply --lose-from {consent}"), &dir.0).1,
+        "repaired: the log continues",
+    );
     let db = open(&dir.0);
     assert!(db.get(KeyspaceId::DEFAULT, &[5]).unwrap().is_some(), "it precedes the corruption");
 }
@@ -147,42 +143,33 @@ fn a_missing_replication_state_file_gets_a_working_remedy() {
     db.create_keyspace("elements").unwrap();
     db.close().unwrap();
     for subcommand in ["verify", "repair"] {
-        let (code, output) = run(&[subcommand], &dir.0);
-        assert!(code == Some(1) && output.contains("no server starts without it"), "{output}");
+        assert_exit(run(subcommand, &dir.0), 1, "no server starts without it");
     }
-    let (_, output) = run(&["repair"], &dir.0);
-    let pasted = output.split('`').find(|command| command.starts_with("echo ")).unwrap();
-    assert!(clean_command("sh").args(["-c", pasted]).status().unwrap().success());
-    assert_eq!(run(&["repair"], &dir.0).0, Some(0));
+    paste(&run("repair", &dir.0).1, "echo ");
+    assert_eq!(run("repair", &dir.0).0, 0);
 }
 
 #[test]
 fn a_directory_without_a_store_is_reported() {
     let dir = Directory::new();
     fs::create_dir_all(&dir.0).unwrap();
-    let (code, output) = run(&["verify"], &dir.0);
-    assert!(code == Some(3) && output.contains("holds no store: name the directory"), "{output}");
+    assert_exit(run("verify", &dir.0), 3, "holds no store: name the directory");
 }
 
 /// Regression: the demo waited a minute for a majority, and then blamed the server.
 #[test]
 fn a_demo_that_would_kill_one_of_two_nodes_is_refused() {
-    let (code, output) = crate::cluster::harness::run_line("demo --nodes 2");
-    assert!(code == Some(2) && output.contains("no majority"), "{output}");
+    assert_exit(run_line("demo --nodes 2"), 2, "no majority");
 }
 
 /// Incomplete cluster settings exit with 2, not with 3.
 #[test]
 fn incomplete_cluster_settings_are_a_usage_error() {
-    let nodes = "10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001";
-    for (arguments, missing) in [
-        (vec!["serve", "--witness", "yes"], "join"),
-        (vec!["serve", "--join", "1=127.0.0.1:7001@x"], "join"),
-        (vec!["serve", "--join", nodes], "--cluster-secret-file"),
+    for (flags, missing) in [
+        ("--witness yes", "join"),
+        ("--join 1=127.0.0.1:7001@x", "join"),
+        ("--join 10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001", "--cluster-secret-file"),
     ] {
-        let dir = Directory::new();
-        let (code, output) = run(&[&arguments[..], &["--dir"]].concat(), &dir.0);
-        assert_eq!(code, Some(2), "{output}");
-        assert!(output.contains(missing), "{output}");
+        assert_exit(run(&format!("serve {flags} --dir"), &Directory::new().0), 2, missing);
     }
 }

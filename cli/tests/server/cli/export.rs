@@ -1,19 +1,19 @@
 //! `export --follow` when nodes fail or signals arrive, and the expiry times of an import.
 
 use std::io::{BufRead, BufReader, Lines};
-use std::path::Path;
+
 use std::process::{Child, ChildStderr, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cluster::harness::{Cluster, strandline};
+use crate::cluster::harness::Cluster;
+use crate::common::client::encode;
 use crate::common::directory::Directory;
-use crate::common::process::{await_answer, clean_command};
-use crate::sharding::harness::{Node, three_nodes};
-
-fn standalone() -> Node {
-    Node::start_with(|_, port, _| format!("--port {port}"))
-}
+use crate::common::node::Node;
+use crate::common::process::{
+    assert_exit, await_answer, await_true, clean_command, copy_directory, run_line,
+};
+use crate::sharding::harness::three_nodes;
 
 /// A running `export --follow`, which is killed when it is dropped.
 struct Export {
@@ -84,7 +84,7 @@ const WITH_HANGUP: &str = "--default-signal=HUP";
 
 #[test]
 fn an_export_continues_through_another_node() {
-    let (mut cluster, target) = (Cluster::start(3), standalone());
+    let (mut cluster, target) = (Cluster::start(3), Node::standalone(""));
     let given = cluster.leader();
     cluster.client(given).await_answer("set a 1", "OK");
     let mut export = Export::start(WITH_HANGUP, cluster.ports[given], &target);
@@ -99,7 +99,7 @@ fn an_export_continues_through_another_node() {
 
 #[test]
 fn a_sharded_export_is_compared_through_another_node() {
-    let (nodes, mut given, target) = (three_nodes(), Node::start(""), standalone());
+    let (nodes, mut given, target) = (three_nodes(), Node::sharded(""), Node::standalone(""));
     assert_eq!(given.meet(&nodes[0]), "OK");
     given.client().await_word("cluster info", "cluster_state:ok");
     let export = Export::start(WITH_HANGUP, given.port, &target);
@@ -110,31 +110,16 @@ fn a_sharded_export_is_compared_through_another_node() {
     export.end(Signal::INT, 0);
 }
 
-/// Copies a directory and everything in it.
-fn copy_directory(from: &Path, to: &Path) {
-    let _ = std::fs::remove_dir_all(to);
-    assert!(clean_command("cp").arg("-a").args([from, to]).status().unwrap().success());
-}
-
-/// Returns how many connections a server has accepted.
-fn connections(node: &Node) -> u32 {
-    let stats = node.ask("info stats");
-    let after = stats.split_once("total_connections_received:").unwrap().1;
-    after.lines().next().unwrap().parse().unwrap()
-}
-
 /// Regression: the export emptied the target, which was the last copy.
 #[test]
 fn an_export_leaves_its_copy_alone_if_the_source_has_lost_writes() {
     // Each case says whether the source is a cluster, and whether it is rolled back or emptied.
     for (is_cluster, is_rolled_back) in [(false, false), (false, true), (true, false), (true, true)]
     {
-        let mut source = if is_cluster { Node::start("") } else { standalone() };
-        let target = standalone();
+        let mut source = if is_cluster { Node::sole_master("") } else { Node::standalone("") };
+        let target = Node::standalone("");
         let old = Directory::new();
-        if is_cluster {
-            source.run("cluster addslotsrange 0 16383");
-        }
+
         source.client().await_answer("set early 1", "OK");
         source.kill();
         copy_directory(&source.dir.0, &old.0);
@@ -157,7 +142,7 @@ fn an_export_leaves_its_copy_alone_if_the_source_has_lost_writes() {
             source.run("cluster addslotsrange 0 16383");
         }
         (0..20).for_each(|_| source.client().await_answer("set other 1", "OK"));
-        let connections_before = connections(&source);
+        let connections_before = source.client().info("total_connections_received");
         export.signal(Signal::CONT);
 
         let messages = export.await_failure();
@@ -165,19 +150,17 @@ fn an_export_leaves_its_copy_alone_if_the_source_has_lost_writes() {
         assert_eq!([target.ask("mget early late"), target.ask("dbsize")], ["2 1", "2"]);
 
         // A cluster with another id used to be asked again for a minute.
-        assert!(connections(&source) - connections_before < 60);
+        assert!(source.client().info("total_connections_received") - connections_before < 60);
     }
 }
 
 #[test]
 fn an_export_continues_after_a_restart_of_the_source() {
-    let mut source = standalone();
-    let target = standalone();
+    let [mut source, target] = [""; 2].map(Node::standalone);
     source.run("mset kept 1 deleted 1");
     let mut export = Export::start(WITH_HANGUP, source.port, &target);
 
     export.signal(Signal::STOP);
-    source.kill();
     source.restart();
     assert_eq!(source.ask("del deleted"), "1");
     export.signal(Signal::CONT);
@@ -190,8 +173,7 @@ fn an_export_continues_after_a_restart_of_the_source() {
 /// Regression: the export gave up at the first connection that was refused.
 #[test]
 fn an_export_waits_for_a_source_that_is_down() {
-    let mut source = standalone();
-    let target = standalone();
+    let [mut source, target] = [""; 2].map(Node::standalone);
     source.run("set a 1");
     let mut export = Export::start(WITH_HANGUP, source.port, &target);
 
@@ -208,38 +190,31 @@ fn an_export_waits_for_a_source_that_is_down() {
 /// The export keeps reading its stream while its target hangs, and another export is healthy.
 #[test]
 fn an_export_whose_target_hangs_makes_no_progress() {
-    let [source, hung, healthy] = [(); 3].map(|()| standalone());
+    let [source, hung, healthy] = [""; 3].map(Node::standalone);
     let _exports = [&hung, &healthy].map(|target| Export::start(WITH_HANGUP, source.port, target));
     source.run("set a 1");
     hung.client().await_answer("get a", "1");
     hung.run("client pause 600000 write");
     source.run("set a 2");
 
-    let age_ms = || {
-        let status: serde_json::Value = serde_json::from_str(&source.ask("status")).ok()?;
-        let backlogs = status["nodes"][0]["report"]["backlogs"].as_array()?;
-        let exports = backlogs.iter().find(|backlog| backlog["name"] == "exports")?;
-        Some(exports["age_ms"].to_string())
-    };
-    await_answer("the age", age_ms, |age_ms| age_ms.parse::<u64>().unwrap() > 2000);
+    await_true("the age", || backlog(&source, "exports", "age_ms") > Some(2000));
 }
 
 /// Regression: nothing was measured, so even an empty server reported a stall.
 #[test]
 fn backlogs_are_measured_while_writes_are_paused() {
-    let node = standalone();
-    let mut client = node.client();
+    let node = Node::standalone("");
     // The transaction keeps the key from expiring before the pause.
-    for line in ["multi", "set a 1 px 500", "client pause 600000 write", "exec"] {
-        assert!(!client.ask(line).starts_with('-'), "{line}");
-    }
+    assert_eq!(node.client().transact(&["set a 1 px 500", "client pause 600000 write"]), "OK OK");
 
-    let size = || {
-        let status: serde_json::Value = serde_json::from_str(&node.ask("status")).ok()?;
-        let backlogs = status["nodes"][0]["report"]["backlogs"].as_array()?;
-        Some(backlogs.iter().find(|backlog| backlog["name"] == "expiry")?["size"].to_string())
-    };
-    await_answer("the size", size, |size| size == "1");
+    await_true("the size", || backlog(&node, "expiry", "size") == Some(1));
+}
+
+/// Returns a figure of one of the server's backlogs.
+fn backlog(node: &Node, name: &str, figure: &str) -> Option<u64> {
+    let status: serde_json::Value = serde_json::from_str(&node.ask("status")).ok()?;
+    let backlogs = status["nodes"][0]["report"]["backlogs"].as_array()?;
+    backlogs.iter().find(|backlog| backlog["name"] == name)?[figure].as_u64()
 }
 
 /// Returns how often a server has run a command.
@@ -252,8 +227,7 @@ fn calls(node: &Node, name: &str) -> String {
 /// Regression: each change deleted the key in the target, and built it again.
 #[test]
 fn a_large_key_is_built_under_another_name_and_then_only_changed() {
-    let source = standalone();
-    let target = standalone();
+    let [source, target] = [""; 2].map(Node::standalone);
     let export = Export::start(WITH_HANGUP, source.port, &target);
     let members: String = (0..2000).map(|number| format!(" {number} m{number}")).collect();
     assert_eq!(source.ask(&format!("zadd scores{members}")), "2000");
@@ -277,10 +251,8 @@ fn a_large_key_is_built_under_another_name_and_then_only_changed() {
 /// Regression: they were dropped.
 #[test]
 fn a_large_stream_keeps_its_pending_entries_above_the_last_id() {
-    let source = standalone();
-    let target = standalone();
-    let mut client = source.client();
-    for line in [
+    let [source, target] = [""; 2].map(Node::standalone);
+    source.client().run(&[
         "xadd s 3-0 f v",
         "xadd s 9-0 f v",
         "xgroup create s g 0",
@@ -289,9 +261,7 @@ fn a_large_stream_keeps_its_pending_entries_above_the_last_id() {
         "xsetid s 5-0",
         "xadd s 6-0 f v",
         "eval \"redis.call('xadd', 's', '7-0', 'f', string.rep('ab', 600000))\" 0",
-    ] {
-        assert!(!client.ask(line).starts_with('-'), "{line}");
-    }
+    ]);
 
     Export::start(WITH_HANGUP, source.port, &target).end(Signal::INT, 0);
     assert_eq!(calls(&target, "rename"), "1");
@@ -303,7 +273,7 @@ fn a_large_stream_keeps_its_pending_entries_above_the_last_id() {
 #[cfg(target_os = "linux")]
 #[test]
 fn the_password_in_a_url_is_not_in_the_list_of_processes() {
-    let source = standalone();
+    let source = Node::standalone("");
     let target = Node::start_with(|_, port, _| format!("--port {port} --requirepass low-tide"));
     let url = format!("redis://:low-tide@127.0.0.1:{}", target.port);
     let export = Export::start_to(WITH_HANGUP, source.port, &url);
@@ -324,28 +294,24 @@ fn a_named_database_is_copied_through_a_node_that_does_not_hold_it() {
     client.await_answer("set a 1", "OK");
     cluster.client(1).await_answer("select orders", "OK");
 
-    let (path, node) = (file.path().to_str().unwrap(), format!("127.0.0.1:{}", cluster.ports[1]));
-    let run = |subcommand| {
-        strandline(&[subcommand, path, "--node", &node, "--user", "default@orders"]).status.code()
-    };
-    assert_eq!(run("export"), Some(0));
-    assert_eq!(run("import"), Some(3), "the keys are on another node");
+    let flags = format!("--node 127.0.0.1:{} --user default@orders", cluster.ports[1]);
+    let run = |subcommand| run_line(&format!("{subcommand} {} {flags}", file.path().display())).0;
+    assert_eq!(run("export"), 0);
+    assert_eq!(run("import"), 3, "the keys are on another node");
     assert_eq!(client.ask("del a"), "1");
-    assert_eq!(run("import"), Some(0));
+    assert_eq!(run("import"), 0);
     assert_eq!(client.ask("get a"), "1");
 }
 
 /// Regression: the default database was exported.
 #[test]
 fn the_database_in_a_backup_cannot_be_named_by_a_user() {
-    let output = strandline(&["export", "x.rdb", "--backup", "x", "--user", "default@orders"]);
-    assert_eq!(output.status.code(), Some(2), "{output:?}");
+    assert_exit(run_line("export x.rdb --backup x --user default@orders"), 2, "");
 }
 
 #[test]
 fn a_hangup_does_not_switch_over_and_nohup_ignores_it() {
-    let source = standalone();
-    let target = standalone();
+    let [source, target] = [""; 2].map(Node::standalone);
     Export::start(WITH_HANGUP, source.port, &target).end(Signal::HUP, 3);
 
     let export = Export::start("nohup", source.port, &target);
@@ -355,22 +321,12 @@ fn a_hangup_does_not_switch_over_and_nohup_ignores_it() {
     export.end(Signal::INT, 0);
 }
 
-/// Returns an append-only file with these commands.
-fn encode(commands: &[String]) -> String {
-    let command = |line: &String| {
-        let words: Vec<_> =
-            line.split(' ').map(|it| format!("${}\r\n{it}\r\n", it.len())).collect();
-        format!("*{}\r\n{}", words.len(), words.concat())
-    };
-    commands.iter().map(command).collect()
-}
-
 /// Regression: the switch scanned one node after another. The keys of a slot that moved meanwhile
 /// kept their postponed times, and never expired.
 #[test]
 fn an_import_sets_the_expiry_times_of_slots_that_move() {
     const TIME: &str = "4102444800000";
-    let mut nodes = [Node::start(""), Node::start("")];
+    let mut nodes = [Node::sharded(""), Node::sharded("")];
     // The nodes were scanned in the order of their addresses.
     nodes.sort_by_key(|node| node.port);
     nodes[0].run("cluster addslotsrange 0 16382");
@@ -385,19 +341,17 @@ fn an_import_sets_the_expiry_times_of_slots_that_move() {
     let mut commands = vec!["flushall".to_owned(), format!("set 3560 v pxat {TIME}")];
     commands.extend((0..10_000).map(|number| format!("set {{a}}{number} v pxat {TIME}")));
     commands.push(format!("set b v pxat {TIME}"));
-    std::fs::write(&file, encode(&commands)).unwrap();
-    let (path, node) = (file.path().to_str().unwrap(), format!("127.0.0.1:{}", nodes[0].port));
+    std::fs::write(&file, commands.iter().map(|line| encode(line)).collect::<String>()).unwrap();
     nodes[1].client().await_answer("del 3560", "1");
 
     std::thread::scope(|scope| {
-        let import = scope.spawn(|| strandline(&["import", path, "--node", &node]));
+        let import = scope.spawn(|| nodes[0].admin(&format!("import {}", file.path().display())));
         // `b` is in an earlier slot than the many keys, so the scan has only begun at this point.
         let is_ready = |time: &str| time == TIME || import.is_finished();
         await_answer("pexpiretime b", || Some(nodes[0].ask("pexpiretime b")), is_ready);
         nodes[0].client().await_answer(&step(&nodes[0]), "OK");
 
-        let output = import.join().unwrap();
-        assert!(output.status.success(), "{output:?}");
+        assert_exit(import.join().unwrap(), 0, "");
     });
     let is_time = |reply: &str| !reply.starts_with('-');
     for key in ["3560", "b", "{a}0", "{a}9999"] {
@@ -408,7 +362,7 @@ fn an_import_sets_the_expiry_times_of_slots_that_move() {
 
 #[test]
 fn an_import_keeps_distant_expiry_times() {
-    let (target, file) = (standalone(), tempfile::NamedTempFile::new().unwrap());
+    let (target, file) = (Node::standalone(""), tempfile::NamedTempFile::new().unwrap());
     let times = [4_102_444_800_000, 100_000_000_000_000, 1 << 62, i64::MAX];
     let mut commands = Vec::new();
     for time in times {
@@ -417,18 +371,12 @@ fn an_import_keeps_distant_expiry_times() {
         commands.push(format!("set raised:{time} v pxat 4000000000000"));
         commands.push(format!("pexpireat raised:{time} {time} gt"));
     }
-    std::fs::write(&file, encode(&commands)).unwrap();
+    std::fs::write(&file, commands.iter().map(|line| encode(line)).collect::<String>()).unwrap();
 
-    let (path, node) = (file.path().to_str().unwrap(), format!("127.0.0.1:{}", target.port));
-    let output = strandline(&["import", path, "--merge", "--node", &node]);
-    assert!(output.status.success(), "{output:?}");
+    assert_exit(target.admin(&format!("import {} --merge", file.path().display())), 0, "");
     for time in times {
         for name in ["merged", "set", "raised"] {
-            assert_eq!(
-                target.ask(&format!("pexpiretime {name}:{time}")),
-                time.to_string(),
-                "{name}"
-            );
+            target.client().check(&[(&format!("pexpiretime {name}:{time}"), &time.to_string())]);
         }
     }
 }

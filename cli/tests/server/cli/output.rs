@@ -3,7 +3,7 @@
 use std::io::pipe;
 use std::process::Stdio;
 
-use crate::common::process::clean_command;
+use crate::common::process::binary;
 
 /// `println!` would panic here.
 #[test]
@@ -11,7 +11,7 @@ fn a_closed_pipe_is_not_an_error() {
     for arguments in [&["config", "show"][..], &["config", "show", "--json"], &["--help"]] {
         let (reader, writer) = pipe().unwrap();
         drop(reader);
-        let mut command = clean_command(env!("CARGO_BIN_EXE_strandline"));
+        let mut command = binary();
         let ended = command.args(arguments).stdout(writer).stderr(Stdio::piped()).output().unwrap();
         let output = String::from_utf8_lossy(&ended.stderr);
         assert_eq!((ended.status.code(), &*output), (Some(0), ""), "{arguments:?}");
@@ -22,7 +22,7 @@ fn a_closed_pipe_is_not_an_error() {
 #[test]
 fn a_full_output_device_is_an_error() {
     let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
-    let mut command = clean_command(env!("CARGO_BIN_EXE_strandline"));
+    let mut command = binary();
     let ended = command.args(["config", "show"]).stdout(full).stderr(Stdio::piped()).output();
     let ended = ended.unwrap();
     let output = String::from_utf8_lossy(&ended.stderr);

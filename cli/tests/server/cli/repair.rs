@@ -8,10 +8,11 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::common::process::clean_command;
 use serde_json::{Value, json};
 use strandline_engine::{Db, DbOptions, KeyspaceId, group_dir, log_dir, state_dir};
 use tempfile::TempDir;
+
+use crate::common::process::{binary, run_line, succeed};
 
 const BLOCK: u64 = 4096;
 
@@ -28,12 +29,7 @@ fn key(number: u32) -> Vec<u8> {
 /// Creates a closed store with 40 entries of 100 KiB. Those up to `flushed` are in tables.
 fn store(flushed: u32) -> TempDir {
     let dir = TempDir::new().unwrap();
-    fill(dir.path(), flushed, options());
-    dir
-}
-
-fn fill(dir: &Path, flushed: u32, options: DbOptions) {
-    let db = Db::open(dir, options).unwrap();
+    let db = Db::open(dir.path(), options()).unwrap();
     for number in 1..=40 {
         let value = vec![u8::try_from(number).unwrap(); 100 << 10];
         db.put(KeyspaceId::DEFAULT, &key(number), &value).unwrap();
@@ -42,6 +38,7 @@ fn fill(dir: &Path, flushed: u32, options: DbOptions) {
         }
     }
     db.close().unwrap();
+    dir
 }
 
 /// Returns the segments in use, oldest first.
@@ -82,19 +79,22 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 /// Runs a subcommand with `--json` and returns its exit code and output.
-fn run(subcommand: &str, dir: &Path, more: &[&str]) -> (i32, Value) {
-    let program = clean_command(env!("CARGO_BIN_EXE_strandline"))
-        .arg(subcommand)
-        .arg(dir)
-        .arg("--json")
-        .args(more)
-        .output()
-        .unwrap();
-    let error = String::from_utf8_lossy(&program.stderr);
-    assert!(!error.contains("panicked"), "{subcommand}: {error}");
-    let output =
-        serde_json::from_slice(&program.stdout).unwrap_or(Value::String(error.into_owned()));
-    (program.status.code().unwrap(), output)
+fn run(arguments: &str, dir: &TempDir) -> (i32, Value) {
+    let mut command = binary();
+    let ended = command.args(arguments.split(' ')).arg(dir.path()).arg("--json").output().unwrap();
+    let error = String::from_utf8_lossy(&ended.stderr);
+    assert!(!error.contains("panicked"), "{arguments}: {error}");
+
+    let output = serde_json::from_slice(&ended.stdout).unwrap_or(error.into());
+    (ended.status.code().unwrap(), output)
+}
+
+/// Runs `repair --apply`, checks its exit code and whether it has acted, and returns its output.
+#[track_caller]
+fn apply(flags: &str, dir: &TempDir, code: i32, is_applied: bool) -> Value {
+    let (found, output) = run(format!("repair --apply {flags}").trim(), dir);
+    assert_eq!((found, &output["applied"]), (code, &json!(is_applied)), "{output}");
+    output
 }
 
 /// Returns the numbers of the entries in a store.
@@ -116,15 +116,15 @@ fn held(dir: &Path) -> Vec<u32> {
 fn a_valid_store_needs_no_repair() {
     let dir = store(10);
     let before = contents(dir.path());
-    let (code, output) = run("verify", dir.path(), &[]);
+    let (code, output) = run("verify", &dir);
     assert_eq!((code, &output["lacks_replication_state"]), (0, &json!(true)), "no server wrote it");
-    let (code, output) = run("repair", dir.path(), &[]);
+    let (code, output) = run("repair", &dir);
     assert_eq!((code, &output["needed"]), (0, &Value::Bool(false)), "{output}");
-    assert_eq!(run("repair", dir.path(), &["--apply"]).0, 0);
+    assert_eq!(run("repair --apply", &dir).0, 0);
     assert_eq!(contents(dir.path()), before);
-    assert_eq!(run("repair", dir.path(), &["--apply", "--dry-run"]).0, 2, "one or the other");
-    assert_eq!(run("repair", dir.path(), &["--lose-from", "3"]).0, 2, "with --apply only");
-    assert_eq!(run("repair", &dir.path().join("nowhere"), &[]).0, 3);
+    assert_eq!(run("repair --apply --dry-run", &dir).0, 2, "one or the other");
+    assert_eq!(run("repair --lose-from 3", &dir).0, 2, "with --apply only");
+    assert_eq!(run_line(&format!("repair {}/nowhere --json", dir.path().display())).0, 3);
 }
 
 #[test]
@@ -135,23 +135,20 @@ fn a_header_is_restored_without_loss() {
     }
     // Only the preallocated segments still identify the log.
     let before = contents(dir.path());
-    let (code, output) = run("verify", dir.path(), &[]);
+    let (code, output) = run("verify", &dir);
     assert_eq!(code, 1, "{output}");
-    if Db::open(dir.path(), options()).is_ok() {
-        panic!("it is corrupt");
-    }
+    assert!(Db::open(dir.path(), options()).is_err(), "it is corrupt");
     assert_eq!(contents(dir.path()), before, "verify changes nothing");
 
     let dir = store(10);
     let newest = segments(dir.path()).pop().unwrap();
     corrupt(&newest, 0, 64);
     let before = contents(dir.path());
-    let (code, output) = run("repair", dir.path(), &[]);
+    let (code, output) = run("repair", &dir);
     assert_eq!((code, output["corruptions"].as_array().unwrap().len()), (1, 1), "{output}");
     assert_eq!(output["discarded"], Value::Null, "{output}");
     assert_eq!(contents(dir.path()), before, "a plan changes nothing");
-    let (code, output) = run("repair", dir.path(), &["--apply"]);
-    assert_eq!((code, &output["applied"]), (0, &Value::Bool(true)), "{output}");
+    let output = apply("", &dir, 0, true);
     let kept = PathBuf::from(output["aside"][0]["kept_as"].as_str().unwrap());
     assert_eq!(fs::read(kept).unwrap(), before[&newest]);
     assert_eq!(held(dir.path()), (1..=40).collect::<Vec<_>>());
@@ -167,36 +164,27 @@ fn discarding_acknowledged_entries_needs_confirmation() {
     corrupt(middle, BLOCK, 4096);
     corrupt(segments.last().unwrap(), BLOCK + 100, 10);
     let before = contents(dir.path());
-    let (code, output) = run("verify", dir.path(), &[]);
+    let (code, output) = run("verify", &dir);
     assert_eq!((code, output["corruptions"].as_array().unwrap().len()), (1, 2), "{output}");
-    if Db::open(dir.path(), options()).is_ok() {
-        panic!("it is corrupt");
-    }
-    let (code, output) = run("repair", dir.path(), &["--dry-run"]);
+    assert!(Db::open(dir.path(), options()).is_err(), "it is corrupt");
+    let (code, output) = run("repair --dry-run", &dir);
     assert_eq!(code, 1);
     let first = output["discarded"][0].as_u64().unwrap();
     assert_eq!(output["discarded"][1], 40, "{output}");
     let advice = output["advice"].as_str().unwrap();
     assert!(advice.contains(&format!("--lose-from {first}")), "{advice}");
-    let more = (first + 1).to_string();
-    for refused in [&["--apply"][..], &["--apply", "--lose-from", &more]] {
-        let (code, output) = run("repair", dir.path(), refused);
-        assert_eq!((code, &output["applied"]), (1, &Value::Bool(false)), "{output}");
+    for refused in [String::new(), format!("--lose-from {}", first + 1)] {
+        apply(&refused, &dir, 1, false);
         assert_eq!(contents(dir.path()), before);
     }
-    let first_text = first.to_string();
-    let (code, output) = run("repair", dir.path(), &["--apply", "--lose-from", &first_text]);
-    assert_eq!(
-        (code, &output["applied"]),
-        (1, &Value::Bool(true)),
-        "entries were discarded: {output}"
-    );
+    // Exit code 1 says that entries were discarded.
+    let output = apply(&format!("--lose-from {first}"), &dir, 1, true);
     for one in output["aside"].as_array().unwrap() {
         let kept = fs::read(one["kept_as"].as_str().unwrap()).unwrap();
         let was = &before[Path::new(one["file"].as_str().unwrap())];
         assert!(kept == *was, "{one} is kept");
     }
-    assert_eq!(run("verify", dir.path(), &[]).0, 0, "the store is valid now");
+    assert_eq!(run("verify", &dir).0, 0, "the store is valid now");
     let end = u32::try_from(first).unwrap();
     assert_eq!(held(dir.path()), (1..end).collect::<Vec<_>>());
 }
@@ -212,11 +200,11 @@ fn corruption_of_flushed_entries_loses_nothing() {
         corrupt(path, BLOCK, 200);
         // Recovery would use the footer to skip the corruption.
         corrupt(path, fs::metadata(path).unwrap().len() - BLOCK, 200);
-        let (code, output) = run("repair", dir.path(), &[]);
+        let (code, output) = run("repair", &dir);
         assert_eq!((code, &output["needed"]), (1, &Value::Bool(true)), "{output}");
         assert_eq!(output["discarded"], Value::Null, "{output}");
         if is_repaired {
-            let (code, output) = run("repair", dir.path(), &["--apply"]);
+            let (code, output) = run("repair --apply", &dir);
             assert_eq!(code, 0, "{output}");
         }
         assert_eq!(held(dir.path()), (1..=40).collect::<Vec<_>>());
@@ -233,19 +221,14 @@ fn restarting_a_short_log_needs_confirmation() {
     for path in &all[1..] {
         fs::remove_file(path).unwrap();
     }
-    if Db::open(dir.path(), options()).is_ok() {
-        panic!("files are missing");
-    }
-    let (code, output) = run("verify", dir.path(), &[]);
+    assert!(Db::open(dir.path(), options()).is_err(), "files are missing");
+    let (code, output) = run("verify", &dir);
     assert_eq!(code, 1, "{output}");
     let before = contents(dir.path());
-    let (code, output) = run("repair", dir.path(), &["--apply", "--lose-from", "1000"]);
-    assert_eq!((code, &output["applied"]), (1, &Value::Bool(false)), "{output}");
+    let output = apply("--lose-from 1000", &dir, 1, false);
     assert!(output["advice"].as_str().unwrap().contains("mount it; otherwise restore"), "{output}");
     assert_eq!(contents(dir.path()), before);
-    let first = (output["flushed"].as_u64().unwrap() + 1).to_string();
-    let (code, output) = run("repair", dir.path(), &["--apply", "--lose-from", &first]);
-    assert_eq!((code, &output["applied"]), (1, &Value::Bool(true)), "{output}");
+    apply(&format!("--lose-from {}", output["flushed"].as_u64().unwrap() + 1), &dir, 1, true);
     assert_eq!(held(dir.path()), (1..=40).collect::<Vec<_>>());
 }
 
@@ -259,7 +242,7 @@ fn discarding_a_missing_tail_needs_confirmation() {
     };
     let dir = store(10);
     cut_off(&dir, 900 << 10);
-    let (code, output) = run("repair", dir.path(), &["--apply"]);
+    let (code, output) = run("repair --apply", &dir);
     assert_eq!((code, &output["discarded"]), (0, &Value::Null), "the log ends before: {output}");
     assert_eq!(held(dir.path()), (1..=40).collect::<Vec<_>>());
 
@@ -268,13 +251,10 @@ fn discarding_a_missing_tail_needs_confirmation() {
     let removed = store(10);
     fs::remove_file(newest(&removed)).unwrap();
     for dir in [shortened, removed] {
-        let (code, output) = run("repair", dir.path(), &["--apply"]);
-        assert_eq!((code, &output["applied"]), (1, &Value::Bool(false)), "{output}");
+        let output = apply("", &dir, 1, false);
         let first = output["discarded"][0].as_u64().unwrap();
         assert_eq!(output["discarded"], json!([first, null]), "{output}");
-        let consent = ["--apply", "--lose-from", &first.to_string()];
-        let (code, output) = run("repair", dir.path(), &consent);
-        assert_eq!((code, &output["applied"]), (1, &Value::Bool(true)), "{output}");
+        apply(&format!("--lose-from {first}"), &dir, 1, true);
         let end = u32::try_from(first).unwrap();
         assert_eq!(held(dir.path()), (1..end).collect::<Vec<_>>());
     }
@@ -289,29 +269,23 @@ fn nothing_is_discarded_without_the_manifest() {
     corrupt(&current, 2, 1);
     let newest = segments(dir.path()).pop().unwrap();
     corrupt(&newest, 0, 64);
-    let (code, output) = run("repair", dir.path(), &["--apply"]);
-    assert_eq!(
-        (code, &output["applied"], &output["flushed"]),
-        (1, &json!(true), &Value::Null),
-        "{output}"
-    );
+    assert_eq!(apply("", &dir, 1, true)["flushed"], Value::Null);
 
     corrupt(&newest, BLOCK, 10);
     let before = contents(dir.path());
-    let (code, output) = run("repair", dir.path(), &["--apply", "--lose-from", "1"]);
+    let (code, output) = run("repair --apply --lose-from 1", &dir);
     assert_eq!((code, &output["applied"], &output["discarded"]), (1, &json!(false), &Value::Null));
     assert!(output["advice"].as_str().unwrap().contains("manifest"), "{output}");
     assert_eq!(contents(dir.path()), before);
     fs::write(&current, whole).unwrap();
-    let (_, output) = run("repair", dir.path(), &[]);
+    let (_, output) = run("repair", &dir);
     assert!(output["discarded"][0].as_u64().unwrap() > 30, "{output}");
 }
 
 #[test]
 fn an_emptied_directory_is_corruption() {
     let dir = TempDir::new().unwrap();
-    let codes =
-        |dir: &TempDir| ["verify", "repair"].map(|subcommand| run(subcommand, dir.path(), &[]).0);
+    let codes = |dir: &TempDir| ["verify", "repair"].map(|subcommand| run(subcommand, dir).0);
     Db::open(dir.path(), options()).unwrap().close().unwrap();
     assert_eq!(codes(&dir), [0, 0], "a new store");
     for (flushed, emptied) in [(30, state_dir as fn(&Path) -> PathBuf), (30, log_dir), (0, log_dir)]
@@ -322,9 +296,7 @@ fn an_emptied_directory_is_corruption() {
         assert_eq!(codes(&dir), [1, 1], "{} is not there", emptied.display());
         fs::create_dir(&emptied).unwrap();
         assert_eq!(codes(&dir), [1, 1], "{} is empty", emptied.display());
-        if Db::open(dir.path(), options()).is_ok() {
-            panic!("{} is empty", emptied.display());
-        }
+        assert!(Db::open(dir.path(), options()).is_err(), "{} is empty", emptied.display());
     }
 }
 
@@ -335,12 +307,10 @@ fn a_cluster_node_is_referred_to_its_peers() {
     let newest = segments(dir.path()).pop().unwrap();
     corrupt(&newest, BLOCK, 10);
     let before = contents(dir.path());
-    let (code, output) = run("repair", dir.path(), &["--apply", "--lose-from", "1"]);
-    assert_eq!((code, &output["applied"]), (1, &Value::Bool(false)), "{output}");
+    let output = apply("--lose-from 1", &dir, 1, false);
     assert!(output["advice"].as_str().unwrap().contains("--without-peers"), "{output}");
     assert_eq!(contents(dir.path()), before);
-    let (_, output) =
-        run("repair", dir.path(), &["--apply", "--lose-from", "1", "--without-peers"]);
+    let (_, output) = run("repair --apply --lose-from 1 --without-peers", &dir);
     assert_eq!(output["applied"], true, "{output}");
 }
 
@@ -364,20 +334,13 @@ fn random_corruption_always_gets_a_report() {
             let file = fs::File::options().write(true).open(path).unwrap();
             file.set_len(below(len)).unwrap();
         }
-        let (code, output) = run("verify", dir.path(), &[]);
+        let (code, output) = run("verify", &dir);
         assert!((0..=1).contains(&code), "turn {turn}, {}: {output}", path.display());
-        let (code, output) = run("repair", dir.path(), &[]);
+        let (code, output) = run("repair", &dir);
         assert!((0..=1).contains(&code), "turn {turn}, {}: {output}", path.display());
         for path in segments(dir.path()) {
-            let inspected = clean_command(env!("CARGO_BIN_EXE_strandline"))
-                .args(["inspect", "wal"])
-                .arg(&path)
-                .output()
-                .unwrap();
-            assert_eq!(inspected.status.code(), Some(0), "{}", path.display());
+            succeed(&format!("inspect wal {}", path.display()));
         }
     }
-    let (_, output) = run("repair", dir.path(), &["--apply", "--lose-from", "1"]);
-    let is_clear = output["advice"].as_str().unwrap().contains("repaired");
-    println!("after twelve: {}, repaired: {is_clear}", output["advice"]);
+    assert!(run("repair --apply --lose-from 1", &dir).1["advice"].is_string());
 }

@@ -13,24 +13,14 @@ use redis::{
     ExistenceCheck, Expiry, IntegerReplyOrNoOp, RedisResult, ServerErrorKind, SetExpiry,
     SetOptions, Value, ValueType,
 };
-use strandline_server::config::{Config, Origin};
 use strandline_server::runtime::start::{RunningServer, start};
 
 use crate::common::directory::Directory;
+use crate::common::in_process::{config, with_server};
 
 /// A timeout long enough for a loaded machine.
 const PATIENCE: Option<Duration> = Some(Duration::from_secs(300));
 const PROTOCOLS: [&str; 2] = ["resp2", "resp3"];
-
-fn serve(dir: &Directory, settings: &[(&str, &str)]) -> RunningServer {
-    let mut config = Config::default();
-    let dir = dir.0.to_str().unwrap();
-    let common = [("port", "0"), ("dir", dir), ("write-timeout-ms", "60000")];
-    for (name, value) in common.iter().chain(settings) {
-        config.set(name, value, Origin::Command).unwrap();
-    }
-    start(config).unwrap()
-}
 
 fn client(node: &RunningServer, user: &str, rest: &str) -> Client {
     let address = node.addresses()[0];
@@ -40,13 +30,11 @@ fn client(node: &RunningServer, user: &str, rest: &str) -> Client {
 /// Runs `test` on a fresh node in each protocol.
 fn in_both_protocols(test: impl Fn(&mut Connection)) {
     for protocol in PROTOCOLS {
-        let dir = Directory::new();
-        let node = serve(&dir, &[]);
-        let client = client(&node, "", &format!("0?protocol={protocol}"));
-        let mut connection = client.get_connection().unwrap();
-        test(&mut connection);
-        drop(connection);
-        node.finish().unwrap();
+        with_server(&[], |node| {
+            test(
+                &mut client(node, "", &format!("0?protocol={protocol}")).get_connection().unwrap(),
+            );
+        });
     }
 }
 
@@ -199,7 +187,7 @@ fn the_client_recognizes_error_replies() {
 #[test]
 fn the_handshake_with_password_database_and_name() {
     let dir = Directory::new();
-    let node = serve(&dir, &[("requirepass", "tide")]);
+    let node = start(config(&dir.0, &[("requirepass", "tide")])).unwrap();
     for protocol in PROTOCOLS {
         let rest = format!("3?protocol={protocol}");
         let refused = client(&node, "", &rest).get_connection().map(|_| ()).unwrap_err();
@@ -243,7 +231,7 @@ fn run(test: impl Future<Output = ()>) {
 fn a_multiplexed_connection_matches_replies_to_requests() {
     for protocol in PROTOCOLS {
         let dir = Directory::new();
-        let node = serve(&dir, &[]);
+        let node = start(config(&dir.0, &[])).unwrap();
         let client = client(&node, "", &format!("0?protocol={protocol}"));
         run(async {
             let connection =
@@ -277,21 +265,21 @@ fn a_multiplexed_connection_matches_replies_to_requests() {
 #[test]
 fn the_connection_manager_survives_a_restart_of_the_server() {
     let dir = Directory::new();
-    let node = serve(&dir, &[]);
+    let node = start(config(&dir.0, &[])).unwrap();
     let port = node.addresses()[0].port().to_string();
     let client = client(&node, "", "0?protocol=resp3");
     run(async {
-        let config = ConnectionManagerConfig::new()
+        let patience = ConnectionManagerConfig::new()
             .set_response_timeout(PATIENCE)
             .set_connection_timeout(PATIENCE)
             .set_number_of_retries(20)
             .set_max_delay(Duration::from_millis(100));
-        let mut manager = ConnectionManager::new_with_config(client, config).await.unwrap();
+        let mut manager = ConnectionManager::new_with_config(client, patience).await.unwrap();
         let () = manager.set("before", "acknowledged").await.unwrap();
         // A node has its own runtime, which cannot be dropped inside this one.
         let (node, dir) = std::thread::spawn(move || {
             node.finish().unwrap();
-            (serve(&dir, &[("port", &port)]), dir)
+            (start(config(&dir.0, &[("port", &port)])).unwrap(), dir)
         })
         .join()
         .unwrap();

@@ -1,8 +1,9 @@
 //! Lua scripts on one node, on every node of a cluster, and over `REPLICAOF`.
 
 use crate::cluster::harness::Cluster;
-use crate::common::process::{Client, await_answer, check};
-use crate::replicaof::harness::Process;
+use crate::common::client::Client;
+use crate::common::node::{Node, primary_and_replica};
+use crate::common::process::await_answer;
 
 /// Increments an undeclared key by reading and writing it, which is correct only in isolation.
 const INCREMENT: &str =
@@ -10,46 +11,39 @@ const INCREMENT: &str =
 
 #[test]
 fn scripts_are_cached_and_their_writes_survive_a_crash() {
-    let mut node = Process::start(&[]);
+    let mut node = Node::standalone("");
     let sha = node.ask(r#"script load "return redis.call('rpush', KEYS[1], unpack(ARGV))""#);
-    check(
-        &mut node.client(),
-        &[
-            (&format!("evalsha {sha} 1 list a b"), "2"),
-            (&format!("evalsha_ro {sha} 1 list c"), "-ERR Write commands are not allowed"),
-            (r#"eval "redis.call('select', 1) return redis.call('incr', 'other')" 0"#, "1"),
-            ("exists other", "0"),
-            (r#"eval "redis.call('set', 'kept', 1) redis.call('incr', 'list')" 0"#, "-WRONGTYPE"),
-            (r#"eval "return redis.call('multi')" 0"#, "-ERR This Redis command is not allowed"),
-            (r#"eval "return redis.call('cluster', 'keyslot', 'a')" 0"#, "15495"),
-            (r#"eval "return redis.call('wait', 1, 0)" 0"#, "0"),
-            ("eval ( 0", "-ERR Error compiling script"),
-            ("eval return 1", "-ERR Number of keys can't be greater"),
-        ],
-    );
-    node.kill();
+    node.client().check(&[
+        (&format!("evalsha {sha} 1 list a b"), "2"),
+        (&format!("evalsha_ro {sha} 1 list c"), "-ERR Write commands are not allowed"),
+        (r#"eval "redis.call('select', 1) return redis.call('incr', 'other')" 0"#, "1"),
+        ("exists other", "0"),
+        (r#"eval "redis.call('set', 'kept', 1) redis.call('incr', 'list')" 0"#, "-WRONGTYPE"),
+        (r#"eval "return redis.call('multi')" 0"#, "-ERR This Redis command is not allowed"),
+        (r#"eval "return redis.call('cluster', 'keyslot', 'a')" 0"#, "15495"),
+        (r#"eval "return redis.call('wait', 1, 0)" 0"#, "0"),
+        ("eval ( 0", "-ERR Error compiling script"),
+        ("eval return 1", "-ERR Number of keys can't be greater"),
+    ]);
     node.restart();
     let missing = (&*format!("evalsha {sha} 1 list c"), "-NOSCRIPT");
-    check(&mut node.client(), &[("lrange list 0 -1", "a b"), ("get kept", "1"), missing]);
+    node.client().check(&[("lrange list 0 -1", "a b"), ("get kept", "1"), missing]);
 }
 
 #[test]
 fn a_numbered_request_is_refused_in_a_script_and_in_a_transaction() {
-    let node = Process::start(&[]);
+    let node = Node::standalone("");
     let mut client = node.client();
     let session = client.ask("strandline session open");
     let script = "return redis.call('strandline', 'session', 'do', ARGV[1], 1, 'incr', 'n')";
     assert!(client.ask(&format!("eval \"{script}\" 0 {session}")).contains("not allowed"));
     let request = format!("strandline session do {session} 1 incr n");
-    check(
-        &mut client,
-        &[("multi", "OK"), (&request, "-ERR"), ("exec", "-EXECABORT"), (&request, "1")],
-    );
+    client.check(&[("multi", "OK"), (&request, "-ERR"), ("exec", "-EXECABORT"), (&request, "1")]);
 }
 
 #[test]
 fn pipelined_scripts_keep_their_order_among_other_commands() {
-    let node = Process::start(&[]);
+    let node = Node::standalone("");
     let mut client = node.client();
     let counting = |number: usize| match number % 50 {
         48 => "incr n",
@@ -66,19 +60,15 @@ fn pipelined_scripts_keep_their_order_among_other_commands() {
         }
     }
     exchanges.push(("get n", "200".into()));
-    client.send(&exchanges.iter().map(|(line, _)| *line).collect::<Vec<_>>().join("\r\n"));
-    for (line, expected) in exchanges {
-        let reply = client.take().unwrap();
-        assert!(reply.starts_with(&expected), "{line}: expected {expected}, got {reply:.80}");
-    }
+    client.pipeline(&exchanges.iter().map(|(line, reply)| (*line, &**reply)).collect::<Vec<_>>());
 }
 
 #[test]
 fn an_aborted_script_writes_nothing() {
-    let node = Process::start(&[]);
+    let node = Node::standalone("");
     let mut client = node.client();
     let hungry = r#"eval "redis.call('set', 'a', 1) local s = 'x' while true do s = s .. s end" 0"#;
-    check(&mut client, &[(hungry, "-ERR the script exceeded the memory limit")]);
+    client.check(&[(hungry, "-ERR the script exceeded the memory limit")]);
     client.send(r#"eval "redis.call('set', 'a', 1) while true do end" 0"#);
     // The script ends by itself at its instruction limit if this is too late to kill it.
     std::thread::scope(|scope| {
@@ -88,55 +78,46 @@ fn an_aborted_script_writes_nothing() {
         }
         assert!(reply.join().unwrap().starts_with("-ERR"));
     });
-    check(&mut client, &[("exists a", "0"), (INCREMENT, "OK")]);
+    client.check(&[("exists a", "0"), (INCREMENT, "OK")]);
 }
 
 #[test]
 fn a_script_in_a_transaction_sees_earlier_commands_and_obeys_watches() {
-    let node = Process::start(&[]);
+    let node = Node::standalone("");
     let mut client = node.client();
     let queued =
         [("multi", "OK"), ("set n 5", "QUEUED"), (INCREMENT, "QUEUED"), ("get n", "QUEUED")];
-    check(&mut client, &[("watch w", "OK")]);
-    check(&mut client, &queued);
-    check(&mut client, &[("exec", "OK OK 6"), ("del n", "1")]);
+    client.check(&[("watch w", "OK")]);
+    client.check(&queued);
+    client.check(&[("exec", "OK OK 6"), ("del n", "1")]);
 
     let mut client = node.client();
-    check(&mut client, &[("watch w", "OK")]);
-    check(&mut client, &queued);
+    client.check(&[("watch w", "OK")]);
+    client.check(&queued);
     assert_eq!(node.ask("set w changed"), "OK");
-    check(&mut client, &[("exec", "(nil)"), ("exists n", "0")]);
+    client.check(&[("exec", "(nil)"), ("exists n", "0")]);
 }
 
 #[test]
 fn a_script_has_the_permissions_of_its_user() {
-    let node = Process::start(&[]);
-    check(
-        &mut node.client(),
-        &[
-            ("acl setuser app on >secret ~app:* +@all", "OK"),
-            ("auth app secret", "OK"),
-            (INCREMENT, "-NOPERM"),
-            (r#"eval "return redis.call('incr', 'app:n')" 0"#, "1"),
-        ],
-    );
+    let node = Node::standalone("");
+    node.client().check(&[
+        ("acl setuser app on >secret ~app:* +@all", "OK"),
+        ("auth app secret", "OK"),
+        (INCREMENT, "-NOPERM"),
+        (r#"eval "return redis.call('incr', 'app:n')" 0"#, "1"),
+    ]);
 }
 
 #[test]
 fn a_replica_gets_the_effects_of_a_random_script_and_runs_only_reads() {
-    let primary = Process::start(&[]);
-    let replica = Process::start(&[]);
-    assert_eq!(replica.ask(&format!("replicaof {}", primary.address().replace(':', " "))), "OK");
-    replica.await_link();
+    let (primary, replica) = primary_and_replica();
     primary.ask("sadd cards 1 2 3 4 5 6 7 8 9");
     let card = primary.ask(
         r#"eval "local c = redis.call('spop', 'cards') redis.call('set', 'drawn', c) return c" 0"#,
     );
-    replica.await_answer(r#"eval "return redis.call('get', 'drawn')" 0"#, &card);
-    check(
-        &mut replica.client(),
-        &[(&format!("sismember cards {card}"), "0"), (INCREMENT, "-READONLY")],
-    );
+    replica.await_word(r#"eval "return redis.call('get', 'drawn')" 0"#, &card);
+    replica.client().check(&[(&format!("sismember cards {card}"), "0"), (INCREMENT, "-READONLY")]);
 }
 
 #[test]
@@ -176,19 +157,16 @@ fn scripts_and_commands_on_all_nodes_lose_no_update() {
 
 #[test]
 fn a_script_can_dump_a_function_but_not_load_it() {
-    let node = Process::start(&[]);
-    check(
-        &mut node.client(),
-        &[
-            (r#"eval "return string.dump(function() end):sub(2, 4)" 0"#, "Lua"),
-            (r#"eval "return type((loadstring(string.dump(function() end))))" 0"#, "nil"),
-        ],
-    );
+    let node = Node::standalone("");
+    node.client().check(&[
+        (r#"eval "return string.dump(function() end):sub(2, 4)" 0"#, "Lua"),
+        (r#"eval "return type((loadstring(string.dump(function() end))))" 0"#, "nil"),
+    ]);
 }
 
 #[test]
 fn command_describes_keys_to_clients_and_scripts() {
-    let node = Process::start(&[]);
+    let node = Node::standalone("");
     let mut client = node.client();
     assert_eq!(
         node.ask(r#"eval "return redis.call('command', 'count')" 0"#),
@@ -209,7 +187,7 @@ fn command_describes_keys_to_clients_and_scripts() {
 
 #[test]
 fn errorstats_counts_each_error_of_a_script_once() {
-    let node = Process::start(&[]);
+    let node = Node::standalone("");
     let mut client = node.client();
     assert_eq!(client.ask("rpush list a"), "1");
     for (script, expected) in [

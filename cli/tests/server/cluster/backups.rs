@@ -3,25 +3,22 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::harness::{Cluster, strandline};
+use super::harness::Cluster;
 use crate::common::directory::Directory;
-use crate::common::process::{await_answer, clean_command};
-use crate::sharding::harness::Node;
+use crate::common::node::Node;
+use crate::common::process::{await_answer, await_true, copy_directory, run_line, succeed};
 
 /// Regression: the node stayed responsible, so nothing was archived while it was being rebuilt.
 #[test]
 fn a_node_that_has_lost_its_disk_leaves_the_backups_to_an_older_replica() {
     let mut cluster = Cluster::start(3);
-    let [dir, log, target] = ["node-1", "log", "backups"].map(|name| cluster.dir.0.join(name));
+    let [log, target] = ["log", "backups"].map(|name| cluster.dir.0.join(name));
     for index in 0..3 {
         cluster.client(index).await_answer("set a 1", "OK");
     }
 
-    cluster.kill(0);
-    fs::remove_dir_all(dir).unwrap();
-    let settings = fs::read_to_string(cluster.settings(0)).unwrap();
-    fs::write(cluster.settings(0), format!("{settings}logfile = \"{}\"\n", log.display())).unwrap();
-    cluster.restart(0);
+    cluster.configure(0, &format!("logfile = {log:?}"));
+    cluster.wipe(0);
     cluster.client(0).await_answer("get a", "1");
 
     for index in 0..3 {
@@ -29,7 +26,7 @@ fn a_node_that_has_lost_its_disk_leaves_the_backups_to_an_older_replica() {
         assert_eq!(cluster.client(index).ask(&command), "OK");
     }
     let mut client = cluster.client(0);
-    await_answer("lastsave", || Some(client.ask("lastsave")), |time| time != "0");
+    client.await_backup();
 
     let log = fs::read_to_string(log).unwrap();
     assert!(log.contains("CONFIG SET backup-to") && !log.contains("backup-completed"), "{log}");
@@ -48,7 +45,7 @@ fn a_node_that_returns_is_relied_on_only_once_it_archives() {
     let mut client = cluster.client(2);
     let mut await_backup = || {
         let before = client.ask("lastsave");
-        await_answer("lastsave", || Some(client.ask("lastsave")), |time| time != before);
+        client.await_reply("lastsave", |time| time != before);
     };
     await_backup();
 
@@ -72,7 +69,7 @@ fn all_is_not_well_while_no_node_backs_up_a_group() {
     let target = cluster.dir.0.join("backups");
     let url = target.to_str().unwrap();
     assert_eq!(client.ask(&format!("config set backup-to {url}")), "OK");
-    let list = || String::from_utf8(strandline(&["backup", "list", url]).stdout).ok();
+    let list = || Some(run_line(&format!("backup list {url}")).1);
     await_answer("the first group's backup", list, |text| text.contains("archived until"));
 
     client.await_word("status", "No complete backup has been reported");
@@ -85,53 +82,44 @@ fn archive(target: &Path, group: u64) -> PathBuf {
     cluster.path().join(format!("group-{group}"))
 }
 
-fn run(arguments: &[&str]) -> String {
-    let output = strandline(arguments);
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).unwrap()
-}
-
 /// Regression: the restore went back to before the move, but still asked for the new group.
 #[test]
 fn a_restore_goes_back_to_before_a_new_group_if_an_archive_ends_before_its_move() {
-    let (dir, nodes) = (Directory::new(), [Node::start(""), Node::start("")]);
+    let (dir, nodes) = (Directory::new(), [Node::sharded(""), Node::sharded("")]);
     let (target, early) = (dir.sibling("backups"), dir.sibling("early"));
-    let (address, url) = (format!("127.0.0.1:{}", nodes[0].port), target.to_str().unwrap());
+    let url = target.display();
+    let create = format!("backup create --node 127.0.0.1:{} --to {url}", nodes[0].port);
     nodes[0].run("cluster addslotsrange 0 16383");
     nodes[0].client().await_answer("set key value", "OK");
-    run(&["backup", "create", "--node", &address, "--to", url]);
-    let copied = clean_command("cp").arg("-r").arg(archive(&target, 1)).arg(&early).status();
-    assert!(copied.unwrap().success());
+    succeed(&create);
+    copy_directory(&archive(&target, 1), &early);
 
     assert_eq!(nodes[1].meet(&nodes[0]), "OK");
     let step = format!("cluster setslot 0 node {}", nodes[1].name());
     nodes[0].client().await_answer(&step, "OK");
     // This key is in slot 0.
     nodes[1].client().await_answer("set 3560 value", "OK");
-    run(&["backup", "create", "--node", &address, "--to", url]);
+    succeed(&create);
 
     fs::remove_dir_all(archive(&target, 1)).unwrap();
     fs::rename(early, archive(&target, 1)).unwrap();
-    let output = run(&["backup", "drill", url]);
+    let output = succeed(&format!("backup drill {url}"));
     assert!(output.contains("group 1") && !output.contains("group 2"), "{output}");
 }
 
 /// Regression: if a slot had just moved, no moment was left to which all groups could be restored.
 #[test]
 fn the_previous_backup_is_kept_until_all_groups_are_archived_up_to_the_next() {
-    let (dir, node) = (Directory::new(), Node::start("--backup-keep 1"));
+    let (dir, node) = (Directory::new(), Node::sharded("--backup-keep 1"));
     let target = dir.sibling("backups");
     node.run("cluster addslotsrange 0 16383");
     node.client().await_answer("database create other", "OK");
     node.run(&format!("config set backup-to {}", target.display()));
-    await_answer("lastsave", || Some(node.ask("lastsave")), |time| time != "0");
+    node.client().await_backup();
     let backups = || {
         let entries = fs::read_dir(archive(&target, 1).join("backups")).unwrap();
         let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
         names.filter(|name| name.ends_with(".json")).collect::<Vec<_>>()
-    };
-    let await_backups = |is_wanted: &dyn Fn(&[String]) -> bool| {
-        await_answer("backups", || Some(backups().join(" ")), |_| is_wanted(&backups()));
     };
 
     // The second group cannot be archived while a file has the name of its directory of manifests.
@@ -143,7 +131,7 @@ fn the_previous_backup_is_kept_until_all_groups_are_archived_up_to_the_next() {
     // A second backup shows that the pruning after the first one has ended.
     for _ in 0..2 {
         let newest = backups().into_iter().max();
-        await_backups(&|names| names.iter().max() > newest.as_ref());
+        await_true("a newer backup", || backups().into_iter().max() > newest);
     }
     node.run("config set backup-every 1d");
     node.client().await_word("info persistence", "rdb_last_bgsave_status:err");
@@ -153,19 +141,18 @@ fn the_previous_backup_is_kept_until_all_groups_are_archived_up_to_the_next() {
 /// Regression: with a directory that was not shared, `backup verify` passed.
 #[test]
 fn a_target_that_lacks_a_group_is_not_verified() {
-    let mut node = Node::start("");
+    let mut node = Node::sole_master("");
     let target = node.dir.sibling("backups");
-    node.run("cluster addslotsrange 0 16383");
     let mut client = node.client();
     client.await_answer("database create other", "OK");
     node.run(&format!("config set backup-to {}", target.display()));
-    await_answer("lastsave", || Some(client.ask("lastsave")), |time| time != "0");
-    let verify = || strandline(&["backup", "verify", target.to_str().unwrap()]).status.code();
+    client.await_backup();
+    let verify = || run_line(&format!("backup verify {}", target.display())).0;
 
     let store = fs::read_dir(&target).unwrap().next().unwrap().unwrap().path();
     let last = fs::read_dir(&store).unwrap().map(|entry| entry.unwrap().path()).max().unwrap();
     node.kill();
-    assert_eq!(verify(), Some(0));
+    assert_eq!(verify(), 0);
     fs::remove_dir_all(last).unwrap();
-    assert_eq!(verify(), Some(1));
+    assert_eq!(verify(), 1);
 }

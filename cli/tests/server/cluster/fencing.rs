@@ -1,21 +1,15 @@
 //! A node that has evidence of being wrong stops serving, and the rightful nodes go on.
 
 use std::fs;
-use std::path::Path;
 
 use super::harness::{Cluster, await_member};
-use crate::common::process::{await_answer, clean_command};
-use crate::sharding::harness::assert_has;
+use crate::common::process::{assert_has, await_true, copy_directory};
 
 fn start() -> Cluster {
     let cluster = Cluster::start(3);
     cluster.await_answer(0, "set a 1", "OK");
     cluster.await_well(0);
     cluster
-}
-
-fn copy(from: &Path, to: &Path) {
-    assert!(clean_command("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
 }
 
 /// Checks that a node refuses clients, says why, and does not start again.
@@ -26,7 +20,7 @@ fn assert_fenced(cluster: &mut Cluster, index: usize) {
         assert_has(cluster.client(index).ask(command), "-CLUSTERDOWN");
     }
     let (code, text) = cluster.admin(index, "status");
-    assert!(code == Some(1) && text.starts_with("This node is fenced: "), "{text}");
+    assert!(code == 1 && text.starts_with("This node is fenced: "), "{text}");
 
     cluster.kill(index);
     assert_has(cluster.refused_start(index), "FENCED");
@@ -48,7 +42,7 @@ fn a_directory_that_was_rolled_back_is_fenced_until_it_is_emptied() {
     let mut cluster = start();
     let earlier = cluster.dir.0.join("earlier");
     cluster.kill(2);
-    copy(&cluster.data(2), &earlier);
+    copy_directory(&cluster.data(2), &earlier);
     cluster.restart(2);
     cluster.await_well(0);
 
@@ -56,11 +50,10 @@ fn a_directory_that_was_rolled_back_is_fenced_until_it_is_emptied() {
     let positions = cluster.data(0).join("peer-positions");
     for _ in 0..3 {
         let before = fs::read(&positions).ok();
-        let write = || {
+        await_true("newer positions", || {
             cluster.await_answer(2, "set a 2", "OK");
-            (fs::read(&positions).ok() != before).then(String::new)
-        };
-        await_answer("newer positions", write, |_| true);
+            fs::read(&positions).ok() != before
+        });
     }
 
     cluster.kill(2);
@@ -79,7 +72,7 @@ fn a_clone_of_a_running_node_is_fenced() {
     let mut cluster = start();
     let clone = cluster.prepare_another();
     cluster.kill(2);
-    copy(&cluster.data(2), &cluster.data(clone));
+    copy_directory(&cluster.data(2), &cluster.data(clone));
     cluster.restart(2);
     cluster.await_well(0);
 
@@ -94,7 +87,7 @@ fn a_clone_finds_its_original_without_the_help_of_a_peer() {
     let mut cluster = start();
     let clone = cluster.prepare_another();
     (0..3).for_each(|index| cluster.kill(index));
-    copy(&cluster.data(2), &cluster.data(clone));
+    copy_directory(&cluster.data(2), &cluster.data(clone));
     cluster.restart(2);
 
     cluster.restart(clone);

@@ -1,8 +1,7 @@
 //! The directories of a cluster's nodes, and changing its leader and addresses.
 
 use super::harness::{Cluster, refused_start};
-use crate::common::process::{await_answer, own_port};
-use crate::sharding::harness::assert_has;
+use crate::common::process::{assert_has, await_answer, own_port};
 
 #[test]
 fn a_directory_runs_only_as_what_it_was_created() {
@@ -13,7 +12,7 @@ fn a_directory_runs_only_as_what_it_was_created() {
     cluster.kill(2);
 
     let dir = cluster.data(2);
-    let alone = refused_start(&["--dir", dir.to_str().unwrap(), "--listen", "127.0.0.1:0"]);
+    let alone = refused_start(&format!("--dir {} --listen 127.0.0.1:0", dir.display()));
     assert_has(alone, &format!("node 3 of cluster {id}"));
 
     // The other nodes would still count a witness as a copy.

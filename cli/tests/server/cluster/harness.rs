@@ -4,33 +4,26 @@
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
-use std::process::{Child, Output, Stdio};
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
+use crate::common::client::Client;
 use crate::common::directory::Directory;
-use crate::common::process::{Client, PATIENCE, await_answer, clean_command, own_port, serve};
+use crate::common::process::{
+    PATIENCE, assert_exit, await_answer, await_true, binary, clean_command, own_port, run_line,
+    serve, succeed,
+};
 
 /// A write timeout long enough for a loaded machine.
 const WRITE_TIMEOUT_MS: &str = "20000";
 
-/// Runs the binary to completion.
-pub(crate) fn strandline(args: &[&str]) -> Output {
-    clean_command(env!("CARGO_BIN_EXE_strandline")).args(args).output().unwrap()
-}
-
-/// Runs the binary with space-separated arguments, and returns its exit code and all output.
-pub(crate) fn run_line(line: &str) -> (Option<i32>, String) {
-    let Output { status, stdout, stderr } = strandline(&line.split(' ').collect::<Vec<_>>());
-    (status.code(), String::from_utf8([stdout, stderr].concat()).unwrap())
-}
-
 /// Returns the error message of a `serve` that must fail.
 #[track_caller]
-pub(crate) fn refused_start(args: &[&str]) -> String {
-    let mut command = clean_command(env!("CARGO_BIN_EXE_strandline"));
-    command.arg("serve").args(args).stdout(Stdio::piped()).stderr(Stdio::piped());
+pub(crate) fn refused_start(arguments: &str) -> String {
+    let mut command = binary();
+    command.arg("serve").args(arguments.split(' ')).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
 
     // A server that does start would never exit.
@@ -131,8 +124,7 @@ impl Cluster {
         if !options.is_empty() {
             assert_eq!(options, ["--tls"]);
             let tls = dir.0.join("certificates").display().to_string();
-            let made = strandline(&["cluster", "certificates", "--dir", &tls]);
-            assert!(made.status.success(), "{made:?}");
+            succeed(&format!("cluster certificates --dir {tls}"));
             for (name, file) in [("cert", "node.pem"), ("key", "node.key"), ("ca", "authority.pem")]
             {
                 common += &format!("cluster-tls-{name} = \"{tls}/{file}\"\n");
@@ -229,20 +221,18 @@ impl Cluster {
     /// Returns the error message of a node that must not start.
     #[track_caller]
     pub(crate) fn refused_start(&self, index: usize) -> String {
-        refused_start(&["--config", self.settings(index).to_str().unwrap()])
+        refused_start(&format!("--config {}", self.settings(index).display()))
     }
 
     /// Runs `strandline cluster ...` through a node, and returns its exit code and output.
-    pub(crate) fn admin(&self, index: usize, words: &str) -> (Option<i32>, String) {
+    pub(crate) fn admin(&self, index: usize, words: &str) -> (i32, String) {
         run_line(&format!("cluster {words} --node 127.0.0.1:{}", self.ports[index]))
     }
 
     /// Like `admin`, for a command that must succeed.
     #[track_caller]
     pub(crate) fn run(&self, index: usize, words: &str) -> String {
-        let (code, output) = self.admin(index, words);
-        assert_eq!(code, Some(0), "cluster {words}: {output}");
-        output
+        assert_exit(self.admin(index, words), 0, "")
     }
 
     /// Waits until a node says that all is well.
@@ -273,8 +263,8 @@ impl Cluster {
     /// Kills a node with SIGKILL.
     pub(crate) fn kill(&mut self, index: usize) {
         if let Some(mut child) = self.children[index].take() {
-            child.kill().unwrap();
-            child.wait().unwrap();
+            let _ = child.kill();
+            let _ = child.wait();
         }
     }
 
@@ -299,17 +289,11 @@ impl Cluster {
     pub(crate) fn leader(&self) -> usize {
         let running = |index: &usize| self.children[*index].is_some();
         let indexes: Vec<usize> = (0..self.ports.len()).filter(running).collect();
-        let began = Instant::now();
         let is_sure = |index: &usize| {
-            let client = self.try_client(*index);
-            client.is_some_and(|mut client| {
-                client.ask("info replication").contains("recovery_status:normal")
-            })
+            let info = self.try_client(*index).map(|mut client| client.ask("info replication"));
+            info.is_some_and(|info| info.contains("recovery_status:normal"))
         };
-        while !indexes.iter().all(is_sure) {
-            assert!(began.elapsed() < PATIENCE, "a node is still recovering");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        await_true("the end of recovery", || indexes.iter().all(is_sure));
         self.leader_among(&indexes)
     }
 
@@ -340,23 +324,6 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        for index in 0..self.children.len() {
-            if let Some(child) = &mut self.children[index] {
-                let _ = child.kill();
-                let _ = child.wait();
-            }
-        }
-    }
-}
-
-impl Client {
-    /// Repeats a command until the reply equals `expected`.
-    pub(crate) fn await_answer(&mut self, line: &str, expected: &str) {
-        await_answer(line, || Some(self.ask(line)), |answer| answer == expected);
-    }
-
-    /// Repeats a command until the reply contains `word`.
-    pub(crate) fn await_word(&mut self, line: &str, word: &str) {
-        await_answer(line, || Some(self.ask(line)), |answer| answer.contains(word));
+        (0..self.children.len()).for_each(|index| self.kill(index));
     }
 }

@@ -3,9 +3,10 @@
 use std::fs;
 use std::thread;
 
-use super::harness::{Cluster, await_member, node_list, run_line};
-use crate::common::process::{Client, await_answer};
-use crate::sharding::harness::{Node, assert_has};
+use super::harness::{Cluster, await_member, node_list};
+use crate::common::client::Client;
+use crate::common::node::Node;
+use crate::common::process::{assert_exit, assert_has, await_answer, run_line};
 
 fn prepare(count: usize) -> Cluster {
     Cluster::prepare(node_list(count), &[], |_| "")
@@ -13,7 +14,7 @@ fn prepare(count: usize) -> Cluster {
 
 /// Gives a node that is down the directory of a standalone server with one key.
 fn give_data(cluster: &Cluster, index: usize, key: &str) {
-    let mut server = Node::start_with(|_, port, _| format!("--port {port}"));
+    let mut server = Node::standalone("");
     server.run(&format!("set {key} value"));
     server.kill();
     fs::rename(&server.dir.0, cluster.data(index)).unwrap();
@@ -35,16 +36,16 @@ fn nodes_wait_for_all_listed_nodes_and_say_for_whom() {
     assert!(info.contains("role:slave") && role.starts_with("slave"), "{info} {role}");
 
     let (code, text) = cluster.admin(0, "status --wait --seconds 1");
-    assert!(code == Some(1) && text.lines().next().unwrap().contains(&missing), "{text}");
+    assert!(code == 1 && text.lines().next().unwrap().contains(&missing), "{text}");
     assert_has(text, "\ncluster     none\n");
-    assert_eq!(cluster.admin(2, "status --wait --seconds 1").0, Some(3));
+    assert_eq!(cluster.admin(2, "status --wait --seconds 1").0, 3);
 
     // The command begins to wait before the node listens.
     let wait = format!("cluster status --wait --node 127.0.0.1:{}", cluster.ports[2]);
     let waiter = thread::spawn(move || run_line(&wait));
     cluster.restart(2);
     let (code, text) = waiter.join().unwrap();
-    assert!(code == Some(0) && text.starts_with("All is well"), "{text}");
+    assert!(code == 0 && text.starts_with("All is well"), "{text}");
     for index in 0..3 {
         assert_eq!(cluster.status(index)["node_id"], index + 1);
     }
@@ -138,7 +139,7 @@ fn only_one_founder_may_have_data() {
     cluster.await_summary(0, "data");
     for index in 0..2 {
         let (code, text) = cluster.admin(index, "init");
-        assert!(code != Some(0) && text.contains("data"), "{text}");
+        assert!(code != 0 && text.contains("data"), "{text}");
     }
 
     cluster.kill(2);
@@ -152,7 +153,7 @@ fn only_one_founder_may_have_data() {
     fs::rename(&aside, cluster.data(new)).unwrap();
     cluster.restart(new);
     assert!(cluster.await_summary(new, "data")["cluster_id"].is_null());
-    assert_ne!(cluster.admin(new, "init").0, Some(0));
+    assert_ne!(cluster.admin(new, "init").0, 0);
     assert_eq!(cluster.status(0)["nodes"].as_array().unwrap().len(), 3);
 }
 
@@ -163,15 +164,13 @@ fn a_restored_directory_founds_a_new_cluster() {
     let old_id = cluster.status(0)["cluster_id"].clone();
     let backups = cluster.dir.0.join("backups").display().to_string();
     let node = format!("127.0.0.1:{}", cluster.ports[cluster.leader()]);
-    let (code, text) = run_line(&format!("backup create --node {node} --to {backups}"));
-    assert_eq!(code, Some(0), "{text}");
+    assert_exit(run_line(&format!("backup create --node {node} --to {backups}")), 0, "");
 
     for index in 0..2 {
         cluster.kill(index);
         fs::remove_dir_all(cluster.data(index)).unwrap();
     }
-    let (code, text) = run_line(&format!("restore {backups} {}", cluster.data(1).display()));
-    assert!(code == Some(0) && text.contains("--join"), "{text}");
+    assert_exit(run_line(&format!("restore {backups} {}", cluster.data(1).display())), 0, "--join");
 
     (0..2).for_each(|index| cluster.restart(index));
     cluster.await_answer(0, "get a", "1");
@@ -184,7 +183,7 @@ fn shared_settings_are_kept_in_the_cluster_map() {
     assert_eq!(cluster.status(1)["rebuild_after_ms"], 700_000);
     let text = cluster.run(0, "set --groups-per-node 2 --rebuild-after-ms 900000");
     assert_eq!(text, "groups-per-node 2, rebuild-after-ms 900000\n");
-    assert_eq!(cluster.admin(0, "set --groups-per-node 0").0, Some(2));
+    assert_eq!(cluster.admin(0, "set --groups-per-node 0").0, 2);
 
     // The node's own setting was only the initial value.
     cluster.kill(1);
@@ -197,15 +196,18 @@ fn shared_settings_are_kept_in_the_cluster_map() {
 fn the_status_of_every_kind_of_node_has_one_layout() {
     let labels = |port: u16| {
         let (code, text) = run_line(&format!("cluster status --wait --node 127.0.0.1:{port}"));
-        assert!(code == Some(0) && text.starts_with("All is well"), "{text}");
+        assert!(code == 0 && text.starts_with("All is well"), "{text}");
         let label = |line: &str| line.split_whitespace().next().unwrap().to_owned();
         text.lines().skip(1).map(label).collect::<Vec<_>>().join(" ")
     };
 
-    let standalone = Node::start_with(|_, port, _| format!("--port {port}"));
+    let standalone = Node::standalone("");
     assert_eq!(labels(standalone.port), "cluster node group");
-    let (code, text) = run_line(&format!("cluster init --node 127.0.0.1:{}", standalone.port));
-    assert!(code == Some(2) && text.contains("--join"), "{text}");
+    assert_exit(
+        run_line(&format!("cluster init --node 127.0.0.1:{}", standalone.port)),
+        2,
+        "--join",
+    );
 
     for settings in ["", "cluster-enabled = true\ncluster-copies = 1"] {
         let cluster = Cluster::launch(1, &[], |_| settings);

@@ -3,15 +3,14 @@
 use std::fs;
 
 use super::harness::Cluster;
-use crate::common::process::await_answer;
+use crate::common::process::{assert_has, await_file};
 
 /// Regression: the node reopened itself on a new directory and served an empty database.
 #[test]
 fn a_node_stays_stopped_until_its_directory_is_back() {
     let mut cluster = Cluster::start(1);
     let [dir, moved, log] = ["node-1", "moved", "log"].map(|name| cluster.dir.0.join(name));
-    let settings = fs::read_to_string(cluster.settings(0)).unwrap();
-    fs::write(cluster.settings(0), format!("{settings}logfile = \"{}\"\n", log.display())).unwrap();
+    cluster.configure(0, &format!("logfile = {log:?}"));
     cluster.kill(0);
     cluster.restart(0);
     let mut client = cluster.client(0);
@@ -19,18 +18,12 @@ fn a_node_stays_stopped_until_its_directory_is_back() {
 
     fs::rename(&dir, &moved).unwrap();
     client.await_word("set b 1", "has stopped");
-    await_answer("the log", || fs::read_to_string(&log).ok(), |log| log.contains("stays stopped"));
+    await_file(&log, "stays stopped");
     for command in ["get a", "set c 1"] {
-        let reply = client.ask(command);
-        assert!(reply.contains("has stopped"), "{command}: {reply}");
+        assert_has(client.ask(command), "has stopped");
     }
     assert!(!dir.exists());
 
     fs::rename(&moved, &dir).unwrap();
-    let get = || {
-        let mut client = cluster.try_client(0)?;
-        client.send("get a");
-        client.take().ok()
-    };
-    await_answer("get a", get, |reply| reply == "1");
+    cluster.await_answer(0, "get a", "1");
 }

@@ -1,6 +1,7 @@
 //! The replication modes. `tests/system/processes/chain.py` tests a longer chain under load.
 
 use super::harness::Cluster;
+use crate::common::process::assert_exit;
 
 #[test]
 fn a_backup_takes_over_and_min_in_sync_refuses_writes() {
@@ -20,9 +21,8 @@ fn a_backup_takes_over_and_min_in_sync_refuses_writes() {
     client.await_answer("set key after", "OK");
     client.await_word("info replication", &format!("in_sync:{}\r", backup + 1));
 
-    let (code, text) = cluster.admin(backup, "set --min-in-sync 3");
-    assert!(code == Some(2) && text.contains("at most 2"), "{text}");
-    assert_eq!(cluster.admin(2, "set --min-in-sync 2").0, Some(0));
+    assert_exit(cluster.admin(backup, "set --min-in-sync 3"), 2, "at most 2");
+    assert_eq!(cluster.admin(2, "set --min-in-sync 2").0, 0);
     client.await_word("set key after", "NOREPLICAS too few replicas are in sync");
     client.await_word("get key", "after");
     cluster.restart(primary);
@@ -33,7 +33,7 @@ fn a_backup_takes_over_and_min_in_sync_refuses_writes() {
 fn a_running_cluster_becomes_a_chain() {
     let cluster = Cluster::start_with(3, |_| "election-ms = 1500");
     let (code, text) = cluster.admin(1, "set --route chain --commit all --json");
-    assert!(code == Some(0) && text.contains(r#""commit":"all""#), "{text}");
+    assert!(code == 0 && text.contains(r#""commit":"all""#), "{text}");
     let leader = cluster.leader();
     let [head, middle, tail] = [0, 1, 2].map(|hops| (leader + hops) % 3 + 1);
     let mut client = cluster.client(middle - 1);

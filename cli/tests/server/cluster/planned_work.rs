@@ -6,7 +6,8 @@ use std::net::TcpStream;
 use std::thread;
 
 use super::harness::Cluster;
-use crate::common::process::{Client, await_answer, own_port};
+use crate::common::client::Client;
+use crate::common::process::{await_answer, own_port};
 
 const WORKERS: usize = 8;
 

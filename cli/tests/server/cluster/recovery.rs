@@ -1,14 +1,9 @@
 //! Nodes that lose their disks, and `cluster recover`.
 
 use std::fs;
-use std::process::Output;
 
-use super::harness::{Cluster, strandline};
-use crate::common::process::await_answer;
-
-fn start() -> Cluster {
-    Cluster::start_with(3, |_| "election-ms = 600")
-}
+use super::harness::Cluster;
+use crate::common::process::{assert_exit, await_answer, await_true};
 
 /// Waits until a node reports that all three nodes vote.
 fn await_three_voters(cluster: &Cluster, index: usize) {
@@ -16,21 +11,14 @@ fn await_three_voters(cluster: &Cluster, index: usize) {
     await_answer("three voters", members, |list| list.matches("role=voter").count() == 3);
 }
 
-fn recover(cluster: &Cluster, index: usize, flags: &[&str]) -> (Option<i32>, String) {
-    let node = format!("127.0.0.1:{}", cluster.ports[index]);
-    let Output { status, stdout, stderr } =
-        strandline(&[&["cluster", "recover", "--node", &node], flags].concat());
-    (status.code(), String::from_utf8([stdout, stderr].concat()).unwrap())
-}
-
 /// Repeats the dry run until its output contains `words`.
 fn await_plan(cluster: &Cluster, index: usize, words: &str) {
-    await_answer(words, || Some(recover(cluster, index, &[]).1), |plan| plan.contains(words));
+    await_answer(words, || Some(cluster.admin(index, "recover").1), |plan| plan.contains(words));
 }
 
 #[test]
 fn wiped_nodes_rejoin_by_themselves() {
-    let mut cluster = start();
+    let mut cluster = Cluster::start(3);
     cluster.client(0).await_answer("set kept 1", "OK");
     cluster.client(0).await_word("status", "All is well");
     // In the end, no disk that acknowledged the write is left.
@@ -48,7 +36,7 @@ fn wiped_nodes_rejoin_by_themselves() {
 
 #[test]
 fn a_recovery_continues_from_the_survivor_and_fences_the_old_members() {
-    let mut cluster = start();
+    let mut cluster = Cluster::start(3);
     cluster.client(0).await_answer("set kept 1", "OK");
     (0..3).for_each(|index| cluster.client(index).await_answer("get kept", "1"));
     cluster.kill(0);
@@ -57,19 +45,16 @@ fn a_recovery_continues_from_the_survivor_and_fences_the_old_members() {
     cluster.restart(0);
 
     await_plan(&cluster, 0, "--lost 2,3 --accept-data-loss");
-    let (code, plan) = recover(&cluster, 0, &[]);
-    assert!(code == Some(1) && plan.contains("continues from node 1"), "{plan}");
-    let (code, refusal) = recover(&cluster, 0, &["--lost", "2", "--accept-data-loss"]);
-    assert!(code == Some(3) && refusal.contains("nothing was changed"), "{refusal}");
-    let (code, done) = recover(&cluster, 0, &["--lost", "2,3", "--accept-data-loss"]);
-    assert_eq!(code, Some(0), "{done}");
+    assert_exit(cluster.admin(0, "recover"), 1, "continues from node 1");
+    assert_exit(cluster.admin(0, "recover --lost 2 --accept-data-loss"), 3, "nothing was changed");
+    assert_exit(cluster.admin(0, "recover --lost 2,3 --accept-data-loss"), 0, "");
     cluster.client(0).await_answer("set new 1", "OK");
 
     // The old majority returns with its data, sets it aside and receives the survivor's.
     for index in [1, 2] {
         cluster.restart(index);
         let aside = cluster.dir.0.join(format!("node-{}/groups/1.aside-1", index + 1));
-        await_answer("the old data", || aside.exists().then(String::new), |_| true);
+        await_true("the old data", || aside.exists());
     }
     for index in 0..3 {
         let get = |key| Some(cluster.try_client(index)?.ask(&format!("exists {key}")));
@@ -87,13 +72,13 @@ fn a_recovery_continues_from_the_survivor_and_fences_the_old_members() {
 
 #[test]
 fn a_replica_that_is_not_open_is_not_taken_for_lost() {
-    let mut cluster = start();
+    let mut cluster = Cluster::start(3);
     (0..3).for_each(|index| cluster.client(index).await_answer("set kept 1", "OK"));
     // The second group keeps the node running while its first replica cannot be opened.
     cluster.client(0).await_answer("database create other", "OK");
     cluster.client(1).await_answer("select other", "OK");
     let second = cluster.dir.0.join("node-2/groups");
-    await_answer("the second group", || second.join("2/log").exists().then(String::new), |_| true);
+    await_true("the second group", || second.join("2/log").exists());
     [1, 2].into_iter().for_each(|index| cluster.kill(index));
     let lock = fs::File::open(second.join("1/log/LOCK")).unwrap();
     lock.lock().unwrap();
@@ -103,15 +88,15 @@ fn a_replica_that_is_not_open_is_not_taken_for_lost() {
 
 #[test]
 fn two_wiped_disks_of_three_need_a_recovery() {
-    let mut cluster = start();
+    let mut cluster = Cluster::start(3);
     cluster.client(0).await_answer("set kept 1", "OK");
     (0..3).for_each(|index| cluster.client(index).await_answer("get kept", "1"));
     [1, 2].into_iter().for_each(|index| cluster.kill(index));
     [1, 2].into_iter().for_each(|index| cluster.wipe(index));
     await_plan(&cluster, 0, "missing voters: 2,3");
     await_plan(&cluster, 0, "nodes that do not answer: none");
-    let (code, done) = recover(&cluster, 0, &["--accept-data-loss", "--json"]);
-    assert!(code == Some(0) && done.contains("\"is_recovered\":true"), "{done}");
+    let (code, done) = cluster.admin(0, "recover --accept-data-loss --json");
+    assert!(code == 0 && done.contains("\"is_recovered\":true"), "{done}");
     for index in 0..3 {
         cluster.client(index).await_answer("get kept", "1");
         await_three_voters(&cluster, index);

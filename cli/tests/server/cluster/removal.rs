@@ -1,8 +1,7 @@
 //! `cluster remove`, also with the wrong node.
 
 use super::harness::Cluster;
-use crate::common::process::await_answer;
-use crate::sharding::harness::assert_has;
+use crate::common::process::{assert_exit, assert_has, await_answer, await_true};
 
 /// Starts three nodes, and kills the last once all is well.
 fn start_and_kill_one() -> Cluster {
@@ -40,8 +39,7 @@ fn removing_the_leader_changes_the_map_and_its_acceptors() {
 fn a_removal_that_costs_the_majority_or_the_last_spare_copy_needs_force() {
     let cluster = start_and_kill_one();
     let assert_refused = || {
-        let (code, text) = cluster.admin(0, "remove 2");
-        assert!(code == Some(2) && text.contains("force"), "{text}");
+        assert_exit(cluster.admin(0, "remove 2"), 2, "force");
         assert_eq!(cluster.status(0)["nodes"][1]["is_draining"], false);
     };
 
@@ -58,14 +56,9 @@ fn a_removal_that_costs_the_majority_or_the_last_spare_copy_needs_force() {
 #[test]
 fn a_removal_that_times_out_is_shown_as_pending_and_can_be_cancelled() {
     let cluster = start_and_kill_one();
-    let (code, text) = cluster.admin(0, "remove 2 --force --seconds 1");
-    assert!(code == Some(1) && text.contains("pending"), "{text}");
+    let text = assert_exit(cluster.admin(0, "remove 2 --force --seconds 1"), 1, "pending");
     assert_has(text, "cluster remove 2 --cancel");
-    await_answer(
-        "status",
-        || Some(cluster.admin(0, "status").1),
-        |text| text.contains("being removed"),
-    );
+    await_true("the status", || cluster.admin(0, "status").1.contains("being removed"));
 
     cluster.run(0, "remove 2 --cancel");
     cluster.run(0, "remove 3");

@@ -1,19 +1,12 @@
 //! A numbered request executes exactly once, even if a node fails before it replies.
 
 use super::harness::Cluster;
-use crate::common::process::Client;
+use crate::common::process::await_answer;
 
 /// Retries a request until its outcome is known, as a client with numbered requests would.
 fn retry(cluster: &Cluster, indexes: &[usize], line: &str) -> String {
-    for attempt in 0..2000 {
-        let index = indexes[attempt % indexes.len()];
-        let answer = cluster.try_client(index).map(|mut client: Client| client.ask(line));
-        match answer {
-            Some(answer) if is_known(&answer) => return answer,
-            _ => std::thread::sleep(std::time::Duration::from_millis(20)),
-        }
-    }
-    panic!("{line}: no outcome");
+    let mut turns = indexes.iter().cycle();
+    await_answer(line, || Some(cluster.try_client(*turns.next()?)?.ask(line)), is_known)
 }
 
 fn is_known(answer: &str) -> bool {

@@ -1,10 +1,8 @@
 //! After `READONLY`, a follower serves reads locally only while its state is provably recent
 //! enough.
 
-use std::time::Instant;
-
 use super::harness::Cluster;
-use crate::common::process::PATIENCE;
+use crate::common::process::await_true;
 
 /// Returns a follower that is connected to the leader.
 fn follower(cluster: &Cluster) -> usize {
@@ -13,11 +11,6 @@ fn follower(cluster: &Cluster) -> usize {
     let mut client = cluster.client(index);
     client.await_word("info replication", "master_link_status:up");
     index
-}
-
-fn count_of(info: &str, name: &str) -> i64 {
-    let line = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    line.and_then(|number| number.trim().parse().ok()).unwrap()
 }
 
 /// The reply to a forwarded write can arrive before the follower has applied it. A later read in
@@ -43,11 +36,7 @@ fn a_follower_serves_stale_reads_only_within_the_bound() {
     let mut strict = cluster.client(at);
     strict.await_answer("set colour blue", "OK");
     assert_eq!(strict.ask("get colour"), "blue");
-    assert_eq!(
-        count_of(&strict.ask("info replication"), "stale_reads"),
-        0,
-        "no client sent READONLY"
-    );
+    assert_eq!(strict.info("stale_reads"), 0, "no client sent READONLY");
 
     // This bound is long enough for a loaded machine.
     strict.ask("config set stale-read-max-ms 600000");
@@ -56,17 +45,12 @@ fn a_follower_serves_stale_reads_only_within_the_bound() {
     let mut loose = cluster.client(at);
     assert_eq!(loose.ask("readonly"), "OK");
     loose.await_answer("get colour", "blue");
-    let began = Instant::now();
-    let info = loop {
+    await_true("a stale read", || {
         loose.await_answer("get colour", "blue");
-        let info = strict.ask("info replication");
-        if count_of(&info, "stale_reads") > 0 {
-            break info;
-        }
-        assert!(began.elapsed() < PATIENCE, "{info}");
-    };
-    assert_eq!(count_of(&info, "stale_read_max_ms"), 600_000);
-    assert!(count_of(&strict.ask("info replication"), "staleness_ms") >= 0);
+        strict.info("stale_reads") > 0
+    });
+    assert_eq!(strict.info("stale_read_max_ms"), 600_000);
+    assert!(strict.info("staleness_ms") < 600_000);
 
     // Without a majority, linearizable reads fail but stale reads still work.
     (0..3).filter(|index| *index != at).for_each(|index| cluster.kill(index));

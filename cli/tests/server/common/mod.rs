@@ -1,4 +1,7 @@
 //! Helpers shared by all tests.
 
+pub(crate) mod client;
 pub(crate) mod directory;
+pub(crate) mod in_process;
+pub(crate) mod node;
 pub(crate) mod process;

@@ -1,10 +1,15 @@
-//! Starts a server process and talks to it with inline commands.
+//! Runs programs, and waits for conditions.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::io::{BufRead, BufReader};
+use std::net::{TcpListener, UdpSocket};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use strandline_server::config::Config;
+
+use super::directory::Directory;
 
 /// Returns a command that inherits no `STRANDLINE_*` variable. The server would take variables of the
 /// test suite, such as `STRANDLINE_SEED`, for unknown settings.
@@ -16,6 +21,61 @@ pub(crate) fn clean_command(program: &str) -> Command {
         }
     }
     command
+}
+
+/// Returns a command for the binary under test.
+pub(crate) fn binary() -> Command {
+    clean_command(env!("CARGO_BIN_EXE_strandline"))
+}
+
+/// Runs a command with further arguments, and returns its exit code and all its output.
+pub(crate) fn run(command: &mut Command, arguments: &str) -> (i32, String) {
+    let output = command.args(arguments.split_whitespace()).output().unwrap();
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    (output.status.code().unwrap(), text)
+}
+
+/// Like [`run`], for the binary under test.
+pub(crate) fn run_line(arguments: &str) -> (i32, String) {
+    run(&mut binary(), arguments)
+}
+
+/// Like [`run_line`], next to a data directory.
+pub(crate) fn strandline(dir: &Directory, arguments: &str) -> (i32, String) {
+    run(binary().current_dir(dir.sibling("")), arguments)
+}
+
+/// Checks the exit code of a program and a part of its output. Returns all of the output.
+#[track_caller]
+pub(crate) fn assert_exit((code, output): (i32, String), expected: i32, part: &str) -> String {
+    assert!(code == expected && output.contains(part), "exit code {code}: {output}");
+    output
+}
+
+/// Like [`run_line`], for a subcommand that must succeed.
+#[track_caller]
+pub(crate) fn succeed(arguments: &str) -> String {
+    assert_exit(run_line(arguments), 0, "")
+}
+
+/// Checks that a reply or an output contains `part`.
+#[track_caller]
+pub(crate) fn assert_has(text: String, part: &str) {
+    assert!(text.contains(part), "expected {part:?} in {text:?}");
+}
+
+/// Returns whether a command line succeeds on this machine, and prints a note if it does not.
+pub(crate) fn is_available(command_line: &str) -> bool {
+    let works = clean_command("sh").args(["-c", command_line]).output().unwrap().status.success();
+    if !works {
+        println!("skipped: `{command_line}` fails here");
+    }
+    works
+}
+
+/// Copies a directory and everything in it.
+pub(crate) fn copy_directory(from: &Path, to: &Path) {
+    assert!(clean_command("cp").arg("-a").args([from, to]).status().unwrap().success());
 }
 
 /// The timeout for any step, long enough for a loaded machine.
@@ -42,9 +102,17 @@ pub(crate) fn own_port() -> u16 {
 
 /// Starts `strandline serve` and waits until it is ready.
 pub(crate) fn serve(prepare: impl FnOnce(&mut Command)) -> Child {
-    let mut command = clean_command(env!("CARGO_BIN_EXE_strandline"));
+    let mut command = binary();
     command.arg("serve").stdout(Stdio::piped()).stderr(Stdio::piped());
     prepare(&mut command);
+
+    // The tests lengthen these settings to bear a loaded machine. An idle one can do without that.
+    if std::env::var_os("STRANDLINE_TEST_DEFAULT_TIMEOUTS").is_some() {
+        let defaults = Config::default();
+        command.args(["--election-ms", &defaults.election_ms.to_string()]);
+        command.args(["--stall-max-ms", &defaults.stall_max_ms.to_string()]);
+    }
+
     let mut child = command.spawn().unwrap();
     let mut line = String::new();
     BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
@@ -56,57 +124,6 @@ pub(crate) fn serve(prepare: impl FnOnce(&mut Command)) -> Child {
     // Drain the log so that the server never blocks on it.
     std::thread::spawn(move || log.map(|mut log| std::io::copy(&mut log, &mut std::io::sink())));
     child
-}
-
-/// A client that sends inline commands.
-pub(crate) struct Client(BufReader<TcpStream>);
-
-impl Client {
-    /// Connects, or returns `None` if the server is down.
-    pub(crate) fn connect(port: u16) -> Option<Self> {
-        let stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
-        Some(Self(BufReader::new(stream)))
-    }
-
-    /// Sends a command and returns the reply as text. Array items are joined with spaces, and
-    /// errors keep their leading `-`.
-    pub(crate) fn ask(&mut self, line: &str) -> String {
-        self.send(line);
-        self.take().unwrap_or_else(|error| format!("(no answer: {error})"))
-    }
-
-    /// Sends a command without waiting for the reply.
-    pub(crate) fn send(&mut self, line: &str) {
-        // If the server is down, reading the reply reports it.
-        let _ = self.0.get_mut().write_all(format!("{line}\r\n").as_bytes());
-    }
-
-    /// Reads the next reply.
-    pub(crate) fn take(&mut self) -> std::io::Result<String> {
-        let mut line = String::new();
-        if self.0.read_line(&mut line)? == 0 {
-            return Err(std::io::ErrorKind::UnexpectedEof.into());
-        }
-        let line = line.trim_end();
-        let (kind, rest) = line.split_at(1);
-        match kind {
-            "$" | "*" if rest == "-1" => Ok("(nil)".into()),
-            "$" => {
-                let mut bytes = vec![0; rest.parse::<usize>().unwrap() + 2];
-                self.0.read_exact(&mut bytes)?;
-                bytes.truncate(bytes.len() - 2);
-                Ok(String::from_utf8_lossy(&bytes).into_owned())
-            }
-            "*" => {
-                let count: usize = rest.parse().unwrap();
-                let parts: std::io::Result<Vec<String>> = (0..count).map(|_| self.take()).collect();
-                Ok(parts?.join(" "))
-            }
-            ":" | "+" => Ok(rest.to_owned()),
-            _ => Ok(line.to_owned()),
-        }
-    }
 }
 
 /// Repeats `ask` until its reply satisfies `is_wanted`, and returns that reply.
@@ -125,11 +142,12 @@ pub(crate) fn await_answer(
     }
 }
 
-/// Checks the start of the reply to each command.
-#[track_caller]
-pub(crate) fn check(client: &mut Client, cases: &[(&str, &str)]) {
-    for (line, expected) in cases {
-        let reply = client.ask(line);
-        assert!(reply.starts_with(expected), "{line}: {reply}");
-    }
+/// Waits until a condition holds.
+pub(crate) fn await_true(what: &str, mut condition: impl FnMut() -> bool) {
+    await_answer(what, || condition().then(String::new), |_| true);
+}
+
+/// Waits until a file contains `expected`, and returns its contents.
+pub(crate) fn await_file(path: &Path, expected: &str) -> String {
+    await_answer(expected, || std::fs::read_to_string(path).ok(), |text| text.contains(expected))
 }

@@ -1,11 +1,11 @@
 //! The log of destructive and administrative commands.
 
-use super::harness::{Server, await_file, strandline};
-use crate::common::process::own_port;
+use crate::common::node::Node;
+use crate::common::process::{await_file, own_port, strandline};
 
 #[test]
 fn a_flush_is_logged_with_its_user_and_the_index_to_restore() {
-    let server = Server::start("--logfile log");
+    let server = Node::standalone("--logfile log");
     let mut client = server.client();
     for line in ["acl setuser ann on >hidden +@all ~*", "auth ann hidden", "set key value"] {
         assert_eq!(client.ask(line), "OK");
@@ -20,7 +20,7 @@ fn a_flush_is_logged_with_its_user_and_the_index_to_restore() {
 
 #[test]
 fn credentials_in_a_url_are_refused_and_not_logged() {
-    let server = Server::start("--logfile log --slowlog-log-slower-than 0");
+    let server = Node::standalone("--logfile log --slowlog-log-slower-than 0");
     let mut client = server.client();
     for url in [
         "s3://key:hidden@bucket/prefix",
@@ -48,7 +48,7 @@ fn credentials_in_a_url_are_refused_and_not_logged() {
 #[test]
 fn a_flush_of_one_group_is_logged_only_if_it_is_allowed() {
     let flags = "--logfile log --requirepass tide --cluster-enabled yes";
-    let server = Server::start(&format!("{flags} --cluster-port {}", own_port()));
+    let server = Node::standalone(&format!("{flags} --cluster-port {}", own_port()));
     let mut admin = server.client();
     for line in ["auth tide", "cluster addslotsrange 0 16383"] {
         assert_eq!(admin.ask(line), "OK");
@@ -65,7 +65,7 @@ fn a_flush_of_one_group_is_logged_only_if_it_is_allowed() {
 
 #[test]
 fn a_client_without_a_password_cannot_flood_the_log() {
-    let server = Server::start("--logfile log --requirepass tide");
+    let server = Node::standalone("--logfile log --requirepass tide");
     (0..50).for_each(|_| assert!(server.client().ask("POST / HTTP/1.1").contains("no answer")));
     let log = await_file(&server.dir.sibling("log"), "sent HTTP");
     assert!(log.matches("sent HTTP").count() < 50, "{log}");

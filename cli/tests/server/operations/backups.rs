@@ -1,92 +1,82 @@
 //! Backups and imports through the command line. The scripts in `tests/system/processes` go further.
 
-use super::harness::{Server, strandline};
+use crate::common::client::encode;
 use crate::common::directory::Directory;
-use crate::common::process::{await_answer, own_port};
+use crate::common::node::Node;
+use crate::common::process::{assert_exit, strandline};
 
 #[test]
 fn a_backup_started_by_bgsave_restores_the_state_before_a_mistake() {
-    let server = Server::start("--backup-to backups");
+    let server = Node::standalone("--backup-to backups");
     let mut client = server.client();
-    await_answer("lastsave", || Some(client.ask("lastsave")), |time| time != "0");
+    client.await_backup();
     assert_eq!(client.ask("hset user name ada"), "1");
     assert_eq!(client.ask("bgsave"), "Background saving started");
-    let is_done = |info: &str| info.contains("rdb_bgsave_in_progress:0");
-    await_answer("info", || Some(client.ask("info persistence")), is_done);
+    client.await_word("info persistence", "rdb_bgsave_in_progress:0");
     let (_, listed) = strandline(&server.dir, "backup list backups --json");
     let listed: serde_json::Value = serde_json::from_str(&listed).unwrap();
     let index = &listed["archives"][0]["backups"][1]["index"];
     assert_eq!(client.ask("flushall"), "OK");
-    assert_eq!(
-        strandline(&server.dir, &format!("backup create --node 127.0.0.1:{}", server.port)).0,
-        0
-    );
+    assert_eq!(server.admin("backup create").0, 0);
 
     let (url, restored) = (server.dir.sibling("backups"), Directory::new());
-    let (code, output) =
-        strandline(&restored, &format!("restore {} data --at {index}", url.display()));
-    assert_eq!(code, 0, "{output}");
-    assert_eq!(Server::start_in(restored, "", |_| {}).client().ask("hget user name"), "ada");
+    assert_exit(
+        strandline(&restored, &format!("restore {} data --at {index}", url.display())),
+        0,
+        "",
+    );
+    assert_eq!(Node::standalone_in(restored, "", |_| {}).client().ask("hget user name"), "ada");
 }
 
 /// Regression: both said that all was well, while restores alternated between their data.
 #[test]
 fn two_servers_that_write_to_one_archive_both_report_it() {
     let flags = "--backup-every 1s --backup-keep 100";
-    let original = Server::start(&format!("{flags} --backup-to backups"));
-    let copy = Server::start(flags);
+    let original = Node::standalone(&format!("{flags} --backup-to backups"));
+    let copy = Node::standalone(flags);
     let mut clients = [original.client(), copy.client()];
     assert_eq!(clients[0].ask("set who original"), "OK");
     assert_eq!(clients[1].ask("set who copy"), "OK");
-    await_answer("lastsave", || Some(clients[0].ask("lastsave")), |time| time != "0");
+    clients[0].await_backup();
 
-    let name = |server: &Server| server.dir.sibling("data").join("BACKUP-NAME");
+    let name = |server: &Node| server.dir.sibling("data").join("BACKUP-NAME");
     std::fs::copy(name(&original), name(&copy)).unwrap();
     let line = format!("config set backup-to {}", original.dir.sibling("backups").display());
     assert_eq!(clients[1].ask(&line), "OK");
 
     for client in &mut clients {
-        let is_reported = |info: &str| info.contains("another server writes");
-        await_answer("info", || Some(client.ask("info persistence")), is_reported);
+        client.await_word("info persistence", "another server writes");
     }
 }
 
 #[test]
 fn an_rdb_file_is_imported_whole_or_not_at_all() {
-    let server = Server::start("");
+    let server = Node::standalone("");
     let import = |records: &[u8]| {
         std::fs::write(server.dir.sibling("in.rdb"), [b"REDIS0004\0\x01k\x01v", records].concat())
             .unwrap();
-        strandline(&server.dir, &format!("import in.rdb --node 127.0.0.1:{}", server.port))
+        server.admin("import in.rdb")
     };
     for (records, message) in [(&b"\x01\x01l"[..], "truncated"), (b"\x07\x01m\x01\0\xff", "module")]
     {
-        let (code, output) = import(records);
-        assert!(code == 3 && output.contains(message), "{output}");
+        assert_exit(import(records), 3, message);
     }
     let mut client = server.client();
     assert_eq!(client.ask("dbsize"), "0");
-    let (code, output) = import(b"\xfd\xff\xff\xff\x7f\x01\x01l\x02\x01a\x01b\xff");
-    assert!(code == 0 && output.contains("compared 2 keys"), "{output}");
+    assert_exit(import(b"\xfd\xff\xff\xff\x7f\x01\x01l\x02\x01a\x01b\xff"), 0, "compared 2 keys");
     assert_eq!([client.ask("lrange l 0 -1"), client.ask("expiretime l")], ["a b", "2147483647"]);
 }
 
 /// Encodes commands, which are separated by semicolons.
 fn resp(lines: &str) -> String {
-    let command = |line: &str| {
-        let words: Vec<_> =
-            line.split(' ').map(|it| format!("${}\r\n{it}\r\n", it.len())).collect();
-        format!("*{}\r\n{}", words.len(), words.concat())
-    };
-    lines.split(';').map(command).collect()
+    lines.split(';').map(encode).collect()
 }
 
 /// Regression: the backup succeeded without the new group, and could not be restored.
 #[test]
 fn a_backup_during_which_a_group_is_created_can_be_restored() {
-    let server = Server::start(&format!("--cluster-enabled yes --cluster-port {}", own_port()));
+    let server = Node::sole_master("");
     let (mut client, backups) = (server.client(), server.dir.sibling("backups"));
-    assert_eq!(client.ask("cluster addslotsrange 0 16383"), "OK");
     client.await_answer("set key value", "OK");
 
     client.send(&format!("backup create {}\r\ndatabase create late", backups.display()));
@@ -94,7 +84,7 @@ fn a_backup_during_which_a_group_is_created_can_be_restored() {
     assert_eq!(client.take().unwrap(), "OK");
     let parse = |text: &str| serde_json::from_str::<serde_json::Value>(text).unwrap();
     let is_finished = |text: &str| parse(text)["is_finished"] == true;
-    let job = parse(&await_answer(&status, || Some(client.ask(&status)), is_finished));
+    let job = parse(&client.await_reply(&status, is_finished));
 
     // On a slow machine the new group may not be ready in time, and then the job must say so.
     let (code, output) = strandline(&server.dir, &format!("backup drill {}", backups.display()));
@@ -103,11 +93,9 @@ fn a_backup_during_which_a_group_is_created_can_be_restored() {
 
 #[test]
 fn append_only_files_are_checked_first_and_lose_only_an_incomplete_tail() {
-    let server = Server::start("");
+    let server = Node::standalone("");
     let write = |name: &str, bytes: &[u8]| std::fs::write(server.dir.sibling(name), bytes).unwrap();
-    let import = |flags: &str| {
-        strandline(&server.dir, &format!("import {flags} --node 127.0.0.1:{}", server.port))
-    };
+
     write("a.manifest", b"file b seq 1 type b\nfile \"i 1\" seq 1 type i\nfile j seq 2 type i\n");
     // The base has a key that has long expired, but that a later command has saved.
     write("b", b"REDIS0004\xfd\x01\0\0\0\0\x01k\x01v\xff");
@@ -119,31 +107,24 @@ fn append_only_files_are_checked_first_and_lose_only_an_incomplete_tail() {
         [(first.len() - 1, "truncated"), (first.len(), "'doc' is written by JSON.SET")]
     {
         write("i 1", &first.as_bytes()[..len]);
-        let (code, output) = import("a.manifest");
-        assert!(code == 3 && output.contains(message), "{output}");
+        assert_exit(server.admin("import a.manifest"), 3, message);
         assert_eq!(client.ask("dbsize"), "0");
     }
-    let (code, output) = import("a.manifest --skip-unsupported");
-    assert!(code == 0 && output.contains("incomplete write"), "{output}");
+    assert_exit(server.admin("import a.manifest --skip-unsupported"), 0, "incomplete write");
     assert_eq!([client.ask("mget k m"), client.ask("ttl k")], ["v 1", "-1"]);
     assert_eq!([client.ask("select 2"), client.ask("keys *")], ["OK", "n"]);
 
     write("one.aof", &[b"REDIS0004\0\x01x\x011\xff", resp("INCR x").as_bytes()].concat());
-    assert_eq!(import("one.aof --merge").0, 0);
+    assert_eq!(server.admin("import one.aof --merge").0, 0);
     assert_eq!([client.ask("select 0"), client.ask("get x")], ["OK", "2"]);
 }
 
 #[test]
 fn a_server_and_its_backup_are_exported_to_the_same_keys() {
-    let (source, copy) = (Server::start(""), Server::start(""));
+    let (source, copy) = (Node::standalone(""), Node::standalone(""));
     let (mut writer, mut reader) = (source.client(), copy.client());
-    for line in ["set k v pxat 4102444800000", "select 3", "rpush l a b", "setbit bits 99999 1"] {
-        assert!(!writer.ask(line).starts_with('-'), "{line}");
-    }
-    let run = |line: &str| {
-        let (code, output) = strandline(&source.dir, line);
-        assert_eq!(code, 0, "{line}: {output}");
-    };
+    writer.run(&["set k v pxat 4102444800000", "select 3", "rpush l a b", "setbit bits 99999 1"]);
+    let run = |line: &str| assert_exit(strandline(&source.dir, line), 0, "");
     let (node, backups) =
         (format!("--node 127.0.0.1:{}", source.port), source.dir.sibling("backups"));
     run(&format!("backup create {node} --to {}", backups.display()));
@@ -162,7 +143,7 @@ fn a_server_and_its_backup_are_exported_to_the_same_keys() {
 
 #[test]
 fn expiring_fields_are_exported_in_the_encoding_of_the_target() {
-    let server = Server::start("");
+    let server = Node::standalone("");
     let mut client = server.client();
     for (write, flag, header) in [
         ("hset h stays 1", "--valkey", "REDIS0010"),
@@ -172,9 +153,7 @@ fn expiring_fields_are_exported_in_the_encoding_of_the_target() {
         assert_eq!(client.ask(write), "1");
         let times = client.ask("hpexpiretime h fields 2 stays f");
         for line in [&format!("export out.rdb {flag}"), "import out.rdb --merge"] {
-            let line = format!("{} --node 127.0.0.1:{}", line.trim(), server.port);
-            let (code, output) = strandline(&server.dir, &line);
-            assert_eq!(code, 0, "{line}: {output}");
+            assert_exit(server.admin(line), 0, "");
         }
 
         let file = std::fs::read(server.dir.sibling("out.rdb")).unwrap();
@@ -186,14 +165,12 @@ fn expiring_fields_are_exported_in_the_encoding_of_the_target() {
 /// Regression: these times were changed without a word.
 #[test]
 fn times_that_an_append_only_file_cannot_carry_are_refused_before_any_write() {
-    let server = Server::start("");
+    let server = Node::standalone("");
     let mut client = server.client();
-    let run =
-        |line: &str| strandline(&server.dir, &format!("{line} --node 127.0.0.1:{}", server.port));
 
     for write in ["SET k v PXAT 7654300000000000001", "HSETEX k PXAT 70000000000000 FIELDS 1 f v"] {
         assert!(!client.ask(write).starts_with('-'));
-        assert_eq!(run("export base.rdb").0, 0);
+        assert_eq!(server.admin("export base.rdb").0, 0);
         assert_eq!(client.ask("flushall"), "OK");
 
         // The time is either in the snapshot or in a command.
@@ -201,12 +178,11 @@ fn times_that_an_append_only_file_cannot_carry_are_refused_before_any_write() {
         let in_base = [base, resp("SET a 1").into()].concat();
         for file in [in_base, resp(&format!("SET a 1;SELECT 1;{write}")).into()] {
             std::fs::write(server.dir.sibling("in.aof"), file).unwrap();
-            let (code, output) = run("import in.aof");
-            assert!(code == 3 && output.contains("cannot import key 'k'"), "{output}");
+            assert_exit(server.admin("import in.aof"), 3, "cannot import key 'k'");
             assert_eq!(client.ask("dbsize"), "0");
         }
 
-        assert_eq!(run("import base.rdb").0, 0);
+        assert_eq!(server.admin("import base.rdb").0, 0);
         assert_eq!(client.ask("del k"), "1");
     }
 }
@@ -214,22 +190,21 @@ fn times_that_an_append_only_file_cannot_carry_are_refused_before_any_write() {
 /// Regression: the switch took these times for postponed ones, and shortened them.
 #[test]
 fn a_merge_that_would_shorten_a_time_in_the_destination_is_refused_before_any_write() {
-    let server = Server::start("");
+    let server = Node::standalone("");
     let mut client = server.client();
     std::fs::write(server.dir.sibling("in.aof"), resp("HSETEX a PXAT 4102444800000 FIELDS 1 f v"))
         .unwrap();
-    let line = format!("import in.aof --merge --node 127.0.0.1:{}", server.port);
+    let merge = || server.admin("import in.aof --merge");
 
     for write in ["SET k v PXAT 7654300000000000001", "HSETEX k PXAT 70000000000000 FIELDS 1 f v"] {
         assert_eq!(client.ask("select 1"), "OK");
         assert!(!client.ask(write).starts_with('-'));
-        let (code, output) = strandline(&server.dir, &line);
-        assert!(code == 3 && output.contains("the destination has the key 'k'"), "{output}");
+        assert_exit(merge(), 3, "the destination has the key 'k'");
         assert_eq!(["del k", "select 0", "dbsize"].map(|it| client.ask(it)), ["1", "OK", "0"]);
     }
 
     assert!(!client.ask("HSETEX k PXAT 30000000000000 FIELDS 1 f v").starts_with('-'));
-    assert_eq!(strandline(&server.dir, &line).0, 0);
+    assert_eq!(merge().0, 0);
     assert_eq!(client.ask("hpexpiretime k fields 1 f"), "30000000000000");
     assert_eq!(client.ask("hpexpiretime a fields 1 f"), "4102444800000");
 }
@@ -237,19 +212,16 @@ fn a_merge_that_would_shorten_a_time_in_the_destination_is_refused_before_any_wr
 /// Regression: `BGSAVE` started a second timeline and pruned the one that the archive continued.
 #[test]
 fn bgsave_on_an_empty_store_does_not_interrupt_the_log_archive() {
-    let mut server = Server::start("--backup-to backups --backup-keep 1");
+    let mut server = Node::standalone("--backup-to backups --backup-keep 1");
     let mut client = server.client();
-    await_answer("lastsave", || Some(client.ask("lastsave")), |time| time != "0");
-    let (code, output) =
-        strandline(&server.dir, &format!("backup create --node 127.0.0.1:{}", server.port));
-    assert_eq!(code, 0, "{output}");
+    client.await_backup();
+    assert_exit(server.admin("backup create"), 0, "");
 
     assert_eq!(client.ask("set key value"), "OK");
-    server.signal(rustix::process::Signal::TERM);
-    assert!(server.child.wait().unwrap().success());
+    server.terminate();
+    assert!(server.await_exit());
 
     let (url, restored) = (server.dir.sibling("backups"), Directory::new());
-    let (code, output) = strandline(&restored, &format!("restore {} data", url.display()));
-    assert_eq!(code, 0, "{output}");
-    assert_eq!(Server::start_in(restored, "", |_| {}).client().ask("get key"), "value");
+    assert_exit(strandline(&restored, &format!("restore {} data", url.display())), 0, "");
+    assert_eq!(Node::standalone_in(restored, "", |_| {}).client().ask("get key"), "value");
 }

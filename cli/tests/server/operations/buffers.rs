@@ -1,26 +1,23 @@
 //! The limits on the memory that clients can make the server hold.
 
-use super::harness::Server;
 use crate::cluster::harness::Cluster;
-use crate::common::process::{Client, own_port};
+use crate::common::client::{Client, encode};
+use crate::common::node::Node;
+use crate::common::process::own_port;
 
 /// Starts a node that has all slots and this `maxmemory-clients`. Returns it with a client and its
 /// forward port.
-fn start_with_proxy(budget: &str) -> (Server, Client, u16) {
+fn start_with_proxy(budget: &str) -> (Node, Client, u16) {
     let port = own_port();
-    let server = Server::start(&format!(
-        "--maxmemory-clients {budget} --cluster-enabled yes --cluster-port {} --forward-port {port}",
-        own_port()
-    ));
+    let server = Node::sole_master(&format!("--maxmemory-clients {budget} --forward-port {port}"));
     let mut admin = server.client();
-    assert_eq!(admin.ask("cluster addslotsrange 0 16383"), "OK");
     admin.await_answer("set a 1", "OK");
     (server, admin, port)
 }
 
 #[test]
 fn each_class_of_client_has_its_output_limit() {
-    let server = Server::start("");
+    let server = Node::standalone("");
     let mut admin = server.client();
     let mut set_limit = |limit: &str| {
         assert_eq!(admin.ask(&format!("config set client-output-buffer-limit '{limit}'")), "OK");
@@ -86,21 +83,16 @@ fn the_budget_covers_blocked_clients() {
     modest.send("blpop list 0");
 
     // Each of these commands exceeds the budget alone.
-    let (long, keys) = ("x".repeat(60_000), "LONG LONG LONG LONG");
-    let encode = |line: &str| {
-        let words = line.split(' ').map(|word| word.replace("LONG", &long));
-        let words: Vec<_> = words.map(|word| format!("${}\r\n{word}", word.len())).collect();
-        format!("*{}\r\n{}", words.len(), words.join("\r\n"))
-    };
+    let keys = vec!["x".repeat(60_000); 4].join(" ");
     let pop = encode(&format!("blpop {keys} 0"));
     let read = encode(&format!("xread block 0 streams {keys} 0 0 0 0"));
     for request in [&pop, &read] {
         let mut client = server.client();
-        client.send(request);
+        client.send(request.trim_end());
         assert!(client.take().is_err());
     }
     let mut forwarded = Client::connect(port).unwrap();
-    forwarded.send(&pop);
+    forwarded.send(pop.trim_end());
     assert!(forwarded.take().is_err());
     admin.await_word("info stats", "evicted_clients:3\r");
 
@@ -110,7 +102,7 @@ fn the_budget_covers_blocked_clients() {
 
 #[test]
 fn the_budget_covers_paused_clients() {
-    let server = Server::start("--maxmemory-clients 200kb");
+    let server = Node::standalone("--maxmemory-clients 200kb");
     let (mut admin, mut modest, mut large) = (server.client(), server.client(), server.client());
     assert_eq!(admin.ask("client pause 600000 write"), "OK");
     modest.send("set a 1");
@@ -143,7 +135,7 @@ fn the_budget_of_a_leader_covers_the_blocked_clients_of_other_nodes() {
 
 #[test]
 fn client_tracking_invalidates_keys_to_stay_within_the_budget() {
-    let server = Server::start("--maxmemory-clients 200kb");
+    let server = Node::standalone("--maxmemory-clients 200kb");
     let (mut client, long) = (server.client().tracking(""), "x".repeat(10_000));
     (0..30).for_each(|number| client.read_tracked(&format!("{number}{long}")));
     server.client().await_word("info stats", "tracking_total_keys:10\r");

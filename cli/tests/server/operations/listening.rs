@@ -3,13 +3,13 @@
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 
-use super::harness::{Server, await_file, is_available, strandline};
 use crate::common::directory::Directory;
-use crate::common::process::own_port;
+use crate::common::node::Node;
+use crate::common::process::{assert_exit, await_file, is_available, own_port, strandline};
 
 #[test]
 fn both_wildcards_can_be_bound_and_an_optional_address_may_be_missing() {
-    let server = Server::start("--bind 0.0.0.0 :: -203.0.113.1 --requirepass tide");
+    let server = Node::standalone("--bind 0.0.0.0 :: -203.0.113.1 --requirepass tide");
     let mut client = server.client();
     assert_eq!(client.ask("auth tide"), "OK");
     if TcpListener::bind("[::1]:0").is_ok() {
@@ -17,13 +17,16 @@ fn both_wildcards_can_be_bound_and_an_optional_address_may_be_missing() {
     }
     let reply = client.ask("config set requirepass \"\"");
     assert!(reply.contains("other machines can connect"), "{reply}");
-    let (code, output) = strandline(&server.dir, "serve --port 0 --bind 203.0.113.1 --insecure");
-    assert!(code == 3 && output.contains("cannot listen"), "{output}");
+    assert_exit(
+        strandline(&server.dir, "serve --port 0 --bind 203.0.113.1 --insecure"),
+        3,
+        "cannot listen",
+    );
 }
 
 #[test]
 fn port_0_is_the_same_free_port_on_every_host() {
-    let server = Server::start("--port 0 --bind 127.0.0.1 127.0.0.3 --logfile log");
+    let server = Node::standalone("--port 0 --bind 127.0.0.1 127.0.0.3 --logfile log");
     let log = await_file(&server.dir.sibling("log"), "accepting connections on 127.0.0.3:");
     let ports: Vec<_> = log
         .lines()
@@ -40,7 +43,7 @@ fn a_unix_socket_is_private_and_survives_a_crash() {
     }
     let dir = Directory::new();
     drop(std::os::unix::net::UnixListener::bind(dir.sibling("socket")).unwrap());
-    let server = Server::start_in(dir, "--unixsocket socket", |_| {});
+    let server = Node::standalone_in(dir, "--unixsocket socket", |_| {});
     assert_eq!(server.redis_cli("-s socket set a 1"), "OK");
     assert!(server.redis_cli("-s socket client info").contains("addr=socket:0"));
     let mode = server.dir.sibling("socket").metadata().unwrap().permissions().mode();
@@ -65,11 +68,10 @@ fn a_node_starts_with_an_advertised_address_that_it_does_not_have() {
             "--cluster-secret-file secret --cluster-announce-ip {host} --cluster-announce-port 1 \
              --join {host}:1@{peer}"
         );
-        let server = Server::start_in(dir, &flags, |_| {});
+        let server = Node::standalone_in(dir, &flags, |_| {});
         TcpStream::connect(("127.0.0.1", port)).unwrap();
 
-        let init = format!("cluster init --node 127.0.0.1:{}", server.port);
-        assert_eq!(strandline(&server.dir, &init).0, 0);
+        server.init();
         server.client().await_answer("set a 1", "OK");
     }
 }

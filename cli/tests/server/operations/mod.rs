@@ -3,7 +3,6 @@
 mod audit;
 mod backups;
 mod buffers;
-mod harness;
 mod listening;
 mod monitoring;
 mod rate_limits;

@@ -2,14 +2,16 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde_json::Value;
 
-use super::harness::{Server, await_file, run, strandline};
 use crate::cluster::harness::Cluster;
 use crate::common::directory::Directory;
-use crate::common::process::{await_answer, clean_command, own_port};
+use crate::common::node::Node;
+use crate::common::process::{
+    assert_exit, assert_has, await_answer, await_file, clean_command, own_port, strandline,
+};
 
 /// Returns the status code and the body. `headers` are complete lines.
 fn get(port: u16, path: &str, headers: &str) -> (u16, String) {
@@ -43,7 +45,7 @@ fn assert_documented(metrics: &str) {
 #[test]
 fn a_standalone_server_serves_every_page_despite_idle_connections() {
     let http = own_port();
-    let server = Server::start(&format!("--http 127.0.0.1:{http}"));
+    let server = Node::standalone(&format!("--http 127.0.0.1:{http}"));
     assert_eq!(server.client().ask("set key value"), "OK");
     let _idle: Vec<_> = (0..100).map(|_| TcpStream::connect(("127.0.0.1", http))).collect();
     for path in ["/", "/main.js", "/livez", "/readyz", "/history.json?from=5"] {
@@ -63,10 +65,13 @@ fn a_standalone_server_serves_every_page_despite_idle_connections() {
 #[test]
 fn a_public_port_needs_a_user_who_may_run_info() {
     let flags = format!("--http 0.0.0.0:{}", own_port());
-    let (code, message) = strandline(&Directory::new(), &format!("config check {flags}"));
-    assert!(code == 2 && message.contains("--requirepass"), "{message}");
+    assert_exit(
+        strandline(&Directory::new(), &format!("config check {flags}")),
+        2,
+        "--requirepass",
+    );
     let http = own_port();
-    let server = Server::start(&format!("--http 0.0.0.0:{http} --requirepass tide"));
+    let server = Node::standalone(&format!("--http 0.0.0.0:{http} --requirepass tide"));
     let mut admin = server.client();
     admin.ask("auth tide");
     for user in ["ann on >a +info", "bob on >b +get", "eve on nopass +info"] {
@@ -88,7 +93,7 @@ fn a_public_port_needs_a_user_who_may_run_info() {
 
 #[test]
 fn clients_cannot_choose_a_program_or_a_url() {
-    let server = Server::start("");
+    let server = Node::standalone("");
     for setting in ["notify-script /bin/sh", "notify-webhook http://localhost/", "http 0.0.0.0:80"]
     {
         let reply = server.client().ask(&format!("config set {setting}"));
@@ -162,9 +167,7 @@ fn a_dead_leader_is_reported_once_and_a_hanging_script_stalls_no_write() {
     let of_leader: Vec<_> = of_leader.filter(|alert| alert["condition"] == *condition).collect();
     assert!(matches!(&of_leader[..], [down, up] if up["ends"] == down["id"]), "{alerts}");
     await_page(https[leader], "/status.json", "node-down");
-    let arguments = format!("cluster status --json --node 127.0.0.1:{}", cluster.ports[other]);
-    let (_, printed) = run(env!("CARGO_BIN_EXE_strandline"), Path::new("."), &arguments);
-    assert!(printed.contains("\"summary\""), "{printed}");
+    assert_has(cluster.admin(other, "status --json").1, "\"summary\"");
 
     (0..3).filter(|index| *index != other).for_each(|index| cluster.kill(index));
     await_page(https[other], "/readyz", "leader: this node knows no leader");
@@ -174,7 +177,7 @@ fn a_dead_leader_is_reported_once_and_a_hanging_script_stalls_no_write() {
 #[test]
 fn the_status_and_the_metrics_list_every_backlog() {
     let http = own_port();
-    let _server = Server::start(&format!("--http 127.0.0.1:{http}"));
+    let _server = Node::standalone(&format!("--http 127.0.0.1:{http}"));
     let metrics = await_page(http, "/metrics", "strandline_backlog_size{");
     assert_documented(&metrics);
 

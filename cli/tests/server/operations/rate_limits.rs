@@ -1,7 +1,7 @@
 //! Rate limits of users and databases.
 
-use super::harness::Server;
-use crate::common::process::Client;
+use crate::common::client::Client;
+use crate::common::node::Node;
 
 /// Sends a value that uses up a limit of 10 bytes per second for minutes.
 fn exhaust(client: &mut Client) {
@@ -17,7 +17,7 @@ fn assert_throttled(reply: &str) {
 
 #[test]
 fn a_limit_affects_only_its_user_or_database_and_ends_with_its_setting() {
-    let server = Server::start("--user-rate-limits batch=0/10 --database-rate-limits 3=0/10");
+    let server = Node::standalone("--user-rate-limits batch=0/10 --database-rate-limits 3=0/10");
     let [mut other, mut batch, mut second] = [(); 3].map(|()| server.client());
     assert_eq!(other.ask("acl setuser batch on >x ~* +@all"), "OK");
     assert_eq!([&mut batch, &mut second].map(|client| client.ask("auth batch x")), ["OK"; 2]);
@@ -37,7 +37,7 @@ fn a_limit_affects_only_its_user_or_database_and_ends_with_its_setting() {
 
 #[test]
 fn a_throttled_command_keeps_its_place_and_aborts_its_transaction() {
-    let server = Server::start("--user-rate-limits default=0/10");
+    let server = Node::standalone("--user-rate-limits default=0/10");
     let mut client = server.client();
     let value = "x".repeat(5000);
     client.send(&format!("set a {value}\r\nset b 1\r\nmulti\r\nset c 1\r\nexec"));
@@ -48,7 +48,7 @@ fn a_throttled_command_keeps_its_place_and_aborts_its_transaction() {
 
 #[test]
 fn a_pipeline_within_reach_of_its_limit_is_delayed_and_not_rejected() {
-    let server = Server::start("--user-rate-limits default=500");
+    let server = Node::standalone("--user-rate-limits default=500");
     let mut client = server.client();
     client.send(&["incr counter"; 200].join("\r\n"));
     (1..=200).for_each(|count| assert_eq!(client.take().unwrap(), count.to_string()));

@@ -5,15 +5,19 @@ use std::os::unix::net::UnixDatagram;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::harness::{Server, await_file, is_available, strandline};
+use crate::common::client::Client;
 use crate::common::directory::Directory;
-use crate::common::process::{Client, PATIENCE, await_answer, clean_command, own_port};
+use crate::common::node::Node;
+use crate::common::process::{
+    PATIENCE, assert_exit, await_answer, await_file, await_true, clean_command, is_available,
+    own_port, strandline,
+};
 
 #[test]
 fn sighup_reopens_the_log_and_reloads_its_level() {
     let dir = Directory::new();
     fs::write(dir.sibling("conf"), "logfile log\nloglevel warning\n").unwrap();
-    let server = Server::start_in(dir, "--config conf", |_| {});
+    let server = Node::standalone_in(dir, "--config conf", |_| {});
     let log = server.dir.sibling("log");
     fs::rename(&log, server.dir.sibling("log.1")).unwrap();
     fs::write(server.dir.sibling("conf"), "logfile log\nloglevel notice\n").unwrap();
@@ -31,8 +35,7 @@ fn sighup_reopens_the_log_and_reloads_its_level() {
 fn daemonize_returns_when_the_server_is_ready_or_has_failed() {
     let (dir, port) = (Directory::new(), own_port());
     let command = format!("serve --dir data --port {port} --daemonize yes --pidfile pid");
-    let (code, output) = strandline(&dir, &command);
-    assert!(code == 0 && output.contains("ready on"), "{output}");
+    assert_exit(strandline(&dir, &command), 0, "ready on");
     let pid = fs::read_to_string(dir.sibling("pid")).unwrap();
     let pong = Client::connect(port).unwrap().ask("ping");
     let (code, output) = strandline(&dir, &command);
@@ -40,8 +43,7 @@ fn daemonize_returns_when_the_server_is_ready_or_has_failed() {
     kill_process(Pid::from_raw(pid.trim().parse().unwrap()).unwrap(), Signal::TERM).unwrap();
     assert_eq!((pong.as_str(), pid_afterwards.unwrap()), ("PONG", pid));
     assert!(code == 3 && output.contains("cannot listen"), "{output}");
-    let exists = || Some(dir.sibling("pid").exists().to_string());
-    await_answer("the PID file exists", exists, |exists| exists == "false");
+    await_true("the PID file is gone", || !dir.sibling("pid").exists());
 }
 
 #[test]
@@ -55,13 +57,13 @@ fn systemd_is_notified_and_daemonize_is_ignored_under_it() {
         let len = manager.recv(&mut buffer).unwrap();
         String::from_utf8_lossy(&buffer[..len]).into_owned()
     };
-    let mut server = Server::start_in(dir, "--daemonize yes", |command| {
+    let mut server = Node::standalone_in(dir, "--daemonize yes", |command| {
         command.env("NOTIFY_SOCKET", &path);
     });
     assert_eq!(next_state(), "READY=1");
     server.signal(Signal::TERM);
     assert_eq!(next_state(), "STOPPING=1");
-    assert!(server.child.wait().unwrap().success());
+    assert!(server.await_exit());
 }
 
 #[test]
@@ -75,14 +77,14 @@ fn as_pid_1_the_server_reaps_orphans_and_stops_on_sigterm() {
     let script = "sleep 0 & exec $0 serve --dir data --port 0 --daemonize yes --logfile log";
     let mut command = clean_command("unshare");
     command.args(UNSHARE.split(' ').skip(1)).args(["sh", "-c", script]);
-    let child = command.arg(env!("CARGO_BIN_EXE_strandline")).current_dir(dir.sibling("")).spawn();
-    let mut server = Server { dir, port: 0, child: child.unwrap() };
+    command.arg(env!("CARGO_BIN_EXE_strandline")).current_dir(dir.sibling(""));
+    let mut server = Node::adopt(dir, &mut command);
     await_file(&server.dir.sibling("log"), "accepting connections");
     let children = |pid: &str| fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).ok();
-    let Some(pid) = children(&server.child.id().to_string()) else {
+    let Some(pid) = children(&server.pid().to_string()) else {
         return println!("skipped: this kernel does not list child processes");
     };
     await_answer("zombies", || children(pid.trim()), str::is_empty);
     kill_process(Pid::from_raw(pid.trim().parse().unwrap()).unwrap(), Signal::TERM).unwrap();
-    assert!(server.child.wait().unwrap().success());
+    assert!(server.await_exit());
 }

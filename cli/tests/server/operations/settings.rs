@@ -2,9 +2,11 @@
 
 use std::fs;
 
-use super::harness::{Server, await_file, is_available, strandline};
 use crate::common::directory::Directory;
-use crate::common::process::clean_command;
+use crate::common::node::Node;
+use crate::common::process::{
+    assert_exit, await_file, clean_command, is_available, own_port, strandline,
+};
 
 #[test]
 fn flags_are_written_as_for_redis_server() {
@@ -12,8 +14,7 @@ fn flags_are_written_as_for_redis_server() {
     fs::write(dir.sibling("redis.conf"), "timeout 5\nmaxclients 6\n").unwrap();
     let flags = "--maxclients 7 --bind * -::* --slaveof db1 6379 --insecure --appendonly yes \
                  --slowlog-log-slower-than -1 --listen 127.0.0.1:1 --port 2 --bind * -::* --json";
-    let (code, output) = strandline(&dir, &format!("config show redis.conf {flags}"));
-    assert_eq!(code, 0, "{output}");
+    let output = assert_exit(strandline(&dir, &format!("config show redis.conf {flags}")), 0, "");
     let shown: serde_json::Value = serde_json::from_str(&output).unwrap();
     for (name, value) in [
         ("timeout", "5"),
@@ -36,7 +37,7 @@ fn the_stock_file_of_debian_starts_a_durable_server() {
         return;
     }
     let flags = "--config /etc/redis/redis.conf --pidfile pid --logfile log --daemonize no";
-    let server = Server::start(flags);
+    let server = Node::standalone(flags);
     assert_eq!(server.client().ask("config get durability"), "durability disk");
     let log = await_file(&server.dir.sibling("log"), "have no effect");
     assert!(log.contains("appendfsync"), "{log}");
@@ -44,7 +45,7 @@ fn the_stock_file_of_debian_starts_a_durable_server() {
 
 #[test]
 fn weak_durability_is_announced_in_json_logs() {
-    let server = Server::start("--durability memory --logfile log --log-format json");
+    let server = Node::standalone("--durability memory --logfile log --log-format json");
     let log = await_file(&server.dir.sibling("log"), "loses acknowledged writes");
     let warning = log.lines().find(|line| line.contains("loses acknowledged")).unwrap();
     assert_eq!(serde_json::from_str::<serde_json::Value>(warning).unwrap()["level"], "WARN");
@@ -52,7 +53,7 @@ fn weak_durability_is_announced_in_json_logs() {
 
 #[test]
 fn ignored_settings_are_announced() {
-    let server = Server::start("--tls-cert-file server.pem --logfile log");
+    let server = Node::standalone("--tls-cert-file server.pem --logfile log");
     await_file(
         &server.dir.sibling("log"),
         "tls-cert-file is ignored: it applies only with tls-port",
@@ -67,15 +68,14 @@ fn the_server_does_not_start_empty_next_to_the_data_of_redis() {
         let dir = Directory::new();
         fs::create_dir(&dir.0).unwrap();
         fs::write(dir.0.join(name), "REDIS0009").unwrap();
-        let (code, output) = strandline(&dir, "serve --dir data --port 0");
-        assert!(code == 3 && output.contains(name), "{output}");
+        assert_exit(strandline(&dir, "serve --dir data --port 0"), 3, name);
         assert_eq!(fs::read_dir(&dir.0).unwrap().count(), 1, "no store was created");
     }
 }
 
 #[test]
 fn unimplemented_effects_are_refused() {
-    let server = Server::start("");
+    let server = Node::standalone("");
     let mut client = server.client();
     for command in [
         "bgsave",
@@ -102,7 +102,7 @@ fn unimplemented_effects_are_refused() {
 
 #[test]
 fn proto_max_bulk_len_limits_an_argument_to_at_most_the_largest_value() {
-    let server = Server::start("--proto-max-bulk-len 512mb");
+    let server = Node::standalone("--proto-max-bulk-len 512mb");
     let mut client = server.client();
     assert_eq!(client.ask("config get proto-max-bulk-len"), "proto-max-bulk-len 33554432");
 
@@ -122,13 +122,13 @@ fn the_memory_budget_follows_the_cgroup_limit_and_maxmemory() {
         let script = format!("{LIMIT} && exec $0 serve --port 0 --logfile log");
         let mut command = clean_command("unshare");
         command.args(["-rm", "sh", "-c", &script, env!("CARGO_BIN_EXE_strandline")]);
-        let child = command.current_dir(dir.sibling("")).spawn().unwrap();
-        let server = Server { dir, port: 0, child };
+        command.current_dir(dir.sibling(""));
+        let server = Node::adopt(dir, &mut command);
         await_file(&server.dir.sibling("log"), "the memory budget is 64 MiB");
     }
 
     // The WAL buffers keep the size that they got at startup, so start with a moderate budget.
-    let server = Server::start("--maxmemory 256mb");
+    let server = Node::standalone("--maxmemory 256mb");
     let mut client = server.client();
     assert_eq!(client.ask("config set maxmemory 16mb"), "OK");
     // Zeros take no space, so the keys get the inverse of a string of zeros.
@@ -136,12 +136,8 @@ fn the_memory_budget_follows_the_cgroup_limit_and_maxmemory() {
     for number in 1..200 {
         assert_eq!(client.ask(&format!("bitop not key{number} key0")), "200001");
     }
-    let info = client.ask("info memory");
-    let field = |name: &str| -> u64 {
-        info.lines().find_map(|line| line.strip_prefix(name)).unwrap().parse().unwrap()
-    };
-    assert_eq!(field("maxmemory:"), 16 << 20);
-    assert!(field("used_memory_engine:") < 16 << 20, "{info}");
+    assert_eq!(client.info("maxmemory"), 16 << 20);
+    assert!(client.info("used_memory_engine") < 16 << 20);
     assert_eq!(client.ask("dbsize"), "200", "the budget does not limit the data");
 }
 
@@ -149,12 +145,12 @@ fn the_memory_budget_follows_the_cgroup_limit_and_maxmemory() {
 fn passwords_do_not_leak() {
     let flags = "--requirepass tide-1 --masterauth=tide-2 --logfile log --loglevel debug \
                  --slowlog-log-slower-than 0";
-    let server = Server::start(flags);
+    let server = Node::standalone(flags);
     let mut client = server.client();
     for command in ["auth tide-1", "config set requirepass tide-3", "auth default tide-3"] {
         assert_eq!(client.ask(command), "OK", "{command}");
     }
-    let arguments = fs::read_to_string(format!("/proc/{}/cmdline", server.child.id())).unwrap();
+    let arguments = fs::read_to_string(format!("/proc/{}/cmdline", server.pid())).unwrap();
     let log = fs::read_to_string(server.dir.sibling("log")).unwrap();
     let shown = strandline(&server.dir, &format!("config show {flags}")).1;
     for text in [arguments, log, shown, client.ask("slowlog get -1"), client.ask("info all")] {
@@ -164,12 +160,13 @@ fn passwords_do_not_leak() {
 
 #[test]
 fn a_replica_is_listed_and_promoted_under_its_announced_address() {
-    let (primary, port) = (Server::start(""), crate::common::process::own_port());
+    let (primary, port) = (Node::standalone(""), own_port());
     let follow = format!("--replicaof 127.0.0.1 {}", primary.port);
-    let _far = Server::start(&format!(
+    let _far = Node::standalone(&format!(
         "{follow} --replica-announce-ip a.invalid --replica-announce-port 7"
     ));
-    let _near = Server::start(&format!("{follow} --port {port} --replica-announce-ip localhost"));
+    let _near =
+        Node::standalone(&format!("{follow} --port {port} --replica-announce-ip localhost"));
 
     let mut client = primary.client();
     client.await_word("info replication", "ip=a.invalid,port=7,state=online");

@@ -2,13 +2,13 @@
 
 use std::fs;
 
-use super::harness::{Server, is_available, strandline};
 use crate::cluster::harness::Cluster;
 use crate::common::directory::Directory;
-use crate::common::process::{clean_command, own_port};
+use crate::common::node::Node;
+use crate::common::process::{clean_command, is_available, own_port, strandline};
 
 /// Starts a server with the certificates in `tls/`. Returns it and redis-cli's flags for its port.
-fn start(flags: &str) -> Option<(Server, String)> {
+fn start(flags: &str) -> Option<(Node, String)> {
     if !is_available("redis-cli --help 2>&1 | grep -e --tls") {
         return None;
     }
@@ -20,7 +20,7 @@ fn start(flags: &str) -> Option<(Server, String)> {
         "--tls-port {port} --tls-cert-file tls/node.pem --tls-key-file tls/node.key \
          --tls-ca-cert-file tls/authority.pem {flags}"
     );
-    Some((Server::start_in(dir, &flags, |_| {}), format!("--tls -p {port}")))
+    Some((Node::standalone_in(dir, &flags, |_| {}), format!("--tls -p {port}")))
 }
 
 #[test]

@@ -6,12 +6,15 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Stdio;
 
-use rustix::process::Signal;
 use strandline_client::{Connection, Login, Options, Reply, Tls, TlsFiles};
 
-use super::harness::{Server, await_file, is_available, run, strandline};
+use crate::common::client::Client;
 use crate::common::directory::Directory;
-use crate::common::process::{Client, await_answer, clean_command, own_port};
+use crate::common::node::Node;
+use crate::common::process::{
+    assert_exit, await_answer, await_file, binary, clean_command, is_available, own_port, run,
+    strandline,
+};
 
 const FILES: &str = "--cacert tls/authority.pem --cert tls/node.pem --key tls/node.key";
 const LOGIN: &str = "--user admin --password tide";
@@ -41,10 +44,13 @@ impl Site {
         )
     }
 
-    fn start(&self, flags: &str) -> Server {
+    fn start(&self, flags: &str) -> Node {
         let (port, users) = (own_port(), self.0.sibling("users"));
-        let mut server =
-            Server::start(&format!("{} --aclfile {} {flags}", self.flags(port), users.display()));
+        let mut server = Node::standalone(&format!(
+            "{} --aclfile {} {flags}",
+            self.flags(port),
+            users.display()
+        ));
         server.port = port;
         server
     }
@@ -92,7 +98,7 @@ fn tls_protocols_selects_the_versions_that_clients_may_use() {
         let server = site.start(&format!("--tls-auth-clients no --tls-protocols {protocols}"));
         let connects = |flag| {
             let arguments = format!("s_client -connect 127.0.0.1:{} {flag}", server.port);
-            run("openssl", &site.0.sibling(""), &arguments).0 == 0
+            run(&mut clean_command("openssl"), &arguments).0 == 0
         };
         assert_eq!(["-tls1_2", "-tls1_3"].map(connects), expected, "{protocols}");
     }
@@ -101,11 +107,10 @@ fn tls_protocols_selects_the_versions_that_clients_may_use() {
 #[test]
 fn connections_without_a_certificate_cannot_use_up_maxclients() {
     let (site, port) = (Site::new(), own_port());
-    let _server = Server::start(&format!("{} --maxclients 4", site.flags(port)));
+    let _server = Node::standalone(&format!("{} --maxclients 4", site.flags(port)));
     let _silent = [(); 4].map(|()| TcpStream::connect(("127.0.0.1", port)).unwrap());
     let arguments = format!("cluster status --node 127.0.0.1:{port} --tls {FILES}");
-    let (code, output) = strandline(&site.0, &arguments);
-    assert_eq!(code, 0, "{output}");
+    assert_exit(strandline(&site.0, &arguments), 0, "");
 }
 
 #[test]
@@ -206,7 +211,7 @@ fn every_port_has_tls_and_redirections_fit_the_connection() {
     }
     if is_available("curl --version") {
         let arguments = format!("-sk --noproxy * https://127.0.0.1:{http}/livez");
-        assert_eq!(run("curl", &site.0.sibling(""), &arguments).1, "ok");
+        assert_eq!(run(&mut clean_command("curl"), &arguments).1.trim(), "ok");
     }
 }
 
@@ -271,24 +276,23 @@ fn an_import_follows_redis_with_tls_and_a_user() {
         format!("{} --repl-diskless-sync-delay 0 --user admin on >tide ~* +@all", site.flags(port));
     let mut redis = clean_command("redis-server");
     redis.args(flags.split_whitespace()).current_dir(site.0.sibling("")).stdout(Stdio::null());
-    let _source = Server { dir: Directory::new(), port, child: redis.spawn().unwrap() };
+    let _source = Node::adopt(Directory::new(), &mut redis);
     site.await_word(port, "setrange large 2999999 x", "3000000");
 
     // The files are for the source, because the destination has no TLS.
-    let destination = Server::start("");
+    let destination = Node::standalone("");
     let source = format!("rediss://admin:tide@localhost:{port}");
     let arguments =
         format!("import {source} {FILES} --follow --node 127.0.0.1:{}", destination.port);
     let log = site.0.sibling("import.log");
-    let mut import = clean_command(env!("CARGO_BIN_EXE_strandline"));
+    let mut import = binary();
     import.args(arguments.split(' ')).current_dir(site.0.sibling("")).stdout(Stdio::null());
-    let child = import.stderr(fs::File::create(&log).unwrap()).spawn().unwrap();
-    let mut import = Server { dir: Directory::new(), port: 0, child };
+    let mut import = Node::adopt(Directory::new(), import.stderr(fs::File::create(&log).unwrap()));
     await_file(&log, "following");
     assert_eq!(site.ask(port, "set later 1"), "OK");
     destination.client().await_answer("get later", "1");
-    import.signal(Signal::TERM);
-    assert!(import.child.wait().unwrap().success(), "{:?}", fs::read_to_string(&log));
+    import.terminate();
+    assert!(import.await_exit(), "{:?}", fs::read_to_string(&log));
 
     // A URL can name its own files.
     let query = "cacert=tls/authority.pem&cert=tls/node.pem&key=tls/node.key";
@@ -296,6 +300,5 @@ fn an_import_follows_redis_with_tls_and_a_user() {
         "import {source}?{query} --cacert other/authority.pem --merge --node 127.0.0.1:{}",
         destination.port
     );
-    let (code, output) = strandline(&site.0, &arguments);
-    assert!(code == 0 && output.contains("compared 2 keys"), "{output}");
+    assert_exit(strandline(&site.0, &arguments), 0, "compared 2 keys");
 }

@@ -2,11 +2,13 @@
 
 use std::fs;
 
-use super::harness::{Server, is_available, run, strandline};
 use crate::cluster::harness::Cluster;
+use crate::common::client::{Client, field};
 use crate::common::directory::Directory;
-use crate::common::process::{Client, await_answer, check};
-use crate::sharding::harness::Node;
+use crate::common::node::Node;
+use crate::common::process::{
+    await_answer, await_true, clean_command, is_available, run, strandline,
+};
 
 const CREATE_ALICE: &str = "acl setuser alice on >wonder-land ~app:* +@read +set +acl|whoami";
 
@@ -59,25 +61,21 @@ fn a_witness_requires_the_password_too() {
 #[test]
 fn a_node_that_restarts_or_has_a_new_disk_is_not_open_to_everybody() {
     let mut cluster = Cluster::start(3);
-    let (mut admin, dir) = (cluster.client(2), cluster.dir.0.join("node-3"));
-    let map_version = |admin: &mut Client| {
-        let info = admin.ask("info replication");
-        info.lines().find(|line| line.starts_with("map_version:")).map(str::to_owned)
-    };
-    let before = map_version(&mut admin);
+    let mut admin = cluster.client(2);
+    admin.await_word("info replication", "map_version:");
+    let before = admin.info("map_version");
     admin.await_answer("acl setuser default >secret", "OK");
-    let is_new = |version: &str| Some(version) != before.as_deref();
-    let copied = await_answer("the copy", || map_version(&mut admin), is_new);
+    await_true("the copy", || admin.info("map_version") != before);
+    let copied = admin.info("map_version");
 
     // An empty disk gets its map from one of the other nodes, so they need the copy too.
     for index in 0..2 {
-        let version = || {
+        await_true("the copy", || {
             let mut peer = cluster.client(index);
             peer.ask("auth default secret");
-            map_version(&mut peer)
-        };
-        let number = |line: &str| line["map_version:".len()..].parse::<u64>().unwrap();
-        await_answer("the copy", version, |version| number(version) >= number(&copied));
+            let info = peer.ask("info replication");
+            info.contains("map_version:") && field(&info, "map_version") >= copied
+        });
     }
 
     // Without a leader, the node cannot apply the change from its log.
@@ -85,9 +83,7 @@ fn a_node_that_restarts_or_has_a_new_disk_is_not_open_to_everybody() {
     cluster.restart(2);
     assert!(cluster.client(2).ask("ping").starts_with("-NOAUTH"));
 
-    cluster.kill(2);
-    fs::remove_dir_all(dir).unwrap();
-    cluster.restart(2);
+    cluster.wipe(2);
     let mut early = ["set key 1", "config set maxclients 77"].map(|line| {
         let mut client = cluster.client(2);
         assert_eq!(client.ask("ping"), "PONG");
@@ -122,7 +118,7 @@ fn an_early_login_ends_with_default_off_even_after_a_failed_setuser() {
 
 #[test]
 fn a_login_from_before_cluster_meet_ends_if_it_lacks_the_password() {
-    let (member, new) = (Node::start(""), Node::start(""));
+    let (member, new) = (Node::sharded(""), Node::sharded(""));
     member.run("cluster addslotsrange 0 16383");
     member.client().await_answer("acl setuser default >secret", "OK");
     let (mut early, mut admin) = (new.client(), new.client());
@@ -135,15 +131,15 @@ fn a_login_from_before_cluster_meet_ends_if_it_lacks_the_password() {
 
 #[test]
 fn users_reach_a_replica_and_their_passwords_are_not_stored() {
-    let primary = Server::start("--slowlog-log-slower-than 0");
+    let primary = Node::standalone("--slowlog-log-slower-than 0");
     let mut admin = primary.client();
     assert_eq!(admin.ask(CREATE_ALICE), "OK");
     assert!(!admin.ask("slowlog get -1").contains("wonder-land"));
-    let replica = Server::start(&format!("--replicaof 127.0.0.1 {}", primary.port));
+    let replica = Node::standalone(&format!("--replicaof 127.0.0.1 {}", primary.port));
     assert_restricted(&mut replica.client());
     assert!(replica.client().ask("acl setuser bob on").starts_with("-READONLY"));
     assert!(replica.client().ask("acl log").contains("reason key context toplevel object other"));
-    assert_eq!(run("grep", &primary.dir.0, "-r -l wonder-land .").0, 1);
+    assert_eq!(run(clean_command("grep").current_dir(&primary.dir.0), "-r -l wonder-land .").0, 1);
     if is_available("redis-cli --version") {
         let output = replica
             .redis_cli(&format!("-p {} --user alice --pass wonder-land get a", replica.port));
@@ -153,7 +149,7 @@ fn users_reach_a_replica_and_their_passwords_are_not_stored() {
 
 #[test]
 fn changes_apply_to_open_connections_and_keep_the_order_of_a_pipeline() {
-    let server = Server::start("");
+    let server = Node::standalone("");
     let (mut admin, mut alice) = (server.client(), server.client());
     assert_eq!(admin.ask(CREATE_ALICE), "OK");
     assert_eq!(alice.ask("auth alice wonder-land"), "OK");
@@ -170,7 +166,7 @@ fn changes_apply_to_open_connections_and_keep_the_order_of_a_pipeline() {
 
 #[test]
 fn requirepass_applies_until_setuser_sets_the_passwords_of_default() {
-    let server = Server::start("--requirepass one");
+    let server = Node::standalone("--requirepass one");
     let accepts = |password| server.client().ask(&format!("auth {password}")) == "OK";
     let mut admin = server.client();
     for command in ["auth one", "acl setuser default -flushall", "config set requirepass two"] {
@@ -192,7 +188,7 @@ fn the_acl_file_defines_users_and_a_bad_one_changes_nothing() {
     let base = "user default off\nuser admin on >root ~* &* +@all\n";
     fs::write(&path, base).unwrap();
     // With `default` off, a public address needs no `requirepass`.
-    let server = Server::start_in(dir, "--aclfile users.acl --bind 0.0.0.0", |_| {});
+    let server = Node::standalone_in(dir, "--aclfile users.acl --bind 0.0.0.0", |_| {});
     let mut admin = server.client();
     assert!(admin.ask("get a").starts_with("-NOAUTH"));
     assert_eq!(admin.ask("auth admin root"), "OK");
@@ -211,7 +207,7 @@ fn the_acl_file_defines_users_and_a_bad_one_changes_nothing() {
 
 #[test]
 fn a_monitor_is_disconnected_when_its_user_loses_the_permission() {
-    let server = Server::start("");
+    let server = Node::standalone("");
     let (mut admin, mut monitor) = (server.client(), server.client());
     assert_eq!(admin.ask("acl setuser bob on >builder +monitor"), "OK");
     assert_eq!(monitor.ask("auth bob builder"), "OK");
@@ -228,7 +224,7 @@ fn a_redis_conf_defines_users_and_disables_commands() {
     let dir = Directory::new();
     let text = "rename-command FLUSHALL \"\"\nuser default off\nuser admin on >tide ~* +@all\n";
     std::fs::write(dir.sibling("redis.conf"), text).unwrap();
-    let server = Server::start_in(dir, "--include redis.conf --rename-command KEYS", |_| {});
+    let server = Node::standalone_in(dir, "--include redis.conf --rename-command KEYS", |_| {});
     let mut client = server.client();
     assert!(client.ask("get a").starts_with("-NOAUTH"));
     assert_eq!(client.ask("auth admin tide"), "OK");
@@ -237,16 +233,13 @@ fn a_redis_conf_defines_users_and_disables_commands() {
 
     for login in ["auth admin tide", "auth later any"] {
         assert_eq!(client.ask(login), "OK");
-        check(
-            &mut client,
-            &[
-                ("flushall", "-ERR unknown command 'flushall'"),
-                ("keys *", "-ERR unknown command 'keys'"),
-                ("eval \"redis.call('flushall')\" 0", "-ERR Unknown Redis command"),
-                ("strandline session do 1 1 flushall", "-ERR only write commands"),
-                ("command info keys", "(nil)"),
-            ],
-        );
+        client.check(&[
+            ("flushall", "-ERR unknown command 'flushall'"),
+            ("keys *", "-ERR unknown command 'keys'"),
+            ("eval \"redis.call('flushall')\" 0", "-ERR Unknown Redis command"),
+            ("strandline session do 1 1 flushall", "-ERR only write commands"),
+            ("command info keys", "(nil)"),
+        ]);
     }
     assert_eq!(client.ask("get a"), "1");
 }
@@ -256,20 +249,17 @@ fn a_renamed_command_has_only_its_new_name() {
     let dir = Directory::new();
     let text = "rename-command CONFIG Tide\nrename-command SET put\nrename-command MIGRATE m\n";
     std::fs::write(dir.sibling("redis.conf"), text).unwrap();
-    let server = Server::start_in(dir, "--include redis.conf", |_| {});
+    let server = Node::standalone_in(dir, "--include redis.conf", |_| {});
     let mut client = server.client();
-    check(
-        &mut client,
-        &[
-            ("config get port", "-ERR unknown command 'config'"),
-            ("set", "-ERR unknown command 'set'"),
-            ("eval \"redis.call('set', 'a', 1)\" 0", "-ERR Unknown Redis command"),
-            ("strandline session do 1 1 set a 1", "-ERR only write commands"),
-            ("acl dryrun default set a 1", "-ERR Command 'set' not found"),
-            ("acl setuser bob -put", "-ERR Error in ACL SETUSER"),
-            ("command info put", "set -3"),
-        ],
-    );
+    client.check(&[
+        ("config get port", "-ERR unknown command 'config'"),
+        ("set", "-ERR unknown command 'set'"),
+        ("eval \"redis.call('set', 'a', 1)\" 0", "-ERR Unknown Redis command"),
+        ("strandline session do 1 1 set a 1", "-ERR only write commands"),
+        ("acl dryrun default set a 1", "-ERR Command 'set' not found"),
+        ("acl setuser bob -put", "-ERR Error in ACL SETUSER"),
+    ]);
+    assert!(client.ask("command info put").starts_with("set -3"));
     assert!(client.ask("TIDE get port").starts_with("port"));
     assert_eq!(client.ask("tide set slowlog-log-slower-than 0 masterauth hidden"), "OK");
     let slow = client.ask("slowlog get");
@@ -284,7 +274,7 @@ fn a_renamed_command_has_only_its_new_name() {
 
 #[test]
 fn a_selector_is_a_separate_set_of_permissions() {
-    let server = Server::start("--rename-command KEYS");
+    let server = Node::standalone("--rename-command KEYS");
     let mut client = server.client();
     let rules = "on nopass +get +eval ~a (+set +keys ~b) \"(+get ~c)\"";
     assert_eq!(client.ask(&format!("acl setuser bob {rules}")), "OK");
@@ -303,7 +293,7 @@ fn a_selector_is_a_separate_set_of_permissions() {
 #[test]
 fn a_user_can_be_restricted_to_numbered_databases() {
     const DENIED: &str = "-NOPERM No permissions to access database";
-    let server = Server::start("");
+    let server = Node::standalone("");
     let (mut admin, mut client) = (server.client(), server.client());
     let rules = "on nopass ~* &* +@all db=5 DB=2,1,1 \"(~* db=3 +get +select)\"";
     assert_eq!(admin.ask(&format!("acl setuser bob {rules}")), "OK");
@@ -317,7 +307,7 @@ fn a_user_can_be_restricted_to_numbered_databases() {
     for line in ["get a", "dbsize", "scan 0", "flushdb", "watch a", "eval return 0", "move a 1"] {
         assert_eq!(client.ask(line), DENIED, "{line}");
     }
-    check(&mut client, &[("publish a b", "0"), ("swapdb 1 2", "OK"), ("select 1", "OK")]);
+    client.check(&[("publish a b", "0"), ("swapdb 1 2", "OK"), ("select 1", "OK")]);
     for line in [
         "select 5",
         "flushall",
@@ -334,10 +324,10 @@ fn a_user_can_be_restricted_to_numbered_databases() {
 
     // The selector allows only reads in database 3, also after a queued `SELECT`.
     let queue = [("multi", "OK"), ("select 3", "QUEUED"), ("get a", "QUEUED")];
-    check(&mut client, &[("set a 1", "OK"), ("copy a b db 2", "1")]);
-    check(&mut client, &queue);
-    check(&mut client, &[("set a 1", DENIED), ("exec", "-EXECABORT")]);
-    check(&mut client, &queue);
+    client.check(&[("set a 1", "OK"), ("copy a b db 2", "1")]);
+    client.check(&queue);
+    client.check(&[("set a 1", DENIED), ("exec", "-EXECABORT")]);
+    client.check(&queue);
     assert_eq!(admin.ask("acl setuser bob clearselectors \"(resetdbs +select)\""), "OK");
     assert!(client.ask("exec").ends_with(&DENIED[1..]));
 

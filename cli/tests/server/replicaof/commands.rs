@@ -2,31 +2,27 @@
 
 use std::time::Duration;
 
-use super::harness::Process;
 use super::roles::{both_keys, follow};
+use crate::common::node::{Node, primary_and_replica};
 
 /// `DISCARD` on an empty replica must not stay in effect and erase data after the primary later
 /// loses its disk.
 #[test]
 fn discard_expires_once_the_replica_has_synced() {
-    let mut primary = Process::start(&[]);
-    let replica = Process::start(&[]);
+    let [mut primary, replica] = [""; 2].map(Node::standalone);
     primary.ask("set first one");
     primary.ask("set second two");
     assert_eq!(replica.ask(&format!("replicaof {} discard", primary.address())), "OK");
-    replica.await_answer("get second", "two");
-    primary.kill();
+    replica.await_word("get second", "two");
     primary.wipe();
-    primary.restart();
-    replica.await_answer("info replication", "master_link_refused:1");
+    replica.await_word("info replication", "master_link_refused:1");
     both_keys(&replica);
 }
 
 /// `DISCARD` must not apply to a primary that was unreachable, because it may come back empty.
 #[test]
 fn discard_does_not_apply_to_an_unreachable_primary() {
-    let mut primary = Process::start(&[]);
-    let replica = Process::start(&[]);
+    let [mut primary, replica] = [""; 2].map(Node::standalone);
     replica.ask("set first one");
     replica.ask("set second two");
     primary.kill();
@@ -39,15 +35,14 @@ fn discard_does_not_apply_to_an_unreachable_primary() {
         );
     }
     primary.wipe();
-    primary.restart();
-    replica.await_answer("info replication", "master_link_refused:1");
+    replica.await_word("info replication", "master_link_refused:1");
     both_keys(&replica);
 }
 
 /// Killing the client that runs `FAILOVER` must not leave writes blocked.
 #[test]
 fn killing_the_failover_client_unblocks_writes() {
-    let primary = Process::start(&[]);
+    let primary = Node::standalone("");
     assert_eq!(primary.ask("set first one"), "OK");
     // A fake replica that never catches up.
     let mut replica = primary.client();
@@ -55,16 +50,16 @@ fn killing_the_failover_client_unblocks_writes() {
     let mut operator = primary.client();
     let id = operator.ask("client id");
     operator.send("failover to 127.0.0.1 1 timeout 3600000");
-    primary.await_answer("set second two", "READONLY");
+    primary.await_word("set second two", "READONLY");
     assert_eq!(primary.ask(&format!("client kill id {id}")), "1");
-    primary.await_answer("set second two", "OK");
+    primary.await_word("set second two", "OK");
     both_keys(&primary);
 }
 
 /// `FAILOVER ABORT` must unblock writes before the timeout.
 #[test]
 fn a_failover_can_be_aborted() {
-    let primary = Process::start(&[]);
+    let primary = Node::standalone("");
     assert_eq!(primary.ask("set first one"), "OK");
     assert_eq!(primary.ask("failover abort"), "-ERR No failover in progress.");
     // A fake replica that never catches up.
@@ -72,9 +67,9 @@ fn a_failover_can_be_aborted() {
     assert_eq!(replica.ask("follow from 4 1 1 1 0"), "STREAM");
     let mut operator = primary.client();
     operator.send("failover to 127.0.0.1 1 timeout 3600000");
-    primary.await_answer("info replication", "master_failover_state:waiting-for-sync");
+    primary.await_word("info replication", "master_failover_state:waiting-for-sync");
     assert_eq!(primary.ask("failover abort"), "OK");
-    primary.await_answer("set second two", "OK");
+    primary.await_word("set second two", "OK");
     both_keys(&primary);
 }
 
@@ -82,10 +77,7 @@ fn a_failover_can_be_aborted() {
 /// returns, or the histories would diverge. The new one deletes it although nobody writes.
 #[test]
 fn an_expired_key_does_not_make_the_old_primary_diverge() {
-    let mut primary = Process::start(&[]);
-    let replica = Process::start(&[]);
-    assert_eq!(follow(&replica, &primary), "OK");
-    replica.await_link();
+    let (mut primary, replica) = primary_and_replica();
     // This setting lasts until the restart.
     assert_eq!(primary.ask("config set active-expire no"), "OK");
     let mut client = primary.client();
@@ -98,32 +90,30 @@ fn an_expired_key_does_not_make_the_old_primary_diverge() {
     let stats = replica.ask("info stats");
     assert!(stats.contains("expired_keys:0\r"), "{stats}");
     assert_eq!(replica.ask("replicaof no one"), "OK");
-    replica.await_answer("info stats", "expired_keys:1\r");
+    replica.await_word("info stats", "expired_keys:1\r");
     primary.restart();
     std::thread::sleep(Duration::from_millis(300));
     assert_eq!(follow(&primary, &replica), "OK");
     assert_eq!(replica.ask("set other 1"), "OK");
     for node in [&replica, &primary] {
-        node.await_answer("mget keep gone other", "1 (nil) 1");
-        node.await_answer("dbsize", "2");
+        node.await_word("mget keep gone other", "1 (nil) 1");
+        node.await_word("dbsize", "2");
     }
 }
 
 #[test]
 fn a_restarted_primary_deletes_expired_keys_although_nobody_writes() {
     for has_replica in [false, true] {
-        let mut primary = Process::start(&[]);
-        let replica = has_replica.then(|| Process::start(&[]));
+        let mut primary = Node::standalone("");
+        let replica = has_replica.then(|| Node::standalone(""));
         if let Some(replica) = &replica {
-            assert_eq!(follow(replica, &primary), "OK");
-            replica.await_link();
+            replica.follow(&primary);
         }
 
         // This setting lasts until the restart.
         assert_eq!(primary.ask("config set active-expire no"), "OK");
         assert_eq!(primary.ask("set gone 1 px 1"), "OK");
-        primary.kill();
         primary.restart();
-        primary.await_answer("info stats", "expired_keys:1\r");
+        primary.await_word("info stats", "expired_keys:1\r");
     }
 }

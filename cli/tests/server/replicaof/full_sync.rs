@@ -7,21 +7,16 @@ use std::sync::Arc;
 
 use strandline_disk::{RealDisk, SyncMethod};
 use strandline_engine::DbOptions;
-use strandline_server::config::{Config, Origin};
 use strandline_server::replicaof::store::StandaloneStore;
 use strandline_server::runtime::start::{RunningServer, start_with};
 
-use super::harness::{Process, client_of};
+use crate::common::client::Client;
 use crate::common::directory::Directory;
-use crate::common::process::Client;
+use crate::common::in_process::{config, connect};
+use crate::common::node::Node;
 
 /// Starts a node whose log is trimmed after a few hundred kilobytes.
 fn short_log(dir: &Directory) -> RunningServer {
-    let mut config = Config::default();
-    let settings = [("port", "0"), ("dir", dir.0.to_str().unwrap()), ("write-timeout-ms", "60000")];
-    for (name, value) in settings {
-        config.set(name, value, Origin::Command).unwrap();
-    }
     let open = |dir: &Path| {
         let mut options = DbOptions::default();
         options.wal.segment_size = 256 << 10;
@@ -30,7 +25,7 @@ fn short_log(dir: &Directory) -> RunningServer {
         let disk = RealDisk::open(dir, Some(SyncMethod::BufferedFdatasync)).unwrap();
         Ok(StandaloneStore::open_on(Arc::new(disk), dir, options)?)
     };
-    start_with(config, open).unwrap()
+    start_with(config(&dir.0, &[]), open).unwrap()
 }
 
 fn fill(client: &mut Client, name: &str) {
@@ -41,9 +36,7 @@ fn fill(client: &mut Client, name: &str) {
 }
 
 fn first(client: &mut Client) -> u64 {
-    let info = client.ask("info replication");
-    let line = info.lines().find_map(|line| line.strip_prefix("repl_backlog_first_byte_offset:"));
-    line.unwrap().parse().unwrap()
+    client.info("repl_backlog_first_byte_offset")
 }
 
 #[test]
@@ -51,33 +44,26 @@ fn a_replica_that_is_too_far_behind_gets_a_full_sync() {
     let dir = Directory::new();
     let primary = short_log(&dir);
     let port = primary.addresses()[0].port();
-    let mut client = client_of(port);
+    let mut client = connect(&primary);
     assert_eq!(client.ask("acl setuser alice on >secret"), "OK");
     fill(&mut client, "before");
     assert!(first(&mut client) > 1, "the log has been trimmed");
     // One replica is new, one was flushed, and one has data and uses `DISCARD`.
-    let fresh = Process::start(&[]);
-    let emptied = Process::start(&[]);
-    emptied.ask("set own 1");
-    emptied.ask("flushall");
-    let reply = Process::start(&[]);
-    reply.ask("set own 1");
+    let [fresh, emptied, diverged] = [""; 3].map(Node::standalone);
+    emptied.client().run(&["set own 1", "flushall"]);
+    diverged.run("set own 1");
     let order = format!("replicaof 127.0.0.1 {port}");
     assert_eq!(fresh.ask(&order), "OK");
     assert_eq!(emptied.ask(&order), "OK");
-    assert!(reply.ask(&order).starts_with("-DIVERGED"));
-    assert_eq!(reply.ask(&format!("{order} discard")), "OK");
-    let mut replicas = [fresh, emptied, reply];
+    assert!(diverged.ask(&order).starts_with("-DIVERGED"));
+    assert_eq!(diverged.ask(&format!("{order} discard")), "OK");
+    let mut replicas = [fresh, emptied, diverged];
     for replica in &replicas {
         replica.await_link();
     }
     assert_eq!(client.ask("set last one"), "OK");
     assert_eq!(client.ask("wait 3 60000"), "3");
-    let stats = client.ask("info stats");
-    for field in ["sync_full:", "sync_partial_ok:"] {
-        let count = stats.lines().find_map(|line| line.strip_prefix(field)).unwrap();
-        assert!(count.parse::<u64>().unwrap() >= 3, "{stats}");
-    }
+    assert!(client.info("sync_full") >= 3 && client.info("sync_partial_ok") >= 3);
     for replica in &replicas {
         assert_eq!(replica.ask("dbsize"), "301");
         assert_eq!(replica.ask("auth alice secret"), "OK", "users are part of a full sync");
@@ -101,7 +87,7 @@ fn a_replica_that_is_too_far_behind_gets_a_full_sync() {
     primary.finish().unwrap();
     let primary = short_log(&dir);
     let port = primary.addresses()[0].port();
-    let mut client = client_of(port);
+    let mut client = connect(&primary);
     fill(&mut client, "before");
     fill(&mut client, "after");
     assert!(first(&mut client) > 700);
@@ -111,7 +97,6 @@ fn a_replica_that_is_too_far_behind_gets_a_full_sync() {
     away.await_link();
     assert_eq!(client.ask("wait 1 60000"), "1");
     assert_eq!(away.ask("debug digest"), client.ask("debug digest"));
-    away.kill();
     away.restart();
     assert_eq!(away.ask("dbsize"), client.ask("dbsize"));
     primary.finish().unwrap();
@@ -122,13 +107,13 @@ fn a_replica_that_is_too_far_behind_gets_a_full_sync() {
 fn a_fully_flushed_node_is_not_empty_after_a_restart() {
     let dir = Directory::new();
     let node = short_log(&dir);
-    assert_eq!(client_of(node.addresses()[0].port()).ask("set own 1"), "OK");
+    assert_eq!(connect(&node).ask("set own 1"), "OK");
     node.server().main_store().unwrap().db().flush().unwrap();
     node.finish().unwrap();
     let node = short_log(&dir);
-    let mut client = client_of(node.addresses()[0].port());
+    let mut client = connect(&node);
     assert_eq!(client.ask("dbsize"), "1");
-    let empty = Process::start(&[]);
+    let empty = Node::standalone("");
     let refused = client.ask(&format!("replicaof {}", empty.address()));
     assert!(refused.starts_with("-DIVERGED"), "{refused}");
     assert_eq!(client.ask("get own"), "1");
@@ -142,7 +127,7 @@ fn the_log_is_retained_during_a_full_sync() {
     let dir = Directory::new();
     let primary = short_log(&dir);
     let port = primary.addresses()[0].port();
-    let mut client = client_of(port);
+    let mut client = connect(&primary);
     fill(&mut client, "before");
     let mut replica = TcpStream::connect(("127.0.0.1", port)).unwrap();
     replica.write_all(b"FOLLOW COPY 4 1\r\n").unwrap();

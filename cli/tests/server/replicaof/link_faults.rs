@@ -5,9 +5,10 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::harness::{Process, client_of};
+use crate::common::client::Client;
 use crate::common::directory::Directory;
-use crate::common::process::{PATIENCE, await_answer, own_port, serve};
+use crate::common::node::Node;
+use crate::common::process::{PATIENCE, await_true, own_port, serve};
 
 /// A proxy that injects one fault into each of its first connections.
 struct Proxy {
@@ -72,8 +73,8 @@ fn carry(mut from: TcpStream, mut to: TcpStream, mut fault: Option<(u64, bool)>)
 #[test]
 fn a_faulty_link_delivers_every_write_in_order() {
     const BAD: u64 = 12;
-    let primary = Process::start(&[]);
-    let replica = Process::start(&[]);
+    let primary = Node::standalone("");
+    let replica = Node::standalone("");
     let proxy = Proxy::start(primary.port, BAD);
     assert_eq!(replica.ask(&format!("replicaof 127.0.0.1 {}", proxy.port)), "OK");
     let mut client = primary.client();
@@ -103,16 +104,14 @@ fn a_closed_log_pipe_does_not_stop_replication() {
         command.args(["--listen", &format!("127.0.0.1:{port}"), "--dir"]).arg(&dir.0);
         command.stderr(log);
     });
-    let mut client = client_of(port);
+    let mut client = Client::connect(port).unwrap();
     assert!(client.ask(&format!("replicaof 127.0.0.1 {primary}")).starts_with("OK"));
-    let link = "info replication";
-    await_answer(link, || Some(client.ask(link)), |answer| answer.contains("refused"));
+    client.await_word("info replication", "refused");
     // Allow a few more attempts, so that the failure has been logged.
     std::thread::sleep(std::time::Duration::from_millis(100));
     let listener = TcpListener::bind(("127.0.0.1", primary)).unwrap();
     listener.set_nonblocking(true).unwrap();
-    let tried = || Some(format!("{:?}", listener.accept().map(|_| "tried")));
-    await_answer("accept", tried, |answer| answer.contains("tried"));
+    await_true("another attempt", || listener.accept().is_ok());
     child.kill().unwrap();
     child.wait().unwrap();
 }

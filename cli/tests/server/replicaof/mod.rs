@@ -2,6 +2,5 @@
 
 mod commands;
 mod full_sync;
-pub(crate) mod harness;
 mod link_faults;
 mod roles;

@@ -1,8 +1,9 @@
 //! Blocking commands.
 
-use super::{Ports, everywhere, primary_and_replica};
+use super::{Ports, everywhere};
 use crate::cluster::harness::Cluster;
-use crate::common::process::Client;
+use crate::common::client::Client;
+use crate::common::node::primary_and_replica;
 
 impl Client {
     fn await_blocked(&mut self, count: usize) {

@@ -1,23 +1,13 @@
 //! Pipelines that mix reads, writes, transactions and scripts, and their statistics.
 
-use super::{Ports, everywhere, primary_and_replica};
+use super::{Ports, everywhere};
 use crate::cluster::harness::Cluster;
-use crate::common::process::Client;
-use crate::replicaof::harness::Process;
+use crate::common::client::Client;
+use crate::common::node::{Node, primary_and_replica};
 
 const INCREMENT: &str = r#"eval "return redis.call('incr', 'n')" 0"#;
 /// It takes hours to reach the limit on instructions.
 const ENDLESS: &str = r#"eval "local s = ('x'):rep(1e4) while true do redis.sha1hex(s) end" 0"#;
-
-/// Sends all requests at once, and compares their replies.
-#[track_caller]
-fn pipeline(client: &mut Client, exchanges: &[(&str, &str)]) {
-    client.send(&exchanges.iter().map(|(line, _)| *line).collect::<Vec<_>>().join("\r\n"));
-    for (line, expected) in exchanges {
-        let reply = client.take().unwrap();
-        assert!(reply.starts_with(expected), "{line}: expected {expected}, got {reply:.80}");
-    }
-}
 
 fn mixed(client: &mut Client) {
     let exchanges = [
@@ -37,7 +27,7 @@ fn mixed(client: &mut Client) {
         ("rpop list", "b"),
         ("lpush n x", "-WRONGTYPE"),
     ];
-    pipeline(client, &exchanges.repeat(5));
+    client.pipeline(&exchanges.repeat(5));
 }
 
 /// Mixes writes with commands that the connection answers, and transactions with messages.
@@ -72,7 +62,7 @@ fn mixed_with_connection_commands(client: &mut Client) {
         ("ping", "QUEUED"),
         ("exec", "first 4 0 PONG"),
     ];
-    pipeline(client, &exchanges.repeat(4));
+    client.pipeline(&exchanges.repeat(4));
 }
 
 #[test]
@@ -92,7 +82,7 @@ fn requests_behind_a_blocked_command_wait_for_it(ports: Ports) {
     client.send("incr n\r\nping\r\nblpop q 0\r\necho later\r\nincr n");
     client.receives(&["1", "PONG"]);
     // The waiter is served before the next command of the pipeline that has pushed.
-    pipeline(&mut other, &[("get n", "1"), ("rpush q job", "1"), ("lpop q", "(nil)")]);
+    other.pipeline(&[("get n", "1"), ("rpush q job", "1"), ("lpop q", "(nil)")]);
     client.receives(&["q job", "later", "2"]);
 }
 
@@ -114,27 +104,20 @@ fn large_replies_split_a_pipeline(ports: Ports) {
     let set = format!("setrange large {} x", 400 << 10);
     let mut exchanges = vec![(&set[..], "409601")];
     exchanges.extend([("getrange large -400000 -1", ""), ("strlen large", "409601")].repeat(8));
-    pipeline(&mut ports.near(), &exchanges);
+    ports.near().pipeline(&exchanges);
 }
 
 fn the_leader_gets_a_script_that_only_a_follower_has(ports: Ports) {
     let mut client = ports.near();
     let sha = client.ask(r#"script load "return redis.call('incrby', 'n', 10)""#);
-    pipeline(
-        &mut client,
-        &[("incr n", "1"), (&format!("evalsha {sha} 0"), "11"), ("incr n", "12")],
-    );
+    client.pipeline(&[("incr n", "1"), (&format!("evalsha {sha} 0"), "11"), ("incr n", "12")]);
 }
 
 #[test]
 fn a_mixed_pipeline_is_a_few_entries_and_one_without_changes_is_none() {
-    let node = Process::start(&[]);
+    let node = Node::standalone("");
     let mut client = node.client();
-    let writes = || {
-        let info = node.ask("info everything");
-        let line = info.lines().find_map(|line| line.strip_prefix("applied_index:"));
-        line.unwrap().trim().parse::<u64>().unwrap()
-    };
+    let writes = || node.client().info("applied_index");
     client.check(&[("set n 0", "OK")]);
     let before = writes();
     mixed(&mut client);
@@ -143,13 +126,13 @@ fn a_mixed_pipeline_is_a_few_entries_and_one_without_changes_is_none() {
     mixed_with_connection_commands(&mut client);
     let after = writes();
     assert!(after - before <= 3, "{} entries", after - before);
-    pipeline(&mut client, &[("rpop list", "(nil)"), ("setnx n 1", "0")].repeat(20));
+    client.pipeline(&[("rpop list", "(nil)"), ("setnx n 1", "0")].repeat(20));
     assert_eq!(writes(), after);
 }
 
 #[test]
 fn writes_and_scripts_are_timed_and_their_errors_counted() {
-    let node = Process::start(&[]);
+    let node = Node::standalone("");
     let mut client = node.client();
     client.check(&[("config set slowlog-log-slower-than 0 latency-monitor-threshold 1", "OK")]);
     client.check(&[("set n x", "OK"), ("lpush n x", "-WRONGTYPE")]);
@@ -167,7 +150,7 @@ fn writes_and_scripts_are_timed_and_their_errors_counted() {
 
 #[test]
 fn a_slow_script_makes_other_writes_wait_and_not_fail() {
-    let node = Process::start(&[]);
+    let node = Node::standalone("");
     let (mut slow, mut other) = (node.client(), node.client());
     slow.send(ENDLESS);
     let error = std::iter::repeat_with(|| other.ask("incr n")).find(|reply| reply.starts_with('-'));
@@ -199,21 +182,20 @@ fn a_client_that_leaves_during_a_slow_script_takes_no_element() {
 
 #[test]
 fn a_shutdown_stops_an_endless_script_and_discards_its_writes() {
-    let mut node = Process::start(&[]);
+    let mut node = Node::standalone("");
     let mut slow = node.client();
     slow.send(&ENDLESS.replace("local", "redis.call('set', 'k', 1) local"));
-    node.await_answer("info commandstats", "cmdstat_set:calls=1");
+    node.await_word("info commandstats", "cmdstat_set:calls=1");
     node.client().send("shutdown");
     assert!(slow.take().unwrap().contains("shutting down"));
 
-    node.kill();
     node.restart();
     assert_eq!(node.ask("exists k"), "0");
 }
 
 #[test]
 fn a_transaction_is_timed_with_its_server_commands() {
-    let node = Process::start(&[]);
+    let node = Node::standalone("");
     let mut client = node.client();
     client.check(&[("config set slowlog-log-slower-than 0", "OK")]);
     client.transact(&["incr n"]);
@@ -227,10 +209,10 @@ fn a_transaction_is_timed_with_its_server_commands() {
 
 #[test]
 fn a_blocked_command_is_timed_when_it_is_served() {
-    let node = Process::start(&[]);
+    let node = Node::standalone("");
     let (mut waiter, mut other) = (node.client(), node.client());
     waiter.send("blpop q 0");
-    node.await_answer("info clients", "blocked_clients:1");
+    node.await_word("info clients", "blocked_clients:1");
     other.check(&[("config set slowlog-log-slower-than 0", "OK"), ("rpush q job", "1")]);
     waiter.receives(&["q job"]);
     assert!(other.ask("slowlog get 10").contains("blpop q 0"));
@@ -245,19 +227,16 @@ fn a_watch_on_a_replica_fails_only_if_the_primary_changes_its_key() {
     for (key, value, expected) in cases {
         client.check(&[("watch watched", "OK")]);
         primary.ask(&format!("set {key} {value}"));
-        replica.await_answer(&format!("get {key}"), value);
+        replica.await_word(&format!("get {key}"), value);
         assert_eq!(client.transact(&["exists other"]), expected, "{key}");
     }
 }
 
 #[test]
 fn reading_a_part_of_a_long_string_divides_it_once() {
-    let node = Process::start(&[]);
+    let node = Node::standalone("");
     let mut client = node.client();
-    let applied = || {
-        let info = node.ask("info everything");
-        info.lines().find(|line| line.starts_with("applied_index:")).unwrap().to_owned()
-    };
+    let applied = || node.client().info("applied_index");
     let set = r#"eval "return redis.call('set', 's', ('ab'):rep(1e6), 'ex', 1000)" 0"#;
     client.check(&[(set, "OK"), ("watch s", "OK")]);
     let whole = applied();

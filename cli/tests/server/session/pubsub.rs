@@ -3,10 +3,10 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 
-use super::{Ports, everywhere, primary_and_replica};
+use super::{Ports, everywhere};
 use crate::cluster::harness::Cluster;
-use crate::common::process::Client;
-use crate::replicaof::harness::Process;
+use crate::common::client::Client;
+use crate::common::node::{Node, primary_and_replica};
 
 #[test]
 fn pubsub_works_on_any_node() {
@@ -101,7 +101,7 @@ fn monitor_hides_secrets(ports: Ports) {
 
 #[test]
 fn a_subscriber_that_does_not_read_is_disconnected() {
-    let process = Process::start(&[]);
+    let process = Node::standalone("");
     let (mut slow, mut publisher) = (process.client(), process.client());
     slow.check(&[("subscribe c", "subscribe c 1")]);
     let payload = "x".repeat(1 << 20);
@@ -136,10 +136,9 @@ fn messages_keep_their_order(mut publisher: Client, mut subscriber: Client) {
 }
 
 /// Returns the index of the last entry that the client's node has applied.
-fn applied(client: &mut Client) -> String {
+fn applied(client: &mut Client) -> u64 {
     client.ask("get n");
-    let info = client.ask("info everything");
-    info.lines().find(|line| line.starts_with("applied_index:")).unwrap().to_owned()
+    client.info("applied_index")
 }
 
 fn publishing_alone_logs_nothing(mut publisher: Client, mut subscriber: Client) {
@@ -171,7 +170,7 @@ fn messages_need_no_entry_and_keep_their_order() {
 
 #[test]
 fn a_script_can_ask_about_the_server_and_its_subscribers() {
-    let node = Process::start(&[]);
+    let node = Node::standalone("");
     let mut subscriber = node.client();
     subscriber.check(&[("subscribe c", "subscribe c 1")]);
     assert_eq!(node.ask(r#"eval "return redis.call('pubsub', 'numsub', 'c')" 0"#), "c 1");
@@ -207,7 +206,7 @@ fn messages_do_not_wait_for_the_lost_writes_of_a_failed_primary() {
         subscriber.check(&[("subscribe c", "subscribe c 1")]);
 
         // The frame comes from a server that is further ahead.
-        let ahead = Process::start(&[]);
+        let ahead = Node::standalone("");
         ahead.ask("set k v");
         let frame = broadcast_frame(&ahead);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -228,7 +227,7 @@ fn messages_do_not_wait_for_the_lost_writes_of_a_failed_primary() {
 }
 
 /// Returns the frame in which `primary` sends a message to its replicas.
-fn broadcast_frame(primary: &Process) -> Vec<u8> {
+fn broadcast_frame(primary: &Node) -> Vec<u8> {
     let mut stream = TcpStream::connect(("127.0.0.1", primary.port)).unwrap();
     stream.write_all(b"follow from 4 1 1 1 0\r\n").unwrap();
     stream.read_exact(&mut [0; b"+STREAM\r\n".len()]).unwrap();

@@ -2,9 +2,10 @@
 
 use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
 
-use super::{Ports, everywhere, primary_and_replica};
+use super::{Ports, everywhere};
 use crate::cluster::harness::Cluster;
-use crate::common::process::Client;
+use crate::common::client::Client;
+use crate::common::node::{Node, primary_and_replica};
 
 impl Client {
     /// Switches to RESP3 and turns tracking on with these options.
@@ -157,7 +158,7 @@ fn a_replica_invalidates_after_a_write_of_its_primary_and_after_a_full_sync() {
     primary.ask("set a 1");
     client.await_invalidation("a");
 
-    let other = crate::replicaof::harness::Process::start(&[]);
+    let other = Node::standalone("");
     other.ask("set b 1");
     client.read_tracked("b");
     replica.ask(&format!("replicaof {} discard", other.address()));

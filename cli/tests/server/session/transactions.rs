@@ -1,6 +1,7 @@
 //! `MULTI`, `EXEC` and `WATCH`.
 
-use super::{Ports, everywhere, primary_and_replica};
+use super::{Ports, everywhere};
+use crate::common::node::primary_and_replica;
 
 #[test]
 fn transactions_work_on_any_node() {
@@ -103,8 +104,7 @@ fn a_transaction_reaches_a_replica_and_survives_a_crash() {
     client.check(&[("watch a", "OK"), ("set a 1", "OK")]);
     assert_eq!(client.transact(&["set never 1"]), "(nil)");
     assert_eq!(client.transact(&["incr a", "rpush b x"]), "2 1");
-    replica.await_answer("get a", "2");
-    primary.kill();
+    replica.await_word("get a", "2");
     primary.restart();
     for node in [&primary, &replica] {
         assert_eq!(node.client().transact(&["get a", "llen b", "exists never"]), "2 1 0");

@@ -2,9 +2,9 @@
 
 use std::io::ErrorKind;
 
-use super::harness::{Node, assert_has};
-use crate::cluster::harness::{Cluster, node_list, strandline};
-use crate::common::process::await_answer;
+use crate::cluster::harness::{Cluster, node_list};
+use crate::common::node::Node;
+use crate::common::process::{assert_has, await_answer, await_true};
 
 #[test]
 fn listed_nodes_share_the_slots_evenly() {
@@ -78,17 +78,15 @@ fn a_database_without_a_majority_does_not_affect_another() {
 
     // The status fails for the only copy of a shard, although the default database has a leader.
     cluster.kill(2);
-    let node = format!("127.0.0.1:{}", cluster.ports[0]);
-    let status = || {
-        let output = strandline(&["cluster", "status", "--node", &node]);
-        (output.status.code() == Some(1)).then(|| String::from_utf8(output.stdout).unwrap())
-    };
-    await_answer("cluster status", status, |text| text.contains("default: led by node "));
+    await_true("a failing status", || {
+        let (code, text) = cluster.admin(0, "status");
+        code == 1 && text.contains("default: led by node ")
+    });
 }
 
 /// Starts two nodes that have formed a cluster.
 fn two_nodes() -> [Node; 2] {
-    let [first, second] = ["", ""].map(Node::start);
+    let [first, second] = ["", ""].map(Node::sharded);
     first.run("cluster addslotsrange 0 16383");
     assert_eq!(second.meet(&first), "OK");
     [first, second]
@@ -148,10 +146,8 @@ fn other_nodes_count_all_the_subscriptions_that_a_node_accepts() {
 fn idle_groups_give_up_their_threads_and_still_serve_and_elect() {
     const DATABASES: usize = 6;
     let mut nodes = super::harness::three_nodes();
-    let await_threads = |node: &Node, most: usize| {
-        let count = || Some(node.thread_count().to_string());
-        await_answer("the thread count", count, |count| count.parse::<usize>().unwrap() <= most);
-    };
+    let threads =
+        |node: &Node| std::fs::read_dir(format!("/proc/{}/task", node.pid())).unwrap().count();
     let write_to_all = |nodes: &[Node], value: usize| {
         for number in 0..DATABASES {
             let mut turns = nodes.iter().cycle();
@@ -164,15 +160,15 @@ fn idle_groups_give_up_their_threads_and_still_serve_and_elect() {
         }
     };
 
-    let most = nodes[1].thread_count() + DATABASES;
+    let most = threads(&nodes[1]) + DATABASES;
     for number in 0..DATABASES {
         nodes[0].client().await_answer(&format!("database create idle{number}"), "OK");
     }
     write_to_all(&nodes, 1);
-    await_threads(&nodes[1], most);
+    await_true("fewer threads", || threads(&nodes[1]) <= most);
 
     write_to_all(&nodes, 2);
-    await_threads(&nodes[1], most);
+    await_true("fewer threads", || threads(&nodes[1]) <= most);
 
     nodes[0].kill();
     write_to_all(&nodes[1..], 3);

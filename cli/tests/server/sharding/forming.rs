@@ -3,10 +3,9 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use super::harness::{Node, assert_has};
-use crate::cluster::harness::strandline;
 use crate::common::directory::Directory;
-use crate::common::process::{Client, await_answer};
+use crate::common::node::Node;
+use crate::common::process::{assert_has, await_answer, succeed};
 
 #[test]
 fn a_master_and_its_replica_keep_their_data_when_both_are_killed() {
@@ -18,7 +17,7 @@ fn a_master_and_its_replica_keep_their_data_when_both_are_killed() {
         fs::write(dir.sibling("redis.conf"), text).unwrap();
         dir.sibling("redis.conf").display().to_string()
     });
-    let mut replica = Node::start("--cluster-config-file nodes.conf --cluster-node-timeout 5000");
+    let mut replica = Node::sharded("--cluster-config-file nodes.conf --cluster-node-timeout 5000");
     let name = master.name();
     assert_eq!(master.ask("set a 1"), "-CLUSTERDOWN Hash slot not served");
     assert_eq!(master.meet(&replica), "OK");
@@ -30,7 +29,6 @@ fn a_master_and_its_replica_keep_their_data_when_both_are_killed() {
     replica.client().await_answer("get a", &master.moved("a"));
 
     master.kill();
-    replica.kill();
     replica.restart();
     master.restart();
     assert_eq!(master.name(), name);
@@ -50,8 +48,8 @@ fn a_master_and_its_replica_keep_their_data_when_both_are_killed() {
 
 #[test]
 fn a_witness_lets_the_replica_take_over_and_a_proxy_holds_nothing() {
-    let [mut master, replica] = ["", ""].map(Node::start);
-    let [witness, proxy] = ["--witness yes", "--proxy-only yes"].map(Node::start);
+    let [mut master, replica] = ["", ""].map(Node::sharded);
+    let [witness, proxy] = ["--witness yes", "--proxy-only yes"].map(Node::sharded);
     master.run("cluster addslotsrange 0 16383");
     assert_has(witness.ask("cluster addslots 1"), "cannot own slots");
     for node in [&replica, &witness, &proxy] {
@@ -70,7 +68,7 @@ fn a_witness_lets_the_replica_take_over_and_a_proxy_holds_nothing() {
 
 #[test]
 fn changes_that_could_lose_data_are_refused() {
-    let [one, other, new] = ["--cluster-copies 1", "", ""].map(Node::start);
+    let [one, other, new] = ["--cluster-copies 1", "", ""].map(Node::sharded);
     for node in [&one, &other] {
         node.run("cluster addslotsrange 0 16383");
         node.client().await_answer("set a 1", "OK");
@@ -94,15 +92,14 @@ fn changes_that_could_lose_data_are_refused() {
     client.send("cluster reset\r\nset a erased");
     assert_eq!(client.take().unwrap(), "OK");
     assert_ne!(client.take().unwrap_or_default(), "OK");
-    let info = || Client::connect(other.port).map(|mut client| client.ask("cluster info"));
-    await_answer("cluster info", info, |info| info.contains("cluster_slots_assigned:0"));
+    other.await_word("cluster info", "cluster_slots_assigned:0");
     assert_eq!(one.meet(&other), "OK");
     other.client().await_answer("get a", &one.moved("a"));
 }
 
 #[test]
 fn a_node_that_has_rejoined_under_its_name_can_be_forgotten_again() {
-    let [one, other] = ["--cluster-copies 1", ""].map(Node::start);
+    let [one, other] = ["--cluster-copies 1", ""].map(Node::sharded);
     one.run("cluster addslotsrange 0 16383");
     let name = other.name();
     let join_and_leave = || {
@@ -116,8 +113,7 @@ fn a_node_that_has_rejoined_under_its_name_can_be_forgotten_again() {
 
     join_and_leave();
     other.client().await_answer("cluster reset", "OK");
-    let info = || Client::connect(other.port).map(|mut client| client.ask("cluster info"));
-    await_answer("cluster info", info, |info| info.contains("cluster_slots_assigned:0"));
+    other.await_word("cluster info", "cluster_slots_assigned:0");
     join_and_leave();
 }
 
@@ -126,17 +122,16 @@ fn only_a_node_with_a_certificate_of_the_same_authority_can_join() {
     let dir = Directory::new();
     let flags = |authority: &str, name: &str| {
         let tls = dir.sibling(authority).display().to_string();
-        let made = strandline(&["cluster", "certificates", "--dir", &tls, "--name", name]);
-        assert!(made.status.success(), "{made:?}");
+        succeed(&format!("cluster certificates --dir {tls} --name {name}"));
         format!(
             "--cluster-tls-cert {tls}/{name}.pem --cluster-tls-key {tls}/{name}.key \
              --cluster-tls-ca {tls}/authority.pem"
         )
     };
     let (shared, own, foreign) = (flags("tls", "a"), flags("tls", "b"), flags("other", "a"));
-    let [first, second, third, stranger] = [&*shared, &shared, &own, &foreign].map(Node::start);
+    let [first, second, third, stranger] = [&*shared, &shared, &own, &foreign].map(Node::sharded);
 
-    assert_has(Node::start("").meet(&first), "TLS");
+    assert_has(Node::sharded("").meet(&first), "TLS");
     assert_has(stranger.meet(&first), "certificate");
     for node in [&second, &third] {
         assert_eq!(node.meet(&first), "OK");
@@ -153,8 +148,8 @@ fn only_a_node_with_the_cluster_secret_can_join() {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
         format!("--cluster-secret-file {}", path.display())
     });
-    let first = Node::start(&format!("{} --requirepass word", flags[0]));
-    let [second, wrong, without] = [&flags[0], &flags[1], ""].map(Node::start);
+    let first = Node::sharded(&format!("{} --requirepass word", flags[0]));
+    let [second, wrong, without] = [&flags[0], &flags[1], ""].map(Node::sharded);
     assert_has(wrong.meet(&first), "different cluster secret");
     assert_has(without.meet(&first), "only the peer has a cluster secret");
     assert_has(second.meet(&without), "only this node has a cluster secret");
@@ -164,8 +159,8 @@ fn only_a_node_with_the_cluster_secret_can_join() {
 
 #[test]
 fn without_a_secret_a_node_joins_only_with_the_login_of_an_administrator() {
-    let [owner, other] = ["--requirepass word"; 2].map(Node::start);
-    let stranger = Node::start("");
+    let [owner, other] = ["--requirepass word"; 2].map(Node::sharded);
+    let stranger = Node::sharded("");
     assert_has(stranger.meet(&owner), "requires a password");
 
     let mut admin = owner.client();

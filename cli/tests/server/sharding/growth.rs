@@ -5,10 +5,11 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use super::harness::{Node, assert_has, three_nodes};
-use crate::cluster::harness::{Cluster, await_member, refused_start, strandline};
+use super::harness::three_nodes;
+use crate::cluster::harness::{Cluster, await_member, refused_start};
 use crate::common::directory::Directory;
-use crate::common::process::{await_answer, own_port};
+use crate::common::node::Node;
+use crate::common::process::{assert_has, await_answer, own_port};
 
 /// Returns the path and the length of every file below `dir`.
 fn files(dir: &Path) -> BTreeSet<(PathBuf, u64)> {
@@ -18,12 +19,6 @@ fn files(dir: &Path) -> BTreeSet<(PathBuf, u64)> {
         if path.is_dir() { files(&path) } else { [(path, len)].into() }
     };
     entries.flat_map(below).collect()
-}
-
-#[track_caller]
-fn run(line: &str) {
-    let output = strandline(&line.split(' ').collect::<Vec<_>>());
-    assert!(output.status.success(), "{line}: {output:?}");
 }
 
 #[test]
@@ -38,8 +33,7 @@ fn a_single_server_grows_into_a_cluster_and_gets_a_new_secret() {
     let own = format!("127.0.0.1:{}@{}", first.port, first.peer_port);
     let founder = format!("--port {} --join {own}", first.port);
     for flags in ["--cluster-secret-file missing", "--witness yes"] {
-        let line = format!("--dir {dir} {founder} {flags}");
-        refused_start(&line.split(' ').collect::<Vec<_>>());
+        refused_start(&format!("--dir {dir} {founder} {flags}"));
         assert_eq!(files(&first.dir.0), before, "{flags}");
     }
     first.restart_with(&format!("{founder},127.0.0.1:1@2"));
@@ -88,7 +82,7 @@ fn all_nodes_of_a_sharded_cluster_change_their_addresses() {
 
 #[test]
 fn a_node_that_has_met_its_cluster_changes_its_address() {
-    let [first, mut second] = ["", ""].map(Node::start);
+    let [first, mut second] = ["", ""].map(Node::sharded);
     first.run("cluster addslotsrange 0 16383");
     assert_eq!(first.meet(&second), "OK");
     first.client().await_answer("set a 1", "OK");
@@ -119,7 +113,7 @@ fn a_node_without_replicas_of_named_databases_is_removed_from_the_map() {
     let mut client = cluster.client(0);
     client.await_answer("database create orders nodes 1 2", "OK");
 
-    run(&format!("cluster remove 3 --node 127.0.0.1:{}", cluster.ports[0]));
+    cluster.run(0, "remove 3");
     let node_ids = || {
         let status = cluster.try_client(0)?.ask("status");
         let status: serde_json::Value = serde_json::from_str(&status).ok()?;

@@ -7,9 +7,10 @@ use redis::cluster::{ClusterClient, ClusterConnection};
 use serde_json::Value;
 use strandline_redis::encoding::slot::slot_of;
 
-use super::harness::{Node, assert_has, three_nodes};
-use crate::cluster::harness::{await_member, node_list, strandline};
-use crate::common::process::{PATIENCE, await_answer, own_port};
+use super::harness::three_nodes;
+use crate::cluster::harness::{await_member, node_list};
+use crate::common::node::Node;
+use crate::common::process::{PATIENCE, assert_exit, assert_has, await_answer, own_port};
 
 /// For each data type, a command that writes `#` to the new key `@`, and one that reads it.
 const TYPES: [(&str, &str); 6] = [
@@ -111,12 +112,6 @@ fn group_with(status: &Value, slot: u16) -> u64 {
     group.unwrap()["id"].as_u64().unwrap()
 }
 
-fn cluster(node: &Node, line: &str) -> (Option<i32>, String) {
-    let line = format!("cluster {line} --node 127.0.0.1:{}", node.port);
-    let output = strandline(&line.split(' ').collect::<Vec<_>>());
-    (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
-}
-
 /// The mover runs in the process of the source's leader, so the first kill ends both.
 #[test]
 fn a_move_ends_by_itself_after_a_crash_or_when_it_is_cancelled() {
@@ -143,9 +138,12 @@ fn a_move_ends_by_itself_after_a_crash_or_when_it_is_cancelled() {
 
     under_load(connect(&nodes), "{b}", || {
         let id = start(&nodes);
-        assert_has(cluster(&nodes[2], "status").1, &format!("group {from} to {to}, slot {slot}: "));
-        let cancelled = cluster(&nodes[2], &format!("move --cancel {id}"));
-        assert_eq!(cancelled, (Some(0), format!("cancelled the move of slot {slot}\n")));
+        assert_has(
+            nodes[2].admin("cluster status").1,
+            &format!("group {from} to {to}, slot {slot}: "),
+        );
+        let cancelled = nodes[2].admin(&format!("cluster move --cancel {id}"));
+        assert_eq!(cancelled, (0, format!("cancelled the move of slot {slot}\n")));
 
         start(&nodes);
         nodes[0].kill();
@@ -159,7 +157,7 @@ fn a_move_ends_by_itself_after_a_crash_or_when_it_is_cancelled() {
         println!("after the kill of the target's leader, group {} has the slot", owner(&nodes));
         nodes[1].restart();
         nodes[1].run("config set slot-move-rate 0");
-        let repeat = || Some(cluster(&nodes[2], &format!("move {slot} --to {to}")).1);
+        let repeat = || Some(nodes[2].admin(&format!("cluster move {slot} --to {to}")).1);
         await_answer("cluster move", repeat, |text| text.starts_with("moved slot"));
     });
     nodes[1].client().await_answer("hlen b", &FIELDS.to_string());
@@ -168,9 +166,7 @@ fn a_move_ends_by_itself_after_a_crash_or_when_it_is_cancelled() {
         ("1 --to 9", "no group 9"),
         ("--cancel 1", "no such move"),
     ] {
-        let (code, text) = cluster(&nodes[2], &format!("move {line}"));
-        assert_eq!(code, Some(2), "{text}");
-        assert_has(text, reason);
+        assert_exit(nodes[2].admin(&format!("cluster move {line}")), 2, reason);
     }
 }
 
@@ -185,7 +181,7 @@ fn a_transaction_that_only_reads_waits_while_its_slot_is_handed_over() {
     std::thread::scope(|scope| {
         let mover = scope.spawn(|| {
             for to in groups {
-                let repeat = || Some(cluster(&nodes[2], &format!("move {slot} --to {to}")).1);
+                let repeat = || Some(nodes[2].admin(&format!("cluster move {slot} --to {to}")).1);
                 await_answer("cluster move", repeat, |text| text.starts_with("moved slot"));
             }
         });
@@ -267,8 +263,7 @@ fn a_cluster_grows_and_shrinks_under_load() {
         assert!((20..=30).contains(&percent));
         assert!(keys.iter().max().unwrap() * 10 <= keys.iter().min().unwrap() * 12);
 
-        let (code, text) = cluster(&nodes[0], &format!("remove 4 --seconds {seconds}"));
-        assert_eq!(code, Some(0), "{text}");
+        assert_exit(nodes[0].admin(&format!("cluster remove 4 --seconds {seconds}")), 0, "");
     });
     let values = ask_owners(&nodes[..3], KEYS, |number| format!("get old{number}"));
     assert!(values.into_iter().eq((0..KEYS).map(|number| number.to_string())));

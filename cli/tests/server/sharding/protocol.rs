@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 
 use redis::cluster::ClusterClient;
 
-use super::harness::{Node, assert_has, three_nodes};
-use crate::common::process::{Client, await_answer};
+use super::harness::three_nodes;
+use crate::common::client::Client;
+use crate::common::node::Node;
+use crate::common::process::{assert_has, await_answer};
 
 /// Starting three nodes takes most of the time, so the parts share one cluster.
 #[test]
@@ -55,10 +57,8 @@ fn redirects([first, _, third]: &[Node; 3]) {
         ("get a", "(nil)"),
         ("set a 1", &moved),
     ] {
-        assert_has(
-            format!("{command}: {}", client.ask(command)).split_off(command.len()),
-            expected,
-        );
+        let reply = client.ask(command);
+        assert!(reply.contains(expected), "{command}: {reply}");
     }
 }
 
@@ -148,19 +148,7 @@ fn survives_a_kill(nodes: &mut [Node; 3]) {
         await_answer(key, || ask(redis::cmd("get").arg(key)), |value| value == key);
     }
     let survivors = [&nodes[0], &nodes[2]];
-    let mut scanned = Vec::new();
-    for mut client in survivors.map(Node::client) {
-        let mut cursor = "0".to_owned();
-        loop {
-            let page = client.ask(&format!("scan {cursor} count 7"));
-            let mut words = page.split_whitespace().map(str::to_owned);
-            cursor = words.next().unwrap();
-            scanned.extend(words);
-            if cursor == "0" {
-                break;
-            }
-        }
-    }
+    let mut scanned = survivors.map(|node| node.client().scan()).concat();
     scanned.sort();
     assert!(scanned.iter().eq(&keys), "{scanned:?}");
     let listed = survivors.map(|node| node.ask("keys *")).join(" ");

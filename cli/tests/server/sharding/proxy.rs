@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use strandline_redis::encoding::slot::slot_of;
 
-use super::harness::{Node, assert_has, three_nodes};
-use crate::common::process::{Client, await_answer, own_port};
+use super::harness::three_nodes;
+use crate::common::client::Client;
+use crate::common::node::Node;
+use crate::common::process::{assert_has, await_answer, own_port};
 
 /// Three nodes with data, and a fourth that owns no slots and runs the proxy.
 struct Proxied {
@@ -20,7 +22,7 @@ struct Proxied {
 impl Proxied {
     fn start() -> Self {
         let (nodes, port) = (three_nodes(), own_port());
-        let proxy = Node::start(&format!("--forward-port {port}"));
+        let proxy = Node::sharded(&format!("--forward-port {port}"));
         assert_eq!(proxy.meet(&nodes[0]), "OK");
         proxy.client().await_word("cluster info", "cluster_state:ok");
         Self { nodes, proxy, port }
@@ -31,110 +33,79 @@ impl Proxied {
     }
 }
 
-/// Sends all commands as one pipeline, and checks that each reply starts with the expected text.
-#[track_caller]
-fn expect(client: &mut Client, exchanges: &[(&str, &str)]) {
-    client.send(&exchanges.iter().map(|(line, _)| *line).collect::<Vec<_>>().join("\r\n"));
-    for (line, expected) in exchanges {
-        let reply = client.take().unwrap();
-        assert!(reply.starts_with(expected), "{line}: expected {expected:?}, got {reply:?}");
-    }
-}
-
-fn scan(client: &mut Client) -> BTreeSet<String> {
-    let (mut keys, mut cursor) = (BTreeSet::new(), "0".to_owned());
-    loop {
-        let page = client.ask(&format!("scan {cursor} count 7"));
-        let mut words = page.split_whitespace().map(str::to_owned);
-        cursor = words.next().unwrap();
-        assert!(words.all(|key| keys.insert(key)), "a key is repeated in {page}");
-        if cursor == "0" {
-            return keys;
-        }
-    }
-}
-
 fn commands_are_routed_split_and_gathered(cluster: &Proxied) {
     let mut client = cluster.client();
-    expect(
-        &mut client,
-        &[
-            ("set a 1", "OK"),
-            ("set b 2", "OK"),
-            ("ping", "PONG"),
-            ("incrby c 3", "3"),
-            ("mget c missing a b", "3 (nil) 1 2"),
-            ("exists a b a missing", "3"),
-            ("dbsize", "3"),
-            ("get", "-ERR wrong number"),
-            ("rename a b", "-CROSSSLOT"),
-            ("mset a 4 b 5", "-CROSSSLOT"),
-            ("config set forward-split-mset yes", "OK"),
-            ("mset a 4 b 5", "OK"),
-            ("mget a b", "4 5"),
-            ("keys b*", "b"),
-            ("del a b missing", "2"),
-            ("randomkey", "c"),
-            ("wait 2 0", "2"),
-            ("wait 2 -1", "-ERR timeout is negative"),
-            ("flushall", "OK"),
-            ("dbsize", "0"),
-            ("randomkey", "(nil)"),
-            ("scan x", "-ERR invalid cursor"),
-        ],
-    );
+    client.pipeline(&[
+        ("set a 1", "OK"),
+        ("set b 2", "OK"),
+        ("ping", "PONG"),
+        ("incrby c 3", "3"),
+        ("mget c missing a b", "3 (nil) 1 2"),
+        ("exists a b a missing", "3"),
+        ("dbsize", "3"),
+        ("get", "-ERR wrong number"),
+        ("rename a b", "-CROSSSLOT"),
+        ("mset a 4 b 5", "-CROSSSLOT"),
+        ("config set forward-split-mset yes", "OK"),
+        ("mset a 4 b 5", "OK"),
+        ("mget a b", "4 5"),
+        ("keys b*", "b"),
+        ("del a b missing", "2"),
+        ("randomkey", "c"),
+        ("wait 2 0", "2"),
+        ("wait 2 -1", "-ERR timeout is negative"),
+        ("flushall", "OK"),
+        ("dbsize", "0"),
+        ("randomkey", "(nil)"),
+        ("scan x", "-ERR invalid cursor"),
+    ]);
     let keys: BTreeSet<String> = (0..100).map(|number| format!("key{number}")).collect();
     let pairs: String = keys.iter().map(|key| format!(" {key} 1")).collect();
     assert_eq!(client.ask(&format!("mset{pairs}")), "OK");
-    assert_eq!(scan(&mut client), keys);
+    let mut scanned = client.scan();
+    scanned.sort();
+    assert!(scanned.iter().eq(&keys), "{scanned:?}");
 }
 
 fn transactions_and_scripts_run_on_one_shard(cluster: &Proxied) {
     let (mut client, mut other) = (cluster.client(), cluster.client());
-    expect(
-        &mut client,
-        &[
-            ("multi", "OK"),
-            ("incr {a}1", "QUEUED"),
-            ("incr {a}1", "QUEUED"),
-            ("exec", "1 2"),
-            ("multi", "OK"),
-            ("incr {a}1", "QUEUED"),
-            ("incr b", "QUEUED"),
-            ("exec", "-CROSSSLOT"),
-            ("watch a", "OK"),
-            ("multi", "OK"),
-            ("incr b", "QUEUED"),
-            ("exec", "-CROSSSLOT"),
-            ("multi", "OK"),
-            ("flushall", "-ERR a transaction runs on one shard"),
-            ("exec", "-EXECABORT"),
-            ("multi", "OK"),
-            ("incr {a}1", "QUEUED"),
-            ("nonsense", "-ERR"),
-            ("exec", "-EXECABORT"),
-            ("multi", "OK"),
-            ("set {a}1 x ex never", "QUEUED"),
-            ("exec", "-ERR value is not an integer"),
-            ("watch a b", "-CROSSSLOT"),
-            ("watch {a}1", "OK"),
-            ("get {a}1", "2"),
-        ],
-    );
+    client.pipeline(&[
+        ("multi", "OK"),
+        ("incr {a}1", "QUEUED"),
+        ("incr {a}1", "QUEUED"),
+        ("exec", "1 2"),
+        ("multi", "OK"),
+        ("incr {a}1", "QUEUED"),
+        ("incr b", "QUEUED"),
+        ("exec", "-CROSSSLOT"),
+        ("watch a", "OK"),
+        ("multi", "OK"),
+        ("incr b", "QUEUED"),
+        ("exec", "-CROSSSLOT"),
+        ("multi", "OK"),
+        ("flushall", "-ERR a transaction runs on one shard"),
+        ("exec", "-EXECABORT"),
+        ("multi", "OK"),
+        ("incr {a}1", "QUEUED"),
+        ("nonsense", "-ERR"),
+        ("exec", "-EXECABORT"),
+        ("multi", "OK"),
+        ("set {a}1 x ex never", "QUEUED"),
+        ("exec", "-ERR value is not an integer"),
+        ("watch a b", "-CROSSSLOT"),
+        ("watch {a}1", "OK"),
+        ("get {a}1", "2"),
+    ]);
     assert_eq!(other.ask("incr {a}1"), "3");
     let attempt = |result| [("multi", "OK"), ("set {a}1 x", "QUEUED"), ("exec", result)];
-    expect(&mut client, &attempt("(nil)"));
-    expect(&mut client, &attempt("OK"));
+    client.pipeline(&attempt("(nil)"));
+    client.pipeline(&attempt("OK"));
 
     // Transactions without a watch share their entry, like the other commands of a pipeline.
-    let entries = || {
-        let info = cluster.nodes[2].ask("info everything");
-        let line = info.lines().find_map(|line| line.strip_prefix("applied_index:"));
-        line.unwrap().trim().parse::<u64>().unwrap()
-    };
+    let entries = || cluster.nodes[2].client().info("applied_index");
     let before = entries();
     let discarded = [("multi", "OK"), ("del {a}1", "QUEUED"), ("discard", "OK"), ("get {a}1", "x")];
-    expect(&mut client, &[&attempt("OK")[..], &discarded].concat().repeat(20));
+    client.pipeline(&[&attempt("OK")[..], &discarded].concat().repeat(20));
     assert!((1..10).contains(&(entries() - before)), "{} entries", entries() - before);
 
     if cfg!(feature = "lua") {
@@ -169,26 +140,26 @@ fn waiting_clients_delay_nobody_else(cluster: &Proxied) {
     owner.client().await_word("info clients", "blocked_clients:0");
     waiter.send("blpop {a}list 0");
     assert_eq!(subscriber.ask("subscribe news"), "subscribe news 1");
-    expect(&mut client, &[("rpush {a}list job", "1"), ("publish news hello", "1")]);
+    client.pipeline(&[("rpush {a}list job", "1"), ("publish news hello", "1")]);
     assert_eq!(waiter.take().unwrap(), "{a}list job");
     assert_eq!(subscriber.take().unwrap(), "message news hello");
 
     owner.run("client pause 600000 write");
     waiter.send("set a slow");
-    expect(&mut client, &[("set b fast", "OK"), ("get a", "(nil)")]);
+    client.pipeline(&[("set b fast", "OK"), ("get a", "(nil)")]);
     owner.run("client unpause");
     assert_eq!(waiter.take().unwrap(), "OK");
 }
 
 fn a_pause_holds_back_the_clients_of_the_proxy(cluster: &Proxied) {
     let [mut writer, mut committer, mut client] = [(); 3].map(|()| cluster.client());
-    expect(&mut client, &[("client pause 600000 write", "OK")]);
+    client.pipeline(&[("client pause 600000 write", "OK")]);
     // Earlier replies are sent when a command begins to wait.
     writer.send("ping\r\nset {c}paused 1");
     committer.send("multi\r\nset {c}paused 2\r\nexec");
     assert_eq!(writer.take().unwrap(), "PONG");
     assert_eq!([committer.take().unwrap(), committer.take().unwrap()], ["OK", "QUEUED"]);
-    expect(&mut client, &[("get {c}paused", "(nil)"), ("client unpause", "OK")]);
+    client.pipeline(&[("get {c}paused", "(nil)"), ("client unpause", "OK")]);
     assert_eq!([writer.take().unwrap(), committer.take().unwrap()], ["OK", "OK"]);
 }
 
@@ -213,11 +184,11 @@ fn a_push_waits_for_the_earlier_writes_of_its_pipeline(cluster: &Proxied) {
     // The proxy has not begun the push while the write is held back.
     let line = await_answer(&list, || Some(client.ask(&list)), |line| !line.contains("cmd=client"));
     assert_has(line, "cmd=set");
-    expect(&mut client, &[("llen {b}ids", "0")]);
+    client.pipeline(&[("llen {b}ids", "0")]);
 
     cluster.nodes[2].run("client unpause");
     assert_eq!([producer.take().unwrap(), producer.take().unwrap()], ["OK", "1"]);
-    expect(&mut client, &[("del {a}job {b}ids", "2")]);
+    client.pipeline(&[("del {a}job {b}ids", "2")]);
     assert_has(client.ask("info commandstats"), "cmdstat_llen:calls=");
 }
 
@@ -227,7 +198,7 @@ fn a_watch_that_fails_makes_its_transaction_fail(cluster: &Proxied) {
     assert_has(client.ask("watch c"), "-NOAUTH");
     assert_eq!(admin.ask("config set requirepass ''"), "OK");
     let attempt = |result| [("multi", "OK"), ("set c 1", "QUEUED"), ("exec", result)];
-    expect(&mut client, &[attempt("(nil)"), attempt("OK")].concat());
+    client.pipeline(&[attempt("(nil)"), attempt("OK")].concat());
 }
 
 fn a_node_without_a_replica_publishes_but_refuses_subscriptions(cluster: &Proxied) {
@@ -238,7 +209,7 @@ fn a_node_without_a_replica_publishes_but_refuses_subscriptions(cluster: &Proxie
     cluster.proxy.client().await_answer("database create jobs nodes 1 2 3", "OK");
     subscriber.await_answer("select jobs", "OK");
     subscriber.await_answer("subscribe done", "subscribe done 1");
-    expect(&mut client, &[("select jobs", "OK"), ("subscribe done", "-ERR this node has no")]);
+    client.pipeline(&[("select jobs", "OK"), ("subscribe done", "-ERR this node has no")]);
     client.await_answer("publish done 7", "1");
     assert_eq!(subscriber.take().unwrap(), "message done 7");
     client.await_answer("wait 2 0", "2");
@@ -272,17 +243,18 @@ fn a_blocked_client_follows_its_slot_however_long_it_waits(cluster: &Proxied) {
 
 fn a_proxy_without_a_map_does_not_take_one_shard_for_all(cluster: &Proxied) {
     let port = own_port();
-    let new = Node::start(&format!("--forward-port {port} --proxy-only yes"));
+    let new = Node::sharded(&format!("--forward-port {port} --proxy-only yes"));
     let mut client = Client::connect(port).unwrap();
     client.send("dbsize");
     new.client().await_word("client list", "cmd=dbsize");
     assert_eq!(new.meet(&cluster.nodes[0]), "OK");
     assert_eq!(client.take().unwrap(), cluster.client().ask("dbsize"));
 
-    expect(
-        &mut cluster.nodes[0].client(),
-        &[("proxied", "OK"), ("dbsize", "-ERR the proxy"), ("wait 0 0", "-ERR the proxy")],
-    );
+    cluster.nodes[0].client().pipeline(&[
+        ("proxied", "OK"),
+        ("dbsize", "-ERR the proxy"),
+        ("wait 0 0", "-ERR the proxy"),
+    ]);
 }
 
 fn a_stream_reader_follows_its_slot_and_misses_no_entry(cluster: &Proxied) {
@@ -303,11 +275,9 @@ fn the_port_describes_one_standalone_master(cluster: &Proxied) {
         assert_has(client.ask("info"), field);
     }
     assert_has(client.ask("hello 2"), "mode standalone role master");
-    let budget = |info: String| -> u64 {
-        info.lines().find_map(|line| line.strip_prefix("maxmemory:")).unwrap().parse().unwrap()
-    };
+
     // The proxy is the fourth node.
-    let whole = 4 * budget(elsewhere.ask("info memory"));
+    let whole = 4 * elsewhere.info("maxmemory");
     client.await_word("info memory", &format!("\nmaxmemory:{whole}\r"));
     assert_has(client.ask("cluster slots"), "cluster support disabled");
 
@@ -325,23 +295,20 @@ fn select_leaves_the_database_of_the_login(cluster: &Proxied) {
     let mut client = cluster.client();
     assert_eq!(client.ask("auth default@orders any"), "OK");
     client.await_answer("set b other", "OK");
-    expect(&mut client, &[("select default", "OK"), ("get b", "fast")]);
+    client.pipeline(&[("select default", "OK"), ("get b", "fast")]);
 }
 
 fn permissions_apply_on_every_node(cluster: &Proxied) {
     cluster.proxy.run("acl setuser reader on >secret ~b* +get +dbsize");
     cluster.nodes.iter().for_each(|node| node.client().await_answer("auth reader secret", "OK"));
-    expect(
-        &mut cluster.client(),
-        &[
-            ("auth reader secret", "OK"),
-            ("get b", "fast"),
-            ("get a", "-NOPERM"),
-            ("dbsize", "1"),
-            ("inslot 0 flushall", "-NOPERM"),
-            ("inslot 0 wait 0 0", "-NOPERM"),
-        ],
-    );
+    cluster.client().pipeline(&[
+        ("auth reader secret", "OK"),
+        ("get b", "fast"),
+        ("get a", "-NOPERM"),
+        ("dbsize", "1"),
+        ("inslot 0 flushall", "-NOPERM"),
+        ("inslot 0 wait 0 0", "-NOPERM"),
+    ]);
 }
 
 #[test]
@@ -366,8 +333,10 @@ fn a_plain_client_uses_all_shards() {
 #[test]
 fn the_status_reports_a_client_port_that_the_proxy_cannot_reach() {
     let announced = own_port();
-    let node =
-        Node::start(&format!("--forward-port {} --cluster-announce-port {announced}", own_port()));
+    let node = Node::sharded(&format!(
+        "--forward-port {} --cluster-announce-port {announced}",
+        own_port()
+    ));
     node.run("cluster addslotsrange 0 16383");
     node.client().await_word("status", &format!("on node 1 cannot reach 127.0.0.1:{announced}"));
 
@@ -383,40 +352,39 @@ fn the_proxy_follows_a_failover_and_loses_a_watch_with_its_node() {
     let mut cluster = Proxied::start();
     let mut client = cluster.client();
     let mut waiter = cluster.client();
-    expect(&mut waiter, &[("set a 1", "OK"), ("wait 2 0", "2")]);
-    expect(&mut client, &[("watch a", "OK")]);
+    waiter.pipeline(&[("set a 1", "OK"), ("wait 2 0", "2")]);
+    client.pipeline(&[("watch a", "OK")]);
     cluster.nodes[2].kill();
 
     // A read is repeated until another node leads, so the client sees no error. `WAIT` is too,
     // because it must not leave out the group that has no leader.
     waiter.send("wait 1 0");
-    expect(&mut client, &[("get a", "1")]);
+    client.pipeline(&[("get a", "1")]);
     assert_eq!(waiter.take().unwrap(), "1");
-    expect(&mut waiter, &[("waitaof 1 2 1000", "1 1")]);
-    expect(
-        &mut client,
-        &[("multi", "OK"), ("incr a", "QUEUED"), ("exec", "(nil)"), ("incr a", "2")],
-    );
+    waiter.pipeline(&[("waitaof 1 2 1000", "1 1")]);
+    client.pipeline(&[("multi", "OK"), ("incr a", "QUEUED"), ("exec", "(nil)"), ("incr a", "2")]);
     assert_has(client.ask("keys *"), "a");
 
     // The new leader has two groups, and the dead node lacks a write of only the second. `UNWATCH`
     // closes the connection that made this write, but `WAIT` must still count its copies.
-    expect(&mut client, &[("watch a", "OK"), ("unwatch", "OK"), ("wait 1 0", "1")]);
+    client.pipeline(&[("watch a", "OK"), ("unwatch", "OK"), ("wait 1 0", "1")]);
 }
 
 #[test]
 fn wait_ends_despite_unassigned_slots_and_clients_that_leave() {
-    let (port, owner) = (own_port(), Node::start("--cluster-require-full-coverage no"));
-    let node = Node::start(&format!("--forward-port {port} --proxy-only yes"));
+    let (port, owner) = (own_port(), Node::sharded("--cluster-require-full-coverage no"));
+    let node = Node::sharded(&format!("--forward-port {port} --proxy-only yes"));
     owner.run("cluster addslotsrange 0 8000");
     assert_eq!(node.meet(&owner), "OK");
     let mut client = Client::connect(port).unwrap();
     client.await_answer("set b 1", "OK");
-    expect(&mut client, &[("wait 0 0", "0")]);
-    expect(
-        &mut client,
-        &[("multi", "OK"), ("incr b", "QUEUED"), ("wait 1 0", "QUEUED"), ("exec", "2 0")],
-    );
+    client.pipeline(&[("wait 0 0", "0")]);
+    client.pipeline(&[
+        ("multi", "OK"),
+        ("incr b", "QUEUED"),
+        ("wait 1 0", "QUEUED"),
+        ("exec", "2 0"),
+    ]);
 
     let (mut piped, mut reply) = (TcpStream::connect(("127.0.0.1", port)).unwrap(), String::new());
     piped.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
@@ -436,8 +404,7 @@ fn wait_ends_despite_unassigned_slots_and_clients_that_leave() {
 
 #[test]
 fn a_stopping_leader_lets_the_proxy_repeat_wait() {
-    let node = Node::start("");
-    node.run("cluster addslotsrange 0 16383");
+    let node = Node::sole_master("");
     let mut waiter = node.client();
     waiter.await_answer("set a 1", "OK");
     let list = format!("client list id {}", waiter.ask("client id"));
@@ -452,8 +419,8 @@ fn a_stopping_leader_lets_the_proxy_repeat_wait() {
 
 #[test]
 fn a_waiter_of_the_proxy_outlasts_a_restart_of_its_node() {
-    let (port, mut owner) = (own_port(), Node::start(""));
-    let proxy = Node::start(&format!("--forward-port {port} --proxy-only yes"));
+    let (port, mut owner) = (own_port(), Node::sharded(""));
+    let proxy = Node::sharded(&format!("--forward-port {port} --proxy-only yes"));
     owner.run("cluster addslotsrange 0 16383");
     assert_eq!(proxy.meet(&owner), "OK");
     let [mut waiter, mut client] = [(); 2].map(|()| Client::connect(port).unwrap());
@@ -462,7 +429,7 @@ fn a_waiter_of_the_proxy_outlasts_a_restart_of_its_node() {
     owner.client().await_word("info clients", "blocked_clients:1");
 
     owner.terminate();
-    await_answer("the exit", || owner.has_stopped().then(String::new), |_| true);
+    owner.await_exit();
     owner.restart();
     assert_eq!(client.ask("rpush jobs one"), "1");
     assert_eq!(waiter.take().unwrap(), "jobs one");
@@ -472,7 +439,7 @@ fn a_waiter_of_the_proxy_outlasts_a_restart_of_its_node() {
 fn a_stopping_proxy_answers_instead_of_waiting_for_a_leader() {
     let mut cluster = Proxied::start();
     let (mut client, mut observer) = (cluster.client(), cluster.proxy.client());
-    expect(&mut client, &[("set a 1", "OK")]);
+    client.pipeline(&[("set a 1", "OK")]);
     cluster.nodes.iter_mut().for_each(Node::kill);
 
     client.send("get a");

@@ -1,7 +1,5 @@
 //! The replies that clients get when a simulated disk fills up, fails or stalls.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
@@ -11,28 +9,22 @@ use strandline_disk::{
     WriteQueue, WriterThreads,
 };
 use strandline_engine::DbOptions;
-use strandline_server::config::{Config, Origin};
 use strandline_server::replicaof::store::StandaloneStore;
 use strandline_server::runtime::start::{RunningServer, start_with};
 use strandline_wal::Result;
 
-fn node(disk: Arc<dyn Disk>, write_timeout_ms: &str) -> RunningServer {
-    node_with(disk, &[("write-timeout-ms", write_timeout_ms)])
+use crate::common::client::encode;
+use crate::common::in_process::{config, connect};
+use crate::common::process::await_answer;
+
+fn node(disk: Arc<dyn Disk>, settings: &[(&str, &str)]) -> RunningServer {
+    node_with(disk, DbOptions::default(), settings)
 }
 
-fn node_with(disk: Arc<dyn Disk>, settings: &[(&str, &str)]) -> RunningServer {
-    let open = |dir: &Path| Ok(StandaloneStore::open_on(disk, dir, DbOptions::default())?);
-    start_with(config(settings), open).unwrap()
-}
-
-fn config(settings: &[(&str, &str)]) -> Config {
-    let mut config = Config::default();
+fn node_with(disk: Arc<dyn Disk>, options: DbOptions, settings: &[(&str, &str)]) -> RunningServer {
     // With one connection thread, anything that blocks it affects every client.
-    let all = [("port", "0"), ("dir", "/node"), ("io-threads", "1")];
-    for (name, value) in all.iter().chain(settings) {
-        config.set(name, value, Origin::Command).unwrap();
-    }
-    config
+    let config = config(Path::new("/node"), &[&[("io-threads", "1")], settings].concat());
+    start_with(config, |dir: &Path| Ok(StandaloneStore::open_on(disk, dir, options)?)).unwrap()
 }
 
 /// A disk whose durable writes block while `stalled` is true.
@@ -40,6 +32,17 @@ fn config(settings: &[(&str, &str)]) -> Config {
 struct StallingDisk {
     inner: Arc<SimulatedDisk>,
     stalled: Arc<(Mutex<bool>, Condvar)>,
+}
+
+impl StallingDisk {
+    fn new(seed: u64) -> Arc<Self> {
+        Arc::new(Self { inner: SimulatedDisk::new(seed), stalled: Arc::default() })
+    }
+
+    fn set_stalled(&self, is_stalled: bool) {
+        *self.stalled.0.lock().unwrap() = is_stalled;
+        self.stalled.1.notify_all();
+    }
 }
 
 #[derive(Debug)]
@@ -99,50 +102,24 @@ impl Disk for StallingDisk {
     }
 }
 
-struct Client(BufReader<TcpStream>);
-
-impl Client {
-    fn new(node: &RunningServer) -> Self {
-        let stream = TcpStream::connect(node.addresses()[0]).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-        Self(BufReader::new(stream))
-    }
-
-    fn send(&mut self, text: &str) {
-        self.0.get_mut().write_all(text.as_bytes()).unwrap();
-    }
-
-    fn line(&mut self) -> String {
-        let mut line = String::new();
-        self.0.read_line(&mut line).unwrap();
-        line.trim_end().to_owned()
-    }
-
-    fn ask(&mut self, line: &str) -> String {
-        self.send(&format!("{line}\r\n"));
-        self.line()
-    }
-}
-
 /// After the log fails, writes in flight get `UNKNOWN`, later writes get `MISCONF`, and reads still
 /// work.
 #[test]
 fn a_failed_log_answers_everything_and_serves_reads() {
     let disk = SimulatedDisk::new(1);
-    let node = node(disk.clone(), "60000");
-    let mut client = Client::new(&node);
-    assert_eq!(client.ask("set a 1"), "+OK");
+    let node = node(disk.clone(), &[]);
+    let mut client = connect(&node);
+    assert_eq!(client.ask("set a 1"), "OK");
     disk.kill();
-    client.send("set a 2\r\nset b 2\r\nincr a\r\n");
+    client.send("set a 2\r\nset b 2\r\nincr a");
     for _ in 0..3 {
-        let line = client.line();
+        let line = client.take().unwrap();
         assert!(line.starts_with("-UNKNOWN ") || line.starts_with("-MISCONF "), "{line}");
     }
     let line = client.ask("set a 3");
     assert!(line.starts_with("-MISCONF "), "{line}");
-    assert_eq!(client.ask("get a"), "$1");
-    assert_eq!(client.line(), "1");
-    assert_eq!(client.ask("ping"), "+PONG");
+    assert_eq!(client.ask("get a"), "1");
+    assert_eq!(client.ask("ping"), "PONG");
     // The node reports that it could not make everything durable.
     assert!(node.finish().is_err());
 }
@@ -150,71 +127,60 @@ fn a_failed_log_answers_everything_and_serves_reads() {
 /// A write that times out gets `UNKNOWN`, and its late reply is not delivered to another request.
 #[test]
 fn a_stalled_write_is_unknown_and_its_late_reply_is_dropped() {
-    let stalled = Arc::new((Mutex::new(false), Condvar::new()));
-    let disk = StallingDisk { inner: SimulatedDisk::new(2), stalled: stalled.clone() };
-    let node = node(Arc::new(disk), "200");
-    let mut client = Client::new(&node);
+    let disk = StallingDisk::new(2);
+    let node = node(disk.clone(), &[("write-timeout-ms", "200")]);
+    let mut client = connect(&node);
     // On a loaded machine the first write may exceed the short timeout.
-    while client.ask("set a 1") != "+OK" {}
-    *stalled.0.lock().unwrap() = true;
-    client.send("incr a\r\nincr a\r\nget a\r\n");
-    assert!(client.line().starts_with("-UNKNOWN "));
-    assert!(client.line().starts_with("-UNKNOWN "));
-    assert_eq!((client.line().as_str(), client.line().as_str()), ("$1", "1"));
-    *stalled.0.lock().unwrap() = false;
-    stalled.1.notify_all();
+    client.await_answer("set a 1", "OK");
+    disk.set_stalled(true);
+    client.send("incr a\r\nincr a\r\nget a");
+    assert!(client.take().unwrap().starts_with("-UNKNOWN "));
+    assert!(client.take().unwrap().starts_with("-UNKNOWN "));
+    client.receives(&["1"]);
+    disk.set_stalled(false);
     // The server replies in order again, without the late replies to the two increments.
-    let line = loop {
-        let line = client.ask("append log x");
-        if !line.starts_with("-UNKNOWN ") && !line.starts_with("-THROTTLED ") {
-            break line;
-        }
-    };
-    assert!(line.starts_with(':'), "{line}");
-    assert_eq!(client.ask("get a"), "$1");
-    assert_eq!(client.line(), "3");
+    let is_refused = |line: &str| line.starts_with("-UNKNOWN ") || line.starts_with("-THROTTLED ");
+    let line = client.await_reply("append log x", |line| !is_refused(line));
+    assert!(line.parse::<u64>().is_ok(), "{line}");
+    assert_eq!(client.ask("get a"), "3");
     node.finish().unwrap();
 }
 
 /// When the log's buffer is full, the next append must not block the connection thread.
 #[test]
 fn a_hung_disk_does_not_block_the_connection_thread() {
-    let stalled = Arc::new((Mutex::new(false), Condvar::new()));
-    let disk: Arc<dyn Disk> =
-        Arc::new(StallingDisk { inner: SimulatedDisk::new(5), stalled: stalled.clone() });
+    let disk = StallingDisk::new(5);
     let mut options = DbOptions::default();
     options.wal.group_size_max = 64 << 10;
     options.wal.pending_size_max = 64 << 10;
-    let open = |dir: &Path| Ok(StandaloneStore::open_on(disk.clone(), dir, options.clone())?);
-    let node = start_with(config(&[("write-timeout-ms", "100")]), open).unwrap();
-    let [mut writer, mut other] = [(); 2].map(|()| Client::new(&node));
-    while writer.ask("set a 1") != "+OK" {}
-    *stalled.0.lock().unwrap() = true;
+    let node = node_with(disk.clone(), options, &[("write-timeout-ms", "100")]);
+    let [mut writer, mut other] = [(); 2].map(|()| connect(&node));
+    writer.await_answer("set a 1", "OK");
+    disk.set_stalled(true);
     let value = "v".repeat(20 << 10);
     let mut refused = 0;
     for _ in 0..10 {
         let line = writer.ask(&format!("set a {value}"));
         assert!(line.starts_with("-UNKNOWN ") || line.starts_with("-THROTTLED "), "{line}");
         refused += usize::from(line.starts_with("-THROTTLED "));
-        assert_eq!(other.ask("ping"), "+PONG");
+        assert_eq!(other.ask("ping"), "PONG");
     }
     assert!(refused >= 8, "{refused} of ten");
-    *stalled.0.lock().unwrap() = false;
-    stalled.1.notify_all();
-    while writer.ask("set a 2") != "+OK" {}
+    disk.set_stalled(false);
+    writer.await_answer("set a 2", "OK");
     node.finish().unwrap();
 }
 
 /// A client blocked in `WAIT` must not hold a view, which would keep obsolete data on disk.
 #[test]
 fn a_waiting_client_holds_no_view() {
-    let node = node(SimulatedDisk::new(6), "60000");
-    let [mut waits, mut writes] = [(); 2].map(|()| Client::new(&node));
-    assert_eq!(writes.ask("set a 0"), "+OK");
-    waits.send("dbsize\r\nwait 1 0\r\n");
-    assert_eq!(waits.line(), ":1");
+    let node = node(SimulatedDisk::new(6), &[]);
+    let [mut waits, mut writes] = [(); 2].map(|()| connect(&node));
+    assert_eq!(writes.ask("set a 0"), "OK");
+    waits.send("dbsize\r\nwait 1 0");
+    assert_eq!(waits.take().unwrap(), "1");
     // Both clients share one thread, so this reply shows that the thread has reached the `WAIT`.
-    assert_eq!(writes.ask("set a 1"), "+OK");
+    assert_eq!(writes.ask("set a 1"), "OK");
     assert_eq!(node.server().main_store().unwrap().db().stats().0.views, 0);
     drop(waits);
     node.finish().unwrap();
@@ -224,21 +190,19 @@ fn a_waiting_client_holds_no_view() {
 /// fit is refused instead of waiting forever.
 #[test]
 fn a_write_over_the_in_flight_limit_is_refused() {
-    let stalled = Arc::new((Mutex::new(false), Condvar::new()));
-    let disk = StallingDisk { inner: SimulatedDisk::new(4), stalled: stalled.clone() };
+    let disk = StallingDisk::new(4);
     let settings = [("write-timeout-ms", "200"), ("in-flight-bytes-max", "1024")];
-    let node = node_with(Arc::new(disk), &settings);
-    let (mut first, mut second) = (Client::new(&node), Client::new(&node));
-    while first.ask("set a 1") != "+OK" {}
-    *stalled.0.lock().unwrap() = true;
+    let node = node(disk.clone(), &settings);
+    let (mut first, mut second) = (connect(&node), connect(&node));
+    first.await_answer("set a 1", "OK");
+    disk.set_stalled(true);
     let line = first.ask("set a 2");
     assert!(line.starts_with("-UNKNOWN "), "{line}");
     let line = second.ask("set b 1");
     assert!(line.starts_with("-THROTTLED ") && line.ends_with("not executed"), "{line}");
-    *stalled.0.lock().unwrap() = false;
-    stalled.1.notify_all();
-    while second.ask("set c 1") != "+OK" {}
-    assert_eq!(second.ask("exists a b"), ":1", "the refused write was not applied");
+    disk.set_stalled(false);
+    second.await_answer("set c 1", "OK");
+    assert_eq!(second.ask("exists a b"), "1", "the refused write was not applied");
     node.finish().unwrap();
 }
 
@@ -246,21 +210,20 @@ fn a_write_over_the_in_flight_limit_is_refused() {
 /// handles disk completions.
 #[test]
 fn a_memory_write_behind_a_disk_write_blocks_no_other_client() {
-    let stalled = Arc::new((Mutex::new(false), Condvar::new()));
-    let disk = StallingDisk { inner: SimulatedDisk::new(4), stalled: stalled.clone() };
-    let node = node(Arc::new(disk), "60000");
-    let [mut first, mut second, mut third] = [(); 3].map(|()| Client::new(&node));
-    assert_eq!(first.ask("set a 1"), "+OK");
-    *stalled.0.lock().unwrap() = true;
-    first.send("incr a\r\n");
-    assert_eq!(second.ask("config set durability memory"), "+OK");
-    second.send("set b 1\r\n");
+    let disk = StallingDisk::new(4);
+    let node = node(disk.clone(), &[]);
+    let [mut first, mut second, mut third] = [(); 3].map(|()| connect(&node));
+    assert_eq!(first.ask("set a 1"), "OK");
+    disk.set_stalled(true);
+    first.send("incr a");
+    assert_eq!(second.ask("config set durability memory"), "OK");
+    second.send("set b 1");
     for _ in 0..3 {
-        assert_eq!(third.ask("ping"), "+PONG");
+        assert_eq!(third.ask("ping"), "PONG");
     }
-    *stalled.0.lock().unwrap() = false;
-    stalled.1.notify_all();
-    assert_eq!((first.line().as_str(), second.line().as_str()), (":2", "+OK"));
+    disk.set_stalled(false);
+    first.receives(&["2"]);
+    second.receives(&["OK"]);
     node.finish().unwrap();
 }
 
@@ -269,32 +232,26 @@ fn a_memory_write_behind_a_disk_write_blocks_no_other_client() {
 #[test]
 fn a_full_disk_refuses_and_recovers() {
     let disk = SimulatedDisk::new(3);
-    let node = node(disk.clone(), "60000");
-    let mut client = Client::new(&node);
-    assert_eq!(client.ask("set a 1"), "+OK");
+    let node = node(disk.clone(), &[]);
+    let mut client = connect(&node);
+    assert_eq!(client.ask("set a 1"), "OK");
     disk.set_full(true);
     let value = "v".repeat(8 << 20);
     let mut acknowledged = 0;
     let refused = loop {
-        client
-            .send(&format!("*3\r\n$3\r\nSET\r\n$4\r\nk{acknowledged:03}\r\n${}\r\n", value.len()));
-        client.send(&value);
-        client.send("\r\n");
-        let line = client.line();
-        if line != "+OK" {
+        client.send_raw(encode(&format!("set k{acknowledged:03} {value}")));
+        let line = client.take().unwrap();
+        if line != "OK" {
             break line;
         }
         acknowledged += 1;
         assert!(acknowledged < 200, "the disk is full: the preallocated segments must run out");
     };
     assert!(refused.starts_with("-MISCONF "), "{refused}");
-    assert_eq!(client.ask("get a"), "$1");
-    assert_eq!(client.line(), "1");
-    assert_eq!(client.ask("dbsize"), format!(":{}", acknowledged + 1));
+    assert_eq!(client.ask("get a"), "1");
+    assert_eq!(client.ask("dbsize"), (acknowledged + 1).to_string());
     disk.set_full(false);
-    while client.ask("set a 2") != "+OK" {
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    client.await_answer("set a 2", "OK");
     node.finish().unwrap();
 }
 
@@ -303,19 +260,17 @@ fn a_full_disk_refuses_and_recovers() {
 #[test]
 fn a_primary_starts_with_a_full_disk_and_writes_when_there_is_room() {
     let disk = SimulatedDisk::new(4);
-    let first = node(disk.clone(), "60000");
-    assert_eq!(Client::new(&first).ask("set a 1"), "+OK");
+    let first = node(disk.clone(), &[]);
+    assert_eq!(connect(&first).ask("set a 1"), "OK");
     first.finish().unwrap();
     disk.set_full(true);
-    let second = node(disk.clone(), "60000");
-    let mut client = Client::new(&second);
+    let second = node(disk.clone(), &[]);
+    let mut client = connect(&second);
     assert!(client.ask("set a 2").starts_with("-MISCONF the disk is full"));
-    assert_eq!((client.ask("get a"), client.line()), ("$1".into(), "1".into()));
+    assert_eq!(client.ask("get a"), "1");
     assert!(client.ask("replicaof 127.0.0.1 1").starts_with('-'), "it cannot be persisted");
     disk.set_full(false);
-    while client.ask("set a 2") != "+OK" {
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    client.await_answer("set a 2", "OK");
     second.finish().unwrap();
 }
 
@@ -324,18 +279,18 @@ fn a_primary_starts_with_a_full_disk_and_writes_when_there_is_room() {
 #[test]
 fn a_memory_write_is_synced_after_the_level_changes() {
     let disk = SimulatedDisk::new(5);
-    let first = node(disk.clone(), "60000");
-    let mut client = Client::new(&first);
-    assert_eq!(client.ask("config set durability memory"), "+OK");
-    assert_eq!(client.ask("set a 1"), "+OK");
-    assert_eq!(client.ask("config set durability disk"), "+OK");
+    let first = node(disk.clone(), &[]);
+    let mut client = connect(&first);
+    assert_eq!(client.ask("config set durability memory"), "OK");
+    assert_eq!(client.ask("set a 1"), "OK");
+    assert_eq!(client.ask("config set durability disk"), "OK");
     let is_durable = |seed| {
         let copy = disk.fork(seed);
         copy.power_cut();
-        let second = node(copy, "60000");
-        let found = Client::new(&second).ask("exists a");
+        let second = node(copy, &[]);
+        let found = connect(&second).ask("exists a");
         second.finish().unwrap();
-        found == ":1"
+        found == "1"
     };
     assert!((0..200).any(|seed| {
         std::thread::sleep(Duration::from_millis(100));
@@ -349,18 +304,18 @@ fn a_memory_write_is_synced_after_the_level_changes() {
 #[test]
 fn slow_reads_do_not_time_out_writes() {
     let settings = [("write-timeout-ms", "1000"), ("io-threads", "2")];
-    let disk = StallingDisk { inner: SimulatedDisk::new(6), stalled: Arc::default() };
-    let node = node_with(Arc::new(disk), &settings);
-    let mut clients = [(); 2].map(|()| Client::new(&node));
+    let disk = StallingDisk::new(6);
+    let node = node(disk.clone(), &settings);
+    let mut clients = [(); 2].map(|()| connect(&node));
     let pairs: String = (0..2000).map(|number| format!(" {number} x")).collect();
-    assert_eq!(clients[0].ask(&format!("mset{pairs}")), "+OK");
+    assert_eq!(clients[0].ask(&format!("mset{pairs}")), "OK");
     let began = Instant::now();
-    assert_eq!(clients[0].ask("keys none*"), "*0");
+    assert_eq!(clients[0].ask("keys none*"), "");
     let count = 2_000_000 / usize::try_from(began.elapsed().as_micros()).unwrap().max(1);
     for (busy, other) in [(0, 1), (1, 0)] {
-        clients[busy].send(&"keys none*\r\n".repeat(count));
-        assert_eq!(clients[other].ask("set a 1"), "+OK");
-        (0..count).for_each(|_| assert_eq!(clients[busy].line(), "*0"));
+        clients[busy].send_raw("keys none*\r\n".repeat(count));
+        assert_eq!(clients[other].ask("set a 1"), "OK");
+        (0..count).for_each(|_| assert_eq!(clients[busy].take().unwrap(), ""));
     }
     node.finish().unwrap();
 }
@@ -368,25 +323,25 @@ fn slow_reads_do_not_time_out_writes() {
 /// Waits until the node has reported an event whose description contains `words`.
 fn await_event(node: &RunningServer, words: &str) {
     let recent = || Some(format!("{:?}", node.server().events.recent()));
-    crate::common::process::await_answer(words, recent, |events| events.contains(words));
+    await_answer(words, recent, |events| events.contains(words));
 }
 
 #[test]
 fn a_full_disk_and_a_failed_log_are_reported_and_the_mode_follows() {
     let disk = SimulatedDisk::new(7);
-    let node = node(disk.clone(), "60000");
-    let (mut client, write) = (Client::new(&node), format!("set a {}", "v".repeat(20 << 10)));
+    let node = node(disk.clone(), &[]);
+    let (mut client, write) = (connect(&node), format!("set a {}", "v".repeat(20 << 10)));
     disk.set_full(true);
-    while client.ask(&write) == "+OK" {}
+    while client.ask(&write) == "OK" {}
     await_event(&node, "the disk of this server is full");
     await_event(&node, "in mode read-only");
     disk.set_full(false);
     await_event(&node, "has space again");
     await_event(&node, "back in mode normal");
     // A write whose key is on the disk would fail before it reaches the log.
-    assert_eq!(client.ask("set recent 1"), "+OK");
+    assert_eq!(client.ask("set recent 1"), "OK");
     disk.kill();
-    while client.ask("incr recent").starts_with(':') {}
+    client.await_reply("incr recent", |reply| reply.starts_with('-'));
     await_event(&node, "group 1 has stopped on this server");
     assert!(node.finish().is_err());
 }

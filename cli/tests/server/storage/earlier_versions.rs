@@ -9,10 +9,9 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::cluster::harness::strandline;
 use crate::common::directory::Directory;
-use crate::common::process::{await_answer, clean_command};
-use crate::sharding::harness::Node;
+use crate::common::node::Node;
+use crate::common::process::{assert_exit, clean_command, succeed};
 
 const STANDALONE: &str = "standalone.tar.gz";
 const CLUSTER_NODE: &str = "cluster-node.tar.gz";
@@ -70,12 +69,6 @@ fn unpack(archive: &Path, dir: &Path) {
     assert!(tar.arg("-xzf").arg(archive).arg("-C").arg(dir).status().unwrap().success());
 }
 
-#[track_caller]
-fn run(arguments: &[&str]) {
-    let output = strandline(arguments);
-    assert!(output.status.success(), "{arguments:?}: {output:?}");
-}
-
 /// Returns the flags of a server with this client port and peer port.
 type Flags = fn(u16, u16) -> String;
 
@@ -96,7 +89,7 @@ fn await_writable(node: &Node) {
 fn check(create: impl FnOnce(&Directory), flags: Flags) {
     let node = Node::start_with(|dir, port, peer_port| {
         create(dir);
-        run(&["verify", dir.0.to_str().unwrap()]);
+        succeed(&format!("verify {}", dir.0.display()));
         flags(port, peer_port)
     });
     await_writable(&node);
@@ -131,7 +124,7 @@ fn a_backup_is_restored() {
         let restore = |dir: &Directory| {
             let backups = dir.sibling("backups");
             unpack(&archive, &backups);
-            run(&["restore", backups.to_str().unwrap(), dir.0.to_str().unwrap()]);
+            succeed(&format!("restore {} {}", backups.display(), dir.0.display()));
         };
         check(restore, standalone_flags);
     }
@@ -149,9 +142,8 @@ fn write(node: &Node, prefix: &str) {
 /// Writes all data. The backup in between flushes the first half to tables.
 fn fill(node: &Node) {
     write(node, "table");
-    let address = format!("127.0.0.1:{}", node.port);
     let backups = node.dir.sibling("backups");
-    run(&["backup", "create", "--node", &address, "--to", backups.to_str().unwrap()]);
+    assert_exit(node.admin(&format!("backup create --to {}", backups.display())), 0, "");
     write(node, "log");
 }
 
@@ -191,6 +183,6 @@ fn write_missing() {
     fill(&node);
     // A server that stops cleanly archives the rest of its log.
     node.terminate();
-    await_answer("stop", || node.has_stopped().then(String::new), |_| true);
+    node.await_exit();
     pack(&node.dir.sibling("backups"), &version.join(BACKUP));
 }
