@@ -11,11 +11,11 @@ use std::collections::BTreeSet;
 use std::panic::catch_unwind;
 use std::path::Path;
 
-use common::{Cluster, DIR, options, set, voters, workload};
+use common::{Cluster, DIR, options, set, workload};
 use strandline_disk::canary;
 use strandline_disk::simulated::Survival;
 use strandline_replication::{
-    Body, Envelope, Event, MemberRole, MembershipChange, Options, ReplicaId, Role, VoteKind,
+    Body, Envelope, Event, MemberRole, MembershipChange, ReplicaId, Role, VoteKind,
 };
 
 type Checker = fn(u64);
@@ -36,8 +36,7 @@ fn lost_log(seed: u64) {
     cluster.rounds(20);
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     cluster.isolate(others[1]);
-    let token = cluster.propose(leader, &[b"precious"]);
-    cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
+    cluster.commit(leader, &[b"precious"]);
     cluster.heal();
     cluster.isolate(leader);
     cluster.lose_log(others[0]);
@@ -47,8 +46,7 @@ fn lost_log(seed: u64) {
     }
     cluster.rounds(20);
     cluster.heal();
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
 }
 
 /// Leaders are repeatedly partitioned with entries that no other replica has.
@@ -89,19 +87,14 @@ fn divergence(seed: u64) {
         let rounds = cluster.random.below(20);
         cluster.rounds(usize::try_from(rounds).unwrap());
     }
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
 }
 
 /// Figure 8 of the Raft paper. A leader replicates an entry of an older term to a majority, and
 /// fails before an entry of its own term follows. The next leader has neither. Each message carries
 /// one entry, and messages are delivered one at a time.
 fn figure_8(seed: u64) {
-    let mut cluster = Cluster::empty(seed);
-    for id in 1..=3 {
-        let options = options(id, &voters(&[1, 2, 3]), seed);
-        cluster.add(Options { message_len_max: 1, ..options });
-    }
+    let mut cluster = Cluster::of(&[1, 2, 3], seed, |options| options.message_len_max = 1);
     cluster.elect();
     cluster.rounds(20);
     for _ in 0..12 {
@@ -115,7 +108,7 @@ fn figure_8(seed: u64) {
         // A second leader appends its first entry and is partitioned before replicating it.
         let mut second = None;
         for _ in 0..400 {
-            let leads = |id: &u64| cluster.replica(*id).status().role == Role::Leader;
+            let leads = |id: &u64| cluster.status(*id).role == Role::Leader;
             second = others.iter().copied().find(leads);
             if second.is_some() {
                 break;
@@ -152,8 +145,7 @@ fn figure_8(seed: u64) {
         cluster.heal();
         cluster.rounds(40);
     }
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
 }
 
 /// Two candidates that cannot reach each other campaign in the same term. The third replica loses
@@ -192,8 +184,7 @@ fn double_vote(seed: u64) {
         cluster.heal();
         cluster.rounds(40);
     }
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
 }
 
 /// The leader fails before its followers learn the commit index, and its successor is asked to read
@@ -222,8 +213,7 @@ fn early_reader(seed: u64) {
         cluster.turn_disks();
     }
     cluster.heal();
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
 }
 
 /// The leader's disk is slow, so only one follower has synced its entry when it loses power.
@@ -255,8 +245,7 @@ fn unsynced(seed: u64, stalls_leader: bool) {
     let patience = 1 + cluster.random.below(6);
     for _ in 0..patience {
         cluster.step(leader, Event::Tick);
-        cluster.deliver();
-        cluster.turn_disks();
+        cluster.exchange();
     }
     cluster.reopen(stalled, true);
     cluster.slow = 0;
@@ -268,8 +257,7 @@ fn unsynced(seed: u64, stalls_leader: bool) {
     }
     cluster.rounds(20);
     cluster.heal();
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
 }
 
 /// A partitioned leader whose clock has stopped receives reads after it has been deposed.
@@ -283,8 +271,7 @@ fn deposed_reader(seed: u64) {
         for id in others.iter().copied() {
             cluster.step(id, Event::Tick);
         }
-        cluster.deliver();
-        cluster.turn_disks();
+        cluster.exchange();
         for id in others.iter().copied() {
             cluster.propose(id, &[b"newer"]);
         }
@@ -292,8 +279,7 @@ fn deposed_reader(seed: u64) {
     }
     assert!(!cluster.acknowledged.is_empty());
     cluster.heal();
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
 }
 
 /// Two of three voters are replaced in one change, while the old and new voters are partitioned.
@@ -312,8 +298,7 @@ fn joint(seed: u64) {
     changes.extend(gone.iter().map(|id| MembershipChange::Remove(ReplicaId(*id))));
     cluster.change(changes);
     for _ in 0..cluster.random.below(8) {
-        cluster.deliver();
-        cluster.turn_disks();
+        cluster.exchange();
     }
     for from in gone.iter().copied() {
         for to in [leader, 4, 5] {
@@ -336,25 +321,18 @@ fn joint(seed: u64) {
 
 /// A follower loses power during or after a snapshot transfer.
 fn snapshot(seed: u64) {
-    let mut cluster = Cluster::empty(seed);
-    for id in 1..=3 {
-        let options = options(id, &voters(&[1, 2, 3]), seed);
-        cluster.add(Options { retention_bytes_max: 128 << 10, ..options });
-    }
+    let mut cluster =
+        Cluster::of(&[1, 2, 3], seed, |options| options.retention_bytes_max = 128 << 10);
     let leader = cluster.elect();
     let away = (1..=3).find(|id| *id != leader).unwrap();
     cluster.isolate(away);
-    for at in 0..150_u32 {
-        cluster.propose(leader, &[&at.to_le_bytes(), &[5; 1000]]);
-        cluster.round();
-    }
+    cluster.write_rounds(leader, 150, &[&[5; 1000]]);
     cluster.heal();
     cluster.nodes[&away].disk.set_survival(Survival::NOTHING);
     let rounds = cluster.random.below(60);
     cluster.rounds(usize::try_from(rounds).unwrap());
     cluster.reopen(away, true);
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
 }
 
 /// A partitioned leader loses power as it starts its second segment, and the end of its first is
@@ -395,12 +373,10 @@ fn corrupt_uncommitted_entries(seed: u64) {
     // A new leader knows nothing about the first leader's log.
     let leader = cluster.leader().unwrap();
     let other = (1..=3).find(|id| ![first, leader].contains(id)).unwrap();
-    cluster.step(leader, Event::Transfer { to: ReplicaId(other) });
-    cluster.until("the other leads", |cluster| cluster.leader() == Some(other));
+    cluster.transfer(leader, other);
     cluster.open(first).unwrap();
-    cluster.until("the log is repaired", |cluster| !cluster.replica(first).status().is_log_corrupt);
-    cluster.elect();
-    cluster.converge();
+    cluster.await_valid_log(first);
+    cluster.settle();
 }
 
 /// A voter's newer slot of the hard state is corrupt after it has voted.
@@ -437,8 +413,7 @@ fn lost_membership_change(seed: u64) {
     let mut cluster = common::grown::lose_membership_change(seed, |_| ());
     cluster.rounds(100);
     cluster.open(2).unwrap();
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
 }
 
 /// Each canary's number, its budget of seeds, and the scenario that must catch it.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use strandline_replication::{Applied, Error, Event, MemberRole, RejectReason, ReplicaId, Role};
 
-use crate::common::{BEFORE_APPLY, Cluster, options, set, voters};
+use crate::common::{BEFORE_APPLY, Cluster, options, set};
 
 /// An apply task that is blocked inside the state machine, and so holds the store's apply lock.
 struct BlockedTask {
@@ -52,11 +52,11 @@ fn a_leader_keeps_leading_and_committing_while_it_applies() {
     let mut cluster = Cluster::new(3, 1);
     let leader = cluster.elect();
     let task = BlockedTask::start(&mut cluster, leader);
-    let before = cluster.replica(leader).status();
+    let before = cluster.status(leader);
     let token = cluster.propose(leader, &[b"next"]);
     cluster.read(leader);
     cluster.rounds(200);
-    let status = cluster.replica(leader).status();
+    let status = cluster.status(leader);
     assert_eq!((status.role, status.term), (Role::Leader, before.term));
     assert_eq!((status.committed, status.applied), (status.last, before.applied));
     assert_eq!(cluster.reads_done, 0, "the read must wait for the committed entries");
@@ -88,7 +88,7 @@ fn truncation_waits_for_the_running_task() {
     let task = BlockedTask::start(&mut cluster, old);
     cluster.isolate(old);
     cluster.propose(old, &[b"lost"]);
-    cluster.until("another leader", |cluster| cluster.leader().is_some_and(|id| id != old));
+    cluster.await_successor(old);
     cluster.heal();
     cluster.rounds(100);
     task.finish(&mut cluster);
@@ -98,29 +98,24 @@ fn truncation_waits_for_the_running_task() {
 
 #[test]
 fn a_snapshot_is_installed_after_the_running_task() {
-    let mut cluster = Cluster::empty(4);
-    for id in 1..=3 {
-        let mut options = options(id, &voters(&[1, 2, 3]), 4);
-        options.retention_bytes_max = 64 << 10;
-        cluster.add(options);
-    }
+    let mut cluster = Cluster::of(&[1, 2, 3], 4, |options| options.retention_bytes_max = 64 << 10);
     let leader = cluster.elect();
     let behind = follower(&cluster);
     let task = BlockedTask::start(&mut cluster, behind);
     cluster.isolate(behind);
-    let last = cluster.replica(behind).status().last;
-    while cluster.replica(leader).status().first.0 <= last.0 + 1 {
+    let last = cluster.status(behind).last;
+    while cluster.status(leader).first.0 <= last.0 + 1 {
         let key = [&cluster.token.to_le_bytes()[..], &[7; 2000]].concat();
         cluster.propose(leader, &[&key]);
         cluster.round();
     }
     cluster.heal();
     cluster.until("the snapshot has arrived", |cluster| {
-        let receiving = cluster.replica(behind).status().receiving;
+        let receiving = cluster.status(behind).receiving;
         receiving.is_some_and(|transfer| transfer.files == transfer.files_total)
     });
     cluster.rounds(100);
-    assert_eq!(cluster.replica(behind).status().last, last);
+    assert_eq!(cluster.status(behind).last, last);
     task.finish(&mut cluster);
     cluster.converge();
 }
@@ -128,21 +123,16 @@ fn a_snapshot_is_installed_after_the_running_task() {
 /// A new member needs a snapshot that lists it, so the leader requests a flush.
 #[test]
 fn a_leader_serves_a_new_member_while_it_applies() {
-    let mut cluster = Cluster::empty(5);
-    for id in 1..=3 {
-        let mut options = options(id, &voters(&[1, 2, 3]), 5);
-        options.retention_bytes_max = 64 << 10;
-        cluster.add(options);
-    }
+    let mut cluster = Cluster::of(&[1, 2, 3], 5, |options| options.retention_bytes_max = 64 << 10);
     let leader = cluster.elect();
-    while cluster.replica(leader).status().first.0 == 1 {
+    while cluster.status(leader).first.0 == 1 {
         let key = [&cluster.token.to_le_bytes()[..], &[7; 2000]].concat();
         cluster.propose(leader, &[&key]);
         cluster.round();
     }
     cluster.change(vec![set(4, MemberRole::Learner)]);
     cluster.until("the change is complete", |cluster| {
-        let status = cluster.replica(leader).status();
+        let status = cluster.status(leader);
         status.membership.contains(ReplicaId(4)) && !status.is_changing
     });
     let task = BlockedTask::start(&mut cluster, leader);

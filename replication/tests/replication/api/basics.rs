@@ -11,13 +11,12 @@ use strandline_replication::{
 fn a_leader_is_elected_and_entries_reach_all_replicas() {
     let mut cluster = Cluster::new(3, 1);
     let leader = cluster.elect();
-    let token = cluster.propose(leader, &[b"a", b"b"]);
-    cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
+    cluster.commit(leader, &[b"a", b"b"]);
     cluster.converge();
-    let status = cluster.replica(leader).status();
+    let status = cluster.status(leader);
     assert_eq!(status.committed, status.last);
     cluster.rounds(5);
-    assert_eq!(cluster.replica(leader).status().min_match_index, status.last);
+    assert_eq!(cluster.status(leader).min_match_index, status.last);
     for node in cluster.nodes.values() {
         let db = node.replica.as_ref().unwrap().db();
         let value = db.get(strandline_engine::KeyspaceId::DEFAULT, b"b").unwrap();
@@ -39,11 +38,9 @@ fn a_follower_refuses_proposals_and_names_the_leader() {
 fn a_sole_replica_commits() {
     let mut cluster = Cluster::new(1, 3);
     let leader = cluster.elect();
-    let token = cluster.propose(leader, &[b"a"]);
-    cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
+    cluster.commit(leader, &[b"a"]);
     cluster.reopen(leader, true);
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
     assert!(cluster.history.values().any(|(_, command)| command == b"a"));
 }
 
@@ -51,13 +48,9 @@ fn a_sole_replica_commits() {
 fn a_crashed_leader_is_replaced_and_rejoins() {
     let mut cluster = Cluster::new(3, 4);
     let first = cluster.elect();
-    for at in 0..50_u32 {
-        cluster.propose(first, &[&at.to_le_bytes()]);
-        cluster.round();
-    }
+    cluster.write_rounds(first, 50, &[]);
     cluster.crash(first, true);
-    cluster.until("another leader", |cluster| cluster.leader().is_some_and(|id| id != first));
-    let second = cluster.leader().unwrap();
+    let second = cluster.await_successor(first);
     for at in 50..100_u32 {
         cluster.propose(second, &[&at.to_le_bytes()]);
         cluster.round();
@@ -75,10 +68,8 @@ fn a_conflicting_suffix_is_truncated() {
     cluster.isolate(first);
     let lost = cluster.propose(first, &[b"lost 1", b"lost 2"]);
     assert!(cluster.taken.contains_key(&lost));
-    cluster.until("another leader", |cluster| cluster.leader().is_some_and(|id| id != first));
-    let second = cluster.leader().unwrap();
-    let token = cluster.propose(second, &[b"kept"]);
-    cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
+    let second = cluster.await_successor(first);
+    cluster.commit(second, &[b"kept"]);
     cluster.heal();
     cluster.converge();
     assert!(!cluster.acknowledged.contains(&lost));
@@ -95,18 +86,14 @@ fn acknowledged_entries_survive_a_power_cut_on_all_replicas() {
         let leader = cluster.elect();
         for at in 0..200_u32 {
             cluster.propose(leader, &[&at.to_le_bytes(), &[7; 600]]);
-            cluster.deliver();
-            cluster.turn_disks();
+            cluster.exchange();
         }
         let acknowledged = cluster.acknowledged.len();
-        for id in 1..=3 {
-            cluster.crash(id, true);
-        }
+        cluster.cut_power(1..=3);
         for id in 1..=3 {
             cluster.open(id).unwrap();
         }
-        cluster.elect();
-        cluster.converge();
+        cluster.settle();
         assert!(acknowledged > 10, "seed {seed}: {acknowledged}");
     }
 }
@@ -117,12 +104,10 @@ fn a_deposed_leader_serves_no_reads() {
     let first = cluster.elect();
     cluster.isolate(first);
     let stale = cluster.read(first);
-    cluster.until("another leader", |cluster| cluster.leader().is_some_and(|id| id != first));
-    let second = cluster.leader().unwrap();
-    let token = cluster.propose(second, &[b"new"]);
-    cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
+    let second = cluster.await_successor(first);
+    cluster.commit(second, &[b"new"]);
     // The leader steps down because no quorum answers it.
-    cluster.until("stepped down", |cluster| cluster.replica(first).status().role != Role::Leader);
+    cluster.until("stepped down", |cluster| cluster.status(first).role != Role::Leader);
     assert_eq!(cluster.refusal(first, stale), Some(RejectReason::NoQuorum));
     let fresh = cluster.read(second);
     cluster.until("readable", |cluster| !cluster.reads.contains_key(&fresh));
@@ -135,8 +120,7 @@ fn follower_reads_see_acknowledged_writes() {
     let leader = cluster.elect();
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     for at in 0..20_u32 {
-        let token = cluster.propose(leader, &[&at.to_le_bytes()]);
-        cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
+        cluster.commit(leader, &[&at.to_le_bytes()]);
         cluster.read(follower);
         cluster.read(leader);
     }
@@ -149,10 +133,8 @@ fn leadership_is_transferred() {
     let mut cluster = Cluster::new(3, 8);
     let first = cluster.elect();
     let next = (1..=3).find(|id| *id != first).unwrap();
-    cluster.step(first, Event::Transfer { to: ReplicaId(next) });
-    cluster.until("the transfer", |cluster| cluster.leader() == Some(next));
-    let token = cluster.propose(next, &[b"a"]);
-    cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
+    cluster.transfer(first, next);
+    cluster.commit(next, &[b"a"]);
 }
 
 #[test]
@@ -173,10 +155,7 @@ fn a_disk_that_fails_stops_the_replica_and_not_the_group() {
     use strandline_disk::simulated::Fault;
     let mut cluster = Cluster::new(3, 10);
     let leader = cluster.elect();
-    for at in 0..10_u32 {
-        cluster.propose(leader, &[&at.to_le_bytes()]);
-        cluster.round();
-    }
+    cluster.write_rounds(leader, 10, &[]);
     let disk = cluster.nodes[&leader].disk.clone();
     for later in 1..40 {
         disk.fail_at(disk.operations() + later, Fault::Eio);
@@ -194,8 +173,7 @@ fn a_disk_that_fails_stops_the_replica_and_not_the_group() {
     });
     disk.clear_faults();
     cluster.reopen(leader, true);
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
 }
 
 /// `Event::Lost` starts an election early, and a false report does no harm.
@@ -206,13 +184,13 @@ fn a_leader_that_is_known_to_be_gone_is_replaced_at_once() {
         let leader = cluster.elect();
         cluster.propose(leader, &[b"a"]);
         cluster.rounds(30);
-        let term = cluster.replica(leader).status().term;
+        let term = cluster.status(leader).term;
         let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
         // One follower loses its connection although the leader is alive.
         cluster.step(others[0], Event::Lost(ReplicaId(leader)));
         cluster.rounds(30);
         assert_eq!(cluster.leader(), Some(leader), "seed {seed}");
-        assert_eq!(cluster.replica(leader).status().term, term, "seed {seed}");
+        assert_eq!(cluster.status(leader).term, term, "seed {seed}");
         cluster.crash(leader, false);
         for id in &others {
             cluster.step(*id, Event::Lost(ReplicaId(leader)));
@@ -240,8 +218,7 @@ fn replicas_restart_after_more_than_a_thousand_terms() {
         let mut leader = cluster.elect();
         for count in 0..1100 {
             let next = leader % 3 + 1;
-            cluster.step(leader, Event::Transfer { to: ReplicaId(next) });
-            cluster.until("the transfer", |cluster| cluster.leader() == Some(next));
+            cluster.transfer(leader, next);
             leader = next;
             if is_trimmed && count == 40 {
                 cluster.nodes.values().for_each(|node| {
@@ -253,8 +230,7 @@ fn replicas_restart_after_more_than_a_thousand_terms() {
         assert_eq!(first > 1, is_trimmed, "{first}");
         (1..=3).for_each(|id| cluster.crash(id, true));
         (1..=3).for_each(|id| cluster.open(id).unwrap());
-        cluster.elect();
-        cluster.converge();
+        cluster.settle();
     }
 }
 
@@ -280,8 +256,7 @@ fn a_leader_is_elected_although_votes_are_slow() {
             let (votes, others) = cluster.queue.drain(..).partition::<Vec<_>, _>(is_vote);
             held.extend(votes.into_iter().map(|vote| (now + 40, vote)));
             cluster.queue.extend(others);
-            cluster.deliver();
-            cluster.turn_disks();
+            cluster.exchange();
         }
         for (_, vote) in held.extract_if(.., |(due, _)| *due <= now).collect::<Vec<_>>() {
             cluster.step(vote.to.0, Event::Received(vote));

@@ -129,7 +129,7 @@ fn a_malformed_membership_entry_is_appended_like_any_other() {
     let leader = cluster.elect();
     cluster.converge();
     let to = ReplicaId(1 + leader % 3);
-    let Status { term, last, .. } = cluster.replica(to.0).status();
+    let Status { term, last, .. } = cluster.status(to.0);
     for (previous, kind) in [(last, EntryKind::MEMBERSHIP), (Index(last.0 + 1), EntryKind::COMMAND)]
     {
         let mut payload = command(b"strange");
@@ -140,7 +140,7 @@ fn a_malformed_membership_entry_is_appended_like_any_other() {
         let message = Message { term, body };
         let envelope = Envelope { from: ReplicaId(leader), to, cluster: 1, message };
         cluster.step(to.0, Event::Received(envelope));
-        assert_eq!(cluster.replica(to.0).status().last.0, previous.0 + 1);
+        assert_eq!(cluster.status(to.0).last.0, previous.0 + 1);
     }
 }
 
@@ -152,10 +152,7 @@ fn no_message_stops_a_replica() {
         let mut cluster = Cluster::new(3, seed);
         let leader = cluster.elect();
         cluster.rounds(10);
-        for at in 0..10_u32 {
-            cluster.propose(leader, &[&at.to_le_bytes()]);
-            cluster.round();
-        }
+        cluster.write_rounds(leader, 10, &[]);
         // From here on one replica receives only random messages and ticks.
         let victim = 1 + cluster.random.below(3);
         let mut random = Random::new(seed + 1);

@@ -2,25 +2,22 @@
 
 use crate::common;
 
-use common::{Cluster, options, voters};
-use strandline_replication::{Options, PeerStatus, RejectReason};
+use common::Cluster;
+use strandline_replication::{PeerStatus, RejectReason};
 
 const BOUND: u64 = 12 << 10;
 
 fn cluster(seed: u64, lag_bytes_max: Option<u64>) -> Cluster {
-    let mut cluster = Cluster::empty(seed);
-    for id in 1..=3 {
-        let options = options(id, &voters(&[1, 2, 3]), seed);
-        let retention_bytes_max = 256 << 10;
+    Cluster::of(&[1, 2, 3], seed, |options| {
+        options.lag_bytes_max = lag_bytes_max;
+        options.retention_bytes_max = 256 << 10;
         // Heartbeats then rarely coincide with the quorum check on every tenth tick.
-        let heartbeat_ticks = 3;
-        cluster.add(Options { lag_bytes_max, retention_bytes_max, heartbeat_ticks, ..options });
-    }
-    cluster
+        options.heartbeat_ticks = 3;
+    })
 }
 
 fn peer(cluster: &Cluster, leader: u64, id: u64) -> PeerStatus {
-    let status = cluster.replica(leader).status();
+    let status = cluster.status(leader);
     status.peers.into_iter().find(|peer| peer.id.0 == id).unwrap()
 }
 
@@ -130,26 +127,20 @@ fn the_disk_cannot_fill_behind_a_dead_follower() {
 /// A lagging follower catches up from segment files.
 #[test]
 fn a_follower_catches_up_from_segment_files() {
-    let mut cluster = Cluster::empty(4);
-    for id in 1..=3 {
-        let mut options = options(id, &voters(&[1, 2, 3]), 4);
-        options.message_len_max = 16 << 10;
-        cluster.add(options);
-    }
+    let mut cluster = Cluster::of(&[1, 2, 3], 4, |options| options.message_len_max = 16 << 10);
     for away in 1..=3 {
         let leader = cluster.elect();
         let others: Vec<u64> = (1..=3).filter(|id| *id != away).collect();
         let had = cluster.replica(away).db().log().last();
         cluster.crash(away, true);
         let leader = if leader == away { cluster.elect() } else { leader };
-        let before = cluster.replica(leader).status().last.0;
+        let before = cluster.status(leader).last.0;
         for _ in 0..20 {
             let commands: Vec<[u8; 1000]> = (0..7).map(|number| [number; 1000]).collect();
             let commands: Vec<&[u8]> = commands.iter().map(|command| &command[..]).collect();
-            let token = cluster.propose(leader, &commands);
-            cluster.until("it is acknowledged", |cluster| cluster.acknowledged.contains(&token));
+            cluster.commit(leader, &commands);
         }
-        assert!(cluster.replica(leader).status().last.0 > before + 100);
+        assert!(cluster.status(leader).last.0 > before + 100);
         // Restarting discards the cached entries.
         for id in &others {
             cluster.reopen(*id, true);
@@ -170,7 +161,7 @@ fn the_min_match_index_falls_when_a_voter_loses_its_log() {
         cluster.propose(leader, &[&at.to_le_bytes(), &[7; 600]]);
     }
     let has_all = |cluster: &Cluster| {
-        let status = cluster.replica(leader).status();
+        let status = cluster.status(leader);
         status.min_match_index == status.last
     };
     cluster.until("all voters have the whole log", has_all);
@@ -186,21 +177,18 @@ fn the_min_match_index_falls_when_a_voter_loses_its_log() {
 /// A follower waits in the same way for a new log segment, which a large value can need at any time.
 #[test]
 fn a_follower_whose_log_takes_no_entries_keeps_its_leader_in_office() {
-    let mut cluster = Cluster::empty(5);
-    for id in 1..=2 {
-        let mut options = options(id, &voters(&[1, 2]), 5);
-        options.db.wal.pending_size_max = options.db.wal.group_size_max;
-        cluster.add(options);
-    }
+    let mut cluster = Cluster::of(&[1, 2], 5, |options| {
+        options.db.wal.pending_size_max = options.db.wal.group_size_max
+    });
     let leader = cluster.elect();
     let follower = 3 - leader;
     cluster.converge();
-    let term = cluster.replica(leader).status().term;
+    let term = cluster.status(leader).term;
 
     cluster.hangs = follower;
     flood(&mut cluster, leader, follower, 200);
-    let status = cluster.replica(leader).status();
-    assert!(cluster.replica(follower).status().last < status.last, "the follower is stalled");
+    let status = cluster.status(leader);
+    assert!(cluster.status(follower).last < status.last, "the follower is stalled");
     assert_eq!((cluster.leader(), status.term), (Some(leader), term));
 
     cluster.hangs = 0;

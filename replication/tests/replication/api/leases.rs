@@ -2,19 +2,16 @@
 
 use crate::common;
 
-use common::{Cluster, options, voters};
-use strandline_replication::{Event, LeaseOptions, Options, Outcome, ReplicaId, Role};
+use common::Cluster;
+use strandline_replication::{Event, LeaseOptions, Outcome, ReplicaId, Role};
 
 const TICK_US: u64 = 1000;
 
 fn cluster(seed: u64) -> Cluster {
-    let mut cluster = Cluster::empty(seed);
-    for id in 1..=3 {
-        let options = options(id, &voters(&[1, 2, 3]), seed);
-        let lease = Some(LeaseOptions { tick_us: TICK_US, drift_per_mille: 100 });
-        cluster.add(Options { lease, quiet_ticks: options.election_ticks, ..options });
-    }
-    cluster
+    Cluster::of(&[1, 2, 3], seed, |options| {
+        options.lease = Some(LeaseOptions { tick_us: TICK_US, drift_per_mille: 100 });
+        options.quiet_ticks = options.election_ticks;
+    })
 }
 
 fn set_time(cluster: &mut Cluster, now_us: u64) {
@@ -78,7 +75,7 @@ fn a_leader_reads_without_a_quorum_until_its_lease_ends() {
     }
     // The lease lasts nine ticks minus 10%, and started a few ticks before the partition.
     assert!((3..=8).contains(&last), "answered until tick {last}");
-    assert_ne!(cluster.replica(leader).status().role, Role::Leader, "no quorum answers");
+    assert_ne!(cluster.status(leader).role, Role::Leader, "no quorum answers");
 }
 
 /// Followers stay quiet even if they suspect the leader or are asked to campaign.
@@ -94,11 +91,11 @@ fn no_leader_is_elected_during_a_lease() {
                 cluster.step(*id, Event::Campaign);
             }
             rounds(&mut cluster, &mut now_us, 1);
-            let leads = |id: &u64| cluster.replica(*id).status().role == Role::Leader;
+            let leads = |id: &u64| cluster.status(*id).role == Role::Leader;
             let has_lease = cluster.replica(leader).has_lease();
             assert!(!has_lease || !others.iter().any(leads), "seed {seed}");
         }
-        cluster.until("another leader", |cluster| cluster.leader().is_some_and(|id| id != leader));
+        cluster.await_successor(leader);
     }
 }
 
@@ -123,7 +120,7 @@ fn a_restarted_follower_honours_the_lease() {
             cluster.step(candidate, Event::Campaign);
             rounds(&mut cluster, &mut now_us, 1);
             let has_lease = cluster.replica(leader).has_lease();
-            let is_elected = cluster.replica(candidate).status().role == Role::Leader;
+            let is_elected = cluster.status(candidate).role == Role::Leader;
             assert!(!has_lease || !is_elected, "seed {seed}");
         }
     }
@@ -143,7 +140,7 @@ fn a_transfer_ends_the_lease() {
     for _ in 0..5 {
         let token = cluster.read(leader);
         rounds(&mut cluster, &mut now_us, 4);
-        let leads = cluster.replica(leader).status().role == Role::Leader;
+        let leads = cluster.status(leader).role == Role::Leader;
         assert!(!leads || is_answered(&cluster, leader, token), "a quorum is asked");
         assert!(!cluster.replica(leader).has_lease());
     }

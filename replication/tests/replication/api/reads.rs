@@ -89,7 +89,7 @@ fn a_duplicated_read_request_is_not_confirmed_by_earlier_answers() {
     cluster.step(leader, Event::Received(from(reader)));
     // The leader is paused while the others elect a successor.
     cluster.isolate(leader);
-    let leads = |cluster: &Cluster, id: u64| cluster.replica(id).status().role == Role::Leader;
+    let leads = |cluster: &Cluster, id: u64| cluster.status(id).role == Role::Leader;
     for _ in 0..200 {
         for id in &others {
             cluster.step(*id, Event::Tick);
@@ -98,12 +98,11 @@ fn a_duplicated_read_request_is_not_confirmed_by_earlier_answers() {
             }
         }
         for _ in 0..3 {
-            cluster.deliver();
-            cluster.turn_disks();
+            cluster.exchange();
         }
     }
     assert!(leads(&cluster, leader), "the old leader still believes that it leads");
-    assert!(cluster.acknowledged_index > cluster.replica(leader).status().committed.0);
+    assert!(cluster.acknowledged_index > cluster.status(leader).committed.0);
     let token = cluster.read(leader);
     cluster.step(leader, Event::LogMoved);
     cluster.step(leader, Event::Received(request));
@@ -134,8 +133,7 @@ fn read_contexts_are_not_reused_after_a_restart() {
     cluster.converge();
     cluster.rounds(20);
     cluster.cut.insert((leader, reader));
-    let token = cluster.propose(leader, &[b"newer"]);
-    cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
+    cluster.commit(leader, &[b"newer"]);
     let done = cluster.reads_done;
     cluster.read(reader);
     cluster.step(reader, Event::Received(late));
@@ -148,7 +146,7 @@ fn unconfirmed_read_requests_are_bounded() {
     let leader = cluster.elect();
     cluster.converge();
     cluster.queue.clear();
-    let term = cluster.replica(leader).status().term;
+    let term = cluster.status(leader).term;
     let (from, to) = (ReplicaId(leader % 3 + 1), ReplicaId(leader));
     for at in 0..3000_u32 {
         let context = [at.to_le_bytes(); 6].concat().into();

@@ -41,7 +41,7 @@ pub fn fill(cluster: &mut Cluster) {
     write(cluster, 200);
     cluster.converge();
     let ids: Vec<u64> = cluster.nodes.keys().copied().collect();
-    assert!(ids.into_iter().all(|id| cluster.replica(id).status().first.0 > 1));
+    assert!(ids.into_iter().all(|id| cluster.status(id).first.0 > 1));
 }
 
 pub fn follower(cluster: &Cluster) -> u64 {
@@ -70,11 +70,11 @@ pub fn files(cluster: &Cluster, id: u64) -> Vec<(PathBuf, u64)> {
 }
 
 pub fn is_corrupt(cluster: &Cluster, id: u64) -> bool {
-    cluster.replica(id).status().state_corruption.is_some()
+    cluster.status(id).state_corruption.is_some()
 }
 
 pub fn replaced(cluster: &Cluster, id: u64) -> u64 {
-    cluster.replica(id).status().states_replaced
+    cluster.status(id).states_replaced
 }
 
 /// Reads the whole state, which detects any corruption in it.
@@ -84,8 +84,7 @@ pub fn read_all(cluster: &Cluster, id: u64) {
 
 /// Checks that all replicas converge and that the state of this one verifies.
 pub fn check_valid(cluster: &mut Cluster, id: u64, context: &str) {
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
     assert!(cluster.replica(id).db().verify().unwrap().is_clean(), "{context}");
 }
 
@@ -96,7 +95,7 @@ pub fn check_resigns(cluster: &mut Cluster, id: u64) {
     let token = cluster.propose(id, &[b"too late"]);
     assert_eq!(cluster.refusal(id, token), Some(RejectReason::NotLeader { leader: None }));
     cluster.until("another leads", |cluster| {
-        cluster.replica(id).status().role != Role::Leader && cluster.leader().is_some()
+        cluster.status(id).role != Role::Leader && cluster.leader().is_some()
     });
 }
 

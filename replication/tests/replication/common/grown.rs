@@ -1,16 +1,15 @@
 //! Scenarios in which a cluster grows from one voter, which then loses entries.
 
-use strandline_replication::{Event, MemberRole, MembershipChange, RecoveryStatus, ReplicaId};
+use strandline_replication::{Event, MemberRole, MembershipChange, ReplicaId};
 
 use super::log_groups::log_groups;
-use super::{Cluster, options, set, voters};
+use super::{Cluster, options, set};
 
 /// Node 1 starts alone, adds node 2 as a voter, and both acknowledge an entry. Both then lose
 /// power. Node 1 loses its log from that change on, plus whatever `corruption` destroys, and is the
 /// only one to restart.
 pub fn lose_membership_change(seed: u64, corruption: impl FnOnce(&Cluster)) -> Cluster {
-    let mut cluster = Cluster::empty(seed);
-    cluster.add(options(1, &voters(&[1]), seed));
+    let mut cluster = Cluster::new(1, seed);
     assert_eq!(cluster.elect(), 1);
     cluster.add(options(2, &[], seed));
     let done = |cluster: &mut Cluster, token: u64| {
@@ -22,11 +21,9 @@ pub fn lose_membership_change(seed: u64, corruption: impl FnOnce(&Cluster)) -> C
     done(&mut cluster, token);
     let token = cluster.propose(1, &[b"early"]);
     done(&mut cluster, token);
-    cluster.until("recovery has finished", |cluster| {
-        cluster.replica(2).hard_state().recovery_status == RecoveryStatus::Normal
-    });
+    cluster.await_recovery(2);
     cluster.rounds(20);
-    let change = cluster.replica(1).status().last.0 + 1;
+    let change = cluster.status(1).last.0 + 1;
     let token = cluster.change(vec![set(2, MemberRole::Voter)]);
     done(&mut cluster, token);
     let token = cluster.propose(1, &[b"kept"]);
@@ -36,7 +33,7 @@ pub fn lose_membership_change(seed: u64, corruption: impl FnOnce(&Cluster)) -> C
     cut_log(&cluster, 1, change);
     corruption(&cluster);
     cluster.open(1).unwrap();
-    assert!(cluster.replica(1).status().last.0 < change);
+    assert!(cluster.status(1).last.0 < change);
     cluster
 }
 
@@ -48,7 +45,7 @@ pub fn campaign_after_removal(seed: u64) {
     let removed = 3 - first;
     cluster.rounds(5);
     cluster.change(vec![MembershipChange::Remove(ReplicaId(removed))]);
-    while cluster.replica(first).status().membership.contains(ReplicaId(removed)) {
+    while cluster.status(first).membership.contains(ReplicaId(removed)) {
         cluster.deliver_oldest();
         cluster.turn_disks();
     }
@@ -58,8 +55,7 @@ pub fn campaign_after_removal(seed: u64) {
     [3, 4].into_iter().for_each(|id| cluster.add(options(id, &[], seed)));
     cluster.change(vec![set(3, MemberRole::Voter), set(4, MemberRole::Voter)]);
     cluster.rounds(20);
-    let token = cluster.propose(first, &[b"kept"]);
-    cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
+    cluster.commit(first, &[b"kept"]);
     [3, 4].into_iter().for_each(|id| cluster.crash(id, false));
     cluster.lose_log(first);
     cluster.open(removed).unwrap();
@@ -68,8 +64,7 @@ pub fn campaign_after_removal(seed: u64) {
     assert_eq!(cluster.leaders.len(), led, "a removed node was elected");
     cluster.crash(removed, false);
     [3, 4].into_iter().for_each(|id| cluster.open(id).unwrap());
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
 }
 
 /// Node 4 replaces a voter, which is cut off before it learns that the change is committed. The
@@ -82,19 +77,18 @@ pub fn campaign_with_old_voters(seed: u64) {
     cluster.add(options(4, &[], seed));
     cluster.change(vec![set(4, MemberRole::Learner)]);
     cluster.rounds(30);
-    let change = cluster.replica(leader).status().last.0 + 1;
+    let change = cluster.status(leader).last.0 + 1;
     cluster.change(vec![set(4, MemberRole::Voter), MembershipChange::Remove(ReplicaId(behind))]);
-    while cluster.replica(behind).status().last.0 < change {
+    while cluster.status(behind).last.0 < change {
         cluster.deliver_oldest();
     }
     cluster.isolate(behind);
-    while cluster.replica(leader).status().committed.0 <= change {
+    while cluster.status(leader).committed.0 <= change {
         cluster.deliver_oldest();
         cluster.turn_disks();
     }
     cluster.isolate(other);
-    let token = cluster.propose(leader, &[b"kept"]);
-    cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
+    cluster.commit(leader, &[b"kept"]);
     [leader, 4].into_iter().for_each(|id| cluster.crash(id, false));
     cluster.queue.clear();
     cluster.lose_log(other);

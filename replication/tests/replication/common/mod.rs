@@ -12,6 +12,7 @@ pub mod grown;
 pub mod log_groups;
 mod members;
 mod recorder;
+mod steps;
 pub mod transfers;
 pub mod workload;
 
@@ -115,12 +116,7 @@ pub struct Cluster {
 impl Cluster {
     /// Opens the voters 1 to `count`.
     pub fn new(count: u64, seed: u64) -> Self {
-        let ids: Vec<u64> = (1..=count).collect();
-        let mut cluster = Cluster::empty(seed);
-        for id in &ids {
-            cluster.add(options(*id, &voters(&ids), seed));
-        }
-        cluster
+        Cluster::of(&Vec::from_iter(1..=count), seed, |_| {})
     }
 
     pub fn empty(seed: u64) -> Self {

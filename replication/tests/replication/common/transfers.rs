@@ -6,19 +6,15 @@ use std::collections::BTreeSet;
 use strandline_disk::simulated::Random;
 use strandline_replication::{Body, Event, Options, SnapshotBody};
 
-use super::{Cluster, options, voters};
+use super::Cluster;
 
 /// Returns a cluster that retains little log.
 pub fn cluster_with(seed: u64, set: impl Fn(&mut Options)) -> Cluster {
-    let mut cluster = Cluster::empty(seed);
-    for id in 1..=3 {
-        let options = options(id, &voters(&[1, 2, 3]), seed);
-        let (retention_bytes_max, snapshot_bytes_per_tick) = (128 << 10, 24 << 10);
-        let mut options = Options { retention_bytes_max, snapshot_bytes_per_tick, ..options };
-        set(&mut options);
-        cluster.add(options);
-    }
-    cluster
+    Cluster::of(&[1, 2, 3], seed, |options| {
+        options.retention_bytes_max = 128 << 10;
+        options.snapshot_bytes_per_tick = 24 << 10;
+        set(options);
+    })
 }
 
 pub fn fill(cluster: &mut Cluster, leader: u64, count: u32) {
@@ -52,15 +48,15 @@ pub fn left_behind(cluster: &mut Cluster) -> (u64, u64) {
 
 pub fn leave_behind(cluster: &mut Cluster, leader: u64, away: u64) {
     cluster.isolate(away);
-    let last = cluster.replica(away).status().last.0;
+    let last = cluster.status(away).last.0;
     for _ in 0..60 {
         fill(cluster, leader, 10);
-        if cluster.replica(leader).status().first.0 > last + 1 {
+        if cluster.status(leader).first.0 > last + 1 {
             cluster.heal();
             return;
         }
     }
-    panic!("the log is not trimmed: {:?}", cluster.replica(leader).status());
+    panic!("the log is not trimmed: {:?}", cluster.status(leader));
 }
 
 /// Runs a round in which `look` can inspect or hold back messages before each delivery.
@@ -72,8 +68,7 @@ pub fn watched_round(cluster: &mut Cluster, mut look: impl FnMut(&mut Cluster)) 
     }
     for _ in 0..3 {
         look(cluster);
-        cluster.deliver();
-        cluster.turn_disks();
+        cluster.exchange();
     }
 }
 
@@ -106,20 +101,19 @@ pub fn outrun_a_transfer(seed: u64) {
     let mut cluster = cluster_with(seed, |options| options.snapshot_bytes_per_tick = 2 << 10);
     let (leader, away) = left_behind(&mut cluster);
     let throttled_from = Cell::new(None);
-    let has_caught_up = |cluster: &Cluster| {
-        cluster.replica(away).status().applied.0 + 20 > cluster.replica(leader).status().last.0
-    };
+    let has_caught_up =
+        |cluster: &Cluster| cluster.status(away).applied.0 + 20 > cluster.status(leader).last.0;
 
     let offers = offers_until(&mut cluster, leader, |cluster| {
         if throttled_from.get().is_none() && cluster.replica(leader).is_throttling() {
-            throttled_from.set(Some(cluster.replica(leader).status().last));
+            throttled_from.set(Some(cluster.status(leader).last));
         }
         has_caught_up(cluster)
     });
     assert_eq!((offers, has_caught_up(&cluster)), (1, true));
 
     let throttled_from = throttled_from.get().expect("the writers were slowed");
-    assert!(cluster.replica(leader).status().last.0 > throttled_from.0 + 10, "but not stopped");
+    assert!(cluster.status(leader).last.0 > throttled_from.0 + 10, "but not stopped");
     cluster.converge();
     assert!(!cluster.replica(leader).is_throttling());
 }

@@ -102,7 +102,6 @@ pub fn run(seed: u64) -> (usize, u64) {
         assert!(node.stopped.is_none(), "{:?}", node.stopped);
         assert!(node.refused_messages.is_empty(), "{:?}", node.refused_messages);
     }
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
     (cluster.acknowledged.len(), cluster.reads_done)
 }

@@ -3,8 +3,8 @@
 use super::log_repair::{cluster, fill, repaired};
 use crate::common;
 
+use common::Cluster;
 use common::log_groups::{LogGroup, log_groups};
-use common::{Cluster, options, voters};
 use strandline_replication::RecoveryStatus;
 
 /// The groups of a replica's newest segment, in order.
@@ -43,17 +43,15 @@ fn corruption_in_the_newest_segment_is_repaired() {
         cluster.crash(id, true);
         let lost = corrupt_newest(&cluster, id, at);
         cluster.open(id).unwrap();
-        let status = cluster.replica(id).status();
+        let status = cluster.status(id);
         assert!(status.is_log_corrupt && status.last.0 > lost, "{status:?}");
-        cluster
-            .until("the log is repaired", |cluster| !cluster.replica(id).status().is_log_corrupt);
+        cluster.await_valid_log(id);
         assert_eq!(cluster.replica(id).hard_state().recovery_status, RecoveryStatus::Normal);
         assert!(repaired(&cluster, id) > 0);
         cluster.crash(leader, true);
         cluster.elect();
         cluster.open(leader).unwrap();
         cluster.converge();
-        cluster.check_acknowledged();
     }
 }
 
@@ -65,9 +63,7 @@ fn replicas_with_different_corrupt_groups_repair_each_other() {
     let leader = cluster.elect();
     write_some(&mut cluster, leader);
     let others = [leader % 3 + 1, (leader + 1) % 3 + 1];
-    for id in 1..=3 {
-        cluster.crash(id, true);
-    }
+    cluster.cut_power(1..=3);
     let lost = others.map(|id| corrupt_newest(&cluster, id, if id == others[0] { 1 } else { 3 }));
     assert_ne!(lost[0], lost[1]);
     others.iter().for_each(|id| cluster.open(*id).unwrap());
@@ -82,17 +78,16 @@ fn replicas_with_different_corrupt_groups_repair_each_other() {
 /// No peer has the missing entries, so the replica stays log-corrupt and keeps the rest of its log.
 #[test]
 fn a_sole_voter_does_not_skip_corrupt_entries() {
-    let mut cluster = Cluster::empty(68);
-    cluster.add(options(1, &voters(&[1]), 68));
+    let mut cluster = Cluster::new(1, 68);
     cluster.elect();
     write_some(&mut cluster, 1);
-    let last = cluster.replica(1).status().last;
+    let last = cluster.status(1).last;
     cluster.crash(1, true);
     corrupt_newest(&cluster, 1, 2);
     for _ in 0..2 {
         cluster.open(1).unwrap();
         cluster.rounds(200);
-        let status = cluster.replica(1).status();
+        let status = cluster.status(1);
         assert!(status.is_log_corrupt && status.last == last, "{status:?}");
         cluster.crash(1, true);
     }
@@ -105,9 +100,7 @@ fn replicas_with_interleaved_corruption_repair_each_other() {
     for corrupt_groups in [[(1, [1, 3]), (2, [2, 4])], [(1, [1, 2]), (2, [3, 5])]] {
         let mut cluster = cluster(11, 0);
         fill(&mut cluster);
-        for id in 1..=3 {
-            cluster.crash(id, true);
-        }
+        cluster.cut_power(1..=3);
         let groups = |id| {
             let mut groups = log_groups(&cluster, id);
             groups.retain(|group| group.has_entries);
@@ -133,7 +126,7 @@ fn replicas_with_interleaved_corruption_repair_each_other() {
         );
         for id in [1, 2] {
             cluster.open(id).unwrap();
-            assert!(cluster.replica(id).status().is_log_corrupt, "{id}");
+            assert!(cluster.status(id).is_log_corrupt, "{id}");
         }
         cluster.elect();
         cluster.open(3).unwrap();
@@ -172,8 +165,8 @@ fn a_corrupt_entry_at_the_flushed_index_is_repaired_first() {
     let flushed = flushed_and_more(&mut cluster, id);
     corrupt_last_before(&cluster, id, flushed);
     cluster.open(id).unwrap();
-    assert!(cluster.replica(id).status().is_log_corrupt);
-    cluster.until("the log is repaired", |cluster| !cluster.replica(id).status().is_log_corrupt);
+    assert!(cluster.status(id).is_log_corrupt);
+    cluster.await_valid_log(id);
     cluster.converge();
 }
 
@@ -181,14 +174,12 @@ fn a_corrupt_entry_at_the_flushed_index_is_repaired_first() {
 /// index.
 #[test]
 fn a_sole_voter_ignores_corruption_in_flushed_entries() {
-    let mut cluster = Cluster::empty(68);
-    cluster.add(options(1, &voters(&[1]), 68));
+    let mut cluster = Cluster::new(1, 68);
     let flushed = flushed_and_more(&mut cluster, 1);
     corrupt_last_before(&cluster, 1, flushed);
     cluster.open(1).unwrap();
-    assert!(!cluster.replica(1).status().is_log_corrupt);
-    cluster.elect();
-    cluster.converge();
+    assert!(!cluster.status(1).is_log_corrupt);
+    cluster.settle();
 }
 
 /// The last group of one segment and the first group of the next are corrupt.
@@ -205,6 +196,6 @@ fn corruption_on_both_sides_of_a_segment_boundary_is_repaired() {
         cluster.nodes[&2].disk.corrupt(&group.path, group.offset + 100, &[0xa5; 30]);
     }
     cluster.open(2).unwrap();
-    assert!(cluster.replica(2).status().is_log_corrupt);
-    cluster.until("the log is repaired", |cluster| !cluster.replica(2).status().is_log_corrupt);
+    assert!(cluster.status(2).is_log_corrupt);
+    cluster.await_valid_log(2);
 }

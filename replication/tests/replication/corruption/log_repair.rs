@@ -24,10 +24,7 @@ pub(crate) fn cluster(seed: u64, scrub_len: u64) -> Cluster {
 /// Writes several segments and waits until every replica has applied them.
 pub(crate) fn fill(cluster: &mut Cluster) {
     let leader = cluster.elect();
-    for at in 0..150_u32 {
-        cluster.propose(leader, &[&at.to_le_bytes(), &[5; 1000]]);
-        cluster.round();
-    }
+    cluster.write_rounds(leader, 150, &[&[5; 1000]]);
     cluster.converge();
 }
 
@@ -40,7 +37,7 @@ fn corrupt_segment(cluster: &Cluster, id: u64, segment: u64) {
 }
 
 pub(crate) fn repaired(cluster: &Cluster, id: u64) -> u64 {
-    cluster.replica(id).status().repaired
+    cluster.status(id).repaired
 }
 
 #[test]
@@ -49,14 +46,13 @@ fn corruption_at_rest_is_found_and_repaired() {
     fill(&mut cluster);
     corrupt_segment(&cluster, 2, 4);
     cluster.until("repaired", |cluster| repaired(cluster, 2) > 0);
-    assert_eq!(cluster.replica(2).status().corrupt, 0);
+    assert_eq!(cluster.status(2).corrupt, 0);
     assert!(cluster.replica(2).db().log().corruptions().is_empty());
     cluster.converge();
     // A restart reads the whole log again.
     cluster.reopen(2, true);
-    assert!(!cluster.replica(2).status().is_log_corrupt);
-    cluster.elect();
-    cluster.converge();
+    assert!(!cluster.status(2).is_log_corrupt);
+    cluster.settle();
 }
 
 #[test]
@@ -69,13 +65,12 @@ fn a_replica_that_opens_with_corruption_is_repaired_before_it_takes_part() {
     corrupt_segment(&cluster, 2, 5);
     corrupt_segment(&cluster, 2, 6);
     cluster.open(2).unwrap();
-    let status = cluster.replica(2).status();
+    let status = cluster.status(2);
     assert!(status.is_log_corrupt && status.corrupt > 0, "{status:?}");
     cluster.step(2, Event::Campaign);
-    cluster.until("the log is repaired", |cluster| !cluster.replica(2).status().is_log_corrupt);
+    cluster.await_valid_log(2);
     assert!(repaired(&cluster, 2) > 0);
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
 }
 
 /// Unreadable sectors count as corruption, whether the scrub finds them or a restart does.
@@ -93,13 +88,12 @@ fn unreadable_sectors_are_repaired() {
         }
         if !is_open {
             cluster.open(2).unwrap();
-            assert!(cluster.replica(2).status().is_log_corrupt);
+            assert!(cluster.status(2).is_log_corrupt);
         }
         cluster.until("repaired", |cluster| repaired(cluster, 2) > 0);
         cluster.reopen(2, true);
-        assert!(!cluster.replica(2).status().is_log_corrupt);
-        cluster.elect();
-        cluster.converge();
+        assert!(!cluster.status(2).is_log_corrupt);
+        cluster.settle();
     }
 }
 
@@ -115,21 +109,18 @@ fn corruption_that_spreads_before_the_repair_is_found() {
         corrupt_segment(&cluster, 2, 5);
         cluster.isolate(2);
         cluster.open(2).unwrap();
-        assert!(cluster.replica(2).status().is_log_corrupt);
+        assert!(cluster.status(2).is_log_corrupt);
         // Let the initial scrub finish.
-        for _ in 0..20 {
-            cluster.round();
-        }
+        cluster.rounds(20);
         let path = Path::new(DIR).join("groups/1/log/0000000000000005.segment");
         for offset in beside.clone().step_by(4096) {
             cluster.nodes[&2].disk.corrupt(&path, offset, &[0xa5; 300]);
         }
         cluster.heal();
-        cluster.until("the log is repaired", |cluster| !cluster.replica(2).status().is_log_corrupt);
-        cluster.elect();
-        cluster.converge();
+        cluster.await_valid_log(2);
+        cluster.settle();
         cluster.reopen(2, true);
-        assert!(!cluster.replica(2).status().is_log_corrupt, "corrupt at {beside:?}, too");
+        assert!(!cluster.status(2).is_log_corrupt, "corrupt at {beside:?}, too");
     }
 }
 
@@ -144,13 +135,12 @@ fn three_replicas_with_different_corrupt_segments_recover() {
     }
     for id in 1..=3 {
         cluster.open(id).unwrap();
-        assert!(cluster.replica(id).status().is_log_corrupt, "{id}");
+        assert!(cluster.status(id).is_log_corrupt, "{id}");
     }
     cluster.until("all logs are repaired", |cluster| {
-        (1..=3).all(|id| !cluster.replica(id).status().is_log_corrupt)
+        (1..=3).all(|id| !cluster.status(id).is_log_corrupt)
     });
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
 }
 
 /// No replica has the entries, so all keep reporting the corruption.
@@ -169,7 +159,7 @@ fn the_same_corruption_on_a_quorum_stops_the_group() {
     }
     cluster.rounds(300);
     for id in 1..=3 {
-        let status = cluster.replica(id).status();
+        let status = cluster.status(id);
         assert!(status.is_log_corrupt && status.corrupt > 0, "{status:?}");
     }
     assert!(cluster.leader().is_none());
@@ -187,20 +177,15 @@ fn a_leader_repairs_entries_that_a_follower_needs() {
     corrupt_segment(&cluster, leader, 4);
     cluster.heal();
     cluster.open(leader).unwrap();
-    cluster
-        .until("the log is repaired", |cluster| !cluster.replica(leader).status().is_log_corrupt);
-    cluster.elect();
-    cluster.converge();
+    cluster.await_valid_log(leader);
+    cluster.settle();
 }
 
 fn fill_without(cluster: &mut Cluster, leader: u64, away: u64) {
-    for at in 0..150_u32 {
-        cluster.propose(leader, &[&at.to_le_bytes(), &[5; 1000]]);
-        cluster.round();
-    }
+    cluster.write_rounds(leader, 150, &[&[5; 1000]]);
     cluster.until("the other two have it", |cluster| {
-        let last = cluster.replica(leader).status().last;
-        (1..=3).filter(|id| *id != away).all(|id| cluster.replica(id).status().applied == last)
+        let last = cluster.status(leader).last;
+        (1..=3).filter(|id| *id != away).all(|id| cluster.status(id).applied == last)
     });
 }
 
@@ -220,20 +205,15 @@ fn a_replica_that_cannot_be_repaired_gets_a_snapshot() {
     cluster.crash(away, true);
     corrupt_segment(&cluster, away, 4);
     let leader = cluster.elect();
-    for at in 0..200_u32 {
-        cluster.propose(leader, &[&at.to_le_bytes(), &[6; 1000]]);
-        cluster.round();
-    }
-    let first = cluster.replica(leader).status().first;
+    cluster.write_rounds(leader, 200, &[&[6; 1000]]);
+    let first = cluster.status(leader).first;
     cluster.open(away).unwrap();
-    let status = cluster.replica(away).status();
+    let status = cluster.status(away);
     assert!(status.is_log_corrupt && status.last < first, "{status:?}, {first}");
-    cluster.until("the log is no longer corrupt", |cluster| {
-        !cluster.replica(away).status().is_log_corrupt
-    });
-    assert_eq!(cluster.replica(away).status().repaired, 0);
+    cluster.await_valid_log(away);
+    assert_eq!(cluster.status(away).repaired, 0);
     cluster.converge();
-    assert_eq!(cluster.replica(away).status().recovery_status, RecoveryStatus::Normal);
+    assert_eq!(cluster.status(away).recovery_status, RecoveryStatus::Normal);
 }
 
 /// A partitioned leader wrote the corrupt entries, so no peer can ever supply them.
@@ -254,13 +234,11 @@ fn corrupt_uncommitted_entries_are_discarded() {
     cluster.heal();
     cluster.until("another leader", |cluster| cluster.leader().is_some());
     cluster.open(first).unwrap();
-    let status = cluster.replica(first).status();
+    let status = cluster.status(first);
     assert!(status.is_log_corrupt && status.last.0 > 20, "{status:?}");
-    cluster.until("the log is no longer corrupt", |cluster| {
-        !cluster.replica(first).status().is_log_corrupt
-    });
+    cluster.await_valid_log(first);
     cluster.converge();
-    assert_eq!(cluster.replica(first).status().recovery_status, RecoveryStatus::Normal);
+    assert_eq!(cluster.status(first).recovery_status, RecoveryStatus::Normal);
 }
 
 /// A peer supplies entries only if it has the same entry after the range or, if there is none,
@@ -270,13 +248,10 @@ fn corrupt_uncommitted_entries_are_discarded() {
 fn entries_are_supplied_only_next_to_a_matching_entry() {
     let mut cluster = cluster(9, 0);
     let leader = cluster.elect();
-    for at in 0..10_u32 {
-        cluster.propose(leader, &[&at.to_le_bytes()]);
-        cluster.round();
-    }
+    cluster.write_rounds(leader, 10, &[]);
     cluster.converge();
     let asker = (1..=3).find(|id| *id != leader).unwrap();
-    let term = cluster.replica(leader).status().term;
+    let term = cluster.status(leader).term;
     let mut given = |before_term, end_term| {
         cluster.queue.clear();
         let (from, to) = (ReplicaId(asker), ReplicaId(leader));
@@ -363,14 +338,13 @@ fn a_follower_gets_a_snapshot_if_no_replica_can_read_its_entries() {
     cluster.isolate(away);
     propose_much(&mut cluster, leader, Cluster::round);
     cluster.until("both have it", |cluster| {
-        let last = cluster.replica(leader).status().last;
-        [leader, lost].iter().all(|id| cluster.replica(*id).status().applied == last)
+        let last = cluster.status(leader).last;
+        [leader, lost].iter().all(|id| cluster.status(*id).applied == last)
     });
     cluster.crash(lost, true);
     corrupt_segment(&cluster, leader, 4);
     cluster.heal();
-    let token = cluster.propose(leader, &[b"after"]);
-    cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
+    cluster.commit(leader, &[b"after"]);
     cluster.converge();
 }
 
@@ -383,7 +357,7 @@ fn a_leader_that_cannot_read_an_unreplicated_entry_resigns() {
         cluster.queue.clear();
     });
     corrupt_segment(&cluster, leader, 4);
-    cluster.until("another one leads", |cluster| cluster.leader().is_some_and(|id| id != leader));
+    cluster.await_successor(leader);
     cluster.converge();
 }
 
@@ -400,12 +374,11 @@ fn a_log_corrupt_replica_with_a_higher_term_recovers() {
     }
     let leader = cluster.elect();
     if leader == 3 {
-        cluster.step(3, Event::Transfer { to: ReplicaId(1) });
-        cluster.until("1 leads", |cluster| cluster.leader() == Some(1));
+        cluster.transfer(3, 1);
     }
     fill(&mut cluster);
     let leader = cluster.leader().unwrap();
-    let term = cluster.replica(leader).status().term;
+    let term = cluster.status(leader).term;
     cluster.isolate(leader);
     cluster.paused = leader;
     (1..=3)
@@ -420,15 +393,10 @@ fn a_log_corrupt_replica_with_a_higher_term_recovers() {
     cluster.paused = 0;
     cluster.heal();
     corrupt_segment(&cluster, 3, 4);
-    for at in 0..200_u32 {
-        cluster.propose(leader, &[&at.to_le_bytes(), &[6; 1000]]);
-        cluster.round();
-    }
-    assert_eq!(cluster.replica(leader).status().term, term);
+    cluster.write_rounds(leader, 200, &[&[6; 1000]]);
+    assert_eq!(cluster.status(leader).term, term);
     cluster.open(3).unwrap();
-    assert!(cluster.replica(3).status().is_log_corrupt);
-    cluster.until("the log is no longer corrupt", |cluster| {
-        !cluster.replica(3).status().is_log_corrupt
-    });
+    assert!(cluster.status(3).is_log_corrupt);
+    cluster.await_valid_log(3);
     cluster.converge();
 }

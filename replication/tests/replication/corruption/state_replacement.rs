@@ -65,8 +65,7 @@ fn a_leader_with_a_corrupt_state_transfers_leadership() {
     corrupt_table(&mut cluster, id, 0, |_| 60);
     cluster.open(id).unwrap();
     let leader = cluster.elect();
-    cluster.step(leader, Event::Transfer { to: ReplicaId(id) });
-    cluster.until("it leads", |cluster| cluster.leader() == Some(id));
+    cluster.transfer(leader, id);
     cluster.elect();
     write(&mut cluster, 10);
     read_all(&cluster, id);
@@ -87,7 +86,7 @@ fn a_replica_with_a_corrupt_state_is_not_chosen_as_successor() {
         corrupt_table(&mut cluster, id, 0, |len| len - 9);
         cluster.open(id).unwrap();
         let is_known = |cluster: &common::Cluster| {
-            let status = cluster.replica(leader).status();
+            let status = cluster.status(leader);
             let peer = status.peers.iter().find(|peer| peer.id == ReplicaId(id));
             peer.is_some_and(|peer| peer.is_corrupt && peer.is_active)
         };
@@ -103,7 +102,7 @@ fn a_replica_with_a_corrupt_state_is_not_chosen_as_successor() {
             cluster.round();
         }
         assert!(is_known(&cluster));
-        let status = cluster.replica(leader).status();
+        let status = cluster.status(leader);
         assert_eq!(status.successor().map(|peer| peer.id), Some(ReplicaId(third)));
         cluster.until("replaced", |cluster| replaced(cluster, id) == 1);
     }
@@ -144,8 +143,7 @@ fn a_replica_with_a_corrupt_state_acknowledges_and_votes() {
         cluster.step(id, Event::Tick);
         for _ in 0..3 {
             cluster.queue.retain(|sent| !matches!(sent.message.body, Body::Snapshot(_)));
-            cluster.deliver();
-            cluster.turn_disks();
+            cluster.exchange();
         }
     }
     assert_eq!(cluster.leader(), Some(leader), "the corrupt replica votes and does not campaign");
@@ -155,8 +153,7 @@ fn a_replica_with_a_corrupt_state_acknowledges_and_votes() {
         for _ in 0..5 {
             // Drop all snapshot messages.
             cluster.queue.retain(|sent| !matches!(sent.message.body, Body::Snapshot(_)));
-            cluster.deliver();
-            cluster.turn_disks();
+            cluster.exchange();
         }
     }
     assert_eq!(cluster.acknowledged.len(), before + 20);
@@ -180,7 +177,7 @@ fn intact_tables_are_not_sent() {
             break;
         }
         cluster.round();
-        transfer = cluster.replica(id).status().receiving.or(transfer);
+        transfer = cluster.status(id).receiving.or(transfer);
     }
     let transfer = transfer.unwrap();
     assert!(transfer.bytes_reused * 2 > transfer.bytes_total, "{transfer:?}");
@@ -198,7 +195,7 @@ fn intact_tables_are_not_sent() {
 fn a_sole_replica_with_a_corrupt_state_does_not_open() {
     let mut cluster = cluster_of(&[1], 5);
     write(&mut cluster, 200);
-    assert!(cluster.replica(1).status().first.0 > 1);
+    assert!(cluster.status(1).first.0 > 1);
     let path = corrupt_table(&mut cluster, 1, 0, |len| len - 9);
     let error = cluster.open(1).unwrap_err().to_string();
     assert!(error.contains(&path.display().to_string()), "{error}");
@@ -233,7 +230,7 @@ fn a_complete_log_rebuilds_the_state() {
         write(&mut cluster, 60);
         cluster.converge();
         let id = follower(&cluster);
-        assert_eq!(cluster.replica(id).status().first.0, 1);
+        assert_eq!(cluster.status(id).first.0, 1);
         let (path, len) = tables(&cluster, id)[0].clone();
         let manifest = files(&cluster, id).pop().unwrap().0;
         cluster.crash(id, true);
@@ -244,13 +241,11 @@ fn a_complete_log_rebuilds_the_state() {
         }
         cluster.open(id).unwrap();
         assert!(cluster.replica(id).db().rebuilt().is_some() && !is_corrupt(&cluster, id));
-        cluster.elect();
-        cluster.converge();
+        cluster.settle();
         write(&mut cluster, 60);
         cluster.reopen(id, true);
         assert!(cluster.replica(id).db().rebuilt().is_none() && !is_corrupt(&cluster, id));
-        cluster.elect();
-        cluster.converge();
+        cluster.settle();
         assert!(cluster.replica(id).db().verify().unwrap().is_clean());
     }
 }
@@ -262,9 +257,7 @@ fn a_replica_with_a_corrupt_state_leads_as_a_last_resort() {
     fill(&mut cluster);
     let leader = cluster.leader().unwrap();
     let (path, len) = tables(&cluster, leader)[0].clone();
-    for id in (1..=3).filter(|id| *id != leader) {
-        cluster.crash(id, true);
-    }
+    cluster.cut_power((1..=3).filter(|id| *id != leader));
     cluster.propose(leader, &[b"only here"]);
     cluster.turn_disks();
     cluster.crash(leader, false);
@@ -283,6 +276,5 @@ fn a_replica_with_a_corrupt_state_leads_as_a_last_resort() {
     cluster.crash(third, false);
     cluster.until("replaced", |cluster| replaced(cluster, leader) == 1);
     cluster.open(third).unwrap();
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
 }

@@ -210,15 +210,13 @@ fn an_unreadable_checkpoint_is_replaced_by_a_newer_one() {
     let leader = cluster.elect();
     let away = follower(&cluster);
     cluster.isolate(away);
-    let last = cluster.replica(away).status().last;
-    while cluster.replica(leader).status().first.0 <= last.0 + 1 {
+    let last = cluster.status(away).last;
+    while cluster.status(leader).first.0 <= last.0 + 1 {
         write(&mut cluster, 1);
     }
     cluster.step(leader, Event::Unreachable(ReplicaId(away)));
     cluster.heal();
-    cluster.until("the transfer has started", |cluster| {
-        cluster.replica(away).status().receiving.is_some()
-    });
+    cluster.until("the transfer has started", |cluster| cluster.status(away).receiving.is_some());
     cluster.isolate(away);
     let pinned = tables(&cluster, leader);
     let old = |cluster: &Cluster| -> Option<PathBuf> {
@@ -231,7 +229,7 @@ fn an_unreadable_checkpoint_is_replaced_by_a_newer_one() {
     let path = old(&cluster).unwrap();
     cluster.nodes[&leader].disk.make_unreadable(&path, 60);
     cluster.heal();
-    cluster.until("it has a newer one", |cluster| cluster.replica(away).status().applied > last);
+    cluster.until("it has a newer one", |cluster| cluster.status(away).applied > last);
     cluster.converge();
     assert!(!is_corrupt(&cluster, leader));
 }

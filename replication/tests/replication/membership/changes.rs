@@ -3,17 +3,11 @@
 use crate::common;
 
 use common::{Cluster, options, set, voters};
-use strandline_replication::{
-    Event, MemberRole, MembershipChange, Options, RecoveryStatus, ReplicaId, Role,
-};
-
-pub(crate) fn acknowledged(cluster: &mut Cluster, token: u64) {
-    cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
-}
+use strandline_replication::{Event, MemberRole, MembershipChange, ReplicaId, Role};
 
 /// Waits until a membership change is applied and the leader accepts proposals again.
 pub(crate) fn changed(cluster: &mut Cluster, token: u64) {
-    acknowledged(cluster, token);
+    cluster.await_acknowledgement(token);
     cluster.until("the joint membership is left", |cluster| {
         cluster.leader().is_some_and(|id| !cluster.replica(id).is_changing())
     });
@@ -23,21 +17,16 @@ pub(crate) fn changed(cluster: &mut Cluster, token: u64) {
 fn a_learner_catches_up_and_becomes_a_voter() {
     let mut cluster = Cluster::new(3, 1);
     let leader = cluster.elect();
-    for at in 0..30_u32 {
-        cluster.propose(leader, &[&at.to_le_bytes(), &[5; 500]]);
-        cluster.round();
-    }
+    cluster.write_rounds(leader, 30, &[&[5; 500]]);
     // A joining replica starts with no members.
     cluster.add(options(4, &[], 1));
     let token = cluster.change(vec![set(4, MemberRole::Learner)]);
-    cluster.until("applied", |cluster| {
-        cluster.replica(4).status().membership.get(ReplicaId(4)).is_some()
-    });
+    cluster.until("applied", |cluster| cluster.status(4).membership.get(ReplicaId(4)).is_some());
     assert!(cluster.history.len() > 30, "token {token}");
     let token = cluster.change(vec![set(4, MemberRole::Voter)]);
     assert_eq!(cluster.refusal(leader, token), None);
     cluster.until("a voter", |cluster| {
-        let membership = cluster.replica(4).status().membership;
+        let membership = cluster.status(4).membership;
         membership.voters().contains(&ReplicaId(4)) && membership.voters().len() == 4
     });
     cluster.converge();
@@ -66,17 +55,15 @@ fn a_joint_change_replaces_two_members_at_once() {
         MembershipChange::Remove(ReplicaId(gone[0])),
         MembershipChange::Remove(ReplicaId(gone[1])),
     ];
-    let token = cluster.change(changes);
-    acknowledged(&mut cluster, token);
+    cluster.commit_change(changes);
     cluster.until("the joint membership is left", |cluster| {
-        let membership = cluster.replica(leader).status().membership;
+        let membership = cluster.status(leader).membership;
         !membership.is_joint() && membership.voters().len() == 3
     });
     for id in &gone {
         cluster.crash(*id, true);
     }
-    let token = cluster.propose(leader, &[b"after"]);
-    acknowledged(&mut cluster, token);
+    cluster.commit(leader, &[b"after"]);
     cluster.converge();
 }
 
@@ -85,11 +72,9 @@ fn a_leader_that_is_removed_steps_down() {
     let mut cluster = Cluster::new(3, 3);
     let first = cluster.elect();
     cluster.change(vec![MembershipChange::Remove(ReplicaId(first))]);
-    cluster.until("another leader", |cluster| cluster.leader().is_some_and(|id| id != first));
-    let second = cluster.leader().unwrap();
-    let token = cluster.propose(second, &[b"after"]);
-    acknowledged(&mut cluster, token);
-    assert_eq!(cluster.replica(second).status().membership.voters().len(), 2);
+    let second = cluster.await_successor(first);
+    cluster.commit(second, &[b"after"]);
+    assert_eq!(cluster.status(second).membership.voters().len(), 2);
 }
 
 /// raft-rs would make it the only candidate of an empty group, and panic when it won.
@@ -114,18 +99,16 @@ fn restarted_removed_members_elect_no_leader() {
     let gone: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     for id in [4, 5] {
         cluster.add(options(id, &[], 22));
-        let token = cluster.change(vec![set(id, MemberRole::Voter)]);
-        acknowledged(&mut cluster, token);
+        cluster.commit_change(vec![set(id, MemberRole::Voter)]);
         cluster.rounds(20);
     }
     for id in &gone {
-        let token = cluster.change(vec![MembershipChange::Remove(ReplicaId(*id))]);
-        acknowledged(&mut cluster, token);
+        cluster.commit_change(vec![MembershipChange::Remove(ReplicaId(*id))]);
         cluster.rounds(20);
     }
     for id in 1..=5 {
         cluster.reopen(id, true);
-        assert_eq!(cluster.replica(id).status().applied.0, 0, "nothing was flushed");
+        assert_eq!(cluster.status(id).applied.0, 0, "nothing was flushed");
     }
     for one in &gone {
         for other in [leader, 4, 5] {
@@ -136,41 +119,33 @@ fn restarted_removed_members_elect_no_leader() {
     for _ in 0..200 {
         cluster.round();
         for id in &gone {
-            assert_ne!(cluster.replica(*id).status().role, Role::Leader, "replica {id}");
+            assert_ne!(cluster.status(*id).role, Role::Leader, "replica {id}");
         }
     }
     let leader = cluster.leader().unwrap();
-    let token = cluster.propose(leader, &[b"after"]);
-    acknowledged(&mut cluster, token);
+    cluster.commit(leader, &[b"after"]);
 }
 
 /// A new voter must probe all voters before it acknowledges anything. Its first append holds no
 /// membership entry, so it can learn of them only from the leader's probe answer.
 #[test]
 fn a_new_voter_learns_the_other_voters_from_its_leader() {
-    let mut cluster = Cluster::empty(23);
-    for id in 1..=3 {
-        let members = voters(&[1, 2, 3]);
-        cluster.add(Options { message_len_max: 1, ..options(id, &members, 23) });
-    }
+    let mut cluster = Cluster::of(&[1, 2, 3], 23, |options| options.message_len_max = 1);
     let first = cluster.elect();
     // The second leader is not elected unanimously.
     cluster.isolate(first);
-    cluster.until("another leader", |cluster| cluster.leader().is_some_and(|id| id != first));
+    cluster.await_successor(first);
     cluster.heal();
     cluster.elect();
     cluster.add(options(4, &[], 23));
-    let token = cluster.change(vec![set(4, MemberRole::Voter)]);
-    acknowledged(&mut cluster, token);
-    cluster.until("recovery has finished", |cluster| {
-        cluster.replica(4).hard_state().recovery_status == RecoveryStatus::Normal
-    });
+    cluster.commit_change(vec![set(4, MemberRole::Voter)]);
+    cluster.await_recovery(4);
     cluster.converge();
 }
 
 /// Whether replica `of` considers replica `id` a voter.
 pub(crate) fn votes(cluster: &Cluster, of: u64, id: u64) -> bool {
-    let member = cluster.replica(of).status().membership.get(ReplicaId(id));
+    let member = cluster.status(of).membership.get(ReplicaId(id));
     member.is_some_and(|member| member.role.votes())
 }
 
@@ -181,23 +156,18 @@ fn a_restarted_replica_remembers_a_removal() {
     let mut cluster = Cluster::new(3, 31);
     let leader = cluster.elect();
     cluster.add(options(4, &[], 31));
-    let token = cluster.change(vec![set(4, MemberRole::Voter)]);
-    acknowledged(&mut cluster, token);
+    cluster.commit_change(vec![set(4, MemberRole::Voter)]);
     cluster.rounds(20);
     let gone = (1..=3).find(|id| *id != leader).unwrap();
-    let token = cluster.change(vec![MembershipChange::Remove(ReplicaId(gone))]);
-    acknowledged(&mut cluster, token);
+    cluster.commit_change(vec![MembershipChange::Remove(ReplicaId(gone))]);
     cluster.rounds(20);
-    for id in 1..=4 {
-        cluster.crash(id, true);
-    }
+    cluster.cut_power(1..=4);
     for id in (1..=4).filter(|id| *id != gone && *id != leader) {
         cluster.open(id).unwrap();
         assert_eq!(cluster.replica(id).db().flushed().0, 0, "nothing was flushed");
     }
     let next = cluster.elect();
-    let token = cluster.propose(next, &[b"after"]);
-    acknowledged(&mut cluster, token);
+    cluster.commit(next, &[b"after"]);
 }
 
 /// Before the first flush, the replica is reopened with options that list only itself.
@@ -205,8 +175,7 @@ fn a_restarted_replica_remembers_a_removal() {
 fn the_members_in_the_log_override_the_options() {
     let mut cluster = Cluster::new(3, 41);
     let leader = cluster.elect();
-    let token = cluster.propose(leader, &[b"first"]);
-    acknowledged(&mut cluster, token);
+    cluster.commit(leader, &[b"first"]);
     cluster.rounds(5);
     cluster.crash(leader, true);
     cluster.node(leader).options.members = voters(&[leader]);
@@ -215,7 +184,7 @@ fn the_members_in_the_log_override_the_options() {
     cluster.isolate(leader);
     for _ in 0..200 {
         cluster.round();
-        assert_ne!(cluster.replica(leader).status().role, Role::Leader);
+        assert_ne!(cluster.status(leader).role, Role::Leader);
     }
     cluster.heal();
     cluster.converge();
@@ -227,10 +196,9 @@ fn the_members_in_the_log_override_the_options() {
 fn a_leader_demoted_to_learner_steps_down() {
     let mut cluster = Cluster::new(2, 33);
     let leader = cluster.elect();
-    let token = cluster.change(vec![set(leader, MemberRole::Learner)]);
-    acknowledged(&mut cluster, token);
-    cluster.until("the other leads", |cluster| cluster.leader() == Some(3 - leader));
-    assert_ne!(cluster.replica(leader).status().role, Role::Leader);
+    cluster.commit_change(vec![set(leader, MemberRole::Learner)]);
+    cluster.await_leader(3 - leader);
+    assert_ne!(cluster.status(leader).role, Role::Leader);
 }
 
 /// If the learner did not notice, its reads would wait forever.
@@ -239,12 +207,11 @@ fn a_learner_notices_that_its_leader_is_gone() {
     let mut cluster = Cluster::new(2, 34);
     cluster.elect();
     cluster.add(options(3, &[], 34));
-    let token = cluster.change(vec![set(3, MemberRole::Learner)]);
-    acknowledged(&mut cluster, token);
-    cluster.until("it has a leader", |cluster| cluster.replica(3).status().leader.is_some());
+    cluster.commit_change(vec![set(3, MemberRole::Learner)]);
+    cluster.until("it has a leader", |cluster| cluster.status(3).leader.is_some());
     cluster.crash(1, false);
     cluster.crash(2, false);
-    cluster.until("it has none", |cluster| cluster.replica(3).status().leader.is_none());
+    cluster.until("it has none", |cluster| cluster.status(3).leader.is_none());
 }
 
 /// A replica that lost its log tail before applying the change would otherwise act on the old
@@ -261,9 +228,9 @@ fn a_committed_change_is_saved_before_it_is_applied() {
         cluster.propose(1, &[&[at; 1200]]);
     }
     cluster.change(vec![set(2, MemberRole::Voter)]);
-    let change = cluster.replica(1).status().last;
+    let change = cluster.status(1).last;
     cluster.hangs = 0;
-    while cluster.replica(1).status().committed < change {
+    while cluster.status(1).committed < change {
         cluster.turn_disks();
     }
     let replica = cluster.replica(1);

@@ -1,6 +1,6 @@
 //! Membership changes combined with lost logs and members that never return.
 
-use super::changes::{acknowledged, changed, votes};
+use super::changes::{changed, votes};
 use crate::common;
 
 use common::{Cluster, options, set, voters};
@@ -22,27 +22,22 @@ fn a_unanimous_election_includes_voters_from_unapplied_changes() {
         cluster.add(options(3, &[], 32 + seed));
         let token = cluster.change(vec![set(3, MemberRole::Voter)]);
         // The second entry of the change ends the joint membership.
-        let left = cluster.replica(leader).status().last.0 + 1;
-        while cluster.replica(behind).status().durable.0 < left {
+        let left = cluster.status(leader).last.0 + 1;
+        while cluster.status(behind).durable.0 < left {
             cluster.deliver_one();
             cluster.turn_disks();
         }
         cluster.cut.insert((leader, behind));
         changed(&mut cluster, token);
-        let token = cluster.propose(leader, &[b"kept"]);
-        acknowledged(&mut cluster, token);
-        assert!(cluster.replica(behind).status().membership.is_joint(), "seed {seed}");
-        for id in 1..=3 {
-            cluster.crash(id, true);
-        }
+        cluster.commit(leader, &[b"kept"]);
+        assert!(cluster.status(behind).membership.is_joint(), "seed {seed}");
+        cluster.cut_power(1..=3);
         cluster.heal();
         for id in [behind, 3] {
             cluster.open(id).unwrap();
         }
         cluster.lose_log(leader);
-        cluster.elect();
-        cluster.converge();
-        cluster.check_acknowledged();
+        cluster.settle();
     }
 }
 
@@ -50,10 +45,7 @@ fn a_unanimous_election_includes_voters_from_unapplied_changes() {
 /// each reports it to the other.
 #[test]
 fn new_voters_do_not_wait_for_removed_members() {
-    let mut cluster = Cluster::empty(38);
-    for id in 1..=3 {
-        cluster.add(Options { message_len_max: 1, ..options(id, &voters(&[1, 2, 3]), 38) });
-    }
+    let mut cluster = Cluster::of(&[1, 2, 3], 38, |options| options.message_len_max = 1);
     let leader = cluster.elect();
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     cluster.add(options(4, &[], 38));
@@ -69,10 +61,8 @@ fn new_voters_do_not_wait_for_removed_members() {
     }
     let token = cluster.change(changes);
     changed(&mut cluster, token);
-    cluster
-        .until("the change is complete", |cluster| !cluster.replica(leader).status().is_changing);
-    let token = cluster.propose(leader, &[b"after"]);
-    acknowledged(&mut cluster, token);
+    cluster.until("the change is complete", |cluster| !cluster.status(leader).is_changing);
+    cluster.commit(leader, &[b"after"]);
 }
 
 /// An entry after an unapplied removal would be committed by the old voters. If one of the two
@@ -90,11 +80,10 @@ fn proposals_are_rejected_while_a_change_is_unapplied() {
     changed(&mut cluster, token);
     // The removed voter is no longer needed.
     cluster.isolate(removed);
-    let token = cluster.propose(leader, &[b"kept"]);
-    acknowledged(&mut cluster, token);
+    cluster.commit(leader, &[b"kept"]);
     cluster.lose_log(leader);
     assert_eq!(cluster.elect(), left);
-    cluster.until("both have all", |cluster| cluster.replica(leader).status().applied.0 > 0);
+    cluster.until("both have all", |cluster| cluster.status(leader).applied.0 > 0);
     cluster.check_acknowledged();
 }
 
@@ -109,21 +98,18 @@ fn a_removal_waits_until_the_remaining_voters_have_all_entries() {
     for _ in 0..20 {
         cluster.propose(lags, &[b"uncommitted"]);
     }
-    cluster.until("another leader", |cluster| cluster.leader().is_some_and(|id| id != lags));
-    let leader = cluster.leader().unwrap();
-    let token = cluster.propose(leader, &[b"kept"]);
-    acknowledged(&mut cluster, token);
+    let leader = cluster.await_successor(lags);
+    cluster.commit(leader, &[b"kept"]);
     cluster.change(vec![MembershipChange::Remove(ReplicaId(leader))]);
     cluster.rounds(50);
     cluster.lose_log(6 - lags - leader);
     cluster.heal();
     cluster.until("it is gone", |cluster| {
-        let status = cluster.leader().map(|id| cluster.replica(id).status());
+        let status = cluster.leader().map(|id| cluster.status(id));
         status.is_some_and(|status| status.id.0 != leader && !status.is_changing)
     });
     cluster.crash(leader, true);
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
 }
 
 /// Delivers messages one at a time until the condition holds, ticking only when none are queued.
@@ -143,7 +129,7 @@ fn slowly(cluster: &mut Cluster, ids: &[u64], condition: impl Fn(&Cluster) -> bo
 
 /// Whether replica 1 considers this replica a learner.
 fn is_learner(cluster: &Cluster, id: u64) -> bool {
-    let member = cluster.replica(1).status().membership.get(ReplicaId(id));
+    let member = cluster.status(1).membership.get(ReplicaId(id));
     member.is_some_and(|member| member.role == MemberRole::Learner)
 }
 
@@ -158,12 +144,9 @@ fn a_rebuilt_replica_does_not_elect_itself() {
     for role in [MemberRole::Learner, MemberRole::Voter] {
         let token = cluster.change(vec![set(2, role)]);
         changed(&mut cluster, token);
-        cluster.until("recovery has finished", |cluster| {
-            cluster.replica(2).hard_state().recovery_status == RecoveryStatus::Normal
-        });
+        cluster.await_recovery(2);
     }
-    let token = cluster.propose(1, &[b"kept"]);
-    acknowledged(&mut cluster, token);
+    cluster.commit(1, &[b"kept"]);
     cluster.node(1).options.members = voters(&[1, 2]);
     cluster.lose_log(1);
     slowly(&mut cluster, &[1, 2], |cluster| is_learner(cluster, 2));
@@ -171,32 +154,25 @@ fn a_rebuilt_replica_does_not_elect_itself() {
     cluster.queue.clear();
     for _ in 0..200 {
         cluster.round();
-        assert_ne!(cluster.replica(1).status().role, Role::Leader);
+        assert_ne!(cluster.status(1).role, Role::Leader);
     }
     cluster.open(2).unwrap();
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
 }
 
 /// A replica without its log is opened with the current members in its options. Applying old changes to those
 /// would give a membership that never existed, in which it could be elected.
 #[test]
 fn replayed_changes_apply_to_the_initial_members() {
-    let mut cluster = Cluster::empty(51);
-    for id in [1, 5, 6] {
-        cluster.add(Options { message_len_max: 1, ..options(id, &voters(&[1, 5, 6]), 51) });
-    }
+    let mut cluster = Cluster::of(&[1, 5, 6], 51, |options| options.message_len_max = 1);
     let leader = cluster.elect();
     if leader != 1 {
-        cluster.step(leader, Event::Transfer { to: ReplicaId(1) });
-        cluster.until("1 leads", |cluster| cluster.leader() == Some(1));
+        cluster.transfer(leader, 1);
     }
     cluster.add(Options { message_len_max: 1, ..options(4, &[], 51) });
     let token = cluster.change(vec![set(4, MemberRole::Learner)]);
     changed(&mut cluster, token);
-    cluster.until("recovery has finished", |cluster| {
-        cluster.replica(4).hard_state().recovery_status == RecoveryStatus::Normal
-    });
+    cluster.await_recovery(4);
     cluster.rounds(5);
     cluster.crash(5, true);
     for change in [set(4, MemberRole::Voter), MembershipChange::Remove(ReplicaId(6))] {
@@ -205,7 +181,7 @@ fn replayed_changes_apply_to_the_initial_members() {
         cluster.rounds(5);
     }
     let token = cluster.propose(1, &[b"kept"]);
-    acknowledged(&mut cluster, token);
+    cluster.await_acknowledgement(token);
     cluster.rounds(5);
     cluster.node(1).options.members = voters(&[1, 4, 5]);
     cluster.lose_log(1);
@@ -219,11 +195,11 @@ fn replayed_changes_apply_to_the_initial_members() {
     for _ in 0..200 {
         cluster.round();
         for id in [1, 5] {
-            assert_ne!(cluster.replica(id).status().role, Role::Leader);
+            assert_ne!(cluster.status(id).role, Role::Leader);
         }
     }
     cluster.open(4).unwrap();
-    let has_all = |cluster: &Cluster, id| cluster.replica(id).status().applied.0 > token;
+    let has_all = |cluster: &Cluster, id| cluster.status(id).applied.0 > token;
     cluster.until("all have caught up", |cluster| {
         cluster.leader().is_some() && [1, 4, 5].iter().all(|id| has_all(cluster, *id))
     });
@@ -235,8 +211,7 @@ fn replayed_changes_apply_to_the_initial_members() {
 fn only(cluster: &mut Cluster, ids: &[u64], count: usize) {
     for _ in 0..count {
         ids.iter().for_each(|id| cluster.step(*id, Event::Tick));
-        cluster.deliver();
-        cluster.turn_disks();
+        cluster.exchange();
     }
 }
 
@@ -250,11 +225,10 @@ fn removed_and_elected(seed: u64) -> (Cluster, [u64; 3]) {
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     let (removed, left) = (others[0], others[1]);
     cluster.change(vec![MembershipChange::Remove(ReplicaId(removed))]);
-    let changed = cluster.replica(leader).status().last;
+    let changed = cluster.status(leader).last;
     let mut late: Vec<Envelope> = Vec::new();
-    while cluster.replica(removed).status().durable < changed || late.is_empty() {
-        cluster.deliver();
-        cluster.turn_disks();
+    while cluster.status(removed).durable < changed || late.is_empty() {
+        cluster.exchange();
         let answers = cluster.queue.iter().filter(|sent| sent.to.0 == leader);
         late.extend(answers.filter(|sent| sent.from.0 == removed).cloned());
         cluster.queue.retain(|sent| sent.to.0 != leader);
@@ -262,7 +236,7 @@ fn removed_and_elected(seed: u64) -> (Cluster, [u64; 3]) {
     cluster.isolate(leader);
     cluster.paused = leader;
     others.iter().for_each(|id| cluster.step(*id, Event::Lost(ReplicaId(leader))));
-    while cluster.replica(removed).status().role != Role::Leader {
+    while cluster.status(removed).role != Role::Leader {
         only(&mut cluster, &others, 1);
     }
     cluster.queue.clear();
@@ -279,7 +253,7 @@ fn removed_and_elected(seed: u64) -> (Cluster, [u64; 3]) {
 fn a_lost_log_does_not_allow_a_second_leader_in_the_term_of_a_removed_voter() {
     let (mut cluster, [leader, left, removed]) = removed_and_elected(53);
     cluster.crash(left, true);
-    while cluster.replica(leader).status().role == Role::Leader {
+    while cluster.status(leader).role == Role::Leader {
         cluster.step(leader, Event::Tick);
     }
     cluster.open(left).unwrap();
@@ -287,11 +261,10 @@ fn a_lost_log_does_not_allow_a_second_leader_in_the_term_of_a_removed_voter() {
     only(&mut cluster, &[leader, left], 100);
     cluster.heal();
     cluster.paused = 0;
-    cluster.until("another leader", |cluster| cluster.leader().is_some_and(|id| id != removed));
+    cluster.await_successor(removed);
     cluster.rounds(50);
     cluster.crash(removed, true);
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
 }
 
 /// Once the removal is complete, recovering replicas must not wait for the removed voter, even
@@ -305,14 +278,13 @@ fn a_removed_voter_is_not_needed_after_a_restart() {
         let token = cluster.change(vec![MembershipChange::Remove(ReplicaId(others[0]))]);
         changed(&mut cluster, token);
         cluster.until("the change is complete", |cluster| {
-            let over = |id| !cluster.replica(id).status().is_changing;
+            let over = |id| !cluster.status(id).is_changing;
             over(leader) && others[1..].iter().all(|id| over(*id))
         });
         cluster.crash(others[0], true);
         cluster.reopen(leader, true);
         others[1..].iter().for_each(|id| cluster.lose_log(*id));
-        cluster.elect();
-        cluster.converge();
+        cluster.settle();
     }
 }
 
@@ -331,17 +303,15 @@ fn the_last_voter_recovers_with_help_from_the_removed_leader() {
     });
     cluster.reopen(left, true);
     cluster.change(vec![MembershipChange::Remove(ReplicaId(leader))]);
-    while cluster.replica(leader).status().role == Role::Leader {
+    while cluster.status(leader).role == Role::Leader {
         [1, 2].iter().for_each(|id| cluster.step(*id, Event::Tick));
         // Drop the probes.
         cluster.queue.retain(|sent| !matches!(sent.message.body, Body::Probe { .. }));
-        cluster.deliver();
-        cluster.turn_disks();
+        cluster.exchange();
     }
     assert_eq!(recovery_status(&cluster), RecoveryStatus::RecoveringTail);
-    cluster.until("the remaining voter leads", |cluster| cluster.leader() == Some(left));
-    let token = cluster.propose(left, &[b"after"]);
-    acknowledged(&mut cluster, token);
+    cluster.await_leader(left);
+    cluster.commit(left, &[b"after"]);
 }
 
 /// The initial member loses the change that added a second voter. Replaying the earlier change must
@@ -352,11 +322,10 @@ fn a_replica_that_lost_a_membership_change_does_not_elect_itself() {
     assert_eq!(cluster.replica(1).hard_state().recovery_status, RecoveryStatus::RecoveringTail);
     for _ in 0..200 {
         cluster.round();
-        assert_ne!(cluster.replica(1).status().role, Role::Leader);
+        assert_ne!(cluster.status(1).role, Role::Leader);
     }
     cluster.open(2).unwrap();
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
 }
 
 /// The leader saves that its removal is committed and loses power before the entry is durable. No
@@ -376,13 +345,12 @@ fn a_replica_fetches_its_own_lost_removal() {
     cluster.node(leader).disk.set_survival(Survival::NOTHING);
     cluster.crash(leader, true);
     cluster.hangs = 0;
-    let left = |cluster: &Cluster, id| !cluster.replica(id).status().membership.is_joint();
+    let left = |cluster: &Cluster, id| !cluster.status(id).membership.is_joint();
     cluster.until("the joint membership is left", |cluster| {
         cluster.leader().is_some_and(|id| left(cluster, id))
     });
     cluster.lose_log(lost);
     cluster.open(leader).unwrap();
     let next = cluster.leader().unwrap();
-    let token = cluster.propose(next, &[b"after"]);
-    acknowledged(&mut cluster, token);
+    cluster.commit(next, &[b"after"]);
 }

@@ -1,6 +1,5 @@
 //! Groups of two full voters and a witness.
 
-use super::changes::acknowledged;
 use crate::common;
 
 use common::Cluster;
@@ -16,15 +15,12 @@ fn a_witness_makes_a_quorum_and_keeps_no_state() {
         let leader = cluster.elect();
         assert_ne!(leader, 3);
         let other = 3 - leader;
-        for at in 0..10_u32 {
-            cluster.propose(leader, &[&at.to_le_bytes()]);
-            cluster.round();
-        }
+        cluster.write_rounds(leader, 10, &[]);
         cluster.crash(other, true);
         cluster.flood(leader, 800, &[3; 100]);
         cluster.rounds(20);
-        let witness = cluster.replica(3).status();
-        assert_eq!(witness.applied, cluster.replica(leader).status().applied);
+        let witness = cluster.status(3);
+        assert_eq!(witness.applied, cluster.status(leader).applied);
         assert!(witness.first.0 > 1, "its log is trimmed: {witness:?}");
         assert!(cluster.executions(3, &[3; 100]).is_empty());
         // The witness falls so far behind that it needs a snapshot.
@@ -34,13 +30,12 @@ fn a_witness_makes_a_quorum_and_keeps_no_state() {
         cluster.flood(leader, 800, &[4; 100]);
         cluster.heal();
         cluster.until("the witness has caught up", |cluster| {
-            cluster.replica(3).status().applied == cluster.replica(leader).status().applied
+            cluster.status(3).applied == cluster.status(leader).applied
         });
         // The other voter and the witness form a quorum.
         cluster.crash(leader, true);
-        cluster.until("the other leads", |cluster| cluster.leader() == Some(other));
-        let token = cluster.propose(other, &[b"after"]);
-        acknowledged(&mut cluster, token);
+        cluster.await_leader(other);
+        cluster.commit(other, &[b"after"]);
     }
 }
 
@@ -54,22 +49,22 @@ fn a_witness_finishes_recovery_only_after_the_voters_have_caught_up() {
     cluster.flood(leader, 800, &[3; 100]);
     cluster.replica(leader).db().flush().unwrap();
     cluster.rounds(20);
-    assert!(cluster.replica(leader).status().first.0 > 1, "its log is trimmed");
+    assert!(cluster.status(leader).first.0 > 1, "its log is trimmed");
     cluster.isolate(other);
     cluster.flood(leader, 200, &[4; 100]);
     cluster.rounds(20);
     cluster.replica(leader).db().flush().unwrap();
     cluster.lose_log(3);
-    let flushed = cluster.replica(3).status().last;
+    let flushed = cluster.status(3).last;
     cluster.rounds(200);
-    let witness = cluster.replica(3).status();
+    let witness = cluster.status(3);
     assert_eq!((witness.recovery_status, witness.last), (RecoveryStatus::RecoveringTail, flushed));
     cluster.heal();
     cluster.until("recovery has finished", |cluster| {
-        cluster.replica(3).status().recovery_status == RecoveryStatus::Normal
+        cluster.status(3).recovery_status == RecoveryStatus::Normal
     });
     cluster.crash(leader, true);
-    cluster.until("the other leads", |cluster| cluster.leader() == Some(other));
+    cluster.await_leader(other);
     cluster.check_acknowledged();
 }
 
@@ -84,10 +79,10 @@ fn a_witness_at_its_bound_keeps_the_newest_part_of_its_log() {
     cluster.crash(other, true);
     cluster.flood(leader, 1100, &[3; 100]);
     cluster.rounds(20);
-    assert!(cluster.replica(3).status().first.0 > 1, "its log is trimmed");
+    assert!(cluster.status(3).first.0 > 1, "its log is trimmed");
     cluster.crash(leader, true);
     cluster.open(other).unwrap();
-    cluster.until("the other leads", |cluster| cluster.leader() == Some(other));
+    cluster.await_leader(other);
     cluster.check_acknowledged();
 }
 
@@ -101,8 +96,8 @@ fn one_lags(seed: u64) -> (Cluster, u64, u64, Index) {
     let other = 3 - leader;
     cluster.flood(leader, 5, &[3; 100]);
     cluster.rounds(40);
-    let last = cluster.replica(other).status().last;
-    assert_eq!(last, cluster.replica(leader).status().last);
+    let last = cluster.status(other).last;
+    assert_eq!(last, cluster.status(leader).last);
     cluster.crash(other, true);
     cluster.flood(leader, 200, &[3; 100]);
     cluster.rounds(20);
@@ -125,14 +120,11 @@ fn a_witness_keeps_a_segment_that_cannot_be_repaired() {
     let (mut cluster, leader, other, last) = one_lags(41);
     cluster.crash(leader, true);
     corrupt_witness(&cluster, last);
-    cluster.until("it is found", |cluster| cluster.replica(3).status().corrupt > 0);
+    cluster.until("it is found", |cluster| cluster.status(3).corrupt > 0);
     cluster.rounds(200);
-    assert!(
-        cluster.replica(3).status().first <= last,
-        "it keeps the entries that the other voter lacks"
-    );
+    assert!(cluster.status(3).first <= last, "it keeps the entries that the other voter lacks");
     cluster.open(other).unwrap();
-    cluster.until("the other leads", |cluster| cluster.leader() == Some(other));
+    cluster.await_leader(other);
     cluster.check_acknowledged();
 }
 
@@ -143,10 +135,10 @@ fn a_witness_keeps_the_entries_before_the_corruption() {
     cluster.flood(leader, 100, &[4; 100]);
     cluster.rounds(20);
     cluster.crash(3, true);
-    let lost = Index(cluster.replica(leader).status().last.0 - 20);
+    let lost = Index(cluster.status(leader).last.0 - 20);
     corrupt_witness(&cluster, lost);
     cluster.open(3).unwrap();
-    assert!(cluster.replica(3).status().is_log_corrupt);
+    assert!(cluster.status(3).is_log_corrupt);
     // The leader answers that it has trimmed the requested entries.
     let asks = |envelope: &Envelope| {
         let is_request = matches!(envelope.message.body, Body::RepairRequest { .. });
@@ -164,18 +156,18 @@ fn a_witness_keeps_the_entries_before_the_corruption() {
         is_trimmed: true,
         is_tail: false,
     };
-    let message = Message { term: cluster.replica(leader).status().term, body };
+    let message = Message { term: cluster.status(leader).term, body };
     let (from, to) = (ReplicaId(leader), ReplicaId(3));
     cluster.step(3, Event::Received(Envelope { from, to, cluster: 1, message }));
-    let witness = cluster.replica(3).status();
+    let witness = cluster.status(3);
     assert!(!witness.is_log_corrupt && witness.first <= last, "{witness:?}");
     cluster.until("recovery has finished", |cluster| {
-        cluster.replica(3).status().recovery_status == RecoveryStatus::Normal
+        cluster.status(3).recovery_status == RecoveryStatus::Normal
     });
     cluster.rounds(50);
     cluster.crash(leader, true);
     cluster.open(other).unwrap();
-    cluster.until("the other leads", |cluster| cluster.leader() == Some(other));
+    cluster.await_leader(other);
     cluster.check_acknowledged();
 }
 
@@ -185,17 +177,17 @@ fn a_witness_repairs_corruption_after_an_irreparable_range() {
     let (mut cluster, leader, _, last) = one_lags(43);
     cluster.node(leader).options.retention_bytes_max = 64 << 10;
     cluster.reopen(leader, false);
-    cluster.until("it leads again", |cluster| cluster.leader() == Some(leader));
+    cluster.await_leader(leader);
     cluster.flood(leader, 100, &[4; 100]);
     cluster.rounds(20);
     for id in [leader, 3] {
         cluster.replica(id).db().flush().unwrap();
     }
     cluster.rounds(20);
-    let first = cluster.replica(leader).status().first;
+    let first = cluster.status(leader).first;
     assert!(first > last, "the leader has trimmed the first corrupt range");
     corrupt_witness(&cluster, last);
     corrupt_witness(&cluster, Index(first.0 + 30));
-    cluster.until("the second is repaired", |cluster| cluster.replica(3).status().repaired > 0);
-    assert!(cluster.replica(3).status().first <= last);
+    cluster.until("the second is repaired", |cluster| cluster.status(3).repaired > 0);
+    assert!(cluster.status(3).first <= last);
 }

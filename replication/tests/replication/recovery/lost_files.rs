@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use common::corrupt_state::{check_valid, cluster, fill, follower, replaced, tables, write};
 use common::{Cluster, options, set, voters};
 use strandline_disk::Disk as _;
-use strandline_replication::{Event, MemberRole, Options, RecoveryStatus, ReplicaId, Role};
+use strandline_replication::{MemberRole, Options, RecoveryStatus, Role};
 
 /// The files of a replica whose paths contain `part`.
 fn files_of(cluster: &Cluster, id: u64, part: &str) -> Vec<PathBuf> {
@@ -30,8 +30,7 @@ fn a_replica_without_its_log_does_not_elect_an_outdated_candidate() {
         cluster.rounds(20);
         let [id, away] = [1, 2].map(|at| (leader + at - 1) % 3 + 1);
         cluster.isolate(away);
-        let token = cluster.propose(leader, &[b"acknowledged"]);
-        cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
+        cluster.commit(leader, &[b"acknowledged"]);
         if is_flushed {
             cluster.replica(id).db().flush().unwrap();
         }
@@ -46,10 +45,9 @@ fn a_replica_without_its_log_does_not_elect_an_outdated_candidate() {
         cluster.isolate(leader);
         cluster.queue.clear();
         cluster.rounds(100);
-        assert_ne!(cluster.replica(away).status().role, Role::Leader);
+        assert_ne!(cluster.status(away).role, Role::Leader);
         cluster.heal();
-        cluster.elect();
-        cluster.converge();
+        cluster.settle();
     }
 }
 
@@ -67,8 +65,7 @@ fn the_initial_member_recovers_its_manifest_from_later_members() {
     for id in [2, 3] {
         cluster.add(small(options(id, &[], 62)));
         for role in [MemberRole::Learner, MemberRole::Voter] {
-            let token = cluster.change(vec![set(id, role)]);
-            cluster.until("a member", |cluster| cluster.acknowledged.contains(&token));
+            cluster.commit_change(vec![set(id, role)]);
             cluster.rounds(20);
         }
     }
@@ -98,8 +95,7 @@ fn a_leader_scrubs_its_tables_after_a_rejected_snapshot() {
     cluster.nodes[&leader].disk.flip_bit(&path, 4 * len);
     cluster.open(leader).unwrap();
     let other = cluster.elect();
-    cluster.step(other, Event::Transfer { to: ReplicaId(leader) });
-    cluster.until("it leads again", |cluster| cluster.leader() == Some(leader));
+    cluster.transfer(other, leader);
     cluster.open(id).unwrap();
     cluster.until("replaced", |cluster| replaced(cluster, leader) == 1);
     check_valid(&mut cluster, id, "filled");
@@ -120,8 +116,7 @@ fn one_hard_state_slot_is_enough() {
         assert_eq!(cluster.replica(id).hard_state().recovery_status, RecoveryStatus::Normal);
         cluster.rounds(5);
     }
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
 }
 
 /// The log tail and one slot of the hard state are corrupt. The other slot must still record the
@@ -136,11 +131,10 @@ fn both_hard_state_slots_record_a_membership_change() {
         let mut cluster = common::grown::lose_membership_change(65, corruption);
         for _ in 0..200 {
             cluster.round();
-            assert_ne!(cluster.replica(1).status().role, Role::Leader, "slot {slot}");
+            assert_ne!(cluster.status(1).role, Role::Leader, "slot {slot}");
         }
         cluster.open(2).unwrap();
-        cluster.elect();
-        cluster.converge();
+        cluster.settle();
     }
 }
 

@@ -10,8 +10,7 @@ use strandline_disk::simulated::Fault;
 use strandline_replication::{Event, MemberRole, RecoveryStatus, ReplicaId, Role};
 
 fn acknowledged(cluster: &mut Cluster, id: u64, command: &[u8]) {
-    let token = cluster.propose(id, &[command]);
-    cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
+    cluster.commit(id, &[command]);
 }
 
 #[test]
@@ -44,16 +43,16 @@ fn a_disk_that_is_lost_during_an_election_does_not_make_it_unanimous() {
     cluster.crash(first, false);
     cluster.step(voter, Event::Lost(ReplicaId(first)));
     cluster.step(candidate, Event::Campaign);
-    while cluster.replica(candidate).status().role != Role::Candidate {
+    while cluster.status(candidate).role != Role::Candidate {
         assert!(!cluster.queue.is_empty(), "the pre-vote has failed");
         cluster.deliver_oldest();
     }
-    let term = cluster.replica(candidate).status().term;
+    let term = cluster.status(candidate).term;
 
     cluster.lose_log(voter);
     cluster.step(candidate, Event::DisksLost([ReplicaId(first)].into()));
     assert_eq!(cluster.elect(), candidate);
-    assert!(cluster.replica(candidate).status().term > term);
+    assert!(cluster.status(candidate).term > term);
 }
 
 /// A voter helps to elect a second leader, is demoted, and loses its log. It must not help the
@@ -73,7 +72,7 @@ fn a_demoted_voter_that_loses_its_log_keeps_its_promises() {
         cluster.add(options(4, &[], seed));
         cluster.change(vec![set(demoted, MemberRole::Learner), set(4, MemberRole::Voter)]);
         cluster.rounds(20);
-        assert_eq!(cluster.replica(demoted).status().role, Role::Learner);
+        assert_eq!(cluster.status(demoted).role, Role::Learner);
         cluster.lose_log(demoted);
         cluster.heal();
         [second, 4].into_iter().for_each(|id| cluster.isolate(id));
@@ -82,8 +81,7 @@ fn a_demoted_voter_that_loses_its_log_keeps_its_promises() {
         cluster.rounds(100);
         assert!(!cluster.acknowledged.contains(&token));
         cluster.heal();
-        cluster.elect();
-        cluster.converge();
+        cluster.settle();
     }
 }
 
@@ -97,9 +95,7 @@ fn a_lost_log_catches_up_from_the_leader() {
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     cluster.lose_log(follower);
     acknowledged(&mut cluster, leader, b"meanwhile");
-    cluster.until("recovery has finished", |cluster| {
-        cluster.replica(follower).hard_state().recovery_status == RecoveryStatus::Normal
-    });
+    cluster.await_recovery(follower);
     cluster.converge();
 }
 
@@ -161,7 +157,7 @@ fn last_group(cluster: &Cluster, id: u64) -> (PathBuf, u64) {
 }
 
 fn is_settled(cluster: &Cluster) -> bool {
-    let at = |id| cluster.replica(id).status();
+    let at = |id| cluster.status(id);
     (1..=3)
         .all(|id| at(id).applied == at(1).last && at(id).recovery_status == RecoveryStatus::Normal)
 }
@@ -213,7 +209,6 @@ fn a_conditional_vote_elects_the_previous_leader() {
     without_a_tail(&mut cluster, others[0], others[1]);
     assert_eq!(cluster.elect(), leader);
     cluster.converge();
-    cluster.check_acknowledged();
 }
 
 /// A leader of an earlier term lacks what the follower acknowledged to its successor.
@@ -233,9 +228,7 @@ fn a_conditional_vote_does_not_elect_an_earlier_leader() {
     cluster.rounds(300);
     assert!(cluster.leader().is_none(), "the candidate lacks an acknowledged entry");
     cluster.open(leader).unwrap();
-    cluster.elect();
-    cluster.converge();
-    cluster.check_acknowledged();
+    cluster.settle();
 }
 
 /// Both full voters have lost acknowledged entries. The witness has them, and grants no vote to a
@@ -272,8 +265,8 @@ fn a_witness_leads_to_replicate_entries_that_only_it_has() {
         acknowledged(&mut cluster, leader, b"precious");
         cluster.crash(leader, false);
         cluster.heal();
-        assert!(cluster.replica(other).status().last < cluster.replica(3).status().last);
-        cluster.until("the other leads", |cluster| cluster.leader() == Some(other));
+        assert!(cluster.status(other).last < cluster.status(3).last);
+        cluster.await_leader(other);
         assert_eq!(cluster.replica(other).hard_state().recovery_status, RecoveryStatus::Normal);
         cluster.check_acknowledged();
         let leader = cluster.elect();
@@ -290,8 +283,8 @@ fn corruption_found_after_fetching_the_tail_is_repaired() {
     let (path, _) = last_group(&cluster, 1);
     // Corrupt an entry after those that are applied on open.
     cluster.nodes[&1].disk.corrupt(&path, 5 * 4096 + 100, &[0xff; 100]);
-    cluster.until("repaired", |cluster| cluster.replica(1).status().repaired > 0);
-    cluster.until("the log is repaired", |cluster| !cluster.replica(1).status().is_log_corrupt);
+    cluster.until("repaired", |cluster| cluster.status(1).repaired > 0);
+    cluster.await_valid_log(1);
     cluster.open(2).unwrap();
     cluster.elect();
     cluster.until("all have it again", is_settled);
@@ -353,11 +346,11 @@ fn no_replica_leads_a_term_twice() {
             cluster.turn_disks();
         }
         let leader = cluster.leader().unwrap();
-        let term = cluster.replica(leader).status().term;
+        let term = cluster.status(leader).term;
         cluster.queue.clear();
         cluster.lose_log(leader);
         let next = cluster.elect();
-        assert!(cluster.replica(next).status().term > term, "seed {seed}");
+        assert!(cluster.status(next).term > term, "seed {seed}");
         cluster.converge();
     }
 }
@@ -382,7 +375,7 @@ fn votes_for_an_earlier_run_do_not_count() {
     cluster.queue.clear();
     cluster.step(candidate, Event::Campaign);
     let before: Vec<_> = cluster.queue.iter().cloned().collect();
-    while cluster.replica(candidate).status().role != Role::Candidate {
+    while cluster.status(candidate).role != Role::Candidate {
         cluster.deliver_one();
     }
     let real: Vec<_> = cluster.queue.drain(..).collect();
@@ -390,7 +383,7 @@ fn votes_for_an_earlier_run_do_not_count() {
     // Replace its new vote requests with the old ones.
     let mut was_candidate = false;
     for _ in 0..2000 {
-        let is_candidate = cluster.replica(candidate).status().role == Role::Candidate;
+        let is_candidate = cluster.status(candidate).role == Role::Candidate;
         if is_candidate && !was_candidate {
             cluster.queue = real.iter().cloned().collect();
         } else if cluster.queue.is_empty() {
@@ -400,9 +393,8 @@ fn votes_for_an_earlier_run_do_not_count() {
         was_candidate = is_candidate;
         cluster.deliver_one();
         cluster.turn_disks();
-        assert_ne!(cluster.replica(candidate).status().role, Role::Leader);
+        assert_ne!(cluster.status(candidate).role, Role::Leader);
     }
     cluster.heal();
-    cluster.elect();
-    cluster.converge();
+    cluster.settle();
 }

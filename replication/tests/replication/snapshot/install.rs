@@ -31,11 +31,11 @@ fn leave_behind(cluster: &mut Cluster, leader: u64, id: u64) {
     let last = replica.map_or(1, |replica| replica.status().last.0);
     for _ in 0..40 {
         fill(cluster, leader, 10);
-        if cluster.replica(leader).status().first.0 > last + 1 {
+        if cluster.status(leader).first.0 > last + 1 {
             return;
         }
     }
-    panic!("the log is not trimmed: {:?}", cluster.replica(leader).status());
+    panic!("the log is not trimmed: {:?}", cluster.status(leader));
 }
 
 /// Partitions a follower after `count` proposals until it needs a snapshot. Returns the healed
@@ -57,8 +57,8 @@ fn a_lagging_follower_gets_a_snapshot_and_then_the_log() {
     let mut seen = false;
     for _ in 0..400 {
         cluster.round();
-        seen |= cluster.replica(away).status().receiving.is_some();
-        seen |= cluster.replica(leader).status().peers.iter().any(|peer| peer.sending.is_some());
+        seen |= cluster.status(away).receiving.is_some();
+        seen |= cluster.status(leader).peers.iter().any(|peer| peer.sending.is_some());
     }
     assert!(seen, "it took a snapshot");
     cluster.converge();
@@ -76,9 +76,9 @@ fn a_new_member_gets_a_snapshot() {
     cluster.add(small(options(4, &[], 2)));
     cluster.change(vec![common::set(4, MemberRole::Voter)]);
     cluster.until("it is up to date", |cluster| {
-        cluster.replica(4).status().applied == cluster.replica(leader).status().applied
+        cluster.status(4).applied == cluster.status(leader).applied
     });
-    assert_eq!(cluster.replica(4).status().membership.voters().len(), 4);
+    assert_eq!(cluster.status(4).membership.voters().len(), 4);
     cluster.converge();
 }
 
@@ -105,9 +105,8 @@ fn a_snapshot_survives_crashes_of_either_side() {
         cluster.rounds(5);
         cluster.open(victim).unwrap();
         (cluster.loss, cluster.duplication, cluster.reordering) = (0, 0, 0);
-        cluster.elect();
-        cluster.converge();
-        installed += u64::from(cluster.replica(away).status().first.0 > 1);
+        cluster.settle();
+        installed += u64::from(cluster.status(away).first.0 > 1);
     }
     assert!(installed * u64::try_from(common::stride()).unwrap() > 20, "{installed}");
 }
@@ -130,18 +129,17 @@ fn a_snapshot_is_installed_while_log_writes_hang() {
             cluster.nodes[&away].disk.complete_one();
             cluster.step(away, Event::LogMoved);
         }
-        let before = cluster.replica(away).status();
-        cluster.until("another leader", |cluster| cluster.leader().is_some_and(|id| id != away));
-        let leader = cluster.leader().unwrap();
-        while cluster.replica(leader).status().first <= before.committed {
+        let before = cluster.status(away);
+        let leader = cluster.await_successor(away);
+        while cluster.status(leader).first <= before.committed {
             fill(&mut cluster, leader, 1);
         }
         cluster.step(leader, Event::Unreachable(ReplicaId(away)));
         cluster.heal();
         cluster.until("the snapshot is installed", |cluster| {
-            cluster.replica(away).status().applied > before.applied
+            cluster.status(away).applied > before.applied
         });
-        let status = cluster.replica(away).status();
+        let status = cluster.status(away);
         assert!(status.applied < before.last, "{before:?}, {status:?}");
         cluster.hangs = 0;
         cluster.converge();
@@ -162,12 +160,10 @@ fn a_deposed_leader_installs_a_snapshot_over_its_uncommitted_entries() {
         cluster.cut.insert((*other, leader));
     }
     let kept = cluster.propose(leader, &[b"kept"]);
-    cluster.deliver();
-    cluster.turn_disks();
+    cluster.exchange();
     cluster.isolate(leader);
     let lost = cluster.propose(leader, &[b"lost"]);
-    cluster.until("another leader", |cluster| cluster.leader().is_some_and(|id| id != leader));
-    let second = cluster.leader().unwrap();
+    let second = cluster.await_successor(leader);
     leave_behind(&mut cluster, second, leader);
     cluster.heal();
     cluster.converge();
@@ -191,13 +187,12 @@ fn a_snapshot_in_a_newer_format_is_reported_as_unusable() {
                 *bytes = with_format_version(bytes, 9).into();
             }
         }
-        cluster.deliver();
-        cluster.turn_disks();
+        cluster.exchange();
     }
-    let reason = cluster.replica(away).status().unusable_snapshot.unwrap();
+    let reason = cluster.status(away).unusable_snapshot.unwrap();
     assert!(reason.contains("version 9"), "{reason}");
     cluster.converge();
-    assert_eq!(cluster.replica(away).status().unusable_snapshot, None);
+    assert_eq!(cluster.status(away).unusable_snapshot, None);
 }
 
 /// The manifest's header ends in its own CRC, so the CRC of the whole file does not change.

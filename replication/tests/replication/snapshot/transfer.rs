@@ -40,11 +40,10 @@ fn count_chunk_bytes(cluster: &mut Cluster, to: u64, is_over: impl Fn(&Cluster) 
         }
         for _ in 0..3 {
             sent += queued_chunk_bytes(cluster, to);
-            cluster.deliver();
-            cluster.turn_disks();
+            cluster.exchange();
         }
     }
-    panic!("never: {:?}", cluster.replica(to).status());
+    panic!("never: {:?}", cluster.status(to));
 }
 
 /// The range of operations on the receiver's disk from the first offer to the installation.
@@ -52,8 +51,8 @@ fn operations_of_a_transfer() -> (u64, u64) {
     let mut cluster = cluster(1);
     let (_, away) = left_behind(&mut cluster);
     let first = cluster.nodes[&away].disk.operations();
-    let last = cluster.replica(away).status().last;
-    cluster.until("installed", |cluster| cluster.replica(away).status().first > last);
+    let last = cluster.status(away).last;
+    cluster.until("installed", |cluster| cluster.status(away).first > last);
     let end = cluster.nodes[&away].disk.operations();
     assert!(end - first > 60, "{first} to {end}");
     (first, end)
@@ -101,12 +100,12 @@ fn a_crashed_receiver_resumes_the_transfer() {
     let mut sent = 0;
     for (rounds, power_cut) in [(7, false), (4, true)] {
         sent += count_chunk_bytes(&mut cluster, away, |cluster| {
-            cluster.replica(away).status().receiving.is_some()
+            cluster.status(away).receiving.is_some()
         });
         let end = cluster.ticks + rounds;
         sent += count_chunk_bytes(&mut cluster, away, |cluster| cluster.ticks == end);
-        let transfer = cluster.replica(away).status().receiving.unwrap();
-        let theirs = cluster.replica(leader).status();
+        let transfer = cluster.status(away).receiving.unwrap();
+        let theirs = cluster.status(leader);
         let theirs = theirs.peers.iter().find(|peer| peer.id.0 == away).unwrap().sending.unwrap();
         assert_eq!(theirs.bytes_total, transfer.bytes_total);
         assert!(theirs.bytes + transfer.bytes_reused >= transfer.bytes, "{theirs:?} {transfer:?}");
@@ -114,14 +113,12 @@ fn a_crashed_receiver_resumes_the_transfer() {
         cluster.reopen(away, power_cut);
     }
     let mut total = 0;
-    cluster
-        .until("it is offered again", |cluster| cluster.replica(away).status().receiving.is_some());
-    let transfer = cluster.replica(away).status().receiving.unwrap();
+    cluster.until("it is offered again", |cluster| cluster.status(away).receiving.is_some());
+    let transfer = cluster.status(away).receiving.unwrap();
     assert!(transfer.bytes_reused * 2 > transfer.bytes_total, "{transfer:?}");
     total += transfer.bytes_total;
-    sent += count_chunk_bytes(&mut cluster, away, |cluster| {
-        cluster.replica(away).status().receiving.is_none()
-    });
+    sent +=
+        count_chunk_bytes(&mut cluster, away, |cluster| cluster.status(away).receiving.is_none());
     // Each crash loses only the chunks in the window, which are whole files here.
     assert!(sent < total + total / 2, "{sent} bytes were sent of {total}");
     cluster.converge();
@@ -141,7 +138,7 @@ fn tables_that_the_receiver_has_are_not_sent() {
     let mut reused = 0;
     for _ in 0..1000 {
         cluster.round();
-        match cluster.replica(away).status().receiving {
+        match cluster.status(away).receiving {
             Some(transfer) => reused = transfer.bytes_reused,
             None if reused > 0 => break,
             None => {}
@@ -158,10 +155,10 @@ fn tables_that_the_receiver_has_are_not_sent() {
 fn a_dead_receiver_does_not_pin_files_and_log_for_ever() {
     let mut cluster = cluster(4);
     let (leader, away) = left_behind(&mut cluster);
-    cluster.until("it receives", |cluster| cluster.replica(away).status().receiving.is_some());
+    cluster.until("it receives", |cluster| cluster.status(away).receiving.is_some());
     cluster.crash(away, true);
     let sending = |cluster: &Cluster| {
-        let status = cluster.replica(leader).status();
+        let status = cluster.status(leader);
         status.peers.iter().find(|peer| peer.id.0 == away).unwrap().sending
     };
     let snapshot_len = sending(&cluster).unwrap().bytes_total;
@@ -185,16 +182,16 @@ fn a_dead_receiver_does_not_pin_files_and_log_for_ever() {
 fn the_leader_waits_for_a_slow_verification() {
     let mut cluster = cluster(5);
     let (_, away) = left_behind(&mut cluster);
-    let last = cluster.replica(away).status().last;
+    let last = cluster.status(away).last;
     cluster.until("all files have arrived", |cluster| {
-        let transfer = cluster.replica(away).status().receiving;
+        let transfer = cluster.status(away).receiving;
         transfer.is_some_and(|transfer| transfer.bytes == transfer.bytes_total)
     });
     cluster.paused = away;
     let installed = (0..60).find(|_| {
         cluster.rounds(200);
         cluster.step(away, Event::Tick);
-        cluster.replica(away).status().first > last
+        cluster.status(away).first > last
     });
     assert!(installed.is_some_and(|ticks| ticks > 5), "{installed:?}");
     cluster.paused = 0;
@@ -208,7 +205,7 @@ fn the_log_after_a_snapshot_is_kept_until_the_peer_has_it() {
     let mut cluster = cluster_with(6, |options| options.in_flight_messages_max = 2);
     let (leader, away) = left_behind(&mut cluster);
     let offers = offers_until(&mut cluster, leader, |cluster| {
-        cluster.replica(away).status().applied.0 + 20 > cluster.replica(leader).status().last.0
+        cluster.status(away).applied.0 + 20 > cluster.status(leader).last.0
     });
     assert_eq!(offers, 1);
     cluster.converge();
@@ -227,18 +224,18 @@ fn writers_that_outrun_a_transfer_are_slowed_until_the_peer_has_caught_up() {
 fn a_stalled_transfer_loses_its_log_and_delays_no_writer_but_completes() {
     let mut cluster = cluster_with(8, |options| options.snapshot_bytes_per_tick = 2 << 10);
     let (leader, away) = left_behind(&mut cluster);
-    let before = cluster.replica(away).status().first;
+    let before = cluster.status(away).first;
     offers_until(&mut cluster, leader, |cluster| cluster.replica(leader).is_throttling());
 
     cluster.isolate(away);
-    let pinned = cluster.replica(leader).status().first;
-    offers_until(&mut cluster, leader, |cluster| cluster.replica(leader).status().first > pinned);
-    let status = cluster.replica(leader).status();
+    let pinned = cluster.status(leader).first;
+    offers_until(&mut cluster, leader, |cluster| cluster.status(leader).first > pinned);
+    let status = cluster.status(leader);
     assert!(status.first > pinned && status.peers.iter().any(|peer| peer.sending.is_some()));
 
     cluster.heal();
-    cluster.until("installed", |cluster| cluster.replica(away).status().first > before);
-    assert!(cluster.replica(leader).status().first > cluster.replica(away).status().applied);
+    cluster.until("installed", |cluster| cluster.status(away).first > before);
+    assert!(cluster.status(leader).first > cluster.status(away).applied);
     cluster.converge();
 }
 
@@ -280,8 +277,8 @@ fn a_follower_keeps_its_log_only_while_the_group_is_busy() {
         cluster.round();
     }
 
-    assert_eq!(cluster.replica(follower).status().first.0, 1);
-    cluster.until("the log is trimmed", |cluster| cluster.replica(follower).status().first.0 > 1);
+    assert_eq!(cluster.status(follower).first.0, 1);
+    cluster.until("the log is trimmed", |cluster| cluster.status(follower).first.0 > 1);
     cluster.converge();
 }
 
@@ -290,7 +287,7 @@ fn a_follower_keeps_its_log_only_while_the_group_is_busy() {
 fn slow_chunks_are_not_sent_repeatedly() {
     let mut cluster = cluster(7);
     let (_, away) = left_behind(&mut cluster);
-    let last = cluster.replica(away).status().last;
+    let last = cluster.status(away).last;
     let (mut sent, mut total, mut late) = (0, 0, VecDeque::new());
     for round in 0..3000 {
         watched_round(&mut cluster, |cluster| {
@@ -305,12 +302,12 @@ fn slow_chunks_are_not_sent_repeatedly() {
                 parts.into_iter().for_each(|part| cluster.step(away, Event::Received(part)));
             }
         });
-        let status = cluster.replica(away).status();
+        let status = cluster.status(away);
         total = status.receiving.map_or(total, |transfer| transfer.bytes_total);
         if status.first > last {
             assert!(sent < total + total / 2, "{sent} bytes were sent of {total}");
             return;
         }
     }
-    panic!("never: {:?}", cluster.replica(away).status());
+    panic!("never: {:?}", cluster.status(away));
 }
