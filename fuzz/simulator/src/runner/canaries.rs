@@ -4,9 +4,7 @@
 //! another checker does not count, because it may be unrelated. If a canary is missed, add a fault
 //! or a scenario that exposes it instead of raising its budget.
 
-use Checker::{
-    Agreement, Durability, Election, Identity, Linearizability, Liveness, Opening, Promises,
-};
+use Checker::*;
 
 use crate::runner::{self, Failure, Plan};
 use crate::world::violation::Checker;
@@ -26,494 +24,201 @@ pub struct Canary {
     pub by: &'static [Checker],
 }
 
+const fn canary(number: u8, name: &'static str) -> Canary {
+    Canary { number, name, seeds: 0, profile: "", by: &[] }
+}
+
+impl Canary {
+    const fn within(self, seeds: u64, profile: &'static str) -> Self {
+        Self { seeds, profile, ..self }
+    }
+
+    const fn by(self, by: &'static [Checker]) -> Self {
+        Self { by, ..self }
+    }
+}
+
 /// The canaries that the simulator must find. The WAL's and the engine's own tests find the others.
 pub const CANARIES: &[Canary] = &[
-    Canary {
-        number: 1,
-        name: "leader counts itself before its own sync",
-        seeds: 1000,
-        profile: "crashes",
-        by: &[Durability, Agreement, Linearizability],
-    },
-    Canary {
-        number: 2,
-        name: "follower acknowledges before its sync",
-        seeds: 500,
-        profile: "crashes",
-        // The in-sync checker compares a follower's disk with what it has acknowledged.
-        by: &[Durability, Agreement, Linearizability, Checker::InSync],
-    },
-    Canary {
-        number: 3,
-        name: "vote not persisted",
-        seeds: 2000,
-        profile: "votes",
-        by: &[Election, Agreement, Promises],
-    },
-    Canary {
-        number: 4,
-        name: "vote answered before its sync",
-        seeds: 10_000,
-        profile: "votes",
-        by: &[Election, Agreement, Promises],
-    },
-    Canary {
-        number: 5,
-        name: "term not persisted",
-        seeds: 100,
-        profile: "votes",
-        by: &[Election, Agreement, Promises],
-    },
-    Canary {
-        number: 8,
-        name: "conflicting suffix not truncated",
-        seeds: 10_000,
-        profile: "figure8",
-        by: &[Agreement],
-    },
-    Canary {
-        number: 9,
-        name: "no check of the previous entry's term",
-        seeds: 50,
-        profile: "figure8",
-        by: &[Agreement, Durability],
-    },
-    Canary {
-        number: 10,
-        name: "old-term entry committed by counting",
-        seeds: 2000,
-        profile: "figure8",
-        by: &[Agreement, Durability],
-    },
-    Canary {
-        number: 11,
-        name: "applied before committed",
-        seeds: 50,
-        profile: "figure8",
-        // The consensus crate asserts that every applied entry is committed.
-        by: &[Agreement, Checker::Panic],
-    },
-    Canary {
-        number: 12,
-        name: "snapshot installed without sync",
-        seeds: 500,
-        profile: "snapshots",
-        by: &[Agreement, Durability, Opening],
-    },
-    Canary {
-        number: 13,
-        name: "snapshot's metadata newer than its data",
-        seeds: 500,
-        profile: "snapshots",
-        by: &[Agreement, Durability],
-    },
-    Canary {
-        number: 14,
-        name: "log trimmed beyond the slowest durable checkpoint",
-        seeds: 500,
-        profile: "snapshots",
-        by: &[Agreement, Durability, Opening, Liveness],
-    },
-    Canary {
-        number: 15,
-        name: "stale read on a deposed leader",
-        seeds: 50,
-        profile: "reads",
-        // A bounded-staleness read falls back to the same path when its node is not fresh.
-        by: &[Linearizability, Checker::Staleness],
-    },
-    Canary {
-        number: 16,
-        name: "linearizable read before the leader's first commit of its term",
-        seeds: 50,
-        profile: "new-leader",
-        by: &[Linearizability],
-    },
-    Canary {
-        number: 17,
-        name: "read before apply",
-        seeds: 2000,
-        profile: "reads",
-        by: &[Linearizability],
-    },
-    Canary {
-        number: 24,
-        name: "joint quorum counted as one majority",
-        seeds: 1000,
-        profile: "members",
-        by: &[Election, Agreement, Durability],
-    },
-    Canary {
-        number: 25,
-        name: "a node with an empty disk votes under its old identity",
-        seeds: 500,
-        profile: "corruption",
-        by: &[Agreement, Election, Durability, Identity, Promises],
-    },
-    Canary {
-        number: 26,
-        name: "a retried request is applied twice",
-        seeds: 50,
-        profile: "default",
-        by: &[Checker::ExactlyOnce],
-    },
-    Canary {
-        number: 27,
-        name: "the table of sessions is missing from the snapshot",
-        seeds: 500,
-        profile: "snapshots",
-        by: &[Agreement, Checker::ExactlyOnce],
-    },
-    Canary {
-        number: 28,
-        name: "election by half the votes",
-        seeds: 50,
-        profile: "votes",
-        by: &[Election],
-    },
-    Canary {
-        number: 29,
-        name: "lease measured by the wall clock",
-        seeds: 200,
-        profile: "leases",
-        by: &[Linearizability],
-    },
-    Canary {
-        number: 48,
-        name: "a reply is matched to a proposal by its index alone",
-        seeds: 50,
-        profile: "figure8",
-        by: &[Checker::Replies],
-    },
-    Canary {
-        number: 49,
-        name: "a forwarded write is sent again although its outcome is unknown",
-        seeds: 200,
-        profile: "network",
-        by: &[Checker::ExactlyOnce],
-    },
-    Canary {
-        number: 59,
-        name: "the target opens slots without the last changed rows",
-        seeds: 50,
-        profile: "sharded",
-        by: &[Linearizability],
-    },
-    Canary {
-        number: 60,
-        name: "the source reopens sealed slots after a timeout",
-        seeds: 200,
-        profile: "sharded",
-        by: &[Checker::Ownership],
-    },
-    Canary {
-        number: 61,
-        name: "the ownership of a slot is checked only when a write is proposed",
-        seeds: 200,
-        profile: "sharded",
-        by: &[Linearizability],
-    },
-    Canary {
-        number: 62,
-        name: "promised slots join a move that may have begun",
-        seeds: 50,
-        profile: "sharded",
-        by: &[Checker::Ownership],
-    },
-    Canary {
-        number: 67,
-        name: "a watch does not notice that its key was written",
-        seeds: 100,
-        profile: "default",
-        by: &[Checker::Transactions],
-    },
-    Canary {
-        number: 68,
-        name: "a watch that the executor does not know counts as unchanged",
-        seeds: 200,
-        profile: "default",
-        by: &[Checker::Transactions],
-    },
-    Canary {
-        number: 69,
-        name: "a transaction ends at its first failing command",
-        seeds: 50,
-        profile: "default",
-        by: &[Checker::Transactions],
-    },
-    Canary {
-        number: 73,
-        name: "an acceptor breaks its promise",
-        seeds: 200,
-        profile: "paxos",
-        by: &[Checker::Map],
-    },
-    Canary {
-        number: 74,
-        name: "a proposer ignores an accepted value",
-        seeds: 200,
-        profile: "paxos",
-        by: &[Checker::Map],
-    },
-    Canary {
-        number: 75,
-        name: "an acceptor answers without saving",
-        seeds: 200,
-        profile: "paxos",
-        by: &[Checker::Map],
-    },
-    Canary {
-        number: 76,
-        name: "a wiped acceptor answers under its old identity",
-        seeds: 200,
-        profile: "paxos",
-        by: &[Checker::Map],
-    },
-    Canary {
-        number: 81,
-        name: "new leader commits before the map records its term",
-        seeds: 200,
-        profile: "in-sync",
-        by: &[Checker::InSync],
-    },
-    Canary {
-        number: 82,
-        name: "leader stops waiting for a member before its removal is decided",
-        seeds: 200,
-        profile: "in-sync",
-        by: &[Checker::InSync],
-    },
-    Canary {
-        number: 83,
-        name: "member added to the in-sync set before it has all committed entries",
-        seeds: 500,
-        profile: "in-sync",
-        by: &[Checker::InSync],
-    },
-    Canary {
-        number: 84,
-        name: "leader does not wait for a member whose addition is undecided",
-        seeds: 200,
-        profile: "in-sync",
-        by: &[Checker::InSync],
-    },
-    Canary {
-        number: 85,
-        name: "late change of the in-sync set applied",
-        seeds: 500,
-        profile: "in-sync",
-        by: &[Checker::InSync],
-    },
-    Canary {
-        number: 86,
-        name: "first in-sync set recorded before all replicas know the commit rule",
-        seeds: 500,
-        profile: "modes",
-        by: &[Checker::InSync],
-    },
-    Canary {
-        number: 87,
-        name: "chain member acknowledges for its downstream",
-        seeds: 200,
-        profile: "in-sync",
-        by: &[Checker::InSync],
-    },
-    Canary {
-        number: 110,
-        name: "the executor starts before an entry of its term is installed",
-        seeds: 200,
-        profile: "default",
-        by: &[Checker::Agreement, Checker::Opening, Checker::Panic, Linearizability],
-    },
-    Canary {
-        number: 111,
-        name: "a round is appended after its term has ended",
-        seeds: 1000,
-        profile: "late-rounds",
-        by: &[Checker::Agreement, Checker::Opening, Checker::Panic, Checker::Replies],
-    },
-    Canary {
-        number: 112,
-        name: "the executor continues after a round was refused",
-        seeds: 500,
-        profile: "default",
-        by: &[Checker::Agreement, Checker::Opening, Checker::Panic],
-    },
-    Canary {
-        number: 113,
-        name: "a round without changes replies before earlier rounds are committed",
-        seeds: 500,
-        profile: "reads",
-        by: &[Linearizability],
-    },
-    Canary {
-        number: 114,
-        name: "a round without changes replies without confirming the leader",
-        seeds: 500,
-        profile: "reads",
-        by: &[Linearizability],
-    },
-    Canary {
-        number: 115,
-        name: "the overlay drops a row before its last change is installed",
-        seeds: 200,
-        profile: "default",
-        by: &[Checker::Agreement, Checker::Transactions, Checker::Panic, Linearizability],
-    },
-    Canary {
-        number: 116,
-        name: "a request that fails keeps its rows",
-        seeds: 100,
-        profile: "default",
-        by: &[Checker::Transactions],
-    },
-    Canary {
-        number: 117,
-        name: "a waiter is served after it has withdrawn",
-        seeds: 100,
-        profile: "default",
-        by: &[Checker::Transactions],
-    },
-    Canary {
-        number: 118,
-        name: "a round without changes publishes before earlier rounds are committed",
-        seeds: 200,
-        profile: "default",
-        by: &[Checker::Messages],
-    },
-    Canary {
-        number: 119,
-        name: "a waiter gets an element whose removal is in no round",
-        seeds: 100,
-        profile: "default",
-        by: &[Checker::Transactions],
-    },
-    Canary {
-        number: 120,
-        name: "the parts of a large round include the head of the new collection",
-        seeds: 500,
-        profile: "default",
-        by: &[Checker::Transactions],
-    },
-    Canary {
-        number: 127,
-        name: "a replica delivers a broadcast that a later message has overtaken",
-        seeds: 200,
-        profile: "messages",
-        by: &[Checker::Messages],
-    },
-    Canary {
-        number: 140,
-        name: "a transaction of the library is applied without validation",
-        seeds: 40,
-        profile: "library",
-        by: &[Checker::Transactions],
-    },
-    Canary {
-        number: 141,
-        name: "the proof of a transaction omits its scans",
-        seeds: 40,
-        profile: "library",
-        by: &[Checker::Transactions],
-    },
-    Canary {
-        number: 142,
-        name: "the library repeats a request under a new number",
-        seeds: 40,
-        profile: "library",
-        by: &[Checker::ExactlyOnce, Checker::Rejection],
-    },
-    Canary {
-        number: 143,
-        name: "a request that the library has abandoned stays valid",
-        seeds: 40,
-        profile: "library",
-        by: &[Linearizability],
-    },
-    Canary {
-        number: 144,
-        name: "a replica of the library forgets recent deletions",
-        seeds: 200,
-        profile: "library",
-        by: &[Checker::Transactions, Agreement],
-    },
-    Canary {
-        number: 145,
-        name: "a replica of the library trusts its memory of writes too far back",
-        seeds: 200,
-        profile: "library",
-        by: &[Checker::Transactions, Agreement],
-    },
-    Canary {
-        number: 146,
-        name: "a replica of the library keeps its memory of writes after a snapshot",
-        seeds: 200,
-        profile: "library",
-        by: &[Checker::Transactions, Agreement],
-    },
-    Canary {
-        number: 147,
-        name: "a replica of the library trusts reads of uncommitted writes",
-        seeds: 200,
-        profile: "library",
-        by: &[Checker::Transactions, Agreement],
-    },
-    Canary {
-        number: 150,
-        name: "a cluster is founded although a listed node has not answered",
-        seeds: 200,
-        profile: "forming",
-        by: &[Checker::Split],
-    },
-    Canary {
-        number: 151,
-        name: "`cluster init` ignores a listed member",
-        seeds: 200,
-        profile: "forming",
-        by: &[Checker::Split],
-    },
-    Canary {
-        number: 152,
-        name: "a node with data joins a cluster",
-        seeds: 200,
-        profile: "forming",
-        by: &[Durability],
-    },
-    Canary {
-        number: 153,
-        name: "a node keeps serving after it has met an older cluster",
-        seeds: 200,
-        profile: "forming",
-        by: &[Checker::Split],
-    },
-    Canary {
-        number: 154,
-        name: "a node of a dead cluster fences its successor",
-        seeds: 200,
-        profile: "forming",
-        by: &[Checker::Fencing],
-    },
-    Canary {
-        number: 155,
-        name: "a rolled-back directory takes part",
-        seeds: 200,
-        profile: "forming",
-        by: &[Identity],
-    },
-    Canary {
-        number: 156,
-        name: "a second process of a running node is accepted",
-        seeds: 200,
-        profile: "forming",
-        by: &[Identity],
-    },
-    Canary {
-        number: 161,
-        name: "a collection is deleted as a range while its slot is being copied",
-        seeds: 200,
-        profile: "sharded",
-        by: &[Checker::Ownership],
-    },
+    canary(1, "leader counts itself before its own sync").within(1000, "crashes").by(&[
+        Durability,
+        Agreement,
+        Linearizability,
+    ]),
+    // The in-sync checker compares a follower's disk with what it has acknowledged.
+    canary(2, "follower acknowledges before its sync").within(500, "crashes").by(&[
+        Durability,
+        Agreement,
+        Linearizability,
+        InSync,
+    ]),
+    canary(3, "vote not persisted").within(2000, "votes").by(&[Election, Agreement, Promises]),
+    canary(4, "vote answered before its sync")
+        .within(10_000, "votes")
+        .by(&[Election, Agreement, Promises]),
+    canary(5, "term not persisted").within(100, "votes").by(&[Election, Agreement, Promises]),
+    canary(8, "conflicting suffix not truncated").within(10_000, "figure8").by(&[Agreement]),
+    canary(9, "no check of the previous entry's term")
+        .within(50, "figure8")
+        .by(&[Agreement, Durability]),
+    canary(10, "old-term entry committed by counting")
+        .within(2000, "figure8")
+        .by(&[Agreement, Durability]),
+    // The consensus crate asserts that every applied entry is committed.
+    canary(11, "applied before committed").within(50, "figure8").by(&[Agreement, Panic]),
+    canary(12, "snapshot installed without sync")
+        .within(500, "snapshots")
+        .by(&[Agreement, Durability, Opening]),
+    canary(13, "snapshot's metadata newer than its data")
+        .within(500, "snapshots")
+        .by(&[Agreement, Durability]),
+    canary(14, "log trimmed beyond the slowest durable checkpoint")
+        .within(500, "snapshots")
+        .by(&[Agreement, Durability, Opening, Liveness]),
+    // A bounded-staleness read falls back to the same path when its node is not fresh.
+    canary(15, "stale read on a deposed leader")
+        .within(50, "reads")
+        .by(&[Linearizability, Staleness]),
+    canary(16, "linearizable read before the leader's first commit of its term")
+        .within(50, "new-leader")
+        .by(&[Linearizability]),
+    canary(17, "read before apply").within(2000, "reads").by(&[Linearizability]),
+    canary(24, "joint quorum counted as one majority")
+        .within(1000, "members")
+        .by(&[Election, Agreement, Durability]),
+    canary(25, "a node with an empty disk votes under its old identity")
+        .within(500, "corruption")
+        .by(&[Agreement, Election, Durability, Identity, Promises]),
+    canary(26, "a retried request is applied twice").within(50, "default").by(&[ExactlyOnce]),
+    canary(27, "the table of sessions is missing from the snapshot")
+        .within(500, "snapshots")
+        .by(&[Agreement, ExactlyOnce]),
+    canary(28, "election by half the votes").within(50, "votes").by(&[Election]),
+    canary(29, "lease measured by the wall clock").within(200, "leases").by(&[Linearizability]),
+    canary(48, "a reply is matched to a proposal by its index alone")
+        .within(50, "figure8")
+        .by(&[Replies]),
+    canary(49, "a forwarded write is sent again although its outcome is unknown")
+        .within(200, "network")
+        .by(&[ExactlyOnce]),
+    canary(59, "the target opens slots without the last changed rows")
+        .within(50, "sharded")
+        .by(&[Linearizability]),
+    canary(60, "the source reopens sealed slots after a timeout")
+        .within(200, "sharded")
+        .by(&[Ownership]),
+    canary(61, "the ownership of a slot is checked only when a write is proposed")
+        .within(200, "sharded")
+        .by(&[Linearizability]),
+    canary(62, "promised slots join a move that may have begun")
+        .within(50, "sharded")
+        .by(&[Ownership]),
+    canary(67, "a watch does not notice that its key was written")
+        .within(100, "default")
+        .by(&[Transactions]),
+    canary(68, "a watch that the executor does not know counts as unchanged")
+        .within(200, "default")
+        .by(&[Transactions]),
+    canary(69, "a transaction ends at its first failing command")
+        .within(50, "default")
+        .by(&[Transactions]),
+    canary(73, "an acceptor breaks its promise").within(200, "paxos").by(&[Map]),
+    canary(74, "a proposer ignores an accepted value").within(200, "paxos").by(&[Map]),
+    canary(75, "an acceptor answers without saving").within(200, "paxos").by(&[Map]),
+    canary(76, "a wiped acceptor answers under its old identity").within(200, "paxos").by(&[Map]),
+    canary(81, "new leader commits before the map records its term")
+        .within(200, "in-sync")
+        .by(&[InSync]),
+    canary(82, "leader stops waiting for a member before its removal is decided")
+        .within(200, "in-sync")
+        .by(&[InSync]),
+    canary(83, "member added to the in-sync set before it has all committed entries")
+        .within(500, "in-sync")
+        .by(&[InSync]),
+    canary(84, "leader does not wait for a member whose addition is undecided")
+        .within(200, "in-sync")
+        .by(&[InSync]),
+    canary(85, "late change of the in-sync set applied").within(500, "in-sync").by(&[InSync]),
+    canary(86, "first in-sync set recorded before all replicas know the commit rule")
+        .within(500, "modes")
+        .by(&[InSync]),
+    canary(87, "chain member acknowledges for its downstream").within(200, "in-sync").by(&[InSync]),
+    canary(110, "the executor starts before an entry of its term is installed")
+        .within(200, "default")
+        .by(&[Agreement, Opening, Panic, Linearizability]),
+    canary(111, "a round is appended after its term has ended")
+        .within(1000, "late-rounds")
+        .by(&[Agreement, Opening, Panic, Replies]),
+    canary(112, "the executor continues after a round was refused")
+        .within(500, "default")
+        .by(&[Agreement, Opening, Panic]),
+    canary(113, "a round without changes replies before earlier rounds are committed")
+        .within(500, "reads")
+        .by(&[Linearizability]),
+    canary(114, "a round without changes replies without confirming the leader")
+        .within(500, "reads")
+        .by(&[Linearizability]),
+    canary(115, "the overlay drops a row before its last change is installed")
+        .within(200, "default")
+        .by(&[Agreement, Transactions, Panic, Linearizability]),
+    canary(116, "a request that fails keeps its rows").within(100, "default").by(&[Transactions]),
+    canary(117, "a waiter is served after it has withdrawn")
+        .within(100, "default")
+        .by(&[Transactions]),
+    canary(118, "a round without changes publishes before earlier rounds are committed")
+        .within(200, "default")
+        .by(&[Messages]),
+    canary(119, "a waiter gets an element whose removal is in no round")
+        .within(100, "default")
+        .by(&[Transactions]),
+    canary(120, "the parts of a large round include the head of the new collection")
+        .within(500, "default")
+        .by(&[Transactions]),
+    canary(127, "a replica delivers a broadcast that a later message has overtaken")
+        .within(200, "messages")
+        .by(&[Messages]),
+    canary(140, "a transaction of the library is applied without validation")
+        .within(40, "library")
+        .by(&[Transactions]),
+    canary(141, "the proof of a transaction omits its scans")
+        .within(40, "library")
+        .by(&[Transactions]),
+    canary(142, "the library repeats a request under a new number")
+        .within(40, "library")
+        .by(&[ExactlyOnce, Rejection]),
+    canary(143, "a request that the library has abandoned stays valid")
+        .within(40, "library")
+        .by(&[Linearizability]),
+    canary(144, "a replica of the library forgets recent deletions")
+        .within(200, "library")
+        .by(&[Transactions, Agreement]),
+    canary(145, "a replica of the library trusts its memory of writes too far back")
+        .within(200, "library")
+        .by(&[Transactions, Agreement]),
+    canary(146, "a replica of the library keeps its memory of writes after a snapshot")
+        .within(200, "library")
+        .by(&[Transactions, Agreement]),
+    canary(147, "a replica of the library trusts reads of uncommitted writes")
+        .within(200, "library")
+        .by(&[Transactions, Agreement]),
+    canary(150, "a cluster is founded although a listed node has not answered")
+        .within(200, "forming")
+        .by(&[Split]),
+    canary(151, "`cluster init` ignores a listed member").within(200, "forming").by(&[Split]),
+    canary(152, "a node with data joins a cluster").within(200, "forming").by(&[Durability]),
+    canary(153, "a node keeps serving after it has met an older cluster")
+        .within(200, "forming")
+        .by(&[Split]),
+    canary(154, "a node of a dead cluster fences its successor")
+        .within(200, "forming")
+        .by(&[Fencing]),
+    canary(155, "a rolled-back directory takes part").within(200, "forming").by(&[Identity]),
+    canary(156, "a second process of a running node is accepted")
+        .within(200, "forming")
+        .by(&[Identity]),
+    canary(161, "a collection is deleted as a range while its slot is being copied")
+        .within(200, "sharded")
+        .by(&[Ownership]),
 ];
 
 /// The result of searching for one canary.

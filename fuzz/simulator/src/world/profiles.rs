@@ -3,6 +3,9 @@
 //! In `default`, the seed decides everything. The other profiles force some fault classes on and
 //! others off, because some bugs need a combination that is rarely chosen at random.
 
+use Bias::{Free, Off, On, Strong};
+use FaultClass::*;
+
 use crate::world::swarm::{FaultClass, Shape};
 
 /// How a profile treats a class of faults.
@@ -27,15 +30,15 @@ pub struct Profile {
     pub about: &'static str,
     /// The bias of the classes that are not listed in `biases`.
     others: Bias,
-    biases: &'static [(FaultClass, Bias)],
+    biases: &'static [(Bias, &'static [FaultClass])],
     shape: fn(&mut Shape),
 }
 
 impl Profile {
     /// Returns the bias for a class.
     pub fn bias(&self, class: FaultClass) -> Bias {
-        let found = self.biases.iter().find(|(other, _)| *other == class);
-        found.map_or(self.others, |(_, bias)| *bias)
+        let found = self.biases.iter().find(|(_, classes)| classes.contains(&class));
+        found.map_or(self.others, |(bias, _)| *bias)
     }
 
     /// Adjusts the randomly generated shape.
@@ -72,15 +75,9 @@ pub const LIBRARY: &str = "library";
 pub const FORMING: &str = "forming";
 
 /// The faults of the profiles `sharded` and `library`.
-const CRASHES_AND_LINKS: &[(FaultClass, Bias)] = &[
-    (FaultClass::Loss, Bias::Free),
-    (FaultClass::Duplicates, Bias::Free),
-    (FaultClass::Delay, Bias::Free),
-    (FaultClass::Reordering, Bias::Free),
-    (FaultClass::Partitions, Bias::Free),
-    (FaultClass::Kills, Bias::On),
-    (FaultClass::PowerCuts, Bias::Free),
-    (FaultClass::SmallLogs, Bias::Free),
+const CRASHES_AND_LINKS: &[(Bias, &[FaultClass])] = &[
+    (On, &[Kills]),
+    (Free, &[Loss, Duplicates, Delay, Reordering, Partitions, PowerCuts, SmallLogs]),
 ];
 
 /// All profiles.
@@ -88,166 +85,127 @@ pub const ALL: &[Profile] = &[
     Profile {
         name: "default",
         about: "a random selection of faults",
-        others: Bias::Free,
+        others: Free,
         biases: &[],
         shape: unchanged,
     },
-    Profile { name: "calm", about: "no faults", others: Bias::Off, biases: &[], shape: unchanged },
+    Profile { name: "calm", about: "no faults", others: Off, biases: &[], shape: unchanged },
     Profile {
         name: "storm",
         about: "all faults at once",
-        others: Bias::On,
-        biases: &[(FaultClass::Membership, Bias::Free), (FaultClass::Departures, Bias::Free)],
+        others: On,
+        biases: &[(Free, &[Membership, Departures])],
         shape: unchanged,
     },
     Profile {
         name: SHARDED,
         about: "several groups move slots while nodes crash and the network fails",
-        others: Bias::Off,
+        others: Off,
         biases: CRASHES_AND_LINKS,
         shape: unchanged,
     },
     Profile {
         name: FORMING,
         about: "nodes found and join clusters while an operator empties, rolls back and clones them",
-        others: Bias::Off,
-        biases: &[
-            (FaultClass::Loss, Bias::Free),
-            (FaultClass::Delay, Bias::Free),
-            (FaultClass::Partitions, Bias::Free),
-            (FaultClass::Kills, Bias::Free),
-            (FaultClass::Wipes, Bias::On),
-        ],
+        others: Off,
+        biases: &[(On, &[Wipes]), (Free, &[Loss, Delay, Partitions, Kills])],
         shape: unchanged,
     },
     Profile {
         name: LIBRARY,
         about: "the library's replicated store runs transactions while its leaders are killed",
-        others: Bias::Off,
+        others: Off,
         biases: CRASHES_AND_LINKS,
         shape: unchanged,
     },
     Profile {
         name: "network",
         about: "only the network and the processes fail",
-        others: Bias::Off,
+        others: Off,
         biases: &[
-            (FaultClass::Loss, Bias::Free),
-            (FaultClass::Duplicates, Bias::Free),
-            (FaultClass::Garbling, Bias::Free),
-            (FaultClass::Delay, Bias::Free),
-            (FaultClass::Reordering, Bias::Free),
-            (FaultClass::Partitions, Bias::On),
-            (FaultClass::Chain, Bias::Free),
-            (FaultClass::CommitAll, Bias::Free),
-            (FaultClass::ModeChanges, Bias::Free),
-            (FaultClass::Pauses, Bias::Free),
-            (FaultClass::SlowNodes, Bias::Free),
-            (FaultClass::ClockRates, Bias::Free),
-            (FaultClass::LostReplies, Bias::Free),
-            (FaultClass::SmallMessages, Bias::Free),
-            (FaultClass::StaleReads, Bias::Free),
-            (FaultClass::SlowApply, Bias::Free),
-            (FaultClass::Expiry, Bias::Free),
-            (FaultClass::Transactions, Bias::Free),
+            (On, &[Partitions]),
+            (
+                Free,
+                &[
+                    Loss,
+                    Duplicates,
+                    Garbling,
+                    Delay,
+                    Reordering,
+                    Chain,
+                    CommitAll,
+                    ModeChanges,
+                    Pauses,
+                    SlowNodes,
+                    ClockRates,
+                    LostReplies,
+                    SmallMessages,
+                    StaleReads,
+                    SlowApply,
+                    Expiry,
+                    Transactions,
+                ],
+            ),
         ],
         shape: unchanged,
     },
     Profile {
         name: "datagrams",
         about: "only datagrams are lost, which must cause no suspicion and no failover",
-        others: Bias::Off,
-        biases: &[
-            (FaultClass::DatagramLoss, Bias::On),
-            (FaultClass::Chain, Bias::Free),
-            (FaultClass::CommitAll, Bias::Free),
-        ],
+        others: Off,
+        biases: &[(On, &[DatagramLoss]), (Free, &[Chain, CommitAll])],
         shape: |shape| (shape.replicas, shape.think) = (shape.replicas.max(3), 300_000),
     },
     Profile {
         name: "paxos",
         about: "nodes compete to change the cluster map, lose power and lose their disks",
-        others: Bias::Off,
+        others: Off,
         biases: &[
-            (FaultClass::MapChanges, Bias::Strong),
-            (FaultClass::Delay, Bias::Strong),
-            (FaultClass::Reordering, Bias::On),
-            (FaultClass::Loss, Bias::On),
-            (FaultClass::Duplicates, Bias::Free),
-            (FaultClass::Partitions, Bias::On),
-            (FaultClass::PowerCuts, Bias::Strong),
-            (FaultClass::BrokenOperations, Bias::Free),
-            (FaultClass::Wipes, Bias::Free),
+            (Strong, &[MapChanges, Delay, PowerCuts]),
+            (On, &[Reordering, Loss, Partitions]),
+            (Free, &[Duplicates, BrokenOperations, Wipes]),
         ],
         shape: |shape| (shape.replicas, shape.clients, shape.think) = (3, 2, 100_000),
     },
     Profile {
         name: "in-sync",
         about: "members leave and rejoin the in-sync set while leaders change",
-        others: Bias::Off,
+        others: Off,
         biases: &[
-            (FaultClass::CommitAll, Bias::On),
-            (FaultClass::Chain, Bias::Free),
-            (FaultClass::Partitions, Bias::Free),
-            (FaultClass::Delay, Bias::Free),
-            (FaultClass::SlowDisks, Bias::On),
-            (FaultClass::Transfers, Bias::On),
-            (FaultClass::Kills, Bias::Free),
-            (FaultClass::Pauses, Bias::Free),
-            (FaultClass::Loss, Bias::Free),
-            (FaultClass::SmallMessages, Bias::Free),
-            (FaultClass::Witnesses, Bias::Free),
+            (On, &[CommitAll, SlowDisks, Transfers]),
+            (Free, &[Chain, Partitions, Delay, Kills, Pauses, Loss, SmallMessages, Witnesses]),
         ],
         shape: many_writes,
     },
     Profile {
         name: "modes",
         about: "the route and the commit rule are switched while leaders change",
-        others: Bias::Off,
+        others: Off,
         biases: &[
-            (FaultClass::ModeChanges, Bias::Strong),
-            (FaultClass::Transfers, Bias::Strong),
-            (FaultClass::Chain, Bias::Free),
-            (FaultClass::Partitions, Bias::Free),
-            (FaultClass::SlowDisks, Bias::Free),
-            (FaultClass::Kills, Bias::Free),
-            (FaultClass::Delay, Bias::Free),
-            (FaultClass::Reordering, Bias::Free),
-            (FaultClass::Witnesses, Bias::Free),
+            (Strong, &[ModeChanges, Transfers]),
+            (Free, &[Chain, Partitions, SlowDisks, Kills, Delay, Reordering, Witnesses]),
         ],
         shape: many_writes,
     },
     Profile {
         name: "crashes",
         about: "nodes lose power, alone and all at once",
-        others: Bias::Free,
+        others: Free,
         biases: &[
-            (FaultClass::PowerCuts, Bias::Strong),
-            (FaultClass::Blackouts, Bias::Strong),
-            (FaultClass::Kills, Bias::On),
-            (FaultClass::BrokenOperations, Bias::On),
-            (FaultClass::Rot, Bias::Off),
-            (FaultClass::StateRot, Bias::Off),
-            (FaultClass::MisdirectedWrites, Bias::Off),
-            (FaultClass::Wipes, Bias::Off),
-            (FaultClass::StaleLeader, Bias::Off),
+            (Strong, &[PowerCuts, Blackouts]),
+            (On, &[Kills, BrokenOperations]),
+            (Off, &[Rot, StateRot, MisdirectedWrites, Wipes, StaleLeader]),
         ],
         shape: |shape| shape.replicas = shape.replicas.max(3),
     },
     Profile {
         name: "votes",
         about: "many elections, slow syncs, and power cuts soon after a vote",
-        others: Bias::Off,
+        others: Off,
         biases: &[
-            (FaultClass::PowerCuts, Bias::Strong),
-            (FaultClass::BrokenOperations, Bias::Strong),
-            (FaultClass::Campaigns, Bias::Strong),
-            (FaultClass::Partitions, Bias::On),
-            (FaultClass::SlowSyncs, Bias::Free),
-            (FaultClass::SlowDisks, Bias::Free),
-            (FaultClass::Delay, Bias::Free),
-            (FaultClass::Reordering, Bias::Free),
-            (FaultClass::Loss, Bias::Free),
+            (Strong, &[PowerCuts, BrokenOperations, Campaigns]),
+            (On, &[Partitions]),
+            (Free, &[SlowSyncs, SlowDisks, Delay, Reordering, Loss]),
         ],
         shape: |shape| {
             shape.replicas = 3;
@@ -258,19 +216,23 @@ pub const ALL: &[Profile] = &[
     Profile {
         name: "figure8",
         about: "short terms that leave uncommitted entries on some replicas",
-        others: Bias::Off,
+        others: Off,
         biases: &[
-            (FaultClass::Figure8, Bias::Strong),
-            (FaultClass::Partitions, Bias::Free),
-            (FaultClass::Campaigns, Bias::Free),
-            (FaultClass::Kills, Bias::Free),
-            (FaultClass::Delay, Bias::Free),
-            (FaultClass::SlowDisks, Bias::Free),
-            (FaultClass::Loss, Bias::Free),
-            (FaultClass::SmallMessages, Bias::Strong),
-            (FaultClass::SlowApply, Bias::Free),
-            (FaultClass::Expiry, Bias::Free),
-            (FaultClass::Transactions, Bias::Free),
+            (Strong, &[Figure8, SmallMessages]),
+            (
+                Free,
+                &[
+                    Partitions,
+                    Campaigns,
+                    Kills,
+                    Delay,
+                    SlowDisks,
+                    Loss,
+                    SlowApply,
+                    Expiry,
+                    Transactions,
+                ],
+            ),
         ],
         shape: |shape| {
             shape.replicas = if shape.replicas < 5 { 3 } else { 5 };
@@ -281,14 +243,10 @@ pub const ALL: &[Profile] = &[
     Profile {
         name: "late-rounds",
         about: "leadership leaves a node and returns while its executor's rounds are delayed",
-        others: Bias::Off,
+        others: Off,
         biases: &[
-            (FaultClass::SlowApply, Bias::Strong),
-            (FaultClass::Transfers, Bias::Strong),
-            (FaultClass::Campaigns, Bias::Strong),
-            (FaultClass::Delay, Bias::Free),
-            (FaultClass::Expiry, Bias::Free),
-            (FaultClass::Transactions, Bias::Free),
+            (Strong, &[SlowApply, Transfers, Campaigns]),
+            (Free, &[Delay, Expiry, Transactions]),
         ],
         shape: |shape| {
             many_writes(shape);
@@ -298,28 +256,17 @@ pub const ALL: &[Profile] = &[
     Profile {
         name: "messages",
         about: "published messages overtake each other while leaders change",
-        others: Bias::Off,
-        biases: &[
-            (FaultClass::Transactions, Bias::Strong),
-            (FaultClass::Delay, Bias::Strong),
-            (FaultClass::Reordering, Bias::Strong),
-            (FaultClass::Transfers, Bias::Free),
-            (FaultClass::Partitions, Bias::Free),
-        ],
+        others: Off,
+        biases: &[(Strong, &[Transactions, Delay, Reordering]), (Free, &[Transfers, Partitions])],
         shape: many_writes,
     },
     Profile {
         name: "stale-leader",
         about: "a paused leader resumes after a follower has lost its disk",
-        others: Bias::Off,
+        others: Off,
         biases: &[
-            (FaultClass::StaleLeader, Bias::Strong),
-            (FaultClass::Campaigns, Bias::Free),
-            (FaultClass::Kills, Bias::Free),
-            (FaultClass::Delay, Bias::Free),
-            (FaultClass::SlowDisks, Bias::Free),
-            (FaultClass::Loss, Bias::Free),
-            (FaultClass::SlowApply, Bias::Free),
+            (Strong, &[StaleLeader]),
+            (Free, &[Campaigns, Kills, Delay, SlowDisks, Loss, SlowApply]),
         ],
         shape: |shape| {
             shape.replicas = if shape.replicas < 5 { 3 } else { 5 };
@@ -329,73 +276,51 @@ pub const ALL: &[Profile] = &[
     Profile {
         name: "reads",
         about: "many reads while leaders are cut off, paused and slow",
-        others: Bias::Off,
+        others: Off,
         biases: &[
-            (FaultClass::Partitions, Bias::Strong),
-            (FaultClass::Pauses, Bias::Strong),
-            (FaultClass::Transfers, Bias::Strong),
-            (FaultClass::Campaigns, Bias::Free),
-            (FaultClass::SlowDisks, Bias::Free),
-            (FaultClass::SlowNodes, Bias::Free),
-            (FaultClass::Delay, Bias::Free),
-            (FaultClass::ClockRates, Bias::Free),
-            (FaultClass::ClockJumps, Bias::Free),
-            (FaultClass::StaleReads, Bias::Free),
-            (FaultClass::SlowApply, Bias::Free),
+            (Strong, &[Partitions, Pauses, Transfers]),
+            (
+                Free,
+                &[
+                    Campaigns, SlowDisks, SlowNodes, Delay, ClockRates, ClockJumps, StaleReads,
+                    SlowApply,
+                ],
+            ),
         ],
         shape: many_reads,
     },
     Profile {
         name: "new-leader",
         about: "many reads on new leaders that do not know the commit index yet",
-        others: Bias::Off,
-        biases: &[
-            (FaultClass::Figure8, Bias::Strong),
-            (FaultClass::SlowDisks, Bias::On),
-            (FaultClass::Delay, Bias::Free),
-            (FaultClass::SlowApply, Bias::Free),
-        ],
+        others: Off,
+        biases: &[(Strong, &[Figure8]), (On, &[SlowDisks]), (Free, &[Delay, SlowApply])],
         shape: many_reads,
     },
     Profile {
         name: "leases",
         about: "lease reads under partitions, pauses, restarts and clock faults",
-        others: Bias::Off,
+        others: Off,
         biases: &[
-            (FaultClass::Leases, Bias::On),
-            (FaultClass::ClockRates, Bias::On),
-            (FaultClass::ClockJumps, Bias::Strong),
-            (FaultClass::Partitions, Bias::Free),
-            (FaultClass::Pauses, Bias::Strong),
-            (FaultClass::LostLinks, Bias::Free),
-            (FaultClass::Campaigns, Bias::Free),
-            (FaultClass::Transfers, Bias::Free),
-            (FaultClass::Kills, Bias::Free),
-            (FaultClass::Restarts, Bias::Free),
-            (FaultClass::PowerCuts, Bias::Free),
-            (FaultClass::SlowNodes, Bias::Free),
-            (FaultClass::Delay, Bias::Free),
-            (FaultClass::Loss, Bias::Free),
-            (FaultClass::StaleReads, Bias::Free),
-            (FaultClass::SlowApply, Bias::Free),
+            (Strong, &[ClockJumps, Pauses]),
+            (On, &[Leases, ClockRates]),
+            (
+                Free,
+                &[
+                    Partitions, LostLinks, Campaigns, Transfers, Kills, Restarts, PowerCuts,
+                    SlowNodes, Delay, Loss, StaleReads, SlowApply,
+                ],
+            ),
         ],
         shape: many_reads,
     },
     Profile {
         name: "snapshots",
         about: "short log retention and long outages, which force snapshots",
-        others: Bias::Free,
+        others: Free,
         biases: &[
-            (FaultClass::SmallLogs, Bias::Strong),
-            (FaultClass::BigValues, Bias::Strong),
-            (FaultClass::Partitions, Bias::On),
-            (FaultClass::PowerCuts, Bias::On),
-            (FaultClass::LateWork, Bias::Off),
-            (FaultClass::Rot, Bias::Off),
-            (FaultClass::StateRot, Bias::Off),
-            (FaultClass::MisdirectedWrites, Bias::Off),
-            (FaultClass::Wipes, Bias::Off),
-            (FaultClass::StaleLeader, Bias::Off),
+            (Strong, &[SmallLogs, BigValues]),
+            (On, &[Partitions, PowerCuts]),
+            (Off, &[LateWork, Rot, StateRot, MisdirectedWrites, Wipes, StaleLeader]),
         ],
         shape: |shape| {
             shape.replicas = shape.replicas.max(3);
@@ -407,32 +332,25 @@ pub const ALL: &[Profile] = &[
     Profile {
         name: "corruption",
         about: "bit rot, misdirected writes and wiped disks",
-        others: Bias::Free,
+        others: Free,
         biases: &[
-            (FaultClass::Rot, Bias::Strong),
-            (FaultClass::MisdirectedWrites, Bias::On),
-            (FaultClass::Wipes, Bias::Free),
-            (FaultClass::PowerCuts, Bias::On),
-            (FaultClass::Blackouts, Bias::Off),
+            (Strong, &[Rot]),
+            (On, &[MisdirectedWrites, PowerCuts]),
+            (Free, &[Wipes]),
+            (Off, &[Blackouts]),
             // Runs with membership changes would disable all corruption except wipes.
-            (FaultClass::Membership, Bias::Off),
-            (FaultClass::Departures, Bias::Off),
+            (Off, &[Membership, Departures]),
         ],
         shape: |shape| shape.replicas = shape.replicas.max(3),
     },
     Profile {
         name: "state",
         about: "tables and manifests are corrupt, lost or unreadable",
-        others: Bias::Free,
+        others: Free,
         biases: &[
-            (FaultClass::StateRot, Bias::Strong),
-            (FaultClass::PowerCuts, Bias::On),
-            (FaultClass::Rot, Bias::Off),
-            (FaultClass::MisdirectedWrites, Bias::Off),
-            (FaultClass::Wipes, Bias::Off),
-            (FaultClass::StaleLeader, Bias::Off),
-            (FaultClass::Membership, Bias::Off),
-            (FaultClass::Departures, Bias::Off),
+            (Strong, &[StateRot]),
+            (On, &[PowerCuts]),
+            (Off, &[Rot, MisdirectedWrites, Wipes, StaleLeader, Membership, Departures]),
         ],
         shape: |shape| {
             shape.replicas = shape.replicas.max(3);
@@ -442,45 +360,38 @@ pub const ALL: &[Profile] = &[
     Profile {
         name: "witnesses",
         about: "two or four data replicas and one witness",
-        others: Bias::Free,
-        biases: &[
-            (FaultClass::Witnesses, Bias::On),
-            (FaultClass::Kills, Bias::On),
-            (FaultClass::Membership, Bias::Off),
-            (FaultClass::SmallLogs, Bias::Off),
-        ],
+        others: Free,
+        biases: &[(On, &[Witnesses, Kills]), (Off, &[Membership, SmallLogs])],
         shape: |shape| shape.replicas = if shape.replicas < 5 { 3 } else { 5 },
     },
     Profile {
         name: "members",
         about: "frequent membership changes",
-        others: Bias::Free,
-        biases: &[
-            (FaultClass::Membership, Bias::Strong),
-            (FaultClass::Partitions, Bias::Strong),
-            (FaultClass::Departures, Bias::On),
-            (FaultClass::Rot, Bias::Off),
-        ],
+        others: Free,
+        biases: &[(Strong, &[Membership, Partitions]), (On, &[Departures]), (Off, &[Rot])],
         shape: |shape| shape.replicas = shape.replicas.max(3),
     },
     Profile {
         name: "node-loss",
         about: "permanent node loss with membership changes and blackouts",
-        others: Bias::Off,
+        others: Off,
         biases: &[
-            (FaultClass::Membership, Bias::Strong),
-            (FaultClass::Departures, Bias::Strong),
-            (FaultClass::Blackouts, Bias::Strong),
-            (FaultClass::PowerCuts, Bias::Free),
-            (FaultClass::Kills, Bias::Free),
-            (FaultClass::Wipes, Bias::Free),
-            (FaultClass::StaleLeader, Bias::Free),
-            (FaultClass::Campaigns, Bias::Free),
-            (FaultClass::Pauses, Bias::Free),
-            (FaultClass::Partitions, Bias::Free),
-            (FaultClass::Delay, Bias::Free),
-            (FaultClass::SlowDisks, Bias::Free),
-            (FaultClass::SlowApply, Bias::Free),
+            (Strong, &[Membership, Departures, Blackouts]),
+            (
+                Free,
+                &[
+                    PowerCuts,
+                    Kills,
+                    Wipes,
+                    StaleLeader,
+                    Campaigns,
+                    Pauses,
+                    Partitions,
+                    Delay,
+                    SlowDisks,
+                    SlowApply,
+                ],
+            ),
         ],
         shape: |shape| {
             shape.replicas = shape.replicas.clamp(2, 3);
@@ -504,7 +415,7 @@ pub fn in_turn(profiles: &'static [Profile], number: u64) -> &'static Profile {
     let count = u64::try_from(profiles.len()).unwrap_or(u64::MAX);
     let turn = number / count;
     let profile = &profiles[usize::try_from(number % count).unwrap_or(0)];
-    let is_calm = profile.others == Bias::Off && profile.biases.is_empty();
+    let is_calm = profile.others == Off && profile.biases.is_empty();
     if is_calm && !turn.is_multiple_of(CALM_EVERY) { &profiles[0] } else { profile }
 }
 
@@ -533,8 +444,8 @@ mod tests {
         let names: BTreeSet<_> = ALL.iter().map(|profile| profile.name).collect();
         assert_eq!(names.len(), ALL.len());
         for profile in ALL {
-            let classes: BTreeSet<_> = profile.biases.iter().map(|(class, _)| class).collect();
-            assert_eq!(classes.len(), profile.biases.len(), "{}", profile.name);
+            let classes: Vec<_> = profile.biases.iter().flat_map(|(_, classes)| *classes).collect();
+            assert_eq!(BTreeSet::from_iter(&classes).len(), classes.len(), "{}", profile.name);
         }
     }
 }
