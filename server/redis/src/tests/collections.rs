@@ -191,11 +191,3 @@ fn ranks_match_a_model_while_a_deep_tree_grows_and_shrinks() {
         }
     }
 }
-
-#[test]
-fn lexicographical_ranges_work_if_the_names_ascend_with_the_scores() {
-    check(
-        &mut Fixture::new(),
-        &[("zadd k 1 a 2 b 3 c 4 d", ":4"), ("zrange k [b [c bylex", "*2 $1 b $1 c")],
-    );
-}

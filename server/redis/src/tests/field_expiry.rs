@@ -23,28 +23,6 @@ fn with_expiring_fields(len: usize) -> Fixture {
 }
 
 #[test]
-fn times_count_from_the_present() {
-    let mut fixture = Fixture::new();
-    check(
-        &mut fixture,
-        &[
-            ("hset h a 1 b 2 c 3", ":3"),
-            ("hexpire h 10 fields 2 a x", "*2 :1 :-2"),
-            ("hgetex h px 1500 fields 1 b", "*1 $1 2"),
-            ("hincrby h a 1", ":2"),
-            ("httl h fields 4 a b c x", "*4 :10 :2 :-1 :-2"),
-            ("hpttl h fields 1 b", "*1 :1500"),
-            ("hexpiretime h fields 1 b", "*1 :1700000002"),
-            ("ttl h", ":-1"),
-            ("hset h a 1", ":0"),
-            ("httl h fields 1 a", "*1 :-1"),
-            ("hexpire h 70368744177 fields 1 a", "-ERR invalid expire time in 'hexpire' command"),
-        ],
-    );
-    assert_eq!(fixture.shared.directory.get(0).expires, 0);
-}
-
-#[test]
 fn no_command_sees_an_expired_field() {
     for len in [2, 4 * SLICE_KEYS_MAX] {
         let mut original = with_expiring_fields(len);

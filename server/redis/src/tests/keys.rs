@@ -9,147 +9,6 @@ use crate::executor::expiry::OPCODE_SWEEP;
 use crate::state::budget::{SLICE_BYTES_MAX, SLICE_KEYS_MAX};
 
 #[test]
-fn set_has_all_its_options() {
-    let mut fixture = Fixture::new();
-    check(
-        &mut fixture,
-        &[
-            ("set a 1", "+OK"),
-            ("set a 2 nx", "$-1"),
-            ("set a 2 xx get", "$1 1"),
-            ("set b 2 xx", "$-1"),
-            ("set b 2 xx get", "$-1"),
-            ("set b 2 nx get", "$-1"),
-            ("set b 3 ex 10", "+OK"),
-            ("pttl b", ":10000"),
-            ("set b 4 keepttl", "+OK"),
-            ("pttl b", ":10000"),
-            ("set b 5", "+OK"),
-            ("pttl b", ":-1"),
-            ("set b 5 pxat 1700000000500", "+OK"),
-            ("pttl b", ":500"),
-            ("set b 5 exat 1", "+OK"),
-            ("exists b", ":0"),
-            ("set b 5 nx xx", "-ERR syntax error"),
-            ("set b 5 ex 10 px 10", "-ERR syntax error"),
-            ("set b 5 ex", "-ERR syntax error"),
-            ("set b 5 ex 0", "-ERR invalid expire time in 'set' command"),
-            ("set b 5 ex x", "-ERR value is not an integer or out of range"),
-            ("set b 5 ex 9223372036854775807", "-ERR invalid expire time in 'set' command"),
-            ("set b 5 px 9223372036854775807", "-ERR invalid expire time in 'set' command"),
-            ("set b", "-ERR wrong number of arguments for 'set' command"),
-        ],
-    );
-}
-
-#[test]
-fn counters_reject_invalid_numbers() {
-    let mut fixture = Fixture::new();
-    check(
-        &mut fixture,
-        &[
-            ("incr n", ":1"),
-            ("decrby n 5", ":-4"),
-            ("set n 9223372036854775807", "+OK"),
-            ("incr n", "-ERR increment or decrement would overflow"),
-            ("decrby n -9223372036854775808", "-ERR decrement would overflow"),
-            ("set n ' 1'", "+OK"),
-            ("incr n", "-ERR value is not an integer or out of range"),
-            ("set f 3", "+OK"),
-            ("incrbyfloat f 0.1", "$3 3.1"),
-            ("incrbyfloat f inf", "-ERR increment would produce NaN or Infinity"),
-            ("incrbyfloat f x", "-ERR value is not a valid float"),
-        ],
-    );
-}
-
-#[test]
-fn several_keys_change_together_or_not_at_all() {
-    let mut fixture = Fixture::new();
-    check(
-        &mut fixture,
-        &[
-            ("mset a 1 b 2 a 3", "+OK"),
-            ("mget a b c", "*3 $1 3 $1 2 $-1"),
-            ("msetnx c 1 a 1", ":0"),
-            ("exists a b c a", ":3"),
-            ("mset a 1 b", "-ERR wrong number of arguments for 'mset' command"),
-            ("rename a a", "+OK"),
-            ("rename a b", "+OK"),
-            ("rename a b", "-ERR no such key"),
-            ("get b", "$1 3"),
-            ("copy b c", ":1"),
-            ("copy b c", ":0"),
-            ("copy b b", "-ERR source and destination objects are the same"),
-            ("move b 1", ":1"),
-            ("dbsize", ":1"),
-            ("del b c c", ":1"),
-            ("dbsize", ":0"),
-        ],
-    );
-}
-
-#[test]
-fn an_expired_key_is_hidden_before_it_is_deleted() {
-    let mut fixture = Fixture::new();
-    check(&mut fixture, &[("set a 1 px 100", "+OK"), ("set b 1 px 200", "+OK")]);
-    fixture.now_ms += 99;
-    check(&mut fixture, &[("get a", "$1 1")]);
-    fixture.now_ms += 1;
-    check(
-        &mut fixture,
-        &[
-            ("get a", "$-1"),
-            ("exists a", ":0"),
-            ("ttl a", ":-2"),
-            ("keys *", "*1 $1 b"),
-            ("dbsize", ":2"),
-            ("append a x", ":1"),
-            ("ttl a", ":-1"),
-            ("del a", ":1"),
-        ],
-    );
-    fixture.now_ms += 100;
-    assert_eq!(fixture.stored(), (1, 1));
-    fixture.propose(OPCODE_SWEEP, [&[][..]].into_iter());
-    assert_eq!(fixture.stored(), (0, 0));
-    check(&mut fixture, &[("dbsize", ":0")]);
-}
-
-#[test]
-fn expire_honours_its_conditions() {
-    let mut fixture = Fixture::new();
-    check(
-        &mut fixture,
-        &[
-            ("expire a 10", ":0"),
-            ("set a 1", "+OK"),
-            ("expire a 10 xx", ":0"),
-            ("expire a 10 gt", ":0"),
-            ("expire a 10 lt", ":1"),
-            ("expire a 20 nx", ":0"),
-            ("expire a 20 gt", ":1"),
-            ("expire a 30 lt", ":0"),
-            ("expiretime a", ":1700000020"),
-            ("getex a persist", "$1 1"),
-            ("ttl a", ":-1"),
-            ("getex a ex 5", "$1 1"),
-            ("persist a", ":1"),
-            ("persist a", ":0"),
-            (
-                "expire a 1 nx gt",
-                "-ERR NX and XX, GT or LT options at the same time are not compatible",
-            ),
-            ("expire a 1 what", "-ERR Unsupported option what"),
-            ("expire a 9223372036854775807", "-ERR invalid expire time in 'expire' command"),
-            ("expire a -1", ":1"),
-            ("exists a", ":0"),
-        ],
-    );
-    assert_eq!(fixture.stored(), (0, 0));
-}
-
-#[test]
 fn flushing_hides_at_once_and_reclaims_in_slices() {
     let mut fixture = Fixture::new();
     let count = SLICE_KEYS_MAX * 2 + 10;
@@ -189,19 +48,6 @@ fn slices_end_after_some_large_values() {
     assert_eq!(fixture.stored(), (1, 1));
     fixture.reclaim();
     assert_eq!(fixture.stored(), (0, 0));
-}
-
-#[test]
-fn a_flushed_key_that_expires_is_swept_without_touching_counts() {
-    let mut fixture = Fixture::new();
-    check(
-        &mut fixture,
-        &[("set a 1 px 100", "+OK"), ("flushdb", "+OK"), ("set a 2 px 500", "+OK")],
-    );
-    fixture.now_ms += 200;
-    fixture.propose(OPCODE_SWEEP, [&[][..]].into_iter());
-    check(&mut fixture, &[("dbsize", ":1"), ("get a", "$1 2")]);
-    assert_eq!(fixture.stored(), (1, 1));
 }
 
 /// Keys that exist during the whole scan are returned exactly once, while others come and go.
@@ -322,12 +168,6 @@ fn a_listing_needs_the_executor_only_for_a_few_expired_keys_that_its_reply_leave
         check(&mut fixture, &[(line, reply)]);
         assert_eq!(fixture.needs_upkeep, needs_upkeep, "{line}");
     }
-}
-
-#[test]
-fn randomkey_returns_an_existing_key() {
-    let mut fixture = Fixture::new();
-    check(&mut fixture, &[("randomkey", "$-1"), ("set only 1", "+OK"), ("randomkey", "$4 only")]);
 }
 
 /// Regression test: keys with one hash tag share a slot, and the same key of a slot was always

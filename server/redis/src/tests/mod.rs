@@ -10,7 +10,8 @@ pub(crate) mod fixture;
 mod keys;
 mod large;
 mod patches;
-mod sort_and_geo;
+mod scripts;
+mod sort;
 mod storage;
 mod streams;
 

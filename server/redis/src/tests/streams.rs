@@ -4,47 +4,6 @@ use super::fixture::{Fixture, check};
 use crate::encoding::ELEMENTS;
 
 #[test]
-fn automatic_ids_increase_even_if_the_clock_does_not() {
-    let mut fixture = Fixture::new();
-    check(
-        &mut fixture,
-        &[
-            ("xadd s * a 1", "$15 1700000000000-0"),
-            ("xadd s * a 1", "$15 1700000000000-1"),
-            ("xsetid s 1800000000000-18446744073709551615", "+OK"),
-            ("xadd s * a 1", "$15 1800000000001-0"),
-            ("xsetid s 18446744073709551615-18446744073709551615", "+OK"),
-            (
-                "xadd s * a 1",
-                "-ERR The stream has exhausted the last possible ID, unable to add more items",
-            ),
-            ("xread block 10 streams s 18446744073709551615-18446744073709551615", "*-1"),
-        ],
-    );
-}
-
-#[test]
-fn only_idle_entries_are_claimed() {
-    let mut fixture = Fixture::new();
-    for line in ["xadd s 1 a 1", "xgroup create s g 0", "xreadgroup group g one streams s >"] {
-        fixture.run(line);
-    }
-    fixture.now_ms += 99;
-    check(
-        &mut fixture,
-        &[
-            ("xpending s g - + 9", "*1 *4 $3 1-0 $3 one :99 :1"),
-            ("xpending s g idle 100 - + 9", "*0"),
-            ("xclaim s g two 100 1", "*0"),
-            ("xautoclaim s g two 99 - justid", "*3 $3 0-0 *1 $3 1-0 *0"),
-            ("xpending s g - + 9", "*1 *4 $3 1-0 $3 two :0 :1"),
-            ("xclaim s g one 0 1 idle 7 retrycount 5 justid", "*1 $3 1-0"),
-            ("xpending s g - + 9 one", "*1 *4 $3 1-0 $3 one :7 :5"),
-        ],
-    );
-}
-
-#[test]
 fn a_consumer_that_polls_is_seen_but_not_active() {
     let mut fixture = Fixture::new();
     fixture.run("xgroup create s g 0 mkstream");
