@@ -7,8 +7,8 @@
 //!
 //! Keys and small values are packed into one buffer per leaf. One allocation per write would have
 //! to be freed by the flush thread, which would contend with the apply thread in the allocator.
-//! Large values have their own allocation and are shared with readers, while small ones are copied
-//! out.
+//! Other values are in *chunks* that several cells and readers share. They stay in place when a leaf
+//! grows or is split.
 
 use std::cmp::Ordering as Order;
 use std::sync::Arc;
@@ -20,8 +20,11 @@ use crate::{Index, Value};
 pub(super) const LEAF_CELLS_MAX: usize = 128;
 /// A search first compares every `STRIDE`th prefix.
 const STRIDE: usize = 8;
-/// Longer values get their own allocation, which readers share.
-const COPIED_LEN_MAX: usize = 1 << 10;
+/// A version with a value of this many bytes or more is never replaced.
+const REPLACED_LEN_END: usize = 1 << 10;
+
+/// The values of some cells of one entry, one after the other.
+pub(super) type Chunk = Arc<Vec<u8>>;
 
 /// A cell to insert.
 pub(super) struct NewCell<'a> {
@@ -33,6 +36,8 @@ pub(super) struct NewCell<'a> {
     pub(super) kind: CellKind,
     /// The value, which is empty for a tombstone.
     pub(super) value: &'a [u8],
+    /// The chunk that has the value and its offset there, unless the leaf must copy the value.
+    pub(super) chunk: Option<(&'a Chunk, u16)>,
 }
 
 impl<'a> NewCell<'a> {
@@ -44,20 +49,21 @@ impl<'a> NewCell<'a> {
 
 /// One version of one key.
 ///
-/// Invariant: `start + key_len + value_len` is within the buffer of its [`Cells`].
+/// Invariant: the key, and the value unless it is in a chunk, are within the buffer of its [`Cells`].
 struct MemCell {
     /// The index of the entry that wrote it.
     index: Index,
-    /// The offset of the full key in the buffer. A small value follows the key.
+    /// The offset of the full key in the buffer. The value follows it, unless it is in a chunk.
     start: u32,
     /// Length of the full key in bytes.
     key_len: u32,
-    /// Length of the value in the buffer, which is 0 for a large value.
+    /// Length of the value in bytes.
     value_len: u32,
     /// The type of the cell.
     kind: CellKind,
-    /// A large value.
-    large_value: Option<Arc<[u8]>>,
+    /// The chunk that has the value, and its offset there.
+    chunk: Option<Chunk>,
+    chunk_offset: u16,
 }
 
 /// Cells in insertion order, and the buffer with their keys and values.
@@ -90,17 +96,19 @@ impl Cells {
     /// Borrows the value of a cell.
     pub(super) fn payload(&self, number: usize) -> &[u8] {
         let cell = &self.list[number];
-        match &cell.large_value {
-            Some(value) => value,
+        match &cell.chunk {
+            Some(chunk) => &chunk[usize::from(cell.chunk_offset)..][..to_usize(cell.value_len)],
             None => self.bytes_of(to_usize(cell.start) + to_usize(cell.key_len), cell.value_len),
         }
     }
 
     /// Returns the value of a cell as an owned [`Value`].
     pub(super) fn value(&self, number: usize) -> Value {
-        match &self.list[number].large_value {
-            Some(value) => Value::new(Arc::new(Arc::clone(value)), 0..value.len()),
-            None => Value::from(self.payload(number).to_vec()),
+        let cell = &self.list[number];
+        let start = usize::from(cell.chunk_offset);
+        match &cell.chunk {
+            Some(chunk) => Value::new(chunk.clone(), start..start + to_usize(cell.value_len)),
+            None => Value::tail_of(self.payload(number).into(), 0),
         }
     }
 
@@ -132,17 +140,17 @@ impl Cells {
     }
 
     fn append(&mut self, new: &NewCell<'_>) -> MemCell {
-        let is_large = new.value.len() > COPIED_LEN_MAX;
-        let follows = if is_large { &[][..] } else { new.value };
+        let follows = if new.chunk.is_some() { &[][..] } else { new.value };
         self.make_room(new.key.len() + follows.len());
         let bounded = |len: usize| u32::try_from(len).expect("a batch is bounded by BATCH_LEN_MAX");
         let cell = MemCell {
             index: new.index,
             start: bounded(self.bytes.len()),
             key_len: bounded(new.key.len()),
-            value_len: bounded(follows.len()),
+            value_len: bounded(new.value.len()),
             kind: new.kind,
-            large_value: is_large.then(|| Arc::from(new.value)),
+            chunk: new.chunk.map(|(chunk, _)| Arc::clone(chunk)),
+            chunk_offset: new.chunk.map_or(0, |(_, offset)| offset),
         };
         self.bytes.extend_from_slice(new.key);
         self.bytes.extend_from_slice(follows);
@@ -157,18 +165,14 @@ impl Cells {
         }
     }
 
-    /// Appends a copy of a cell from `others`, sharing a large value.
+    /// Appends a copy of a cell from `others`, sharing its chunk.
     fn copy_from(&mut self, others: &Cells, number: usize) {
         let cell = &others.list[number];
         let start = to_usize(cell.start);
-        let len = to_usize(cell.key_len) + to_usize(cell.value_len);
+        let len = to_usize(cell.key_len + if cell.chunk.is_some() { 0 } else { cell.value_len });
         let own_start = u32::try_from(self.bytes.len()).expect("a leaf is bounded");
         self.bytes.extend_from_slice(&others.bytes[start..start + len]);
-        self.list.push(MemCell {
-            start: own_start,
-            large_value: cell.large_value.clone(),
-            ..*cell
-        });
+        self.list.push(MemCell { start: own_start, chunk: cell.chunk.clone(), ..*cell });
     }
 }
 
@@ -183,11 +187,12 @@ type Prefix = u128;
 #[inline]
 fn prefix_of(key: &[u8], shared_len: usize) -> Prefix {
     let key = key.get(shared_len..).unwrap_or_default();
-    let mut bytes = [0; size_of::<Prefix>()];
-    let len = key.len().min(bytes.len());
-    bytes[..len].copy_from_slice(&key[..len]);
-    bytes.reverse();
-    Prefix::from_le_bytes(bytes)
+    let bytes = key.first_chunk().copied().unwrap_or_else(|| {
+        let mut padded = [0; size_of::<Prefix>()];
+        padded[..key.len()].copy_from_slice(key);
+        padded
+    });
+    Prefix::from_le_bytes(bytes).swap_bytes()
 }
 
 /// A position to search for.
@@ -220,6 +225,8 @@ pub(super) struct Leaf {
     /// The cell numbers, in sort order.
     order: Vec<u32>,
     cells: Cells,
+    /// The number of replaced cells whose bytes are still in the buffer.
+    replaced: usize,
 }
 
 impl Leaf {
@@ -291,23 +298,59 @@ impl Leaf {
         self.count(sought, |order| order != Order::Greater)
     }
 
-    /// Inserts a cell, replacing one with the same key and index. Returns false if the leaf is
-    /// full.
-    pub(super) fn insert(&mut self, sought: &SearchKey<'_>, new: &NewCell<'_>) -> bool {
-        let position = self.count_before(sought);
-        if self.has_prefix_of(position, sought) {
-            let number = self.number(position);
-            if self.cells.compare(number, sought) == Order::Equal {
-                let cell = self.cells.append(new);
-                self.cells.list[number] = cell;
-                return true;
+    /// Inserts a cell. It replaces one with the same key and index, or a version of its key that no
+    /// reader at or above `horizon` sees. Returns false if the leaf is full.
+    pub(super) fn insert(&mut self, new: &NewCell<'_>, horizon: Index) -> bool {
+        let sought = new.search_key();
+        let position = self.count_before(&sought);
+        if let Some(obsolete) = self.find_obsolete(position, &sought, horizon) {
+            // The versions of a key have the same prefix, so only their order changes.
+            let number = self.number(obsolete);
+            self.order[position..=obsolete].rotate_right(1);
+            self.cells.list[number] = self.cells.append(new);
+
+            self.replaced += 1;
+            if self.replaced == LEAF_CELLS_MAX {
+                *self = self.part(0, self.len());
             }
+            return true;
         }
+
         if self.len() == LEAF_CELLS_MAX {
             return false;
         }
-        self.insert_at(position, sought, new);
+        self.insert_at(position, &sought, new);
         true
+    }
+
+    /// Returns the position of a cell that a new one, which belongs at `position`, may replace.
+    fn find_obsolete(
+        &self,
+        position: usize,
+        sought: &SearchKey<'_>,
+        horizon: Index,
+    ) -> Option<usize> {
+        if !self.has_prefix_of(position, sought) {
+            return None;
+        }
+
+        let is_version = |at: usize| self.get(at).filter(|(key, _)| *key == sought.key);
+        let (_, newest) = is_version(position)?;
+        if newest == sought.index {
+            return Some(position);
+        }
+
+        // Readers see the first version that is not above the horizon, or a newer one.
+        let last_seen = if newest <= horizon {
+            position
+        } else {
+            self.count_before(&SearchKey::new(sought.key, horizon))
+        };
+        let obsolete = last_seen + 1;
+
+        // The engine looks up old versions of large values to estimate the space that a flush frees.
+        let is_small = |_: &_| self.cells.payload(self.number(obsolete)).len() < REPLACED_LEN_END;
+        is_version(obsolete).filter(is_small).map(|_| obsolete)
     }
 
     /// Inserts a cell at `position`, which must be its place in the sort order.
@@ -406,6 +449,7 @@ impl Leaf {
             prefixes: Vec::with_capacity(LEAF_CELLS_MAX),
             order: Vec::with_capacity(LEAF_CELLS_MAX),
             cells: Cells { list: Vec::with_capacity(LEAF_CELLS_MAX), bytes: Vec::new() },
+            replaced: 0,
         };
         // Reserve room for the copied cells and half as much again.
         let share = self.cells.bytes.len() * (end - start) / self.len().max(1);

@@ -1,11 +1,15 @@
 //! Memtables: sorted writes in memory.
 //!
-//! One thread inserts while any number of threads read. Every write adds a cell and nothing is
-//! overwritten, so a reader at an index sees exactly the cells up to that index. A batch becomes
-//! visible only when the engine advances its applied index.
+//! One thread inserts while any number of threads read. A reader at an index sees exactly the
+//! writes up to that index. A batch becomes visible only when the engine advances its applied index.
 //!
 //! The versions of a key are adjacent, newest first. The first one that a reader sees *shadows* the
 //! others, and cursors search past those, so a scan costs little more for a hot key.
+//!
+//! A write replaces a version that is shadowed for every reader, so a hot key takes only a few
+//! cells. Readers do not announce their indexes. Instead, each holds the [`Generation`] that was
+//! current when it began. Once an ended generation has no holder, no reader is below the index at
+//! which it ended. That index is the *horizon*.
 //!
 //! ```text
 //! bounds      [ m ........ | t ........ | ... ]      one level of separators, few and hot
@@ -23,20 +27,40 @@
 mod leaf;
 pub(crate) mod sample;
 
+use std::collections::VecDeque;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, Weak};
 
 use crossbeam_utils::sync::{ShardedLock, ShardedLockReadGuard};
 
 use crate::types::cursor::Cursor;
 use crate::types::key::{Cell, CellKind, Found, compare, write_full_key};
 use crate::{BATCH_LEN_MAX, Index, Op, OpKind, Result, Value};
-use leaf::{Cells, Leaf, NewCell, SearchKey};
+use leaf::{Cells, Chunk, Leaf, NewCell, SearchKey};
 use sample::WriteSamples;
 
 /// The estimated memory per cell besides its key and value, including unused slots in leaves.
 const CELL_OVERHEAD: usize = 112;
+/// A value of up to this many bytes is always copied into its leaf.
+const SMALL_LEN_MAX: usize = 64;
+/// Values that together have up to this many bytes are not worth the allocation of a chunk.
+const COPIED_LEN_MAX: usize = 1 << 10;
+/// Only a chunk with one value is longer than this, because each value keeps its chunk alive.
+const CHUNK_LEN_MAX: usize = 16 << 10;
+
+/// Held by the readers that began during one span of entries.
+#[derive(Clone, Default)]
+pub(crate) struct Generation(Arc<()>);
+
+/// What a memtable knows about the indexes of its readers.
+#[derive(Default)]
+struct Readers {
+    /// No reader is below this index.
+    horizon: Index,
+    /// The ended generations that may have holders, oldest first, and the index at which each ended.
+    ended: VecDeque<(Weak<()>, Index)>,
+}
 
 /// The sorted writes of a range of entries.
 pub(crate) struct Memtable {
@@ -46,6 +70,7 @@ pub(crate) struct Memtable {
     /// The memory budget's counter of memtable bytes. This memtable adds its `size` to it.
     budget: Option<Arc<AtomicUsize>>,
     samples: Mutex<WriteSamples>,
+    readers: Mutex<Readers>,
 }
 
 impl Drop for Memtable {
@@ -81,7 +106,13 @@ impl Memtable {
     pub(crate) fn new() -> Self {
         let leaves = vec![RwLock::new(Leaf::default())];
         let directory = ShardedLock::new(Directory { bounds: Leaf::default(), leaves });
-        Self { directory, size: AtomicUsize::new(0), budget: None, samples: Mutex::default() }
+        Self {
+            directory,
+            size: AtomicUsize::new(0),
+            budget: None,
+            samples: Mutex::default(),
+            readers: Mutex::default(),
+        }
     }
 
     /// Creates an empty memtable that keeps its size added to `budget`.
@@ -101,6 +132,26 @@ impl Memtable {
         self.directory.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Starts a new generation in place of the `current` one. Its readers must be at `applied` or
+    /// above.
+    pub(crate) fn end_generation(&self, current: &mut Generation, applied: Index) {
+        let ended = Arc::downgrade(&std::mem::take(current).0);
+        let mut readers = self.readers.lock().unwrap_or_else(PoisonError::into_inner);
+        readers.ended.push_back((ended, applied));
+    }
+
+    /// Returns an index that no present or future reader is below.
+    fn horizon(&self) -> Index {
+        let mut readers = self.readers.lock().unwrap_or_else(PoisonError::into_inner);
+        while let Some(&(ref generation, index)) = readers.ended.front()
+            && generation.strong_count() == 0
+        {
+            readers.horizon = index;
+            readers.ended.pop_front();
+        }
+        readers.horizon
+    }
+
     /// Inserts the puts and deletes of one entry. The last write to a key wins. Only one thread may
     /// insert at a time, and `index` must be above the index of every reader. `scratch` is a
     /// reusable buffer.
@@ -110,20 +161,37 @@ impl Memtable {
         ops: impl Iterator<Item = Op<'b>>,
         scratch: &mut Scratch,
     ) {
+        let mut ops: Vec<_> =
+            ops.filter(|op| !matches!(op.kind, OpKind::DeleteRange { .. })).collect();
+        // The sort is stable, so the writes to one key keep their order.
+        ops.sort_by_key(|op| (op.keyspace.0, op.key));
+
+        let horizon = self.horizon();
         let mut size = 0;
         let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
-        for op in ops {
-            write_full_key(&mut scratch.key, op.keyspace, op.key);
-            let (kind, value) = match op.kind {
-                OpKind::Put(value) => (CellKind::Put, value),
-                OpKind::Delete => (CellKind::Delete, &[][..]),
-                OpKind::DeleteRange { .. } => continue,
-            };
-            self.insert_cell(&NewCell { key: &scratch.key, index, kind, value });
-            samples.add(&scratch.key, index, kind);
-            // A leaf's buffer grows by half, so on average a quarter is unused.
-            let len = scratch.key.len() + value.len();
-            size += len + len / 4 + CELL_OVERHEAD;
+        let mut rest = &ops[..];
+        let mut previous_leaf = None;
+        while !rest.is_empty() {
+            let (packed, chunk) = pack(&mut rest);
+            let mut offset = 0;
+            for op in packed {
+                write_full_key(&mut scratch.key, op.keyspace, op.key);
+                let kind = if op.kind == OpKind::Delete { CellKind::Delete } else { CellKind::Put };
+                let value = value_of(op);
+                let chunk = chunk.as_ref().filter(|_| chunked_len(op) > 0);
+                let chunk =
+                    chunk.map(|chunk| (chunk, u16::try_from(offset).expect("a chunk is short")));
+                offset += chunked_len(op);
+
+                let cell = NewCell { key: &scratch.key, index, kind, value, chunk };
+                previous_leaf = self.insert_cell(&cell, horizon, previous_leaf);
+                samples.add(&scratch.key, index, kind);
+
+                // A leaf's buffer grows by half, so on average a quarter is unused. A write that
+                // replaces a cell counts too, because this size also bounds the log to replay.
+                let len = scratch.key.len() + value.len();
+                size += len + len / 4 + CELL_OVERHEAD;
+            }
         }
         self.charge(size);
     }
@@ -136,17 +204,31 @@ impl Memtable {
         }
     }
 
-    fn insert_cell(&self, cell: &NewCell<'_>) {
+    /// Inserts a cell and returns the number of its leaf, unless that was split. `previous_leaf` is
+    /// that result for the last cell inserted, if this one does not sort before it.
+    fn insert_cell(
+        &self,
+        cell: &NewCell<'_>,
+        horizon: Index,
+        previous_leaf: Option<usize>,
+    ) -> Option<usize> {
         let search_key = cell.search_key();
         let number = {
             let directory = self.directory();
-            let number = directory.leaf_of(&search_key);
+            let is_within = |number: &usize| {
+                let end = directory.bounds.get(*number);
+                end.is_none_or(|end| compare((cell.key, cell.index), end).is_lt())
+            };
+            let number = previous_leaf.filter(is_within);
+            let number = number.unwrap_or_else(|| directory.leaf_of(&search_key));
+
             let mut leaf = directory.leaves[number].write().unwrap_or_else(PoisonError::into_inner);
-            if leaf.insert(&search_key, cell) {
-                return;
+            if leaf.insert(cell, horizon) {
+                return Some(number);
             }
             number
         };
+
         // The leaf is full. There is only one writer, so no other thread can split it meanwhile.
         let mut directory = self.directory.write().unwrap_or_else(PoisonError::into_inner);
         let Directory { bounds, leaves } = &mut *directory;
@@ -156,11 +238,10 @@ impl Memtable {
         let goes_up = upper.get(0).is_none_or(|(key, index)| {
             compare((key, index), (cell.key, cell.index)) != std::cmp::Ordering::Greater
         });
-        let taken =
-            if goes_up { upper.insert(&search_key, cell) } else { leaf.insert(&search_key, cell) };
+        let taken = if goes_up { upper.insert(cell, horizon) } else { leaf.insert(cell, horizon) };
         assert!(taken, "half a leaf has room");
         let (key, index) = upper.get(0).expect("a split leaves something on both sides");
-        let bound = NewCell { key, index, kind: CellKind::Delete, value: &[] };
+        let bound = NewCell { key, index, kind: CellKind::Delete, value: &[], chunk: None };
         bounds.insert_at(number, &bound.search_key(), &bound);
 
         // The first and the last leaf have only one separator, so their keys need share nothing.
@@ -173,6 +254,7 @@ impl Memtable {
             upper.narrow(middle, after);
         }
         leaves.insert(number + 1, RwLock::new(upper));
+        None
     }
 
     /// Returns the newest version of `full_key` at or below `at`.
@@ -223,6 +305,35 @@ impl Memtable {
     pub(crate) fn size(&self) -> usize {
         self.size.load(Ordering::Relaxed)
     }
+}
+
+fn value_of<'b>(op: &Op<'b>) -> &'b [u8] {
+    if let OpKind::Put(value) = op.kind { value } else { &[] }
+}
+
+/// Returns the number of bytes that `op` adds to a chunk.
+fn chunked_len(op: &Op<'_>) -> usize {
+    Some(value_of(op).len()).filter(|len| *len > SMALL_LEN_MAX).unwrap_or(0)
+}
+
+/// Removes as many of the first `ops` as fit one chunk, and returns them with that chunk if they
+/// need it.
+fn pack<'a, 'b>(ops: &mut &'a [Op<'b>]) -> (&'a [Op<'b>], Option<Chunk>) {
+    let mut len = 0;
+    let fitting = ops.iter().take_while(|op| {
+        let fits = len == 0 || len + chunked_len(op) <= CHUNK_LEN_MAX;
+        len += if fits { chunked_len(op) } else { 0 };
+        fits
+    });
+    let (packed, rest) = ops.split_at(fitting.count());
+    *ops = rest;
+
+    let chunk = (len > COPIED_LEN_MAX).then(|| {
+        let mut chunk = Vec::with_capacity(len);
+        packed.iter().for_each(|op| chunk.extend_from_slice(&value_of(op)[..chunked_len(op)]));
+        Arc::new(chunk)
+    });
+    (packed, chunk)
 }
 
 /// Buffers that the applier reuses between batches.
@@ -505,6 +616,36 @@ mod tests {
                 assert_eq!(expected, cells.into_iter().collect(), "at {at}");
             }
         }
+    }
+
+    #[test]
+    fn a_hot_key_takes_few_cells_and_every_reader_keeps_its_version() {
+        let mut random = strandline_disk::simulated::Random::new(7);
+        let memtable = Memtable::new();
+        let mut scratch = Scratch::default();
+        let mut generation = Generation::default();
+        let mut readers = VecDeque::new();
+        // Some of these values are in leaves, and some in chunks.
+        let value_at = |index: u64| index.to_le_bytes().repeat(index as usize % 40);
+
+        for index in 1..=2_000 {
+            let mut batch = Batch::new();
+            for key in (0..8).rev() {
+                batch.put(KeyspaceId::DEFAULT, &[key], &value_at(index)).unwrap();
+            }
+            memtable.insert(Index(index), batch.ops(), &mut scratch);
+
+            readers.push_back((index, generation.clone()));
+            readers.retain(|(at, _)| at + random.below(8) >= index);
+            if random.below(2) == 0 {
+                memtable.end_generation(&mut generation, Index(index));
+            }
+            for (at, _) in &readers {
+                let key = full_key(KeyspaceId::DEFAULT, &[random.below(8) as u8]);
+                assert_eq!(memtable.get(&key, Index(*at)).unwrap().value, value_at(*at));
+            }
+        }
+        assert!(memtable.directory().leaves.len() <= 8, "16,000 cells would need 125 leaves");
     }
 
     #[test]

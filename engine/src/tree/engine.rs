@@ -34,7 +34,7 @@ use crate::manifest::Manifest;
 use crate::manifest::edit::{Edit, MACHINE_STATE_LEN_MAX};
 use crate::manifest::version::Version;
 use crate::memory::{MemoryBudget, MemtableShare};
-use crate::memtable::{Memtable, Scratch};
+use crate::memtable::{Generation, Memtable, Scratch};
 use crate::stats::Counters;
 use crate::table::{BlockCache, ReadMode, Table, TableId, TableMeta, or_missing};
 use crate::tree::scrub::Scrub;
@@ -53,6 +53,10 @@ const STORED_PER_MEMTABLE: u64 = 8;
 /// A memtable is sealed when it has this many range tombstones, because each range deletion copies
 /// a pointer for about every hundred of them.
 const RANGE_TOMBSTONES_MAX: usize = 16 << 10;
+
+/// The number of [generations](Generation) of readers while a memtable fills. Each replaces the
+/// state, and a hot key keeps the versions of the last one or two.
+const GENERATIONS_PER_MEMTABLE: usize = 512;
 
 /// An LSM tree: a deterministic, ordered key-value state without a log or threads of its own.
 pub struct Engine {
@@ -153,6 +157,7 @@ impl Engine {
         let share = options.memory_budget.as_ref().map(MemoryBudget::join);
         let state = State {
             active: new_memtable(share.as_ref()),
+            generation: Generation::default(),
             range_tombstones: RangeTombstones::default(),
             dead_ranges: Arc::default(),
             sealed: Vec::new(),
@@ -248,8 +253,16 @@ impl Engine {
         let mut scratch = self.applier.lock().expect("an earlier apply panicked");
         let is_new = index > self.applied() || index == self.applied() && ops.is_empty();
         assert!(is_new, "entries are applied in order, each once");
+
+        let generation_len = (self.options.memtable_size / GENERATIONS_PER_MEMTABLE).max(1);
+        let generation = || self.state().active.size() / generation_len;
+        let before = generation();
         self.insert(index, ops, &mut scratch);
         self.applied.store(index.0, Ordering::Release);
+
+        if generation() != before {
+            self.replace_state(|state| state.active.end_generation(&mut state.generation, index));
+        }
         Ok(())
     }
 

@@ -13,7 +13,7 @@ use strandline_disk::Pacer;
 use crate::compaction::flush::Sealed;
 use crate::compaction::merge_cursor::MergeCursor;
 use crate::manifest::version::Version;
-use crate::memtable::{Memtable, MemtableCursor};
+use crate::memtable::{Generation, Memtable, MemtableCursor};
 use crate::stats::StripedCount;
 use crate::table::ReadMode;
 use crate::table::pointer;
@@ -32,6 +32,8 @@ use crate::{Index, KeyspaceId, Pair, Range, Read, Result, ScanItem, Value};
 pub(crate) struct State {
     /// The memtable that receives writes.
     pub active: Arc<Memtable>,
+    /// Keeps the active memtable from replacing the cells that readers of this state can see.
+    pub generation: Generation,
     /// The range deletions of the entries in the active memtable.
     pub range_tombstones: RangeTombstones,
     /// The memtables waiting for a flush, newest first.

@@ -10,9 +10,16 @@ use crate::{KeyspaceId, Result};
 #[derive(Clone)]
 pub struct Value {
     /// The buffer that holds the bytes.
-    owner: Arc<dyn AsRef<[u8]> + Send + Sync>,
+    owner: Owner,
     /// The part of the buffer that is the value.
     range: std::ops::Range<usize>,
+}
+
+#[derive(Clone)]
+enum Owner {
+    Any(Arc<dyn AsRef<[u8]> + Send + Sync>),
+    /// A slice needs one allocation, where a vector behind a pointer needs two.
+    Slice(Arc<[u8]>),
 }
 
 impl Value {
@@ -24,14 +31,22 @@ impl Value {
     pub fn new(owner: Arc<dyn AsRef<[u8]> + Send + Sync>, range: std::ops::Range<usize>) -> Self {
         assert!(range.start <= range.end, "a value's range is ordered");
         assert!(range.end <= (*owner).as_ref().len(), "a value is within its buffer");
-        Self { owner, range }
+        Self { owner: Owner::Any(owner), range }
+    }
+
+    /// Creates a value from the bytes of `owner` after the first `start`.
+    #[doc(hidden)]
+    #[inline]
+    pub fn tail_of(owner: Arc<[u8]>, start: usize) -> Self {
+        assert!(start <= owner.len(), "a value is within its buffer");
+        Self { range: start..owner.len(), owner: Owner::Slice(owner) }
     }
 }
 
 impl From<Vec<u8>> for Value {
     fn from(bytes: Vec<u8>) -> Self {
         let range = 0..bytes.len();
-        Self { owner: Arc::new(bytes), range }
+        Self { owner: Owner::Any(Arc::new(bytes)), range }
     }
 }
 
@@ -39,7 +54,10 @@ impl Deref for Value {
     type Target = [u8];
     #[inline]
     fn deref(&self) -> &[u8] {
-        &(*self.owner).as_ref()[self.range.clone()]
+        match &self.owner {
+            Owner::Any(owner) => &(**owner).as_ref()[self.range.clone()],
+            Owner::Slice(owner) => &owner[self.range.clone()],
+        }
     }
 }
 
