@@ -184,11 +184,9 @@ impl Version {
     pub(crate) fn get(&self, full_key: &[u8], at: Index, mode: ReadMode) -> Result<Option<Found>> {
         let hash = crate::table::hash(full_key);
         for table in self.levels[0].iter() {
-            let meta = table.meta();
-            let is_within = meta.smallest.as_slice() <= full_key
-                && full_key <= meta.largest.as_slice()
-                && meta.index_min <= at;
-            if is_within && let Some(found) = table.get_hashed(full_key, hash, at, mode)? {
+            if table.meta().index_min <= at
+                && let Some(found) = table.get_hashed(full_key, hash, at, mode)?
+            {
                 return Ok(Some(found));
             }
         }

@@ -81,6 +81,11 @@ impl Metadata {
         self.checksums[page]
     }
 
+    /// Returns the bytes from `start` to the end of the file, if they are pinned.
+    pub(super) fn pinned_from(&self, start: usize) -> Option<&[u8]> {
+        self.pinned.as_ref().map(|(bytes, _)| &bytes[start - self.range.start..])
+    }
+
     /// Returns the bytes of `range`. If they are not pinned, `load` provides verified pages.
     ///
     /// # Errors

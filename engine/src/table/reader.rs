@@ -277,11 +277,17 @@ impl Table {
 
         // The heads usually decide. Separators are compared only where the heads are equal.
         let Range { start: mut low, end: mut high } = self.index.candidates(key);
+        let pinned = self.metadata.pinned_from(self.index.entry_range(0).start);
         while low < high {
             let middle = low + (high - low) / 2;
-            let entry = self.block_entry(middle, mode)?;
-            let separator = self.metadata_bytes(entry.separator_key, mode)?;
-            if compare((&separator, entry.separator_index), (key, index)) == Less {
+            let order = if let Some(section) = pinned {
+                compare(self.index.separator(section, middle), (key, index))
+            } else {
+                let entry = self.block_entry(middle, mode)?;
+                let separator = self.metadata_bytes(entry.separator_key, mode)?;
+                compare((&separator, entry.separator_index), (key, index))
+            };
+            if order == Less {
                 low = middle + 1;
             } else {
                 high = middle;

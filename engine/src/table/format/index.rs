@@ -193,6 +193,22 @@ impl BlockIndex {
         decode_entry(bytes, keys_start).expect("every entry was validated")
     }
 
+    /// Returns the separator of a block from the verified bytes of the whole `section`. It decodes
+    /// much less than [`entry`](Self::entry).
+    pub(in crate::table) fn separator<'a>(
+        &self,
+        section: &'a [u8],
+        number: usize,
+    ) -> (&'a [u8], Index) {
+        let (entries, keys) = section.split_at(self.count() * ENTRY_LEN);
+        let field = |number: usize, at: usize| Bytes(entries).u64(number * ENTRY_LEN + at);
+        let key_end =
+            |number| usize::try_from(field(number, KEY_END_AT)).expect("it was validated");
+
+        let key_start = number.checked_sub(1).map_or(0, key_end);
+        (&keys[key_start..key_end(number)], Index(field(number, SEPARATOR_INDEX_AT)))
+    }
+
     /// Returns the blocks whose separators have the same head as `key`. Earlier separators are
     /// below `key`, and later ones above it. `key` must start with the prefix that all keys share.
     pub(in crate::table) fn candidates(&self, key: &[u8]) -> Range<usize> {
