@@ -136,15 +136,24 @@ impl Command {
     }
 
     /// Returns the positions of the keys. Invalid arguments may yield fewer keys.
+    #[inline]
     pub fn key_positions(&self, args: Args<'_>) -> impl Iterator<Item = usize> + use<> {
         let (first, last, step) = self.keys.fixed;
         let count = i64::try_from(args.len()).unwrap_or(i64::MAX);
         let last = if last < 0 { count + i64::from(last) } else { i64::from(last).min(count - 1) };
         let step = usize::try_from(step.max(1)).unwrap_or(1);
-        let range = if first == 0 { 1..1 } else { i64::from(first)..last + 1 };
-        let fixed = range.step_by(step).filter_map(|position| usize::try_from(position).ok());
+        let mut next = usize::try_from(first).unwrap_or(0);
+        let end = if first == 0 { 0 } else { usize::try_from(last + 1).unwrap_or(0) };
+
         let find = self.keys.movable.filter(|_| self.takes(args.len()));
-        fixed.chain(find.map(|find| find(args)).unwrap_or_default())
+        let mut movable = find.map(|find| find(args)).unwrap_or_default().into_iter();
+        std::iter::from_fn(move || {
+            if next >= end {
+                return movable.next();
+            }
+            next += step;
+            Some(next - step)
+        })
     }
 
     /// Checks the number of arguments and the lengths of the keys.
@@ -156,6 +165,10 @@ impl Command {
         if !self.takes(args.len()) {
             return Err(CommandError::Arity(self.name.to_owned()));
         }
+        if args.from(1).all(|argument| argument.len() <= USER_KEY_LEN_MAX) {
+            return Ok(());
+        }
+
         let mut lengths = self.key_positions(args).map(|position| args.at(position).len());
         match lengths.find(|len| *len > USER_KEY_LEN_MAX) {
             Some(len) => Err(CommandError::KeyTooLong { len }),

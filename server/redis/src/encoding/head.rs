@@ -11,8 +11,6 @@
 //! payload of a whole string is the string. Any other payload starts with the id of its element
 //! rows (8 bytes, little-endian), and [`crate::types::Collection`] defines the rest.
 
-use std::sync::Arc;
-
 use strandline_engine::{Result, VALUE_LEN_MAX, Value};
 
 use super::malformed;
@@ -75,28 +73,10 @@ impl Kind {
 /// A head row with a validated header.
 #[derive(Clone, Debug)]
 pub struct Head {
-    bytes: Bytes,
+    bytes: Value,
     kind: Kind,
     /// The expiry time, or 0 if there is none.
     expire_ms: u64,
-}
-
-/// The owner of the bytes of a head.
-#[derive(Clone, Debug)]
-enum Bytes {
-    /// A value returned by the engine.
-    Engine(Value),
-    /// A cache entry, and the offset of the head in it.
-    Cached(Arc<[u8]>, usize),
-}
-
-impl Bytes {
-    fn as_slice(&self) -> &[u8] {
-        match self {
-            Bytes::Engine(value) => value,
-            Bytes::Cached(entry, start) => &entry[*start..],
-        }
-    }
 }
 
 impl Head {
@@ -105,17 +85,8 @@ impl Head {
     /// # Errors
     ///
     /// If the header is truncated or has an unknown kind.
-    pub fn decode(value: Value) -> Result<Self> {
-        Self::parse(Bytes::Engine(value))
-    }
-
-    /// Returns the head that starts at offset `start` of a cache entry.
-    pub(crate) fn in_cache(entry: Arc<[u8]>, start: usize) -> Self {
-        Self::parse(Bytes::Cached(entry, start)).expect("the cache holds only valid heads")
-    }
-
-    fn parse(bytes: Bytes) -> Result<Self> {
-        let (kind, expire_ms) = Self::check(bytes.as_slice())?;
+    pub fn decode(bytes: Value) -> Result<Self> {
+        let (kind, expire_ms) = Self::check(&bytes)?;
         Ok(Self { bytes, kind, expire_ms })
     }
 
@@ -135,7 +106,7 @@ impl Head {
 
     /// Returns the header and the payload as they are stored.
     pub(crate) fn encoded(&self) -> &[u8] {
-        self.bytes.as_slice()
+        &self.bytes
     }
 
     /// Returns the data type.

@@ -69,9 +69,9 @@ pub const CURSOR_MAX: u64 = (1 << 53) - 1;
 pub fn write_data_key(into: &mut Vec<u8>, epoch: u32, user_key: &[u8]) {
     into.clear();
     into.reserve(PREFIX_LEN + user_key.len());
-    push_number(into, epoch.into(), EPOCH_LEN);
-    push_number(into, slot_of(user_key).into(), 2);
-    push_number(into, hash_of(user_key), 8);
+    let epoch_and_slot = u64::from(epoch) << 16 | u64::from(slot_of(user_key));
+    into.extend_from_slice(&ordered(epoch_and_slot)[8 - SLOT_END..]);
+    into.extend_from_slice(&ordered(hash_of(user_key)));
     into.extend_from_slice(user_key);
 }
 
@@ -93,6 +93,18 @@ pub fn element_key(id: u64, row_key: &[u8]) -> Vec<u8> {
     key.extend_from_slice(&ordered(id));
     key.extend_from_slice(row_key);
     key
+}
+
+/// Calls `action` with an [`element_key`], and allocates nothing if that is short.
+#[inline]
+pub(crate) fn with_element_key<T>(id: u64, row_key: &[u8], action: impl FnOnce(&[u8]) -> T) -> T {
+    let mut buffer = [0; 64];
+    let Some(key) = buffer.get_mut(..ID_LEN + row_key.len()) else {
+        return action(&element_key(id, row_key));
+    };
+    key[..ID_LEN].copy_from_slice(&ordered(id));
+    key[ID_LEN..].copy_from_slice(row_key);
+    action(key)
 }
 
 /// Returns the key of a position in the garbage queue, which is stored under the reserved id 0.
@@ -170,7 +182,7 @@ pub fn user_key(data_key: &[u8]) -> &[u8] {
 
 /// Returns the epoch in a data key.
 pub fn epoch_of(data_key: &[u8]) -> u32 {
-    u32::try_from(read_number(&data_key[..EPOCH_LEN])).expect("the epoch has four bytes")
+    u32::from_le_bytes(*data_key.first_chunk().expect("a data key has its prefix")).swap_bytes()
 }
 
 /// Returns the prefix of all data keys of an epoch.
@@ -180,10 +192,9 @@ pub fn epoch_prefix(epoch: u32) -> Vec<u8> {
     prefix
 }
 
-/// Returns the hash bytes of a data key as a number for in-memory hash tables.
+/// Returns the hash in a data key.
 pub fn hash_in(data_key: &[u8]) -> u64 {
-    let hash = data_key[SLOT_END..].first_chunk::<8>();
-    u64::from_le_bytes(*hash.expect("a data key has its prefix"))
+    split_ordered(&data_key[SLOT_END..]).expect("a data key has its prefix").0
 }
 
 /// Splits an expiry key into the expiry time and the data key.

@@ -26,10 +26,15 @@ pub fn push_varint(out: &mut Vec<u8>, mut number: u64) {
 /// Removes a LEB128 number from the start of `bytes`. Returns `None` if it is malformed.
 #[inline]
 pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
-    let mut number = 0;
-    for shift in (0..64).step_by(7) {
+    let first = *bytes.split_off_first()?;
+    if first < 0x80 {
+        return Some(first.into());
+    }
+
+    let mut number = u64::from(first & 0x7f);
+    for position in 1..10 {
         let byte = *bytes.split_off_first()?;
-        number |= u64::from(byte & 0x7f) << shift;
+        number |= u64::from(byte & 0x7f) << (7 * position);
         if byte < 0x80 {
             return Some(number);
         }
@@ -43,6 +48,7 @@ pub fn push_signed(out: &mut Vec<u8>, number: i64) {
 }
 
 /// Removes a number that [`push_signed`] wrote from the start of `bytes`.
+#[inline]
 pub fn take_signed(bytes: &mut &[u8]) -> Option<i64> {
     take_varint(bytes).map(|number| (number >> 1).cast_signed() ^ -(number & 1).cast_signed())
 }

@@ -280,7 +280,7 @@ impl RedisMachine {
             if key.len() < key::PREFIX_LEN {
                 return Err(malformed("round", "the key of a head is truncated"));
             }
-            let head = value.map(|value| Head::check(value).map(|_| [value, &[]])).transpose()?;
+            let head = value.map(|value| Head::check(value).map(|_| value)).transpose()?;
             self.pending.cache_writes.push(self.shared.cache.begin_write(key, head));
         }
         if let Some(shard) = &self.counters.shard

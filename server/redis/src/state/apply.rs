@@ -12,7 +12,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use strandline_disk::canary;
 use strandline_engine::{
-    Batch, Changes, EntryHeader, Index, KEY_LEN_MAX, KeyspaceId, OpKind, Read, VALUE_LEN_MAX, Value,
+    Batch, Changes, EntryHeader, Index, KEY_LEN_MAX, KeyspaceId, OpKind, Read, VALUE_LEN_MAX,
 };
 use strandline_replication::Request;
 use strandline_replication::group::ReplyCache;
@@ -369,7 +369,7 @@ impl<'a, 'c> Apply<'a, 'c> {
         let before = self.changes.overlay.round_len();
         for op in batch.ops() {
             let value = match op.kind {
-                OpKind::Put(value) => Some(value.to_vec().into()),
+                OpKind::Put(value) => Some([value, &[]]),
                 OpKind::Delete => None,
                 OpKind::DeleteRange { .. } => unreachable!("replies are deleted one by one"),
             };
@@ -711,7 +711,7 @@ impl<'a, 'c> Apply<'a, 'c> {
             let unit = "bytes in one row";
             return Err(CommandError::OverBudget { limit, unit }.into());
         }
-        self.write_row(keyspace, key, Some(value.concat().into()))
+        self.write_row(keyspace, key, Some(value))
     }
 
     /// Deletes a row.
@@ -720,7 +720,7 @@ impl<'a, 'c> Apply<'a, 'c> {
     }
 
     /// A row that the engine refuses would stop every replica, so its limits are checked here.
-    fn write_row(&mut self, keyspace: KeyspaceId, key: &[u8], value: Option<Value>) -> Result {
+    fn write_row(&mut self, keyspace: KeyspaceId, key: &[u8], value: Option<[&[u8]; 2]>) -> Result {
         if key.len() > KEY_LEN_MAX {
             let limit = KEY_LEN_MAX;
             let unit = "bytes in one row key";

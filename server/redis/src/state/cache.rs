@@ -18,19 +18,23 @@
 //! would evict the working set on every replica. A key is cached when it is read, or found by the
 //! executor.
 //!
-//! Two generations bound the memory. New and recently used entries are in the young one. When that
-//! reaches half of the limit, it replaces the old one. Large values are left to the engine's block
-//! cache.
+//! The CLOCK algorithm bounds the memory: a hit marks an entry, and a hand clears marks until it
+//! finds an entry without one. Large values are left to the engine's block cache.
 
-use std::borrow::Borrow;
-use std::collections::{HashSet, VecDeque};
-use std::hash::{BuildHasher, Hash, Hasher};
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::encoding::head::Head;
-use crate::encoding::key::hash_in;
+use hashbrown::HashTable;
+use strandline_engine::Value;
 
+use super::rows::concat;
+use crate::encoding::head::Head;
+use crate::encoding::key;
+
+/// The hand advances by this many buckets, which is odd so that it visits all of them. Evicting
+/// neighbours would leave the rest of the table overfull.
+const HAND_STEP: usize = 0x9E37_79B1;
 /// The number of independently locked shards. It keeps contention between the apply thread and the
 /// readers low.
 const SHARDS: usize = 64;
@@ -41,7 +45,7 @@ const ENTRY_LEN_MAX: usize = 8 << 10;
 /// a later write to the same key would be slow. Only commands with thousands of keys reach this.
 const COMPARED_MAX: usize = 64;
 /// An estimate of the memory that an entry needs besides its bytes.
-const ENTRY_OVERHEAD: usize = 64;
+const ENTRY_OVERHEAD: usize = 80;
 
 /// The permission to insert the result of a read after a miss.
 #[derive(Clone, Copy, Debug)]
@@ -63,8 +67,8 @@ pub enum Found {
 #[derive(Debug)]
 pub struct Cache {
     shards: Vec<Mutex<Shard>>,
-    /// The maximum size in bytes of one generation of one shard.
-    generation_len_max: AtomicUsize,
+    /// The maximum size in bytes of one shard.
+    shard_len_max: AtomicUsize,
 }
 
 /// A pending write, which must be passed to [`Cache::finish_write`].
@@ -77,29 +81,9 @@ pub struct Write {
     entry: Option<Entry>,
 }
 
-/// Builds hashers that reuse the hash stored in a data key.
-#[derive(Clone, Debug, Default)]
-struct FromKey;
-
-/// The hasher that [`FromKey`] builds.
-#[derive(Debug, Default)]
-struct KeyHasher(u64);
-
-impl BuildHasher for FromKey {
-    type Hasher = KeyHasher;
-    fn build_hasher(&self) -> KeyHasher {
-        KeyHasher::default()
-    }
-}
-
-impl Hasher for KeyHasher {
-    fn write(&mut self, bytes: &[u8]) {
-        self.0 = hash_in(bytes);
-    }
-    fn write_usize(&mut self, _: usize) {}
-    fn finish(&self) -> u64 {
-        self.0
-    }
+/// Returns the hash by which the cache finds a key. No two entries have the same.
+fn hash_in(data_key: &[u8]) -> u64 {
+    key::hash_in(data_key) ^ u64::from(key::epoch_of(data_key)).wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }
 
 /// A key and its head in one allocation, so that a hit touches few cache lines.
@@ -117,26 +101,16 @@ struct Entry(Arc<[u8]>);
 const KEY_START: usize = 5;
 
 impl Entry {
-    /// Creates an entry from an encoded head in two parts, or from `None` for an absent key.
+    /// Creates an entry from an encoded head, or from `None` for an absent key.
     /// Returns `None` if the entry would be too large.
-    fn new(data_key: &[u8], value: Option<[&[u8]; 2]>) -> Option<Self> {
-        let [first, second] = value.unwrap_or_default();
-        let key_len = u32::try_from(data_key.len()).expect("the engine bounds keys");
-        let parts =
-            [&key_len.to_le_bytes()[..], &[u8::from(value.is_some())], data_key, first, second];
-        let len = parts.iter().map(|part| part.len()).sum();
-        if len > ENTRY_LEN_MAX {
-            return None;
-        }
-        // Fill the `Arc` in place, because converting a `Vec` would allocate twice.
-        let mut bytes: Arc<[u8]> = std::iter::repeat_n(0, len).collect();
-        let room = Arc::get_mut(&mut bytes).expect("the entry is not shared yet");
-        let mut at = 0;
-        for part in parts {
-            room[at..at + part.len()].copy_from_slice(part);
-            at += part.len();
-        }
-        Some(Self(bytes))
+    fn new(data_key: &[u8], value: Option<&[u8]>) -> Option<Self> {
+        let [a, b, c, d] =
+            u32::try_from(data_key.len()).expect("the engine bounds keys").to_le_bytes();
+        let header = [a, b, c, d, value.is_some().into()];
+        let value = value.unwrap_or_default();
+
+        let len = KEY_START + data_key.len() + value.len();
+        (len <= ENTRY_LEN_MAX).then(|| Self(concat([&header, data_key, value])))
     }
 
     #[inline]
@@ -151,7 +125,8 @@ impl Entry {
     }
 
     fn value(&self) -> Option<Head> {
-        (self.0[4] != 0).then(|| Head::in_cache(self.0.clone(), self.value_start()))
+        let value = (self.0[4] != 0).then(|| Value::tail_of(self.0.clone(), self.value_start()))?;
+        Some(Head::decode(value).expect("the cache holds only valid heads"))
     }
 
     /// Returns the approximate memory usage in bytes.
@@ -160,35 +135,22 @@ impl Entry {
     }
 }
 
-impl Borrow<[u8]> for Entry {
-    #[inline]
-    fn borrow(&self) -> &[u8] {
-        self.key()
-    }
+/// An entry in the table. With its hash at hand, only a hit has to read the entry.
+#[derive(Debug)]
+struct Slot {
+    hash: u64,
+    entry: Entry,
+    /// Whether it was used since the hand last passed.
+    is_marked: bool,
 }
-
-impl Hash for Entry {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        self.key().hash(state);
-    }
-}
-
-impl PartialEq for Entry {
-    fn eq(&self, other: &Self) -> bool {
-        self.key() == other.key()
-    }
-}
-
-impl Eq for Entry {}
-
-type Generation = HashSet<Entry, FromKey>;
 
 #[derive(Debug, Default)]
 struct Shard {
-    young: Generation,
-    old: Generation,
-    /// The size of `young` in bytes.
-    young_len: usize,
+    slots: HashTable<Slot>,
+    /// The size of the entries in bytes.
+    len: usize,
+    /// The bucket that the last eviction examined.
+    hand: usize,
     /// The number of writes that have begun.
     writes: u64,
     /// The key hashes of the pending writes, oldest first.
@@ -198,27 +160,36 @@ struct Shard {
 }
 
 impl Shard {
-    fn insert(&mut self, entry: Entry, generation_len_max: usize) {
-        let len = entry.len();
-        if len > generation_len_max {
-            self.remove(entry.key());
-            return;
+    fn insert(&mut self, slot: Slot, len_max: usize) {
+        self.remove(slot.hash);
+        let Some(others_len_max) = len_max.checked_sub(slot.entry.len()) else { return };
+        while self.len > others_len_max {
+            self.advance_hand();
         }
-        if self.young_len + len > generation_len_max {
-            self.old = std::mem::take(&mut self.young);
-            self.young_len = 0;
-        }
-        self.old.remove(entry.key());
-        if let Some(before) = self.young.replace(entry) {
-            self.young_len -= before.len();
-        }
-        self.young_len += len;
+
+        self.len += slot.entry.len();
+        self.slots.insert_unique(slot.hash, slot, |slot| slot.hash);
     }
 
-    /// Removes a key and returns whether it was cached.
-    fn remove(&mut self, key: &[u8]) -> bool {
-        let Some(before) = self.young.take(key) else { return self.old.remove(key) };
-        self.young_len -= before.len();
+    /// Clears the mark of the next entry, or evicts it if it has none.
+    fn advance_hand(&mut self) {
+        // After large entries have replaced many small ones, the hand would mostly find nothing.
+        if self.slots.len() < self.slots.num_buckets() / 16 {
+            self.slots.shrink_to_fit(|slot| slot.hash);
+        }
+
+        self.hand = self.hand.wrapping_add(HAND_STEP) % self.slots.num_buckets();
+        if let Ok(mut slot) = self.slots.get_bucket_entry(self.hand)
+            && !std::mem::take(&mut slot.get_mut().is_marked)
+        {
+            self.len -= slot.remove().0.entry.len();
+        }
+    }
+
+    /// Removes the entry with this hash, and returns whether there was one.
+    fn remove(&mut self, hash: u64) -> bool {
+        let Ok(slot) = self.slots.find_entry(hash, |slot| slot.hash == hash) else { return false };
+        self.len -= slot.remove().0.entry.len();
         true
     }
 }
@@ -227,13 +198,13 @@ impl Cache {
     /// Creates a cache that holds nothing until [`set_len_max`](Self::set_len_max) is called.
     pub fn new() -> Self {
         let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
-        Self { shards, generation_len_max: AtomicUsize::new(0) }
+        Self { shards, shard_len_max: AtomicUsize::new(0) }
     }
 
     /// Sets the size limit in bytes. Lowering it empties the cache.
     pub fn set_len_max(&self, len_max: usize) {
-        let len_max = len_max / SHARDS / 2;
-        if self.generation_len_max.swap(len_max, Ordering::Relaxed) > len_max {
+        let len_max = len_max / SHARDS;
+        if self.shard_len_max.swap(len_max, Ordering::Relaxed) > len_max {
             self.clear();
         }
     }
@@ -246,18 +217,16 @@ impl Cache {
 
     /// Looks up a data key.
     pub fn find(&self, data_key: &[u8]) -> Found {
-        let mut shard = self.shard(hash_in(data_key));
-        if let Some(entry) = shard.young.get(data_key) {
-            let value = entry.value();
+        let hash = hash_in(data_key);
+        let mut shard = self.shard(hash);
+        let is_it = |slot: &Slot| slot.hash == hash && slot.entry.key() == data_key;
+        if let Some(slot) = shard.slots.find_mut(hash, is_it) {
+            slot.is_marked = true;
+            let value = slot.entry.value();
             shard.hits += 1;
             return Found::Hit(value);
         }
-        if let Some(entry) = shard.old.take(data_key) {
-            let value = entry.value();
-            shard.hits += 1;
-            shard.insert(entry, self.generation_len_max.load(Ordering::Relaxed));
-            return Found::Hit(value);
-        }
+
         shard.misses += 1;
         let writes = shard.writing.is_empty().then_some(shard.writes);
         Found::Miss(Ticket { writes })
@@ -265,24 +234,24 @@ impl Cache {
 
     /// Inserts a head that was read after `ticket` was taken, unless it may be stale.
     pub fn fill(&self, data_key: &[u8], ticket: Ticket, value: Option<&Head>) {
-        let value = value.map(|stored| [stored.encoded(), &[]]);
-        let Some(entry) = Entry::new(data_key, value) else { return };
-        let mut shard = self.shard(hash_in(data_key));
-        if shard.writing.is_empty() && ticket.writes == Some(shard.writes) {
-            let len_max = self.generation_len_max.load(Ordering::Relaxed);
-            shard.insert(entry, len_max);
+        let Some(writes) = ticket.writes else { return };
+        let Some(entry) = Entry::new(data_key, value.map(Head::encoded)) else { return };
+        let hash = hash_in(data_key);
+        let mut shard = self.shard(hash);
+        if shard.writing.is_empty() && writes == shard.writes {
+            let len_max = self.shard_len_max.load(Ordering::Relaxed);
+            shard.insert(Slot { hash, entry, is_marked: false }, len_max);
         }
     }
 
-    /// Announces a write that is not visible yet. `value` is the encoded head in two parts, or
-    /// `None` for a deletion.
-    pub fn begin_write(&self, data_key: &[u8], value: Option<[&[u8]; 2]>) -> Write {
+    /// Announces a write that is not visible yet. `value` is the encoded head, or `None` for a
+    /// deletion.
+    pub fn begin_write(&self, data_key: &[u8], value: Option<&[u8]>) -> Write {
         let hash = hash_in(data_key);
         let mut shard = self.shard(hash);
         shard.writes += 1;
-        let is_rewritten =
-            shard.writing.iter().rev().take(COMPARED_MAX).any(|other| *other == hash);
-        let is_known = shard.remove(data_key) || is_rewritten;
+        let is_known = shard.remove(hash)
+            || shard.writing.iter().rev().take(COMPARED_MAX).any(|other| *other == hash);
         shard.writing.push_back(hash);
         drop(shard);
         Write { hash, entry: is_known.then(|| Entry::new(data_key, value)).flatten() }
@@ -303,8 +272,8 @@ impl Cache {
         );
         let Some(entry) = entry else { return };
         if shard.writing.len() <= COMPARED_MAX && !shard.writing.contains(&hash) {
-            let len_max = self.generation_len_max.load(Ordering::Relaxed);
-            shard.insert(entry, len_max);
+            let len_max = self.shard_len_max.load(Ordering::Relaxed);
+            shard.insert(Slot { hash, entry, is_marked: true }, len_max);
         }
     }
 
@@ -313,9 +282,8 @@ impl Cache {
         for shard in &self.shards {
             let mut shard = lock(shard);
             shard.writes += 1;
-            shard.young.clear();
-            shard.old.clear();
-            shard.young_len = 0;
+            shard.slots = HashTable::new();
+            shard.len = 0;
         }
     }
 

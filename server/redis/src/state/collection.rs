@@ -132,7 +132,7 @@ impl Collection {
                 let row = packed_rows(packed).find(|row| row.key == row_key);
                 Ok(row.map(|row| row.value.to_vec().into()))
             }
-            Storage::Elements(id) => store.element(&key::element_key(*id, row_key)),
+            Storage::Elements(id) => key::with_element_key(*id, row_key, |key| store.element(key)),
         }
     }
 
@@ -219,7 +219,9 @@ impl Collection {
         let packed = match &mut self.storage {
             Storage::Packed(packed) => packed,
             Storage::Elements(id) => {
-                return apply.put_row(ELEMENTS, &key::element_key(*id, row_key), [value, &[]]);
+                return key::with_element_key(*id, row_key, |key| {
+                    apply.put_row(ELEMENTS, key, [value, &[]])
+                });
             }
         };
         let mut row = Vec::with_capacity(row_key.len() + value.len() + 4);
@@ -230,6 +232,12 @@ impl Collection {
             self.unpack(apply)?;
         }
         Ok(())
+    }
+
+    /// Returns how often the current round has written a row, or 0 if the rows are packed.
+    pub(crate) fn round_writes(&self, apply: &Apply<'_, '_>, row_key: &[u8]) -> u32 {
+        let Storage::Elements(id) = self.storage else { return 0 };
+        key::with_element_key(id, row_key, |key| apply.changes.overlay.round_writes(ELEMENTS, key))
     }
 
     /// Moves the rows out of the head if they are still there, and returns their id.
@@ -253,7 +261,9 @@ impl Collection {
                 packed.drain(packed_span(packed, row_key));
                 Ok(())
             }
-            Storage::Elements(id) => apply.delete_row(ELEMENTS, &key::element_key(*id, row_key)),
+            Storage::Elements(id) => {
+                key::with_element_key(*id, row_key, |key| apply.delete_row(ELEMENTS, key))
+            }
         }
     }
 

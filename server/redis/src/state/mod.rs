@@ -13,5 +13,6 @@ pub mod overlay;
 pub mod random;
 pub mod reader;
 pub mod round;
+mod rows;
 
 pub use crate::session::events;

@@ -8,19 +8,19 @@
 //! A deleted range of element rows hides only committed rows. The overlay's own rows in it are
 //! deleted one by one, so a row that the overlay has is always newer than any range over it.
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque, btree_map};
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
-use std::sync::Arc;
 
 use strandline_disk::canary;
 use strandline_engine::{Direction, KeyspaceId, Pair, Range, Read, Result, Value};
 
+use super::rows::{KEYSPACE_COUNT, RowId, Rows, Version};
 use crate::encoding::ELEMENTS;
 use crate::encoding::number::{ordered, split_ordered};
 
-/// The number of keyspaces, including the default one.
-const KEYSPACE_COUNT: usize = 4;
+/// An empty overlay keeps the room for this many rows.
+const KEPT_ROWS_MAX: usize = 2048;
 
 /// An upper bound on the bytes that an entry or the engine's batch adds to the key and value of a
 /// row.
@@ -28,21 +28,6 @@ pub(crate) const ROW_OVERHEAD: usize = 16;
 
 /// The most such ranges that are remembered.
 const DEAD_RUNS_MAX: usize = 64;
-
-type Key = Arc<[u8]>;
-
-#[derive(Debug)]
-struct Row {
-    /// `None` for a deletion.
-    value: Option<Value>,
-    stamp: u64,
-}
-
-impl Row {
-    fn value_len(&self) -> usize {
-        self.value.as_ref().map_or(0, |value| value.len())
-    }
-}
 
 /// A deleted range of the rows of one collection. `end` is not part of it.
 #[derive(Debug)]
@@ -55,9 +40,8 @@ struct DeletedRange {
 /// The state of a row before a write.
 #[derive(Debug)]
 struct Undo {
-    keyspace: KeyspaceId,
-    key: Key,
-    previous: Option<Row>,
+    row: RowId,
+    previous: Option<Version>,
 }
 
 /// The rows of a round that has ended.
@@ -66,7 +50,7 @@ struct EndedRound {
     number: u64,
     /// Rows with this stamp or a higher one were changed again later.
     next_stamp: u64,
-    keys: Vec<(KeyspaceId, Key)>,
+    row_count: usize,
 }
 
 /// A point that the overlay can return to. It must be released or rolled back, innermost first.
@@ -85,15 +69,20 @@ pub(crate) struct Savepoint {
 /// The uncommitted rows of all rounds.
 #[derive(Debug, Default)]
 pub struct Overlay {
-    rows: [BTreeMap<Key, Row>; KEYSPACE_COUNT],
+    rows: Rows,
     /// By the id of their collection.
     ranges: BTreeMap<u64, Vec<DeletedRange>>,
     stamp: u64,
     /// The stamps at which the current round and the innermost savepoint began.
     round_stamp: u64,
     savepoint_stamp: Option<u64>,
-    /// The rows of the current round, and their size in its entry.
-    changed: Vec<(KeyspaceId, Key)>,
+    /// The rows of each ended round, followed by those of the current round.
+    changed: VecDeque<RowId>,
+    /// For each keyspace, the position in `changed` up to which its rows are indexed for scans.
+    indexed: [Cell<usize>; KEYSPACE_COUNT],
+    /// The position in `changed` at which the current round starts.
+    round_start: usize,
+    /// The size of the current round's rows in its entry.
     round_len: usize,
     /// The number of writes that were not undone.
     writes: u64,
@@ -107,8 +96,21 @@ pub struct Overlay {
 impl Overlay {
     /// Returns the uncommitted state of a row: `Some(None)` if it is deleted.
     pub(crate) fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<Option<Value>> {
-        let row = self.rows[keyspace.0 as usize].get(key).map(|row| row.value.clone());
+        let row = self.rows.find(keyspace, key).map(Version::shared_value);
         row.or_else(|| self.hides(keyspace, key).then_some(None))
+    }
+
+    /// Returns how often the current round has written a row.
+    pub(crate) fn round_writes(&self, keyspace: KeyspaceId, key: &[u8]) -> u32 {
+        let version = self.rows.find(keyspace, key).filter(|row| row.stamp >= self.round_stamp);
+        version.map_or(0, |version| version.round_writes)
+    }
+
+    /// Iterates over the rows in a range that is not void.
+    fn range(&self, keyspace: KeyspaceId, range: Range) -> impl Iterator<Item = &Version> {
+        let indexed = self.indexed[keyspace.0 as usize].replace(self.changed.len());
+        self.rows.index(keyspace, self.changed.range(indexed..).copied());
+        self.rows.range(keyspace, range)
     }
 
     /// Whether a committed row is in a deleted range.
@@ -125,9 +127,8 @@ impl Overlay {
         let (id, _) = split_ordered(start).expect("an element key starts with an id");
         assert!(start < end && *end <= ordered(id + 1)[..], "the range has one id");
 
-        let bounds = (Bound::Included(start), Bound::Excluded(end));
-        let own = self.rows[ELEMENTS.0 as usize].range::<[u8], _>(bounds);
-        let own = own.filter(|(_, row)| row.value.is_some()).map(|(key, _)| key.clone());
+        let own = self.range(ELEMENTS, Range::half_open(start, Some(end)));
+        let own = own.filter(|row| row.value().is_some()).map(|row| row.key().to_vec());
         for key in own.collect::<Vec<_>>() {
             self.write(ELEMENTS, &key, None);
         }
@@ -151,32 +152,27 @@ impl Overlay {
         });
     }
 
-    /// Puts a row, or deletes it if `value` is `None`.
-    pub(crate) fn write(&mut self, keyspace: KeyspaceId, key: &[u8], value: Option<Value>) {
+    /// Puts a row whose value has two parts, or deletes it if `value` is `None`.
+    pub(crate) fn write(&mut self, keyspace: KeyspaceId, key: &[u8], value: Option<[&[u8]; 2]>) {
         if value.is_some() && !self.dead_runs.get_mut().is_empty() {
             self.split_dead_runs(keyspace, key);
         }
-        let row = Row { value, stamp: self.stamp };
-        self.round_len += row.value_len();
+        let (row, previous) = self.rows.insert(keyspace, Version::new(key, value, self.stamp));
+        self.round_len += row.version.value_len();
         self.writes += 1;
-        let (key, previous) = match self.rows[keyspace.0 as usize].entry(key.into()) {
-            btree_map::Entry::Occupied(mut entry) => (entry.key().clone(), Some(entry.insert(row))),
-            btree_map::Entry::Vacant(entry) => {
-                let key = entry.key().clone();
-                entry.insert(row);
-                (key, None)
-            }
-        };
 
         match previous.as_ref().filter(|row| row.stamp >= self.round_stamp) {
-            Some(replaced) => self.round_len -= replaced.value_len(),
+            Some(replaced) => {
+                self.round_len -= replaced.value_len();
+                row.version.round_writes = replaced.round_writes.saturating_add(1);
+            }
             None => {
                 self.round_len += key.len() + ROW_OVERHEAD;
-                self.changed.push((keyspace, key.clone()));
+                self.changed.push_back(row.id);
             }
         }
         if self.savepoint_stamp.is_some_and(|since| is_older(previous.as_ref(), since)) {
-            self.undo.push(Undo { keyspace, key, previous });
+            self.undo.push(Undo { row: row.id, previous });
         }
     }
 
@@ -216,14 +212,15 @@ impl Overlay {
             self.dead_runs.get_mut().clear();
             self.retain_ranges(|stamp| stamp < savepoint.stamp);
         }
-        for Undo { keyspace, key, previous } in self.undo.drain(savepoint.undo_len..).rev() {
-            let rows = &mut self.rows[keyspace.0 as usize];
+        for Undo { row, previous } in self.undo.drain(savepoint.undo_len..).rev() {
             match previous {
-                Some(row) => rows.insert(key, row),
-                None => rows.remove(&key),
-            };
+                Some(version) => self.rows.restore(row, version),
+                None => self.rows.remove_if(row, |_| true),
+            }
         }
+
         self.changed.truncate(savepoint.changed_len);
+        self.indexed.iter().for_each(|end| end.set(end.get().min(savepoint.changed_len)));
         (self.round_len, self.writes) = (savepoint.round_len, savepoint.writes);
     }
 
@@ -233,8 +230,9 @@ impl Overlay {
         &self,
         skip: usize,
     ) -> impl Iterator<Item = (KeyspaceId, &[u8], Option<&[u8]>)> {
-        self.changed[skip..].iter().map(|(keyspace, key)| {
-            (*keyspace, &key[..], self.rows[keyspace.0 as usize][key].value.as_deref())
+        self.changed.range(self.round_start + skip..).map(|id| {
+            let row = self.rows.get(*id).expect("the rows of the current round are kept");
+            (row.keyspace, row.version.key(), row.version.value())
         })
     }
 
@@ -243,33 +241,31 @@ impl Overlay {
         assert!(self.savepoint_stamp.is_none(), "a request is never split between rounds");
         self.stamp += 1;
         (self.round_stamp, self.round_len) = (self.stamp, 0);
-        let keys = std::mem::take(&mut self.changed);
-        self.ended.push_back(EndedRound { number, next_stamp: self.stamp, keys });
+        let row_count = self.changed.len() - self.round_start;
+        self.round_start = self.changed.len();
+        self.ended.push_back(EndedRound { number, next_stamp: self.stamp, row_count });
         self.dead_runs.get_mut().clear();
     }
 
     /// Drops the rows whose last change is in a round up to `installed`.
     pub(crate) fn forget(&mut self, installed: u64) {
-        let last = self.ended.iter().take_while(|round| round.number <= installed).last();
-        if let Some(next_stamp) = last.map(|round| round.next_stamp) {
-            self.retain_ranges(|stamp| stamp >= next_stamp);
-        }
-
-        if self.changed.is_empty() && self.ended.back().is_some_and(|last| last.number <= installed)
-        {
-            self.ended.clear();
-            return self.rows.iter_mut().for_each(BTreeMap::clear);
-        }
         let count = self.ended.iter().take_while(|round| round.number <= installed).count();
-        for EndedRound { next_stamp, keys, .. } in self.ended.drain(..count) {
-            for (keyspace, key) in keys {
-                if let btree_map::Entry::Occupied(entry) = self.rows[keyspace.0 as usize].entry(key)
-                    && (entry.get().stamp < next_stamp
-                        || canary::is_on(canary::OVERLAY_DROPS_ROW_EARLY))
-                {
-                    entry.remove();
-                }
-            }
+        let row_count = self.ended.range(..count).map(|round| round.row_count).sum();
+        let Some(EndedRound { next_stamp, .. }) = self.ended.drain(..count).next_back() else {
+            return;
+        };
+        self.retain_ranges(|stamp| stamp >= next_stamp);
+
+        let drops_early = canary::is_on(canary::OVERLAY_DROPS_ROW_EARLY);
+        for id in self.changed.drain(..row_count) {
+            self.rows.remove_if(id, |version| version.stamp < next_stamp || drops_early);
+        }
+        self.round_start -= row_count;
+        self.indexed.iter().for_each(|end| end.set(end.get().saturating_sub(row_count)));
+
+        if self.changed.is_empty() {
+            self.changed.shrink_to(KEPT_ROWS_MAX);
+            self.rows.shrink_to(KEPT_ROWS_MAX);
         }
     }
 
@@ -320,7 +316,7 @@ impl Overlay {
     }
 }
 
-fn is_older(row: Option<&Row>, stamp: u64) -> bool {
+fn is_older(row: Option<&Version>, stamp: u64) -> bool {
     row.is_none_or(|row| row.stamp < stamp)
 }
 
@@ -385,18 +381,12 @@ impl Read for Layered<'_> {
         if is_void(&rest) {
             return Box::new(std::iter::empty());
         }
-        let bounds = (rest.start.as_ref().map(Vec::as_slice), rest.end.as_ref().map(Vec::as_slice));
-        let mut rows = overlay.rows[keyspace.0 as usize].range::<[u8], _>(bounds);
-        let step = move || match direction {
-            Direction::Forward => rows.next(),
-            Direction::Backward => rows.next_back(),
-        };
-        let mut writes = std::iter::from_fn(step).peekable();
+        let mut writes = overlay.range(keyspace, rest.clone()).peekable();
         if writes.peek().is_none() {
             return self.committed(keyspace, rest);
         }
 
-        let writes = writes.map(|(key, row)| (&key[..], row.value.clone()));
+        let writes = writes.map(|row| (row.key(), row.shared_value()));
         let on_dead_run = move |first: Option<&[u8]>| overlay.add_dead_run(keyspace, range, first);
         let base = self.committed(keyspace, rest);
         Box::new(strandline_engine::merge_pending(base, writes, direction, on_dead_run))
@@ -438,7 +428,7 @@ mod tests {
             match random.below(21) {
                 0..2 => {
                     let value = step.to_le_bytes().to_vec();
-                    overlay.write(ELEMENTS, &key, Some(value.clone().into()));
+                    overlay.write(ELEMENTS, &key, Some([&value, &[]]));
                     model.insert(key, value);
                 }
                 2..8 => {

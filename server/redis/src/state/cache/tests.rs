@@ -13,13 +13,13 @@ fn replace(cache: &Cache, key: &[u8], text: &str) -> Write {
     if let Found::Miss(ticket) = cache.find(key) {
         cache.fill(key, ticket, Some(&stored("old")));
     }
-    cache.begin_write(key, Some([&encode_string(text.as_bytes(), None), &[]]))
+    cache.begin_write(key, Some(&encode_string(text.as_bytes(), None)))
 }
 
 /// Writes a key that did not exist.
 fn create(cache: &Cache, key: &[u8], text: &str) {
     let value = encode_string(text.as_bytes(), None);
-    cache.finish_write(cache.begin_write(key, Some([&value, &[]])));
+    cache.finish_write(cache.begin_write(key, Some(&value)));
 }
 
 fn cache() -> Cache {
@@ -108,7 +108,7 @@ fn a_deleted_and_recreated_key_is_not_cached_as_absent() {
     let cache = cache();
     let key = data_key(0, b"a");
     let deleted = cache.begin_write(&key, None);
-    let made = cache.begin_write(&key, Some([&encode_string(b"new", None), &[]]));
+    let made = cache.begin_write(&key, Some(&encode_string(b"new", None)));
     cache.finish_write(deleted);
     cache.finish_write(made);
     assert_eq!(hit(&cache, &key).as_deref(), Some("new"));
@@ -159,12 +159,20 @@ fn memory_is_bounded_and_used_entries_stay() {
         cache.fill(&key, ticket, Some(&stored("v")));
         assert!(hit(&cache, &favourite).is_some());
     }
-    let kept: usize = cache
-        .shards
-        .iter()
-        .map(|shard| lock(shard))
-        .map(|shard| shard.young.len() + shard.old.len())
-        .sum();
+    let kept: usize =
+        cache.shards.iter().map(|shard| lock(shard)).map(|shard| shard.slots.len()).sum();
     assert!(kept * ENTRY_OVERHEAD <= 1 << 20, "{kept} entries are kept");
     assert!(kept > 1000);
+}
+
+#[test]
+fn a_key_is_not_mistaken_for_another_with_the_same_hash() {
+    let cache = cache();
+    let key = data_key(0, b"a");
+    let twin = [&key[..], b"twin"].concat();
+    cache.finish_write(replace(&cache, &key, "1"));
+    assert_eq!(hit(&cache, &twin), None);
+
+    cache.finish_write(replace(&cache, &twin, "2"));
+    assert_eq!((hit(&cache, &key), hit(&cache, &twin)), (None, Some("2".into())));
 }

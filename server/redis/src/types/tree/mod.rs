@@ -14,12 +14,11 @@ mod node;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
+use std::ops::{Deref, Range};
 
 use strandline_engine::Direction;
 
 use super::Collection;
-use crate::encoding::number::push_varint;
 use crate::error::Result;
 use crate::state::apply::Apply;
 use crate::state::budget::Store;
@@ -29,6 +28,8 @@ pub(super) use node::{Corrupt, Entry, Node};
 const ROOT: u64 = 0;
 /// No valid tree is this deep. The limit turns a cycle in corrupt rows into an error.
 const DEPTH_MAX: usize = 64;
+/// A node gives up its delta after one round has written that this often.
+const HOT_WRITES_MIN: u32 = 8;
 
 /// A node that was taken out for modification, and the position of the next step in it.
 struct Step {
@@ -117,7 +118,7 @@ impl Tree {
         leaf_shape: Shape,
         mut choose: impl FnMut(&Node) -> Result<(usize, bool), Corrupt>,
     ) -> Result<(Vec<Step>, Step)> {
-        let mut path = Vec::new();
+        let mut path = Vec::with_capacity(4);
         let mut id = ROOT;
         loop {
             let node = if self.len == 0 { Node::new(leaf_shape) } else { self.take(store, id)? };
@@ -339,11 +340,24 @@ impl Tree {
         Cursor { tree: self, store, path: Vec::new() }
     }
 
+    /// Returns whether a node changes so often that a delta would save nothing. A round logs only
+    /// the last version of a row, and each command would have to replay the delta.
+    fn is_hot(&self, apply: &Apply<'_, '_>, id: u64, node: &Node) -> bool {
+        if node.takes_delta() {
+            self.rows.round_writes(apply, &delta_key(id)) >= HOT_WRITES_MIN
+        } else {
+            self.rows.round_writes(apply, &page_key(id)) > 0
+        }
+    }
+
     /// Writes the modified nodes to the collection.
     pub(super) fn flush(&mut self, apply: &mut Apply<'_, '_>) -> Result {
         for (id, node) in std::mem::take(&mut self.dirty) {
             let had_delta = self.stored_deltas.remove(&id);
-            match node.map(|node| node.into_row(id, self.rows.is_packed())).transpose()? {
+            // A packed collection rewrites all of its rows anyway.
+            let is_whole = |node: &Node| self.rows.is_packed() || self.is_hot(apply, id, node);
+            let row = node.map(|node| (is_whole(&node), node));
+            match row.map(|(is_whole, node)| node.into_row(id, is_whole)).transpose()? {
                 Some(Row::Delta(delta)) => {
                     self.rows.put(apply, &delta_key(id), &delta)?;
                     continue;
@@ -389,16 +403,38 @@ impl Cursor<'_> {
     }
 }
 
-fn page_key(id: u64) -> Vec<u8> {
-    let mut key = Vec::with_capacity(8);
-    key.push(b't');
-    push_varint(&mut key, id);
-    key
+/// The key of a page or a delta. A command builds dozens, so they are not allocated.
+struct RowKey {
+    bytes: [u8; 12],
+    len: usize,
+}
+
+impl RowKey {
+    fn and(mut self, byte: u8) -> Self {
+        self.bytes[self.len] = byte;
+        self.len += 1;
+        self
+    }
+}
+
+impl Deref for RowKey {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.bytes[..self.len]
+    }
+}
+
+fn page_key(mut id: u64) -> RowKey {
+    let mut key = RowKey { bytes: [b't'; 12], len: 1 };
+    while id >= 0x80 {
+        key = key.and(id as u8 | 0x80);
+        id >>= 7;
+    }
+    key.and(id as u8)
 }
 
 /// Sorts directly after the page, so that both are usually in one block of a table.
-fn delta_key(id: u64) -> Vec<u8> {
-    let mut key = page_key(id);
-    key.push(b'+');
-    key
+fn delta_key(id: u64) -> RowKey {
+    page_key(id).and(b'+')
 }

@@ -127,6 +127,7 @@ impl<'a> Change<'a> {
     }
 
     /// Removes a position and its change from the start of a delta.
+    #[inline]
     fn take(shape: Shape, bytes: &mut &'a [u8]) -> Option<(usize, Self)> {
         let first = take_varint(bytes)?;
         let change = match first & 3 {
@@ -181,6 +182,7 @@ pub(in crate::types) struct Node {
 }
 
 impl AsRef<[u8]> for Node {
+    #[inline]
     fn as_ref(&self) -> &[u8] {
         match &self.bytes {
             Bytes::Stored(row) => row,
@@ -231,17 +233,17 @@ impl Node {
         if self.len == 0 { Err(Corrupt) } else { Ok(()) }
     }
 
-    /// Encodes the node for the id under which it is stored now. A packed collection rewrites all
-    /// of its rows anyway, so its pages take no delta.
-    pub(super) fn into_row(mut self, id: u64, is_packed: bool) -> Result<Row> {
-        if let Some(delta) = self.delta.take().filter(|delta| delta.id == id) {
+    /// Encodes the node for the id under which it is stored now. With `is_whole`, the result is a
+    /// page that takes no delta.
+    pub(super) fn into_row(mut self, id: u64, is_whole: bool) -> Result<Row> {
+        if let Some(delta) = self.delta.take().filter(|delta| delta.id == id && !is_whole) {
             return Ok(Row::Delta(delta.changes));
         }
         if self.unused > 0 {
             self = self.part(0..self.len)?;
         }
 
-        let takes_delta = !is_packed && !self.is_small() && self.changes <= SMALL_CHANGES_MAX;
+        let takes_delta = !is_whole && !self.is_small() && self.changes <= SMALL_CHANGES_MAX;
         let mut tag = self.shape as u8;
         tag |= if self.width == 2 { 0 } else { WIDE };
         tag |= if takes_delta { TAKES_DELTA } else { 0 };
@@ -253,6 +255,7 @@ impl Node {
         Ok(Row::Page(page))
     }
 
+    #[inline]
     fn bytes_mut(&mut self) -> &mut Vec<u8> {
         if let Bytes::Stored(row) = &self.bytes {
             // The spare room usually takes the delta, the next entry and the trailer.
@@ -290,12 +293,14 @@ impl Node {
 
     #[inline]
     fn offset(&self, bytes: &[u8], at: usize) -> usize {
-        let offset = &bytes[self.table_at + at * self.width..][..self.width];
-        offset.iter().rfold(0, |offset, byte| offset << 8 | usize::from(*byte))
+        match bytes[self.table_at + at * self.width..][..self.width] {
+            [low, high] => u16::from_le_bytes([low, high]).into(),
+            ref wide => wide.iter().rfold(0, |offset, byte| offset << 8 | usize::from(*byte)),
+        }
     }
 
     /// Returns an entry, and the positions of its key's end and of its own end.
-    #[inline]
+    #[inline(always)]
     fn parse<'a>(&self, bytes: &'a [u8], at: usize) -> Result<(Entry<'a>, usize, usize)> {
         assert!(at < self.len, "the entry is in the node");
         let mut rest = bytes.get(self.offset(bytes, at)..self.table_at).ok_or(Corrupt)?;
@@ -409,11 +414,13 @@ impl Node {
         let end = bytes.len();
         entry.push(shape, bytes);
 
-        // Both parts were appended, so rotate them into their places.
+        // Append the new offsets after the entry, and then remove the old ones before it.
         let entry_len = bytes.len() - end;
-        bytes[table_at..].rotate_right(entry_len);
+        let offset_at = table_at + at * width;
+        bytes.extend_from_within(table_at..offset_at);
         bytes.extend_from_slice(&table_at.to_le_bytes()[..width]);
-        bytes[table_at + entry_len + at * width..].rotate_right(width);
+        bytes.extend_from_within(offset_at..end);
+        bytes.drain(table_at..end);
         self.table_at += entry_len;
         self.len += 1;
     }
