@@ -21,6 +21,7 @@ PEERS = {
     "kvrocks": "Kvrocks",
     "rocksdb": "RocksDB",
     "lmdb": "LMDB",
+    "floor": "Floor",
     "strandline-alone": "One node",
 }
 WORKLOADS = {
@@ -152,10 +153,26 @@ def by_peer(rows, own=rate, point=ratios, label=label_of):
     return list(lines.values())
 
 
+def draw_rates(rows):
+    """Draws the latencies at fixed rates. A peer that did not keep the rate is left out."""
+    lines = {}
+    for row in rows:
+        for quantile in ("p50", "p99"):
+            label = f"{row['rate']:,} writes/s, {quantile}"
+            own = row[f"ours_{quantile}_us"]
+            _, _, points = lines.setdefault(label, (label, rate(row), {"Strandline": [own] * 3}))
+            if row["peer_ops_per_s"] > 0.9 * row["rate"]:
+                points[PEERS.get(row["peer"], row["peer"])] = [row[f"peer_{quantile}_us"]] * 3
+
+    sync = rows[0]["probe_us"] if rows else 0
+    note = f"From the time at which a write was due. The black line is one sync, which takes {duration(sync)}."
+    draw("cluster-rates", "Three nodes: latency at a fixed rate", note, list(lines.values()), duration, duration, sync)
+
+
 def draw_comparisons():
     suites = {"engine": "Library", "server": "One server", "cluster": "Three nodes"}
     rows = [row | {"suite": suite} for suite in suites for row in load(suite) if row.get("ratio_min", 0) > 0]
-    timed = [row for row in rows if "ours_ops_per_s" in row]
+    timed = [row for row in rows if "ours_ops_per_s" in row and "rate" not in row]
     faster = "Strandline's throughput divided by the peer's. Right of the black line, Strandline is faster."
 
     for suite, title in suites.items():
@@ -169,6 +186,8 @@ def draw_comparisons():
         )
         note = "The peer's p99 divided by Strandline's. Right of the black line, Strandline is faster."
         draw(f"{suite}-latency", f"{title}: p99 latency", note, latencies)
+
+    draw_rates([row for row in rows if "rate" in row])
 
     spaces = by_peer(
         (row for row in rows if "space" in row["workload"]),

@@ -24,7 +24,7 @@ struct Cli {
     /// The number of rounds [default: 3, or 5 for server and cluster].
     #[arg(long, global = true, value_parser = value_parser!(u16).range(1..))]
     rounds: Option<u16>,
-    /// The length of one store's turn [default: 1, or 2 for server and 4 for cluster].
+    /// The length of one store's turn [default: 1, or 2 for server and cluster].
     #[arg(long, global = true, value_parser = parse_seconds)]
     seconds: Option<Duration>,
     #[command(flatten)]
@@ -61,7 +61,7 @@ enum Command {
     Engine,
     /// Compare one server with Redis.
     Server,
-    /// Compare three nodes with etcd and with a single node.
+    /// Compare three nodes with the floor, Valkey with replicas, etcd and a single node.
     Cluster,
     /// Compare the write-ahead log with raft-engine and the raw disk.
     Wal,

@@ -3,4 +3,5 @@
 pub mod device;
 pub mod probe;
 pub mod rounds;
+pub(crate) mod synced;
 pub mod tally;

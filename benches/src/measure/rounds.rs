@@ -20,6 +20,8 @@ const PROBE_FACTOR_MAX: u32 = 3;
 
 /// The quantiles of [`Turn::latency_us`].
 pub const QUANTILES: [f64; 9] = [0.1, 0.25, 0.5, 0.75, 0.9, 0.99, 0.999, 0.9999, 1.0];
+/// The position of the median among them.
+pub const P50: usize = 2;
 
 /// A store and a workload that take part in a comparison. `T` is the result of one turn.
 pub trait Contestant<T = Turn> {

@@ -5,7 +5,7 @@
 
 use serde::Serialize;
 
-use crate::measure::rounds::{QUANTILES, Rounds, Score, Turn, median};
+use crate::measure::rounds::{P50, QUANTILES, Rounds, Score, Turn, median};
 
 /// The workload of a row and its parameters.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -17,14 +17,17 @@ pub struct Subject {
     /// The number of requests in flight per connection, in the `server` suite.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pipeline: Option<usize>,
+    /// The requests per second, if the load has a fixed rate.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rate: Option<u32>,
     /// The length of a value.
     pub value_bytes: usize,
 }
 
 impl Subject {
-    /// Creates a subject without pipelining.
+    /// Creates a subject without pipelining or a fixed rate.
     pub fn new(workload: &'static str, concurrency: usize, value_bytes: usize) -> Subject {
-        Subject { workload, concurrency, pipeline: None, value_bytes }
+        Subject { workload, concurrency, pipeline: None, rate: None, value_bytes }
     }
 }
 
@@ -53,6 +56,8 @@ struct Timed {
     peer_ops_per_s: f64,
     #[serde(flatten)]
     ratios: Ratios,
+    ours_p50_us: Option<f64>,
+    peer_p50_us: Option<f64>,
     ours_p99_us: f64,
     peer_p99_us: f64,
     /// The system call that makes a write durable, if the workload records it.
@@ -115,17 +120,13 @@ impl Ratios {
 
 impl Detail {
     fn of(turns: &[Turn]) -> Detail {
-        let median_known = |figure: &dyn Fn(&Turn) -> Option<f64>| {
-            let known: Vec<f64> = turns.iter().filter_map(figure).collect();
-            (!known.is_empty()).then(|| median(known))
-        };
         Detail {
-            latency_us: (0..QUANTILES.len())
-                .filter_map(|at| median_known(&|turn| turn.latency_us.get(at).copied()))
-                .collect(),
-            flushes_per_op: median_known(&|turn| turn.flushes_per_op),
-            syncs_per_op: median_known(&|turn| turn.syncs_per_op),
-            device_bytes_per_payload_byte: median_known(&|turn| turn.device_bytes_per_payload_byte),
+            latency_us: (0..QUANTILES.len()).filter_map(|at| quantile_us(turns, at)).collect(),
+            flushes_per_op: median_known(turns, |turn| turn.flushes_per_op),
+            syncs_per_op: median_known(turns, |turn| turn.syncs_per_op),
+            device_bytes_per_payload_byte: median_known(turns, |turn| {
+                turn.device_bytes_per_payload_byte
+            }),
         }
     }
 }
@@ -143,6 +144,8 @@ impl Row {
                 ours_ops_per_s: median_of(ours, |turn| turn.ops_per_s),
                 peer_ops_per_s: median_of(theirs, |turn| turn.ops_per_s),
                 ratios: Ratios::of(ours, theirs, |turn| turn.ops_per_s),
+                ours_p50_us: quantile_us(ours, P50),
+                peer_p50_us: quantile_us(theirs, P50),
                 ours_p99_us: median_of(ours, |turn| turn.p99_us),
                 peer_p99_us: median_of(theirs, |turn| turn.p99_us),
                 ours_durable_by: ours[0].durable_by.clone(),
@@ -215,12 +218,14 @@ impl Row {
                 row.unit,
             ),
             Outcome::Timed(row) => format!(
-                "{label} {:>10} {:>10} {} {:>11.3} {:>11.3}",
+                "{label} {:>10} {:>10} {} {} {} {} {}",
                 abbreviate(row.ours_ops_per_s) + "/s",
                 abbreviate(row.peer_ops_per_s) + "/s",
                 row.ratios.columns(),
-                row.ours_p99_us / 1e3,
-                row.peer_p99_us / 1e3,
+                millis(row.ours_p50_us),
+                millis(row.peer_p50_us),
+                millis(Some(row.ours_p99_us)),
+                millis(Some(row.peer_p99_us)),
             ),
         }
     }
@@ -228,10 +233,25 @@ impl Row {
 
 /// The heading of the table.
 pub const HEADING: &str = "workload                      clients peer               strandline       peer   \
-                           ratio       min-max  our p99 ms peer p99 ms";
+                           ratio       min-max  our p50 ms peer p50 ms  our p99 ms peer p99 ms";
 
 fn median_of(turns: &[Turn], figure: fn(&Turn) -> f64) -> f64 {
     median(turns.iter().map(figure).collect())
+}
+
+fn median_known(turns: &[Turn], figure: impl Fn(&Turn) -> Option<f64>) -> Option<f64> {
+    let known: Vec<f64> = turns.iter().filter_map(figure).collect();
+    (!known.is_empty()).then(|| median(known))
+}
+
+/// Returns the latency at this position of [`QUANTILES`], if the workload records it.
+fn quantile_us(turns: &[Turn], at: usize) -> Option<f64> {
+    median_known(turns, |turn| turn.latency_us.get(at).copied())
+}
+
+/// Formats a column of latencies.
+fn millis(micros: Option<f64>) -> String {
+    format!("{:>11}", micros.map_or("-".into(), |micros| format!("{:.3}", micros / 1e3)))
 }
 
 /// Formats a number with about three significant digits, such as `43.3k`.
@@ -282,7 +302,7 @@ mod tests {
     use super::*;
 
     const SUBJECT: Subject =
-        Subject { workload: "put", concurrency: 8, pipeline: None, value_bytes: 256 };
+        Subject { workload: "put", concurrency: 8, pipeline: None, rate: None, value_bytes: 256 };
 
     fn score(name: &'static str, figures: &[f64]) -> Score {
         let turn = |&figure| Turn { ops_per_s: figure, counted: Some(figure), ..Turn::default() };

@@ -31,18 +31,17 @@ pub enum Suite {
     Engine,
     /// One server, against Redis, Valkey and Kvrocks.
     Server,
-    /// Three nodes, against etcd and against one node.
+    /// Three nodes, against the floor, Valkey with replicas, etcd and one node.
     Cluster,
 }
 
 impl Suite {
-    /// Returns the number of rounds and the length of a turn that take about three minutes. The
-    /// `server` suite takes about twenty with all its peers.
+    /// Returns the number of rounds and the length of a turn that take about three minutes. With
+    /// all their peers, `cluster` takes about six and `server` about twenty.
     pub fn default_length(self) -> (usize, Duration) {
         match self {
             Suite::Wal | Suite::SyncMethods | Suite::Engine => (3, Duration::from_secs(1)),
-            Suite::Server => (5, Duration::from_secs(2)),
-            Suite::Cluster => (5, Duration::from_secs(4)),
+            Suite::Server | Suite::Cluster => (5, Duration::from_secs(2)),
         }
     }
 }
@@ -113,7 +112,7 @@ impl Plan {
         if openers.len() == 1 {
             return Ok(());
         }
-        let shape = Shape { threads, value_len, duration: self.duration };
+        let shape = Shape { threads, value_len, duration: self.duration, rate: subject.rate };
         let contestant = |opener| configure(DurableWrites::new(opener, shape, &self.dir));
         let mut contestants: Vec<_> = openers.into_iter().map(contestant).collect();
         let rounds = self.interleave(&mut contestants)?;

@@ -43,6 +43,15 @@ const SERVER_ROWS: [(&str, Request, Loads); 11] = [
     ("bullmq", Jobs, &[(32, 1)]),
 ];
 
+/// The workloads of the `cluster` suite, with their connections and their writes per second.
+const CLUSTER_ROWS: [(&str, usize, Option<u32>); 5] = [
+    ("set", 1, None),
+    ("set", 64, None),
+    ("set", 512, None),
+    ("set-at-1000", 64, Some(1000)),
+    ("set-at-8000", 64, Some(8000)),
+];
+
 pub(super) fn single_node(plan: &Plan, output: Output<'_>) -> Result<()> {
     let program = binary(plan);
     for (workload, request, loads) in SERVER_ROWS {
@@ -108,16 +117,20 @@ fn missing_program(peer: &'static str, request: Request) -> Option<&'static str>
 }
 
 pub(super) fn cluster(plan: &Plan, output: Output<'_>) -> Result<()> {
-    let subjects = [64, 512].map(|connections| Subject::new("set", connections, VALUE_LEN));
+    let subjects = CLUSTER_ROWS.map(|(workload, connections, rate)| Subject {
+        rate,
+        ..Subject::new(workload, connections, VALUE_LEN)
+    });
     match binary(plan) {
         Ok(program) => cluster::PROGRAM.get_or_init(|| program),
         Err(reason) => {
-            output(Row::skipped(subjects[0], "etcd", reason));
+            output(Row::skipped(subjects[0], "floor", reason));
             return Ok(());
         }
     };
     for subject in subjects {
-        plan.durable_writes(subject, cluster::THREE_NODES, &cluster::peers(), |w| w, output)?;
+        let peers = cluster::peers(subject.concurrency);
+        plan.durable_writes(subject, cluster::THREE_NODES, &peers, |w| w, output)?;
     }
     Ok(())
 }

@@ -1,13 +1,20 @@
-//! Closed-loop writes to a server over many connections.
+//! Writes to a server over many connections, as fast as possible or at a fixed rate.
 //!
 //! One thread drives all connections, because on a small machine a thread per connection would use
 //! more CPU time than the servers. Each connection has one write in flight.
+//!
+//! At a fixed rate, the connections take turns at even intervals. A latency then counts from the
+//! time at which the write was due, so a stall also counts for the writes that had to wait behind it.
 
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
+use rustix::time::{self, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
+use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
+use tokio::net::unix::pipe::Receiver;
 use tokio::task::{JoinSet, LocalSet};
 
 use super::writes::{Load, Shape, WARM_UP_DIVISOR, record};
@@ -58,36 +65,98 @@ pub(crate) fn run<C: Client>(
             let load = Load::new((seed << 32) + number, shape.value_len);
             clients.push((connect::<C>(address).await?, load));
         }
-        let start = Instant::now() + warm_up;
+
+        let began = Instant::now();
+        let measured = began + warm_up..began + warm_up + shape.duration;
+        let count = u32::try_from(shape.threads)?;
         let mut tasks = JoinSet::new();
-        for (client, load) in clients {
-            tasks.spawn_local(write_until(client, load, start, start + shape.duration));
+        for (turn, (client, load)) in (0..).zip(clients) {
+            let gap = shape.rate.map(|rate| Duration::from_secs(1) / rate);
+            let pace = gap.map(|gap| Pace::new(began + gap * turn, gap * count)).transpose()?;
+            tasks.spawn_local(write_during(client, load, pace, measured.clone()));
         }
+
         let mut latencies = histogram();
         while let Some(result) = tasks.join_next().await {
             latencies.add(result??)?;
         }
-        Ok(Tally { latencies, elapsed: start.elapsed(), device: None, syncs: None })
+        // The wait for the last replies is left out. Valkey sends those up to a second late.
+        Ok(Tally { latencies, elapsed: shape.duration, device: None, syncs: None })
     })
 }
 
-/// Writes until `end` and returns the latencies of the writes that completed after `start`.
-async fn write_until(
+/// Writes until `measured` ends, and returns the latencies of the writes that were sent during it.
+async fn write_during(
     mut client: impl Client,
     mut load: Load,
-    start: Instant,
-    end: Instant,
+    mut pace: Option<Pace>,
+    measured: Range<Instant>,
 ) -> Result<Histogram<u64>, StoreError> {
     let mut latencies = histogram();
-    let mut previous = Instant::now();
-    while previous < end {
+    loop {
+        let due = match &mut pace {
+            Some(pace) => pace.wait().await?,
+            None => Instant::now(),
+        };
+        let sent = Instant::now();
+        if sent >= measured.end {
+            return Ok(latencies);
+        }
+
         let (key, value) = load.next_pair();
         client.put(&key, value).await?;
-        let now = Instant::now();
-        if now >= start {
-            record(&mut latencies, now - previous);
+        if sent >= measured.start {
+            record(&mut latencies, due.elapsed());
         }
-        previous = now;
     }
-    Ok(latencies)
+}
+
+/// The times at which the writes of one connection are due.
+struct Pace {
+    next: Instant,
+    interval: Duration,
+    /// A timer of the kernel. Those of Tokio are up to a millisecond late, which is several syncs.
+    timer: Receiver,
+}
+
+impl Pace {
+    fn new(next: Instant, interval: Duration) -> Result<Self, StoreError> {
+        let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
+        let timer = time::timerfd_create(TimerfdClockId::Monotonic, flags)?;
+        Ok(Self { next, interval, timer: Receiver::from_owned_fd_unchecked(timer)? })
+    }
+
+    /// Waits until the next write is due, and returns that time, which may be long past.
+    async fn wait(&mut self) -> Result<Instant, StoreError> {
+        let due = self.next;
+        self.next += self.interval;
+
+        let left = due.saturating_duration_since(Instant::now());
+        if !left.is_zero() {
+            let once = Itimerspec { it_interval: Timespec::default(), it_value: left.try_into()? };
+            time::timerfd_settime(&self.timer, TimerfdTimerFlags::empty(), &once)?;
+            self.timer.read_u64_le().await?;
+        }
+        Ok(due)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_write_does_not_postpone_the_next() {
+        let interval = Duration::from_millis(1);
+        let first = Instant::now() + interval;
+        let times = block_on(OVERRUN_MAX, async {
+            let mut pace = Pace::new(first, interval)?;
+            let due = pace.wait().await?;
+            assert!(due.elapsed() > Duration::ZERO);
+
+            std::thread::sleep(5 * interval);
+            Ok([due, pace.wait().await?])
+        });
+        assert_eq!(times.unwrap(), [first, first + interval]);
+    }
 }

@@ -3,7 +3,7 @@
 //!
 //! Before a turn, the file system is synced and the threads warm up. Each thread records its
 //! latencies in its own histogram. A latency is the time between two consecutive acknowledgements
-//! of one thread. For a fixed request rate, use `strandline bench server --rate` instead.
+//! of one thread. Only the load generator for servers can also keep a fixed rate.
 
 use std::path::{Path, PathBuf};
 use std::sync::Barrier;
@@ -90,6 +90,8 @@ pub struct Shape {
     pub value_len: usize,
     /// The measured duration, excluding the warm-up.
     pub duration: Duration,
+    /// The writes per second of all connections to a server, or `None` for as many as possible.
+    pub rate: Option<u32>,
 }
 
 /// One store's part in a comparison of durable writes. By default the store stays open between
@@ -346,7 +348,7 @@ mod tests {
         let store = Counter::default();
         let duration = Duration::from_millis(20);
         let dir = tempfile::tempdir().unwrap();
-        let shape = Shape { threads: 3, value_len: 256, duration };
+        let shape = Shape { threads: 3, value_len: 256, duration, rate: None };
         let turn = drive(&store, shape, 0, dir.path()).unwrap().turn(256, String::new());
         let written = crate::measure::tally::f64_of(store.0.load(Ordering::Relaxed));
         assert!(turn.ops_per_s * duration.as_secs_f64() <= written);
@@ -367,7 +369,8 @@ mod tests {
     #[test]
     fn an_error_of_one_thread_is_the_result() {
         let store = Counter(AtomicU64::new(10_000_000));
-        let shape = Shape { threads: 2, value_len: 256, duration: Duration::from_millis(1) };
+        let shape =
+            Shape { threads: 2, value_len: 256, duration: Duration::from_millis(1), rate: None };
         assert!(drive(&store, shape, 0, Path::new(".")).is_err());
     }
 

@@ -8,28 +8,25 @@
 //! a file filled through the page cache and 2.34 ms in one filled directly. In another run it took
 //! 0.45 ms within a 4 MiB region and 0.54 ms within 64 MiB.
 
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use rustix::fd::OwnedFd;
-use rustix::fs::{Mode, OFlags};
-use rustix::io::Errno;
-
+use crate::measure::synced;
 use crate::peers::strandline;
 use crate::workloads::writes::{KEY_LEN, Opener, Store, Writer};
 use crate::{Error, Result};
 
 const NAME: &str = "disk";
-/// Writes are rounded up to a multiple of this.
-pub(super) const BLOCK_LEN: usize = 4096;
 
 pub(super) const OPENER: Opener = Opener { name: NAME, open };
 
 struct Disk {
-    files: Vec<OwnedFd>,
+    files: Vec<File>,
     /// The length of each file.
     file_len: usize,
-    is_direct: bool,
+    durable_by: &'static str,
     /// The number of the next write, which determines its file and offset.
     next: AtomicUsize,
     /// The number of completed writes.
@@ -53,28 +50,15 @@ pub(super) fn segments(dir: &Path) -> Result<(Vec<PathBuf>, usize)> {
 }
 
 fn open(dir: &Path) -> Result<Box<dyn Store>> {
-    let (mut files, mut is_direct) = (Vec::new(), true);
     let (paths, file_len) = segments(dir)?;
-    for path in paths {
-        let flags = OFlags::WRONLY | OFlags::DSYNC | OFlags::CLOEXEC;
-        let file = match rustix::fs::open(&path, flags | OFlags::DIRECT, Mode::empty()) {
-            Err(Errno::INVAL) => {
-                is_direct = false;
-                rustix::fs::open(&path, flags, Mode::empty())
-            }
-            opened => opened,
-        };
-        files.push(file.map_err(std::io::Error::from).map_err(Error::io("open", &path))?);
-    }
-    Ok(Box::new(Disk { files, file_len, is_direct, next: 0.into(), writes: 0.into() }))
+    let opened = paths.iter().map(|path| synced::open(path).map_err(Error::io("open", path)));
+    let (files, calls): (Vec<_>, Vec<_>) = opened.collect::<Result<_>>()?;
+    Ok(Box::new(Disk { files, file_len, durable_by: calls[0], next: 0.into(), writes: 0.into() }))
 }
 
 impl Store for Disk {
     fn durable_by(&self) -> String {
-        match self.is_direct {
-            true => "pwrite(O_DSYNC, O_DIRECT)".into(),
-            false => "pwrite(O_DSYNC)".into(),
-        }
+        self.durable_by.into()
     }
 
     fn syncs(&self) -> Option<u64> {
@@ -94,24 +78,16 @@ struct Blocks<'a> {
 
 impl Writer for Blocks<'_> {
     fn write(&mut self, _: &[u8; KEY_LEN], value: &[u8]) -> Result<()> {
-        let len = value.len().next_multiple_of(BLOCK_LEN);
-        if self.bytes.len() < len + BLOCK_LEN {
-            self.bytes = vec![2; len + BLOCK_LEN];
-        }
-        let at = self.bytes.as_ptr().align_offset(BLOCK_LEN);
-        let bytes = &mut self.bytes[at..at + len];
-        bytes[..value.len()].copy_from_slice(value);
+        let bytes = synced::in_blocks(&mut self.bytes, value);
+        let len = bytes.len();
+
         // Divide each file into whole slots, so that no write extends a file.
         let slots = self.disk.file_len / len;
         let slot = self.disk.next.fetch_add(1, Ordering::Relaxed);
         let file = &self.disk.files[slot / slots % self.disk.files.len()];
         let offset = u64::try_from(slot % slots * len).expect("the file is small");
-        let path = Path::new("blocks");
-        let written = rustix::io::pwrite(file, bytes, offset)
-            .map_err(std::io::Error::from)
-            .map_err(Error::io("write", path))?;
+        file.write_all_at(bytes, offset).map_err(Error::io("write", "blocks"))?;
         self.disk.writes.fetch_add(1, Ordering::Relaxed);
-        assert_eq!(written, len, "short write");
         Ok(())
     }
 }

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::disk::{BLOCK_LEN, segments};
+use super::disk::segments;
+use crate::measure::synced::BLOCK_LEN;
 use crate::measure::tally::{Tally, histogram};
 use crate::workloads::writes::{Opener, Shape, Store, WARM_UP_DIVISOR};
 use crate::{Error, Result};
@@ -96,7 +97,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("with:colon");
         std::fs::write(&path, vec![1; 4 << 20]).unwrap();
-        let shape = Shape { threads: 4, value_len: 4000, duration: Duration::from_millis(100) };
+        let shape =
+            Shape { threads: 4, value_len: 4000, duration: Duration::from_millis(100), rate: None };
         let tally = Fio { files: vec![path], file_len: 4 << 20 }.run(shape, 1).unwrap();
         assert!(!tally.latencies.is_empty());
     }

@@ -1,7 +1,7 @@
-//! Three-node clusters of Strandline and of etcd, as processes on this machine.
+//! Three-node clusters on this machine: Strandline, the floor, Valkey and etcd.
 //!
-//! The same load generator drives both and sends all writes to the leader. With their default
-//! settings, both acknowledge a write once it is durable on a majority.
+//! The same load generator drives all of them and sends all writes to the leader. A write counts
+//! once it is durable on a majority. For Valkey, that takes a `WAITAOF` after each `SET`.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -14,7 +14,9 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 use super::etcd::Etcd;
+use super::floor::Floor;
 use super::process::{Process, free_addresses};
+use super::redis::peer_command;
 use crate::measure::tally::Tally;
 use crate::peers::{Peer, strandline};
 use crate::workloads::network::{self, Client};
@@ -22,6 +24,7 @@ use crate::workloads::writes::{Opener, Shape, Store};
 use crate::{Error, Result, StoreError};
 
 const NODES: usize = 3;
+const VALKEY: &str = "valkey-server";
 /// The time allowed for electing the first leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time allowed for asking one node whether it leads.
@@ -34,55 +37,59 @@ pub const THREE_NODES: Opener =
 /// The Strandline server binary. It must be set before a cluster is opened.
 pub static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
 
-/// Returns etcd, and a single Strandline node that shows the cost of replication.
-pub fn peers() -> [Peer; 2] {
+/// Returns the peers for a number of connections. A single Strandline node shows the cost of
+/// replication.
+pub fn peers(connections: usize) -> [Peer; 4] {
+    let mut valkey =
+        Peer::program(Opener { name: VALKEY, open: open_valkey }, "valkey-server is not installed");
+    if connections == 1 {
+        valkey.opener = Err("without other writers, WAITAOF takes up to a second");
+    }
+
     [
+        Peer::of(Opener { name: "floor", open: open_floor }),
+        valkey,
         Peer::program(Opener { name: "etcd", open: open_etcd }, "etcd is not installed"),
         Peer::of(Opener { name: "strandline-alone", open: |dir| open_strandline(dir, 1) }),
     ]
 }
 
-/// A running cluster. Dropping it kills its nodes.
+/// A running cluster. Dropping it ends its nodes.
 struct Cluster {
     name: &'static str,
-    _nodes: Vec<Process>,
+    _nodes: Box<dyn Sync>,
     leader: SocketAddr,
     durable_by: String,
     run: fn(SocketAddr, Shape, u64) -> Result<Tally, StoreError>,
 }
 
-impl Cluster {
-    /// Waits until one of the nodes at `addresses` is the leader.
-    fn ready<C: Client>(
-        name: &'static str,
-        nodes: Vec<Process>,
-        addresses: &[SocketAddr],
-        durable_by: String,
-    ) -> Result<Box<dyn Store>> {
-        let start = Instant::now();
-        let mut last_error = String::new();
-        while start.elapsed() < ELECTION_TIMEOUT {
-            for &leader in addresses {
-                let query = async { network::connect::<C>(leader).await?.check_leader().await };
-                match network::block_on(QUERY_TIMEOUT, query) {
-                    Ok(true) => {
-                        let run = network::run::<C>;
-                        return Ok(Box::new(Cluster {
-                            name,
-                            _nodes: nodes,
-                            leader,
-                            durable_by,
-                            run,
-                        }));
-                    }
-                    Ok(false) => {}
-                    Err(error) => last_error = error.to_string(),
-                }
+/// Returns a store whose `leader` is driven by clients of type `C`.
+fn cluster<C: Client>(
+    name: &'static str,
+    nodes: impl Sync + 'static,
+    leader: SocketAddr,
+    durable_by: &str,
+) -> Box<dyn Store> {
+    let durable_by = durable_by.into();
+    Box::new(Cluster { name, _nodes: Box::new(nodes), leader, durable_by, run: network::run::<C> })
+}
+
+/// Waits until one of the nodes at `addresses` is the leader, and returns it.
+fn find_leader<C: Client>(name: &'static str, addresses: &[SocketAddr]) -> Result<SocketAddr> {
+    let start = Instant::now();
+    let mut last_error = String::new();
+    while start.elapsed() < ELECTION_TIMEOUT {
+        for &address in addresses {
+            let query = async { network::connect::<C>(address).await?.check_leader().await };
+            match network::block_on(QUERY_TIMEOUT, query) {
+                Ok(true) => return Ok(address),
+                Ok(false) => {}
+                Err(error) => last_error = error.to_string(),
             }
-            std::thread::sleep(Duration::from_millis(50));
         }
-        Err(Error::NotReady { name, output: format!("no leader: {last_error}") })
+        std::thread::sleep(Duration::from_millis(50));
     }
+    Err(Error::NotReady { name, output: format!("no leader: {last_error}") })
 }
 
 impl Store for Cluster {
@@ -111,7 +118,35 @@ fn open_strandline(dir: &Path, count: usize) -> Result<Box<dyn Store>> {
         }
         nodes.push(Process::start(command, &dir.join(format!("output-{id}")))?);
     }
-    Cluster::ready::<Resp>("strandline", nodes, clients, strandline::durable_by(dir)?)
+
+    let leader = find_leader::<Resp>("strandline", clients)?;
+    Ok(cluster::<Resp>("strandline", nodes, leader, &strandline::durable_by(dir)?))
+}
+
+fn open_floor(dir: &Path) -> Result<Box<dyn Store>> {
+    let floor = Floor::start(dir).map_err(Error::store("floor", "start"))?;
+    let Floor { address, durable_by, .. } = floor;
+    Ok(cluster::<Resp>("floor", floor, address, durable_by))
+}
+
+fn open_valkey(dir: &Path) -> Result<Box<dyn Store>> {
+    let addresses = free_addresses(NODES)?;
+    let mut nodes = Vec::new();
+    for (id, address) in (1..).zip(&addresses) {
+        let own = dir.join(format!("node-{id}"));
+        std::fs::create_dir(&own).map_err(Error::io("create", &own))?;
+
+        let mut command = peer_command(VALKEY, &own, address.port());
+        command.args(["--repl-diskless-sync-delay", "0"]);
+        if id > 1 {
+            command.args(["--replicaof", "127.0.0.1", &addresses[0].port().to_string()]);
+        }
+        nodes.push(Process::start(command, &dir.join(format!("output-{id}")))?);
+    }
+
+    // The first write waits for both replicas, so that no turn includes a full synchronization.
+    let primary = find_leader::<Resp<2>>(VALKEY, &addresses[..1])?;
+    Ok(cluster::<Resp<1>>(VALKEY, nodes, primary, "fdatasync"))
 }
 
 fn open_etcd(dir: &Path) -> Result<Box<dyn Store>> {
@@ -134,26 +169,39 @@ fn open_etcd(dir: &Path) -> Result<Box<dyn Store>> {
         command.args(["--initial-cluster", &members.join(","), "--initial-cluster-state", "new"]);
         nodes.push(Process::start(command, &dir.join(format!("output-{id}")))?);
     }
-    Cluster::ready::<Etcd>("etcd", nodes, clients, "fdatasync".into())
+
+    Ok(cluster::<Etcd>("etcd", nodes, find_leader::<Etcd>("etcd", clients)?, "fdatasync"))
 }
 
-/// A connection that speaks the Redis protocol.
-struct Resp {
+/// A connection that speaks the Redis protocol. Unless `REPLICAS` is 0, each write also waits with
+/// `WAITAOF` until the primary and that many replicas have synced it.
+struct Resp<const REPLICAS: u8 = 0> {
     stream: BufReader<TcpStream>,
     request: Vec<u8>,
     line: String,
 }
 
-impl Resp {
-    async fn send(&mut self, arguments: &[&[u8]]) -> std::io::Result<()> {
+impl<const REPLICAS: u8> Resp<REPLICAS> {
+    /// Sends commands with one system call.
+    async fn send(&mut self, commands: &[&[&[u8]]]) -> std::io::Result<()> {
         self.request.clear();
-        write!(self.request, "*{}\r\n", arguments.len())?;
-        for argument in arguments {
-            write!(self.request, "${}\r\n", argument.len())?;
-            self.request.extend_from_slice(argument);
-            self.request.extend_from_slice(b"\r\n");
+        for arguments in commands {
+            write!(self.request, "*{}\r\n", arguments.len())?;
+            for argument in *arguments {
+                write!(self.request, "${}\r\n", argument.len())?;
+                self.request.extend_from_slice(argument);
+                self.request.extend_from_slice(b"\r\n");
+            }
         }
         self.stream.write_all(&self.request).await
+    }
+
+    /// Reads one line, and fails unless it is one of `expected`.
+    async fn expect(&mut self, expected: &[&str]) -> Result<(), StoreError> {
+        match self.read_line().await? {
+            line if expected.contains(&line) => Ok(()),
+            other => Err(format!("unexpected reply: {other}").into()),
+        }
     }
 
     async fn read_line(&mut self) -> Result<&str, StoreError> {
@@ -168,14 +216,14 @@ impl Resp {
     }
 }
 
-impl Client for Resp {
+impl<const REPLICAS: u8> Client for Resp<REPLICAS> {
     async fn new(stream: TcpStream) -> Result<Self, StoreError> {
         Ok(Resp { stream: BufReader::new(stream), request: Vec::new(), line: String::new() })
     }
 
     async fn check_leader(mut self) -> Result<bool, StoreError> {
         self.put(b"ready", b"yes").await?;
-        self.send(&[b"ROLE"]).await?;
+        self.send(&[&[b"ROLE"]]).await?;
         // Skip the array's length and the length of its first element.
         self.read_line().await?;
         self.read_line().await?;
@@ -183,10 +231,42 @@ impl Client for Resp {
     }
 
     async fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
-        self.send(&[b"SET", key, value]).await?;
-        match self.read_line().await? {
-            "+OK" => Ok(()),
-            other => Err(format!("unexpected reply: {other}").into()),
+        let set: &[&[u8]] = &[b"SET", key, value];
+        if REPLICAS == 0 {
+            self.send(&[set]).await?;
+            return self.expect(&["+OK"]).await;
+        }
+
+        self.send(&[set, &[b"WAITAOF", b"1", &[b'0' + REPLICAS], b"0"]]).await?;
+        for expected in [&["+OK"][..], &["*2"], &[":1"], &[":1", ":2"]] {
+            self.expect(expected).await?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_floor_and_valkey_take_writes_at_their_peak_and_at_a_fixed_rate() {
+        for peer in &peers(64)[..2] {
+            let Ok(opener) = peer.opener else {
+                println!("skipped: {} is not installed", peer.name);
+                continue;
+            };
+            let dir = tempfile::tempdir().unwrap();
+            let store = (opener.open)(dir.path()).unwrap();
+
+            let duration = Duration::from_millis(100);
+            let count = |rate| {
+                let shape = Shape { threads: 64, value_len: 256, duration, rate };
+                store.own_load(shape, 0).unwrap().unwrap().latencies.len()
+            };
+            count(None);
+            // Late writes of the warm-up count too.
+            assert!(count(Some(1000)) <= 120);
         }
     }
 }

@@ -1,7 +1,9 @@
-//! Stores that run as separate processes: Strandline's server, Redis and its relatives, and etcd.
+//! Stores that are reached over sockets: Strandline's server, Redis and its relatives, etcd and the
+//! floor.
 
 pub mod cluster;
 mod etcd;
+mod floor;
 mod process;
 pub mod redis;
 

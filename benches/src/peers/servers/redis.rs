@@ -77,17 +77,20 @@ pub struct Benchmark {
 ///
 /// Fails if it is not installed or does not become ready.
 pub fn peer(name: &'static str, parent: &Path, shape: Shape) -> Result<Benchmark> {
-    let server = Server::start(name, parent, |dir, port| {
-        let mut command = Command::new(name);
-        command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--dir"]).arg(dir);
-        if name == "kvrocks" {
-            command.args(["--rocksdb.write_options.sync", "yes"]);
-        } else {
-            command.args(["--appendonly", "yes", "--appendfsync", "always", "--save", ""]);
-        }
-        command
-    })?;
+    let server = Server::start(name, parent, |dir, port| peer_command(name, dir, port))?;
     Ok(Benchmark { name, server, shape, durable_by: "fdatasync".into(), requests: 0 })
+}
+
+/// Returns the command line with which one of the [`PEERS`] syncs every write.
+pub(super) fn peer_command(name: &str, dir: &Path, port: u16) -> Command {
+    let mut command = Command::new(name);
+    command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--dir"]).arg(dir);
+    if name == "kvrocks" {
+        command.args(["--rocksdb.write_options.sync", "yes"]);
+    } else {
+        command.args(["--appendonly", "yes", "--appendfsync", "always", "--save", ""]);
+    }
+    command
 }
 
 /// Returns whether Node.js finds BullMQ, for example through `NODE_PATH`.
