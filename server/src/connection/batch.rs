@@ -155,12 +155,17 @@ impl Batch {
 
     /// Returns the name and the arguments of the first request, which must be a command.
     pub(super) fn first_command(&self) -> OwnedArgs {
-        self.with_first(|_, args| OwnedArgs::new(args.from(2)))
+        self.commands().next().expect("the batch has a request")
+    }
+
+    /// Returns the name and the arguments of each request. All must be commands.
+    pub(super) fn commands(&self) -> impl Iterator<Item = OwnedArgs> {
+        (0..self.items.len()).map(|at| self.decode(at, |_, args| OwnedArgs::new(args.from(2))))
     }
 
     /// Replaces the command in the first request.
     pub(super) fn replace_first_command(&mut self, command: Args<'_>) {
-        let (envelope, user) = self.with_first(|envelope, args| (envelope, args.at(1).to_vec()));
+        let (envelope, user) = self.decode(0, |envelope, args| (envelope, args.at(1).to_vec()));
         let start = self.requests.len();
         let header = self.first_header();
         let arguments = [&user[..]].into_iter().chain(command.from(0));
@@ -168,8 +173,8 @@ impl Batch {
         self.items[0].bytes = start..self.requests.len();
     }
 
-    fn with_first<T>(&self, read: impl FnOnce(Envelope, Args<'_>) -> T) -> T {
-        let bytes = &self.requests[self.items[0].bytes.clone()][ENTRY_HEADER_LEN..];
+    fn decode<T>(&self, at: usize, read: impl FnOnce(Envelope, Args<'_>) -> T) -> T {
+        let bytes = &self.requests[self.items[at].bytes.clone()][ENTRY_HEADER_LEN..];
         let mut spans = Vec::new();
         let envelope = request::decode(bytes, &mut spans).expect("this batch has encoded it");
         read(envelope, Args::new(bytes, &spans))

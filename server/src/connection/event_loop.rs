@@ -271,7 +271,7 @@ impl EventLoop {
         let registration = Registration { event_loop: self.clone(), id: client.id };
 
         let server = self.server.clone();
-        let mailbox = self.inbox.mailbox.clone();
+        let inbox = self.inbox.clone();
         let handle = tokio::task::spawn_local({
             let client = client.clone();
             async move {
@@ -283,9 +283,7 @@ impl EventLoop {
                     () = slot.dismissed() => return,
                 };
                 match established {
-                    Ok(stream) => {
-                        Connection::new(server, mailbox, client, slot, stream).run().await
-                    }
+                    Ok(stream) => Connection::new(server, inbox, client, slot, stream).run().await,
                     Err(error) => tracing::debug!(client = client.id, %error, "handshake failed"),
                 }
             }

@@ -259,8 +259,8 @@ fn reject(socket: Accepted) {
     let _ = match socket {
         Accepted::Tcp(mut stream, None) => stream.write(REPLY),
         Accepted::Unix(mut stream) => stream.write(REPLY),
-        // A TLS client could not read the reply without a handshake.
-        Accepted::Tcp(_, Some(_)) => Ok(0),
+        // A TLS client could not read the reply without a handshake. No pipe is refused.
+        Accepted::Tcp(_, Some(_)) | Accepted::Pipe(_) => Ok(0),
     };
 }
 

@@ -53,14 +53,14 @@ use crate::clients::overload::{Account, Gate, Verdict};
 use crate::clients::session::pubsub::topic_of;
 use crate::clients::takeover::{Socket, Takeover};
 use crate::clients::{ClientState, Context, Next, ReplyMode};
-use crate::connection::event_loop::Slot;
-use crate::connection::mailbox::Mailbox;
+use crate::connection::event_loop::{Inbox, Slot};
 use crate::core::client::Client;
 use crate::core::routing::Route;
 use crate::core::scripts::NO_SCRIPT;
 use crate::core::stores::admission_flags::READ_ONLY;
 use crate::core::{CommandId, audit};
 use crate::net::socket;
+use crate::proxy::OpenPipe;
 use batch::{Batch, Role};
 use io::yield_to_others;
 use parts::{Input, LastWrites, Proposer, ReadOutcome, ReadState};
@@ -159,6 +159,7 @@ pub struct Connection {
     client: Arc<Client>,
     slot: Rc<Slot>,
     stream: socket::Stream,
+    open_pipe: Rc<OpenPipe>,
     state: ClientState,
     gate: Gate,
     input: Input,
@@ -177,7 +178,7 @@ impl Connection {
     /// Creates the state for a new connection.
     pub fn new(
         server: Arc<Server>,
-        mailbox: Arc<Mailbox>,
+        inbox: Arc<Inbox>,
         client: Arc<Client>,
         slot: Rc<Slot>,
         stream: socket::Stream,
@@ -192,6 +193,7 @@ impl Connection {
 
         let in_flight = server.in_flight.clone();
         let permits = server.permits();
+        let mailbox = inbox.mailbox.clone();
         Self {
             gate: Gate::new(server.overload.clone(), client.id),
             proposer: Proposer::new(in_flight, permits, mailbox, slot.clone(), client.id),
@@ -199,6 +201,7 @@ impl Connection {
             client,
             slot,
             stream,
+            open_pipe: Rc::new(move |core| forwarding::open_pipe(core, &inbox)),
             state,
             input: Input::default(),
             output: Vec::new(),
@@ -495,7 +498,7 @@ impl Connection {
     /// This never waits. It returns what to wait for instead, and is then called again, because
     /// permissions, routes and the role of the node may have changed meanwhile.
     fn step(&mut self) -> Step {
-        // On `forward-port`, other nodes execute the data commands.
+        // On `forward-port`, the proxy takes the data commands that need more than a local replica.
         if self.state.proxy.is_some()
             && let Some(step) = forwarding::step_proxy(self)
         {

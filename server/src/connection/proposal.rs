@@ -87,7 +87,8 @@ impl Connection {
             EntryHeader { database, slot, seed, ..EntryHeader::of_kind(EntryKind::COMMAND) };
         let client = self.client.id;
         let tracker = self.state.tracking_token();
-        let is_proxied = self.state.is_proxied && self.state.route.is_sharded();
+        let is_plain_client = self.state.is_proxied || self.state.proxy.is_some();
+        let is_proxied = is_plain_client && self.state.route.is_sharded();
         (header, Envelope { opcode, is_brief, is_proxied, client, ticket: 0, tracker })
     }
 
@@ -180,6 +181,7 @@ impl Connection {
                         self.batch.note_closed(closed);
                         Err(closed.to_string())
                     }
+                    _ if self.state.proxy.is_some() => return forwarding::hand_over(self).await,
                     _ => self.wait_for_slot(closed.slot).await,
                 };
                 waited.unwrap_or_else(|text| self.fail_first(&text));
@@ -256,6 +258,9 @@ impl Connection {
         let can_read = self.server.role.can_read_after(failure);
 
         for _ in 0..count.min(self.batch.roles().count()) {
+            if forwarding::may_hand_over(self, failure) {
+                return forwarding::hand_over(self).await;
+            }
             match (self.batch.first_role(), failure) {
                 (Role::Read, _) if can_read => self.read_first().await,
                 (Role::MaybePublished, _) => self.fail_as_unknown(),
@@ -275,7 +280,7 @@ impl Connection {
             _ => false,
         };
         let needs_reply = |role: &Role| matches!(role, Role::Unrouted | Role::MaybePublished);
-        is_losing && !self.batch.roles().any(needs_reply)
+        is_losing && self.state.proxy.is_none() && !self.batch.roles().any(needs_reply)
     }
 
     /// Redirects the first request, or in an unsharded database makes the client reconnect.

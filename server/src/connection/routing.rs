@@ -101,6 +101,8 @@ impl Connection {
                 None
             }
             Err(_) if is_collecting => Some(Step::CommitFirst),
+            // The slot has left since `enter_own_replica`, so the proxy takes the next attempt.
+            Err(_) if self.state.proxy.is_some() && command.has_data() => Some(Step::Wait),
             Err(miss) if miss.is_transient && self.state.route.may_wait(&self.server) => {
                 Some(Step::Wait)
             }
@@ -112,11 +114,39 @@ impl Connection {
                 if command.has(Trait::Commits) {
                     self.state.session.discard(&self.client);
                 }
-                // The proxy leaves only subscriptions to its node, and its clients cannot follow.
+                // This is a subscription, and the clients of the proxy cannot follow.
                 let is_stranded = self.state.proxy.is_some() && text.starts_with("MOVED");
                 Some(self.refuse(if is_stranded { NO_MESSAGES } else { &text }))
             }
         }
+    }
+
+    /// Returns whether a replica on this node can execute the current request, which is a data
+    /// command on `forward-port`. It selects that replica, unless the batch needs another.
+    pub(super) fn enter_own_replica(&mut self, command: &Command) -> bool {
+        // `READONLY` has no effect on this port, and another node may be able to confirm a read.
+        if self.state.reads_stale || matches!(self.reads.confirmation(), Some(Err(_))) {
+            return false;
+        }
+
+        let route = &self.state.route;
+        if !route.is_sharded() {
+            return route.is_direct() && route.has_data();
+        }
+
+        // `SPUBLISH` must count its receivers in the same way for every slot.
+        let target = self.target(command, self.input.args()).ok();
+        let target = target.filter(|_| !command.has(Trait::Publishes));
+        let Some(Target::Slot(slot, need)) = target else { return false };
+        if route.covers(slot, need) {
+            return true;
+        }
+
+        let Ok(store) = route.find(&self.server, slot, need) else { return false };
+        if !self.is_collecting() {
+            self.enter(store, Some(need));
+        }
+        true
     }
 
     /// Returns whether this node's replica of an unsharded database has left since the client

@@ -1,4 +1,4 @@
-//! Checks that this node's proxy can reach the client ports of the nodes.
+//! Checks that this node's proxy can reach the client ports of the other nodes.
 //!
 //! The failure detector watches only the peer ports. A firewall or a wrong announced address can
 //! therefore cut the proxy off from a node that is up. Each address is tried once, and then only
@@ -32,7 +32,8 @@ pub(super) async fn watch(monitor: Arc<Monitor>) {
         for (id, node) in routing.map().into_iter().flat_map(|map| &map.nodes) {
             let is_up =
                 routing.liveness().health(*id) == Health::Up && monitor.core.peers.knows(*id);
-            if !is_up || node.is_witness || node.is_proxy {
+            let is_own = monitor.core.node().is_some_and(|own| own.id() == *id);
+            if !is_up || is_own || node.is_witness || node.is_proxy {
                 continue;
             }
             let is_new = tried.insert(node.address.clone());

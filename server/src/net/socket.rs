@@ -1,17 +1,21 @@
-//! A client's socket, which is TCP, TLS over TCP, or a Unix socket.
+//! A client's socket, which is TCP, TLS over TCP, a Unix socket, or a pipe within the process.
 
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use strandline_client::Tls;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf, Ready};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, DuplexStream, Interest, ReadBuf, Ready};
 use tokio::net::{TcpStream, UnixStream};
 
 use super::tls::ClientTls;
+
+/// The most bytes that a [`Pipe`] buffers in each direction.
+const PIPE_LEN_MAX: usize = 64 << 10;
 
 /// One end of a client connection.
 #[derive(Clone, Debug)]
@@ -47,13 +51,31 @@ impl fmt::Display for Address {
     }
 }
 
-/// A new connection on its way from a listener to a connection thread.
+/// One end of a connection in memory, over which the proxy reaches its own node.
+#[derive(Debug)]
+pub struct Pipe {
+    stream: DuplexStream,
+    /// Both ends hold this, so its count tells whether the other one still exists.
+    ends: Arc<()>,
+}
+
+impl Pipe {
+    pub(crate) fn pair() -> [Self; 2] {
+        let ends = Arc::new(());
+        <[_; 2]>::from(tokio::io::duplex(PIPE_LEN_MAX))
+            .map(|stream| Self { stream, ends: ends.clone() })
+    }
+}
+
+/// A new connection on its way to a connection thread.
 #[derive(Debug)]
 pub enum Accepted {
     /// A TCP connection, which still needs a handshake if it arrived on a port with TLS.
     Tcp(std::net::TcpStream, Option<ClientTls>),
     /// A connection on the Unix socket.
     Unix(std::os::unix::net::UnixStream),
+    /// A connection of this node's proxy.
+    Pipe(Pipe),
 }
 
 impl Accepted {
@@ -63,6 +85,7 @@ impl Accepted {
             Self::Tcp(stream, None) => TcpStream::from_std(stream).map(Stream::Tcp),
             Self::Tcp(stream, Some(tls)) => tls.accept(TcpStream::from_std(stream)?).await,
             Self::Unix(stream) => UnixStream::from_std(stream).map(Stream::Unix),
+            Self::Pipe(pipe) => Ok(Stream::Pipe(pipe)),
         }
     }
 }
@@ -74,6 +97,8 @@ pub enum Stream {
     Tcp(TcpStream),
     /// A Unix socket.
     Unix(UnixStream),
+    /// A pipe in memory.
+    Pipe(Pipe),
     /// TLS over TCP.
     #[cfg(feature = "tls")]
     Tls(Box<tokio_rustls::TlsStream<TcpStream>>),
@@ -84,9 +109,7 @@ impl Stream {
     pub(crate) async fn has_closed(&self) -> bool {
         tokio::select! {
             biased;
-            ready = self.ready(Interest::READABLE) => {
-                ready.is_ok_and(|ready| ready.is_read_closed())
-            }
+            ready = self.readable() => ready.is_ok_and(|ready| ready.is_read_closed()),
             () = std::future::ready(()) => false,
         }
     }
@@ -111,7 +134,7 @@ impl Stream {
 
     /// Returns whether the connection is encrypted.
     pub(crate) fn is_tls(&self) -> bool {
-        !matches!(self, Stream::Tcp(_) | Stream::Unix(_))
+        !matches!(self, Stream::Tcp(_) | Stream::Unix(_) | Stream::Pipe(_))
     }
 
     /// Reads what has arrived, or fails with [`ErrorKind::WouldBlock`].
@@ -154,6 +177,7 @@ impl Stream {
         let unread = match self {
             Stream::Tcp(stream) => rustix::io::ioctl_fionread(stream),
             Stream::Unix(stream) => rustix::io::ioctl_fionread(stream),
+            Stream::Pipe(_) => Ok(0),
             #[cfg(feature = "tls")]
             Stream::Tls(stream) => rustix::io::ioctl_fionread(stream.get_ref().0),
         };
@@ -169,9 +193,13 @@ impl Stream {
         }
     }
 
-    /// Waits until the underlying socket is ready, which reveals whether the client has closed it.
-    pub(crate) async fn ready(&self, interest: Interest) -> io::Result<Ready> {
+    /// Waits until the underlying socket is readable, which reveals whether the client has closed
+    /// it. A pipe does not wait.
+    pub(crate) async fn readable(&self) -> io::Result<Ready> {
+        let interest = Interest::READABLE;
         match self {
+            Stream::Pipe(pipe) if Arc::strong_count(&pipe.ends) == 1 => Ok(Ready::READ_CLOSED),
+            Stream::Pipe(_) => Ok(Ready::EMPTY),
             Stream::Tcp(stream) => stream.ready(interest).await,
             Stream::Unix(stream) => stream.ready(interest).await,
             #[cfg(feature = "tls")]
@@ -185,6 +213,7 @@ macro_rules! delegate {
         match $stream.get_mut() {
             Stream::Tcp(stream) => Pin::new(stream).$method($($argument),*),
             Stream::Unix(stream) => Pin::new(stream).$method($($argument),*),
+            Stream::Pipe(pipe) => Pin::new(&mut pipe.stream).$method($($argument),*),
             #[cfg(feature = "tls")]
             Stream::Tls(stream) => Pin::new(&mut **stream).$method($($argument),*),
         }

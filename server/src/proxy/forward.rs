@@ -5,7 +5,7 @@
 //! that stops or leaves says so before it closes, and its unanswered requests are repeated.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use super::plan::error;
 use super::upstream::Upstream;
 use crate::core::Core;
 use crate::core::routing::{Routing, UNKNOWN};
+use crate::net::socket::Stream;
 use crate::proxy::{Breakers, dial};
 
 /// The pause before a request is repeated. The first `MOVED` is followed without one.
@@ -32,13 +33,17 @@ const NO_MEMORY: &str = "OOM the replies of this pipeline do not fit into maxmem
      present; send fewer commands at once";
 const REROUTED: &str = "TRYAGAIN the slot's leader has changed; the command was not executed";
 
+/// Opens a connection to the client's own node that needs no socket.
+pub type OpenPipe = dyn Fn(&Core) -> io::Result<Stream>;
+
 /// The cluster as one client uses it.
-#[derive(Debug)]
 pub struct Cluster<'a> {
     /// The node that the client is connected to.
     pub core: &'a Core,
     /// The nodes that it has failed to reach.
     pub breakers: &'a Breakers,
+    /// The way to that node itself.
+    pub open_pipe: &'a OpenPipe,
     /// The name of the client's database.
     pub database: &'a str,
     /// The number of its logical database.
@@ -478,13 +483,16 @@ impl Forwarder {
         let core = cluster.core;
         // The password and the data of a client with TLS must not travel on without it.
         let is_tls = cluster.is_tls || core.config().is_tls_only();
-        if !cluster.breakers.allows(address, is_tls) {
+        let is_own = core.node().is_some_and(|own| cluster.node_at(address) == Some(own.id()));
+        if !is_own && !cluster.breakers.allows(address, is_tls) {
             return Err(unreachable_node(address, &"it has failed repeatedly"));
         }
 
         let mut replies = Vec::new();
         let connecting = async {
-            let mut upstream = Upstream::new(dial(core, address, is_tls).await?);
+            let stream =
+                if is_own { (cluster.open_pipe)(core) } else { dial(core, address, is_tls).await };
+            let mut upstream = Upstream::new(stream?);
             let bytes = self.handshake.concat();
             let counts = self.handshake.iter().map(|_| 1);
             upstream
@@ -502,7 +510,7 @@ impl Forwarder {
 
         let connected = timeout(core.write_timeout(), connecting).await;
         let connected = connected.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        cluster.breakers.record(address, is_tls, connected.is_ok());
+        cluster.breakers.record(address, is_tls, is_own || connected.is_ok());
         let upstream = connected.map_err(|cause| unreachable_node(address, &cause))?;
 
         match replies.into_iter().find(|reply| reply.starts_with(b"-")) {

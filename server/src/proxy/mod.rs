@@ -13,6 +13,9 @@
 //! Each client has its own connections to the leaders. That costs more sockets than sharing them,
 //! but a slow shard or a blocking command delays no other client, and each node checks the client's
 //! own permissions.
+//!
+//! The proxy reaches its own node through a pipe in memory. Simple commands for that node usually
+//! [bypass](Proxy::is_bypassed) the proxy altogether, and run as they do on the client port.
 
 mod breakers;
 mod forward;
@@ -36,7 +39,7 @@ use forward::{Forwarder, Request};
 use gather::Gather;
 use plan::{Plan, encode, error, exec_reply, slot_of_command};
 
-pub use forward::Cluster;
+pub use forward::{Cluster, OpenPipe};
 pub use upstream::{FAREWELL, RECALL};
 
 /// A batch is forwarded when it reaches this many commands or [`BATCH_LEN_MAX`] bytes.
@@ -76,6 +79,8 @@ pub struct Proxy {
     /// The commands that will be forwarded together, and their size in bytes.
     batch: Vec<Plan>,
     batch_len: usize,
+    /// Whether this batch, or else the previous one, has a command that cannot bypass the proxy.
+    is_needed: bool,
     /// Whether the last command of the batch is `WAIT` or `WAITAOF`.
     is_counting_copies: bool,
     /// The mean length of the replies to the previous batch.
@@ -109,6 +114,29 @@ impl Proxy {
             _ if command.is_scripting() || command.group == "transactions" => true,
             _ => !matches!(command.handler, Handler::Server),
         }
+    }
+
+    /// Returns whether the next command can bypass the proxy if this node can execute it.
+    pub fn may_be_bypassed(&self) -> bool {
+        !(self.in_transaction() || self.has_batch() && self.is_needed)
+    }
+
+    /// Decides whether the connection executes the next command itself. `is_local` says that it
+    /// could, and `is_last` that the command ends its pipeline.
+    ///
+    /// A command that needs the proxy must wait for those that have bypassed it, whereas one batch
+    /// runs on all nodes at once. A client whose pipelines need the proxy therefore stays with it.
+    pub fn is_bypassed(&mut self, is_local: bool, is_last: bool) -> bool {
+        if self.has_batch() {
+            self.is_needed |= !is_local;
+            return false;
+        }
+
+        let is_bypassed = is_local && (is_last || !self.is_needed);
+        if !is_bypassed {
+            self.is_needed = !is_local;
+        }
+        is_bypassed
     }
 
     /// Returns whether a command may write, or `None` if it only joins a transaction.

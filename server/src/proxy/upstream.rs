@@ -1,5 +1,4 @@
-//! One connection from the proxy to the client port of a node. It delimits the replies and does not
-//! decode them.
+//! One connection from the proxy to a node. It delimits the replies and does not decode them.
 
 use std::io::{self, ErrorKind};
 use std::pin::pin;

@@ -228,15 +228,15 @@ fn nodes_with_both_ports_keep_a_tls_client_on_tls() {
     site.await_word(forward, "set a 1", "OK");
     assert_eq!(site.ask(forward, "wait 1 0"), "Integer(1)");
 
-    // The proxy's connection is the one that has last run `GET` on a client port.
+    // The proxy passes `SCRIPT LOAD` to the other node, and must use its TLS port.
     let mut proxied = site.connect(forward).unwrap();
-    proxied.ask(&[b"get", b"a"]).unwrap();
-    let clients = site.ask(forward, "client list");
-    let is_on = |port: u16| {
-        let address = format!("laddr=127.0.0.1:{port} ");
-        clients.lines().any(|line| line.contains(&address) && line.contains("cmd=get"))
+    let address = format!("laddr=127.0.0.1:{} ", nodes[1].port);
+    let load = || {
+        proxied.ask(&[b"script", b"load", b"return"]).ok()?;
+        site.try_ask(forward, "client list")
     };
-    assert!(nodes.iter().any(|node| is_on(node.port)), "{clients}");
+    let is_proxy = |line: &str| line.contains(&address) && line.contains("cmd=script");
+    await_answer("script load", load, |clients| clients.lines().any(is_proxy));
 
     // Sentinel names the ports of the kind that the client uses.
     let tls = nodes.each_ref().map(|node| node.port);

@@ -311,6 +311,51 @@ fn permissions_apply_on_every_node(cluster: &Proxied) {
     ]);
 }
 
+fn the_proxy_serves_its_own_slots_without_a_socket(cluster: &Proxied) {
+    let move_to = |node: &Node| {
+        let order = format!("cluster setslot {} node {}", slot_of(b"own"), node.name());
+        node.client().await_answer(&order, "OK");
+    };
+    move_to(&cluster.proxy);
+
+    // Only the client's own connection sees a simple command, and a pipe carries the others.
+    for (line, wanted) in [("strlen own", 0), ("blpop {own}list 0.01", 1)] {
+        let attempt = || {
+            let mut client = cluster.client();
+            client.ask(line);
+            let list = cluster.proxy.ask("client list");
+            let name = format!("cmd={}", line.split(' ').next()?);
+            let seen = list.lines().filter(|line| line.contains(&name)).count();
+            Some(format!("{} {}", seen - 1, list.matches("laddr=proxy:0").count()))
+        };
+        await_answer(line, attempt, |counts| counts == format!("{wanted} {wanted}"));
+    }
+
+    let [mut client, mut other] = [(); 2].map(|()| cluster.client());
+    let mixed = [("set own 1", "OK"), ("set far 2", "OK"), ("incr own", "2"), ("ping", "PONG")];
+    client.pipeline(&[&mixed[..], &[("get own", "2"), ("mget far own", "2 2")]].concat());
+    client.pipeline(&[("watch own", "OK")]);
+    other.pipeline(&[("set own 0", "OK")]);
+    client.pipeline(&[("multi", "OK"), ("incr own", "QUEUED"), ("exec", "(nil)")]);
+    if cfg!(feature = "lua") {
+        assert_has(other.ask("eval \"return redis.call('dbsize')\" 1 own"), "runs on one shard");
+    }
+
+    // The proxy takes over the writes that are waiting when their slot leaves.
+    std::thread::scope(|scope| {
+        let moves = scope
+            .spawn(|| [&cluster.nodes[0], &cluster.proxy].repeat(2).into_iter().for_each(move_to));
+        let mut count = 0;
+        while !moves.is_finished() {
+            other.send(&["incr own\r\nget own"; 8].join("\r\n"));
+            for reply in 0..16 {
+                count += 1 - reply % 2;
+                assert_eq!(other.take().unwrap(), count.to_string());
+            }
+        }
+    });
+}
+
 #[test]
 fn a_plain_client_uses_all_shards() {
     let cluster = Proxied::start();
@@ -328,17 +373,17 @@ fn a_plain_client_uses_all_shards() {
     a_stream_reader_follows_its_slot_and_misses_no_entry(&cluster);
     a_blocked_client_follows_its_slot_however_long_it_waits(&cluster);
     a_proxy_without_a_map_does_not_take_one_shard_for_all(&cluster);
+    the_proxy_serves_its_own_slots_without_a_socket(&cluster);
 }
 
 #[test]
 fn the_status_reports_a_client_port_that_the_proxy_cannot_reach() {
     let announced = own_port();
-    let node = Node::sharded(&format!(
-        "--forward-port {} --cluster-announce-port {announced}",
-        own_port()
-    ));
-    node.run("cluster addslotsrange 0 16383");
-    node.client().await_word("status", &format!("on node 1 cannot reach 127.0.0.1:{announced}"));
+    let owner = Node::sharded(&format!("--cluster-announce-port {announced}"));
+    let node = Node::sharded(&format!("--forward-port {} --proxy-only yes", own_port()));
+    owner.run("cluster addslotsrange 0 16383");
+    assert_eq!(node.meet(&owner), "OK");
+    node.client().await_word("status", &format!("on node 2 cannot reach 127.0.0.1:{announced}"));
 
     let listener = TcpListener::bind(("127.0.0.1", announced)).unwrap();
     let (mut stream, _) = listener.accept().unwrap();

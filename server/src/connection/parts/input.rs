@@ -16,6 +16,8 @@ pub(crate) struct Input {
     /// The requests before `taken` have been processed.
     bytes: Vec<u8>,
     taken: usize,
+    /// The length of the current request.
+    request_len: usize,
     /// Whether more input arrived while replies were being sent or a command was blocked.
     has_more: bool,
 }
@@ -23,7 +25,16 @@ pub(crate) struct Input {
 impl Input {
     /// Parses the next request, which becomes the current one if it is complete.
     pub(crate) fn parse(&mut self, limits: &Limits) -> Result<Parsed, ProtocolError> {
-        self.parser.parse(&self.bytes[self.taken..], limits)
+        let parsed = self.parser.parse(&self.bytes[self.taken..], limits);
+        if let Ok(Parsed::Request(len)) = parsed {
+            self.request_len = len;
+        }
+        parsed
+    }
+
+    /// Returns whether nothing has been received after the current request.
+    pub(crate) fn is_last(&self) -> bool {
+        self.request_len == self.pending_len()
     }
 
     /// Returns the current request.

@@ -1,13 +1,21 @@
 //! Hands the data commands of a connection on `forward-port` to its [`Proxy`].
+//!
+//! A data command outside a transaction that does not block, and that a replica on this node can
+//! execute, takes the same path as on the client port. If that replica then refuses it, the proxy
+//! takes over the rest of the connection's batch. Only one of the two has a batch at any time.
 
+use std::io::{self, ErrorKind};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use strandline_client::Failure;
-use tokio::io::Interest;
+use strandline_client::{Cause, Failure};
 
+use crate::connection::batch::Role;
+use crate::connection::event_loop::Inbox;
 use crate::connection::{Connection, Step, admission};
-use crate::core::CommandId;
+use crate::core::routing::refusal_text;
+use crate::core::{CommandId, Core};
+use crate::net::socket::{Accepted, Address, Pipe, Stream};
 use crate::proxy::{Cluster, Proxy};
 
 /// The interval at which a blocked client that has sent further requests is checked for having left.
@@ -25,7 +33,9 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
             && connection.state.login.check(command, args, connection.state.database).is_ok()
             && connection.state.refused_while_listening(command).is_none()
     });
-    let Some(id) = id else { return proxy.has_batch().then_some(Step::CommitFirst) };
+    let Some(id) = id else {
+        return (proxy.has_batch() || connection.is_collecting()).then_some(Step::CommitFirst);
+    };
     let command = id.command();
     // A removed node no longer learns where the slots are.
     if connection.server.shutdown.is_removed() {
@@ -33,6 +43,14 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
     }
 
     let runs_alone = proxy.runs_alone(command, args);
+    let is_simple = command.has_data() && !runs_alone && proxy.may_be_bypassed();
+    let is_local = is_simple && connection.enter_own_replica(command);
+    if connection.state.proxy.as_mut()?.is_bypassed(is_local, connection.input.is_last()) {
+        return None;
+    }
+
+    let args = connection.input.args();
+    let proxy = connection.state.proxy.as_deref()?;
     let must_follow = connection.state.route.is_sharded() && proxy.must_follow_batch(command, args);
     if connection.is_collecting() || must_follow || runs_alone && proxy.has_batch() {
         return Some(Step::CommitFirst);
@@ -53,12 +71,71 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
 pub(in crate::connection) async fn forward_batch(connection: &mut Connection) {
     let Some(mut proxy) = connection.state.proxy.take_if(|proxy| proxy.has_batch()) else { return };
     connection.send_what_fits();
+    connection.reads.release_view();
     // The future is large, and most connections never need it.
     let replies = Box::pin(forward_until_closed(connection, &mut proxy)).await;
     connection.state.proxy = Some(proxy);
+
+    // A later read on this node must see these writes.
+    connection.forget_state();
     for bytes in replies {
         connection.respond(|reply| reply.raw(&bytes));
     }
+}
+
+/// Returns whether the connection has a proxy that may repeat its whole batch after `failure`.
+pub(in crate::connection) fn may_hand_over(
+    connection: &Connection,
+    failure: &strandline_node::Failure,
+) -> bool {
+    let may_repeat = |role: &Role| match failure {
+        _ if matches!(role, Role::Unrouted | Role::MaybePublished) => false,
+        strandline_node::Failure::Unknown => matches!(role, Role::Read),
+        strandline_node::Failure::Refused(refusal) => {
+            Failure::of(&refusal_text(refusal)) == Failure::NotExecuted(Cause::Unavailable)
+        }
+    };
+    connection.state.proxy.is_some() && connection.batch.roles().all(may_repeat)
+}
+
+/// Lets the proxy execute the connection's batch, which has had no effect on this node.
+pub(in crate::connection) async fn hand_over(connection: &mut Connection) {
+    let mut proxy = connection.state.proxy.take().expect("the client is on the forward port");
+    assert!(!proxy.has_batch(), "no command bypasses a proxy that has a batch");
+
+    while !connection.batch.is_empty() {
+        for words in connection.batch.commands() {
+            let args = words.args();
+            let command = CommandId::of(args.at(0)).command();
+            if proxy.has_batch() && (proxy.is_full() || proxy.must_follow_batch(command, args)) {
+                break;
+            }
+            proxy.add(&cluster(connection), command, args);
+        }
+
+        let replies = proxy.forward(&cluster(connection)).await;
+        for reply in replies {
+            connection.batch.answer(1, &reply, &mut connection.output);
+        }
+        if connection.send().await.is_err() {
+            connection.close().await;
+        }
+    }
+    connection.state.proxy = Some(proxy);
+}
+
+/// Connects the proxy to its own node. The thread of `inbox` serves the other end.
+pub(in crate::connection) fn open_pipe(core: &Core, inbox: &Inbox) -> io::Result<Stream> {
+    if core.shutdown.is_asked() {
+        return Err(ErrorKind::ConnectionRefused.into());
+    }
+
+    // A pipe needs no descriptor, and its client has already been admitted.
+    let address = Address::Unix("proxy".into());
+    let client = core.clients.admit(address.clone(), address, usize::MAX, true);
+    let [near, far] = Pipe::pair();
+    inbox.connect(Accepted::Pipe(far), client.expect("there is no limit"));
+    Ok(Stream::Pipe(near))
 }
 
 async fn forward_until_closed(connection: &mut Connection, proxy: &mut Proxy) -> Vec<Vec<u8>> {
@@ -68,10 +145,12 @@ async fn forward_until_closed(connection: &mut Connection, proxy: &mut Proxy) ->
     // A blocked client receives invalidations, so the command must not borrow the connection.
     let server = connection.server.clone();
     let database = connection.state.route.database().to_owned();
+    let open_pipe = connection.open_pipe.clone();
     let Cluster { number, protocol, is_tls, .. } = cluster(connection);
     let cluster = Cluster {
         core: &server,
         breakers: &server.breakers,
+        open_pipe: &*open_pipe,
         database: &database,
         number,
         protocol,
@@ -118,12 +197,7 @@ async fn forward_until_closed(connection: &mut Connection, proxy: &mut Proxy) ->
 }
 
 async fn await_close(connection: &Connection, linger: Option<Duration>) {
-    while connection
-        .stream
-        .ready(Interest::READABLE)
-        .await
-        .is_ok_and(|ready| !ready.is_read_closed())
-    {
+    while connection.stream.readable().await.is_ok_and(|ready| !ready.is_read_closed()) {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
     if let Some(linger) = linger {
@@ -139,6 +213,7 @@ fn cluster(connection: &Connection) -> Cluster<'_> {
     Cluster {
         core: &connection.server,
         breakers: &connection.server.breakers,
+        open_pipe: &*connection.open_pipe,
         database,
         number,
         protocol,

@@ -1,7 +1,7 @@
 //! [`Route`]: the database that a connection has selected, and the store of its current command.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use strandline_node::{GroupId, NodeId, clock};
@@ -100,6 +100,8 @@ pub struct Route {
     store: Option<Arc<Store>>,
     /// Whether `store` is about to be removed, so that it takes no further data commands.
     is_leaving: bool,
+    /// Whether `store` is a voter with data. That is looked up at most once for each pipeline.
+    has_data: OnceLock<bool>,
     /// Whether the route has been [direct](Self::is_direct) since the database was selected.
     was_direct: bool,
     /// The slots of `store`, and the need that it was found to meet. Later commands of the pipeline
@@ -139,6 +141,7 @@ impl Route {
         self.store = first.or_else(|| core.serving(self.database()).into_iter().next());
         self.is_leaving = self.get().is_some_and(|store| store.group().is_leaving());
         self.was_direct |= self.is_direct();
+        self.has_data.take();
         self.checked = None;
     }
 
@@ -184,6 +187,11 @@ impl Route {
     /// Whether every command uses the current store, so that keys need not be examined.
     pub fn is_direct(&self) -> bool {
         !self.is_sharded && self.store.is_some() && !self.is_leaving
+    }
+
+    /// Whether the store of an unsharded database [has its data](Store::has_data).
+    pub fn has_data(&self) -> bool {
+        *self.has_data.get_or_init(|| self.get().is_some_and(|store| store.has_data()))
     }
 
     /// Whether [`is_direct`](Self::is_direct) has held since the database was selected.
