@@ -194,6 +194,10 @@ pub const RECENT_WRITES_TRUSTED_TOO_FAR: u8 = 145;
 pub const RECENT_WRITES_OUTLIVE_SNAPSHOT: u8 = 146;
 /// It trusts that memory for a transaction that has read an uncommitted write.
 pub const PENDING_READS_TRUSTED: u8 = 147;
+/// It executes a request that has arrived before the one that it follows.
+pub const EARLY_REQUEST_EXECUTED: u8 = 148;
+/// It applies a transaction although a key that the transaction saw has expired.
+pub const DEADLINE_IGNORED: u8 = 149;
 /// A Paxos acceptor accepts a proposal although it has promised a higher ballot.
 pub const PROMISE_BROKEN: u8 = 73;
 /// A Paxos proposer proposes its own value although an acceptor has reported another.

@@ -6,15 +6,16 @@ use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read, View};
 use strandline_replication::group;
 
+use crate::keys::layout::Deadline;
 use crate::keys::overlay::{Layered, Overlay};
 use crate::keys::range::Bounds;
 use crate::replicated_log::format::Body;
 use crate::replicated_log::machine::RequestMachine;
-use crate::replicated_log::proof::prove;
+use crate::replicated_log::proof::{limit, prove};
 use crate::write::history::ReadSet;
 
 pub use crate::replicated_log::format::{Outcome, Reply};
-pub use crate::replicated_log::session::Session;
+pub use crate::replicated_log::session::{Session, Setback};
 
 /// Returns the state machine that every replica runs.
 pub fn applier() -> Box<dyn group::Machine> {
@@ -36,17 +37,20 @@ impl Snapshot {
     }
 
     /// Returns the body of a request that applies `batch`, if these keys and prefixes of the default
-    /// keyspace are still as they are here. The batch is pending from now on.
+    /// keyspace are still as they are here, and the entry's time is before `deadline_ms`. The batch
+    /// is pending from now on.
     pub fn write(
         &mut self,
         keys: &[&[u8]],
         prefixes: &[&[u8]],
+        deadline_ms: Option<u64>,
         batch: &engine::Batch,
     ) -> engine::Result<Vec<u8>> {
         let keys = keys.iter().map(|key| Bounds::of_key(key));
         let bounds = keys.chain(prefixes.iter().map(|prefix| Bounds::of_prefix(prefix)));
         let reads = ReadSet::new(bounds.map(|bounds| (KeyspaceId::DEFAULT, bounds)));
         let proof = if reads.ranges().is_empty() { Vec::new() } else { prove(&reads, &self.0)? };
+        let proof = limit(proof, deadline_ms.map_or(Deadline::NEVER, Deadline));
 
         batch.ops().for_each(|op| self.0.overlay.apply(&op));
         Ok(Body::Write { proof: &proof, batch: batch.encoded() }.encode())

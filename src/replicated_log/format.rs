@@ -12,6 +12,8 @@ use crate::write::turns::{Claim, PlaceId};
 pub(crate) const OPEN_SESSION: EntryKind = EntryKind(32);
 /// A numbered request of a session.
 pub(crate) const REQUEST: EntryKind = EntryKind(33);
+/// A request that is executed only after the one with the previous number.
+pub(crate) const FOLLOWING_REQUEST: EntryKind = EntryKind(34);
 
 /// The keyspace of the cached replies and of the rows below. It is the first that a group creates.
 pub(crate) const INTERNAL: KeyspaceId = KeyspaceId(1);
@@ -95,7 +97,7 @@ impl<'a> Body<'a> {
 /// The start of a request entry, to which an encoded [`Body`] is appended. `owner` is a random
 /// number that tells apart two sessions with the same id, which a forced recovery can cause.
 pub(crate) fn request_prefix(header: EntryHeader, request: Request, owner: u32) -> Vec<u8> {
-    let header = EntryHeader { kind: REQUEST, ..header }.encode();
+    let header = header.encode();
     let session = request.session.to_le_bytes();
     let number = request.number.to_le_bytes();
     [&header[..], &session, &number, &owner.to_le_bytes()].concat()
@@ -118,6 +120,8 @@ pub enum Outcome {
     NoKeyspace = 2,
     /// The request was not executed now, and it is not known whether it was earlier.
     Expired = 6,
+    /// The request was not executed, because the one that it follows has not been.
+    Early = 7,
 }
 
 /// The answer to a request.
@@ -141,7 +145,7 @@ impl Reply {
     /// Decodes the concatenated replies of a proposal.
     pub(crate) fn decode_all(bytes: &[u8]) -> engine::Result<Vec<Reply>> {
         use Outcome::*;
-        const ALL: [Outcome; 4] = [Done, Conflict, NoKeyspace, Expired];
+        const ALL: [Outcome; 5] = [Done, Conflict, NoKeyspace, Expired, Early];
 
         let mut input = Input(bytes);
         let mut replies = Vec::new();

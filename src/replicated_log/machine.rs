@@ -3,7 +3,8 @@
 //! Every decision depends only on the entry and on the stored pairs, so all replicas agree on it:
 //!
 //! 1. A request whose number was used before gets the cached reply of its first attempt.
-//! 2. A transaction is applied only if its proof still holds, and no key that it saw has expired by
+//! 2. A request that has arrived before the one that it follows is refused.
+//! 3. A transaction is applied only if its proof still holds, and no key that it saw has expired by
 //!    the time in the entry.
 //!
 //! No code of the program runs here, so nothing that it does can make the replicas differ.
@@ -20,7 +21,8 @@ use strandline_engine::{Changes, Entry, KeyspaceCommand, KeyspaceId, OpKind, Rea
 use strandline_replication::group::{self, ReplyBuffer, ReplyCache, RequestState};
 
 use super::format::{
-    Body, INTERNAL, OPEN_SESSION, Outcome, REQUEST, Reply, decode_request, malformed, skipped_key,
+    Body, FOLLOWING_REQUEST, INTERNAL, OPEN_SESSION, Outcome, REQUEST, Reply, decode_request,
+    malformed, skipped_key,
 };
 use super::proof::Proof;
 use super::recent::RecentWrites;
@@ -61,6 +63,13 @@ impl RequestMachine {
             Ok(reply)
         };
 
+        // The proposer does not wait for one request before it sends the next, and an election can
+        // lose the first while the second reaches the new leader.
+        let is_early = entry.header.kind == FOLLOWING_REQUEST && self.replies.leaves_gap(request);
+        if is_early && !canary::is_on(canary::EARLY_REQUEST_EXECUTED) {
+            return skip(changes, reply(Outcome::Early, Vec::new()));
+        }
+
         let unexecuted = match self.replies.begin(entry.index, request, owner, changes)? {
             RequestState::New => None,
             RequestState::Cached(first_reply) => Some(first_reply),
@@ -97,6 +106,7 @@ impl RequestMachine {
         let proof = Proof::decode(proof)?;
         let written = lock(&self.recent).written(&proof);
         let has_expired = proof.deadline.is_some_and(|deadline| deadline.has_passed(time_ms));
+        let has_expired = has_expired && !canary::is_on(canary::DEADLINE_IGNORED);
         if has_expired || !proof.holds(changes, written.as_deref())? {
             return Ok((Outcome::Conflict, Vec::new()));
         }
@@ -176,7 +186,9 @@ impl group::Machine for RequestMachine {
             OPEN_SESSION if changes.find_keyspace(INTERNAL_KEYSPACE) == Some(INTERNAL) => {
                 self.replies.open_session(entry.index, changes)
             }
-            REQUEST => self.attempt(entry, changes).map(|bytes| reply.bytes.extend(bytes)),
+            REQUEST | FOLLOWING_REQUEST => {
+                self.attempt(entry, changes).map(|bytes| reply.bytes.extend(bytes))
+            }
             _ => Err(malformed(format!("another program wrote the log up to {}", entry.index))),
         }
     }

@@ -20,7 +20,8 @@ use strandline_node::Refusal;
 use strandline_node::cluster::ChangeError;
 
 use self::format::{
-    Body, INTERNAL, REQUEST, SKIPPED_SLOTS, WRITE_LEN_MAX, decode_request, skipped_key,
+    Body, FOLLOWING_REQUEST, INTERNAL, REQUEST, SKIPPED_SLOTS, WRITE_LEN_MAX, decode_request,
+    skipped_key,
 };
 use self::proof::Proof;
 use self::proposer::{Proposer, Ticket};
@@ -74,7 +75,8 @@ impl ReplicatedLog {
         let len = match &write.action {
             Action::Batch(batch) => batch.encoded().len(),
             Action::Request(request) => request.len(),
-            _ => 0,
+            Action::CreateKeyspace(name) => engine::keyspace_create_entry(name)?.len(),
+            Action::DropKeyspace(_) => 0,
         };
         if len > WRITE_LEN_MAX {
             let reason =
@@ -147,7 +149,7 @@ impl ReplicatedLog {
         entry: &Entry<'a>,
         position: Position,
     ) -> Result<Option<Body<'a>>> {
-        if entry.header.kind != REQUEST {
+        if !matches!(entry.header.kind, REQUEST | FOLLOWING_REQUEST) {
             return Ok(None);
         }
         let slot = self.group().db().get(INTERNAL, &skipped_key(entry.index))?;
@@ -168,7 +170,7 @@ impl ReplicatedLog {
         self.proposer.stop();
 
         let closed = if self.owns_node { self.node.close() } else { self.group().close() };
-        // The writes of a thread that has panicked were reported as unknown.
+        // A panic of the thread has been printed, and must not keep the store open.
         let _ = running.join();
         Ok(closed?)
     }

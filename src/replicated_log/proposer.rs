@@ -1,31 +1,40 @@
 //! Proposes one process's writes to its group, in order and exactly once.
 //!
-//! A thread takes the waiting writes as a *round*, numbers them within its [`Session`], and
-//! proposes them together. It repeats the proposal through elections until each write has an
-//! outcome or the request timeout passes, and only then starts the next round.
+//! A write is queued, and the thread that then waits for it proposes all that is queued as one
+//! attempt of the [`Session`]. It does not wait for a few earlier writes. The group's thread that has
+//! the outcome wakes the writer directly.
+//!
+//! The proposer's own thread does what is left. It proposes writes for which the session had no room
+//! or nobody waits, wakes the writers of large attempts, and repeats attempts through elections until
+//! they succeed or the request timeout passes.
+//!
+//! Lock order: `last_token`, the group's locks, the state of the queue.
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, RandomState};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
 use strandline_engine as engine;
 use strandline_engine::{ENTRY_HEADER_LEN, Index, KeyspaceId};
 use strandline_node as node;
 use strandline_node::{Completion, CompletionSink, Failure, Refusal, Tag, Waiter};
-use strandline_replication::group::SESSION_WINDOW;
 
 use super::format::{Body, Outcome, Reply};
-use super::session::Session;
+use super::session::{Session, Setback};
 use crate::keys::layout::Layout;
 use crate::write::waiting::block_on;
 use crate::write::{Action, Done, Write, lock};
 use crate::{Error, Result};
 
-/// A round takes further writes only while it stays below this many bytes.
-const ROUND_SIZE: usize = 4 << 20;
+/// An attempt takes further writes only while it stays below this many bytes.
+const ATTEMPT_SIZE: usize = 4 << 20;
+
+/// A thread of the group wakes at most this many writers at a time.
+const DIRECT_REPLIES_MAX: usize = 4;
 
 /// The pause before a proposal that met an election is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
@@ -33,63 +42,152 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// The longest wait for this node to apply an entry.
 const APPLY_WAIT: Duration = Duration::from_millis(500);
 
-/// The queue between the writers and the thread.
 pub(crate) struct Proposer {
     pub group: node::GroupHandle,
     /// The directory of the group's files.
     dir: PathBuf,
     timeout: Duration,
-    waiting: Mutex<Waiting>,
-    arrived: Condvar,
-    /// Every write up to this sequence number has an outcome.
+    queue: Arc<Queue>,
+    /// The token of the last attempt. Its lock makes attempts reach the group in order.
+    last_token: Mutex<u64>,
+    /// Every write up to this sequence number has an outcome, and is visible if it has succeeded.
     settled: AtomicU64,
-    has_settled: Condvar,
 }
 
-#[derive(Default)]
-struct Waiting {
+/// The part that receives outcomes from the group, and so must not own it.
+struct Queue {
+    state: Mutex<State>,
+    /// Wakes the proposer's thread.
+    has_work: Condvar,
+    has_finished: Condvar,
+}
+
+struct State {
+    /// The unfinished writes, at their positions in the session.
     jobs: VecDeque<Job>,
+    /// The writes whose outcome has not been delivered.
+    finished: Vec<(Job, Result<Reply>)>,
+    session: Session,
     last_sequence: u64,
+    /// The last write whose ticket was dropped.
+    last_unawaited: u64,
+    /// The highest index in a final reply, and when the last such reply arrived.
+    last_index: Index,
+    last_reply: Instant,
+    /// How many of the first jobs are proposed alone, to find out which of them the group refuses.
+    singles: usize,
     is_stopped: bool,
 }
 
 struct Job {
-    sequence: u64,
     write: Arc<Write>,
     submitted: Instant,
-    reply: mpsc::SyncSender<Result<Done>>,
+    /// Receives the outcome, and an index that covers this write and all earlier ones.
+    reply: mpsc::SyncSender<(Result<Reply>, Index)>,
 }
 
-/// A write that has its place in the order.
-pub(crate) struct Ticket(mpsc::Receiver<Result<Done>>);
+/// A write that has its place in the order. It may not be proposed until this is waited for or dropped.
+pub(crate) struct Ticket {
+    proposer: Arc<Proposer>,
+    sequence: u64,
+    outcome: mpsc::Receiver<(Result<Reply>, Index)>,
+    /// Transactions read the write until it has settled.
+    _write: Arc<Write>,
+}
 
 impl Ticket {
     pub(crate) fn wait(self) -> Result<Done> {
-        self.0.recv().unwrap_or(Err(Error::Unknown))
+        self.proposer.send();
+        let (reply, index) = self.outcome.recv().map_err(|_| Error::Unknown)?;
+        self.proposer.settle(self.sequence, index);
+        self.proposer.outcome(reply?)
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        // If nobody has waited, the thread must propose and settle the write.
+        if self.proposer.settled() < self.sequence {
+            let mut state = lock(&self.proposer.queue.state);
+            state.last_unawaited = state.last_unawaited.max(self.sequence);
+            self.proposer.queue.has_work.notify_one();
+        }
     }
 }
 
 impl Proposer {
     pub(crate) fn new(group: node::GroupHandle, node_dir: &Path, timeout: Duration) -> Self {
-        let (waiting, arrived, settled, has_settled) = Default::default();
+        let state = State {
+            jobs: VecDeque::new(),
+            finished: Vec::new(),
+            session: Session::new(RandomState::new().hash_one(0) as u32),
+            last_sequence: 0,
+            last_unawaited: 0,
+            last_index: Index(0),
+            last_reply: Instant::now(),
+            singles: 0,
+            is_stopped: false,
+        };
+        let queue =
+            Queue { state: state.into(), has_work: Condvar::new(), has_finished: Condvar::new() };
+
         let dir = group.id().dir(node_dir);
-        Self { group, dir, timeout, waiting, arrived, settled, has_settled }
+        Self { group, dir, timeout, queue: queue.into(), last_token: 0.into(), settled: 0.into() }
     }
 
     /// Queues a write, and calls `then` with its sequence number before any other is queued.
-    pub(crate) fn push(&self, write: Arc<Write>, then: impl FnOnce(u64)) -> Result<Ticket> {
-        let mut waiting = lock(&self.waiting);
-        if waiting.is_stopped {
+    pub(crate) fn push(
+        self: &Arc<Self>,
+        write: Arc<Write>,
+        then: impl FnOnce(u64),
+    ) -> Result<Ticket> {
+        let mut state = lock(&self.queue.state);
+        if state.is_stopped {
             return Err(Error::Closed);
         }
-        waiting.last_sequence += 1;
-        let sequence = waiting.last_sequence;
+        state.last_sequence += 1;
+        let sequence = state.last_sequence;
         then(sequence);
 
         let (reply, outcome) = mpsc::sync_channel(1);
-        waiting.jobs.push_back(Job { sequence, write, submitted: Instant::now(), reply });
-        self.arrived.notify_one();
-        Ok(Ticket(outcome))
+        state.jobs.push_back(Job { write: Arc::clone(&write), submitted: Instant::now(), reply });
+        Ok(Ticket { proposer: Arc::clone(self), sequence, outcome, _write: write })
+    }
+
+    /// Proposes the queued writes for which the session has room.
+    fn send(&self) {
+        while self.submit_attempt() {
+            self.group.drive();
+        }
+    }
+
+    /// Returns false if there was nothing to submit.
+    fn submit_attempt(&self) -> bool {
+        let mut token = lock(&self.last_token);
+        let mut state = lock(&self.queue.state);
+        let positions = state.next_attempt();
+        if positions.is_empty() {
+            return false;
+        }
+
+        *token += 1;
+        let (mut entries, writes) = match state.session.begin_opening(*token) {
+            Some(entry) => (vec![entry], Vec::new()),
+            None => (
+                state.session.begin_attempt(*token, positions.len()),
+                state.jobs.range(positions).map(|job| Arc::clone(&job.write)).collect(),
+            ),
+        };
+
+        // The group's threads need the state, so it is not locked while large writes are copied.
+        drop(state);
+        entries.iter_mut().zip(writes).for_each(|(entry, write)| encode_into(entry, &write));
+        let entries: Vec<&[u8]> = entries.iter().map(Vec::as_slice).collect();
+
+        let tag = Tag { sequence: *token, ..Tag::default() };
+        let waiter = Waiter { tag, format: 0, replies: Vec::new(), sink: self.queue.clone() };
+        let _needs_driving = self.group.submit(&entries, waiter);
+        true
     }
 
     pub(crate) fn settled(&self) -> u64 {
@@ -97,80 +195,22 @@ impl Proposer {
     }
 
     pub(crate) fn wait_until_settled(&self, sequence: u64) {
-        drop(self.has_settled.wait_while(lock(&self.waiting), |_| self.settled() < sequence));
+        // The owner of that write may not have begun to wait for it.
+        self.send();
+        let is_pending = |state: &mut State| state.last_finished() < sequence;
+        let state = self.queue.has_finished.wait_while(lock(&self.queue.state), is_pending);
+        let index = state.unwrap_or_else(PoisonError::into_inner).last_index;
+        self.settle(sequence, index);
     }
 
-    /// Makes the thread end once the queue is empty.
-    pub(crate) fn stop(&self) {
-        lock(&self.waiting).is_stopped = true;
-        self.arrived.notify_one();
-    }
-
-    /// The body of the thread.
-    pub(crate) fn run(&self) {
-        let mut session = Session::new(random() as u32);
-        while let Some(jobs) = self.next_round() {
-            session.begin_round();
-            let mut round = Round {
-                proposer: self,
-                session: &mut session,
-                jobs: &jobs,
-                outcomes: Vec::new(),
-                deadline: Instant::now() + self.timeout,
-            };
-            let error = round.commit().err();
-            let mut outcomes = round.outcomes;
-            let error = error.map(|error| if session.give_up() { Error::Unknown } else { error });
-            outcomes.extend(jobs[outcomes.len()..].iter().filter_map(|_| error.clone().map(Err)));
-            self.settle(jobs.into_iter().zip(outcomes).collect(), error);
-        }
-    }
-
-    fn next_round(&self) -> Option<Vec<Job>> {
-        let is_idle = |waiting: &mut Waiting| waiting.jobs.is_empty() && !waiting.is_stopped;
-        let waiting = self.arrived.wait_while(lock(&self.waiting), is_idle);
-        let mut waiting = waiting.unwrap_or_else(PoisonError::into_inner);
-
-        // The group recognizes a retry only within its window.
-        let mut jobs = vec![waiting.jobs.pop_front()?];
-        let mut size = jobs[0].write.size();
-        while let Some(next) = waiting.jobs.front()
-            && (jobs.len() as u64) < SESSION_WINDOW
-            && size + next.write.size() <= ROUND_SIZE
-        {
-            size += next.write.size();
-            jobs.extend(waiting.jobs.pop_front());
-        }
-        Some(jobs)
-    }
-
-    /// Delivers the outcomes of a round. If it has `failed`, so do the writes that have waited
-    /// behind it for the request timeout.
-    fn settle(&self, mut outcomes: Vec<(Job, Result<Done>)>, failed: Option<Error>) {
-        let mut waiting = lock(&self.waiting);
-        if let Some(error) = failed {
-            let is_late = |job: &&Job| job.submitted.elapsed() >= self.timeout;
-            let late = waiting.jobs.iter().take_while(is_late).count();
-            let error = match error {
-                Error::Unknown => Error::Unavailable(Refusal::NoQuorum.to_string()),
-                error => error,
-            };
-            outcomes.extend(waiting.jobs.drain(..late).map(|job| (job, Err(error.clone()))));
+    /// Settles the finished writes up to `sequence`, whose entries end at `index`.
+    fn settle(&self, sequence: u64, index: Index) {
+        if self.settled() >= sequence {
+            return;
         }
 
-        let (last, _) = outcomes.last().expect("a round has a write");
-        self.settled.store(last.sequence, Ordering::Release);
-        drop(waiting);
-        self.has_settled.notify_all();
-
-        for (job, outcome) in outcomes {
-            // Nobody waits for the end of a turn.
-            let _ = job.reply.try_send(outcome);
-        }
-    }
-
-    /// Waits a short while until this node has applied `index`.
-    fn wait_for_apply(&self, index: Index) {
+        // The leader's answer can arrive before this node has applied the entries. Waiting lets the
+        // caller find its write in the change feed, and the next transaction in its snapshot.
         block_on(APPLY_WAIT, async {
             loop {
                 let progress = self.group.progress();
@@ -180,6 +220,109 @@ impl Proposer {
                 progress.await;
             }
         });
+        self.settled.fetch_max(sequence, Ordering::AcqRel);
+    }
+
+    fn outcome(&self, Reply { outcome, index: Index(index), detail }: Reply) -> Result<Done> {
+        Err(match outcome {
+            Outcome::Done => return Ok(Done::at(index)),
+            Outcome::Conflict => Error::Conflict,
+            Outcome::NoKeyspace => {
+                let id = detail.first_chunk().map(|id| KeyspaceId(u32::from_le_bytes(*id)));
+                let name = id.and_then(|id| self.group.db().keyspace_name(id));
+                Error::KeyspaceDropped {
+                    name: Layout::decode(&name.unwrap_or_default()).name().into(),
+                }
+            }
+            Outcome::Expired | Outcome::Early => unreachable!("this outcome is not final"),
+        })
+    }
+
+    /// Makes the thread end once the queue is empty.
+    pub(crate) fn stop(&self) {
+        lock(&self.queue.state).is_stopped = true;
+        self.queue.has_work.notify_one();
+    }
+
+    /// The body of the thread.
+    pub(crate) fn run(&self) {
+        loop {
+            self.send();
+            let mut state = lock(&self.queue.state);
+            let has_unsettled = state.last_unawaited.min(state.last_finished()) > self.settled();
+            if has_unsettled || !state.finished.is_empty() {
+                let finished = std::mem::take(&mut state.finished);
+                let sequence = state.last_finished();
+                let index = state.last_index;
+                drop(state);
+
+                // Otherwise each writer would wake up only to wait for the same entries.
+                self.settle(sequence, index);
+                self.queue.deliver(finished, index);
+            } else if state.is_stopped && state.jobs.is_empty() {
+                return;
+            } else if let Some(setback) = state.session.setback().cloned() {
+                drop(state);
+                self.recover(setback);
+            } else if self.is_late(&state) {
+                drop(state);
+                let error = self.explain(self.group.explain(Refusal::NoQuorum));
+                state = lock(&self.queue.state);
+                if self.is_late(&state) {
+                    self.give_up(state, &error);
+                }
+            } else if state.next_attempt().is_empty() {
+                // A new write need not wake this thread, because its deadline is later than this.
+                let left = self.timeout.saturating_sub(state.waited()).max(RETRY_PAUSE);
+                drop(self.queue.has_work.wait_timeout(state, left));
+            }
+        }
+    }
+
+    fn is_late(&self, state: &State) -> bool {
+        !state.jobs.is_empty() && state.waited() >= self.timeout
+    }
+
+    /// Prepares the next attempt after a setback, or fails the writes that cannot succeed in time.
+    fn recover(&self, setback: Setback) {
+        let refusal = match &setback {
+            Setback::Failed(Failure::Refused(refusal)) => refusal.clone(),
+            _ => Refusal::NoQuorum,
+        };
+
+        // A stopped or removed replica will never learn of a leader.
+        let has_stopped = self.group.status().cluster.is_some_and(|cluster| cluster.has_stopped);
+        let refusal = if has_stopped { Refusal::Stopped } else { refusal };
+        let is_lasting = !refusal.is_transient() || self.group.is_removed();
+        if !is_lasting && matches!(setback, Setback::Failed(_)) {
+            std::thread::sleep(RETRY_PAUSE);
+        }
+        let error = self.explain(self.group.explain(refusal));
+
+        let mut state = lock(&self.queue.state);
+        let is_late = state.waited() + RETRY_PAUSE >= self.timeout;
+        let cannot_repeat = is_lasting || setback == Setback::Forgotten;
+        if is_late || cannot_repeat && state.session.uncertain() > 0 {
+            return self.give_up(state, &error);
+        }
+
+        state.session.resume();
+        if is_lasting && state.singles == 0 && state.jobs.len() > 1 {
+            // A full disk still accepts deletions, which must not fail with the other writes.
+            state.singles = state.jobs.len();
+        } else if is_lasting && !state.jobs.is_empty() {
+            state.finish_first(Err(error));
+        }
+    }
+
+    /// Ends the writes whose outcome is unknown, and fails those that have waited for too long.
+    fn give_up(&self, mut state: MutexGuard<'_, State>, error: &Error) {
+        for _ in 0..state.session.give_up() {
+            state.finish_first(Err(Error::Unknown));
+        }
+        while !state.jobs.is_empty() && state.waited() + RETRY_PAUSE >= self.timeout {
+            state.finish_first(Err(error.clone()));
+        }
     }
 
     /// Returns the reason why this replica serves no more requests, if there is one.
@@ -202,157 +345,94 @@ impl Proposer {
     }
 }
 
-/// One round, of which the first `outcomes.len()` jobs are finished.
-struct Round<'a> {
-    proposer: &'a Proposer,
-    session: &'a mut Session,
-    jobs: &'a [Job],
-    outcomes: Vec<Result<Done>>,
-    deadline: Instant,
-}
+impl State {
+    /// Returns the positions of the jobs that can be proposed together now.
+    fn next_attempt(&self) -> Range<usize> {
+        let room = self.session.room();
+        let end = room.end.min(self.jobs.len()).min(if self.singles > 0 { 1 } else { usize::MAX });
 
-impl Round<'_> {
-    fn commit(&mut self) -> Result<()> {
-        let mut count_max = self.jobs.len();
-        while self.outcomes.len() < self.jobs.len() {
-            if Instant::now() >= self.deadline {
-                let group = &self.proposer.group;
-                return Err(self.proposer.explain(group.explain(Refusal::NoQuorum)));
-            }
-            let failure = match self.session.opening_entry() {
-                Some(entry) => self.open_session(entry),
-                None => self.attempt(count_max)?,
-            };
-
-            match failure {
-                // A full disk still accepts deletions, which must not fail with the other writes.
-                Some(Failure::Refused(Refusal::DiskFull)) if !self.session.may_be_executed() => {
-                    if count_max == 1 {
-                        self.outcomes.push(Err(node::Error::from(Refusal::DiskFull).into()));
-                    }
-                    count_max = 1;
-                }
-                Some(failure) => self.pause(failure)?,
-                None => {}
-            }
-        }
-        Ok(())
-    }
-
-    fn open_session(&mut self, entry: Vec<u8>) -> Option<Failure> {
-        let done = self.propose(&[entry]);
-        self.session.finish_opening(&done);
-        done.failure
-    }
-
-    /// Proposes up to `count_max` unfinished jobs, and takes the replies.
-    fn attempt(&mut self, count_max: usize) -> Result<Option<Failure>> {
-        let jobs = &self.jobs[self.outcomes.len()..];
-        let encode = |(position, job): (u64, &Job)| self.encode(position, &job.write);
-        let entries = (0..).zip(jobs).take(count_max).map(encode).collect::<Result<Vec<_>>>()?;
-        let done = self.propose(&entries);
-
-        // The leader's answer can arrive before this node has applied the entries. Waiting lets the
-        // caller find its write in the change feed, and the next transaction in its snapshot.
-        self.proposer.wait_for_apply(done.last.index);
-
-        let (replies, is_forgotten) = self.session.finish_attempt(&done)?;
-        for reply in replies {
-            self.outcomes.push(self.outcome(reply));
-        }
-        if is_forgotten { Err(Error::Unknown) } else { Ok(done.failure) }
-    }
-
-    fn encode(&self, position: u64, write: &Write) -> Result<Vec<u8>> {
-        let mut entry = self.session.entry_prefix(position, random());
-        match &write.action {
-            Action::Batch(batch) => {
-                let proof = write.reads.as_ref().map_or(&[][..], |reads| &reads.proof);
-                Body::Write { proof, batch: batch.encoded() }.encode_into(&mut entry);
-            }
-            Action::Request(body) => entry.extend_from_slice(body),
-            Action::CreateKeyspace(name) => {
-                let enclosed = engine::keyspace_create_entry(name)?;
-                Body::Keyspace(&enclosed[ENTRY_HEADER_LEN..]).encode_into(&mut entry);
-            }
-            Action::DropKeyspace(keyspace) => {
-                let enclosed = engine::keyspace_drop_entry(*keyspace);
-                Body::Keyspace(&enclosed[ENTRY_HEADER_LEN..]).encode_into(&mut entry);
-            }
-        }
-        Ok(entry)
-    }
-
-    fn propose(&self, entries: &[Vec<u8>]) -> Completion {
-        let (sender, completion) = mpsc::sync_channel(1);
-        let tag = Tag::default();
-        let sink = Arc::new(Sink(sender));
-        let entries: Vec<&[u8]> = entries.iter().map(Vec::as_slice).collect();
-        if self
-            .proposer
-            .group
-            .submit(&entries, Waiter { tag, format: 0, replies: Vec::new(), sink })
-        {
-            self.proposer.group.drive();
-        }
-
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        completion.recv_timeout(left).unwrap_or_else(|_| Completion {
-            tag,
-            replies: Vec::new(),
-            executed: 0,
-            last: Default::default(),
-            failure: Some(Failure::Unknown),
-        })
-    }
-
-    /// Waits before the next attempt, or fails if none can succeed in time.
-    fn pause(&self, failure: Failure) -> Result<()> {
-        let refusal = match failure {
-            Failure::Refused(refusal) => refusal,
-            Failure::Unknown => Refusal::NoQuorum,
+        let mut size = 0;
+        let fits = |position: &usize| {
+            size += self.jobs[*position].write.size();
+            *position == room.start || size <= ATTEMPT_SIZE
         };
-        // A stopped or removed replica will never learn of a leader.
-        let group = &self.proposer.group;
-        let has_stopped = group.status().cluster.is_some_and(|cluster| cluster.has_stopped);
-        let refusal = if has_stopped { Refusal::Stopped } else { refusal };
+        room.start..room.start + (room.start..end).take_while(fits).count()
+    }
 
-        if !refusal.is_transient()
-            || group.is_removed()
-            || Instant::now() + RETRY_PAUSE >= self.deadline
-        {
-            return Err(self.proposer.explain(group.explain(refusal)));
+    /// Returns for how long the first job has waited without any reply from the group.
+    fn waited(&self) -> Duration {
+        let since = self.jobs.front().map(|job| job.submitted.max(self.last_reply));
+        since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    /// Returns the sequence number up to which every write has an outcome.
+    fn last_finished(&self) -> u64 {
+        self.last_sequence - self.jobs.len() as u64
+    }
+
+    fn finish_first(&mut self, outcome: Result<Reply>) {
+        let job = self.jobs.pop_front().expect("each outcome has a write");
+        self.singles = self.singles.saturating_sub(1);
+        if let Ok(reply) = &outcome {
+            self.last_index = self.last_index.max(reply.index);
+            self.last_reply = Instant::now();
         }
-        std::thread::sleep(RETRY_PAUSE);
-        Ok(())
-    }
-
-    fn outcome(&self, Reply { outcome, index: Index(index), detail }: Reply) -> Result<Done> {
-        Err(match outcome {
-            Outcome::Done => return Ok(Done::at(index)),
-            Outcome::Conflict => Error::Conflict,
-            Outcome::NoKeyspace => {
-                let id = detail.first_chunk().map(|id| KeyspaceId(u32::from_le_bytes(*id)));
-                let name = id.and_then(|id| self.proposer.group.db().keyspace_name(id));
-                Error::KeyspaceDropped {
-                    name: Layout::decode(&name.unwrap_or_default()).name().into(),
-                }
-            }
-            Outcome::Expired => unreachable!("this outcome is not final"),
-        })
+        self.finished.push((job, outcome));
     }
 }
 
-struct Sink(mpsc::SyncSender<Completion>);
+impl Queue {
+    /// Wakes the writers. The state must not be locked, because they need it next.
+    fn deliver(&self, finished: Vec<(Job, Result<Reply>)>, last_index: Index) {
+        self.has_finished.notify_all();
+        for (job, outcome) in finished {
+            // Nobody waits for the end of a turn.
+            let _ = job.reply.try_send((outcome, last_index));
+        }
+    }
+}
 
-impl CompletionSink for Sink {
+impl CompletionSink for Queue {
     fn push(&self, completion: Completion) -> bool {
-        // The round may have timed out.
-        let _ = self.0.try_send(completion);
-        false
+        let mut state = lock(&self.state);
+        let has_unawaited = state.last_unawaited > state.last_finished();
+        for reply in state.session.finish_attempt(completion) {
+            state.finish_first(Ok(reply));
+        }
+        if state.finished.len() > DIRECT_REPLIES_MAX {
+            return true;
+        }
+
+        // The group must not be called from here, so the next attempt is left to the thread.
+        let has_work = has_unawaited
+            || state.is_stopped
+            || state.session.setback().is_some()
+            || !state.next_attempt().is_empty();
+        let finished = std::mem::take(&mut state.finished);
+        let last_index = state.last_index;
+        drop(state);
+
+        self.deliver(finished, last_index);
+        has_work
+    }
+
+    fn wake(&self) {
+        self.has_work.notify_one();
     }
 }
 
-fn random() -> u64 {
-    RandomState::new().hash_one(0)
+/// Appends the body of the request for `write`.
+fn encode_into(entry: &mut Vec<u8>, write: &Write) {
+    let enclosed = match &write.action {
+        Action::Batch(batch) => {
+            let proof = write.reads.as_ref().map_or(&[][..], |reads| &reads.proof);
+            return Body::Write { proof, batch: batch.encoded() }.encode_into(entry);
+        }
+        Action::Request(body) => return entry.extend_from_slice(body),
+        Action::CreateKeyspace(name) => {
+            engine::keyspace_create_entry(name).expect("the name was checked before it was queued")
+        }
+        Action::DropKeyspace(keyspace) => engine::keyspace_drop_entry(*keyspace),
+    };
+    Body::Keyspace(&enclosed[ENTRY_HEADER_LEN..]).encode_into(entry);
 }

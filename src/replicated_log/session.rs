@@ -1,20 +1,32 @@
 //! Numbers one process's requests, so that each is executed at most once and none overtakes another.
 //!
-//! Requests are proposed in *rounds*. A round is repeated with the same numbers until each request
-//! has a final reply, and the [applier](super::machine) recognizes a repeated number.
+//! Requests are proposed in *attempts*, of which several can be in flight. A request keeps its number
+//! until it has a final reply, and the [applier](super::machine) recognizes a repeated number. The
+//! applier also refuses a request that arrives before the one that it follows, so no order of
+//! delivery can change the order of execution.
 //!
-//! If a round is given up, its proposal may still be on its way. The session then skips a whole
-//! window of numbers, so that the first later request to be executed makes the old ones expire.
+//! After a [`Setback`], the session waits for the other attempts in flight, and then starts again
+//! from the first unfinished request.
 //!
-//! This module does no I/O. The [proposer](super::proposer) and the simulator drive it.
+//! If requests are given up, their proposals may still be on their way. The session then skips a
+//! whole window of numbers, so that the first later request to be executed makes the old ones expire.
+//!
+//! This module does no I/O. The [proposer](super::proposer) and the simulator drive it. They keep the
+//! unfinished requests, whose *positions* count from 0.
+
+use std::collections::VecDeque;
+use std::ops::Range;
 
 use strandline_disk::canary;
-use strandline_engine as engine;
 use strandline_engine::EntryHeader;
 use strandline_replication::Request;
 use strandline_replication::group::{Completion, Failure, SESSION_WINDOW};
 
-use super::format::{OPEN_SESSION, Outcome, Reply, request_prefix};
+use super::format::{FOLLOWING_REQUEST, OPEN_SESSION, Outcome, REQUEST, Reply, request_prefix};
+
+/// An attempt starts beside others only while they have fewer requests than this. Under more load,
+/// requests wait and then share an attempt, which takes less processor time.
+const OVERLAP_MAX: usize = 4;
 
 /// The numbering of one process's requests.
 #[derive(Debug)]
@@ -22,91 +34,229 @@ pub struct Session {
     /// The first number without a final reply, or `None` until a session has been opened.
     next: Option<Request>,
     owner: u32,
-    /// Whether an attempt of this round has ended without a known outcome.
-    may_be_executed: bool,
+    /// The attempts in flight, oldest first.
+    attempts: VecDeque<Attempt>,
+    /// The position after the last request of the newest attempt.
+    sent: usize,
+    /// The requests before this position were in an attempt that has ended without a known outcome.
+    uncertain: usize,
+    setback: Option<Setback>,
+}
+
+#[derive(Debug)]
+struct Attempt {
+    token: u64,
+    count: usize,
+    /// Its outcome, if that has arrived before the outcome of an older attempt.
+    done: Option<Completion>,
+}
+
+/// The reason why requests have to be proposed again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Setback {
+    /// An attempt has failed.
+    Failed(Failure),
+    /// A request has reached the log before the one that it follows.
+    Overtaken,
+    /// The session was evicted or lost. [Uncertain](Session::uncertain) requests must be given up,
+    /// because a new session would not recognize them.
+    Forgotten,
 }
 
 impl Session {
     /// Creates a session that is not open yet. `owner` must be random.
     pub fn new(owner: u32) -> Self {
-        Self { next: None, owner, may_be_executed: false }
+        Self { next: None, owner, attempts: VecDeque::new(), sent: 0, uncertain: 0, setback: None }
     }
 
-    /// Returns the entry that must be proposed before any request, unless the session is open.
-    pub fn opening_entry(&self) -> Option<Vec<u8>> {
-        self.next.is_none().then(|| EntryHeader::of_kind(OPEN_SESSION).encode().to_vec())
-    }
-
-    /// Takes the outcome of proposing the [opening entry](Self::opening_entry).
-    pub fn finish_opening(&mut self, done: &Completion) {
-        if done.failure.is_none() {
-            self.next = Some(Request { session: done.last.index.0, number: 1 });
+    /// Returns the positions that the next attempt may cover, from their start.
+    pub fn room(&self) -> Range<usize> {
+        let is_opening = self.next.is_none() && !self.attempts.is_empty();
+        if is_opening || self.setback.is_some() || self.sent >= OVERLAP_MAX {
+            return 0..0;
         }
+
+        // New requests stay out of a retry, so that their outcome is known if it is given up.
+        // Otherwise the limit is the window within which the group recognizes a retry.
+        self.sent..if self.uncertain > 0 { self.uncertain } else { SESSION_WINDOW as usize }
     }
 
-    /// Starts a round of at most [`SESSION_WINDOW`] requests.
-    pub fn begin_round(&mut self) {
-        self.may_be_executed = false;
+    /// Starts an attempt with the entry that opens the session, unless that is open. `token` must be
+    /// new, and is the sequence number in the tag of the proposal.
+    pub fn begin_opening(&mut self, token: u64) -> Option<Vec<u8>> {
+        if self.next.is_some() {
+            return None;
+        }
+        assert!(self.attempts.is_empty(), "one session is opened at a time");
+        self.attempts.push_back(Attempt { token, count: 0, done: None });
+        Some(EntryHeader::of_kind(OPEN_SESSION).encode().to_vec())
     }
 
-    /// Returns whether an unfinished request of this round may have been executed, or may still be.
-    pub fn may_be_executed(&self) -> bool {
-        self.may_be_executed
-    }
-
-    /// Returns the start of the entry for the unfinished request at `position` in the round. The
-    /// caller appends the request's body.
-    pub fn entry_prefix(&self, position: u64, seed: u64) -> Vec<u8> {
-        assert!(position < SESSION_WINDOW, "the group recognizes a retry only within its window");
+    /// Starts an attempt with the first `count` requests of the [room](Self::room). Returns the start
+    /// of each entry, to which the caller appends the request's body.
+    pub fn begin_attempt(&mut self, token: u64, count: usize) -> Vec<Vec<u8>> {
+        assert!((1..=self.room().len()).contains(&count), "the attempt has room");
         let next = self.next.expect("the session is open");
-        let header = EntryHeader { seed, ..EntryHeader::of_kind(OPEN_SESSION) };
-        request_prefix(header, Request { number: next.number + position, ..next }, self.owner)
+        let positions = self.sent..self.sent + count;
+        self.sent = positions.end;
+        self.attempts.push_back(Attempt { token, count, done: None });
+
+        let prefix = |position: usize| {
+            let kind = if position == 0 { REQUEST } else { FOLLOWING_REQUEST };
+            let request = Request { number: next.number + position as u64, ..next };
+            request_prefix(EntryHeader::of_kind(kind), request, self.owner)
+        };
+        positions.map(prefix).collect()
     }
 
-    /// Takes the outcome of an attempt, and returns the final replies to its first requests. The
-    /// flag tells that the session was evicted or lost, and may have executed further requests. The
-    /// caller must then give up the round.
-    ///
-    /// # Errors
-    ///
-    /// If a reply is malformed.
-    pub fn finish_attempt(&mut self, done: &Completion) -> engine::Result<(Vec<Reply>, bool)> {
-        let is_uncertain = done.failure == Some(Failure::Unknown);
-        self.may_be_executed |= is_uncertain;
+    /// Takes the outcome of an attempt, unless that has ended before. Returns the final replies to
+    /// the first requests, which the caller removes.
+    pub fn finish_attempt(&mut self, done: Completion) -> Vec<Reply> {
+        let token = done.tag.sequence;
+        if let Some(attempt) = self.attempts.iter_mut().find(|attempt| attempt.token == token) {
+            attempt.done.get_or_insert(done);
+        }
 
         let mut finished = Vec::new();
-        let mut replies = Reply::decode_all(&done.replies)?.into_iter();
-        while let Some(reply) = replies.next() {
-            if reply.outcome == Outcome::Expired {
-                // Only what the session certainly never executed can be sent in a new one. After a
-                // forced recovery, another session can have the same id. The numbers that it has
-                // used are then refused, but the later ones are executed.
-                self.may_be_executed |= replies.any(|later| later.outcome != Outcome::Expired);
-                self.next = None;
-                return Ok((finished, self.may_be_executed));
+        while let Some(done) = self.attempts.front_mut().and_then(|oldest| oldest.done.take()) {
+            self.attempts.pop_front();
+            if self.next.is_some() {
+                self.take_replies(&done, &mut finished);
+            } else if done.failure.is_none() {
+                self.next = Some(Request { session: done.last.index.0, number: 1 });
             }
-            finished.push(reply);
-            self.skip(1);
-        }
 
-        if is_uncertain && canary::is_on(canary::RETRY_GETS_NEW_NUMBER) {
-            self.skip(SESSION_WINDOW);
+            if let Some(failure) = done.failure {
+                self.setback.get_or_insert(Setback::Failed(failure));
+            }
         }
-        Ok((finished, false))
+        finished
     }
 
-    /// Abandons the unfinished requests of the round. Returns whether they may take effect.
-    pub fn give_up(&mut self) -> bool {
-        if self.may_be_executed {
+    /// Handles the replies to what was the oldest attempt.
+    fn take_replies(&mut self, done: &Completion, finished: &mut Vec<Reply>) {
+        let mut is_uncertain = done.failure == Some(Failure::Unknown);
+        let replies = Reply::decode_all(&done.replies).unwrap_or_else(|_| {
+            // Replies that cannot be read say no more than those of a lost session.
+            self.setback = Some(Setback::Forgotten);
+            is_uncertain = true;
+            Vec::new()
+        });
+
+        for reply in replies {
+            match reply.outcome {
+                Outcome::Expired => self.setback = Some(Setback::Forgotten),
+                Outcome::Early => _ = self.setback.get_or_insert(Setback::Overtaken),
+                // Outcomes are reported in order, so this one is left to the retry. It can also
+                // follow an expired one: after a forced recovery, another session can have the same
+                // id. The numbers that it has used are then refused, but later ones are executed.
+                _ if self.setback.is_some() => is_uncertain = true,
+                _ => {
+                    finished.push(reply);
+                    self.skip(1);
+                    self.sent -= 1;
+                    self.uncertain = self.uncertain.saturating_sub(1);
+                }
+            }
+        }
+
+        if is_uncertain {
+            let later: usize = self.attempts.iter().map(|attempt| attempt.count).sum();
+            self.uncertain = self.uncertain.max(self.sent - later);
+        }
+    }
+
+    /// Returns the setback, once no attempt is in flight. The caller must then
+    /// [resume](Self::resume) or [give up](Self::give_up).
+    pub fn setback(&self) -> Option<&Setback> {
+        self.setback.as_ref().filter(|_| self.attempts.is_empty())
+    }
+
+    /// Returns how many of the first requests may have been executed by attempts that have ended.
+    pub fn uncertain(&self) -> usize {
+        self.uncertain
+    }
+
+    /// Makes the next attempt start with the first unfinished request. If no request is uncertain,
+    /// the caller may remove any of them before that.
+    pub fn resume(&mut self) {
+        assert!(self.attempts.is_empty(), "no attempt can still use the numbers");
+        if self.setback.take() == Some(Setback::Forgotten) {
+            assert_eq!(
+                self.uncertain, 0,
+                "a new session repeats nothing that may have taken effect"
+            );
+            self.next = None;
+        }
+
+        self.sent = 0;
+        if self.uncertain > 0 && canary::is_on(canary::RETRY_GETS_NEW_NUMBER) {
+            self.skip(SESSION_WINDOW);
+        }
+    }
+
+    /// Abandons all attempts. Returns how many of the first requests may take effect, which the
+    /// caller must remove. The others have had no effect, and can be removed or proposed again.
+    pub fn give_up(&mut self) -> usize {
+        let in_flight = if self.attempts.is_empty() { 0 } else { self.sent };
+        let unknown = std::mem::take(&mut self.uncertain).max(in_flight);
+        if unknown > 0 {
             let is_faulty = canary::is_on(canary::ABANDONED_REQUEST_STAYS_VALID);
             self.skip(if is_faulty { SESSION_WINDOW / 8 } else { 2 * SESSION_WINDOW });
         }
-        self.may_be_executed
+
+        self.attempts.clear();
+        self.resume();
+        unknown
     }
 
     fn skip(&mut self, count: u64) {
         if let Some(next) = &mut self.next {
             next.number += count;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_engine::Index;
+    use strandline_replication::group::{Refusal, Tag};
+
+    use super::*;
+
+    /// The outcome of an attempt with one request.
+    fn completion(token: u64, end: &Result<Outcome, Failure>) -> Completion {
+        let reply = |outcome| Reply { outcome, index: Index(token), detail: Vec::new() }.encode();
+        Completion {
+            tag: Tag { sequence: token, ..Tag::default() },
+            replies: end.clone().map(reply).unwrap_or_default(),
+            executed: end.is_ok().into(),
+            last: Default::default(),
+            failure: end.clone().err(),
+        }
+    }
+
+    #[test]
+    fn attempts_overlap_and_only_what_may_have_been_executed_is_unknown() {
+        use Outcome::{Done, Early, Expired};
+        let refused = || Err(Failure::Refused(Refusal::DiskFull));
+
+        for (ends, finished, unknown) in [
+            ([Ok(Done), Ok(Done), Ok(Done)], 3, 0),
+            ([Ok(Done), refused(), Ok(Early)], 1, 0),
+            ([Ok(Done), Ok(Expired), Ok(Expired)], 1, 0),
+            ([Err(Failure::Unknown), Ok(Done), refused()], 0, 2),
+            ([Ok(Expired), Ok(Expired), Ok(Done)], 0, 3),
+        ] {
+            let mut session = Session::new(7);
+            session.begin_opening(9).unwrap();
+            session.finish_attempt(completion(9, &Ok(Done)));
+            (0..3).for_each(|token| drop(session.begin_attempt(token, 1)));
+
+            let mut finish = |at: usize| session.finish_attempt(completion(at as u64, &ends[at]));
+            assert_eq!([2, 1, 0].map(|at| finish(at).len()), [0, 0, finished], "{ends:?}");
+            assert_eq!(session.setback().is_some(), finished < 3, "{ends:?}");
+            assert_eq!(session.give_up(), unknown, "{ends:?}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Recovery of a replicated store from a lost majority.
 
-use strandline::replicated::protocol::{self, Session, Snapshot};
+use strandline::replicated::protocol::{self, Session, Setback, Snapshot};
 use strandline::{Db, Error};
 use strandline_disk::SimulatedDisk;
 use strandline_engine as engine;
@@ -87,41 +87,41 @@ impl Replica {
 
     fn open_session(&mut self, owner: u32) -> Session {
         let mut session = Session::new(owner);
-        let done = self.apply(&[session.opening_entry().unwrap()]);
-        session.finish_opening(&done);
+        let done = self.apply(&[session.begin_opening(0).unwrap()]);
+        session.finish_attempt(done);
         session
     }
 
-    /// Puts each of `keys` in one round. Returns whether the round must be given up.
-    fn put(&mut self, session: &mut Session, keys: &[&str]) -> bool {
-        let encode = |(position, key): (u64, &&str)| {
+    /// Puts each of `keys` in one attempt. Returns how many have a final reply.
+    fn put(&mut self, session: &mut Session, keys: &[&str]) -> usize {
+        let encode = |(prefix, key): (Vec<u8>, &&str)| {
             let mut batch = engine::Batch::new();
             batch.put(KeyspaceId::DEFAULT, key.as_bytes(), b"").unwrap();
-            let body = Snapshot::new(self.db.view()).write(&[], &[], &batch).unwrap();
-            [session.entry_prefix(position, 0), body].concat()
+            let body = Snapshot::new(self.db.view()).write(&[], &[], None, &batch).unwrap();
+            [prefix, body].concat()
         };
-        let entries: Vec<_> = (0..).zip(keys).map(encode).collect();
-
-        session.begin_round();
-        session.finish_attempt(&self.apply(&entries)).unwrap().1
+        let prefixes = session.begin_attempt(0, keys.len());
+        let entries: Vec<_> = prefixes.into_iter().zip(keys).map(encode).collect();
+        session.finish_attempt(self.apply(&entries)).len()
     }
 }
 
-/// Regression: the whole round was sent again in a new session, so `second` was written twice.
+/// Regression: the whole attempt was sent again in a new session, so `second` was written twice.
 #[test]
-fn a_round_is_not_repeated_if_a_session_with_the_same_id_has_executed_part_of_it() {
+fn an_attempt_is_not_repeated_if_a_session_with_the_same_id_has_executed_part_of_it() {
     // The entry that opened this session is lost, and another session gets its index.
     let mut lost = Replica::new().open_session(1);
     let mut replica = Replica::new();
     let mut other = replica.open_session(2);
-    assert!(!replica.put(&mut other, &["other"]));
+    assert_eq!(replica.put(&mut other, &["other"]), 1);
 
-    assert!(replica.put(&mut lost, &["first", "second"]));
+    assert_eq!(replica.put(&mut lost, &["first", "second"]), 0);
     let has = |key: &[u8]| replica.db.get(KeyspaceId::DEFAULT, key).unwrap().is_some();
     assert!(!has(b"first") && has(b"second"));
-    assert!(lost.give_up());
+    assert_eq!((lost.setback(), lost.uncertain()), (Some(&Setback::Forgotten), 2));
 
-    // A round of which nothing was executed is simply sent again.
-    assert!(!replica.put(&mut other, &["refused"]));
-    assert!(other.opening_entry().is_some() && !other.may_be_executed());
+    // An attempt of which nothing was executed is simply sent again.
+    assert_eq!(replica.put(&mut other, &["refused"]), 0);
+    other.resume();
+    assert!(other.begin_opening(1).is_some());
 }

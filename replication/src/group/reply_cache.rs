@@ -77,6 +77,12 @@ impl ReplyCache {
         }
     }
 
+    /// Returns whether the request's session is open, and has not reached the previous number.
+    pub fn leaves_gap(&self, request: Request) -> bool {
+        let previous = request.number.saturating_sub(1);
+        self.sessions.highest(request.session).is_some_and(|highest| highest < previous)
+    }
+
     /// Looks up the request in the entry at `index`, and marks a new request as executed.
     ///
     /// # Errors

@@ -1,8 +1,8 @@
 //! The properties of the library's replicated store.
 //!
 //! After every entry, on every replica, the balances add up to 0, no write has been applied twice
-//! or after a later one of its client, and the reply and the balances are those of all other
-//! replicas. At the end, each acknowledged write is present and each rejected one is absent.
+//! or after its deadline or a later write of its client, and the reply and the balances are those of
+//! all other replicas. At the end, each acknowledged write is present and each rejected one is absent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -53,6 +53,9 @@ pub(super) struct Audit {
     /// The index with which each write was acknowledged.
     acknowledged: BTreeMap<u64, Index>,
     rejected: BTreeSet<u64>,
+    /// The deadline of each write that has one, and the latest time in an entry.
+    deadlines: BTreeMap<u64, u64>,
+    time_ms: u64,
     violation: Option<Violation>,
 }
 
@@ -69,6 +72,11 @@ impl Audit {
 
     pub(super) fn reject(&mut self, serial: u64) {
         self.rejected.insert(serial);
+    }
+
+    /// Returns a deadline for a write, `ms` after the latest entry.
+    pub(super) fn limit(&mut self, serial: u64, ms: u64) -> u64 {
+        *self.deadlines.entry(serial).or_insert(self.time_ms + ms)
     }
 
     pub(super) fn last_acknowledged(&self) -> Index {
@@ -97,7 +105,8 @@ impl Audit {
         Ok(())
     }
 
-    fn record_write(&mut self, index: Index, serial: u64, previous: u64) {
+    fn record_write(&mut self, entry: &Entry<'_>, serial: u64, previous: u64) {
+        let index = entry.index;
         let first = *self.applied.entry(serial).or_insert(index);
         if first != index {
             let reason = format!("write {serial} is applied at {first} and at {index}");
@@ -105,6 +114,9 @@ impl Audit {
         } else if serial < previous {
             let reason = format!("write {serial} is applied after its client's write {previous}");
             self.report(Checker::Linearizability, reason);
+        } else if self.deadlines.get(&serial).is_some_and(|end| *end <= entry.header.time_ms) {
+            let reason = format!("write {serial} is applied at {index}, after its deadline");
+            self.report(Checker::Transactions, reason);
         }
     }
 
@@ -157,10 +169,11 @@ impl Machine for AuditedMachine {
         self.applier.apply(entry, changes, ReplyBuffer { bytes, format })?;
 
         let mut audit = lock(&self.audit);
+        audit.time_ms = audit.time_ms.max(entry.header.time_ms);
         for (client, serial) in last_writes(changes)? {
             let previous = before.get(&client).copied().unwrap_or(0);
             if serial != previous {
-                audit.record_write(entry.index, serial, previous);
+                audit.record_write(entry, serial, previous);
             }
         }
         let balances = ACCOUNTS.iter().map(|account| balance(changes, account));

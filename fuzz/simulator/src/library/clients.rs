@@ -1,13 +1,14 @@
-//! The program in each process. It does what the library's proposer thread does, in virtual time.
+//! The program in each process. It does what the library's proposer does, in virtual time.
 //!
-//! A round has up to three requests: transfers that read two accounts or scan all of them, and
-//! writes that read nothing. Transfers read the local replica however far it lags, and the earlier
-//! writes of their round, so only the validation on the replicas keeps the total. An account with
-//! the balance 0 is deleted, so absent keys are validated too.
+//! It makes up to three requests at a time, often while earlier ones are in flight: transfers that
+//! read two accounts or scan all of them, and writes that read nothing. Transfers read the local
+//! replica however far it lags, and the writes that were made with them, so only the validation on
+//! the replicas keeps the total. Some have a deadline. An account with the balance 0 is deleted, so
+//! absent keys are validated too.
 
 use std::collections::VecDeque;
 
-use strandline::replicated::protocol::{Outcome, Reply, Session, Snapshot};
+use strandline::replicated::protocol::{Outcome, Reply, Session, Setback, Snapshot};
 use strandline_engine as engine;
 use strandline_engine::{Batch, KeyspaceId};
 use strandline_replication::ReplicaId;
@@ -25,12 +26,9 @@ const ATTEMPT_TIMEOUT: u64 = 100 * MILLISECOND;
 pub(crate) struct Client {
     id: u64,
     session: Session,
-    /// The unfinished requests of the round.
-    round: VecDeque<Request>,
-    /// The time at which the round is given up.
+    unfinished: VecDeque<Request>,
+    /// The time at which they are given up.
     deadline: Time,
-    /// The token of the attempt that the client is waiting for.
-    awaited: Option<u64>,
     /// Whether a transfer has been committed after the end of the faults.
     has_settled: bool,
 }
@@ -44,37 +42,60 @@ struct Request {
 impl Client {
     pub(super) fn new(id: u64) -> Self {
         let session = Session::new(u32::try_from(id).expect("a run is short"));
-        let round = VecDeque::new();
-        Self { id, session, round, deadline: Time(0), awaited: None, has_settled: false }
+        Self { id, session, unfinished: VecDeque::new(), deadline: Time(0), has_settled: false }
     }
 
     pub(super) fn has_finished(&self) -> bool {
-        self.has_settled && self.round.is_empty()
+        self.has_settled && self.unfinished.is_empty()
     }
 }
 
 impl World {
-    /// Proposes the unfinished requests of the round, or of a new one.
+    /// Starts an attempt if the session has room for one.
     pub(super) fn act(&mut self, node: ReplicaId) -> CheckResult {
-        if self.queue.now() >= self.client(node).deadline {
+        let now = self.queue.now();
+        let client = self.client(node);
+        let is_lost =
+            client.session.setback() == Some(&Setback::Forgotten) && client.session.uncertain() > 0;
+        if is_lost || now >= client.deadline {
             self.give_up(node);
+        } else if client.session.setback().is_some() {
+            client.session.resume();
+            self.stats.retries += 1;
         }
         if self.client(node).has_finished() {
             return Ok(());
         }
-        if self.client(node).round.is_empty() {
-            self.begin_round(node).map_err(|error| stopped((GROUP, node), error))?;
+
+        let pause_max = if self.random.chance(300) { MILLISECOND } else { 40 * MILLISECOND };
+        let pause = self.random.below(pause_max);
+        self.schedule(node, pause, ClientEvent::Act);
+
+        let client = self.client(node);
+        let room = client.session.room();
+        if !room.is_empty() && room.start == client.unfinished.len() && !client.has_settled {
+            self.make_requests(node).map_err(|error| stopped((GROUP, node), error))?;
+        }
+        self.propose(node);
+        Ok(())
+    }
+
+    fn propose(&mut self, node: ReplicaId) {
+        let token = self.next_serial();
+        let Client { session, unfinished, .. } = self.client(node);
+        let room = session.room();
+        let positions = room.start..room.end.min(unfinished.len());
+        if positions.is_empty() {
+            return;
         }
 
-        let token = self.next_serial();
-        let client = self.client(node);
-        client.awaited = Some(token);
-        let encode = |(position, request): (u64, &Request)| {
-            [&client.session.entry_prefix(position, 0)[..], &request.body].concat()
-        };
-        let entries = match client.session.opening_entry() {
+        let entries = match session.begin_opening(token) {
             Some(entry) => vec![entry],
-            None => (0..).zip(&client.round).map(encode).collect(),
+            None => {
+                let prefixes = session.begin_attempt(token, positions.len());
+                let requests = prefixes.iter().zip(unfinished.range(positions));
+                requests.map(|(prefix, request)| [&prefix[..], &request.body].concat()).collect()
+            }
         };
 
         // Some proposals are held up on their way, and arrive after later ones.
@@ -82,20 +103,18 @@ impl World {
         let delay = if is_late { self.random.below(3 * ATTEMPT_TIMEOUT) } else { 50 };
         self.schedule(node, delay, ClientEvent::Propose { token, entries });
         self.schedule(node, ATTEMPT_TIMEOUT, ClientEvent::TimeOut { token });
-        Ok(())
     }
 
-    fn begin_round(&mut self, node: ReplicaId) -> engine::Result<()> {
+    fn make_requests(&mut self, node: ReplicaId) -> engine::Result<()> {
         let mut view = Snapshot::new(self.running(node).expect("the node runs").db().view());
         let id = self.client(node).id;
-        let count = 1 + self.random.below(3);
-        let round =
-            (0..count).map(|_| self.choose(id, &mut view)).collect::<engine::Result<_>>()?;
-        let deadline = self.queue.now().after(self.random.below(4 * ATTEMPT_TIMEOUT));
+        for _ in 0..1 + self.random.below(3) {
+            let request = self.choose(id, &mut view)?;
+            self.client(node).unfinished.push_back(request);
+        }
 
-        let client = self.client(node);
-        client.session.begin_round();
-        (client.round, client.deadline) = (round, deadline);
+        let deadline = self.queue.now().after(self.random.below(4 * ATTEMPT_TIMEOUT));
+        self.client(node).deadline = deadline;
         Ok(())
     }
 
@@ -107,7 +126,7 @@ impl World {
         batch.put(KeyspaceId::DEFAULT, &receipt_key(serial), b"")?;
         batch.put(KeyspaceId::DEFAULT, &client_key(client), &serial.to_le_bytes())?;
         if kind < 30 {
-            let body = view.write(&[], &[], &batch)?;
+            let body = view.write(&[], &[], None, &batch)?;
             return Ok(Request { serial, is_transfer: false, body });
         }
 
@@ -122,21 +141,21 @@ impl World {
         }
 
         self.stats.transactions += 1;
+        let deadline = (kind >= 90).then(|| lock(&self.state.audit).limit(serial, 2 * (kind - 90)));
         let body = match kind {
-            ..50 => view.write(&[], &[ACCOUNT_PREFIX], &batch)?,
-            _ => view.write(&[ACCOUNTS[from], ACCOUNTS[to]], &[], &batch)?,
+            ..50 => view.write(&[], &[ACCOUNT_PREFIX], None, &batch)?,
+            _ => view.write(&[ACCOUNTS[from], ACCOUNTS[to]], &[], deadline, &batch)?,
         };
         Ok(Request { serial, is_transfer: true, body })
     }
 
     fn give_up(&mut self, node: ReplicaId) {
         let client = self.client(node);
-        if client.round.is_empty() {
-            return;
-        }
-        let (round, is_unknown) = (std::mem::take(&mut client.round), client.session.give_up());
+        let unknown = client.session.give_up();
 
-        for serial in round.iter().map(|request| request.serial) {
+        for (position, request) in std::mem::take(&mut client.unfinished).iter().enumerate() {
+            let serial = request.serial;
+            let is_unknown = position < unknown;
             self.trace(|| format!("node {node} abandons write {serial}; unknown: {is_unknown}"));
             if is_unknown {
                 self.stats.unknown += 1;
@@ -155,39 +174,20 @@ impl World {
             last: Default::default(),
             failure: Some(Failure::Unknown),
         };
-        self.complete(node, &unknown)
+        self.complete(node, unknown)
     }
 
     /// Ends an attempt, unless it has ended before.
-    pub(super) fn complete(&mut self, node: ReplicaId, done: &Completion) -> CheckResult {
-        let client = self.client(node);
-        if client.awaited.take_if(|token| *token == done.tag.sequence).is_none() {
-            return Ok(());
-        }
-
-        if client.session.opening_entry().is_some() {
-            client.session.finish_opening(done);
-        } else {
-            let finished = client.session.finish_attempt(done);
-            let (replies, is_forgotten) =
-                finished.map_err(|error| stopped((GROUP, node), error))?;
-            replies.iter().try_for_each(|reply| self.finish_request(node, reply))?;
-            if is_forgotten {
-                self.give_up(node);
-            }
-            self.stats.retries += u64::from(!self.client(node).round.is_empty());
-        }
-
+    pub(super) fn complete(&mut self, node: ReplicaId, done: Completion) -> CheckResult {
         self.hash = self.hash.bytes(&done.replies);
-        let pause = self.random.below(20 * MILLISECOND);
-        self.schedule(node, pause, ClientEvent::Act);
-        Ok(())
+        let replies = self.client(node).session.finish_attempt(done);
+        replies.iter().try_for_each(|reply| self.finish_request(node, reply))
     }
 
     fn finish_request(&mut self, node: ReplicaId, reply: &Reply) -> CheckResult {
         let is_settling = !self.has_faults();
         let client = self.client(node);
-        let request = client.round.pop_front().expect("each reply has a request");
+        let request = client.unfinished.pop_front().expect("each reply has a request");
         client.has_settled |= is_settling && request.is_transfer && reply.outcome == Outcome::Done;
         self.trace(|| format!("node {node} gets {reply:?} for write {:?}", request.serial));
 

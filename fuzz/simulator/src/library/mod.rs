@@ -54,7 +54,7 @@ pub(crate) enum Event {
 
 #[derive(Debug)]
 pub(crate) enum ClientEvent {
-    /// The client starts a round or its next attempt.
+    /// The client makes requests, or repeats them.
     Act,
     /// An attempt reaches the replica.
     Propose { token: u64, entries: Vec<Vec<u8>> },
@@ -151,7 +151,7 @@ impl Replicated for Library {
         completions: Vec<Completion>,
         _: Vec<(u64, bool)>,
     ) -> CheckResult {
-        completions.iter().try_for_each(|completion| world.complete(node, completion))
+        completions.into_iter().try_for_each(|completion| world.complete(node, completion))
     }
 }
 

@@ -201,6 +201,12 @@ pub const CANARIES: &[Canary] = &[
     canary(147, "a replica of the library trusts reads of uncommitted writes")
         .within(200, "library")
         .by(&[Transactions, Agreement]),
+    canary(148, "a replica of the library executes a request before the one that it follows")
+        .within(40, "library")
+        .by(&[Linearizability]),
+    canary(149, "a replica of the library applies a transaction after its deadline")
+        .within(40, "library")
+        .by(&[Transactions]),
     canary(150, "a cluster is founded although a listed node has not answered")
         .within(200, "forming")
         .by(&[Split]),
