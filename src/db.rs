@@ -385,8 +385,8 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// Those of [`Options::open`], and [`Error::Incompatible`] if the directory now holds a store
-    /// with other keyspaces. The store then keeps its old state.
+    /// Those of [`Options::open`], and [`Error::Incompatible`] if the directory now holds
+    /// another store, or one that was restored from a backup. The store then keeps its old state.
     pub fn catch_up(&self) -> Result<Position> {
         self.store().replace_engine(read_only::recover)?;
         Ok(self.position())

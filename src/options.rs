@@ -194,14 +194,22 @@ impl Options {
         if let Some(node) = &self.node {
             return crate::replicated::Node::open_store(path.as_ref(), node.clone(), self);
         }
+
+        let options = self.with_new_log_id();
         if self.is_read_only {
             let disk = Arc::new(crate::read_only::real_disk(path.as_ref())?);
-            return Ok(Db::of(crate::read_only::open(disk, path.as_ref(), self)?.into()));
+            return Ok(Db::of(crate::read_only::open(disk, path.as_ref(), &options)?.into()));
         }
 
         let disk = RealDisk::open(path.as_ref(), self.engine.sync_method)?;
         let disk = strandline_engine::with_reserve(Arc::new(disk), path.as_ref());
-        Db::open_on(disk, path.as_ref(), self, PageCache::of)
+        Db::open_on(disk, path.as_ref(), &options, PageCache::of)
+    }
+
+    /// One `Options` can create many stores, which a reader tells apart by the ids of their logs.
+    pub(crate) fn with_new_log_id(&self) -> Self {
+        let new_log_id = strandline_wal::Options::default().new_log_id;
+        self.clone().with_engine(|engine| engine.wal.new_log_id = new_log_id)
     }
 
     pub(crate) fn validate(&self) -> Result<()> {

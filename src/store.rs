@@ -169,7 +169,7 @@ impl Store {
         // The options stay locked, so that an older state cannot replace a newer one.
         let options = lock(options);
         let engine = recover(&self.disk, &self.dir, &options)?;
-        if !continues(&engine, self.writer_unchecked().engine()) {
+        if !continues(&engine, self.writer_unchecked().engine(), &options) {
             let expected = "the store that this reader has opened".into();
             let found = "another store; open it again".into();
             let path = self.dir.clone();
@@ -332,9 +332,13 @@ fn not_inherited(writer: &Writer, dir: &Path) -> NotInherited {
 }
 
 /// Returns whether `new` can be a later state of `old`. Handles know a keyspace only by its number.
-fn continues(new: &engine::Db, old: &engine::Db) -> bool {
+fn continues(new: &engine::Db, old: &engine::Db, options: &Options) -> bool {
+    // A reader that finds no log creates one in memory, whose id says nothing about the store.
+    let has_same_log = [new.log().id(), options.engine.wal.new_log_id].contains(&old.log().id());
+
+    // A copy of the directory has the same log, but may have gone another way.
     let keyspaces = old.view().keyspaces();
-    keyspaces.into_iter().all(|(id, name)| new.keyspace_name(id) == Some(name))
+    has_same_log && keyspaces.into_iter().all(|(id, name)| new.keyspace_name(id) == Some(name))
 }
 
 /// Recovers the engine and the journal of a store that is not replicated.

@@ -125,6 +125,6 @@ impl NodeOptions {
     }
 
     pub(super) fn of_group(&self, options: &Options) -> GroupOptions {
-        GroupOptions { db: options.engine.clone(), ..self.group.clone() }
+        GroupOptions { db: options.with_new_log_id().engine, ..self.group.clone() }
     }
 }

@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use strandline::{AsKey, Db, Error, KEY_LEN_MAX, Keyspace, VALUE_LEN_MAX};
 
-use crate::{PATIENCE, open};
+use crate::PATIENCE;
 
 #[test]
 fn a_key_that_would_be_misread_is_refused() {
@@ -66,13 +66,17 @@ fn the_limits_of_an_expiring_keyspace_count_only_the_bytes_of_the_caller() {
 
 #[test]
 fn a_reader_does_not_catch_up_with_another_store() {
-    let (dir, db) = open();
-    db.typed_keyspace::<u8, u64>("balances").unwrap().put(1, 5).unwrap();
-    let reader = Db::options().read_only(true).open(&dir).unwrap();
-    db.close().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let options = Db::options();
+    let create = |balance| {
+        let db = options.open(&dir).unwrap();
+        db.typed_keyspace::<u8, u64>("balances").unwrap().put(1, balance).unwrap();
+    };
+    create(5);
+    let reader = options.clone().read_only(true).open(&dir).unwrap();
 
     std::fs::remove_dir_all(&dir).unwrap();
-    Db::open(&dir).unwrap().keyspace("secrets").unwrap();
+    create(6);
     assert!(matches!(reader.catch_up(), Err(Error::Incompatible(_))));
     assert_eq!(reader.typed_keyspace::<u8, u64>("balances").unwrap().get(1).unwrap(), Some(5));
 }

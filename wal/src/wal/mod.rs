@@ -186,6 +186,11 @@ impl Wal {
         Reader::new(self.shared.clone(), from)
     }
 
+    /// The id with which the log was [created](Options::new_log_id).
+    pub fn id(&self) -> u64 {
+        self.shared.lock().core.segments().active().header.log_id
+    }
+
     /// The counters and the current state of the log.
     pub fn stats(&self) -> Stats {
         let sync_method = Some(self.shared.disk.profile().sync_method);
