@@ -299,7 +299,7 @@ impl Db {
     /// [`Error::Conflict`] means that keys which `body` reads keep expiring while it runs, or that
     /// it keeps changing what it has read outside of the transaction, or waits for a thread that
     /// does. So do not take a lock in `body` that a writer of those keys holds: that writer stalls
-    /// in each of four attempts, for a second at first and then twice as long each time.
+    /// in each attempt, for 100 ms or about twice the time that `body` needs otherwise.
     pub fn transact<T, E: From<Error>>(
         &self,
         body: impl FnMut(&mut Transaction) -> Result<T, E>,

@@ -42,13 +42,15 @@ use crate::keys::overlay::{Layered, Overlay};
 #[cfg(feature = "replicated")]
 use crate::replicated_log::{ReplicatedLog, proposer::Ticket};
 use crate::write::history::{Footprint, History, ReadSet};
-use crate::write::turns::{Claim, PlaceId, Turns};
+use crate::write::turns::{Claim, PlaceId, TURN_MIN, Turns};
 use crate::write::waiting::PeriodicSync;
 use crate::write::{Action, Done, Write, lock};
 use crate::{Durability, Error, Options, Result};
 
-/// The shortest time limit of a turn. It is far more than a short transaction or a write needs.
-pub(crate) const TURN_MIN: Duration = Duration::from_secs(1);
+/// A turn on all nodes is longer by this many round trips, in which it begins and commits. Until one
+/// has been measured, it is assumed to take [`ROUND_TRIP_GUESS`].
+const TURN_ROUND_TRIPS: u32 = 4;
+const ROUND_TRIP_GUESS: Duration = Duration::from_millis(250);
 
 /// Where writes go.
 pub(crate) enum Log {
@@ -521,7 +523,8 @@ impl Turn<'_> {
     pub(crate) fn take(&self, claim: &Claim, length: Duration) -> Result<()> {
         // The first announcement gives the claim the same position on all nodes. The second restarts
         // their timers, and lets the writes that were on their way get ahead of the snapshot.
-        self.announce(claim, length)?;
+        let round_trip = self.announce(claim, length + TURN_ROUND_TRIPS * ROUND_TRIP_GUESS)?;
+        let length = length + TURN_ROUND_TRIPS * round_trip;
         self.writer.turns.take(self.id, claim, length);
         self.announce(claim, length)?;
 
@@ -530,13 +533,16 @@ impl Turn<'_> {
         Ok(())
     }
 
+    /// Returns the time that the announcement took, if one was needed.
     #[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
-    fn announce(&self, claim: &Claim, length: Duration) -> Result<()> {
+    fn announce(&self, claim: &Claim, length: Duration) -> Result<Duration> {
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.writer.replica().filter(|_| self.is_shared) {
+            let began = std::time::Instant::now();
             replica.announce(self.id, claim, length)?.wait()?;
+            return Ok(began.elapsed());
         }
-        Ok(())
+        Ok(Duration::ZERO)
     }
 }
 

@@ -9,18 +9,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::transaction::{OpenSnapshot, Transaction};
-use crate::commit::writer::{Appended, TURN_MIN, Turn, Writer};
+use crate::commit::writer::{Appended, Turn, Writer};
 use crate::store::Store;
 use crate::write::history::{Footprint, ReadSet};
-use crate::write::turns::Claim;
+use crate::write::turns::{Claim, TURN_MIN};
 use crate::write::{Write, closure};
 use crate::{Error, Result, StorageError};
 
 /// A conflict is reported after this many attempts, or after this many turns that ran out although
-/// each was twice as long as the last. Only a closure that writes what it has read outside of its
+/// each was longer than the last. Only a closure that writes what it has read outside of its
 /// transaction, or waits for such a write, gets that far.
 const ATTEMPTS_MAX: usize = 1000;
-const OVERRUNS_MAX: usize = 4;
+const OVERRUNS_MAX: usize = 16;
 
 /// A turn cannot keep keys from expiring, so a conflict is also reported after this many attempts
 /// that a key did not outlive.
@@ -34,13 +34,27 @@ const ESCALATE_AFTER: Duration = Duration::from_millis(250);
 /// The history of a transaction's attempts.
 struct Attempts {
     began: Instant,
-    longest: Duration,
+    /// The time limit of the next turn.
+    turn_length: Duration,
     claim: Claim,
     /// The number of attempts, including the first, that have read keys which were not claimed.
     strays: usize,
 }
 
 impl Attempts {
+    /// Adapts the next turn to a closure that `took` this long. Returns whether its turn ran out.
+    fn adapt_turn(&mut self, took: Duration) -> bool {
+        let Some(excess) = took.checked_sub(self.turn_length) else {
+            self.turn_length = self.turn_length.max(2 * took);
+            return false;
+        };
+
+        // A closure that waits for a writer in the line ends just after its turn, however long that
+        // is. A longer turn would only stall the writer, so just the time after the turn counts.
+        self.turn_length += 2 * excess;
+        true
+    }
+
     /// Claims the keys of an attempt that has conflicted.
     fn learn(&mut self, write: &Arc<Write>, is_escalated: bool) {
         let none = ReadSet::default();
@@ -125,7 +139,8 @@ fn first_attempt<T, E: From<Error>>(
     let output = closure::run(|| body(&mut transaction))?;
 
     let (open, write) = transaction.into_write(true)?;
-    let attempts = Attempts { began, longest: began.elapsed(), claim: Claim::default(), strays: 0 };
+    let turn_length = TURN_MIN.max(2 * began.elapsed());
+    let attempts = Attempts { began, turn_length, claim: Claim::default(), strays: 0 };
     Ok((output, open, Arc::new(write), attempts))
 }
 
@@ -149,12 +164,11 @@ fn retry<T, E: From<Error>>(
         let is_shared = is_escalated && writer.is_replicated();
         let turn = kept.take().filter(|turn| turn.is_shared() == is_shared);
         let turn = turn.unwrap_or_else(|| writer.turn(is_shared));
-        let length = TURN_MIN.max(2 * attempts.longest);
-        turn.take(&attempts.claim, length)?;
+        turn.take(&attempts.claim, attempts.turn_length)?;
 
         let began = Instant::now();
         let (output, write, appended) = attempt(store, &writer, &mut body)?;
-        attempts.longest = attempts.longest.max(began.elapsed());
+        overruns += usize::from(attempts.adapt_turn(began.elapsed()));
 
         // The next turn may share this one's fsync. A shared turn stays, because a write of another
         // node can still come first.
@@ -164,7 +178,6 @@ fn retry<T, E: From<Error>>(
             outcome => return outcome.map_err(E::from).and(output),
         }
 
-        overruns += usize::from(attempts.longest >= length);
         expiries += usize::from(writer.has_expired(&last));
         if overruns == OVERRUNS_MAX || expiries == EXPIRIES_MAX {
             break;
@@ -191,4 +204,24 @@ fn attempt<T, E>(
     let write = Arc::new(write);
     let appended = writer.append(Arc::clone(&write))?;
     Ok((output, write, appended))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: each turn was twice as long as the last, and so was the stall of the writer.
+    #[test]
+    fn turns_grow_for_a_slow_closure_but_not_for_one_that_waits_for_their_end() {
+        let claim = Claim::default();
+        let mut attempts =
+            Attempts { began: Instant::now(), turn_length: TURN_MIN, claim, strays: 0 };
+        for _ in 0..OVERRUNS_MAX {
+            assert!(attempts.adapt_turn(attempts.turn_length + Duration::from_millis(1)));
+        }
+        assert!(attempts.turn_length < 2 * TURN_MIN);
+
+        let slow = Duration::from_secs(60);
+        assert_eq!([slow; 2].map(|took| attempts.adapt_turn(took)), [true, false]);
+    }
 }

@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 use super::history::{Footprint, ReadSet};
 use super::lock;
 
-/// How often a waiting thread checks whether an earlier turn has run out.
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The shortest time limit of a turn. It is far more than a short transaction or a write needs.
+pub(crate) const TURN_MIN: Duration = Duration::from_millis(100);
 
 /// A larger set of keys in a claim is replaced by one range for each keyspace.
 const CLAIM_SIZE_MAX: usize = 1 << 20;
@@ -98,8 +98,13 @@ impl Turns {
 
         let mut line = self.update(|line| put(line, place));
         while line.iter().any(is_waiting) {
+            // Nobody is woken when a turn runs out. One that begins later lasts at least `TURN_MIN`.
+            let ends = line.iter().filter_map(|place| place.until);
+            let left = ends.map(|end| end.saturating_duration_since(Instant::now()));
+            let pause = left.fold(TURN_MIN, Duration::min);
+
             drop(line);
-            std::thread::park_timeout(CHECK_INTERVAL);
+            std::thread::park_timeout(pause);
             line = self.update(|_| ());
         }
     }
