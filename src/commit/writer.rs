@@ -291,7 +291,7 @@ impl Writer {
         }
 
         if let (Durability::Memory, Some(sync)) = (write.durability, &self.periodic_sync) {
-            sync.cover();
+            sync.cover(entry.len());
         }
         Ok(Appended::Local(index, Arc::clone(write)))
     }

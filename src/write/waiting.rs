@@ -1,7 +1,7 @@
 //! The periodic sync, and waiting for a future without a runtime.
 
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
@@ -14,31 +14,36 @@ use strandline_wal::Wal;
 use crate::Result;
 use crate::write::lock;
 
-/// Syncs the WAL one interval after the first write that has not been synced.
+/// A sync starts early once this many bytes wait for it. The WAL can then reuse its buffers and the
+/// journal its pages, whereas new memory would make writes wait for page faults.
+const UNSYNCED_LEN_MAX: usize = 2 << 20;
+
+/// Syncs the WAL at most one interval after the first write that has not been synced.
 pub(crate) struct PeriodicSync {
     job: Job,
     unsynced: Arc<Unsynced>,
 }
 
 struct Unsynced {
-    exists: AtomicBool,
+    /// The bytes that were written since the last sync began.
+    len: AtomicUsize,
     since: Mutex<Instant>,
 }
 
 impl PeriodicSync {
     /// `synced` is notified after each sync.
     pub(crate) fn new(wal: Wal, interval: Duration, synced: Arc<Event>) -> Result<Self> {
-        let unsynced = Arc::new(Unsynced { exists: false.into(), since: Instant::now().into() });
+        let unsynced = Arc::new(Unsynced { len: 0.into(), since: Instant::now().into() });
         let shared = Arc::clone(&unsynced);
         let job = Job::new(Lane::Commit, move || {
             let left = interval.saturating_sub(lock(&shared.since).elapsed());
-            if !left.is_zero() {
+            if !left.is_zero() && shared.len.load(Ordering::SeqCst) < UNSYNCED_LEN_MAX {
                 return Next::After(left);
             }
 
-            // The flag is cleared first, so that a write either is covered by this sync or wakes
+            // The count is cleared first, so that a write either is covered by this sync or wakes
             // the job again. A failed sync stops the WAL, so the next write reports it.
-            shared.exists.store(false, Ordering::SeqCst);
+            shared.len.store(0, Ordering::SeqCst);
             let _ = wal.sync();
             synced.notify(usize::MAX);
             Next::WhenWoken
@@ -46,11 +51,13 @@ impl PeriodicSync {
         Ok(Self { job, unsynced })
     }
 
-    /// Makes sure that a write that was just appended is synced within the interval.
-    pub(crate) fn cover(&self) {
-        let exists = &self.unsynced.exists;
-        if !exists.load(Ordering::SeqCst) && !exists.swap(true, Ordering::SeqCst) {
+    /// Makes sure that an entry of `len` bytes that was just appended is synced within the interval.
+    pub(crate) fn cover(&self, len: usize) {
+        let before = self.unsynced.len.fetch_add(len, Ordering::SeqCst);
+        if before == 0 {
             *lock(&self.unsynced.since) = Instant::now();
+        }
+        if before == 0 || before + len >= UNSYNCED_LEN_MAX {
             self.job.wake();
         }
     }
