@@ -46,6 +46,8 @@ pub struct IoBudget {
 struct Timeline {
     /// Two readings of the committed bytes, at least one window apart. The older one is first.
     samples: [(Instant, u64); 2],
+    /// The reading at the end of the last slice.
+    latest: (Instant, u64),
     /// The end of the last pause.
     end: Instant,
     /// The same for urgent users.
@@ -55,7 +57,8 @@ struct Timeline {
 impl Default for IoBudget {
     fn default() -> Self {
         let now = Instant::now();
-        let timeline = Timeline { samples: [(now, 0); 2], end: now, urgent_end: now };
+        let latest = (now, 0);
+        let timeline = Timeline { samples: [latest; 2], latest, end: now, urgent_end: now };
         Self { committed: AtomicU64::new(0), timeline: Mutex::new(timeline) }
     }
 }
@@ -89,18 +92,25 @@ impl IoBudget {
             timeline.samples = [timeline.samples[1], (now, committed)];
         }
 
-        let (since, before) = timeline.samples[0];
+        let oldest = timeline.samples[0];
+        let latest = std::mem::replace(&mut timeline.latest, (now, committed));
         let (end, factor) = if is_urgent {
             (&mut timeline.urgent_end, URGENT_PAUSE_FACTOR)
         } else {
             (&mut timeline.end, PAUSE_FACTOR)
         };
-        if committed == before {
+
+        // The window still includes a bulk load that has just ended. Small commits that follow it
+        // show at once in the time since the last slice, so the lower of the two rates counts.
+        let earlier = [oldest, latest].into_iter().filter(|(_, before)| committed > *before);
+        let pace = |(since, before): (Instant, u64)| {
+            (now - since).as_secs_f64() / (committed - before) as f64
+        };
+        let Some(seconds_per_byte) = earlier.map(pace).reduce(f64::max) else {
             *end = now;
             return now;
-        }
+        };
 
-        let seconds_per_byte = (now - since).as_secs_f64() / (committed - before) as f64;
         let catch_up = Duration::try_from_secs_f64(seconds_per_byte * len as f64);
         let pause = catch_up.unwrap_or(PAUSE_MAX).min(took * factor).min(PAUSE_MAX);
         *end = now.max(*end) + pause;
@@ -181,6 +191,19 @@ mod tests {
         assert_eq!(pauses(1000, 2), [32, 64], "small commits get most of the device");
         assert_eq!(pauses(128 * MIB, 2), [7, 15], "a bulk load must not outrun it");
         assert_eq!(pauses(1000, 60_000), [100, 200], "a slice that hung");
+    }
+
+    #[test]
+    fn small_commits_right_after_a_bulk_load_get_the_device() {
+        let budget = IoBudget::default();
+        let start = budget.timeline.lock().unwrap().end + Duration::from_secs(1);
+        let took = Duration::from_millis(2);
+
+        let pauses = [(1024 * MIB, start), (1000, start + took)].map(|(committed, now)| {
+            budget.note_commit(committed);
+            (budget.charge(MIB, took, now, false) - now).as_millis()
+        });
+        assert_eq!(pauses, [0, 32]);
     }
 
     #[test]
