@@ -31,6 +31,10 @@ const EXPIRIES_MAX: usize = 32;
 const ESCALATE_AFTER_ATTEMPTS: usize = 16;
 const ESCALATE_AFTER: Duration = Duration::from_millis(250);
 
+/// A transaction that has lost to another node pauses for two round trips, but at most this long.
+/// Each of its attempts costs all nodes a log entry, which competes with unrelated writes.
+const PAUSE_MAX: Duration = Duration::from_millis(20);
+
 /// The history of a transaction's attempts.
 struct Attempts {
     began: Instant,
@@ -173,9 +177,15 @@ fn retry<T, E: From<Error>>(
         // The next turn may share this one's fsync. A shared turn stays, because a write of another
         // node can still come first.
         kept = Some(turn).filter(|_| is_shared || matches!(appended, Appended::Conflict(_)));
+        let proposed = Instant::now();
         match writer.finish(appended) {
             Err(Error::Conflict) => last = write,
             outcome => return outcome.map_err(E::from).and(output),
+        }
+
+        // Other writers wait for a turn that was kept, so that one goes on at once.
+        if kept.is_none() {
+            std::thread::sleep(PAUSE_MAX.min(2 * proposed.elapsed()));
         }
 
         expiries += usize::from(writer.has_expired(&last));
