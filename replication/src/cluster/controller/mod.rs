@@ -118,6 +118,8 @@ pub struct ControlEffects {
     /// The outcomes of [`ControlInput::Change`], by token: a map that contains the change, or why
     /// there is none.
     pub results: Vec<(u64, std::result::Result<Arc<ClusterMap>, ChangeError>)>,
+    /// Whether a peer has sent a map from a separate recovery that prevails. The node must be fenced.
+    pub is_superseded: bool,
 }
 
 /// The times at which periodic work is next due, in microseconds.
@@ -429,6 +431,11 @@ impl Controller {
         // A save that has failed may still have reached the disk.
         self.adopt(map.clone(), effects).map_err(|_| ChangeError::Unknown)?;
         self.due.spread = self.now_us;
+
+        // A peer that is being recovered at the same time has this version too, and would not ask.
+        for peer in Vec::from_iter(self.detector.peers()) {
+            self.send_map(peer, peer, effects);
+        }
         Ok(Arc::from(map))
     }
 
@@ -582,6 +589,7 @@ impl Controller {
             let reason = "a peer has sent the map of another cluster";
             return Err(Error::Identity { reason: reason.into() });
         }
+        effects.is_superseded |= map.supersedes(self.map.lineage());
         if map.version <= self.version() {
             return Ok(());
         }

@@ -340,6 +340,14 @@ fn a_map_from_a_separate_recovery_is_not_adopted() {
     cluster.run(2000);
     assert_eq!(cluster.map(1).recoveries_ms, [1]);
     assert!(cluster.errors[0].to_string().contains("separate recovery"));
+
+    // Only the node with the earlier recovery learns that it must stop.
+    for (id, other) in [(1, 2), (2, 1)] {
+        let input = ControlInput::Learned(Box::new((*cluster.map(other)).clone()));
+        let mut effects = ControlEffects::default();
+        let _ = cluster.running.get_mut(&id).unwrap().step(input, &mut effects);
+        assert_eq!(effects.is_superseded, id == 1);
+    }
 }
 
 #[test]

@@ -18,16 +18,13 @@ use strandline_replication::group::{NodeId, NodeInfo};
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
-use super::control::Control;
+use super::control::{Control, REJOIN};
 use super::positions::Positions;
 use crate::clock::steady_us;
 use crate::introduction::{Caller, LOOK_TIMEOUT};
 use crate::sync::lock;
 use crate::transport::link::Error;
 use crate::transport::{Greeter, Greeting};
-
-/// The advice to an operator about a directory that must not be used again.
-const REJOIN: &str = "move the directory away and start the node again, so that it rejoins";
 
 /// How much longer a silent process with an open connection keeps its id from one at another address.
 const STALL_MAX_US: u64 = 5_000_000;
@@ -332,10 +329,13 @@ impl Calls {
                 "another directory at another address has replaced it as node {}; {REJOIN}",
                 self.own
             )),
-            Verdict::Superseded => self.control.fence(format!(
-                "`cluster recover` has also been run on the side of node {peer}, and that recovery \
-                 prevails; writes to this node since its own recovery are not in the cluster; {REJOIN}"
-            )),
+            Verdict::Superseded => self.control.fence_superseded(),
+            // This node cannot adopt that map, and the other side will never call it.
+            Verdict::Removed(map)
+                if self.control.map().is_some_and(|own| own.supersedes(map.lineage())) =>
+            {
+                self.control.fence_superseded();
+            }
             Verdict::Removed(map) => self.control.step(ControlInput::Learned(map)),
             _ => {}
         }

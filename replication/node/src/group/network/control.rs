@@ -35,6 +35,10 @@ pub(crate) const CONTROL_TICK: Duration = Duration::from_millis(20);
 /// The file that holds the cause for which a node was fenced. The node does not start while it exists.
 pub(crate) const FENCED_FILE: &str = "FENCED";
 
+/// The advice to an operator about a directory that must not be used again.
+pub(super) const REJOIN: &str =
+    "move the directory away and start the node again, so that it rejoins";
+
 /// The most bytes that wait for the thread, which can hang with its disk. Further messages and
 /// changes are dropped, and their senders repeat them.
 const INBOX_BYTES_MAX: usize = 64 << 20;
@@ -170,6 +174,14 @@ impl Control {
             self.map.send_replace(None);
             let _ = self.send(Request::Fence);
         }
+    }
+
+    /// Fences a node that comes from one of two separate recoveries.
+    pub(super) fn fence_superseded(&self) {
+        self.fence(format!(
+            "`cluster recover` has also been run on another node, and that recovery prevails; writes \
+             to this node since its own recovery are not in the cluster; {REJOIN}"
+        ));
     }
 
     /// Whether the thread has missed many ticks, for example because it is saving the map to a hung
@@ -338,6 +350,10 @@ impl Driver {
             self.logged_at = Some(Instant::now());
             tracing::warn!(%error, "cannot update the cluster map");
         }
+        if effects.is_superseded {
+            return self.control.fence_superseded();
+        }
+
         for (to, bytes) in effects.messages {
             self.peers.send(to, Frame::Control(bytes));
         }

@@ -114,9 +114,9 @@ impl Incoming {
 }
 
 /// Reports the end of a peer's connection when it is dropped.
-struct Ended<'a>(&'a Transport, Route);
+struct Ended(Arc<Transport>, Route);
 
-impl Drop for Ended<'_> {
+impl Drop for Ended {
     fn drop(&mut self) {
         self.0.has_ended(self.1, Direction::From);
     }
@@ -141,7 +141,9 @@ pub(super) async fn answer(
             shared.failures.clear(Subject::From(Some(link.peer)));
 
             let runtime = shared.threads.runtime(link.stripe);
-            let start = || runtime.spawn(receive(shared.clone(), link, inbox));
+            // The guard also runs if the task is aborted in favour of a newer connection.
+            let ended = Ended(shared.clone(), route);
+            let start = || runtime.spawn(receive(link, inbox, ended));
             pass_on_panic(incoming.prove(number, route, start).await)
         }
         Err(error) => Some(error),
@@ -154,11 +156,8 @@ pub(super) async fn answer(
 }
 
 /// Runs on the thread of the link's stripe, until the connection ends.
-async fn receive(shared: Arc<Transport>, mut link: Link, inbox: Inbox) -> link::Error {
+async fn receive(mut link: Link, inbox: Inbox, _ended: Ended) -> link::Error {
     let peer = link.peer;
-    // The guard also runs if this task is aborted in favour of a newer connection.
-    let _ended = Ended(&shared, (peer, link.stripe));
-
     if !link.stripe.is_first()
         && let Err(error) = link.move_to_this_thread()
     {
