@@ -33,6 +33,7 @@ pub(super) fn run(settings: &SettingFlags) -> ExitCode {
         {
             tracing::error!("{error}");
         }
+        logging::flush();
         result.map(|()| ExitCode::SUCCESS)
     });
     outcome.unwrap_or_else(|error| error::exit("serve", Err(error)))

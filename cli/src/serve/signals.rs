@@ -86,7 +86,10 @@ impl SignalHandler {
         self.is_stopping.store(true, Ordering::SeqCst);
         match self.server() {
             // The store is still opening. Recovery is crash-safe, so there is no need to wait.
-            None => std::process::exit(0),
+            None => {
+                logging::flush();
+                std::process::exit(0)
+            }
             Some(server) => server.upgrade().iter().for_each(|server| server.stop()),
         }
     }

@@ -21,14 +21,18 @@ use tracing_subscriber::{Registry, fmt, reload};
 
 use crate::config::{Config, LogFormat, LogLevel};
 
-/// A thread waits this long for its message to be written, so that a crash or an exit loses none.
+/// A thread waits this long for its message to be written, so that a crash rarely loses one.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// The wait for the last messages when the process exits.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The most messages that wait for a stalled output. Further ones are only counted.
 const QUEUED_MAX: usize = 4096;
 
 static LEVEL: OnceLock<reload::Handle<LevelFilter, Registry>> = OnceLock::new();
-static FILE: Mutex<Option<(PathBuf, File)>> = Mutex::new(None);
+static FILE: Mutex<Option<(PathBuf, Arc<File>)>> = Mutex::new(None);
+static OUTPUT: OnceLock<Arc<Output>> = OnceLock::new();
 
 /// Installs the subscriber.
 ///
@@ -37,10 +41,13 @@ static FILE: Mutex<Option<(PathBuf, File)>> = Mutex::new(None);
 /// Fails if the log file cannot be opened or a subscriber is already installed.
 pub fn init(config: &Config) -> io::Result<()> {
     if let Some(path) = &config.logfile {
-        *FILE.lock().unwrap_or_else(PoisonError::into_inner) = Some((path.into(), open(path)?));
+        *FILE.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some((path.into(), open(path)?.into()));
     }
 
-    let output = fmt::layer().with_writer(Arc::new(Output::start(write)?)).with_target(false);
+    let writer = Arc::new(Output::start(write)?);
+    OUTPUT.get_or_init(|| writer.clone());
+    let output = fmt::layer().with_writer(writer).with_target(false);
     let output = match config.log_format {
         LogFormat::Json => output.json().flatten_event(true).boxed(),
         LogFormat::Text | LogFormat::Legacy => output.boxed(),
@@ -67,9 +74,17 @@ pub fn set_level(config: &Config) {
 /// Fails if the file cannot be opened. The old file then stays in use.
 pub fn reopen() -> io::Result<()> {
     if let Some((path, file)) = &mut *FILE.lock().unwrap_or_else(PoisonError::into_inner) {
-        *file = open(path)?;
+        *file = open(path)?.into();
     }
     Ok(())
+}
+
+/// Waits briefly until the queued messages are written. Call it before the process exits.
+pub fn flush() {
+    let (written, wait) = mpsc::channel();
+    if OUTPUT.get().is_some_and(|output| output.messages.try_send((Vec::new(), written)).is_ok()) {
+        let _ = wait.recv_timeout(FLUSH_TIMEOUT);
+    }
 }
 
 fn open(path: &Path) -> io::Result<File> {
@@ -88,9 +103,13 @@ fn level(config: &Config) -> LevelFilter {
 
 /// Writes to the log file, or to standard error if there is none.
 fn write(message: &[u8]) {
+    // The thread that handles signals needs the lock, so it is not held during a write.
+    let file =
+        FILE.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(_, file)| file.clone());
+
     // There is nowhere to report a failure, such as a full disk.
-    let _ = match &mut *FILE.lock().unwrap_or_else(PoisonError::into_inner) {
-        Some((_, file)) => file.write_all(message),
+    let _ = match file {
+        Some(mut file) => file.write_all(message),
         None => io::stderr().write_all(message),
     };
 }
