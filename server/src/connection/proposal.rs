@@ -258,7 +258,8 @@ impl Connection {
         let can_read = self.server.role.can_read_after(failure);
 
         for _ in 0..count.min(self.batch.roles().count()) {
-            if forwarding::may_hand_over(self, failure) {
+            // A client that has left may send its requests again, so these must not run later.
+            if forwarding::may_hand_over(self, failure) && !self.stream.has_closed().await {
                 return forwarding::hand_over(self).await;
             }
             match (self.batch.first_role(), failure) {

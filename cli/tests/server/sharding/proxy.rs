@@ -317,6 +317,7 @@ fn the_proxy_serves_its_own_slots_without_a_socket(cluster: &Proxied) {
         node.client().await_answer(&order, "OK");
     };
     move_to(&cluster.proxy);
+    cluster.client().await_answer("set own 0", "OK");
 
     // Only the client's own connection sees a simple command, and a pipe carries the others.
     for (line, wanted) in [("strlen own", 0), ("blpop {own}list 0.01", 1)] {

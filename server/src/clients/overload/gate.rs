@@ -4,6 +4,7 @@
 //! or large round it asks the kernel how many more bytes have arrived. At the pace of that round,
 //! they give the predicted queueing time of the client's newest request.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -123,6 +124,8 @@ pub struct Gate {
     /// Whether the current request has been admitted. A request is checked again after each wait.
     is_admitted: bool,
     cached: CachedLimits,
+    /// The unsent bytes of replies for which a connection of the proxy has been charged.
+    prepaid: Cell<usize>,
 }
 
 impl Gate {
@@ -139,6 +142,7 @@ impl Gate {
             reads_more: false,
             is_admitted: false,
             cached: CachedLimits::default(),
+            prepaid: Cell::new(0),
         }
     }
 
@@ -221,9 +225,18 @@ impl Gate {
         self.round.len += u64::try_from(len).unwrap_or(u64::MAX);
     }
 
+    /// Exempts `len` bytes of replies that the proxy has received on another connection.
+    pub fn note_prepaid(&self, len: usize) {
+        self.prepaid.set(self.prepaid.get() + len);
+    }
+
     /// Charges sent replies to the byte limits of the last data command, unless they are all
     /// rejections.
     pub fn charge_replies(&self, len: usize) {
+        let prepaid = self.prepaid.get().min(len);
+        self.prepaid.set(self.prepaid.get() - prepaid);
+
+        let len = len - prepaid;
         if self.round.commands > 0 || !self.round.has_rejected {
             self.cached.limits.iter().for_each(|limit| limit.spend(0, len, self.round.began_us));
         }

@@ -171,7 +171,10 @@ pub(super) fn debug(
     reply: &mut Reply<'_>,
 ) -> Result {
     let is_allowed = match connection.core.config().enable_debug_command {
-        DebugAccess::Local => !is_public(connection.client.address.ip()),
+        // The address of a proxy says nothing about its client.
+        DebugAccess::Local => {
+            !connection.state.is_proxied && !is_public(connection.client.address.ip())
+        }
         access => access == DebugAccess::All,
     };
     if !is_allowed {

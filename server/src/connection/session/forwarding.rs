@@ -78,9 +78,11 @@ pub(in crate::connection) async fn forward_batch(connection: &mut Connection) {
 
     // A later read on this node must see these writes.
     connection.forget_state();
+    let before = connection.output.len();
     for bytes in replies {
         connection.respond(|reply| reply.raw(&bytes));
     }
+    connection.gate.note_prepaid(connection.output.len().saturating_sub(before));
 }
 
 /// Returns whether the connection has a proxy that may repeat its whole batch after `failure`.
@@ -114,9 +116,12 @@ pub(in crate::connection) async fn hand_over(connection: &mut Connection) {
         }
 
         let replies = proxy.forward(&cluster(connection)).await;
+        let before = connection.output.len();
         for reply in replies {
             connection.batch.answer(1, &reply, &mut connection.output);
         }
+        connection.gate.note_prepaid(connection.output.len() - before);
+
         if connection.send().await.is_err() {
             connection.close().await;
         }
