@@ -201,6 +201,12 @@ impl Writer {
                 return Ok(Appended::Conflict(0));
             }
 
+            // Earlier writes of an async round must not wait for this turn.
+            #[cfg(feature = "replicated")]
+            if let Some(replica) = self.replica() {
+                replica.proposer().send();
+            }
+
             let mut claim = Claim::default();
             claim.extend(&ReadSet::default(), &Footprint::of(&write).to_set());
             turn.get_or_insert_with(|| self.turn(false)).take(&claim, TURN_MIN)?;
@@ -520,7 +526,8 @@ impl Turn<'_> {
     }
 
     /// Waits for a turn of at most `length`. Taking it again keeps the place in the line.
-    pub(crate) fn take(&self, claim: &Claim, length: Duration) -> Result<()> {
+    /// Returns the length that was granted, which also allows for the network.
+    pub(crate) fn take(&self, claim: &Claim, length: Duration) -> Result<Duration> {
         // The first announcement gives the claim the same position on all nodes. The second restarts
         // their timers, and lets the writes that were on their way get ahead of the snapshot.
         let round_trip = self.announce(claim, length + TURN_ROUND_TRIPS * ROUND_TRIP_GUESS)?;
@@ -530,7 +537,7 @@ impl Turn<'_> {
 
         // A write that has not seen the claim must be in the history before the turn reads it.
         drop(self.writer.exclusive());
-        Ok(())
+        Ok(length)
     }
 
     /// Returns the time that the announcement took, if one was needed.

@@ -46,16 +46,17 @@ struct Attempts {
 }
 
 impl Attempts {
-    /// Adapts the next turn to a closure that `took` this long. Returns whether its turn ran out.
-    fn adapt_turn(&mut self, took: Duration) -> bool {
-        let Some(excess) = took.checked_sub(self.turn_length) else {
+    /// Adapts the next turn to a closure that `took` this long in a turn of `granted`. That turn
+    /// began a little earlier, so `is_kept` tells whether it still lasts. Returns whether it ran out.
+    fn adapt_turn(&mut self, took: Duration, granted: Duration, is_kept: bool) -> bool {
+        if is_kept && took < granted {
             self.turn_length = self.turn_length.max(2 * took);
             return false;
-        };
+        }
 
         // A closure that waits for a writer in the line ends just after its turn, however long that
         // is. A longer turn would only stall the writer, so just the time after the turn counts.
-        self.turn_length += 2 * excess;
+        self.turn_length += 2 * took.saturating_sub(granted);
         true
     }
 
@@ -168,11 +169,11 @@ fn retry<T, E: From<Error>>(
         let is_shared = is_escalated && writer.is_replicated();
         let turn = kept.take().filter(|turn| turn.is_shared() == is_shared);
         let turn = turn.unwrap_or_else(|| writer.turn(is_shared));
-        turn.take(&attempts.claim, attempts.turn_length)?;
+        let granted = turn.take(&attempts.claim, attempts.turn_length)?;
 
         let began = Instant::now();
         let (output, write, appended) = attempt(store, &writer, &mut body)?;
-        overruns += usize::from(attempts.adapt_turn(began.elapsed()));
+        overruns += usize::from(attempts.adapt_turn(began.elapsed(), granted, writer.has_turn()));
 
         // The next turn may share this one's fsync. A shared turn stays, because a write of another
         // node can still come first.
@@ -227,11 +228,16 @@ mod tests {
         let mut attempts =
             Attempts { began: Instant::now(), turn_length: TURN_MIN, claim, strays: 0 };
         for _ in 0..OVERRUNS_MAX {
-            assert!(attempts.adapt_turn(attempts.turn_length + Duration::from_millis(1)));
+            let granted = attempts.turn_length;
+            assert!(attempts.adapt_turn(granted + Duration::from_millis(1), granted, false));
+            assert!(attempts.adapt_turn(granted - Duration::from_millis(1), granted, false));
         }
         assert!(attempts.turn_length < 2 * TURN_MIN);
 
         let slow = Duration::from_secs(60);
-        assert_eq!([slow; 2].map(|took| attempts.adapt_turn(took)), [true, false]);
+        assert_eq!(
+            [slow; 2].map(|took| attempts.adapt_turn(took, attempts.turn_length, true)),
+            [true, false]
+        );
     }
 }

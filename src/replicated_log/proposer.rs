@@ -155,7 +155,7 @@ impl Proposer {
     }
 
     /// Proposes the queued writes for which the session has room.
-    fn send(&self) {
+    pub(crate) fn send(&self) {
         while self.submit_attempt() {
             self.group.drive();
         }
