@@ -14,8 +14,8 @@ use tokio::sync::oneshot;
 
 use crate::sync::lock;
 
-/// A `links` thread has about a sixth of the work of a replicated write, so four of them keep up
-/// with more than 16 cores.
+/// A `links` thread has about a quarter of the work of a replicated write, so four of them keep up
+/// with 16 cores. Beyond that, they leave more of it to the groups' own threads.
 const COUNT_MAX: u8 = 4;
 
 /// This node's number of stripes. More of them than cores would only make the batches smaller.

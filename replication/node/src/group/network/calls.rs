@@ -4,7 +4,7 @@
 //! can bring the evidence on which it fences itself. The rules are in
 //! [`joining`](strandline_replication::cluster::joining).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -153,9 +153,14 @@ impl Calls {
 
         let liveness = self.control.liveness();
         let is_up = |node: &NodeId| liveness.health(*node) == Health::Up;
-        // A few nodes that are left over from a large cluster can still lead some of its groups.
-        let has_majority =
-            2 * map.acceptors.keys().filter(|node| is_up(node)).count() > map.acceptors.len();
+
+        // A few nodes that are left over from a large cluster can still lead some of its groups. The
+        // failure detector takes the others for up at first, so they must really have been heard.
+        let is_heard = |node: &&NodeId| {
+            **node == self.own
+                || lock(&self.processes).has_other(**node, self.caller.run(), steady_us())
+        };
+        let has_majority = 2 * map.acceptors.keys().filter(is_heard).count() > map.acceptors.len();
 
         Standing::Member(Affiliation {
             cluster: map.cluster,
@@ -170,6 +175,14 @@ impl Calls {
 
     fn yield_to(&self, other: &Introduction, is_listed: bool) {
         let own = self.caller.introduce(self.standing());
+
+        // A node that has moved may have been given a used address, which old maps and lists name.
+        let has_moved = self.former_address.is_some()
+            || self.control.map().is_some_and(|map| map.moved.contains(&self.own));
+        if has_moved && BTreeSet::from_iter(&own.join) != BTreeSet::from_iter(&other.join) {
+            return;
+        }
+
         if let Some(rival) = other.affiliation()
             && joining::must_yield(&own, other, is_listed)
         {
@@ -189,9 +202,7 @@ impl Calls {
         }
 
         let Call { from, purpose, .. } = call;
-        let has_moved = self.former_address.is_some()
-            || self.control.map().is_some_and(|map| map.moved.contains(&self.own));
-        self.yield_to(from, matches!(purpose, Purpose::Link(_)) && !has_moved);
+        self.yield_to(from, matches!(purpose, Purpose::Link(_)));
         let Some(map) = self.control.map() else { return Verdict::Noted };
 
         match (&from.standing, purpose) {
