@@ -29,6 +29,7 @@ use strandline_replication::{
 use tokio::sync::oneshot;
 
 use super::health::Health;
+use super::heartbeats::Heartbeats;
 use super::notices::Notices;
 use super::worker::{LINGER, Worker};
 use crate::group::network::Network;
@@ -90,6 +91,7 @@ pub(super) struct Driver {
     /// The peers for which this round has queued messages.
     unflushed: Vec<NodeId>,
     notices: Notices,
+    heartbeats: Heartbeats,
     /// The task that the last step has issued.
     task: Option<ApplyTask>,
     health: Health,
@@ -155,6 +157,7 @@ impl Driver {
             is_corked: false,
             unflushed: Vec::new(),
             notices: Notices::default(),
+            heartbeats: Heartbeats::default(),
             task: None,
             health: Health::new(options),
             election_timeout: options.election_timeout,
@@ -257,6 +260,7 @@ impl Driver {
         let mut handled = 0;
         while let Some(request) = next.take() {
             self.handle(request);
+            self.repeat_heartbeats();
             // A long task must not wait for the rest of the round.
             if self.task.as_ref().is_some_and(|task| !self.is_brief_task(task)) {
                 self.hand_over_task();
@@ -285,6 +289,25 @@ impl Driver {
             self.send(to, &notice);
         }
         self.end_round(true);
+    }
+
+    /// Stands in for the ticks that a long round delays. An idle round is late by design.
+    fn repeat_heartbeats(&mut self) {
+        if self.replica.is_leader() && !self.is_corked {
+            for (to, heartbeat) in self.heartbeats.due(Instant::now(), self.next_tick) {
+                self.peers.send(to, Frame::Urgent(heartbeat));
+            }
+        }
+    }
+
+    /// Stands in for followers that cannot answer while they copy a large entry.
+    fn repeat_answers(&mut self, now: Instant) {
+        if self.large_appends.iter().any(|(to, (_, end))| self.peers.is_sending(*to, *end)) {
+            self.heartbeats.note_large(now);
+        }
+        for (from, answer) in self.heartbeats.due_answers(now) {
+            self.step(Input::Received(from, answer));
+        }
     }
 
     fn end_round(&mut self, may_apply: bool) {
@@ -342,6 +365,7 @@ impl Driver {
         // A late tick delays the next one, because leases assume that ticks never run fast.
         self.next_tick = now + TICK;
         self.notices.tick(now);
+        self.repeat_answers(now);
 
         let age_us_max = self.mailbox.max_age_us.swap(0, Ordering::Relaxed);
         if age_us_max > 0 {
@@ -428,6 +452,12 @@ impl Driver {
     }
 
     fn handle(&mut self, request: Request) {
+        if let Request::Step(Input::Received(from, message))
+        | Request::Received(Input::Received(from, message), _) = &request
+        {
+            self.heartbeats.observe_answer(*from, message);
+        }
+
         match request {
             // A write that a smaller in-sync set lets through must not overtake the status.
             Request::Step(input @ Input::Map(_)) => {
@@ -556,6 +586,7 @@ impl Driver {
 
         for outcome in effects.outcomes.drain(..) {
             if let Outcome::RoleChanged { role, term, leader } = outcome {
+                self.heartbeats = Heartbeats::default();
                 let group = self.site.group.0;
                 let leader = leader.map(|id| NodeId::hosting(id).0);
                 // One line for each election is enough. The other replicas would add several each.
@@ -597,15 +628,22 @@ impl Driver {
     /// Queues a message. Returns the id of a forwarded proposal that could not be queued; all other
     /// messages may be lost without notice.
     fn send(&mut self, to: NodeId, message: &PeerMessage) -> Option<u64> {
-        let peers = &self.peers;
         let append = large_append(message);
+        if append.is_some() {
+            self.heartbeats.note_large(Instant::now());
+            self.repeat_heartbeats();
+        }
+
+        let peers = &self.peers;
         // Raft repeats an unanswered append after every heartbeat, which would fill a slow link with
         // copies.
         let last = self.large_appends.get(&to);
         if last.is_some_and(|(last, end)| Some(*last) == append && peers.is_sending(to, *end)) {
             return None;
         }
+
         let bytes = message.encode(self.site.group);
+        self.heartbeats.observe(to, message, &bytes);
         let len = u64::try_from(bytes.len()).expect("a length fits 64 bits");
         let frame = match message {
             _ if message.is_urgent() => Frame::Urgent(bytes),

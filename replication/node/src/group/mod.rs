@@ -12,6 +12,7 @@ pub(crate) mod client;
 mod driver;
 mod executor;
 mod health;
+mod heartbeats;
 mod local;
 pub(crate) mod network;
 mod notices;
