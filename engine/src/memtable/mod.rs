@@ -53,7 +53,7 @@ const CHUNK_LEN_MAX: usize = 16 << 10;
 #[derive(Clone, Default)]
 pub(crate) struct Generation(Arc<()>);
 
-/// What a memtable knows about the indexes of its readers.
+/// The bounds on the indexes of a memtable's readers.
 #[derive(Default)]
 struct Readers {
     /// No reader is below this index.

@@ -126,7 +126,7 @@ fn introduce(node: usize, reply: Reply) -> Introduction {
             nodes: 1,
             node: NodeId(node as u64 + 1),
             map_version: 1,
-            lineage: Default::default(),
+            history: Default::default(),
             has_leader: reply.has_leader,
         }),
         Stage::Fenced => Standing::Out,

@@ -38,6 +38,6 @@ pub use map::{
     Balancing, ClusterMap, CommitRule, DEFAULT_DATABASE, Database, GroupPlan, Leaving, MAP_LEN_MAX,
     MoveIntent, NODE_REPLICAS_MAX, NodeEntry, Placement, Recovery, Route, SlotMove,
 };
-pub use recover::{GroupRecovery, Lineage, NodeReport, RecoveryPlan, Survivor};
+pub use recover::{GroupRecovery, NodeReport, RecoveryHistory, RecoveryPlan, Survivor};
 
 pub use crate::ids::DirectoryId;

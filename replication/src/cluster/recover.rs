@@ -11,7 +11,7 @@
 //! replicas. One that returns with an empty disk joins as usual.
 //!
 //! A node that was given up as lost may have been recovered too. Both sides then continue from the
-//! same version with different data, and only their [`Lineage`] tells them apart.
+//! same version with different data, and only their [`RecoveryHistory`] tells them apart.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,30 +21,30 @@ use super::{ClusterMap, DirectoryId, GroupPlan, MapChange, MapError, Placement};
 use crate::ids::{GroupId, LogId, NodeId};
 use crate::{Index, Participation, RecoveryStatus, ReplicaId, Role, Status, Term};
 
-/// Identifies the recoveries from which a map descends. Of two lineages that have diverged, the
+/// Identifies the recoveries from which a map descends. Of two histories that have diverged, the
 /// greater one prevails: that with more recoveries, or with the later one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Lineage {
+pub struct RecoveryHistory {
     count: usize,
     last_ms: u64,
 }
 
 impl ClusterMap {
     /// Summarizes [`recoveries_ms`](Self::recoveries_ms).
-    pub fn lineage(&self) -> Lineage {
+    pub fn history(&self) -> RecoveryHistory {
         let last_ms = self.recoveries_ms.last().copied().unwrap_or(0);
-        Lineage { count: self.recoveries_ms.len(), last_ms }
+        RecoveryHistory { count: self.recoveries_ms.len(), last_ms }
     }
 
     /// Whether this map has gone through all the recoveries of `other`.
-    pub(super) fn descends_from(&self, other: Lineage) -> bool {
+    pub(super) fn descends_from(&self, other: RecoveryHistory) -> bool {
         let place = other.count.checked_sub(1);
         place.is_none_or(|place| self.recoveries_ms.get(place) == Some(&other.last_ms))
     }
 
     /// Whether `other` comes from a separate recovery, over which this map prevails.
-    pub fn supersedes(&self, other: Lineage) -> bool {
-        self.lineage() > other && !self.descends_from(other)
+    pub fn supersedes(&self, other: RecoveryHistory) -> bool {
+        self.history() > other && !self.descends_from(other)
     }
 }
 

@@ -260,7 +260,7 @@ impl World {
             nodes: map.nodes.len(),
             node: member.controller.own(),
             map_version: map.version,
-            lineage: map.lineage(),
+            history: map.history(),
             has_leader: member
                 .last_write
                 .is_some_and(|at| self.queue.now().since(at) < LEADER_VALID),

@@ -589,11 +589,11 @@ impl Controller {
             let reason = "a peer has sent the map of another cluster";
             return Err(Error::Identity { reason: reason.into() });
         }
-        effects.is_superseded |= map.supersedes(self.map.lineage());
+        effects.is_superseded |= map.supersedes(self.map.history());
         if map.version <= self.version() {
             return Ok(());
         }
-        if !map.descends_from(self.map.lineage()) {
+        if !map.descends_from(self.map.history()) {
             let reason = "a peer has sent a map from a separate recovery of this cluster";
             return Err(Error::Identity { reason: reason.into() });
         }

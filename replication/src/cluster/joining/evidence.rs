@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | a second cluster under the same addresses | a member of a larger or older one that has a leader | [`must_yield`] |
 //! | a removed or replaced directory | a peer's newer map | [`check_link`] |
-//! | two separate recoveries | a peer's map has a greater lineage | [`check_link`] |
+//! | two separate recoveries | a peer's map has a greater history | [`check_link`] |
 //! | a clone | a peer still hears another process with this id | [`Processes`] |
 //! | a rollback | a peer has seen this directory further on | [`Starts`] |
 //!
@@ -54,7 +54,7 @@ pub fn must_yield(own: &Introduction, other: &Introduction, is_listed: bool) -> 
 
 /// Returns the objection of `map` to a link from `caller`, a member of the same cluster, if any.
 pub fn check_link(map: &ClusterMap, caller: &Introduction, place: &Affiliation) -> Option<Verdict> {
-    if map.supersedes(place.lineage) {
+    if map.supersedes(place.history) {
         return Some(Verdict::Superseded);
     }
 

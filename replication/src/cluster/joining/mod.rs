@@ -32,7 +32,7 @@ mod tests;
 use serde::{Deserialize, Serialize};
 
 use super::controller::codec;
-use super::{Balancing, ClusterMap, Lineage, Mode, NodeEntry, SlotSet};
+use super::{Balancing, ClusterMap, Mode, NodeEntry, RecoveryHistory, SlotSet};
 use crate::ids::{ClusterId, NodeId};
 use crate::{Error, Result};
 
@@ -96,7 +96,7 @@ pub struct Affiliation {
     /// The version of its map.
     pub map_version: u64,
     /// The recoveries from which that map descends.
-    pub lineage: Lineage,
+    pub history: RecoveryHistory,
     /// Whether it hears a majority of the acceptors and the leader of some group, which shows that
     /// the cluster takes writes.
     pub has_leader: bool,

@@ -29,7 +29,7 @@ fn member(host: &str, join: &str, cluster: u64, has_leader: bool) -> Introductio
         nodes: 2,
         node: NodeId(1),
         map_version: 1,
-        lineage: Default::default(),
+        history: Default::default(),
         has_leader,
     };
     Introduction { standing: Standing::Member(place), ..waiting(host, join) }
@@ -132,8 +132,8 @@ fn of_two_separate_recoveries_exactly_one_is_superseded() {
     let recovered = |times: &[u64]| ClusterMap { recoveries_ms: times.to_vec(), ..three_nodes() };
     let caller = member("a", "abc", 7, true);
     let objects = |callee: &[u64], other: &[u64]| {
-        let lineage = recovered(other).lineage();
-        let place = Affiliation { lineage, ..*caller.affiliation().unwrap() };
+        let history = recovered(other).history();
+        let place = Affiliation { history, ..*caller.affiliation().unwrap() };
         check_link(&recovered(callee), &caller, &place) == Some(Verdict::Superseded)
     };
 

@@ -172,7 +172,7 @@ impl Rows {
             let start = range.start.as_ref().map(Vec::as_slice);
             let end = range.end.as_ref().map(Vec::as_slice);
 
-            // Another scan may need the index meanwhile, so each step borrows it anew.
+            // Another scan may need the index meanwhile, so each step borrows it again.
             let index = self.indexes[keyspace.0 as usize].borrow();
             let passed = last.map(Bound::Excluded);
             let (_, id) = match range.direction {

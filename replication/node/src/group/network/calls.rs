@@ -168,7 +168,7 @@ impl Calls {
             nodes: map.nodes.len(),
             node: self.own,
             map_version: map.version,
-            lineage: map.lineage(),
+            history: map.history(),
             has_leader: has_majority && liveness.leaders.values().any(|leader| is_up(&leader.node)),
         })
     }
@@ -343,7 +343,7 @@ impl Calls {
             Verdict::Superseded => self.control.fence_superseded(),
             // This node cannot adopt that map, and the other side will never call it.
             Verdict::Removed(map)
-                if self.control.map().is_some_and(|own| own.supersedes(map.lineage())) =>
+                if self.control.map().is_some_and(|own| own.supersedes(map.history())) =>
             {
                 self.control.fence_superseded();
             }
@@ -386,7 +386,7 @@ impl Greeter for Calls {
                 }
                 // That peer fences itself when it calls this node.
                 Some(other)
-                    if self.control.map().is_some_and(|map| map.supersedes(other.lineage)) =>
+                    if self.control.map().is_some_and(|map| map.supersedes(other.history)) =>
                 {
                     Ok(false)
                 }
