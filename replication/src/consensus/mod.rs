@@ -367,8 +367,13 @@ impl Consensus {
 
     /// Becomes a follower with no known leader, in the same term.
     pub(crate) fn step_down(&mut self) {
+        self.follow(ReplicaId(0));
+    }
+
+    /// Becomes a follower of `leader`, which must be known to lead the current term.
+    pub(crate) fn follow(&mut self, leader: ReplicaId) {
         let term = self.node.raft.term;
-        self.node.raft.become_follower(term, 0);
+        self.node.raft.become_follower(term, leader.0);
         self.reset_election_timeout();
     }
 

@@ -3,7 +3,7 @@
 //! A `Ready` *stalls* if the log cannot take its entries at once: too many writes are pending, the
 //! disk is full, or a conflicting suffix must be truncated while writes or an apply task are in
 //! flight. It is retried after every event. Until it succeeds Raft receives no messages, and the
-//! replica itself answers the heartbeats of its leader.
+//! replica itself answers the heartbeats of its leader and fetches the snapshots that it offers.
 
 use std::collections::VecDeque;
 

@@ -540,11 +540,29 @@ impl RaftReplica {
 
     fn tick_snapshots(&mut self, output: &mut Output) -> Result<()> {
         self.sender.tick(&mut self.core, output)?;
+        self.end_stall_for_snapshot()?;
         if let Some(installed) = self.receiver.tick(&mut self.core, output)? {
             self.restart_raft()?;
             self.snapshot_installed(&installed, output)?;
         }
         self.retention.tick(&mut self.core, &mut self.sender);
+        Ok(())
+    }
+
+    /// Drops the entries for which a follower's log has no room, once a snapshot is ready to take
+    /// their place. They were never acknowledged, so this is no different from a restart.
+    fn end_stall_for_snapshot(&mut self) -> Result<()> {
+        let core = &self.core;
+        let is_idle = core.log().is_idle() && core.applier.is_idle();
+        if core.pipeline.is_stalled()
+            && is_idle
+            && self.receiver.is_verified()
+            && let Some(leader) = core.consensus.leader().filter(|leader| *leader != core.id())
+        {
+            // Waiting for the leader's next message would let more entries stall the log again.
+            self.restart_raft()?;
+            self.core.consensus.follow(leader);
+        }
         Ok(())
     }
 
@@ -642,6 +660,15 @@ impl RaftReplica {
             }
             Body::Heartbeat { .. } if core.pipeline.is_stalled() => {
                 self.answer_while_stalled(from, message, output)
+            }
+            // A snapshot may be the only way out for a log that is full. Raft has no part in
+            // fetching one.
+            Body::Snapshot(
+                body @ (SnapshotBody::Offer { .. }
+                | SnapshotBody::Chunk { .. }
+                | SnapshotBody::Gone { .. }),
+            ) if core.pipeline.is_stalled() && message.term == core.consensus.term() => {
+                self.dispatch_snapshot(from, body, output)?
             }
             // While the log accepts nothing the message is dropped, as a network might drop it.
             _ if core.pipeline.is_stalled()

@@ -52,7 +52,10 @@ impl FullDisks {
             && let Some(leader) = core.consensus.leader().filter(|leader| *leader != core.id())
             && let Some(reserve) = core.db().reserve().filter(|reserve| reserve.is_full())
         {
-            let report = Body::DiskFull { room: reserve.room(), spare: reserve.spare() };
+            // The log grows by whole segments, so it can be stuck although some space is left.
+            let is_stuck = core.pipeline.is_stalled() && core.db().log().stats().is_full;
+            let room = if is_stuck { 0 } else { reserve.room() };
+            let report = Body::DiskFull { room, spare: reserve.spare() };
             core.send(leader, report, output);
         }
     }

@@ -69,6 +69,8 @@ struct Incoming {
     duplicates: u32,
     /// Set once all files are present and verification has started.
     install: Option<CheckpointInstall>,
+    /// Whether all files have been verified.
+    is_verified: bool,
     /// Whether the verified snapshot has been passed to Raft.
     is_given_to_raft: bool,
     /// Whether the verified snapshot waits for the log to become idle.
@@ -92,6 +94,11 @@ fn is_valid_name(position: usize, name: &str) -> bool {
             .strip_suffix(".table")
             .is_some_and(|stem| (1..=64).contains(&stem.len()) && stem.bytes().all(is_name_byte)),
     }
+}
+
+/// The last committed entry that the log holds. During a stall, Raft counts later ones too.
+fn committed_in_log(core: &Core) -> Index {
+    core.consensus.committed().min(Index(core.log().last()))
 }
 
 fn validate_files(files: &[FileOffer]) -> Result<()> {
@@ -203,6 +210,11 @@ impl Receiver {
         self.current.as_ref().is_some_and(|incoming| incoming.waits_for_log)
     }
 
+    /// Whether a snapshot has been verified and waits to be installed.
+    pub(crate) fn is_verified(&self) -> bool {
+        self.current.as_ref().is_some_and(|incoming| incoming.is_verified)
+    }
+
     /// The replica from which a snapshot is being received.
     pub(crate) fn sender(&self) -> Option<ReplicaId> {
         self.current.as_ref().map(|incoming| incoming.from)
@@ -239,7 +251,7 @@ impl Receiver {
         }
 
         let repairs_state = core.applier.is_corrupt() && index >= core.applier.applied();
-        if index <= core.consensus.committed() && !repairs_state {
+        if index <= committed_in_log(core) && !repairs_state {
             core.send(from, SnapshotBody::Done { id, installed: true }, output);
             return Ok(());
         }
@@ -282,6 +294,7 @@ impl Receiver {
             idle_ticks: 0,
             duplicates: 0,
             install: None,
+            is_verified: false,
             is_given_to_raft: false,
             waits_for_log: false,
         });
@@ -383,6 +396,7 @@ impl Receiver {
             Ok(InstallProgress::All) => {
                 match SnapshotMeta::decode(install.index(), install.machine_state()) {
                     Ok(meta) if meta.index >= incoming.index => {
+                        incoming.is_verified = true;
                         self.unusable = None;
                         return Ok(Some(meta));
                     }
@@ -411,7 +425,7 @@ impl Receiver {
     fn use_snapshot(&mut self, core: &mut Core, meta: &SnapshotMeta) -> Result<Option<Installed>> {
         // Raft adopts a snapshot's membership at once, so no apply task may report older changes
         // afterwards. An obsolete snapshot need not wait, because Raft ignores it.
-        let is_obsolete = meta.index < core.consensus.committed() && !core.applier.is_corrupt();
+        let is_obsolete = meta.index < committed_in_log(core) && !core.applier.is_corrupt();
         if !core.applier.is_idle() && !is_obsolete {
             return Ok(None);
         }

@@ -181,14 +181,13 @@ impl Shared {
     /// Does the worker's job once, for a log that has no worker.
     pub(crate) fn maintain(&self, is_idle: bool) -> Result<()> {
         self.write_footers();
-        self.preallocate_all()?;
-        if is_idle {
+        let preallocated = self.preallocate_all();
+        if is_idle && preallocated.is_ok() {
             self.write_marker(false)?;
-            if self.seal_to_free_space() {
-                self.preallocate_all()?;
-            }
         }
-        Ok(())
+
+        // Sealing matters most when the disk was too full for another segment.
+        if is_idle && self.seal_to_free_space() { self.preallocate_all() } else { preallocated }
     }
 
     /// Starts a new segment if that lets an idle log free disk space, and returns whether it did.

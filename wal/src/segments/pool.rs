@@ -272,7 +272,7 @@ impl SegmentPool {
 
     /// Whether the log should give disk space back, because it is nearly idle or space is scarce.
     pub(crate) fn should_free_space(&self, now: Duration) -> bool {
-        self.is_low_on_space || self.sizer.is_idle(now)
+        self.is_full || self.is_low_on_space || self.sizer.is_idle(now)
     }
 
     /// Whether the segment size will shrink if the log stays idle.

@@ -365,9 +365,17 @@ impl SegmentSet {
         if recyclable.peek().is_some() {
             return recyclable.all(|live| self.awaits_header(live));
         }
+
         // Another program may take the space that removed files free. If a later trim will yield a
-        // recyclable segment, it is safer to wait for that.
-        self.bytes_freed_by_header() >= pool.segment_size()
-            && !self.sealed.iter().any(|live| fits(&live))
+        // recyclable segment, it is safer to wait for that, unless the trim may need this space.
+        self.header_frees_spare_space(pool)
+            || self.bytes_freed_by_header() >= pool.segment_size()
+                && !self.sealed.iter().any(|live| fits(&live))
+    }
+
+    /// Whether another header frees more than it takes to replace the segment that it uses. The
+    /// layer above may need that space for the flush after which it can trim.
+    pub(crate) fn header_frees_spare_space(&self, pool: &SegmentPool) -> bool {
+        self.bytes_freed_by_header() + pool.retired_bytes() >= 2 * pool.segment_size()
     }
 }

@@ -641,11 +641,12 @@ impl Core {
     /// `None` if the pool has only the reserve.
     pub(crate) fn seal_active(&mut self) -> Option<DurableWrite> {
         assert!(self.is_idle(), "only an idle log is sealed");
-        if !self.is_running() || !self.pool.has_unreserved() {
-            return None;
-        }
+        (self.is_running() && self.pool.has_unreserved()).then(|| self.begin_next_segment())
+    }
+
+    fn begin_next_segment(&mut self) -> DurableWrite {
         self.pending.plan_mut().begin_segment();
-        Some(self.start_segment())
+        self.start_segment()
     }
 
     /// Drops the records after `last` from an idle log.
@@ -788,10 +789,18 @@ impl Core {
     /// Seals the active segment of a log that has been idle for a while, if that frees disk space.
     /// Returns the write of the next header.
     pub(crate) fn seal_to_free_space(&mut self) -> Option<DurableWrite> {
-        // A suspect tail is fenced only on request, and a pending resize would retire the new
-        // segment.
-        let is_settled = !self.fence.is_needed && self.pool.next_size().is_none();
+        // A suspect tail is fenced only on request.
         let is_idle = self.is_idle() && self.pool.should_free_space(self.now) && !self.is_closing;
-        (is_settled && is_idle && self.is_worth_sealing()).then(|| self.seal_active())?
+        if !is_idle || self.fence.is_needed || !self.is_worth_sealing() {
+            return None;
+        }
+
+        // The pool of a full log is never complete, and no append may come to spend its reserve.
+        if self.pool.is_full() && self.segments.header_frees_spare_space(&self.pool) {
+            return (self.is_running() && self.pool.len() > 0).then(|| self.begin_next_segment());
+        }
+
+        // A pending resize would retire the new segment.
+        self.pool.next_size().is_none().then(|| self.seal_active())?
     }
 }

@@ -188,7 +188,11 @@ impl Log {
     /// Moves entries from the front of `entries` to the log until it accepts no more. Returns
     /// whether any were appended.
     pub(crate) fn append_some(&mut self, entries: &mut Vec<Bytes>) -> Result<bool> {
-        let len_max = usize::try_from(self.batch_len_max).unwrap_or(usize::MAX);
+        // A large batch makes the log move to larger segments, which would use up a small reserve.
+        let is_short_of_space = self.db.reserve().is_some_and(|reserve| reserve.is_low());
+        let len_max = if is_short_of_space { 0 } else { self.batch_len_max };
+        let len_max = usize::try_from(len_max).unwrap_or(usize::MAX);
+
         let before = self.last;
         while !entries.is_empty() {
             let mut len = 0;

@@ -80,6 +80,36 @@ fn put(cluster: &mut Cluster, key: u64) -> bool {
     write(cluster, &batch)
 }
 
+fn delete_all(cluster: &mut Cluster) {
+    let mut batch = Batch::new();
+    for key in 0..KEY_COUNT {
+        batch.delete(KeyspaceId::DEFAULT, format!("{key:08}").as_bytes()).unwrap();
+    }
+    assert!(write(cluster, &batch), "a deletion is refused");
+}
+
+/// Lets another program take the whole reserve of a follower, until its log cannot even take
+/// deletions. Then frees less than its next flush needs, and checks that the follower catches up.
+pub fn spend_the_reserve_of_a_follower(seed: u64) {
+    let mut cluster = start(&[3], seed);
+    assert!((0..20).all(|key| put(&mut cluster, key)));
+
+    let disk = cluster.node(3).disk.clone();
+    disk.set_capacity(Some(0));
+    assert!(put(&mut cluster, 20));
+
+    let mut filler = Batch::new();
+    filler.delete(KeyspaceId::DEFAULT, &[b'x'; 4000]).unwrap();
+    while cluster.replica(3).status().last.0 + 20 > cluster.replica(1).status().last.0 {
+        assert!(write(&mut cluster, &filler));
+    }
+
+    delete_all(&mut cluster);
+    disk.set_capacity(Some(disk.used() + VALUE_LEN as u64));
+    idle(&mut cluster);
+    cluster.converge();
+}
+
 /// Writes more than the replicas in `small` can store, deletes it, and checks that all replicas
 /// take writes again. Returns whether writes were refused in between.
 pub fn fill_and_empty(small: &[u64], seed: u64) -> bool {
@@ -89,11 +119,7 @@ pub fn fill_and_empty(small: &[u64], seed: u64) -> bool {
     for id in small {
         cluster.reopen(*id, seed.is_multiple_of(2));
     }
-    let mut batch = Batch::new();
-    for key in 0..KEY_COUNT {
-        batch.delete(KeyspaceId::DEFAULT, format!("{key:08}").as_bytes()).unwrap();
-    }
-    assert!(write(&mut cluster, &batch), "a deletion is refused");
+    delete_all(&mut cluster);
 
     idle(&mut cluster);
     assert!((0..100).all(|key| put(&mut cluster, key)), "writes have not resumed");

@@ -183,6 +183,38 @@ fn a_disk_too_small_for_larger_segments_is_not_reported_as_full() {
     wal.wait(wal.append(&large).unwrap()).unwrap();
 }
 
+/// Regression test: trimmed segments of an earlier size waited for a header, the header waited for
+/// the next trim, and that trim waited for a flush that needed their space.
+#[test]
+fn a_full_log_frees_its_trimmed_segments_without_another_trim() {
+    for is_appending in [false, true] {
+        let disk = SimulatedDisk::new(1);
+        let wal = open(&disk, options()).unwrap();
+        while wal.stats().segments_in_use < 14 {
+            disk.advance_clock(Duration::from_secs(5));
+            wal.wait(wal.append(&payload(0)).unwrap()).unwrap();
+        }
+        let in_small_segments = wal.last();
+        wal.wait(wal.append(&vec![7; 100 << 10]).unwrap()).unwrap();
+        assert_eq!(wal.stats().segment_size, 4 * MIN);
+
+        disk.set_capacity(Some(disk.used()));
+        while let Ok(lsn) = wal.append(&payload(0)) {
+            wal.wait(lsn).unwrap();
+        }
+        wal.trim(in_small_segments);
+        let last = wal.last();
+
+        if is_appending {
+            wal.wait(wal.append(&payload(0)).unwrap()).unwrap();
+        }
+        let _ = wal.prepare(!is_appending);
+        assert_eq!(wal.stats().segments_held, 0);
+        assert!(wal.stats().preallocated_segments > 0, "the reserve segment is restored");
+        assert_eq!(wal.durable().0, last.0 + u64::from(is_appending));
+    }
+}
+
 #[test]
 fn a_log_of_large_fixed_segments_opens_and_shrinks() {
     let disk = SimulatedDisk::new(1);
