@@ -1,20 +1,32 @@
 #!/usr/bin/env python3
-"""Draws the charts of docs/performance.md and the README from the JSON files beside this script.
+"""Draws the charts and tables of docs/performance.md from the JSON files beside this script.
 
-engine.json, server.json and cluster.json are the output of `compare NAME --json`, and bench.json is
-that of `strandline bench --json`. A chart for which they have no figures is left out.
+setup.json says how each of the other files was made; update.py writes them all. The results replace
+the text between the page's comments. A chart for which there are no figures is left out.
 """
 
 import html
 import json
 import math
+import re
+import statistics
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 WIDTH, LINE, TOP = 860, 26, 84
 PLOT_LEFT, COLUMN = 300, 78
+# The first colour is reserved for Strandline's own figures.
 COLOURS = ("#0072b2", "#d55e00", "#009e73", "#8e44ad", "#8a6d00", "#555555")
 
+# A ratio that is closer to 1 than this factor is noise.
+NOISE = 1.1
+# The keys and values that `compare engine` loads by default.
+DATA_MIB = 500_000 * (24 + 150) / 2**20
+# The pairs per second of the workload `overwrite`, and the share of a fixed rate that a store must reach.
+OVERWRITE_RATE = 50_000
+RATE_SHARE_MIN = 0.9
+
+SUITES = {"engine": "Library", "server": "One server", "cluster": "Three nodes"}
 PEERS = {
     "redis-server": "Redis",
     "valkey-server": "Valkey",
@@ -27,11 +39,18 @@ PEERS = {
 WORKLOADS = {
     "put": "Durable puts",
     "load": "Bulk load",
+    "put-after-load": "Puts after the load",
+    "overwrite": "Batches of overwrites",
     "read": "Random reads",
     "range": "Range scans",
     "set-get": "SET and GET",
     "mixed": "Mixed commands",
     "bullmq": "BullMQ jobs",
+}
+SPACES = {
+    "create-space": "Closed, with one key",
+    "load-space": "Open, after the bulk load",
+    "overwrite-space-amplification": "Peak during overwrites",
 }
 LEVELS = {"memory": "Memory", "disk": "Disk", "replicated": "3 replicas"}
 # The rows of the README's chart: the comparison, the workload, its clients and their pipeline.
@@ -43,6 +62,7 @@ SUMMARY = {
     ("server", "get", 64, 1): "Server: GET",
     ("server", "zadd", 64, 16): "Server: pipelined ZADD",
 }
+SUMMARY_PEERS = ("fjall", "rocksdb", "valkey-server", "kvrocks")
 
 
 def load(name):
@@ -58,16 +78,20 @@ def short(number):
 
 
 def duration(micros):
-    return f"{micros / 1000:.3g} ms" if micros >= 1000 else f"{micros:.3g} µs"
+    scale, unit = (1e6, "s") if micros >= 999_500 else (1e3, "ms") if micros >= 999.5 else (1, "µs")
+    return f"{micros / scale:.3g} {unit}"
 
 
 def draw(name, title, note, lines, show=short, tick="{:g}×".format, mark=1, is_log=True):
     """Writes a dot chart with a line at `mark`, and the same figures in columns on its right.
 
-    Each of `lines` is a label, Strandline's own figure, and (value, lowest, highest) by series.
+    Each of `lines` is a label, Strandline's own figure or nothing, and (value, lowest, highest) by
+    series. Returns the Markdown that shows the chart.
     """
     if not lines:
-        return
+        (HERE / f"{name}.svg").unlink(missing_ok=True)
+        return ""
+
     series = list(dict.fromkeys(name for _, _, points in lines for name in points))
     ends = [mark, *(end for _, _, points in lines for point in points.values() for end in point)]
     right = WIDTH - 30 - COLUMN * len(series)
@@ -75,7 +99,7 @@ def draw(name, title, note, lines, show=short, tick="{:g}×".format, mark=1, is_
 
     if is_log:
         scale, low, high = math.log, min(ends) / 1.3, max(ends) * 1.3
-        steps = (1,) if high / low > 300 else (1, 2, 5)
+        steps = (1,) if high / low > 100 else (1, 2, 5)
         ticks = [step * 10.0**power for power in range(-4, 9) for step in steps]
     else:
         scale, low, high = float, 0, max(ends) * 1.05
@@ -96,9 +120,10 @@ def draw(name, title, note, lines, show=short, tick="{:g}×".format, mark=1, is_
         parts.append(text(x(value), bottom + 14, tick(value), "middle", "#555"))
     parts.append(f'<path d="M{x(mark):.1f} {TOP}V{bottom}" stroke="#222" stroke-width="1.5"/>')
 
-    parts.append(text(PLOT_LEFT - 14, TOP - 12, "Strandline", "end", more=' font-weight="bold"'))
+    if any(own for _, own, _ in lines):
+        parts.append(text(PLOT_LEFT - 14, TOP - 12, "Strandline", "end", more=' font-weight="bold"'))
     columns = {key: WIDTH - 16 - COLUMN * (len(series) - 1 - at) for at, key in enumerate(series)}
-    colours = dict(zip(series, COLOURS))
+    colours = dict(zip(series, COLOURS if series[0] in ("Strandline", "p50", "Share") else COLOURS[1:]))
     for key in series:
         parts.append(text(columns[key], TOP - 12, key, "end", colours[key], ' font-weight="bold"'))
 
@@ -119,90 +144,85 @@ def draw(name, title, note, lines, show=short, tick="{:g}×".format, mark=1, is_
         f'viewBox="0 0 {WIDTH} {bottom + 34}" font-family="Helvetica, Arial, sans-serif" font-size="13">'
     )
     (HERE / f"{name}.svg").write_text("\n".join([head, f"<title>{title}</title>", *parts, "</svg>\n"]))
-    if f"/{name}.svg" not in (HERE / "../performance.md").read_text() + (HERE / "../../README.md").read_text():
-        print(f"{name}.svg is not on any page yet; add it to docs/performance.md")
+    return f"![{title}](benchmarks/{name}.svg)"
 
 
 def key_of(row):
     return row["suite"], row["workload"], row["concurrency"], row.get("pipeline", 1)
 
 
+def peer_of(row):
+    return PEERS.get(row["peer"], row["peer"])
+
+
 def label_of(row):
     suite, workload, clients, pipeline = key_of(row)
-    is_command = suite != "engine" or workload.startswith("ycsb")
-    name = WORKLOADS.get(workload, workload.upper() if is_command else workload).replace("YCSB-", "YCSB ")
     if suite == "engine":
+        name = workload.upper().replace("-", " ") if workload.startswith("ycsb") else WORKLOADS.get(workload, workload)
         return name + f", {clients} threads" * (clients > 1)
-    return f"{name}, {clients} × {pipeline}"
+    if "rate" in row:
+        return f"SET at {row['rate']:,}/s"
+    return f"{WORKLOADS.get(workload, workload.upper())}, {clients} × {pipeline}"
 
 
-def ratios(row):
-    return row["ratio_median"], row["ratio_min"], row["ratio_max"]
+def rate_of(row):
+    """Returns the rate at which the row's writes were due, or 0 if they ran as fast as possible."""
+    return OVERWRITE_RATE if row["workload"] == "overwrite" else row.get("rate", 0)
 
 
-def rate(row):
-    return f"{row['ours_ops_per_s']:,.0f}/s"
-
-
-def by_peer(rows, own=rate, point=ratios, label=label_of):
-    """Makes one line from the rows of each workload."""
+def draw_throughput(name, title, rows, label=label_of):
     lines = {}
     for row in rows:
-        _, _, points = lines.setdefault(key_of(row), (label(row), own(row), {}))
-        points[PEERS.get(row["peer"], row["peer"])] = point(row)
-    return list(lines.values())
+        _, _, points = lines.setdefault(key_of(row), (label(row), f"{row['ours_ops_per_s']:,.0f}/s", {}))
+        points[peer_of(row)] = row["ratio_median"], row["ratio_min"], row["ratio_max"]
+
+    note = "Strandline's throughput divided by the peer's. Right of the black line, Strandline is faster."
+    return draw(name, title, note, list(lines.values()))
 
 
-def draw_rates(rows):
-    """Draws the latencies at fixed rates. A peer that did not keep the rate is left out."""
+def draw_latency(suite, rows, quantiles):
+    rows = [row for row in rows if row.get("ours_p99_us") and row.get("peer_p99_us")]
     lines = {}
     for row in rows:
-        for quantile in ("p50", "p99"):
-            label = f"{row['rate']:,} writes/s, {quantile}"
-            own = row[f"ours_{quantile}_us"]
-            _, _, points = lines.setdefault(label, (label, rate(row), {"Strandline": [own] * 3}))
-            if row["peer_ops_per_s"] > 0.9 * row["rate"]:
-                points[PEERS.get(row["peer"], row["peer"])] = [row[f"peer_{quantile}_us"]] * 3
+        for quantile in quantiles:
+            label = f"{label_of(row)}, {quantile}" if len(quantiles) > 1 else label_of(row)
+            _, _, points = lines.setdefault(label, (label, "", {"Strandline": [row[f"ours_{quantile}_us"]] * 3}))
+            points[peer_of(row)] = [row[f"peer_{quantile}_us"]] * 3
 
-    sync = rows[0]["probe_us"] if rows else 0
-    note = f"From the time at which a write was due. The black line is one sync, which takes {duration(sync)}."
-    draw("cluster-rates", "Three nodes: latency at a fixed rate", note, list(lines.values()), duration, duration, sync)
-
-
-def draw_comparisons():
-    suites = {"engine": "Library", "server": "One server", "cluster": "Three nodes"}
-    rows = [row | {"suite": suite} for suite in suites for row in load(suite) if row.get("ratio_min", 0) > 0]
-    timed = [row for row in rows if "ours_ops_per_s" in row and "rate" not in row]
-    faster = "Strandline's throughput divided by the peer's. Right of the black line, Strandline is faster."
-
-    for suite, title in suites.items():
-        own = [row for row in timed if row["suite"] == suite]
-        draw(suite, f"{title}: throughput", faster, by_peer(own))
-
-        latencies = by_peer(
-            (row for row in own if row.get("ours_p99_us") and row.get("peer_p99_us")),
-            own=lambda row: duration(row["ours_p99_us"]),
-            point=lambda row: [row["peer_p99_us"] / row["ours_p99_us"]] * 3,
-        )
-        note = "The peer's p99 divided by Strandline's. Right of the black line, Strandline is faster."
-        draw(f"{suite}-latency", f"{title}: p99 latency", note, latencies)
-
-    draw_rates([row for row in rows if "rate" in row])
-
-    spaces = by_peer(
-        (row for row in rows if "space" in row["workload"]),
-        own=lambda row: short(row["ours_count"]) + (f" {row['unit']}" if len(row["unit"]) < 6 else ""),
-    )
-    note = "Strandline's disk space divided by the peer's. Left of the black line, Strandline needs less."
-    draw("space", "Library: disk space", note, spaces)
-
-    timed = [row for row in timed if row["peer"] in ("fjall", "rocksdb", "valkey-server", "kvrocks")]
-    chosen = [row for key in SUMMARY for row in timed if key_of(row) == key]
-    draw("summary", "Throughput at equal durability", faster, by_peer(chosen, label=lambda row: SUMMARY[key_of(row)]))
+    sync = statistics.median([row["probe_us"] for row in rows] or [0])
+    title = f"{SUITES[suite]}: {' and '.join(quantiles)} latency"
+    note = f"Further left is better. The black line is one sync of the disk alone, which takes {duration(sync)}."
+    chart = draw(f"{suite}-latency", title, note, list(lines.values()), duration, duration, sync)
+    return "\n\n".join(filter(None, [chart, missed_rates(rows)]))
 
 
-def draw_bench():
-    [bench] = load("bench")
+def missed_rates(rows):
+    """Lists the stores that fell behind a fixed rate, whose other figures are then not comparable."""
+    missed = {}
+    for row in rows:
+        for name, reached in (("Strandline", row["ours_ops_per_s"]), (peer_of(row), row["peer_ops_per_s"])):
+            if reached < RATE_SHARE_MIN * rate_of(row):
+                missed[f"- {name} fell behind: it reached {reached:,.0f} of {rate_of(row):,} writes per second."] = None
+    return "\n".join(missed)
+
+
+def draw_space(rows):
+    lines = []
+    for workload, label in SPACES.items():
+        points = {}
+        for row in (row for row in rows if row["workload"] == workload):
+            to_mib = DATA_MIB if row["unit"] == "times" else 1
+            points["Strandline"] = [row["ours_count"] * to_mib] * 3
+            points[peer_of(row)] = [row["peer_count"] * to_mib] * 3
+        if points:
+            lines.append((label, "", points))
+
+    note = f"Further left is better. The black line is the {DATA_MIB:.0f} MiB of keys and values that the load writes."
+    chart = draw("space", "Library: disk space", note, lines, lambda mib: f"{short(mib)} MiB", "{:g} MiB".format, DATA_MIB)
+    return "\n\n".join(filter(None, [chart, missed_rates(row for row in rows if row["workload"] == "overwrite")]))
+
+
+def draw_bench(bench):
     disk, rows = bench["disk"], bench["rows"]
 
     def line(row, **values):
@@ -214,7 +234,7 @@ def draw_bench():
     lines = [line(row, p50=row["p50_us"], p99=row["p99_us"], **{"p99.9": row["p99_9_us"]}) for row in rows]
     sync = disk["serial"]["p50_us"]
     note = f"The black line is one sync of the disk alone, which takes {duration(sync)}."
-    draw("latency", "Latency of a write", note, lines, duration, duration, sync)
+    latency = draw("latency", "Latency of a write at each level of durability", note, lines, duration, duration, sync)
 
     lines = [line(row, Share=row["share_of_disk"]) for row in rows]
     note = (
@@ -222,9 +242,86 @@ def draw_bench():
         f"{disk['concurrent']['ops_per_s']:,.0f} concurrently, or {disk['bytes_per_s'] / 2**20:,.0f} MiB/s."
     )
     percent = "{:.0%}".format
-    draw("disk", "Share of the disk's limit that the log uses", note, lines, percent, percent, is_log=False)
+    share = draw("disk", "Share of the disk's limit that the log uses", note, lines, percent, percent, is_log=False)
+
+    parts = [share, latency]
+    if recovery := bench.get("recovery"):
+        parts.append(
+            f"After `kill -9`, opening the store and replaying {recovery['unflushed']:,} writes took "
+            f"{recovery['open_ms']:,.0f} ms, and {recovery['lost']} were lost."
+        )
+    return "\n\n".join(parts)
+
+
+def table(heading, rows):
+    lines = [f"| {' | '.join(cells)} |" for cells in (heading, *rows)]
+    return "\n".join([lines[0], "|---" * len(heading) + "|", *lines[1:]])
+
+
+def overview(rows):
+    """Returns a table of Strandline's best and worst result against each peer."""
+    by_peer = {}
+    for row in rows:
+        if row["peer"] not in ("floor", "strandline-alone"):
+            by_peer.setdefault((SUITES[row["suite"]], peer_of(row)), []).append(row)
+
+    lines = []
+    for names, own in by_peer.items():
+        own.sort(key=lambda row: row["ratio_median"])
+        faster = sum(row["ratio_median"] > NOISE and row["ratio_min"] > 1 for row in own)
+        slower = sum(row["ratio_median"] < 1 / NOISE and row["ratio_max"] < 1 for row in own)
+        ends = [f"{short(row['ratio_median'])}× ({label_of(row)})" for row in (own[-1], own[0])]
+        lines.append([*names, *map(str, (faster, len(own) - faster - slower, slower)), *ends])
+    return table(["Strandline", "Peer", "Faster", "Level", "Slower", "Best", "Worst"], lines)
+
+
+def method(setup, bench):
+    lines = []
+    for part in setup.values():
+        peers = ", ".join(f"{PEERS.get(peer, peer)} {version}" for peer, version in part["peers"].items() if version)
+        command = f"`{part['command']}`{part.get('remark', '')}"
+        lines.append([part["date"].replace("-", "\N{NON-BREAKING HYPHEN}"), str(part["processors"]), peers, command])
+    parts = [table(["Date", "Cores", "Peers", "Command"], lines)]
+
+    if machine := bench.get("machine"):
+        parts.append(f"The file system was {machine['file_system']} on {machine['device'] or 'an unknown device'}.")
+    parts += [f"`strandline bench` warned: {warning}" for warning in bench.get("warnings", ())]
+    return "\n\n".join(parts)
+
+
+def main():
+    setup = json.loads((HERE / "setup.json").read_text())
+    [bench] = load("bench")
+    rows = [
+        row | {"suite": part["command"].split()[1]}
+        for name, part in setup.items()
+        for row in load(name)
+        if "ratio_median" in row
+    ]
+    timed = [row for row in rows if "ours_ops_per_s" in row]
+    peaks = [row for row in timed if not rate_of(row)]
+
+    blocks = {"overview": overview(peaks), "space": draw_space(rows), "bench": draw_bench(bench)}
+    blocks["method"] = method(setup, bench)
+    for suite, title in SUITES.items():
+        blocks[suite] = draw_throughput(suite, f"{title}: throughput", (row for row in peaks if row["suite"] == suite))
+
+        own = [row for row in timed if row["suite"] == suite and row["workload"] != "load"]
+        if suite == "cluster":
+            # At the end of a turn at full speed, each of Valkey's connections can wait for a second.
+            own = [row for row in own if rate_of(row) or row["concurrency"] == 1]
+        blocks[f"{suite}-latency"] = draw_latency(suite, own, ("p50", "p99") if suite == "cluster" else ("p99",))
+
+    chosen = [row for key in SUMMARY for row in peaks if key_of(row) == key and row["peer"] in SUMMARY_PEERS]
+    draw_throughput("summary", "Throughput at equal durability", chosen, lambda row: SUMMARY[key_of(row)])
+
+    def fill(block):
+        return f"<!-- generated: {block[1]} -->\n\n{blocks.pop(block[1]) or 'This has not been measured.'}\n\n<!-- end -->"
+
+    page = HERE.parent / "performance.md"
+    page.write_text(re.sub(r"<!-- generated: (\S+) -->.*?<!-- end -->", fill, page.read_text(), flags=re.S))
+    assert not blocks, f"{page} has no place for {', '.join(blocks)}"
 
 
 if __name__ == "__main__":
-    draw_comparisons()
-    draw_bench()
+    main()
