@@ -165,18 +165,21 @@ function slotBar(groups, moves) {
 function drawDatabase(status, name, width, options) {
   const groups = status.groups.filter((group) => group.database === name);
   const wanted = Math.max(...groups.map((group) => group.members.length)) * 56;
-  const columns = Math.max(1, Math.min(Math.max(groups.length, 2), Math.floor(width / Math.max(wanted, 168))));
+  // An unsharded database is one tile, and shares its row with the others.
+  const isSharded = Boolean(groups[0].slots);
+  const tileCount = isSharded ? groups.length : status.groups.filter((group) => !group.slots).length;
+  const columns = Math.max(1, Math.min(Math.max(tileCount, 2), Math.floor(width / Math.max(wanted, 168))));
   const cell = Math.floor((width - 10 * (columns - 1)) / columns);
   const tiles = groups.map((group) => html("div", { class: "group", style: hue(group.id), "data-group": group.id },
     html("h4", {}, `Group ${group.id}`, html("small", {},
-      group.leader_id == null ? "no leader" : group.keys == null ? "" : `${count(group.keys)} keys`)),
+      group.leader_id == null ? "no leader" : group.keys == null ? "" : `${count(group.keys)} ${group.keys === 1 ? "key" : "keys"}`)),
     drawTree(membersOf(status, group), cell - 2, 136, { ...options, isSmall: true }),
     html("p", {}, [group.slots && plural(slotCount(group.slots), "slot"), group.route, group.commit]
       .filter(Boolean).join(" · "))));
-  return html("div", { class: "database" },
+  return html("div", { class: "database", style: { width: isSharded ? "100%" : `${cell}px` } },
     status.groups.length > groups.length && html("h3", {}, name),
-    groups[0].slots && slotBar(groups, status.moves.filter((move) => move.database === name)),
-    html("div", { class: "groups", style: { "grid-template-columns": `repeat(${columns}, ${cell}px)` } }, tiles));
+    isSharded && slotBar(groups, status.moves.filter((move) => move.database === name)),
+    html("div", { class: "groups", style: { "grid-template-columns": `repeat(auto-fill, ${cell}px)` } }, tiles));
 }
 
 export function showTopology(root, note, status, isBusy) {
