@@ -14,9 +14,15 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 WIDTH, LINE, TOP = 860, 26, 84
-PLOT_LEFT, COLUMN = 300, 78
-# The first colour is reserved for Strandline's own figures.
-COLOURS = ("#0072b2", "#d55e00", "#009e73", "#8e44ad", "#8a6d00", "#555555")
+LABELS, OWN_COLUMN, COLUMN, TICK_GAP_MIN = 210, 90, 78, 56
+# A series has the same colour in every chart. Any other is grey.
+COLOURS = {
+    **dict.fromkeys(("Strandline", "Share", "p50"), "#0072b2"),
+    **dict.fromkeys(("Valkey", "p99"), "#d55e00"),
+    **dict.fromkeys(("RocksDB", "etcd", "p99.9"), "#009e73"),
+    **dict.fromkeys(("fjall", "Redis"), "#8e44ad"),
+    "Kvrocks": "#8a6d00",
+}
 
 # A ratio that is closer to 1 than this factor is noise.
 NOISE = 1.1
@@ -74,7 +80,11 @@ def text(x, y, words, anchor="start", colour="#222", more=""):
 
 
 def short(number):
-    return f"{number:.0f}" if number >= 100 else f"{number:.3g}" if number >= 1 else f"{number:.2f}"
+    return f"{number:.0f}" if number >= 100 else f"{number:.1f}" if number >= 10 else f"{number:.2f}"
+
+
+def size(mib):
+    return f"{short(mib)} MiB"
 
 
 def duration(micros):
@@ -94,6 +104,8 @@ def draw(name, title, note, lines, show=short, tick="{:g}×".format, mark=1, is_
 
     series = list(dict.fromkeys(name for _, _, points in lines for name in points))
     ends = [mark, *(end for _, _, points in lines for point in points.values() for end in point)]
+    has_own = any(own for _, own, _ in lines)
+    left = LABELS + OWN_COLUMN * has_own
     right = WIDTH - 30 - COLUMN * len(series)
     bottom = TOP + LINE * len(lines)
 
@@ -103,10 +115,10 @@ def draw(name, title, note, lines, show=short, tick="{:g}×".format, mark=1, is_
         ticks = [step * 10.0**power for power in range(-4, 9) for step in steps]
     else:
         scale, low, high = float, 0, max(ends) * 1.05
-        ticks = [step / 4 for step in range(40)]
+        ticks = [step * (0.25 if high < 10 else 100) for step in range(100)]
 
     def x(value):
-        return PLOT_LEFT + (right - PLOT_LEFT) * (scale(value) - scale(low)) / (scale(high) - scale(low))
+        return left + (right - left) * (scale(value) - scale(low)) / (scale(high) - scale(low))
 
     parts = [
         f'<rect width="{WIDTH}" height="{bottom + 34}" rx="8" fill="#fff"/>',
@@ -115,21 +127,24 @@ def draw(name, title, note, lines, show=short, tick="{:g}×".format, mark=1, is_
     ]
     for top in range(TOP, bottom, 2 * LINE):
         parts.append(f'<rect x="8" y="{top}" width="{WIDTH - 16}" height="{LINE}" fill="#f3f5f6"/>')
+    labelled = -math.inf
     for value in (value for value in ticks if low <= value <= high):
         parts.append(f'<path d="M{x(value):.1f} {TOP}V{bottom}" stroke="#d5d9dc"/>')
-        parts.append(text(x(value), bottom + 14, tick(value), "middle", "#555"))
+        if x(value) - labelled >= min(TICK_GAP_MIN, 9 * len(tick(value))):
+            parts.append(text(x(value), bottom + 14, tick(value), "middle", "#555"))
+            labelled = x(value)
     parts.append(f'<path d="M{x(mark):.1f} {TOP}V{bottom}" stroke="#222" stroke-width="1.5"/>')
 
-    if any(own for _, own, _ in lines):
-        parts.append(text(PLOT_LEFT - 14, TOP - 12, "Strandline", "end", more=' font-weight="bold"'))
+    if has_own:
+        parts.append(text(left - 14, TOP - 12, "Strandline", "end", more=' font-weight="bold"'))
     columns = {key: WIDTH - 16 - COLUMN * (len(series) - 1 - at) for at, key in enumerate(series)}
-    colours = dict(zip(series, COLOURS if series[0] in ("Strandline", "p50", "Share") else COLOURS[1:]))
+    colours = {key: COLOURS.get(key, "#555") for key in series}
     for key in series:
         parts.append(text(columns[key], TOP - 12, key, "end", colours[key], ' font-weight="bold"'))
 
     for number, (label, own, points) in enumerate(lines):
         y = TOP + LINE * number + LINE // 2
-        parts += [text(16, y, label), text(PLOT_LEFT - 14, y, own, "end", "#555")]
+        parts += [text(16, y, label), text(left - 14, y, own, "end", "#555")]
         for at, (key, (value, lowest, highest)) in enumerate(points.items()):
             # The dots of one line are staggered, so that equal values stay visible.
             level, colour = y + 5 * at - 2.5 * (len(points) - 1), colours[key]
@@ -218,7 +233,8 @@ def draw_space(rows):
             lines.append((label, "", points))
 
     note = f"Further left is better. The black line is the {DATA_MIB:.0f} MiB of keys and values that the load writes."
-    chart = draw("space", "Library: disk space", note, lines, lambda mib: f"{short(mib)} MiB", "{:g} MiB".format, DATA_MIB)
+    tick = "{:g} MiB".format
+    chart = draw("space", "Library: disk space", note, lines, size, tick, DATA_MIB, is_log=False)
     return "\n\n".join(filter(None, [chart, missed_rates(row for row in rows if row["workload"] == "overwrite")]))
 
 
@@ -226,10 +242,10 @@ def draw_bench(bench):
     disk, rows = bench["disk"], bench["rows"]
 
     def line(row, **values):
-        size = row["value_bytes"]
-        size = f"{size >> 10} KiB" if size >= 1024 else f"{size} B"
-        label = f"{LEVELS[row['level']]}, {row['writers']} writer{'s' * (row['writers'] > 1)}, {size}"
-        return label, f"{row['ops_per_s']:,.0f}/s", {name: [value] * 3 for name, value in values.items()}
+        length = row["value_bytes"]
+        value = f"{length >> 10} KiB" if length >= 1024 else f"{length} B"
+        label = f"{LEVELS[row['level']]}, {row['writers']} writer{'s' * (row['writers'] > 1)}, {value}"
+        return label, f"{row['ops_per_s']:,.0f}/s", {name: [figure] * 3 for name, figure in values.items()}
 
     lines = [line(row, p50=row["p50_us"], p99=row["p99_us"], **{"p99.9": row["p99_9_us"]}) for row in rows]
     sync = disk["serial"]["p50_us"]
