@@ -182,7 +182,9 @@ fn create(
     }
 
     if !database.is_sharded {
-        leaders.sort_by_key(|id| map.placements_on(*id).count());
+        // If every node has a copy of everything, only the groups that they lead tell them apart.
+        let led = |id| map.groups.values().filter(|plan| plan.preferred_leader == Some(id)).count();
+        leaders.sort_by_key(|id| (map.placements_on(*id).count(), led(*id)));
         leaders.truncate(1);
     }
 
@@ -327,6 +329,16 @@ mod tests {
             let loads = || map.nodes.keys().map(|id| map.placements_on(*id).count());
             assert_eq!(loads().min(), loads().max(), "{count} nodes");
         }
+    }
+
+    #[test]
+    fn nodes_with_equal_loads_take_turns_at_leading_new_databases() {
+        let mut map = ClusterMap::founding(&nodes(3));
+        let leaders = ["orders", "stock", "users"].map(|name| {
+            map = map.apply(&create(name, 3, &[])).unwrap().unwrap();
+            map.groups_of(name).next().unwrap().1.preferred_leader.unwrap().0
+        });
+        assert_eq!(leaders, [1, 2, 3]);
     }
 
     #[test]
