@@ -177,13 +177,19 @@ impl Db {
         Ok(Keyspace::new(Arc::clone(self.store()), id, found.into()))
     }
 
+    /// Returns the keyspace with this name, even if it is hidden.
+    pub(crate) fn find(&self, name: &str) -> Result<Option<(KeyspaceId, Layout)>> {
+        let engine = self.store().current()?;
+        let layout = |id| Layout::decode(&engine.keyspace_name(id).unwrap_or_default());
+        Ok(engine.keyspace(name).map(|id| (id, layout(id))))
+    }
+
     /// Returns the keyspace with the name of `wanted`, which may have other properties.
     pub(crate) fn find_or_create(&self, wanted: &Layout) -> Result<(KeyspaceId, Layout)> {
         // The loop repeats only if somebody drops the keyspace right after its creation.
         loop {
-            let engine = self.store().current()?;
-            if let Some(id) = engine.keyspace(wanted.name()) {
-                return Ok((id, Layout::decode(&engine.keyspace_name(id).unwrap_or_default())));
+            if let Some(found) = self.find(wanted.name())? {
+                return Ok(found);
             }
             engine::keyspace_create_entry(&wanted.encode())?;
             self.reserve_internal_keyspace()?;

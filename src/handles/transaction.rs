@@ -16,7 +16,7 @@ use crate::keys::range::Bounds;
 use crate::replicated_log::proof;
 use crate::store::Store;
 use crate::write::history::ReadSet;
-use crate::write::{LOADS_KEYSPACE, Reads, Write, is_complete, lock};
+use crate::write::{COMPLETE, LOADS_KEYSPACE, Reads, Write, is_complete, lock};
 use crate::{
     AsKey, AsPrefix, AsValue, Batch, Durability, Error, Iter, KeyRange, KeyType, Keyspace,
     Position, Readable, Result, Value, ValueType, View,
@@ -328,7 +328,7 @@ impl Transaction {
 
         // A speculative transaction can see the completion before it is in the view.
         let loads = open.store.engine()?.keyspace(LOADS_KEYSPACE).ok_or(Error::Conflict)?;
-        let is_pending = self.row(loads, &token.to_le_bytes())?.is_some();
+        let is_pending = self.row(loads, &token.to_le_bytes())?.is_some_and(|row| row == COMPLETE);
 
         let mut workspace = lock(&self.workspace);
         if !is_pending && workspace.unloaded.insert(keyspace) {

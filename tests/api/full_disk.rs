@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use strandline::{Db, Error, Keyspace};
+use strandline::{Db, Error, Keyspace, Loader};
 
 /// Names the store that a copy of this program fills until it is killed.
 const CHILD_DIR: &str = "STRANDLINE_FULL_DISK_CHILD";
@@ -167,4 +167,30 @@ fn a_full_disk_is_emptied_five_times() {
     delete(&db, &other, 1000..6000);
     resume(&db);
     check(&other, 0..1000);
+}
+
+/// Regression: giving up a load needed a put, so its hidden keyspace kept the disk full for ever.
+#[test]
+fn a_load_that_fills_the_disk_gives_its_space_back() {
+    let volume = tempfile::tempdir().unwrap();
+    let Some(_mount) = Mount::new(volume.path()) else {
+        return eprintln!("skipped: a full disk, because mounting is not allowed");
+    };
+    let db = Db::open(volume.path().join("store")).unwrap();
+    let is_hidden = |name| matches!(db.keyspace(name), Err(Error::InvalidArgument(_)));
+
+    // A load is dropped by its own call or, as after a crash, by the next load of its name.
+    for name in ["failed", "overtaken"] {
+        let loaded = db.load_keyspace(name, |loader: &mut Loader| {
+            let filled = (0..100_000).try_for_each(|number| loader.put(key(number), value(number)));
+            if name == "overtaken" {
+                assert!(db.load_keyspace(name, |_: &mut Loader| filled.clone()).is_err());
+                assert!(!is_hidden(name));
+            }
+            filled
+        });
+        assert!(matches!(loaded, Err(Error::DiskFull(_))), "{loaded:?}");
+        assert!(!is_hidden(name));
+        resume(&db);
+    }
 }

@@ -69,7 +69,7 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
         (canary::CORRUPTION_TAKEN_FOR_TORN_TAIL, 126),
         (canary::SYNC_ERROR_IGNORED, 4),
         (canary::SYNC_RETRIED_AND_BELIEVED, 4),
-        (canary::RECOVERY_TRUSTS_PAGE_CACHE, 62),
+        (canary::RECOVERY_TRUSTS_PAGE_CACHE, 79),
         (canary::RECYCLED_GROUPS_VALID_AGAIN, 0),
         (canary::CHECKSUM_NOT_VERIFIED, 244),
         (canary::COMPACTION_DROPS_NEEDED, 0),
@@ -80,7 +80,7 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
         (canary::RESERVE_SPENT_ON_GROWTH, 34),
         (canary::RESERVE_NOT_HELD, 34),
         (canary::RANGE_TOMBSTONE_FORGOTTEN_EARLY, 2),
-        (canary::SEGMENT_BEGINS_EARLY, 470),
+        (canary::SEGMENT_BEGINS_EARLY, 682),
     ];
 
     let _turn = take_turn();
