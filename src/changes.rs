@@ -117,6 +117,8 @@ pub struct ChangeFeed<K = Bytes, V = Bytes> {
     store: Arc<Store>,
     /// The keyspace to which the feed is limited.
     only: Option<KeyspaceId>,
+    /// A position at which that keyspace is known to have been dropped.
+    end: Option<Position>,
     types: PhantomData<fn() -> (K, V)>,
 }
 
@@ -150,7 +152,11 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
             let reason = format!("position {position} is after the store's last commit, {last}");
             return Err(Error::InvalidArgument(reason));
         }
-        Ok(Self { position, entries: VecDeque::new(), store, only, types: PhantomData })
+
+        // The drop may precede `position`, in which case the feed never comes across it.
+        let is_dropped = only.is_some_and(|keyspace| store.check_keyspace(keyspace).is_err());
+        let end = is_dropped.then(|| Position(store.applied().0));
+        Ok(Self { position, entries: VecDeque::new(), store, only, end, types: PhantomData })
     }
 
     /// Returns the position after which the feed continues.
@@ -164,10 +170,17 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     /// # Errors
     ///
     /// [`Error::ChangesTrimmed`], [`Error::Corruption`], [`Error::Closed`], [`Error::Removed`], or
-    /// the error that has stopped the store. The feed does not advance after an error.
+    /// the error that has stopped the store. The feed does not advance after an error. The feed of
+    /// one keyspace ends with [`Error::KeyspaceDropped`] once it has passed the drop.
     pub fn try_next(&mut self) -> Result<Option<Commit<K::Owned, V::Owned>>> {
         self.store.lifecycle().check()?;
         loop {
+            if let Some(keyspace) = self.only
+                && self.end.is_some_and(|end| end <= self.position)
+            {
+                self.store.check_keyspace(keyspace)?;
+            }
+
             if self.entries.is_empty() {
                 self.entries = self.read_entries()?;
             }
@@ -177,6 +190,10 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
             let changes = self.decode(&Entry::decode(index, entry)?)?;
             self.entries.pop_front();
             self.position = Position(index.0);
+
+            if matches!(changes[..], [Change::DropKeyspace(_)]) {
+                self.end = Some(self.position);
+            }
             if !changes.is_empty() {
                 return Ok(Some(Commit { position: self.position, changes }));
             }

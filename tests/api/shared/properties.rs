@@ -139,18 +139,26 @@ fn the_feed_of_a_keyspace_has_its_types_and_nothing_else() {
     };
     db.transact(write).unwrap();
     let expires_at = leases.expires_at(7).unwrap();
+    let early = leases.changes(Position::START).unwrap();
     db.put("elsewhere", "").unwrap();
     leases.delete_range(7..).unwrap();
     db.drop_keyspace(&leases).unwrap();
 
-    let (mut feed, name) = (leases.changes(Position::START).unwrap(), || String::from("leases"));
-    let commits = std::iter::from_fn(|| feed.try_next().unwrap());
+    let name = || String::from("leases");
     let expected = [
         [Change::Put { keyspace: name(), key: 7, value: b"ada".to_vec().into(), expires_at }],
         [Change::DeleteRange { keyspace: name(), start: vec![7], end: None }],
         [Change::DropKeyspace(name())],
     ];
-    assert_eq!(commits.map(|commit| commit.changes).collect::<Vec<_>>(), expected);
+    let [late, after] = [Position::START, db.position()].map(|from| leases.changes(from).unwrap());
+
+    // A feed must not wait for ever for a keyspace that is gone.
+    for (mut feed, expected) in [(early, &expected[..]), (late, &expected), (after, &[])] {
+        for changes in expected {
+            assert_eq!(feed.next_timeout(PATIENCE).unwrap().unwrap().changes, changes);
+        }
+        assert!(matches!(feed.next_timeout(PATIENCE), Err(Error::KeyspaceDropped { .. })));
+    }
 }
 
 #[test]
