@@ -423,9 +423,10 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// [`Error::Storage`] if the disk fails.
+    /// [`Error::Storage`] if the disk fails, or the directory was removed.
     pub fn sync(&self) -> Result<()> {
-        self.store().writer()?.sync()
+        self.store().writer()?.sync()?;
+        self.store().check_directory()
     }
 
     /// Writes a consistent, durable copy of the store to the directory `path`, which can then be
@@ -503,7 +504,7 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// [`Error::Storage`] if some writes could not be synced.
+    /// [`Error::Storage`] if some writes could not be synced, or the directory was removed.
     pub fn close(self) -> Result<()> {
         self.store().close()
     }

@@ -171,7 +171,7 @@ impl Store {
         let engine = recover(&self.disk, &self.dir, &options)?;
         if !continues(&engine, self.writer_unchecked().engine(), &options) {
             let expected = "the store that this reader has opened".into();
-            let found = "another store; open it again".into();
+            let found = "another store, or an older copy; open it again".into();
             let path = self.dir.clone();
             return Err(strandline_wal::Error::Foreign { path, expected, found }.into());
         }
@@ -291,15 +291,27 @@ impl Store {
     }
 
     pub(crate) fn close(&self) -> Result<()> {
+        let was_open = self.lifecycle.check().is_ok();
         self.lifecycle.close()?;
         let Access::Writing { queue, writer, purger, .. } = &self.access else {
             return self.writer_unchecked().close();
         };
 
         purger.iter().for_each(|purger| purger.stop());
+        let found = if was_open { self.check_directory() } else { Ok(()) };
         let closed = writer.close();
         queue.stop();
-        closed
+        closed.and(found)
+    }
+
+    /// Fails if the directory of a local store was removed or replaced. The WAL looks for that only
+    /// at intervals, so it may have acknowledged the last writes nevertheless.
+    pub(crate) fn check_directory(&self) -> Result<()> {
+        let path = engine::log_dir(&self.dir);
+        if self.is_simulated || !self.writer_unchecked().is_local() || self.disk.exists(&path)? {
+            return Ok(());
+        }
+        Err(strandline_wal::Error::Vanished { path }.into())
     }
 }
 
@@ -337,8 +349,15 @@ fn continues(new: &engine::Db, old: &engine::Db, options: &Options) -> bool {
     let has_same_log = [new.log().id(), options.engine.wal.new_log_id].contains(&old.log().id());
 
     // A copy of the directory has the same log, but may have gone another way.
-    let keyspaces = old.view().keyspaces();
-    has_same_log && keyspaces.into_iter().all(|(id, name)| new.keyspace_name(id) == Some(name))
+    let mut keyspaces = old.view().keyspaces().into_iter();
+    let has_same_keyspaces = keyspaces.all(|(id, name)| new.keyspace_name(id) == Some(name));
+
+    // Only a stale replica can lose entries, because its log may be uncommitted.
+    let is_older = new.applied() < old.applied();
+    #[cfg(feature = "replicated")]
+    let is_older = is_older && options.stale_replica.is_none();
+
+    has_same_log && has_same_keyspaces && !is_older
 }
 
 /// Recovers the engine and the journal of a store that is not replicated.

@@ -1,6 +1,17 @@
 //! A store stays bound to the directory that it opened.
 
-use strandline::Db;
+use strandline::{Db, Error};
+
+#[test]
+fn sync_and_close_report_a_directory_that_was_just_moved_away() {
+    let parent = tempfile::tempdir().unwrap();
+    let db = Db::open(parent.path().join("data")).unwrap();
+    db.put("key", "value").unwrap();
+
+    std::fs::rename(parent.path().join("data"), parent.path().join("elsewhere")).unwrap();
+    assert!(matches!(db.sync(), Err(Error::Storage(_))));
+    assert!(matches!(db.close(), Err(Error::Storage(_))));
+}
 
 /// The other tests use absolute paths, so this one may change the working directory.
 #[test]

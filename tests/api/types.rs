@@ -1,6 +1,7 @@
 //! Keys, values and types that must not be mistaken for others.
 
 use std::collections::HashSet;
+use std::process::Command;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -79,4 +80,19 @@ fn a_reader_does_not_catch_up_with_another_store() {
     create(6);
     assert!(matches!(reader.catch_up(), Err(Error::Incompatible(_))));
     assert_eq!(reader.typed_keyspace::<u8, u64>("balances").unwrap().get(1).unwrap(), Some(5));
+}
+
+#[test]
+fn a_reader_does_not_go_back_to_an_older_copy_of_its_store() {
+    let parent = tempfile::tempdir().unwrap();
+    let [dir, copy] = ["store", "copy"].map(|name| parent.path().join(name));
+    Db::open(&dir).unwrap().put("key", "old").unwrap();
+    assert!(Command::new("cp").arg("-R").args([&dir, &copy]).status().unwrap().success());
+    Db::open(&dir).unwrap().put("key", "new").unwrap();
+    let reader = Db::options().read_only(true).open(&dir).unwrap();
+
+    std::fs::remove_dir_all(&dir).unwrap();
+    std::fs::rename(&copy, &dir).unwrap();
+    assert!(matches!(reader.catch_up(), Err(Error::Incompatible(_))));
+    assert_eq!(reader.get("key").unwrap().unwrap(), "new");
 }
