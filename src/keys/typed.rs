@@ -2,6 +2,7 @@
 
 use std::borrow::{Borrow, Cow};
 use std::fmt::Display;
+use std::io::{self, BufRead, Read};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -14,7 +15,7 @@ impl<K: Encode + Decode + PartialEq + 'static> KeyType for K {
     type Owned = K;
 
     fn decode_key(key: Vec<u8>, keyspace: &str) -> Result<K> {
-        storekey::decode(&key[..]).map_err(|error| wrong_type(keyspace, error))
+        storekey::decode(KeyReader::new(&key)).map_err(|error| wrong_type(keyspace, error))
     }
 }
 
@@ -68,14 +69,60 @@ prefix_of_tuple!(B, C, D);
 fn encode_key<K: Encode + Decode + PartialEq>(key: &K) -> Result<Cow<'static, [u8]>> {
     let bytes = storekey::encode_vec(key).map_err(unstorable)?;
 
-    // `storekey` misreads some keys with a sequence, and gives others the same bytes.
-    if !storekey::decode(&bytes[..]).is_ok_and(|read: K| read == *key) {
+    // `storekey` writes an empty element like the end of its sequence, so two keys can share bytes.
+    if !storekey::decode(KeyReader::new(&bytes)).is_ok_and(|read: K| read == *key) {
         return Err(unstorable(
-            "it would be read back as another key; a key must have no NaN, and a sequence in it \
-             should be its last field and must have no empty elements",
+            "it would be read back as another key; a key cannot contain NaN, or a sequence with an \
+             element that starts with an empty string or sequence; wrap such elements in `Some`, \
+             as in `Vec<Option<String>>`",
         ));
     }
     Ok(bytes.into())
+}
+
+/// Works around a defect in the decoder of `storekey`. After the end of a sequence it still expects
+/// an escape byte, which the encoder does not write there. It would drop the first byte of a number
+/// that follows if that byte is 1, so this reader supplies the escape byte.
+///
+/// The decoder calls `consume` only for the end of a sequence, and `read_exact` only for fields of
+/// a fixed size. `Cargo.toml` pins the version for that reason.
+struct KeyReader<'a> {
+    rest: &'a [u8],
+    is_after_sequence: bool,
+}
+
+impl<'a> KeyReader<'a> {
+    const ESCAPE: u8 = 1;
+
+    fn new(key: &'a [u8]) -> Self {
+        Self { rest: key, is_after_sequence: false }
+    }
+}
+
+impl Read for KeyReader<'_> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        self.is_after_sequence = false;
+        self.rest.read(out)
+    }
+
+    fn read_exact(&mut self, out: &mut [u8]) -> io::Result<()> {
+        if std::mem::take(&mut self.is_after_sequence) {
+            return [Self::ESCAPE].as_slice().read_exact(out);
+        }
+        self.rest.read_exact(out)
+    }
+}
+
+impl BufRead for KeyReader<'_> {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        self.is_after_sequence = false;
+        Ok(self.rest)
+    }
+
+    fn consume(&mut self, len: usize) {
+        self.is_after_sequence = true;
+        self.rest.consume(len);
+    }
 }
 
 /// Ignores the order of the bytes, because two equal hash maps list their entries differently.

@@ -18,8 +18,8 @@ pub enum Bytes {}
 /// `-0.0` and `0.0` are different keys.
 ///
 /// A key that would not be read back as itself is refused, in writes and in reads. That applies to
-/// NaN, to a sequence with an empty string or sequence in it, and to some values of a field that
-/// follows a sequence. So make a `Vec` the last field of a key.
+/// NaN, and to a sequence with an element that starts with an empty string or sequence. If elements
+/// can be empty, wrap them in `Some`, as in `Vec<Option<String>>`, which keeps their order.
 pub trait KeyType: 'static {
     /// The type that a read returns.
     type Owned;

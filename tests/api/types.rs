@@ -1,11 +1,12 @@
 //! Keys, values and types that must not be mistaken for others.
 
 use std::collections::HashSet;
+use std::fmt::Debug;
 use std::process::Command;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use strandline::{AsKey, Db, Error, KEY_LEN_MAX, Keyspace, VALUE_LEN_MAX};
+use strandline::{AsKey, Db, Error, KEY_LEN_MAX, KeyType, Keyspace, VALUE_LEN_MAX};
 
 use crate::PATIENCE;
 
@@ -15,12 +16,33 @@ fn a_key_that_would_be_misread_is_refused() {
         matches!(key.to_key(), Err(Error::InvalidArgument(_)))
     }
 
-    assert!(is_refused((vec![7_u8], 300_u16, String::from("abc"))));
-    assert!(is_refused((vec![7_u8], 20_000_000_u32)));
+    assert!(is_refused(f64::NAN));
     assert!(is_refused(vec![String::from("a"), String::new()]));
     // This has the bytes of `([], 0, "ab")`.
     assert!(is_refused((vec![String::new()], b'a', String::from("b"))));
-    assert!(!is_refused((300_u16, String::new(), vec![0_u8, 1, 2])));
+}
+
+#[test]
+fn keys_with_sequences_are_read_back_in_their_order() {
+    fn check<K: KeyType<Owned = K> + AsKey<K> + Ord + Clone + Debug>(mut keys: Vec<K>) {
+        let db = Db::temporary().unwrap();
+        let keyspace = db.typed_keyspace::<K, u8>("keys").unwrap();
+        let mut batch = db.batch();
+        keys.iter().for_each(|key| batch.put(&keyspace, key.clone(), 0).unwrap());
+        batch.commit().unwrap();
+
+        keys.sort();
+        assert_eq!(keyspace.iter().keys().map(Result::unwrap).collect::<Vec<_>>(), keys);
+    }
+
+    // The bytes 0 and 1 end a sequence and escape a byte.
+    let sequences = [vec![], vec![0_u8], vec![1], vec![1, 0], vec![2]];
+    let pairs = sequences.iter().flat_map(|bytes| [0, 1, 256, 257_u16].map(|n| (bytes.clone(), n)));
+    check(pairs.clone().collect());
+    check(pairs.clone().map(|(bytes, n)| (bytes.clone(), bytes, n)).collect());
+    check(pairs.clone().map(|(bytes, n)| (bytes, String::from("\u{1}"), n)).collect());
+    check(pairs.map(|(bytes, n)| (vec![(n, bytes); 2], n)).collect());
+    check(["", "a"].map(|part| vec![Some(String::from(part)); 2]).to_vec());
 }
 
 #[test]
