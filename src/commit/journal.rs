@@ -20,6 +20,7 @@ use std::sync::Arc;
 use strandline_disk::{Disk, File, OpenMode};
 use strandline_engine as engine;
 use strandline_engine::Index;
+use strandline_wal::Lsn;
 
 use crate::{Error, Result, StorageError};
 
@@ -33,6 +34,10 @@ const RECORD_HEADER_LEN: usize = 28;
 
 /// The files take turns no more often than after this many bytes.
 const TURN_LEN: u64 = 1 << 20;
+
+/// Once a file has this many bytes, a write waits until the other can be reused. The files never
+/// shrink, and would otherwise each grow to all that the WAL lets wait for the disk.
+const PART_LEN_MAX: u64 = 16 << 20;
 
 /// Identifies the page cache that holds a directory's unsynced data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -157,7 +162,11 @@ impl Journal {
         if self.parts.iter().all(|part| part.last.0 + 1 != index.0) {
             self.run_start = index;
         }
+
         let other = 1 - self.current;
+        if self.parts[self.current].len > PART_LEN_MAX {
+            engine.log().wait(Lsn(self.parts[other].last.0))?;
+        }
         if self.parts[self.current].len > TURN_LEN && self.parts[other].last <= engine.durable() {
             self.current = other;
             self.parts[other].len = 0;
@@ -384,6 +393,26 @@ mod tests {
             drop(db);
             assert_eq!(open(&disk).iter().count(), usize::from(count));
         }
+    }
+
+    #[test]
+    fn the_files_stay_small_while_writes_outrun_the_disk() {
+        let disk = SimulatedDisk::new(1);
+        let mut options = Db::options().durability(Durability::Memory);
+        options.engine.background = false;
+        // With small segments, the WAL would sync whenever it needs another.
+        options.engine.wal.segment_size_min = 32 << 20;
+        let db = Db::open_on(disk.mount(), "/db".as_ref(), &options, |_| CACHE).unwrap();
+        (0..24).for_each(|key| db.put([key], vec![key; 1 << 20]).unwrap());
+
+        let names = disk.list("/db".as_ref()).unwrap();
+        for name in names.iter().filter(|name| name.starts_with(PREFIX)) {
+            let file = disk.open(&Path::new("/db").join(name), OpenMode::Read).unwrap();
+            assert!(file.len().unwrap() < PART_LEN_MAX + (2 << 20), "{name}");
+        }
+        disk.kill();
+        drop(db);
+        assert_eq!(open(&disk).iter().count(), 24);
     }
 
     #[test]
