@@ -194,3 +194,21 @@ fn a_load_that_fills_the_disk_gives_its_space_back() {
         resume(&db);
     }
 }
+
+/// Regression: the WAL filled the disk with segments for a large value, which could then be neither
+/// flushed nor deleted.
+#[test]
+fn a_value_whose_segments_would_fill_the_disk_is_refused() {
+    let volume = tempfile::tempdir().unwrap();
+    let Some(_mount) = Mount::new(volume.path()) else {
+        return eprintln!("skipped: a full disk, because mounting is not allowed");
+    };
+    let db = Db::open(volume.path().join("store")).unwrap();
+
+    let large: Vec<u8> = (0..3200).flat_map(value).collect();
+    let refused = db.put("large", &large);
+    assert!(matches!(refused, Err(Error::DiskFull(_))), "{refused:?}");
+
+    db.put("smaller", &large[..large.len() / 10]).unwrap();
+    resume(&db);
+}

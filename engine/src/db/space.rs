@@ -20,6 +20,8 @@ pub type GrowthCheck = Box<dyn Fn(&Entry<'_>) -> bool + Send + Sync>;
 
 /// The least that an entry is expected to add. A short command can write much more than its length.
 const ENTRY_GROWTH_MIN: usize = 128;
+/// From this size on, an entry may need segments that are larger than the smallest reserve.
+const LARGE_ENTRY_LEN: usize = 128 << 10;
 
 /// Gives `disk` a reserve of space for the store directory `dir`, which all its groups share.
 pub fn with_reserve(disk: Arc<dyn Disk>, dir: &Path) -> Arc<dyn Disk> {
@@ -110,7 +112,12 @@ impl Db {
     pub fn check_space(&self, payloads: &[impl AsRef<[u8]>]) -> Result<()> {
         let Some(reserve) = self.reserve() else { return Ok(()) };
         let lengths = payloads.iter().map(|payload| payload.as_ref().len().max(ENTRY_GROWTH_MIN));
-        if reserve.admit(lengths.sum::<usize>() as u64) {
+        let len = lengths.sum::<usize>();
+
+        // Segments for a large entry take many times its size, and must leave room for its flush.
+        let growth = if len < LARGE_ENTRY_LEN { 0 } else { self.log().growth_for(len) };
+        if reserve.admit(len as u64) && (growth == 0 || growth + 2 * len as u64 <= reserve.spare())
+        {
             return Ok(());
         }
 

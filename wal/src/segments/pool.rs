@@ -215,6 +215,13 @@ impl SegmentPool {
         self.retire_stale_staged();
     }
 
+    /// The bytes of the pool and one active segment after the resize that `len` bytes of records
+    /// would start, or 0 if they fit the current size.
+    pub(crate) fn growth_for(&self, len: u64) -> u64 {
+        let size = self.sizer.size_for(len);
+        if size > self.sizer.size() { size * (self.goal as u64 + 1) } else { 0 }
+    }
+
     fn is_resizing(&self) -> bool {
         self.sizer.target() != self.sizer.size()
     }

@@ -159,10 +159,15 @@ impl SegmentSizer {
         }
     }
 
+    /// The first size, from the current one on, whose segments hold `len` bytes of records.
+    pub(super) fn size_for(&self, len: u64) -> u64 {
+        let fits = |size: &u64| segment_capacity(*size) >= len + BLOCK_LEN;
+        self.steps(self.size).find(fits).unwrap_or(self.max)
+    }
+
     /// Starts a resize if one segment cannot hold `len` bytes of records and a larger size exists.
     pub(super) fn require(&mut self, len: u64) {
-        let fits = |size: &u64| segment_capacity(*size) >= len + BLOCK_LEN;
-        let needed = self.steps(self.size).find(fits).unwrap_or(self.max);
+        let needed = self.size_for(len);
         if needed > self.size {
             (self.target, self.is_required) = (self.target.max(needed), true);
         }

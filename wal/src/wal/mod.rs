@@ -255,6 +255,12 @@ impl Wal {
         self.shared.reserve(framed.min(record::len(self.shared.limits.payload_len_max)))
     }
 
+    /// The disk space, in bytes, of the larger segments that the log would preallocate for a record
+    /// of `len` bytes. It is 0 if the record fits into the current ones.
+    pub fn growth_for(&self, len: usize) -> u64 {
+        self.shared.lock().core.pool().growth_for(len as u64)
+    }
+
     /// Asks for all records up to `lsn` to be made durable, without waiting. A thread that is in
     /// [`lead`](Wal::lead) performs the write.
     pub fn request(&self, lsn: Lsn) {
