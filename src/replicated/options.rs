@@ -38,7 +38,8 @@ impl NodeOptions {
         self.with(|node| node.witness(is_witness))
     }
 
-    /// Makes a node without a cluster found one alone, unless a listed node answers that it has one.
+    /// Makes a node without a cluster found one alone, unless a listed node answers that it has one,
+    /// or is running but rejects this node's credential.
     ///
     /// Pass `true` only for one start, for example from a flag of your program. A node that has lost
     /// its disk and reaches nobody would otherwise found a second, empty cluster.

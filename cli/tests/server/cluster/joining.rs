@@ -103,6 +103,24 @@ fn the_founder_of_a_tls_cluster_with_users_returns_empty_and_founds_no_other() {
     assert!(status["node_id"] == 1 && status["cluster_id"] == founded["cluster_id"], "{status}");
 }
 
+/// Regression: a node that rejected the caller counted as unreachable, and a second cluster arose.
+#[test]
+fn init_is_refused_while_a_listed_node_rejects_the_credential() {
+    let mut cluster = Cluster::prepare(node_list(2), &["--tls"], |_| "");
+    cluster.restart(0);
+
+    let with_tls = fs::read_to_string(cluster.settings(1)).unwrap();
+    let lines: Vec<_> = with_tls.lines().filter(|line| !line.starts_with("cluster-tls")).collect();
+    fs::write(cluster.settings(1), lines.join("\n")).unwrap();
+    cluster.restart(1);
+
+    for index in 0..2 {
+        let (code, text) = cluster.admin(index, "init");
+        assert_ne!(code, 0, "{text}");
+        assert_has(text, &format!("cannot talk to {}", cluster.peer_address(1 - index)));
+    }
+}
+
 #[test]
 fn a_node_with_other_settings_is_told_which_and_changes_nothing() {
     let mut cluster = prepare(2);

@@ -167,7 +167,7 @@ impl Joining {
     /// # Errors
     ///
     /// [`Error::InvalidInput`] if a cluster exists that does not admit this node, or if another listed
-    /// node has data.
+    /// node has data, or is running but does not complete a call.
     pub fn init(&self) -> Result<Node> {
         match self.ask(Request::Init) {
             Some(Setback::Busy(reason) | Setback::Refused(reason)) => {

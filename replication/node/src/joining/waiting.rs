@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use strandline_replication::cluster::joining::{
-    Answer, Applicant, Call, Decision, FOUNDING_DELAY_US, Introduction, Purpose, Replies, Standing,
-    Trigger, Verdict, decide, first_map,
+    Answer, Applicant, Call, Decision, FOUNDING_DELAY_US, Introduction, NoReply, Purpose, Replies,
+    Standing, Trigger, Verdict, decide, first_map,
 };
 use strandline_replication::cluster::{ClusterMap, NodeEntry, SlotSet};
 use tokio::sync::{mpsc, oneshot};
@@ -234,7 +234,11 @@ impl Waiting {
             let this = self.clone();
             calls.spawn(async move {
                 let answer = this.call(&address, Purpose::Look, LOOK_TIMEOUT).await;
-                (address, answer.map(|answer| answer.from).map_err(|error| error.to_string()))
+                let reply = answer.map(|answer| answer.from).map_err(|error| NoReply {
+                    reason: error.to_string(),
+                    is_unreachable: error.is_unreachable(),
+                });
+                (address, reply)
             });
         }
         calls.join_all().await.into_iter().collect()

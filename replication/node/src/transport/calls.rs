@@ -40,7 +40,7 @@ pub trait Greeter: Send + Sync {
 
 /// Connects to a peer address, and returns the stream with the address to which it was resolved.
 pub(super) async fn connect(address: &str) -> Result<(TcpStream, SocketAddr), Error> {
-    let operation = "connect";
+    let operation = Error::CONNECT;
     let stream = timeout(CONNECT_MAX, TcpStream::connect(address)).await;
     let stream = stream
         .map_err(|_| Error::Timeout { operation })?

@@ -3,7 +3,8 @@
 //! 1. A node whose list leads to a cluster joins it, unless the node has data.
 //! 2. No cluster is founded while a listed node belongs to one, or is known to replace a member.
 //! 3. All listed nodes, at least two, must answer with the same list and the same settings. Only an
-//!    operator can overrule this, and the node then founds a cluster alone.
+//!    operator can overrule this, and the node then founds a cluster alone. Not even an operator
+//!    overrules a node that is running but does not say whether it belongs to a cluster.
 //! 4. At most one founder has data, and that one writes the first map. Without data, it is the
 //!    founder with the lowest address.
 
@@ -23,7 +24,17 @@ use crate::ids::{ClusterId, NodeId};
 pub const FOUNDING_DELAY_US: u64 = 700_000;
 
 /// For each peer address that was called, the node's introduction or why there is none.
-pub type Replies = BTreeMap<String, Result<Introduction, String>>;
+pub type Replies = BTreeMap<String, Result<Introduction, NoReply>>;
+
+/// Why a call has brought no introduction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NoReply {
+    /// The error of the call.
+    pub reason: String,
+    /// Whether no connection could be made. Otherwise a node may well be running there, for example
+    /// with another credential.
+    pub is_unreachable: bool,
+}
 
 /// The occasion for [`decide`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,11 +140,31 @@ fn holds_data(node: &Introduction) -> bool {
     !node.entry.is_witness && !node.entry.is_proxy
 }
 
+/// Checks that every node that accepts connections has said whether it belongs to a cluster.
+fn check_reachable_nodes(replies: &Replies) -> Result<(), String> {
+    let failed = replies.iter().filter_map(|(address, node)| Some((address, node.as_ref().err()?)));
+    let running: Vec<_> = failed
+        .filter(|(_, failure)| !failure.is_unreachable)
+        .map(|(address, failure)| format!("{address} ({})", failure.reason))
+        .collect();
+    if running.is_empty() {
+        return Ok(());
+    }
+
+    Err(format!(
+        "cannot talk to {}; a node that is running there may belong to a cluster, so correct the \
+         cause, or take its address out of join",
+        running.join(", ")
+    ))
+}
+
 /// The operator's exception to rule 3.
 fn sole_founder<'a>(
     own: &'a Introduction,
     replies: &Replies,
 ) -> Result<Vec<&'a Introduction>, String> {
+    check_reachable_nodes(replies)?;
+
     let mut others = replies.values().flatten().filter(|node| node.run != own.run);
     if let Some(holder) = others.find(|node| has_data(node)) {
         return Err(format!("{} has data; found the cluster there, or empty it", holder.label()));
@@ -157,11 +188,12 @@ fn agreed_founders<'a>(
         match replies.get(address) {
             _ if *address == own.entry.peer_address => founders.push(own),
             Some(Ok(node)) => founders.push(check_founder(own, address, node)?),
-            Some(Err(reason)) => silent.push(format!("{address} ({reason})")),
+            Some(Err(NoReply { reason, .. })) => silent.push(format!("{address} ({reason})")),
             None => silent.push(address.clone()),
         }
     }
 
+    check_reachable_nodes(replies)?;
     if !silent.is_empty() && !canary::is_on(canary::FOUNDED_WITHOUT_ALL_NODES) {
         return Err(format!(
             "no answer from {}; start every listed node, or {INIT}",

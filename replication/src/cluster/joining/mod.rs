@@ -40,7 +40,7 @@ pub use admission::{Admission, admit};
 pub use evidence::{
     DUPLICATE_US, PeerPositions, Position, Processes, Starts, check_link, must_yield,
 };
-pub use founding::{Decision, FOUNDING_DELAY_US, Replies, Trigger, decide, first_map};
+pub use founding::{Decision, FOUNDING_DELAY_US, NoReply, Replies, Trigger, decide, first_map};
 
 /// A node's description of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

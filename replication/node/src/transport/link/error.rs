@@ -121,6 +121,18 @@ pub enum Error {
 pub type Result<T> = std::result::Result<T, Error>;
 
 impl Error {
+    /// The operation that opens a TCP connection.
+    pub(crate) const CONNECT: &str = "connect";
+
+    /// Whether no TCP connection was made, although this node has tried.
+    pub(crate) fn is_unreachable(&self) -> bool {
+        matches!(
+            self,
+            Error::Io { operation: Error::CONNECT, .. }
+                | Error::Timeout { operation: Error::CONNECT }
+        )
+    }
+
     /// Whether the error is expected when a node stops or the network fails, as opposed to a
     /// misconfiguration.
     pub fn is_ordinary(&self) -> bool {
