@@ -121,6 +121,26 @@ fn init_is_refused_while_a_listed_node_rejects_the_credential() {
     }
 }
 
+/// Regression: the new nodes joined the cluster that still had one of their addresses in its map.
+#[test]
+fn new_nodes_do_not_join_a_cluster_that_still_expects_a_member_at_one_of_their_addresses() {
+    let (ports, list) = node_list(4);
+    let entries: Vec<_> = list.split(',').collect();
+    let mut old = Cluster::launch_nodes((ports[..3].to_vec(), entries[..3].join(",")), &[], |_| "");
+    old.await_well(0);
+    old.kill(2);
+
+    let mut new = Cluster::prepare((ports[2..].to_vec(), entries[2..].join(",")), &[], |_| "");
+
+    // This keeps the two from founding a cluster before the old one has called.
+    new.configure(1, "cluster-enabled = true");
+    new.restart(1);
+    new.restart(0);
+
+    new.await_summary(0, "cluster remove 3");
+    assert!(new.await_summary(1, "remove node 3")["cluster_id"].is_null());
+}
+
 #[test]
 fn a_node_with_other_settings_is_told_which_and_changes_nothing() {
     let mut cluster = prepare(2);

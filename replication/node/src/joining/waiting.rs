@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use strandline_replication::cluster::joining::{
     Answer, Applicant, Call, Decision, FOUNDING_DELAY_US, Introduction, NoReply, Purpose, Replies,
-    Standing, Trigger, Verdict, decide, first_map,
+    Standing, Trigger, Verdict, decide, decide_when_called, first_map,
 };
 use strandline_replication::cluster::{ClusterMap, NodeEntry, SlotSet};
 use tokio::sync::{mpsc, oneshot};
@@ -205,9 +205,23 @@ impl Waiting {
             sleep(FOUNDING_DELAY.saturating_sub(self.started.elapsed())).await;
         }
         let may_found = self.started.elapsed() >= FOUNDING_DELAY;
-        let replies = self.look_around().await;
+        let mut replies = self.look_around().await;
 
-        match decide(&self.introduce(), &replies, trigger) {
+        // A cluster that no longer calls has no claim on this node, even if its member has answered.
+        let own = self.introduce();
+        if lock(&self.notes).contact().is_none() {
+            replies.retain(|address, _| self.caller.join().contains(address));
+        }
+
+        let has_replicas = lock(&self.notes).applicant.replaces.is_some();
+        let decision = if has_replicas {
+            decide(&own, &replies, trigger)
+        } else {
+            let waited_us = u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX);
+            decide_when_called(&own, &replies, trigger, waited_us)
+        };
+
+        match decision {
             Decision::Join(members) => self.join(&members).await,
             Decision::Found(founders) if may_found => {
                 self.found(&founders).map_err(Setback::Refused)

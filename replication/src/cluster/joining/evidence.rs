@@ -12,7 +12,7 @@
 //! evidence. Only the node that is wrong acts on it, so the others are not disturbed.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use strandline_disk::canary;
@@ -46,9 +46,8 @@ pub fn must_yield(own: &Introduction, other: &Introduction, is_listed: bool) -> 
 
     // A list that only one side has may be a typing error, or name a machine that has been reused.
     let names = |one: &Introduction, two: &Introduction| one.join.contains(&two.entry.peer_address);
-    let has_same_list =
-        !own.join.is_empty() && BTreeSet::from_iter(&own.join) == BTreeSet::from_iter(&other.join);
-    let is_meant_as_one = is_listed || has_same_list || names(own, other) && names(other, own);
+    let is_meant_as_one =
+        is_listed || own.has_same_list(other) || names(own, other) && names(other, own);
     is_meant_as_one && !canary::is_on(canary::YOUNGER_CLUSTER_SERVES)
 }
 

@@ -7,6 +7,8 @@
 //!    overrules a node that is running but does not say whether it belongs to a cluster.
 //! 4. At most one founder has data, and that one writes the first map. Without data, it is the
 //!    founder with the lowest address.
+//! 5. A cluster that calls an empty node's address may only have forgotten to remove an earlier
+//!    node there. It does not get the node if the node's list is evidently meant for another.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,6 +24,10 @@ use crate::ids::{ClusterId, NodeId};
 /// A node founds no cluster before it has listened for this long. The members of an existing one
 /// call each address in their map at least every 500 ms, and they need not be in the node's list.
 pub const FOUNDING_DELAY_US: u64 = 700_000;
+
+/// An empty node gives its listed nodes this long to start, before it follows a cluster that has
+/// called it but has nothing to do with its list.
+const STRANGER_DELAY_US: u64 = 10_000_000;
 
 /// For each peer address that was called, the node's introduction or why there is none.
 pub type Replies = BTreeMap<String, Result<Introduction, NoReply>>;
@@ -82,6 +88,58 @@ pub fn decide(own: &Introduction, replies: &Replies, trigger: Trigger) -> Decisi
     }
 }
 
+/// Like [`decide`], for a node that has waited for `waited_us`, and that expects to replace a member
+/// only because a cluster has called its address. It applies rule 5.
+///
+/// # Panics
+///
+/// If `own` is not waiting.
+pub fn decide_when_called(
+    own: &Introduction,
+    replies: &Replies,
+    trigger: Trigger,
+    waited_us: u64,
+) -> Decision {
+    let applicant = own.applicant().expect("only a waiting node decides");
+    let Some((cluster, id)) = applicant.replaces else { return decide(own, replies, trigger) };
+
+    let is_caller =
+        |node: &Introduction| node.affiliation().is_some_and(|place| place.cluster == cluster);
+    let has_leader = |node: &Introduction| node.affiliation().is_some_and(|place| place.has_leader);
+    let callers = || replies.values().flatten().filter(|node| is_caller(node));
+    let listed = || own.join.iter().filter_map(|address| replies.get(address)?.as_ref().ok());
+    let Some(caller) = callers().next() else { return decide(own, replies, trigger) };
+
+    let is_stranger = own.join.iter().any(|address| *address != own.entry.peer_address)
+        && !listed().any(is_caller)
+        && !callers().any(|node| node.has_same_list(own));
+
+    // The nodes that are left over from a dead cluster have the same list as its successor.
+    let is_successor = |node: &Introduction| {
+        node.has_same_list(own) && has_leader(node) && !callers().any(has_leader)
+    };
+    let mut rivals = listed().filter(|node| node.affiliation().is_some() && !is_caller(node));
+    if rivals.any(|node| is_stranger || is_successor(node)) {
+        let mut others = replies.clone();
+        others.retain(|_, node| !node.as_ref().is_ok_and(is_caller));
+        let applicant = Applicant { replaces: None, ..applicant.clone() };
+        return join_existing(&applicant, &others).expect("a listed node is a member");
+    }
+
+    let is_founder = |node: &Introduction| {
+        node.has_same_list(own) && node.applicant().is_some_and(|other| other.replaces.is_none())
+    };
+    if is_stranger && (waited_us < STRANGER_DELAY_US || listed().any(is_founder)) {
+        return Decision::Wait(format!(
+            "cluster {cluster} expects its node {id} at this address, but join leads to none of its \
+             members; to replace that node, list {} in join; otherwise run `strandline cluster \
+             remove {id}` there",
+            caller.label()
+        ));
+    }
+    decide(own, replies, trigger)
+}
+
 /// Rule 1.
 fn join_existing(applicant: &Applicant, replies: &Replies) -> Option<Decision> {
     let answered =
@@ -126,7 +184,8 @@ fn find_former_member(own: &Introduction, replies: &Replies) -> Option<String> {
         let (cluster, id) = node.applicant()?.replaces?;
         Some(format!(
             "{} is node {id} of cluster {cluster}, and no member of that cluster answers; start \
-             one and list it in join, or restore a backup into an empty directory",
+             one and list it in join, or restore a backup into an empty directory; if the address \
+             has been reused, remove node {id} from that cluster",
             node.label()
         ))
     })
@@ -249,7 +308,7 @@ fn check_founder<'a>(
             node.entry.peer_address
         ));
     }
-    if BTreeSet::from_iter(&node.join) != BTreeSet::from_iter(&own.join) {
+    if !node.has_same_list(own) {
         return Err(format!(
             "{} has another list in join; give all founders the same",
             node.label()

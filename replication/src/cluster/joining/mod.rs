@@ -29,6 +29,8 @@ mod founding;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::controller::codec;
@@ -40,7 +42,9 @@ pub use admission::{Admission, admit};
 pub use evidence::{
     DUPLICATE_US, PeerPositions, Position, Processes, Starts, check_link, must_yield,
 };
-pub use founding::{Decision, FOUNDING_DELAY_US, NoReply, Replies, Trigger, decide, first_map};
+pub use founding::{
+    Decision, FOUNDING_DELAY_US, NoReply, Replies, Trigger, decide, decide_when_called, first_map,
+};
 
 /// A node's description of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -218,6 +222,11 @@ impl Introduction {
             Standing::Waiting(applicant) => Some(applicant),
             _ => None,
         }
+    }
+
+    /// Whether both nodes have a list in `join`, with the same addresses in any order.
+    pub fn has_same_list(&self, other: &Introduction) -> bool {
+        !self.join.is_empty() && BTreeSet::from_iter(&self.join) == BTreeSet::from_iter(&other.join)
     }
 
     /// The address by which an operator knows the node.

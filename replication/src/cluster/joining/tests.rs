@@ -40,6 +40,15 @@ fn three_nodes() -> ClusterMap {
     first_map(ClusterId(7), 1, &founders, &ClusterSettings::default()).unwrap()
 }
 
+fn assert_decision(decision: Decision, expected: &str) {
+    let found = match decision {
+        Decision::Found(founders) => format!("found {}", founders.len()),
+        Decision::Join(members) => format!("join {}", members.join(",")),
+        Decision::Wait(reason) => reason,
+    };
+    assert!(found.contains(expected), "expected {expected}, found {found}");
+}
+
 #[test]
 fn a_waiting_node_founds_joins_or_says_why_it_waits() {
     use Trigger::{Init, Round};
@@ -70,12 +79,37 @@ fn a_waiting_node_founds_joins_or_says_why_it_waits() {
         (empty("a"), vec![of_cluster("b", 7, false)], Init, "join b:1"),
     ] {
         let replies = others.into_iter().map(|node| (node.entry.peer_address.clone(), Ok(node)));
-        let found = match decide(&own, &replies.collect(), trigger) {
-            Decision::Found(founders) => format!("found {}", founders.len()),
-            Decision::Join(members) => format!("join {}", members.join(",")),
-            Decision::Wait(reason) => reason,
-        };
-        assert!(found.contains(expected), "expected {expected}, found {found}");
+        assert_decision(decide(&own, &replies.collect(), trigger), expected);
+    }
+}
+
+#[test]
+fn a_called_node_follows_the_caller_unless_its_list_is_meant_for_another_cluster() {
+    const LONG_US: u64 = 60_000_000;
+    const DISPUTED: &str = "cluster 7 expects its node 3";
+    let called = |host, join| {
+        with(waiting(host, join), |node| node.replaces = Some((ClusterId(7), NodeId(3))))
+    };
+
+    // A member of cluster 7 at a:1, with the list "abc", has called the node at c:1.
+    for (join, has_leader, other, waited_us, expected) in [
+        ("abc", true, None, 0, "join a:1"),
+        ("a", true, None, 0, "join a:1"),
+        ("c", true, None, 0, "join a:1"),
+        ("", true, None, 0, "join a:1"),
+        ("abc", false, Some(member("b", "bd", 8, true)), 0, "join a:1"),
+        ("abc", true, Some(member("b", "abc", 8, true)), 0, "join a:1"),
+        ("abc", false, Some(member("b", "abc", 8, true)), 0, "join b:1"),
+        ("cd", true, Some(member("d", "cd", 8, false)), 0, "join d:1"),
+        ("cd", true, Some(waiting("d", "cd")), LONG_US, DISPUTED),
+        ("cd", true, None, 0, DISPUTED),
+        ("cd", true, None, LONG_US, "join a:1"),
+        ("cd", true, Some(called("d", "cd")), LONG_US, "join a:1"),
+    ] {
+        let others = other.into_iter().chain([member("a", "abc", 7, has_leader)]);
+        let replies = others.map(|node| (node.entry.peer_address.clone(), Ok(node))).collect();
+        let decision = decide_when_called(&called("c", join), &replies, Trigger::Round, waited_us);
+        assert_decision(decision, expected);
     }
 }
 

@@ -189,7 +189,8 @@ impl Calls {
             self.control.fence(format!(
                 "it belongs to a second cluster under the same addresses: {} is a member of the \
                  larger or older cluster {}, which has a leader; writes to this node are not in that \
-                 cluster; {REJOIN}",
+                 cluster; if this address has only been reused, first remove it from that cluster; \
+                 {REJOIN}",
                 other.label(),
                 rival.cluster
             ));
