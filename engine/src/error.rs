@@ -106,6 +106,12 @@ pub enum Error {
         /// The error of the failed write.
         reason: String,
     },
+    /// The directory is intact, but belongs to another program or to another kind of server.
+    #[error("cannot use this directory: {reason}")]
+    WrongDirectory {
+        /// What it holds, and how to open it.
+        reason: String,
+    },
     /// A restore into the directory is running or was interrupted.
     #[error(
         "{} holds an unfinished restore or checkpoint; wait for it to finish, or run the restore \

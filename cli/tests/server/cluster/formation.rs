@@ -13,7 +13,7 @@ fn a_directory_runs_only_as_what_it_was_created() {
 
     let dir = cluster.data(2);
     let alone = refused_start(&format!("--dir {} --listen 127.0.0.1:0", dir.display()));
-    assert_has(alone, &format!("node 3 of cluster {id}"));
+    assert_has(alone, &format!("this directory: it belongs to node 3 of cluster {id}"));
 
     // The other nodes would still count a witness as a copy.
     for name in ["witness", "proxy-only", "cluster-enabled"] {

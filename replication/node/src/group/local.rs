@@ -70,7 +70,7 @@ impl Local {
         let lacks_first = keyspaces.first().is_some_and(|(name, _)| db.keyspace(name).is_none());
         if keyspaces.iter().any(has_other_id) || lacks_first && db.log().last().0 > 0 {
             let reason = "it holds the keyspaces of another program; use a separate directory";
-            return Err(Error::Malformed { what: "directory", offset: 0, reason: reason.into() });
+            return Err(Error::WrongDirectory { reason: reason.into() });
         }
 
         let helper = Arc::new(Helper::default());

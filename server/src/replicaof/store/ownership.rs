@@ -17,7 +17,7 @@ use crate::replicaof::store::state_file::STATE_FILE;
 ///
 /// If the directory belongs to a cluster node or cannot be read.
 pub fn refuse_cluster_directory(disk: &dyn Disk, dir: &Path) -> Result<()> {
-    let refused = |reason: String| Error::Malformed { what: "directory", offset: 0, reason };
+    let refused = |reason: String| Error::WrongDirectory { reason };
     match strandline_replication::identity(disk, dir) {
         // A node need not have a replica of the first group.
         Ok(None) if disk.exists(&dir.join(MAP_FILE))? => Err(refused(
@@ -49,7 +49,7 @@ pub fn check_restored(disk: &dyn Disk, dir: &Path) -> Result<Option<Layout>> {
 fn must_found_cluster() -> Error {
     let reason = "it was restored from a backup and must found a cluster: start it with --join, beside \
                   nodes with empty directories";
-    Error::Malformed { what: "directory", offset: 0, reason: reason.into() }
+    Error::WrongDirectory { reason: reason.into() }
 }
 
 /// Returns whether a standalone server has written to the directory. It changes nothing.
