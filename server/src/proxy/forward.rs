@@ -21,7 +21,7 @@ use super::OK;
 use super::plan::error;
 use super::upstream::Upstream;
 use crate::core::Core;
-use crate::core::routing::{Routing, UNKNOWN};
+use crate::core::routing::{Miss, Routing, UNKNOWN};
 use crate::net::socket::Stream;
 use crate::proxy::{Breakers, dial};
 
@@ -65,6 +65,10 @@ impl Cluster<'_> {
 
     /// Returns the outcome of a request for a slot whose leader is not known.
     fn without_leader(&self, routing: &Routing) -> Outcome {
+        if let Some(miss) = Miss::of_excluded_node(self.core) {
+            return Outcome::Final(error(&miss.text));
+        }
+
         let name = self.database;
         if name != DEFAULT_DATABASE && routing.database(name).is_none() {
             return Outcome::Final(error(&format!("ERR database {name} has been dropped")));

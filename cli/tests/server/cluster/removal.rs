@@ -74,7 +74,7 @@ fn a_node_that_was_removed_while_it_was_down_says_so_and_its_id_is_not_used_agai
 
     cluster.restart(2);
     cluster.await_summary(2, "removed");
-    assert!(cluster.client(2).ask("get a").starts_with('-'));
+    cluster.client(2).await_word("get a", "this node was removed");
 
     cluster.wipe(2);
     cluster.await_answer(2, "get a", "1");

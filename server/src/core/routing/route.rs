@@ -61,6 +61,13 @@ impl Miss {
     pub fn transient(text: impl Into<String>) -> Self {
         Self { text: text.into(), is_transient: true }
     }
+
+    /// Returns the miss of a node that was removed or is fenced. Such a node hears of no leader,
+    /// however healthy its cluster is.
+    pub fn of_excluded_node(core: &Core) -> Option<Self> {
+        let Absence::Excluded(why) = core.absence()? else { return None };
+        Some(Self::permanent(format!("CLUSTERDOWN {why}")))
+    }
 }
 
 /// Returns the slot of a command's keys or shard channels, or `None` if it has neither.
@@ -313,7 +320,9 @@ impl Route {
                 Err(Miss::permanent(DEMOTED))
             }
             Some(store) => Ok(store),
-            None => Err(Miss::permanent(NO_REPLICA)),
+            None => {
+                Err(Miss::of_excluded_node(core).unwrap_or_else(|| Miss::permanent(NO_REPLICA)))
+            }
         }
     }
 
@@ -393,7 +402,9 @@ fn redirect(
     }
 
     let own = core.node().map(|node| node.id());
-    let Some(leader) = routing.leader(owner) else { return Miss::transient(NO_LEADER) };
+    let Some(leader) = routing.leader(owner) else {
+        return Miss::of_excluded_node(core).unwrap_or_else(|| Miss::transient(NO_LEADER));
+    };
     let Some(address) = routing.address(leader).filter(|_| Some(leader) != own) else {
         return Miss::transient(Closed { slot, is_sealed: true }.to_string());
     };
