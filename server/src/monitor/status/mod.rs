@@ -338,6 +338,12 @@ impl GroupStatus {
                 ..Leadership::default()
             },
         };
+
+        let mut members = members(id, plan, leader.map(|(_, replica)| replica), reports);
+        if leadership.leader_id.is_none() {
+            mark_learners(&mut members, &replicas().collect());
+        }
+
         GroupStatus {
             id: id.0,
             database: plan.database.clone(),
@@ -355,7 +361,7 @@ impl GroupStatus {
                 .databases
                 .get(&plan.database)
                 .map_or(0, |one| one.copies.into()),
-            members: members(id, plan, leader.map(|(_, replica)| replica), reports),
+            members,
         }
     }
 }
@@ -395,6 +401,24 @@ fn members(
         Member { is_in_sync, ..member }
     });
     members.collect()
+}
+
+/// Finds the learners of a group without a leader, from the `replicas` by node. The map does not say
+/// who votes, so the most advanced replica decides.
+fn mark_learners(members: &mut [Member], replicas: &BTreeMap<u64, &ReplicaReport>) {
+    let filled = replicas.values().filter(|replica| !replica.voters.is_empty());
+    let best = filled.max_by_key(|replica| replica.applied);
+
+    for member in members {
+        let is_learner = match best {
+            Some(best) => !best.voters.contains(&member.replica),
+            // All that have answered are empty, and they know nothing about the others.
+            None => replicas.get(&member.node).is_some_and(|own| own.id == Some(member.replica)),
+        };
+        if is_learner {
+            member.role = "learner".into();
+        }
+    }
 }
 
 fn owned_slots(map: &ClusterMap, id: GroupId, plan: &GroupPlan) -> Option<Vec<[u16; 2]>> {
@@ -439,6 +463,31 @@ mod tests {
             let status = GroupStatus { members, ..GroupStatus::default() };
             let Member { role, state, .. } = &status.members[0];
             assert_eq!(format!("{role} {state}, {}", status.copies()), expected);
+        }
+    }
+
+    #[test]
+    fn without_a_leader_the_most_advanced_replica_says_who_votes() {
+        let report = |id, applied, voters: &[u64]| ReplicaReport {
+            id: Some(id),
+            applied,
+            voters: voters.to_vec(),
+            ..ReplicaReport::default()
+        };
+
+        // Node 1 is down.
+        for (second, third, expected) in [
+            (report(2, 9, &[1, 2]), report(3, 5, &[1]), "voter voter learner"),
+            (report(2, 0, &[]), report(3, 0, &[]), "voter learner learner"),
+        ] {
+            let mut members = [1, 2, 3].map(|id| Member {
+                node: id,
+                replica: id,
+                role: "voter".into(),
+                ..<_>::default()
+            });
+            mark_learners(&mut members, &[(2, &second), (3, &third)].into());
+            assert_eq!(members.map(|member| member.role).join(" "), expected);
         }
     }
 }

@@ -98,6 +98,8 @@ pub struct ReplicaReport {
     pub corruption: Option<String>,
     /// The number of repairs since the replica was opened.
     pub repairs: u64,
+    /// The replicas that vote, as far as this one knows. It is empty until it has been filled.
+    pub voters: Vec<u64>,
     /// On a leader, all members including itself.
     pub members: Vec<Member>,
 }
@@ -222,6 +224,7 @@ impl ReplicaReport {
         self.min_match_index = status.min_match_index.0;
         self.is_catching_up = status.receiving.is_some();
         self.is_changing_members = status.is_changing;
+        self.voters = status.membership.voters().iter().map(|id| id.0).collect();
         self.is_recovering_tail = status.recovery_status == RecoveryStatus::RecoveringTail;
         self.is_disk_full |= status.lacks_room;
         self.is_quorum_full = status.is_quorum_full;
