@@ -396,3 +396,85 @@ impl Greeter for Calls {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use strandline_disk::SimulatedDisk;
+    use strandline_replication::Term;
+    use strandline_replication::cluster::joining::{ClusterSettings, Position, first_map};
+    use strandline_replication::cluster::{
+        ControlConfig, Controller, DirectoryId, Leader, Liveness, NodeEntry,
+    };
+
+    use super::*;
+    use crate::group::network::control::Unstarted;
+    use crate::transport::Security;
+    use crate::{ClusterId, GroupId, NodeOptions};
+
+    const OWN: NodeId = NodeId(1);
+
+    /// Returns the map of a cluster on a:1, b:1 and c:1. A lower id makes it older.
+    fn map(cluster: u64) -> ClusterMap {
+        let founders = [(1, "a:1"), (2, "b:1"), (3, "c:1")].map(|(id, address)| NodeEntry {
+            peer_address: address.into(),
+            directory: Some(DirectoryId(id)),
+            ..NodeEntry::default()
+        });
+        first_map(ClusterId(cluster), cluster, &founders, &ClusterSettings::default()).unwrap()
+    }
+
+    /// Returns node 1 of `map` just after its start. It leads a group, and takes all peers for up.
+    fn member(dir: &Path, map: ClusterMap, address: &str, join: &str) -> Calls {
+        let liveness = Liveness {
+            nodes: map.nodes.keys().map(|id| (*id, Health::Up)).collect(),
+            leaders: [(GroupId::FIRST, Leader { node: OWN, term: Term(1) })].into(),
+            ..Liveness::default()
+        };
+        let position = Position { group: Position::MAP, directory: DirectoryId(1), index: 1 };
+        let config = ControlConfig { tick_us: 1000, seed: 1 };
+        let disk = SimulatedDisk::new(1);
+        let controller = Controller::create(disk, dir, config, OWN, position.directory, map);
+        let control = Unstarted::new(dir, controller.unwrap(), false).control().clone();
+        control.set_liveness(liveness);
+
+        let caller = Caller::new(&NodeOptions::new(address, join).unwrap(), Security::default());
+        let positions = Positions::open(dir, caller.run(), position);
+        Calls::new(OWN, Arc::new(caller), control, positions)
+    }
+
+    #[test]
+    fn a_leftover_node_claims_no_leader_until_it_has_heard_a_majority() {
+        let dir = tempfile::tempdir().unwrap();
+        let calls = member(dir.path(), map(1), "a:1", "a:1,b:1,c:1");
+        let has_leader = || matches!(calls.standing(), Standing::Member(own) if own.has_leader);
+        assert!(!has_leader());
+
+        // A heartbeat from the future cannot expire while the test runs.
+        assert!(lock(&calls.processes).accept(NodeId(2), 0, u64::MAX));
+        assert!(has_leader());
+    }
+
+    #[test]
+    fn a_node_that_has_moved_yields_only_to_a_cluster_with_the_same_list() {
+        let dir = tempfile::tempdir().unwrap();
+        let older = member(dir.path(), map(1), "b:1", "a:1,b:1,d:1");
+        assert!(lock(&older.processes).accept(NodeId(2), 0, u64::MAX));
+        let older = older.caller.introduce(older.standing());
+
+        // The map of the younger cluster has this node at a:1.
+        for (address, moved, join, is_fenced) in [
+            ("a:1", None, "a:1,b:1,c:1", true),
+            ("d:1", None, "a:1,b:1,c:1", false),
+            ("a:1", Some(OWN), "a:1,b:1,c:1", false),
+            ("d:1", None, "a:1,b:1,d:1", true),
+        ] {
+            let map = ClusterMap { moved: moved.into_iter().collect(), ..map(2) };
+            let calls = member(dir.path(), map, address, join);
+
+            calls.yield_to(&older, true);
+            assert_eq!(calls.control.fenced().is_some(), is_fenced, "{address} {moved:?} {join}");
+        }
+    }
+}

@@ -236,6 +236,11 @@ impl Control {
         self.liveness.borrow().clone()
     }
 
+    #[cfg(test)]
+    pub(super) fn set_liveness(&self, liveness: Liveness) {
+        self.liveness.send_replace(Arc::new(liveness));
+    }
+
     pub(crate) fn watch_liveness(&self) -> watch::Receiver<Arc<Liveness>> {
         self.liveness.subscribe()
     }
