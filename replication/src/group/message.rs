@@ -17,8 +17,10 @@ const WAIT_REQUEST: u8 = 5;
 const WAIT_REPLY: u8 = 6;
 const BUSY: u8 = 7;
 const BROADCAST: u8 = 8;
+const BROADCAST_COUNT: u8 = 9;
+const FORWARD_QUERY: u8 = 10;
 
-/// The most entries in one forwarded proposal.
+/// The most entries in one forwarded proposal, and the most ids in one query.
 const FORWARD_ENTRIES_MAX: u64 = 1 << 16;
 
 /// A message between two members of a group.
@@ -55,6 +57,16 @@ pub enum PeerMessage {
         /// The replies of the executed entries.
         replies: Vec<u8>,
     },
+    /// Asks the leader about forwarded proposals that have no reply yet. The driver sends and
+    /// answers it, because that needs a transport which keeps messages in order.
+    ForwardQuery {
+        /// From the `Forward`s.
+        term: u64,
+        /// The id of an earlier proposal that the leader has answered, or 0.
+        anchor: u64,
+        /// The ids of the proposals.
+        ids: Vec<u64>,
+    },
     /// The leader's wall clock, in milliseconds since the Unix epoch.
     Time(u64),
     /// The leader's executor is in a long round, so forwarded proposals take longer.
@@ -67,6 +79,13 @@ pub enum PeerMessage {
         serial: u64,
         /// The effects.
         bytes: Vec<u8>,
+    },
+    /// Lets the driver of the recipient notice that it has missed a `Broadcast`.
+    BroadcastCount {
+        /// The term of the sender's last broadcast to the recipient.
+        term: u64,
+        /// The number of such broadcasts in that term.
+        count: u64,
     },
     /// Asks the leader which nodes have an entry on disk.
     WaitRequest {
@@ -138,7 +157,7 @@ impl PeerMessage {
                 _ => false,
             },
             Self::Mode(ModeMessage::Layout { .. } | ModeMessage::Report { .. }) => true,
-            Self::Time(_) => true,
+            Self::Time(_) | Self::BroadcastCount { .. } => true,
             _ => false,
         }
     }
@@ -172,6 +191,10 @@ impl PeerMessage {
                 put_failure(&mut out, failure.as_ref());
                 put_bytes(&mut out, replies);
             }
+            Self::ForwardQuery { term, anchor, ids } => {
+                begin(FORWARD_QUERY, &[&[*term, *anchor, word(ids.len())], &ids[..]].concat());
+            }
+            Self::BroadcastCount { term, count } => begin(BROADCAST_COUNT, &[*term, *count]),
             Self::Time(wall_ms) => begin(TIME, &[*wall_ms]),
             Self::Busy => begin(BUSY, &[]),
             Self::Broadcast { term, serial, bytes } => {
@@ -327,6 +350,16 @@ impl<'a> Input<'a> {
                 failure: self.failure()?,
                 replies: self.bytes()?.to_vec(),
             },
+            FORWARD_QUERY => {
+                let term = self.word()?;
+                let anchor = self.word()?;
+                let count = self.word().filter(|count| *count <= FORWARD_ENTRIES_MAX)?;
+                let ids = (0..count).map(|_| self.word()).collect::<Option<_>>()?;
+                PeerMessage::ForwardQuery { term, anchor, ids }
+            }
+            BROADCAST_COUNT => {
+                PeerMessage::BroadcastCount { term: self.word()?, count: self.word()? }
+            }
             TIME => PeerMessage::Time(self.word()?),
             BUSY => PeerMessage::Busy,
             BROADCAST => PeerMessage::Broadcast {
@@ -363,6 +396,8 @@ mod tests {
             PeerMessage::Time(1 << 41),
             PeerMessage::Busy,
             PeerMessage::Broadcast { term: 3, serial: 7, bytes: b"news".to_vec() },
+            PeerMessage::BroadcastCount { term: 3, count: 7 },
+            PeerMessage::ForwardQuery { term: 3, anchor: 1 << 40, ids: vec![5, 6] },
             PeerMessage::WaitRequest { id: 9, entry: last },
         ];
         for copies in [None, Some(Copies::default()), Some(Copies { on_leader: true, replicas: 2 })]

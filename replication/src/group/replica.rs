@@ -266,6 +266,7 @@ impl GroupMember {
             Input::Received(from, message) => self.receive(from, message, effects),
             Input::Suspected(nodes) => {
                 self.mode.set_suspected(&nodes, effects);
+                self.follower.note_suspected(&nodes);
                 nodes.difference(&self.suspected).for_each(|node| self.forget_clients(*node));
                 self.suspected = nodes;
             }
@@ -316,6 +317,7 @@ impl GroupMember {
                 PeerMessage::Forward { .. }
                 | PeerMessage::ForwardReply { .. }
                 | PeerMessage::Broadcast { .. }
+                | PeerMessage::BroadcastCount { .. }
                 | PeerMessage::Time(_) => true,
                 _ => false,
             },
@@ -340,6 +342,12 @@ impl GroupMember {
     /// that its node can settle the requests of its clients. The default is 0.
     pub fn set_removal_grace_ticks(&mut self, ticks: u64) {
         self.follower.set_grace_ticks(ticks);
+    }
+
+    /// Notes that `node` has passed its leadership to this replica. If it is the preferred leader,
+    /// it is stopping or has a problem, so even a new group does not return to it at once.
+    pub fn note_resignation(&mut self, node: NodeId) {
+        self.follower.note_resignation(node);
     }
 
     /// The state shared with the state machine.
@@ -388,6 +396,11 @@ impl GroupMember {
     /// Whether a proposal that this node has sent to the leader still waits for its outcome.
     pub fn has_forwarded_proposals(&self) -> bool {
         self.shared.registry.with_forwarded(|all| !all.is_empty())
+    }
+
+    /// Whether the proposal in the [`PeerMessage::Forward`] with this id still waits.
+    pub fn awaits_forward(&self, id: u64) -> bool {
+        self.shared.registry.with_forwarded(|all| all.contains_key(&id))
     }
 
     /// Whether an entry that this node has appended still waits for its outcome.
@@ -655,6 +668,8 @@ impl GroupMember {
                 self.clock.sample(from, wall_ms, self.now.steady_us);
             }
             PeerMessage::Time(_) => {}
+            // These are meant for the driver.
+            PeerMessage::ForwardQuery { .. } | PeerMessage::BroadcastCount { .. } => {}
             PeerMessage::Busy => {
                 self.execution().inspect(|execution| execution.note_busy(self.now.steady_us));
             }

@@ -26,8 +26,10 @@ use strandline_replication::group::{
 use strandline_replication::{
     ApplyTask, Body, Error, Event, Index, Outcome, Participation, Role, Status, Term,
 };
-use tokio::sync::oneshot;
+use tokio::sync::oneshot::{self, error::TryRecvError};
 
+use super::broadcasts::Broadcasts;
+use super::forwards::{ReceivedForwards, SentForwards};
 use super::health::Health;
 use super::heartbeats::Heartbeats;
 use super::notices::Notices;
@@ -92,6 +94,13 @@ pub(super) struct Driver {
     unflushed: Vec<NodeId>,
     notices: Notices,
     heartbeats: Heartbeats,
+    sent_forwards: SentForwards,
+    received_forwards: ReceivedForwards,
+    broadcasts: Broadcasts,
+    /// Whether this node has led, and does not know yet whether its successor hears it.
+    has_led: bool,
+    /// The read with which it finds that out, and its start.
+    probe: Option<(Instant, oneshot::Receiver<Result<(), Refusal>>)>,
     /// The task that the last step has issued.
     task: Option<ApplyTask>,
     health: Health,
@@ -158,6 +167,11 @@ impl Driver {
             unflushed: Vec::new(),
             notices: Notices::default(),
             heartbeats: Heartbeats::default(),
+            sent_forwards: SentForwards::default(),
+            received_forwards: ReceivedForwards::default(),
+            broadcasts: Broadcasts::default(),
+            has_led: false,
+            probe: None,
             task: None,
             health: Health::new(options),
             election_timeout: options.election_timeout,
@@ -378,6 +392,8 @@ impl Driver {
         let status = self.replica.replica().status();
         self.health.log_changes(&status);
         self.check_departure(&status);
+        self.check_for_losses(now, &status);
+        self.check_link_to_successor(now, &status);
 
         let has_work = self.mailbox.has_work.swap(false, Ordering::AcqRel);
         let has_stopped = self.mailbox.has_stopped.load(Ordering::Acquire);
@@ -405,6 +421,58 @@ impl Driver {
         // for, or that none will come, although no entry is applied.
         if self.announced.replace(current) != Some(current) {
             self.mailbox.progress.notify_waiters();
+        }
+    }
+
+    /// Sends the messages that reveal the loss of those which Raft does not repeat.
+    fn check_for_losses(&mut self, now: Instant, status: &Status) {
+        if status.role != Role::Leader {
+            self.received_forwards = ReceivedForwards::default();
+        }
+
+        let query = self.sent_forwards.tick(|id| self.replica.awaits_forward(id));
+        let counts = self.broadcasts.due(now, self.replica.nodes());
+        for (to, message) in query.into_iter().chain(counts) {
+            self.send(to, &message);
+        }
+    }
+
+    /// Replaces the connection to a new leader that does not seem to hear this deposed one.
+    ///
+    /// A leader is often deposed because its connections have silently failed, which keepalives
+    /// reveal only after seconds. Its clients wait until its successor has had an answer from it.
+    fn check_link_to_successor(&mut self, now: Instant, status: &Status) {
+        self.has_led |= status.role == Role::Leader;
+        let Some(leader) = status.leader.filter(|leader| self.has_led && *leader != status.id)
+        else {
+            self.probe = None;
+            return;
+        };
+
+        let (sent_at, answer) = self.probe.get_or_insert_with(|| {
+            let (responder, answer) = oneshot::channel();
+            self.new_reads.push(responder);
+            (now, answer)
+        });
+        match answer.try_recv() {
+            Err(TryRecvError::Empty) => {}
+            answer => {
+                self.has_led = matches!(answer, Ok(Err(refusal)) if refusal.is_due_to_election());
+                self.probe = None;
+                return;
+            }
+        }
+
+        // The connection is not to blame while this node is busy with its own disk.
+        let is_overdue = now >= *sent_at + self.election_timeout
+            && status.durable == status.last
+            && status.applied == status.committed
+            && status.receiving.is_none();
+        let has_clients =
+            self.replica.has_logged_proposals() || self.replica.has_forwarded_proposals();
+        if is_overdue && has_clients {
+            self.peers.redial(NodeId::hosting(leader));
+            self.has_led = false;
         }
     }
 
@@ -526,7 +594,7 @@ impl Driver {
         let now = Now { steady_us: clock::steady_us(), wall_ms: clock::now_ms() };
         let is_map = matches!(input, Input::Map(_));
         if let Input::Received(from, message) = &input {
-            self.notices.observe(*from, message);
+            self.observe(*from, message);
         }
 
         let mut stopped_by = None;
@@ -554,6 +622,32 @@ impl Driver {
         }
     }
 
+    /// Takes from a peer's message what concerns the driver, before the replica gets it.
+    fn observe(&mut self, from: NodeId, message: &PeerMessage) {
+        self.notices.observe(from, message);
+        self.sent_forwards.observe_received(message);
+        self.received_forwards.observe_received(from, message);
+        if self.broadcasts.reveals_loss(from, message) {
+            self.mailbox.on_missed_broadcast.get().inspect(|hook| (hook.0)());
+        }
+
+        match message {
+            PeerMessage::ForwardQuery { term, anchor, ids } => {
+                let status = self.replica.replica().status();
+                if status.role == Role::Leader && status.term == Term(*term) {
+                    let own = self.replica.nodes().own;
+                    for reply in self.received_forwards.answer(own, from, *anchor, ids) {
+                        self.send(from, &reply);
+                    }
+                }
+            }
+            PeerMessage::Raft(envelope) if envelope.message.body == Body::TimeoutNow => {
+                self.replica.note_resignation(from);
+            }
+            _ => {}
+        }
+    }
+
     /// Fails the reads and writes that a stopped replica will never finish, so that their callers do
     /// not have to wait for a timeout.
     fn release_callers(&mut self, error: &Error) {
@@ -576,7 +670,10 @@ impl Driver {
 
         let is_urgent = effects.messages.iter().any(|(_, message)| message.is_urgent());
         let mut unsent = Vec::new();
-        for (to, message) in effects.messages.drain(..) {
+        for (to, mut message) in effects.messages.drain(..) {
+            self.sent_forwards.observe_sent(to, &message);
+            self.received_forwards.observe_sent(to, &message);
+            self.broadcasts.number(to, &mut message);
             unsent.extend(self.notices.pass(to, message).filter_map(|next| self.send(to, &next)));
         }
         // The rest of a round on the driver's own thread may wait for the disk.

@@ -8,9 +8,11 @@
 //! This module has the low-level interface, which never retries and suits an event loop. The
 //! `client` module builds `propose`, `read` and the other convenient methods on it.
 
+mod broadcasts;
 pub(crate) mod client;
 mod driver;
 mod executor;
+mod forwards;
 mod health;
 mod heartbeats;
 mod local;
@@ -38,6 +40,7 @@ use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
 use crate::group::network::control::Control;
+use crate::group::network::mailbox::Hook;
 use crate::{Error, GroupOptions, Result, clock};
 use local::Local;
 use replicated::Replicated;
@@ -369,6 +372,14 @@ impl GroupHandle {
     /// If not everything could be made durable, or a thread had panicked.
     pub fn close(&self) -> Result<()> {
         self.inner.close()
+    }
+
+    /// Calls `hook` whenever this replica finds that it has missed a broadcast of an executor, before
+    /// it gets a later one. The hook must not block, and only the first one is kept.
+    pub fn on_missed_broadcast(&self, hook: impl Fn() + Send + Sync + 'static) {
+        if let Some(replicated) = self.replicated() {
+            replicated.on_missed_broadcast(Hook(Box::new(hook)));
+        }
     }
 
     /// Makes this replica pass on the leadership whenever it has it, until it is closed.

@@ -5,7 +5,7 @@
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use crossbeam::channel::{self, Receiver};
@@ -25,7 +25,7 @@ use super::runner::Runner;
 use super::worker::{LINGER, Worker};
 use crate::group::network::Network;
 use crate::group::network::control::Control;
-use crate::group::network::mailbox::{Mailbox, OWN_CLOCK, Query, Request};
+use crate::group::network::mailbox::{Hook, Mailbox, OWN_CLOCK, Query, Request};
 use crate::sync::{lock, until};
 use crate::transport::Peers;
 use crate::transport::peers::PeerFault;
@@ -90,6 +90,7 @@ impl Replicated {
             status: Mutex::new((Arc::new(replica.replica().status()), nodes.clone())),
             mode: Mutex::new(replica.mode_status()),
             progress,
+            on_missed_broadcast: OnceLock::new(),
             fresh_us: AtomicU64::new(0),
             max_age_us: AtomicU64::new(0),
             clock_offset_ms: AtomicI64::new(OWN_CLOCK),
@@ -273,6 +274,10 @@ impl Replicated {
 
     pub(super) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Acquire)
+    }
+
+    pub(super) fn on_missed_broadcast(&self, hook: Hook) {
+        let _ = self.mailbox.on_missed_broadcast.set(hook);
     }
 
     pub(super) fn resign(&self) {

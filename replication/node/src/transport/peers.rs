@@ -317,6 +317,11 @@ impl Peers {
         self.with_queue(to, Outgoing::is_open)
     }
 
+    /// Closes this stripe's connection to the peer, which is then dialed again.
+    pub(crate) fn redial(&self, to: NodeId) {
+        self.with_queue(to, |outgoing| outgoing.distrusted.notify_waiters());
+    }
+
     /// Returns the current end of the peer's queue, for [`is_sending`](Self::is_sending).
     pub fn queue_end(&self, to: NodeId) -> usize {
         self.with_queue(to, Outgoing::end)
@@ -481,7 +486,7 @@ async fn keep_connected(
     stripe: Stripe,
     outgoing: Arc<Outgoing>,
 ) {
-    let subject = Subject::To(node.id);
+    let subject = Subject::To(node.id, stripe);
     let mut randomness = Randomness::new();
     let mut pause = PAUSE_MIN;
     loop {
@@ -494,13 +499,18 @@ async fn keep_connected(
                 if let Some(datagrams) = shared.datagrams_on(stripe) {
                     datagrams.start_sending(node.id, address, &link.datagram_key);
                 }
+                tracing::info!(peer = %node.id, %stripe, address = node.peer_address, "linked");
                 if stripe.is_first() {
-                    tracing::info!(peer = %node.id, address = node.peer_address, "linked");
                     shared.report(node.id, PeerEvent::Connected);
                     shared.reached.notify_waiters();
                 }
 
-                let error = link.send_from(&outgoing).await;
+                let error = tokio::select! {
+                    error = link.send_from(&outgoing) => error,
+                    () = outgoing.distrusted.notified() => {
+                        Error::Timeout { operation: "answer a new leader" }
+                    }
+                };
                 outgoing.close();
                 shared.has_ended((node.id, stripe), Direction::To);
                 shared.failures.report(subject, &error);

@@ -59,6 +59,12 @@ impl Stripe {
     }
 }
 
+impl std::fmt::Display for Stripe {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.number.fmt(out)
+    }
+}
+
 fn number_of(group: GroupId, count: u8) -> u8 {
     let number = group.0.wrapping_sub(GroupId::FIRST.0) % u64::from(count);
     u8::try_from(number).expect("it is below the count")

@@ -43,6 +43,8 @@ pub(in crate::group) struct PlanFollower {
     leadership: Leadership,
     /// After a manual transfer, the preferred leader at that time and the operator's choice.
     manual_transfer: Option<(NodeId, NodeId)>,
+    /// The node that has passed its leadership to this one, and has been running since.
+    resigned: Option<NodeId>,
 }
 
 /// The state that belongs to one term as leader.
@@ -72,6 +74,7 @@ impl PlanFollower {
             lost_disks: BTreeSet::new(),
             leadership: Leadership::default(),
             manual_transfer: None,
+            resigned: None,
         }
     }
 
@@ -103,6 +106,15 @@ impl PlanFollower {
     pub(in crate::group) fn note_manual_transfer(&mut self, map: &ClusterMap, to: NodeId) {
         let preferred = map.groups.get(&self.group).and_then(|plan| plan.preferred_leader);
         self.manual_transfer = preferred.filter(|node| *node != to).map(|node| (node, to));
+    }
+
+    pub(in crate::group) fn note_resignation(&mut self, node: NodeId) {
+        self.resigned = Some(node);
+    }
+
+    /// A node that has resigned in order to stop may lead again after its restart.
+    pub(in crate::group) fn note_suspected(&mut self, suspected: &BTreeSet<NodeId>) {
+        self.resigned.take_if(|node| suspected.contains(node));
     }
 
     /// Updates the replica's identity, adds the wanted changes of the map to `changes`, and returns
@@ -257,6 +269,9 @@ impl PlanFollower {
         suspected: &BTreeSet<NodeId>,
     ) -> Option<Event> {
         let plan = &map.groups[&self.group];
+        // Any other node has only followed the map, or an operator.
+        self.resigned.take_if(|node| plan.preferred_leader != Some(*node));
+
         let node = plan.preferred_leader.filter(|node| !suspected.contains(node))?;
         let to = plan.placement_on(node)?.replica;
         let peer = status.peers.iter().find(|peer| peer.id == to)?;
@@ -266,8 +281,9 @@ impl PlanFollower {
         let is_map_current = missing == 0 || 2 * missing < map.acceptors.len();
 
         let Leadership { since, transfers, early_transfers, .. } = &mut self.leadership;
-        let is_new =
-            *early_transfers < EARLY_TRANSFERS_MAX && status.last.0 <= NEW_GROUP_ENTRIES_MAX;
+        let is_new = self.resigned.is_none()
+            && *early_transfers < EARLY_TRANSFERS_MAX
+            && status.last.0 <= NEW_GROUP_ENTRIES_MAX;
         let timeouts = if is_new { *early_transfers } else { PREFERENCE_TIMEOUTS << *transfers };
         let is_due =
             self.ticks - *since >= timeouts * self.election_ticks && self.manual_transfer.is_none();

@@ -281,6 +281,24 @@ fn a_follower_with_an_old_map_acknowledges_no_write_that_has_too_few_copies() {
 }
 
 #[test]
+fn a_new_group_returns_to_a_preferred_leader_that_has_resigned_only_after_its_restart() {
+    let mut cluster = Cluster::start("1=a:1,2=b:1,3=c:1", Mode::default(), 256);
+    let node = NodeId(1);
+    cluster.change_map(&MapChange::PreferLeader { group: GroupId::FIRST, node, instead_of: None });
+
+    cluster.node(2).note_resignation(node);
+    cluster.queue.push_back((1, Input::Replica(crate::Event::Transfer { to: ReplicaId(2) })));
+    cluster.run(4 * ELECTION_TICKS);
+    assert!(cluster.node(2).is_leader());
+
+    cluster
+        .queue
+        .extend([[node].into(), BTreeSet::new()].map(|nodes| (2, Input::Suspected(nodes))));
+    cluster.run(2 * ELECTION_TICKS);
+    assert!(cluster.node(1).is_leader());
+}
+
+#[test]
 fn the_first_set_is_recorded_once_every_replica_knows_the_new_rule() {
     let mut cluster = Cluster::start(FIVE, Mode::default(), 256);
     cluster.down.insert(4);

@@ -1,7 +1,7 @@
 //! The requests that reach a replica, and the status that it publishes.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use crossbeam::channel::{SendError, Sender};
 use strandline_replication::Status;
@@ -47,6 +47,15 @@ pub(crate) enum Query {
     Admin(AdminCommand, Responder),
 }
 
+/// A function of the program that the replica calls.
+pub(crate) struct Hook(pub(crate) Box<dyn Fn() + Send + Sync>);
+
+impl std::fmt::Debug for Hook {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Hook").finish_non_exhaustive()
+    }
+}
+
 /// The state shared between the replica's thread and all others.
 #[derive(Debug)]
 pub(crate) struct Mailbox {
@@ -63,6 +72,8 @@ pub(crate) struct Mailbox {
     pub(crate) mode: Mutex<ModeStatus>,
     /// See [`GroupHandle::progress`](crate::GroupHandle::progress).
     pub(crate) progress: Arc<Notify>,
+    /// See [`GroupHandle::on_missed_broadcast`](crate::GroupHandle::on_missed_broadcast).
+    pub(crate) on_missed_broadcast: OnceLock<Hook>,
     /// See [`GroupMember::fresh_us`]. It is 0 if unknown.
     pub(crate) fresh_us: AtomicU64,
     /// The staleness bound that a reader has asked for since the last tick, or 0.

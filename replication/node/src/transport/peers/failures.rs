@@ -1,4 +1,4 @@
-//! Logs each kind of connection failure once per peer, until a connection succeeds.
+//! Logs each kind of connection failure once per peer and stripe, until a connection succeeds.
 //!
 //! A node that is down is dialed twice a second, and anyone can connect at any rate, so logging
 //! every failure would flood the log.
@@ -10,12 +10,13 @@ use std::sync::{Mutex, PoisonError};
 use strandline_replication::group::NodeId;
 
 use crate::sync::lock;
+use crate::transport::Stripe;
 use crate::transport::link::Error;
 
 /// The connection to a peer or from one. `From(None)` is from an unknown caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Subject {
-    To(NodeId),
+    To(NodeId, Stripe),
     From(Option<NodeId>),
 }
 
@@ -52,7 +53,7 @@ impl FailureLog {
     /// Logs a failure, as a warning if it is new.
     pub(super) fn report(&self, subject: Subject, error: &Error) {
         let is_new = self.is_new(subject, error);
-        if let Subject::To(peer) = subject
+        if let Subject::To(peer, _) = subject
             && !error.is_ordinary()
         {
             let fault = match error {
@@ -62,10 +63,12 @@ impl FailureLog {
             lock(&self.faults).insert(peer, fault);
         }
         match subject {
-            Subject::To(peer) if is_new => {
-                tracing::warn!(%peer, "cannot connect to the node: {error}")
+            Subject::To(peer, stripe) if is_new => {
+                tracing::warn!(%peer, %stripe, "cannot connect to the node: {error}")
             }
-            Subject::To(peer) => tracing::debug!(%peer, "cannot connect to the node: {error}"),
+            Subject::To(peer, stripe) => {
+                tracing::debug!(%peer, %stripe, "cannot connect to the node: {error}")
+            }
             // Ordinary failures are already logged for the outgoing connection.
             Subject::From(Some(peer)) if is_new && !error.is_ordinary() => {
                 tracing::warn!(%peer, "rejected a connection from the node: {error}");
@@ -80,7 +83,7 @@ impl FailureLog {
     /// Records a successful connection, so that the next failure is logged again.
     pub(super) fn clear(&self, subject: Subject) {
         self.logged.lock().unwrap_or_else(PoisonError::into_inner).remove(&subject);
-        if let Subject::To(peer) = subject {
+        if let Subject::To(peer, _) = subject {
             lock(&self.faults).remove(&peer);
         }
     }
@@ -97,12 +100,15 @@ mod tests {
     #[test]
     fn each_kind_of_failure_is_logged_once_per_peer_until_it_connects() {
         let failures = FailureLog::default();
-        let (two, unknown) = (Subject::To(NodeId(2)), Subject::From(None));
+        let [two, other] =
+            [0, 1].map(|number| Subject::To(NodeId(2), Stripe::new(number, 2).unwrap()));
+        let unknown = Subject::From(None);
         assert!(failures.is_new(two, &Error::Secret));
         assert!(!failures.is_new(two, &Error::Secret));
         assert!(failures.is_new(two, &Error::Idle), "another kind");
         assert!(!failures.is_new(two, &Error::Secret), "even after another kind");
         assert!(failures.is_new(unknown, &Error::Secret), "another node");
+        assert!(failures.is_new(other, &Error::Secret), "another stripe");
         failures.clear(two);
         assert!(failures.is_new(two, &Error::Secret), "after a successful connection");
         assert!(!failures.is_new(unknown, &Error::Secret));

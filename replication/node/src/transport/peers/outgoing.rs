@@ -26,6 +26,8 @@ pub(crate) struct Outgoing {
     queue: Mutex<Queue>,
     /// Notified when there are frames to send.
     filled: Notify,
+    /// Notified when the current connection should be replaced.
+    pub(super) distrusted: Notify,
 }
 
 #[derive(Debug, Default)]
