@@ -6,12 +6,17 @@
 //! its position, and a node ignores positions that it has passed. That also keeps the late
 //! messages of a deposed leader from arriving out of order.
 //!
+//! A sender numbers its messages for each node, and repeats the last number regularly. A node that
+//! finds a gap disconnects its subscribers, so that they know that they have missed something.
+//!
 //! See `docs/format/joining.md` for the encoding.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
 
-use strandline_node::{Index, Node, service};
+use strandline_node::clock::Randomness;
+use strandline_node::{Index, Node, NodeId, service};
 use strandline_redis::session::{Outlet, Topic};
 
 use crate::core::{Core, Store};
@@ -23,35 +28,87 @@ type Position = [u64; 3];
 /// The number of the messages that follow an entry, and have none of their own.
 const AFTER_ENTRY: u64 = u64::MAX;
 
+/// The interval at which a node repeats the number of its last message.
+const COUNT_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The run of a sender, which differs after each start, and the messages that it has sent to a node.
+type Count = [u64; 2];
+
 /// Sends a message to the subscribers on all nodes. Returns the number of those on this node.
 pub(crate) fn publish(core: &Core, database: &str, channel: &[u8], payload: &[u8]) -> usize {
-    if let Some(node) = core.node() {
-        send(node, &encode([0; 3], [database.as_bytes(), channel, payload]), false);
-    }
+    send(core, &encode([0; 3], [database.as_bytes(), channel, payload]), false);
     core.broker_of(database).publish(Topic::Channel, channel, payload)
 }
 
-fn send(node: &Node, message: &[u8], includes_own: bool) {
-    let Some(map) = node.map() else { return };
+fn send(core: &Core, message: &[u8], includes_own: bool) {
+    let Some((node, map)) = core.node().and_then(|node| Some((node, node.map()?))) else { return };
+
+    // The lock keeps the messages in the order of their numbers.
+    let mut counts = core.relayed.lock().unwrap_or_else(PoisonError::into_inner);
     for peer in map.nodes.keys().filter(|peer| includes_own || **peer != node.id()) {
-        // A node that is down or too slow misses the message.
-        node.notify(*peer, service::PUBSUB, message.to_vec());
+        let count = counts.entry(*peer).or_insert_with(|| [Randomness::new().draw(), 0]);
+        count[1] += 1;
+        notify(node, *peer, *count, message);
+    }
+}
+
+/// A node that is down or too slow misses the message.
+fn notify(node: &Node, peer: NodeId, count: Count, message: &[u8]) {
+    let header = count.map(u64::to_le_bytes);
+    node.notify(peer, service::PUBSUB, [header.as_flattened(), message].concat());
+}
+
+/// Reveals the loss of this node's last messages, which no later one would.
+async fn repeat_counts(core: Weak<Core>, node: Node) {
+    loop {
+        tokio::time::sleep(COUNT_INTERVAL).await;
+        let Some(core) = core.upgrade() else { return };
+        let counts = core.relayed.lock().unwrap_or_else(PoisonError::into_inner);
+        counts.iter().for_each(|(peer, count)| notify(&node, *peer, *count, &[]));
     }
 }
 
 /// Starts to deliver the messages that arrive from other nodes.
 pub(crate) fn listen(core: &Arc<Core>, node: &Node) {
     let core = Arc::downgrade(core);
-    let newest = Mutex::new(BTreeMap::new());
-    node.serve(service::PUBSUB, move |_, message| {
-        if let Some((core, (position, database, channel, payload))) =
-            core.upgrade().zip(decode(&message))
-            && is_new(&mut newest.lock().unwrap_or_else(PoisonError::into_inner), position)
-        {
-            core.broker_of(database).publish(Topic::Channel, channel, payload);
+    node.spawn(repeat_counts(core.clone(), node.clone()));
+
+    let receiver = Mutex::new(Receiver::default());
+    node.serve(service::PUBSUB, move |from, bytes| {
+        if let Some(core) = core.upgrade() {
+            receiver.lock().unwrap_or_else(PoisonError::into_inner).receive(&core, from, &bytes);
         }
         std::future::ready(Ok(Vec::new()))
     });
+}
+
+/// The last count from each node, and the last position from each group.
+#[derive(Default)]
+struct Receiver {
+    counts: BTreeMap<NodeId, Count>,
+    newest: BTreeMap<u64, Position>,
+}
+
+impl Receiver {
+    fn receive(&mut self, core: &Core, from: NodeId, bytes: &[u8]) {
+        let ([run, count, ..], _) = bytes.as_chunks() else { return };
+        let [run, count] = [*run, *count].map(u64::from_le_bytes);
+        let message = &bytes[size_of::<Count>()..];
+
+        let last = self.counts.insert(from, [run, count]).filter(|last| last[0] == run);
+        let expected = last.map_or(0, |last| last[1]).saturating_add((!message.is_empty()).into());
+        if count != expected {
+            // The database of a lost message is not known.
+            let sharded = core.brokers().into_iter().filter(|(name, _)| core.is_sharded(name));
+            sharded.for_each(|(_, broker)| broker.cut_off());
+        }
+
+        if let Some((position, database, channel, payload)) = decode(message)
+            && is_new(&mut self.newest, position)
+        {
+            core.broker_of(database).publish(Topic::Channel, channel, payload);
+        }
+    }
 }
 
 fn is_new(newest: &mut BTreeMap<u64, Position>, position: Position) -> bool {
@@ -69,14 +126,13 @@ pub(crate) fn outlet(core: Weak<Core>, store: &Arc<Store>) -> Outlet {
     let store = Arc::downgrade(store);
     let replica = store.clone();
     let publish = move |index: Index, number: u64, channel: &[u8], payload: &[u8]| {
-        let core = core.upgrade();
-        if let Some(node) = core.as_ref().and_then(|core| core.node()) {
+        if let Some(core) = core.upgrade() {
             let parts = [database.as_bytes(), channel, payload];
             let position = match replica.upgrade().filter(|_| index == Index(0)) {
                 Some(store) => [group.0, store.group().committed_in_log().0, AFTER_ENTRY],
                 None => [group.0, index.0, number],
             };
-            send(node, &encode(position, parts), true);
+            send(&core, &encode(position, parts), true);
         }
     };
     Outlet {

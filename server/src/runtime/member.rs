@@ -139,6 +139,7 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
     let database = map.groups[&id].database.clone();
     let is_sharded = map.databases[&database].is_sharded;
     let mut redis = if is_sharded { Shared::sharded(id) } else { Shared::default() };
+    redis.is_replicated = true;
     let holds_users = database == DEFAULT_DATABASE && !is_sharded;
     if let Some(server) = server.upgrade() {
         // No client may reach a store before the users of the map apply.
@@ -158,13 +159,11 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
         let Some(group) = group else {
             server.remove_store(id);
             redis.flush_caches();
-            // Only in a sharded database do messages reach a node without a replica.
-            match redis.slots.ownership() {
-                Some(slots) => redis.broker.evict_slots(&slots.held()),
-                None => redis.broker.cut_off(),
-            }
-            return;
+            return redis.end_subscriptions();
         };
+
+        let subscribed = redis.clone();
+        group.on_missed_broadcast(move || subscribed.end_subscriptions());
 
         if holds_users {
             server.users.read_from(redis.clone());

@@ -29,14 +29,16 @@ pub(super) struct Broadcasts {
 }
 
 impl Broadcasts {
-    /// Queues a broadcast, unless it is malformed or the queue is full.
-    pub(super) fn push(&mut self, bytes: &[u8]) {
+    /// Queues a broadcast, unless it is malformed. Returns false if the queue is full.
+    pub(super) fn push(&mut self, bytes: &[u8]) -> bool {
+        let has_room = self.len < QUEUE_LEN_MAX;
         if let Ok((after, _)) = round::decode(bytes)
-            && self.len < QUEUE_LEN_MAX
+            && has_room
         {
             self.len += bytes.len() + OVERHEAD;
             self.queue.push_back((after, bytes.to_vec()));
         }
+        has_room
     }
 
     /// Returns whether the messages of a later round are ahead of a broadcast.

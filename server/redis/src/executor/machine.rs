@@ -44,6 +44,8 @@ pub struct Shared {
     pub users: SharedUsers,
     /// The subscribers on this node.
     pub broker: Arc<Broker>,
+    /// Set by the server on a node of a cluster. Only there do subscribers learn of lost messages.
+    pub is_replicated: bool,
     /// Set by the server if the database is sharded.
     pub outlet: OnceLock<Outlet>,
     /// Set by the server. Until then the executor runs no scripts and keeps no statistics.
@@ -87,6 +89,20 @@ impl Shared {
         self.relays.flush();
     }
 
+    /// Ends the subscriptions that this replica serves, because it has missed messages or will get
+    /// no more. Their clients would otherwise not know.
+    pub fn end_subscriptions(&self) {
+        if !self.is_replicated {
+            return;
+        }
+
+        // In a sharded database, only the messages of shard channels come through the replica.
+        match self.slots.ownership() {
+            Some(slots) => self.broker.evict_slots(&slots.held()),
+            None => self.broker.cut_off(),
+        }
+    }
+
     /// Takes a broadcast of the leader or the primary. Its messages are delivered once the round
     /// before it is installed. A malformed one is ignored.
     pub fn receive_broadcast(&self, bytes: &[u8]) {
@@ -97,14 +113,18 @@ impl Shared {
     /// log can reach a replica on another path than the broadcasts of a leader.
     pub(super) fn receive_from_leader(&self, bytes: &[u8]) {
         let mut broadcasts = lock(&self.broadcasts);
-        if !broadcasts.is_overtaken(bytes) {
+        if broadcasts.is_overtaken(bytes) {
+            self.end_subscriptions();
+        } else {
             self.queue_broadcast(&mut broadcasts, bytes);
         }
     }
 
     fn queue_broadcast(&self, broadcasts: &mut Broadcasts, bytes: &[u8]) {
         self.broker.send_to_replicas(bytes);
-        broadcasts.push(bytes);
+        if !broadcasts.push(bytes) {
+            self.end_subscriptions();
+        }
 
         let last = broadcasts.delivered;
         let mut messages = Vec::new();
@@ -150,6 +170,7 @@ impl Default for Shared {
             tally: Tally::default(),
             users: SharedUsers::default(),
             broker: Arc::default(),
+            is_replicated: false,
             outlet: OnceLock::new(),
             host: OnceLock::new(),
             relays: Relays::default(),
@@ -496,6 +517,11 @@ impl Machine for RedisMachine {
     }
 
     fn restore(&mut self, state: &[u8]) -> Result<()> {
+        // A snapshot skips messages and keyspace events. A replica that is opening has missed none.
+        if self.counters.round > 0 {
+            self.shared.end_subscriptions();
+        }
+
         let (databases, rest) = state.split_at(state.len().min(databases::STATE_LEN));
         self.counters.databases = Databases::decode(databases)?;
         let ([round, stamp, ..], _) = rest.as_chunks::<8>() else {
@@ -542,6 +568,7 @@ impl RedisMachine {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::session::{Subscriber, Topic};
     use crate::state::cache;
 
     #[test]
@@ -556,5 +583,19 @@ mod tests {
         let state = machine.state();
         machine.restore(&state).unwrap();
         assert!(matches!(shared.cache.find(&data_key), cache::Found::Miss(_)));
+    }
+
+    #[test]
+    fn a_snapshot_cuts_off_the_subscribers_unless_the_replica_is_opening() {
+        let shared = Arc::new(Shared { is_replicated: true, ..Shared::default() });
+        let mut subscriber = Subscriber::new(shared.broker.clone(), 1);
+        subscriber.subscribe(Topic::Channel, b"news");
+        let mut machine = RedisMachine::new(shared);
+
+        for round in [0, 1] {
+            machine.counters.round = round;
+            machine.restore(&machine.state()).unwrap();
+            assert_eq!(subscriber.is_cut_off(), round > 0);
+        }
     }
 }

@@ -84,7 +84,7 @@ struct Queue {
     frames: VecDeque<Arc<[u8]>>,
     len: usize,
     has_overflowed: bool,
-    /// Whether this node has stopped receiving the messages of the database.
+    /// Whether this node has missed messages of the database, or has stopped receiving them.
     is_cut_off: bool,
     /// The shard channels whose slots have left, and whose subscriptions must be cancelled.
     moved: BTreeSet<Vec<u8>>,
@@ -102,6 +102,10 @@ fn send(recipients: &Recipients, frame: &Arc<[u8]>, queue_len_max: Option<usize>
     let len_max = queue_len_max.unwrap_or(QUEUE_LEN_MAX);
     for queue in recipients.values() {
         let mut queue = lock(queue);
+        if queue.is_cut_off {
+            continue;
+        }
+
         queue.has_overflowed |= queue.len > 0 && queue.len + frame.len() > len_max;
         if queue.has_overflowed {
             queue.frames = VecDeque::new();
@@ -364,8 +368,8 @@ impl Broker {
         }
     }
 
-    /// Marks all subscribers as [cut off](Subscriber::is_cut_off), because this node no longer
-    /// receives the messages of the database.
+    /// Marks all subscribers as [cut off](Subscriber::is_cut_off), because this node has missed
+    /// messages of the database or no longer receives them. They get no later message.
     pub fn cut_off(&self) {
         let registry = lock(&self.registry);
         for queue in registry.topics.iter().flat_map(BTreeMap::values).flat_map(BTreeMap::values) {
