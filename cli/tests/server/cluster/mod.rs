@@ -5,6 +5,7 @@ mod fencing;
 mod formation;
 pub(crate) mod harness;
 mod joining;
+mod links;
 mod missing_directory;
 mod modes;
 mod planned_work;

@@ -73,4 +73,10 @@ fn running_nodes_accept_a_peer_after_all_certificates_are_replaced() {
     cluster.client(0).await_answer("set a 1", "OK");
     cluster.restart(2);
     cluster.client(2).await_answer("get a", "1");
+
+    // With several cores, the second group has connections of its own, which move to another thread.
+    let mut client = cluster.client(2);
+    client.await_answer("database create second", "OK");
+    client.await_answer("select second", "OK");
+    client.await_answer("set a 2", "OK");
 }

@@ -22,7 +22,7 @@ struct Proxied {
 impl Proxied {
     fn start() -> Self {
         let (nodes, port) = (three_nodes(), own_port());
-        let proxy = Node::sharded(&format!("--forward-port {port}"));
+        let proxy = Node::sharded(&format!("--forward-port {port} --enable-debug-command local"));
         assert_eq!(proxy.meet(&nodes[0]), "OK");
         proxy.client().await_word("cluster info", "cluster_state:ok");
         Self { nodes, proxy, port }
@@ -357,6 +357,17 @@ fn the_proxy_serves_its_own_slots_without_a_socket(cluster: &Proxied) {
     });
 }
 
+/// The slot of `own` must be on the proxy's node.
+fn the_rules_for_debug_and_byte_limits_cover_the_proxys_own_slots(cluster: &Proxied) {
+    let mut client = cluster.client();
+    client.await_answer("set own 0", "OK");
+    assert_has(client.transact(&["get own", "debug sleep 0"]), "DEBUG command not allowed");
+
+    cluster.proxy.run("config set user-rate-limits default=0/10");
+    let mut client = cluster.client();
+    client.check(&[(&format!("set own {}", "x".repeat(10_000)), "OK"), ("get own", "-THROTTLED")]);
+}
+
 #[test]
 fn a_plain_client_uses_all_shards() {
     let cluster = Proxied::start();
@@ -375,6 +386,7 @@ fn a_plain_client_uses_all_shards() {
     a_blocked_client_follows_its_slot_however_long_it_waits(&cluster);
     a_proxy_without_a_map_does_not_take_one_shard_for_all(&cluster);
     the_proxy_serves_its_own_slots_without_a_socket(&cluster);
+    the_rules_for_debug_and_byte_limits_cover_the_proxys_own_slots(&cluster);
 }
 
 #[test]

@@ -1,0 +1,143 @@
+//! Connections between nodes that fail while they carry a request, a reply or a message.
+
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::{Arc, Mutex};
+use std::thread;
+
+use super::harness::{Cluster, await_member, node_list};
+use crate::common::process::own_port;
+
+const HELLO_LEN: usize = 72;
+const KEEPALIVE: [u8; 8] = [0; 8];
+
+#[derive(Clone, Copy, PartialEq)]
+enum Fault {
+    /// The connection is closed.
+    Reset,
+    /// All present connections of the sender lose their data, and keepalives do not reveal it.
+    Silence,
+}
+
+/// The state of the relays in front of all peer ports.
+#[derive(Default)]
+struct Network {
+    /// The fault happens once, instead of the delivery of this word.
+    armed: Option<(&'static str, Fault)>,
+    /// The sender of each connection so far, and its fault.
+    connections: Vec<(u8, Option<Fault>)>,
+}
+
+impl Network {
+    /// Returns what happens to these bytes on the connection with this number.
+    fn judge(&mut self, number: usize, bytes: &[u8]) -> Option<Fault> {
+        let text = String::from_utf8_lossy(bytes);
+        let fault = self.armed.take_if(|(word, _)| text.contains(*word)).map(|(_, fault)| fault);
+
+        let (sender, earlier) = self.connections[number];
+        if fault == Some(Fault::Silence) {
+            let silenced = self.connections.iter_mut().filter(|(from, _)| *from == sender);
+            silenced.for_each(|connection| connection.1 = fault);
+        }
+        fault.or(earlier)
+    }
+
+    /// Closes the silenced connections.
+    fn heal(&mut self) {
+        let faults = self.connections.iter_mut().filter_map(|(_, fault)| fault.as_mut());
+        faults.for_each(|fault| *fault = Fault::Reset);
+    }
+}
+
+fn relay(mut dialer: &TcpStream, port: u16, network: &Mutex<Network>) -> io::Result<()> {
+    let mut node = TcpStream::connect(("127.0.0.1", port))?;
+    node.set_nodelay(true)?;
+    let mut hello = [0; HELLO_LEN];
+    dialer.read_exact(&mut hello)?;
+    node.write_all(&hello)?;
+
+    let mut state = network.lock().unwrap();
+    let number = state.connections.len();
+    state.connections.push((hello[24], None));
+    drop(state);
+
+    let [mut from, mut back] = [node.try_clone()?, dialer.try_clone()?];
+    thread::spawn(move || io::copy(&mut from, &mut back));
+
+    let mut buffer = vec![0; 1 << 16];
+    while let Ok(len @ 1..) = dialer.read(&mut buffer) {
+        let fault = network.lock().unwrap().judge(number, &buffer[..len]);
+        match fault {
+            None => node.write_all(&buffer[..len])?,
+            Some(Fault::Silence) => dialer.write_all(&KEEPALIVE)?,
+            Some(Fault::Reset) => break,
+        }
+    }
+    node.shutdown(Shutdown::Both)
+}
+
+fn start(network: &Arc<Mutex<Network>>) -> Cluster {
+    let mut cluster = Cluster::prepare(node_list(3), &[], |_| "");
+    for index in 0..3 {
+        let port = own_port();
+        let listener = TcpListener::bind(cluster.peer_address(index)).unwrap();
+        let network = network.clone();
+        thread::spawn(move || {
+            for dialer in listener.incoming().flatten() {
+                let network = network.clone();
+                thread::spawn(move || {
+                    let _ = relay(&dialer, port, &network);
+                    dialer.shutdown(Shutdown::Both)
+                });
+            }
+        });
+
+        cluster.configure(index, &format!("peer-listen = '127.0.0.1:{port}'"));
+        cluster.restart(index);
+    }
+    cluster.ports.iter().copied().for_each(await_member);
+    cluster
+}
+
+#[test]
+fn a_failed_connection_leaves_no_write_unknown_and_no_subscriber_unaware() {
+    let network = Arc::<Mutex<Network>>::default();
+    let arm = |word, fault| network.lock().unwrap().armed = Some((word, fault));
+    let cluster = start(&network);
+
+    // The first write is lost. The second changes nothing, so the log does not have its reply.
+    let mut follower = cluster.client((cluster.leader() + 1) % 3);
+    follower.await_answer("set kept lost-reply", "OK");
+    arm("lost-write", Fault::Reset);
+    assert_eq!(follower.ask("incr lost-write"), "1");
+    arm("lost-reply", Fault::Reset);
+    assert_eq!(follower.ask("set kept other nx get"), "lost-reply");
+
+    // An entry that only the leader has is decided once its successor hears from it.
+    let mut leader = cluster.client(cluster.leader());
+    arm("lost-entry", Fault::Silence);
+    assert_eq!(leader.ask("incr lost-entry"), "1");
+    network.lock().unwrap().heal();
+
+    follower.await_answer("database create carts sharded", "OK");
+    for database in ["default", "carts"] {
+        let [mut publisher, subscribers @ ..] = [cluster.leader(), 0, 1, 2].map(|index| {
+            let mut client = cluster.client(index);
+            client.await_answer(&format!("select {database}"), "OK");
+            client
+        });
+        let subscribers = subscribers.map(|mut client| {
+            client.await_answer("subscribe news", "subscribe news 1");
+            client
+        });
+
+        arm("lost-message", Fault::Reset);
+        let is_published = publisher.ask("publish news lost-message").parse::<u64>().is_ok();
+        for mut subscriber in subscribers.into_iter().filter(|_| is_published) {
+            match subscriber.take() {
+                Ok(message) => assert_eq!(message, "message news lost-message"),
+                Err(error) => assert_eq!(error.kind(), ErrorKind::UnexpectedEof, "{database}"),
+            }
+        }
+    }
+}
