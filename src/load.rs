@@ -165,7 +165,7 @@ impl Db {
         let loads = self.loads()?;
         self.transact(|tx| {
             let row = tx.get(&loads, token.to_le_bytes())?;
-            if row.as_deref() != Some(RUNNING) {
+            if row.as_deref().is_none_or(|row| row == COMPLETE) {
                 return Ok(row.as_deref() == outcome);
             }
 

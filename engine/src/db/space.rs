@@ -113,11 +113,7 @@ impl Db {
         let Some(reserve) = self.reserve() else { return Ok(()) };
         let lengths = payloads.iter().map(|payload| payload.as_ref().len().max(ENTRY_GROWTH_MIN));
         let len = lengths.sum::<usize>();
-
-        // Segments for a large entry take many times its size, and must leave room for its flush.
-        let growth = if len < LARGE_ENTRY_LEN { 0 } else { self.log().growth_for(len) };
-        if reserve.admit(len as u64) && (growth == 0 || growth + 2 * len as u64 <= reserve.spare())
-        {
+        if reserve.admit(len as u64) && self.has_room_for_segments(len) {
             return Ok(());
         }
 
@@ -134,6 +130,15 @@ impl Db {
         } else {
             Ok(())
         }
+    }
+
+    /// Returns whether the larger WAL segments that `len` bytes of entries may need leave room for
+    /// their flush. Such segments take many times the size of the entries.
+    pub fn has_room_for_segments(&self, len: usize) -> bool {
+        self.reserve().filter(|_| len >= LARGE_ENTRY_LEN).is_none_or(|reserve| {
+            let growth = self.log().growth_for(len);
+            growth == 0 || growth + 2 * len as u64 <= reserve.spare()
+        })
     }
 
     /// Returns whether an entry may add data, so that it is refused while the disk is full.

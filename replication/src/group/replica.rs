@@ -761,9 +761,11 @@ impl GroupMember {
     /// Whether the log takes `count` entries of `len` bytes now. If not, its hook starts another
     /// round when it has preallocated segments, and so does each tick while writers are slowed.
     fn may_append(&self, count: usize, len: usize) -> bool {
+        // Entries whose segments would fill the disk go on to be refused, before any is created.
+        let db = self.replica.db();
         !self.replica.is_throttling()
             && !self.replica.is_collecting_garbage()
-            && self.replica.db().log().reserve(count, len)
+            && (!db.has_room_for_segments(len) || db.log().reserve(count, len))
     }
 
     fn is_changing_members(&self) -> bool {

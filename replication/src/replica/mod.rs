@@ -530,10 +530,14 @@ impl RaftReplica {
         self.full_disks.tick(core, output);
 
         for (peer, matched) in self.full_disks.awaiting_snapshot(core) {
-            if core.db().flushed() > matched {
-                self.sender.offer(core, &self.rejoin, peer, output);
-            } else if !core.lacks_state() {
+            // The peer's log may reach beyond `matched`, and then needs a later snapshot.
+            let flushed = core.db().flushed();
+            let is_sending = self.sender.progress(peer).is_some();
+            if !is_sending && flushed < core.applier.applied() && !core.lacks_state() {
                 core.applier.request_flush();
+            }
+            if flushed > matched {
+                self.sender.offer(core, &self.rejoin, peer, output);
             }
         }
     }
@@ -549,21 +553,29 @@ impl RaftReplica {
         Ok(())
     }
 
-    /// Drops the entries for which a follower's log has no room, once a snapshot is ready to take
-    /// their place. They were never acknowledged, so this is no different from a restart.
+    /// Ends the stall of a follower that has a snapshot ready.
     fn end_stall_for_snapshot(&mut self) -> Result<()> {
-        let core = &self.core;
-        let is_idle = core.log().is_idle() && core.applier.is_idle();
-        if core.pipeline.is_stalled()
-            && is_idle
+        if self.core.pipeline.is_stalled()
             && self.receiver.is_verified()
-            && let Some(leader) = core.consensus.leader().filter(|leader| *leader != core.id())
+            && let Some(leader) = self.core.consensus.leader()
+            && self.drop_stalled_entries()?
         {
             // Waiting for the leader's next message would let more entries stall the log again.
-            self.restart_raft()?;
             self.core.consensus.follow(leader);
         }
         Ok(())
+    }
+
+    /// Drops the entries that a follower's log has not taken. They were never acknowledged, so this
+    /// is no different from a restart. Returns whether Raft now takes input again.
+    fn drop_stalled_entries(&mut self) -> Result<bool> {
+        let core = &self.core;
+        if core.consensus.is_leader() || !core.log().is_idle() || !core.applier.is_idle() {
+            return Ok(false);
+        }
+
+        self.restart_raft()?;
+        Ok(!self.log_repair.is_log_corrupt())
     }
 
     fn tick_state_repair(&mut self, output: &mut Output) {
@@ -657,6 +669,15 @@ impl RaftReplica {
             Body::DiskFull { room, spare } => self.full_disks.receive(core, from, room, spare),
             _ if self.log_repair.is_log_corrupt() => {
                 self.log_repair.note_leader(from, &message.body)
+            }
+            // Raft takes no input during a stall, so it would never learn of this leader.
+            Body::Heartbeat { .. }
+                if (message.term > core.consensus.term() || core.consensus.leader().is_none())
+                    && space::is_log_stuck(core) =>
+            {
+                if self.drop_stalled_entries()? {
+                    self.dispatch(from, message, output)?
+                }
             }
             Body::Heartbeat { .. } if core.pipeline.is_stalled() => {
                 self.answer_while_stalled(from, message, output)

@@ -22,7 +22,7 @@ use strandline_engine::Index;
 use crate::consensus::Progress;
 use crate::message::Body;
 use crate::replica_core::Core;
-use crate::{Output, ReplicaId};
+use crate::{MemberRole, Output, ReplicaId};
 
 /// A report is forgotten after this many election timeouts.
 const REPORT_TIMEOUTS: u64 = 2;
@@ -50,11 +50,10 @@ impl FullDisks {
 
         if self.ticks.is_multiple_of(u64::from(core.options.heartbeat_ticks))
             && let Some(leader) = core.consensus.leader().filter(|leader| *leader != core.id())
-            && let Some(reserve) = core.db().reserve().filter(|reserve| reserve.is_full())
+            && let Some(reserve) = core.db().reserve()
+            && (reserve.is_full() || is_log_stuck(core))
         {
-            // The log grows by whole segments, so it can be stuck although some space is left.
-            let is_stuck = core.pipeline.is_stalled() && core.db().log().stats().is_full;
-            let room = if is_stuck { 0 } else { reserve.room() };
+            let room = if is_log_stuck(core) { 0 } else { reserve.room() };
             let report = Body::DiskFull { room, spare: reserve.spare() };
             core.send(leader, report, output);
         }
@@ -105,10 +104,21 @@ impl FullDisks {
         }
 
         let stored = core.db().stats().0.stored_bytes();
-        let fits = |peer: &Progress| stored < self.reports[&peer.id].spare / 2;
+        let is_witness = |peer: &Progress| {
+            let member = core.applier.membership().get(peer.id);
+            member.is_some_and(|member| member.role == MemberRole::Witness)
+        };
+
+        // The snapshot of a witness has no tables.
+        let fits = |peer: &Progress| is_witness(peer) || stored < self.reports[&peer.id].spare / 2;
         let peers = self.left_behind(core).into_iter().filter(fits);
         peers.map(|peer| (peer.id, Index(peer.matched))).collect()
     }
+}
+
+/// Whether entries wait for a segment that does not fit, although some space may be left.
+pub(super) fn is_log_stuck(core: &Core) -> bool {
+    core.pipeline.is_stalled() && core.db().log().stats().is_full
 }
 
 /// Whether the leader and its active followers are a quorum without the `excluded` ones.

@@ -42,7 +42,13 @@ impl Shared {
             let rewrites = state.core.counters().rewrites;
             let Some((write, sealed)) = state.core.reset(first) else {
                 drop(state);
-                self.preallocate_all().map_err(|error| {
+                let preallocated = self.preallocate_all();
+                if self.lock().core.pool().len() > 0 {
+                    // One segment is enough, even if the rest of the pool does not fit.
+                    continue;
+                }
+
+                preallocated.map_err(|error| {
                     if attempts > 0 {
                         // The first attempt has already dropped the records.
                         failed()

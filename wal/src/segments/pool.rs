@@ -144,7 +144,13 @@ impl SegmentPool {
     }
 
     pub(crate) fn retired_bytes(&self) -> u64 {
-        self.retired.iter().map(|free| free.segment.len).sum()
+        self.bytes_retired_since(0)
+    }
+
+    /// The size of the retired segments that need a header after `sequence` in order to be removed.
+    pub(super) fn bytes_retired_since(&self, sequence: u64) -> u64 {
+        let waiting = self.retired.iter().filter(|free| free.needed_until >= sequence);
+        waiting.map(|free| free.segment.len).sum()
     }
 
     /// Records that an append was refused because it needs `count` segments besides the reserve.

@@ -376,6 +376,7 @@ impl SegmentSet {
     /// Whether another header frees more than it takes to replace the segment that it uses. The
     /// layer above may need that space for the flush after which it can trim.
     pub(crate) fn header_frees_spare_space(&self, pool: &SegmentPool) -> bool {
-        self.bytes_freed_by_header() + pool.retired_bytes() >= 2 * pool.segment_size()
+        let retired = pool.bytes_retired_since(self.durable_header.sequence);
+        self.bytes_freed_by_header() + retired >= 2 * pool.segment_size()
     }
 }

@@ -193,20 +193,23 @@ impl Log {
         let len_max = if is_short_of_space { 0 } else { self.batch_len_max };
         let len_max = usize::try_from(len_max).unwrap_or(usize::MAX);
 
-        let before = self.last;
-        while !entries.is_empty() {
+        let mut appended = 0;
+        while appended < entries.len() {
+            let rest = &entries[appended..];
             let mut len = 0;
             let fits = |entry: &&Bytes| {
                 len += entry.len();
                 len <= len_max
             };
-            let count = entries.iter().take_while(fits).count().max(1);
-            if self.append(&entries[..count])? != Appended::Done {
+            let count = rest.iter().take_while(fits).count().max(1);
+            if self.append(&rest[..count])? != Appended::Done {
                 break;
             }
-            entries.drain(..count);
+            appended += count;
         }
-        Ok(self.last > before)
+
+        entries.drain(..appended);
+        Ok(appended > 0)
     }
 
     fn note(&mut self, index: u64, payload: Bytes) -> Result<()> {

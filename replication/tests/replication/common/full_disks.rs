@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use strandline_engine::{Batch, KeyspaceId};
-use strandline_replication::{Event, RejectReason};
+use strandline_replication::{Event, RejectReason, ReplicaId};
 
 use super::Cluster;
 
@@ -103,6 +103,10 @@ pub fn spend_the_reserve_of_a_follower(seed: u64) {
     while cluster.replica(3).status().last.0 + 20 > cluster.replica(1).status().last.0 {
         assert!(write(&mut cluster, &filler));
     }
+
+    // The follower must also learn of a new leader while it is stuck.
+    cluster.step(1, Event::Transfer { to: ReplicaId(2) });
+    cluster.until("replica 2 leads", |cluster| cluster.leader() == Some(2));
 
     delete_all(&mut cluster);
     disk.set_capacity(Some(disk.used() + VALUE_LEN as u64));
