@@ -115,11 +115,12 @@ pub fn decide_when_called(
         && !callers().any(|node| node.has_same_list(own));
 
     // The nodes that are left over from a dead cluster have the same list as its successor.
-    let is_successor = |node: &Introduction| {
-        node.has_same_list(own) && has_leader(node) && !callers().any(has_leader)
-    };
+    let is_successor = |node: &Introduction| node.has_same_list(own) && has_leader(node);
     let mut rivals = listed().filter(|node| node.affiliation().is_some() && !is_caller(node));
-    if rivals.any(|node| is_stranger || is_successor(node)) {
+    let has_rival = rivals.any(|node| is_stranger || is_successor(node));
+
+    // A caller that has a leader could fence this node as soon as it had joined the other cluster.
+    if has_rival && !callers().any(has_leader) {
         let mut others = replies.clone();
         others.retain(|_, node| !node.as_ref().is_ok_and(is_caller));
         let applicant = Applicant { replaces: None, ..applicant.clone() };
@@ -129,7 +130,7 @@ pub fn decide_when_called(
     let is_founder = |node: &Introduction| {
         node.has_same_list(own) && node.applicant().is_some_and(|other| other.replaces.is_none())
     };
-    if is_stranger && (waited_us < STRANGER_DELAY_US || listed().any(is_founder)) {
+    if is_stranger && (has_rival || waited_us < STRANGER_DELAY_US || listed().any(is_founder)) {
         return Decision::Wait(format!(
             "cluster {cluster} expects its node {id} at this address, but join leads to none of its \
              members; to replace that node, list {} in join; otherwise run `strandline cluster \
