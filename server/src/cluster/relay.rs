@@ -97,15 +97,19 @@ impl Receiver {
 
         let last = self.counts.insert(from, [run, count]).filter(|last| last[0] == run);
         let expected = last.map_or(0, |last| last[1]).saturating_add((!message.is_empty()).into());
-        if count != expected {
+        let message = decode(message);
+        let is_in_order = message.is_none_or(|(position, ..)| is_new(&mut self.newest, position));
+
+        // A late message that is not logged has no second sender, so to drop it is to lose it.
+        let is_dropped =
+            !is_in_order && message.is_some_and(|(position, ..)| position[2] == AFTER_ENTRY);
+        if count != expected || is_dropped {
             // The database of a lost message is not known.
             let sharded = core.brokers().into_iter().filter(|(name, _)| core.is_sharded(name));
             sharded.for_each(|(_, broker)| broker.cut_off());
         }
 
-        if let Some((position, database, channel, payload)) = decode(message)
-            && is_new(&mut self.newest, position)
-        {
+        if let Some((_, database, channel, payload)) = message.filter(|_| is_in_order) {
             core.broker_of(database).publish(Topic::Channel, channel, payload);
         }
     }

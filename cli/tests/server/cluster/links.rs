@@ -42,6 +42,19 @@ impl Network {
         fault.or(earlier)
     }
 
+    /// Returns the number of a new connection. A sender that opens another link has noticed the
+    /// silence, which then ends.
+    fn add(&mut self, hello: &[u8; HELLO_LEN]) -> usize {
+        let sender = hello[24];
+        let is_call = hello[16..24] == [0; 8];
+        if !is_call && self.connections.contains(&(sender, Some(Fault::Silence))) {
+            self.heal();
+        }
+
+        self.connections.push((sender, None));
+        self.connections.len() - 1
+    }
+
     /// Closes the silenced connections.
     fn heal(&mut self) {
         let faults = self.connections.iter_mut().filter_map(|(_, fault)| fault.as_mut());
@@ -56,11 +69,7 @@ fn relay(mut dialer: &TcpStream, port: u16, network: &Mutex<Network>) -> io::Res
     dialer.read_exact(&mut hello)?;
     node.write_all(&hello)?;
 
-    let mut state = network.lock().unwrap();
-    let number = state.connections.len();
-    state.connections.push((hello[24], None));
-    drop(state);
-
+    let number = network.lock().unwrap().add(&hello);
     let [mut from, mut back] = [node.try_clone()?, dialer.try_clone()?];
     thread::spawn(move || io::copy(&mut from, &mut back));
 
@@ -102,24 +111,30 @@ fn start(network: &Arc<Mutex<Network>>) -> Cluster {
 #[test]
 fn a_failed_connection_leaves_no_write_unknown_and_no_subscriber_unaware() {
     let network = Arc::<Mutex<Network>>::default();
-    let arm = |word, fault| network.lock().unwrap().armed = Some((word, fault));
+    let arm = |word, fault| {
+        let earlier = network.lock().unwrap().armed.replace((word, fault));
+        assert!(earlier.is_none(), "the fault before {word} has not happened");
+    };
     let cluster = start(&network);
 
     // The first write is lost. The second changes nothing, so the log does not have its reply.
     let mut follower = cluster.client((cluster.leader() + 1) % 3);
+    follower.await_answer("database create carts sharded", "OK");
     follower.await_answer("set kept lost-reply", "OK");
+    follower.await_answer("set later lost-", "OK");
+    follower.await_answer("wait 2 0", "2");
     arm("lost-write", Fault::Reset);
     assert_eq!(follower.ask("incr lost-write"), "1");
     arm("lost-reply", Fault::Reset);
     assert_eq!(follower.ask("set kept other nx get"), "lost-reply");
 
-    // An entry that only the leader has is decided once its successor hears from it.
+    // An entry that only the leader has is decided once its successor hears from it. The word is
+    // only in the entry, so the fault hits whichever node leads.
     let mut leader = cluster.client(cluster.leader());
     arm("lost-entry", Fault::Silence);
-    assert_eq!(leader.ask("incr lost-entry"), "1");
+    assert_eq!(leader.ask("append later entry"), "10");
     network.lock().unwrap().heal();
 
-    follower.await_answer("database create carts sharded", "OK");
     for database in ["default", "carts"] {
         let [mut publisher, subscribers @ ..] = [cluster.leader(), 0, 1, 2].map(|index| {
             let mut client = cluster.client(index);

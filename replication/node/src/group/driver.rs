@@ -99,6 +99,8 @@ pub(super) struct Driver {
     broadcasts: Broadcasts,
     /// Whether this node has led, and does not know yet whether its successor hears it.
     has_led: bool,
+    /// The last term in which it has passed the leadership on, which shows that it was heard.
+    resigned_in: Term,
     /// The read with which it finds that out, and its start.
     probe: Option<(Instant, oneshot::Receiver<Result<(), Refusal>>)>,
     /// The task that the last step has issued.
@@ -171,6 +173,7 @@ impl Driver {
             received_forwards: ReceivedForwards::default(),
             broadcasts: Broadcasts::default(),
             has_led: false,
+            resigned_in: Term(0),
             probe: None,
             task: None,
             health: Health::new(options),
@@ -430,6 +433,11 @@ impl Driver {
             self.received_forwards = ReceivedForwards::default();
         }
 
+        let leader = status.leader.filter(|leader| *leader != status.id).map(NodeId::hosting);
+        if let Some(leader) = leader.filter(|leader| !self.peers.is_connected(*leader)) {
+            self.sent_forwards.note_outage(leader);
+        }
+
         let query = self.sent_forwards.tick(|id| self.replica.awaits_forward(id));
         let counts = self.broadcasts.due(now, self.replica.nodes());
         for (to, message) in query.into_iter().chain(counts) {
@@ -442,7 +450,9 @@ impl Driver {
     /// A leader is often deposed because its connections have silently failed, which keepalives
     /// reveal only after seconds. Its clients wait until its successor has had an answer from it.
     fn check_link_to_successor(&mut self, now: Instant, status: &Status) {
-        self.has_led |= status.role == Role::Leader;
+        if status.role == Role::Leader {
+            self.has_led = status.term != self.resigned_in;
+        }
         let Some(leader) = status.leader.filter(|leader| self.has_led && *leader != status.id)
         else {
             self.probe = None;
@@ -553,6 +563,9 @@ impl Driver {
             Request::Step(input) => {
                 if let Input::Disconnected(peer) = &input {
                     self.large_appends.remove(peer);
+                }
+                if let Input::Interrupted(peer) = &input {
+                    self.sent_forwards.note_outage(*peer);
                 }
                 self.step(input);
             }
@@ -674,6 +687,12 @@ impl Driver {
             self.sent_forwards.observe_sent(to, &message);
             self.received_forwards.observe_sent(to, &message);
             self.broadcasts.number(to, &mut message);
+            if let PeerMessage::Raft(envelope) = &message
+                && envelope.message.body == Body::TimeoutNow
+            {
+                self.resigned_in = envelope.message.term;
+                self.has_led = false;
+            }
             unsent.extend(self.notices.pass(to, message).filter_map(|next| self.send(to, &next)));
         }
         // The rest of a round on the driver's own thread may wait for the disk.

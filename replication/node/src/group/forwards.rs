@@ -60,6 +60,13 @@ impl SentForwards {
         }
     }
 
+    /// Starts the queries from the beginning, because a connection with `peer` is or was down.
+    pub(super) fn note_outage(&mut self, peer: NodeId) {
+        if peer == self.leader {
+            self.unanswered.iter_mut().for_each(|(_, age)| *age = 0);
+        }
+    }
+
     /// Forgets the proposals that no longer wait, and returns the query that is due.
     pub(super) fn tick(&mut self, waits: impl Fn(u64) -> bool) -> Option<(NodeId, PeerMessage)> {
         self.unanswered.retain_mut(|(id, age)| {
@@ -175,6 +182,11 @@ mod tests {
         let queries: Vec<_> = (0..3 * QUERY_TICKS).filter_map(|_| sent.tick(|id| id < 5)).collect();
         let query = PeerMessage::ForwardQuery { term: 1, anchor: 1, ids: vec![3] };
         assert_eq!(queries, [(LEADER, query.clone()), (LEADER, query)]);
+
+        // An outage must not use up the early queries.
+        (0..QUERY_TICKS).for_each(|_| _ = sent.tick(|id| id < 5));
+        sent.note_outage(LEADER);
+        assert!((0..QUERY_TICKS).any(|_| sent.tick(|id| id < 5).is_some()));
     }
 
     #[test]
