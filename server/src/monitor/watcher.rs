@@ -56,7 +56,10 @@ impl Watcher {
         }
         let mut due = self.new_terms(snapshot);
         let problems = snapshot.problems.iter().map(|Problem { event, .. }| event.clone());
-        let mut present: Vec<Event> = problems.filter(|event| event.ending().is_some()).collect();
+        // A fence has no ending, because it lasts as long as the directory.
+        let is_watched =
+            |event: &Event| event.ending().is_some() || matches!(event, Event::NodeFenced { .. });
+        let mut present: Vec<Event> = problems.filter(is_watched).collect();
         present.extend(self.new_repairs(snapshot));
 
         let is_open =
@@ -327,6 +330,18 @@ mod tests {
             }
             assert_eq!(names.join(" "), expected);
         }
+    }
+
+    #[test]
+    fn a_fenced_node_says_so_once() {
+        let mut watcher = Watcher::default();
+        let events = Events::default();
+        let fenced = Event::NodeFenced { node: 1, cause: "it was cloned".into() };
+        let snapshot = Snapshot { problems: vec![fenced.clone().into()], ..snapshot(1, None, &[]) };
+
+        assert_eq!(watcher.tick(&snapshot, &events.open()), std::slice::from_ref(&fenced));
+        events.emit_change(fenced);
+        assert_eq!(watcher.tick(&snapshot, &events.open()), []);
     }
 
     #[test]

@@ -106,7 +106,7 @@ pub enum Mode {
     ReadOnly,
     /// There is no majority. Only clients that have sent `READONLY` can read.
     StaleReads,
-    /// The node is shutting down or leaving the cluster.
+    /// The node is leaving the cluster.
     Draining,
 }
 
