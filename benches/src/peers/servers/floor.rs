@@ -122,7 +122,7 @@ fn lead(
                 let client = accept(listener)?;
                 watch(client.as_fd())?;
                 clients.insert(id(client.as_fd()), client);
-            } else {
+            } else if ready == id(stopped.as_fd()) {
                 return Ok(());
             }
         }
@@ -130,7 +130,10 @@ fn lead(
         // The leader has synced all that a follower can have acknowledged.
         while let Some(&(ready, _)) = waiting.front().filter(|(_, end)| *end <= replicated) {
             waiting.pop_front();
-            clients.get(&ready).map_or(Ok(()), |mut client| client.write_all(b"+OK\r\n"))?;
+            if let Some(mut client) = clients.get(&ready) {
+                // A client that has gone must not end the leader. The next read removes it.
+                let _ = client.write_all(b"+OK\r\n");
+            }
         }
 
         if len > 0 {
