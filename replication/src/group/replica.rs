@@ -347,7 +347,9 @@ impl GroupMember {
     /// Notes that `node` has passed its leadership to this replica. If it is the preferred leader,
     /// it is stopping or has a problem, so even a new group does not return to it at once.
     pub fn note_resignation(&mut self, node: NodeId) {
-        self.follower.note_resignation(node);
+        if let Some(map) = &self.map {
+            self.follower.note_resignation(map, node);
+        }
     }
 
     /// The state shared with the state machine.

@@ -108,8 +108,10 @@ impl PlanFollower {
         self.manual_transfer = preferred.filter(|node| *node != to).map(|node| (node, to));
     }
 
-    pub(in crate::group) fn note_resignation(&mut self, node: NodeId) {
-        self.resigned = Some(node);
+    /// Any node but the preferred leader has only followed the map, and may be preferred next.
+    pub(in crate::group) fn note_resignation(&mut self, map: &ClusterMap, node: NodeId) {
+        let preferred = map.groups.get(&self.group).and_then(|plan| plan.preferred_leader);
+        self.resigned = preferred.filter(|preferred| *preferred == node);
     }
 
     /// A node that has resigned in order to stop may lead again after its restart.
@@ -269,7 +271,7 @@ impl PlanFollower {
         suspected: &BTreeSet<NodeId>,
     ) -> Option<Event> {
         let plan = &map.groups[&self.group];
-        // Any other node has only followed the map, or an operator.
+        // The node may have followed a newer map than this one had at the time.
         self.resigned.take_if(|node| plan.preferred_leader != Some(*node));
 
         let node = plan.preferred_leader.filter(|node| !suspected.contains(node))?;

@@ -299,6 +299,17 @@ fn a_new_group_returns_to_a_preferred_leader_that_has_resigned_only_after_its_re
 }
 
 #[test]
+fn a_new_group_returns_at_once_to_a_leader_that_was_not_preferred_when_it_resigned() {
+    let mut cluster = Cluster::start("1=a:1,2=b:1,3=c:1", Mode::default(), 256);
+    let node = NodeId(2);
+
+    cluster.node(1).note_resignation(node);
+    cluster.change_map(&MapChange::PreferLeader { group: GroupId::FIRST, node, instead_of: None });
+    cluster.run(2 * ELECTION_TICKS);
+    assert!(cluster.node(2).is_leader());
+}
+
+#[test]
 fn the_first_set_is_recorded_once_every_replica_knows_the_new_rule() {
     let mut cluster = Cluster::start(FIVE, Mode::default(), 256);
     cluster.down.insert(4);
