@@ -286,6 +286,7 @@ fn a_new_group_returns_to_a_preferred_leader_that_has_resigned_only_after_its_re
     let node = NodeId(1);
     cluster.change_map(&MapChange::PreferLeader { group: GroupId::FIRST, node, instead_of: None });
 
+    cluster.run(1);
     cluster.node(2).note_resignation(node);
     cluster.queue.push_back((1, Input::Replica(crate::Event::Transfer { to: ReplicaId(2) })));
     cluster.run(4 * ELECTION_TICKS);
