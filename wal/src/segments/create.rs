@@ -55,7 +55,14 @@ pub(crate) fn create_segment(
     let allocated =
         disk.reserve().map_or(Ok(()), |reserve| reserve.retry(len, || file.allocate(len)));
     let created = allocated.and_then(|()| {
-        write_free_segment(&*file, len, log_id, is_buffered, pace)?;
+        // Without `fallocate`, only the writes find the disk full. Each attempt writes every byte
+        // again, so it does not depend on an earlier sync.
+        let mut write = || write_free_segment(&*file, len, log_id, is_buffered, &mut *pace);
+        match disk.reserve() {
+            Some(reserve) => reserve.retry(len, write)?,
+            None => write()?,
+        }
+
         disk.rename(&unfinished, &path)?;
         name = &path;
         // Reopen the file so that later errors report its final name.
