@@ -109,7 +109,7 @@ pub enum Error {
     /// The directory is intact, but belongs to another program or to another kind of server.
     #[error("cannot use this directory: {reason}")]
     WrongDirectory {
-        /// What it holds, and how to open it.
+        /// The kind of store that it holds, and how to open it.
         reason: String,
     },
     /// A restore into the directory is running or was interrupted.
