@@ -10,7 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use ::protobuf::well_known_types::BytesValue;
+use anyhow::Result;
 use raft_engine::{Config, Engine, LogBatch, ReadableSize, RecoveryMode};
 use serde::Serialize;
 use strandline_disk::{RealDisk, SyncMethod};
@@ -18,7 +18,6 @@ use strandline_wal::{Lsn, Options, Tail, Wal};
 
 use crate::random::Random;
 use crate::workloads::raft_engine::Indexed;
-use crate::{Error, Result};
 
 /// The number of records in each log.
 const RECORDS: u64 = 40;
@@ -133,10 +132,10 @@ enum Read {
 ///
 /// Fails if the log cannot be written or its files cannot be copied.
 pub fn matrix(subject: Subject, dir: &Path, stride: usize) -> Result<Row> {
-    let made = tempfile::tempdir_in(dir).map_err(Error::io("create", dir))?;
+    let made = tempfile::tempdir_in(dir)?;
     let (original, work) = (made.path().join("original"), made.path().join("work"));
     for dir in [&original, &work] {
-        fs::create_dir(dir).map_err(Error::io("create", dir))?;
+        fs::create_dir(dir)?;
     }
     write(subject, &original)?;
     let files = files(&original)?;
@@ -147,10 +146,11 @@ pub fn matrix(subject: Subject, dir: &Path, stride: usize) -> Result<Row> {
             restore(&work, &files)?;
             let mut corrupt = content.clone();
             corrupt[at] ^= 1 << (at % 8);
-            let path = work.join(name);
-            fs::write(&path, corrupt).map_err(Error::io("write", &path))?;
+            fs::write(work.join(name), corrupt)?;
             row.corrupt += 1;
-            let read = catch_unwind(AssertUnwindSafe(|| read(subject, &work)));
+            let read =
+                || if subject.is_ours() { read_ours(&work) } else { read_theirs(subject, &work) };
+            let read = catch_unwind(AssertUnwindSafe(read));
             *outcome(&mut row, read.ok()) += 1;
         }
     }
@@ -183,50 +183,30 @@ fn outcome(row: &mut Row, read: Option<Read>) -> &mut u64 {
 fn payload(index: u64) -> Vec<u8> {
     let mut random = Random::new(index);
     let len = if index.is_multiple_of(8) { 6000 } else { 20 + random.below(400) };
-    let mut bytes = index.to_le_bytes().to_vec();
-    for _ in 0..len {
-        bytes.push(random.below(256).to_le_bytes()[0]);
-    }
-    bytes
+    let bytes = (0..len).map(|_| random.below(256) as u8);
+    index.to_le_bytes().into_iter().chain(bytes).collect()
 }
 
 fn write(subject: Subject, dir: &Path) -> Result<()> {
-    match subject {
-        Subject::Closed | Subject::Killed => {
-            let wal = ours(dir).map_err(Error::store(subject.name(), "open"))?.0;
-            for index in 1..=RECORDS {
-                let done = wal.append(&payload(index)).and_then(|lsn| wal.wait(lsn));
-                done.map_err(Error::store(subject.name(), "append"))?;
-            }
-            if subject == Subject::Killed {
-                // Copy the files before closing, to get the state that a kill would leave.
-                let files = files(dir)?;
-                wal.close().map_err(Error::store(subject.name(), "close"))?;
-                return restore(dir, &files);
-            }
-            wal.close().map_err(Error::store(subject.name(), "close"))
+    if !subject.is_ours() {
+        let engine = theirs(subject, dir)?;
+        for index in 1..=RECORDS {
+            let mut batch = LogBatch::with_capacity(1);
+            batch.add_entries::<Indexed>(REGION, &[Indexed::entry(index, &payload(index))])?;
+            engine.write(&mut batch, true)?;
         }
-        Subject::RaftEngine | Subject::RaftEngineStrict => {
-            let engine = theirs(subject, dir).map_err(Error::store(subject.name(), "open"))?;
-            for index in 1..=RECORDS {
-                let mut entry = BytesValue::new();
-                entry.value = payload(index);
-                let mut batch = LogBatch::with_capacity(1);
-                batch
-                    .add_entries::<Indexed>(REGION, &[entry])
-                    .and_then(|()| engine.write(&mut batch, true))
-                    .map_err(Error::store(subject.name(), "append"))?;
-            }
-            Ok(())
-        }
+        return Ok(());
     }
-}
 
-fn read(subject: Subject, dir: &Path) -> Read {
-    match subject {
-        Subject::Closed | Subject::Killed => read_ours(dir),
-        Subject::RaftEngine | Subject::RaftEngineStrict => read_theirs(subject, dir),
+    let (wal, _) = ours(dir)?;
+    for index in 1..=RECORDS {
+        wal.wait(wal.append(&payload(index))?)?;
     }
+
+    // Before closing, the files are in the state that a kill would leave.
+    let killed = files(dir)?;
+    wal.close()?;
+    if subject == Subject::Killed { restore(dir, &killed) } else { Ok(()) }
 }
 
 fn ours(dir: &Path) -> strandline_wal::Result<(Wal, strandline_wal::Recovery)> {
@@ -296,13 +276,13 @@ fn read_theirs(subject: Subject, dir: &Path) -> Read {
 /// Reads the files of a log, except lock files.
 fn files(dir: &Path) -> Result<Vec<(PathBuf, Vec<u8>)>> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(dir).map_err(Error::io("list", dir))? {
-        let entry = entry.map_err(Error::io("list", dir))?;
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
         let name = PathBuf::from(entry.file_name());
         if name.as_os_str().eq_ignore_ascii_case("lock") {
             continue;
         }
-        let content = fs::read(entry.path()).map_err(Error::io("read", entry.path()))?;
+        let content = fs::read(entry.path())?;
         files.push((name, content));
     }
     files.sort();
@@ -311,12 +291,11 @@ fn files(dir: &Path) -> Result<Vec<(PathBuf, Vec<u8>)>> {
 
 /// Replaces the contents of a directory with `files`.
 fn restore(dir: &Path, files: &[(PathBuf, Vec<u8>)]) -> Result<()> {
-    for entry in fs::read_dir(dir).map_err(Error::io("list", dir))?.flatten() {
-        fs::remove_file(entry.path()).map_err(Error::io("remove", entry.path()))?;
+    for entry in fs::read_dir(dir)?.flatten() {
+        fs::remove_file(entry.path())?;
     }
     for (name, content) in files {
-        let path = dir.join(name);
-        fs::write(&path, content).map_err(Error::io("write", &path))?;
+        fs::write(dir.join(name), content)?;
     }
     Ok(())
 }

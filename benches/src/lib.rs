@@ -19,12 +19,9 @@
 //! `benches/` directory has criterion benchmarks of Strandline's reads.
 
 pub mod corruption;
-mod error;
 pub mod measure;
 pub mod peers;
 pub mod random;
 pub mod report;
 pub mod suites;
 pub mod workloads;
-
-pub use error::{Error, Result, StoreError};

@@ -38,7 +38,7 @@ fn main() -> ExitCode {
         let row = match matrix(subject, &dir, stride) {
             Ok(row) => row,
             Err(error) => {
-                eprintln!("corruption: {error}");
+                eprintln!("corruption: {error:#}");
                 return ExitCode::from(3);
             }
         };

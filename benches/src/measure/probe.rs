@@ -7,8 +7,9 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result};
+
 use super::synced::{BLOCK_LEN, Ring};
-use crate::{Error, Result};
 
 /// The number of blocks in the file. They are written in rotation.
 const BLOCKS: usize = 256;
@@ -30,7 +31,8 @@ impl Probe {
     /// Fails if the file cannot be created or written.
     pub fn open(dir: &Path) -> Result<Probe> {
         let path = dir.join(format!("probe-{}", std::process::id()));
-        let ring = Ring::create(&path, BLOCK_LEN * BLOCKS).map_err(Error::io("create", &path))?;
+        let ring = Ring::create(&path, BLOCK_LEN * BLOCKS)
+            .with_context(|| format!("cannot create {}", path.display()))?;
         Ok(Probe { ring, path })
     }
 
@@ -43,7 +45,7 @@ impl Probe {
         let mut times = Vec::with_capacity(WRITES);
         for _ in 0..WRITES {
             let started = Instant::now();
-            self.ring.write(&[2]).map_err(Error::io("write", &self.path))?;
+            self.ring.write(&[2])?;
             times.push(started.elapsed());
         }
         times.sort_unstable();

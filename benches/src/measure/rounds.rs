@@ -11,8 +11,9 @@
 
 use std::time::Duration;
 
+use anyhow::Result;
+
 use super::probe::Probe;
-use crate::Result;
 use crate::random::Random;
 
 /// A round is dropped if its probe is this many times slower or faster than the median.
@@ -117,7 +118,9 @@ impl<T> Rounds<T> {
                     let Ok(turns) = &mut scores[index].turns else { continue };
                     match contestants[index].turn() {
                         Ok(turn) => turns.extend((slice == slices).then_some(turn)),
-                        Err(error) => scores[index].turns = Err(error.to_string()),
+                        Err(error) => {
+                            scores[index].turns = Err(format!("{}: {error:#}", scores[index].name))
+                        }
                     }
                 }
             }
@@ -181,7 +184,6 @@ mod tests {
     use std::rc::Rc;
 
     use super::*;
-    use crate::Error;
 
     fn turn(ops_per_s: f64) -> Turn {
         Turn { ops_per_s, p99_us: 1.0, durable_by: "nothing".into(), ..Turn::default() }
@@ -214,7 +216,7 @@ mod tests {
             fn turn(&mut self) -> Result<Turn> {
                 self.1 += 1;
                 match (self.0, self.1) {
-                    ("tired", 2) => Err(Error::Unreadable { output: "yawn".into() }),
+                    ("tired", 2) => anyhow::bail!("yawn"),
                     _ => Ok(turn(2.0)),
                 }
             }

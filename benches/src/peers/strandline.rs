@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use ::strandline::{Db, Durability, MemoryBudget};
+use anyhow::Result;
 use strandline_disk::{Disk, RealDisk, SyncMethod};
-use strandline_wal::{Lsn, Options, Wal};
+use strandline_wal::{Options, Wal};
 
 use crate::workloads::embedded::{Change, Key, MapOpener, OrderedMap, Visitor};
-use crate::workloads::writes::{KEY_LEN, Opener, Store, Writer};
-use crate::{Error, Result, StoreError};
+use crate::workloads::writes::{Opener, Store, Writer};
 
 const NAME: &str = "strandline";
 /// The WAL is trimmed after this many bytes, so that its segments are recycled.
@@ -40,19 +40,18 @@ pub const LOG_BY_SYNC_METHOD: [Opener; 4] = [
 ];
 
 fn open_log(dir: &Path, sync_method: Option<SyncMethod>) -> Result<Box<dyn Store>> {
-    let disk = RealDisk::open(dir, sync_method).map_err(Error::store(NAME, "open the disk"))?;
+    let disk = RealDisk::open(dir, sync_method)?;
     let sync_method = disk.profile().sync_method;
     // Keep the segments at the size that a busy WAL reaches. Otherwise they would shrink while the
     // other stores have their turn.
     let options =
         Options { segment_size: 64 << 20, segment_size_min: 64 << 20, ..Options::default() };
-    let (wal, _) =
-        Wal::open(Arc::new(disk), dir, options).map_err(Error::store(NAME, "open the log"))?;
+    let (wal, _) = Wal::open(Arc::new(disk), dir, options)?;
     let log = Log { wal, sync_method, trimmed: AtomicU64::new(0) };
     // Measure the steady state, in which segments are recycled instead of preallocated.
     let block = vec![1; WARM_UP_RECORD_LEN];
     for _ in 0..WARM_UP_LEN / WARM_UP_RECORD_LEN {
-        (&log).write(&[0; KEY_LEN], &block)?;
+        log.append(&block)?;
     }
     log.await_preallocation();
     Ok(Box::new(log))
@@ -63,7 +62,7 @@ pub const ENGINE: Opener = Opener { name: NAME, open: open_engine };
 
 fn open_engine(dir: &Path) -> Result<Box<dyn Store>> {
     let durable_by = durable_by(dir)?;
-    let db = Db::open(dir).map_err(Error::store(NAME, "open"))?;
+    let db = Db::open(dir)?;
     Ok(Box::new(Engine { db, durable_by }))
 }
 
@@ -86,7 +85,7 @@ fn system_call(sync_method: SyncMethod) -> &'static str {
 ///
 /// Fails if the disk cannot be probed.
 pub fn durable_by(dir: &Path) -> Result<String> {
-    let disk = RealDisk::open(dir, None).map_err(Error::store(NAME, "open the disk"))?;
+    let disk = RealDisk::open(dir, None)?;
     Ok(system_call(disk.profile().sync_method).into())
 }
 
@@ -98,6 +97,18 @@ struct Log {
 }
 
 impl Log {
+    fn append(&self, value: &[u8]) -> Result<()> {
+        let lsn = self.wal.append(value)?;
+        self.wal.wait(lsn)?;
+
+        let records = (TRIM_EVERY / value.len().max(1)).max(1) as u64;
+        if lsn.0.is_multiple_of(records) && self.trimmed.fetch_max(lsn.0, Ordering::Relaxed) < lsn.0
+        {
+            self.wal.trim(lsn);
+        }
+        Ok(())
+    }
+
     fn await_preallocation(&self) {
         let started = Instant::now();
         while self.wal.stats().preallocated_segments < Options::default().preallocated_segments
@@ -117,8 +128,8 @@ impl Store for Log {
         Some(self.wal.stats().syncs)
     }
 
-    fn writer(&self, _: usize) -> Result<Box<dyn Writer + '_>> {
-        Ok(Box::new(self))
+    fn writer(&self, _: usize) -> Result<Writer<'_>> {
+        Ok(Box::new(|_, value| self.append(value)))
     }
 }
 
@@ -126,20 +137,6 @@ impl Drop for Log {
     fn drop(&mut self) {
         // A failing disk has already been reported by the writes.
         let _ = self.wal.close();
-    }
-}
-
-impl Writer for &Log {
-    fn write(&mut self, _: &[u8; KEY_LEN], value: &[u8]) -> Result<()> {
-        let lsn = self.wal.append(value).map_err(Error::store(NAME, "append"))?;
-        self.wal.wait(lsn).map_err(Error::store(NAME, "sync"))?;
-        let records = u64::try_from(TRIM_EVERY / value.len().max(1)).unwrap_or(u64::MAX);
-        if lsn.0.is_multiple_of(records.max(1))
-            && self.trimmed.fetch_max(lsn.0, Ordering::Relaxed) < lsn.0
-        {
-            self.wal.trim(Lsn(lsn.0));
-        }
-        Ok(())
     }
 }
 
@@ -153,14 +150,8 @@ impl Store for Engine {
         self.durable_by.clone()
     }
 
-    fn writer(&self, _: usize) -> Result<Box<dyn Writer + '_>> {
-        Ok(Box::new(&self.db))
-    }
-}
-
-impl Writer for &Db {
-    fn write(&mut self, key: &[u8; KEY_LEN], value: &[u8]) -> Result<()> {
-        self.put(key, value).map_err(Error::store(NAME, "put"))
+    fn writer(&self, _: usize) -> Result<Writer<'_>> {
+        Ok(Box::new(|key, value| Ok(self.db.put(key, value)?)))
     }
 }
 
@@ -169,14 +160,14 @@ pub const MAP: MapOpener = MapOpener { name: NAME, open: open_map };
 
 struct Map(Db);
 
-fn open_map(dir: &Path, cache_size: usize) -> Result<Box<dyn OrderedMap>, StoreError> {
+fn open_map(dir: &Path, cache_size: usize) -> Result<Box<dyn OrderedMap>> {
     // Half of the budget is for memtables, which the other stores do not count as cache either.
     let options = Db::options().memory_budget(MemoryBudget::new(2 * cache_size));
     Ok(Box::new(Map(options.open(dir)?)))
 }
 
 impl OrderedMap for Map {
-    fn write(&self, changes: &[Change<'_>], sync: bool) -> Result<(), StoreError> {
+    fn write(&self, changes: &[Change<'_>], sync: bool) -> Result<()> {
         let mut batch = self.0.batch();
         for &(key, value) in changes {
             match value {
@@ -189,15 +180,15 @@ impl OrderedMap for Map {
         Ok(())
     }
 
-    fn get(&self, key: &[u8]) -> Result<Option<usize>, StoreError> {
+    fn get(&self, key: &[u8]) -> Result<Option<usize>> {
         Ok(self.0.get(key)?.map(|value| value.len()))
     }
 
-    fn multi_get(&self, keys: &[Key]) -> Result<usize, StoreError> {
+    fn multi_get(&self, keys: &[Key]) -> Result<usize> {
         Ok(self.0.multi_get(keys)?.iter().flatten().count())
     }
 
-    fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<(), StoreError> {
+    fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<()> {
         for pair in self.0.range(from..).take(limit) {
             let (key, value) = pair?;
             visit(&key, &value);
@@ -205,7 +196,7 @@ impl OrderedMap for Map {
         Ok(())
     }
 
-    fn close(self: Box<Self>) -> Result<(), StoreError> {
+    fn close(self: Box<Self>) -> Result<()> {
         Ok(self.0.close()?)
     }
 }

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use anyhow::Result;
+
 use super::{Output, Plan, VALUE_LEN};
-use crate::Result;
 use crate::measure::rounds::Rounds;
 use crate::peers::{stores, strandline};
 use crate::report::{Row, Subject};
@@ -19,7 +20,7 @@ pub(super) fn run(plan: &Plan, output: Output<'_>) -> Result<()> {
         plan.durable_writes(subject, strandline::ENGINE, &stores::put_peers(), |w| w, output)?;
     }
 
-    let settings = Settings { pairs: plan.pairs, duration: plan.duration };
+    let settings = Settings { pairs: plan.pairs, duration: plan.duration() };
     for scenario in SCENARIOS {
         run_scenario(plan, scenario, settings, output)?;
     }
@@ -31,7 +32,7 @@ pub(super) fn run(plan: &Plan, output: Output<'_>) -> Result<()> {
         let rounds = Rounds { scores, kept: 1, dropped: 0, probe: Duration::ZERO };
         report(plan, subject, &rounds, output);
     }
-    run_scenario(&Plan { rounds: 1, ..plan.clone() }, OVERWRITE_SCENARIO, settings, output)
+    run_scenario(&Plan { rounds: Some(1), ..plan.clone() }, OVERWRITE_SCENARIO, settings, output)
 }
 
 fn run_scenario(

@@ -7,12 +7,14 @@ mod wal;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::{Context, Result};
+use clap::{Args, Subcommand, value_parser};
+
 use crate::measure::probe::Probe;
 use crate::measure::rounds::{Contestant, Rounds};
 use crate::peers::Peer;
 use crate::report::{Filter, Row, Subject};
 use crate::workloads::writes::{DurableWrites, Opener, Shape};
-use crate::{Error, Result};
 
 /// The length of a value in most rows.
 const VALUE_LEN: usize = 256;
@@ -21,63 +23,72 @@ const VALUE_LEN: usize = 256;
 type Output<'a> = &'a mut dyn FnMut(Row);
 
 /// The part of Strandline to compare.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Suite {
-    /// The WAL, against raft-engine and the raw disk.
-    Wal,
-    /// The WAL's automatic choice of sync method, against each fixed method.
-    SyncMethods,
-    /// The embedded store, against fjall, redb, LMDB and RocksDB.
+#[derive(Clone, Copy, Debug, Subcommand)]
+enum Suite {
+    /// Compare the embedded store with fjall, redb, LMDB and RocksDB.
     Engine,
-    /// One server, against Redis, Valkey and Kvrocks.
+    /// Compare one server with Redis, Valkey and Kvrocks.
     Server,
-    /// Three nodes, against the floor, Valkey with replicas, etcd and one node.
+    /// Compare three nodes with the floor, Valkey with replicas, etcd and a single node.
     Cluster,
-}
-
-impl Suite {
-    /// Returns the number of rounds and the length of a turn that take about three minutes. With
-    /// all their peers, `cluster` takes about six and `server` about twenty.
-    pub fn default_length(self) -> (usize, Duration) {
-        match self {
-            Suite::Wal | Suite::SyncMethods | Suite::Engine => (3, Duration::from_secs(1)),
-            Suite::Server | Suite::Cluster => (5, Duration::from_secs(2)),
-        }
-    }
+    /// Compare the write-ahead log with raft-engine and the raw disk.
+    Wal,
+    /// Compare the automatically chosen sync method with each fixed one.
+    SyncMethods,
 }
 
 /// The parameters of a comparison.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Args)]
 pub struct Plan {
-    /// The number of rounds. Every store takes one turn in each.
-    pub rounds: usize,
-    /// The length of a turn.
-    pub duration: Duration,
-    /// The directory for the stores' files.
-    pub dir: PathBuf,
+    #[command(subcommand)]
+    suite: Suite,
+    /// The number of rounds [default: 3, or 5 for server and cluster].
+    #[arg(long, global = true, value_parser = value_parser!(u32).range(1..=65535))]
+    rounds: Option<u32>,
+    /// The length of one store's turn [default: 1, or 2 for server and cluster].
+    #[arg(long, global = true, value_parser = parse_seconds)]
+    seconds: Option<Duration>,
+    #[command(flatten)]
+    filter: Filter,
+    /// A directory on the disk to measure.
+    #[arg(long, global = true, default_value = "target/compare")]
+    dir: PathBuf,
     /// The seed for the order of turns.
-    pub seed: u64,
-    /// The rows to measure.
-    pub filter: Filter,
-    /// The number of pairs that the `engine` suite loads.
-    pub pairs: u64,
-    /// The size in MiB of the log that is reopened after a kill.
-    pub reopen_mib: u32,
-    /// The number of records in the log whose memory use is measured.
-    pub index_records: u32,
-    /// The Strandline server binary. If `None`, it is built or located automatically.
-    pub binary: Option<PathBuf>,
+    #[arg(long, global = true, default_value_t = 1)]
+    seed: u64,
+    /// engine: the number of pairs to load.
+    #[arg(long, global = true, default_value_t = 500_000)]
+    #[arg(value_parser = value_parser!(u64).range(1000..1 << 32))]
+    pairs: u64,
+    /// wal: the size of the log that is reopened after a kill.
+    #[arg(long, global = true, default_value_t = 1024)]
+    #[arg(value_parser = value_parser!(u64).range(1..=65536))]
+    reopen_mib: u64,
+    /// wal: the number of records in the log whose memory use is measured.
+    #[arg(long, global = true, default_value_t = 1_000_000)]
+    #[arg(value_parser = value_parser!(u64).range(64..1 << 32))]
+    index_records: u64,
+    /// server, cluster: the Strandline binary [default: build it with cargo].
+    #[arg(long, global = true)]
+    binary: Option<PathBuf>,
+}
+
+/// Parses the length of a turn. A turn below 50 ms would mostly measure its own start.
+fn parse_seconds(text: &str) -> Result<Duration, &'static str> {
+    let seconds = text.parse().ok().filter(|seconds| (0.05..=3600.0).contains(seconds));
+    seconds.map(Duration::from_secs_f64).ok_or("expected a number between 0.05 and 3600")
 }
 
 impl Plan {
-    /// Runs a suite and passes each row to `output`.
+    /// Runs the suite and passes each row to `output`.
     ///
     /// # Errors
     ///
     /// Fails if the directory cannot be used. The failure of a store is reported as a skipped row.
-    pub fn run(&self, suite: Suite, output: Output<'_>) -> Result<()> {
-        std::fs::create_dir_all(&self.dir).map_err(Error::io("create", &self.dir))?;
-        match suite {
+    pub fn run(&self, output: Output<'_>) -> Result<()> {
+        std::fs::create_dir_all(&self.dir)
+            .with_context(|| format!("cannot create {}", self.dir.display()))?;
+        match self.suite {
             Suite::Wal => wal::run(self, output),
             Suite::SyncMethods => wal::sync_methods(self, output),
             Suite::Engine => engine::run(self, output),
@@ -86,9 +97,24 @@ impl Plan {
         }
     }
 
+    /// With the default rounds and turns, a suite takes about three minutes. With all their peers,
+    /// `cluster` takes about six and `server` about twenty.
+    fn rounds(&self) -> u32 {
+        self.rounds.unwrap_or(if self.has_servers() { 5 } else { 3 })
+    }
+
+    /// Returns the length of a turn.
+    fn duration(&self) -> Duration {
+        self.seconds.unwrap_or(Duration::from_secs(if self.has_servers() { 2 } else { 1 }))
+    }
+
+    fn has_servers(&self) -> bool {
+        matches!(self.suite, Suite::Server | Suite::Cluster)
+    }
+
     /// Runs interleaved rounds. Strandline must be the first contestant.
     fn interleave<T>(&self, contestants: &mut [impl Contestant<T>]) -> Result<Rounds<T>> {
-        Rounds::run(contestants, self.rounds, self.seed, &mut Probe::open(&self.dir)?)
+        Rounds::run(contestants, self.rounds() as usize, self.seed, &mut Probe::open(&self.dir)?)
     }
 
     /// Measures closed-loop durable writes against each selected peer. `configure` adjusts how the
@@ -112,7 +138,7 @@ impl Plan {
         if openers.len() == 1 {
             return Ok(());
         }
-        let shape = Shape { threads, value_len, duration: self.duration, rate: subject.rate };
+        let shape = Shape { threads, value_len, duration: self.duration(), rate: subject.rate };
         let contestant = |opener| configure(DurableWrites::new(opener, shape, &self.dir));
         let mut contestants: Vec<_> = openers.into_iter().map(contestant).collect();
         let rounds = self.interleave(&mut contestants)?;

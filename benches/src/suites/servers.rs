@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
+use anyhow::Result;
+
 use super::{Output, Plan, VALUE_LEN};
-use crate::Result;
 use crate::peers::is_installed;
 use crate::peers::servers::redis::Request::{self, Jobs, Mixed, Pop, Read, Write};
 use crate::peers::servers::redis::{self, PEERS};
@@ -62,10 +63,10 @@ pub(super) fn single_node(plan: &Plan, output: Output<'_>) -> Result<()> {
             };
             let shape = redis::Shape {
                 request,
-                connections: u64::try_from(connections).expect("a usize fits in a u64"),
-                pipeline: u64::try_from(pipeline).expect("a usize fits in a u64"),
+                connections: connections as u64,
+                pipeline: pipeline as u64,
                 value_len: VALUE_LEN,
-                duration: plan.duration,
+                duration: plan.duration(),
             };
             compare(plan, &program, subject, shape, output)?;
         }
@@ -88,7 +89,9 @@ fn compare(
         let started = match (missing_program(peer, shape.request), program) {
             (Some(name), _) => Err(format!("{name} is not installed")),
             (None, Err(reason)) => Err(reason.clone()),
-            (None, Ok(_)) => redis::peer(peer, &plan.dir, shape).map_err(|error| error.to_string()),
+            (None, Ok(_)) => {
+                redis::peer(peer, &plan.dir, shape).map_err(|error| format!("{error:#}"))
+            }
         };
         match started {
             Ok(server) => servers.push(server),
@@ -136,5 +139,5 @@ pub(super) fn cluster(plan: &Plan, output: Output<'_>) -> Result<()> {
 }
 
 fn binary(plan: &Plan) -> Result<PathBuf, String> {
-    plan.binary.clone().map_or_else(strandline_binary, Ok)
+    plan.binary.clone().map_or_else(strandline_binary, Ok).map_err(|error| format!("{error:#}"))
 }

@@ -1,12 +1,13 @@
 //! The `wal` and `sync-methods` suites.
 
+use anyhow::Result;
+
 use super::{Output, Plan, VALUE_LEN};
-use crate::Result;
 use crate::peers::logs;
 use crate::peers::strandline::LOG;
 use crate::report::{Row, Subject};
 use crate::workloads::log_process::Log;
-use crate::workloads::reopen::{IndexMemory, Reopen};
+use crate::workloads::reopen::{Filled, IndexMemory, Reopen};
 use crate::workloads::writes::DurableWrites;
 
 /// A record that fills one 4 KiB block together with its headers.
@@ -16,7 +17,7 @@ const LARGE_RECORD_LEN: usize = 1 << 20;
 const REOPEN_RECORD_LEN: usize = 4096;
 const INDEX_RECORD_LEN: usize = 32;
 /// Reopening gets this many times more rounds, because a turn is a single short operation.
-const REOPEN_ROUNDS_FACTOR: usize = 4;
+const REOPEN_ROUNDS_FACTOR: u32 = 4;
 
 pub(super) fn run(plan: &Plan, output: Output<'_>) -> Result<()> {
     for threads in [1, 8, 64, 256] {
@@ -51,10 +52,11 @@ fn reopen(plan: &Plan, output: Output<'_>) -> Result<()> {
     if !is_selected("reopen") && !is_selected("reopen-bytes") {
         return Ok(());
     }
-    let records =
-        (u64::from(plan.reopen_mib) << 20) / u64::try_from(REOPEN_RECORD_LEN).unwrap_or(1);
-    let mut logs = Log::ALL.map(|log| Reopen::new(log, records, REOPEN_RECORD_LEN, &plan.dir));
-    let longer = Plan { rounds: plan.rounds * REOPEN_ROUNDS_FACTOR, ..plan.clone() };
+    let len = REOPEN_RECORD_LEN;
+    let records = (plan.reopen_mib << 20) / len as u64;
+    let mut logs =
+        Log::ALL.map(|log| Reopen(Filled { log, records, len, parent: &plan.dir }, None));
+    let longer = Plan { rounds: Some(plan.rounds() * REOPEN_ROUNDS_FACTOR), ..plan.clone() };
     let rounds = longer.interleave(&mut logs)?;
     let subject = |workload| Subject::new(workload, 1, REOPEN_RECORD_LEN);
     if is_selected("reopen") {
@@ -69,9 +71,13 @@ fn reopen(plan: &Plan, output: Output<'_>) -> Result<()> {
 fn index_memory(plan: &Plan, output: Output<'_>) -> Result<()> {
     let subject = Subject::new("index-memory", 1, INDEX_RECORD_LEN);
     if plan.filter.selects(subject.workload, Log::RaftEngine.name(), 1) {
-        let records = u64::from(plan.index_records);
-        let mut logs =
-            Log::ALL.map(|log| IndexMemory::new(log, records, INDEX_RECORD_LEN, &plan.dir));
+        let filled = |log| Filled {
+            log,
+            records: plan.index_records,
+            len: INDEX_RECORD_LEN,
+            parent: &plan.dir,
+        };
+        let mut logs = Log::ALL.map(filled).map(IndexMemory);
         let rounds = plan.interleave(&mut logs)?;
         output(Row::counted(subject, &rounds, &rounds.scores[1], "bytes per record"));
     }

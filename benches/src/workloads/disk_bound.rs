@@ -4,12 +4,14 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result};
+
+use super::check;
 use super::embedded::{
-    CACHE_SIZE, Change, KEY_LEN, MapOpener, Settings, VALUE_LEN, allocated_bytes, check, counted,
+    CACHE_SIZE, Change, KEY_LEN, MapOpener, Settings, VALUE_LEN, allocated_bytes, counted,
     load_pairs, measure, random_key,
 };
 use super::writes::record;
-use crate::StoreError;
 use crate::measure::rounds::Turn;
 use crate::measure::tally::{Tally, f64_of};
 use crate::random::Random;
@@ -44,11 +46,7 @@ const OVERWRITE_BATCH: usize = 100;
 const SPACE_SAMPLE_EVERY: u32 = 250;
 
 /// Loads ten times as much as fits in the cache, and reads random keys with an empty page cache.
-pub(super) fn cold_reads(
-    opener: MapOpener,
-    dir: &Path,
-    settings: Settings,
-) -> Result<Vec<Turn>, StoreError> {
+pub(super) fn cold_reads(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>> {
     let Settings { pairs, duration } = settings;
     let cache_size = usize::try_from(pairs / DATA_PER_CACHE)? * (KEY_LEN + COLD_VALUE_LEN);
     let map = (opener.open)(dir, cache_size)?;
@@ -83,11 +81,7 @@ pub(super) fn cold_reads(
 }
 
 /// Overwrites random keys in synced batches at a fixed rate, for ten minutes by default.
-pub(super) fn overwrites(
-    opener: MapOpener,
-    dir: &Path,
-    settings: Settings,
-) -> Result<Vec<Turn>, StoreError> {
+pub(super) fn overwrites(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>> {
     let map = (opener.open)(dir, CACHE_SIZE)?;
     load_pairs(&*map, settings.pairs, VALUE_LEN)?;
     settle(settings.duration)?;
@@ -133,7 +127,7 @@ pub(super) fn overwrites(
 }
 
 /// Waits until the process has written nothing for `quiet`.
-fn settle(quiet: Duration) -> Result<(), StoreError> {
+fn settle(quiet: Duration) -> Result<()> {
     for _ in 0..SETTLE_CHECKS_MAX {
         let before = io_counter("self", "write_bytes")?;
         std::thread::sleep(quiet);
@@ -145,7 +139,7 @@ fn settle(quiet: Duration) -> Result<(), StoreError> {
 }
 
 /// Removes the files under `dir` from the page cache.
-fn evict(dir: &Path) -> Result<(), StoreError> {
+fn evict(dir: &Path) -> Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {
@@ -161,8 +155,8 @@ fn evict(dir: &Path) -> Result<(), StoreError> {
 
 /// Reads a counter of the bytes that the process (`self`) or the thread (`thread-self`) has caused
 /// the disk to transfer.
-fn io_counter(of: &str, name: &str) -> Result<u64, StoreError> {
+fn io_counter(of: &str, name: &str) -> Result<u64> {
     let counters = std::fs::read_to_string(format!("/proc/{of}/io"))?;
     let value = counters.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
-    Ok(value.ok_or("the kernel does not count I/O")?.parse()?)
+    Ok(value.context("the kernel does not count I/O")?.parse()?)
 }

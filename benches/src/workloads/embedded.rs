@@ -8,12 +8,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use anyhow::Result;
+
 use super::writes::{self, Load, record};
-use super::{disk_bound, store_dir, sync_file_system, ycsb};
+use super::{check, disk_bound, store_dir, sync_file_system, ycsb};
 use crate::measure::rounds::{Contestant, Score, Turn};
 use crate::measure::tally::{Tally, f64_of, histogram};
 use crate::random::Random;
-use crate::{Error, Result, StoreError};
 
 /// The size of every store's cache in bytes.
 pub const CACHE_SIZE: usize = 256 << 20;
@@ -45,21 +46,21 @@ pub type Visitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]);
 /// The operations that the workloads need from a store. All of them return the store's own errors.
 pub trait OrderedMap: Sync {
     /// Applies the changes atomically. If `sync` is set, waits until they are durable.
-    fn write(&self, changes: &[Change<'_>], sync: bool) -> Result<(), StoreError>;
+    fn write(&self, changes: &[Change<'_>], sync: bool) -> Result<()>;
 
     /// Reads a value and returns its length.
-    fn get(&self, key: &[u8]) -> Result<Option<usize>, StoreError>;
+    fn get(&self, key: &[u8]) -> Result<Option<usize>>;
 
     /// Reads several values and returns how many exist. The default reads one after another.
-    fn multi_get(&self, keys: &[Key]) -> Result<usize, StoreError> {
+    fn multi_get(&self, keys: &[Key]) -> Result<usize> {
         keys.iter().map(|key| Ok(usize::from(self.get(key)?.is_some()))).sum()
     }
 
     /// Visits up to `limit` pairs in key order, starting at `from`.
-    fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<(), StoreError>;
+    fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<()>;
 
     /// Closes the store.
-    fn close(self: Box<Self>) -> Result<(), StoreError> {
+    fn close(self: Box<Self>) -> Result<()> {
         Ok(())
     }
 }
@@ -74,7 +75,7 @@ pub struct MapOpener {
 }
 
 /// The function of a [`MapOpener`].
-pub type Open = fn(&Path, usize) -> Result<Box<dyn OrderedMap>, StoreError>;
+pub type Open = fn(&Path, usize) -> Result<Box<dyn OrderedMap>>;
 
 /// The size of the workloads.
 #[derive(Clone, Copy, Debug)]
@@ -98,7 +99,7 @@ pub struct Scenario {
 }
 
 /// Runs a scenario on a store in a directory, and returns one result for each of its workloads.
-type Run = fn(MapOpener, &Path, Settings) -> Result<Vec<Turn>, StoreError>;
+type Run = fn(MapOpener, &Path, Settings) -> Result<Vec<Turn>>;
 
 impl Scenario {
     const fn new(workloads: &'static [&'static str], run: Run) -> Self {
@@ -160,16 +161,11 @@ impl Contestant<Vec<Turn>> for ScenarioRun<'_> {
         let dir = store_dir(self.opener.name, self.parent)?;
         sync_file_system(self.parent)?;
         (self.scenario.run)(self.opener, dir.path(), self.settings)
-            .map_err(Error::store(self.opener.name, "run the workload"))
     }
 }
 
 /// Loads the store, then measures synced writes, point reads, range reads and disk usage.
-fn load_and_read(
-    opener: MapOpener,
-    dir: &Path,
-    settings: Settings,
-) -> Result<Vec<Turn>, StoreError> {
+fn load_and_read(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>> {
     let Settings { pairs, duration } = settings;
     let map = (opener.open)(dir, CACHE_SIZE)?;
     let load = load_pairs(&*map, pairs, VALUE_LEN)?;
@@ -192,7 +188,7 @@ fn load_and_read(
 }
 
 /// Creates a store, writes one key and closes it.
-fn create(opener: MapOpener, dir: &Path, _: Settings) -> Result<Vec<Turn>, StoreError> {
+fn create(opener: MapOpener, dir: &Path, _: Settings) -> Result<Vec<Turn>> {
     let time = measure(1, Duration::MAX, |_| {
         let map = (opener.open)(dir, CACHE_SIZE)?;
         map.write(&[(&random_key(0), Some(&[1; VALUE_LEN]))], true)?;
@@ -202,11 +198,7 @@ fn create(opener: MapOpener, dir: &Path, _: Settings) -> Result<Vec<Turn>, Store
 }
 
 /// Overwrites a few keys many times, then measures scans over all of them.
-fn overwrite_and_scan(
-    opener: MapOpener,
-    dir: &Path,
-    settings: Settings,
-) -> Result<Vec<Turn>, StoreError> {
+fn overwrite_and_scan(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>> {
     let map = (opener.open)(dir, CACHE_SIZE)?;
     let keys: Vec<_> = (0..HOT_KEYS).map(ordered_key).collect();
     let mut values = Load::new(1, VALUE_LEN);
@@ -226,7 +218,7 @@ fn overwrite_and_scan(
 ///
 /// A store that scans its tombstones slows down with every round, so the number of rounds is fixed.
 /// A time limit stops the slowest stores early, which overstates their rate.
-fn queue(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>, StoreError> {
+fn queue(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>> {
     let map = (opener.open)(dir, CACHE_SIZE)?;
     let mut values = Load::new(1, VALUE_LEN);
     let mut append =
@@ -249,7 +241,7 @@ fn queue(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>,
 ///
 /// All stores share one wait. The first is filled last, so it gets the least time to reclaim space.
 pub fn reclaim_space(openers: &[MapOpener], parent: &Path, settings: Settings) -> Vec<Score> {
-    let fill = |opener: &MapOpener| -> Result<_, StoreError> {
+    let fill = |opener: &MapOpener| -> Result<_> {
         let dir = store_dir(opener.name, parent)?;
         let map = (opener.open)(dir.path(), CACHE_SIZE)?;
         load_pairs(&*map, settings.pairs / 4, VALUE_LEN)?;
@@ -273,7 +265,7 @@ pub fn reclaim_space(openers: &[MapOpener], parent: &Path, settings: Settings) -
         });
         Score {
             name: opener.name,
-            turns: turns.map_err(|error| format!("{}: {error}", opener.name)),
+            turns: turns.map_err(|error| format!("{}: {error:#}", opener.name)),
         }
     });
     scores.collect()
@@ -281,11 +273,7 @@ pub fn reclaim_space(openers: &[MapOpener], parent: &Path, settings: Settings) -
 
 /// Writes pairs in random key order, in synced batches. The rate counts pairs, and the latency is
 /// that of a batch.
-pub(super) fn load_pairs(
-    map: &dyn OrderedMap,
-    pairs: u64,
-    value_len: usize,
-) -> Result<Turn, StoreError> {
+pub(super) fn load_pairs(map: &dyn OrderedMap, pairs: u64, value_len: usize) -> Result<Turn> {
     let batches = pairs.div_ceil(LOAD_BATCH);
     let mut random = Random::new(1);
     let mut turn = measure(batches, Duration::MAX, |batch| {
@@ -304,8 +292,8 @@ pub(super) fn load_pairs(
 pub(super) fn measure(
     count: u64,
     duration: Duration,
-    mut operation: impl FnMut(u64) -> Result<(), StoreError>,
-) -> Result<Turn, StoreError> {
+    mut operation: impl FnMut(u64) -> Result<()>,
+) -> Result<Turn> {
     let mut latencies = histogram();
     let start = Instant::now();
     let mut previous = start;
@@ -322,14 +310,10 @@ pub(super) fn measure(
     Ok(tally.turn(VALUE_LEN, String::new()))
 }
 
-fn count_pairs(map: &dyn OrderedMap, from: &[u8], limit: usize) -> Result<usize, StoreError> {
+fn count_pairs(map: &dyn OrderedMap, from: &[u8], limit: usize) -> Result<usize> {
     let mut count = 0;
     map.scan(from, limit, &mut |_, value| count += usize::from(value.len() == VALUE_LEN))?;
     Ok(count)
-}
-
-pub(super) fn check(condition: bool, message: &str) -> Result<(), StoreError> {
-    if condition { Ok(()) } else { Err(message.into()) }
 }
 
 /// Returns a key whose position in the key order is unrelated to `number`.
@@ -348,7 +332,7 @@ fn ordered_key(number: u64) -> Key {
 }
 
 /// Measures the space allocated to the files under `dir`, in MiB.
-fn disk_usage(dir: &Path) -> Result<Turn, StoreError> {
+fn disk_usage(dir: &Path) -> Result<Turn> {
     Ok(counted(f64_of(allocated_bytes(dir)?) / f64::from(1 << 20)))
 }
 
@@ -391,7 +375,7 @@ mod tests {
     static MAPS: Mutex<BTreeMap<PathBuf, Memory>> = Mutex::new(BTreeMap::new());
 
     impl OrderedMap for Memory {
-        fn write(&self, changes: &[Change<'_>], _: bool) -> Result<(), StoreError> {
+        fn write(&self, changes: &[Change<'_>], _: bool) -> Result<()> {
             let mut pairs = self.pairs.lock().unwrap();
             for (key, value) in changes {
                 match value {
@@ -403,11 +387,11 @@ mod tests {
             Ok(())
         }
 
-        fn get(&self, key: &[u8]) -> Result<Option<usize>, StoreError> {
+        fn get(&self, key: &[u8]) -> Result<Option<usize>> {
             Ok(self.pairs.lock().unwrap().get(key).map(Vec::len))
         }
 
-        fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<(), StoreError> {
+        fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<()> {
             let pairs = self.pairs.lock().unwrap();
             pairs.range(from.to_vec()..).take(limit).for_each(|(key, value)| visit(key, value));
             Ok(())

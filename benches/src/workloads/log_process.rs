@@ -9,19 +9,19 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Instant;
 
-use ::protobuf::well_known_types::BytesValue;
 use ::raft_engine::{Engine, LogBatch, ReadableSize};
+use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use strandline_disk::RealDisk;
 use strandline_wal::{Options, Wal};
 
+use crate::peers::servers::process::Process;
 use crate::random::Random;
 use crate::workloads::raft_engine::{Indexed, config};
-use crate::{Error, Result};
 
 /// The first argument of the child process.
 pub const ROLE: &str = "run_and_kill-log";
@@ -70,18 +70,6 @@ pub struct Measurement {
     pub memory_per_record: f64,
 }
 
-/// The child process.
-#[derive(Debug)]
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        // Both calls fail only if the process has already exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// Starts a process that opens the log in `dir` and appends `records` records of `len` bytes, then
 /// kills it.
 ///
@@ -89,26 +77,19 @@ impl Drop for KillOnDrop {
 ///
 /// Fails if the process cannot be started or prints no valid report.
 pub fn run_and_kill(log: Log, dir: &Path, records: u64, len: usize) -> Result<Measurement> {
-    let program = std::env::current_exe().map_err(Error::io("find", "this program"))?;
-    let child = Command::new(&program)
-        .arg(ROLE)
-        .arg(log.name())
-        .arg(dir)
-        .args([records.to_string(), len.to_string()])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .map_err(Error::io("start", &program))?;
-    let mut child_process = KillOnDrop(child);
-    let stdout = child_process.0.stdout.take().expect("it was asked for");
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args([ROLE, log.name()]).arg(dir).args([records.to_string(), len.to_string()]);
+    let mut child = Process(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
+
+    let stdout = child.0.stdout.take().expect("it was asked for");
     let mut line = String::new();
-    BufReader::new(stdout).read_line(&mut line).map_err(Error::io("read from", &program))?;
-    serde_json::from_str(&line).map_err(Error::store(log.name(), "report from its process"))
+    BufReader::new(stdout).read_line(&mut line)?;
+    serde_json::from_str(&line).context("the process has printed no report")
 }
 
 /// Runs the child's side if the command line asks for it, and returns `None` otherwise. The child
 /// returns only if it fails.
-pub fn run_if_requested() -> Option<Error> {
+pub fn run_if_requested() -> Option<anyhow::Error> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [role, name, dir, records, len] = &arguments[..] else { return None };
     if role != ROLE {
@@ -123,65 +104,54 @@ pub fn run_if_requested() -> Option<Error> {
     measurement.err()
 }
 
-/// Prints the report and waits to be killed.
-fn report_and_wait(measurement: &Measurement) {
-    let line = serde_json::to_string(measurement).expect("plain numbers");
-    // This fails only if the parent has exited.
-    let _ = writeln!(std::io::stdout(), "{line}");
+/// Measures `open` and then `append`, which syncs that many records. Prints the report and waits to
+/// be killed.
+fn measure<L>(
+    records: u64,
+    open: impl FnOnce() -> Result<L>,
+    mut append: impl FnMut(&L, u64) -> Result<()>,
+) -> Result<()> {
+    let started = Instant::now();
+    let read_before = proc_counter("/proc/self/io", "rchar:");
+    let log = open()?;
+    let open_us = started.elapsed().as_secs_f64() * 1e6;
+    let bytes_read = proc_counter("/proc/self/io", "rchar:") - read_before;
+    let memory_per_record = fill(records, &mut |count| append(&log, count))?;
+
+    let line = serde_json::to_string(&Measurement { open_us, bytes_read, memory_per_record })?;
+    writeln!(std::io::stdout(), "{line}")?;
+    // Standard input closes if the parent exits.
     let _ = std::io::stdin().read(&mut [0]);
     std::process::abort();
 }
 
 fn run_strandline(dir: &Path, records: u64, len: usize) -> Result<()> {
-    const NAME: &str = "strandline";
-    let (started, before) = (Instant::now(), proc_counter("/proc/self/io", "rchar:"));
-    let disk = RealDisk::open(dir, None).map_err(Error::store(NAME, "open the disk"))?;
-    let options = Options::default();
-    let (wal, _) =
-        Wal::open(Arc::new(disk), dir, options).map_err(Error::store(NAME, "open the log"))?;
-    let open_us = started.elapsed().as_secs_f64() * 1e6;
-    let bytes_read = proc_counter("/proc/self/io", "rchar:") - before;
     let mut payloads = Payloads::new(len);
-    let memory_per_record = fill(records, &mut |count| {
+    let open = || Ok(Wal::open(Arc::new(RealDisk::open(dir, None)?), dir, Options::default())?.0);
+    measure(records, open, |wal, count| {
         for _ in 1..count {
-            wal.append(payloads.cut()).map_err(Error::store(NAME, "append"))?;
+            wal.append(payloads.cut())?;
         }
-        let last = wal.append(payloads.cut()).map_err(Error::store(NAME, "append"))?;
-        wal.wait(last).map_err(Error::store(NAME, "sync"))
-    })?;
-    report_and_wait(&Measurement { open_us, bytes_read, memory_per_record });
-    Ok(())
+        Ok(wal.wait(wal.append(payloads.cut())?)?)
+    })
 }
 
 fn run_raft_engine(dir: &Path, records: u64, len: usize) -> Result<()> {
-    const NAME: &str = "raft-engine";
     let mut config = config(dir);
     config.purge_threshold = ReadableSize::gb(PURGE_GIB);
     // No file is ever recycled here, and prefilling would write half of the purge threshold.
     config.prefill_for_recycle = false;
     config.enable_log_recycle = false;
-    let (started, before) = (Instant::now(), proc_counter("/proc/self/io", "rchar:"));
-    let engine = Engine::open(config).map_err(Error::store(NAME, "open"))?;
-    let open_us = started.elapsed().as_secs_f64() * 1e6;
-    let bytes_read = proc_counter("/proc/self/io", "rchar:") - before;
-    let mut index = engine.last_index(REGION).unwrap_or(0);
+
     let mut payloads = Payloads::new(len);
     let mut batch = LogBatch::with_capacity(1);
-    let memory_per_record = fill(records, &mut |count| {
-        let mut entries = Vec::new();
-        for _ in 0..count {
-            index += 1;
-            let mut entry = BytesValue::new();
-            entry.value = payloads.cut().to_vec();
-            entry.value[..8].copy_from_slice(&index.to_le_bytes());
-            entries.push(entry);
-        }
-        batch.add_entries::<Indexed>(REGION, &entries).map_err(Error::store(NAME, "encode"))?;
-        engine.write(&mut batch, true).map_err(Error::store(NAME, "append"))?;
-        Ok(())
-    })?;
-    report_and_wait(&Measurement { open_us, bytes_read, memory_per_record });
-    Ok(())
+    let open = || Ok(Engine::open(config)?);
+    measure(records, open, |engine, count| {
+        let last = engine.last_index(REGION).unwrap_or(0);
+        let entries = (last + 1..=last + count).map(|index| Indexed::entry(index, payloads.cut()));
+        batch.add_entries::<Indexed>(REGION, &Vec::from_iter(entries))?;
+        Ok(engine.write(&mut batch, true).map(drop)?)
+    })
 }
 
 /// Appends the records in batches and returns the growth in memory per record.

@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use anyhow::Result;
 use hdrhistogram::Histogram;
 use rustix::time::{self, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
 use tokio::io::AsyncReadExt;
@@ -19,7 +20,6 @@ use tokio::task::{JoinSet, LocalSet};
 
 use super::writes::{Load, Shape, WARM_UP_DIVISOR, record};
 use crate::measure::tally::{Tally, histogram};
-use crate::{Result, StoreError};
 
 /// The time by which a run may exceed its duration before it is considered stuck.
 const OVERRUN_MAX: Duration = Duration::from_secs(20);
@@ -27,37 +27,30 @@ const OVERRUN_MAX: Duration = Duration::from_secs(20);
 /// A connection that speaks one server's protocol.
 pub(crate) trait Client: Sized + 'static {
     /// Performs the protocol's handshake, if it has one.
-    async fn new(stream: TcpStream) -> Result<Self, StoreError>;
+    async fn new(stream: TcpStream) -> Result<Self>;
 
     /// Returns true if the server is the leader and accepts writes.
-    async fn check_leader(self) -> Result<bool, StoreError>;
+    async fn check_leader(self) -> Result<bool>;
 
     /// Writes a pair and waits for the acknowledgement.
-    async fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), StoreError>;
+    async fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()>;
 }
 
 /// Connects a client to `address`.
-pub(crate) async fn connect<C: Client>(address: SocketAddr) -> Result<C, StoreError> {
+pub(crate) async fn connect<C: Client>(address: SocketAddr) -> Result<C> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     C::new(stream).await
 }
 
 /// Runs a future on the calling thread, for at most `limit`.
-pub(crate) fn block_on<T>(
-    limit: Duration,
-    future: impl Future<Output = Result<T, StoreError>>,
-) -> Result<T, StoreError> {
+pub(crate) fn block_on<T>(limit: Duration, future: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     LocalSet::new().block_on(&runtime, async { tokio::time::timeout(limit, future).await? })
 }
 
 /// Warms up and then measures `shape.threads` connections. `seed` selects the keys and values.
-pub(crate) fn run<C: Client>(
-    address: SocketAddr,
-    shape: Shape,
-    seed: u64,
-) -> Result<Tally, StoreError> {
+pub(crate) fn run<C: Client>(address: SocketAddr, shape: Shape, seed: u64) -> Result<Tally> {
     let warm_up = shape.duration / WARM_UP_DIVISOR;
     block_on(warm_up + shape.duration + OVERRUN_MAX, async {
         let mut clients = Vec::new();
@@ -91,7 +84,7 @@ async fn write_during(
     mut load: Load,
     mut pace: Option<Pace>,
     measured: Range<Instant>,
-) -> Result<Histogram<u64>, StoreError> {
+) -> Result<Histogram<u64>> {
     let mut latencies = histogram();
     loop {
         let due = match &mut pace {
@@ -120,14 +113,14 @@ struct Pace {
 }
 
 impl Pace {
-    fn new(next: Instant, interval: Duration) -> Result<Self, StoreError> {
+    fn new(next: Instant, interval: Duration) -> Result<Self> {
         let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
         let timer = time::timerfd_create(TimerfdClockId::Monotonic, flags)?;
         Ok(Self { next, interval, timer: Receiver::from_owned_fd_unchecked(timer)? })
     }
 
     /// Waits until the next write is due, and returns that time, which may be long past.
-    async fn wait(&mut self) -> Result<Instant, StoreError> {
+    async fn wait(&mut self) -> Result<Instant> {
         let due = self.next;
         self.next += self.interval;
 

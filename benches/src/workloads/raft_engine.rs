@@ -25,6 +25,16 @@ pub(crate) fn config(dir: &Path) -> Config {
 /// An entry that stores its index in its first eight bytes.
 pub(crate) struct Indexed;
 
+impl Indexed {
+    /// Returns an entry with the bytes of `value`, of which `index` replaces the first eight.
+    pub(crate) fn entry(index: u64, value: &[u8]) -> BytesValue {
+        let mut entry = BytesValue::new();
+        entry.value = value.to_vec();
+        entry.value[..8].copy_from_slice(&index.to_le_bytes());
+        entry
+    }
+}
+
 impl MessageExt for Indexed {
     type Entry = BytesValue;
 

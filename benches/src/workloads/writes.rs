@@ -10,6 +10,7 @@ use std::sync::Barrier;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
+use anyhow::Result;
 use hdrhistogram::Histogram;
 use tempfile::TempDir;
 
@@ -18,7 +19,6 @@ use crate::measure::device::Counters;
 use crate::measure::rounds::{Contestant, Turn};
 use crate::measure::tally::{LATENCY_MAX_NS, Tally, histogram};
 use crate::random::Random;
-use crate::{Error, Result};
 
 /// The length of a key in bytes.
 pub const KEY_LEN: usize = 16;
@@ -39,7 +39,9 @@ const OVER: u8 = 2;
 /// An open store.
 pub trait Store: Sync {
     /// Returns the system call that makes a write durable.
-    fn durable_by(&self) -> String;
+    fn durable_by(&self) -> String {
+        "fdatasync".into()
+    }
 
     /// Returns the number of sync calls or synchronous writes so far, if the store counts them.
     fn syncs(&self) -> Option<u64> {
@@ -51,8 +53,8 @@ pub trait Store: Sync {
     /// # Errors
     ///
     /// Fails if the store cannot create a writer.
-    fn writer(&self, _thread: usize) -> Result<Box<dyn Writer + '_>> {
-        Err(Error::store("the store", "create a writer")("it generates its own load"))
+    fn writer(&self, _thread: usize) -> Result<Writer<'_>> {
+        anyhow::bail!("the store generates its own load")
     }
 
     /// Runs one slice with the store's own load generator. Returns `None` if it uses writer
@@ -62,15 +64,9 @@ pub trait Store: Sync {
     }
 }
 
-/// One thread's handle for writing to a store.
-pub trait Writer {
-    /// Writes a pair and waits until it is durable. A log ignores the key.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the write was rejected or its outcome is unknown.
-    fn write(&mut self, key: &[u8; KEY_LEN], value: &[u8]) -> Result<()>;
-}
+/// One thread's function that writes a pair and waits until it is durable. A log ignores the key.
+/// It fails if the write was rejected or its outcome is unknown.
+pub type Writer<'a> = Box<dyn FnMut(&[u8], &[u8]) -> Result<()> + 'a>;
 
 /// A named way to open a [`Store`].
 #[derive(Clone, Copy, Debug)]
@@ -247,11 +243,11 @@ fn run_thread(
     let writer = store.writer(thread);
     // Reach the barrier even after an error, or the other threads would wait forever.
     start.wait();
-    let mut writer = writer?;
+    let mut write = writer?;
     let mut before = Instant::now();
     loop {
         let (key, value) = load.next_pair();
-        writer.write(&key, value)?;
+        write(&key, value)?;
         let now = Instant::now();
         if !record_unless_warming_up(&mut latencies, phase, now - before) {
             return Ok(latencies);
@@ -325,21 +321,12 @@ mod tests {
     struct Counter(AtomicU64);
 
     impl Store for Counter {
-        fn durable_by(&self) -> String {
-            "nothing".into()
-        }
-        fn writer(&self, _: usize) -> Result<Box<dyn Writer + '_>> {
-            Ok(Box::new(&self.0))
-        }
-    }
-
-    impl Writer for &AtomicU64 {
-        fn write(&mut self, _: &[u8; KEY_LEN], value: &[u8]) -> Result<()> {
-            assert_eq!(value.len(), 256);
-            match self.fetch_add(1, Ordering::Relaxed) {
-                10_000_000 => Err(Error::Unreadable { output: "full".into() }),
-                _ => Ok(()),
-            }
+        fn writer(&self, _: usize) -> Result<Writer<'_>> {
+            Ok(Box::new(|_, value| {
+                assert_eq!(value.len(), 256);
+                anyhow::ensure!(self.0.fetch_add(1, Ordering::Relaxed) != 10_000_000, "full");
+                Ok(())
+            }))
         }
     }
 

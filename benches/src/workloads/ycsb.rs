@@ -14,9 +14,11 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::embedded::{CACHE_SIZE, MapOpener, OrderedMap, Settings, check, load_pairs, random_key};
+use anyhow::Result;
+
+use super::check;
+use super::embedded::{CACHE_SIZE, MapOpener, OrderedMap, Settings, load_pairs, random_key};
 use super::writes::{Load, record};
-use crate::StoreError;
 use crate::measure::rounds::Turn;
 use crate::measure::tally::Tally;
 use crate::random::Random;
@@ -69,12 +71,7 @@ struct Client {
 
 impl Client {
     /// Runs `mix` for `duration`. Returns the measurements of all operations, and of the updates.
-    fn run(
-        &mut self,
-        map: &dyn OrderedMap,
-        mix: Mix,
-        duration: Duration,
-    ) -> Result<[Tally; 2], StoreError> {
+    fn run(&mut self, map: &dyn OrderedMap, mix: Mix, duration: Duration) -> Result<[Tally; 2]> {
         let (usual, percent, other) = mix;
         let mut all = Tally { device: None, syncs: None, ..Tally::default() };
         let mut updates = Tally { device: None, syncs: None, ..Tally::default() };
@@ -93,7 +90,7 @@ impl Client {
         Ok([all, updates])
     }
 
-    fn perform(&mut self, map: &dyn OrderedMap, operation: Operation) -> Result<(), StoreError> {
+    fn perform(&mut self, map: &dyn OrderedMap, operation: Operation) -> Result<()> {
         let key = random_key(match operation {
             Operation::Insert => self.first_inserted + self.inserted,
             Operation::ReadLatest => match self.random.zipf(self.loaded + self.inserted, SKEW) {
@@ -121,11 +118,7 @@ impl Client {
 }
 
 /// Loads the records and runs each workload on them.
-pub(super) fn run(
-    opener: MapOpener,
-    dir: &Path,
-    settings: Settings,
-) -> Result<Vec<Turn>, StoreError> {
+pub(super) fn run(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>> {
     let map = (opener.open)(dir, CACHE_SIZE)?;
     let loaded = settings.pairs / PAIRS_PER_RECORD;
     load_pairs(&*map, loaded, RECORD_LEN)?;

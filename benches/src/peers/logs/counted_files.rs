@@ -3,12 +3,12 @@
 //! The device's flush counter is no substitute: some devices never flush, and a journal adds
 //! flushes of its own.
 
-use std::io::{Read, Result, Seek, SeekFrom, Write};
+use std::io::Result;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use ::raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission, WriteExt};
+use ::raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission};
 
 /// raft-engine's default file system with a sync counter.
 #[derive(Default)]
@@ -28,8 +28,6 @@ impl CountedFiles {
 }
 
 type Inner = <DefaultFileSystem as FileSystem>::Handle;
-type InnerReader = <DefaultFileSystem as FileSystem>::Reader;
-type InnerWriter = <DefaultFileSystem as FileSystem>::Writer;
 
 /// An open file.
 pub(super) struct Counted {
@@ -54,8 +52,8 @@ impl Handle for Counted {
 
 impl FileSystem for CountedFiles {
     type Handle = Counted;
-    type Reader = Reader;
-    type Writer = Writer;
+    type Reader = <DefaultFileSystem as FileSystem>::Reader;
+    type Writer = <DefaultFileSystem as FileSystem>::Writer;
 
     fn create<P: AsRef<Path>>(&self, path: P) -> Result<Counted> {
         Ok(self.counted(DefaultFileSystem.create(path)?))
@@ -73,55 +71,11 @@ impl FileSystem for CountedFiles {
         DefaultFileSystem.rename(from, to)
     }
 
-    fn new_reader(&self, handle: Arc<Counted>) -> Result<Reader> {
-        Ok(Reader(DefaultFileSystem.new_reader(handle.file.clone())?))
+    fn new_reader(&self, handle: Arc<Counted>) -> Result<Self::Reader> {
+        DefaultFileSystem.new_reader(handle.file.clone())
     }
 
-    fn new_writer(&self, handle: Arc<Counted>) -> Result<Writer> {
-        Ok(Writer(DefaultFileSystem.new_writer(handle.file.clone())?))
-    }
-}
-
-/// Forwards to the default reader.
-pub(super) struct Reader(InnerReader);
-
-impl Read for Reader {
-    fn read(&mut self, into: &mut [u8]) -> Result<usize> {
-        self.0.read(into)
-    }
-}
-
-impl Seek for Reader {
-    fn seek(&mut self, to: SeekFrom) -> Result<u64> {
-        self.0.seek(to)
-    }
-}
-
-/// Forwards to the default writer.
-pub(super) struct Writer(InnerWriter);
-
-impl Write for Writer {
-    fn write(&mut self, bytes: &[u8]) -> Result<usize> {
-        self.0.write(bytes)
-    }
-
-    fn flush(&mut self) -> Result<()> {
-        self.0.flush()
-    }
-}
-
-impl Seek for Writer {
-    fn seek(&mut self, to: SeekFrom) -> Result<u64> {
-        self.0.seek(to)
-    }
-}
-
-impl WriteExt for Writer {
-    fn truncate(&mut self, offset: usize) -> Result<()> {
-        self.0.truncate(offset)
-    }
-
-    fn allocate(&mut self, offset: usize, size: usize) -> Result<()> {
-        self.0.allocate(offset, size)
+    fn new_writer(&self, handle: Arc<Counted>) -> Result<Self::Writer> {
+        DefaultFileSystem.new_writer(handle.file.clone())
     }
 }

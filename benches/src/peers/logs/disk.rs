@@ -13,14 +13,13 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use anyhow::{Context, Result};
+
 use crate::measure::synced;
 use crate::peers::strandline;
-use crate::workloads::writes::{KEY_LEN, Opener, Store, Writer};
-use crate::{Error, Result};
+use crate::workloads::writes::{Opener, Store, Writer};
 
-const NAME: &str = "disk";
-
-pub(super) const OPENER: Opener = Opener { name: NAME, open };
+pub(super) const OPENER: Opener = Opener { name: "disk", open };
 
 struct Disk {
     files: Vec<File>,
@@ -37,22 +36,22 @@ struct Disk {
 pub(super) fn segments(dir: &Path) -> Result<(Vec<PathBuf>, usize)> {
     drop((strandline::LOG.open)(dir)?);
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(dir).map_err(Error::io("list", dir))? {
-        let path = entry.map_err(Error::io("list", dir))?.path();
+    for entry in std::fs::read_dir(dir)? {
+        let path = entry?.path();
         if path.extension().is_some_and(|extension| extension == "segment") {
-            files.push((path.metadata().map_err(Error::io("inspect", &path))?.len(), path));
+            files.push((path.metadata()?.len(), path));
         }
     }
     let longest = files.iter().map(|(len, _)| *len).max();
-    let longest = longest.ok_or_else(|| Error::store(NAME, "open")("the WAL has no segments"))?;
+    let longest = longest.context("the WAL has no segments")?;
     let paths = files.into_iter().filter(|(len, _)| *len == longest).map(|(_, path)| path);
     Ok((paths.collect(), usize::try_from(longest).expect("a segment fits in memory")))
 }
 
 fn open(dir: &Path) -> Result<Box<dyn Store>> {
     let (paths, file_len) = segments(dir)?;
-    let opened = paths.iter().map(|path| synced::open(path).map_err(Error::io("open", path)));
-    let (files, calls): (Vec<_>, Vec<_>) = opened.collect::<Result<_>>()?;
+    let opened = paths.iter().map(|path| synced::open(path));
+    let (files, calls): (Vec<_>, Vec<_>) = opened.collect::<Result<_, _>>()?;
     Ok(Box::new(Disk { files, file_len, durable_by: calls[0], next: 0.into(), writes: 0.into() }))
 }
 
@@ -65,29 +64,18 @@ impl Store for Disk {
         Some(self.writes.load(Ordering::Relaxed))
     }
 
-    fn writer(&self, _: usize) -> Result<Box<dyn Writer + '_>> {
-        Ok(Box::new(Blocks { disk: self, bytes: Vec::new() }))
-    }
-}
+    fn writer(&self, _: usize) -> Result<Writer<'_>> {
+        let mut buffer = Vec::new();
+        Ok(Box::new(move |_, value| {
+            let bytes = synced::in_blocks(&mut buffer, value);
 
-struct Blocks<'a> {
-    disk: &'a Disk,
-    /// A buffer large enough to contain an aligned write.
-    bytes: Vec<u8>,
-}
-
-impl Writer for Blocks<'_> {
-    fn write(&mut self, _: &[u8; KEY_LEN], value: &[u8]) -> Result<()> {
-        let bytes = synced::in_blocks(&mut self.bytes, value);
-        let len = bytes.len();
-
-        // Divide each file into whole slots, so that no write extends a file.
-        let slots = self.disk.file_len / len;
-        let slot = self.disk.next.fetch_add(1, Ordering::Relaxed);
-        let file = &self.disk.files[slot / slots % self.disk.files.len()];
-        let offset = u64::try_from(slot % slots * len).expect("the file is small");
-        file.write_all_at(bytes, offset).map_err(Error::io("write", "blocks"))?;
-        self.disk.writes.fetch_add(1, Ordering::Relaxed);
-        Ok(())
+            // Divide each file into whole slots, so that no write extends a file.
+            let slots = self.file_len / bytes.len();
+            let slot = self.next.fetch_add(1, Ordering::Relaxed);
+            let file = &self.files[slot / slots % self.files.len()];
+            file.write_all_at(bytes, (slot % slots * bytes.len()) as u64)?;
+            self.writes.fetch_add(1, Ordering::Relaxed);
+            Ok(())
+        }))
     }
 }

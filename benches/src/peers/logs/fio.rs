@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use anyhow::{Context, Result};
 use serde_json::Value;
 
 use super::disk::segments;
 use crate::measure::synced::BLOCK_LEN;
 use crate::measure::tally::{Tally, histogram};
 use crate::workloads::writes::{Opener, Shape, Store, WARM_UP_DIVISOR};
-use crate::{Error, Result};
 
 const NAME: &str = "fio";
 
@@ -58,14 +58,14 @@ impl Fio {
             .arg(format!("--ramp_time={}ms", (shape.duration / WARM_UP_DIVISOR).as_millis()))
             .arg(format!("--runtime={}ms", shape.duration.as_millis()))
             .output()
-            .map_err(Error::io("start", NAME))?;
+            .context("cannot start fio")?;
         let report =
             serde_json::from_slice(&output.stdout).ok().filter(|_| output.status.success());
-        report.as_ref().and_then(tally).ok_or_else(|| {
+        report.as_ref().and_then(tally).with_context(|| {
             let message = [&output.stderr[..], &output.stdout[..]].concat();
             let message: String =
                 String::from_utf8_lossy(&message).trim().chars().take(200).collect();
-            Error::store(NAME, "report its writes")(message)
+            format!("fio has reported no writes: {message}")
         })
     }
 }

@@ -10,6 +10,7 @@ use std::process::Command;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, bail};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
@@ -21,7 +22,6 @@ use crate::measure::tally::Tally;
 use crate::peers::{Peer, strandline};
 use crate::workloads::network::{self, Client};
 use crate::workloads::writes::{Opener, Shape, Store};
-use crate::{Error, Result, StoreError};
 
 const NODES: usize = 3;
 const VALKEY: &str = "valkey-server";
@@ -56,26 +56,24 @@ pub fn peers(connections: usize) -> [Peer; 4] {
 
 /// A running cluster. Dropping it ends its nodes.
 struct Cluster {
-    name: &'static str,
     _nodes: Box<dyn Sync>,
     leader: SocketAddr,
     durable_by: String,
-    run: fn(SocketAddr, Shape, u64) -> Result<Tally, StoreError>,
+    run: fn(SocketAddr, Shape, u64) -> Result<Tally>,
 }
 
 /// Returns a store whose `leader` is driven by clients of type `C`.
 fn cluster<C: Client>(
-    name: &'static str,
     nodes: impl Sync + 'static,
     leader: SocketAddr,
     durable_by: &str,
 ) -> Box<dyn Store> {
     let durable_by = durable_by.into();
-    Box::new(Cluster { name, _nodes: Box::new(nodes), leader, durable_by, run: network::run::<C> })
+    Box::new(Cluster { _nodes: Box::new(nodes), leader, durable_by, run: network::run::<C> })
 }
 
 /// Waits until one of the nodes at `addresses` is the leader, and returns it.
-fn find_leader<C: Client>(name: &'static str, addresses: &[SocketAddr]) -> Result<SocketAddr> {
+fn find_leader<C: Client>(addresses: &[SocketAddr]) -> Result<SocketAddr> {
     let start = Instant::now();
     let mut last_error = String::new();
     while start.elapsed() < ELECTION_TIMEOUT {
@@ -89,7 +87,7 @@ fn find_leader<C: Client>(name: &'static str, addresses: &[SocketAddr]) -> Resul
         }
         std::thread::sleep(Duration::from_millis(50));
     }
-    Err(Error::NotReady { name, output: format!("no leader: {last_error}") })
+    bail!("there is no leader: {last_error}")
 }
 
 impl Store for Cluster {
@@ -98,7 +96,7 @@ impl Store for Cluster {
     }
 
     fn own_load(&self, shape: Shape, slice: u64) -> Option<Result<Tally>> {
-        Some((self.run)(self.leader, shape, slice).map_err(Error::store(self.name, "write")))
+        Some((self.run)(self.leader, shape, slice))
     }
 }
 
@@ -119,14 +117,14 @@ fn open_strandline(dir: &Path, count: usize) -> Result<Box<dyn Store>> {
         nodes.push(Process::start(command, &dir.join(format!("output-{id}")))?);
     }
 
-    let leader = find_leader::<Resp>("strandline", clients)?;
-    Ok(cluster::<Resp>("strandline", nodes, leader, &strandline::durable_by(dir)?))
+    let leader = find_leader::<Resp>(clients)?;
+    Ok(cluster::<Resp>(nodes, leader, &strandline::durable_by(dir)?))
 }
 
 fn open_floor(dir: &Path) -> Result<Box<dyn Store>> {
-    let floor = Floor::start(dir).map_err(Error::store("floor", "start"))?;
+    let floor = Floor::start(dir)?;
     let Floor { address, durable_by, .. } = floor;
-    Ok(cluster::<Resp>("floor", floor, address, durable_by))
+    Ok(cluster::<Resp>(floor, address, durable_by))
 }
 
 fn open_valkey(dir: &Path) -> Result<Box<dyn Store>> {
@@ -134,7 +132,7 @@ fn open_valkey(dir: &Path) -> Result<Box<dyn Store>> {
     let mut nodes = Vec::new();
     for (id, address) in (1..).zip(&addresses) {
         let own = dir.join(format!("node-{id}"));
-        std::fs::create_dir(&own).map_err(Error::io("create", &own))?;
+        std::fs::create_dir(&own)?;
 
         let mut command = peer_command(VALKEY, &own, address.port());
         command.args(["--repl-diskless-sync-delay", "0"]);
@@ -145,8 +143,8 @@ fn open_valkey(dir: &Path) -> Result<Box<dyn Store>> {
     }
 
     // The first write waits for both replicas, so that no turn includes a full synchronization.
-    let primary = find_leader::<Resp<2>>(VALKEY, &addresses[..1])?;
-    Ok(cluster::<Resp<1>>(VALKEY, nodes, primary, "fdatasync"))
+    let primary = find_leader::<Resp<2>>(&addresses[..1])?;
+    Ok(cluster::<Resp<1>>(nodes, primary, "fdatasync"))
 }
 
 fn open_etcd(dir: &Path) -> Result<Box<dyn Store>> {
@@ -170,7 +168,7 @@ fn open_etcd(dir: &Path) -> Result<Box<dyn Store>> {
         nodes.push(Process::start(command, &dir.join(format!("output-{id}")))?);
     }
 
-    Ok(cluster::<Etcd>("etcd", nodes, find_leader::<Etcd>("etcd", clients)?, "fdatasync"))
+    Ok(cluster::<Etcd>(nodes, find_leader::<Etcd>(clients)?, "fdatasync"))
 }
 
 /// A connection that speaks the Redis protocol. Unless `REPLICAS` is 0, each write also waits with
@@ -197,31 +195,31 @@ impl<const REPLICAS: u8> Resp<REPLICAS> {
     }
 
     /// Reads one line, and fails unless it is one of `expected`.
-    async fn expect(&mut self, expected: &[&str]) -> Result<(), StoreError> {
+    async fn expect(&mut self, expected: &[&str]) -> Result<()> {
         match self.read_line().await? {
             line if expected.contains(&line) => Ok(()),
-            other => Err(format!("unexpected reply: {other}").into()),
+            other => bail!("unexpected reply: {other}"),
         }
     }
 
-    async fn read_line(&mut self) -> Result<&str, StoreError> {
+    async fn read_line(&mut self) -> Result<&str> {
         self.line.clear();
         if self.stream.read_line(&mut self.line).await? == 0 {
-            return Err("the server closed the connection".into());
+            bail!("the server closed the connection");
         }
         match self.line.strip_prefix('-') {
-            Some(error) => Err(error.trim_end().into()),
+            Some(error) => bail!("{}", error.trim_end()),
             None => Ok(self.line.trim_end()),
         }
     }
 }
 
 impl<const REPLICAS: u8> Client for Resp<REPLICAS> {
-    async fn new(stream: TcpStream) -> Result<Self, StoreError> {
+    async fn new(stream: TcpStream) -> Result<Self> {
         Ok(Resp { stream: BufReader::new(stream), request: Vec::new(), line: String::new() })
     }
 
-    async fn check_leader(mut self) -> Result<bool, StoreError> {
+    async fn check_leader(mut self) -> Result<bool> {
         self.put(b"ready", b"yes").await?;
         self.send(&[&[b"ROLE"]]).await?;
         // Skip the array's length and the length of its first element.
@@ -230,7 +228,7 @@ impl<const REPLICAS: u8> Client for Resp<REPLICAS> {
         Ok(self.read_line().await? == "master")
     }
 
-    async fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
+    async fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         let set: &[&[u8]] = &[b"SET", key, value];
         if REPLICAS == 0 {
             self.send(&[set]).await?;

@@ -3,6 +3,7 @@
 //! Only two calls are needed, so their messages are encoded by field number instead of from
 //! generated code. The numbers come from etcd's `rpc.proto`.
 
+use anyhow::{Context, Result, bail};
 use bytes::{BufMut, Bytes, BytesMut};
 use h2::client::SendRequest;
 use http::{Request, Uri};
@@ -11,7 +12,6 @@ use protobuf::{CodedOutputStream, Message};
 use tokio::net::TcpStream;
 
 use crate::workloads::network::Client;
-use crate::{Result, StoreError};
 
 /// A gRPC message follows a compression flag and a four-byte length.
 const PREFIX_LEN: usize = 5;
@@ -30,7 +30,7 @@ pub(super) struct Etcd {
 
 impl Etcd {
     /// Sends one request message and returns the response message.
-    async fn call(&mut self, method: Uri, message: &[u8]) -> Result<Vec<u8>, StoreError> {
+    async fn call(&mut self, method: Uri, message: &[u8]) -> Result<Vec<u8>> {
         let request = Request::post(method)
             .header("content-type", "application/grpc")
             .header("te", "trailers")
@@ -54,26 +54,26 @@ impl Etcd {
         let trailers = body.trailers().await?.unwrap_or(head.headers);
         let is_ok = trailers.get("grpc-status").is_some_and(|status| status == "0");
         if !is_ok || reply.len() < PREFIX_LEN {
-            return Err(format!("the gRPC call failed: {trailers:?}").into());
+            bail!("the gRPC call failed: {trailers:?}");
         }
         Ok(reply.split_off(PREFIX_LEN))
     }
 }
 
 impl Client for Etcd {
-    async fn new(stream: TcpStream) -> Result<Self, StoreError> {
+    async fn new(stream: TcpStream) -> Result<Self> {
         let (sender, connection) = h2::client::handshake(stream).await?;
         // An error of the connection also fails the call in progress, which reports it.
         tokio::task::spawn_local(connection);
         Ok(Etcd { sender, put: Uri::from_static("http://localhost/etcdserverpb.KV/Put") })
     }
 
-    async fn check_leader(mut self) -> Result<bool, StoreError> {
+    async fn check_leader(mut self) -> Result<bool> {
         let method = Uri::from_static("http://localhost/etcdserverpb.Maintenance/Status");
         reports_itself_as_leader(&self.call(method, &[]).await?)
     }
 
-    async fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
+    async fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         let mut message = Vec::with_capacity(key.len() + value.len() + 8);
         let mut encoder = CodedOutputStream::vec(&mut message);
         encoder.write_bytes(PUT_KEY, key)?;
@@ -85,13 +85,13 @@ impl Client for Etcd {
 }
 
 /// Returns true if a `StatusResponse` names its sender as the leader.
-fn reports_itself_as_leader(status: &[u8]) -> Result<bool, StoreError> {
+fn reports_itself_as_leader(status: &[u8]) -> Result<bool> {
     // Parsing a message as `Empty` exposes all of its fields by number.
     let number =
         |message: &Empty, field| message.unknown_fields.get(field)?.varint.first().copied();
     let status = Empty::parse_from_bytes(status)?;
     let header = status.unknown_fields.get(STATUS_HEADER).and_then(|f| f.length_delimited.first());
-    let header = Empty::parse_from_bytes(header.ok_or("the status has no header")?)?;
+    let header = Empty::parse_from_bytes(header.context("the status has no header")?)?;
     let member = number(&header, HEADER_MEMBER_ID);
     Ok(member.is_some() && member == number(&status, STATUS_LEADER))
 }

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, bail};
 use tempfile::TempDir;
 
 use crate::workloads::store_dir;
-use crate::{Error, Result};
 
 /// The time allowed for a server to answer its first PING.
 const READY_WITHIN: Duration = Duration::from_secs(60);
@@ -20,15 +20,18 @@ const OUTPUT_SHOWN: usize = 500;
 
 /// A child process that is killed when this value is dropped.
 #[derive(Debug)]
-pub(super) struct Process(Child);
+pub(crate) struct Process(pub(crate) Child);
 
 impl Process {
     /// Starts `command` with its output redirected to the file `log`.
     pub(super) fn start(mut command: Command, log: &Path) -> Result<Process> {
-        let output = File::create(log).map_err(Error::io("create", log))?;
-        let errors = output.try_clone().map_err(Error::io("open", log))?;
+        let output = File::create(log)?;
+        let errors = output.try_clone()?;
         command.stdin(Stdio::null()).stdout(output).stderr(errors);
-        command.spawn().map(Process).map_err(Error::io("start", command.get_program()))
+        command
+            .spawn()
+            .map(Process)
+            .with_context(|| format!("cannot start {}", command.get_program().display()))
     }
 }
 
@@ -63,14 +66,12 @@ impl Server {
             if ping(address).is_ok() {
                 return Ok(server);
             }
-            let gone = server.process.0.try_wait().map_err(Error::io("wait for", name))?.is_some();
+            let gone = server.process.0.try_wait()?.is_some();
             if gone || started.elapsed() > READY_WITHIN {
                 let output = std::fs::read_to_string(&log).unwrap_or_default();
                 let skipped = output.chars().count().saturating_sub(OUTPUT_SHOWN);
-                return Err(Error::NotReady {
-                    name,
-                    output: output.chars().skip(skipped).collect(),
-                });
+                let output: String = output.chars().skip(skipped).collect();
+                bail!("{name} did not become ready: {}", output.trim());
             }
             std::thread::sleep(PING_INTERVAL);
         }
@@ -97,11 +98,9 @@ impl Drop for Process {
 
 /// Returns `count` distinct loopback addresses that are currently unused.
 pub(super) fn free_addresses(count: usize) -> Result<Vec<SocketAddr>> {
-    let listeners: std::io::Result<Vec<_>> =
-        (0..count).map(|_| TcpListener::bind(("127.0.0.1", 0))).collect();
-    listeners
-        .and_then(|listeners| listeners.iter().map(TcpListener::local_addr).collect())
-        .map_err(Error::io("bind a port on", "127.0.0.1"))
+    let listeners = (0..count).map(|_| TcpListener::bind(("127.0.0.1", 0)));
+    let listeners: Vec<_> = listeners.collect::<Result<_, _>>()?;
+    Ok(listeners.iter().map(TcpListener::local_addr).collect::<Result<_, _>>()?)
 }
 
 /// Sends one PING and checks the reply.

@@ -9,10 +9,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result};
+
 use super::process::Server;
 use crate::measure::rounds::{Contestant, Turn};
 use crate::measure::tally::f64_of;
-use crate::{Error, Result};
 
 /// The number of distinct keys.
 const KEYS: u64 = 100_000;
@@ -126,12 +127,7 @@ impl Benchmark {
         command.args(["-c", &self.shape.connections.to_string(), "-P", &pipeline.to_string()]);
         command.args(["-n", &requests.to_string()]);
         command.args(self.fill(line, "__rand_int__").split(' '));
-        let output = command.output().map_err(Error::io("run", "redis-benchmark"))?;
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        parse(&text).ok_or_else(|| {
-            let errors = String::from_utf8_lossy(&output.stderr);
-            Error::Unreadable { output: format!("{text}{errors}") }
-        })
+        result_of(command, parse)
     }
 
     fn fill(&self, line: &str, number: &str) -> String {
@@ -205,13 +201,17 @@ impl Benchmark {
         // A script that is given with `-e` has no name among its arguments.
         command.args(["-e", include_str!("../../../scripts/jobs.js"), "jobs.js"]);
         command.args([JOBS.to_string(), format!("redis://{}", self.server.address())]);
-        let output = command.output().map_err(Error::io("run", "node"))?;
-        let text = String::from_utf8_lossy(&output.stdout);
-        text.lines().last().and_then(|line| line.parse().ok()).ok_or_else(|| {
-            let errors = String::from_utf8_lossy(&output.stderr);
-            Error::Unreadable { output: format!("{text}{errors}") }
-        })
+        result_of(command, |text| text.lines().last()?.parse().ok())
     }
+}
+
+/// Runs a load generator and parses its output.
+fn result_of<T>(mut command: Command, parse: fn(&str) -> Option<T>) -> Result<T> {
+    let program = command.get_program().display().to_string();
+    let output = command.output().with_context(|| format!("cannot start {program}"))?;
+    let [text, errors] =
+        [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    parse(&text).with_context(|| format!("{program} printed no results: {text}{errors}"))
 }
 
 /// Reads the replies to a pipeline that ends with `PING`, and fails if one is an error.
@@ -229,11 +229,7 @@ fn read_until_pong(stream: &mut TcpStream) -> std::io::Result<()> {
 
 /// Rounds `wanted` up to a multiple of `batch`, within the limit.
 fn requests_for(wanted: f64, batch: u64) -> u64 {
-    let mut requests = batch;
-    while f64_of(requests) < wanted && requests < REQUESTS_MAX {
-        requests += batch;
-    }
-    requests
+    (wanted.ceil() as u64).clamp(1, REQUESTS_MAX).next_multiple_of(batch)
 }
 
 impl Contestant for Benchmark {
@@ -249,7 +245,7 @@ impl Contestant for Benchmark {
                 }
                 self.measure(line, self.requests)?
             }
-            Request::Mixed(lines) => self.mixed(lines).map_err(Error::io("query", self.name))?,
+            Request::Mixed(lines) => self.mixed(lines)?,
             Request::Jobs => (self.jobs()?, 0.0),
         };
         let durable_by = match self.shape.request {

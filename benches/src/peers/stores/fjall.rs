@@ -6,17 +6,15 @@
 use std::path::Path;
 
 use ::fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
+use anyhow::Result;
 
 use crate::workloads::embedded::{CACHE_SIZE, Change, MapOpener, OrderedMap, Visitor};
-use crate::workloads::writes::{KEY_LEN, Opener, Store, Writer};
-use crate::{Error, Result, StoreError};
+use crate::workloads::writes::{Opener, Store, Writer};
 
 const NAME: &str = "fjall";
 
-pub(super) const OPENER: Opener = Opener {
-    name: NAME,
-    open: |dir| Ok(Box::new(open(dir, CACHE_SIZE).map_err(Error::store(NAME, "open"))?)),
-};
+pub(super) const OPENER: Opener =
+    Opener { name: NAME, open: |dir| Ok(Box::new(open(dir, CACHE_SIZE)?)) };
 pub(super) const MAP: MapOpener =
     MapOpener { name: NAME, open: |dir, cache_size| Ok(Box::new(open(dir, cache_size)?)) };
 
@@ -25,14 +23,14 @@ struct Fjall {
     keyspace: Keyspace,
 }
 
-fn open(dir: &Path, cache_size: usize) -> Result<Fjall, StoreError> {
+fn open(dir: &Path, cache_size: usize) -> Result<Fjall> {
     let database = Database::builder(dir).cache_size(u64::try_from(cache_size)?).open()?;
     let keyspace = database.keyspace("default", KeyspaceCreateOptions::default)?;
     Ok(Fjall { database, keyspace })
 }
 
 impl OrderedMap for Fjall {
-    fn write(&self, changes: &[Change<'_>], sync: bool) -> Result<(), StoreError> {
+    fn write(&self, changes: &[Change<'_>], sync: bool) -> Result<()> {
         let mut batch = self.database.batch().durability(sync.then_some(PersistMode::SyncData));
         for &(key, value) in changes {
             match value {
@@ -43,11 +41,11 @@ impl OrderedMap for Fjall {
         Ok(batch.commit()?)
     }
 
-    fn get(&self, key: &[u8]) -> Result<Option<usize>, StoreError> {
+    fn get(&self, key: &[u8]) -> Result<Option<usize>> {
         Ok(self.keyspace.get(key)?.map(|value| value.len()))
     }
 
-    fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<(), StoreError> {
+    fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<()> {
         for pair in self.keyspace.range(from..).take(limit) {
             let (key, value) = pair.into_inner()?;
             visit(&key, &value);
@@ -57,17 +55,7 @@ impl OrderedMap for Fjall {
 }
 
 impl Store for Fjall {
-    fn durable_by(&self) -> String {
-        "fdatasync".into()
-    }
-
-    fn writer(&self, _: usize) -> Result<Box<dyn Writer + '_>> {
-        Ok(Box::new(self))
-    }
-}
-
-impl Writer for &Fjall {
-    fn write(&mut self, key: &[u8; KEY_LEN], value: &[u8]) -> Result<()> {
-        OrderedMap::write(*self, &[(key, Some(value))], true).map_err(Error::store(NAME, "put"))
+    fn writer(&self, _: usize) -> Result<Writer<'_>> {
+        Ok(Box::new(|key, value| self.write(&[(key, Some(value))], true)))
     }
 }

@@ -7,9 +7,9 @@ use std::path::Path;
 
 use ::heed::types::Bytes;
 use ::heed::{Database, Env, EnvOpenOptions};
+use anyhow::Result;
 
-use crate::workloads::writes::{KEY_LEN, Opener, Store, Writer};
-use crate::{Error, Result};
+use crate::workloads::writes::{Opener, Store, Writer};
 
 const NAME: &str = "lmdb";
 /// The size of the mapping. It exceeds what any turn writes, and unused space is free.
@@ -23,12 +23,10 @@ fn open(dir: &Path) -> Result<Box<dyn Store>> {
     options.map_size(MAP_SIZE);
     // SAFETY: the directory was created for this environment, and nothing else modifies its files
     // while they are mapped.
-    let env = unsafe { options.open(dir) }.map_err(Error::store(NAME, "open"))?;
-    let mut transaction = env.write_txn().map_err(Error::store(NAME, "begin"))?;
-    let database = env
-        .create_database(&mut transaction, None)
-        .map_err(Error::store(NAME, "create a database"))?;
-    transaction.commit().map_err(Error::store(NAME, "commit"))?;
+    let env = unsafe { options.open(dir) }?;
+    let mut transaction = env.write_txn()?;
+    let database = env.create_database(&mut transaction, None)?;
+    transaction.commit()?;
     Ok(Box::new(Tree { env, database }))
 }
 
@@ -37,26 +35,16 @@ struct Tree {
     database: Database<Bytes, Bytes>,
 }
 
-impl Tree {
-    fn put(&self, key: &[u8], value: &[u8]) -> std::result::Result<(), ::heed::Error> {
-        let mut transaction = self.env.write_txn()?;
-        self.database.put(&mut transaction, key, value)?;
-        transaction.commit()
-    }
-}
-
 impl Store for Tree {
     fn durable_by(&self) -> String {
         "fdatasync + pwrite(O_DSYNC)".into()
     }
 
-    fn writer(&self, _: usize) -> Result<Box<dyn Writer + '_>> {
-        Ok(Box::new(self))
-    }
-}
-
-impl Writer for &Tree {
-    fn write(&mut self, key: &[u8; KEY_LEN], value: &[u8]) -> Result<()> {
-        self.put(key, value).map_err(Error::store(NAME, "put"))
+    fn writer(&self, _: usize) -> Result<Writer<'_>> {
+        Ok(Box::new(|key, value| {
+            let mut transaction = self.env.write_txn()?;
+            self.database.put(&mut transaction, key, value)?;
+            Ok(transaction.commit()?)
+        }))
     }
 }

@@ -4,29 +4,27 @@
 use std::path::Path;
 
 use ::redb::{Database, Durability, ReadableDatabase, TableDefinition};
+use anyhow::Result;
 
 use crate::workloads::embedded::{CACHE_SIZE, Change, MapOpener, OrderedMap, Visitor};
-use crate::workloads::writes::{KEY_LEN, Opener, Store, Writer};
-use crate::{Error, Result, StoreError};
+use crate::workloads::writes::{Opener, Store, Writer};
 
 const NAME: &str = "redb";
 const TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("default");
 
-pub(super) const OPENER: Opener = Opener {
-    name: NAME,
-    open: |dir| Ok(Box::new(open(dir, CACHE_SIZE).map_err(Error::store(NAME, "open"))?)),
-};
+pub(super) const OPENER: Opener =
+    Opener { name: NAME, open: |dir| Ok(Box::new(open(dir, CACHE_SIZE)?)) };
 pub(super) const MAP: MapOpener =
     MapOpener { name: NAME, open: |dir, cache_size| Ok(Box::new(open(dir, cache_size)?)) };
 
 struct Redb(Database);
 
-fn open(dir: &Path, cache_size: usize) -> Result<Redb, StoreError> {
+fn open(dir: &Path, cache_size: usize) -> Result<Redb> {
     Ok(Redb(Database::builder().set_cache_size(cache_size).create(dir.join("redb"))?))
 }
 
 impl OrderedMap for Redb {
-    fn write(&self, changes: &[Change<'_>], sync: bool) -> Result<(), StoreError> {
+    fn write(&self, changes: &[Change<'_>], sync: bool) -> Result<()> {
         let mut transaction = self.0.begin_write()?;
         transaction.set_durability(if sync { Durability::Immediate } else { Durability::None })?;
         let mut table = transaction.open_table(TABLE)?;
@@ -40,12 +38,12 @@ impl OrderedMap for Redb {
         Ok(transaction.commit()?)
     }
 
-    fn get(&self, key: &[u8]) -> Result<Option<usize>, StoreError> {
+    fn get(&self, key: &[u8]) -> Result<Option<usize>> {
         let table = self.0.begin_read()?.open_table(TABLE)?;
         Ok(table.get(key)?.map(|value| value.value().len()))
     }
 
-    fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<(), StoreError> {
+    fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<()> {
         let table = self.0.begin_read()?.open_table(TABLE)?;
         for pair in table.range(from..)?.take(limit) {
             let (key, value) = pair?;
@@ -56,17 +54,7 @@ impl OrderedMap for Redb {
 }
 
 impl Store for Redb {
-    fn durable_by(&self) -> String {
-        "fdatasync".into()
-    }
-
-    fn writer(&self, _: usize) -> Result<Box<dyn Writer + '_>> {
-        Ok(Box::new(self))
-    }
-}
-
-impl Writer for &Redb {
-    fn write(&mut self, key: &[u8; KEY_LEN], value: &[u8]) -> Result<()> {
-        OrderedMap::write(*self, &[(key, Some(value))], true).map_err(Error::store(NAME, "put"))
+    fn writer(&self, _: usize) -> Result<Writer<'_>> {
+        Ok(Box::new(|key, value| self.write(&[(key, Some(value))], true)))
     }
 }

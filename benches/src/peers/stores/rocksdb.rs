@@ -9,25 +9,23 @@ use std::path::Path;
 use ::rocksdb::{
     BlockBasedOptions, Cache, DB, DBCompressionType, Options, WriteBatch, WriteOptions,
 };
+use anyhow::Result;
 
 use crate::workloads::embedded::{CACHE_SIZE, Change, Key, MapOpener, OrderedMap, Visitor};
-use crate::workloads::writes::{KEY_LEN, Opener, Store, Writer};
-use crate::{Error, Result, StoreError};
+use crate::workloads::writes::{Opener, Store, Writer};
 
 const NAME: &str = "rocksdb";
 const RECYCLED_LOGS: usize = 4;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 
-pub(super) const OPENER: Opener = Opener {
-    name: NAME,
-    open: |dir| Ok(Box::new(open(dir, CACHE_SIZE).map_err(Error::store(NAME, "open"))?)),
-};
+pub(super) const OPENER: Opener =
+    Opener { name: NAME, open: |dir| Ok(Box::new(open(dir, CACHE_SIZE)?)) };
 pub(super) const MAP: MapOpener =
     MapOpener { name: NAME, open: |dir, cache_size| Ok(Box::new(open(dir, cache_size)?)) };
 
 struct RocksDb(DB);
 
-fn open(dir: &Path, cache_size: usize) -> Result<RocksDb, StoreError> {
+fn open(dir: &Path, cache_size: usize) -> Result<RocksDb> {
     let mut tables = BlockBasedOptions::default();
     tables.set_block_cache(&Cache::new_lru_cache(cache_size));
     tables.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
@@ -47,7 +45,7 @@ fn write_options(sync: bool) -> WriteOptions {
 }
 
 impl OrderedMap for RocksDb {
-    fn write(&self, changes: &[Change<'_>], sync: bool) -> Result<(), StoreError> {
+    fn write(&self, changes: &[Change<'_>], sync: bool) -> Result<()> {
         let mut batch = WriteBatch::default();
         for &(key, value) in changes {
             match value {
@@ -58,16 +56,16 @@ impl OrderedMap for RocksDb {
         Ok(self.0.write_opt(batch, &write_options(sync))?)
     }
 
-    fn get(&self, key: &[u8]) -> Result<Option<usize>, StoreError> {
+    fn get(&self, key: &[u8]) -> Result<Option<usize>> {
         Ok(self.0.get_pinned(key)?.map(|value| value.len()))
     }
 
-    fn multi_get(&self, keys: &[Key]) -> Result<usize, StoreError> {
+    fn multi_get(&self, keys: &[Key]) -> Result<usize> {
         let values = self.0.multi_get(keys).into_iter().collect::<Result<Vec<_>, _>>()?;
         Ok(values.iter().flatten().count())
     }
 
-    fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<(), StoreError> {
+    fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<()> {
         let mut iterator = self.0.raw_iterator();
         iterator.seek(from);
         for index in 0..limit {
@@ -82,22 +80,8 @@ impl OrderedMap for RocksDb {
 }
 
 impl Store for RocksDb {
-    fn durable_by(&self) -> String {
-        "fdatasync".into()
-    }
-
-    fn writer(&self, _: usize) -> Result<Box<dyn Writer + '_>> {
-        Ok(Box::new(SyncedWriter { db: &self.0, options: write_options(true) }))
-    }
-}
-
-struct SyncedWriter<'a> {
-    db: &'a DB,
-    options: WriteOptions,
-}
-
-impl Writer for SyncedWriter<'_> {
-    fn write(&mut self, key: &[u8; KEY_LEN], value: &[u8]) -> Result<()> {
-        self.db.put_opt(key, value, &self.options).map_err(Error::store(NAME, "put"))
+    fn writer(&self, _: usize) -> Result<Writer<'_>> {
+        let options = write_options(true);
+        Ok(Box::new(move |key, value| Ok(self.0.put_opt(key, value, &options)?)))
     }
 }
