@@ -10,6 +10,7 @@
 the median over --rounds interleaved rounds, followed by the lowest and the highest.
 """
 
+import concurrent.futures
 import contextlib
 import json
 import os
@@ -30,6 +31,7 @@ from backup import Load, Router, Run, address, fill, wait_for
 REQUESTS = {1: 30_000, 16: 120_000}
 # The writes per second whose latency is measured.
 WRITE_RATE = 2000
+CONNECTIONS = 64
 
 
 def spread(values):
@@ -103,10 +105,24 @@ def handover(run):
     return {"median_ms": round(longest[49], 1), "p99_ms": round(longest[98], 1)}
 
 
-def disturbance(run, server, action):
+def paced_latencies(port, first_due, count):
+    """Writes on one of the connections. A latency counts from the time at which its write was due."""
+    client, latencies = harness.Client(("127.0.0.1", port)), []
+    for number in range(count):
+        due = first_due + number * CONNECTIONS / WRITE_RATE
+        time.sleep(max(0, due - time.monotonic()))
+        assert (reply := client.ask("SET", f"key:{due}", "x" * 256)) == "OK", reply
+        latencies.append(time.monotonic() - due)
+    return latencies
+
+
+def disturbance(run, port, action):
     """Compares the p99 latency of writes while `action` is repeated with that while it is not."""
     def p99_ms():
-        return run.cli("bench", "server", "--connect", server, "--rate", str(WRITE_RATE), "--seconds", "4")["p99_us"] / 1000
+        start, count = time.monotonic() + 0.1, 4 * WRITE_RATE // CONNECTIONS
+        with concurrent.futures.ThreadPoolExecutor(CONNECTIONS) as pool:
+            parts = pool.map(lambda turn: paced_latencies(port, start + turn / WRITE_RATE, count), range(CONNECTIONS))
+        return 1000 * statistics.quantiles(sum(parts, []), n=100)[98]
 
     rounds = []
     for _ in range(run.parsed.rounds):
@@ -124,7 +140,7 @@ def move(run):
     move_slot, client = slot_mover(nodes), harness.Client(("127.0.0.1", port))
     for first in range(0, 20_000, 200):
         client.ask_all([("SET", f"{{moving}}{n}", harness.value_of(str(n), 1000)) for n in range(first, first + 200)])
-    return disturbance(run, f"127.0.0.1:{port}", move_slot)
+    return disturbance(run, port, move_slot)
 
 
 def backup(run):
@@ -137,7 +153,7 @@ def backup(run):
         shutil.rmtree(target, ignore_errors=True)
         run.cli("backup", "create", "--node", address(server), "--to", target)
 
-    return disturbance(run, address(server), take_full_backup)
+    return disturbance(run, server.port, take_full_backup)
 
 
 def work(parsed, directory):

@@ -5,8 +5,10 @@
 //! everywhere. Values are incompressible. Each starts with its key's number and a version, which
 //! exposes a stale value or the value of another key.
 
+use strandline_disk::simulated::Random;
 use strandline_engine::{Batch, Db, Durability, KeyspaceId};
 
+use super::measure::in_parallel;
 use super::to_usize;
 use crate::error::Result;
 use crate::harness::interrupt;
@@ -72,56 +74,32 @@ impl DataSet {
 
     /// Returns the given version of the value for `number`.
     pub(crate) fn value(&self, number: u64, version: u64) -> Vec<u8> {
-        let len = to_usize(self.value_len);
-        let mut value = Vec::with_capacity(len + 8);
-        value.extend_from_slice(&number.to_le_bytes());
-        value.extend_from_slice(&version.to_le_bytes());
-        let mut state =
-            number.wrapping_mul(SCATTER) ^ version.wrapping_mul(0xff51_afd7_ed55_8ccd) | 1;
-        while value.len() < len {
-            // Marsaglia's xorshift is enough to defeat compression.
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            value.extend_from_slice(&state.to_le_bytes());
-        }
-        value.truncate(len);
+        let mut value = vec![0; to_usize(self.value_len)];
+        Random::new(number.wrapping_mul(SCATTER) ^ version).fill(&mut value);
+        value[..8].copy_from_slice(&number.to_le_bytes());
+        value[8..16].copy_from_slice(&version.to_le_bytes());
         value
     }
 
-    /// Writes the given keys durably, in batches, from several threads. Fails on a store error or
-    /// an interrupt.
-    pub(crate) fn write(
-        &self,
-        db: &Db,
-        numbers: impl Iterator<Item = u64> + Clone + Sync,
-        version: u64,
-        threads: usize,
-    ) -> Result<()> {
+    /// Writes version 1 of all keys durably, in batches, from several threads. Fails on a store
+    /// error or an interrupt.
+    pub(crate) fn write(&self, db: &Db, threads: usize) -> Result<()> {
         let batch_count = to_usize((BATCH_LEN / self.value_len).clamp(1, 256));
-        in_parallel(threads, &|thread| {
-            let mut numbers = numbers.clone().skip(thread).step_by(threads).peekable();
+        let written = in_parallel(threads, |thread| {
+            let mut numbers = (0..self.count).skip(thread).step_by(threads).peekable();
             while numbers.peek().is_some() {
                 interrupt::check()?;
                 let mut batch = Batch::new();
                 for number in numbers.by_ref().take(batch_count) {
-                    let value = self.value(number, version);
+                    let value = self.value(number, 1);
                     batch.put(KeyspaceId::DEFAULT, &DataSet::key(number), &value)?;
                 }
                 db.write(&batch, Durability::Disk)?;
             }
             Ok(())
-        })
+        });
+        written.map(drop)
     }
-}
-
-/// Runs `work` on `threads` threads, passing each its index.
-fn in_parallel(threads: usize, work: &(dyn Fn(usize) -> Result<()> + Sync)) -> Result<()> {
-    std::thread::scope(|scope| {
-        let threads: Vec<_> =
-            (0..threads).map(|thread| scope.spawn(move || work(thread))).collect();
-        threads.into_iter().try_for_each(|thread| thread.join().expect("benchmarks do not panic"))
-    })
 }
 
 #[cfg(test)]

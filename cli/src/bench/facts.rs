@@ -58,8 +58,7 @@ fn table_of(rows: &[Value]) -> String {
 
 /// Turns the name of a JSON field into words. Its unit is shown with the value instead.
 fn label(name: &str) -> String {
-    let name = name.strip_suffix("_us").or_else(|| name.strip_suffix("_ms")).unwrap_or(name);
-    name.replace("p99_9", "p99.9").replace("_per_s", " per second").replace('_', " ")
+    name.strip_suffix("_ms").unwrap_or(name).replace('_', " ")
 }
 
 fn shown(name: &str, value: &Value) -> String {
@@ -71,7 +70,6 @@ fn shown(name: &str, value: &Value) -> String {
         };
     };
     match name.rsplit('_').next() {
-        Some("us") => duration(number),
         Some("ms") => duration(1000.0 * number),
         Some("bytes") => HumanBytes(number as u64).to_string(),
         _ if value.is_u64() => count(number),

@@ -2,7 +2,7 @@
 
 use strandline::Db;
 
-use super::measure::{self, Counted, Plan, Report};
+use super::measure::{self, Plan, Times};
 use crate::error::Result;
 
 /// The number of keys per thread. A thread writes them repeatedly in scattered order.
@@ -11,26 +11,9 @@ const KEYS: u64 = 1 << 20;
 const STRIDE: u64 = 0x9_e377;
 const _: () = assert!(KEYS.is_power_of_two() && !STRIDE.is_multiple_of(2));
 
-/// Puts `value` under scattered keys. A thread stops early after `writes_max` writes.
-pub(super) fn put(db: &Db, plan: &Plan, value: &[u8], writes_max: u64) -> Result<Report> {
-    let before = counted(db)?;
-    let (times, took) = measure::run(plan, 1, &|thread, pace, times| {
-        while let Some(due) = pace.wait().filter(|_| times.count() < writes_max) {
-            db.put(key(thread, times.count()), value)?;
-            times.note(due);
-        }
-        Ok(())
-    })?;
-
-    let counted = Some(counted(db)?.since(before));
-    let payload_bytes = times.count().saturating_mul((value.len() + key(0, 0).len()) as u64);
-    Ok(Report { target: "kv", facts: Vec::new(), times, took, counted, payload_bytes })
-}
-
-/// Returns the counters of the store's log.
-pub(super) fn counted(db: &Db) -> Result<Counted> {
-    let statistics = db.statistics()?;
-    Ok(Counted { syncs: statistics.syncs, device_bytes: statistics.wal_written_bytes })
+/// Puts `value` under scattered keys.
+pub(super) fn put(db: &Db, plan: &Plan, value: &[u8]) -> Result<Times> {
+    measure::run(plan, |thread| Ok(move |number| Ok(db.put(key(thread, number), value)?)))
 }
 
 /// Returns the key of a write. All keys have the same length.

@@ -1,11 +1,7 @@
 //! `strandline bench`: measures this build on this machine.
 //!
-//! Without a subcommand it reports what [`durability`] costs. `server` measures the throughput
-//! and latency of `SET`, and `recovery` how fast a store opens after a crash.
-//!
-//! Threads either write as fast as they get replies (closed loop) or at the rate given by `--rate`
-//! (open loop). With a rate, latency is measured from the scheduled start of a write, so a stall
-//! counts against every write that it delayed.
+//! Without a subcommand it reports what [`durability`] costs. `recovery` measures how fast a store
+//! opens after a crash.
 //!
 //! Each run uses a new temporary directory under `--dir`. Compare only results from the same
 //! machine, directory and minute. `strandline doctor` shows what the disk can do.
@@ -16,28 +12,20 @@ mod facts;
 mod kv;
 mod measure;
 mod recovery;
-mod server;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 use strandline_disk::SyncMethod;
 use strandline_disk::real::probe::PREFERENCE_ORDER;
 use strandline_disk::simulated::Random;
 use tempfile::TempDir;
 
 use super::error::{self, Error, Result};
-use super::harness::access::Access;
 use super::harness::{interrupt, require_free_space, temp_dir};
 use super::output::print_error;
-use measure::Plan;
 
-/// The maximum number of threads.
-const THREADS_MAX: u64 = 1024;
-/// The maximum number of connections, which fits the usual limit on open files.
-const CONNECTIONS_MAX: u64 = 10_000;
 /// The maximum duration of a run.
 const SECONDS_MAX: u64 = 3600;
 /// The maximum value size. Larger values would mostly measure memory bandwidth.
@@ -113,91 +101,11 @@ impl CommonArgs {
 /// The available benchmarks.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Target {
-    /// Send SET commands to a server.
-    Server(ServerArgs),
     /// Measure how long opening takes after a crash.
     Recovery(recovery::RecoveryArgs),
     /// The child process that `recovery` kills.
     #[command(hide = true)]
     RecoveryWriter(recovery::WriterArgs),
-}
-
-/// When a write is acknowledged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Level {
-    /// When it is on disk.
-    Disk,
-    /// When it is in memory.
-    Memory,
-}
-
-impl Level {
-    /// Returns the name used on the command line.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Level::Disk => "disk",
-            Level::Memory => "memory",
-        }
-    }
-}
-
-/// Flags that describe the write load.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct LoadArgs {
-    /// The number of writer threads.
-    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=THREADS_MAX))]
-    pub(crate) threads: u64,
-    /// The size of a value in bytes.
-    #[arg(long, default_value_t = 256,
-          value_parser = clap::value_parser!(u64).range(1..=VALUE_BYTES_MAX))]
-    pub(crate) value_bytes: u64,
-    /// The duration of the run in seconds.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
-    pub(crate) seconds: u64,
-    /// The total writes per second. The default is as fast as possible.
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
-    pub(crate) rate: Option<u64>,
-    /// When a write is acknowledged.
-    #[arg(long, value_enum, default_value_t = Level::Disk)]
-    pub(crate) durability: Level,
-    /// The disk and the output.
-    #[command(flatten)]
-    pub(crate) common: CommonArgs,
-}
-
-/// Flags of `bench server`.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct ServerArgs {
-    /// The write load.
-    #[command(flatten)]
-    pub(crate) load: LoadArgs,
-    /// The total number of connections.
-    #[arg(long, default_value_t = 64,
-          value_parser = clap::value_parser!(u64).range(1..=CONNECTIONS_MAX))]
-    pub(crate) connections: u64,
-    /// The number of requests in flight per connection.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=10_000))]
-    pub(crate) pipeline: u64,
-    /// Measure a running server instead of starting one. The written keys stay on it.
-    #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["dir", "sync_method", "durability"])]
-    pub(crate) connect: Option<String>,
-    /// The access to that server.
-    #[command(flatten)]
-    pub(crate) access: Access,
-}
-
-impl LoadArgs {
-    fn plan(&self) -> Plan {
-        Plan {
-            threads: to_usize(self.threads),
-            time: Duration::from_secs(self.seconds),
-            rate: self.rate,
-        }
-    }
-
-    fn value(&self) -> Vec<u8> {
-        noise(self.value_bytes)
-    }
 }
 
 /// Returns incompressible bytes, which are the same in every run.
@@ -226,28 +134,22 @@ fn parse_sync_method(name: &str) -> std::result::Result<SyncMethod, Error> {
 /// run.
 pub(crate) fn run(args: BenchArgs) -> ExitCode {
     let outcome = interrupt::watch().and_then(|()| match &args.target {
-        Some(target) => run_layer(target),
         None => durability::run(&args.durability),
+        Some(Target::Recovery(args)) => report_recovery(args),
+        Some(Target::RecoveryWriter(args)) => Err(recovery::write_and_wait(args)),
     });
     error::exit("bench", outcome)
 }
 
-fn run_layer(target: &Target) -> Result<bool> {
-    let (facts, common) = match target {
-        Target::Server(args) => (server::run(args)?.facts(), &args.load.common),
-        Target::Recovery(args) => (recovery::run(args)?, &args.common),
-        Target::RecoveryWriter(args) => return Err(recovery::write_and_wait(args)),
-    };
-    if common.json {
+fn report_recovery(args: &recovery::RecoveryArgs) -> Result<bool> {
+    let facts = recovery::run(args)?;
+    if args.common.json {
         outln!("{}", facts.json())
     } else {
         out!("{}", facts.table())
     }
 
-    let is_remote = matches!(target, Target::Server(args) if args.connect.is_some());
-    if !is_remote {
-        common.warn_if_in_memory();
-    }
+    args.common.warn_if_in_memory();
     Ok(facts.good)
 }
 

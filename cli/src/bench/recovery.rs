@@ -116,7 +116,7 @@ pub(crate) fn run(args: &RecoveryArgs) -> Result<Facts> {
 fn fill(set: &DataSet, dir: &Path, sync_method: Option<SyncMethod>) -> Result<()> {
     let options = DbOptions { sync_method, ..DbOptions::default() };
     let db = Db::open(dir, options.clone())?;
-    set.write(&db, 0..set.count, 1, THREADS)?;
+    set.write(&db, THREADS)?;
     db.flush()?;
     db.close()?;
     drop(db);

@@ -52,10 +52,8 @@ pub(super) fn make(args: &CertificatesArgs) -> Result<bool> {
 
 /// Generates the certificate `name` in `dir` and returns the paths of the files.
 #[cfg(feature = "tls")]
-fn make_in(dir: &Path, name: &str) -> Result<Vec<PathBuf>> {
-    let refused =
-        |source| Error::Path { operation: "create directory", path: dir.to_owned(), source };
-    std::fs::create_dir_all(dir).map_err(refused)?;
+pub(crate) fn make_in(dir: &Path, name: &str) -> Result<Vec<PathBuf>> {
+    std::fs::create_dir_all(dir).map_err(Error::path("create directory", dir))?;
     let now_s = strandline_node::clock::now_ms() / 1000;
     let made = strandline_node::transport::tls::make_certificates(dir, name, now_s);
     made.map_err(|error| Error::Refused { reason: error.to_string() })
@@ -63,6 +61,6 @@ fn make_in(dir: &Path, name: &str) -> Result<Vec<PathBuf>> {
 
 /// Fails, because this build has no TLS support.
 #[cfg(not(feature = "tls"))]
-fn make_in(_: &Path, _: &str) -> Result<Vec<PathBuf>> {
+pub(crate) fn make_in(_: &Path, _: &str) -> Result<Vec<PathBuf>> {
     Err(Error::Refused { reason: "this program was built without TLS".into() })
 }

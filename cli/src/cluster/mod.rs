@@ -17,6 +17,7 @@ use clap::{Args, Subcommand};
 use super::error;
 use super::harness::access::Access;
 
+pub(crate) use certificates::make_in as make_certificates;
 pub(crate) use query::{decode_snapshot, slots_of};
 
 /// The longest timeout: one day.

@@ -71,11 +71,8 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<bool> {
 }
 
 fn ask(target: &Target, words: &[String]) -> Result<Plan> {
-    let mut request: Vec<&[u8]> = vec![b"MEMBER", b"RECOVER"];
-    request.extend(words.iter().map(String::as_bytes));
-    let reply = target.access.connect(&target.node)?.ask(&request);
-    let reply =
-        reply.map_err(|source| Error::Connection { address: target.node.clone(), source })?;
+    let request = ["MEMBER", "RECOVER"].into_iter().chain(words.iter().map(String::as_str));
+    let reply = target.ask(&Vec::from_iter(request))?;
     let plan = match &reply {
         Reply::Bulk(json) => serde_json::from_slice(json).ok(),
         Reply::Error(text) => {

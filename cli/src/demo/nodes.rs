@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use super::{CONNECT_MAX, wait_for};
 use crate::error::Result;
 use crate::harness::process::ServerProcess;
-use crate::harness::{free_addresses, join_list, temp_dir};
+use crate::harness::{free_addresses, info_field, join_list, temp_dir};
 
 /// The server processes of a demo. Dropping it kills them, and then deletes their directories.
 #[derive(Debug)]
@@ -99,9 +99,7 @@ impl Nodes {
 
     /// Returns a field of a node's `INFO`.
     pub(super) fn info(&self, index: usize, name: &str) -> Option<String> {
-        let Reply::Bulk(text) = ask(self.addresses[index], &[b"INFO"])? else { return None };
-        let value = |line: &str| Some(line.strip_prefix(name)?.strip_prefix(':')?.to_owned());
-        String::from_utf8_lossy(&text).lines().find_map(value)
+        info_field(&ask(self.addresses[index], &[b"INFO"])?, name)
     }
 }
 

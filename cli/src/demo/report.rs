@@ -1,6 +1,5 @@
 //! The final report of a demo, as a table or as JSON.
 
-use std::fmt::Write;
 use std::time::Duration;
 
 /// The result of reading back.
@@ -80,21 +79,16 @@ impl Report {
         ];
         let details =
             self.details.iter().map(|(name, value)| (name.replace('_', " "), value.clone()));
-        let rows: Vec<_> =
-            details.chain(rows.map(|(name, value)| (name.to_owned(), value))).collect();
-        let width = rows.iter().map(|(_, value)| value.len()).max().unwrap_or(0);
-        let mut text = String::new();
-        for (name, value) in rows {
-            // Writing to a string cannot fail.
-            let _ = writeln!(text, "  {name:<22} {value:>width$}");
-        }
+        let rows = details.chain(rows.map(|(name, value)| (name.to_owned(), value)));
         let verdict = if self.is_good() {
             "kill -9 under full load: lost: 0, every acknowledged write was read back"
         } else {
             "NOT every acknowledged write was read back: this is a bug, please report it"
         };
-        let _ = writeln!(text, "{verdict}");
-        text
+        let rows: Vec<_> = rows.collect();
+        let width = rows.iter().map(|(_, value)| value.len()).max().unwrap_or(0);
+        let lines = rows.iter().map(|(name, value)| format!("  {name:<22} {value:>width$}\n"));
+        lines.collect::<String>() + verdict + "\n"
     }
 }
 

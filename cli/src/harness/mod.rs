@@ -2,7 +2,6 @@
 
 pub(super) mod access;
 pub(super) mod interrupt;
-pub(super) mod pool;
 pub(super) mod process;
 
 use std::fs::Permissions;
@@ -11,6 +10,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use strandline_client::Reply;
 use tempfile::TempDir;
 
 use super::error::{Error, Result};
@@ -24,17 +24,13 @@ pub(super) fn temp_dir(parent: Option<&Path>, purpose: &str) -> Result<TempDir> 
         .prefix(&format!("strandline-{purpose}-"))
         .permissions(Permissions::from_mode(0o700))
         .tempdir_in(&parent)
-        .map_err(|source| Error::Path { operation: "create a directory in", path: parent, source })
+        .map_err(Error::path("create a directory in", &parent))
 }
 
 /// Refuses to start work that needs `bytes` in `dir` if its file system has less.
 pub(super) fn require_free_space(dir: &Path, bytes: u64) -> Result<()> {
-    let failed = |errno: rustix::io::Errno| Error::Path {
-        operation: "find the free space of",
-        path: dir.into(),
-        source: errno.into(),
-    };
-    let found = rustix::fs::statvfs(dir).map_err(failed)?;
+    let found = rustix::fs::statvfs(dir).map_err(std::io::Error::from);
+    let found = found.map_err(Error::path("find the free space of", dir))?;
     let free = found.f_bavail.saturating_mul(found.f_frsize);
     if free >= bytes {
         return Ok(());
@@ -76,6 +72,12 @@ pub(super) fn free_addresses(count: usize) -> Result<Vec<SocketAddr>> {
 pub(super) fn join_list(clients: &[SocketAddr], peers: &[SocketAddr]) -> String {
     let entry = |(client, peer): (&SocketAddr, &SocketAddr)| format!("{client}@{}", peer.port());
     clients.iter().zip(peers).map(entry).collect::<Vec<_>>().join(",")
+}
+
+/// Returns a field of a reply to `INFO`.
+pub(super) fn info_field(info: &Reply, name: &str) -> Option<String> {
+    let value = |line: &str| Some(line.strip_prefix(name)?.strip_prefix(':')?.to_owned());
+    String::from_utf8_lossy(info.bytes()?).lines().find_map(value)
 }
 
 #[cfg(test)]

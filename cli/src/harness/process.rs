@@ -56,9 +56,7 @@ impl ServerProcess {
         adjust: impl FnOnce(&mut Command),
     ) -> Result<ServerProcess> {
         let program = program()?;
-        let refused =
-            |source| Error::Path { operation: "create file", path: log.to_path_buf(), source };
-        let log_file = File::create(log).map_err(refused)?;
+        let log_file = File::create(log).map_err(Error::path("create file", log))?;
 
         let mut command = command(&program);
         adjust(&mut command);
@@ -92,6 +90,11 @@ impl ServerProcess {
     /// Returns the address on which the server listens.
     pub(crate) fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Returns the process ID.
+    pub(crate) fn id(&self) -> u32 {
+        self.child.id()
     }
 
     /// Kills the server with SIGKILL and waits for it to exit.

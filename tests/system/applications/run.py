@@ -93,7 +93,7 @@ def run_application(name, topology, server):
 
 @contextlib.contextmanager
 def three_nodes(binary, directory, flags=()):
-    cluster = Cluster(binary, os.path.join(directory, "cluster"), is_plain=True, flags=flags)
+    cluster = Cluster(binary, os.path.join(directory, "cluster"), flags=flags)
     try:
         cluster.start()
         cluster.wait_until_readable()

@@ -80,7 +80,7 @@ def check_failover(binary, directory):
     script.chmod(0o700)
     log.touch()
     flags = ["--notify-script", str(script), "--election-ms", "1000", *harness.PATIENT_FLAGS]
-    cluster = Cluster(binary, os.path.join(directory, "cluster"), is_plain=True, flags=flags)
+    cluster = Cluster(binary, os.path.join(directory, "cluster"), flags=flags)
     https = {node: harness.free_port() for node in cluster.nodes}
     for node, port in https.items():
         cluster.servers[node].flags += ["--http", f"127.0.0.1:{port}"]

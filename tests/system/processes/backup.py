@@ -48,7 +48,7 @@ class Run:
 
     def cluster(self, count, *flags):
         flags = [*SLOW, *flags, *harness.PATIENT_FLAGS]
-        nodes = Cluster(self.parsed.binary, self.path("cluster"), is_plain=True, flags=flags, count=count)
+        nodes = Cluster(self.parsed.binary, self.path("cluster"), flags=flags, count=count)
         servers = list(nodes.servers.values())
         self.servers += servers
         nodes.start()

@@ -125,7 +125,7 @@ def await_repair(server, problems):
 
 
 def cluster_repairs_itself(binary, directory, chance, problems):
-    cluster = Cluster(binary, os.path.join(directory, "cluster"), is_plain=True, settings=SETTINGS)
+    cluster = Cluster(binary, os.path.join(directory, "cluster"), settings=SETTINGS)
     cluster.start()
     try:
         if not write(cluster.client(cluster.leader(), 30), range(KEYS)):

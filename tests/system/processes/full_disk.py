@@ -213,6 +213,15 @@ def one_node_full(run):
     run.flush_all()
 
 
+def leader_full(run):
+    wait_for("data is loaded", lambda: run.write(PRELOADED_BATCHES))
+    leader = run.leader_port()
+    run.take_free_space([server for server in run.servers if server.port == leader])
+    wait_for("another node leads", lambda: run.write(RESUMED_BATCHES) and run.leader_port() != leader)
+    run.check()
+    run.flush_all()
+
+
 def run_setup(name, parsed, directory):
     """Returns the number of acknowledged writes, and what went wrong."""
     rounds = [killed_while_full, expired, filled_by_another_program, flushed, killed_while_reclaiming]
@@ -220,8 +229,8 @@ def run_setup(name, parsed, directory):
         servers = [Server(parsed.binary, directory, flags=PATIENT_FLAGS[:2])]
     else:
         flags = [*PATIENT_FLAGS, *(["--cluster-enabled", "yes"] if name == "sharded" else [])]
-        servers = list(Cluster(parsed.binary, directory, is_plain=True, flags=flags).servers.values())
-        rounds.append(one_node_full)
+        servers = list(Cluster(parsed.binary, directory, flags=flags).servers.values())
+        rounds += [one_node_full, leader_full] if name == "cluster" else [one_node_full]
 
     run, step = Run(servers, name == "sharded"), "start"
     with contextlib.ExitStack() as stack:

@@ -30,7 +30,7 @@ SLACK = 16 << 20
 def four_nodes(binary, directory, retention, rate):
     """Returns a cluster of three nodes, with a fourth server that is not a member yet."""
     flags = ["--retention-bytes-max", str(retention), "--snapshot-rate", str(rate)]
-    nodes = Cluster(binary, os.path.join(directory, "cluster"), is_plain=True, flags=flags)
+    nodes = Cluster(binary, os.path.join(directory, "cluster"), flags=flags)
     nodes.servers[4] = nodes.server(4)
     return nodes
 

@@ -40,7 +40,7 @@ class Machines:
         if count == 1:
             self.nodes = Nodes({1: Server(binary, f"{directory}/node-1", flags=flags)})
         else:
-            self.nodes = Cluster(binary, directory, is_plain=True, flags=flags, count=count)
+            self.nodes = Cluster(binary, directory, flags=flags, count=count)
         self.random, self.ignores_flush = rng, ignores_flush
         self.disks = {}
 

@@ -31,7 +31,7 @@ class Site:
     def __init__(self, binary, directory, is_sharded):
         self.is_sharded = is_sharded
         flags = ["--cluster-enabled", "yes"] if is_sharded else []
-        self.cluster = Cluster(binary, directory, tls=not is_sharded, is_plain=True, flags=flags)
+        self.cluster = Cluster(binary, directory, tls=not is_sharded, flags=flags)
         self.nodes, self.ports = self.cluster.nodes, dict(self.cluster.ports)
 
         if is_sharded:

@@ -38,25 +38,22 @@ pub(super) fn limit(common: &CommonArgs, time: Duration) -> Result<DiskLimit> {
     let speed = |threads: usize, len: u64| -> Result<Speed> {
         let bytes = buffer(len);
         let part = FILE_LEN / threads as u64;
-        let plan = Plan { threads, time, rate: None };
-        let (times, took) = measure::run(&plan, 1, &|thread, pace, times| {
+        let times = measure::run(&Plan { threads, time, writes_max: u64::MAX }, |thread| {
             let queue = disk.write_queue()?;
-            while let Some(due) = pace.wait() {
-                let id = times.count();
-                let file = Arc::clone(&file);
-                let bytes = Arc::clone(&bytes);
+            let file = Arc::clone(&file);
+            let bytes = Arc::clone(&bytes);
+            Ok(move |id| {
                 let offset = thread as u64 * part + id * len % part;
-                match queue.submit(DurableWrite { id, file, offset, bytes }) {
-                    Submitted::Done(result) => result?,
+                let write = DurableWrite { id, file: file.clone(), offset, bytes: bytes.clone() };
+                Ok(match queue.submit(write) {
+                    Submitted::Done(result) => result,
                     Submitted::Queued => {
-                        queue.complete().into_iter().try_for_each(|completion| completion.result)?
+                        queue.complete().into_iter().try_for_each(|done| done.result)
                     }
-                }
-                times.note(due);
-            }
-            Ok(())
+                }?)
+            })
         })?;
-        Ok(Speed::of(&times, took))
+        Ok(Speed::of(&times))
     };
     Ok(DiskLimit {
         serial: speed(1, BLOCK_LEN)?,

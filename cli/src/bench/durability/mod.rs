@@ -17,7 +17,7 @@ use strandline::replicated::NodeOptions;
 use strandline::{Db, Durability};
 use strandline_disk::probe;
 
-use super::measure::{Counted, Plan};
+use super::measure::{Plan, in_parallel};
 use super::recovery::{self, RecoveryArgs};
 use super::{CommonArgs, SECONDS_MAX, TIMED_DATA_BYTES, kv, noise, to_usize};
 use crate::error::{Error, Result};
@@ -110,8 +110,8 @@ fn processor_ticks() -> Option<(f64, f64)> {
 }
 
 fn read_baseline(path: &Path) -> Result<Results> {
-    let unreadable = |source| Error::Path { operation: "read", path: path.into(), source };
-    let file = std::io::BufReader::new(std::fs::File::open(path).map_err(unreadable)?);
+    let file =
+        std::io::BufReader::new(std::fs::File::open(path).map_err(Error::path("read", path))?);
     serde_json::from_reader(file).map_err(|error| Error::Usage {
         reason: format!(
             "{} is not a baseline ({error}); save one with `strandline bench --json`",
@@ -136,8 +136,10 @@ fn measure(args: &DurabilityArgs) -> Result<Results> {
     for level in Level::ALL {
         for (writers, value_bytes) in LOADS {
             bar.set_message(format!("{}, {}", level.name(), text::load(writers, value_bytes)));
-            let plan = Plan { threads: to_usize(writers), time, rate: None };
-            rows.push(measure_row(common, level, &plan, value_bytes, written_max, &disk)?);
+            let copies = if level == Level::Replicated { 3 } else { 1 };
+            let writes_max = written_max / (value_bytes * writers * copies);
+            let plan = Plan { threads: to_usize(writers), time, writes_max };
+            rows.push(measure_row(common, level, &plan, value_bytes, &disk)?);
             bar.inc(1);
         }
     }
@@ -171,34 +173,35 @@ fn measure_row(
     level: Level,
     plan: &Plan,
     value_bytes: u64,
-    written_max: u64,
     disk: &DiskLimit,
 ) -> Result<Row> {
     let temp = common.temp_dir(0)?;
     let replicas = open(common, level, temp.path())?;
-    let counters = || replicas.iter().map(kv::counted).collect::<Result<Vec<_>>>();
     let writers = plan.threads as u64;
-    let writes_max = written_max / (value_bytes * writers * replicas.len() as u64);
 
+    // Returns the syncs of the leader's log, and the syncs and the bytes of all logs.
+    let counters = || -> Result<[u64; 3]> {
+        let logs = replicas.iter().map(Db::statistics).collect::<strandline::Result<Vec<_>>>()?;
+        let bytes = logs.iter().map(|log| log.wal_written_bytes).sum();
+        Ok([logs[0].syncs, logs.iter().map(|log| log.syncs).sum(), bytes])
+    };
     let before = counters()?;
-    let report = kv::put(&replicas[0], plan, &noise(value_bytes), writes_max)?;
-    let logs: Vec<Counted> =
-        counters()?.into_iter().zip(before).map(|(after, before)| after.since(before)).collect();
+    let times = kv::put(&replicas[0], plan, &noise(value_bytes))?;
+    let after = counters()?;
+    let [own_syncs, syncs, bytes] = [0, 1, 2].map(|at| after[at].saturating_sub(before[at]) as f64);
     replicas.into_iter().try_for_each(Db::close)?;
 
     // The replicas share this disk, so all their logs count towards its limit.
-    let rate = |count: u64| count as f64 / report.took.as_secs_f64();
-    let syncs_per_s = rate(logs.iter().map(|log| log.syncs).sum());
-    let bytes_per_s = rate(logs.iter().map(|log| log.device_bytes).sum());
+    let seconds = times.took.as_secs_f64();
     let is_serial = writers == 1 && level == Level::Disk;
     Ok(Row {
         level,
         writers,
         value_bytes,
-        speed: Speed::of(&report.times, report.took),
-        writes_per_sync: (level != Level::Memory && logs[0].syncs > 0)
-            .then(|| report.times.count() as f64 / logs[0].syncs as f64),
-        share_of_disk: disk.share(syncs_per_s, bytes_per_s, is_serial),
+        speed: Speed::of(&times),
+        writes_per_sync: (level != Level::Memory && own_syncs > 0.0)
+            .then(|| times.count() as f64 / own_syncs),
+        share_of_disk: disk.share(syncs / seconds, bytes / seconds, is_serial),
         ratio_to_baseline: None,
     })
 }
@@ -214,14 +217,9 @@ fn open(common: &CommonArgs, level: Level, dir: &Path) -> Result<Vec<Db>> {
 
     // A store opens only once its cluster is founded, which needs all three nodes.
     let addresses: Vec<String> = free_addresses(3)?.iter().map(ToString::to_string).collect();
-    let open = |index: usize| {
+    let mut replicas = in_parallel(3, |index| {
         let node = NodeOptions::new(&addresses[index], &addresses.join(","));
-        options.clone().replicated(node).open(dir.join(index.to_string()))
-    };
-    let mut replicas = std::thread::scope(|scope| {
-        let threads = [0, 1, 2].map(|index| scope.spawn(move || open(index)));
-        let opened = threads.map(|thread| thread.join().expect("opening a store does not panic"));
-        opened.into_iter().collect::<strandline::Result<Vec<_>>>()
+        Ok(options.clone().replicated(node).open(dir.join(index.to_string()))?)
     })?;
 
     // A write waits for the election.

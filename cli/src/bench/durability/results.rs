@@ -2,7 +2,6 @@
 //! JSON, which a later run reads as its baseline.
 
 use std::path::Path;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -77,9 +76,14 @@ pub(super) struct Speed {
 }
 
 impl Speed {
-    pub(super) fn of(times: &Times, took: Duration) -> Speed {
+    pub(super) fn of(times: &Times) -> Speed {
         let [p50_us, p99_us, p99_9_us] = [0.5, 0.99, 0.999].map(|share| times.micros_at(share));
-        Speed { ops_per_s: times.count() as f64 / took.as_secs_f64(), p50_us, p99_us, p99_9_us }
+        Speed {
+            ops_per_s: times.count() as f64 / times.took.as_secs_f64(),
+            p50_us,
+            p99_us,
+            p99_9_us,
+        }
     }
 }
 

@@ -60,6 +60,8 @@ pub(super) enum Action {
     Acquire { lock: u32, owner: Value, token: i64 },
     /// Ends the lease if `owner` still has it.
     Release { lock: u32, owner: Value },
+    /// Increments a counter with the numbered request of a session, which is the counter's only user.
+    Count { counter: u32, request: i64, count: i64 },
     /// Replaces a record.
     Store { record: Record, version: Value },
     /// Reads a record, whose version is `None` if it does not exist.
@@ -170,6 +172,9 @@ impl Operation {
                 write!(out, "acquire lock {lock} for owner {owner} with token {token}")
             }
             Action::Release { lock, owner } => write!(out, "release lock {lock} of owner {owner}"),
+            Action::Count { counter, request, count } => {
+                write!(out, "increment counter {counter} to {count} in request {request}")
+            }
             Action::Store { record, version } => write!(out, "write version {version} of {record}"),
             Action::Fetch { record, version: Some(version) } => {
                 write!(out, "read version {version} of {record}")

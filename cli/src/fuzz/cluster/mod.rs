@@ -29,16 +29,18 @@ use crate::harness::{progress_bar, require_free_space};
 use crate::report::ReportFile;
 use check::Anomaly;
 use history::History;
-use load::Load;
+use load::{Load, SESSIONS};
 use nemesis::{Fault, Nemesis, Stalls, Step, Stop};
 use nodes::{Endpoints, Nodes, Sandbox, Topology, watch_usage};
 use report::Report;
 use soak::SoakArgs;
 
-/// The history is kept in memory, at up to about 300 kB for each second.
+/// The history is kept in memory, at about 300 kB for each second, or 1 MB for one server.
 const SECONDS_MAX: u64 = 3600;
 /// The disk space for one node, most of which is its reserve and its preallocated log.
 const NODE_BYTES: u64 = 512 << 20;
+/// One server also gets this many records, so that kills hit flushes and compactions.
+const SINGLE_RECORDS: u32 = 1024;
 /// How long to try the final reads on a cluster that has already failed.
 const PATIENCE_AFTER_FAILURE: Duration = Duration::from_secs(10);
 /// A soak test measures the nodes this many times, but at most ten times a second.
@@ -63,6 +65,8 @@ impl Pace {
         calm: Duration::from_millis(300),
         patience: Duration::from_secs(60),
     };
+    /// One server has no elections that a heavier load could disturb.
+    const SINGLE: Pace = Pace { pause_max_ms: 6, ..Pace::BRISK };
 }
 
 /// Flags of `fuzz cluster`.
@@ -88,7 +92,8 @@ struct CommonArgs {
     /// The seed of the faults and the requests. The default is taken from the clock.
     #[arg(long)]
     seed: Option<u64>,
-    /// The faults to inject, separated by commas. The default is all that the topology allows.
+    /// The faults to inject, separated by commas. The default is those up to `misconfigure` that
+    /// the topology allows.
     #[arg(long, value_enum, value_delimiter = ',')]
     faults: Vec<Fault>,
     /// Where to create the nodes' temporary directory. The default is the system's, or the current
@@ -113,8 +118,9 @@ impl ClusterArgs {
             let reason = format!("the topology {topology} has no fault {fault}; leave it out");
             return Err(Error::Usage { reason });
         }
-        let chosen = if faults.is_empty() { Fault::value_variants() } else { faults };
-        Ok(chosen.iter().filter(applies).copied().collect())
+
+        let usual = Fault::value_variants().iter().filter(applies).filter(|one| !one.is_scenario());
+        Ok(if faults.is_empty() { usual.copied().collect() } else { faults.clone() })
     }
 
     fn canary(&self) -> Option<u8> {
@@ -161,8 +167,7 @@ fn run_with(args: &ClusterArgs, soak: Option<&SoakArgs>) -> Result<bool> {
         report.write_page(page)?;
     }
     if let Some(path) = soak.and_then(SoakArgs::charts) {
-        let failed = |source| Error::Path { operation: "write", path: path.into(), source };
-        std::fs::write(path, report.charts()).map_err(failed)?;
+        std::fs::write(path, report.charts()).map_err(Error::path("write", path))?;
     }
     Ok(report.findings.is_empty())
 }
@@ -177,16 +182,20 @@ fn test(
     bar.set_length(args.seconds);
     bar.set_message("starting the nodes");
     let endpoints = Endpoints::new(args.topology)?;
-    let nodes = Nodes::found(args.topology, sandbox, &endpoints, args.canary())?;
+    let flags = faults.iter().map(|fault| fault.flags()).collect();
+    let nodes = Nodes::found(args.topology, sandbox, &endpoints, args.canary(), flags)?;
     let path = sandbox.path().join("probe");
-    let probe =
-        File::create(&path).map_err(|source| Error::Path { operation: "create", path, source })?;
+    let probe = File::create(&path).map_err(Error::path("create", &path))?;
 
     let seed = args.common.seed.unwrap_or_else(clock_seed);
     let history = &History::new();
     let stalls = &Stalls::default();
     let mut random = Random::new(seed);
-    let (pace, records) = soak.map_or((Pace::BRISK, 0), |soak| (soak.pace(), soak.record_count()));
+    let (pace, records) = match (soak, args.topology) {
+        (Some(soak), _) => (soak.pace(), soak.record_count()),
+        (None, Topology::Single) => (Pace::SINGLE, SINGLE_RECORDS),
+        (None, _) => (Pace::BRISK, 0),
+    };
     let load = &Load::new(history, &endpoints, pace.pause_max_ms, records);
     let mut nemesis = Nemesis {
         nodes,
@@ -220,6 +229,11 @@ fn test(
     let mut findings = check::check(&operations);
     if let Some((anomaly, text)) = failure {
         findings.add(anomaly, text, &[]);
+    }
+    if !args.topology.is_sharded() {
+        for (term, nodes) in nemesis.nodes.leaders().iter().filter(|(_, nodes)| nodes.len() > 1) {
+            findings.add(Anomaly::TwoLeaders, format!("nodes {nodes:?} led in term {term}"), &[]);
+        }
     }
 
     let logged = ids.into_iter().filter(|_| !findings.is_empty());
@@ -259,6 +273,11 @@ fn attack(
         scope.spawn(|| stalls.watch(probe));
         for (role, random) in load.roles().map(|role| (role, random.split())) {
             scope.spawn(move || load.run(role, random));
+        }
+        // A session serves only one group, so it could not follow a slot that moves.
+        for counter in (0..SESSIONS).filter(|_| !nemesis.nodes.topology().is_sharded()) {
+            let random = Random::new(counter.into());
+            scope.spawn(move || load.run_session(counter, random));
         }
         match soak {
             Some(soak) => soak.attack(nemesis, until),

@@ -124,7 +124,6 @@ fn every_subcommand_connects_with_tls_and_a_user() {
         "cluster status --json --node",
         "cluster status --node",
         "backup create --to backups --node",
-        "bench server --seconds 1 --connections 2 --pipeline 50 --rate 500 --connect",
     ] {
         let (code, output) =
             strandline(&site.0, &format!("{subcommand} {node} --tls {FILES} {LOGIN}"));

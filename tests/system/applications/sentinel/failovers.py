@@ -74,7 +74,7 @@ def work(parsed, directory):
     names = [name for name in CLIENTS if is_installed(name)]
     if not names:
         sys.exit(harness.SKIPPED)
-    cluster, writers = Cluster(parsed.binary, os.path.join(directory, "cluster"), is_plain=True), {}
+    cluster, writers = Cluster(parsed.binary, os.path.join(directory, "cluster")), {}
     ports = [str(harness.free_port()) for _ in cluster.nodes]
     for server, port in zip(cluster.servers.values(), ports):
         server.flags += ["--sentinel-port", port]

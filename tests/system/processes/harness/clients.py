@@ -62,15 +62,14 @@ class Router:
 class Writer(threading.Thread):
     """Writes unique keys in pipelined batches.
 
-    A `pinned` writer never leaves its node. The others move to the next node after a failure. If
-    `waits` is set, a write counts as acknowledged only when WAIT reports that many replicas. The
+    A `pinned` writer never leaves its node. The others move to the next node after a failure. The
     writer sleeps for `pause_s` after each batch.
     """
 
-    def __init__(self, name, cluster, node, pinned=False, waits=0, value_len=100, pipeline=PIPELINE, pause_s=0, timeout=3):
+    def __init__(self, name, cluster, node, pinned=False, value_len=100, pipeline=PIPELINE, pause_s=0, timeout=3):
         super().__init__(daemon=True)
         self.name, self.cluster, self.node = name, cluster, node
-        self.pinned, self.waits, self.value_len = pinned, waits, value_len
+        self.pinned, self.value_len = pinned, value_len
         self.pipeline, self.pause_s, self.timeout = pipeline, pause_s, timeout
         self.number = 0
         self.acknowledged = []
@@ -95,8 +94,6 @@ class Writer(threading.Thread):
         keys = [f"{self.name}:{self.number + index}" for index in range(self.pipeline)]
         self.number += self.pipeline
         commands = [("SET", key, value_of(key, self.value_len)) for key in keys]
-        if self.waits:
-            commands.append(("WAIT", self.waits, 1000))
         sent = time.monotonic()
         client.send(commands)
         refused = False
@@ -110,62 +107,12 @@ class Writer(threading.Thread):
             else:
                 self.refused += 1
                 refused = True
-        if self.waits:
-            reply = client.reply()
-            if not isinstance(reply, int) or reply < self.waits:
-                done = []
         self.acknowledged += done
         if done:
             self.times.append((time.monotonic(), len(done), sent))
         if refused:
             time.sleep(0.005)
         return not refused or self.pinned
-
-
-class RegisterClient(threading.Thread):
-    """Reads and writes a few registers through one node and records the history for the
-    linearizability checker. Each value is written once.
-    """
-
-    def __init__(self, name, cluster, node, registers=4):
-        super().__init__(daemon=True)
-        self.name, self.cluster, self.node = name, cluster, node
-        self.registers = registers
-        self.history = []  # (key, kind, value, called, answered)
-        self.stopped = False
-
-    def run(self):
-        number = 0
-        while not self.stopped:
-            try:
-                client = self.cluster.client(self.node, timeout=3)
-                while not self.stopped:
-                    number += 1
-                    self.operate(client, number)
-                    time.sleep(0.003)
-            except OSError:
-                time.sleep(0.02)
-
-    def operate(self, client, number):
-        key = f"register:{(number // 2) % self.registers}"
-        called = time.monotonic()
-        if number % 2:
-            value = f"{self.name}:{number}"
-            index = len(self.history)
-            # The outcome is unknown until the reply arrives.
-            self.history.append((key, "write", value, called, None))
-            reply = client.ask("SET", key, value)
-            answered = time.monotonic()
-            if reply == "OK":
-                self.history[index] = (key, "write", value, called, answered)
-            elif not (isinstance(reply, ServerError) and reply.text.startswith("UNKNOWN")):
-                # A rejected write had no effect, so reading its value is a violation.
-                del self.history[index]
-        else:
-            reply = client.ask("GET", key)
-            if not isinstance(reply, ServerError):
-                value = reply.decode() if reply is not None else None
-                self.history.append((key, "read", value, called, time.monotonic()))
 
 
 class SessionClient(threading.Thread):
@@ -202,10 +149,3 @@ class SessionClient(threading.Thread):
                 self.at = (self.at + 1) % len(self.cluster.nodes)
             self.retries += 1
             time.sleep(0.01)
-
-
-def longest_gap_ms(times, began, ended):
-    """Returns the longest interval between `began` and `ended` without an acknowledged write."""
-    inside = sorted(t for t, _, _ in times if began <= t <= ended)
-    points = [began, *inside, ended]
-    return round(1000 * max(b - a for a, b in zip(points, points[1:])))

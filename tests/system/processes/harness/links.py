@@ -1,13 +1,12 @@
 """The peer links of a cluster, which can be measured, slowed down, and cut one pair of nodes at a time.
 
 All nodes dial the same advertised address of a peer, so each node has one relay in front of it.
-The relay learns from the handshake which node is dialing, or with TLS from the owner of the socket.
+The relay learns from the handshake which node is dialing.
 Datagrams are not passed on, so a cut link is silent on both protocols.
 """
 
 import collections
 import contextlib
-import os
 import select
 import socket
 import threading
@@ -21,13 +20,10 @@ WAITS_MAX_S = 0.02
 
 
 class Links:
-    """Forwards `advertised[node]` to `ports[node]`, and counts `bytes_sent[node]` by each sender.
+    """Forwards `advertised[node]` to `ports[node]`, and counts `bytes_sent[node]` by each sender."""
 
-    With TLS, `pids()` must return the process id of each running node.
-    """
-
-    def __init__(self, ports, pids=None):
-        self.ports, self.pids, self.advertised = ports, pids, {}
+    def __init__(self, ports):
+        self.ports, self.advertised = ports, {}
         self.bytes_sent = collections.Counter()
         self.is_cut = set()
         # The delay in seconds and the bytes per second of the connections to each node.
@@ -66,8 +62,6 @@ class Links:
 
     def dialer(self, accepted):
         """Returns the id of the node that has connected. In a handshake, a node without an id sends 0."""
-        if self.pids:
-            return owner(accepted, self.pids())
         return int.from_bytes(accepted.recv(HELLO_LEN, socket.MSG_PEEK | socket.MSG_WAITALL)[DIALER], "little")
 
     def serve(self, accepted, node):
@@ -121,21 +115,6 @@ class Links:
                 while waiting[end] and (waiting[end][0][0] <= now or not is_slow):
                     other.sendall(waiting[end].popleft()[1])
                 free_at[end] = free_at[end] if is_slow else now
-
-
-def owner(accepted, pids):
-    """Returns the node whose process holds the other end of a loopback connection."""
-    ends = ":{:04X} 0100007F:{:04X} ".format(accepted.getpeername()[1], accepted.getsockname()[1])
-    with open("/proc/net/tcp", encoding="ascii") as table:
-        names = {f"socket:[{line.split()[9]}]" for line in table if ends in line}
-
-    for node, pid in pids.items():
-        with contextlib.suppress(OSError):
-            for descriptor in os.listdir(f"/proc/{pid}/fd"):
-                with contextlib.suppress(OSError):
-                    if os.readlink(f"/proc/{pid}/fd/{descriptor}") in names:
-                        return node
-    raise ConnectionError("the dialer has gone")
 
 
 def spawn(function, *arguments):

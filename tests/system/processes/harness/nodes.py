@@ -1,4 +1,4 @@
-"""Starts, partitions and queries the processes of a cluster."""
+"""Starts and queries the processes of a cluster."""
 
 import contextlib
 import os
@@ -7,9 +7,7 @@ import subprocess
 import time
 
 from harness import PEER_PORT_OFFSET, CannotRun, Client, NotYet, Server, free_port, server_text, wait_for
-from harness.links import Links
 
-NODES = (1, 2, 3)
 RESUME_MAX_S = 30.0
 
 
@@ -85,21 +83,14 @@ class Nodes:
 
 
 class Cluster(Nodes):
-    """`count` nodes on loopback, whose ids follow the order of the `join` list.
+    """`count` nodes on loopback, whose ids follow the order of the `join` list."""
 
-    Peers reach each of them through `links`, unless `is_plain` is set.
-    """
-
-    def __init__(self, binary, directory, witness=0, tls=False, is_plain=False, flags=(), settings=None, count=3):
+    def __init__(self, binary, directory, tls=False, flags=(), settings=None, count=3):
         self.binary, self.directory, self.settings = binary, directory, settings
         os.makedirs(directory)
-        self.witness, self.more_flags = witness, list(flags)
+        self.more_flags = list(flags)
         self.ports = {node: free_port() for node in range(1, count + 1)}
-
-        peer_ports = {node: port + PEER_PORT_OFFSET for node, port in self.ports.items()}
-        self.links = None if is_plain else Links(peer_ports, self.pids if tls else None)
-        advertised = self.links.advertised if self.links else peer_ports
-        self.join = ",".join(f"127.0.0.1:{port}@{advertised[node]}" for node, port in self.ports.items())
+        self.join = ",".join(f"127.0.0.1:{port}@{port + PEER_PORT_OFFSET}" for port in self.ports.values())
 
         if tls:
             where = os.path.join(directory, "certificates")
@@ -112,37 +103,12 @@ class Cluster(Nodes):
 
         super().__init__({node: self.server(node) for node in self.ports})
 
-    @property
-    def data(self):
-        return tuple(node for node in self.nodes if node != self.witness)
-
     def server(self, node):
         """Returns the server of a founder, or of a node that joins when it is started."""
         port = self.ports.get(node) or free_port()
         flags = ["--join", self.join, *self.more_flags]
-        if node == self.witness:
-            flags += ["--witness", "yes"]
-        if self.links and node in self.links.ports:
-            flags += ["--peer-listen", f"127.0.0.1:{self.links.ports[node]}"]
         return Server(self.binary, os.path.join(self.directory, f"node-{node}"), port, flags, settings=self.settings)
 
-    def pids(self):
-        return {node: process.pid for node, server in self.servers.items() if (process := server.process)}
-
     def wait_until_readable(self):
-        for node in self.data:
+        for node in self.nodes:
             self.wait_for(node)
-
-    def isolate(self, node):
-        for other in self.nodes:
-            self.links.cut(node, other)
-
-    def leaders(self):
-        """Returns the nodes that led in each term, according to their logs."""
-        led = {}
-        for node, server in self.servers.items():
-            for log in server.logs:
-                log.seek(0)
-                for term in server_text.ELECTED.findall(log.read()):
-                    led.setdefault(int(term), set()).add(node)
-        return led

@@ -15,7 +15,7 @@ mod tests;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
-use super::history::{Operation, Outcome, Value};
+use super::history::{Action, Operation, Outcome, Value};
 
 /// One bug usually causes many anomalies, so only the first of each kind are kept.
 const EXAMPLES_MAX: usize = 2;
@@ -33,7 +33,9 @@ pub(super) enum Anomaly {
     WrongAnswer,
     Cycle,
     LockHeldTwice,
+    TwoLeaders,
     MistakeAccepted,
+    NotHandled,
     NodeFailed,
     NotHealed,
     NotLevel,
@@ -52,7 +54,9 @@ impl Anomaly {
             Anomaly::WrongAnswer => "wrong answer",
             Anomaly::Cycle => "dependency cycle",
             Anomaly::LockHeldTwice => "lock held twice",
+            Anomaly::TwoLeaders => "two leaders in one term",
             Anomaly::MistakeAccepted => "mistake not caught",
+            Anomaly::NotHandled => "fault not handled",
             Anomaly::NodeFailed => "node failed",
             Anomaly::NotHealed => "cluster did not heal",
             Anomaly::NotLevel => "growth without bound",
@@ -103,10 +107,18 @@ pub(super) fn check(operations: &[Operation]) -> Findings {
     locks::check(operations, &mut findings);
     records::check(operations, &mut findings);
 
-    for operation in
-        operations.iter().filter(|operation| matches!(operation.outcome, Outcome::Unexpected(_)))
-    {
-        findings.add(Anomaly::WrongAnswer, "the reply makes no sense".into(), &[operation]);
+    for operation in operations {
+        let (anomaly, text) = match (&operation.action, &operation.outcome) {
+            (_, Outcome::Unexpected(_)) => (Anomaly::WrongAnswer, "the reply makes no sense"),
+            (Action::Count { request, count, .. }, Outcome::Done) if count < request => {
+                (Anomaly::LostWrite, "a session's counter is too low")
+            }
+            (Action::Count { request, count, .. }, Outcome::Done) if count > request => {
+                (Anomaly::DuplicatedWrite, "a session's counter is too high")
+            }
+            _ => continue,
+        };
+        findings.add(anomaly, text.into(), &[operation]);
     }
     findings
 }

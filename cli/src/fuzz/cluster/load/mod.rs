@@ -22,6 +22,8 @@ pub(super) use records::{RECORD_LEN, TIME_TO_LIVE};
 
 /// The number of hash tags, each of which is a slot.
 pub(super) const TAGS: u32 = 6;
+/// The number of clients that use a session.
+pub(super) const SESSIONS: u32 = 3;
 /// How far an account may go below zero.
 pub(super) const OVERDRAFT_MAX: i64 = 100;
 /// The time after which a lock expires.
@@ -146,6 +148,33 @@ impl<'a> Load<'a> {
             {
                 self.perform(&mut client, role, Action::Release { lock, owner }, true);
             }
+        }
+    }
+
+    /// Runs a client that sends numbered requests in a session, and repeats each until it is
+    /// answered. Every request must be executed once, and every repetition get the first reply.
+    pub(super) fn run_session(&self, counter: u32, random: Random) {
+        let mut client = Client::new(self.endpoints, self.history, TIMEOUT, random);
+        let mut session = None;
+        for request in (1..).take_while(|_| !self.is_stopped.load(Ordering::Relaxed)) {
+            let index = self.history.begin(Action::Count { counter, request, count: 0 });
+            let mut count = 0;
+            let (node, outcome) = loop {
+                if self.is_stopped.load(Ordering::Relaxed) {
+                    return;
+                }
+                let send = |to: &mut _| {
+                    commands::count(to, &mut session, counter, request).map(|new| count = new)
+                };
+                match client.call(counter, send) {
+                    answer @ (_, Outcome::Done | Outcome::Unexpected(_)) => break answer,
+                    _ => client.forget_routes(),
+                }
+                std::thread::sleep(RETRY_PAUSE);
+            };
+
+            self.history.end(index, node, Action::Count { counter, request, count }, outcome);
+            std::thread::sleep(Duration::from_millis(self.pause_max_ms / 4));
         }
     }
 

@@ -27,6 +27,7 @@ impl Nemesis<'_> {
                 this.sleep(time)?;
                 Ok(this.nodes.start(ids[0])?)
             }),
+            _ if fault.is_scenario() => self.run_scenario(fault),
             _ => self.make_mistake(fault, &ids),
         }
     }
@@ -86,7 +87,7 @@ fn one_way(senders: &[u64], receivers: &[u64]) -> Vec<Link> {
     senders.iter().flat_map(|from| receivers.iter().map(|to| (*from, *to))).collect()
 }
 
-fn both_ways(some: &[u64], others: &[u64]) -> Vec<Link> {
+pub(super) fn both_ways(some: &[u64], others: &[u64]) -> Vec<Link> {
     [one_way(some, others), one_way(others, some)].concat()
 }
 

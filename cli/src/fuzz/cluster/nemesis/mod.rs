@@ -6,6 +6,7 @@
 mod failures;
 mod mistakes;
 mod planned;
+mod scenarios;
 mod stalls;
 
 use std::time::{Duration, Instant, SystemTime};
@@ -58,12 +59,37 @@ pub(super) enum Fault {
     Clone,
     /// Restart a node with the wrong value of `cluster-enabled`.
     Misconfigure,
+    // The remaining faults are the `scenarios`.
+    /// Delay all links and limit their bandwidth.
+    Slow,
+    /// Kill the leader while a slow link keeps a follower far behind.
+    Lag,
+    /// Kill the leader of nodes with a round trip of 200 ms or more.
+    Distant,
+    /// Write values of 15 MiB over slow links. This must cause no election.
+    LargeValues,
+    /// Leave a leader, and then a follower, without a majority. Both must refuse requests.
+    Minority,
+    /// Kill a follower. The leader's indexes and WAIT must show it.
+    FollowerAway,
+    /// Delete the directory of the running leader. It must stop serving.
+    Unlink,
+    /// Flip a bit in a table of a follower. It must replace its state.
+    Corrupt,
+    /// Delay the leader's syncs with strace. Another node must take over.
+    DiskStall,
+    /// Make the leader's syncs fail with strace. Another node must take over.
+    DiskError,
+    /// Require more free memory than there is. The leader must resign.
+    LowMemory,
 }
 
 impl Fault {
     pub(super) fn applies_to(self, topology: Topology) -> bool {
         match self {
             Fault::Kill | Fault::Pause | Fault::Restart => true,
+            // A relay cannot tell who has sent an encrypted connection.
+            Fault::Partition | Fault::Minority if topology == Topology::Tls => false,
             Fault::Partition | Fault::Wipe | Fault::Members => topology != Topology::Single,
             Fault::Transfer => topology != Topology::Single && !topology.is_sharded(),
             Fault::Move => topology.is_sharded(),
@@ -72,6 +98,24 @@ impl Fault {
             }
             // With four nodes, the replicas could be rebuilt on the one that has none.
             Fault::Remove => matches!(topology.node_count(), 3 | 5),
+            _ => topology.node_count() == 3 && !topology.is_sharded(),
+        }
+    }
+
+    pub(super) fn is_scenario(self) -> bool {
+        self >= Fault::Slow
+    }
+
+    /// Returns the flags that all nodes need in a run with this fault.
+    pub(super) fn flags(self) -> &'static str {
+        match self {
+            Fault::Distant => "--election-ms 1500",
+            Fault::LargeValues => "--write-timeout-ms 20000",
+            Fault::Corrupt => "--retention-bytes-max 16mb --scrub-rate 1gb",
+            // strace does not see the writes that go through io_uring.
+            Fault::DiskStall | Fault::DiskError => "--wal-sync-method pwritev2",
+            Fault::LowMemory => "--memory-left-min 1000gb",
+            _ => "",
         }
     }
 
@@ -216,10 +260,9 @@ impl Nemesis<'_> {
     /// Waits for the end of a command, and returns whether it has succeeded.
     fn await_exit(&mut self, anomaly: Anomaly, command: &mut Administration) -> Step<bool> {
         self.wait(anomaly, |_| {
-            let has_ended = command.has_succeeded().map(drop);
-            has_ended.ok_or_else(|| format!("a command is not done: {}", command.last_line()))
-        })?;
-        Ok(command.has_succeeded() == Some(true))
+            let has_succeeded = command.has_succeeded();
+            has_succeeded.ok_or_else(|| format!("a command is not done: {}", command.last_line()))
+        })
     }
 
     /// Undoes a fault that a finding has cut short, as far as that is possible.
@@ -234,16 +277,16 @@ impl Nemesis<'_> {
     }
 
     /// Polls a condition, which returns the reason while it does not hold.
-    fn wait(
+    fn wait<T>(
         &mut self,
         anomaly: Anomaly,
-        mut condition: impl FnMut(&mut Nodes<'_>) -> Result<(), String>,
-    ) -> Step {
+        mut condition: impl FnMut(&mut Nodes<'_>) -> Result<T, String>,
+    ) -> Step<T> {
         let began = Instant::now();
         loop {
             self.sleep(POLL_INTERVAL)?;
             match condition(&mut self.nodes) {
-                Ok(()) => return Ok(()),
+                Ok(found) => return Ok(found),
                 Err(reason) if began.elapsed() > self.pace.patience => {
                     let text = format!("after {} s, {reason}", self.pace.patience.as_secs());
                     return Err(Stop::Found(anomaly, text));

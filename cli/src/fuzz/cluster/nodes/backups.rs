@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::{Administration, Nodes};
 use crate::error::Error;
+use crate::harness::process::program;
 
 impl Nodes<'_> {
     /// Turns scheduled backups on, in the running nodes and in those that start later.
@@ -31,13 +32,9 @@ impl Nodes<'_> {
     /// Checks that every node reports all writes before this Unix time as archived.
     pub(in crate::fuzz::cluster) fn check_archived(&self, time: u64) -> Result<(), String> {
         for id in self.ids() {
-            let reply = self.ask_words(id, &["INFO", "persistence"])?;
-            let info = String::from_utf8_lossy(reply.bytes().unwrap_or_default());
-            let field = |name| info.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("");
-
-            let archived = field("backup_archived_time:").parse().unwrap_or(0);
+            let archived = self.info(id, "backup_archived_time")?.parse().unwrap_or(0);
             if archived < time {
-                let error = field("backup_last_error:");
+                let error = self.info(id, "backup_last_error").unwrap_or_default();
                 return Err(format!("node {id} has archived until {archived}, not {time} {error}"));
             }
         }
@@ -56,7 +53,7 @@ impl Nodes<'_> {
         self.settings.clear();
         self.announce(None);
 
-        Ok((id, self.spawn(["restore".into(), self.backups(), self.dir(id)])?))
+        Ok((id, self.spawn(program()?, ["restore".into(), self.backups(), self.dir(id)])?))
     }
 
     fn backups(&self) -> PathBuf {

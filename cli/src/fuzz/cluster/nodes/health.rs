@@ -10,6 +10,7 @@ use strandline_server::monitor::status::Snapshot;
 use super::{Nodes, Port, Topology};
 use crate::cluster::decode_snapshot;
 use crate::fuzz::cluster::load::{TAGS, key_name};
+use crate::harness::info_field;
 
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 /// The default of `cluster-copies`.
@@ -145,11 +146,24 @@ impl Nodes<'_> {
     }
 
     pub(super) fn ask_words(&self, id: u64, words: &[&str]) -> Result<Reply, String> {
-        let options = Options { timeout: ANSWER_MAX, ..Options::default() };
         let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
-        let address = self.endpoints.address(id, Port::Client).to_string();
-        let reply = Connection::connect(&address, &options)
-            .and_then(|mut connection| Ok(connection.ask(&words)?));
+        let reply = self.connect(id, ANSWER_MAX)?.ask(&words);
         reply.map_err(|error| format!("node {id} does not answer: {error}"))
+    }
+
+    pub(in crate::fuzz::cluster) fn connect(
+        &self,
+        id: u64,
+        timeout: Duration,
+    ) -> Result<Connection, String> {
+        let address = self.endpoints.address(id, Port::Client).to_string();
+        let connection = Connection::connect(&address, &Options { timeout, ..Options::default() });
+        connection.map_err(|error| format!("node {id} does not answer: {error}"))
+    }
+
+    /// Returns a field of a node's `INFO`.
+    pub(in crate::fuzz::cluster) fn info(&self, id: u64, name: &str) -> Result<String, String> {
+        let field = info_field(&self.ask(id, "INFO")?, name);
+        field.ok_or_else(|| format!("node {id} does not report {name}"))
     }
 }

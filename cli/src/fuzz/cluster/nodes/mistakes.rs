@@ -16,16 +16,14 @@ impl Nodes<'_> {
     pub(in crate::fuzz::cluster) fn save_copy(&mut self, id: u64) -> Result<()> {
         assert!(self.node(id).process.is_none(), "node {id} is running");
         let path = self.dir(id);
-        let copied = copy_dir(&path, &self.copy_path());
-        copied.map_err(|source| Error::Path { operation: "copy", path, source })
+        copy_dir(&path, &self.copy_path()).map_err(Error::path("copy", &path))
     }
 
     /// Replaces the directory of a node that is down with the copy.
     pub(in crate::fuzz::cluster) fn roll_back(&mut self, id: u64) -> Result<()> {
         self.wipe(id)?;
         let path = self.copy_path();
-        let renamed = fs::rename(&path, self.dir(id));
-        renamed.map_err(|source| Error::Path { operation: "rename", path, source })
+        fs::rename(&path, self.dir(id)).map_err(Error::path("rename", &path))
     }
 
     pub(in crate::fuzz::cluster) fn remove_copy(&self) -> Result<()> {

@@ -1,6 +1,7 @@
 //! The server processes of a run, and the network between them.
 
 mod backups;
+mod disks;
 mod health;
 mod mistakes;
 mod network;
@@ -8,7 +9,7 @@ mod sandbox;
 mod topology;
 mod usage;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -19,6 +20,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use rustix::process::Signal;
 use strandline_disk::simulated::Random;
 
+use crate::cluster::make_certificates;
 use crate::error::{Error, Result};
 use crate::harness::process::{self, ServerProcess};
 pub(super) use mistakes::CLONE;
@@ -112,14 +114,26 @@ pub(super) struct Nodes<'a> {
 }
 
 impl<'a> Nodes<'a> {
-    /// Starts the founders of a cluster.
+    /// Starts the founders of a cluster, with `flags` in addition to those of the topology.
     pub(super) fn found(
         topology: Topology,
         sandbox: &'a Sandbox,
         endpoints: &'a Endpoints,
         canary: Option<u8>,
+        flags: BTreeSet<&str>,
     ) -> Result<Self> {
-        let (settings, network, members, starts) = Default::default();
+        let words = flags.into_iter().flat_map(str::split_whitespace);
+        let mut settings: Vec<String> = words.map(str::to_owned).collect();
+        if topology == Topology::Tls {
+            make_certificates(sandbox.path(), "node")?;
+            for (flag, file) in [("cert", "node.pem"), ("key", "node.key"), ("ca", "authority.pem")]
+            {
+                settings
+                    .push(format!("--cluster-tls-{flag}={}", sandbox.path().join(file).display()));
+            }
+        }
+
+        let (network, members, starts) = Default::default();
         let mut nodes = Nodes {
             topology,
             sandbox,
@@ -131,8 +145,9 @@ impl<'a> Nodes<'a> {
             last_id: 0,
             starts,
         };
+        let has_witness = matches!(topology, Topology::PrimaryBackup | Topology::Witness);
         for id in 1..=topology.node_count() {
-            nodes.create(topology == Topology::PrimaryBackup && id == topology.node_count())?;
+            nodes.create(has_witness && id == topology.node_count())?;
         }
 
         nodes.ids().into_iter().try_for_each(|id| nodes.start(id))?;
@@ -165,7 +180,6 @@ impl<'a> Nodes<'a> {
         let mut flags = self.flags(id, id);
         flags
             .extend(["--pidfile".into(), self.dir(id).with_extension("pid").display().to_string()]);
-        flags.extend_from_slice(&self.settings);
 
         self.node(id).process = Some(self.launch(id, &self.dir(id), &flags)?);
         Ok(())
@@ -187,7 +201,7 @@ impl<'a> Nodes<'a> {
         if self.topology == Topology::Proxy {
             flags += &format!(" --forward-port {}", address(Port::Proxy).port());
         }
-        flags.split_whitespace().map(str::to_owned).collect()
+        flags.split_whitespace().map(str::to_owned).chain(self.settings.iter().cloned()).collect()
     }
 
     /// Starts a process at the client address of `place`.
@@ -242,21 +256,28 @@ impl<'a> Nodes<'a> {
     /// Starts `strandline cluster` with these arguments, connected to the node `through`.
     pub(super) fn administer(&self, arguments: &str, through: u64) -> Result<Administration> {
         let node = self.endpoints.address(through, Port::Client);
-        self.spawn(format!("cluster {arguments} --node {node}").split(' '))
+        self.spawn(process::program()?, format!("cluster {arguments} --node {node}").split(' '))
     }
 
-    fn spawn(&self, arguments: impl IntoIterator<Item: AsRef<OsStr>>) -> Result<Administration> {
-        let program = process::program()?;
+    fn spawn(
+        &self,
+        program: PathBuf,
+        arguments: impl IntoIterator<Item: AsRef<OsStr>>,
+    ) -> Result<Administration> {
         let path = self.sandbox.path().join("administration");
-        let failed = |source| Error::Path { operation: "create", path: path.clone(), source };
-        let output = File::create(&path).map_err(failed)?;
+        let output = File::create(&path).map_err(Error::path("create", &path))?;
+        let errors = output.try_clone().map_err(Error::path("create", &path))?;
 
         let mut command = process::command(&program);
         self.sandbox.adopt(&mut command);
         command.args(arguments);
-        command.stdin(Stdio::null()).stdout(output.try_clone().map_err(failed)?).stderr(output);
+        command.stdin(Stdio::null()).stdout(output).stderr(errors);
         let child = command.spawn().map_err(|source| Error::Spawn { program, source })?;
         Ok(Administration { child, output: path })
+    }
+
+    pub(super) fn topology(&self) -> Topology {
+        self.topology
     }
 
     pub(super) fn network(&self) -> &Network {
@@ -283,13 +304,28 @@ impl<'a> Nodes<'a> {
 
     /// Returns the last lines that a node has logged, in all of its processes.
     pub(super) fn log(&self, id: u64) -> Vec<String> {
-        let mut lines = Vec::new();
-        for (start, _) in self.starts.iter().enumerate().filter(|(_, node)| **node == id) {
+        let own = self.logged("").filter(|(node, _)| *node == id);
+        let mut lines: Vec<String> = own.map(|(_, line)| line).collect();
+        lines.split_off(lines.len().saturating_sub(LOG_LINES))
+    }
+
+    /// Returns the lines of all logs that contain `words`, each with its node.
+    pub(super) fn logged(&self, words: &str) -> impl Iterator<Item = (u64, String)> {
+        self.starts.iter().enumerate().flat_map(move |(start, node)| {
             let text = std::fs::read_to_string(self.log_path(start)).unwrap_or_default();
-            lines.extend(text.lines().map(str::to_owned));
-            lines.drain(..lines.len().saturating_sub(LOG_LINES));
+            let lines = text.lines().filter(|line| line.contains(words));
+            lines.map(|line| (*node, line.to_owned())).collect::<Vec<_>>()
+        })
+    }
+
+    /// Returns the nodes of an unsharded cluster that have led in each term, from their logs.
+    pub(super) fn leaders(&self) -> BTreeMap<u64, BTreeSet<u64>> {
+        let mut leaders = BTreeMap::<u64, BTreeSet<u64>>::new();
+        for (node, line) in self.logged("new role") {
+            let term = line.split(' ').find_map(|word| word.strip_prefix("term=")?.parse().ok());
+            leaders.entry(term.expect("an election logs its term")).or_default().insert(node);
         }
-        lines
+        leaders
     }
 
     fn node(&mut self, id: u64) -> &mut Node {
@@ -306,14 +342,10 @@ impl<'a> Nodes<'a> {
 }
 
 fn remove_dir(path: PathBuf) -> Result<()> {
-    std::fs::remove_dir_all(&path).map_err(|source| Error::Path {
-        operation: "remove",
-        path,
-        source,
-    })
+    std::fs::remove_dir_all(&path).map_err(Error::path("remove", &path))
 }
 
-/// A running `strandline` command. Dropping it kills the command.
+/// A running command. Dropping it kills the command.
 pub(super) struct Administration {
     child: Child,
     output: PathBuf,

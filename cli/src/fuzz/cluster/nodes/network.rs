@@ -1,17 +1,19 @@
-//! Relays the traffic between the nodes, so that links can be cut without privileges.
+//! Relays the traffic between the nodes, so that links can be cut or slowed without privileges.
 //!
 //! Each node advertises the address of its relay. The relay learns the sender from the handshake or
 //! from the datagram; see `docs/format/peer-protocol.md`. A cut link drops datagrams and holds TCP
 //! data back, as a real network does while the sender retransmits. A node that has not joined yet
-//! has no id, so its calls are never cut.
+//! has no id, so its calls are never cut. A slow link drops datagrams too, and pauses before it
+//! passes on each piece of TCP data.
 //!
 //! The threads are never joined. They end with their connections or with the process.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
+use std::time::Duration;
 
 const HELLO_LEN: usize = 72;
 const HELLO_SENDER_AT: usize = 24;
@@ -24,6 +26,8 @@ pub(in crate::fuzz::cluster) type Link = (u64, u64);
 #[derive(Debug, Default)]
 struct NetworkState {
     cut: BTreeSet<Link>,
+    /// The delay and the bytes per second of the slow links, by their receiver.
+    slow: BTreeMap<u64, (Duration, u32)>,
     /// The number of times that the data on cut links has been discarded.
     resets: u64,
 }
@@ -40,6 +44,8 @@ impl Network {
         to: SocketAddr,
     ) -> io::Result<()> {
         let listener = TcpListener::bind(advertised)?;
+        // A large buffer would hide a slow link from the sender.
+        rustix::net::sockopt::set_socket_recv_buffer_size(&listener, BUFFER_LEN)?;
         let socket = UdpSocket::bind(advertised)?;
 
         let network = self.clone();
@@ -55,7 +61,9 @@ impl Network {
         thread::spawn(move || {
             let mut buffer = vec![0; BUFFER_LEN];
             while let Ok(len) = socket.recv(&mut buffer) {
-                if !network.state().cut.contains(&(id_at(&buffer, DATAGRAM_SENDER_AT), node)) {
+                let link = (id_at(&buffer, DATAGRAM_SENDER_AT), node);
+                let state = network.state();
+                if !state.cut.contains(&link) && !state.slow.contains_key(&node) {
                     // Datagrams may be lost.
                     let _ = socket.send_to(&buffer[..len], to);
                 }
@@ -68,10 +76,16 @@ impl Network {
         self.state().cut.extend(links);
     }
 
+    /// Slows the links to `receivers` down.
+    pub(in crate::fuzz::cluster) fn slow(&self, receivers: &[u64], delay: Duration, rate: u32) {
+        self.state().slow.extend(receivers.iter().map(|node| (*node, (delay, rate))));
+    }
+
     /// Restores all links. The data that was held back arrives late, or is lost with its connection.
     pub(in crate::fuzz::cluster) fn heal(&self, delivers: bool) {
         let mut state = self.state();
         state.cut.clear();
+        state.slow.clear();
         state.resets += u64::from(!delivers);
         self.0.1.notify_all();
     }
@@ -102,6 +116,11 @@ impl Network {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 result => result.unwrap_or(0),
             };
+            let slow = self.state().slow.get(&link.1).copied();
+            if let Some((delay, bytes_per_s)) = slow {
+                thread::sleep(delay + Duration::from_secs(len as u64) / bytes_per_s);
+            }
+
             // The end of a connection does not cross a cut link either.
             if !self.wait_for(link) || len == 0 || sink.write_all(&buffer[..len]).is_err() {
                 break;

@@ -11,6 +11,10 @@ pub(in crate::fuzz::cluster) enum Topology {
     Raft,
     /// The same, with reads under leader leases.
     Leases,
+    /// Three nodes with TLS between them.
+    Tls,
+    /// Two data nodes and a witness.
+    Witness,
     /// A chain of five nodes that commits on a majority.
     Chain,
     /// Three nodes that commit on all nodes in sync.
@@ -32,6 +36,7 @@ impl Topology {
         match self {
             Self::Single => 1,
             Self::Raft | Self::Leases | Self::WriteAll | Self::PrimaryBackup | Self::Small => 3,
+            Self::Tls | Self::Witness => 3,
             Self::Sharded | Self::Proxy => 4,
             Self::Chain | Self::Pipeline => 5,
         }
@@ -44,7 +49,7 @@ impl Topology {
     /// Returns the flags that all of its nodes have.
     pub(super) fn flags(self) -> &'static str {
         match self {
-            Self::Single | Self::Raft => "",
+            Self::Single | Self::Raft | Self::Tls | Self::Witness => "",
             Self::Leases => "--leases yes",
             Self::Chain => "--route chain",
             Self::WriteAll | Self::PrimaryBackup => "--commit all",

@@ -45,7 +45,7 @@ impl Report {
         for table in [self.workload_table(), self.fault_table()].into_iter().chain(usage) {
             for row in table {
                 let cells: String = row[1..].iter().map(|cell| format!("{cell:>17}")).collect();
-                text += format!("  {:<12}{cells}", row[0]).trim_end();
+                text += format!("  {:<13}{cells}", row[0]).trim_end();
                 text.push('\n');
             }
             text.push('\n');
@@ -178,6 +178,7 @@ impl Report {
                 | Action::Pop { .. }
                 | Action::Inspect { .. } => "queues",
                 Action::Acquire { .. } | Action::Release { .. } => "locks",
+                Action::Count { .. } => "sessions",
                 Action::Store { record, .. } | Action::Fetch { record, .. } => match record {
                     Record::Strings(_) => "strings",
                     Record::Fields(_) => "hashes",

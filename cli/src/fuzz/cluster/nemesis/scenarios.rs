@@ -1,0 +1,238 @@
+//! Faults to which an unsharded cluster must react in a particular way, such as by replacing its
+//! leader. They run only if they are named, because they need settings, programs or much time.
+
+use std::time::Duration;
+
+use strandline_client::{Connection, Reply};
+use strandline_disk::simulated::Random;
+
+use super::failures::both_ways;
+use super::{Fault, Nemesis, Step, Stop};
+use crate::error::Error;
+use crate::fuzz::cluster::check::Anomaly;
+use crate::fuzz::cluster::name;
+
+/// A stall of the machine can cause an election that spoils a scenario. A missing reaction is
+/// therefore reported only if it repeats. A wrong answer is reported at once.
+const ATTEMPTS: usize = 3;
+/// The duration of a fault that does not end with the cluster's reaction.
+const DURATION: Duration = Duration::from_secs(2);
+/// How long a node needs to notice a dead peer, and strace needs to attach.
+const MOMENT: Duration = Duration::from_millis(500);
+
+impl Nemesis<'_> {
+    pub(super) fn run_scenario(&mut self, fault: Fault) -> Step {
+        for _ in 1..ATTEMPTS {
+            match self.attempt(fault) {
+                Err(Stop::Found(Anomaly::NotHandled, _)) => self.repair(),
+                result => return result,
+            }
+            self.await_health()?;
+        }
+        self.attempt(fault)
+    }
+
+    fn attempt(&mut self, fault: Fault) -> Step {
+        let leader = self.await_leader(None)?;
+        let follower = self.nodes.data_ids().into_iter().find(|id| *id != leader);
+        let follower = follower.expect("a cluster has two data nodes");
+        let all = self.nodes.ids();
+
+        self.record(fault, format!("{} under leader {leader}", name(&fault)), |this| {
+            let network = this.nodes.network().clone();
+            match fault {
+                Fault::Slow => {
+                    network.slow(&all, Duration::from_millis(50), 5 << 20);
+                    this.sleep(DURATION)?;
+                }
+                Fault::Lag => {
+                    network.slow(&[follower], Duration::ZERO, 16 << 10);
+                    this.sleep(DURATION)?;
+                    this.nodes.kill(leader)?;
+                    network.heal(true);
+                    this.replace_leader(leader)?;
+                }
+                Fault::Distant => {
+                    network.slow(&all, Duration::from_millis(100), u32::MAX);
+                    this.sleep(DURATION)?;
+                    this.nodes.kill(leader)?;
+                    this.replace_leader(leader)?;
+                }
+                Fault::LargeValues => {
+                    network.slow(&all, Duration::ZERO, 10 << 20);
+                    this.write_without_election(leader)?;
+                }
+                Fault::Minority => this.leave_alone(leader, follower)?,
+                Fault::FollowerAway => this.miss_follower(leader, follower)?,
+                Fault::Unlink => {
+                    this.nodes.unlink(leader)?;
+                    this.await_leader(Some(leader))?;
+                    this.expect_refusals(leader)?;
+                    this.replace_leader(leader)?;
+                }
+                Fault::Corrupt => this.corrupt_table(leader, follower)?,
+                Fault::DiskStall => this.disturb_syncs(leader, "delay_enter=3s")?,
+                Fault::DiskError => {
+                    this.disturb_syncs(leader, "error=EIO")?;
+                    this.replace_leader(leader)?;
+                }
+                Fault::LowMemory => this.wait(Anomaly::NotHandled, |nodes| {
+                    let has_resigned = nodes.logged("low on memory").next().map(drop);
+                    has_resigned.ok_or("no leader has resigned for lack of memory".into())
+                })?,
+                _ => unreachable!("{fault:?} is not a scenario"),
+            }
+
+            network.heal(true);
+            Ok(())
+        })
+    }
+
+    /// Waits until a node other than `except` leads, and returns it.
+    fn await_leader(&mut self, except: Option<u64>) -> Step<u64> {
+        let mut candidates = self.nodes.data_ids();
+        candidates.retain(|id| Some(*id) != except);
+        self.wait(Anomaly::NotHandled, |nodes| {
+            let leads = |id: &u64| nodes.info(*id, "role").is_ok_and(|role| role == "master");
+            let leader = candidates.iter().copied().find(leads);
+            leader.ok_or_else(|| format!("none of the nodes {candidates:?} leads"))
+        })
+    }
+
+    /// Waits for the successor of a leader that has failed, and then restarts that leader.
+    fn replace_leader(&mut self, leader: u64) -> Step {
+        self.await_leader(Some(leader))?;
+        self.nodes.kill(leader)?;
+        Ok(self.nodes.start(leader)?)
+    }
+
+    /// Writes values that each occupy a link for much longer than the election timeout.
+    fn write_without_election(&mut self, leader: u64) -> Step {
+        let terms = self.nodes.leaders();
+        require(!terms.is_empty(), "the logs show no election")?;
+        self.write_values(leader, 6, 15 << 20)?;
+        require(self.nodes.leaders() == terms, "large values have caused an election")
+    }
+
+    /// Cuts the leader off, and then kills all nodes but a follower. Neither may serve alone.
+    fn leave_alone(&mut self, leader: u64, follower: u64) -> Step {
+        let ids = self.nodes.ids();
+        let except = |one| -> Vec<u64> { ids.iter().copied().filter(|id| *id != one).collect() };
+
+        self.nodes.network().cut(both_ways(&[leader], &except(leader)));
+        self.expect_refusals(leader)?;
+        self.nodes.network().heal(false);
+        self.wait(Anomaly::NotHealed, |nodes| nodes.check_health())?;
+
+        except(follower).into_iter().try_for_each(|id| self.nodes.kill(id))?;
+        self.expect_refusals(follower)?;
+        Ok(ids.iter().try_for_each(|id| self.nodes.start(*id))?)
+    }
+
+    /// Checks a node that must not serve. The write comes first, and outlasts any lease.
+    fn expect_refusals(&mut self, id: u64) -> Step {
+        let mut connection = self.connect(id)?;
+        let write = ask(&mut connection, "SET refused 1")?;
+        // No number of replicas would be wrong for a refused write, but `WAIT` must not hang.
+        ask(&mut connection, "WAIT 1 100")?;
+        let read = ask(&mut connection, "GET refused")?;
+
+        if let (Reply::Error(_), Reply::Error(_)) = (&write, &read) {
+            return Ok(());
+        }
+        let text = format!("node {id} must not serve, but has answered {write:?} and {read:?}");
+        Err(Stop::Found(Anomaly::WrongAnswer, text))
+    }
+
+    /// Checks that the leader's indexes and `WAIT` show a follower's absence and its return.
+    fn miss_follower(&mut self, leader: u64, follower: u64) -> Step {
+        let followers = self.nodes.ids().len() as i64 - 1;
+        let mut connection = self.connect(leader)?;
+        let mut copies_after = |timeout_ms| -> Step<Reply> {
+            require(ask(&mut connection, "SET waited 1")?.is_ok(), "the leader refuses a write")?;
+            ask(&mut connection, &format!("WAIT {followers} {timeout_ms}"))
+        };
+        let index = |this: &Self, name| this.nodes.info(leader, name).ok()?.parse::<u64>().ok();
+
+        self.nodes.kill(follower)?;
+        self.sleep(MOMENT)?;
+        let matched = index(self, "min_match_index");
+        require(copies_after(1000)? == Reply::Integer(followers - 1), "WAIT miscounts a loss")?;
+        require(index(self, "min_match_index") == matched, "min_match_index has moved")?;
+        let committed = index(self, "committed");
+        require(committed > matched, "the commit index has not moved")?;
+
+        self.nodes.start(follower)?;
+        require(copies_after(10_000)? == Reply::Integer(followers), "WAIT misses a return")?;
+        require(index(self, "min_match_index") >= committed, "min_match_index stays behind")
+    }
+
+    /// Restarts a follower with a flipped bit. It must replace its state with the leader's.
+    fn corrupt_table(&mut self, leader: u64, follower: u64) -> Step {
+        // With this much, every node has tables and has trimmed the start of its log.
+        self.write_values(leader, 160, 1 << 20)?;
+        self.wait(Anomaly::NotHandled, |nodes| {
+            nodes.oldest_table(follower).ok_or_else(|| format!("node {follower} has no table"))
+        })?;
+
+        self.nodes.kill(follower)?;
+        self.nodes.flip_bit(follower)?;
+        self.nodes.start(follower)?;
+        self.wait(Anomaly::NotHandled, |nodes| {
+            let is_replaced = nodes.info(follower, "states_replaced")? != "0";
+            match nodes.info(follower, "state_corruption")? {
+                corruption if is_replaced && corruption == "none" => Ok(()),
+                corruption => Err(format!("node {follower} keeps its state: {corruption}")),
+            }
+        })
+    }
+
+    /// Makes strace inject `effect` into the leader's syncs until another node has taken over.
+    fn disturb_syncs(&mut self, leader: u64, effect: &str) -> Step {
+        let mut strace = self.nodes.trace(leader, "pwritev2,fdatasync,fsync", effect)?;
+        self.sleep(MOMENT)?;
+        if strace.has_succeeded().is_some() {
+            let reason = format!("strace cannot attach to a node: {}", strace.last_line());
+            return Err(Error::Refused { reason }.into());
+        }
+
+        self.await_leader(Some(leader)).map(drop)
+    }
+
+    /// Writes `count` random values of `len` bytes, and reads each one back.
+    fn write_values(&mut self, id: u64, count: u64, len: usize) -> Step {
+        let mut connection = self.connect(id)?;
+        let mut value = vec![0; len];
+        for number in 0..count {
+            let key = format!("large:{number}");
+            Random::new(self.random.next_u64()).fill(&mut value);
+            let reply = ask_words(&mut connection, &[b"SET", key.as_bytes(), &value])?;
+            require(reply.is_ok(), &format!("a large write was answered with {reply:?}"))?;
+
+            let found = ask(&mut connection, &format!("GET {key}"))?;
+            require(!matches!(found, Reply::Error(_)), "a large value cannot be read")?;
+            if found.bytes() != Some(&value) {
+                return Err(Stop::Found(Anomaly::LostWrite, format!("{key} has another value")));
+            }
+        }
+        Ok(())
+    }
+
+    fn connect(&self, id: u64) -> Step<Connection> {
+        let connection = self.nodes.connect(id, self.pace.patience);
+        connection.map_err(|reason| Stop::Found(Anomaly::NotHandled, reason))
+    }
+}
+
+fn ask(connection: &mut Connection, command: &str) -> Step<Reply> {
+    ask_words(connection, &command.split(' ').map(str::as_bytes).collect::<Vec<_>>())
+}
+
+fn ask_words(connection: &mut Connection, words: &[&[u8]]) -> Step<Reply> {
+    let failed = |error| Stop::Found(Anomaly::NotHandled, format!("no answer: {error}"));
+    connection.ask(words).map_err(failed)
+}
+
+fn require(condition: bool, failure: &str) -> Step {
+    if condition { Ok(()) } else { Err(Stop::Found(Anomaly::NotHandled, failure.into())) }
+}
