@@ -6,7 +6,7 @@
 mod advice;
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use strandline_server::config::ConfigError;
@@ -88,6 +88,11 @@ impl From<StartError> for Error {
 }
 
 impl Error {
+    /// Returns a function for `map_err` that names the operation and the file.
+    pub(crate) fn path(operation: &'static str, path: &Path) -> impl Fn(io::Error) -> Error {
+        move |source| Error::Path { operation, path: path.into(), source }
+    }
+
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
             Error::Config(ConfigError::Unreadable { .. }) => EXIT_CANNOT,

@@ -3,7 +3,6 @@
 //! Both sides serialize a key with `DUMP`. Their encodings and the order of unordered elements
 //! differ, so the payloads are decoded and compared by a digest of their elements.
 
-use std::cell::Cell;
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -96,6 +95,35 @@ impl Comparison {
         }
     }
 
+    /// Reads the keys that still exist in a running source. Before Redis 7.0, only their remaining
+    /// time can be read.
+    fn read_source(
+        &mut self,
+        source: &mut Destination,
+        keys: &[Vec<u8>],
+        is_old: bool,
+    ) -> Result<Vec<(Vec<u8>, Expected)>> {
+        let started_ms = now_ms();
+        let times = read_integers(source, if is_old { b"PTTL" } else { b"PEXPIRETIME" }, keys)?;
+        let uncertainty_ms = (now_ms() - started_ms + CLOCK_SKEW_MS).unsigned_abs();
+
+        let mut batch = Vec::new();
+        for ((key, time), value) in keys.iter().zip(times).zip(source.read(b"DUMP", keys)?) {
+            if matches!(&value, Reply::Error(text) if text.contains("over the limit")) {
+                self.too_large += 1;
+                continue;
+            }
+            let Some(digest) = digest_of(&value)? else { continue };
+            let (expire_ms, tolerance_ms) = match time {
+                ABSENT => continue,
+                0.. if is_old => (started_ms + time, uncertainty_ms),
+                _ => (time, 0),
+            };
+            batch.push((key.clone(), Expected { digest, expire_ms, tolerance_ms }));
+        }
+        Ok(batch)
+    }
+
     /// Compares a batch of keys in the selected database, and empties it.
     fn check(
         &mut self,
@@ -162,66 +190,15 @@ pub(super) fn with_snapshot(
     Ok(comparison)
 }
 
-/// A running source, which is read like a client does.
-pub(super) struct Client(pub(super) Destination);
+/// Returns the expiry time of each key that has one, from its remaining time.
+pub(super) fn expiry_times(source: &mut Destination, keys: &[Vec<u8>]) -> Result<Vec<Option<i64>>> {
+    let time = |remaining_ms| (remaining_ms >= 0).then(|| now_ms().saturating_add(remaining_ms));
+    Ok(read_integers(source, b"PTTL", keys)?.into_iter().map(time).collect())
+}
 
-impl Client {
-    pub(super) fn connect(source: &Endpoint) -> Result<Client> {
-        Destination::of_source(source).map(Client)
-    }
-
-    /// Whether the source is older than Redis 7.0, which added `PEXPIRETIME`.
-    pub(super) fn is_old(&mut self) -> bool {
-        self.0
-            .check_allowed(&["PEXPIRETIME k"], "")
-            .is_err_and(|error| error.to_string().contains("unknown"))
-    }
-
-    /// Returns the expiry time of each key that has one, from its remaining time.
-    pub(super) fn expiry_times(&mut self, keys: &[Vec<u8>]) -> Result<Vec<Option<i64>>> {
-        self.read(b"PTTL", keys, |reply| {
-            let remaining_ms = integer(reply)?;
-            Ok((remaining_ms >= 0).then(|| now_ms().saturating_add(remaining_ms)))
-        })
-    }
-
-    /// Sends `name KEY` for each key, and converts the replies.
-    fn read<T>(
-        &mut self,
-        name: &[u8],
-        keys: &[Vec<u8>],
-        convert: impl Fn(Reply) -> Result<T>,
-    ) -> Result<Vec<T>> {
-        self.0.read(name, keys)?.into_iter().map(convert).collect()
-    }
-
-    /// Reads the keys that still exist. Before Redis 7.0, only their remaining time can be read.
-    fn expect(
-        &mut self,
-        keys: Vec<Vec<u8>>,
-        is_old: bool,
-        too_large: &Cell<u64>,
-    ) -> Result<Vec<(Vec<u8>, Expected)>> {
-        let started_ms = now_ms();
-        let times = self.read(if is_old { b"PTTL" } else { b"PEXPIRETIME" }, &keys, integer)?;
-        let uncertainty_ms = (now_ms() - started_ms + CLOCK_SKEW_MS).unsigned_abs();
-        let digests = self.read(b"DUMP", &keys, |reply| match reply {
-            Reply::Error(text) if text.contains("over the limit") => {
-                too_large.set(too_large.get() + 1);
-                Ok(None)
-            }
-            reply => digest_of(&reply),
-        })?;
-        let expected = |((key, time), digest): ((_, i64), Option<Digest>)| {
-            let (expire_ms, tolerance_ms) = match time {
-                ABSENT => return None,
-                0.. if is_old => (started_ms + time, uncertainty_ms),
-                _ => (time, 0),
-            };
-            Some((key, Expected { digest: digest?, expire_ms, tolerance_ms }))
-        };
-        Ok(keys.into_iter().zip(times).zip(digests).filter_map(expected).collect())
-    }
+/// Sends `name KEY` for each key, and returns the replies, which must be integers.
+fn read_integers(server: &mut Destination, name: &[u8], keys: &[Vec<u8>]) -> Result<Vec<i64>> {
+    server.read(name, keys)?.into_iter().map(integer).collect()
 }
 
 pub(super) fn with_source(
@@ -233,29 +210,28 @@ pub(super) fn with_source(
     let bar = progress_bar(args.json);
     bar.set_message("comparing");
 
-    let mut client = Client::connect(source)?;
     // One connection lists the keys, and the other reads them.
-    let is_old = client.is_old();
-    let mut lister = Client::connect(source)?.0;
-    let too_large = Cell::new(0);
+    let mut lister = Destination::of_source(source)?;
+    let mut reader = Destination::of_source(source)?;
+    let is_old = reader.is_old();
 
     let mut databases = destination.databases()?;
     databases.extend(lister.databases()?);
     for database in databases {
-        client.0.select(database)?;
+        reader.select(database)?;
         lister.select(database)?;
         destination.select(database)?;
 
         lister.scan(|_, keys| {
-            comparison
-                .check(&mut client.expect(keys.to_vec(), is_old, &too_large)?, destination)?;
+            let mut batch = comparison.read_source(&mut reader, keys, is_old)?;
+            comparison.check(&mut batch, destination)?;
             bar.set_message(format!("compared {} keys", comparison.compared));
             Ok(())
         })?;
 
         if !args.merge {
             destination.scan(|destination, keys| {
-                let exists = keys.iter().zip(client.read(b"EXISTS", keys, integer)?);
+                let exists = keys.iter().zip(read_integers(&mut reader, b"EXISTS", keys)?);
                 let extra: Vec<_> =
                     exists.filter(|(_, count)| *count == 0).map(|(key, _)| key.clone()).collect();
                 let times = extra.iter().zip(destination.read(b"PEXPIRETIME", &extra)?);
@@ -272,7 +248,6 @@ pub(super) fn with_source(
     }
 
     bar.finish_and_clear();
-    comparison.too_large += too_large.get();
     Ok(comparison)
 }
 

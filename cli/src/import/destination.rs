@@ -118,6 +118,12 @@ impl Destination {
         if self.version("valkey_version").is_some() { Family::Valkey } else { Family::Redis }
     }
 
+    /// Whether the server is older than Redis 7.0, which added `PEXPIRETIME`.
+    pub(super) fn is_old(&mut self) -> bool {
+        let probe = self.check_allowed(&["PEXPIRETIME k"], "");
+        probe.is_err_and(|error| error.to_string().contains("unknown"))
+    }
+
     pub(super) fn has_field_expiry(&self) -> bool {
         self.version("valkey_version") >= Some((9, 0))
             || self.family() == Family::Redis && self.version("redis_version") >= Some((7, 4))
@@ -401,18 +407,6 @@ impl Destination {
         Ok((successful(&name, inner.clone())?, slots))
     }
 
-    /// Deletes the keys for whose database and name `is_stale` is true.
-    pub(super) fn delete_stale(&mut self, is_stale: impl Fn(u64, &[u8]) -> bool) -> Result<()> {
-        for database in self.databases()? {
-            self.select(database)?;
-            self.scan(|destination, keys| {
-                let mut stale = keys.iter().filter(|key| is_stale(database, key));
-                stale.try_for_each(|key| destination.write(command(&[b"DEL", key]), 0))
-            })?;
-        }
-        Ok(())
-    }
-
     fn slot_for(&self, command: &Command) -> u16 {
         if !self.is_sharded {
             return 0;
@@ -454,6 +448,18 @@ impl Destination {
         };
         let requests: Vec<Request> = commands.into_iter().map(request).collect();
         Ok(self.execute(&requests)?.into_iter().flatten().collect())
+    }
+
+    /// Selects each database that has keys, and passes its number and batches of keys to `each`.
+    pub(super) fn scan_databases(
+        &mut self,
+        mut each: impl FnMut(&mut Destination, u64, &[Vec<u8>]) -> Result<()>,
+    ) -> Result<()> {
+        for database in self.databases()? {
+            self.select(database)?;
+            self.scan(|destination, keys| each(destination, database, keys))?;
+        }
+        Ok(())
     }
 
     /// Passes all keys of the selected database to `each`, in batches.

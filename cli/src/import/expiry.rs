@@ -181,22 +181,18 @@ pub(super) fn check_merged(
     };
 
     let has_fields = has_fields && destination.has_field_expiry();
-    for database in destination.databases()? {
-        destination.select(database)?;
-        destination.scan(|destination, keys| {
-            let keys = in_slots(keys, slots);
-            if let Some((key, _)) = postponed_keys(destination, &keys)?.first() {
-                return Err(refuse(key, "which expires between 7.6543e18 and 7.6545e18 ms"));
-            }
-            if has_fields {
-                visit_postponed_fields(destination, &keys, |_, key, _, _| {
-                    Err(refuse(key, "one of whose fields expires after the year 3084"))
-                })?;
-            }
-            Ok(())
-        })?;
-    }
-    Ok(())
+    destination.scan_databases(|destination, _, keys| {
+        let keys = in_slots(keys, slots);
+        if let Some((key, _)) = postponed_keys(destination, &keys)?.first() {
+            return Err(refuse(key, "which expires between 7.6543e18 and 7.6545e18 ms"));
+        }
+        if has_fields {
+            visit_postponed_fields(destination, &keys, |_, key, _, _| {
+                Err(refuse(key, "one of whose fields expires after the year 3084"))
+            })?;
+        }
+        Ok(())
+    })
 }
 
 /// Returns those `keys` that are in `slots`.

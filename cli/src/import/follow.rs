@@ -9,13 +9,12 @@ use strandline_redis::rdb::Record;
 use strandline_redis::resp::parse_integer;
 use strandline_replication::cluster::SlotSet;
 
-use super::compare::Client;
 use super::destination::{Command, Destination, broken, command, text_of};
 use super::extensions::Extensions;
 use super::source::Endpoint;
 use super::spool::Spool;
 use super::translate::translate;
-use super::{Options, Report, expiry, keys, refused};
+use super::{Options, Report, compare, expiry, keys, refused};
 use crate::error::Result;
 use crate::harness::{interrupt, progress_bar};
 use crate::output::print_error;
@@ -143,8 +142,8 @@ pub(super) fn run(
 /// Checks that the source allows the commands of the switch, before the application is stopped for
 /// it.
 pub(super) fn check_source(args: &Options, source: &Endpoint) -> Result<()> {
-    let mut client = Client::connect(source)?;
-    if !client.0.is_strandline() {
+    let mut client = Destination::of_source(source)?;
+    if !client.is_strandline() {
         replication_offset(source)?;
     }
     if args.no_compare {
@@ -153,9 +152,9 @@ pub(super) fn check_source(args: &Options, source: &Endpoint) -> Result<()> {
 
     let time = if client.is_old() { "PTTL k" } else { "PEXPIRETIME k" };
     let advice = ", or add --no-compare, because the source cannot be compared at the end";
-    client.0.check_allowed(&["DBSIZE", "SCAN 0 COUNT 1", "EXISTS k", "DUMP k", time], advice)?;
-    match client.0.databases()?.last() {
-        Some(1..) => client.0.check_allowed(&["SELECT 0"], advice),
+    client.check_allowed(&["DBSIZE", "SCAN 0 COUNT 1", "EXISTS k", "DUMP k", time], advice)?;
+    match client.databases()?.last() {
+        Some(1..) => client.check_allowed(&["SELECT 0"], advice),
         _ => Ok(()),
     }
 }
@@ -272,31 +271,31 @@ pub(super) fn restore_times(
 ) -> Result<()> {
     let bar = progress_bar(args.json).with_message("restoring the expiry times");
     // An old source replicates relative times, which the lag has made late, so it is asked again.
-    let mut old = source.map(Client::connect).transpose()?;
+    let mut old = source.map(Destination::of_source).transpose()?;
     old.take_if(|client| !client.is_old());
-    for database in destination.databases()? {
-        old.iter_mut().try_for_each(|client| client.0.select(database))?;
-        destination.select(database)?;
-        destination.scan(|destination, keys| {
-            let keys = expiry::in_slots(keys, slots);
-            let (postponed, times): (Vec<_>, Vec<_>) =
-                expiry::postponed_keys(destination, &keys)?.into_iter().unzip();
-            let asked = match &mut old {
-                Some(client) => client.expiry_times(&postponed)?,
-                None => vec![None; postponed.len()],
-            };
-            for ((key, time), asked) in postponed.iter().zip(times).zip(asked) {
-                let time = asked.unwrap_or(time).to_string();
-                destination.write(command(&[b"PEXPIREAT", key, time.as_bytes()]), 0)?;
-            }
 
-            if report.has_postponed_fields {
-                expiry::restore_fields(destination, &keys)?;
+    destination.scan_databases(|destination, database, keys| {
+        let keys = expiry::in_slots(keys, slots);
+        let (postponed, times): (Vec<_>, Vec<_>) =
+            expiry::postponed_keys(destination, &keys)?.into_iter().unzip();
+        let asked = match &mut old {
+            Some(client) => {
+                client.select(database)?;
+                compare::expiry_times(client, &postponed)?
             }
-            bar.tick();
-            Ok(())
-        })?;
-    }
+            None => vec![None; postponed.len()],
+        };
+        for ((key, time), asked) in postponed.iter().zip(times).zip(asked) {
+            let time = asked.unwrap_or(time).to_string();
+            destination.write(command(&[b"PEXPIREAT", key, time.as_bytes()]), 0)?;
+        }
+
+        if report.has_postponed_fields {
+            expiry::restore_fields(destination, &keys)?;
+        }
+        bar.tick();
+        Ok(())
+    })?;
     bar.finish_and_clear();
     Ok(())
 }

@@ -70,34 +70,33 @@ pub(crate) struct ImportArgs {
     url_password_file: Option<PathBuf>,
     #[command(flatten)]
     target: Target,
+    #[command(flatten)]
+    options: Options,
+}
+
+/// The choices that an import and an export share. The flags are those of the import.
+#[derive(Clone, Debug, Default, Args)]
+pub(crate) struct Options {
     /// Keep applying the source's changes. To switch over, stop writing to the source and press
     /// Ctrl-C, or send SIGTERM.
     #[arg(long)]
-    follow: bool,
+    pub(crate) follow: bool,
     /// Allow a destination that already has keys. Keys with the same name are replaced.
     #[arg(long)]
-    merge: bool,
+    pub(crate) merge: bool,
     /// Leave out the keys that need an unsupported feature, such as a module.
     #[arg(long, conflicts_with = "follow")]
-    skip_unsupported: bool,
+    pub(crate) skip_unsupported: bool,
     /// Do not compare the result with the source.
     #[arg(long)]
-    no_compare: bool,
+    pub(crate) no_compare: bool,
     /// The directory for a running source's snapshot and changes. The default is TMPDIR.
     #[arg(long, value_name = "DIR")]
-    temp_dir: Option<PathBuf>,
-}
-
-/// The choices that an import and an export share.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Options {
-    pub(crate) json: bool,
-    pub(crate) follow: bool,
-    pub(crate) merge: bool,
-    pub(crate) skip_unsupported: bool,
-    pub(crate) no_compare: bool,
     pub(crate) temp_dir: Option<PathBuf>,
+    #[arg(skip)]
+    pub(crate) json: bool,
     /// Whether expiry times are [postponed](expiry) until the end.
+    #[arg(skip)]
     pub(crate) postpones: bool,
 }
 
@@ -133,19 +132,11 @@ fn import(args: &ImportArgs) -> Result<Report> {
         &args.target.access.certificates,
         args.url_password_file.as_deref(),
     )?;
-    if args.follow && source.is_none() {
+    let options = Options { json: args.target.json, ..args.options.clone() };
+    if options.follow && source.is_none() {
         let reason = "--follow needs a running source, such as redis://127.0.0.1:6379".into();
         return Err(Error::Usage { reason });
     }
-    let options = Options {
-        json: args.target.json,
-        follow: args.follow,
-        merge: args.merge,
-        skip_unsupported: args.skip_unsupported,
-        no_compare: args.no_compare,
-        temp_dir: args.temp_dir.clone(),
-        postpones: false,
-    };
 
     let mut destination = prepare(&options, &Endpoint::of_node(&args.target, source.as_ref())?)?;
     interrupt::watch()?;
@@ -273,8 +264,11 @@ fn delete_stale(
     }
     hashes.sort_unstable();
 
-    destination.delete_stale(|database, key| {
-        hashes.binary_search(&hasher.hash_one((database, key))).is_err()
+    destination.scan_databases(|destination, database, keys| {
+        let is_stale =
+            |key: &[u8]| hashes.binary_search(&hasher.hash_one((database, key))).is_err();
+        let mut stale = keys.iter().filter(|key| is_stale(key));
+        stale.try_for_each(|key| destination.write(command(&[b"DEL", key]), 0))
     })?;
     destination.write_everywhere(&command(&[b"FUNCTION", b"FLUSH"]))
 }

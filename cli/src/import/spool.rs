@@ -42,15 +42,14 @@ impl Spool {
     /// Creates a spool for the stream after `offset`.
     pub(super) fn create(path: &Path, offset: u64) -> Result<Spool> {
         let file = File::options().read(true).write(true).create_new(true).open(path);
-        let file =
-            file.map_err(|source| Error::Path { operation: "create", path: path.into(), source })?;
+        let file = file.map_err(Error::path("create", path))?;
         let state = Mutex::new(SpoolState { received: offset, ..SpoolState::default() });
         Ok(Spool { path: path.into(), file, state, appended: Condvar::new() })
     }
 
     pub(super) fn append(&self, bytes: &[u8]) -> Result<()> {
         let mut state = self.lock();
-        self.file.write_all_at(bytes, state.end).map_err(self.failed("write"))?;
+        self.file.write_all_at(bytes, state.end).map_err(Error::path("write", &self.path))?;
         state.end += bytes.len() as u64;
         state.received += bytes.len() as u64;
         self.appended.notify_one();
@@ -74,7 +73,9 @@ impl Spool {
         let count = (state.end - state.start).min(READ_LEN_MAX);
         let len = into.len();
         into.resize(len + count as usize, 0);
-        self.file.read_exact_at(&mut into[len..], state.start).map_err(self.failed("read"))?;
+        self.file
+            .read_exact_at(&mut into[len..], state.start)
+            .map_err(Error::path("read", &self.path))?;
         state.start += count;
         if state.start == state.end {
             (state.start, state.end) = (0, 0);
@@ -105,10 +106,6 @@ impl Spool {
 
     pub(super) fn set_applied(&self, offset: u64) {
         self.lock().applied = offset;
-    }
-
-    fn failed(&self, operation: &'static str) -> impl FnOnce(std::io::Error) -> Error {
-        move |source| Error::Path { operation, path: self.path.clone(), source }
     }
 
     fn lock(&self) -> MutexGuard<'_, SpoolState> {

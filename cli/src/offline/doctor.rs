@@ -71,11 +71,8 @@ fn examine(args: &DoctorArgs) -> Result<Report> {
     let directory = fs::metadata(&args.dir).and_then(|found| {
         if found.is_dir() { Ok(()) } else { Err(std::io::ErrorKind::NotADirectory.into()) }
     });
-    directory.map_err(|source| Error::Path {
-        operation: "examine",
-        path: args.dir.clone(),
-        source,
-    })?;
+    directory.map_err(Error::path("examine", &args.dir))?;
+
     let limit = getrlimit(Resource::Nofile);
     Ok(Report {
         disk: probe(&args.dir)?,

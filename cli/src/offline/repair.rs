@@ -393,22 +393,15 @@ impl Report {
         let all = |ranges: &[Positions]| ranges.iter().map(pair).collect::<Vec<_>>();
         let one = |range: Option<Positions>| range.as_ref().map_or(Value::Null, pair);
 
-        let log_corruptions =
-            self.log_corruptions.iter().chain(&self.other_corruptions).map(Corruption::json);
-        let suspect = match &salvage.tail {
-            Tail::Suspect { path, offset, first } => {
-                json!({"file": path.display().to_string(), "offset": offset, "first": first.0})
-            }
-            _ => Value::Null,
-        };
+        let corruptions = self.log_corruptions.iter().chain(&self.other_corruptions);
         let aside = salvage.backups.iter().map(|(from, to)| {
             json!({"file": from.display().to_string(), "kept_as": to.display().to_string()})
         });
 
         json!({
             "dir": dir.display().to_string(),
-            "corruptions": log_corruptions.collect::<Vec<_>>(),
-            "suspect_tail": suspect,
+            "corruptions": corruptions.collect::<Vec<_>>(),
+            "suspect_tail": verify::suspect_tail(&salvage.tail),
             "flushed": self.flushed,
             "lost": all(&salvage.lost),
             "suspect": all(&salvage.suspect),

@@ -32,10 +32,8 @@ impl StoreArgs {
     /// Returns one selection for each group that this one covers. The group stays unnamed if the
     /// directory holds only the first.
     pub(crate) fn each_group(&self) -> Result<Vec<StoreArgs>> {
-        let operation = "look for a store in";
-        let path = self.dir.clone();
         let stored = GroupId::stored_in(&self.dir);
-        let stored = stored.map_err(|source| Error::Path { operation, path, source })?;
+        let stored = stored.map_err(Error::path("look for a store in", &self.dir))?;
         if self.group.is_some() || stored.iter().all(|group| *group == GroupId::FIRST) {
             return Ok(vec![self.clone()]);
         }
@@ -121,8 +119,7 @@ fn find_log(dir: &Path, group: GroupId) -> Result<PathBuf> {
     }
     // Report a missing or unreadable directory as such, not as one without a store.
     let found = fs::read_dir(dir).and_then(|_| log.try_exists());
-    let path = dir.to_path_buf();
-    found.map_err(|source| Error::Path { operation: "look for a store in", path, source })?;
+    found.map_err(Error::path("look for a store in", dir))?;
     if GroupId::stored_in(dir).is_ok_and(|stored| !stored.is_empty() && !stored.contains(&group)) {
         let reason = format!("{} holds no replica of group {group}", dir.display());
         return Err(Error::Refused { reason });
@@ -138,21 +135,17 @@ fn find_log(dir: &Path, group: GroupId) -> Result<PathBuf> {
 /// in that case, so the file is not created.
 fn lock(log: &Path) -> Result<Option<fs::File>> {
     let path = log.join(LOCK_FILE);
-    let failed = |operation| {
-        let path = path.clone();
-        move |source| Error::Path { operation, path, source }
-    };
     let file = match fs::File::open(&path) {
         Ok(file) => file,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(failed("open")(error)),
+        Err(error) => return Err(Error::path("open", &path)(error)),
     };
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared) {
         Ok(()) => Ok(Some(file)),
         Err(rustix::io::Errno::WOULDBLOCK) => {
             Err(Error::Log(strandline_wal::Error::Locked { path }))
         }
-        Err(error) => Err(failed("lock")(error.into())),
+        Err(error) => Err(Error::path("lock", &path)(error.into())),
     }
 }
 

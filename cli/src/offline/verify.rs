@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
+use serde::Serialize;
 use serde_json::{Value, json};
 use strandline_backup::RESTORED_FILE;
 use strandline_disk::Disk;
@@ -41,7 +42,7 @@ pub(crate) fn run(args: VerifyArgs) -> ExitCode {
         groups.iter().try_fold(true, |is_valid, store| {
             let report = verify(store)?;
             store.print(args.json, &report.text(store), report.json(&store.dir));
-            Ok(is_valid && report.log_corruptions.is_empty() && report.other_corruptions.is_empty())
+            Ok(is_valid && report.corruptions().count() == 0)
         })
     });
     error::exit("verify", outcome)
@@ -50,10 +51,10 @@ pub(crate) fn run(args: VerifyArgs) -> ExitCode {
 /// The findings.
 #[derive(Debug)]
 pub(crate) struct Report {
-    segments: u64,
+    segments: usize,
     /// The number of sealed segments with a valid footer.
-    footers: u64,
-    groups: u64,
+    footers: usize,
+    groups: usize,
     /// The first position in the log.
     pub(crate) first: u64,
     last: u64,
@@ -77,7 +78,7 @@ pub(crate) struct Report {
 }
 
 /// One corruption. Fields that the underlying error does not provide are empty.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Corruption {
     file: String,
     offset: u64,
@@ -86,6 +87,12 @@ pub(crate) struct Corruption {
 }
 
 impl Corruption {
+    /// Returns a corruption that has no offset and no expected contents.
+    fn in_file(path: &Path, found: impl ToString) -> Corruption {
+        let file = path.display().to_string();
+        Corruption { file, found: found.to_string(), ..Corruption::default() }
+    }
+
     /// Converts an error that reports corruption.
     ///
     /// # Errors
@@ -173,19 +180,14 @@ pub(crate) fn verify_store(store: &OfflineStore) -> Result<Report> {
     let identity = strandline_replication::stored_replica(&**disk, dir, *group);
     let is_replica = !matches!(identity, Ok(None));
     if let Err(error) = identity {
-        let file = store.file(HARD_STATE_FILE).display().to_string();
-        report.other_corruptions.push(Corruption {
-            file,
-            found: error.to_string(),
-            ..Corruption::default()
-        });
+        report.other_corruptions.push(Corruption::in_file(&store.file(HARD_STATE_FILE), error));
     }
 
     if log.is_dir() {
         let found = strandline_wal::verify(&**disk, log)?;
-        report.segments = u64::try_from(found.segments).unwrap_or(u64::MAX);
-        report.footers = u64::try_from(found.footers).unwrap_or(u64::MAX);
-        report.groups = u64::try_from(found.groups).unwrap_or(u64::MAX);
+        report.segments = found.segments;
+        report.footers = found.footers;
+        report.groups = found.groups;
         report.first = found.first.0;
         report.last = found.last.0;
         report.tail = found.tail;
@@ -198,9 +200,8 @@ pub(crate) fn verify_store(store: &OfflineStore) -> Result<Report> {
     let is_restored = dir.join(RESTORED_FILE).exists();
     if !is_replica && !is_restored && !state_path.exists() && report.last > 0 {
         if is_server_store(&**disk, log, &state) {
-            let found = "the file is missing, and no server starts without it".into();
-            let file = state_path.display().to_string();
-            report.other_corruptions.push(Corruption { file, found, ..Corruption::default() });
+            let found = "the file is missing, and no server starts without it";
+            report.other_corruptions.push(Corruption::in_file(&state_path, found));
         }
         report.missing_state_file = Some(state_path);
     }
@@ -241,11 +242,7 @@ fn is_server_store(disk: &dyn Disk, log: &Path, state: &Path) -> bool {
 fn of_store(error: strandline_engine::Error, path: &Path) -> Result<Corruption> {
     match error {
         strandline_engine::Error::Wal(error) => Corruption::of(error),
-        other => Ok(Corruption {
-            file: path.display().to_string(),
-            found: other.to_string(),
-            ..Corruption::default()
-        }),
+        other => Ok(Corruption::in_file(path, other)),
     }
 }
 
@@ -264,19 +261,13 @@ impl Corruption {
             format!("CORRUPT {file} at {offset}: expected {expected}, found {found}\n")
         }
     }
-
-    /// Formats the corruption as JSON.
-    pub(crate) fn json(&self) -> Value {
-        json!({
-            "file": self.file,
-            "offset": self.offset,
-            "expected": self.expected,
-            "found": self.found,
-        })
-    }
 }
 
 impl Report {
+    fn corruptions(&self) -> impl Iterator<Item = &Corruption> {
+        self.log_corruptions.iter().chain(&self.other_corruptions)
+    }
+
     /// Checks that the log reaches the end of the tables, which fails if files are missing or come
     /// from different backups. A cluster node's log may briefly end earlier after it installs a
     /// snapshot.
@@ -343,7 +334,7 @@ impl Report {
                 path.display()
             );
         }
-        for corruption in self.log_corruptions.iter().chain(&self.other_corruptions) {
+        for corruption in self.corruptions() {
             text += &corruption.line();
         }
 
@@ -369,7 +360,7 @@ impl Report {
             );
         }
 
-        text += &match (self.log_corruptions.len() + self.other_corruptions.len(), &self.tail) {
+        text += &match (self.corruptions().count(), &self.tail) {
             (0, _) if self.copy.is_some() => String::new(),
             (0, Tail::Clean) => "every record and every table is valid\n".to_owned(),
             (0, Tail::Suspect { first, .. }) => {
@@ -384,18 +375,6 @@ impl Report {
     }
 
     fn json(&self, dir: &Path) -> Value {
-        let log_corruptions: Vec<Value> = self
-            .log_corruptions
-            .iter()
-            .chain(&self.other_corruptions)
-            .map(Corruption::json)
-            .collect();
-        let suspect = match &self.tail {
-            Tail::Suspect { path, offset, first } => {
-                json!({"file": path.display().to_string(), "offset": offset, "first": first.0})
-            }
-            _ => Value::Null,
-        };
         json!({
             "dir": dir.display().to_string(),
             "segments": self.segments,
@@ -406,12 +385,18 @@ impl Report {
             "tables": self.tables,
             "cells": self.cells,
             "flushed": self.flushed,
-            "suspect_tail": suspect,
+            "suspect_tail": suspect_tail(&self.tail),
             "unfinished_full_sync": self.copy,
             "lacks_replication_state": self.missing_state_file.is_some(),
-            "corruptions": log_corruptions,
+            "corruptions": self.corruptions().collect::<Vec<_>>(),
         })
     }
+}
+
+/// Describes a suspect tail as JSON, and any other as null.
+pub(crate) fn suspect_tail(tail: &Tail) -> Value {
+    let Tail::Suspect { path, offset, first } = tail else { return Value::Null };
+    json!({"file": path.display().to_string(), "offset": offset, "first": first.0})
 }
 
 /// Describes the last position stored in tables.
@@ -485,10 +470,7 @@ mod tests {
     fn a_closed_store_is_valid() {
         let temp = store();
         let report = verify(&temp).unwrap();
-        assert!(
-            report.log_corruptions.is_empty() && report.other_corruptions.is_empty(),
-            "{report:?}"
-        );
+        assert_eq!(report.corruptions().count(), 0, "{report:?}");
         assert!(report.groups > 0 && report.tables > 0, "{report:?}");
         assert!(report.text(&args(&temp)).contains("every record and every table is valid"));
     }
@@ -530,12 +512,5 @@ mod tests {
         let error = verify(&temp).expect_err("it is open");
         assert!(matches!(error, Error::Log(strandline_wal::Error::Locked { .. })), "{error}");
         drop(db);
-    }
-
-    #[test]
-    fn a_directory_without_a_store_is_refused() {
-        let temp = tempfile::tempdir().unwrap();
-        let error = verify(&temp).expect_err("it is empty");
-        assert!(error.to_string().contains("holds no store: name the directory"), "{error}");
     }
 }
