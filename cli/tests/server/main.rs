@@ -11,3 +11,4 @@ mod replicaof;
 mod session;
 mod sharding;
 mod storage;
+mod transcript;

@@ -3,7 +3,7 @@
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::common::process::{assert_exit, await_true, binary, clean_command, run_line};
+use crate::common::process::{await_true, binary, clean_command};
 
 fn bench(arguments: &[&str]) -> Value {
     let mut command = binary();
@@ -67,16 +67,6 @@ fn the_durability_sweep_compares_with_a_baseline_and_leaves_only_its_report() {
 }
 
 #[test]
-fn another_file_is_neither_a_baseline_nor_overwritten_by_a_report() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, "precious").unwrap();
-    for flag in ["--baseline", "--report"] {
-        assert_exit(run_line(&format!("bench {flag} {}", file.path().display())), 2, "");
-    }
-    assert_eq!(std::fs::read(&file).unwrap(), b"precious");
-}
-
-#[test]
 fn an_interrupted_run_leaves_no_file() {
     [Signal::INT, Signal::HUP].into_iter().for_each(interrupt_a_run);
 }
@@ -99,12 +89,4 @@ fn interrupt_a_run(signal: Signal) {
 
     assert_eq!(child.wait().unwrap().code(), Some(3));
     assert_eq!(files(), 0);
-}
-
-#[test]
-fn a_run_that_would_fill_the_disk_is_refused() {
-    let temp = tempfile::tempdir().unwrap();
-    let line = format!("bench recovery --stored-mib 1048576 --dir {}", temp.path().display());
-    assert_exit(run_line(&line), 3, "MiB free");
-    assert_eq!(temp.path().read_dir().unwrap().count(), 0);
 }

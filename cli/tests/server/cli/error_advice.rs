@@ -148,28 +148,3 @@ fn a_missing_replication_state_file_gets_a_working_remedy() {
     paste(&run("repair", &dir.0).1, "echo ");
     assert_eq!(run("repair", &dir.0).0, 0);
 }
-
-#[test]
-fn a_directory_without_a_store_is_reported() {
-    let dir = Directory::new();
-    fs::create_dir_all(&dir.0).unwrap();
-    assert_exit(run("verify", &dir.0), 3, "holds no store: name the directory");
-}
-
-/// Regression: the demo waited a minute for a majority, and then blamed the server.
-#[test]
-fn a_demo_that_would_kill_one_of_two_nodes_is_refused() {
-    assert_exit(run_line("demo --nodes 2"), 2, "no majority");
-}
-
-/// Incomplete cluster settings exit with 2, not with 3.
-#[test]
-fn incomplete_cluster_settings_are_a_usage_error() {
-    for (flags, missing) in [
-        ("--witness yes", "join"),
-        ("--join 1=127.0.0.1:7001@x", "join"),
-        ("--join 10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001", "--cluster-secret-file"),
-    ] {
-        assert_exit(run(&format!("serve {flags} --dir"), &Directory::new().0), 2, missing);
-    }
-}

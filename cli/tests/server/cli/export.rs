@@ -11,7 +11,7 @@ use crate::common::client::encode;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{
-    assert_exit, await_answer, await_true, clean_command, copy_directory, run_line,
+    assert_exit, await_answer, await_true, clean_command, copy_directory,
 };
 use crate::sharding::harness::three_nodes;
 
@@ -281,32 +281,6 @@ fn the_password_in_a_url_is_not_in_the_list_of_processes() {
     let arguments =
         std::fs::read_to_string(format!("/proc/{}/cmdline", export.child.id())).unwrap();
     assert!(arguments.contains("--follow") && !arguments.contains("low-tide"), "{arguments}");
-}
-
-/// Regression: both commands waited for a minute and then failed.
-#[test]
-fn a_named_database_is_copied_through_a_node_that_does_not_hold_it() {
-    let (cluster, file) = (Cluster::start(3), tempfile::NamedTempFile::new().unwrap());
-    cluster.leader();
-    let mut client = cluster.client(0);
-    client.await_answer("database create orders copies 1 nodes 1", "OK");
-    client.await_answer("select orders", "OK");
-    client.await_answer("set a 1", "OK");
-    cluster.client(1).await_answer("select orders", "OK");
-
-    let flags = format!("--node 127.0.0.1:{} --user default@orders", cluster.ports[1]);
-    let run = |subcommand| run_line(&format!("{subcommand} {} {flags}", file.path().display())).0;
-    assert_eq!(run("export"), 0);
-    assert_eq!(run("import"), 3, "the keys are on another node");
-    assert_eq!(client.ask("del a"), "1");
-    assert_eq!(run("import"), 0);
-    assert_eq!(client.ask("get a"), "1");
-}
-
-/// Regression: the default database was exported.
-#[test]
-fn the_database_in_a_backup_cannot_be_named_by_a_user() {
-    assert_exit(run_line("export x.rdb --backup x --user default@orders"), 2, "");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::common::process::{assert_exit, await_true, binary, run_line};
+use crate::common::process::{await_true, binary};
 
 fn run(command_line: &str) -> (Option<i32>, Value) {
     let mut command = binary();
@@ -29,14 +29,6 @@ fn the_printed_command_replays_a_loss_on_a_disk_that_ignores_fsync() {
 
     let (code, replayed) = run(found["failure"]["replay"].as_str().unwrap());
     assert_eq!((code, &replayed["failure"]), (Some(1), &found["failure"]));
-}
-
-#[test]
-fn a_soak_test_checks_for_space_before_it_starts() {
-    let dir = tempfile::tempdir().unwrap();
-    let ended = run_line(&format!("fuzz soak --mib 100000000 --dir {}", dir.path().display()));
-    assert_exit(ended, 3, "this run needs");
-    assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 0);
 }
 
 #[test]

@@ -6,3 +6,10 @@ mod export;
 mod fuzz;
 mod output;
 mod repair;
+
+use crate::transcript;
+
+#[test]
+fn mistakes_are_refused_with_a_reason() {
+    transcript::run("cli", "refusals");
+}

@@ -89,6 +89,14 @@ fn run(arguments: &str, dir: &TempDir) -> (i32, Value) {
     (ended.status.code().unwrap(), output)
 }
 
+/// Like `run`, and checks the exit code.
+#[track_caller]
+fn expect(arguments: &str, dir: &TempDir, code: i32) -> Value {
+    let (found, output) = run(arguments, dir);
+    assert_eq!(found, code, "{arguments}: {output}");
+    output
+}
+
 /// Runs `repair --apply`, checks its exit code and whether it has acted, and returns its output.
 #[track_caller]
 fn apply(flags: &str, dir: &TempDir, code: i32, is_applied: bool) -> Value {
@@ -135,8 +143,7 @@ fn a_header_is_restored_without_loss() {
     }
     // Only the preallocated segments still identify the log.
     let before = contents(dir.path());
-    let (code, output) = run("verify", &dir);
-    assert_eq!(code, 1, "{output}");
+    expect("verify", &dir, 1);
     assert!(Db::open(dir.path(), options()).is_err(), "it is corrupt");
     assert_eq!(contents(dir.path()), before, "verify changes nothing");
 
@@ -164,11 +171,10 @@ fn discarding_acknowledged_entries_needs_confirmation() {
     corrupt(middle, BLOCK, 4096);
     corrupt(segments.last().unwrap(), BLOCK + 100, 10);
     let before = contents(dir.path());
-    let (code, output) = run("verify", &dir);
-    assert_eq!((code, output["corruptions"].as_array().unwrap().len()), (1, 2), "{output}");
+    let output = expect("verify", &dir, 1);
+    assert_eq!(output["corruptions"].as_array().unwrap().len(), 2, "{output}");
     assert!(Db::open(dir.path(), options()).is_err(), "it is corrupt");
-    let (code, output) = run("repair --dry-run", &dir);
-    assert_eq!(code, 1);
+    let output = expect("repair --dry-run", &dir, 1);
     let first = output["discarded"][0].as_u64().unwrap();
     assert_eq!(output["discarded"][1], 40, "{output}");
     let advice = output["advice"].as_str().unwrap();
@@ -204,8 +210,7 @@ fn corruption_of_flushed_entries_loses_nothing() {
         assert_eq!((code, &output["needed"]), (1, &Value::Bool(true)), "{output}");
         assert_eq!(output["discarded"], Value::Null, "{output}");
         if is_repaired {
-            let (code, output) = run("repair --apply", &dir);
-            assert_eq!(code, 0, "{output}");
+            expect("repair --apply", &dir, 0);
         }
         assert_eq!(held(dir.path()), (1..=40).collect::<Vec<_>>());
     }
@@ -222,8 +227,7 @@ fn restarting_a_short_log_needs_confirmation() {
         fs::remove_file(path).unwrap();
     }
     assert!(Db::open(dir.path(), options()).is_err(), "files are missing");
-    let (code, output) = run("verify", &dir);
-    assert_eq!(code, 1, "{output}");
+    expect("verify", &dir, 1);
     let before = contents(dir.path());
     let output = apply("--lose-from 1000", &dir, 1, false);
     assert!(output["advice"].as_str().unwrap().contains("mount it; otherwise restore"), "{output}");
@@ -334,10 +338,10 @@ fn random_corruption_always_gets_a_report() {
             let file = fs::File::options().write(true).open(path).unwrap();
             file.set_len(below(len)).unwrap();
         }
-        let (code, output) = run("verify", &dir);
-        assert!((0..=1).contains(&code), "turn {turn}, {}: {output}", path.display());
-        let (code, output) = run("repair", &dir);
-        assert!((0..=1).contains(&code), "turn {turn}, {}: {output}", path.display());
+        for subcommand in ["verify", "repair"] {
+            let (code, output) = run(subcommand, &dir);
+            assert!((0..=1).contains(&code), "turn {turn}, {}: {output}", path.display());
+        }
         for path in segments(dir.path()) {
             succeed(&format!("inspect wal {}", path.display()));
         }

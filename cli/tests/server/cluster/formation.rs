@@ -52,20 +52,6 @@ fn a_tls_cluster_rejects_a_node_without_a_certificate() {
     cluster.client(2).await_answer("get a", "2");
 }
 
-/// `FAILOVER` must reject invalid arguments and accept any host name of the target.
-#[test]
-fn a_mistyped_failover_changes_nothing() {
-    let cluster = Cluster::start(2);
-    cluster.await_well(0);
-    let leader = cluster.leader();
-    let (mut client, other) = (cluster.client(leader), cluster.ports[1 - leader]);
-    for line in ["failover to 127.0.0.1", "failover abrot", "failover timeout"] {
-        assert_eq!(client.ask(line), "-ERR syntax error", "{line}");
-    }
-    assert!(client.ask("failover to localhost 1").contains("is not a replica"));
-    assert_eq!(client.ask(&format!("failover to localhost {other}")), "OK");
-}
-
 /// Regression: `FAILOVER` replied `OK` although Raft then abandoned the transfer.
 #[test]
 fn failover_replies_ok_only_when_the_target_leads() {

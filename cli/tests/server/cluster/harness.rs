@@ -4,20 +4,17 @@
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
-use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Stdio;
 
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::common::client::Client;
 use crate::common::directory::Directory;
+use crate::common::node::Node;
 use crate::common::process::{
-    PATIENCE, assert_exit, await_answer, await_true, binary, clean_command, own_port, run_line,
-    serve, succeed,
+    PATIENCE, assert_exit, await_answer, await_true, binary, own_port, succeed,
 };
-
-/// A write timeout long enough for a loaded machine.
-const WRITE_TIMEOUT_MS: &str = "20000";
 
 /// Returns the error message of a `serve` that must fail.
 #[track_caller]
@@ -56,9 +53,10 @@ pub(crate) fn await_member(port: u16) {
 
 /// A running cluster. A node's index is its ID minus one.
 pub(crate) struct Cluster {
-    pub(crate) dir: Directory,
+    pub(crate) nodes: Vec<Node>,
     pub(crate) ports: Vec<u16>,
-    children: Vec<Option<Child>>,
+    /// A directory for the certificates and for the files of a test.
+    pub(crate) dir: Directory,
     /// The lines that the configuration files of all nodes have.
     common: String,
 }
@@ -71,72 +69,59 @@ impl Cluster {
 
     /// Like `start`, with TLS between the nodes.
     pub(crate) fn start_with_tls(count: usize) -> Self {
-        Self::form(count, &["--tls"], |_| "")
-    }
-
-    /// Like `start`, with extra lines for each node's configuration file.
-    pub(crate) fn start_with(count: usize, settings: impl Fn(usize) -> &'static str) -> Self {
-        Self::form(count, &[], settings)
-    }
-
-    fn form(count: usize, options: &[&str], settings: impl Fn(usize) -> &'static str) -> Self {
-        let cluster = Self::launch(count, options, settings);
+        let cluster = Self::prepare(node_list(count)).with_tls().found();
         cluster.leader();
         cluster
     }
 
-    /// Starts a cluster without waiting for a leader. The only option is `--tls`.
-    pub(crate) fn launch(
-        count: usize,
-        options: &[&str],
-        settings: impl Fn(usize) -> &'static str,
-    ) -> Self {
-        Self::launch_nodes(node_list(count), options, settings)
-    }
-
-    /// Like `launch`, for the result of [`node_list`].
-    pub(crate) fn launch_nodes(
-        nodes: (Vec<u16>, String),
-        options: &[&str],
-        settings: impl Fn(usize) -> &'static str,
-    ) -> Self {
-        let mut cluster = Self::prepare(nodes, options, settings);
-        (0..cluster.ports.len()).for_each(|index| cluster.restart(index));
-
-        if cluster.ports.len() == 1 {
-            cluster.run(0, "init");
-        }
-        cluster.ports.iter().copied().for_each(await_member);
+    /// Like `start`, with extra lines for each node's configuration file.
+    pub(crate) fn start_with<S: AsRef<str>>(count: usize, settings: impl Fn(usize) -> S) -> Self {
+        let cluster = Self::launch(count, settings);
+        cluster.leader();
         cluster
     }
 
-    /// Writes the configuration files, but starts no node.
-    pub(crate) fn prepare(
-        (ports, list): (Vec<u16>, String),
-        options: &[&str],
-        settings: impl Fn(usize) -> &'static str,
-    ) -> Self {
+    /// Like `start_with`, without waiting for a leader.
+    pub(crate) fn launch<S: AsRef<str>>(count: usize, settings: impl Fn(usize) -> S) -> Self {
+        let cluster = Self::prepare(node_list(count));
+        (0..count).for_each(|index| cluster.configure(index, settings(index).as_ref()));
+        cluster.found()
+    }
+
+    /// Writes the configuration files for the result of [`node_list`], but starts no node.
+    pub(crate) fn prepare((ports, list): (Vec<u16>, String)) -> Self {
         let dir = Directory::new();
         fs::create_dir(&dir.0).unwrap();
 
         // These keep a loaded machine from causing elections.
-        let mut common = format!("join = \"{list}\"\nelection-ms = 600\nstall-max-ms = 0\n");
-        if !options.is_empty() {
-            assert_eq!(options, ["--tls"]);
-            let tls = dir.0.join("certificates").display().to_string();
-            succeed(&format!("cluster certificates --dir {tls}"));
-            for (name, file) in [("cert", "node.pem"), ("key", "node.key"), ("ca", "authority.pem")]
-            {
-                common += &format!("cluster-tls-{name} = \"{tls}/{file}\"\n");
-            }
-        }
-
-        let mut cluster = Self { dir, ports: Vec::new(), children: Vec::new(), common };
-        for (index, port) in ports.into_iter().enumerate() {
+        let common = format!("join = \"{list}\"\nelection-ms = 600\nstall-max-ms = 0\n");
+        let mut cluster = Self { nodes: Vec::new(), ports: Vec::new(), dir, common };
+        for port in ports {
             cluster.push(port);
-            cluster.configure(index, settings(index));
         }
         cluster
+    }
+
+    /// Gives the prepared nodes certificates for TLS between them.
+    pub(crate) fn with_tls(mut self) -> Self {
+        let tls = self.dir.0.join("certificates").display().to_string();
+        succeed(&format!("cluster certificates --dir {tls}"));
+
+        let files = [("cert", "node.pem"), ("key", "node.key"), ("ca", "authority.pem")];
+        let lines = files.map(|(name, file)| format!("cluster-tls-{name} = \"{tls}/{file}\"\n"));
+        (0..self.nodes.len()).for_each(|index| self.configure(index, &lines.concat()));
+        self.common += &lines.concat();
+        self
+    }
+
+    /// Starts the prepared nodes, and waits until all of them are members.
+    pub(crate) fn found(mut self) -> Self {
+        self.nodes.iter_mut().for_each(Node::restart);
+        if let [only] = &self.nodes[..] {
+            only.init();
+        }
+        self.ports.iter().copied().for_each(await_member);
+        self
     }
 
     /// Prepares another node with the same `join` setting, which does not list it. Returns its index.
@@ -147,14 +132,14 @@ impl Cluster {
     }
 
     fn push(&mut self, port: u16) -> usize {
-        let index = self.ports.len();
-        self.ports.push(port);
-        self.children.push(None);
+        let dir = Directory::new();
+        let text = format!("dir = {:?}\nlisten = \"127.0.0.1:{port}\"\n{}", dir.0, self.common);
+        fs::write(dir.sibling("node.toml"), text).unwrap();
 
-        let (dir, common) = (self.data(index), &self.common);
-        let text = format!("dir = {dir:?}\nlisten = \"127.0.0.1:{port}\"\n{common}");
-        fs::write(self.settings(index), text).unwrap();
-        index
+        let flags = "--config node.toml".to_owned();
+        self.nodes.push(Node::new(dir, port, flags, "--write-timeout-ms 20000"));
+        self.ports.push(port);
+        self.nodes.len() - 1
     }
 
     /// Adds lines to a node's configuration file, in place of earlier lines for the same settings.
@@ -168,13 +153,7 @@ impl Cluster {
     }
 
     pub(crate) fn restart(&mut self, index: usize) {
-        let settings = self.settings(index);
-        self.children[index] = Some(serve(|command| {
-            command
-                .arg("--config")
-                .arg(settings)
-                .env("STRANDLINE_WRITE_TIMEOUT_MS", WRITE_TIMEOUT_MS);
-        }));
+        self.nodes[index].restart();
     }
 
     /// Assigns new ports to the given stopped nodes, in every node's configuration file.
@@ -192,12 +171,13 @@ impl Cluster {
                 fs::write(&file, text.replace(&own, &others[0].to_string())).unwrap();
             }
             self.ports[*index] = others[0];
+            self.nodes[*index].port = others[0];
         }
     }
 
     /// Returns the path of a node's configuration file.
     pub(crate) fn settings(&self, index: usize) -> PathBuf {
-        self.dir.0.join(format!("node-{}.toml", index + 1))
+        self.nodes[index].dir.sibling("node.toml")
     }
 
     /// Returns the peer address of a node in the list, by which other nodes name it while they wait.
@@ -208,14 +188,12 @@ impl Cluster {
 
     /// Returns the path of a node's data directory.
     pub(crate) fn data(&self, index: usize) -> PathBuf {
-        self.dir.0.join(format!("node-{}", index + 1))
+        self.nodes[index].dir.0.clone()
     }
 
     /// Kills a node, and starts it with an empty directory.
     pub(crate) fn wipe(&mut self, index: usize) {
-        self.kill(index);
-        fs::remove_dir_all(self.data(index)).unwrap();
-        self.restart(index);
+        self.nodes[index].wipe();
     }
 
     /// Returns the error message of a node that must not start.
@@ -226,7 +204,7 @@ impl Cluster {
 
     /// Runs `strandline cluster ...` through a node, and returns its exit code and output.
     pub(crate) fn admin(&self, index: usize, words: &str) -> (i32, String) {
-        run_line(&format!("cluster {words} --node 127.0.0.1:{}", self.ports[index]))
+        self.nodes[index].admin(&format!("cluster {words}"))
     }
 
     /// Like `admin`, for a command that must succeed.
@@ -262,68 +240,48 @@ impl Cluster {
 
     /// Kills a node with SIGKILL.
     pub(crate) fn kill(&mut self, index: usize) {
-        if let Some(mut child) = self.children[index].take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.nodes[index].kill();
     }
 
-    /// Sends a signal such as `-STOP` or `-CONT` to a node.
-    pub(crate) fn signal(&self, index: usize, name: &str) {
-        let child = self.children[index].as_ref().unwrap();
-        let sent = clean_command("kill").args([name, &child.id().to_string()]).status().unwrap();
-        assert!(sent.success());
+    pub(crate) fn signal(&self, index: usize, signal: Signal) {
+        self.nodes[index].signal(signal);
     }
 
     pub(crate) fn client(&self, index: usize) -> Client {
-        Client::connect(self.ports[index]).unwrap()
+        self.nodes[index].client()
     }
 
     /// Connects to a node, or returns `None` if it is down.
     pub(crate) fn try_client(&self, index: usize) -> Option<Client> {
-        Client::connect(self.ports[index])
+        self.nodes[index].try_client()
     }
 
     /// Waits until all running nodes have finished recovery and agree on a leader. Before that, an
     /// election may need every node.
     pub(crate) fn leader(&self) -> usize {
-        let running = |index: &usize| self.children[*index].is_some();
-        let indexes: Vec<usize> = (0..self.ports.len()).filter(running).collect();
-        let is_sure = |index: &usize| {
-            let info = self.try_client(*index).map(|mut client| client.ask("info replication"));
-            info.is_some_and(|info| info.contains("recovery_status:normal"))
-        };
-        await_true("the end of recovery", || indexes.iter().all(is_sure));
+        let is_started = |index: &usize| self.nodes[*index].is_started();
+        let indexes: Vec<usize> = (0..self.nodes.len()).filter(is_started).collect();
+        for index in &indexes {
+            self.nodes[*index].await_word("info replication", "recovery_status:normal");
+        }
         self.leader_among(&indexes)
     }
 
     /// Waits until the given nodes agree that one of them is the leader, and returns it.
     pub(crate) fn leader_among(&self, indexes: &[usize]) -> usize {
-        let began = Instant::now();
-        loop {
-            let views: Vec<Option<usize>> =
-                indexes.iter().map(|index| self.leader_seen_by(*index)).collect();
-            if let Some(Some(leader)) = views.first()
-                && indexes.contains(leader)
-                && views.iter().all(|other| other == &Some(*leader))
-            {
-                return *leader;
-            }
-            assert!(began.elapsed() < PATIENCE, "no leader: {views:?}");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let mut leader = None;
+        await_true("a leader", || {
+            let mut views = indexes.iter().map(|index| self.leader_seen_by(*index));
+            leader = views.next().flatten().filter(|leader| indexes.contains(leader));
+            leader.is_some() && views.all(|view| view == leader)
+        });
+        leader.unwrap()
     }
 
     /// Returns the leader according to one node.
     fn leader_seen_by(&self, index: usize) -> Option<usize> {
-        let text = Client::connect(self.ports[index])?.ask("info replication");
+        let text = self.try_client(index)?.ask("info replication");
         let id = text.lines().find_map(|line| line.strip_prefix("leader_id:"))?;
         id.trim().parse::<usize>().ok()?.checked_sub(1)
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        (0..self.children.len()).for_each(|index| self.kill(index));
     }
 }

@@ -3,13 +3,15 @@
 use std::fs;
 use std::thread;
 
+use rustix::process::Signal;
+
 use super::harness::{Cluster, await_member, node_list};
 use crate::common::client::Client;
 use crate::common::node::Node;
 use crate::common::process::{assert_exit, assert_has, await_answer, run_line};
 
 fn prepare(count: usize) -> Cluster {
-    Cluster::prepare(node_list(count), &[], |_| "")
+    Cluster::prepare(node_list(count))
 }
 
 /// Gives a node that is down the directory of a standalone server with one key.
@@ -71,7 +73,7 @@ fn a_new_node_gets_the_next_id_and_cuts_off_no_running_node() {
 /// Regression: the first node founded a second cluster, and granted a lock that was held.
 #[test]
 fn the_founder_of_a_tls_cluster_with_users_returns_empty_and_founds_no_other() {
-    let mut cluster = Cluster::prepare(node_list(3), &["--tls"], |_| "");
+    let mut cluster = Cluster::prepare(node_list(3)).with_tls();
     cluster.restart(0);
     let founded: serde_json::Value = serde_json::from_str(&cluster.run(0, "init --json")).unwrap();
     assert!(founded["founded"] == true && founded["node_id"] == 1, "{founded}");
@@ -87,11 +89,11 @@ fn the_founder_of_a_tls_cluster_with_users_returns_empty_and_founds_no_other() {
     cluster.await_answer(2, "auth app word", "OK");
 
     // While the others are silent, the node cannot know that it is not the first.
-    (1..3).for_each(|index| cluster.signal(index, "-STOP"));
+    (1..3).for_each(|index| cluster.signal(index, Signal::STOP));
     cluster.wipe(0);
     cluster.await_summary(0, &cluster.peer_address(1));
     assert_has(cluster.client(0).ask("set lock second nx"), "-CLUSTERDOWN");
-    (1..3).for_each(|index| cluster.signal(index, "-CONT"));
+    (1..3).for_each(|index| cluster.signal(index, Signal::CONT));
 
     let lock = || {
         let mut client = Client::connect(cluster.ports[0])?;
@@ -106,7 +108,7 @@ fn the_founder_of_a_tls_cluster_with_users_returns_empty_and_founds_no_other() {
 /// Regression: a node that rejected the caller counted as unreachable, and a second cluster arose.
 #[test]
 fn init_is_refused_while_a_listed_node_rejects_the_credential() {
-    let mut cluster = Cluster::prepare(node_list(2), &["--tls"], |_| "");
+    let mut cluster = Cluster::prepare(node_list(2)).with_tls();
     cluster.restart(0);
 
     let with_tls = fs::read_to_string(cluster.settings(1)).unwrap();
@@ -126,11 +128,11 @@ fn init_is_refused_while_a_listed_node_rejects_the_credential() {
 fn new_nodes_do_not_join_a_cluster_that_still_expects_a_member_at_one_of_their_addresses() {
     let (ports, list) = node_list(4);
     let entries: Vec<_> = list.split(',').collect();
-    let mut old = Cluster::launch_nodes((ports[..3].to_vec(), entries[..3].join(",")), &[], |_| "");
+    let mut old = Cluster::prepare((ports[..3].to_vec(), entries[..3].join(","))).found();
     old.await_well(0);
     old.kill(2);
 
-    let mut new = Cluster::prepare((ports[2..].to_vec(), entries[2..].join(",")), &[], |_| "");
+    let mut new = Cluster::prepare((ports[2..].to_vec(), entries[2..].join(",")));
 
     // This keeps the two from founding a cluster before the old one has called.
     new.configure(1, "cluster-enabled = true");
@@ -248,7 +250,7 @@ fn the_status_of_every_kind_of_node_has_one_layout() {
     );
 
     for settings in ["", "cluster-enabled = true\ncluster-copies = 1"] {
-        let cluster = Cluster::launch(1, &[], |_| settings);
+        let cluster = Cluster::launch(1, |_| settings);
         assert_eq!(labels(cluster.ports[0]), "cluster map settings node group mode node");
     }
 }

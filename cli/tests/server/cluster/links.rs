@@ -5,7 +5,7 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use super::harness::{Cluster, await_member, node_list};
+use super::harness::{Cluster, node_list};
 use crate::common::process::own_port;
 
 const HELLO_LEN: usize = 72;
@@ -86,7 +86,7 @@ fn relay(mut dialer: &TcpStream, port: u16, network: &Mutex<Network>) -> io::Res
 }
 
 fn start(network: &Arc<Mutex<Network>>) -> Cluster {
-    let mut cluster = Cluster::prepare(node_list(3), &[], |_| "");
+    let cluster = Cluster::prepare(node_list(3));
     for index in 0..3 {
         let port = own_port();
         let listener = TcpListener::bind(cluster.peer_address(index)).unwrap();
@@ -102,10 +102,8 @@ fn start(network: &Arc<Mutex<Network>>) -> Cluster {
         });
 
         cluster.configure(index, &format!("peer-listen = '127.0.0.1:{port}'"));
-        cluster.restart(index);
     }
-    cluster.ports.iter().copied().for_each(await_member);
-    cluster
+    cluster.found()
 }
 
 #[test]

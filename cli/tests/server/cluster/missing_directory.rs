@@ -9,7 +9,8 @@ use crate::common::process::{assert_has, await_file};
 #[test]
 fn a_node_stays_stopped_until_its_directory_is_back() {
     let mut cluster = Cluster::start(1);
-    let [dir, moved, log] = ["node-1", "moved", "log"].map(|name| cluster.dir.0.join(name));
+    let dir = cluster.data(0);
+    let [moved, log] = ["moved", "log"].map(|name| cluster.dir.0.join(name));
     cluster.configure(0, &format!("logfile = {log:?}"));
     cluster.kill(0);
     cluster.restart(0);

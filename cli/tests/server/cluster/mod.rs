@@ -15,3 +15,20 @@ mod sentinel;
 mod sessions;
 mod stale_reads;
 mod wait;
+
+use crate::transcript;
+
+#[test]
+fn backups_cover_every_group() {
+    transcript::run("cluster", "backups");
+}
+
+#[test]
+fn lost_disks_are_replaced_or_recovered() {
+    transcript::run("cluster", "recovery");
+}
+
+#[test]
+fn the_leader_is_shown_and_changed() {
+    transcript::run("cluster", "leadership");
+}

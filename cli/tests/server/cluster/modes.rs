@@ -9,7 +9,7 @@ fn a_backup_takes_over_and_min_in_sync_refuses_writes() {
         2 => "commit = \"all\"\nelection-ms = 400\nwitness = true",
         _ => "commit = \"all\"\nelection-ms = 400",
     };
-    let mut cluster = Cluster::launch(3, &[], settings);
+    let mut cluster = Cluster::launch(3, settings);
     cluster.client(0).await_answer("set key before", "OK");
     let primary = cluster.leader_among(&[0, 1]);
     let backup = 1 - primary;

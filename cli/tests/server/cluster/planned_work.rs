@@ -5,6 +5,8 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::thread;
 
+use rustix::process::Signal;
+
 use super::harness::Cluster;
 use crate::common::client::Client;
 use crate::common::process::{await_answer, own_port};
@@ -53,15 +55,14 @@ fn assert_no_job_is_lost(mut producer: Client, ports: [u16; 2], depart: impl FnO
 #[test]
 fn a_node_that_stops_or_is_removed_loses_no_job() {
     let forward = [own_port(), own_port(), own_port()];
-    let mut cluster =
-        Cluster::start_with(3, |index| format!("forward-port = {}", forward[index]).leak());
+    let mut cluster = Cluster::start_with(3, |index| format!("forward-port = {}", forward[index]));
     let leader = cluster.leader();
     let follower = (leader + 1) % 3;
     let ports = [cluster.ports[follower], forward[follower]];
 
     // The workers of the proxy block on its own replica only once that is a voter.
     cluster.client(follower).await_answer("set ready 1", "OK");
-    assert_no_job_is_lost(cluster.client(leader), ports, || cluster.signal(follower, "-TERM"));
+    assert_no_job_is_lost(cluster.client(leader), ports, || cluster.signal(follower, Signal::TERM));
 
     cluster.kill(follower);
     cluster.restart(follower);
@@ -134,8 +135,8 @@ fn await_readiness(port: u16, expected: &str) {
 #[test]
 fn a_restarted_node_is_not_ready_until_it_has_caught_up() {
     let https = [own_port(), own_port(), own_port()];
-    let mut cluster = Cluster::launch(3, &[], |index| {
-        format!("http = '127.0.0.1:{}'\nwitness = {}", https[index], index == 2).leak()
+    let mut cluster = Cluster::launch(3, |index| {
+        format!("http = '127.0.0.1:{}'\nwitness = {}", https[index], index == 2)
     });
     https.into_iter().for_each(|port| await_readiness(port, "200 OK"));
 

@@ -4,7 +4,7 @@ use redis::Commands;
 use redis::sentinel::{SentinelClient, SentinelServerType};
 
 use super::harness::Cluster;
-use crate::common::process::{PATIENCE, await_answer, own_port};
+use crate::common::process::{PATIENCE, own_port};
 
 /// Writes ten more members through whichever node the sentinels name, reconnecting after errors.
 fn write_ten(client: &mut SentinelClient, next: &mut u64, acknowledged: &mut Vec<u64>) {
@@ -24,9 +24,9 @@ fn write_ten(client: &mut SentinelClient, next: &mut u64, acknowledged: &mut Vec
 fn a_sentinel_client_writes_through_ten_failovers() {
     // This client insists that ROLE says "sentinel", which it does only on the Sentinel port.
     let ports = [(); 3].map(|()| own_port());
-    let settings = ports.map(|port| format!("sentinel-name = \"orders\"\nsentinel-port = {port}"));
-    let settings: [&'static str; 3] = settings.map(|text| &*text.leak());
-    let mut cluster = Cluster::start_with(3, |index| settings[index]);
+    let settings =
+        |index: usize| format!("sentinel-name = 'orders'\nsentinel-port = {}", ports[index]);
+    let mut cluster = Cluster::start_with(3, settings);
     let urls = ports.iter().map(|port| format!("redis://127.0.0.1:{port}")).collect();
     let client = SentinelClient::build(urls, "orders".to_owned(), None, SentinelServerType::Master);
     let (mut client, mut next, mut acknowledged) = (client.unwrap(), 0, Vec::new());
@@ -41,18 +41,4 @@ fn a_sentinel_client_writes_through_ten_failovers() {
     for member in acknowledged {
         node.await_answer(&format!("sismember set {member}"), "1");
     }
-}
-
-#[test]
-fn sentinels_report_a_lost_quorum_and_refuse_to_be_configured() {
-    let mut cluster = Cluster::start(3);
-    let mut node = cluster.client(0);
-    node.await_word("sentinel ckquorum mymaster", "OK 3 usable");
-    assert!(node.ask("sentinel master other").contains("No such master"));
-    assert!(node.ask("sentinel monitor other 127.0.0.1 1 2").contains("join"));
-    cluster.kill(1);
-    cluster.kill(2);
-    node.await_word("sentinel ckquorum mymaster", "NOQUORUM 1 usable");
-    let is_down = |answer: &str| answer.contains("master,s_down,disconnected");
-    await_answer("the master is down", || Some(node.ask("sentinel masters")), is_down);
 }

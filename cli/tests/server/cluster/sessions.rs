@@ -1,5 +1,7 @@
 //! A numbered request executes exactly once, even if a node fails before it replies.
 
+use rustix::process::Signal;
+
 use super::harness::Cluster;
 use crate::common::process::await_answer;
 
@@ -53,10 +55,10 @@ fn a_request_to_a_paused_leader_and_its_retry_count_once() {
             .collect();
         let mut client = cluster.client(leader);
         lines.iter().for_each(|line| client.send(line));
-        cluster.signal(leader, "-STOP");
+        cluster.signal(leader, Signal::STOP);
         cluster.leader_among(&others);
         let first: Vec<String> = lines.iter().map(|line| retry(&cluster, &others, line)).collect();
-        cluster.signal(leader, "-CONT");
+        cluster.signal(leader, Signal::CONT);
         // The old leader returns the same number or an unknown outcome, never a different number.
         for (line, first) in lines.iter().zip(&first) {
             let late = client.take().unwrap();

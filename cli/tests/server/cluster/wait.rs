@@ -2,6 +2,8 @@
 
 use std::time::Instant;
 
+use rustix::process::Signal;
+
 use super::harness::Cluster;
 
 #[test]
@@ -20,7 +22,7 @@ fn any_node_counts_the_replicas_that_have_a_write() {
     let leader = cluster.leader();
     let followers: Vec<usize> = (0..3).filter(|index| *index != leader).collect();
     let (asked, still) = (followers[0], followers[1]);
-    cluster.signal(still, "-STOP");
+    cluster.signal(still, Signal::STOP);
     for index in [asked, leader] {
         let mut client = cluster.client(index);
         client.await_answer("set more 1", "OK");
@@ -30,7 +32,7 @@ fn any_node_counts_the_replicas_that_have_a_write() {
         assert!(began.elapsed().as_millis() >= 300);
         assert_eq!(client.ask("waitaof 1 2 50"), "1 1", "node {index}");
     }
-    cluster.signal(still, "-CONT");
+    cluster.signal(still, Signal::CONT);
     let mut client = cluster.client(asked);
     assert_eq!(client.ask("wait 2 0"), "2");
 
@@ -48,9 +50,9 @@ fn any_node_counts_the_replicas_that_have_a_write() {
         let mut client = cluster.client(other);
         client.await_answer("set last 2", "OK");
         assert_eq!(client.ask("wait 2 50"), "1");
-        cluster.signal(leader, "-STOP");
+        cluster.signal(leader, Signal::STOP);
         let answer = client.ask("wait 1 1000");
-        cluster.signal(leader, "-CONT");
+        cluster.signal(leader, Signal::CONT);
         if answer.starts_with("-CLUSTERDOWN") {
             return;
         }

@@ -32,10 +32,15 @@ impl Client {
         Some(Self(BufReader::new(stream)))
     }
 
-    /// Sends a command and returns the reply as text. Array items are joined with spaces, and
-    /// errors keep their leading `-`.
+    /// Sends a command and returns the reply as text. Array items are joined with spaces,
+    /// errors keep their leading `-`, and the pushes of RESP3 begin with `(push)`.
     pub(crate) fn ask(&mut self, line: &str) -> String {
         self.send(line);
+        self.reply()
+    }
+
+    /// Reads the next reply, or describes why there is none.
+    pub(crate) fn reply(&mut self) -> String {
         self.take().unwrap_or_else(|error| format!("(no answer: {error})"))
     }
 
@@ -67,14 +72,17 @@ impl Client {
                 bytes.truncate(bytes.len() - 2);
                 Ok(String::from_utf8_lossy(&bytes).into_owned())
             }
-            "*" => {
-                let count: usize = rest.parse().unwrap();
-                let parts: io::Result<Vec<String>> = (0..count).map(|_| self.take()).collect();
-                Ok(parts?.join(" "))
-            }
+            "*" => self.take_items(rest.parse().unwrap()),
+            "%" => self.take_items(2 * rest.parse::<usize>().unwrap()),
+            ">" => Ok(format!("(push) {}", self.take_items(rest.parse().unwrap())?)),
             ":" | "+" => Ok(rest.to_owned()),
             _ => Ok(line.to_owned()),
         }
+    }
+
+    fn take_items(&mut self, count: usize) -> io::Result<String> {
+        let items: io::Result<Vec<String>> = (0..count).map(|_| self.take()).collect();
+        Ok(items?.join(" "))
     }
 
     /// Reads until the server closes the connection.

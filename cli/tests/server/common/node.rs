@@ -8,9 +8,10 @@ use super::client::Client;
 use super::directory::Directory;
 use super::process::{await_answer, await_true, clean_command, own_port, run, serve, strandline};
 
-/// Timeouts that suit a loaded machine.
-const PATIENT_SERVER: &str = "--write-timeout-ms 60000";
-const PATIENT_CLUSTER: &str = "--write-timeout-ms 20000 --election-ms 1000 --stall-max-ms 0";
+/// The data directory, and timeouts that suit a loaded machine.
+const SERVER_FLAGS: &str = "--dir data --write-timeout-ms 60000";
+const CLUSTER_FLAGS: &str =
+    "--dir data --write-timeout-ms 20000 --election-ms 1000 --stall-max-ms 0";
 
 /// A server that is killed on drop. It runs in the parent of its data directory, so flags can name
 /// files there by relative paths.
@@ -22,10 +23,17 @@ pub(crate) struct Node {
     /// The password with which [`client`](Self::client) logs in.
     password: Option<&'static str>,
     flags: String,
+    /// The flags that [`restart_with`](Self::restart_with) keeps.
+    fixed_flags: &'static str,
     child: Option<Child>,
 }
 
 impl Node {
+    /// Returns a node that has not been started yet.
+    pub(crate) fn new(dir: Directory, port: u16, flags: String, fixed_flags: &'static str) -> Self {
+        Self { dir, port, peer_port: 0, password: None, flags, fixed_flags, child: None }
+    }
+
     /// Starts a standalone server with the space-separated `flags`.
     pub(crate) fn standalone(flags: &str) -> Self {
         Self::standalone_in(Directory::new(), flags, |_| {})
@@ -38,8 +46,7 @@ impl Node {
         adjust: impl FnOnce(&mut Command),
     ) -> Self {
         let port = own_port();
-        let flags = format!("--port {port} {flags}");
-        let mut node = Self { dir, port, peer_port: 0, password: None, flags, child: None };
+        let mut node = Self::new(dir, port, format!("--port {port} {flags}"), SERVER_FLAGS);
         node.launch(adjust);
         node
     }
@@ -53,30 +60,39 @@ impl Node {
 
     /// Starts a node with `cluster-enabled yes` that has no cluster yet.
     pub(crate) fn sharded(flags: &str) -> Self {
-        Self::start_with(|_, port, peer_port| {
+        Self::sharded_in(Directory::new(), flags)
+    }
+
+    /// Like `sharded`, in a prepared directory.
+    pub(crate) fn sharded_in(dir: Directory, flags: &str) -> Self {
+        Self::start_in(dir, |_, port, peer_port| {
             format!("--port {port} --cluster-port {peer_port} --cluster-enabled yes {flags}")
         })
     }
 
     /// Starts a node whose flags depend on its directory, its port and its peer port.
     pub(crate) fn start_with(flags: impl FnOnce(&Directory, u16, u16) -> String) -> Self {
-        let dir = Directory::new();
+        Self::start_in(Directory::new(), flags)
+    }
+
+    fn start_in(dir: Directory, flags: impl FnOnce(&Directory, u16, u16) -> String) -> Self {
         let [port, peer_port] = [own_port(), own_port()];
         let flags = flags(&dir, port, peer_port);
-        let mut node = Self { dir, port, peer_port, password: None, flags, child: None };
+        let mut node = Self::new(dir, port, flags, CLUSTER_FLAGS);
+        node.peer_port = peer_port;
         node.restart();
         node
     }
 
     /// Takes over a process that the test has started in its own way.
     pub(crate) fn adopt(dir: Directory, command: &mut Command) -> Self {
-        let child = Some(command.spawn().unwrap());
-        Self { dir, port: 0, peer_port: 0, password: None, flags: String::new(), child }
+        let mut node = Self::new(dir, 0, String::new(), "");
+        node.child = Some(command.spawn().unwrap());
+        node
     }
 
     fn launch(&mut self, adjust: impl FnOnce(&mut Command)) {
-        let timeouts = if self.peer_port == 0 { PATIENT_SERVER } else { PATIENT_CLUSTER };
-        let flags = format!("{} --dir data {timeouts}", self.flags);
+        let flags = format!("{} {}", self.flags, self.fixed_flags);
         self.child = Some(serve(|command| {
             adjust(command.current_dir(self.dir.sibling("")).args(flags.split_whitespace()));
         }));
@@ -122,6 +138,11 @@ impl Node {
         self.signal(Signal::TERM);
     }
 
+    /// Returns whether the node has been started, and not killed since.
+    pub(crate) fn is_started(&self) -> bool {
+        self.child.is_some()
+    }
+
     pub(crate) fn has_stopped(&mut self) -> bool {
         self.child.as_mut().is_none_or(|child| child.try_wait().unwrap().is_some())
     }
@@ -141,7 +162,8 @@ impl Node {
         self.try_client().unwrap()
     }
 
-    fn try_client(&self) -> Option<Client> {
+    /// Connects, or returns `None` if the node is down.
+    pub(crate) fn try_client(&self) -> Option<Client> {
         let mut client = Client::connect(self.port)?;
         if let Some(password) = self.password {
             client.ask(&format!("auth {password}"));

@@ -45,6 +45,13 @@ pub(crate) fn strandline(dir: &Directory, arguments: &str) -> (i32, String) {
     run(binary().current_dir(dir.sibling("")), arguments)
 }
 
+/// Like [`run`], for a shell command that runs in `dir` and can call `strandline`.
+pub(crate) fn shell(dir: &Path, command_line: &str) -> (i32, String) {
+    let binaries = Path::new(env!("CARGO_BIN_EXE_strandline")).parent().unwrap();
+    let path = format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap());
+    run(clean_command("sh").args(["-c", command_line]).env("PATH", path).current_dir(dir), "")
+}
+
 /// Checks the exit code of a program and a part of its output. Returns all of the output.
 #[track_caller]
 pub(crate) fn assert_exit((code, output): (i32, String), expected: i32, part: &str) -> String {

@@ -1,22 +1,7 @@
 //! The log of destructive and administrative commands.
 
 use crate::common::node::Node;
-use crate::common::process::{await_file, own_port, strandline};
-
-#[test]
-fn a_flush_is_logged_with_its_user_and_the_index_to_restore() {
-    let server = Node::standalone("--logfile log");
-    let mut client = server.client();
-    for line in ["acl setuser ann on >hidden +@all ~*", "auth ann hidden", "set key value"] {
-        assert_eq!(client.ask(line), "OK");
-    }
-    assert_eq!(client.ask("config set masterauth hidden"), "OK");
-    assert_eq!(client.ask("flushall"), "OK");
-
-    let log = await_file(&server.dir.sibling("log"), "command=\"flushall\" user=\"ann\"");
-    assert!(log.contains("acl setuser ann") && log.contains("config set masterauth"), "{log}");
-    assert!(log.contains("after_index=\"1:") && !log.contains("hidden"), "{log}");
-}
+use crate::common::process::{await_file, strandline};
 
 #[test]
 fn credentials_in_a_url_are_refused_and_not_logged() {
@@ -42,25 +27,6 @@ fn credentials_in_a_url_are_refused_and_not_logged() {
 
     let (code, output) = strandline(&server.dir, "serve --backup-to s3://key:hidden@bucket");
     assert!(code != 0 && output.contains("credentials") && !output.contains("hidden"), "{output}");
-}
-
-/// Regression: a client without a password could forge the line of a `FLUSHALL`.
-#[test]
-fn a_flush_of_one_group_is_logged_only_if_it_is_allowed() {
-    let flags = "--logfile log --requirepass tide --cluster-enabled yes";
-    let server = Node::standalone(&format!("{flags} --cluster-port {}", own_port()));
-    let mut admin = server.client();
-    for line in ["auth tide", "cluster addslotsrange 0 16383"] {
-        assert_eq!(admin.ask(line), "OK");
-    }
-    admin.await_answer("set key value", "OK");
-
-    assert!(server.client().ask("inslot 0 flushall").starts_with("-NOAUTH"));
-    assert_eq!(admin.ask("inslot 0 flushdb"), "0 16383 OK");
-    admin.ask("backup create ftp://elsewhere");
-
-    let log = await_file(&server.dir.sibling("log"), "command=\"backup create ftp://elsewhere\"");
-    assert!(log.contains("command=\"flushdb\"") && !log.contains("flushall"), "{log}");
 }
 
 #[test]

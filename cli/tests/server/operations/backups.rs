@@ -28,27 +28,6 @@ fn a_backup_started_by_bgsave_restores_the_state_before_a_mistake() {
     assert_eq!(Node::standalone_in(restored, "", |_| {}).client().ask("hget user name"), "ada");
 }
 
-/// Regression: both said that all was well, while restores alternated between their data.
-#[test]
-fn two_servers_that_write_to_one_archive_both_report_it() {
-    let flags = "--backup-every 1s --backup-keep 100";
-    let original = Node::standalone(&format!("{flags} --backup-to backups"));
-    let copy = Node::standalone(flags);
-    let mut clients = [original.client(), copy.client()];
-    assert_eq!(clients[0].ask("set who original"), "OK");
-    assert_eq!(clients[1].ask("set who copy"), "OK");
-    clients[0].await_backup();
-
-    let name = |server: &Node| server.dir.sibling("data").join("BACKUP-NAME");
-    std::fs::copy(name(&original), name(&copy)).unwrap();
-    let line = format!("config set backup-to {}", original.dir.sibling("backups").display());
-    assert_eq!(clients[1].ask(&line), "OK");
-
-    for client in &mut clients {
-        client.await_word("info persistence", "another server writes");
-    }
-}
-
 #[test]
 fn an_rdb_file_is_imported_whole_or_not_at_all() {
     let server = Node::standalone("");
@@ -119,49 +98,6 @@ fn append_only_files_are_checked_first_and_lose_only_an_incomplete_tail() {
     assert_eq!([client.ask("select 0"), client.ask("get x")], ["OK", "2"]);
 }
 
-#[test]
-fn a_server_and_its_backup_are_exported_to_the_same_keys() {
-    let (source, copy) = (Node::standalone(""), Node::standalone(""));
-    let (mut writer, mut reader) = (source.client(), copy.client());
-    writer.run(&["set k v pxat 4102444800000", "select 3", "rpush l a b", "setbit bits 99999 1"]);
-    let run = |line: &str| assert_exit(strandline(&source.dir, line), 0, "");
-    let (node, backups) =
-        (format!("--node 127.0.0.1:{}", source.port), source.dir.sibling("backups"));
-    run(&format!("backup create {node} --to {}", backups.display()));
-
-    for from in [node, format!("--backup {}", backups.display())] {
-        assert_eq!(reader.ask("flushall"), "OK");
-        run(&format!("export out.rdb {from}"));
-        run(&format!("import out.rdb --node 127.0.0.1:{}", copy.port));
-        let lines = ["select 0", "pexpiretime k", "select 3", "lrange l 0 -1", "bitpos bits 1"];
-        assert_eq!(
-            lines.map(|line| reader.ask(line)),
-            ["OK", "4102444800000", "OK", "a b", "99999"]
-        );
-    }
-}
-
-#[test]
-fn expiring_fields_are_exported_in_the_encoding_of_the_target() {
-    let server = Node::standalone("");
-    let mut client = server.client();
-    for (write, flag, header) in [
-        ("hset h stays 1", "--valkey", "REDIS0010"),
-        ("hsetex h pxat 4102444800000 fields 1 f v", "--valkey", "VALKEY080"),
-        ("hset h other 1", "", "REDIS0012"),
-    ] {
-        assert_eq!(client.ask(write), "1");
-        let times = client.ask("hpexpiretime h fields 2 stays f");
-        for line in [&format!("export out.rdb {flag}"), "import out.rdb --merge"] {
-            assert_exit(server.admin(line), 0, "");
-        }
-
-        let file = std::fs::read(server.dir.sibling("out.rdb")).unwrap();
-        assert!(file.starts_with(header.as_bytes()), "{header}");
-        assert_eq!(client.ask("hpexpiretime h fields 2 stays f"), times);
-    }
-}
-
 /// Regression: these times were changed without a word.
 #[test]
 fn times_that_an_append_only_file_cannot_carry_are_refused_before_any_write() {
@@ -207,21 +143,4 @@ fn a_merge_that_would_shorten_a_time_in_the_destination_is_refused_before_any_wr
     assert_eq!(merge().0, 0);
     assert_eq!(client.ask("hpexpiretime k fields 1 f"), "30000000000000");
     assert_eq!(client.ask("hpexpiretime a fields 1 f"), "4102444800000");
-}
-
-/// Regression: `BGSAVE` started a second timeline and pruned the one that the archive continued.
-#[test]
-fn bgsave_on_an_empty_store_does_not_interrupt_the_log_archive() {
-    let mut server = Node::standalone("--backup-to backups --backup-keep 1");
-    let mut client = server.client();
-    client.await_backup();
-    assert_exit(server.admin("backup create"), 0, "");
-
-    assert_eq!(client.ask("set key value"), "OK");
-    server.terminate();
-    assert!(server.await_exit());
-
-    let (url, restored) = (server.dir.sibling("backups"), Directory::new());
-    assert_exit(strandline(&restored, &format!("restore {} data", url.display())), 0, "");
-    assert_eq!(Node::standalone_in(restored, "", |_| {}).client().ask("get key"), "value");
 }

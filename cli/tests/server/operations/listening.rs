@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use crate::common::directory::Directory;
 use crate::common::node::Node;
-use crate::common::process::{assert_exit, await_file, is_available, own_port, strandline};
+use crate::common::process::{assert_exit, await_file, own_port, strandline};
 
 #[test]
 fn both_wildcards_can_be_bound_and_an_optional_address_may_be_missing() {
@@ -34,23 +34,6 @@ fn port_0_is_the_same_free_port_on_every_host() {
         .map(|line| line.rsplit(':').next())
         .collect();
     assert!(ports.len() == 2 && ports[0] == ports[1], "{log}");
-}
-
-#[test]
-fn a_unix_socket_is_private_and_survives_a_crash() {
-    if !is_available("redis-cli --version") {
-        return;
-    }
-    let dir = Directory::new();
-    drop(std::os::unix::net::UnixListener::bind(dir.sibling("socket")).unwrap());
-    let server = Node::standalone_in(dir, "--unixsocket socket", |_| {});
-    assert_eq!(server.redis_cli("-s socket set a 1"), "OK");
-    assert!(server.redis_cli("-s socket client info").contains("addr=socket:0"));
-    let mode = server.dir.sibling("socket").metadata().unwrap().permissions().mode();
-    assert_eq!(mode & 0o777, 0o700);
-    let (code, output) = strandline(&server.dir, "serve --dir other --port 0 --unixsocket socket");
-    assert!(code != 0 && output.contains("in use"), "{output}");
-    assert_eq!(server.redis_cli("-s socket get a"), "1");
 }
 
 #[test]

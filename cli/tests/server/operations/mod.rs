@@ -13,3 +13,31 @@ mod tls;
 #[cfg(feature = "tls")]
 mod tls_clients;
 mod users;
+
+use crate::transcript;
+
+#[test]
+fn administrative_commands_are_logged() {
+    transcript::run("operations", "audit");
+}
+
+#[test]
+fn users_get_only_what_their_rules_allow() {
+    transcript::run("operations", "users");
+}
+
+#[test]
+fn settings_take_effect_or_are_refused() {
+    transcript::run("operations", "settings");
+}
+
+#[test]
+fn backups_and_exports_hold_the_data() {
+    transcript::run("operations", "backups");
+}
+
+#[cfg(feature = "tls")]
+#[test]
+fn redis_cli_connects_with_tls() {
+    transcript::run("operations", "tls");
+}

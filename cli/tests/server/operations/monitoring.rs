@@ -91,16 +91,6 @@ fn a_public_port_needs_a_user_who_may_run_info() {
     await_answer("a login", || Some(code(logins[0]).to_string()), |code| code == "200");
 }
 
-#[test]
-fn clients_cannot_choose_a_program_or_a_url() {
-    let server = Node::standalone("");
-    for setting in ["notify-script /bin/sh", "notify-webhook http://localhost/", "http 0.0.0.0:80"]
-    {
-        let reply = server.client().ask(&format!("config set {setting}"));
-        assert!(reply.starts_with("-ERR"), "{setting}: {reply}");
-    }
-}
-
 /// Answers one request with `status`, and returns its body.
 fn receive_webhook(listener: &TcpListener, status: u16) -> Value {
     let mut reader = BufReader::new(listener.accept().unwrap().0);
@@ -143,7 +133,7 @@ fn a_dead_leader_is_reported_once_and_a_hanging_script_stalls_no_write() {
     let script = script(&scripts, "cat >>alerts; while [ ! -e resume ]; do sleep 0.05; done");
     let mut cluster = Cluster::start_with(3, |index| {
         let http = https[index];
-        format!("election-ms = 1000\nhttp = '127.0.0.1:{http}'\nnotify-script = {script:?}").leak()
+        format!("election-ms = 1000\nhttp = '127.0.0.1:{http}'\nnotify-script = {script:?}")
     });
     let leader = cluster.leader();
     for http in https {

@@ -14,24 +14,6 @@ use crate::common::process::{
 };
 
 #[test]
-fn sighup_reopens_the_log_and_reloads_its_level() {
-    let dir = Directory::new();
-    fs::write(dir.sibling("conf"), "logfile log\nloglevel warning\n").unwrap();
-    let server = Node::standalone_in(dir, "--config conf", |_| {});
-    let log = server.dir.sibling("log");
-    fs::rename(&log, server.dir.sibling("log.1")).unwrap();
-    fs::write(server.dir.sibling("conf"), "logfile log\nloglevel notice\n").unwrap();
-    server.signal(Signal::HUP);
-    await_file(&log, "received SIGHUP");
-    assert_eq!(server.client().ask("config get loglevel"), "loglevel notice");
-
-    fs::write(server.dir.sibling("conf"), "loglevel loud\n").unwrap();
-    server.signal(Signal::HUP);
-    await_file(&log, "cannot reload the log level");
-    assert_eq!(server.client().ask("set a 1"), "OK");
-}
-
-#[test]
 fn daemonize_returns_when_the_server_is_ready_or_has_failed() {
     let (dir, port) = (Directory::new(), own_port());
     let command = format!("serve --dir data --port {port} --daemonize yes --pidfile pid");

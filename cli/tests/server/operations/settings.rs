@@ -4,9 +4,7 @@ use std::fs;
 
 use crate::common::directory::Directory;
 use crate::common::node::Node;
-use crate::common::process::{
-    assert_exit, await_file, clean_command, is_available, own_port, strandline,
-};
+use crate::common::process::{assert_exit, await_file, clean_command, is_available, strandline};
 
 #[test]
 fn flags_are_written_as_for_redis_server() {
@@ -32,72 +30,11 @@ fn flags_are_written_as_for_redis_server() {
 }
 
 #[test]
-fn the_stock_file_of_debian_starts_a_durable_server() {
-    if !is_available("test -r /etc/redis/redis.conf") {
-        return;
-    }
-    let flags = "--config /etc/redis/redis.conf --pidfile pid --logfile log --daemonize no";
-    let server = Node::standalone(flags);
-    assert_eq!(server.client().ask("config get durability"), "durability disk");
-    let log = await_file(&server.dir.sibling("log"), "have no effect");
-    assert!(log.contains("appendfsync"), "{log}");
-}
-
-#[test]
 fn weak_durability_is_announced_in_json_logs() {
     let server = Node::standalone("--durability memory --logfile log --log-format json");
     let log = await_file(&server.dir.sibling("log"), "loses acknowledged writes");
     let warning = log.lines().find(|line| line.contains("loses acknowledged")).unwrap();
     assert_eq!(serde_json::from_str::<serde_json::Value>(warning).unwrap()["level"], "WARN");
-}
-
-#[test]
-fn ignored_settings_are_announced() {
-    let server = Node::standalone("--tls-cert-file server.pem --logfile log");
-    await_file(
-        &server.dir.sibling("log"),
-        "tls-cert-file is ignored: it applies only with tls-port",
-    );
-    assert_eq!(server.client().ask("config set stale-read-max-ms 7"), "OK");
-    await_file(&server.dir.sibling("log"), "stale-read-max-ms is ignored");
-}
-
-#[test]
-fn the_server_does_not_start_empty_next_to_the_data_of_redis() {
-    for name in ["dump.rdb", "appendonly.aof", "appendonlydir"] {
-        let dir = Directory::new();
-        fs::create_dir(&dir.0).unwrap();
-        fs::write(dir.0.join(name), "REDIS0009").unwrap();
-        assert_exit(strandline(&dir, "serve --dir data --port 0"), 3, name);
-        assert_eq!(fs::read_dir(&dir.0).unwrap().count(), 1, "no store was created");
-    }
-}
-
-#[test]
-fn unimplemented_effects_are_refused() {
-    let server = Node::standalone("");
-    let mut client = server.client();
-    for command in [
-        "bgsave",
-        "module load search.so",
-        "bgrewriteaof",
-        "debug reload",
-        "debug flushall",
-        "config rewrite",
-        "config set maxmemory-policy allkeys-lru",
-        "config set maxmemory 1kb",
-        "config set replica-priority 0",
-        "config set lua-time-limit 10",
-        "config set client-output-buffer-limit \"master 1mb 0 0\"",
-        "config set proto-max-bulk-len 1kb",
-    ] {
-        let reply = client.ask(command);
-        assert!(reply.starts_with("-ERR"), "{command}: {reply}");
-    }
-    assert_eq!(client.ask("lastsave"), "0");
-    assert!(!client.ask("module list").starts_with('-'));
-    assert_eq!(client.ask("config set appendfsync everysec hz 20"), "OK");
-    assert_eq!(client.ask("config get durability"), "durability disk");
 }
 
 #[test]
@@ -156,20 +93,4 @@ fn passwords_do_not_leak() {
     for text in [arguments, log, shown, client.ask("slowlog get -1"), client.ask("info all")] {
         assert!(!text.is_empty() && !text.contains("tide-"), "{text}");
     }
-}
-
-#[test]
-fn a_replica_is_listed_and_promoted_under_its_announced_address() {
-    let (primary, port) = (Node::standalone(""), own_port());
-    let follow = format!("--replicaof 127.0.0.1 {}", primary.port);
-    let _far = Node::standalone(&format!(
-        "{follow} --replica-announce-ip a.invalid --replica-announce-port 7"
-    ));
-    let _near =
-        Node::standalone(&format!("{follow} --port {port} --replica-announce-ip localhost"));
-
-    let mut client = primary.client();
-    client.await_word("info replication", "ip=a.invalid,port=7,state=online");
-    client.await_word("info replication", &format!("ip=localhost,port={port},state=online"));
-    assert_eq!(client.ask(&format!("failover to localhost {port} timeout 60000")), "OK");
 }

@@ -1,6 +1,17 @@
 //! `REPLICAOF` replication between real processes.
 
-mod commands;
 mod full_sync;
 mod link_faults;
 mod roles;
+
+use crate::transcript;
+
+#[test]
+fn no_history_is_lost_without_discard() {
+    transcript::run("replicaof", "histories");
+}
+
+#[test]
+fn commands_and_settings_control_replication() {
+    transcript::run("replicaof", "commands");
+}

@@ -5,11 +5,11 @@ use std::thread::JoinHandle;
 use crate::common::node::{Node, primary_and_replica};
 use crate::common::process::own_port;
 
-pub(super) fn follow(replica: &Node, primary: &Node) -> String {
+fn follow(replica: &Node, primary: &Node) -> String {
     replica.ask(&format!("replicaof {}", primary.address()))
 }
 
-pub(super) fn both_keys(node: &Node) {
+fn both_keys(node: &Node) {
     assert_eq!(node.ask("mget first second"), "one two");
 }
 
@@ -59,111 +59,6 @@ fn data_survives_restarts_in_every_order() {
             assert_eq!(node.ask("get round"), round.to_string());
         }
     }
-}
-
-/// A replica with data must not sync from a primary that lost its disk, even after that primary has
-/// accepted new writes.
-#[test]
-fn a_replica_with_data_does_not_follow_a_wiped_primary() {
-    let [mut primary, replica] = [""; 2].map(Node::standalone);
-    primary.ask("set first one");
-    primary.ask("set second two");
-    replica.follow(&primary);
-    replica.await_word("get second", "two");
-    primary.kill();
-    replica.await_word("info replication", "cannot be reached");
-    both_keys(&replica);
-    primary.wipe();
-    let why = replica.await_word("info replication", "master_link_refused:1");
-    assert!(why.contains("is empty and this one has data"), "{why}");
-    assert!(why.contains("REPLICAOF NO ONE") && why.contains("DISCARD"), "{why}");
-    both_keys(&replica);
-    primary.ask("set other thing");
-    replica.await_word("info replication", "different history");
-    both_keys(&replica);
-    // Promoting the replica keeps the data. The old primary has a key that the new one lacks.
-    assert_eq!(replica.ask("replicaof no one"), "OK");
-    let refused = follow(&primary, &replica);
-    assert!(refused.starts_with("-DIVERGED"), "{refused}");
-    assert_eq!(primary.ask("set still writable"), "OK", "a refused command changes nothing");
-    let reply = primary.ask(&format!("replicaof {} discard", replica.address()));
-    assert_eq!(reply, "OK");
-    primary.await_word("mget first second", "one two");
-    primary.await_link();
-    assert_eq!(primary.ask("dbsize"), "2");
-    assert_eq!(replica.ask("set third three"), "OK");
-    primary.await_word("get third", "three");
-}
-
-/// After a promotion, a node without new writes can follow the other. A node with new writes is
-/// refused until the command has `DISCARD`.
-#[test]
-fn diverged_histories_are_never_merged_silently() {
-    let [mut primary, replica] = [""; 2].map(Node::standalone);
-    primary.ask("set first one");
-    primary.ask("set second two");
-    assert_eq!(follow(&replica, &primary), "OK");
-    replica.await_word("get second", "two");
-    assert!(follow(&primary, &replica).starts_with("-ERR the node at"), "no circles");
-    assert!(follow(&primary, &primary).contains("cannot follow itself"));
-    primary.kill();
-    assert_eq!(replica.ask("slaveof no one"), "OK");
-    assert_eq!(replica.ask("set third three"), "OK");
-    primary.restart();
-    assert_eq!(follow(&primary, &replica), "OK", "its log is a prefix of the other's");
-    primary.await_word("get third", "three");
-    both_keys(&primary);
-    // Now both nodes accept writes independently.
-    assert_eq!(primary.ask("replicaof no one"), "OK");
-    primary.ask("set fork left");
-    replica.ask("set fork right");
-    let refused = follow(&primary, &replica);
-    assert!(refused.starts_with("-DIVERGED this node has entries"), "{refused}");
-    assert_eq!(primary.ask("get fork"), "left");
-    primary.ask(&format!("replicaof {} DISCARD", replica.address()));
-    primary.await_word("get fork", "right");
-    both_keys(&primary);
-    both_keys(&replica);
-}
-
-/// A replica that was promoted, wrote nothing and followed again must not treat replicated entries
-/// as its own.
-#[test]
-fn a_briefly_promoted_replica_follows_again() {
-    let [primary, mut replica] = [""; 2].map(Node::standalone);
-    primary.ask("set first one");
-    assert_eq!(follow(&replica, &primary), "OK");
-    replica.await_word("get first", "one");
-    assert_eq!(replica.ask("replicaof no one"), "OK");
-    assert_eq!(follow(&replica, &primary), "OK");
-    primary.ask("set second two");
-    replica.await_word("get second", "two");
-    replica.restart();
-    primary.ask("set third three");
-    replica.await_word("get third", "three");
-}
-
-/// A replica can feed another replica, and continues to do so after a promotion.
-#[test]
-fn a_replica_can_be_followed() {
-    let first = Node::standalone("");
-    let (middle, last) = (Node::standalone(""), Node::standalone(""));
-    assert_eq!(follow(&middle, &first), "OK");
-    assert_eq!(follow(&last, &middle), "OK");
-    middle.await_link();
-    last.await_link();
-    first.ask("set first one");
-    last.await_word("get first", "one");
-    let [upstream, downstream] = [&first, &last].map(|node| node.address().replace(' ', ":"));
-    middle.await_word("info replication", &format!("upstream:{upstream}\r"));
-    middle.await_word("info replication", &format!("downstream:{downstream}\r"));
-    middle.await_word("info replication", "lag_entries=0,lag_bytes=0,lag_ms=0");
-    let refused = follow(&first, &last);
-    assert!(refused.contains("follows this one"), "{refused}");
-    assert_eq!(middle.ask("replicaof no one"), "OK");
-    middle.ask("set second two");
-    last.await_word("get second", "two");
-    assert!(middle.ask("role").starts_with("master 5 127.0.0.1"), "{}", middle.ask("role"));
 }
 
 /// After a planned failover under load, all nodes have every acknowledged write and keep
@@ -244,36 +139,6 @@ fn demotion_under_load_discards_nothing() {
     assert_eq!(primary.ask("dbsize"), count.to_string());
     assert_eq!(primary.ask("replicaof no one"), "OK");
     assert_eq!(primary.ask("set one more"), "OK");
-}
-
-/// Covers `min-replicas-to-write`, a wrong `masterauth` and `replica-serve-stale-data`.
-#[test]
-fn replication_settings_refuse_commands_without_side_effects() {
-    let mut primary = Node::protected("");
-    let replica = Node::standalone("");
-    assert_eq!(primary.ask("config set min-replicas-to-write 1"), "OK");
-    let refused = primary.ask("set first one");
-    assert!(refused.starts_with("-NOREPLICAS"), "{refused}");
-    // The password is missing, then wrong, then right.
-    let reply = follow(&replica, &primary);
-    assert!(reply.contains("CONFIG SET masterauth"), "{reply}");
-    replica.await_word("info replication", "rejects the password");
-    assert_eq!(replica.ask("config set masterauth ebb"), "OK");
-    replica.await_word("info replication", "WRONGPASS");
-    assert_eq!(replica.ask("config set masterauth tide"), "OK");
-    replica.await_link();
-    let mut client = primary.client();
-    client.await_answer("set first one", "OK");
-    assert_eq!(client.ask("wait 1 60000"), "1");
-    assert_eq!(replica.ask("config set replica-serve-stale-data no"), "OK");
-    assert_eq!(replica.ask("get first"), "one");
-    primary.kill();
-    replica.await_word("get first", "MASTERDOWN");
-    assert_eq!(replica.ask("config set slave-serve-stale-data yes"), "OK");
-    assert_eq!(replica.ask("get first"), "one");
-    let shown = replica.ask("config get replicaof");
-    assert_eq!(shown, format!("replicaof {}", primary.address()));
-    assert!(replica.ask("config set slaveof no\\ one").starts_with("-ERR"));
 }
 
 /// Waits until the path that `node` tells its replicas consists of the run ids of `chain`.

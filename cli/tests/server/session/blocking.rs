@@ -3,31 +3,18 @@
 use super::{Ports, everywhere};
 use crate::cluster::harness::Cluster;
 use crate::common::client::Client;
-use crate::common::node::primary_and_replica;
-
-impl Client {
-    fn await_blocked(&mut self, count: usize) {
-        self.await_word("info clients", &format!("blocked_clients:{count}\r"));
-    }
-}
 
 /// Sends a command on a new connection, and waits until `count` clients of the node are blocked.
 fn block(ports: Ports, line: &str, count: usize) -> Client {
     let mut client = ports.near();
     client.send(line);
-    ports.near().await_blocked(count);
+    ports.near().await_word("info clients", &format!("blocked_clients:{count}\r"));
     client
 }
 
 #[test]
 fn blocking_commands_work_on_any_node() {
-    everywhere(&[
-        each_command_is_woken,
-        waiters_are_served_in_order,
-        a_waiter_that_gives_up_takes_nothing,
-        every_element_is_popped_once,
-        stream_readers_are_woken,
-    ]);
+    everywhere(&["blocking"], &[each_command_is_woken, every_element_is_popped_once]);
 }
 
 fn each_command_is_woken(ports: Ports) {
@@ -51,58 +38,6 @@ fn each_command_is_woken(ports: Ports) {
         client.receives(&[expected]);
         client.take().unwrap();
     }
-    let mut client = block(ports, "blpop a 0", 1);
-    other.check(&[("select 1", "OK"), ("rpush a swapped", "1"), ("swapdb 0 1", "OK")]);
-    client.receives(&["a swapped"]);
-    client.check(&[("set a 1", "OK"), ("blpop a 0", "-WRONGTYPE"), ("blpop a x", "-ERR timeout")]);
-}
-
-fn waiters_are_served_in_order(ports: Ports) {
-    let mut clients = [1, 2, 3].map(|count| block(ports, "blpop q 0", count));
-    ports.far().check(&[("rpush q 1 2", "2")]);
-    clients[0].receives(&["q 1"]);
-    clients[1].receives(&["q 2"]);
-    ports.far().check(&[("rpush q 3", "1")]);
-    clients[2].receives(&["q 3"]);
-}
-
-fn a_waiter_that_gives_up_takes_nothing(ports: Ports) {
-    let (mut client, mut admin) = (ports.near(), ports.near());
-    drop(block(ports, "blpop q 0", 1));
-    admin.await_blocked(0);
-    client.check(&[("blpop q 0.01", "(nil)")]);
-    let id = client.ask("client id");
-    for (reason, reply) in [("timeout", "(nil)"), ("error", "-UNBLOCKED")] {
-        client.send("blpop q 0");
-        admin.await_word(&format!("client list id {id}"), "flags=b");
-        admin.await_answer(&format!("client unblock {id} {reason}"), "1");
-        assert!(client.take().unwrap().starts_with(reply));
-    }
-    admin.check(&[
-        (&format!("client unblock {id}"), "0"),
-        ("rpush q 1", "1"),
-        ("blpop q 0", "q 1"),
-    ]);
-}
-
-fn stream_readers_are_woken(ports: Ports) {
-    let mut other = ports.far();
-    other.check(&[("xadd s 1-1 f old", "1-1"), ("xgroup create s g $", "OK")]);
-    other.check(&[
-        ("xread block 1 streams s $", "(nil)"),
-        ("xread block 0 streams s 0", "s 1-1 f old"),
-    ]);
-    let lines = [
-        "xread block 0 streams s $",
-        "xread count 1 block 0 streams absent s $ 1-1",
-        "xreadgroup group g c block 0 streams s >",
-    ];
-    let mut clients = [0, 1, 2].map(|at| block(ports, lines[at], at + 1));
-    other.check(&[("xadd s 2-1 f new", "2-1")]);
-    clients.iter_mut().for_each(|client| client.receives(&["s 2-1 f new"]));
-    let mut client = block(ports, lines[2], 1);
-    other.check(&[("xgroup destroy s g", "1")]);
-    assert!(client.take().unwrap().starts_with("-NOGROUP"));
 }
 
 fn every_element_is_popped_once(ports: Ports) {
@@ -142,13 +77,4 @@ fn waiters_and_subscribers_survive_a_change_of_leader() {
     ports.far().transact(&["rpush q job", "publish c done"]);
     waiter.receives(&["q job"]);
     subscriber.receives(&["message c done"]);
-}
-
-#[test]
-fn a_pop_ends_when_its_node_becomes_a_replica() {
-    let (primary, replica) = primary_and_replica();
-    replica.client().check(&[("blpop q 0", "-READONLY"), ("replicaof no one", "OK")]);
-    let mut waiter = block(Ports { near: replica.port, far: replica.port }, "blpop q 0", 1);
-    replica.ask(&format!("replicaof {} discard", primary.address()));
-    assert!(waiter.take().unwrap().starts_with("-UNBLOCKED"));
 }

@@ -3,12 +3,13 @@
 mod blocking;
 mod pipelines;
 mod pubsub;
-mod tracking;
+pub(crate) mod tracking;
 mod transactions;
 
 use crate::cluster::harness::Cluster;
 use crate::common::client::Client;
 use crate::common::node::Node;
+use crate::transcript;
 
 /// The ports of the node under test, and of a node through which other clients write.
 #[derive(Clone, Copy)]
@@ -27,18 +28,34 @@ impl Ports {
     }
 }
 
-/// Runs the scenarios against a standalone server, and then against the two followers of a cluster.
-fn everywhere(scenarios: &[fn(Ports)]) {
+/// Runs the scenarios of some transcripts and functions against a standalone server, and then
+/// against the two followers of a cluster.
+fn everywhere(transcripts: &[&str], scenarios: &[fn(Ports)]) {
     let run = |ports: Ports| {
+        for name in transcripts {
+            transcript::run_on("session", name, &[("near", ports.near), ("far", ports.far)]);
+        }
         for scenario in scenarios {
             assert_eq!(ports.far().ask("flushall"), "OK");
             scenario(ports);
         }
     };
+
     let process = Node::standalone("");
     run(Ports { near: process.port, far: process.port });
+
     // The long election timeout keeps a loaded machine from changing the leader.
     let cluster = Cluster::start_with(3, |_| "election-ms = 2000\nstall-max-ms = 0");
     let follower = |offset| cluster.ports[(cluster.leader() + offset) % 3];
     run(Ports { near: follower(1), far: follower(2) });
+}
+
+#[test]
+fn slow_commands_are_timed_and_stopped() {
+    transcript::run("session", "slow_commands");
+}
+
+#[test]
+fn sessions_work_on_a_replica() {
+    transcript::run("session", "replicas");
 }

@@ -3,6 +3,8 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 
+use rustix::process::Signal;
+
 use super::{Ports, everywhere};
 use crate::cluster::harness::Cluster;
 use crate::common::client::Client;
@@ -10,93 +12,7 @@ use crate::common::node::{Node, primary_and_replica};
 
 #[test]
 fn pubsub_works_on_any_node() {
-    everywhere(&[
-        messages_reach_matching_subscriptions,
-        resp3_mixes_messages_and_replies,
-        keyspace_notifications_include_expiry,
-        a_subscriber_that_loses_its_channel_is_disconnected,
-        monitor_hides_secrets,
-    ]);
-}
-
-fn messages_reach_matching_subscriptions(ports: Ports) {
-    let (mut client, mut near, mut far) = (ports.near(), ports.near(), ports.far());
-    far.check(&[("publish news early", "0")]);
-    client.check(&[
-        // The read waits until this node has applied the early message.
-        ("get a", "(nil)"),
-        ("subscribe news", "subscribe news 1"),
-        ("psubscribe n*", "psubscribe n* 2"),
-        ("ssubscribe news", "ssubscribe news 1"),
-        ("ping", "pong "),
-        ("get a", "-ERR Can't execute 'get'"),
-    ]);
-    near.check(&[("pubsub channels", "news"), ("pubsub numsub news x", "news 1 x 0")]);
-    assert!(near.ask("client list type pubsub").contains("flags=P db=0 sub=1 psub=1 ssub=1"));
-    far.await_answer("pubsub shardnumsub news", "news 1");
-    far.await_answer("pubsub numpat", "1");
-    far.await_word("client list type pubsub", "sub=1 psub=1 ssub=1");
-    near.check(&[("publish news 1", "2")]);
-    assert_eq!(near.transact(&["publish near 0", "publish unheard 0"]), "1 0");
-    far.transact(&["spublish news 2", "publish other 3", "publish now 4"]);
-    client.receives(&[
-        "message news 1",
-        "pmessage n* news 1",
-        "pmessage n* near 0",
-        "smessage news 2",
-        "pmessage n* now 4",
-    ]);
-    client.check(&[("unsubscribe", "unsubscribe news 1"), ("unsubscribe", "unsubscribe (nil) 1")]);
-    client.check(&[("reset", "RESET"), ("get a", "(nil)"), ("pubsub numpat", "0")]);
-}
-
-fn resp3_mixes_messages_and_replies(ports: Ports) {
-    let mut client = ports.near();
-    client.send("hello 3\r\nsubscribe c");
-    while client.take().unwrap() != ">3" {}
-    client.receives(&["subscribe", "c", "1"]);
-    client.check(&[("get a", "_"), ("ping", "PONG")]);
-    client.send("client reply off\r\nping\r\nsubscribe d");
-    client.receives(&[">3", "subscribe", "d", "2"]);
-    ports.far().ask("publish c m");
-    client.receives(&[">3", "message", "c", "m"]);
-}
-
-fn keyspace_notifications_include_expiry(ports: Ports) {
-    let mut client = ports.near();
-    client.check(&[
-        ("config set notify-keyspace-events Elx", "OK"),
-        ("psubscribe __key*", "psubscribe __key* 1"),
-    ]);
-    ports.far().check(&[("rpush l a", "1"), ("set k v px 1", "OK")]);
-    client.receives(&[
-        "pmessage __key* __keyevent@0__:rpush l",
-        "pmessage __key* __keyevent@0__:expired k",
-    ]);
-}
-
-fn a_subscriber_that_loses_its_channel_is_disconnected(ports: Ports) {
-    let (mut client, mut admin) = (ports.near(), ports.far());
-    admin.check(&[("acl setuser app reset on nopass +@all &a", "OK")]);
-    client.check(&[("auth app x", "OK"), ("subscribe b", "-NOPERM"), ("publish b m", "-NOPERM")]);
-    client.check(&[("subscribe a", "subscribe a 1")]);
-    admin.check(&[("acl setuser app resetchannels", "OK")]);
-    admin.ask("publish a secret");
-    assert!(client.take().is_err());
-}
-
-fn monitor_hides_secrets(ports: Ports) {
-    let (mut monitor, mut client) = (ports.near(), ports.near());
-    monitor.check(&[("monitor", "OK")]);
-    for line in ["auth u secret", "hello 2 auth u secret", "acl setuser u >secret"] {
-        client.ask(line);
-    }
-    client.transact(&["set k \"a\\n\""]);
-    let hidden = r#""auth" "(redacted)" "(redacted)""#;
-    let hello = format!(r#""hello" "2" {hidden}"#);
-    for expected in [hidden, &hello, r#""multi""#, r#""set" "k" "a\n""#, r#""exec""#] {
-        assert_eq!(monitor.take().unwrap().split_once("] ").unwrap().1, expected);
-    }
+    everywhere(&["pubsub"], &[]);
 }
 
 #[test]
@@ -109,17 +25,6 @@ fn a_subscriber_that_does_not_read_is_disconnected() {
     (0..80).for_each(|_| drop(publisher.ask(&request)));
     publisher.await_answer("pubsub numsub c", "c 0");
     assert!(publisher.ask("info stats").contains("evicted_clients:1\r"));
-}
-
-#[test]
-fn a_replica_delivers_the_messages_of_its_primary_and_its_own() {
-    let (primary, replica) = primary_and_replica();
-    let mut client = replica.client();
-    client.check(&[("subscribe c", "subscribe c 1")]);
-    primary.ask("publish c far");
-    client.receives(&["message c far"]);
-    assert_eq!(replica.ask("publish c near"), "1");
-    client.receives(&["message c near"]);
 }
 
 /// Alternates between messages that are logged and messages that are not.
@@ -159,22 +64,15 @@ fn publishing_alone_logs_nothing(mut publisher: Client, mut subscriber: Client) 
 
 #[test]
 fn messages_need_no_entry_and_keep_their_order() {
-    everywhere(&[
+    let scenarios: [fn(Ports); _] = [
         |ports| publishing_alone_logs_nothing(ports.far(), ports.near()),
         |ports| messages_keep_their_order(ports.far(), ports.near()),
-    ]);
+    ];
+    everywhere(&[], &scenarios);
+
     let (primary, replica) = primary_and_replica();
     publishing_alone_logs_nothing(primary.client(), replica.client());
     messages_keep_their_order(primary.client(), replica.client());
-}
-
-#[test]
-fn a_script_can_ask_about_the_server_and_its_subscribers() {
-    let node = Node::standalone("");
-    let mut subscriber = node.client();
-    subscriber.check(&[("subscribe c", "subscribe c 1")]);
-    assert_eq!(node.ask(r#"eval "return redis.call('pubsub', 'numsub', 'c')" 0"#), "c 1");
-    assert!(node.ask(r#"eval "return redis.call('info')" 0"#).contains("redis_version:"));
 }
 
 /// The follower used to repeat the command, although the leader might have sent the message.
@@ -186,10 +84,10 @@ fn a_message_whose_leader_has_failed_is_not_published_again() {
         let leader = cluster.leader();
         let mut client = cluster.client((leader + 1) % 3);
         client.await_answer("set n 0", "OK");
-        cluster.signal(leader, "-STOP");
+        cluster.signal(leader, Signal::STOP);
         client.send(&format!("incr n\r\npublish c {attempt}\r\nincr n"));
         let [before, message, after] = [(); 3].map(|()| client.take().unwrap());
-        cluster.signal(leader, "-CONT");
+        cluster.signal(leader, Signal::CONT);
 
         assert_eq!([before, after], ["1", "2"]);
         message.starts_with("-UNKNOWN")

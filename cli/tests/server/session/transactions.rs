@@ -5,14 +5,14 @@ use crate::common::node::primary_and_replica;
 
 #[test]
 fn transactions_work_on_any_node() {
-    everywhere(&[
+    let scenarios = [
         replies_keep_their_positions,
         a_refused_command_aborts_the_transaction,
         a_changed_key_fails_the_watch,
-        permissions_are_checked_again_at_exec,
         optimistic_increments_are_not_lost,
         readers_never_see_half_a_transaction,
-    ]);
+    ];
+    everywhere(&["transactions"], &scenarios);
 }
 
 fn replies_keep_their_positions(ports: Ports) {
@@ -37,8 +37,6 @@ fn a_refused_command_aborts_the_transaction(ports: Ports) {
     for (end, reply) in [("discard", "OK"), ("reset", "RESET"), ("exec now", "-EXECABORT")] {
         client.check(&[("multi", "OK"), ("incr a", "QUEUED"), (end, reply), ("get a", "(nil)")]);
     }
-    client.check(&[("multi", "OK"), ("multi", "-ERR MULTI calls"), ("watch a", "-ERR WATCH")]);
-    client.check(&[("incr a", "QUEUED"), ("exec", "1")]);
 }
 
 fn a_changed_key_fails_the_watch(ports: Ports) {
@@ -50,16 +48,6 @@ fn a_changed_key_fails_the_watch(ports: Ports) {
     }
     client.check(&[("watch a", "OK"), ("set a 1", "OK"), ("unwatch", "OK")]);
     assert_eq!(client.transact(&["incr a"]), "2");
-}
-
-fn permissions_are_checked_again_at_exec(ports: Ports) {
-    let (mut client, mut admin) = (ports.near(), ports.near());
-    admin.check(&[("acl setuser app reset on nopass +@all ~a", "OK")]);
-    client.check(&[("auth app x", "OK"), ("multi", "OK"), ("incr b", "-NOPERM")]);
-    client.check(&[("exec", "-EXECABORT"), ("multi", "OK"), ("incr a", "QUEUED")]);
-    admin.check(&[("acl setuser app resetkeys", "OK")]);
-    client.check(&[("exec", "-EXECABORT Transaction discarded because of: NOPERM")]);
-    admin.check(&[("exists a b", "0")]);
 }
 
 fn optimistic_increments_are_not_lost(ports: Ports) {

@@ -9,7 +9,7 @@ use super::harness::three_nodes;
 use crate::cluster::harness::{Cluster, await_member, refused_start};
 use crate::common::directory::Directory;
 use crate::common::node::Node;
-use crate::common::process::{assert_has, await_answer, own_port};
+use crate::common::process::{assert_has, await_true, own_port};
 
 /// Returns the path and the length of every file below `dir`.
 fn files(dir: &Path) -> BTreeSet<(PathBuf, u64)> {
@@ -68,7 +68,7 @@ fn a_single_server_grows_into_a_cluster_and_gets_a_new_secret() {
 
 #[test]
 fn all_nodes_of_a_sharded_cluster_change_their_addresses() {
-    let mut cluster = Cluster::launch(2, &[], |_| "cluster-enabled = true");
+    let mut cluster = Cluster::launch(2, |_| "cluster-enabled = true");
     cluster.client(0).await_answer("set b 1", "OK");
     (0..2).for_each(|index| cluster.kill(index));
     cluster.renumber(&[0, 1]);
@@ -110,14 +110,11 @@ fn a_node_that_returns_at_another_ip_address_announces_it() {
 #[test]
 fn a_node_without_replicas_of_named_databases_is_removed_from_the_map() {
     let cluster = Cluster::start(3);
-    let mut client = cluster.client(0);
-    client.await_answer("database create orders nodes 1 2", "OK");
+    cluster.await_answer(0, "database create orders nodes 1 2", "OK");
 
     cluster.run(0, "remove 3");
-    let node_ids = || {
-        let status = cluster.try_client(0)?.ask("status");
-        let status: serde_json::Value = serde_json::from_str(&status).ok()?;
-        Some(status["nodes"].as_array()?.iter().map(|node| node["id"].to_string()).collect())
-    };
-    await_answer("two nodes", node_ids, |ids| ids == "12");
+    await_true("two nodes", || {
+        let status = cluster.status(0);
+        status["nodes"].as_array().unwrap().iter().map(|node| &node["id"]).eq(&[1, 2])
+    });
 }

@@ -14,12 +14,7 @@ impl Node {
     }
 
     pub(crate) fn meet(&self, other: &Node) -> String {
-        self.ask(&other.meeting())
-    }
-
-    /// Returns the command with which another node meets this one.
-    pub(crate) fn meeting(&self) -> String {
-        format!("cluster meet 127.0.0.1 {} {}", self.port, self.peer_port)
+        self.ask(&format!("cluster meet {} {}", other.address(), other.peer_port))
     }
 
     /// Founds a cluster of one on a node with `join`.
@@ -30,6 +25,12 @@ impl Node {
 
     pub(crate) fn name(&self) -> String {
         self.ask("cluster myid")
+    }
+
+    /// Orders the move of the slot of `key` to this node.
+    pub(crate) fn take_slot_of(&self, key: &str) {
+        let order = format!("cluster setslot {} node {}", slot_of(key.as_bytes()), self.name());
+        self.client().await_answer(&order, "OK");
     }
 
     /// Returns the reply that sends a client to this node for `key`.

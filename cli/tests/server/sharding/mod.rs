@@ -7,4 +7,30 @@ pub(crate) mod harness;
 mod moves;
 mod protocol;
 mod proxy;
-mod recovery;
+
+use crate::transcript;
+
+#[test]
+fn nodes_form_and_change_a_cluster() {
+    transcript::run("sharding", "forming");
+}
+
+#[test]
+fn a_node_needs_credentials_to_join() {
+    transcript::run("sharding", "credentials");
+}
+
+#[test]
+fn named_databases_are_independent() {
+    transcript::run("sharding", "databases");
+}
+
+#[test]
+fn the_proxy_follows_failures_and_moves() {
+    transcript::run("sharding", "proxy_changes");
+}
+
+#[test]
+fn waiters_learn_that_their_node_stops() {
+    transcript::run("sharding", "proxy_waits");
+}

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{Shutdown, TcpListener};
 use std::time::Duration;
 
 use strandline_redis::encoding::slot::slot_of;
@@ -11,6 +11,8 @@ use super::harness::three_nodes;
 use crate::common::client::Client;
 use crate::common::node::Node;
 use crate::common::process::{assert_has, await_answer, own_port};
+use crate::session::tracking::invalidates;
+use crate::transcript;
 
 /// Three nodes with data, and a fourth that owns no slots and runs the proxy.
 struct Proxied {
@@ -33,205 +35,52 @@ impl Proxied {
     }
 }
 
-fn commands_are_routed_split_and_gathered(cluster: &Proxied) {
+fn a_scan_covers_all_shards(cluster: &Proxied) {
     let mut client = cluster.client();
-    client.pipeline(&[
-        ("set a 1", "OK"),
-        ("set b 2", "OK"),
-        ("ping", "PONG"),
-        ("incrby c 3", "3"),
-        ("mget c missing a b", "3 (nil) 1 2"),
-        ("exists a b a missing", "3"),
-        ("dbsize", "3"),
-        ("get", "-ERR wrong number"),
-        ("rename a b", "-CROSSSLOT"),
-        ("mset a 4 b 5", "-CROSSSLOT"),
-        ("config set forward-split-mset yes", "OK"),
-        ("mset a 4 b 5", "OK"),
-        ("mget a b", "4 5"),
-        ("keys b*", "b"),
-        ("del a b missing", "2"),
-        ("randomkey", "c"),
-        ("wait 2 0", "2"),
-        ("wait 2 -1", "-ERR timeout is negative"),
-        ("flushall", "OK"),
-        ("dbsize", "0"),
-        ("randomkey", "(nil)"),
-        ("scan x", "-ERR invalid cursor"),
-    ]);
+    client.check(&[("flushall", "OK")]);
     let keys: BTreeSet<String> = (0..100).map(|number| format!("key{number}")).collect();
     let pairs: String = keys.iter().map(|key| format!(" {key} 1")).collect();
     assert_eq!(client.ask(&format!("mset{pairs}")), "OK");
+
     let mut scanned = client.scan();
     scanned.sort();
     assert!(scanned.iter().eq(&keys), "{scanned:?}");
 }
 
-fn transactions_and_scripts_run_on_one_shard(cluster: &Proxied) {
-    let (mut client, mut other) = (cluster.client(), cluster.client());
-    client.pipeline(&[
-        ("multi", "OK"),
-        ("incr {a}1", "QUEUED"),
-        ("incr {a}1", "QUEUED"),
-        ("exec", "1 2"),
-        ("multi", "OK"),
-        ("incr {a}1", "QUEUED"),
-        ("incr b", "QUEUED"),
-        ("exec", "-CROSSSLOT"),
-        ("watch a", "OK"),
-        ("multi", "OK"),
-        ("incr b", "QUEUED"),
-        ("exec", "-CROSSSLOT"),
-        ("multi", "OK"),
-        ("flushall", "-ERR a transaction runs on one shard"),
-        ("exec", "-EXECABORT"),
-        ("multi", "OK"),
-        ("incr {a}1", "QUEUED"),
-        ("nonsense", "-ERR"),
-        ("exec", "-EXECABORT"),
-        ("multi", "OK"),
-        ("set {a}1 x ex never", "QUEUED"),
-        ("exec", "-ERR value is not an integer"),
-        ("watch a b", "-CROSSSLOT"),
-        ("watch {a}1", "OK"),
-        ("get {a}1", "2"),
-    ]);
-    assert_eq!(other.ask("incr {a}1"), "3");
-    let attempt = |result| [("multi", "OK"), ("set {a}1 x", "QUEUED"), ("exec", result)];
-    client.pipeline(&attempt("(nil)"));
-    client.pipeline(&attempt("OK"));
-
-    // Transactions without a watch share their entry, like the other commands of a pipeline.
-    let entries = || cluster.nodes[2].client().info("applied_index");
+fn transactions_without_a_watch_share_their_entry(cluster: &Proxied) {
+    let entries = || cluster.nodes[1].client().info("applied_index");
     let before = entries();
-    let discarded = [("multi", "OK"), ("del {a}1", "QUEUED"), ("discard", "OK"), ("get {a}1", "x")];
-    client.pipeline(&[&attempt("OK")[..], &discarded].concat().repeat(20));
+    let executed = [("multi", "OK"), ("set {c}1 x", "QUEUED"), ("exec", "OK")];
+    let discarded = [("multi", "OK"), ("del {c}1", "QUEUED"), ("discard", "OK"), ("get {c}1", "x")];
+    cluster.client().pipeline(&[&executed[..], &discarded].concat().repeat(20));
     assert!((1..10).contains(&(entries() - before)), "{} entries", entries() - before);
-
-    if cfg!(feature = "lua") {
-        let sha = client.ask("script load \"return redis.call('incr', KEYS[1])\"");
-        for key in ["{a}2", "{b}2", "{c}2"] {
-            assert_eq!(client.ask(&format!("evalsha {sha} 1 {key}")), "1");
-        }
-
-        for call in ["'dbsize'", "'keys', '*'", "'scan', 0", "'randomkey'", "'flushall'"] {
-            let script = format!("eval \"return redis.call({call})\" 1 a");
-            assert_has(client.ask(&script), "a script runs on one shard");
-        }
-        let count = cluster.nodes[2].ask("eval \"return redis.call('dbsize')\" 1 a");
-        assert_eq!(count, cluster.nodes[2].ask("dbsize"), "a cluster client expects one shard");
-
-        // Regression: the proxy followed a script's own `MOVED`, and repeated its writes.
-        let moved = format!("MOVED 1 127.0.0.1:{}", cluster.nodes[2].port);
-        for end in ["return {err = ARGV[1]}", "error({err = ARGV[1]})"] {
-            let script = format!("redis.call('incr', KEYS[1]) {end}");
-            assert_has(client.ask(&format!("eval \"{script}\" 1 {{a}}3 '{moved}'")), &moved);
-            assert_eq!(client.ask("getdel {a}3"), "1");
-        }
-    }
 }
 
-fn waiting_clients_delay_nobody_else(cluster: &Proxied) {
-    let [mut waiter, mut leaver, mut subscriber, mut client] = [(); 4].map(|()| cluster.client());
-    let owner = &cluster.nodes[2];
-    leaver.send("blpop {a}list 0");
-    owner.client().await_word("info clients", "blocked_clients:1");
-    drop(leaver);
-    owner.client().await_word("info clients", "blocked_clients:0");
-    waiter.send("blpop {a}list 0");
-    assert_eq!(subscriber.ask("subscribe news"), "subscribe news 1");
-    client.pipeline(&[("rpush {a}list job", "1"), ("publish news hello", "1")]);
-    assert_eq!(waiter.take().unwrap(), "{a}list job");
-    assert_eq!(subscriber.take().unwrap(), "message news hello");
-
-    owner.run("client pause 600000 write");
-    waiter.send("set a slow");
-    client.pipeline(&[("set b fast", "OK"), ("get a", "(nil)")]);
-    owner.run("client unpause");
-    assert_eq!(waiter.take().unwrap(), "OK");
-}
-
-fn a_pause_holds_back_the_clients_of_the_proxy(cluster: &Proxied) {
-    let [mut writer, mut committer, mut client] = [(); 3].map(|()| cluster.client());
-    client.pipeline(&[("client pause 600000 write", "OK")]);
-    // Earlier replies are sent when a command begins to wait.
-    writer.send("ping\r\nset {c}paused 1");
-    committer.send("multi\r\nset {c}paused 2\r\nexec");
-    assert_eq!(writer.take().unwrap(), "PONG");
-    assert_eq!([committer.take().unwrap(), committer.take().unwrap()], ["OK", "QUEUED"]);
-    client.pipeline(&[("get {c}paused", "(nil)"), ("client unpause", "OK")]);
-    assert_eq!([writer.take().unwrap(), committer.take().unwrap()], ["OK", "OK"]);
+fn the_memory_of_all_four_nodes_is_added_up(cluster: &Proxied) {
+    let whole = 4 * cluster.nodes[0].client().info("maxmemory");
+    cluster.client().await_word("info memory", &format!("\nmaxmemory:{whole}\r"));
 }
 
 fn a_waiter_that_closes_its_end_gets_no_error(cluster: &Proxied) {
-    let mut waiter = TcpStream::connect(("127.0.0.1", cluster.port)).unwrap();
-    waiter.write_all(b"bzpopmin {a}marker 0\r\n").unwrap();
-    cluster.nodes[2].client().await_word("info clients", "blocked_clients:1");
-    waiter.shutdown(Shutdown::Write).unwrap();
+    let mut waiter = cluster.client();
+    waiter.send("bzpopmin {c}marker 0");
+    cluster.nodes[1].client().await_word("info clients", "blocked_clients:1");
+    waiter.0.get_ref().shutdown(Shutdown::Write).unwrap();
 
-    let mut reply = String::new();
-    waiter.read_to_string(&mut reply).unwrap();
-    assert_eq!(reply, "");
-    cluster.nodes[2].client().await_word("info clients", "blocked_clients:0");
-}
-
-fn a_push_waits_for_the_earlier_writes_of_its_pipeline(cluster: &Proxied) {
-    let [mut producer, mut client] = [(); 2].map(|()| cluster.client());
-    let list = format!("client list id {}", producer.ask("client id"));
-    cluster.nodes[2].run("client pause 600000 write");
-    producer.send("set {a}job data\r\nrpush {b}ids job");
-
-    // The proxy has not begun the push while the write is held back.
-    let line = await_answer(&list, || Some(client.ask(&list)), |line| !line.contains("cmd=client"));
-    assert_has(line, "cmd=set");
-    client.pipeline(&[("llen {b}ids", "0")]);
-
-    cluster.nodes[2].run("client unpause");
-    assert_eq!([producer.take().unwrap(), producer.take().unwrap()], ["OK", "1"]);
-    client.pipeline(&[("del {a}job {b}ids", "2")]);
-    assert_has(client.ask("info commandstats"), "cmdstat_llen:calls=");
-}
-
-fn a_watch_that_fails_makes_its_transaction_fail(cluster: &Proxied) {
-    let (mut client, mut admin) = (cluster.client(), cluster.nodes[1].client());
-    assert_eq!(admin.ask("config set requirepass word"), "OK");
-    assert_has(client.ask("watch c"), "-NOAUTH");
-    assert_eq!(admin.ask("config set requirepass ''"), "OK");
-    let attempt = |result| [("multi", "OK"), ("set c 1", "QUEUED"), ("exec", result)];
-    client.pipeline(&[attempt("(nil)"), attempt("OK")].concat());
-}
-
-fn a_node_without_a_replica_publishes_but_refuses_subscriptions(cluster: &Proxied) {
-    let (mut client, mut subscriber) = (cluster.client(), cluster.nodes[0].client());
-    assert_has(client.ask("psubscribe __keyevent@0__:*"), "cannot report the keyspace events");
-    assert_has(client.ask("ssubscribe a"), "-ERR this node has no replica");
-
-    cluster.proxy.client().await_answer("database create jobs nodes 1 2 3", "OK");
-    subscriber.await_answer("select jobs", "OK");
-    subscriber.await_answer("subscribe done", "subscribe done 1");
-    client.pipeline(&[("select jobs", "OK"), ("subscribe done", "-ERR this node has no")]);
-    client.await_answer("publish done 7", "1");
-    assert_eq!(subscriber.take().unwrap(), "message done 7");
-    client.await_answer("wait 2 0", "2");
-
-    cluster.proxy.run("database drop jobs");
-    client.await_answer("get a", "-ERR database jobs has been dropped");
+    assert_eq!(waiter.rest(), "");
+    cluster.nodes[1].client().await_word("info clients", "blocked_clients:0");
 }
 
 fn a_blocked_client_follows_its_slot_however_long_it_waits(cluster: &Proxied) {
     let mut client = cluster.client();
-    let move_to = |node: &Node| {
-        let order = format!("cluster setslot {} node {}", slot_of(b"c"), node.name());
-        node.client().await_answer(&order, "OK");
-    };
     cluster.proxy.run("config set write-timeout-ms 150");
     // The short timeout can fail an attempt on a loaded machine.
     let attempt = || {
         client.send("blpop {c}list 0");
-        move_to(&cluster.nodes[0]);
+        cluster.nodes[0].take_slot_of("c");
         // The proxy repeats a command for ten write timeouts.
         std::thread::sleep(Duration::from_millis(1600));
-        move_to(&cluster.nodes[1]);
+        cluster.nodes[1].take_slot_of("c");
         cluster.nodes[1].client().await_answer("rpush {c}list job", "1");
         let reply = client.take().ok();
         cluster.nodes[1].ask("del {c}list");
@@ -257,65 +106,8 @@ fn a_proxy_without_a_map_does_not_take_one_shard_for_all(cluster: &Proxied) {
     ]);
 }
 
-fn a_stream_reader_follows_its_slot_and_misses_no_entry(cluster: &Proxied) {
-    let [target, _, owner] = &cluster.nodes;
-    let mut reader = cluster.client();
-    reader.send("xread block 0 streams {a}stream $");
-    owner.client().await_word("info clients", "blocked_clients:1");
-    owner.run(&format!("cluster setslot {} node {}", slot_of(b"a"), target.name()));
-    target.client().await_answer("xadd {a}stream 1-1 field value", "1-1");
-    assert_eq!(reader.take().unwrap(), "{a}stream 1-1 field value");
-}
-
-fn the_port_describes_one_standalone_master(cluster: &Proxied) {
-    let (mut client, mut elsewhere) = (cluster.client(), cluster.nodes[0].client());
-    let keys = client.ask("dbsize");
-    client.await_word("info", &format!("db0:keys={keys},"));
-    for field in ["redis_mode:standalone", "role:master", "cluster_enabled:0"] {
-        assert_has(client.ask("info"), field);
-    }
-    assert_has(client.ask("hello 2"), "mode standalone role master");
-
-    // The proxy is the fourth node.
-    let whole = 4 * elsewhere.info("maxmemory");
-    client.await_word("info memory", &format!("\nmaxmemory:{whole}\r"));
-    assert_has(client.ask("cluster slots"), "cluster support disabled");
-
-    elsewhere.ask("client setname elsewhere");
-    elsewhere.ask("subscribe peers");
-    client.await_answer("pubsub numsub peers", "peers 1");
-    client.await_answer("publish peers hello", "1");
-    client.await_word("client list", "name=elsewhere");
-    // A Redis Cluster counts the subscribers of one node.
-    assert_eq!(cluster.proxy.ask("pubsub numsub peers"), "peers 0");
-}
-
-fn select_leaves_the_database_of_the_login(cluster: &Proxied) {
-    cluster.proxy.client().await_answer("database create orders", "OK");
-    let mut client = cluster.client();
-    assert_eq!(client.ask("auth default@orders any"), "OK");
-    client.await_answer("set b other", "OK");
-    client.pipeline(&[("select default", "OK"), ("get b", "fast")]);
-}
-
-fn permissions_apply_on_every_node(cluster: &Proxied) {
-    cluster.proxy.run("acl setuser reader on >secret ~b* +get +dbsize");
-    cluster.nodes.iter().for_each(|node| node.client().await_answer("auth reader secret", "OK"));
-    cluster.client().pipeline(&[
-        ("auth reader secret", "OK"),
-        ("get b", "fast"),
-        ("get a", "-NOPERM"),
-        ("dbsize", "1"),
-        ("inslot 0 flushall", "-NOPERM"),
-        ("inslot 0 wait 0 0", "-NOPERM"),
-    ]);
-}
-
 fn the_proxy_serves_its_own_slots_without_a_socket(cluster: &Proxied) {
-    let move_to = |node: &Node| {
-        let order = format!("cluster setslot {} node {}", slot_of(b"own"), node.name());
-        node.client().await_answer(&order, "OK");
-    };
+    let move_to = |node: &Node| node.take_slot_of("own");
     move_to(&cluster.proxy);
     cluster.client().await_answer("set own 0", "OK");
 
@@ -371,18 +163,20 @@ fn the_rules_for_debug_and_byte_limits_cover_the_proxys_own_slots(cluster: &Prox
 #[test]
 fn a_plain_client_uses_all_shards() {
     let cluster = Proxied::start();
-    commands_are_routed_split_and_gathered(&cluster);
-    transactions_and_scripts_run_on_one_shard(&cluster);
-    waiting_clients_delay_nobody_else(&cluster);
-    a_pause_holds_back_the_clients_of_the_proxy(&cluster);
+    let [first, second, third] = cluster.nodes.each_ref().map(|node| node.port);
+    let servers = [
+        ("forward", cluster.port),
+        ("proxy", cluster.proxy.port),
+        ("first", first),
+        ("second", second),
+        ("third", third),
+    ];
+    transcript::run_on("sharding", "proxy", &servers);
+
+    transactions_without_a_watch_share_their_entry(&cluster);
+    a_scan_covers_all_shards(&cluster);
     a_waiter_that_closes_its_end_gets_no_error(&cluster);
-    a_push_waits_for_the_earlier_writes_of_its_pipeline(&cluster);
-    a_watch_that_fails_makes_its_transaction_fail(&cluster);
-    the_port_describes_one_standalone_master(&cluster);
-    permissions_apply_on_every_node(&cluster);
-    select_leaves_the_database_of_the_login(&cluster);
-    a_node_without_a_replica_publishes_but_refuses_subscriptions(&cluster);
-    a_stream_reader_follows_its_slot_and_misses_no_entry(&cluster);
+    the_memory_of_all_four_nodes_is_added_up(&cluster);
     a_blocked_client_follows_its_slot_however_long_it_waits(&cluster);
     a_proxy_without_a_map_does_not_take_one_shard_for_all(&cluster);
     the_proxy_serves_its_own_slots_without_a_socket(&cluster);
@@ -406,29 +200,6 @@ fn the_status_reports_a_client_port_that_the_proxy_cannot_reach() {
 }
 
 #[test]
-fn the_proxy_follows_a_failover_and_loses_a_watch_with_its_node() {
-    let mut cluster = Proxied::start();
-    let mut client = cluster.client();
-    let mut waiter = cluster.client();
-    waiter.pipeline(&[("set a 1", "OK"), ("wait 2 0", "2")]);
-    client.pipeline(&[("watch a", "OK")]);
-    cluster.nodes[2].kill();
-
-    // A read is repeated until another node leads, so the client sees no error. `WAIT` is too,
-    // because it must not leave out the group that has no leader.
-    waiter.send("wait 1 0");
-    client.pipeline(&[("get a", "1")]);
-    assert_eq!(waiter.take().unwrap(), "1");
-    waiter.pipeline(&[("waitaof 1 2 1000", "1 1")]);
-    client.pipeline(&[("multi", "OK"), ("incr a", "QUEUED"), ("exec", "(nil)"), ("incr a", "2")]);
-    assert_has(client.ask("keys *"), "a");
-
-    // The new leader has two groups, and the dead node lacks a write of only the second. `UNWATCH`
-    // closes the connection that made this write, but `WAIT` must still count its copies.
-    client.pipeline(&[("watch a", "OK"), ("unwatch", "OK"), ("wait 1 0", "1")]);
-}
-
-#[test]
 fn wait_ends_despite_unassigned_slots_and_clients_that_leave() {
     let (port, owner) = (own_port(), Node::sharded("--cluster-require-full-coverage no"));
     let node = Node::sharded(&format!("--forward-port {port} --proxy-only yes"));
@@ -444,12 +215,10 @@ fn wait_ends_despite_unassigned_slots_and_clients_that_leave() {
         ("exec", "2 0"),
     ]);
 
-    let (mut piped, mut reply) = (TcpStream::connect(("127.0.0.1", port)).unwrap(), String::new());
-    piped.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
-    piped.write_all(b"wait 1 50\r\n").unwrap();
-    piped.shutdown(Shutdown::Write).unwrap();
-    piped.read_to_string(&mut reply).unwrap();
-    assert_eq!(reply, ":0\r\n");
+    let mut piped = Client::connect(port).unwrap();
+    piped.send("wait 1 50");
+    piped.0.get_ref().shutdown(Shutdown::Write).unwrap();
+    assert_eq!(piped.rest(), ":0\r\n");
 
     // A client that has left is forgotten after the write timeout.
     node.run("config set write-timeout-ms 300");
@@ -458,52 +227,6 @@ fn wait_ends_despite_unassigned_slots_and_clients_that_leave() {
     node.client().await_word(&list, "cmd=wait");
     drop(client);
     node.client().await_answer(&list, "");
-}
-
-#[test]
-fn a_stopping_leader_lets_the_proxy_repeat_wait() {
-    let node = Node::sole_master("");
-    let mut waiter = node.client();
-    waiter.await_answer("set a 1", "OK");
-    let list = format!("client list id {}", waiter.ask("client id"));
-    assert_eq!(waiter.ask("proxied"), "OK");
-
-    // The proxy would pass a count on to its client, which has asked to wait without a limit.
-    waiter.send("inslot 0 wait 1 0");
-    node.client().await_word(&list, "cmd=inslot");
-    node.terminate();
-    assert_has(waiter.take().unwrap(), "-CLUSTERDOWN");
-}
-
-#[test]
-fn a_waiter_of_the_proxy_outlasts_a_restart_of_its_node() {
-    let (port, mut owner) = (own_port(), Node::sharded(""));
-    let proxy = Node::sharded(&format!("--forward-port {port} --proxy-only yes"));
-    owner.run("cluster addslotsrange 0 16383");
-    assert_eq!(proxy.meet(&owner), "OK");
-    let [mut waiter, mut client] = [(); 2].map(|()| Client::connect(port).unwrap());
-    client.await_answer("set a 1", "OK");
-    waiter.send("blpop jobs 0");
-    owner.client().await_word("info clients", "blocked_clients:1");
-
-    owner.terminate();
-    owner.await_exit();
-    owner.restart();
-    assert_eq!(client.ask("rpush jobs one"), "1");
-    assert_eq!(waiter.take().unwrap(), "jobs one");
-}
-
-#[test]
-fn a_stopping_proxy_answers_instead_of_waiting_for_a_leader() {
-    let mut cluster = Proxied::start();
-    let (mut client, mut observer) = (cluster.client(), cluster.proxy.client());
-    client.pipeline(&[("set a 1", "OK")]);
-    cluster.nodes.iter_mut().for_each(Node::kill);
-
-    client.send("get a");
-    observer.await_word("client list", "cmd=get");
-    cluster.proxy.terminate();
-    assert_has(client.take().unwrap(), "-CLUSTERDOWN");
 }
 
 #[test]
@@ -544,29 +267,6 @@ fn clients_of_the_proxy_do_not_notice_planned_changes_of_leader() {
     }
 }
 
-#[cfg(feature = "lua")]
-#[test]
-fn functions_reach_every_shard_and_follow_slots_to_a_new_node() {
-    let cluster = Proxied::start();
-    let mut client = cluster.client();
-    assert_eq!(client.ask(crate::client::functions::LOAD), "counter");
-    assert_has(client.ask("function list"), "library_name counter");
-    for key in ["a", "b", "c"] {
-        assert_eq!(client.ask(&format!("fcall add 1 {key} 2")), "2");
-    }
-
-    let (slot, target) = (slot_of(b"b"), cluster.proxy.name());
-    assert_eq!(cluster.proxy.ask("function list"), "");
-    cluster.nodes[0].client().await_answer(&format!("cluster setslot {slot} node {target}"), "OK");
-    cluster.proxy.client().await_answer("fcall_ro peek 1 b", "2");
-
-    // A deletion that has reached only one shard can be completed.
-    cluster.nodes[1].run("function delete counter");
-    assert_eq!(client.ask("function delete counter"), "OK");
-    assert_eq!(client.ask("function delete counter"), "-ERR Library not found");
-    assert_eq!(client.ask("fcall add 1 b 2"), "-ERR Function not found");
-}
-
 #[test]
 fn tracking_on_a_proxy_without_data_survives_a_slot_move_and_a_dead_leader() {
     let mut cluster = Proxied::start();
@@ -584,15 +284,15 @@ fn tracking_on_a_proxy_without_data_survives_a_slot_move_and_a_dead_leader() {
 
     let mut quiet = cluster.client().tracking("bcast prefix {a} noloop");
     quiet.send("set {a}own 1");
-    while quiet.take_any() != "OK" {}
+    quiet.skip_to("OK");
     cluster.nodes[2].run("set {a}other 1");
-    let heard = quiet.take_any();
-    assert!(["invalidate {a}other", "invalidate _"].contains(&heard.as_str()), "{heard}");
+    let heard = quiet.take().unwrap();
+    assert!(invalidates(&heard, "{a}other") && !heard.contains("{a}own"), "{heard}");
 
     if cfg!(feature = "lua") {
         let mut client = cluster.client().tracking("");
         client.send(r#"eval "return redis.call('get', '{a}other')" 1 a"#);
-        while client.take_any() != "1" {}
+        client.skip_to("1");
         cluster.nodes[2].run("set {a}other 2");
         client.await_invalidation("{a}other");
     }
