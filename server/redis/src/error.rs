@@ -109,6 +109,39 @@ impl CommandError {
     }
 }
 
+impl From<&'static str> for CommandError {
+    fn from(text: &'static str) -> Self {
+        CommandError::other(text)
+    }
+}
+
+impl From<String> for CommandError {
+    fn from(text: String) -> Self {
+        CommandError::Other(text.into())
+    }
+}
+
+/// Returns an error reply, given as a [`CommandError`] or as a text that starts with its code.
+pub fn refuse<T, E: From<CommandError>>(error: impl Into<CommandError>) -> Result<T, E> {
+    Err(error.into().into())
+}
+
+/// Like [`refuse`], if `condition` holds.
+#[inline]
+pub fn refuse_if(condition: bool, error: impl Into<CommandError>) -> Result<(), CommandError> {
+    if condition { refuse(error) } else { Ok(()) }
+}
+
+/// Fails with [`CommandError::OverBudget`] if `size` exceeds `limit`.
+#[inline]
+pub(crate) fn check_size(
+    size: usize,
+    limit: usize,
+    unit: &'static str,
+) -> Result<(), CommandError> {
+    refuse_if(size > limit, CommandError::OverBudget { limit, unit })
+}
+
 /// The reason why a handler returned early.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {

@@ -27,7 +27,7 @@ use crate::encoding::{DATA, key};
 use crate::error::Failure;
 use crate::executor::machine::Shared;
 use crate::rdb::{self, Writer};
-use crate::resp::{Protocol, Reply};
+use crate::resp::encode_strings;
 use crate::state::changed::{CHANGED_LEN_MAX, Changed, ChangedKeys, LIBRARIES};
 use crate::types::{Collection, Unmetered};
 use patch::Patch;
@@ -380,9 +380,5 @@ impl Commands<'_> {
 ///
 /// If `out` fails.
 pub fn write_command(out: &mut dyn Write, arguments: &[&[u8]]) -> io::Result<()> {
-    let mut bytes = Vec::new();
-    let mut command = Reply::new(&mut bytes, Protocol::default());
-    command.array(arguments.len());
-    arguments.iter().for_each(|argument| command.bulk(argument));
-    out.write_all(&bytes)
+    out.write_all(&encode_strings(arguments))
 }

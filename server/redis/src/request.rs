@@ -9,7 +9,7 @@
 //!
 //! Requests travel from a connection to the leader of its group. They are never logged.
 
-use strandline_engine::{ENTRY_HEADER_LEN, EntryHeader, Error, Result};
+use strandline_engine::{ENTRY_HEADER_LEN, EntryHeader, EntryKind, Error, Result};
 
 use crate::encoding::databases::{FORMAT_VERSION, check_version};
 use crate::resp::Span;
@@ -76,6 +76,14 @@ pub fn encode<'a>(
     }
 }
 
+/// Encodes a request that no client has sent.
+pub(crate) fn internal(opcode: u16, arguments: &[&[u8]], time_ms: u64) -> Vec<u8> {
+    let header = EntryHeader { time_ms, ..EntryHeader::of_kind(EntryKind::COMMAND) };
+    let mut request = Vec::new();
+    encode(&mut request, &header, Envelope::internal(opcode), arguments.iter().copied());
+    request
+}
+
 /// Replaces the ticket of a request that [`encode`] has written.
 pub fn set_ticket(request: &mut [u8], ticket: u64) {
     request[ENTRY_HEADER_LEN + TICKET_AT..][..8].copy_from_slice(&ticket.to_le_bytes());
@@ -140,53 +148,32 @@ pub fn decode(request: &[u8], spans: &mut Vec<Span>) -> Result<Envelope> {
 
 #[cfg(test)]
 mod tests {
-    use strandline_engine::EntryKind;
-
     use super::*;
     use crate::resp::Args;
 
     #[test]
-    fn a_request_round_trips_and_truncated_ones_are_rejected() {
+    fn a_request_has_the_documented_layout_and_truncated_ones_are_rejected() {
         let mut bytes = Vec::new();
         let header = EntryHeader::of_kind(EntryKind::COMMAND);
-        let envelope = Envelope {
-            opcode: 7,
-            is_brief: true,
-            is_proxied: true,
-            client: 8,
-            ticket: 0,
-            tracker: 6,
-        };
-        encode(&mut bytes, &header, envelope, [&b"key"[..], b"", b"value"].into_iter());
+        let flags = Envelope { is_brief: true, is_proxied: true, ..Envelope::internal(1024) };
+        let envelope = Envelope { client: 8, ticket: 5, tracker: 7, ..flags };
+        encode(&mut bytes, &header, envelope, [&b"key"[..], b"", b"v"].into_iter());
+        assert_eq!(decode(&bytes[ENTRY_HEADER_LEN..], &mut Vec::new()).unwrap(), envelope);
         set_ticket(&mut bytes, 9);
         assert!(is_brief(&bytes));
 
-        let (request, mut spans) = (&bytes[ENTRY_HEADER_LEN..], Vec::new());
+        let request = &bytes[ENTRY_HEADER_LEN..];
+        let start = [0, 4, FORMAT_VERSION, 3, 3, 0, 0, 0];
+        let ids = [8_u64, 9, 7].map(u64::to_le_bytes).concat();
+        assert_eq!(request, [&start[..], &ids, b"\x03\0\0\0key\0\0\0\0\x01\0\0\0v"].concat());
+
+        let mut spans = Vec::new();
         assert_eq!(decode(request, &mut spans).unwrap(), Envelope { ticket: 9, ..envelope });
         let arguments: Vec<_> = Args::new(request, &spans).from(0).collect();
-        assert_eq!(arguments, [&b""[..], b"key", b"", b"value"]);
+        assert_eq!(arguments, [&b""[..], b"key", b"", b"v"]);
         for end in 0..request.len() {
             assert!(decode(&request[..end], &mut spans).is_err(), "cut at {end}");
         }
         assert!(decode(&[request, b"x"].concat(), &mut spans).is_err());
-    }
-
-    #[test]
-    fn a_request_has_the_documented_layout() {
-        let mut bytes = Vec::new();
-        let header = EntryHeader::of_kind(EntryKind::COMMAND);
-        let envelope = Envelope {
-            opcode: 1024,
-            is_brief: true,
-            is_proxied: true,
-            client: 8,
-            ticket: 9,
-            tracker: 7,
-        };
-        encode(&mut bytes, &header, envelope, [&b"key"[..]].into_iter());
-
-        let start = [0, 4, FORMAT_VERSION, 3, 1, 0, 0, 0];
-        let ids = [8_u64, 9, 7].map(u64::to_le_bytes).concat();
-        assert_eq!(bytes[ENTRY_HEADER_LEN..], [&start[..], &ids, b"\x03\0\0\0key"].concat());
     }
 }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use strandline_engine::Read;
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
 use strandline_redis::commands::{Command, functions};
-use strandline_redis::error::{CommandError, Failure, Result};
+use strandline_redis::error::{CommandError, Failure, Result, refuse, refuse_if};
 use strandline_redis::executor::Calls;
 use strandline_redis::resp::{Args, Reply, parse_integer};
 use strandline_redis::session::OwnedArgs;
@@ -57,8 +57,8 @@ thread_local! {
     static INTERPRETER: RefCell<Option<Interpreter>> = const { RefCell::new(None) };
 }
 
-fn error(text: impl Into<String>) -> Failure {
-    CommandError::Other(text.into().into()).into()
+fn error(text: impl Into<CommandError>) -> Failure {
+    Failure::Refused(text.into())
 }
 
 /// Runs `action` with this thread's interpreter. After a panic, the next call gets a new one.
@@ -182,7 +182,7 @@ impl Scripts {
             self.load(args.at(1))?
         };
         if let Some(text) = calls.write_refusal().filter(|_| script.declares_writes()) {
-            return Err(error(text));
+            return refuse(text);
         }
         calls.is_read_only = !command.may_write() || script.is_read_only();
 
@@ -212,7 +212,7 @@ impl Scripts {
         calls.is_read_only = function.flags.iter().any(|flag| flag == "no-writes");
         let refusal = if command.may_write() { calls.write_refusal() } else { Some(WRITE_FLAG) };
         if let Some(text) = refusal.filter(|_| !calls.is_read_only) {
-            return Err(error(text));
+            return refuse(text);
         }
 
         let values: Vec<&[u8]> = args.from(3).collect();
@@ -301,11 +301,7 @@ impl Scripts {
     fn kill(&self) -> Result {
         let running = lock(&self.running);
         running.values().for_each(|progress| progress.switch.kill());
-        if running.is_empty() {
-            Err(error("NOTBUSY No scripts in execution right now."))
-        } else {
-            Ok(())
-        }
+        Ok(refuse_if(running.is_empty(), "NOTBUSY No scripts in execution right now.")?)
     }
 
     /// `SCRIPT subcommand ...`
@@ -324,21 +320,18 @@ impl Scripts {
             }
             ("flush", len) => {
                 if len > 3 || len == 3 && !args.is(2, "sync") && !args.is(2, "async") {
-                    return Err(error("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
+                    return refuse("ERR SCRIPT FLUSH only support SYNC|ASYNC option");
                 }
                 *lock(&self.cache) = Cache::default();
                 reply.ok();
             }
             ("kill", 2) => self.kill().map(|()| reply.ok())?,
-            ("help", 2) => {
-                reply.array(SCRIPT_HELP.len());
-                SCRIPT_HELP.iter().for_each(|line| reply.simple(line));
-            }
+            ("help", 2) => help(reply, &SCRIPT_HELP),
             ("load" | "exists" | "kill" | "help", _) => {
                 return Err(CommandError::Arity(format!("script|{name}")).into());
             }
-            ("debug", _) => return Err(error("ERR the Lua debugger is not supported")),
-            _ => return Err(error(format!("ERR unknown subcommand '{name}'. Try SCRIPT HELP."))),
+            ("debug", _) => return refuse("ERR the Lua debugger is not supported"),
+            _ => return refuse(format!("ERR unknown subcommand '{name}'. Try SCRIPT HELP.")),
         }
         Ok(())
     }
@@ -353,8 +346,8 @@ fn count_keys(args: Args<'_>) -> Result<usize> {
     let count = parse_integer(args.at(2)).ok_or(CommandError::NotInteger)?;
     match usize::try_from(count) {
         Ok(count) if count <= args.len() - 3 => Ok(count),
-        Ok(_) => Err(error("ERR Number of keys can't be greater than number of args")),
-        Err(_) => Err(error("ERR Number of keys can't be negative")),
+        Ok(_) => refuse("ERR Number of keys can't be greater than number of args"),
+        Err(_) => refuse("ERR Number of keys can't be negative"),
     }
 }
 

@@ -155,13 +155,10 @@ impl Interpreter {
             return Ok(function.clone());
         }
         let environment = self.environment.clone();
-        let function =
-            self.compile_chunk(script.code(), CHUNK_NAME, environment).map_err(|error| {
-                Error::Invalid(format!(
-                    "Error compiling script (new function): {}",
-                    message(&error)
-                ))
-            })?;
+        let function = self.compile_chunk(script.code(), CHUNK_NAME, environment);
+        let function = function.map_err(|error| {
+            Error::Invalid(format!("Error compiling script (new function): {}", message(&error)))
+        })?;
         self.compiled.insert(script.sha().to_owned(), function.clone());
         Ok(function)
     }

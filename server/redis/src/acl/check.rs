@@ -81,7 +81,7 @@ impl From<Denied> for CommandError {
                 return CommandError::other("NOPERM No permissions to access database");
             }
         };
-        CommandError::Other(format!("NOPERM this user has no permissions to {action}").into())
+        format!("NOPERM this user has no permissions to {action}").into()
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use super::user::{DEFAULT_USER, User, normalize_name};
-use crate::error::{CommandError, malformed};
+use crate::error::{CommandError, malformed, refuse_if};
 use crate::resp::{Args, Reply};
 
 /// The opcode of the request `name rule ...`, which creates or changes a user.
@@ -36,27 +36,7 @@ impl UserTable {
         self.0.keys().map(String::as_str)
     }
 
-    /// Executes the request with this `opcode`. `stamp` dates a new user. An error changes nothing.
-    pub(crate) fn change(
-        &mut self,
-        stamp: u64,
-        opcode: u16,
-        args: Args<'_>,
-        reply: &mut Reply<'_>,
-    ) -> Result<(), CommandError> {
-        if opcode == OPCODE_SET_USER {
-            return self.set_user(stamp, args, reply);
-        }
-        self.delete_users(args, reply);
-        Ok(())
-    }
-
-    fn set_user(
-        &mut self,
-        stamp: u64,
-        args: Args<'_>,
-        reply: &mut Reply<'_>,
-    ) -> Result<(), CommandError> {
+    fn set_user(&mut self, stamp: u64, args: Args<'_>) -> Result<(), CommandError> {
         let too_large = CommandError::other("ERR the users are limited to 256 KiB of rules");
         let name = normalize_name(args.get(1).unwrap_or_default())?;
         let mut user = match self.get(name) {
@@ -68,14 +48,8 @@ impl UserTable {
         for rule in args.from(2) {
             user.apply(&String::from_utf8_lossy(rule))?;
         }
-        let mut changed = self.clone();
-        Arc::make_mut(&mut changed.0).insert(name.to_owned(), Arc::new(user));
-        if changed.text().len() > TABLE_LEN_MAX {
-            return Err(too_large);
-        }
-        *self = changed;
-        reply.ok();
-        Ok(())
+        Arc::make_mut(&mut self.0).insert(name.to_owned(), Arc::new(user));
+        refuse_if(self.text().len() > TABLE_LEN_MAX, too_large)
     }
 
     fn delete_users(&mut self, args: Args<'_>, reply: &mut Reply<'_>) {
@@ -85,7 +59,8 @@ impl UserTable {
     }
 
     /// Applies the request with this `opcode` to the encoded table `before`, and returns the new
-    /// encoding. A sharded cluster keeps its users in the cluster map, whose `version` dates them.
+    /// encoding. `version` dates a new user. It is the stamp of the machine state, or the version
+    /// of the cluster map, in which a sharded cluster keeps its users.
     ///
     /// # Errors
     ///
@@ -98,8 +73,14 @@ impl UserTable {
         reply: &mut Reply<'_>,
     ) -> crate::error::Result<Vec<u8>> {
         let mut table = Self::decode(before)?.0;
+        if opcode == OPCODE_SET_USER {
+            table.set_user(version, args)?;
+            reply.ok();
+        } else {
+            table.delete_users(args, reply);
+        }
+
         let mut after = Vec::new();
-        table.change(version, opcode, args, reply)?;
         table.encode(&mut after);
         Ok(after)
     }

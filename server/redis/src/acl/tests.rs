@@ -87,12 +87,14 @@ fn invalid_rules_are_rejected() {
 }
 
 #[test]
-fn the_table_round_trips_and_a_failed_change_leaves_it_alone() {
-    let mut table = UserTable::default();
+fn the_table_round_trips_and_invalid_changes_fail() {
+    let mut bytes = Vec::new();
     let mut set = |line: &str| {
         let mut output = Vec::new();
-        let mut reply = Reply::new(&mut output, Protocol::Resp2);
-        with_args(line, |args| table.change(7, super::OPCODE_SET_USER, args, &mut reply)).is_ok()
+        let reply = &mut Reply::new(&mut output, Protocol::Resp2);
+        let edited =
+            with_args(line, |args| UserTable::edit(&bytes, 7, OPCODE_SET_USER, args, reply));
+        edited.map(|after| bytes = after).is_ok()
     };
     assert!(set("- alice on nopass ~a* %R~b &c +@read -get +config|get"));
     assert!(set("- default -flushall"));
@@ -100,15 +102,12 @@ fn the_table_round_trips_and_a_failed_change_leaves_it_alone() {
     let patterns: String = (0..300).map(|number| format!(" ~{number:01000}")).collect();
     assert!(!set(&format!("- alice{patterns}")));
 
-    let mut bytes = Vec::new();
-    table.encode(&mut bytes);
     let text = "7 alice on nopass ~a* %R~b resetchannels &c -@all +@read -get +config|get\n\
                 0 default on nopass ~* &* +@all -flushall\n";
-    assert_eq!(
-        bytes,
-        [&u32::try_from(text.len()).unwrap().to_le_bytes(), text.as_bytes()].concat()
-    );
+    assert_eq!(bytes, [&(text.len() as u32).to_le_bytes(), text.as_bytes()].concat());
     let (decoded, rest) = UserTable::decode(&bytes).unwrap();
-    assert!(rest.is_empty() && table.names().all(|name| decoded.get(name) == table.get(name)));
+    let alice = user("on nopass ~a* %R~b &c +@read -get +config|get").unwrap();
+    assert!(rest.is_empty() && decoded.names().eq(["alice", "default"]));
+    assert_eq!(decoded.get("alice").unwrap().to_string(), alice.to_string());
     assert!(UserTable::decode(&bytes[..bytes.len() - 1]).is_err());
 }

@@ -12,13 +12,11 @@ use strandline_engine::{Range, Read};
 
 use super::object::{subcommand_arity, unknown_subcommand};
 use super::pattern_matches;
+use crate::commands::prelude::*;
 use crate::encoding::{ELEMENTS, key};
-use crate::error::{CommandError, Failure, Result, malformed};
+use crate::error::malformed;
 use crate::rdb::input::{Input, push_string};
 use crate::rdb::{self, FUNCTION};
-use crate::resp::{Args, Reply};
-use crate::slots::Closed;
-use crate::state::apply::Apply;
 
 /// The most bytes in the rows of all libraries. They must fit in the last piece of a slot move.
 pub const LEN_MAX: usize = 8 << 20;
@@ -50,10 +48,6 @@ pub struct Function {
 
 /// Runs the code of a library, and returns its functions. There is at least one.
 pub type Compile<'a> = &'a mut dyn FnMut(&[u8]) -> Result<Vec<Function>>;
-
-fn error(text: String) -> Failure {
-    CommandError::Other(format!("ERR {text}").into()).into()
-}
 
 fn row_key(kind: u8, name: &[u8]) -> Vec<u8> {
     [key::FUNCTIONS_PREFIX, &[kind], name].concat()
@@ -113,7 +107,7 @@ pub fn libraries(rows: &dyn Read) -> Result<BTreeMap<String, Vec<Function>>> {
 /// Executes a subcommand for which [`needs_executor`] is true. An error leaves the libraries as they
 /// were.
 pub(crate) fn execute(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     args: Args<'_>,
     compile: Compile<'_>,
     reply: &mut Reply<'_>,
@@ -122,9 +116,7 @@ pub(crate) fn execute(
         return inspect(Some(&apply.changes), args, reply);
     }
     // The mover reads the libraries after the seal, and the target must not miss a change.
-    if let Some(slot) = apply.ownership().and_then(|ownership| ownership.sealed.iter().next()) {
-        return Err(CommandError::from(Closed { slot, is_sealed: true }).into());
-    }
+    apply.check_none_sealed()?;
 
     let mut catalog = Catalog::read(&apply.changes)?;
     let mut loaded = None;
@@ -132,18 +124,19 @@ pub(crate) fn execute(
         (b"load", 3..) => loaded = Some(catalog.load(args, compile)?),
         (b"restore", 3 | 4) => catalog.restore(args, compile)?,
         (b"delete", 3) if catalog.remove(args.at(2))? => {}
-        (b"delete", 3) => return Err(CommandError::other(LIBRARY_NOT_FOUND).into()),
+        (b"delete", 3) => return refuse(LIBRARY_NOT_FOUND),
         (b"flush", 3) if !args.is(2, "sync") && !args.is(2, "async") => {
-            return Err(error("FUNCTION FLUSH only supports SYNC|ASYNC option".into()));
+            return refuse("ERR FUNCTION FLUSH only supports SYNC|ASYNC option");
         }
         (b"flush", 2 | 3) => catalog = Catalog::default(),
         (b"flush" | b"restore", 4..) => {
             let name = String::from_utf8_lossy(args.at(1));
-            return Err(error(format!(
-                "unknown subcommand or wrong number of arguments for '{name}'. Try FUNCTION HELP."
-            )));
+            return refuse(format!(
+                "ERR unknown subcommand or wrong number of arguments for '{name}'. Try FUNCTION \
+                 HELP."
+            ));
         }
-        _ => return Err(subcommand_arity(args).into()),
+        _ => return refuse(subcommand_arity(args)),
     }
     if args.is(1, "load") || args.is(1, "restore") {
         apply.grow()?;
@@ -170,8 +163,8 @@ pub fn inspect(rows: Option<&dyn Read>, args: Args<'_>, reply: &mut Reply<'_>) -
     }
     match (args.is(1, "dump"), args.len()) {
         (true, 2) => {}
-        (true, _) => return Err(subcommand_arity(args).into()),
-        (false, _) => return Err(unknown_subcommand(args).into()),
+        (true, _) => return refuse(subcommand_arity(args)),
+        (false, _) => return refuse(unknown_subcommand(args)),
     }
     let codes: Vec<_> = libraries.keys().map(|name| code_of(name)).collect::<Result<_>>()?;
     reply.bulk(&payload(&codes));
@@ -197,18 +190,16 @@ fn list(
 ) -> Result {
     let mut has_code = false;
     let mut pattern = None;
-    let mut at = 2;
-    while let Some(word) = args.get(at) {
-        if !has_code && args.is(at, "withcode") {
+    let mut rest = args.rest(2);
+    while !rest.is_empty() {
+        if !has_code && rest.take("withcode") {
             has_code = true;
-        } else if pattern.is_none() && args.is(at, "libraryname") {
-            at += 1;
-            let missing = || error("library name argument was not given".into());
-            pattern = Some(args.get(at).ok_or_else(missing)?);
+        } else if pattern.is_none() && rest.is(0, "libraryname") {
+            pattern = rest.take_value("libraryname");
+            refuse_if(pattern.is_none(), "ERR library name argument was not given")?;
         } else {
-            return Err(error(format!("Unknown argument {}", shown(word))));
+            return refuse(format!("ERR Unknown argument {}", shown(rest.at(0))));
         }
-        at += 1;
     }
     libraries.retain(|name, _| {
         pattern.is_none_or(|pattern| pattern_matches(pattern, name.as_bytes(), true))
@@ -266,11 +257,9 @@ impl Catalog {
     }
 
     /// Makes the group's rows equal to these.
-    pub(crate) fn write(&self, apply: &mut Apply<'_, '_>) -> Result {
-        if self.rows().map(|(key, value)| key.len() + value.len()).sum::<usize>() > LEN_MAX {
-            let unit = "bytes in all function libraries";
-            return Err(CommandError::OverBudget { limit: LEN_MAX, unit }.into());
-        }
+    pub(crate) fn write(&self, apply: &mut Apply<'_>) -> Result {
+        let len = self.rows().map(|(key, value)| key.len() + value.len()).sum();
+        check_size(len, LEN_MAX, "bytes in all function libraries")?;
         let mut before = Self::read(&apply.changes)?.rows;
         for (key, value) in &self.rows {
             if before.remove(key).as_ref() != Some(value) {
@@ -300,13 +289,13 @@ impl Catalog {
     fn add(&mut self, code: &[u8], functions: &[Function]) -> Result {
         let library = &functions[0].library;
         if self.rows.insert(row_key(LIBRARY_ROW, library.as_bytes()), code.to_vec()).is_some() {
-            return Err(error(format!("Library {library} already exists")));
+            return refuse(format!("ERR Library {library} already exists"));
         }
         for function in functions {
             let key = row_key(FUNCTION_ROW, function.name.to_ascii_lowercase().as_bytes());
             let value = postcard::to_stdvec(function).expect("a function can always be encoded");
             if self.rows.insert(key, value).is_some() {
-                return Err(error(format!("Function {} already exists", function.name)));
+                return refuse(format!("ERR Function {} already exists", function.name));
             }
         }
         Ok(())
@@ -316,32 +305,26 @@ impl Catalog {
     fn load(&mut self, args: Args<'_>, compile: Compile<'_>) -> Result<String> {
         let last = args.len() - 1;
         if let Some(at) = (2..last).find(|at| !args.is(*at, "replace")) {
-            return Err(error(format!("Unknown option given: {}", shown(args.at(at)))));
+            return refuse(format!("ERR Unknown option given: {}", shown(args.at(at))));
         }
         let functions = compile(args.at(last))?;
         let name = functions[0].library.clone();
         if self.remove(name.as_bytes())? && last == 2 {
-            return Err(error(format!("Library '{name}' already exists")));
+            return refuse(format!("ERR Library '{name}' already exists"));
         }
         self.add(args.at(last), &functions).map(|()| name)
     }
 
     /// `FUNCTION RESTORE payload [FLUSH | APPEND | REPLACE]`
     fn restore(&mut self, args: Args<'_>, compile: Compile<'_>) -> Result {
-        if args.len() == 4
-            && !["flush", "append", "replace"].iter().any(|policy| args.is(3, policy))
-        {
-            let text =
-                "Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.";
-            return Err(error(text.into()));
-        }
-        let wrong = || error("DUMP payload version or checksum are wrong".into());
-        let mut input = Input::for_entry(rdb::unseal(args.at(2)).ok_or_else(wrong)?);
+        refuse_if(
+            args.len() == 4 && !["flush", "append", "replace"].iter().any(|name| args.is(3, name)),
+            "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.",
+        )?;
+        let mut input = Input::for_entry(rdb::unseal(args.at(2)).ok_or(rdb::DAMAGED)?);
         let mut libraries = Vec::new();
         while !input.is_empty() {
-            if input.byte()? != FUNCTION {
-                return Err(error("given type is not a function".into()));
-            }
+            refuse_if(input.byte()? != FUNCTION, "ERR given type is not a function")?;
             let code = input.string()?;
             libraries.push((compile(&code)?, code));
         }

@@ -16,6 +16,7 @@ pub mod functions;
 mod geo;
 mod keys;
 pub mod numbered;
+mod prelude;
 mod server;
 mod session;
 mod stream;
@@ -37,7 +38,7 @@ pub use crate::state::reader::ReadHandler;
 /// Rejects a write command whose arguments are invalid.
 pub type CheckHandler = fn(Args<'_>) -> Result<(), CommandError>;
 /// Executes a write command. If it fails, the caller rolls back its writes and its reply.
-pub type ApplyHandler = fn(&mut Apply<'_, '_>, Args<'_>, &mut Reply<'_>) -> Result;
+pub type ApplyHandler = fn(&mut Apply<'_>, Args<'_>, &mut Reply<'_>) -> Result;
 
 /// The ACL categories of Redis 7.0, without the leading `@`.
 pub const CATEGORIES: [&str; 21] = [
@@ -183,12 +184,7 @@ impl Command {
     /// The error of the command, which has then changed nothing and written no reply. A caller that
     /// executes several commands must pass on `Failure::Store` and the errors that
     /// [abort the request](CommandError::aborts_request).
-    pub fn execute(
-        &self,
-        apply: &mut Apply<'_, '_>,
-        args: Args<'_>,
-        reply: &mut Reply<'_>,
-    ) -> Result {
+    pub fn execute(&self, apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
         self.check_shape(args)?;
         if self.may_grow(args) {
             apply.grow()?;

@@ -15,11 +15,11 @@
 use strandline_replication::group::RequestState;
 use strandline_replication::{Request, SESSION_WINDOW};
 
-use super::{Command, Handler, Keys, Trait, table};
+use super::{Handler, Trait, table};
 use crate::commands::numbers::integer;
-use crate::error::{CommandError, Failure, Result};
-use crate::resp::{Args, Protocol, Reply};
-use crate::state::apply::Apply;
+use crate::commands::prelude::*;
+use crate::error::Failure;
+use crate::resp::Protocol;
 
 /// An upper bound on the bytes that one argument adds to a batch besides its own.
 const ARGUMENT_LEN: usize = 100;
@@ -67,7 +67,7 @@ fn parse(args: Args<'_>) -> Result<Subcommand<'_>, CommandError> {
     if !args.is(1, "session") || !(is_open || is_do) {
         let text = "ERR unknown subcommand, or wrong number of arguments. Try STRANDLINE SESSION \
                     OPEN, or STRANDLINE SESSION DO session number command [argument ...].";
-        return Err(CommandError::other(text));
+        return refuse(text);
     }
     if is_open {
         return Ok(Subcommand::Open);
@@ -90,9 +90,7 @@ fn parse(args: Args<'_>) -> Result<Subcommand<'_>, CommandError> {
             command.check_shape(inner)?;
             Ok(Subcommand::Do { request, command, args: inner })
         }
-        _ => Err(CommandError::other(
-            "ERR only write commands can be numbered; send other commands directly",
-        )),
+        _ => refuse("ERR only write commands can be numbered; send other commands directly"),
     }
 }
 
@@ -111,7 +109,7 @@ pub(super) fn check(args: Args<'_>) -> Result<(), CommandError> {
 }
 
 /// Opens a session, or executes a request unless it was executed before.
-pub(super) fn apply(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn apply(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let subcommand = parse(args)?;
     let prefix = apply.ownership().map_or(0, |ownership| ownership.group.0 << SESSION_INDEX_BITS);
     let (request, command, args) = match subcommand {
@@ -171,7 +169,7 @@ fn digest(args: Args<'_>) -> u32 {
 /// Executes the command and returns its reply. The reply is stored, so it is always in RESP2 and
 /// does not depend on the client's protocol.
 fn execute(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     command: &Command,
     args: Args<'_>,
 ) -> Result<Vec<u8>, strandline_engine::Error> {

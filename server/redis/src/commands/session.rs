@@ -5,14 +5,11 @@ use std::collections::BTreeSet;
 
 use crate::commands::collections::blocking;
 use crate::commands::object::{help, subcommand_arity, unknown_subcommand};
+use crate::commands::pattern_matches;
+use crate::commands::prelude::*;
 use crate::commands::table::row::Flags;
-use crate::commands::{Command, numbers, pattern_matches};
-use crate::encoding::head::Kind;
 use crate::encoding::slot::slot_of;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply, parse_integer};
 use crate::session::{Broker, Topic, check_channel};
-use crate::state::apply::Apply;
 
 const CONTROL: Flags = &["noscript", "loading", "stale", "fast", "allow_busy"];
 const EXEC: Flags = &["noscript", "loading", "stale", "skip_slowlog"];
@@ -35,20 +32,15 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "sunsubscribe" -1 SUBSCRIBE NO_KEYS "pubsub" Server, Unsubscribes;
     "pubsub" -2 INSPECT NO_KEYS "pubsub" Server;
     "publish" 3 PUBLISH NO_KEYS "pubsub" checked(|args| check_channel(args.at(1)),
-        |apply, args, reply| publish(apply, args, reply, Topic::Channel)), Publishes;
+        with!(publish, Topic::Channel)), Publishes;
     "spublish" 3 PUBLISH NO_KEYS "pubsub" checked(|args| check_channel(args.at(1)),
-        |apply, args, reply| publish(apply, args, reply, Topic::Shard)), Publishes, ShardChannels;
+        with!(publish, Topic::Shard)), Publishes, ShardChannels;
     "monitor" 1 MONITOR NO_KEYS "server" Server, NoMulti;
 };
 
 /// `PUBLISH channel message` and `SPUBLISH`. In a sharded database, the reply counts only the
 /// subscribers of the leader.
-fn publish(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-    topic: Topic,
-) -> Result {
+fn publish(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>, topic: Topic) -> Result {
     if topic == Topic::Shard {
         apply.admit(args.at(1))?;
     }
@@ -97,9 +89,9 @@ pub fn describe_subscribers(
         (b"numpat", 2) => reply.count(names(Topic::Pattern).len()),
         (b"help", 2) => help(reply, HELP),
         (b"channels" | b"shardchannels" | b"numpat" | b"help", _) => {
-            return Err(subcommand_arity(args).into());
+            return refuse(subcommand_arity(args));
         }
-        _ => return Err(unknown_subcommand(args).into()),
+        _ => return refuse(unknown_subcommand(args)),
     }
     Ok(())
 }
@@ -122,7 +114,7 @@ const HELP: &[&str] = &[
 
 /// Executes a server command in the executor. Only those that need no connection can be.
 pub(crate) fn execute_in_entry(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     command: &Command,
     args: Args<'_>,
     reply: &mut Reply<'_>,
@@ -130,7 +122,7 @@ pub(crate) fn execute_in_entry(
     match (command.name, args.len()) {
         ("ping", 1) => reply.simple("PONG"),
         ("ping" | "echo", 2) => reply.bulk(args.at(1)),
-        ("ping", _) => return Err(CommandError::Arity("ping".into()).into()),
+        ("ping", _) => return refuse(Arity("ping".into())),
         ("select", _) => {
             let number = numbers::database(args.at(1))?;
             apply.check_database(number)?;
@@ -155,8 +147,7 @@ pub(crate) fn execute_in_entry(
             (0..2).for_each(|_| reply.integer(0));
         }
         (name, _) => {
-            let text = format!("ERR '{name}' cannot be executed as part of a write");
-            return Err(CommandError::Other(text.into()).into());
+            return refuse(format!("ERR '{name}' cannot be executed as part of a write"));
         }
     }
 
@@ -189,12 +180,8 @@ impl BlockingRequest {
             _ => return None,
         };
         let kind = if command.group == "list" { Kind::List } else { Kind::SortedSet };
-        Some(Self {
-            kind,
-            keys,
-            group: None,
-            timeout_ms: blocking::timeout_ms(args.at(timeout_at)).ok()?,
-        })
+        let timeout_ms = blocking::timeout_ms(args.at(timeout_at)).ok()?;
+        Some(Self { kind, keys, group: None, timeout_ms })
     }
 
     /// Parses `[option ...] STREAMS key [key ...] id [id ...]`.
@@ -210,20 +197,10 @@ impl BlockingRequest {
             if args.is(at, "group") {
                 group = Some(at + 1);
             }
-            at += if args.is(at, "group") {
-                3
-            } else if args.is(at, "noack") {
-                1
-            } else {
-                2
-            };
+            at += args.choice(at, [("group", 3), ("noack", 1)]).unwrap_or(2);
         }
         let count = Some(args.len() - at - 1).filter(|count| count.is_multiple_of(2))? / 2;
-        Some(Self {
-            kind: Kind::Stream,
-            keys: at + 1..at + 1 + count,
-            group,
-            timeout_ms: timeout_ms?,
-        })
+        let keys = at + 1..at + 1 + count;
+        Some(Self { kind: Kind::Stream, keys, group, timeout_ms: timeout_ms? })
     }
 }

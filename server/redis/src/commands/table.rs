@@ -25,6 +25,13 @@ macro_rules! commands {
     }};
 }
 
+/// Turns a function that serves several commands into a handler, by supplying its last arguments.
+macro_rules! with {
+    ($function:path, $($argument:expr),+) => {
+        |store, args, reply| $function(store, args, reply, $($argument),+)
+    };
+}
+
 /// The common flags, key positions and handlers for rows of the table.
 pub(crate) mod row {
     use super::{ApplyHandler, CheckHandler, Handler, Keys};
@@ -197,13 +204,10 @@ mod tests {
 
     #[test]
     fn a_pop_of_many_elements_is_not_brief() {
-        for (words, is_brief) in [
-            (&["lpop", "key"][..], true),
-            (&["spop", "key", "99"], true),
-            (&["zpopmin", "key", "1000000"], false),
-        ] {
-            let args = crate::session::OwnedArgs::new(words.iter().map(|word| word.as_bytes()));
-            assert_eq!(find(words[0].as_bytes()).unwrap().is_brief(args.args()), is_brief);
+        for (line, is_brief) in
+            [("lpop k", true), ("spop k 99", true), ("zpopmin k 1000000", false)]
+        {
+            assert_eq!(with_args(line, |args| find(args.at(0)).unwrap().is_brief(args)), is_brief);
         }
     }
 

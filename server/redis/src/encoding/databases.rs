@@ -210,19 +210,21 @@ pub struct Directory {
     garbage: AtomicU64,
 }
 
-impl Directory {
-    /// Creates a copy of `databases`.
-    pub fn new(databases: &Databases) -> Self {
+impl Default for Directory {
+    /// Creates a copy of empty databases.
+    fn default() -> Self {
         let directory = Self {
             list: Default::default(),
             moves: 0.into(),
             is_ahead: false.into(),
             garbage: 0.into(),
         };
-        directory.publish(databases);
+        directory.publish(&Databases::default());
         directory
     }
+}
 
+impl Directory {
     /// Copies the epochs if they have changed. Call this before any write to a new epoch becomes
     /// visible.
     pub fn publish_moves(&self, databases: &Databases) {

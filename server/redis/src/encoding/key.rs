@@ -204,9 +204,7 @@ pub fn split_expiry_key(key: &[u8]) -> (u64, &[u8]) {
 
 /// Returns the cursor that points at a data key.
 pub fn cursor_of(data_key: &[u8]) -> u64 {
-    let slot = read_number(&data_key[EPOCH_LEN..SLOT_END]);
-    let hash = read_number(&data_key[SLOT_END..PREFIX_LEN]);
-    slot << CURSOR_HASH_BITS | hash >> CURSOR_HASH_SHIFT
+    cursor_of_slot(slot_in(data_key)) | hash_in(data_key) >> CURSOR_HASH_SHIFT
 }
 
 /// Returns the smallest possible data key at or after `cursor` in an epoch.

@@ -3,38 +3,16 @@
 //! The hash tag is the text between the first `{` and the next `}`, unless that is empty. Keys with
 //! the same tag share a slot.
 
+use crc::{CRC_16_XMODEM, Crc};
+
 /// The number of hash slots.
 pub const SLOT_COUNT: u16 = 1 << 14;
 
-/// The CRC16/XMODEM lookup table.
-const TABLE: [u16; 256] = table();
-
-const fn table() -> [u16; 256] {
-    let mut table = [0; 256];
-    let mut byte = 0;
-    // `high` mirrors `byte` as a `u16`, because a constant function cannot call `try_from`.
-    let mut high: u16 = 0;
-    while byte < 256 {
-        let mut crc = high << 8;
-        let mut bit = 0;
-        while bit < 8 {
-            crc = if crc & 0x8000 == 0 { crc << 1 } else { crc << 1 ^ 0x1021 };
-            bit += 1;
-        }
-        table[byte] = crc;
-        byte += 1;
-        high = high.wrapping_add(1);
-    }
-    table
-}
+static CHECKSUM: Crc<u16> = Crc::<u16>::new(&CRC_16_XMODEM);
 
 /// Returns the hash slot of a user key.
 pub fn slot_of(key: &[u8]) -> u16 {
-    let crc = tag(key).iter().fold(0u16, |crc, byte| {
-        let [low, high] = crc.to_le_bytes();
-        u16::from_le_bytes([0, low]) ^ TABLE[usize::from(high ^ byte)]
-    });
-    crc % SLOT_COUNT
+    CHECKSUM.checksum(tag(key)) % SLOT_COUNT
 }
 
 fn tag(key: &[u8]) -> &[u8] {

@@ -20,7 +20,7 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use strandline_disk::canary;
-use strandline_engine::{Db, Direction, EntryHeader, EntryKind, Range, Read};
+use strandline_engine::{Db, Error, Range, Read};
 
 use super::machine::Shared;
 use crate::encoding::databases::DATABASE_COUNT;
@@ -28,7 +28,7 @@ use crate::encoding::head::Head;
 use crate::encoding::number::split_ordered;
 use crate::encoding::{DATA, ELEMENTS, EXPIRY, key};
 use crate::error::{Result, malformed};
-use crate::request::{self, Envelope};
+use crate::request;
 use crate::resp::Args;
 use crate::slots::{Ownership, Step};
 use crate::state::apply::Apply;
@@ -167,7 +167,7 @@ impl ActiveExpiry {
         shared: &Shared,
         now_ms: u64,
         expires: bool,
-    ) -> strandline_engine::Result<Vec<Due>> {
+    ) -> Result<Vec<Due>, Error> {
         let total = shared.tally.written.load(Ordering::Relaxed);
         let written = total - self.written.replace(total).unwrap_or(total);
         let is_sealed = shared.slots.ownership().is_some_and(|slots| !slots.sealed.is_empty());
@@ -207,7 +207,7 @@ impl ActiveExpiry {
         db: &Db,
         shared: &Shared,
         now_ms: u64,
-    ) -> strandline_engine::Result<u64> {
+    ) -> Result<u64, Error> {
         match backlog {
             Backlog::Expiry => {
                 let view = db.view();
@@ -241,7 +241,7 @@ impl ActiveExpiry {
         db: &Db,
         shared: &Shared,
         now_ms: u64,
-    ) -> strandline_engine::Result<Option<u64>> {
+    ) -> Result<Option<u64>, Error> {
         let view = db.view();
         let ownership = shared.slots.ownership();
         let mut rows = view.range(EXPIRY, expired(&self.expired, now_ms));
@@ -261,7 +261,7 @@ impl ActiveExpiry {
         db: &Db,
         shared: &Shared,
         now_ms: u64,
-    ) -> strandline_engine::Result<Option<u64>> {
+    ) -> Result<Option<u64>, Error> {
         let epochs = std::array::from_fn(|number| shared.directory.get(number).epoch);
         self.note_flushes(epochs);
         if let Some(from) = &self.flushed {
@@ -288,7 +288,7 @@ impl ActiveExpiry {
         db: &Db,
         shared: &Shared,
         now_ms: u64,
-    ) -> strandline_engine::Result<Option<u64>> {
+    ) -> Result<Option<u64>, Error> {
         let queue = shared.published.counters().databases.garbage;
         self.arrivals.retain(|(end, _)| queue.start < *end && *end <= queue.end);
         if queue.is_empty() {
@@ -317,7 +317,7 @@ impl ActiveExpiry {
             Backlog::DepartedSlots => return Step::Clear.encode_with(&slices, now_ms),
             Backlog::Collections => &[],
         };
-        encode(backlog.opcode(), &[start, &slices], now_ms)
+        request::internal(backlog.opcode(), &[start, &slices], now_ms)
     }
 }
 
@@ -340,9 +340,9 @@ fn slices_for(written: u64, age_ms: u64) -> u16 {
 /// Calls `delete` for each slice of a request, for as long as it returns that rows are left. The
 /// number of slices is the request's second argument, and 1 without it.
 pub(super) fn in_slices(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     args: Args<'_>,
-    mut delete: impl FnMut(&mut Apply<'_, '_>, &mut Slice) -> Result<bool>,
+    mut delete: impl FnMut(&mut Apply<'_>, &mut Slice) -> Result<bool>,
 ) -> Result {
     let count = args.get(2).and_then(|count| count.try_into().ok()).map_or(1, u16::from_le_bytes);
     let round_len_max = apply.changes.overlay.round_len() + REQUEST_LEN_MAX;
@@ -356,13 +356,6 @@ pub(super) fn in_slices(
     Ok(())
 }
 
-fn encode(opcode: u16, arguments: &[&[u8]], time_ms: u64) -> Vec<u8> {
-    let header = EntryHeader { time_ms, ..EntryHeader::of_kind(EntryKind::COMMAND) };
-    let mut payload = Vec::new();
-    request::encode(&mut payload, &header, Envelope::internal(opcode), arguments.iter().copied());
-    payload
-}
-
 /// Whether active expiry may delete the key of an expiry row. In a slot that is not open, another
 /// group may be extending the key's life.
 fn may_expire(ownership: Option<&Ownership>, expiry_key: &[u8]) -> bool {
@@ -372,11 +365,7 @@ fn may_expire(ownership: Option<&Ownership>, expiry_key: &[u8]) -> bool {
 
 /// Returns the range of expiry keys, starting at `from`, whose time has passed at `now_ms`.
 fn expired(from: &[u8], now_ms: u64) -> Range {
-    Range {
-        start: Bound::Included(from.to_vec()),
-        end: Bound::Excluded(key::expiry_key(now_ms.saturating_add(1), &[])),
-        direction: Direction::Forward,
-    }
+    Range::half_open(from, Some(&key::expiry_key(now_ms.saturating_add(1), &[])))
 }
 
 /// Returns the first data key at or after `from` whose epoch is not one of the `current` ones.
@@ -384,7 +373,7 @@ pub(crate) fn first_flushed_key(
     view: &dyn Read,
     current: &[u32],
     from: &[u8],
-) -> strandline_engine::Result<Option<Vec<u8>>> {
+) -> Result<Option<Vec<u8>>, Error> {
     let mut start = from.to_vec();
     loop {
         let range = Range { start: Bound::Included(start), ..Range::all() };
@@ -410,9 +399,9 @@ fn unfinished() -> Range {
 }
 
 /// Moves the large results whose last entry was never logged to the garbage queue.
-pub(crate) fn discard_unfinished(apply: &mut Apply<'_, '_>) -> Result {
+pub(crate) fn discard_unfinished(apply: &mut Apply<'_>) -> Result {
     let lists = apply.changes.range(ELEMENTS, unfinished());
-    for (key, ids) in lists.collect::<strandline_engine::Result<Vec<_>>>()? {
+    for (key, ids) in lists.collect::<Result<Vec<_>, Error>>()? {
         for id in ids.as_chunks().0 {
             apply.discard_elements(Some(u64::from_le_bytes(*id)))?;
         }
@@ -422,7 +411,7 @@ pub(crate) fn discard_unfinished(apply: &mut Apply<'_, '_>) -> Result {
 }
 
 /// Deletes expired keys and hash fields, and returns the number of those keys.
-pub(crate) fn sweep(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result<u64> {
+pub(crate) fn sweep(apply: &mut Apply<'_>, args: Args<'_>) -> Result<u64> {
     let mut from = start_key(args, 0)?.to_vec();
     let mut count = 0;
     in_slices(apply, args, |apply, slice| sweep_slice(apply, &mut from, &mut count, slice))?;
@@ -432,13 +421,13 @@ pub(crate) fn sweep(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result<u64> {
 /// Deletes a slice, starting at the expiry key `from`, which it advances. Adds the expired keys to
 /// `count`, and returns whether it has found anything.
 fn sweep_slice(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     from: &mut Vec<u8>,
     count: &mut u64,
     slice: &mut Slice,
 ) -> Result<bool> {
     let rows = apply.changes.range(EXPIRY, expired(from, apply.time_ms)).take(SLICE_KEYS_MAX);
-    let rows = rows.collect::<strandline_engine::Result<Vec<_>>>()?;
+    let rows = rows.collect::<Result<Vec<_>, Error>>()?;
 
     let mut previous_len = 0;
     for (expiry_key, _) in &rows {
@@ -480,7 +469,7 @@ fn sweep_slice(
 }
 
 /// Deletes keys of abandoned epochs.
-pub(crate) fn reclaim_keys(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result {
+pub(crate) fn reclaim_keys(apply: &mut Apply<'_>, args: Args<'_>) -> Result {
     let mut from = start_key(args, key::EPOCH_LEN)?.to_vec();
     in_slices(apply, args, |apply, slice| {
         let epochs = apply.state.databases.epochs();
@@ -506,7 +495,7 @@ pub(crate) fn reclaim_keys(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result 
 }
 
 /// Deletes element rows of the collections at the front of the garbage queue.
-pub(crate) fn reclaim_elements(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result {
+pub(crate) fn reclaim_elements(apply: &mut Apply<'_>, args: Args<'_>) -> Result {
     discard_unfinished(apply)?;
     in_slices(apply, args, |apply, slice| {
         reclaim_slice(apply, slice)?;
@@ -519,7 +508,7 @@ pub(crate) fn reclaim_elements(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Res
 /// The value of a queue row is the element key at which deletion continues. It starts as the bare
 /// id. If that has the bit [`key::PARTIAL_GARBAGE`], the collection itself says which rows to
 /// delete.
-fn reclaim_slice(apply: &mut Apply<'_, '_>, slice: &mut Slice) -> Result {
+fn reclaim_slice(apply: &mut Apply<'_>, slice: &mut Slice) -> Result {
     while !apply.state.databases.garbage.is_empty() && slice.takes(0) {
         let queue_key = key::garbage_key(apply.state.databases.garbage.start);
         let from = apply.changes.get(ELEMENTS, &queue_key)?;
@@ -547,7 +536,7 @@ fn reclaim_slice(apply: &mut Apply<'_, '_>, slice: &mut Slice) -> Result {
 }
 
 /// Deletes rows that a live collection no longer uses. Returns whether it can leave the queue.
-fn reclaim_part(apply: &mut Apply<'_, '_>, id: u64, slice: &mut Slice) -> Result<bool> {
+fn reclaim_part(apply: &mut Apply<'_>, id: u64, slice: &mut Slice) -> Result<bool> {
     // This follows references between rows, so it needs all of them. It waits for a slot that is
     // arriving, and leaves a slot that has gone to its new owner.
     let slot = key::slot_of_id(id);

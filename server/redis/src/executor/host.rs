@@ -9,7 +9,7 @@ use super::reply_with_error;
 use super::tracked::UndeclaredReads;
 use crate::acl::User;
 use crate::commands::{Command, Trait, functions, table};
-use crate::error::{CommandError, Failure, Result};
+use crate::error::{CommandError, Failure, Result, refuse};
 use crate::resp::{Args, Reply};
 use crate::state::apply::Apply;
 use crate::state::reader::Lookups;
@@ -60,7 +60,7 @@ pub trait Host: Send + Sync {
     ///
     /// If there is no server to describe.
     fn describe(&self, _command: &Command, _args: Args<'_>, _reply: &mut Reply<'_>) -> Result {
-        Err(CommandError::other("TRYAGAIN the server is starting").into())
+        refuse("TRYAGAIN the server is starting")
     }
 
     /// Executes `EVAL`, `FCALL`, one of their variants, or `FUNCTION`.
@@ -76,7 +76,7 @@ pub trait Host: Send + Sync {
         _args: Args<'_>,
         _reply: &mut Reply<'_>,
     ) -> Result {
-        Err(CommandError::other("TRYAGAIN the server is starting; the script did not run").into())
+        refuse("TRYAGAIN the server is starting; the script did not run")
     }
 }
 
@@ -123,9 +123,9 @@ pub struct Executed<'a> {
 }
 
 /// Executes the commands of one request, including those that its scripts call.
-pub struct Calls<'r, 'a, 'c> {
-    pub(super) apply: &'r mut Apply<'a, 'c>,
-    pub(super) host: &'r dyn Host,
+pub struct Calls<'r, 'a, 'h> {
+    pub(super) apply: &'r mut Apply<'a>,
+    pub(super) host: &'h dyn Host,
     /// The user whose permissions apply to scripts. The connection has checked all other commands.
     pub(super) user: Option<&'r User>,
     /// Set if the client has turned tracking on.
@@ -139,10 +139,10 @@ pub struct Calls<'r, 'a, 'c> {
     uncounted_error: Option<String>,
 }
 
-impl<'r, 'a, 'c> Calls<'r, 'a, 'c> {
+impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
     pub(super) fn new(
-        apply: &'r mut Apply<'a, 'c>,
-        host: &'r dyn Host,
+        apply: &'r mut Apply<'a>,
+        host: &'h dyn Host,
         reads: Option<&'r mut UndeclaredReads>,
         is_proxied: bool,
     ) -> Self {
@@ -158,7 +158,7 @@ impl<'r, 'a, 'c> Calls<'r, 'a, 'c> {
     }
 
     /// Returns the same context with the user whose permissions apply to scripts.
-    pub(super) fn with_user<'u>(&'u mut self, user: Option<&'u User>) -> Calls<'u, 'a, 'c> {
+    pub(super) fn with_user<'u>(&'u mut self, user: Option<&'u User>) -> Calls<'u, 'a, 'h> {
         Calls {
             user,
             ..Calls::new(self.apply, self.host, self.reads.as_deref_mut(), self.is_proxied)
@@ -197,7 +197,7 @@ impl<'r, 'a, 'c> Calls<'r, 'a, 'c> {
         } else if let Some(text) =
             command.has_data().then(|| host.refusal(command.is_write())).flatten()
         {
-            Err(CommandError::other(text).into())
+            refuse(text)
         } else {
             command.execute(self.apply, args, reply)
         };
@@ -257,26 +257,20 @@ impl<'r, 'a, 'c> Calls<'r, 'a, 'c> {
             .ok_or(CommandError::other("ERR Unknown Redis command called from script"))?;
         let command = &table::COMMANDS[place];
         if !command.takes(args.len()) {
-            return Err(CommandError::other(
-                "ERR Wrong number of args calling Redis command from script",
-            ));
+            return refuse("ERR Wrong number of args calling Redis command from script");
         }
         let computes_slot = command.name == "cluster" && args.is(1, "keyslot");
         if command.flags.contains(&"noscript") && !computes_slot {
-            return Err(CommandError::other("ERR This Redis command is not allowed from script"));
+            return refuse("ERR This Redis command is not allowed from script");
         }
         if let Some(user) = self.user {
             user.check(command, args, self.apply.database)?;
         }
         if self.is_proxied && command.has(Trait::SpansSlots) {
-            return Err(CommandError::other(
-                "ERR a script runs on one shard, so send this command outside of it",
-            ));
+            return refuse("ERR a script runs on one shard, so send this command outside of it");
         }
         if self.is_read_only && command.is_write() {
-            return Err(CommandError::other(
-                "ERR Write commands are not allowed from read-only scripts.",
-            ));
+            return refuse("ERR Write commands are not allowed from read-only scripts.");
         }
         Ok(place)
     }
@@ -304,7 +298,7 @@ impl<'r, 'a, 'c> Calls<'r, 'a, 'c> {
         reply: &mut Reply<'_>,
     ) -> Result {
         match self.host.refusal(functions::is_change(args)) {
-            Some(text) => Err(CommandError::other(text).into()),
+            Some(text) => refuse(text),
             None => functions::execute(self.apply, args, compile, reply),
         }
     }

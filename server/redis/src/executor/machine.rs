@@ -14,6 +14,7 @@ use strandline_replication::group::{Executor, Machine, ROUND, ReplyBuffer, Reply
 
 use super::broadcasts::Broadcasts;
 use super::expiry::Tally;
+use super::host::NoHost;
 use super::watches::ReplicaWatches;
 use super::{Host, RedisExecutor, RoundLimits};
 use crate::acl::{SharedUsers, UserTable};
@@ -30,7 +31,7 @@ use crate::state::events::Events;
 use crate::state::round::{self, Change};
 
 /// The state that the machine shares with readers and with the executor.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Shared {
     /// The epoch and key counts of each database.
     pub directory: Directory,
@@ -64,8 +65,7 @@ pub struct Shared {
     pub(crate) listeners: Listeners,
     /// The sizes at which the executor ends and divides rounds.
     pub limits: RoundLimits,
-    /// The sessions of numbered requests.
-    sessions: Mutex<ReplyCache>,
+    sessions: Sessions,
     /// Locked while messages are delivered, which keeps them in order.
     broadcasts: Mutex<Broadcasts>,
     pub(super) replica_watches: Mutex<ReplicaWatches>,
@@ -76,6 +76,11 @@ impl Shared {
     /// [grants](crate::slots::Step::Grant) some or a move brings them.
     pub fn sharded(group: GroupId) -> Self {
         Self { slots: SharedSlots::sharded(group), ..Self::default() }
+    }
+
+    /// Returns the host that the server has set, or one that does nothing.
+    pub(super) fn host(&self) -> &dyn Host {
+        self.host.get().map_or(&NoHost, |host| &**host)
     }
 
     /// Returns the bytes of the names of the keys that feeds have yet to send.
@@ -155,35 +160,19 @@ impl Shared {
             shard: counters.shard,
             stamp: counters.stamp,
             usage: self.slots.table().clone(),
-            replies: lock(&self.sessions).clone(),
+            replies: lock(&self.sessions.0).clone(),
             users,
         }
     }
 }
 
-impl Default for Shared {
+/// The sessions of numbered requests.
+#[derive(Debug)]
+struct Sessions(Mutex<ReplyCache>);
+
+impl Default for Sessions {
     fn default() -> Self {
-        Self {
-            directory: Directory::new(&Databases::default()),
-            cache: Cache::new(),
-            swept: AtomicU64::new(0),
-            tally: Tally::default(),
-            users: SharedUsers::default(),
-            broker: Arc::default(),
-            is_replicated: false,
-            outlet: OnceLock::new(),
-            host: OnceLock::new(),
-            relays: Relays::default(),
-            waiters: Arc::default(),
-            restores: AtomicU64::new(0),
-            published: PublishedState::default(),
-            slots: SharedSlots::default(),
-            listeners: Listeners::default(),
-            limits: RoundLimits::default(),
-            sessions: Mutex::new(ReplyCache::new(REPLIES)),
-            broadcasts: Mutex::default(),
-            replica_watches: Mutex::default(),
-        }
+        Self(Mutex::new(ReplyCache::new(REPLIES)))
     }
 }
 
@@ -424,7 +413,7 @@ impl Machine for RedisMachine {
                     self.counters.stamp = self.counters.stamp.max(stamp);
                 }
                 Change::Session(stamp, request) => {
-                    lock(&self.shared.sessions).replay(Index(stamp), request);
+                    lock(&self.shared.sessions.0).replay(Index(stamp), request);
                     self.counters.stamp = self.counters.stamp.max(stamp);
                 }
                 Change::Growth => {}
@@ -510,7 +499,7 @@ impl Machine for RedisMachine {
         let mut bytes = self.counters.databases.encode();
         bytes.extend_from_slice(&self.counters.round.to_le_bytes());
         bytes.extend_from_slice(&self.counters.stamp.to_le_bytes());
-        lock(&self.shared.sessions).encode(&mut bytes);
+        lock(&self.shared.sessions.0).encode(&mut bytes);
         Shard::encode(self.counters.shard.as_ref(), &self.shared.slots, &mut bytes);
         self.shared.users.table().encode(&mut bytes);
         bytes
@@ -529,7 +518,7 @@ impl Machine for RedisMachine {
         };
         self.counters.round = u64::from_le_bytes(*round);
         self.counters.stamp = u64::from_le_bytes(*stamp);
-        let rest = lock(&self.shared.sessions).restore(&rest[16..])?;
+        let rest = lock(&self.shared.sessions.0).restore(&rest[16..])?;
         let (shard, rest) = Shard::restore(rest, &self.shared.slots, &self.shared.directory)?;
         self.replace_shard(shard);
         let (users, rest) = UserTable::decode(rest)?;

@@ -36,7 +36,6 @@ use strandline_engine::{Db, Entry, EntryHeader, EntryKind, Error, Index, Miss, R
 use strandline_replication::group::{Executor, Listener, NodeId, Progress, ReplyBuffer, Work};
 
 use blocked::{Blocked, Waiter};
-use host::NoHost;
 pub use host::{Calls, Executed, Host, Sender};
 use machine::{Counters, Shared};
 use protocol::Step;
@@ -53,7 +52,7 @@ use crate::encoding::databases::{DATABASE_COUNT, Databases};
 use crate::encoding::head::{Head, Kind};
 use crate::encoding::slot::slot_of;
 use crate::encoding::{DATA, ELEMENTS, key};
-use crate::error::{CommandError, Failure, Result};
+use crate::error::{CommandError, Failure, Result, refuse};
 use crate::request::{self, Envelope};
 use crate::resp::{Args, Protocol, Reply, Span};
 use crate::session::{OwnedArgs, lock};
@@ -162,20 +161,13 @@ impl Request<'_> {
     /// Whether `CLIENT PAUSE WRITE` holds it back.
     fn is_held_by_pause(&self) -> bool {
         let writes = |args: Args<'_>| {
-            let command = args.get(0).and_then(table::find);
-            command.is_some_and(|command| {
+            args.get(0).and_then(table::find).is_some_and(|command| {
                 command.check_shape(args).is_ok()
                     && (command.may_write() || command.changes_functions(args))
             })
         };
-        match self.envelope.opcode {
-            OPCODE_COMMAND => writes(self.args.rest(2)),
-            OPCODE_TRANSACTION => {
-                let mut steps = protocol::steps(self.args.rest(2)).into_iter().flatten();
-                steps.any(|step| matches!(step, Step::Command(args) if writes(args)))
-            }
-            opcode => opcode == expiry::OPCODE_SWEEP,
-        }
+        let opcode = self.envelope.opcode;
+        opcode == expiry::OPCODE_SWEEP || protocol::commands(opcode, self.args).any(writes)
     }
 
     fn sender(&self) -> Sender {
@@ -203,10 +195,6 @@ struct Draft {
 }
 
 impl Draft {
-    fn host(shared: &Shared) -> &dyn Host {
-        shared.host.get().map_or(&NoHost, |host| &**host)
-    }
-
     /// Runs `action` as one request, which is undone if it fails.
     fn run(
         &mut self,
@@ -216,7 +204,7 @@ impl Draft {
         action: impl FnOnce(&mut Calls<'_, '_, '_>, &mut Reply<'_>) -> Result,
     ) -> Result {
         let Self { shared, state, overlay, effects, .. } = self;
-        let host = Self::host(shared);
+        let host = shared.host();
         // On a replica, the cache can be ahead of the view.
         let may_write = host.refusal(true).is_none();
         let cache = may_write.then_some(&shared.cache);
@@ -320,7 +308,7 @@ impl RedisExecutor {
         base: &dyn Read,
         request: Vec<u8>,
         entry: &mut Vec<u8>,
-    ) -> strandline_engine::Result<Option<Vec<u8>>> {
+    ) -> Result<Option<Vec<u8>>, Error> {
         let time_ms = Entry::decode(Index(0), &request)?.header.time_ms;
         let counters = shared.published.counters();
         let mut bytes = Vec::new();
@@ -338,7 +326,7 @@ impl RedisExecutor {
         installed: Counters,
         serial: u64,
         time_ms: u64,
-    ) -> strandline_engine::Result<()> {
+    ) -> Result<(), Error> {
         (self.serial, self.time_ms) = (serial, time_ms);
         self.draft.overlay.forget(installed.round);
         self.blocked.installed(installed.round);
@@ -364,12 +352,12 @@ impl RedisExecutor {
         [base, in_memory]: [&dyn Read; 2],
         work: Work<'_>,
         ReplyBuffer { bytes, format }: ReplyBuffer<'_>,
-    ) -> strandline_engine::Result<(Progress, Option<Miss>)> {
+    ) -> Result<(Progress, Option<Miss>), Error> {
         let mut progress = Progress::default();
         let mut spans = std::mem::take(&mut self.spans);
         let protocol = Protocol::from_format(format);
         self.time_ms = work.time_ms;
-        let began = Draft::host(&self.draft.shared).elapsed();
+        let began = self.draft.shared.host().elapsed();
         for (position, request) in work.requests.iter().enumerate() {
             let before = self.draft.changes;
             let publications = self.draft.publications;
@@ -421,7 +409,7 @@ impl RedisExecutor {
                 break;
             }
             let is_late =
-                !is_brief && Draft::host(&self.draft.shared).elapsed() >= began + PROPOSAL_TIME_MAX;
+                !is_brief && self.draft.shared.host().elapsed() >= began + PROPOSAL_TIME_MAX;
             if self.is_full() || bytes.len() >= REPLIES_LEN_MAX || is_late {
                 break;
             }
@@ -437,7 +425,7 @@ impl RedisExecutor {
         request: Request<'_>,
         replies: &mut Vec<u8>,
     ) -> Result<Option<Stop>> {
-        if Draft::host(&self.draft.shared).is_paused() && request.is_held_by_pause() {
+        if self.draft.shared.host().is_paused() && request.is_held_by_pause() {
             return Ok(Some(Stop::Paused));
         }
         if request.envelope.opcode == OPCODE_COMMAND {
@@ -468,9 +456,12 @@ impl RedisExecutor {
                         expiry::OPCODE_RECLAIM_ELEMENTS => expiry::reclaim_elements(apply, args),
                         acl::OPCODE_SET_USER | acl::OPCODE_DELETE_USERS => {
                             if let Some(text) = calls.host.refusal(true) {
-                                return Err(CommandError::other(text).into());
+                                return refuse(text);
                             }
-                            change_users(apply, opcode, args, reply)
+                            let State { users, stamp, .. } = &*apply.state;
+                            let table = UserTable::edit(users, stamp + 1, opcode, args, reply)?;
+                            apply.set_users(table);
+                            Ok(())
                         }
                         _ => Err(malformed_request()),
                     }
@@ -544,7 +535,7 @@ impl RedisExecutor {
         let place = args.get(0).and_then(table::index_of).ok_or_else(malformed_request)?;
         let command = &table::COMMANDS[place];
         command.check_shape(args)?;
-        if command.names_script() && !Draft::host(&self.draft.shared).has_script(args.at(1)) {
+        if command.names_script() && !self.draft.shared.host().has_script(args.at(1)) {
             return Ok(Some(Stop::NoScript));
         }
 
@@ -571,7 +562,7 @@ impl RedisExecutor {
 
         // The keys are kept a second time, to find the waiters of each.
         let keys_len: usize = blocking.keys.clone().map(|at| args.at(at).len()).sum();
-        let host = Draft::host(&self.draft.shared);
+        let host = self.draft.shared.host();
         let args = OwnedArgs::new(args.from(0));
         let reservation = request.origin.map(|_| host.reserve_for_waiter(args.size() + keys_len));
         let reservation = reservation.transpose()?.flatten();
@@ -606,7 +597,7 @@ impl RedisExecutor {
         if ticket != 0 {
             self.adopt_replica_watch(ticket);
         }
-        let began = Draft::host(&self.draft.shared).elapsed();
+        let began = self.draft.shared.host().elapsed();
         let result = self.change(base, &request.header, reply, |calls, watches, reply| {
             if ticket != 0 && !watches.holds(ticket, calls.apply)? {
                 reply.null_array();
@@ -640,7 +631,7 @@ impl RedisExecutor {
         }
         result?;
 
-        let host = Draft::host(&self.draft.shared);
+        let host = self.draft.shared.host();
         host.record(&Executed {
             place: table::index_of(b"exec").expect("the table has EXEC"),
             args: OwnedArgs::new([&b"exec"[..]]).args(),
@@ -694,7 +685,7 @@ impl RedisExecutor {
         // watch.
         let shared = &self.draft.shared;
         let ticket = request.envelope.ticket;
-        let is_replica = Draft::host(shared).refusal(true).is_some();
+        let is_replica = shared.host().refusal(true).is_some();
         if is_replica && request.origin.is_none() && self.draft.state.shard.is_none() {
             lock(&shared.replica_watches).add(self.last_round(), ticket, is_first, keys.clone());
         } else if !is_first {
@@ -724,8 +715,8 @@ impl RedisExecutor {
 
     /// Serves the waiters of the keys that have changed, in order. If the round fills up, the next
     /// one continues before it takes any request.
-    fn serve_waiters(&mut self, base: &dyn Read) -> strandline_engine::Result<()> {
-        if self.blocked.has_work() && Draft::host(&self.draft.shared).refusal(true).is_some() {
+    fn serve_waiters(&mut self, base: &dyn Read) -> Result<(), Error> {
+        if self.blocked.has_work() && self.draft.shared.host().refusal(true).is_some() {
             // A replica must append nothing. Its blocked clients withdraw by themselves.
             self.blocked.ignore_changes();
         }
@@ -768,7 +759,7 @@ impl RedisExecutor {
         base: &dyn Read,
         database: usize,
         key: &[u8],
-    ) -> strandline_engine::Result<Option<Kind>> {
+    ) -> Result<Option<Kind>, Error> {
         let header = self.header(database);
         let mut kind = None;
         let mut unused = Vec::new();
@@ -783,26 +774,22 @@ impl RedisExecutor {
     }
 
     /// Executes the command of a waiter. Returns `None` if it must wait on.
-    fn serve(
-        &mut self,
-        base: &dyn Read,
-        waiter: &Waiter,
-    ) -> strandline_engine::Result<Option<Vec<u8>>> {
+    fn serve(&mut self, base: &dyn Read, waiter: &Waiter) -> Result<Option<Vec<u8>>, Error> {
         let header = self.header(waiter.database);
         let mut bytes = Vec::new();
-        let began = Draft::host(&self.draft.shared).elapsed();
+        let began = self.draft.shared.host().elapsed();
         let mut unlogged = Vec::new();
         let reply = &mut Reply::new(&mut bytes, waiter.protocol);
         let result = self.change(base, &header, reply, |calls, _, reply| {
             if canary::is_on(canary::WAITER_SERVED_OUTSIDE_ROUND) {
                 let reply = &mut Reply::new(&mut unlogged, waiter.protocol);
                 waiter.command.execute(calls.apply, waiter.args.args(), reply)?;
-                return Err(CommandError::Aborted(String::new()).into());
+                return refuse(CommandError::Aborted(String::new()));
             }
             let mark = reply.mark();
             waiter.command.execute(calls.apply, waiter.args.args(), reply)?;
             if reply.len_since(mark) > DELIVERY_LEN_MAX {
-                return Err(CommandError::Aborted(String::new()).into());
+                return refuse(CommandError::Aborted(String::new()));
             }
             Ok(())
         });
@@ -820,7 +807,7 @@ impl RedisExecutor {
             return Ok(None);
         }
 
-        let host = Draft::host(&self.draft.shared);
+        let host = self.draft.shared.host();
         let args = waiter.args.args();
         host.record(&Executed {
             place: table::index_of(args.at(0)).expect("the command was found before"),
@@ -864,26 +851,10 @@ fn execute_declared(
     // The script has used a key that it did not declare, so a redirection could loop.
     match calls.execute(place, args, sender, reply) {
         Err(Failure::Refused(CommandError::Closed(Closed { is_sealed: false, .. }))) => {
-            Err(CommandError::Aborted(NOT_LOCAL.into()).into())
+            refuse(CommandError::Aborted(NOT_LOCAL.into()))
         }
         result => result,
     }
-}
-
-/// Executes a request that changes the users.
-fn change_users(
-    apply: &mut Apply<'_, '_>,
-    opcode: u16,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result {
-    let (mut users, _) = UserTable::decode(&apply.state.users)?;
-    users.change(apply.state.stamp + 1, opcode, args, reply)?;
-
-    let mut table = Vec::new();
-    users.encode(&mut table);
-    apply.set_users(table);
-    Ok(())
 }
 
 /// Returns the data keys that the commands and transactions among `requests` name.
@@ -892,17 +863,10 @@ fn declared_heads(requests: &[Vec<u8>], databases: &Databases) -> Vec<Vec<u8>> {
     let heads_of = |request: &Vec<u8>| {
         let Entry { header, command, .. } = Entry::decode(Index(0), request).ok()?;
         let opcode = request::decode(command, &mut spans).ok()?.opcode;
-        let args = Args::new(command, &spans).rest(2);
         let epoch = *databases.epochs().get(usize::from(header.database))?;
-        let steps = match opcode {
-            OPCODE_COMMAND => vec![Step::Command(args)],
-            OPCODE_TRANSACTION => protocol::steps(args)?,
-            _ => return None,
-        };
 
         let mut heads = Vec::new();
-        for step in steps {
-            let Step::Command(args) = step else { continue };
+        for args in protocol::commands(opcode, Args::new(command, &spans)) {
             let keys = table::find(args.get(0)?)?.key_positions(args);
             heads.extend(keys.map(|at| key::data_key(epoch, args.at(at))));
         }
@@ -942,12 +906,7 @@ impl Executor for RedisExecutor {
         self.draft.is_disk_full = is_full;
     }
 
-    fn begin_round(
-        &mut self,
-        db: &Db,
-        serial: u64,
-        time_ms: u64,
-    ) -> strandline_engine::Result<View> {
+    fn begin_round(&mut self, db: &Db, serial: u64, time_ms: u64) -> Result<View, Error> {
         let (view, installed) = self.draft.shared.published.snapshot(db)?;
         self.begin(&view, installed, serial, time_ms)?;
         Ok(view)
@@ -958,7 +917,7 @@ impl Executor for RedisExecutor {
         view: &View,
         work: Work<'_>,
         reply: ReplyBuffer<'_>,
-    ) -> strandline_engine::Result<Progress> {
+    ) -> Result<Progress, Error> {
         let (progress, miss) = self.work([view, &view.without_waiting()], work, reply)?;
         let Some(miss) = miss else { return Ok(progress) };
 

@@ -71,6 +71,19 @@ pub(super) fn steps(mut args: Args<'_>) -> Option<Vec<Step<'_>>> {
     Some(steps)
 }
 
+/// Returns the commands in a request, whose `args` start with an empty name. A malformed request
+/// has none.
+pub(super) fn commands(opcode: u16, args: Args<'_>) -> impl Iterator<Item = Args<'_>> {
+    let steps = match opcode {
+        OPCODE_COMMAND => vec![Step::Command(args.rest(2))],
+        OPCODE_TRANSACTION => steps(args.rest(2)).unwrap_or_default(),
+        _ => Vec::new(),
+    };
+    steps
+        .into_iter()
+        .filter_map(|step| if let Step::Command(args) = step { Some(args) } else { None })
+}
+
 /// The reason why the last executed request of a proposal has no reply yet.
 ///
 /// It takes the place of that reply. Every reply ends with a line feed and a stop never does, so no

@@ -33,7 +33,7 @@ pub(crate) fn finish_request(state: &mut State, effects: &mut Effects, flushed: 
 }
 
 /// Executes a [`Step`].
-pub(crate) fn step(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(crate) fn step(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let step = args.get(1).and_then(|step| postcard::from_bytes::<Step>(step).ok());
     let (Some(step), Some(rows), Some(before)) = (step, args.get(2), apply.state.shard.clone())
     else {
@@ -100,7 +100,7 @@ fn transfer_counts(state: &mut State, before: &Ownership, after: &Ownership) {
 }
 
 /// Writes the rows of a piece, except for the source's function libraries, which it returns.
-fn import(apply: &mut Apply<'_, '_>, epoch: u32, mut rows: &[u8]) -> Result<Catalog> {
+fn import(apply: &mut Apply<'_>, epoch: u32, mut rows: &[u8]) -> Result<Catalog> {
     let mut libraries = Catalog::default();
     while !rows.is_empty() {
         match Row::take(&mut rows).ok_or_else(|| malformed("slot step", "a row is invalid"))? {
@@ -122,7 +122,7 @@ fn import(apply: &mut Apply<'_, '_>, epoch: u32, mut rows: &[u8]) -> Result<Cata
 
 /// Deletes a slice of the rows of stale slots. Returns the position in an unfinished slot.
 fn clear(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     ledger: &mut Ledger,
     mut resume: Option<&Clearing>,
     slice: &mut Slice,
@@ -149,7 +149,7 @@ fn clear(
 }
 
 fn clear_slot(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     (epoch, slot): (u32, u16),
     resume: Option<&Clearing>,
     slice: &mut Slice,
@@ -172,11 +172,7 @@ fn clear_slot(
 }
 
 /// Deletes the heads in a range. Returns the key at which the next slice must continue.
-fn clear_heads(
-    apply: &mut Apply<'_, '_>,
-    range: Range,
-    slice: &mut Slice,
-) -> Result<Option<Vec<u8>>> {
+fn clear_heads(apply: &mut Apply<'_>, range: Range, slice: &mut Slice) -> Result<Option<Vec<u8>>> {
     let mut rows = Vec::new();
     let mut next = None;
     for row in apply.changes.range(DATA, range) {
@@ -196,7 +192,7 @@ fn clear_heads(
 
 /// Deletes the collections in a range. Returns the key at which the next slice must continue.
 fn clear_elements(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     mut range: Range,
     slice: &mut Slice,
 ) -> Result<Option<Vec<u8>>> {

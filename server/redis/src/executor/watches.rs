@@ -111,7 +111,7 @@ impl Watches {
     }
 
     /// Returns whether none of the keys of a watch has changed.
-    pub(super) fn holds(&self, ticket: u64, apply: &Apply<'_, '_>) -> Result<bool> {
+    pub(super) fn holds(&self, ticket: u64, apply: &Apply<'_>) -> Result<bool> {
         let Some(watch) = self.intact.get(&ticket) else {
             return Ok(canary::is_on(canary::UNKNOWN_WATCH_HOLDS));
         };

@@ -82,6 +82,11 @@ impl Patch<'_> {
         (self.send)(&[&[name, self.key], arguments].concat())
     }
 
+    /// Sends a subcommand of `XGROUP` for a group of the stream.
+    fn xgroup(&mut self, subcommand: &[u8], group: &Group, arguments: &[&[u8]]) -> Result {
+        (self.send)(&[&[b"XGROUP", subcommand, self.key, &group.name], arguments].concat())
+    }
+
     /// Returns the numbers of the changed rows of a string or a list.
     fn numbers(&self) -> Vec<u64> {
         let split = self.rows.iter().filter_map(|row| split_ordered(row));
@@ -331,12 +336,12 @@ impl Patch<'_> {
         let old_groups = before.groups(self.old)?;
         let groups = after.groups(self.new)?;
         for old in old_groups.iter().filter(|old| !groups.iter().any(|new| new.is_same(old))) {
-            (self.send)(&[b"XGROUP", b"DESTROY", self.key, &old.name])?;
+            self.xgroup(b"DESTROY", old, &[])?;
         }
         for group in &groups {
             let old = old_groups.iter().find(|old| old.is_same(group));
             if old.is_none() {
-                (self.send)(&[b"XGROUP", b"CREATE", self.key, &group.name, b"0"])?;
+                self.xgroup(b"CREATE", group, &[b"0"])?;
             }
             if !self.pending_entries(before, after, group)? {
                 return Ok(false);
@@ -358,7 +363,7 @@ impl Patch<'_> {
         for group in groups.iter().filter(|group| !old_groups.contains(group)) {
             let id = text(group.last_delivered);
             let read = group.entries_read.map_or(text(-1), text);
-            (self.send)(&[b"XGROUP", b"SETID", self.key, &group.name, &id, b"ENTRIESREAD", &read])?;
+            self.xgroup(b"SETID", group, &[&id, b"ENTRIESREAD", &read])?;
         }
         Ok(true)
     }
@@ -413,18 +418,12 @@ impl Patch<'_> {
 
         for consumer in after.consumers(self.new, group)? {
             if before.consumer(self.old, group, &consumer.name)?.is_none() {
-                (self.send)(&[
-                    b"XGROUP",
-                    b"CREATECONSUMER",
-                    self.key,
-                    &group.name,
-                    &consumer.name,
-                ])?;
+                self.xgroup(b"CREATECONSUMER", group, &[&consumer.name])?;
             }
         }
         for consumer in before.consumers(self.old, group)? {
             if after.consumer(self.new, group, &consumer.name)?.is_none() {
-                (self.send)(&[b"XGROUP", b"DELCONSUMER", self.key, &group.name, &consumer.name])?;
+                self.xgroup(b"DELCONSUMER", group, &[&consumer.name])?;
             }
         }
         Ok(())

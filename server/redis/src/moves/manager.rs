@@ -6,7 +6,7 @@ use strandline_engine::{Db, GroupId, Result};
 use strandline_replication::cluster::{ClusterMap, MapChange, MoveIntent};
 
 use super::Progress;
-use super::mover::{Mover, MoverAction, RETRY_MS};
+use super::mover::{Mover, RETRY_MS};
 use crate::executor::machine::Shared;
 use crate::slots::{Stage, Step};
 
@@ -80,13 +80,7 @@ impl SlotManager {
         if order.intent == MoveIntent::Cancelled {
             mover.cancel();
         }
-        Ok(match mover.next(db, now_ms, rate)? {
-            MoverAction::Propose(group, entry) => Action::Propose(group, entry),
-            MoverAction::Wait(ms) => Action::Wait(ms),
-            MoverAction::End { has_moved } => {
-                Action::ChangeMap(MapChange::EndMove { id: order.id, has_moved })
-            }
-        })
+        mover.next(db, now_ms, rate)
     }
 
     /// Takes the reply to the last proposal, or `None` if it was refused or its outcome is unknown.

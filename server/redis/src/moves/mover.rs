@@ -14,9 +14,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use strandline_disk::canary;
-use strandline_engine::{Db, GroupId, KeyspaceId, Range, Read, Result};
-use strandline_replication::cluster::{SlotMove, SlotSet};
+use strandline_engine::{Db, KeyspaceId, Range, Read, Result};
+use strandline_replication::cluster::{MapChange, SlotMove, SlotSet};
 
+use super::Action;
 use crate::commands::functions::Catalog;
 use crate::encoding::databases::Databases;
 use crate::encoding::number::split_ordered;
@@ -33,20 +34,6 @@ const SEAL_ROWS_MAX: usize = 256;
 const STALLS_MAX: u32 = 8;
 /// The pause before a step is repeated, and between checks of a condition that takes a while.
 pub(super) const RETRY_MS: u64 = 20;
-
-/// The next thing that the driver of a [`Mover`] must do.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum MoverAction {
-    /// Propose this entry to the group, and pass the outcome to [`Mover::answered`].
-    Propose(GroupId, Arc<[u8]>),
-    /// Ask again after this many milliseconds.
-    Wait(u64),
-    /// End the move in the cluster map.
-    End {
-        /// Whether the slots now belong to the target.
-        has_moved: bool,
-    },
-}
 
 /// How much of a move is done.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,7 +79,7 @@ pub(super) struct Mover {
     capture: Arc<Capture>,
     phase: Phase,
     /// The proposal that is repeated until it has a conclusive answer.
-    pending: Option<MoverAction>,
+    pending: Option<Action>,
     must_pause: bool,
     /// The ranges that the first pass has yet to read.
     unread: VecDeque<(KeyspaceId, Range)>,
@@ -161,18 +148,18 @@ impl Mover {
     /// # Errors
     ///
     /// If the store cannot be read. The mover then cancels the move.
-    pub(super) fn next(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<MoverAction> {
+    pub(super) fn next(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<Action> {
         if self.capture.count().is_none() {
             self.cancel();
         }
         if std::mem::take(&mut self.must_pause) {
-            return Ok(MoverAction::Wait(RETRY_MS));
+            return Ok(Action::Wait(RETRY_MS));
         }
         if let Some(pending) = &self.pending {
             return Ok(pending.clone());
         }
         let action = self.decide(db, now_ms, rate).inspect_err(|_| self.cancel())?;
-        self.pending = matches!(action, MoverAction::Propose(..)).then(|| action.clone());
+        self.pending = matches!(action, Action::Propose(..)).then(|| action.clone());
         Ok(action)
     }
 
@@ -206,10 +193,9 @@ impl Mover {
         self.pending = None;
     }
 
-    fn decide(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<MoverAction> {
+    fn decide(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<Action> {
         let SlotMove { id, from, to, .. } = self.order;
-        let propose =
-            |group, step: Step| Ok(MoverAction::Propose(group, step.encode(now_ms).into()));
+        let propose = |group, step: Step| Ok(Action::Propose(group, step.encode(now_ms).into()));
 
         match self.phase {
             Phase::Begin => propose(
@@ -220,16 +206,14 @@ impl Mover {
             Phase::Abort => propose(from, Step::Abort { id }),
             Phase::Refuse => propose(to, Step::Refuse { source: from.0, id }),
             Phase::Finish { has_moved } => propose(from, Step::Finish { id, has_moved }),
-            Phase::End { has_moved } => Ok(MoverAction::End { has_moved }),
+            Phase::End { has_moved } => Ok(Action::ChangeMap(MapChange::EndMove { id, has_moved })),
             Phase::Prepare | Phase::Copy | Phase::Drain => {
                 let (databases, ledger) = self.shared.published.slots();
                 let outgoing = ledger.outgoing().filter(|outgoing| outgoing.id >= id);
                 let stage = outgoing.map(|outgoing| (outgoing.id == id).then_some(outgoing.stage));
                 let action = match (self.phase, stage) {
                     // The answer came from another replica, and this one has yet to apply the step.
-                    (_, None) | (Phase::Drain, Some(Some(Stage::Copying))) => {
-                        Some(MoverAction::Wait(1))
-                    }
+                    (_, None) | (Phase::Drain, Some(Some(Stage::Copying))) => Some(Action::Wait(1)),
                     (Phase::Prepare, Some(Some(Stage::Copying))) => self.prepare(db, &databases)?,
                     (Phase::Copy, Some(Some(Stage::Copying))) => self.copy(db, now_ms, rate)?,
                     (Phase::Drain, Some(Some(Stage::Sealed))) => {
@@ -246,7 +230,7 @@ impl Mover {
     }
 
     /// Plans the first pass. This and the next two functions return `None` if they changed the phase.
-    fn prepare(&mut self, db: &Db, databases: &Databases) -> Result<Option<MoverAction>> {
+    fn prepare(&mut self, db: &Db, databases: &Databases) -> Result<Option<Action>> {
         // The rows of a flushed collection would be copied without the head that leads to their
         // deletion, so wait until active expiry has put them in the garbage queue.
         let view = db.view();
@@ -254,7 +238,7 @@ impl Mover {
         for epoch in databases.flushed_epochs_of_first() {
             for range in slots.ranges() {
                 if view.range(DATA, key::head_range(epoch, range)).next().transpose()?.is_some() {
-                    return Ok(Some(MoverAction::Wait(RETRY_MS)));
+                    return Ok(Some(Action::Wait(RETRY_MS)));
                 }
             }
         }
@@ -266,7 +250,7 @@ impl Mover {
         Ok(None)
     }
 
-    fn copy(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<Option<MoverAction>> {
+    fn copy(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<Option<Action>> {
         let changed = self.capture.count().unwrap_or(0);
         let mut rows = Rows::default();
         if self.unread.is_empty() {
@@ -293,18 +277,13 @@ impl Mover {
             self.read_unread(db, &mut rows)?;
             self.last_read = (now_ms, rows.bytes.len() as u64);
         } else {
-            return Ok(Some(MoverAction::Wait(wait_ms.min(RETRY_MS))));
+            return Ok(Some(Action::Wait(wait_ms.min(RETRY_MS))));
         }
         self.was_last_piece_changes = sends_changes;
         Ok(Some(self.send(&rows, None, now_ms)))
     }
 
-    fn drain(
-        &mut self,
-        db: &Db,
-        databases: &Databases,
-        now_ms: u64,
-    ) -> Result<Option<MoverAction>> {
+    fn drain(&mut self, db: &Db, databases: &Databases, now_ms: u64) -> Result<Option<Action>> {
         let mut rows = Rows::default();
         if canary::is_on(canary::OPENED_BEFORE_TAIL) {
             self.capture.take(usize::MAX);
@@ -324,7 +303,7 @@ impl Mover {
     }
 
     /// Proposes the next piece. With the source's `next_id`, it is the last.
-    fn send(&mut self, rows: &Rows, next_id: Option<u64>, now_ms: u64) -> MoverAction {
+    fn send(&mut self, rows: &Rows, next_id: Option<u64>, now_ms: u64) -> Action {
         let piece = Piece { source: self.order.from.0, id: self.order.id, number: self.pieces };
         let step = match next_id {
             Some(next_id) => Step::Open { piece, next_id },
@@ -333,7 +312,7 @@ impl Mover {
         };
         self.pieces += 1;
         self.progress.bytes += rows.bytes.len() as u64;
-        MoverAction::Propose(self.order.to, step.encode_with(&rows.bytes, now_ms).into())
+        Action::Propose(self.order.to, step.encode_with(&rows.bytes, now_ms).into())
     }
 
     /// Continues the first pass.

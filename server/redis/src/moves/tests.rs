@@ -8,10 +8,11 @@ use strandline_engine::{
     Changes, Db, DbOptions, Durability, Entry, GroupId, Index, KeyspaceId, Range, Read, Result,
     StateMachine,
 };
-use strandline_replication::cluster::{MoveIntent, SlotMove, SlotSet};
+use strandline_replication::cluster::{MapChange, MoveIntent, SlotMove, SlotSet};
 use strandline_replication::group::{Machine, ReplyBuffer, Work};
 
-use super::mover::{Mover, MoverAction};
+use super::Action;
+use super::mover::Mover;
 use crate::commands::{Handler, table};
 use crate::encoding::slot::slot_of;
 use crate::encoding::{DATA, ELEMENTS, EXPIRY};
@@ -199,14 +200,15 @@ impl<'a> Move<'a> {
     /// twice, as after a lost reply.
     fn step(&mut self) -> Option<bool> {
         match self.mover.next(&self.from.db, NOW_MS, 0).unwrap() {
-            MoverAction::Propose(id, entry) => {
+            Action::Propose(id, entry) => {
                 assert!(entry.len() < 300 << 10, "a piece is bounded");
                 let group = if id == self.from.id { self.from } else { self.to };
                 group.apply(&entry);
                 self.mover.answered(Some(&group.apply(&entry)));
             }
-            MoverAction::Wait(_) => [self.from, self.to].into_iter().for_each(Group::clean_up),
-            MoverAction::End { has_moved } => return Some(has_moved),
+            Action::Wait(_) => [self.from, self.to].into_iter().for_each(Group::clean_up),
+            Action::ChangeMap(MapChange::EndMove { has_moved, .. }) => return Some(has_moved),
+            other => panic!("a mover does not ask for {other:?}"),
         }
         None
     }
@@ -307,7 +309,7 @@ fn a_successor_cancels_or_completes_a_move_that_was_stopped_at_any_step() {
         let mut first = Move::new(5, &source, &target, 1).steps(steps);
         let late = first.mover.next(&source.db, NOW_MS, 0).unwrap();
         let has_moved = Move::new(5, &source, &target, 2).finish();
-        if let MoverAction::Propose(id, entry) = late {
+        if let Action::Propose(id, entry) = late {
             [&source, &target][id.0 as usize - 1].apply(&entry);
         }
         // The target's leader does this for a move that is no longer in the map.
@@ -469,8 +471,8 @@ fn the_first_pass_keeps_to_the_rate() {
     let mut moving = Move::new(5, &source, &target, 1).steps(2);
     let sent = moving.mover.progress().bytes;
     let mut next = |after_ms| moving.mover.next(&source.db, NOW_MS + after_ms, sent).unwrap();
-    assert_eq!(next(999), MoverAction::Wait(1));
-    assert!(matches!(next(1000), MoverAction::Propose(..)));
+    assert_eq!(next(999), Action::Wait(1));
+    assert!(matches!(next(1000), Action::Propose(..)));
 }
 
 #[test]

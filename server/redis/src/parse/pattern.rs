@@ -121,11 +121,7 @@ mod tests {
 
     #[test]
     fn many_stars_do_not_cause_exponential_backtracking() {
-        let text = vec![b'a'; 10_000];
-        assert!(!matches(
-            &b"*a".repeat(50).into_iter().chain(*b"b").collect::<Vec<_>>(),
-            &text,
-            false
-        ));
+        let pattern = "*a".repeat(50) + "b";
+        assert!(!matches(pattern.as_bytes(), &[b'a'; 10_000], false));
     }
 }

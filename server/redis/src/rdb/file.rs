@@ -94,16 +94,31 @@ impl<'a> Record<'a> {
         expire_ms: Option<i64>,
         payload: &'a [u8],
     ) -> Option<Self> {
-        let value = Value::from_payload(payload)?;
+        let Value { type_byte, bytes } = Value::from_payload(payload)?;
+        let mut input = Input::new(bytes);
+        let record = Self::read(database, key.into(), expire_ms, type_byte, &mut input).ok()?;
+        (record.unsupported.is_none() && input.is_empty()).then_some(record)
+    }
+
+    /// Reads the value at the start of `input`.
+    fn read(
+        database: u64,
+        key: Cow<'a, [u8]>,
+        expire_ms: Option<i64>,
+        type_byte: u8,
+        input: &mut Input<'a>,
+    ) -> Result<Self, CommandError> {
+        let rest = input.rest();
         let mut elements = 0;
         let mut len = 0;
-        let count = |element: Element<'_>| {
+        // A value does not say how long it is, so it must be decoded to find the next key.
+        let unsupported = value::read(type_byte, input, &mut |element| {
             (elements, len) = (elements + 1, len + data_len(element));
             Ok::<(), CommandError>(())
-        };
-        value.decode(count).ok()?;
+        })?;
+        let value = Value { type_byte, bytes: &rest[..rest.len() - input.len()] };
         let len = len.max(value.bytes.len());
-        Some(Self { database, key: key.into(), expire_ms, value, unsupported: None, elements, len })
+        Ok(Self { database, key, expire_ms, value, unsupported, elements, len })
     }
 
     /// Returns the number of bytes in the longest element of a supported value.
@@ -230,7 +245,8 @@ impl<'a> File<'a> {
                 OLD_MODULE => return Ok(Step::OldModule(input.string()?, input.number()?)),
                 type_byte => {
                     require(is_valkey || type_byte != VALKEY_EXPIRING_HASH)?;
-                    let mut record = self.record(type_byte, expire_ms)?;
+                    let key = input.string()?;
+                    let mut record = Record::read(self.database, key, expire_ms, type_byte, input)?;
                     if has_metadata {
                         record.unsupported.get_or_insert(Unsupported::Metadata);
                     }
@@ -238,25 +254,6 @@ impl<'a> File<'a> {
                 }
             }
         }
-    }
-
-    fn record(
-        &mut self,
-        type_byte: u8,
-        expire_ms: Option<i64>,
-    ) -> Result<Record<'a>, CommandError> {
-        let key = self.input.string()?;
-        let start = self.offset();
-        let mut elements = 0;
-        let mut len = 0;
-        // A value does not say how long it is, so it must be decoded to find the next key.
-        let unsupported = value::read(type_byte, &mut self.input, &mut |element| {
-            (elements, len) = (elements + 1, len + data_len(element));
-            Ok::<(), CommandError>(())
-        })?;
-        let value = Value { type_byte, bytes: &self.bytes[start..self.offset()] };
-        let len = len.max(value.bytes.len());
-        Ok(Record { database: self.database, key, expire_ms, value, unsupported, elements, len })
     }
 
     fn check_end(&mut self) -> Result<(), FileError> {

@@ -14,7 +14,7 @@ use std::borrow::Cow;
 
 use super::{MALFORMED, decimal, require};
 use crate::encoding::number::ordered;
-use crate::error::CommandError;
+use crate::error::{CommandError, check_size};
 use crate::state::budget::ENTRY_WRITE_LEN_MAX;
 
 type Result<T> = std::result::Result<T, CommandError>;
@@ -59,8 +59,8 @@ impl<'a> Input<'a> {
         self.has_run_out
     }
 
-    pub(crate) fn peek(&self) -> Option<u8> {
-        self.rest.first().copied()
+    pub(crate) fn rest(&self) -> &'a [u8] {
+        self.rest
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -117,10 +117,7 @@ impl<'a> Input<'a> {
         let compressed = Input::new(self.bytes(compressed_len)?);
         let len = usize::try_from(len).unwrap_or(usize::MAX);
         self.expanded = self.expanded.map(|expanded| expanded.saturating_add(len));
-        if self.expanded.is_some_and(|expanded| expanded > ENTRY_WRITE_LEN_MAX) {
-            let limit = ENTRY_WRITE_LEN_MAX;
-            return Err(CommandError::OverBudget { limit, unit: "bytes after decompression" });
-        }
+        check_size(self.expanded.unwrap_or(0), ENTRY_WRITE_LEN_MAX, "bytes after decompression")?;
         Ok(decompress(compressed, len)?.into())
     }
 }

@@ -32,7 +32,7 @@ pub(super) fn ziplist(bytes: &[u8]) -> Result<Input<'_>> {
 
 pub(super) fn ziplist_element<'a>(input: &mut Input<'a>) -> Result<Cow<'a, [u8]>> {
     short_or_long(input)?;
-    if input.peek().is_some_and(|byte| byte <= 0x80) {
+    if input.rest().first().is_some_and(|byte| *byte <= 0x80) {
         let len = input.number()?;
         return Ok(input.bytes(len)?.into());
     }

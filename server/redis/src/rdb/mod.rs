@@ -41,6 +41,9 @@ pub(crate) const FUNCTION: u8 = 0xf5;
 pub(crate) static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
 const MALFORMED: CommandError = CommandError::other("ERR Bad data format");
+/// The reply for a payload that [`unseal`] rejects.
+pub(crate) const DAMAGED: CommandError =
+    CommandError::other("ERR DUMP payload version or checksum are wrong");
 
 pub(crate) fn require(is_well_formed: bool) -> Result<(), CommandError> {
     if is_well_formed { Ok(()) } else { Err(MALFORMED) }

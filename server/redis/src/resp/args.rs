@@ -78,4 +78,27 @@ impl<'a> Args<'a> {
     pub fn is(&self, at: usize, word: &str) -> bool {
         self.get(at).is_some_and(|argument| argument.eq_ignore_ascii_case(word.as_bytes()))
     }
+
+    /// Returns the value that `choices` has for the word at position `at`, ignoring case.
+    pub fn choice<T, const N: usize>(&self, at: usize, choices: [(&str, T); N]) -> Option<T> {
+        choices.into_iter().find(|(word, _)| self.is(at, word)).map(|(_, value)| value)
+    }
+
+    /// Removes the first argument if it is the option `word`, and returns whether it was.
+    pub fn take(&mut self, word: &str) -> bool {
+        self.take_values::<0>(word).is_some()
+    }
+
+    /// Like [`take_values`](Self::take_values), for an option with one value.
+    pub fn take_value(&mut self, word: &str) -> Option<&'a [u8]> {
+        self.take_values::<1>(word).map(|[value]| value)
+    }
+
+    /// If the arguments start with the option `word` and `N` values, removes them and returns the
+    /// values.
+    pub fn take_values<const N: usize>(&mut self, word: &str) -> Option<[&'a [u8]; N]> {
+        let option = self.first(1 + N).filter(|option| option.is(0, word))?;
+        *self = self.rest(1 + N);
+        Some(std::array::from_fn(|at| option.at(1 + at)))
+    }
 }

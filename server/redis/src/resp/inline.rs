@@ -6,21 +6,14 @@
 
 use super::Span;
 
-/// The error for a quote that is not closed, or is closed in the middle of a word.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Unbalanced;
-
 /// Splits `line` into words, and appends their contents to `bytes` and their positions to `spans`.
-pub(super) fn split(
-    line: &[u8],
-    bytes: &mut Vec<u8>,
-    spans: &mut Vec<Span>,
-) -> Result<(), Unbalanced> {
+/// Returns `None` if a quote is not closed, or is closed in the middle of a word.
+pub(super) fn split(line: &[u8], bytes: &mut Vec<u8>, spans: &mut Vec<Span>) -> Option<()> {
     let mut at = 0;
     loop {
         at += line[at..].iter().take_while(|byte| is_space(**byte)).count();
         if at == line.len() {
-            return Ok(());
+            return Some(());
         }
         let start = bytes.len();
         at = take_word(line, at, bytes)?;
@@ -29,38 +22,33 @@ pub(super) fn split(
 }
 
 /// Appends the word that starts at `at` to `bytes`, and returns the offset of its end.
-fn take_word(line: &[u8], mut at: usize, bytes: &mut Vec<u8>) -> Result<usize, Unbalanced> {
+fn take_word(line: &[u8], mut at: usize, bytes: &mut Vec<u8>) -> Option<usize> {
     while let Some(&byte) = line.get(at) {
         match byte {
             b'"' | b'\'' => {
                 let end = take_quoted(line, at + 1, byte, bytes)?;
                 return match line.get(end) {
-                    Some(next) if !is_space(*next) => Err(Unbalanced),
-                    _ => Ok(end),
+                    Some(next) if !is_space(*next) => None,
+                    _ => Some(end),
                 };
             }
             // Redis also ends a word at a zero byte.
-            0 => return Ok(at + 1),
-            byte if is_space(byte) => return Ok(at),
+            0 => return Some(at + 1),
+            byte if is_space(byte) => return Some(at),
             byte => bytes.push(byte),
         }
         at += 1;
     }
-    Ok(at)
+    Some(at)
 }
 
 /// Appends the quoted text that starts at `at`, and returns the offset after the closing quote.
-fn take_quoted(
-    line: &[u8],
-    mut at: usize,
-    quote: u8,
-    bytes: &mut Vec<u8>,
-) -> Result<usize, Unbalanced> {
+fn take_quoted(line: &[u8], mut at: usize, quote: u8, bytes: &mut Vec<u8>) -> Option<usize> {
     loop {
-        let byte = *line.get(at).ok_or(Unbalanced)?;
+        let byte = *line.get(at)?;
         at += 1;
         if byte == quote {
-            return Ok(at);
+            return Some(at);
         }
         if byte != b'\\' {
             bytes.push(byte);
@@ -77,7 +65,7 @@ fn take_quoted(
             continue;
         }
 
-        let (unescaped, len) = unescape(&line[at..]).ok_or(Unbalanced)?;
+        let (unescaped, len) = unescape(&line[at..])?;
         bytes.push(unescaped);
         at += len;
     }
@@ -115,10 +103,10 @@ fn is_space(byte: u8) -> bool {
 mod tests {
     use super::*;
 
-    fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, Unbalanced> {
+    fn words(line: &[u8]) -> Option<Vec<Vec<u8>>> {
         let (mut bytes, mut spans) = (Vec::new(), Vec::new());
         split(line, &mut bytes, &mut spans)?;
-        Ok(spans.iter().map(|span| bytes[span.start..span.end].to_vec()).collect())
+        Some(spans.iter().map(|span| bytes[span.start..span.end].to_vec()).collect())
     }
 
     #[test]
@@ -140,7 +128,7 @@ mod tests {
     #[test]
     fn unbalanced_quotes_are_refused() {
         for line in [&b"\"a"[..], b"'a", b"\"a\"b", b"'a'b", b"\"a\\"] {
-            assert_eq!(words(line), Err(Unbalanced), "{}", line.escape_ascii());
+            assert_eq!(words(line), None, "{}", line.escape_ascii());
         }
     }
 }

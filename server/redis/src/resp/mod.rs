@@ -14,7 +14,6 @@ mod request;
 
 pub use args::{Args, Span};
 pub use limits::Limits;
-pub(crate) use reply::push_decimal;
 pub use reply::{Mark, Protocol, Reply, format_double};
-pub use request::parse_unsigned;
-pub use request::{Parsed, Parser, ProtocolError, parse_integer};
+pub(crate) use reply::{encode_strings, push_decimal};
+pub use request::{Parsed, Parser, ProtocolError, parse_integer, parse_unsigned};

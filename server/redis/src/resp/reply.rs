@@ -3,7 +3,7 @@
 //! Types that RESP2 lacks are written as Redis writes them: a map as a flat array, a double as a
 //! bulk string, null as the null bulk string, and a boolean as 0 or 1.
 
-use crate::error::CommandError;
+use crate::error::{CommandError, check_size};
 
 /// The version of the protocol that a client speaks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -68,11 +68,7 @@ impl<'a> Reply<'a> {
     ///
     /// [`CommandError::OverBudget`] if it has exceeded its limit.
     pub fn check_limit(&self) -> Result<(), CommandError> {
-        if self.data_len > self.data_len_max {
-            let limit = self.data_len_max;
-            return Err(CommandError::OverBudget { limit, unit: "bytes in one reply" });
-        }
-        Ok(())
+        check_size(self.data_len, self.data_len_max, "bytes in one reply")
     }
 
     /// Counts a value of `len` bytes toward the limit. Only bulk strings count by themselves.
@@ -156,9 +152,7 @@ impl<'a> Reply<'a> {
     /// Writes a simple string, which must not contain line breaks.
     pub fn simple(&mut self, text: &str) {
         debug_assert!(!text.contains(['\r', '\n']), "a simple string is one line");
-        self.out.push(b'+');
-        self.out.extend_from_slice(text.as_bytes());
-        self.line_end();
+        self.line(b'+', text);
     }
 
     /// Writes an error. The text starts with the error code, and line breaks in it become spaces.
@@ -194,17 +188,13 @@ impl<'a> Reply<'a> {
 
     /// Writes human-readable text, as a verbatim string in RESP3.
     pub fn verbatim(&mut self, text: &str) {
-        match self.protocol {
-            Protocol::Resp2 => self.bulk(text.as_bytes()),
-            Protocol::Resp3 => {
-                if !self.admit(text.len()) {
-                    return;
-                }
-                self.length(b'=', text.len() + 4);
-                self.out.extend_from_slice(b"txt:");
-                self.out.extend_from_slice(text.as_bytes());
-                self.line_end();
-            }
+        if self.protocol == Protocol::Resp2 {
+            self.bulk(text.as_bytes());
+        } else if self.admit(text.len()) {
+            self.length(b'=', text.len() + 4);
+            self.out.extend_from_slice(b"txt:");
+            self.out.extend_from_slice(text.as_bytes());
+            self.line_end();
         }
     }
 
@@ -241,10 +231,7 @@ impl<'a> Reply<'a> {
 
     /// Starts a set of `len` elements.
     pub fn set(&mut self, len: usize) {
-        match self.protocol {
-            Protocol::Resp2 => self.length(b'*', len),
-            Protocol::Resp3 => self.length(b'~', len),
-        }
+        self.length(if self.protocol == Protocol::Resp2 { b'*' } else { b'~' }, len);
     }
 
     /// Starts a map of `len` keys and values.
@@ -262,27 +249,19 @@ impl<'a> Reply<'a> {
 
     /// Writes a floating-point number that is already formatted.
     pub fn double_text(&mut self, text: &str) {
-        match self.protocol {
-            Protocol::Resp2 => self.bulk(text.as_bytes()),
-            Protocol::Resp3 => {
-                if !self.admit(text.len()) {
-                    return;
-                }
-                self.out.push(b',');
-                self.out.extend_from_slice(text.as_bytes());
-                self.line_end();
-            }
-        }
+        self.number_text(b',', text);
     }
 
     /// Writes an integer of any size, as a string in RESP2. `digits` must not contain a line break.
     pub fn big_number(&mut self, digits: &str) {
+        self.number_text(b'(', digits);
+    }
+
+    fn number_text(&mut self, kind: u8, text: &str) {
         if self.protocol == Protocol::Resp2 {
-            self.bulk(digits.as_bytes());
-        } else if self.admit(digits.len()) {
-            self.out.push(b'(');
-            self.out.extend_from_slice(digits.as_bytes());
-            self.line_end();
+            self.bulk(text.as_bytes());
+        } else if self.admit(text.len()) {
+            self.line(kind, text);
         }
     }
 
@@ -293,6 +272,12 @@ impl<'a> Reply<'a> {
             (Protocol::Resp3, true) => self.out.extend_from_slice(b"#t\r\n"),
             (Protocol::Resp3, false) => self.out.extend_from_slice(b"#f\r\n"),
         }
+    }
+
+    fn line(&mut self, kind: u8, text: &str) {
+        self.out.push(kind);
+        self.out.extend_from_slice(text.as_bytes());
+        self.line_end();
     }
 
     fn length(&mut self, kind: u8, len: usize) {
@@ -308,6 +293,15 @@ impl<'a> Reply<'a> {
     fn line_end(&mut self) {
         self.out.extend_from_slice(b"\r\n");
     }
+}
+
+/// Encodes an array of bulk strings, such as a request.
+pub(crate) fn encode_strings(strings: &[impl AsRef<[u8]>]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let mut array = Reply::new(&mut bytes, Protocol::Resp2);
+    array.array(strings.len());
+    strings.iter().for_each(|string| array.bulk(string.as_ref()));
+    bytes
 }
 
 /// Formats a double with the fewest digits that identify it. The choice between decimal and

@@ -7,9 +7,8 @@
 //!
 //! Nested arrays and types other than bulk strings are rejected, because no client sends them.
 
-use super::inline::{self, Unbalanced};
 use super::limits::LINE_LEN_MAX;
-use super::{Args, Limits, Span};
+use super::{Args, Limits, Span, inline};
 
 /// The capacity for argument spans that is kept between requests.
 const SPANS_KEPT: usize = 1024;
@@ -221,7 +220,7 @@ impl Parser {
         self.inline.clear();
         self.spans.clear();
         inline::split(line, &mut self.inline, &mut self.spans)
-            .map_err(|Unbalanced| ProtocolError::UnbalancedQuotes)?;
+            .ok_or(ProtocolError::UnbalancedQuotes)?;
         if self.spans.is_empty() {
             return Ok(Parsed::Nothing(end + 1));
         }

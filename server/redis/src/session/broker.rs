@@ -16,9 +16,9 @@ use strandline_replication::cluster::SlotSet;
 use super::events::{Event, Events};
 use super::{NotifyFlags, lock};
 use crate::encoding::slot::slot_of;
-use crate::error::CommandError;
+use crate::error::{CommandError, refuse, refuse_if};
 use crate::parse::pattern::matches as pattern_matches;
-use crate::resp::{Protocol, Reply};
+use crate::resp::{Protocol, Reply, encode_strings};
 
 /// The maximum length of a channel name or pattern in bytes. Patterns are matched while entries are
 /// applied, so this bounds the delay that one of them can cause.
@@ -41,7 +41,7 @@ pub fn check_channel(name: &[u8]) -> Result<(), CommandError> {
         return Ok(());
     }
     let text = format!("ERR a channel name is over the limit of {CHANNEL_LEN_MAX} bytes");
-    Err(CommandError::Other(text.into()))
+    refuse(text)
 }
 
 /// Returns the most bytes that a name and its count take when [`Counts`] are sent to another node.
@@ -91,6 +91,14 @@ struct Queue {
     waker: Option<Waker>,
 }
 
+impl Queue {
+    fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+}
+
 /// The queues of some clients, by client id.
 type Recipients = BTreeMap<u64, Arc<Mutex<Queue>>>;
 
@@ -113,9 +121,7 @@ fn send(recipients: &Recipients, frame: &Arc<[u8]>, queue_len_max: Option<usize>
             queue.len += frame.len() + OVERHEAD;
             queue.frames.push_back(frame.clone());
         }
-        if let Some(waker) = queue.waker.take() {
-            waker.wake();
-        }
+        queue.wake();
     }
 }
 
@@ -126,19 +132,12 @@ fn encode_message(
     channel: &[u8],
     payload: &[u8],
 ) -> Arc<[u8]> {
-    match (pattern, topic) {
-        (Some(pattern), _) => encode(&[b"pmessage", pattern, channel, payload]),
-        (None, Topic::Shard) => encode(&[b"smessage", channel, payload]),
-        (None, _) => encode(&[b"message", channel, payload]),
-    }
-}
-
-fn encode(parts: &[&[u8]]) -> Arc<[u8]> {
-    let mut frame = Vec::new();
-    let mut reply = Reply::new(&mut frame, Protocol::Resp2);
-    reply.array(parts.len());
-    parts.iter().for_each(|part| reply.bulk(part));
-    frame.into()
+    let parts: &[&[u8]] = match (pattern, topic) {
+        (Some(pattern), _) => &[b"pmessage", pattern, channel, payload],
+        (None, Topic::Shard) => &[b"smessage", channel, payload],
+        (None, _) => &[b"message", channel, payload],
+    };
+    encode_strings(parts).into()
 }
 
 #[derive(Debug, Default)]
@@ -361,9 +360,7 @@ impl Broker {
             for queue in recipients.values() {
                 let mut queue = lock(queue);
                 queue.moved.insert(name.clone());
-                if let Some(waker) = queue.waker.take() {
-                    waker.wake();
-                }
+                queue.wake();
             }
         }
     }
@@ -375,9 +372,7 @@ impl Broker {
         for queue in registry.topics.iter().flat_map(BTreeMap::values).flat_map(BTreeMap::values) {
             let mut queue = lock(queue);
             queue.is_cut_off = true;
-            if let Some(waker) = queue.waker.take() {
-                waker.wake();
-            }
+            queue.wake();
         }
     }
 
@@ -523,9 +518,7 @@ impl Subscriber {
             check_channel(name)?;
             len += name.len() + OVERHEAD;
         }
-        if len > SUBSCRIPTIONS_LEN_MAX {
-            return Err(CommandError::other("ERR this connection has too many subscriptions"));
-        }
+        refuse_if(len > SUBSCRIPTIONS_LEN_MAX, "ERR this connection has too many subscriptions")?;
         Ok(())
     }
 

@@ -3,10 +3,9 @@
 //! A request has two arguments: a [`Step`] in the postcard format, and the rows that it carries.
 
 use serde::{Deserialize, Serialize};
-use strandline_engine::{EntryHeader, EntryKind};
 use strandline_replication::cluster::SlotSet;
 
-use crate::request::{self, Envelope};
+use crate::request;
 
 /// The opcode of all steps.
 pub(crate) const OPCODE: u16 = 1072;
@@ -91,16 +90,8 @@ impl Step {
     }
 
     pub(crate) fn encode_with(&self, rows: &[u8], time_ms: u64) -> Vec<u8> {
-        let header = EntryHeader { time_ms, ..EntryHeader::of_kind(EntryKind::COMMAND) };
         let step = postcard::to_stdvec(self).expect("a step can always be encoded");
-        let mut payload = Vec::new();
-        request::encode(
-            &mut payload,
-            &header,
-            Envelope::internal(OPCODE),
-            [&step[..], rows].into_iter(),
-        );
-        payload
+        request::internal(OPCODE, &[&step, rows], time_ms)
     }
 }
 

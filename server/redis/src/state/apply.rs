@@ -32,7 +32,7 @@ use crate::encoding::head::{self, Head, Kind};
 use crate::encoding::number::{ordered, split_ordered};
 use crate::encoding::slot::slot_of;
 use crate::encoding::{DATA, ELEMENTS, EXPIRY, REPLIES, key};
-use crate::error::{CommandError, Result};
+use crate::error::{CommandError, Result, check_size, refuse, refuse_if};
 use crate::resp::Reply;
 use crate::session::{Broker, Message, Topic};
 use crate::slots::{Closed, Ownership, Shard, Usage, UsageChange, UsageTable};
@@ -118,9 +118,9 @@ impl Effects {
 }
 
 /// The context of one request.
-pub struct Apply<'a, 'c> {
+pub struct Apply<'a> {
     /// The rows, including those that are not committed yet.
-    pub changes: Layered<'c>,
+    pub changes: Layered<'a>,
     /// The state in memory. A rollback restores only its `databases`.
     pub state: &'a mut State,
     /// The events and messages so far, including those of the round's earlier requests.
@@ -195,11 +195,11 @@ impl KeyState {
     }
 }
 
-impl<'a, 'c> Apply<'a, 'c> {
+impl<'a> Apply<'a> {
     /// Creates the context for a request. `cache` may be passed only if every committed change that
     /// `changes` does not have in its base is still in its overlay.
     pub(crate) fn new(
-        changes: Layered<'c>,
+        changes: Layered<'a>,
         state: &'a mut State,
         effects: &'a mut Effects,
         cache: Option<&'a Cache>,
@@ -416,18 +416,19 @@ impl<'a, 'c> Apply<'a, 'c> {
 
     /// Checks that the database with this number exists.
     pub(crate) fn check_database(&self, number: usize) -> Result<(), CommandError> {
-        if number == 0 || self.state.shard.is_none() {
-            Ok(())
-        } else {
-            Err(CommandError::other("ERR a sharded database has only the DB index 0"))
-        }
+        let message = "ERR a sharded database has only the DB index 0";
+        refuse_if(number != 0 && self.state.shard.is_some(), message)
+    }
+
+    /// Checks that no slot is sealed, for a change that concerns all slots.
+    pub(crate) fn check_none_sealed(&self) -> Result {
+        let sealed = self.ownership().and_then(|ownership| ownership.sealed.iter().next());
+        sealed.map_or(Ok(()), |slot| refuse(Closed { slot, is_sealed: true }))
     }
 
     /// Empties a database. That cancels all slot moves, and so must wait for a sealed one.
     pub(crate) fn flush(&mut self, number: usize) -> Result {
-        if let Some(slot) = self.ownership().and_then(|ownership| ownership.sealed.iter().next()) {
-            return Err(CommandError::from(Closed { slot, is_sealed: true }).into());
-        }
+        self.check_none_sealed()?;
         if self.state.databases.flush(number) && self.state.shard.is_some() {
             self.effects.usage.push(UsageChange::Flush);
         }
@@ -706,11 +707,7 @@ impl<'a, 'c> Apply<'a, 'c> {
         key: &[u8],
         value: [&[u8]; 2],
     ) -> Result {
-        if value[0].len() + value[1].len() > VALUE_LEN_MAX {
-            let limit = VALUE_LEN_MAX;
-            let unit = "bytes in one row";
-            return Err(CommandError::OverBudget { limit, unit }.into());
-        }
+        check_size(value[0].len() + value[1].len(), VALUE_LEN_MAX, "bytes in one row")?;
         self.write_row(keyspace, key, Some(value))
     }
 
@@ -721,11 +718,7 @@ impl<'a, 'c> Apply<'a, 'c> {
 
     /// A row that the engine refuses would stop every replica, so its limits are checked here.
     fn write_row(&mut self, keyspace: KeyspaceId, key: &[u8], value: Option<[&[u8]; 2]>) -> Result {
-        if key.len() > KEY_LEN_MAX {
-            let limit = KEY_LEN_MAX;
-            let unit = "bytes in one row key";
-            return Err(CommandError::OverBudget { limit, unit }.into());
-        }
+        check_size(key.len(), KEY_LEN_MAX, "bytes in one row key")?;
         let before = self.changes.overlay.round_len();
         self.changes.overlay.write(keyspace, key, value);
         if self.effects.is_new(keyspace, key) {
@@ -735,21 +728,14 @@ impl<'a, 'c> Apply<'a, 'c> {
     }
 
     fn check_round_len(&self) -> Result<(), CommandError> {
-        if self.new_rows_len > NEW_ROWS_LEN_MAX {
-            let limit = NEW_ROWS_LEN_MAX;
-            return Err(CommandError::OverBudget { limit, unit: "bytes in new collections" });
-        }
-        if self.changes.overlay.round_len() + self.effects.len()
-            > self.round_len_max + self.new_rows_len
-        {
-            let limit = ENTRY_WRITE_LEN_MAX;
-            return Err(CommandError::OverBudget { limit, unit: "bytes written" });
-        }
-        Ok(())
+        check_size(self.new_rows_len, NEW_ROWS_LEN_MAX, "bytes in new collections")?;
+        let len = self.changes.overlay.round_len() + self.effects.len();
+        let error = CommandError::OverBudget { limit: ENTRY_WRITE_LEN_MAX, unit: "bytes written" };
+        refuse_if(len > self.round_len_max + self.new_rows_len, error)
     }
 }
 
-impl Store for Apply<'_, '_> {
+impl Store for Apply<'_> {
     fn view(&self) -> &dyn Read {
         &self.changes
     }

@@ -9,7 +9,7 @@ use strandline_disk::canary;
 use strandline_engine::{KeyspaceId, Pair, Range, Read, ScanItem, Value};
 
 use crate::encoding::ELEMENTS;
-use crate::error::{CommandError, Result};
+use crate::error::{CommandError, Result, check_size};
 
 /// The maximum number of bytes that one request writes to collections that it has created. They are
 /// held in memory, and logged in several entries.
@@ -36,15 +36,6 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// Counts one row of `len` bytes.
-    ///
-    /// # Errors
-    ///
-    /// [`CommandError::OverBudget`] if the limit is exceeded.
-    pub fn count_row(&self, len: usize) -> Result<(), CommandError> {
-        self.count_bytes(len)
-    }
-
     /// Counts `len` bytes that a command has read or holds in memory.
     ///
     /// # Errors
@@ -52,10 +43,7 @@ impl Budget {
     /// [`CommandError::OverBudget`] if the limit is exceeded.
     pub fn count_bytes(&self, len: usize) -> Result<(), CommandError> {
         self.bytes.set(self.bytes.get() + len);
-        if self.bytes.get() > READ_LEN_MAX {
-            return Err(CommandError::OverBudget { limit: READ_LEN_MAX, unit: "bytes read" });
-        }
-        Ok(())
+        check_size(self.bytes.get(), READ_LEN_MAX, "bytes read")
     }
 }
 
@@ -85,7 +73,7 @@ pub trait Store {
     /// Reads one row of the `elements` keyspace.
     fn element(&self, key: &[u8]) -> Result<Option<Value>> {
         let value = self.view().get(ELEMENTS, key)?;
-        self.budget().count_row(key.len() + value.as_ref().map_or(0, |value| value.len()))?;
+        self.budget().count_bytes(key.len() + value.as_ref().map_or(0, |value| value.len()))?;
         Ok(value)
     }
 
@@ -94,7 +82,7 @@ pub trait Store {
         let budget = self.budget();
         Box::new(self.view().range(ELEMENTS, range).map(move |row| {
             let (key, value) = row?;
-            budget.count_row(key.len() + value.len())?;
+            budget.count_bytes(key.len() + value.len())?;
             Ok((key, value))
         }))
     }

@@ -23,7 +23,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use hashbrown::HashTable;
 use strandline_engine::Value;
@@ -31,6 +31,7 @@ use strandline_engine::Value;
 use super::rows::concat;
 use crate::encoding::head::Head;
 use crate::encoding::key;
+use crate::session::lock;
 
 /// The hand advances by this many buckets, which is odd so that it visits all of them. Evicting
 /// neighbours would leave the rest of the table overfull.
@@ -194,13 +195,15 @@ impl Shard {
     }
 }
 
-impl Cache {
+impl Default for Cache {
     /// Creates a cache that holds nothing until [`set_len_max`](Self::set_len_max) is called.
-    pub fn new() -> Self {
+    fn default() -> Self {
         let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
         Self { shards, shard_len_max: AtomicUsize::new(0) }
     }
+}
 
+impl Cache {
     /// Sets the size limit in bytes. Lowering it empties the cache.
     pub fn set_len_max(&self, len_max: usize) {
         let len_max = len_max / SHARDS;
@@ -294,17 +297,6 @@ impl Cache {
             (hits + shard.hits, misses + shard.misses)
         })
     }
-}
-
-impl Default for Cache {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
-/// Locks a shard. Poisoning is ignored, because a shard is consistent after every step.
-fn lock(mutex: &Mutex<Shard>) -> MutexGuard<'_, Shard> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

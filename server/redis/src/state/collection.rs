@@ -20,7 +20,7 @@ use crate::encoding::number::{
     ordered, push_sized, push_varint, split_ordered, take_sized, take_varint,
 };
 use crate::encoding::{ELEMENTS, key};
-use crate::error::{CommandError, Result, malformed};
+use crate::error::{CommandError, Result, malformed, refuse_if};
 use crate::state::apply::Apply;
 use crate::state::budget::{BoundedRows, Budget, Rows, Store, range_bounded};
 use crate::state::events::EventClass;
@@ -69,9 +69,7 @@ impl Collection {
     /// `WRONGTYPE` if the head is not of `kind`, and a store error if it is malformed.
     pub fn open(head: Option<&Head>, kind: Kind) -> Result<Self> {
         let Some(head) = head else { return Ok(Self::new(kind)) };
-        if head.kind() != kind {
-            return Err(CommandError::WrongType.into());
-        }
+        refuse_if(head.kind() != kind, CommandError::WrongType)?;
         let collection = Self::decode(kind, head.payload());
         Ok(collection.ok_or_else(|| malformed("collection head", "a field is truncated"))?)
     }
@@ -128,7 +126,6 @@ impl Collection {
     pub fn get(&self, store: &dyn Store, row_key: &[u8]) -> Result<Option<Value>> {
         match &self.storage {
             Storage::Packed(packed) => {
-                store.budget().count_row(0)?;
                 let row = packed_rows(packed).find(|row| row.key == row_key);
                 Ok(row.map(|row| row.value.to_vec().into()))
             }
@@ -161,7 +158,7 @@ impl Collection {
                     rows.reverse();
                 }
                 Box::new(rows.into_iter().map(|row| {
-                    store.budget().count_row(row.0.len() + row.1.len())?;
+                    store.budget().count_bytes(row.0.len() + row.1.len())?;
                     Ok(row)
                 }))
             }
@@ -208,14 +205,13 @@ impl Collection {
         };
         Box::new(range_bounded(store.view(), ELEMENTS, element_range(id, range)).map(|row| {
             let (mut row_key, value) = row?;
-            store.budget().count_row(0)?;
             row_key.drain(..key::ID_LEN);
             Ok((row_key, value))
         }))
     }
 
     /// Inserts or replaces a row.
-    pub fn put(&mut self, apply: &mut Apply<'_, '_>, row_key: &[u8], value: &[u8]) -> Result {
+    pub fn put(&mut self, apply: &mut Apply<'_>, row_key: &[u8], value: &[u8]) -> Result {
         let packed = match &mut self.storage {
             Storage::Packed(packed) => packed,
             Storage::Elements(id) => {
@@ -235,13 +231,13 @@ impl Collection {
     }
 
     /// Returns how often the current round has written a row, or 0 if the rows are packed.
-    pub(crate) fn round_writes(&self, apply: &Apply<'_, '_>, row_key: &[u8]) -> u32 {
+    pub(crate) fn round_writes(&self, apply: &Apply<'_>, row_key: &[u8]) -> u32 {
         let Storage::Elements(id) = self.storage else { return 0 };
         key::with_element_key(id, row_key, |key| apply.changes.overlay.round_writes(ELEMENTS, key))
     }
 
     /// Moves the rows out of the head if they are still there, and returns their id.
-    pub(crate) fn unpack(&mut self, apply: &mut Apply<'_, '_>) -> Result<u64> {
+    pub(crate) fn unpack(&mut self, apply: &mut Apply<'_>) -> Result<u64> {
         let packed = match &self.storage {
             Storage::Packed(packed) => packed,
             Storage::Elements(id) => return Ok(*id),
@@ -255,7 +251,7 @@ impl Collection {
     }
 
     /// Deletes a row if it exists.
-    pub fn delete(&mut self, apply: &mut Apply<'_, '_>, row_key: &[u8]) -> Result {
+    pub fn delete(&mut self, apply: &mut Apply<'_>, row_key: &[u8]) -> Result {
         match &mut self.storage {
             Storage::Packed(packed) => {
                 packed.drain(packed_span(packed, row_key));
@@ -270,7 +266,7 @@ impl Collection {
     /// Returns a copy that has the rows in some ranges of row keys.
     pub(crate) fn copy(
         &self,
-        apply: &mut Apply<'_, '_>,
+        apply: &mut Apply<'_>,
         ranges: impl IntoIterator<Item = Range>,
     ) -> Result<Self> {
         let mut copy = Self { len: self.len, meta: self.meta.clone(), ..Self::new(self.kind) };

@@ -320,7 +320,8 @@ fn is_older(row: Option<&Version>, stamp: u64) -> bool {
     row.is_none_or(|row| row.stamp < stamp)
 }
 
-fn key_of(bound: &Bound<Vec<u8>>) -> Option<&[u8]> {
+/// Returns the key in a bound of a range, if it has one.
+pub(crate) fn key_of(bound: &Bound<Vec<u8>>) -> Option<&[u8]> {
     match bound {
         Bound::Included(key) | Bound::Excluded(key) => Some(key),
         Bound::Unbounded => None,

@@ -4,7 +4,6 @@
 //! such keys, so that the caller can have them deleted before it replies.
 
 use std::cell::{OnceCell, RefCell};
-use std::ops::Bound;
 use std::sync::Arc;
 
 use strandline_engine::{Db, Range, Read, View};
@@ -12,6 +11,7 @@ use strandline_engine::{Db, Range, Read, View};
 use super::budget::{Budget, READ_REPLY_LEN_MAX, Store};
 use super::cache::{Cache, Found};
 use super::collection::Collection;
+use super::overlay::key_of;
 use super::random::Random;
 use crate::encoding::databases::Database;
 use crate::encoding::head::{Head, Kind};
@@ -136,16 +136,10 @@ impl<'a> Reader<'a> {
     /// slots can have rows that are being imported or deleted.
     pub(crate) fn held_ranges(&self, range: Range) -> Vec<Range> {
         let Some(ownership) = &self.ownership else { return vec![range] };
-        let key_of = |bound: &Bound<Vec<u8>>| match bound {
-            Bound::Included(key) | Bound::Excluded(key) => Some(key.clone()),
-            Bound::Unbounded => None,
-        };
-        let start = key_of(&range.start);
-        let end = key_of(&range.end);
         let intersect = |part: Range| {
-            let start = key_of(&part.start).max(start.clone())?;
-            let end = key_of(&part.end).into_iter().chain(end.clone()).min()?;
-            (start < end).then(|| Range::half_open(&start, Some(&end)))
+            let start = key_of(&part.start).max(key_of(&range.start))?;
+            let end = key_of(&part.end).into_iter().chain(key_of(&range.end)).min()?;
+            (start < end).then(|| Range::half_open(start, Some(end)))
         };
         let parts = |slots| key::head_range(self.database.epoch, slots);
         ownership.held().ranges().map(parts).filter_map(intersect).collect()
@@ -274,7 +268,7 @@ pub fn keys_in_slot(reader: &Reader<'_>, slot: u16, count: usize) -> Result<Vec<
                 break;
             }
             let (data_key, value) = row?;
-            reader.budget().count_row(data_key.len())?;
+            reader.budget().count_bytes(data_key.len())?;
             if !Head::decode(value)?.is_expired(reader.now_ms) {
                 keys.push(key::user_key(&data_key).to_vec());
             }

@@ -23,7 +23,7 @@ type Chunk = [u8; CHUNK_LEN];
 
 /// Sets or clears the bit of a position, and returns what it was.
 pub(super) fn replace(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     rows: &mut Collection,
     position: u64,
     is_set: bool,

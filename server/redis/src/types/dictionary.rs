@@ -10,10 +10,8 @@
 //! crosses a tombstone and a uniformly random item is one lookup away. An item only ever moves to a
 //! lower position, so a cursor that walks downwards misses no item that stays.
 
-use std::ops::Bound;
-
 use sha2::{Digest, Sha256};
-use strandline_engine::{Direction, Range, Value};
+use strandline_engine::{Range, Value};
 
 use super::Collection;
 use crate::encoding::number::{
@@ -98,11 +96,8 @@ impl Dictionary {
         store: &'a dyn Store,
         positions: std::ops::Range<u64>,
     ) -> impl Iterator<Item = Result<Item>> + 'a {
-        let range = Range {
-            start: Bound::Included(position_key(positions.start).to_vec()),
-            end: Bound::Excluded(position_key(positions.end).to_vec()),
-            direction: Direction::Forward,
-        };
+        let end = position_key(positions.end);
+        let range = Range::half_open(&position_key(positions.start), Some(&end));
         let rows = self.rows.range(store, range);
         rows.map(|row| Item::decode(row?.1).ok_or_else(|| self.rows.corrupt()))
     }
@@ -113,7 +108,7 @@ impl Dictionary {
     }
 
     /// Inserts or replaces an item, and returns whether it is new.
-    pub fn insert(&mut self, apply: &mut Apply<'_, '_>, name: &[u8], value: &[u8]) -> Result<bool> {
+    pub fn insert(&mut self, apply: &mut Apply<'_>, name: &[u8], value: &[u8]) -> Result<bool> {
         match self.position(apply, name)? {
             Some(position) => self.put_item(apply, position, name, value).map(|()| false),
             None => self.append(apply, name, value).map(|()| true),
@@ -121,7 +116,7 @@ impl Dictionary {
     }
 
     /// Adds an item whose name is known to be absent.
-    pub fn append(&mut self, apply: &mut Apply<'_, '_>, name: &[u8], value: &[u8]) -> Result {
+    pub fn append(&mut self, apply: &mut Apply<'_>, name: &[u8], value: &[u8]) -> Result {
         self.put_item(apply, self.len(), name, value)?;
         self.put_position(apply, name, self.len())?;
         self.rows.len += 1;
@@ -129,7 +124,7 @@ impl Dictionary {
     }
 
     /// Removes an item, and returns whether it existed.
-    pub fn remove(&mut self, apply: &mut Apply<'_, '_>, name: &[u8]) -> Result<bool> {
+    pub fn remove(&mut self, apply: &mut Apply<'_>, name: &[u8]) -> Result<bool> {
         let Some(mut gap) = self.position(apply, name)? else { return Ok(false) };
         self.rows.delete(apply, &name_key(name))?;
         let last = self.len() - 1;
@@ -167,7 +162,7 @@ impl Dictionary {
 
     fn put_item(
         &mut self,
-        apply: &mut Apply<'_, '_>,
+        apply: &mut Apply<'_>,
         position: u64,
         name: &[u8],
         value: &[u8],
@@ -178,7 +173,7 @@ impl Dictionary {
         self.rows.put(apply, &position_key(position), &row)
     }
 
-    fn put_position(&mut self, apply: &mut Apply<'_, '_>, name: &[u8], position: u64) -> Result {
+    fn put_position(&mut self, apply: &mut Apply<'_>, name: &[u8], position: u64) -> Result {
         let mut row = Vec::new();
         push_varint(&mut row, position);
         self.rows.put(apply, &name_key(name), &row)

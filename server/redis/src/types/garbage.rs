@@ -27,8 +27,7 @@ use crate::encoding::number::{
 };
 use crate::error::Result;
 use crate::state::apply::Apply;
-use crate::state::budget::Slice;
-use crate::state::budget::Store;
+use crate::state::budget::{Slice, Store};
 
 /// A removal deletes up to this many elements itself. That costs less than deferring them, and
 /// takes about as long as one slice.
@@ -110,7 +109,7 @@ pub(super) fn is_pending(store: &dyn Store, rows: &Collection) -> Result<bool> {
 }
 
 /// Records tasks. The collection's tree must have been flushed.
-pub(super) fn defer(apply: &mut Apply<'_, '_>, rows: &mut Collection, tasks: &[Task]) -> Result {
+pub(super) fn defer(apply: &mut Apply<'_>, rows: &mut Collection, tasks: &[Task]) -> Result {
     if tasks.is_empty() {
         return Ok(());
     }
@@ -127,13 +126,13 @@ pub(super) fn defer(apply: &mut Apply<'_, '_>, rows: &mut Collection, tasks: &[T
 }
 
 /// Puts a collection that has tasks in the garbage queue.
-pub(super) fn enqueue(apply: &mut Apply<'_, '_>, rows: &mut Collection) -> Result {
+pub(super) fn enqueue(apply: &mut Apply<'_>, rows: &mut Collection) -> Result {
     let id = rows.unpack(apply)?;
     apply.discard_elements(Some(id | PARTIAL_GARBAGE))
 }
 
 /// Works on the tasks of the collection `id` until the slice is full. Returns whether none remain.
-pub(crate) fn reclaim(apply: &mut Apply<'_, '_>, id: u64, slice: &mut Slice) -> Result<bool> {
+pub(crate) fn reclaim(apply: &mut Apply<'_>, id: u64, slice: &mut Slice) -> Result<bool> {
     let mut tree = Tree::without_head(apply, Collection::without_head(id))?;
     let mut count = page_count(apply, &tree.rows)?;
     while count > 0 {
@@ -162,7 +161,7 @@ pub(crate) fn reclaim(apply: &mut Apply<'_, '_>, id: u64, slice: &mut Slice) -> 
 
 /// Does a part of a task, and adds what is left of it to `tasks`.
 fn work_on(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     collection: u64,
     tree: &mut Tree,
     task: Task,
@@ -210,7 +209,7 @@ fn work_on(
 /// Deletes the rows of one collection from the element key `start` up to `end`, or else up to its
 /// last row. Returns the key at which the next slice must continue.
 pub(crate) fn delete_rows(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     start: &[u8],
     end: Option<&[u8]>,
     slice: &mut Slice,
@@ -261,7 +260,7 @@ fn page_count(store: &dyn Store, rows: &Collection) -> Result<u64> {
     take_varint(&mut &row[..]).ok_or_else(|| rows.corrupt())
 }
 
-fn put_page_count(apply: &mut Apply<'_, '_>, rows: &mut Collection, count: u64) -> Result {
+fn put_page_count(apply: &mut Apply<'_>, rows: &mut Collection, count: u64) -> Result {
     if count == 0 {
         return rows.delete(apply, PAGE_COUNT_KEY);
     }
@@ -270,7 +269,7 @@ fn put_page_count(apply: &mut Apply<'_, '_>, rows: &mut Collection, count: u64) 
     rows.put(apply, PAGE_COUNT_KEY, &row)
 }
 
-fn put_page(apply: &mut Apply<'_, '_>, rows: &mut Collection, page: u64, tasks: &[Task]) -> Result {
+fn put_page(apply: &mut Apply<'_>, rows: &mut Collection, page: u64, tasks: &[Task]) -> Result {
     let mut row = Vec::new();
     tasks.iter().for_each(|task| task.push(&mut row));
     rows.put(apply, &page_key(page), &row)

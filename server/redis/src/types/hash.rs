@@ -168,10 +168,7 @@ impl Hash {
         }
 
         let index = Tree::new(self.fields.rows.clone(), self.index.len, self.index.last_id);
-        let position_at = move |rank: u64| {
-            let key = index.range(store, rank..rank + 1, Direction::Forward).next();
-            self.position_of(store, &key.expect("the range has one rank")?)
-        };
+        let position_at = move |rank| self.position_of(store, &index.key_at(store, rank)?);
 
         if self.times.has_bitmap {
             let clear_bits = ClearBits::read(store, &self.fields.rows)?;
@@ -197,13 +194,13 @@ impl Hash {
     }
 
     /// Sets a field and removes its expiry time. Returns whether it is new.
-    pub fn insert(&mut self, apply: &mut Apply<'_, '_>, name: &[u8], value: &[u8]) -> Result<bool> {
+    pub fn insert(&mut self, apply: &mut Apply<'_>, name: &[u8], value: &[u8]) -> Result<bool> {
         let had_expired = self.persist(apply, name)?.is_some_and(|ms| ms <= self.now_ms);
         Ok(self.fields.insert(apply, name, value)? || had_expired)
     }
 
     /// Sets a field, which keeps its expiry time.
-    pub fn update(&mut self, apply: &mut Apply<'_, '_>, name: &[u8], value: &[u8]) -> Result {
+    pub fn update(&mut self, apply: &mut Apply<'_>, name: &[u8], value: &[u8]) -> Result {
         if self.is_expired(apply, name)? {
             self.persist(apply, name)?;
         }
@@ -211,7 +208,7 @@ impl Hash {
     }
 
     /// Removes a field, and returns whether it existed.
-    pub fn remove(&mut self, apply: &mut Apply<'_, '_>, name: &[u8]) -> Result<bool> {
+    pub fn remove(&mut self, apply: &mut Apply<'_>, name: &[u8]) -> Result<bool> {
         if self.is_expired(apply, name)? {
             return Ok(false);
         }
@@ -220,7 +217,7 @@ impl Hash {
     }
 
     /// Removes a stored field that has no time, and returns whether it existed.
-    fn remove_timeless(&mut self, apply: &mut Apply<'_, '_>, name: &[u8]) -> Result<bool> {
+    fn remove_timeless(&mut self, apply: &mut Apply<'_>, name: &[u8]) -> Result<bool> {
         // The last field moves into the gap.
         if self.times.has_bitmap
             && let Some(gap) = self.fields.position(apply, name)?
@@ -235,7 +232,7 @@ impl Hash {
     }
 
     /// Records in the bitmap, if there is one, whether a stored field has a time.
-    fn mark(&mut self, apply: &mut Apply<'_, '_>, name: &[u8], has_time: bool) -> Result {
+    fn mark(&mut self, apply: &mut Apply<'_>, name: &[u8], has_time: bool) -> Result {
         if self.times.has_bitmap {
             let position = self.fields.position(apply, name)?;
             let position = position.ok_or_else(|| self.fields.rows.corrupt())?;
@@ -245,7 +242,7 @@ impl Hash {
     }
 
     /// Creates or deletes the bitmap if the number of fields with a time calls for it.
-    fn review_bitmap(&mut self, apply: &mut Apply<'_, '_>) -> Result {
+    fn review_bitmap(&mut self, apply: &mut Apply<'_>) -> Result {
         let had_bitmap = self.times.has_bitmap;
         let count_min = if had_bitmap { BITMAP_FIELDS_MIN / 2 } else { BITMAP_FIELDS_MIN };
         self.times.has_bitmap = self.index.len >= count_min;
@@ -264,7 +261,7 @@ impl Hash {
     }
 
     /// Removes the expiry time of a stored field, and returns it.
-    pub fn persist(&mut self, apply: &mut Apply<'_, '_>, name: &[u8]) -> Result<Option<u64>> {
+    pub fn persist(&mut self, apply: &mut Apply<'_>, name: &[u8]) -> Result<Option<u64>> {
         let Some(expire_ms) = self.expire_ms(apply, name)? else { return Ok(None) };
         self.with_index(|index| index.remove(apply, &index_key(expire_ms, name)))?;
         self.fields.rows.delete(apply, &time_key(name))?;
@@ -275,7 +272,7 @@ impl Hash {
     }
 
     /// Sets the expiry time of a field that exists. A time in the past removes the field.
-    pub fn expire(&mut self, apply: &mut Apply<'_, '_>, name: &[u8], expire_ms: u64) -> Result {
+    pub fn expire(&mut self, apply: &mut Apply<'_>, name: &[u8], expire_ms: u64) -> Result {
         if expire_ms <= apply.time_ms {
             return self.remove(apply, name).map(drop);
         }
@@ -297,10 +294,7 @@ impl Hash {
 
     /// Deletes the expired fields of any key, as far as the request has room. Returns whether it had
     /// any, in which case the key must be looked up again.
-    pub(crate) fn delete_expired_in_passing(
-        apply: &mut Apply<'_, '_>,
-        key: &KeyState,
-    ) -> Result<bool> {
+    pub(crate) fn delete_expired_in_passing(apply: &mut Apply<'_>, key: &KeyState) -> Result<bool> {
         if !key.live().is_some_and(|head| head.has_expired_fields(apply.time_ms)) {
             return Ok(false);
         }
@@ -313,7 +307,7 @@ impl Hash {
     /// Deletes the expired fields of a live key until the slice is full. The rest are recorded as
     /// expired, so they cannot return if the clock is set back.
     pub(crate) fn delete_expired(
-        apply: &mut Apply<'_, '_>,
+        apply: &mut Apply<'_>,
         key: &KeyState,
         slice: &mut Slice,
     ) -> Result {
@@ -331,7 +325,7 @@ impl Hash {
     }
 
     /// Deletes expired fields for as long as `takes` accepts their size.
-    fn purge(&mut self, apply: &mut Apply<'_, '_>, mut takes: impl FnMut(usize) -> bool) -> Result {
+    fn purge(&mut self, apply: &mut Apply<'_>, mut takes: impl FnMut(usize) -> bool) -> Result {
         let mut written = 0;
         while self.expired > 0 && takes(written) {
             let before = apply.changes.overlay.round_len();
@@ -347,12 +341,7 @@ impl Hash {
 
     /// Writes a hash that was opened from `key`, and reports the events. The key keeps its expiry
     /// time. If no field is left, the key is deleted and `del` is reported too.
-    pub fn save(
-        self,
-        apply: &mut Apply<'_, '_>,
-        key: &KeyState,
-        events: &[&'static str],
-    ) -> Result {
+    pub fn save(self, apply: &mut Apply<'_>, key: &KeyState, events: &[&'static str]) -> Result {
         let is_empty = self.is_empty();
         let rows = self.finish(apply)?;
         if !is_empty {
@@ -372,7 +361,7 @@ impl Hash {
     }
 
     /// Writes the pending changes and returns the collection, whose head the caller must save.
-    pub fn finish(mut self, apply: &mut Apply<'_, '_>) -> Result<Collection> {
+    pub fn finish(mut self, apply: &mut Apply<'_>) -> Result<Collection> {
         if self.is_index_changed {
             if let Some(last) = self.index.len.checked_sub(1) {
                 self.times.first_ms = self.expiring_at(apply, 0)?.0;
@@ -403,10 +392,7 @@ impl Hash {
 
     /// Returns the time and the name of the field at a rank of the index.
     fn expiring_at(&mut self, store: &dyn Store, rank: u64) -> Result<(u64, Vec<u8>)> {
-        let key = self.with_index(|index| {
-            let key = index.range(store, rank..rank + 1, Direction::Forward).next();
-            key.expect("the range has one rank")
-        })?;
+        let key = self.with_index(|index| index.key_at(store, rank))?;
         let (expire_ms, name) = split_ordered(&key).ok_or_else(|| self.fields.rows.corrupt())?;
         Ok((expire_ms, name.to_vec()))
     }

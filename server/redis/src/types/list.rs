@@ -121,7 +121,7 @@ impl List {
     }
 
     /// Writes the pending changes and returns the collection, whose head the caller must save.
-    pub fn finish(mut self, apply: &mut Apply<'_, '_>) -> Result<Collection> {
+    pub fn finish(mut self, apply: &mut Apply<'_>) -> Result<Collection> {
         self.tree.flush(apply)?;
         garbage::defer(apply, &mut self.tree.rows, &self.deferred)?;
 
@@ -177,7 +177,7 @@ impl List {
 
     /// Returns the run that covers a rank of the tree, and the ranks of that run.
     fn run_at(&self, store: &dyn Store, rank: u64) -> Result<Option<(Run, Range<u64>)>> {
-        let (key, ranks) = self.tree.entry_at(store, rank)?;
+        let (key, ranks) = self.tree.cursor(store).entry_at(rank)?;
         Ok(decode_run(&key, ranks.end - ranks.start)?.map(|run| (run, ranks)))
     }
 
@@ -293,7 +293,7 @@ impl List {
     }
 
     /// Replaces the element at an index below [`len`](Self::len).
-    pub fn set(&mut self, apply: &mut Apply<'_, '_>, index: u64, element: &[u8]) -> Result {
+    pub fn set(&mut self, apply: &mut Apply<'_>, index: u64, element: &[u8]) -> Result {
         if let Some(position) = self.position(apply, index)? {
             return self.tree.rows.put(apply, &row_key(position), element);
         }
@@ -303,7 +303,7 @@ impl List {
     }
 
     /// Adds an element at one end.
-    pub fn push(&mut self, apply: &mut Apply<'_, '_>, end: End, element: &[u8]) -> Result {
+    pub fn push(&mut self, apply: &mut Apply<'_>, end: End, element: &[u8]) -> Result {
         let position = match end {
             End::Left => {
                 if self.left.start != self.used.start {
@@ -326,7 +326,7 @@ impl List {
     }
 
     /// Removes and returns the element at one end of a list that is not empty.
-    pub fn pop(&mut self, apply: &mut Apply<'_, '_>, end: End) -> Result<Value> {
+    pub fn pop(&mut self, apply: &mut Apply<'_>, end: End) -> Result<Value> {
         self.refill(apply, end)?;
         let indexes = end.indexes(1, self.len());
         let element = self.get(apply, indexes.start)?;
@@ -335,7 +335,7 @@ impl List {
     }
 
     /// Inserts an element so that it has this index.
-    pub fn insert(&mut self, apply: &mut Apply<'_, '_>, index: u64, element: &[u8]) -> Result {
+    pub fn insert(&mut self, apply: &mut Apply<'_>, index: u64, element: &[u8]) -> Result {
         if index == 0 || index == self.len() {
             return self.push(apply, if index == 0 { End::Left } else { End::Right }, element);
         }
@@ -348,7 +348,7 @@ impl List {
     }
 
     /// Removes the elements at a range of indexes. This changes few rows, however many they are.
-    pub fn remove(&mut self, apply: &mut Apply<'_, '_>, indexes: Range<u64>) -> Result {
+    pub fn remove(&mut self, apply: &mut Apply<'_>, indexes: Range<u64>) -> Result {
         if indexes.is_empty() {
             return Ok(());
         }
@@ -375,7 +375,7 @@ impl List {
     }
 
     /// Deletes the rows of a run that has left the list, or defers that if there are too many.
-    fn delete_run(&mut self, apply: &mut Apply<'_, '_>, run: Run) -> Result {
+    fn delete_run(&mut self, apply: &mut Apply<'_>, run: Run) -> Result {
         if run.is_empty() {
             return Ok(());
         }
@@ -415,7 +415,7 @@ impl List {
     }
 
     /// If an end run is empty, fills it from the tree, so that the next pops leave the tree alone.
-    fn refill(&mut self, apply: &mut Apply<'_, '_>, end: End) -> Result {
+    fn refill(&mut self, apply: &mut Apply<'_>, end: End) -> Result {
         let run = if end == End::Left { &self.left } else { &self.right };
         if self.tree.len == 0 || !run.is_empty() || self.tree.rows.is_packed() {
             return Ok(());
@@ -453,7 +453,7 @@ impl List {
     }
 
     /// Replaces the runs on both sides of a rank with their elements, if those are few and short.
-    fn absorb_around(&mut self, apply: &mut Apply<'_, '_>, rank: u64) -> Result {
+    fn absorb_around(&mut self, apply: &mut Apply<'_>, rank: u64) -> Result {
         for rank in rank.saturating_sub(1)..self.tree.len.min(rank + 1) {
             // This only makes later reads faster, so a large command does without it.
             if self.deleted + MOVED_ELEMENTS_MAX > DIRECT_ROWS_MAX {

@@ -34,7 +34,7 @@ pub use crate::state::collection::{Collection, Unmetered};
 
 /// Returns a copy of a collection with rows of its own. It leaves out the elements that have been
 /// removed but not yet deleted, since they can be far more than the others.
-pub fn duplicate(apply: &mut Apply<'_, '_>, rows: Collection) -> Result<Collection> {
+pub fn duplicate(apply: &mut Apply<'_>, rows: Collection) -> Result<Collection> {
     match rows.kind() {
         Kind::List if garbage::is_pending(apply, &rows)? => {
             let list = List::open(rows)?;

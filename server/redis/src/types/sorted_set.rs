@@ -28,8 +28,7 @@ use crate::encoding::key::hash_of;
 use crate::encoding::number::{ordered, push_varint, split_ordered, take_varint};
 use crate::error::Result;
 use crate::state::apply::Apply;
-use crate::state::budget::Slice;
-use crate::state::budget::Store;
+use crate::state::budget::{Slice, Store};
 
 const SIGN_BIT: u64 = 1 << 63;
 /// The length of the tag and the hash in the key of a member row.
@@ -117,7 +116,7 @@ impl SortedSet {
     /// Adds a member or changes its score, and returns the previous score. `score` must not be NaN.
     pub fn insert(
         &mut self,
-        apply: &mut Apply<'_, '_>,
+        apply: &mut Apply<'_>,
         name: &[u8],
         score: f64,
     ) -> Result<Option<f64>> {
@@ -129,7 +128,7 @@ impl SortedSet {
     /// Like [`insert`](Self::insert), for a caller that knows the previous score.
     pub fn update(
         &mut self,
-        apply: &mut Apply<'_, '_>,
+        apply: &mut Apply<'_>,
         name: &[u8],
         before: Option<f64>,
         score: f64,
@@ -146,7 +145,7 @@ impl SortedSet {
     }
 
     /// Removes a member, and returns whether it existed.
-    pub fn remove(&mut self, apply: &mut Apply<'_, '_>, name: &[u8]) -> Result<bool> {
+    pub fn remove(&mut self, apply: &mut Apply<'_>, name: &[u8]) -> Result<bool> {
         let Some(score) = self.score(apply, name)? else { return Ok(false) };
         self.tree.remove(apply, &tree_key(score, name))?;
         self.tree.rows.delete(apply, &member_key(name))?;
@@ -156,7 +155,7 @@ impl SortedSet {
     /// Removes and returns the members at a range of ranks.
     pub fn drain(
         &mut self,
-        apply: &mut Apply<'_, '_>,
+        apply: &mut Apply<'_>,
         ranks: Range<u64>,
         direction: Direction,
     ) -> Result<Vec<Member>> {
@@ -177,7 +176,7 @@ impl SortedSet {
     /// Returns the members whose rows it has deleted, which are all of them in a small range.
     pub fn remove_range(
         &mut self,
-        apply: &mut Apply<'_, '_>,
+        apply: &mut Apply<'_>,
         ranks: Range<u64>,
     ) -> Result<Vec<Member>> {
         let is_large = ranks.end - ranks.start > DIRECT_ROWS_MAX;
@@ -225,8 +224,7 @@ impl SortedSet {
 
     /// Returns the member at a rank below [`len`](Self::len).
     pub fn at(&self, store: &dyn Store, rank: u64) -> Result<Member> {
-        let member = self.range(store, rank..rank + 1, Direction::Forward).next();
-        member.expect("the range has one rank")
+        self.member(self.tree.key_at(store, rank)?)
     }
 
     /// Returns the members at a range of ranks, which must lie below [`len`](Self::len).
@@ -286,7 +284,7 @@ impl SortedSet {
     }
 
     /// Writes the pending changes and returns the collection, whose head the caller must save.
-    pub fn finish(mut self, apply: &mut Apply<'_, '_>) -> Result<Collection> {
+    pub fn finish(mut self, apply: &mut Apply<'_>) -> Result<Collection> {
         self.tree.flush(apply)?;
         garbage::defer(apply, &mut self.tree.rows, &self.deferred)?;
         let has_garbage = self.has_garbage(apply)?;
@@ -307,7 +305,7 @@ impl SortedSet {
 
 /// Deletes the rows of the members in a detached leaf, except for those that were added again.
 pub(super) fn reclaim_members(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     tree: &mut Tree,
     leaf: &Node,
     slice: &mut Slice,

@@ -16,10 +16,9 @@ use std::ops::{ControlFlow, Range};
 use strandline_engine::Direction;
 
 use super::{Collection, Unmetered};
-use crate::encoding::head::CHUNK_LEN;
-use crate::encoding::head::{Head, Kind};
+use crate::encoding::head::{CHUNK_LEN, Head, Kind};
 use crate::encoding::number::{ordered, push_varint, take_varint};
-use crate::error::{CommandError, Result};
+use crate::error::{CommandError, Result, check_size, refuse_if};
 use crate::state::apply::{Apply, KeyState};
 use crate::state::budget::{READ_REPLY_LEN_MAX, Store};
 use crate::state::reader::Reader;
@@ -101,11 +100,8 @@ impl<'a> ByteString<'a> {
         }
 
         // A sparse string can be long without having any rows, so count the result instead.
-        if range.len() > READ_REPLY_LEN_MAX {
-            let limit = READ_REPLY_LEN_MAX;
-            return Err(CommandError::OverBudget { limit, unit: "bytes in one reply" }.into());
-        }
-        store.budget().count_row(range.len())?;
+        check_size(range.len(), READ_REPLY_LEN_MAX, "bytes in one reply")?;
+        store.budget().count_bytes(range.len())?;
 
         let mut bytes = vec![0; range.len()];
         self.visit(store, range.clone(), |at, part| {
@@ -130,7 +126,7 @@ impl<'a> ByteString<'a> {
     }
 
     /// Divides a long string into chunks without reporting an event, unless the disk is full.
-    pub(crate) fn divide(apply: &mut Apply<'_, '_>, key: &KeyState) -> Result {
+    pub(crate) fn divide(apply: &mut Apply<'_>, key: &KeyState) -> Result {
         let Some(head) = key.live().filter(|head| head.kind() == Kind::String) else {
             return Ok(());
         };
@@ -183,11 +179,9 @@ impl<'a> ByteString<'a> {
     /// # Errors
     ///
     /// [`CommandError::StringTooLong`] if `len` exceeds [`STRING_LEN_MAX`].
-    pub fn grow(&mut self, apply: &mut Apply<'_, '_>, len: usize) -> Result {
+    pub fn grow(&mut self, apply: &mut Apply<'_>, len: usize) -> Result {
         let len = len.max(self.len());
-        if len > STRING_LEN_MAX {
-            return Err(CommandError::StringTooLong.into());
-        }
+        refuse_if(len > STRING_LEN_MAX, CommandError::StringTooLong)?;
 
         match &mut self.0 {
             Storage::Chunked { len: stored, .. } => *stored = len,
@@ -204,7 +198,7 @@ impl<'a> ByteString<'a> {
     }
 
     /// Overwrites the bytes at an offset, and [grows](Self::grow) the string if necessary.
-    pub fn write(&mut self, apply: &mut Apply<'_, '_>, mut at: usize, mut bytes: &[u8]) -> Result {
+    pub fn write(&mut self, apply: &mut Apply<'_>, mut at: usize, mut bytes: &[u8]) -> Result {
         let old_len = self.len();
         self.grow(apply, at.saturating_add(bytes.len()))?;
         let rows = match &mut self.0 {
@@ -234,7 +228,7 @@ impl<'a> ByteString<'a> {
     }
 
     /// Writes the head of the string, without reporting an event.
-    pub fn save(self, apply: &mut Apply<'_, '_>, key: &KeyState, expire_ms: Option<u64>) -> Result {
+    pub fn save(self, apply: &mut Apply<'_>, key: &KeyState, expire_ms: Option<u64>) -> Result {
         match self.0 {
             Storage::Whole(bytes) => apply.put(key, &bytes, expire_ms),
             Storage::Chunked { mut rows, len } => {
@@ -248,7 +242,7 @@ impl<'a> ByteString<'a> {
 
 /// Replaces a chunk whose stored bytes are `old`.
 fn put_chunk(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     rows: &mut Collection,
     number: usize,
     old: &[u8],

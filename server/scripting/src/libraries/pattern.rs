@@ -23,6 +23,7 @@ const CHECK_INTERVAL: usize = 1024;
 pub(super) fn load(lua: &Lua, run: &Rc<Run>) -> Result<Table> {
     type Search = (LuaString, LuaString, Option<f64>, Value);
     type Step = (LuaString, LuaString, usize, bool, bool);
+    type Replace = (LuaString, LuaString, LuaString, Option<f64>);
     let [finding, matching, stepping, replacing] = std::array::from_fn(|_| run.clone());
 
     let find = lua.create_function(move |lua, (subject, pattern, start, plain): Search| {
@@ -70,23 +71,14 @@ pub(super) fn load(lua: &Lua, run: &Rc<Run>) -> Result<Table> {
         },
     )?;
 
-    let replace =
-        lua.create_function(
-            move |lua,
-                  (subject, pattern, with, limit): (
-                LuaString,
-                LuaString,
-                LuaString,
-                Option<f64>,
-            )| {
-                let subject = subject.as_bytes();
-                let pattern = pattern.as_bytes();
-                let mut matcher = Matcher::new(&replacing, &subject, &pattern);
-                let limit = limit.map_or(usize::MAX, |limit| limit as usize);
-                let (result, count) = matcher.replace(&with.as_bytes(), limit)?;
-                Ok((lua.create_string(result)?, count))
-            },
-        )?;
+    let replace = lua.create_function(move |lua, (subject, pattern, with, limit): Replace| {
+        let subject = subject.as_bytes();
+        let pattern = pattern.as_bytes();
+        let mut matcher = Matcher::new(&replacing, &subject, &pattern);
+        let limit = limit.map_or(usize::MAX, |limit| limit as usize);
+        let (result, count) = matcher.replace(&with.as_bytes(), limit)?;
+        Ok((lua.create_string(result)?, count))
+    })?;
 
     lua.create_table_from([
         ("find", find),

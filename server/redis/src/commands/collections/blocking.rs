@@ -6,15 +6,12 @@
 
 use strandline_engine::Direction::{self, Backward, Forward};
 
-use super::{MultiPop, list, sorted_set};
+use super::{MultiPop, first_key, list, sorted_set};
+use crate::commands::counted_keys;
+use crate::commands::prelude::*;
 use crate::commands::table::row::{Flags, NO_KEYS};
-use crate::commands::{Command, Keys, counted_keys, numbers};
-use crate::encoding::head::Kind;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::apply::{Apply, KeyState};
 use crate::types::End::{self, Left, Right};
-use crate::types::{Collection, List};
+use crate::types::List;
 
 const POP: Flags = &["write", "blocking"];
 const POP_FAST: Flags = &["write", "blocking", "fast"];
@@ -25,18 +22,15 @@ const BEFORE_LAST: Keys = Keys::range(1, -2, 1);
 const AFTER_COUNT: Keys = NO_KEYS.and(counted_keys::<2>);
 
 pub(crate) const COMMANDS: &[Command] = commands! {
-    "blpop" -3 POP BEFORE_LAST "list"
-        checked(check_last, |apply, args, reply| pop_list(apply, args, reply, Left)), Brief;
-    "brpop" -3 POP BEFORE_LAST "list"
-        checked(check_last, |apply, args, reply| pop_list(apply, args, reply, Right)), Brief;
+    "blpop" -3 POP BEFORE_LAST "list" checked(check_last, with!(pop_list, Left)), Brief;
+    "brpop" -3 POP BEFORE_LAST "list" checked(check_last, with!(pop_list, Right)), Brief;
     "blmove" 6 MOVE TWO "list" checked(check_move, list::lmove);
-    "brpoplpush" 4 MOVE TWO "list" checked(check_last, list::rpoplpush);
+    "brpoplpush" 4 MOVE TWO "list" checked(check_last, with!(list::move_element, Right, Left));
     "blmpop" -5 POP AFTER_COUNT "list" checked(|args| check_multi(args, ["left", "right"]),
         |apply, args, reply| list::lmpop(apply, args.rest(1), reply));
-    "bzpopmin" -3 POP_FAST BEFORE_LAST "sorted-set"
-        checked(check_last, |apply, args, reply| pop_member(apply, args, reply, Forward));
+    "bzpopmin" -3 POP_FAST BEFORE_LAST "sorted-set" checked(check_last, with!(pop_member, Forward));
     "bzpopmax" -3 POP_FAST BEFORE_LAST "sorted-set"
-        checked(check_last, |apply, args, reply| pop_member(apply, args, reply, Backward));
+        checked(check_last, with!(pop_member, Backward));
     "bzmpop" -5 POP AFTER_COUNT "sorted-set" checked(|args| check_multi(args, ["min", "max"]),
         |apply, args, reply| sorted_set::zmpop(apply, args.rest(1), reply));
 };
@@ -46,8 +40,8 @@ pub(crate) fn timeout_ms(argument: &[u8]) -> Result<u64, CommandError> {
     let seconds = numbers::double(argument)
         .map_err(|_| CommandError::other("ERR timeout is not a float or out of range"))?;
     match (seconds * 1000.0).ceil() {
-        ms if ms < 0.0 => Err(CommandError::other("ERR timeout is negative")),
-        ms if ms >= i64::MAX as f64 => Err(CommandError::other("ERR timeout is out of range")),
+        ms if ms < 0.0 => refuse("ERR timeout is negative"),
+        ms if ms >= i64::MAX as f64 => refuse("ERR timeout is out of range"),
         ms => Ok(ms as u64),
     }
 }
@@ -67,43 +61,27 @@ fn check_multi(args: Args<'_>, ends: [&str; 2]) -> Result<(), CommandError> {
     timeout_ms(args.at(1)).map(drop)
 }
 
-/// Finds the first key that exists. Starts a reply of `len` elements with its name, or writes null.
-fn first_key(
-    apply: &Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-    kind: Kind,
-    len: usize,
-) -> Result<Option<(KeyState, Collection)>> {
-    for name in args.from(1).take(args.len() - 2) {
-        let key = apply.find(name)?;
-        let rows = key.collection(kind)?;
-        if rows.len > 0 {
-            reply.array(len);
-            reply.bulk(name);
-            return Ok(Some((key, rows)));
-        }
-    }
-    reply.null_array();
-    Ok(None)
+/// Returns the keys in `name key [key ...] timeout`.
+fn keys(args: Args<'_>) -> impl Iterator<Item = &[u8]> {
+    args.from(1).take(args.len() - 2)
 }
 
 /// `BLPOP key [key ...] timeout` and `BRPOP`
-fn pop_list(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>, end: End) -> Result {
-    let Some((key, rows)) = first_key(apply, args, reply, Kind::List, 2)? else { return Ok(()) };
+fn pop_list(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>, end: End) -> Result {
+    let found = first_key(apply, keys(args), reply, Kind::List, 2)?;
+    let Some((key, rows)) = found else { return Ok(()) };
     list::pop_elements(apply, &key, List::open(rows)?, end, 1, reply)
 }
 
 /// `BZPOPMIN key [key ...] timeout` and `BZPOPMAX`
 fn pop_member(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
     direction: Direction,
 ) -> Result {
-    let Some((key, rows)) = first_key(apply, args, reply, Kind::SortedSet, 3)? else {
-        return Ok(());
-    };
+    let found = first_key(apply, keys(args), reply, Kind::SortedSet, 3)?;
+    let Some((key, rows)) = found else { return Ok(()) };
     for member in sorted_set::pop_members(apply, &key, rows.into(), direction, 1)? {
         reply.bulk(&member.name);
         reply.double(member.score);

@@ -4,15 +4,8 @@ use std::ops::Range;
 
 use strandline_engine::Direction;
 
-use super::MultiPop;
-use crate::commands::{Command, numbers};
-use crate::encoding::head::Kind;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::apply::{Apply, KeyState};
-use crate::state::budget::Store;
-use crate::state::events::EventClass;
-use crate::state::reader::Reader;
+use super::{MultiPop, first_key};
+use crate::commands::prelude::*;
 use crate::types::End::{self, Left, Right};
 use crate::types::{List, Unmetered};
 
@@ -25,12 +18,11 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "rpush" -3 WRITE_FAST ONE "list" write(push::<false, true>);
     "lpushx" -3 WRITE_FAST ONE "list" write(push::<true, false>);
     "rpushx" -3 WRITE_FAST ONE "list" write(push::<false, false>);
-    "lpop" -2 REMOVE_FAST ONE "list" write(|apply, args, reply| pop(apply, args, reply, Left));
-    "rpop" -2 REMOVE_FAST ONE "list"
-        write(|apply, args, reply| pop(apply, args, reply, Right));
+    "lpop" -2 REMOVE_FAST ONE "list" write(with!(pop, Left));
+    "rpop" -2 REMOVE_FAST ONE "list" write(with!(pop, Right));
     "lmpop" -4 REMOVE COUNTED "list" write(lmpop);
     "lmove" 5 WRITE TWO "list" write(lmove);
-    "rpoplpush" 3 WRITE TWO "list" write(rpoplpush);
+    "rpoplpush" 3 WRITE TWO "list" write(with!(move_element, Right, Left));
     "lset" 4 WRITE ONE "list" write(lset);
     "linsert" 5 WRITE ONE "list" write(linsert);
     "lrem" 4 REMOVE ONE "list" write(lrem);
@@ -44,21 +36,19 @@ fn read(reader: &mut Reader<'_>, args: Args<'_>) -> Result<List> {
     List::open(reader.collection(args.at(1), Kind::List)?)
 }
 
-fn open(apply: &Apply<'_, '_>, name: &[u8]) -> Result<(KeyState, List)> {
+fn open(apply: &Apply<'_>, name: &[u8]) -> Result<(KeyState, List)> {
     let key = apply.find(name)?;
     let list = List::open(key.collection(Kind::List)?)?;
     Ok((key, list))
 }
 
-fn save(apply: &mut Apply<'_, '_>, key: &KeyState, list: List, event: &'static str) -> Result {
+fn save(apply: &mut Apply<'_>, key: &KeyState, list: List, event: &'static str) -> Result {
     let rows = list.finish(apply)?;
     apply.save(key, &rows, event)
 }
 
 pub(super) fn parse_end(args: Args<'_>, at: usize) -> Result<End, CommandError> {
-    let ends = [("left", Left), ("right", Right)];
-    let found = ends.into_iter().find(|(word, _)| args.is(at, word));
-    found.map(|(_, end)| end).ok_or(CommandError::Syntax)
+    args.choice(at, [("left", Left), ("right", Right)]).ok_or(Syntax)
 }
 
 /// Parses an index that may count from the end. Returns `None` if it is outside the list.
@@ -111,19 +101,16 @@ fn lpos(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resul
     let mut rank = 1;
     let mut count = None;
     let mut len_max = 0;
-    for at in (3..args.len()).step_by(2) {
-        let value = args.get(at + 1).ok_or(CommandError::Syntax)?;
-        if args.is(at, "rank") {
+    let mut rest = args.rest(3);
+    while !rest.is_empty() {
+        if let Some(value) = rest.take_value("rank") {
             rank = numbers::integer(value)?;
-            if rank == 0 {
-                return Err(CommandError::other(ZERO_RANK).into());
-            }
-        } else if args.is(at, "count") {
+            refuse_if(rank == 0, ZERO_RANK)?;
+        } else if let Some(value) = rest.take_value("count") {
             count = Some(numbers::at_least(value, 0, "ERR COUNT can't be negative")?);
-        } else if args.is(at, "maxlen") {
-            len_max = numbers::at_least(value, 0, "ERR MAXLEN can't be negative")?;
         } else {
-            return Err(CommandError::Syntax.into());
+            let value = rest.take_value("maxlen").ok_or(Syntax)?;
+            len_max = numbers::at_least(value, 0, "ERR MAXLEN can't be negative")?;
         }
     }
 
@@ -163,7 +150,7 @@ fn find<'a>(
 
 /// `LPUSH key element [element ...]`, `RPUSH`, `LPUSHX` and `RPUSHX`
 fn push<const IS_LEFT: bool, const CREATES: bool>(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
@@ -179,9 +166,9 @@ fn push<const IS_LEFT: bool, const CREATES: bool>(
 }
 
 /// `LPOP key [count]` and `RPOP key [count]`
-fn pop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>, end: End) -> Result {
+fn pop(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>, end: End) -> Result {
     if args.len() > 3 {
-        return Err(CommandError::Arity(pop_name(end).into()).into());
+        return refuse(Arity(pop_name(end).into()));
     }
     let count = args.get(2).map(numbers::count).transpose()?;
     let (key, list) = open(apply, args.at(1))?;
@@ -196,7 +183,7 @@ fn pop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>, end: En
 
 /// Pops up to `count` elements and writes each as a bulk string.
 pub(super) fn pop_elements(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     key: &KeyState,
     mut list: List,
     end: End,
@@ -219,35 +206,23 @@ pub(super) fn pop_elements(
 }
 
 /// `LMPOP numkeys key [key ...] LEFT | RIGHT [COUNT count]`
-pub(super) fn lmpop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn lmpop(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let pop = MultiPop::parse(args, ["left", "right"])?;
-    let Some((key, rows)) = pop.find(apply, Kind::List, reply)? else { return Ok(()) };
-    pop_elements(
-        apply,
-        &key,
-        List::open(rows)?,
-        if pop.is_first { Left } else { Right },
-        pop.count,
-        reply,
-    )
+    let found = first_key(apply, pop.keys, reply, Kind::List, 2)?;
+    let Some((key, rows)) = found else { return Ok(()) };
+    reply.array(pop.count.min(rows.len) as usize);
+    let end = if pop.is_first { Left } else { Right };
+    pop_elements(apply, &key, List::open(rows)?, end, pop.count, reply)
 }
 
 /// `LMOVE source destination LEFT | RIGHT LEFT | RIGHT`
-pub(super) fn lmove(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn lmove(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     move_element(apply, args, reply, parse_end(args, 3)?, parse_end(args, 4)?)
 }
 
-/// `RPOPLPUSH source destination`
-pub(super) fn rpoplpush(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result {
-    move_element(apply, args, reply, Right, Left)
-}
-
-fn move_element(
-    apply: &mut Apply<'_, '_>,
+/// `RPOPLPUSH source destination`, and `LMOVE` with the ends that it names
+pub(super) fn move_element(
+    apply: &mut Apply<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
     from: End,
@@ -272,7 +247,7 @@ fn move_element(
 }
 
 /// `LSET key index element`
-fn lset(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn lset(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (key, mut list) = open(apply, args.at(1))?;
     key.live().ok_or(CommandError::NoSuchKey)?;
     let index = parse_index(&list, args.at(2))?;
@@ -282,11 +257,8 @@ fn lset(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
 }
 
 /// `LINSERT key BEFORE | AFTER pivot element`
-fn linsert(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let is_after = args.is(2, "after");
-    if !is_after && !args.is(2, "before") {
-        return Err(CommandError::Syntax.into());
-    }
+fn linsert(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let is_after = args.choice(2, [("before", false), ("after", true)]).ok_or(Syntax)?;
     let (key, mut list) = open(apply, args.at(1))?;
     let Some(pivot) = find(&list, &Unmetered(apply), Left, args.at(3), 0).next().transpose()?
     else {
@@ -299,7 +271,7 @@ fn linsert(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
 }
 
 /// `LREM key count element`
-fn lrem(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn lrem(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let count = numbers::integer(args.at(2))?;
     let (key, mut list) = open(apply, args.at(1))?;
 
@@ -330,7 +302,7 @@ fn lrem(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
 }
 
 /// `LTRIM key start stop`
-fn ltrim(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn ltrim(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let start = numbers::integer(args.at(2))?;
     let stop = numbers::integer(args.at(3))?;
     let (key, mut list) = open(apply, args.at(1))?;

@@ -9,14 +9,9 @@ pub(super) mod sorted_set;
 use std::collections::HashMap;
 
 use super::keys::scan::{ScanOptions, write_page};
-use super::numbers;
-use crate::encoding::head::Kind;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::apply::{Apply, KeyState};
+use crate::commands::prelude::*;
 use crate::state::budget::READ_REPLY_LEN_MAX;
 use crate::state::random::Random;
-use crate::state::reader::Reader;
 use crate::types::{Collection, Dictionary};
 
 /// A collection of at most this many elements is returned by a single scan call, as in Redis.
@@ -84,11 +79,10 @@ enum Operation {
 
 /// Parses `[LIMIT limit]` for `SINTERCARD` and `ZINTERCARD`. Returns `u64::MAX` if there is no
 /// limit.
-fn parse_cardinality_limit(args: Args<'_>) -> Result<u64, CommandError> {
+fn parse_cardinality_limit(mut args: Args<'_>) -> Result<u64, CommandError> {
     let mut limit = 0;
-    for at in (0..args.len()).step_by(2) {
-        let value =
-            args.get(at + 1).filter(|_| args.is(at, "limit")).ok_or(CommandError::Syntax)?;
+    while !args.is_empty() {
+        let value = args.take_value("limit").ok_or(Syntax)?;
         limit = numbers::at_least(value, 0, "ERR LIMIT can't be negative")?;
     }
     Ok(if limit == 0 { u64::MAX } else { limit })
@@ -109,37 +103,35 @@ impl<'a> MultiPop<'a> {
         let key_count = numbers::at_least(args.at(1), 1, "ERR numkeys should be greater than 0")?;
         let key_count = usize::try_from(key_count).unwrap_or(usize::MAX);
         let rest = args.rest(key_count.saturating_add(2));
-        let end = ends.iter().position(|end| rest.is(0, end)).ok_or(CommandError::Syntax)?;
+        let end = ends.iter().position(|end| rest.is(0, end)).ok_or(Syntax)?;
         let count = rest.get(2).filter(|_| rest.is(1, "count"));
         let count = count.map(|n| numbers::at_least(n, 1, "ERR count should be greater than 0"));
         let count = count.transpose()?;
-        if rest.len() != if count.is_some() { 3 } else { 1 } {
-            return Err(CommandError::Syntax);
-        }
+        refuse_if(rest.len() != if count.is_some() { 3 } else { 1 }, Syntax)?;
         let keys = args.from(2).take(key_count).collect();
         Ok(Self { keys, is_first: end == 0, count: count.unwrap_or(1) })
     }
+}
 
-    /// Finds the first key that exists, and writes the reply up to the popped elements.
-    fn find(
-        &self,
-        apply: &Apply<'_, '_>,
-        kind: Kind,
-        reply: &mut Reply<'_>,
-    ) -> Result<Option<(KeyState, Collection)>> {
-        for name in &self.keys {
-            let key = apply.find(name)?;
-            let rows = key.collection(kind)?;
-            if rows.len > 0 {
-                reply.array(2);
-                reply.bulk(name);
-                reply.array(self.count.min(rows.len) as usize);
-                return Ok(Some((key, rows)));
-            }
+/// Finds the first key that exists. Starts a reply of `len` elements with its name, or writes null.
+fn first_key<'a>(
+    apply: &Apply<'_>,
+    names: impl IntoIterator<Item = &'a [u8]>,
+    reply: &mut Reply<'_>,
+    kind: Kind,
+    len: usize,
+) -> Result<Option<(KeyState, Collection)>> {
+    for name in names {
+        let key = apply.find(name)?;
+        let rows = key.collection(kind)?;
+        if rows.len > 0 {
+            reply.array(len);
+            reply.bulk(name);
+            return Ok(Some((key, rows)));
         }
-        reply.null_array();
-        Ok(None)
     }
+    reply.null_array();
+    Ok(None)
 }
 
 /// Draws random positions for `SRANDMEMBER`, `HRANDFIELD` and `ZRANDMEMBER`.
@@ -166,10 +158,8 @@ impl Sample {
     /// Starts the reply: a single element or null, an array of pairs, or a plain array.
     fn begin_reply(&self, reply: &mut Reply<'_>, is_single: bool, is_paired: bool) -> Result {
         // Even empty strings would exceed the limit, so fail without drawing them.
-        let limit = READ_REPLY_LEN_MAX;
-        let Some(len) = usize::try_from(self.remaining).ok().filter(|len| *len <= limit / 8) else {
-            return Err(CommandError::OverBudget { limit, unit: "bytes in one reply" }.into());
-        };
+        let len = usize::try_from(self.remaining).unwrap_or(usize::MAX);
+        check_size(len.saturating_mul(8), READ_REPLY_LEN_MAX, "bytes in one reply")?;
         match (is_single, is_paired) {
             (true, _) if len == 0 => reply.null(),
             (true, _) => {}
@@ -179,18 +169,13 @@ impl Sample {
         Ok(())
     }
 
-    /// Parses `count [option]`, and returns the count and whether the option is present.
+    /// Parses `[count [option]]`, and returns the count and whether the option is present.
     fn parse(args: Args<'_>, option: &str) -> Result<(i64, bool), CommandError> {
-        let count = numbers::negatable(args.at(2))?;
-        match args.len() {
-            3 => Ok((count, false)),
-            4 if !args.is(3, option) => Err(CommandError::Syntax),
-            4 if count.abs() > i64::MAX / 2 => {
-                Err(CommandError::other("ERR value is out of range"))
-            }
-            4 => Ok((count, true)),
-            _ => Err(CommandError::Syntax),
-        }
+        let count = args.get(2).map_or(Ok(1), numbers::negatable)?;
+        let has_option = args.len() == 4 && args.is(3, option);
+        refuse_if(args.len() > 3 && !has_option, Syntax)?;
+        refuse_if(has_option && count.abs() > i64::MAX / 2, "ERR value is out of range")?;
+        Ok((count, has_option))
     }
 }
 

@@ -2,16 +2,10 @@
 
 use std::ops::ControlFlow;
 
-use super::{Operation, Sample, parse_cardinality_limit, scan_dictionary};
+use super::Operation::{self, Difference, Intersection, Union};
+use super::{Sample, parse_cardinality_limit, scan_dictionary};
 use crate::commands::keys::scan::ScanOptions;
-use crate::commands::{Command, numbers};
-use crate::encoding::head::Kind;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::apply::{Apply, KeyState};
-use crate::state::budget::Store;
-use crate::state::events::EventClass;
-use crate::state::reader::Reader;
+use crate::commands::prelude::*;
 use crate::types::{Collection, DIRECT_ROWS_MAX, Dictionary, Item, Unmetered};
 
 pub(crate) const COMMANDS: &[Command] = commands! {
@@ -21,30 +15,24 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "smembers" 2 READ ONE "set" Read(smembers);
     "srandmember" -2 READ ONE "set" Read(srandmember);
     "sscan" -3 READ ONE "set" Read(sscan);
-    "sunion" -2 READ ALL "set"
-        Read(|reader, args, reply| combine(reader, args, reply, Operation::Union));
-    "sinter" -2 READ ALL "set"
-        Read(|reader, args, reply| combine(reader, args, reply, Operation::Intersection));
-    "sdiff" -2 READ ALL "set"
-        Read(|reader, args, reply| combine(reader, args, reply, Operation::Difference));
+    "sunion" -2 READ ALL "set" Read(with!(combine, Union));
+    "sinter" -2 READ ALL "set" Read(with!(combine, Intersection));
+    "sdiff" -2 READ ALL "set" Read(with!(combine, Difference));
     "sintercard" -3 READ COUNTED "set" Read(sintercard);
     "sadd" -3 WRITE_FAST ONE "set" write(sadd);
     "srem" -3 REMOVE_FAST ONE "set" write(srem);
     "spop" -2 REMOVE_FAST ONE "set" write(spop);
     "smove" 4 REMOVE_FAST TWO "set" write(smove);
-    "sunionstore" -3 WRITE ALL "set"
-        write(|apply, args, reply| store(apply, args, reply, Operation::Union));
-    "sinterstore" -3 WRITE ALL "set"
-        write(|apply, args, reply| store(apply, args, reply, Operation::Intersection));
-    "sdiffstore" -3 WRITE ALL "set"
-        write(|apply, args, reply| store(apply, args, reply, Operation::Difference));
+    "sunionstore" -3 WRITE ALL "set" write(with!(store, Union, "sunionstore"));
+    "sinterstore" -3 WRITE ALL "set" write(with!(store, Intersection, "sinterstore"));
+    "sdiffstore" -3 WRITE ALL "set" write(with!(store, Difference, "sdiffstore"));
 };
 
 fn read(reader: &mut Reader<'_>, name: &[u8]) -> Result<Dictionary> {
     Ok(reader.collection(name, Kind::Set)?.into())
 }
 
-fn open(apply: &Apply<'_, '_>, name: &[u8]) -> Result<(KeyState, Dictionary)> {
+fn open(apply: &Apply<'_>, name: &[u8]) -> Result<(KeyState, Dictionary)> {
     let key = apply.find(name)?;
     let set = key.collection(Kind::Set)?.into();
     Ok((key, set))
@@ -84,9 +72,7 @@ fn smembers(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
 
 /// `SRANDMEMBER key [count]`
 fn srandmember(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    if args.len() > 3 {
-        return Err(CommandError::Syntax.into());
-    }
+    refuse_if(args.len() > 3, Syntax)?;
     let count = args.get(2).map(numbers::negatable).transpose()?;
     let set = read(reader, args.at(1))?;
     let sample = Sample::new(reader.random, set.len(), count.unwrap_or(1));
@@ -113,17 +99,16 @@ fn evaluate<'a>(
     mut visit: impl FnMut(Item) -> ControlFlow<()>,
 ) -> Result {
     let mut sets: Vec<_> = keys.map(|name| read(reader, name)).collect::<Result<_>>()?;
-    if operation == Operation::Intersection {
+    if operation == Intersection {
         sets.sort_by_key(Dictionary::len);
     }
     let mut seen = std::collections::HashSet::new();
     let reader = &*reader;
-    let (sources, others) =
-        sets.split_at(if operation == Operation::Union { sets.len() } else { 1 });
+    let (sources, others) = sets.split_at(if operation == Union { sets.len() } else { 1 });
     'members: for item in sources.iter().flat_map(|set| set.iter(reader)) {
         let item = item?;
         for other in others {
-            if other.contains(reader, item.name())? == (operation == Operation::Difference) {
+            if other.contains(reader, item.name())? == (operation == Difference) {
                 continue 'members;
             }
         }
@@ -159,20 +144,16 @@ fn combine(
 
 /// `SUNIONSTORE destination key [key ...]`, `SINTERSTORE` and `SDIFFSTORE`
 fn store(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
     operation: Operation,
+    event: &'static str,
 ) -> Result {
     let items = apply.read(|reader| collect(reader, args.rest(2), operation))?;
     let mut set = Dictionary::from(Collection::new(Kind::Set));
     items.iter().try_for_each(|item| set.append(apply, item.name(), &[]))?;
     reply.count(items.len());
-    let event = match operation {
-        Operation::Union => "sunionstore",
-        Operation::Intersection => "sinterstore",
-        Operation::Difference => "sdiffstore",
-    };
     apply.store(&apply.find(args.at(1))?, &set.rows, event)
 }
 
@@ -185,7 +166,7 @@ fn sintercard(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) ->
         .ok_or(CommandError::other("ERR Number of keys can't be greater than number of args"))?;
     let limit = parse_cardinality_limit(args.rest(2 + key_count))?;
     let mut count = 0;
-    evaluate(reader, args.from(2).take(key_count), Operation::Intersection, |_| {
+    evaluate(reader, args.from(2).take(key_count), Intersection, |_| {
         count += 1;
         if count == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })?;
@@ -194,7 +175,7 @@ fn sintercard(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) ->
 }
 
 /// `SADD key member [member ...]`
-fn sadd(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn sadd(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (key, mut set) = open(apply, args.at(1))?;
     let len = set.len();
     for member in args.from(2) {
@@ -207,7 +188,7 @@ fn sadd(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
 }
 
 /// `SREM key member [member ...]`
-fn srem(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn srem(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (key, mut set) = open(apply, args.at(1))?;
     let len = set.len();
     for member in args.from(2) {
@@ -218,10 +199,8 @@ fn srem(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
 }
 
 /// `SPOP key [count]`
-fn spop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    if args.len() > 3 {
-        return Err(CommandError::Syntax.into());
-    }
+fn spop(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    refuse_if(args.len() > 3, Syntax)?;
     let wanted = args.get(2).map(numbers::count).transpose()?;
     let (key, mut set) = open(apply, args.at(1))?;
     let count = wanted.unwrap_or(1).min(set.len());
@@ -246,7 +225,7 @@ fn spop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
 /// Pops at least half of a large set by copying the other members to a new one. The old rows are
 /// then reclaimed in the background.
 fn pop_most(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     key: &KeyState,
     set: &Dictionary,
     count: u64,
@@ -264,7 +243,7 @@ fn pop_most(
             reply.bulk(item.name());
             reply.check_limit()?;
         } else {
-            apply.budget().count_row(item.name().len())?;
+            apply.budget().count_bytes(item.name().len())?;
             kept.push(item);
         }
         unseen -= 1;
@@ -281,7 +260,7 @@ fn pop_most(
 }
 
 /// `SMOVE source destination member`
-fn smove(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn smove(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (source_key, mut source) = open(apply, args.at(1))?;
     if source.is_empty() {
         reply.integer(0);

@@ -15,17 +15,13 @@ mod stream;
 
 use std::ops::ControlFlow;
 
-use super::{Command, numbers};
-use crate::encoding::head::{Head, Kind, PAYLOAD_LEN_MAX};
-use crate::error::{CommandError, Failure, Result};
+use crate::commands::prelude::*;
+use crate::encoding::head::PAYLOAD_LEN_MAX;
+use crate::error::Failure;
 use crate::rdb::input::{Input, push_len, push_string};
 use crate::rdb::value::{self, HASH, LIST, SET, SORTED_SET, STREAM_2, STRING};
 use crate::rdb::{self, Element, Family, require};
-use crate::resp::{Args, Reply};
-use crate::state::apply::Apply;
-use crate::state::budget::{Budget, Store};
-use crate::state::events::EventClass;
-use crate::state::reader::Reader;
+use crate::state::budget::Budget;
 use crate::types::{
     ByteString, Collection, Dictionary, End, Hash, List, SortedSet, Stream, Unmetered,
 };
@@ -222,40 +218,34 @@ fn encode_string<E: From<Failure>>(
 fn parse_options(args: Args<'_>) -> Result<(bool, bool), CommandError> {
     let mut replaces = false;
     let mut is_absolute = false;
+    let mut rest = args.rest(4);
     let mut hint = None;
-    let mut at = 4;
-    while at < args.len() {
-        if args.is(at, "replace") {
+    while !rest.is_empty() {
+        if rest.take("replace") {
             replaces = true;
-        } else if args.is(at, "absttl") {
+        } else if rest.take("absttl") {
             is_absolute = true;
         } else {
-            let name = ["idletime", "freq"].into_iter().find(|name| args.is(at, name));
-            let name = name.filter(|name| *hint.get_or_insert(*name) == *name);
-            at += 1;
-            let (name, value) = name.zip(args.get(at)).ok_or(CommandError::Syntax)?;
-            match (name, numbers::integer(value)?) {
-                ("idletime", 0..) | ("freq", 0..=255) => Ok(()),
-                ("idletime", _) => Err("ERR Invalid IDLETIME value, must be >= 0"),
-                _ => Err("ERR Invalid FREQ value, must be >= 0 and <= 255"),
+            // The two hints exclude each other.
+            let name = *hint.get_or_insert(if rest.is(0, "freq") { "freq" } else { "idletime" });
+            match (name, numbers::integer(rest.take_value(name).ok_or(Syntax)?)?) {
+                ("idletime", 0..) | ("freq", 0..=255) => {}
+                ("idletime", _) => return refuse("ERR Invalid IDLETIME value, must be >= 0"),
+                _ => return refuse("ERR Invalid FREQ value, must be >= 0 and <= 255"),
             }
-            .map_err(CommandError::other)?;
         }
-        at += 1;
     }
     Ok((replaces, is_absolute))
 }
 
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`
-fn restore(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn restore(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (replaces, is_absolute) = parse_options(args)?;
     let key = apply.find(args.at(1))?;
-    if key.live().is_some() && !replaces {
-        return Err(CommandError::other("BUSYKEY Target key name already exists.").into());
-    }
+    refuse_if(key.live().is_some() && !replaces, "BUSYKEY Target key name already exists.")?;
 
     let mut expire_ms = match numbers::integer(args.at(2))? {
-        ..0 => return Err(CommandError::other("ERR Invalid TTL value, must be >= 0").into()),
+        ..0 => return refuse("ERR Invalid TTL value, must be >= 0"),
         0 => None,
         time if is_absolute => Some(time.unsigned_abs()),
         ttl => {
@@ -264,8 +254,7 @@ fn restore(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
         }
     };
 
-    let damaged = CommandError::other("ERR DUMP payload version or checksum are wrong");
-    let mut input = Input::for_entry(rdb::unseal(args.at(3)).ok_or(damaged)?);
+    let mut input = Input::for_entry(rdb::unseal(args.at(3)).ok_or(rdb::DAMAGED)?);
     match input.array()? {
         [STRING] => match input.string()? {
             bytes if bytes.len() <= PAYLOAD_LEN_MAX => apply.put(&key, &bytes, expire_ms)?,
@@ -297,7 +286,7 @@ fn restore(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
 }
 
 fn restore_collection(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     type_byte: u8,
     input: &mut Input<'_>,
 ) -> Result<Collection> {
@@ -305,55 +294,37 @@ fn restore_collection(
     if kind == Kind::Stream {
         return stream::restore(apply, type_byte, input);
     }
-    if kind == Kind::Hash {
-        return restore_hash(apply, type_byte, input);
-    }
 
     // Only the one that matches `kind` gets any elements.
     let mut list = List::default();
+    let mut set = Dictionary::from(Collection::new(Kind::Set));
     let mut sorted_set = SortedSet::default();
-    let mut dictionary = Dictionary::from(Collection::new(kind));
-    value::decode(type_byte, input, &mut |element| -> Result {
-        let is_new = match element {
-            Element::ListElement(element) => {
-                list.push(apply, End::Right, element).map(|()| true)?
-            }
-            Element::SetMember(member) => dictionary.insert(apply, member, &[])?,
-            Element::SortedSetMember(name, score) => {
-                sorted_set.insert(apply, name, score)?.is_none()
-            }
-            _ => unreachable!("strings, hashes and streams are restored elsewhere"),
-        };
-        Ok(require(is_new)?)
-    })?;
-    let rows = match kind {
-        Kind::List => list.finish(apply)?,
-        Kind::SortedSet => sorted_set.finish(apply)?,
-        _ => dictionary.rows,
-    };
-    require(rows.len > 0)?;
-    Ok(rows)
-}
-
-/// Builds a hash without the fields that have expired.
-fn restore_hash(
-    apply: &mut Apply<'_, '_>,
-    type_byte: u8,
-    input: &mut Input<'_>,
-) -> Result<Collection> {
     let mut hash = Hash::open(apply, Collection::new(Kind::Hash), apply.time_ms)?;
-    let mut has_fields = false;
+    let mut has_elements = false;
     value::decode(type_byte, input, &mut |element| -> Result {
-        let Element::HashField(field, value, expire_ms) = element else {
-            unreachable!("a hash has only fields")
-        };
-        has_fields = true;
-        if expire_ms.is_some_and(|expire_ms| expire_ms <= apply.time_ms) {
-            return Ok(());
+        has_elements = true;
+        match element {
+            Element::ListElement(element) => list.push(apply, End::Right, element)?,
+            Element::SetMember(member) => require(set.insert(apply, member, &[])?)?,
+            Element::SortedSetMember(name, score) => {
+                require(sorted_set.insert(apply, name, score)?.is_none())?;
+            }
+            // A field that has expired is left out.
+            Element::HashField(_, _, Some(expire_ms)) if expire_ms <= apply.time_ms => {}
+            Element::HashField(field, value, expire_ms) => {
+                require(hash.insert(apply, field, value)?)?;
+                expire_ms.map_or(Ok(()), |expire_ms| hash.expire(apply, field, expire_ms))?;
+            }
+            _ => unreachable!("strings and streams are restored elsewhere"),
         }
-        require(hash.insert(apply, field, value)?)?;
-        expire_ms.map_or(Ok(()), |expire_ms| hash.expire(apply, field, expire_ms))
+        Ok(())
     })?;
-    require(has_fields)?;
-    hash.finish(apply)
+
+    require(has_elements)?;
+    match kind {
+        Kind::List => list.finish(apply),
+        Kind::SortedSet => sorted_set.finish(apply),
+        Kind::Hash => hash.finish(apply),
+        _ => Ok(set.rows),
+    }
 }

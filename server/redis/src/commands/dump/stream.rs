@@ -4,14 +4,12 @@
 use strandline_engine::Direction::Forward;
 
 use super::Spill;
-use crate::encoding::head::Kind;
-use crate::error::{Failure, Result};
+use crate::commands::prelude::*;
+use crate::error::Failure;
 use crate::rdb::input::{Input, push_len, push_string};
 use crate::rdb::listpack::Builder;
 use crate::rdb::stream::{SAME_FIELDS, UNKNOWN};
 use crate::rdb::{Element, require, value};
-use crate::state::apply::Apply;
-use crate::state::budget::Store;
 use crate::types::{Collection, Group, Pending, Stream, StreamEntry, StreamId};
 
 /// The number of entries in each block that is written, as in Redis by default.
@@ -109,7 +107,7 @@ fn encode_group<E: From<Failure>>(
 }
 
 pub(super) fn restore(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     type_byte: u8,
     input: &mut Input<'_>,
 ) -> Result<Collection> {
@@ -141,7 +139,6 @@ pub(super) fn restore(
                 consumer = Some(touched);
             }
             (Element::Pending { id, delivered_ms, deliveries }, Some(group), Some(consumer)) => {
-                apply.budget().count_row(0)?;
                 let pending = Pending::new(id, consumer, delivered_ms, deliveries);
                 stream.put_pending(apply, group, &pending)?;
             }

@@ -3,14 +3,9 @@
 mod point;
 mod search;
 
+use super::collections::sorted_set;
 use super::table::row::ONE;
-use super::{Command, Keys, numbers};
-use crate::encoding::head::Kind;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::apply::Apply;
-use crate::state::reader::Reader;
-use crate::types::SortedSet;
+use crate::commands::prelude::*;
 use point::Point;
 use search::Form::{ByMember, Radius, Search, SearchStore};
 use search::{read as find, write as find_and_store};
@@ -22,16 +17,13 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "geopos" -2 READ ONE "geo" Read(geopos);
     "geohash" -2 READ ONE "geo" Read(geohash);
     "geodist" -4 READ ONE "geo" Read(geodist);
-    "geosearch" -7 READ ONE "geo" Read(|r, args, reply| find(r, args, reply, Search));
-    "georadius_ro" -6 READ ONE "geo" Read(|r, args, reply| find(r, args, reply, Radius));
-    "georadiusbymember_ro" -5 READ ONE "geo" Read(|r, args, reply| find(r, args, reply, ByMember));
+    "geosearch" -7 READ ONE "geo" Read(with!(find, Search));
+    "georadius_ro" -6 READ ONE "geo" Read(with!(find, Radius));
+    "georadiusbymember_ro" -5 READ ONE "geo" Read(with!(find, ByMember));
     "geoadd" -5 WRITE ONE "geo" write(geoadd);
-    "geosearchstore" -8 WRITE TWO "geo"
-        write(|a, args, reply| find_and_store(a, args, reply, SearchStore));
-    "georadius" -6 WRITE RADIUS_KEYS "geo"
-        write(|a, args, reply| find_and_store(a, args, reply, Radius));
-    "georadiusbymember" -5 WRITE BY_MEMBER_KEYS "geo"
-        write(|a, args, reply| find_and_store(a, args, reply, ByMember));
+    "geosearchstore" -8 WRITE TWO "geo" write(with!(find_and_store, SearchStore));
+    "georadius" -6 WRITE RADIUS_KEYS "geo" write(with!(find_and_store, Radius));
+    "georadiusbymember" -5 WRITE BY_MEMBER_KEYS "geo" write(with!(find_and_store, ByMember));
 };
 
 /// Parses the first two arguments as a longitude and a latitude.
@@ -40,8 +32,7 @@ fn parse_point(args: Args<'_>) -> Result<Point, CommandError> {
     let latitude = numbers::double(args.at(1))?;
     let point = Point { longitude, latitude };
     if !point.is_valid() {
-        let text = format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}");
-        return Err(CommandError::Other(text.into()));
+        return refuse(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}"));
     }
     Ok(point)
 }
@@ -53,7 +44,7 @@ fn parse_unit(name: &[u8]) -> Result<f64, CommandError> {
         b"km" => Ok(1000.0),
         b"ft" => Ok(0.3048),
         b"mi" => Ok(1609.34),
-        _ => Err(CommandError::other("ERR unsupported unit provided. please use M, KM, FT, MI")),
+        _ => refuse("ERR unsupported unit provided. please use M, KM, FT, MI"),
     }
 }
 
@@ -69,17 +60,14 @@ fn write_distance(reply: &mut Reply<'_>, distance: f64) {
 }
 
 /// `GEOADD key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]`
-fn geoadd(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn geoadd(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let is_option = |at: &usize| ["nx", "xx", "ch"].iter().any(|word| args.is(*at, word));
     let start = 2 + (2..).take_while(is_option).count();
     let [nx, xx, ch] = ["nx", "xx", "ch"].map(|word| (2..start).any(|at| args.is(at, word)));
-    if start == args.len() || !(args.len() - start).is_multiple_of(3) || nx && xx {
-        return Err(CommandError::Syntax.into());
-    }
+    refuse_if(start == args.len() || !(args.len() - start).is_multiple_of(3) || nx && xx, Syntax)?;
     let points = (start..args.len()).step_by(3).map(|at| parse_point(args.rest(at)));
     let points = points.collect::<Result<Vec<_>, _>>()?;
-    let key = apply.find(args.at(1))?;
-    let mut set = SortedSet::from(key.collection(Kind::SortedSet)?);
+    let (key, mut set) = sorted_set::open(apply, args.at(1))?;
     let len = set.len();
     let mut changed = 0;
     for (point, name) in points.into_iter().zip(args.from(start + 2).step_by(3)) {
@@ -91,11 +79,7 @@ fn geoadd(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
         }
     }
     reply.unsigned(if ch { changed } else { set.len() - len });
-    if changed == 0 {
-        return Ok(());
-    }
-    let rows = set.finish(apply)?;
-    apply.save(&key, &rows, "zadd")
+    if changed == 0 { Ok(()) } else { sorted_set::save(apply, &key, set, "zadd") }
 }
 
 /// Returns the positions of members of the index that argument 1 names.
@@ -104,7 +88,7 @@ fn positions<'a>(
     args: Args<'_>,
     names: impl Iterator<Item = &'a [u8]>,
 ) -> Result<Vec<Option<Point>>> {
-    let set = SortedSet::from(reader.collection(args.at(1), Kind::SortedSet)?);
+    let set = sorted_set::read(reader, args.at(1))?;
     names.map(|name| Ok(set.score(reader, name)?.map(Point::from_score))).collect()
 }
 
@@ -131,9 +115,7 @@ fn geohash(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Re
 
 /// `GEODIST key member member [M | KM | FT | MI]`
 fn geodist(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    if args.len() > 5 {
-        return Err(CommandError::Syntax.into());
-    }
+    refuse_if(args.len() > 5, Syntax)?;
     let unit = args.get(4).map_or(Ok(1.0), parse_unit)?;
     match positions(reader, args, args.from(2).take(2))?[..] {
         [Some(from), Some(to)] => write_distance(reply, from.distance(to) / unit),

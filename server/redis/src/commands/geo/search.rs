@@ -4,13 +4,8 @@ use strandline_engine::Direction::{self, Backward, Forward};
 
 use super::point::{Point, Shape};
 use super::{parse_point, parse_unit, write_distance, write_point};
-use crate::commands::numbers;
-use crate::encoding::head::Kind;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::apply::Apply;
-use crate::state::budget::Store;
-use crate::state::reader::Reader;
+use crate::commands::collections::sorted_set;
+use crate::commands::prelude::*;
 use crate::types::{Member, SortedSet};
 
 /// The syntax of a search command, up to its options.
@@ -60,10 +55,6 @@ struct Query<'a> {
     from_position: bool,
 }
 
-fn refuse<T>(text: String) -> Result<T> {
-    Err(CommandError::Other(text.into()).into())
-}
-
 fn parse_length(bytes: &[u8], name: &str) -> Result<f64> {
     numbers::double(bytes).or_else(|_| refuse(format!("ERR need numeric {name}")))
 }
@@ -71,9 +62,7 @@ fn parse_length(bytes: &[u8], name: &str) -> Result<f64> {
 /// Parses `radius unit`.
 fn parse_circle(args: Args<'_>) -> Result<(Shape, f64)> {
     let radius = parse_length(args.at(0), "radius")?;
-    if radius < 0.0 {
-        return refuse("ERR radius cannot be negative".into());
-    }
+    refuse_if(radius < 0.0, "ERR radius cannot be negative")?;
     let unit = parse_unit(args.at(1))?;
     Ok((Shape::Circle { radius: radius * unit }, unit))
 }
@@ -82,9 +71,7 @@ fn parse_circle(args: Args<'_>) -> Result<(Shape, f64)> {
 fn parse_rectangle(args: Args<'_>) -> Result<(Shape, f64)> {
     let width = parse_length(args.at(0), "width")?;
     let height = parse_length(args.at(1), "height")?;
-    if width < 0.0 || height < 0.0 {
-        return refuse("ERR height or width cannot be negative".into());
-    }
+    refuse_if(width < 0.0 || height < 0.0, "ERR height or width cannot be negative")?;
     let unit = parse_unit(args.at(2))?;
     Ok((Shape::Rectangle { width: width * unit, height: height * unit }, unit))
 }
@@ -92,7 +79,7 @@ fn parse_rectangle(args: Args<'_>) -> Result<(Shape, f64)> {
 /// Returns the position of a member, or `None` if the whole index is absent.
 fn locate(store: &dyn Store, set: &SortedSet, name: &[u8]) -> Result<Option<Point>> {
     match set.score(store, name)? {
-        None if !set.is_empty() => refuse("ERR could not decode requested zset member".into()),
+        None if !set.is_empty() => refuse("ERR could not decode requested zset member"),
         score => Ok(score.map(Point::from_score)),
     }
 }
@@ -131,11 +118,11 @@ impl<'a> Query<'a> {
                     query.parse_search_option(store, set, rest)?
                 }
                 None if may_store && (rest.is(0, "store") || rest.is(0, "storedist")) => {
-                    query.destination = Some(rest.get(1).ok_or(CommandError::Syntax)?);
+                    query.destination = Some(rest.get(1).ok_or(Syntax)?);
                     query.stores_distance = rest.is(0, "storedist");
                     1
                 }
-                None => return Err(CommandError::Syntax.into()),
+                None => return refuse(Syntax),
             };
             rest = rest.rest(1 + values);
         }
@@ -155,9 +142,7 @@ impl<'a> Query<'a> {
             b"desc" => self.order = Some(Backward),
             b"count" if args.len() > 1 => {
                 let count = numbers::integer(args.at(1))?;
-                if count <= 0 {
-                    return refuse("ERR COUNT must be > 0".into());
-                }
+                refuse_if(count <= 0, "ERR COUNT must be > 0")?;
                 self.count = Some(usize::try_from(count).unwrap_or(usize::MAX));
                 return Ok(Some(1));
             }
@@ -196,7 +181,7 @@ impl<'a> Query<'a> {
                 self.area = Some(parse_rectangle(args.rest(1))?);
                 Ok(3)
             }
-            _ => Err(CommandError::Syntax.into()),
+            _ => refuse(Syntax),
         }
     }
 
@@ -220,7 +205,7 @@ impl<'a> Query<'a> {
             return refuse(format!("ERR exactly one of {options} can be specified for {name}"));
         }
         if self.takes_any && self.count.is_none() {
-            return refuse("ERR the ANY argument requires COUNT argument".into());
+            return refuse("ERR the ANY argument requires COUNT argument");
         }
         Ok(())
     }
@@ -286,7 +271,7 @@ pub(super) fn read(
     reply: &mut Reply<'_>,
     form: Form,
 ) -> Result {
-    let set = SortedSet::from(reader.collection(args.at(1), Kind::SortedSet)?);
+    let set = sorted_set::read(reader, args.at(1))?;
     let query = Query::parse(reader, &set, args, form, false)?;
     query.write_matches(reply, &query.run(reader, &set)?);
     Ok(())
@@ -294,7 +279,7 @@ pub(super) fn read(
 
 /// Executes a search command that can store its result.
 pub(super) fn write(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
     form: Form,
@@ -303,19 +288,16 @@ pub(super) fn write(
         Form::SearchStore => (args.at(2), "geosearchstore"),
         _ => (args.at(1), "georadiusstore"),
     };
-    let set = SortedSet::from(apply.find(source)?.collection(Kind::SortedSet)?);
+    let (_, set) = sorted_set::open(apply, source)?;
     let query = Query::parse(apply, &set, args, form, true)?;
     let found = query.run(apply, &set)?;
     let Some(destination) = query.destination else {
         query.write_matches(reply, &found);
         return Ok(());
     };
-    let mut result = SortedSet::default();
-    for (member, distance) in &found {
-        let score = if query.stores_distance { *distance } else { member.score };
-        result.update(apply, &member.name, None, score)?;
-    }
-    let rows = result.finish(apply)?;
-    reply.count(found.len());
-    apply.store(&apply.find(destination)?, &rows, event)
+    let members = found.into_iter().map(|(member, distance)| Member {
+        score: if query.stores_distance { distance } else { member.score },
+        ..member
+    });
+    sorted_set::store(apply, destination, &members.collect::<Vec<_>>(), event, reply)
 }

@@ -3,19 +3,41 @@
 //! A relative time counts from the time of the log entry. A time in the past deletes the key at
 //! once.
 
-use crate::commands::numbers;
-use crate::encoding::head::Head;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::apply::{Apply, KeyState};
-use crate::state::events::EventClass;
-use crate::state::reader::Reader;
+use crate::commands::prelude::*;
 
-/// The unit of a time argument.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TimeUnit {
-    Seconds,
-    Milliseconds,
+/// The form of a time in an argument or a reply.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TimeForm {
+    pub(crate) unit_ms: u64,
+    is_relative: bool,
+}
+
+pub(crate) const EX: TimeForm = TimeForm { unit_ms: 1000, is_relative: true };
+pub(crate) const PX: TimeForm = TimeForm { unit_ms: 1, is_relative: true };
+pub(crate) const EXAT: TimeForm = TimeForm { unit_ms: 1000, is_relative: false };
+pub(crate) const PXAT: TimeForm = TimeForm { unit_ms: 1, is_relative: false };
+
+impl TimeForm {
+    /// Returns the form that the option at position `at` names.
+    pub(crate) fn find(args: Args<'_>, at: usize) -> Option<Self> {
+        args.choice(at, [("ex", EX), ("px", PX), ("exat", EXAT), ("pxat", PXAT)])
+    }
+
+    /// Returns the Unix time in milliseconds from which times of this form count.
+    pub(crate) fn base_ms(self, now_ms: u64) -> u64 {
+        if self.is_relative { now_ms } else { 0 }
+    }
+
+    /// Parses a time that must be positive. `name` is the command's name for error messages.
+    pub(crate) fn parse(self, argument: &[u8], name: &'static str) -> Result<Expiry, CommandError> {
+        let expiry = self.parse_any(argument, name)?;
+        if expiry.ms <= 0 { Err(CommandError::InvalidExpire(name)) } else { Ok(expiry) }
+    }
+
+    fn parse_any(self, argument: &[u8], name: &'static str) -> Result<Expiry, CommandError> {
+        let ms = numbers::integer(argument)?.checked_mul(self.unit_ms.cast_signed());
+        Ok(Expiry { ms: ms.ok_or(CommandError::InvalidExpire(name))?, form: self, name })
+    }
 }
 
 /// An absolute or relative expiry time from an argument.
@@ -23,78 +45,17 @@ pub(crate) enum TimeUnit {
 pub(crate) struct Expiry {
     /// The time in milliseconds.
     ms: i64,
-    /// Whether the time counts from the present.
-    is_relative: bool,
+    form: TimeForm,
+    /// The command's name for error messages.
+    name: &'static str,
 }
 
 impl Expiry {
-    /// Parses a time that must be positive. `name` is the command's name for error messages.
-    pub(crate) fn parse(
-        argument: &[u8],
-        unit: TimeUnit,
-        is_relative: bool,
-        name: &'static str,
-    ) -> Result<Self, CommandError> {
-        let expiry = Self::parse_any(argument, unit, is_relative, name)?;
-        if expiry.ms <= 0 { Err(CommandError::InvalidExpire(name)) } else { Ok(expiry) }
-    }
-
-    fn parse_any(
-        argument: &[u8],
-        unit: TimeUnit,
-        is_relative: bool,
-        name: &'static str,
-    ) -> Result<Self, CommandError> {
-        let time = numbers::integer(argument)?;
-        let ms = match unit {
-            TimeUnit::Milliseconds => Some(time),
-            TimeUnit::Seconds => time.checked_mul(1000),
-        };
-        let ms = ms.ok_or(CommandError::InvalidExpire(name))?;
-        Ok(Self { ms, is_relative })
-    }
-
     /// Returns the Unix time in milliseconds. Times before 1970 yield 0.
-    pub(crate) fn at_ms(self, now_ms: u64, name: &'static str) -> Result<u64, CommandError> {
-        if !self.is_relative {
-            return Ok(u64::try_from(self.ms).unwrap_or(0));
-        }
-        let now_ms = i64::try_from(now_ms).unwrap_or(i64::MAX);
-        let at_ms = now_ms.checked_add(self.ms).ok_or(CommandError::InvalidExpire(name))?;
+    pub(crate) fn at_ms(self, now_ms: u64) -> Result<u64, CommandError> {
+        let base_ms = i64::try_from(self.form.base_ms(now_ms)).unwrap_or(i64::MAX);
+        let at_ms = base_ms.checked_add(self.ms).ok_or(CommandError::InvalidExpire(self.name))?;
         Ok(u64::try_from(at_ms).unwrap_or(0))
-    }
-}
-
-/// An `EX`, `PX`, `EXAT` or `PXAT` option with its unparsed value. Redis reports syntax errors in
-/// later options before it examines this value.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ExpiryOption<'a> {
-    argument: &'a [u8],
-    unit: TimeUnit,
-    is_relative: bool,
-}
-
-impl<'a> ExpiryOption<'a> {
-    /// Reads the option at position `at` and the value that follows it.
-    pub(crate) fn find(args: Args<'a>, at: usize) -> Result<Self, CommandError> {
-        let options = [
-            ("ex", TimeUnit::Seconds, true),
-            ("px", TimeUnit::Milliseconds, true),
-            ("exat", TimeUnit::Seconds, false),
-            ("pxat", TimeUnit::Milliseconds, false),
-        ];
-        let found = options.into_iter().find(|(word, ..)| args.is(at, word));
-        match (found, args.get(at + 1)) {
-            (Some((_, unit, is_relative)), Some(argument)) => {
-                Ok(Self { argument, unit, is_relative })
-            }
-            _ => Err(CommandError::Syntax),
-        }
-    }
-
-    /// Parses the value.
-    pub(crate) fn parse(self, name: &'static str) -> Result<Expiry, CommandError> {
-        Expiry::parse(self.argument, self.unit, self.is_relative, name)
     }
 }
 
@@ -110,29 +71,20 @@ struct Conditions {
 impl Conditions {
     fn parse(args: Args<'_>) -> Result<Self, CommandError> {
         let mut conditions = Self::default();
-        for (at, word) in args.from(3).enumerate().map(|(at, word)| (at + 3, word)) {
-            if args.is(at, "nx") {
-                conditions.nx = true;
-            } else if args.is(at, "xx") {
-                conditions.xx = true;
-            } else if args.is(at, "gt") {
-                conditions.gt = true;
-            } else if args.is(at, "lt") {
-                conditions.lt = true;
-            } else {
-                let word = String::from_utf8_lossy(word);
-                return Err(CommandError::Other(format!("ERR Unsupported option {word}").into()));
-            }
+        for at in 3..args.len() {
+            let Self { nx, xx, gt, lt } = &mut conditions;
+            let Some(flag) = args.choice(at, [("nx", nx), ("xx", xx), ("gt", gt), ("lt", lt)])
+            else {
+                let word = String::from_utf8_lossy(args.at(at));
+                return refuse(format!("ERR Unsupported option {word}"));
+            };
+            *flag = true;
         }
         if conditions.nx && (conditions.xx || conditions.gt || conditions.lt) {
-            return Err(CommandError::other(
-                "ERR NX and XX, GT or LT options at the same time are not compatible",
-            ));
+            return refuse("ERR NX and XX, GT or LT options at the same time are not compatible");
         }
         if conditions.gt && conditions.lt {
-            return Err(CommandError::other(
-                "ERR GT and LT options at the same time are not compatible",
-            ));
+            return refuse("ERR GT and LT options at the same time are not compatible");
         }
         Ok(conditions)
     }
@@ -153,59 +105,24 @@ pub(super) fn check_expire(args: Args<'_>) -> Result<(), CommandError> {
     numbers::integer(args.at(2)).map(drop)
 }
 
-/// `EXPIRE key seconds [NX | XX | GT | LT]`
-pub(super) fn expire(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    change(apply, args, TimeUnit::Seconds, true, "expire", reply)
-}
-
-/// `PEXPIRE key milliseconds [NX | XX | GT | LT]`
-pub(super) fn pexpire(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    change(apply, args, TimeUnit::Milliseconds, true, "pexpire", reply)
-}
-
-/// `EXPIREAT key unix-time-seconds [NX | XX | GT | LT]`
-pub(super) fn expireat(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    change(apply, args, TimeUnit::Seconds, false, "expireat", reply)
-}
-
-/// `PEXPIREAT key unix-time-milliseconds [NX | XX | GT | LT]`
-pub(super) fn pexpireat(
-    apply: &mut Apply<'_, '_>,
+/// `EXPIRE`, `PEXPIRE`, `EXPIREAT` and `PEXPIREAT key time [NX | XX | GT | LT]`
+pub(super) fn expire(
+    apply: &mut Apply<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
-) -> Result {
-    change(apply, args, TimeUnit::Milliseconds, false, "pexpireat", reply)
-}
-
-fn change(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    unit: TimeUnit,
-    is_relative: bool,
+    form: TimeForm,
     name: &'static str,
-    reply: &mut Reply<'_>,
 ) -> Result {
     let conditions = Conditions::parse(args)?;
-    let expiry = Expiry::parse_any(args.at(2), unit, is_relative, name)?;
-    let expire_ms = expiry.at_ms(apply.time_ms, name)?;
+    let expire_ms = form.parse_any(args.at(2), name)?.at_ms(apply.time_ms)?;
     let key = apply.find(args.at(1))?;
-    let is_changed = match key.live() {
-        Some(head) if conditions.allow(head.expire_ms(), expire_ms) => {
-            set_expiry(apply, &key, Some(expire_ms))?;
-            true
-        }
-        _ => false,
-    };
-    reply.integer(i64::from(is_changed));
-    Ok(())
+    let is_allowed = key.live().is_some() && conditions.allow(key.expire_ms(), expire_ms);
+    reply.integer(is_allowed.into());
+    if is_allowed { set_expiry(apply, &key, Some(expire_ms)) } else { Ok(()) }
 }
 
 /// Changes the expiry time of a live key and reports the event.
-pub(crate) fn set_expiry(
-    apply: &mut Apply<'_, '_>,
-    key: &KeyState,
-    expire_ms: Option<u64>,
-) -> Result {
+pub(crate) fn set_expiry(apply: &mut Apply<'_>, key: &KeyState, expire_ms: Option<u64>) -> Result {
     apply.set_expiry(key, expire_ms)?;
     let event = match expire_ms {
         None => "persist",
@@ -217,7 +134,7 @@ pub(crate) fn set_expiry(
 }
 
 /// `PERSIST key`
-pub(super) fn persist(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn persist(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let key = apply.find(args.at(1))?;
     let expires = key.expire_ms().is_some();
     if expires {
@@ -227,45 +144,21 @@ pub(super) fn persist(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Rep
     Ok(())
 }
 
-/// `TTL key`
-pub(super) fn ttl(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let now_ms = reader.now_ms;
-    reply_expiry(reader, args, reply, |expire_ms| (expire_ms.saturating_sub(now_ms) + 500) / 1000)
-}
-
-/// `PTTL key`
-pub(super) fn pttl(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let now_ms = reader.now_ms;
-    reply_expiry(reader, args, reply, |expire_ms| expire_ms.saturating_sub(now_ms))
-}
-
-/// `EXPIRETIME key`
-pub(super) fn expiretime(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    reply_expiry(reader, args, reply, |expire_ms| expire_ms.saturating_add(500) / 1000)
-}
-
-/// `PEXPIRETIME key`
-pub(super) fn pexpiretime(
+/// `TTL`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME key`. The reply is the rounded expiry time, -1 if
+/// the key has none, or -2 if the key is absent.
+pub(super) fn ttl(
     reader: &mut Reader<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
+    form: TimeForm,
 ) -> Result {
-    reply_expiry(reader, args, reply, |expire_ms| expire_ms)
-}
-
-/// Replies with the converted expiry time, with -1 if the key has none, or with -2 if the key is
-/// absent.
-fn reply_expiry(
-    reader: &mut Reader<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-    of: impl FnOnce(u64) -> u64,
-) -> Result {
-    let number = match reader.find(args.at(1))?.as_ref().map(Head::expire_ms) {
-        None => -2,
-        Some(None) => -1,
-        Some(Some(expire_ms)) => i64::try_from(of(expire_ms)).unwrap_or(i64::MAX),
-    };
-    reply.integer(number);
+    match reader.find(args.at(1))?.as_ref().map(Head::expire_ms) {
+        None => reply.integer(-2),
+        Some(None) => reply.integer(-1),
+        Some(Some(expire_ms)) => {
+            let ms = expire_ms.saturating_sub(form.base_ms(reader.now_ms));
+            reply.unsigned(ms.saturating_add(form.unit_ms / 2) / form.unit_ms);
+        }
+    }
     Ok(())
 }

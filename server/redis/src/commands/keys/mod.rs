@@ -5,15 +5,10 @@ pub mod object;
 pub(super) mod scan;
 pub(super) mod sort;
 
-use super::{Command, numbers};
+use crate::commands::prelude::*;
 use crate::encoding::databases::DATABASE_COUNT;
-use crate::encoding::head::Kind;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::apply::{Apply, KeyState};
-use crate::state::events::EventClass;
-use crate::state::reader::Reader;
 use crate::types;
+use expire::{EX, EXAT, PX, PXAT, check_expire, expire, ttl};
 
 pub(crate) const COMMANDS: &[Command] = commands! {
     "exists" -2 READ_FAST ALL "generic" Read(exists);
@@ -25,25 +20,31 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "dbsize" 1 READ_FAST NO_KEYS "server" Read(dbsize), SpansSlots;
     "object" -2 READ SECOND "generic" Read(object::object);
     "memory" -2 READ SECOND "server" Read(object::memory);
-    "ttl" 2 READ_FAST ONE "generic" Read(expire::ttl);
-    "pttl" 2 READ_FAST ONE "generic" Read(expire::pttl);
-    "expiretime" 2 READ_FAST ONE "generic" Read(expire::expiretime);
-    "pexpiretime" 2 READ_FAST ONE "generic" Read(expire::pexpiretime);
+    "ttl" 2 READ_FAST ONE "generic" Read(with!(ttl, EX));
+    "pttl" 2 READ_FAST ONE "generic" Read(with!(ttl, PX));
+    "expiretime" 2 READ_FAST ONE "generic" Read(with!(ttl, EXAT));
+    "pexpiretime" 2 READ_FAST ONE "generic" Read(with!(ttl, PXAT));
     "del" -2 REMOVE ALL "generic" write(del), Brief;
     "unlink" -2 REMOVE_FAST ALL "generic" write(del);
     "rename" 3 REMOVE TWO "generic" write(rename);
     "renamenx" 3 REMOVE_FAST TWO "generic" write(renamenx);
-    "copy" -3 WRITE TWO "generic" checked(check_copy, copy);
-    "move" 3 REMOVE_FAST ONE "generic" checked(check_move, move_key), UnshardedOnly;
-    "expire" -3 REMOVE_FAST ONE "generic" checked(expire::check_expire, expire::expire);
-    "pexpire" -3 REMOVE_FAST ONE "generic" checked(expire::check_expire, expire::pexpire);
-    "expireat" -3 REMOVE_FAST ONE "generic" checked(expire::check_expire, expire::expireat);
-    "pexpireat" -3 REMOVE_FAST ONE "generic" checked(expire::check_expire, expire::pexpireat);
+    "copy" -3 WRITE TWO "generic" checked(|args| parse_copy(args).map(drop), copy);
+    "move" 3 REMOVE_FAST ONE "generic"
+        checked(|args| numbers::database(args.at(2)).map(drop), move_key), UnshardedOnly;
+    "expire" -3 REMOVE_FAST ONE "generic" checked(check_expire, with!(expire, EX, "expire"));
+    "pexpire" -3 REMOVE_FAST ONE "generic" checked(check_expire, with!(expire, PX, "pexpire"));
+    "expireat" -3 REMOVE_FAST ONE "generic" checked(check_expire, with!(expire, EXAT, "expireat"));
+    "pexpireat" -3 REMOVE_FAST ONE "generic"
+        checked(check_expire, with!(expire, PXAT, "pexpireat"));
     "persist" 2 REMOVE_FAST ONE "generic" write(expire::persist);
     "flushdb" -1 REMOVE NO_KEYS "server" checked(check_flush, flushdb), SpansSlots;
     "flushall" -1 REMOVE NO_KEYS "server" checked(check_flush, flushall), SpansSlots;
-    "swapdb" 3 REMOVE_FAST NO_KEYS "server" checked(check_swapdb, swapdb), UnshardedOnly;
+    "swapdb" 3 REMOVE_FAST NO_KEYS "server"
+        checked(|args| parse_swapdb(args).map(drop), swapdb), UnshardedOnly;
 };
+
+const SAME_OBJECT: CommandError =
+    CommandError::other("ERR source and destination objects are the same");
 
 /// `EXISTS key [key ...]` and `TOUCH`. A key that is named twice counts twice.
 fn exists(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
@@ -69,7 +70,7 @@ fn dbsize(reader: &mut Reader<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result
 }
 
 /// `DEL key [key ...]` and `UNLINK`
-fn del(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn del(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let mut count = 0;
     for name in args.from(1) {
         let key = apply.find(name)?;
@@ -81,20 +82,20 @@ fn del(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
 }
 
 /// `RENAME key newkey`
-fn rename(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn rename(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     rename_key(apply, args, true)?;
     reply.ok();
     Ok(())
 }
 
 /// `RENAMENX key newkey`
-fn renamenx(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn renamenx(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     reply.integer(rename_key(apply, args, false)?.into());
     Ok(())
 }
 
 /// Renames a key, and returns whether it did.
-fn rename_key(apply: &mut Apply<'_, '_>, args: Args<'_>, replaces: bool) -> Result<bool> {
+fn rename_key(apply: &mut Apply<'_>, args: Args<'_>, replaces: bool) -> Result<bool> {
     let source = apply.find(args.at(1))?;
     let target = apply.find(args.at(2))?;
     source.live().ok_or(CommandError::NoSuchKey)?;
@@ -108,7 +109,7 @@ fn rename_key(apply: &mut Apply<'_, '_>, args: Args<'_>, replaces: bool) -> Resu
 }
 
 /// Copies a live value with its expiry time.
-fn copy_value(apply: &mut Apply<'_, '_>, source: &KeyState, target: &KeyState) -> Result {
+fn copy_value(apply: &mut Apply<'_>, source: &KeyState, target: &KeyState) -> Result {
     let Some(head) = source.live() else { return Ok(()) };
     if head.kind() == Kind::String {
         return apply.put(target, head.payload(), head.expire_ms());
@@ -121,32 +122,22 @@ fn copy_value(apply: &mut Apply<'_, '_>, source: &KeyState, target: &KeyState) -
 fn parse_copy(args: Args<'_>) -> Result<(Option<usize>, bool), CommandError> {
     let mut database = None;
     let mut replaces = false;
-    let mut at = 3;
-    while at < args.len() {
-        if args.is(at, "replace") {
+    let mut rest = args.rest(3);
+    while !rest.is_empty() {
+        if rest.take("replace") {
             replaces = true;
-        } else if args.is(at, "db") && at + 1 < args.len() {
-            database = Some(numbers::database(args.at(at + 1))?);
-            at += 1;
         } else {
-            return Err(CommandError::Syntax);
+            database = Some(numbers::database(rest.take_value("db").ok_or(Syntax)?)?);
         }
-        at += 1;
     }
     Ok((database, replaces))
 }
 
-fn check_copy(args: Args<'_>) -> Result<(), CommandError> {
-    parse_copy(args).map(drop)
-}
-
 /// `COPY source destination [DB number] [REPLACE]`
-fn copy(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn copy(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (database, replaces) = parse_copy(args)?;
     let database = database.unwrap_or(apply.database);
-    if database == apply.database && args.at(1) == args.at(2) {
-        return Err(CommandError::other("ERR source and destination objects are the same").into());
-    }
+    refuse_if(database == apply.database && args.at(1) == args.at(2), SAME_OBJECT)?;
     let key = apply.find(args.at(1))?;
     let target = apply.find_in(database, args.at(2))?;
     let is_copied = key.live().is_some() && (replaces || target.live().is_none());
@@ -158,16 +149,10 @@ fn copy(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
     Ok(())
 }
 
-fn check_move(args: Args<'_>) -> Result<(), CommandError> {
-    numbers::database(args.at(2)).map(drop)
-}
-
 /// `MOVE key database`
-fn move_key(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn move_key(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let database = numbers::database(args.at(2))?;
-    if database == apply.database {
-        return Err(CommandError::other("ERR source and destination objects are the same").into());
-    }
+    refuse_if(database == apply.database, SAME_OBJECT)?;
     let key = apply.find(args.at(1))?;
     let target = apply.find_in(database, args.at(1))?;
     let is_moved = key.live().is_some() && target.live().is_none();
@@ -185,19 +170,19 @@ fn check_flush(args: Args<'_>) -> Result<(), CommandError> {
     match args.len() {
         1 => Ok(()),
         2 if args.is(1, "sync") || args.is(1, "async") => Ok(()),
-        _ => Err(CommandError::Syntax),
+        _ => refuse(Syntax),
     }
 }
 
 /// `FLUSHDB [SYNC | ASYNC]`
-fn flushdb(apply: &mut Apply<'_, '_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn flushdb(apply: &mut Apply<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
     apply.flush(apply.database)?;
     reply.ok();
     Ok(())
 }
 
 /// `FLUSHALL [SYNC | ASYNC]`
-fn flushall(apply: &mut Apply<'_, '_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn flushall(apply: &mut Apply<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
     for number in 0..DATABASE_COUNT {
         apply.flush(number)?;
     }
@@ -213,12 +198,8 @@ fn parse_swapdb(args: Args<'_>) -> Result<(usize, usize), CommandError> {
     Ok((numbers::database(args.at(1))?, numbers::database(args.at(2))?))
 }
 
-fn check_swapdb(args: Args<'_>) -> Result<(), CommandError> {
-    parse_swapdb(args).map(drop)
-}
-
 /// `SWAPDB number number`
-fn swapdb(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn swapdb(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (one, other) = parse_swapdb(args)?;
     apply.check_database(one.max(other))?;
     apply.state.databases.swap(one, other);

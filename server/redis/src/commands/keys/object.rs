@@ -2,11 +2,9 @@
 
 use strandline_engine::Range;
 
-use crate::encoding::head::{HEADER_LEN, Head, Kind};
+use crate::commands::prelude::*;
+use crate::encoding::head::HEADER_LEN;
 use crate::encoding::key::PREFIX_LEN;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply, parse_integer};
-use crate::state::reader::Reader;
 use crate::types::{Collection, List};
 
 /// The maximum length of a string for which Redis reports the encoding `embstr`.
@@ -14,18 +12,32 @@ const EMBEDDED_LEN_MAX: usize = 44;
 /// An estimate of the bytes that the engine adds to each row.
 const OVERHEAD_LEN: usize = 32;
 
+const OBJECT_HELP: &[&str] = &[
+    "OBJECT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+    "ENCODING <key>",
+    "    Return the kind of internal representation of the value at <key>.",
+    "FREQ <key>",
+    "    Return an error, because accesses are not counted.",
+    "IDLETIME <key>",
+    "    Return 0, because access times are not recorded.",
+    "REFCOUNT <key>",
+    "    Return 1, because values are not shared.",
+    "HELP",
+    "    Print this help.",
+];
+
 /// Returns the error for an unknown subcommand.
 pub fn unknown_subcommand(args: Args<'_>) -> CommandError {
     let name = String::from_utf8_lossy(args.at(0)).to_uppercase();
     let subcommand = String::from_utf8_lossy(&args.at(1)[..args.at(1).len().min(128)]);
-    CommandError::Other(format!("ERR unknown subcommand '{subcommand}'. Try {name} HELP.").into())
+    format!("ERR unknown subcommand '{subcommand}'. Try {name} HELP.").into()
 }
 
 /// Returns the error for a subcommand with too few or too many arguments.
 pub fn subcommand_arity(args: Args<'_>) -> CommandError {
     let name = String::from_utf8_lossy(args.at(0)).to_lowercase();
     let subcommand = String::from_utf8_lossy(args.at(1)).to_lowercase();
-    CommandError::Arity(format!("{name}|{subcommand}"))
+    Arity(format!("{name}|{subcommand}"))
 }
 
 /// Writes the reply to a `HELP` subcommand.
@@ -39,31 +51,16 @@ pub fn help(reply: &mut Reply<'_>, lines: &[&str]) {
 /// `OBJECT ENCODING | REFCOUNT | IDLETIME | FREQ key`, `OBJECT HELP`
 pub(super) fn object(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     if args.is(1, "help") {
-        help(
-            reply,
-            &[
-                "OBJECT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-                "ENCODING <key>",
-                "    Return the kind of internal representation of the value at <key>.",
-                "FREQ <key>",
-                "    Return an error, because accesses are not counted.",
-                "IDLETIME <key>",
-                "    Return 0, because access times are not recorded.",
-                "REFCOUNT <key>",
-                "    Return 1, because values are not shared.",
-                "HELP",
-                "    Print this help.",
-            ],
-        );
+        help(reply, OBJECT_HELP);
         return Ok(());
     }
 
     let is_known = ["encoding", "refcount", "idletime", "freq"].iter().any(|word| args.is(1, word));
     if !is_known {
-        return Err(unknown_subcommand(args).into());
+        return refuse(unknown_subcommand(args));
     }
     if args.len() != 3 {
-        return Err(subcommand_arity(args).into());
+        return refuse(subcommand_arity(args));
     }
 
     let Some(head) = reader.find(args.at(2))? else {
@@ -77,12 +74,11 @@ pub(super) fn object(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<
     } else if args.is(1, "idletime") {
         reply.integer(0);
     } else {
-        return Err(CommandError::other(
+        return refuse(
             "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please \
              note that when switching between policies at runtime LRU and LFU data will take some \
              time to adjust.",
-        )
-        .into());
+        );
     }
     Ok(())
 }
@@ -92,15 +88,10 @@ pub(super) fn memory(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<
     if args.is(1, "usage") {
         let has_samples = args.len() == 5 && args.is(3, "samples");
         if args.len() != 3 && !has_samples {
-            return Err(if args.len() == 2 {
-                subcommand_arity(args)
-            } else {
-                CommandError::Syntax
-            }
-            .into());
+            return refuse(if args.len() == 2 { subcommand_arity(args) } else { Syntax });
         }
         if has_samples {
-            crate::commands::numbers::integer(args.at(4))?;
+            numbers::integer(args.at(4))?;
         }
 
         match reader.find(args.at(2))? {
@@ -117,7 +108,7 @@ pub(super) fn memory(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<
     } else if args.is(1, "help") {
         help(reply, &["MEMORY <subcommand>. Subcommands are:", "DOCTOR", "USAGE <key>", "HELP"]);
     } else {
-        return Err(unknown_subcommand(args).into());
+        return refuse(unknown_subcommand(args));
     }
     Ok(())
 }

@@ -2,15 +2,14 @@
 
 use std::ops::Bound;
 
-use strandline_engine::{Direction, Range};
+use strandline_engine::Range;
 
-use crate::commands::{numbers, pattern};
-use crate::encoding::head::{Head, Kind};
+use crate::commands::pattern;
+use crate::commands::prelude::*;
 use crate::encoding::{DATA, key};
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply, parse_unsigned};
-use crate::state::budget::{READ_REPLY_LEN_MAX, Store, range_bounded};
-use crate::state::reader::{EXPIRED_KEYS_MAX, Reader};
+use crate::resp::parse_unsigned;
+use crate::state::budget::{READ_REPLY_LEN_MAX, range_bounded};
+use crate::state::reader::EXPIRED_KEYS_MAX;
 
 /// The number of elements that a scan call examines by default, as in Redis.
 const SCAN_COUNT: usize = 10;
@@ -38,31 +37,22 @@ impl<'a> ScanOptions<'a> {
     }
 
     /// Parses the arguments after the cursor, for a collection of `kind` or for `SCAN` itself.
-    pub(crate) fn parse(args: Args<'a>, kind: Option<Kind>) -> Result<Self, CommandError> {
+    pub(crate) fn parse(mut args: Args<'a>, kind: Option<Kind>) -> Result<Self, CommandError> {
         let mut options =
             Self { count: SCAN_COUNT, omits_values: false, pattern: None, type_name: None };
-        let mut positions = 0..args.len();
-        while let Some(at) = positions.next() {
-            if args.is(at, "novalues") {
-                if kind != Some(Kind::Hash) {
-                    return Err(CommandError::other(
-                        "ERR NOVALUES option can only be used in HSCAN",
-                    ));
-                }
+        while !args.is_empty() {
+            if args.take("novalues") {
+                let message = "ERR NOVALUES option can only be used in HSCAN";
+                refuse_if(kind != Some(Kind::Hash), message)?;
                 options.omits_values = true;
-                continue;
-            }
-
-            let value = args.at(positions.next().ok_or(CommandError::Syntax)?);
-            if args.is(at, "match") {
+            } else if let Some(value) = args.take_value("match") {
                 options.pattern = (value != b"*").then_some(value);
-            } else if args.is(at, "count") {
+            } else if let Some(value) = args.take_value("count") {
                 let count = usize::try_from(numbers::integer(value)?).ok().filter(|n| *n > 0);
-                options.count = count.ok_or(CommandError::Syntax)?.min(SCAN_COUNT_MAX);
-            } else if args.is(at, "type") && kind.is_none() {
-                options.type_name = Some(value);
+                options.count = count.ok_or(Syntax)?.min(SCAN_COUNT_MAX);
             } else {
-                return Err(CommandError::Syntax);
+                let name = args.take_value("type").filter(|_| kind.is_none());
+                options.type_name = Some(name.ok_or(Syntax)?);
             }
         }
         Ok(options)
@@ -113,7 +103,6 @@ pub(super) fn scan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
             break;
         };
 
-        reader.budget().count_row(0)?;
         (examined, len, last) = (examined + 1, len + data_key.len() + value.len(), here);
         let head = Head::decode(value)?;
         let type_name = head.kind().name().as_bytes();
@@ -154,9 +143,7 @@ pub(super) fn keys(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
             len += data_key.len() + KEY_OVERHEAD;
             found.push(data_key);
         }
-        if len > READ_REPLY_LEN_MAX {
-            return Err(CommandError::other("ERR too many keys for one reply; use SCAN").into());
-        }
+        refuse_if(len > READ_REPLY_LEN_MAX, "ERR too many keys for one reply; use SCAN")?;
     }
     reply.array(found.len());
     found.iter().for_each(|data_key| reply.bulk(key::user_key(data_key)));
@@ -189,11 +176,7 @@ pub(super) fn randomkey(reader: &mut Reader<'_>, _: Args<'_>, reply: &mut Reply<
 /// Returns the first live data key with `prefix` at or after `start`, wrapping around at the end.
 fn following(reader: &Reader<'_>, prefix: &[u8], start: Vec<u8>) -> Result<Option<Vec<u8>>> {
     let whole = Range::prefix(prefix);
-    let after = Range {
-        start: Bound::Included(start.clone()),
-        end: whole.end.clone(),
-        direction: Direction::Forward,
-    };
+    let after = Range { start: Bound::Included(start.clone()), ..whole.clone() };
     let before = Range { end: Bound::Excluded(start), ..whole };
     let rows = stored_keys(reader, after)
         .chain([before].into_iter().flat_map(|range| stored_keys(reader, range)));

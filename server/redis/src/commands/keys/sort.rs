@@ -5,15 +5,9 @@
 
 use strandline_engine::Direction::{Backward, Forward};
 
+use crate::commands::prelude::*;
 use crate::commands::table::row::ONE;
-use crate::commands::{Command, Keys, numbers};
-use crate::encoding::head::{Head, Kind};
 use crate::encoding::key::USER_KEY_LEN_MAX;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::apply::Apply;
-use crate::state::budget::Store;
-use crate::state::reader::Reader;
 use crate::types::{ByteString, Collection, Dictionary, End, Hash, List, SortedSet};
 
 const WITH_STORE: Keys = ONE.and(store_position);
@@ -49,39 +43,24 @@ struct Options<'a> {
 impl<'a> Options<'a> {
     fn parse(args: Args<'a>, may_store: bool) -> Result<Self, CommandError> {
         let mut options = Self::default();
-        let mut at = 2;
-
-        while at < args.len() {
-            let values = match (&args.at(at).to_ascii_lowercase()[..], args.get(at + 1)) {
-                (order @ (b"asc" | b"desc"), _) => {
-                    options.is_descending = order == b"desc";
-                    0
-                }
-                (b"alpha", _) => {
-                    options.is_alpha = true;
-                    0
-                }
-                (b"limit", Some(offset)) if at + 2 < args.len() => {
-                    let offset = numbers::integer(offset)?;
-                    options.limit = Some((offset, numbers::integer(args.at(at + 2))?));
-                    2
-                }
-                (b"store", Some(_)) if may_store => {
-                    options.store_at = Some(at + 1);
-                    1
-                }
-                (b"by", Some(pattern)) => {
-                    options.by = Some(pattern);
-                    options.keeps_order |= !pattern.contains(&b'*');
-                    1
-                }
-                (b"get", Some(pattern)) => {
-                    options.gets.push(pattern);
-                    1
-                }
-                _ => return Err(CommandError::Syntax),
-            };
-            at += 1 + values;
+        let mut rest = args.rest(2);
+        while !rest.is_empty() {
+            if rest.take("asc") {
+                options.is_descending = false;
+            } else if rest.take("desc") {
+                options.is_descending = true;
+            } else if rest.take("alpha") {
+                options.is_alpha = true;
+            } else if let Some([offset, count]) = rest.take_values::<2>("limit") {
+                options.limit = Some((numbers::integer(offset)?, numbers::integer(count)?));
+            } else if may_store && rest.take_value("store").is_some() {
+                options.store_at = Some(args.len() - rest.len() - 1);
+            } else if let Some(pattern) = rest.take_value("by") {
+                options.by = Some(pattern);
+                options.keeps_order |= !pattern.contains(&b'*');
+            } else {
+                options.gets.push(rest.take_value("get").ok_or(Syntax)?);
+            }
         }
         Ok(options)
     }
@@ -119,7 +98,7 @@ fn evaluate(
 /// Returns the elements within `LIMIT`, in their final order.
 fn select(reader: &mut Reader<'_>, head: &Head, options: &Options<'_>) -> Result<Vec<Vec<u8>>> {
     if !matches!(head.kind(), Kind::List | Kind::Set | Kind::SortedSet) {
-        return Err(CommandError::WrongType.into());
+        return refuse(CommandError::WrongType);
     }
 
     let rows = Collection::open(Some(head), head.kind())?;
@@ -218,7 +197,7 @@ fn sort_ro(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Re
 }
 
 /// `SORT`, which has the options of `SORT_RO` and `[STORE destination]`
-fn sort(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn sort(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let options = Options::parse(args, true)?;
     let values = apply.read(|reader| evaluate(reader, args.at(1), &options))?;
     let Some(store_at) = options.store_at else {

@@ -4,10 +4,7 @@ use super::{
     after, note_attempt, open, parse_id, parse_range, quoted, require_group, save, touch_consumer,
     write_entry, write_id,
 };
-use crate::commands::numbers;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply, parse_integer};
-use crate::state::apply::{Apply, KeyState};
+use crate::commands::prelude::*;
 use crate::types::{Consumer, Group, Pending, Stream, StreamEntry, StreamId};
 
 /// `XAUTOCLAIM` examines this many pending entries for each one that it may claim.
@@ -42,7 +39,7 @@ struct Claim<'a> {
 
 impl<'a> Claim<'a> {
     /// Starts the claim of a command that starts with `name key group consumer`.
-    fn begin(apply: &Apply<'_, '_>, args: Args<'a>) -> Result<Self> {
+    fn begin(apply: &Apply<'_>, args: Args<'a>) -> Result<Self> {
         let (key, stream) = open(apply, args.at(1))?;
         let group = require_group(apply, &stream, args)?;
         let consumer_name = args.at(3);
@@ -52,7 +49,7 @@ impl<'a> Claim<'a> {
     }
 
     /// Claims one entry if the options allow it.
-    fn attempt(&mut self, apply: &mut Apply<'_, '_>, id: StreamId, options: &Options) -> Result {
+    fn attempt(&mut self, apply: &mut Apply<'_>, id: StreamId, options: &Options) -> Result {
         let Self { key, stream, group, .. } = self;
         let Some(entry) = stream.get(apply, id)? else {
             if stream.remove_pending(apply, group, id)? {
@@ -86,7 +83,7 @@ impl<'a> Claim<'a> {
     }
 
     /// Saves the stream if the claim, or else the caller, has changed it.
-    fn finish(mut self, apply: &mut Apply<'_, '_>, mut is_changed: bool) -> Result {
+    fn finish(mut self, apply: &mut Apply<'_>, mut is_changed: bool) -> Result {
         if self.consumer.is_none() {
             let Self { key, stream, group, consumer_name, .. } = &mut self;
             is_changed |= note_attempt(apply, key, stream, group, consumer_name)?;
@@ -106,8 +103,7 @@ impl<'a> Claim<'a> {
 }
 
 fn parse_number(bytes: &[u8], name: &str, command: &str) -> Result<i64, CommandError> {
-    let error = || CommandError::Other(format!("ERR Invalid {name} argument for {command}").into());
-    parse_integer(bytes).ok_or_else(error)
+    parse_integer(bytes).ok_or_else(|| format!("ERR Invalid {name} argument for {command}").into())
 }
 
 fn parse_min_idle(args: Args<'_>, command: &str) -> Result<Options, CommandError> {
@@ -117,39 +113,32 @@ fn parse_min_idle(args: Args<'_>, command: &str) -> Result<Options, CommandError
 
 /// `XCLAIM key group consumer min-idle-time id [id ...] [IDLE ms] [TIME ms] [RETRYCOUNT count]
 /// [FORCE] [JUSTID] [LASTID id]`
-pub(super) fn xclaim(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn xclaim(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let mut claim = Claim::begin(apply, args)?;
     let mut options = parse_min_idle(args, "XCLAIM")?;
 
     let ids: Vec<_> = args.from(5).map_while(|id| parse_id(id).ok()).collect();
-    let mut at = 5 + ids.len();
+    let mut rest = args.rest(5 + ids.len());
     let mut last_id = StreamId::MIN;
     let now_ms = apply.time_ms;
-    while at < args.len() {
-        let value = args.get(at + 1);
-        let number = |value, name| -> Result<Option<u64>, CommandError> {
-            Ok(u64::try_from(parse_number(value, name, "XCLAIM")?).ok())
-        };
-        match value {
-            _ if args.is(at, "force") => options.force = true,
-            _ if args.is(at, "justid") => options.just_id = true,
-            Some(value) if args.is(at, "idle") => {
-                let idle_ms = number(value, "IDLE option")?;
-                options.delivered_ms = idle_ms.and_then(|idle_ms| now_ms.checked_sub(idle_ms));
-            }
-            Some(value) if args.is(at, "time") => {
-                options.delivered_ms = number(value, "TIME option")?.map(|time| time.min(now_ms));
-            }
-            Some(value) if args.is(at, "retrycount") => {
-                options.deliveries = number(value, "RETRYCOUNT option")?;
-            }
-            Some(value) if args.is(at, "lastid") => last_id = parse_id(value)?,
-            _ => {
-                let text = format!("ERR Unrecognized XCLAIM option {}", quoted(args.at(at)));
-                return Err(CommandError::Other(text.into()).into());
-            }
+    let number = |value, name| parse_number(value, name, "XCLAIM").map(|n| u64::try_from(n).ok());
+    while !rest.is_empty() {
+        if rest.take("force") {
+            options.force = true;
+        } else if rest.take("justid") {
+            options.just_id = true;
+        } else if let Some(value) = rest.take_value("idle") {
+            let idle_ms = number(value, "IDLE option")?;
+            options.delivered_ms = idle_ms.and_then(|idle_ms| now_ms.checked_sub(idle_ms));
+        } else if let Some(value) = rest.take_value("time") {
+            options.delivered_ms = number(value, "TIME option")?.map(|time| time.min(now_ms));
+        } else if let Some(value) = rest.take_value("retrycount") {
+            options.deliveries = number(value, "RETRYCOUNT option")?;
+        } else if let Some(value) = rest.take_value("lastid") {
+            last_id = parse_id(value)?;
+        } else {
+            return refuse(format!("ERR Unrecognized XCLAIM option {}", quoted(rest.at(0))));
         }
-        at += if args.is(at, "force") || args.is(at, "justid") { 1 } else { 2 };
     }
 
     let advances = last_id > claim.group.last_delivered;
@@ -164,29 +153,19 @@ pub(super) fn xclaim(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Repl
 }
 
 /// `XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]`
-pub(super) fn xautoclaim(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result {
+pub(super) fn xautoclaim(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let mut options = parse_min_idle(args, "XAUTOCLAIM")?;
     let mut ids = parse_range(args.at(5), b"+")?;
     let mut count = 100;
-    let mut at = 6;
-    while at < args.len() {
-        if args.is(at, "count") && at + 1 < args.len() {
-            at += 1;
-            let message = "ERR COUNT must be > 0";
-            count = numbers::at_least(args.at(at), 1, message)?;
-            if count >= 1 << 59 {
-                return Err(CommandError::other(message).into());
-            }
-        } else if args.is(at, "justid") {
+    let mut rest = args.rest(6);
+    while !rest.is_empty() {
+        if rest.take("justid") {
             options.just_id = true;
         } else {
-            return Err(CommandError::Syntax.into());
+            let message = "ERR COUNT must be > 0";
+            count = numbers::at_least(rest.take_value("count").ok_or(Syntax)?, 1, message)?;
+            refuse_if(count >= 1 << 59, message)?;
         }
-        at += 1;
     }
 
     let mut claim = Claim::begin(apply, args)?;

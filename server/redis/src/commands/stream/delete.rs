@@ -1,10 +1,7 @@
 //! `XDELEX` and `XACKDEL`, which delete entries with regard to the consumer groups.
 
 use super::{open, parse_id, save};
-use crate::commands::numbers;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::apply::Apply;
+use crate::commands::prelude::*;
 use crate::types::{Group, Stream, StreamId};
 
 // The replies for one ID.
@@ -30,8 +27,8 @@ fn parse(args: Args<'_>) -> Result<(Policy, Args<'_>), CommandError> {
     let mut ids = None;
     let mut at = 0;
     while at < args.len() {
-        match policies.into_iter().find(|(word, _)| args.is(at, word)) {
-            Some((_, named)) if policy.is_none() => policy = Some(named),
+        match args.choice(at, policies) {
+            Some(named) if policy.is_none() => policy = Some(named),
             _ if args.is(at, "ids") && at + 1 < args.len() => {
                 let bad_count = "ERR Number of IDs must be a positive integer";
                 let count = numbers::at_least(args.at(at + 1), 1, bad_count)?;
@@ -39,7 +36,7 @@ fn parse(args: Args<'_>) -> Result<(Policy, Args<'_>), CommandError> {
                 let mismatch = "ERR The `numids` parameter must match the number of arguments";
                 at += 1 + ids.insert(list.ok_or(CommandError::other(mismatch))?).len();
             }
-            _ => return Err(CommandError::Syntax),
+            _ => return refuse(Syntax),
         }
         at += 1;
     }
@@ -49,7 +46,7 @@ fn parse(args: Args<'_>) -> Result<(Policy, Args<'_>), CommandError> {
 
 /// Returns whether a group has yet to read or to acknowledge an entry.
 fn is_referenced(
-    apply: &Apply<'_, '_>,
+    apply: &Apply<'_>,
     stream: &Stream,
     groups: &[Group],
     id: StreamId,
@@ -65,7 +62,7 @@ fn is_referenced(
 /// `XDELEX key [KEEPREF | DELREF | ACKED] IDS count id ...` and, if `acknowledges`,
 /// `XACKDEL key group [KEEPREF | DELREF | ACKED] IDS count id ...`
 pub(super) fn delete(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
     acknowledges: bool,

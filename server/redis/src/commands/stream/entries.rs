@@ -5,20 +5,11 @@ use strandline_engine::Direction;
 use super::{
     collect, find, open, parse_count, parse_id, parse_range, save, write_entries, write_id,
 };
-use crate::commands::numbers;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::apply::Apply;
-use crate::state::events::EventClass;
-use crate::state::reader::Reader;
+use crate::commands::prelude::*;
 use crate::types::{Stream, StreamId};
 
 /// The number of entries that trimming with `~` deletes at most, unless `LIMIT` is given.
 const DEFAULT_TRIM_LIMIT: u64 = 10_000;
-
-fn refuse<T>(text: &'static str) -> Result<T> {
-    Err(CommandError::other(text).into())
-}
 
 fn non_negative(bytes: &[u8], message: &'static str) -> Result<u64, CommandError> {
     u64::try_from(numbers::integer(bytes)?).map_err(|_| CommandError::other(message))
@@ -40,9 +31,9 @@ pub(super) fn range(
     let (start, end) = if direction == Direction::Forward { (2, 3) } else { (3, 2) };
     let ids = parse_range(args.at(start), args.at(end))?;
     let mut count = usize::MAX;
-    for at in (4..args.len()).step_by(2) {
-        let value = args.get(at + 1).filter(|_| args.is(at, "count"));
-        count = parse_count(value.ok_or(CommandError::Syntax)?)?;
+    let mut rest = args.rest(4);
+    while !rest.is_empty() {
+        count = parse_count(rest.take_value("count").ok_or(Syntax)?)?;
     }
     match find(reader, args.at(1))? {
         None => reply.array(0),
@@ -99,53 +90,46 @@ impl NewId {
 
 /// The options of `XADD` and `XTRIM`.
 #[derive(Default)]
-struct Options {
+struct Options<'a> {
     threshold: Option<Threshold>,
     is_approximate: bool,
     limit: Option<u64>,
     /// Set by `NOMKSTREAM`.
     must_exist: bool,
-    /// The ID of `XADD` and the position of the first field.
-    id: Option<(NewId, usize)>,
+    /// The ID of `XADD` and its fields and values.
+    id: Option<(NewId, Args<'a>)>,
 }
 
-impl Options {
-    fn parse(args: Args<'_>, is_add: bool) -> Result<Self> {
+impl<'a> Options<'a> {
+    fn parse(args: Args<'a>, is_add: bool) -> Result<Self> {
         let mut options = Self::default();
-        let mut at = 2;
-        while at < args.len() && options.id.is_none() {
-            let is_max_len = args.is(at, "maxlen");
-            let has_value = at + 1 < args.len();
-            if has_value && (is_max_len || args.is(at, "minid")) {
-                if options.threshold.is_some() {
-                    return refuse(
-                        "ERR syntax error, MAXLEN and MINID options at the same time are not \
-                         compatible",
-                    );
+        let mut rest = args.rest(2);
+        while !rest.is_empty() && options.id.is_none() {
+            let is_max_len = rest.is(0, "maxlen");
+            if let Some(mut value) = rest.take_value(if is_max_len { "maxlen" } else { "minid" }) {
+                refuse_if(
+                    options.threshold.is_some(),
+                    "ERR syntax error, MAXLEN and MINID options at the same time are not \
+                     compatible",
+                )?;
+                if !rest.is_empty() && matches!(value, b"~" | b"=") {
+                    options.is_approximate = value == b"~";
+                    (value, rest) = (rest.at(0), rest.rest(1));
                 }
-                if at + 2 < args.len() && matches!(args.at(at + 1), b"~" | b"=") {
-                    at += 1;
-                    options.is_approximate = args.at(at) == b"~";
-                }
-                at += 1;
-                let message = "ERR The MAXLEN argument must be >= 0.";
                 options.threshold = Some(if is_max_len {
-                    Threshold::MaxLen(non_negative(args.at(at), message)?)
+                    Threshold::MaxLen(non_negative(value, "ERR The MAXLEN argument must be >= 0.")?)
                 } else {
-                    Threshold::MinId(parse_id(args.at(at))?)
+                    Threshold::MinId(parse_id(value)?)
                 });
-            } else if has_value && args.is(at, "limit") {
-                at += 1;
-                let message = "ERR The LIMIT argument must be >= 0.";
-                options.limit = Some(non_negative(args.at(at), message)?);
+            } else if let Some(value) = rest.take_value("limit") {
+                options.limit = Some(non_negative(value, "ERR The LIMIT argument must be >= 0.")?);
             } else if !is_add {
-                return Err(CommandError::Syntax.into());
-            } else if args.is(at, "nomkstream") {
+                return refuse(Syntax);
+            } else if rest.take("nomkstream") {
                 options.must_exist = true;
             } else {
-                options.id = Some((NewId::parse(args.at(at))?, at + 1));
+                options.id = Some((NewId::parse(rest.at(0))?, rest.rest(1)));
             }
-            at += 1;
         }
 
         match (options.threshold, options.limit) {
@@ -164,7 +148,7 @@ impl Options {
 
     /// Trims the stream and returns the number of deleted entries. Entries are not stored in
     /// blocks, so `~` only limits that number.
-    fn trim(&self, apply: &mut Apply<'_, '_>, stream: &mut Stream) -> Result<u64> {
+    fn trim(&self, apply: &mut Apply<'_>, stream: &mut Stream) -> Result<u64> {
         let limit = match self.limit {
             None if self.is_approximate => DEFAULT_TRIM_LIMIT,
             None | Some(0) => u64::MAX,
@@ -181,11 +165,11 @@ impl Options {
 }
 
 /// `XADD key [NOMKSTREAM] [MAXLEN | MINID [= | ~] threshold [LIMIT count]] id field value ...`
-pub(super) fn xadd(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn xadd(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let options = Options::parse(args, true)?;
-    let has_pairs = |at: usize| at < args.len() && (args.len() - at).is_multiple_of(2);
-    let Some((id, fields_at)) = options.id.filter(|(_, at)| has_pairs(*at)) else {
-        return Err(CommandError::Arity("xadd".into()).into());
+    let has_pairs = |fields: &Args<'_>| !fields.is_empty() && fields.len().is_multiple_of(2);
+    let Some((id, fields)) = options.id.filter(|(_, fields)| has_pairs(fields)) else {
+        return refuse(Arity("xadd".into()));
     };
     if id == NewId::Exact(StreamId::MIN) {
         return refuse("ERR The ID specified in XADD must be greater than 0-0");
@@ -196,7 +180,7 @@ pub(super) fn xadd(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<
         return Ok(());
     }
     let id = id.resolve(stream.last_id, apply.time_ms)?;
-    stream.append(apply, id, args.from(fields_at))?;
+    stream.append(apply, id, fields.from(0))?;
     let trimmed = options.trim(apply, &mut stream)?;
     save(apply, &key, stream, Some("xadd"))?;
     if trimmed > 0 {
@@ -207,7 +191,7 @@ pub(super) fn xadd(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<
 }
 
 /// `XTRIM key MAXLEN | MINID [= | ~] threshold [LIMIT count]`
-pub(super) fn xtrim(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn xtrim(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let options = Options::parse(args, false)?;
     let (key, mut stream) = open(apply, args.at(1))?;
     let trimmed = options.trim(apply, &mut stream)?;
@@ -216,7 +200,7 @@ pub(super) fn xtrim(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply
 }
 
 /// `XDEL key id [id ...]`
-pub(super) fn xdel(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn xdel(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (key, mut stream) = open(apply, args.at(1))?;
     let mut deleted = 0;
     if key.live().is_some() {
@@ -229,24 +213,20 @@ pub(super) fn xdel(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<
 }
 
 /// `XSETID key id [ENTRIESADDED count] [MAXDELETEDID id]`
-pub(super) fn xsetid(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn xsetid(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let id = parse_id(args.at(2))?;
     let mut entries_added = None;
     let mut max_deleted_id = StreamId::MIN;
-    for at in (3..args.len()).step_by(2) {
-        let value = args.get(at + 1).ok_or(CommandError::Syntax)?;
-        if args.is(at, "entriesadded") {
+    let mut rest = args.rest(3);
+    while !rest.is_empty() {
+        if let Some(value) = rest.take_value("entriesadded") {
             entries_added = Some(non_negative(value, "ERR entries_added must be positive")?);
-        } else if args.is(at, "maxdeletedid") {
-            max_deleted_id = parse_id(value)?;
-            if id < max_deleted_id {
-                return refuse(
-                    "ERR The ID specified in XSETID is smaller than the provided \
-                     max_deleted_entry_id",
-                );
-            }
         } else {
-            return Err(CommandError::Syntax.into());
+            max_deleted_id = parse_id(rest.take_value("maxdeletedid").ok_or(Syntax)?)?;
+            refuse_if(
+                id < max_deleted_id,
+                "ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id",
+            )?;
         }
     }
 

@@ -3,11 +3,8 @@
 use super::{
     no_group, open, parse_bound, parse_id, save, subcommand, subcommand_syntax, touch_consumer,
 };
-use crate::commands::{numbers, object};
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::apply::Apply;
-use crate::types::Stream;
+use crate::commands::object;
+use crate::commands::prelude::*;
 
 const SUBCOMMANDS: [(&str, i32); 6] = [
     ("create", -5),
@@ -38,29 +35,23 @@ const HELP: &[&str] = &[
 fn parse_options(args: Args<'_>, is_create: bool) -> Result<(bool, Option<u64>), CommandError> {
     let mut makes_stream = false;
     let mut entries_read = None;
-    let mut at = 5;
-    while at < args.len() {
-        if is_create && args.is(at, "mkstream") {
+    let mut rest = args.rest(5);
+    while !rest.is_empty() {
+        if is_create && rest.take("mkstream") {
             makes_stream = true;
-        } else if args.is(at, "entriesread") && at + 1 < args.len() {
-            at += 1;
-            let count = numbers::integer(args.at(at))?;
-            if count < -1 {
-                return Err(CommandError::other(
-                    "ERR value for ENTRIESREAD must be positive or -1",
-                ));
-            }
+        } else if let Some(value) = rest.take_value("entriesread") {
+            let count = numbers::integer(value)?;
+            refuse_if(count < -1, "ERR value for ENTRIESREAD must be positive or -1")?;
             entries_read = u64::try_from(count).ok();
         } else {
             return Err(subcommand_syntax("XGROUP", args));
         }
-        at += 1;
     }
     Ok((makes_stream, entries_read))
 }
 
 /// `XGROUP CREATE | SETID | DESTROY | CREATECONSUMER | DELCONSUMER key group ...`, `XGROUP HELP`
-pub(super) fn xgroup(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn xgroup(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let name = subcommand("XGROUP", args, &SUBCOMMANDS)?;
     if name == "help" {
         object::help(reply, HELP);
@@ -70,16 +61,17 @@ pub(super) fn xgroup(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Repl
     let (makes_stream, entries_read) = parse_options(args, name == "create")?;
     let (key, mut stream) = open(apply, args.at(2))?;
     if key.live().is_none() && !makes_stream {
-        return Err(CommandError::other(
+        return refuse(
             "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may \
              want to use the MKSTREAM option to create an empty stream automatically.",
-        )
-        .into());
+        );
     }
 
     let event = match (name, stream.group(apply, args.at(3))?) {
-        ("create", _) if args.len() <= 8 => {
-            create(apply, &mut stream, args, entries_read)?;
+        ("create", group) if args.len() <= 8 => {
+            let id = if args.at(4) == b"$" { stream.last_id } else { parse_id(args.at(4))? };
+            refuse_if(group.is_some(), "BUSYGROUP Consumer Group name already exists")?;
+            stream.create_group(apply, args.at(3), id, entries_read)?;
             reply.ok();
             Some("xgroup-create")
         }
@@ -89,7 +81,7 @@ pub(super) fn xgroup(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Repl
             stream.remove_group(apply, &group)?;
             Some("xgroup-destroy")
         }
-        (_, None) if name != "create" => return Err(no_group(args).into()),
+        (_, None) if name != "create" => return refuse(no_group(args)),
         ("setid", Some(mut group)) if args.len() <= 7 => {
             let id = args.at(4);
             group.last_delivered = if id == b"$" { stream.last_id } else { parse_bound(id, 0)? };
@@ -115,27 +107,14 @@ pub(super) fn xgroup(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Repl
             reply.count(stream.remove_consumer(apply, &group, &consumer)?);
             Some("xgroup-delconsumer")
         }
-        _ => return Err(subcommand_syntax("XGROUP", args).into()),
+        _ => return refuse(subcommand_syntax("XGROUP", args)),
     };
 
     save(apply, &key, stream, event)
 }
 
-fn create(
-    apply: &mut Apply<'_, '_>,
-    stream: &mut Stream,
-    args: Args<'_>,
-    entries_read: Option<u64>,
-) -> Result {
-    let id = if args.at(4) == b"$" { stream.last_id } else { parse_id(args.at(4))? };
-    if stream.group(apply, args.at(3))?.is_some() {
-        return Err(CommandError::other("BUSYGROUP Consumer Group name already exists").into());
-    }
-    stream.create_group(apply, args.at(3), id, entries_read).map(drop)
-}
-
 /// `XACK key group id [id ...]`
-pub(super) fn xack(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn xack(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (key, mut stream) = open(apply, args.at(1))?;
     let mut acknowledged = 0;
     if let Some(group) = stream.group(apply, args.at(2))? {

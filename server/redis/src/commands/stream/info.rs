@@ -6,11 +6,8 @@ use super::{
     collect, find, no_group, parse_count, parse_range, require_group, subcommand,
     subcommand_syntax, write_entries, write_entry, write_id,
 };
-use crate::commands::{numbers, object};
-use crate::encoding::head::Kind;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::reader::Reader;
+use crate::commands::object;
+use crate::commands::prelude::*;
 use crate::types::{Consumer, Group, Pending, Stream, StreamId};
 
 const SUBCOMMANDS: [(&str, i32); 4] =
@@ -36,16 +33,14 @@ pub(super) fn xpending(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Repl
     if args.len() == 3 {
         return pending_summary(reader, args, reply);
     }
-    if !(6..=9).contains(&args.len()) {
-        return Err(CommandError::Syntax.into());
-    }
+    refuse_if(!(6..=9).contains(&args.len()), Syntax)?;
 
     let (min_idle_ms, rest) = if args.is(3, "idle") {
         (numbers::integer(args.at(4))?.max(0).unsigned_abs(), args.rest(5))
     } else {
         (0, args.rest(3))
     };
-    let count = parse_count(rest.get(2).ok_or(CommandError::Syntax)?)?;
+    let count = parse_count(rest.get(2).ok_or(Syntax)?)?;
     let ids = parse_range(rest.at(0), rest.at(1))?;
 
     let stream = Stream::open(reader.collection(args.at(1), Kind::Stream)?)?;
@@ -127,7 +122,7 @@ pub(super) fn xinfo(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'
             };
             info.full(reply, count)
         }
-        _ => Err(subcommand_syntax("XINFO", args).into()),
+        _ => refuse(subcommand_syntax("XINFO", args)),
     }
 }
 
@@ -145,11 +140,8 @@ impl Info<'_, '_> {
             reply.map(6);
             field(reply, "name").bulk(&group.name);
             field(reply, "consumers").unsigned(self.stream.consumer_count(self.reader, group)?);
-            field(reply, "pending").unsigned(self.stream.pending_count(
-                self.reader,
-                group,
-                None,
-            )?);
+            let pending = self.stream.pending_count(self.reader, group, None)?;
+            field(reply, "pending").unsigned(pending);
             self.position(reply, group);
         }
         Ok(())

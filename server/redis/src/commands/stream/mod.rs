@@ -15,14 +15,8 @@ use std::ops::RangeInclusive;
 use strandline_engine::Direction::{Backward, Forward};
 
 use super::table::row::{Flags, NO_KEYS};
-use super::{Command, Keys};
-use crate::encoding::head::Kind;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::apply::{Apply, KeyState};
-use crate::state::budget::Store;
-use crate::state::events::EventClass;
-use crate::state::reader::Reader;
+use crate::commands::prelude::*;
+use crate::state::budget::READ_REPLY_LEN_MAX;
 use crate::types::{Collection, Consumer, Group, Stream, StreamEntry, StreamId};
 
 const READ_BLOCKING: Flags = &["readonly", "blocking"];
@@ -31,18 +25,15 @@ const STREAMS: Keys = NO_KEYS.and(read::key_positions);
 
 pub(crate) const COMMANDS: &[Command] = commands! {
     "xlen" 2 READ_FAST ONE "stream" Read(entries::xlen);
-    "xrange" -4 READ ONE "stream" Read(|r, args, reply| entries::range(r, args, reply, Forward));
-    "xrevrange" -4 READ ONE "stream"
-        Read(|r, args, reply| entries::range(r, args, reply, Backward));
+    "xrange" -4 READ ONE "stream" Read(with!(entries::range, Forward));
+    "xrevrange" -4 READ ONE "stream" Read(with!(entries::range, Backward));
     "xread" -4 READ_BLOCKING STREAMS "stream" Read(read::xread);
     "xpending" -3 READ ONE "stream" Read(info::xpending);
     "xinfo" -2 READ SECOND "stream" Read(info::xinfo);
     "xadd" -5 WRITE_FAST ONE "stream" write(entries::xadd);
     "xdel" -3 REMOVE_FAST ONE "stream" write(entries::xdel);
-    "xdelex" -5 REMOVE_FAST ONE "stream"
-        write(|apply, args, reply| delete::delete(apply, args, reply, false));
-    "xackdel" -6 REMOVE_FAST ONE "stream"
-        write(|apply, args, reply| delete::delete(apply, args, reply, true));
+    "xdelex" -5 REMOVE_FAST ONE "stream" write(with!(delete::delete, false));
+    "xackdel" -6 REMOVE_FAST ONE "stream" write(with!(delete::delete, true));
     "xtrim" -4 REMOVE ONE "stream" write(entries::xtrim);
     "xsetid" -3 WRITE_FAST ONE "stream" write(entries::xsetid);
     "xgroup" -2 WRITE SECOND "stream" write(group::xgroup);
@@ -59,7 +50,7 @@ fn find(reader: &mut Reader<'_>, name: &[u8]) -> Result<Option<Stream>> {
 }
 
 /// Looks up a key for a write. An absent key yields an empty stream without groups.
-fn open(apply: &Apply<'_, '_>, name: &[u8]) -> Result<(KeyState, Stream)> {
+fn open(apply: &Apply<'_>, name: &[u8]) -> Result<(KeyState, Stream)> {
     let key = apply.find(name)?;
     let stream = Stream::open(key.collection(Kind::Stream)?)?;
     Ok((key, stream))
@@ -67,7 +58,7 @@ fn open(apply: &Apply<'_, '_>, name: &[u8]) -> Result<(KeyState, Stream)> {
 
 /// Saves a stream that has changed, and reports an event if one is given.
 fn save(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     key: &KeyState,
     stream: Stream,
     event: Option<&'static str>,
@@ -82,7 +73,7 @@ fn save(
 
 /// Marks a consumer as seen now, and also as active if it gets entries. Creates it if necessary.
 fn touch_consumer(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     key: &KeyState,
     stream: &mut Stream,
     group: &Group,
@@ -99,7 +90,7 @@ fn touch_consumer(
 
 /// Marks a consumer that has got nothing as seen, and returns whether that changed the stream.
 fn note_attempt(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     key: &KeyState,
     stream: &mut Stream,
     group: &Group,
@@ -126,25 +117,22 @@ fn quoted(argument: &[u8]) -> String {
 }
 
 fn no_key_or_group(key: &[u8], group: &[u8], suffix: &str) -> CommandError {
-    let key = quoted(key);
-    let group = quoted(group);
-    CommandError::Other(
-        format!("NOGROUP No such key {key} or consumer group {group}{suffix}").into(),
-    )
+    format!("NOGROUP No such key {} or consumer group {}{suffix}", quoted(key), quoted(group))
+        .into()
 }
 
 /// Returns the error for a command that starts with `name subcommand key group`.
 fn no_group(args: Args<'_>) -> CommandError {
     let key = quoted(args.at(2));
     let group = quoted(args.at(3));
-    CommandError::Other(format!("NOGROUP No such consumer group {group} for key name {key}").into())
+    format!("NOGROUP No such consumer group {group} for key name {key}").into()
 }
 
 /// Returns the error for the invalid options of a subcommand.
 fn subcommand_syntax(command: &str, args: Args<'_>) -> CommandError {
     let name = quoted(args.at(1));
     let text = format!("ERR unknown subcommand or wrong number of arguments for {name}.");
-    CommandError::Other(format!("{text} Try {command} HELP.").into())
+    format!("{text} Try {command} HELP.").into()
 }
 
 /// Returns the subcommand in lower case, after checking it against a list of names and arities.
@@ -155,12 +143,11 @@ fn subcommand(
 ) -> Result<&'static str, CommandError> {
     let Some(&(name, arity)) = known.iter().find(|(name, _)| args.is(1, name)) else {
         let name = quoted(&args.at(1)[..args.at(1).len().min(128)]);
-        let text = format!("ERR unknown subcommand {name}. Try {command} HELP.");
-        return Err(CommandError::Other(text.into()));
+        return refuse(format!("ERR unknown subcommand {name}. Try {command} HELP."));
     };
     let wanted = arity.unsigned_abs() as usize;
     if args.len() < wanted || arity > 0 && args.len() > wanted {
-        return Err(CommandError::Arity(format!("{}|{name}", command.to_lowercase())));
+        return refuse(Arity(format!("{}|{name}", command.to_lowercase())));
     }
     Ok(name)
 }
@@ -220,11 +207,9 @@ fn parse_count(bytes: &[u8]) -> Result<usize, CommandError> {
 fn collect<T>(items: impl Iterator<Item = Result<T>>, count: usize) -> Result<Vec<T>> {
     /// An item adds at least this much to a reply.
     const ITEM_LEN_MIN: usize = 32;
-    let limit = crate::state::budget::READ_REPLY_LEN_MAX;
-    let items: Vec<_> = items.take(count.min(limit / ITEM_LEN_MIN + 1)).collect::<Result<_>>()?;
-    if items.len() > limit / ITEM_LEN_MIN {
-        return Err(CommandError::OverBudget { limit, unit: "bytes in one reply" }.into());
-    }
+    let count = count.min(READ_REPLY_LEN_MAX / ITEM_LEN_MIN + 1);
+    let items: Vec<_> = items.take(count).collect::<Result<_>>()?;
+    check_size(items.len() * ITEM_LEN_MIN, READ_REPLY_LEN_MAX, "bytes in one reply")?;
     Ok(items)
 }
 

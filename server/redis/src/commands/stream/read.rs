@@ -6,10 +6,8 @@ use super::{
     after, collect, find, no_key_or_group, note_attempt, open, parse_count, parse_id, save,
     touch_consumer, write_entries, write_entry, write_id,
 };
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Protocol, Reply, parse_integer};
-use crate::state::apply::Apply;
-use crate::state::reader::Reader;
+use crate::commands::prelude::*;
+use crate::resp::Protocol;
 use crate::types::{Consumer, Group, Pending, Stream, StreamEntry, StreamId};
 
 /// Returns the positions of the keys, which are the first half of the arguments after `STREAMS`.
@@ -39,45 +37,39 @@ impl<'a> Request<'a> {
             let text = format!(
                 "ERR The {option} option is only supported by XREADGROUP. You called XREAD instead."
             );
-            if is_group_read { Ok(()) } else { Err(CommandError::Other(text.into())) }
+            if is_group_read { Ok(()) } else { Err(CommandError::from(text)) }
         };
 
         let mut count = 0;
         let mut names = None;
         let mut no_ack = false;
-        let mut at = 1;
-        while !(args.is(at, "streams") && at + 1 < args.len()) {
-            match args.get(at + 1) {
-                Some(value) if args.is(at, "block") => check_timeout(value)?,
-                Some(value) if args.is(at, "count") => count = parse_count(value)?,
-                Some(group) if args.is(at, "group") && at + 2 < args.len() => {
-                    require_group_read("GROUP")?;
-                    names = Some((group, args.at(at + 2)));
-                    at += 1;
-                }
-                _ if args.is(at, "noack") => {
-                    require_group_read("NOACK")?;
-                    no_ack = true;
-                    at -= 1;
-                }
-                _ => return Err(CommandError::Syntax),
+        let mut rest = args.rest(1);
+        while !(rest.len() > 1 && rest.take("streams")) {
+            if let Some(value) = rest.take_value("block") {
+                check_timeout(value)?;
+            } else if let Some(value) = rest.take_value("count") {
+                count = parse_count(value)?;
+            } else if let Some([group, consumer]) = rest.take_values::<2>("group") {
+                require_group_read("GROUP")?;
+                names = Some((group, consumer));
+            } else if rest.take("noack") {
+                require_group_read("NOACK")?;
+                no_ack = true;
+            } else {
+                return refuse(Syntax);
             }
-            at += 2;
         }
 
-        let rest = args.rest(at + 1);
         if !rest.len().is_multiple_of(2) {
-            return Err(CommandError::other(if is_group_read {
+            return refuse(if is_group_read {
                 "ERR Unbalanced 'xreadgroup' list of streams: for each stream key an ID or '>' \
                  must be specified."
             } else {
                 "ERR Unbalanced 'xread' list of streams: for each stream key an ID, '+', or '$' \
                  must be specified."
-            }));
+            });
         }
-        if is_group_read && names.is_none() {
-            return Err(CommandError::other("ERR Missing GROUP option for XREADGROUP"));
-        }
+        refuse_if(is_group_read && names.is_none(), "ERR Missing GROUP option for XREADGROUP")?;
 
         let (group, consumer) = names.unwrap_or_default();
         let streams = rest.from(0).zip(rest.from(rest.len() / 2)).collect();
@@ -85,7 +77,7 @@ impl<'a> Request<'a> {
         Ok(Self { count, group, consumer, no_ack, streams })
     }
 
-    fn open_group(&self, apply: &Apply<'_, '_>, stream: &Stream, key: &[u8]) -> Result<Group> {
+    fn open_group(&self, apply: &Apply<'_>, stream: &Stream, key: &[u8]) -> Result<Group> {
         let suffix = " in XREADGROUP with GROUP option";
         let group = stream.group(apply, self.group)?;
         Ok(group.ok_or_else(|| no_key_or_group(key, self.group, suffix))?)
@@ -94,8 +86,8 @@ impl<'a> Request<'a> {
 
 fn check_timeout(bytes: &[u8]) -> Result<(), CommandError> {
     match parse_integer(bytes) {
-        None => Err(CommandError::other("ERR timeout is not an integer or out of range")),
-        Some(..0) => Err(CommandError::other("ERR timeout is negative")),
+        None => refuse("ERR timeout is not an integer or out of range"),
+        Some(..0) => refuse("ERR timeout is negative"),
         Some(_) => Ok(()),
     }
 }
@@ -134,12 +126,14 @@ pub(super) fn xread(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'
                 found.extend(last.flatten().map(|entry| (key, vec![entry])));
                 continue;
             }
-            b">" => Err(CommandError::other(
-                "ERR The > ID can be specified only when calling XREADGROUP using the GROUP \
-                 <group> <consumer> option.",
-            )),
-            id => parse_id(id),
-        }?;
+            b">" => {
+                return refuse(
+                    "ERR The > ID can be specified only when calling XREADGROUP using the GROUP \
+                     <group> <consumer> option.",
+                );
+            }
+            id => parse_id(id)?,
+        };
         let Some(stream) = stream else { continue };
         let entries = collect(stream.range(reader, after(id), Forward), request.count)?;
         if !entries.is_empty() {
@@ -154,11 +148,7 @@ pub(super) fn xread(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'
 type Delivery = (StreamId, Option<StreamEntry>);
 
 /// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK ms] [NOACK] STREAMS key ... id ...`
-pub(super) fn xreadgroup(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result {
+pub(super) fn xreadgroup(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let request = Request::parse(args, true)?;
     let mut found = Vec::new();
     for &(name, id) in &request.streams {
@@ -212,12 +202,12 @@ fn meaningless_id(sign: char) -> CommandError {
          history of this consumer by specifying a proper ID, or use the > ID to get new messages. \
          The {sign} ID would just return an empty result set."
     );
-    CommandError::Other(text.into())
+    text.into()
 }
 
 /// Delivers up to `count` of a consumer's pending entries after `id` again.
 fn redeliver(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     stream: &mut Stream,
     group: &Group,
     consumer: &Consumer,

@@ -1,12 +1,7 @@
 //! `BITFIELD` and `BITFIELD_RO`: integers of any width at any bit offset of a string.
 
 use super::bits::BAD_OFFSET;
-use crate::commands::numbers;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply, parse_integer};
-use crate::state::apply::Apply;
-use crate::state::events::EventClass;
-use crate::state::reader::Reader;
+use crate::commands::prelude::*;
 use crate::types::{ByteString, STRING_LEN_MAX};
 
 /// The treatment of a value that does not fit into its field.
@@ -41,10 +36,10 @@ impl Field {
             (Some(b'i'), Some(width @ 1..=64)) => (true, width as usize),
             (Some(b'u'), Some(width @ 1..=63)) => (false, width as usize),
             _ => {
-                return Err(CommandError::other(
+                return refuse(
                     "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not \
                      supported but i64 is.",
-                ));
+                );
             }
         };
         let (digits, unit) = offset.strip_prefix(b"#").map_or((offset, 1), |rest| (rest, width));
@@ -102,24 +97,23 @@ fn parse(args: Args<'_>) -> Result<Vec<(Field, Action)>, CommandError> {
     let mut overflow = Overflow::Wrap;
     let mut rest = args.rest(2);
     while !rest.is_empty() {
-        if rest.is(0, "overflow") && rest.len() >= 2 {
-            overflow = match &rest.at(1).to_ascii_lowercase()[..] {
+        if let Some(name) = rest.take_value("overflow") {
+            overflow = match &name.to_ascii_lowercase()[..] {
                 b"wrap" => Overflow::Wrap,
                 b"sat" => Overflow::Saturate,
                 b"fail" => Overflow::Fail,
-                _ => return Err(CommandError::other("ERR Invalid OVERFLOW type specified")),
+                _ => return refuse("ERR Invalid OVERFLOW type specified"),
             };
-            rest = rest.rest(2);
-        } else if rest.is(0, "get") && rest.len() >= 3 {
-            operations.push((Field::parse(rest.at(1), rest.at(2))?, Action::Get));
-            rest = rest.rest(3);
-        } else if (rest.is(0, "set") || rest.is(0, "incrby")) && rest.len() >= 4 {
-            let field = Field::parse(rest.at(1), rest.at(2))?;
-            let action = if rest.is(0, "set") { Action::Set } else { Action::Increment };
-            operations.push((field, action(numbers::integer(rest.at(3))?, overflow)));
-            rest = rest.rest(4);
+        } else if let Some([kind, offset]) = rest.take_values::<2>("get") {
+            operations.push((Field::parse(kind, offset)?, Action::Get));
+        } else if let Some([kind, offset, value]) = rest.take_values::<3>("set") {
+            let field = Field::parse(kind, offset)?;
+            operations.push((field, Action::Set(numbers::integer(value)?, overflow)));
+        } else if let Some([kind, offset, step]) = rest.take_values::<3>("incrby") {
+            let field = Field::parse(kind, offset)?;
+            operations.push((field, Action::Increment(numbers::integer(step)?, overflow)));
         } else {
-            return Err(CommandError::Syntax);
+            return refuse(Syntax);
         }
     }
     Ok(operations)
@@ -139,7 +133,7 @@ pub(super) fn bitfield_ro(
 ) -> Result {
     let operations = parse(args)?;
     if written_len(&operations).is_some() {
-        return Err(CommandError::other("ERR BITFIELD_RO only supports the GET subcommand").into());
+        return refuse("ERR BITFIELD_RO only supports the GET subcommand");
     }
     let head = reader.find(args.at(1))?;
     let string = ByteString::open(head.as_ref())?;
@@ -152,14 +146,12 @@ pub(super) fn bitfield_ro(
 
 /// `BITFIELD key [GET type offset | SET type offset value | INCRBY type offset increment |
 /// OVERFLOW WRAP | SAT | FAIL] ...`
-pub(super) fn bitfield(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn bitfield(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let operations = parse(args)?;
     let Some(len) = written_len(&operations) else {
         return apply.read(|reader| bitfield_ro(reader, args, reply));
     };
-    if len > STRING_LEN_MAX {
-        return Err(BAD_OFFSET.into());
-    }
+    refuse_if(len > STRING_LEN_MAX, BAD_OFFSET)?;
     let key = apply.find(args.at(1))?;
     let mut string = ByteString::open(key.live())?;
     let has_grown = len > string.len();

@@ -3,14 +3,8 @@
 use std::ops::{ControlFlow, Range};
 
 use super::{bitfield, inclusive_range};
-use crate::commands::{Command, Keys, numbers};
+use crate::commands::prelude::*;
 use crate::encoding::head::CHUNK_LEN;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::apply::Apply;
-use crate::state::budget::Store;
-use crate::state::events::EventClass;
-use crate::state::reader::Reader;
 use crate::types::{ByteString, STRING_LEN_MAX};
 
 const FROM_SECOND: Keys = Keys::range(2, -1, 1);
@@ -20,7 +14,7 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "bitcount" -2 READ ONE "bitmap" Read(bitcount);
     "bitpos" -3 READ ONE "bitmap" Read(bitpos);
     "bitfield_ro" -2 READ_FAST ONE "bitmap" Read(bitfield::bitfield_ro);
-    "setbit" 4 WRITE ONE "bitmap" checked(check_setbit, setbit);
+    "setbit" 4 WRITE ONE "bitmap" checked(|args| parse_setbit(args).map(drop), setbit);
     "bitop" -4 WRITE FROM_SECOND "bitmap" write(bitop);
     "bitfield" -2 WRITE ONE "bitmap" write(bitfield::bitfield);
 };
@@ -35,9 +29,7 @@ pub(super) const BAD_OFFSET: CommandError =
 fn parse_offset(argument: &[u8]) -> Result<(usize, u8), CommandError> {
     let offset = numbers::integer(argument).ok().and_then(|offset| usize::try_from(offset).ok());
     let offset = offset.ok_or(BAD_OFFSET)?;
-    if offset / 8 >= STRING_LEN_MAX {
-        return Err(BAD_OFFSET);
-    }
+    refuse_if(offset / 8 >= STRING_LEN_MAX, BAD_OFFSET)?;
     Ok((offset / 8, 0x80 >> (offset % 8)))
 }
 
@@ -45,10 +37,9 @@ fn parse_offset(argument: &[u8]) -> Result<(usize, u8), CommandError> {
 fn getbit(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (byte, mask) = parse_offset(args.at(2))?;
     let head = reader.find(args.at(1))?;
-    let bit = ByteString::open(head.as_ref())?.read_part(reader, args.at(1), byte..byte + 1)?[0]
-        & mask
-        != 0;
-    reply.integer(i64::from(bit));
+    let string = ByteString::open(head.as_ref())?;
+    let bytes = string.read_part(reader, args.at(1), byte..byte + 1)?;
+    reply.integer(i64::from(bytes[0] & mask != 0));
     Ok(())
 }
 
@@ -57,17 +48,13 @@ fn parse_setbit(args: Args<'_>) -> Result<(usize, u8, bool), CommandError> {
     let bit = match args.at(3) {
         b"0" => false,
         b"1" => true,
-        _ => return Err(CommandError::other("ERR bit is not an integer or out of range")),
+        _ => return refuse("ERR bit is not an integer or out of range"),
     };
     Ok((byte, mask, bit))
 }
 
-fn check_setbit(args: Args<'_>) -> Result<(), CommandError> {
-    parse_setbit(args).map(drop)
-}
-
 /// `SETBIT key offset value`
-fn setbit(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn setbit(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (byte, mask, bit) = parse_setbit(args)?;
     let key = apply.find(args.at(1))?;
     let mut string = ByteString::open(key.live())?;
@@ -95,7 +82,7 @@ fn bitcount(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
     let (start, end) = match args.len() {
         2 => (0, -1),
         4 | 5 => (numbers::integer(args.at(2))?, numbers::integer(args.at(3))?),
-        _ => return Err(CommandError::Syntax.into()),
+        _ => return refuse(Syntax),
     };
     if start < 0 && end < 0 && start > end {
         // Redis replies before it validates the unit.
@@ -103,19 +90,16 @@ fn bitcount(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
         return Ok(());
     }
 
-    let bits_per_unit = match args.len() {
-        5 if args.is(4, "bit") => 1,
-        5 if !args.is(4, "byte") => return Err(CommandError::Syntax.into()),
-        _ => 8,
-    };
-
+    let bits_per_unit = parse_unit(args, 4)?;
     let units = inclusive_range(string.len() * 8 / bits_per_unit, start, end);
-    reply.count(count_ones(
-        reader,
-        &string,
-        units.start * bits_per_unit..units.end * bits_per_unit,
-    )?);
+    let bits = units.start * bits_per_unit..units.end * bits_per_unit;
+    reply.count(count_ones(reader, &string, bits)?);
     Ok(())
+}
+
+/// Parses an optional `BYTE` or `BIT` at position `at`, and returns the bits in that unit.
+fn parse_unit(args: Args<'_>, at: usize) -> Result<usize, CommandError> {
+    if at < args.len() { args.choice(at, [("bit", 1), ("byte", 8)]).ok_or(Syntax) } else { Ok(8) }
 }
 
 fn bytes_of(bits: &Range<usize>) -> Range<usize> {
@@ -146,7 +130,7 @@ fn count_ones(store: &dyn Store, string: &ByteString<'_>, bits: Range<usize>) ->
 fn bitpos(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let wanted = match numbers::integer(args.at(2))? {
         bit @ (0 | 1) => bit == 1,
-        _ => return Err(CommandError::other("ERR The bit argument must be 1 or 0.").into()),
+        _ => return refuse("ERR The bit argument must be 1 or 0."),
     };
     let Some(head) = reader.find(args.at(1))? else {
         reply.integer(if wanted { -1 } else { 0 });
@@ -154,15 +138,9 @@ fn bitpos(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
     };
     let string = ByteString::open(Some(&head))?;
 
-    if args.len() > 6 {
-        return Err(CommandError::Syntax.into());
-    }
+    refuse_if(args.len() > 6, Syntax)?;
     let start = args.get(3).map_or(Ok(0), numbers::integer)?;
-    let bits_per_unit = match args.get(5) {
-        Some(_) if args.is(5, "bit") => 1,
-        Some(_) if !args.is(5, "byte") => return Err(CommandError::Syntax.into()),
-        _ => 8,
-    };
+    let bits_per_unit = parse_unit(args, 5)?;
     let end = args.get(4).map(numbers::integer).transpose()?;
 
     let len = string.len() * 8 / bits_per_unit;
@@ -208,12 +186,11 @@ fn find_bit(
 }
 
 /// `BITOP AND | OR | XOR | NOT destination key [key ...]`
-fn bitop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn bitop(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let operation = ["and", "or", "xor", "not"].into_iter().find(|name| args.is(1, name));
-    let operation = operation.ok_or(CommandError::Syntax)?;
+    let operation = operation.ok_or(Syntax)?;
     if operation == "not" && args.len() != 4 {
-        let message = "ERR BITOP NOT must be called with a single source key.";
-        return Err(CommandError::other(message).into());
+        return refuse("ERR BITOP NOT must be called with a single source key.");
     }
 
     let mut keys = Vec::new();

@@ -1,9 +1,6 @@
 //! Conditions on the value of a string, and the commands `DIGEST`, `DELEX` and `DELIFEQ`.
 
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::apply::{Apply, KeyState};
-use crate::state::reader::Reader;
+use crate::commands::prelude::*;
 use crate::types::ByteString;
 
 /// The number of hexadecimal digits in a digest.
@@ -26,18 +23,12 @@ impl Comparison {
     }
 
     /// Returns whether the condition holds. An absent key equals nothing.
-    pub(super) fn holds(
-        self,
-        apply: &Apply<'_, '_>,
-        key: &KeyState,
-        operand: &[u8],
-    ) -> Result<bool> {
+    pub(super) fn holds(self, apply: &Apply<'_>, key: &KeyState, operand: &[u8]) -> Result<bool> {
         let is_equal = match ByteString::load(apply, key.live())? {
             None => false,
             Some(string) if !self.is_of_digest => *string == *operand,
             Some(_) if operand.len() != DIGEST_LEN => {
-                let text = "ERR must be exactly 16 hexadecimal characters";
-                return Err(CommandError::other(text).into());
+                return refuse("ERR must be exactly 16 hexadecimal characters");
             }
             Some(string) => digest_of(&string).as_bytes().eq_ignore_ascii_case(operand),
         };
@@ -59,9 +50,9 @@ pub(super) fn digest(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<
 }
 
 /// `DELEX key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]`
-pub(super) fn delex(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn delex(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     if !matches!(args.len(), 2 | 4) {
-        return Err(CommandError::Arity("delex".into()).into());
+        return refuse(Arity("delex".into()));
     }
     let key = apply.find(args.at(1))?;
 
@@ -69,8 +60,7 @@ pub(super) fn delex(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply
         (None, _) => false,
         (Some(_), None) => true,
         (Some(head), Some(_)) if !head.kind().is_string() => {
-            let text = "ERR Key should be of string type if conditions are specified";
-            return Err(CommandError::other(text).into());
+            return refuse("ERR Key should be of string type if conditions are specified");
         }
         (Some(_), Some(operand)) => {
             let text = "ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE";
@@ -83,7 +73,7 @@ pub(super) fn delex(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply
 }
 
 /// `DELIFEQ key value`
-pub(super) fn delifeq(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn delifeq(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let key = apply.find(args.at(1))?;
     let is_met = IFEQ.holds(apply, &key, args.at(2))?;
     reply.integer(is_met.into());

@@ -3,18 +3,16 @@
 use std::borrow::Cow;
 
 use crate::commands::numbers::integer;
-use crate::error::{CommandError, Result};
+use crate::commands::prelude::*;
 use crate::parse::float::Float;
-use crate::resp::{Args, Reply, push_decimal};
-use crate::state::apply::{Apply, KeyState};
-use crate::state::events::EventClass;
+use crate::resp::push_decimal;
 use crate::types::ByteString;
 
 /// No number has this many bytes.
 const TEXT_LEN_MAX: usize = 8192;
 
 /// Returns the string under a key, or enough of it to show that it is not a number.
-fn load<'a>(apply: &Apply<'_, '_>, key: &'a KeyState) -> Result<Option<Cow<'a, [u8]>>> {
+fn load<'a>(apply: &Apply<'_>, key: &'a KeyState) -> Result<Option<Cow<'a, [u8]>>> {
     match ByteString::open(key.live())? {
         string if string.len() > TEXT_LEN_MAX => {
             Ok(Some(string.read(apply, 0..TEXT_LEN_MAX)?.into_owned().into()))
@@ -23,23 +21,13 @@ fn load<'a>(apply: &Apply<'_, '_>, key: &'a KeyState) -> Result<Option<Cow<'a, [
     }
 }
 
-/// `INCR key`
-pub(super) fn incr(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    add(apply, args, 1, reply)
-}
-
-/// `DECR key`
-pub(super) fn decr(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    add(apply, args, -1, reply)
-}
-
 pub(super) fn check_incrby(args: Args<'_>) -> Result<(), CommandError> {
     integer(args.at(2)).map(drop)
 }
 
 /// `INCRBY key increment`
-pub(super) fn incrby(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    add(apply, args, integer(args.at(2))?, reply)
+pub(super) fn incrby(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    add(apply, args, reply, integer(args.at(2))?)
 }
 
 fn parse_decrement(args: Args<'_>) -> Result<i64, CommandError> {
@@ -51,14 +39,20 @@ pub(super) fn check_decrby(args: Args<'_>) -> Result<(), CommandError> {
 }
 
 /// `DECRBY key decrement`
-pub(super) fn decrby(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    add(apply, args, parse_decrement(args)?, reply)
+pub(super) fn decrby(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    add(apply, args, reply, parse_decrement(args)?)
 }
 
-fn add(apply: &mut Apply<'_, '_>, args: Args<'_>, increment: i64, reply: &mut Reply<'_>) -> Result {
+/// `INCR key` and `DECR key`, and the commands that name their step
+pub(super) fn add(
+    apply: &mut Apply<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+    step: i64,
+) -> Result {
     let key = apply.find(args.at(1))?;
     let before = load(apply, &key)?.as_deref().map(integer).transpose()?.unwrap_or(0);
-    let after = before.checked_add(increment).ok_or(CommandError::Overflow)?;
+    let after = before.checked_add(step).ok_or(CommandError::Overflow)?;
     let mut payload = Vec::with_capacity(20);
     push_decimal(&mut payload, after);
     apply.put(&key, &payload, key.expire_ms())?;
@@ -68,11 +62,7 @@ fn add(apply: &mut Apply<'_, '_>, args: Args<'_>, increment: i64, reply: &mut Re
 }
 
 /// `INCRBYFLOAT key increment`
-pub(super) fn incrbyfloat(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result {
+pub(super) fn incrbyfloat(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let key = apply.find(args.at(1))?;
     let before = match load(apply, &key)? {
         Some(string) => Float::parse(&string).ok_or(CommandError::NotFloat)?,

@@ -16,15 +16,8 @@
 //! | `01llllll llllllll` | `l + 1` registers that are 0            |
 //! | `1vvvvvll`          | `l + 1` registers that are `v + 1`      |
 
-use crate::commands::Command;
+use crate::commands::prelude::*;
 use crate::commands::table::row::Flags;
-use crate::encoding::head::Head;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::apply::{Apply, KeyState};
-use crate::state::budget::Store;
-use crate::state::events::EventClass;
-use crate::state::reader::Reader;
 use crate::types::ByteString;
 
 const DEBUG: Flags = &["write", "denyoom", "admin"];
@@ -70,10 +63,7 @@ fn read_header(store: &dyn Store, string: &ByteString<'_>) -> Result<(bool, u64)
         {
             Ok((encoding == 0, u64::from_le_bytes(count)))
         }
-        _ => {
-            Err(CommandError::other("WRONGTYPE Key is not a valid HyperLogLog string value.")
-                .into())
-        }
+        _ => refuse("WRONGTYPE Key is not a valid HyperLogLog string value."),
     }
 }
 
@@ -141,7 +131,7 @@ impl Sketch {
         }
         let string = ByteString::open(head)?;
         let (is_dense, _) = read_header(store, &string)?;
-        store.budget().count_row(REGISTERS)?;
+        store.budget().count_bytes(REGISTERS)?;
         self.merge_encoded(is_dense, &string.read(store, HEADER_LEN..string.len())?)
     }
 
@@ -245,7 +235,7 @@ fn murmur_hash_64a(bytes: &[u8]) -> u64 {
 }
 
 /// `PFADD key [element ...]`
-fn pfadd(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn pfadd(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let key = apply.find(args.at(1))?;
     let string = ByteString::open(key.live())?;
     let header = key.live().map(|_| read_header(apply, &string)).transpose()?;
@@ -268,7 +258,7 @@ fn pfadd(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Re
 
 /// Raises registers of a dense sketch in place, and returns whether any changed.
 fn add_dense(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     key: &KeyState,
     mut string: ByteString<'_>,
     cached: u64,
@@ -309,7 +299,7 @@ fn add_dense(
 
 /// Raises registers of a sparse sketch or a new one, and returns whether the key changed.
 fn add_sparse(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     key: &KeyState,
     string: &ByteString<'_>,
     updates: &[(usize, u8)],
@@ -355,7 +345,7 @@ fn pfcount(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Re
 }
 
 /// `PFMERGE destination [source ...]`
-fn pfmerge(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn pfmerge(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let mut sketch = Sketch::new();
     for name in args.from(1) {
         sketch.merge(apply, apply.find(name)?.live())?;
@@ -369,7 +359,7 @@ fn pfmerge(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
 }
 
 /// `PFDEBUG GETREG|DECODE|ENCODING|TODENSE key`. As in Redis, `GETREG` also makes the value dense.
-fn pfdebug(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn pfdebug(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let key = apply.find(args.at(2))?;
     let mut sketch = Sketch::new();
     let bytes = ByteString::load(apply, key.live())?;
@@ -380,7 +370,7 @@ fn pfdebug(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
     match subcommand.to_lowercase().as_str() {
         "encoding" => reply.simple(if sketch.is_dense { "dense" } else { "sparse" }),
         "decode" if sketch.is_dense => {
-            return Err(CommandError::other("ERR HLL encoding is not sparse").into());
+            return refuse("ERR HLL encoding is not sparse");
         }
         "decode" => reply.bulk(describe_runs(&bytes[HEADER_LEN..]).as_bytes()),
         name @ ("getreg" | "todense") => {
@@ -395,8 +385,7 @@ fn pfdebug(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
             }
         }
         _ => {
-            let text = format!("ERR Unknown PFDEBUG subcommand '{subcommand}'");
-            return Err(CommandError::Other(text.into()).into());
+            return refuse(format!("ERR Unknown PFDEBUG subcommand '{subcommand}'"));
         }
     }
     Ok(())
@@ -431,9 +420,7 @@ fn pfselftest(_: &mut Reader<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result 
         decoded.merge_encoded(bytes.len() == DENSE_LEN, &bytes[HEADER_LEN..])?;
         if decoded.registers != sketch.registers || sketch.count().abs_diff(count) > 1 + count / 20
         {
-            return Err(
-                CommandError::other("TESTFAILED a sketch lost registers or is inexact").into()
-            );
+            return refuse("TESTFAILED a sketch lost registers or is inexact");
         }
     }
     reply.ok();

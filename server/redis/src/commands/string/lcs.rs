@@ -1,8 +1,6 @@
 //! `LCS`: the longest common subsequence of two strings.
 
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::reader::Reader;
+use crate::commands::prelude::*;
 use crate::types::ByteString;
 
 /// The maximum number of cells in the dynamic programming table, which then takes 256 MiB.
@@ -19,27 +17,21 @@ struct Options {
 
 fn parse(args: Args<'_>) -> Result<Options, CommandError> {
     let mut options = Options::default();
-    let mut at = 3;
-    while at < args.len() {
-        if args.is(at, "len") {
+    let mut rest = args.rest(3);
+    while !rest.is_empty() {
+        if rest.take("len") {
             options.len = true;
-        } else if args.is(at, "idx") {
+        } else if rest.take("idx") {
             options.idx = true;
-        } else if args.is(at, "withmatchlen") {
+        } else if rest.take("withmatchlen") {
             options.with_match_len = true;
-        } else if args.is(at, "minmatchlen") && at + 1 < args.len() {
-            let min = crate::commands::numbers::integer(args.at(at + 1))?;
-            options.match_len_min = usize::try_from(min).unwrap_or(0);
-            at += 1;
         } else {
-            return Err(CommandError::Syntax);
+            let min = numbers::integer(rest.take_value("minmatchlen").ok_or(Syntax)?)?;
+            options.match_len_min = usize::try_from(min).unwrap_or(0);
         }
-        at += 1;
     }
     if options.len && options.idx {
-        return Err(CommandError::other(
-            "ERR If you want both the length and indexes, please just use IDX.",
-        ));
+        return refuse("ERR If you want both the length and indexes, please just use IDX.");
     }
     Ok(options)
 }
@@ -53,11 +45,9 @@ struct Lengths {
 impl Lengths {
     fn new(one: &[u8], other: &[u8]) -> Result<Self, CommandError> {
         let width = other.len() + 1;
-        let cells = width.checked_mul(one.len() + 1).filter(|cells| *cells <= CELLS_MAX).ok_or(
-            CommandError::other(
-                "ERR Insufficient memory, transient memory for LCS exceeds the limit",
-            ),
-        )?;
+        let cells = width.saturating_mul(one.len() + 1);
+        let message = "ERR Insufficient memory, transient memory for LCS exceeds the limit";
+        refuse_if(cells > CELLS_MAX, message)?;
         let mut lengths = Self { cells: vec![0; cells], width };
         for i in 1..=one.len() {
             for j in 1..=other.len() {
@@ -108,7 +98,7 @@ pub(super) fn lcs(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>
     let one = reader.find(args.at(1))?;
     let other = reader.find(args.at(2))?;
     if one.iter().chain(&other).any(|head| !head.kind().is_string()) {
-        return Err(CommandError::other("ERR The specified keys must contain string values").into());
+        return refuse("ERR The specified keys must contain string values");
     }
     let options = parse(args)?;
 

@@ -8,13 +8,9 @@ pub(super) mod hyperloglog;
 mod lcs;
 mod set;
 
+use super::keys::expire::{EX, PX};
 use super::table::row::NO_KEYS;
-use super::{Command, Keys, numbers};
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::apply::Apply;
-use crate::state::events::EventClass;
-use crate::state::reader::Reader;
+use crate::commands::prelude::*;
 use crate::types::ByteString;
 
 /// `numkeys key value [key value ...]`
@@ -29,8 +25,10 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "lcs" -3 READ TWO "string" Read(lcs::lcs);
     "set" -3 WRITE ONE "string" checked(set::check_set, set::set), Brief;
     "setnx" 3 WRITE_FAST ONE "string" write(set::setnx);
-    "setex" 4 WRITE ONE "string" checked(set::check_setex, set::setex), Brief;
-    "psetex" 4 WRITE ONE "string" checked(set::check_psetex, set::psetex), Brief;
+    "setex" 4 WRITE ONE "string" checked(|args| EX.parse(args.at(2), "setex").map(drop),
+        with!(set::setex, EX, "setex")), Brief;
+    "psetex" 4 WRITE ONE "string" checked(|args| PX.parse(args.at(2), "psetex").map(drop),
+        with!(set::setex, PX, "psetex")), Brief;
     "getset" 3 WRITE_FAST ONE "string" write(set::getset);
     "getdel" 2 REMOVE_FAST ONE "string" write(set::getdel);
     "getex" -2 WRITE_FAST ONE "string" checked(set::check_getex, set::getex);
@@ -41,9 +39,9 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "delex" -2 REMOVE_FAST ONE "string" write(compare::delex);
     "delifeq" 3 REMOVE_FAST ONE "string" write(compare::delifeq);
     "append" 3 WRITE_FAST ONE "string" write(append);
-    "setrange" 4 WRITE ONE "string" checked(check_setrange, setrange);
-    "incr" 2 WRITE_FAST ONE "string" write(counter::incr);
-    "decr" 2 WRITE_FAST ONE "string" write(counter::decr);
+    "setrange" 4 WRITE ONE "string" checked(|args| parse_setrange(args).map(drop), setrange);
+    "incr" 2 WRITE_FAST ONE "string" write(with!(counter::add, 1));
+    "decr" 2 WRITE_FAST ONE "string" write(with!(counter::add, -1));
     "incrby" 3 WRITE_FAST ONE "string" checked(counter::check_incrby, counter::incrby);
     "decrby" 3 WRITE_FAST ONE "string" checked(counter::check_decrby, counter::decrby);
     "incrbyfloat" 3 WRITE_FAST ONE "string" write(counter::incrbyfloat);
@@ -102,18 +100,18 @@ fn inclusive_range(len: usize, start: i64, end: i64) -> std::ops::Range<usize> {
 
 /// Rejects `MSET` and `MSETNX` if the last key has no value.
 fn check_pairs(args: Args<'_>, name: &str) -> Result<(), CommandError> {
-    if args.len() % 2 == 1 { Ok(()) } else { Err(CommandError::Arity(name.into())) }
+    if args.len() % 2 == 1 { Ok(()) } else { refuse(Arity(name.into())) }
 }
 
 /// `MSET key value [key value ...]`
-fn mset(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn mset(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     put_pairs(apply, args)?;
     reply.ok();
     Ok(())
 }
 
 /// `MSETNX key value [key value ...]`
-fn msetnx(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn msetnx(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     for key in args.from(1).step_by(2) {
         if apply.find(key)?.live().is_some() {
             reply.integer(0);
@@ -125,17 +123,17 @@ fn msetnx(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
     Ok(())
 }
 
-fn put_pairs(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result {
+fn put_pairs(apply: &mut Apply<'_>, args: Args<'_>) -> Result {
     for at in (1..args.len()).step_by(2) {
         let key = apply.find(args.at(at))?;
-        apply.put(&key, args.get(at + 1).ok_or(CommandError::Syntax)?, None)?;
+        apply.put(&key, args.get(at + 1).ok_or(Syntax)?, None)?;
         apply.notify(EventClass::String, "set", &key);
     }
     Ok(())
 }
 
 /// `APPEND key value`
-fn append(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn append(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let key = apply.find(args.at(1))?;
     let mut string = ByteString::open(key.live())?;
     string.write(apply, string.len(), args.at(2))?;
@@ -152,12 +150,8 @@ fn parse_setrange(args: Args<'_>) -> Result<usize, CommandError> {
     usize::try_from(offset).map_err(|_| CommandError::other("ERR offset is out of range"))
 }
 
-fn check_setrange(args: Args<'_>) -> Result<(), CommandError> {
-    parse_setrange(args).map(drop)
-}
-
 /// `SETRANGE key offset value`
-fn setrange(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn setrange(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let offset = parse_setrange(args)?;
     let patch = args.at(3);
     let key = apply.find(args.at(1))?;

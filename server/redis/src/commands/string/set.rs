@@ -1,11 +1,8 @@
 //! `SET` with its options, and the other commands that replace or delete a whole string.
 
 use super::compare::Comparison;
-use crate::commands::keys::expire::{Expiry, ExpiryOption, TimeUnit, set_expiry};
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply, parse_integer};
-use crate::state::apply::{Apply, KeyState};
-use crate::state::events::EventClass;
+use crate::commands::keys::expire::{Expiry, TimeForm, set_expiry};
+use crate::commands::prelude::*;
 use crate::types::ByteString;
 
 /// A condition on the key.
@@ -17,6 +14,12 @@ enum Condition {
     Present,
     /// `IFEQ` and its variants
     Compare(Comparison),
+}
+
+/// Returns the option `EX`, `PX`, `EXAT` or `PXAT` at position `at`, with its unparsed value. Redis
+/// reports syntax errors in later options before it examines this value.
+fn find_expiry(args: Args<'_>, at: usize) -> Result<(TimeForm, &[u8]), CommandError> {
+    TimeForm::find(args, at).zip(args.get(at + 1)).ok_or(Syntax)
 }
 
 /// The options of `SET` and `MSETEX`.
@@ -39,39 +42,33 @@ impl<'a> SetOptions<'a> {
         let mut expiry = None;
         let mut at = 0;
         while at < args.len() {
-            let condition = if args.is(at, "nx") {
-                Some(Condition::Absent)
-            } else if args.is(at, "xx") {
-                Some(Condition::Present)
-            } else {
-                Comparison::find(args, at).filter(|_| name == "set").map(Condition::Compare)
-            };
+            let condition =
+                args.choice(at, [("nx", Condition::Absent), ("xx", Condition::Present)]);
+            let comparison = || Comparison::find(args, at).filter(|_| name == "set");
 
-            if let Some(condition) = condition {
-                if *options.condition.get_or_insert(condition) != condition {
-                    return Err(CommandError::Syntax);
-                }
+            if let Some(condition) = condition.or_else(|| comparison().map(Condition::Compare)) {
+                refuse_if(*options.condition.get_or_insert(condition) != condition, Syntax)?;
                 if let Condition::Compare(_) = condition {
                     at += 1;
-                    options.operand = args.get(at).ok_or(CommandError::Syntax)?;
+                    options.operand = args.get(at).ok_or(Syntax)?;
                 }
             } else if args.is(at, "get") && name == "set" {
                 options.get = true;
             } else if args.is(at, "keepttl") && expiry.is_none() {
                 options.keeps_expiry = true;
             } else if !options.keeps_expiry && expiry.is_none() {
-                expiry = Some(ExpiryOption::find(args, at)?);
+                expiry = Some(find_expiry(args, at)?);
                 at += 1;
             } else {
-                return Err(CommandError::Syntax);
+                return refuse(Syntax);
             }
             at += 1;
         }
-        options.expiry = expiry.map(|expiry| expiry.parse(name)).transpose()?;
+        options.expiry = expiry.map(|(form, time)| form.parse(time, name)).transpose()?;
         Ok(options)
     }
 
-    fn is_met(&self, apply: &Apply<'_, '_>, key: &KeyState) -> Result<bool> {
+    fn is_met(&self, apply: &Apply<'_>, key: &KeyState) -> Result<bool> {
         match self.condition {
             None => Ok(true),
             Some(Condition::Absent) => Ok(key.live().is_none()),
@@ -82,7 +79,7 @@ impl<'a> SetOptions<'a> {
 
     fn write(
         &self,
-        apply: &mut Apply<'_, '_>,
+        apply: &mut Apply<'_>,
         key: &KeyState,
         string: &[u8],
         expire_ms: Option<u64>,
@@ -106,9 +103,9 @@ pub(super) fn check_set(args: Args<'_>) -> Result<(), CommandError> {
 
 /// `SET key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [GET]
 /// [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
-pub(super) fn set(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn set(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let options = SetOptions::parse(args.rest(3), "set")?;
-    let expire_ms = options.expiry.map(|expiry| expiry.at_ms(apply.time_ms, "set")).transpose()?;
+    let expire_ms = options.expiry.map(|expiry| expiry.at_ms(apply.time_ms)).transpose()?;
     let key = apply.find(args.at(1))?;
     let before = if options.get { ByteString::load(apply, key.live())? } else { None };
 
@@ -146,9 +143,9 @@ pub(super) fn check_msetex(args: Args<'_>) -> Result<(), CommandError> {
 }
 
 /// `MSETEX numkeys key value [key value ...] [NX | XX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
-pub(super) fn msetex(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn msetex(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (pairs, options) = parse_msetex(args)?;
-    let expire_ms = options.expiry.map(|time| time.at_ms(apply.time_ms, "msetex")).transpose()?;
+    let expire_ms = options.expiry.map(|time| time.at_ms(apply.time_ms)).transpose()?;
     for name in pairs.from(0).step_by(2).filter(|_| options.condition.is_some()) {
         if !options.is_met(apply, &apply.find(name)?)? {
             reply.integer(0);
@@ -165,12 +162,7 @@ pub(super) fn msetex(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Repl
 }
 
 /// Replaces the value and the expiry time of a key, and reports the events.
-fn replace(
-    apply: &mut Apply<'_, '_>,
-    key: &KeyState,
-    string: &[u8],
-    expire_ms: Option<u64>,
-) -> Result {
+fn replace(apply: &mut Apply<'_>, key: &KeyState, string: &[u8], expire_ms: Option<u64>) -> Result {
     apply.put(key, string, expire_ms)?;
     apply.notify(EventClass::String, "set", key);
     if expire_ms.is_some() {
@@ -180,7 +172,7 @@ fn replace(
 }
 
 /// `SETNX key value`
-pub(super) fn setnx(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn setnx(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let key = apply.find(args.at(1))?;
     let is_absent = key.live().is_none();
     if is_absent {
@@ -190,33 +182,15 @@ pub(super) fn setnx(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply
     Ok(())
 }
 
-pub(super) fn check_setex(args: Args<'_>) -> Result<(), CommandError> {
-    Expiry::parse(args.at(2), TimeUnit::Seconds, true, "setex").map(drop)
-}
-
-pub(super) fn check_psetex(args: Args<'_>) -> Result<(), CommandError> {
-    Expiry::parse(args.at(2), TimeUnit::Milliseconds, true, "psetex").map(drop)
-}
-
-/// `SETEX key seconds value`
-pub(super) fn setex(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    put_expiring(apply, args, TimeUnit::Seconds, "setex", reply)
-}
-
-/// `PSETEX key milliseconds value`
-pub(super) fn psetex(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    put_expiring(apply, args, TimeUnit::Milliseconds, "psetex", reply)
-}
-
-fn put_expiring(
-    apply: &mut Apply<'_, '_>,
+/// `SETEX key seconds value` and `PSETEX key milliseconds value`
+pub(super) fn setex(
+    apply: &mut Apply<'_>,
     args: Args<'_>,
-    unit: TimeUnit,
-    name: &'static str,
     reply: &mut Reply<'_>,
+    form: TimeForm,
+    name: &'static str,
 ) -> Result {
-    let expiry = Expiry::parse(args.at(2), unit, true, name)?;
-    let expire_ms = expiry.at_ms(apply.time_ms, name)?;
+    let expire_ms = form.parse(args.at(2), name)?.at_ms(apply.time_ms)?;
     let key = apply.find(args.at(1))?;
     replace(apply, &key, args.at(3), Some(expire_ms))?;
     reply.ok();
@@ -224,33 +198,26 @@ fn put_expiring(
 }
 
 /// `GETSET key value`
-pub(super) fn getset(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn getset(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let key = apply.find(args.at(1))?;
     reply.bulk_or_null(ByteString::load(apply, key.live())?.as_deref());
     replace(apply, &key, args.at(2), None)
 }
 
 /// `GETDEL key`
-pub(super) fn getdel(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn getdel(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let key = apply.find(args.at(1))?;
     reply.bulk_or_null(ByteString::load(apply, key.live())?.as_deref());
     apply.delete_and_notify(&key)
 }
 
-/// The change that `GETEX` makes to the expiry time.
-#[derive(Clone, Copy, Debug)]
-enum NewExpiry<'a> {
-    Keep,
-    Remove,
-    Set(ExpiryOption<'a>),
-}
-
-fn parse_getex(args: Args<'_>) -> Result<NewExpiry<'_>, CommandError> {
+/// Returns the new expiry time in the arguments of `GETEX`, if they have one.
+fn parse_getex(args: Args<'_>) -> Result<Option<(TimeForm, &[u8])>, CommandError> {
     match args.len() {
-        2 => Ok(NewExpiry::Keep),
-        3 if args.is(2, "persist") => Ok(NewExpiry::Remove),
-        4 => Ok(NewExpiry::Set(ExpiryOption::find(args, 2)?)),
-        _ => Err(CommandError::Syntax),
+        2 => Ok(None),
+        3 if args.is(2, "persist") => Ok(None),
+        4 => find_expiry(args, 2).map(Some),
+        _ => refuse(Syntax),
     }
 }
 
@@ -259,21 +226,18 @@ pub(super) fn check_getex(args: Args<'_>) -> Result<(), CommandError> {
 }
 
 /// `GETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST]`
-pub(super) fn getex(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn getex(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let new_expiry = parse_getex(args)?;
     let key = apply.find(args.at(1))?;
     let Some(string) = ByteString::load(apply, key.live())? else {
         reply.null();
         return Ok(());
     };
-    match new_expiry {
-        NewExpiry::Keep => {}
-        NewExpiry::Remove if key.expire_ms().is_none() => {}
-        NewExpiry::Remove => set_expiry(apply, &key, None)?,
-        NewExpiry::Set(expiry) => {
-            let expire_ms = expiry.parse("getex")?.at_ms(apply.time_ms, "getex")?;
-            set_expiry(apply, &key, Some(expire_ms))?;
-        }
+    if let Some((form, time)) = new_expiry {
+        let expire_ms = form.parse(time, "getex")?.at_ms(apply.time_ms)?;
+        set_expiry(apply, &key, Some(expire_ms))?;
+    } else if args.is(2, "persist") && key.expire_ms().is_some() {
+        set_expiry(apply, &key, None)?;
     }
     reply.bulk(&string);
     Ok(())

@@ -23,7 +23,7 @@ fn create(cache: &Cache, key: &[u8], text: &str) {
 }
 
 fn cache() -> Cache {
-    let cache = Cache::new();
+    let cache = Cache::default();
     cache.set_len_max(1 << 20);
     cache
 }

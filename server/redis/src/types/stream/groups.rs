@@ -110,7 +110,7 @@ impl Stream {
     /// Adds a group whose name is not in use.
     pub fn create_group(
         &mut self,
-        apply: &mut Apply<'_, '_>,
+        apply: &mut Apply<'_>,
         name: &[u8],
         last_delivered: StreamId,
         entries_read: Option<u64>,
@@ -124,14 +124,14 @@ impl Stream {
     }
 
     /// Writes the position of an existing group.
-    pub fn put_group(&mut self, apply: &mut Apply<'_, '_>, group: &Group) -> Result {
+    pub fn put_group(&mut self, apply: &mut Apply<'_>, group: &Group) -> Result {
         let read = group.entries_read.map_or(0, |read| read.saturating_add(1));
         let StreamId { ms, seq } = group.last_delivered;
         self.tree.rows.put(apply, &named(b"g", &group.name), &encode([group.number, ms, seq, read]))
     }
 
     /// Removes a group with its consumers and pending entries.
-    pub fn remove_group(&mut self, apply: &mut Apply<'_, '_>, group: &Group) -> Result {
+    pub fn remove_group(&mut self, apply: &mut Apply<'_>, group: &Group) -> Result {
         let is_large = self.pending_count(apply, group, None)? > DIRECT_ROWS_MAX;
         if is_large {
             // The group's number is never used again, so nothing can reach these rows.
@@ -188,7 +188,7 @@ impl Stream {
     /// necessary. Returns the consumer and whether it is new.
     pub fn touch_consumer(
         &mut self,
-        apply: &mut Apply<'_, '_>,
+        apply: &mut Apply<'_>,
         group: &Group,
         name: &[u8],
         seen_ms: u64,
@@ -211,7 +211,7 @@ impl Stream {
     /// Removes a consumer with its pending entries, and returns their number.
     pub fn remove_consumer(
         &mut self,
-        apply: &mut Apply<'_, '_>,
+        apply: &mut Apply<'_>,
         group: &Group,
         consumer: &Consumer,
     ) -> Result<usize> {
@@ -298,7 +298,7 @@ impl Stream {
     /// Adds or replaces a pending entry.
     pub fn put_pending(
         &mut self,
-        apply: &mut Apply<'_, '_>,
+        apply: &mut Apply<'_>,
         group: &Group,
         pending: &Pending,
     ) -> Result {
@@ -319,7 +319,7 @@ impl Stream {
     /// Removes a pending entry, and returns whether it existed.
     pub fn remove_pending(
         &mut self,
-        apply: &mut Apply<'_, '_>,
+        apply: &mut Apply<'_>,
         group: &Group,
         id: StreamId,
     ) -> Result<bool> {
@@ -330,7 +330,7 @@ impl Stream {
 
     fn unlink_pending(
         &mut self,
-        apply: &mut Apply<'_, '_>,
+        apply: &mut Apply<'_>,
         group: &Group,
         consumer_number: u64,
         id: StreamId,

@@ -160,7 +160,7 @@ impl Stream {
     }
 
     /// Writes the pending changes and returns the collection, whose head the caller must save.
-    pub fn finish(mut self, apply: &mut Apply<'_, '_>) -> Result<Collection> {
+    pub fn finish(mut self, apply: &mut Apply<'_>) -> Result<Collection> {
         self.tree.flush(apply)?;
         garbage::defer(apply, &mut self.tree.rows, &self.deferred)?;
 
@@ -273,7 +273,7 @@ impl Stream {
     /// If `id` does not exceed [`last_id`](Self::last_id).
     pub fn append<'a>(
         &mut self,
-        apply: &mut Apply<'_, '_>,
+        apply: &mut Apply<'_>,
         id: StreamId,
         strings: impl Iterator<Item = &'a [u8]>,
     ) -> Result {
@@ -290,7 +290,7 @@ impl Stream {
     }
 
     /// Deletes an entry, and returns whether it existed.
-    pub fn delete(&mut self, apply: &mut Apply<'_, '_>, id: StreamId) -> Result<bool> {
+    pub fn delete(&mut self, apply: &mut Apply<'_>, id: StreamId) -> Result<bool> {
         if id == self.first_id {
             if self.trim(apply, 1, StreamId::MAX)? == 0 {
                 return Ok(false);
@@ -307,12 +307,7 @@ impl Stream {
 
     /// Deletes up to `count` of the oldest entries whose IDs are at most `through`, and returns
     /// their number.
-    pub fn trim(
-        &mut self,
-        apply: &mut Apply<'_, '_>,
-        count: u64,
-        through: StreamId,
-    ) -> Result<u64> {
+    pub fn trim(&mut self, apply: &mut Apply<'_>, count: u64, through: StreamId) -> Result<u64> {
         if count == 0 || through < self.first_id {
             return Ok(0);
         }

@@ -320,20 +320,13 @@ impl Tree {
         std::iter::from_fn(move || {
             let rank =
                 if direction == Direction::Forward { ranks.next() } else { ranks.next_back() }?;
-            Some(cursor.seek(rank).and_then(|(ranks, leaf)| {
-                let (at, _) = leaf.find_rank(rank - ranks.start)?;
-                Ok(leaf.entry(Some(at).filter(|at| *at < leaf.len()).ok_or(Corrupt)?)?.key.to_vec())
-            }))
+            Some(cursor.entry_at(rank).map(|(key, _)| key))
         })
     }
 
-    /// Returns the entry that covers `rank`, as its key and its ranks.
-    pub(super) fn entry_at(&self, store: &dyn Store, rank: u64) -> Result<(Vec<u8>, Range<u64>)> {
-        let mut cursor = self.cursor(store);
-        let (ranks, leaf) = cursor.seek(rank)?;
-        let (at, within) = leaf.find_rank(rank - ranks.start)?;
-        let entry = leaf.entry(Some(at).filter(|at| *at < leaf.len()).ok_or(Corrupt)?)?;
-        Ok((entry.key.to_vec(), rank - within..rank - within + entry.count))
+    /// Returns the key at a rank within a tree of sorted keys.
+    pub(super) fn key_at(&self, store: &dyn Store, rank: u64) -> Result<Vec<u8>> {
+        Ok(self.cursor(store).entry_at(rank)?.0)
     }
 
     pub(super) fn cursor<'a>(&'a self, store: &'a dyn Store) -> Cursor<'a> {
@@ -342,7 +335,7 @@ impl Tree {
 
     /// Returns whether a node changes so often that a delta would save nothing. A round logs only
     /// the last version of a row, and each command would have to replay the delta.
-    fn is_hot(&self, apply: &Apply<'_, '_>, id: u64, node: &Node) -> bool {
+    fn is_hot(&self, apply: &Apply<'_>, id: u64, node: &Node) -> bool {
         if node.takes_delta() {
             self.rows.round_writes(apply, &delta_key(id)) >= HOT_WRITES_MIN
         } else {
@@ -351,7 +344,7 @@ impl Tree {
     }
 
     /// Writes the modified nodes to the collection.
-    pub(super) fn flush(&mut self, apply: &mut Apply<'_, '_>) -> Result {
+    pub(super) fn flush(&mut self, apply: &mut Apply<'_>) -> Result {
         for (id, node) in std::mem::take(&mut self.dirty) {
             let had_delta = self.stored_deltas.remove(&id);
             // A packed collection rewrites all of its rows anyway.
@@ -382,6 +375,14 @@ pub(super) struct Cursor<'a> {
 }
 
 impl Cursor<'_> {
+    /// Returns the entry that covers `rank`, as its key and its ranks.
+    pub(super) fn entry_at(&mut self, rank: u64) -> Result<(Vec<u8>, Range<u64>)> {
+        let (ranks, leaf) = self.seek(rank)?;
+        let (at, within) = leaf.find_rank(rank - ranks.start)?;
+        let entry = leaf.entry(Some(at).filter(|at| *at < leaf.len()).ok_or(Corrupt)?)?;
+        Ok((entry.key.to_vec(), rank - within..rank - within + entry.count))
+    }
+
     /// Returns the leaf that covers a rank within the tree, and all ranks that it covers.
     pub(super) fn seek(&mut self, rank: u64) -> Result<(Range<u64>, &Node)> {
         while self.path.pop_if(|(ranks, _)| !ranks.contains(&rank)).is_some() {}

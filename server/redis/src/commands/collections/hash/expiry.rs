@@ -4,12 +4,9 @@
 //! `HSETEX` check the type of the key before their arguments.
 
 use super::{open, read};
-use crate::commands::numbers;
+use crate::commands::keys::expire::TimeForm;
+use crate::commands::prelude::*;
 use crate::encoding::head::FIELD_EXPIRE_MS_MAX;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply, parse_integer};
-use crate::state::apply::Apply;
-use crate::state::reader::Reader;
 use crate::types::Item;
 
 // The replies for one field.
@@ -23,63 +20,37 @@ const FIELDS_TWICE: CommandError =
     CommandError::other("ERR FIELDS keyword specified multiple times");
 const FIELDS_MISSING: CommandError = CommandError::other("ERR missing FIELDS argument");
 
-/// The form of a time in an argument or a reply.
-#[derive(Clone, Copy)]
-pub(super) struct TimeForm {
-    unit_ms: u64,
-    is_relative: bool,
-}
-
-pub(super) const EX: TimeForm = TimeForm { unit_ms: 1000, is_relative: true };
-pub(super) const PX: TimeForm = TimeForm { unit_ms: 1, is_relative: true };
-pub(super) const EXAT: TimeForm = TimeForm { unit_ms: 1000, is_relative: false };
-pub(super) const PXAT: TimeForm = TimeForm { unit_ms: 1, is_relative: false };
-
-impl TimeForm {
-    fn base_ms(self, now_ms: u64) -> u64 {
-        if self.is_relative { now_ms } else { 0 }
-    }
-
-    /// Returns the Unix time in milliseconds. `name` is the command's name for error messages.
-    fn parse(self, argument: &[u8], now_ms: u64, name: &'static str) -> Result<u64, CommandError> {
-        let time = u64::try_from(numbers::integer(argument)?)
-            .map_err(|_| CommandError::other("ERR invalid expire time, must be >= 0"))?;
-        let time_ms = time.saturating_mul(self.unit_ms).saturating_add(self.base_ms(now_ms));
-        if time_ms > FIELD_EXPIRE_MS_MAX {
-            return Err(CommandError::InvalidExpire(name));
-        }
-        Ok(time_ms)
-    }
+/// Returns the Unix time in milliseconds. `name` is the command's name for error messages.
+fn parse_time(form: TimeForm, argument: &[u8], now_ms: u64, name: &'static str) -> Result<u64> {
+    let time = u64::try_from(numbers::integer(argument)?)
+        .map_err(|_| CommandError::other("ERR invalid expire time, must be >= 0"))?;
+    let time_ms = time.saturating_mul(form.unit_ms).saturating_add(form.base_ms(now_ms));
+    refuse_if(time_ms > FIELD_EXPIRE_MS_MAX, CommandError::InvalidExpire(name))?;
+    Ok(time_ms)
 }
 
 fn unknown_argument(argument: &[u8]) -> CommandError {
     let text = String::from_utf8_lossy(&argument[..argument.len().min(1024)]);
-    CommandError::Other(format!("ERR unknown argument: {text}").into())
+    format!("ERR unknown argument: {text}").into()
 }
 
 /// Parses `count item ...` and whatever follows, and returns the items. Each has `width` arguments.
-fn counted<'a>(
-    args: Args<'a>,
-    width: usize,
-    bad_count: &'static str,
-) -> Result<Args<'a>, CommandError> {
+fn counted<'a>(args: Args<'a>, width: usize, bad_count: &'static str) -> Result<Args<'a>> {
     let count = parse_integer(args.at(0)).filter(|count| (1..=i32::MAX.into()).contains(count));
     let count = count.ok_or(CommandError::other(bad_count))? as usize;
     let items = args.rest(1).first(count.saturating_mul(width));
-    items.ok_or(CommandError::other("ERR wrong number of arguments"))
+    Ok(items.ok_or(CommandError::other("ERR wrong number of arguments"))?)
 }
 
 /// Returns the fields of a command of the form `name key FIELDS count field ...`.
 fn only_fields(args: Args<'_>) -> Result<Args<'_>, CommandError> {
     if !args.is(2, "fields") {
-        let text = "ERR Mandatory argument FIELDS is missing or not at the right position";
-        return Err(CommandError::other(text));
+        return refuse("ERR Mandatory argument FIELDS is missing or not at the right position");
     }
     let count =
         numbers::at_least(args.at(3), 1, "ERR Number of fields must be a positive integer")?;
     if count != args.rest(4).len() as u64 {
-        let text = "ERR The `numfields` parameter must match the number of arguments";
-        return Err(CommandError::other(text));
+        return refuse("ERR The `numfields` parameter must match the number of arguments");
     }
     Ok(args.rest(4))
 }
@@ -108,7 +79,7 @@ pub(super) fn httl(
 }
 
 /// `HPERSIST key FIELDS count field ...`
-pub(super) fn hpersist(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn hpersist(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (key, mut hash) = open(apply, args)?;
     let fields = only_fields(args)?;
 
@@ -128,7 +99,7 @@ pub(super) fn hpersist(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Re
 }
 
 /// `HGETDEL key FIELDS count field ...`
-pub(super) fn hgetdel(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn hgetdel(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (key, mut hash) = open(apply, args)?;
     let fields = only_fields(args)?;
 
@@ -142,7 +113,7 @@ pub(super) fn hgetdel(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Rep
 }
 
 /// Parses the arguments after the time of `HEXPIRE`, and returns the condition and the fields.
-fn parse_hexpire(args: Args<'_>) -> Result<(Option<&'static str>, Args<'_>), CommandError> {
+fn parse_hexpire(args: Args<'_>) -> Result<(Option<&'static str>, Args<'_>)> {
     let mut condition = None;
     let mut has_conflict = false;
     let mut fields = None;
@@ -151,12 +122,11 @@ fn parse_hexpire(args: Args<'_>) -> Result<(Option<&'static str>, Args<'_>), Com
         if let Some(word) = ["nx", "xx", "gt", "lt"].into_iter().find(|word| args.is(at, word)) {
             has_conflict |= *condition.get_or_insert(word) != word;
         } else if !args.is(at, "fields") {
-            return Err(unknown_argument(args.at(at)));
+            return refuse(unknown_argument(args.at(at)));
         } else if fields.is_some() {
-            return Err(FIELDS_TWICE);
+            return refuse(FIELDS_TWICE);
         } else if at + 2 >= args.len() {
-            let text = "ERR FIELDS requires at least numfields and one field argument";
-            return Err(CommandError::other(text));
+            return refuse("ERR FIELDS requires at least numfields and one field argument");
         } else {
             let bad_count = "ERR Parameter `numFields` should be greater than 0";
             at += 1 + fields.insert(counted(args.rest(at + 1), 1, bad_count)?).len();
@@ -165,28 +135,26 @@ fn parse_hexpire(args: Args<'_>) -> Result<(Option<&'static str>, Args<'_>), Com
     }
 
     let fields = fields.ok_or(FIELDS_MISSING)?;
-    if has_conflict {
-        return Err(CommandError::other("ERR Multiple condition flags specified"));
-    }
+    refuse_if(has_conflict, "ERR Multiple condition flags specified")?;
     Ok((condition, fields))
 }
 
 /// Returns the event for setting an expiry time.
-fn expiry_event(apply: &Apply<'_, '_>, expire_ms: u64) -> &'static str {
+fn expiry_event(apply: &Apply<'_>, expire_ms: u64) -> &'static str {
     if expire_ms <= apply.time_ms { "hdel" } else { "hexpire" }
 }
 
 /// `HEXPIRE`, `HPEXPIRE`, `HEXPIREAT` and `HPEXPIREAT key time [NX | XX | GT | LT] FIELDS count
 /// field ...`
 pub(super) fn hexpire(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
     form: TimeForm,
     name: &'static str,
 ) -> Result {
     let (key, mut hash) = open(apply, args)?;
-    let after = form.parse(args.at(2), apply.time_ms, name)?;
+    let after = parse_time(form, args.at(2), apply.time_ms, name)?;
     let (condition, fields) = parse_hexpire(args)?;
 
     let mut is_changed = false;
@@ -236,17 +204,13 @@ struct Options<'a> {
 }
 
 impl<'a> Options<'a> {
-    fn parse(args: Args<'a>, now_ms: u64, is_set: bool) -> Result<Self, CommandError> {
+    fn parse(args: Args<'a>, now_ms: u64, is_set: bool) -> Result<Self> {
         let (name, width, word, other) = if is_set {
             ("hsetex", 2, "KEEPTTL", NewExpiry::Keep)
         } else {
             ("hgetex", 1, "PERSIST", NewExpiry::Remove)
         };
-        let only_one = |words: &str| {
-            CommandError::Other(
-                format!("ERR Only one of {words} arguments can be specified").into(),
-            )
-        };
+        let only_one = |words: &str| format!("ERR Only one of {words} arguments can be specified");
         let mut expiry = None;
         let mut fields_exist = None;
         let mut key_exists = None;
@@ -254,30 +218,27 @@ impl<'a> Options<'a> {
 
         let mut at = 2;
         while at < args.len() {
-            let forms = [("ex", EX), ("px", PX), ("exat", EXAT), ("pxat", PXAT)];
-            let form = forms.into_iter().find(|(word, _)| args.is(at, word));
+            let form = TimeForm::find(args, at);
             if expiry.is_some() && (form.is_some() || args.is(at, word)) {
-                return Err(only_one(&format!("EX, PX, EXAT, PXAT or {word}")));
-            } else if let Some((_, form)) = form {
+                return refuse(only_one(&format!("EX, PX, EXAT, PXAT or {word}")));
+            } else if let Some(form) = form {
                 at += 1;
                 let time = args.get(at).ok_or(CommandError::other("ERR missing expire time"))?;
-                expiry = Some(NewExpiry::Set(form.parse(time, now_ms, name)?));
+                expiry = Some(NewExpiry::Set(parse_time(form, time, now_ms, name)?));
             } else if args.is(at, word) {
                 expiry = Some(other);
             } else if is_set && (args.is(at, "fnx") || args.is(at, "fxx")) {
                 if fields_exist.replace(args.is(at, "fxx")).is_some() {
-                    return Err(only_one("FXX or FNX"));
+                    return refuse(only_one("FXX or FNX"));
                 }
             } else if is_set && (args.is(at, "nx") || args.is(at, "xx")) {
-                if key_exists.replace(args.is(at, "xx")).is_some() {
-                    return Err(CommandError::Syntax);
-                }
+                refuse_if(key_exists.replace(args.is(at, "xx")).is_some(), Syntax)?;
             } else if !args.is(at, "fields") {
-                return Err(unknown_argument(args.at(at)));
+                return refuse(unknown_argument(args.at(at)));
             } else if items.is_some() {
-                return Err(FIELDS_TWICE);
+                return refuse(FIELDS_TWICE);
             } else if at + 1 == args.len() {
-                return Err(CommandError::Arity(name.into()));
+                return refuse(Arity(name.into()));
             } else {
                 let list = counted(args.rest(at + 1), width, "ERR invalid number of fields")?;
                 at += 1 + items.insert(list).len();
@@ -289,7 +250,7 @@ impl<'a> Options<'a> {
 }
 
 /// `HGETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST] FIELDS count field ...`
-pub(super) fn hgetex(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn hgetex(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (key, mut hash) = open(apply, args)?;
     let Options { expiry, items, .. } = Options::parse(args, apply.time_ms, false)?;
 
@@ -312,7 +273,7 @@ pub(super) fn hgetex(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Repl
 
 /// `HSETEX key [NX | XX] [FNX | FXX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL] FIELDS count field
 /// value ...`
-pub(super) fn hsetex(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn hsetex(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let Options { expiry, fields_exist, key_exists, items } =
         Options::parse(args, apply.time_ms, true)?;
     let (key, mut hash) = open(apply, args)?;

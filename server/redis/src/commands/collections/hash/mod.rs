@@ -2,17 +2,13 @@
 
 mod expiry;
 
-use expiry::{EX, EXAT, PX, PXAT, hexpire, httl};
+use expiry::{hexpire, httl};
 
 use super::{Sample, scan_dictionary};
+use crate::commands::keys::expire::{EX, EXAT, PX, PXAT};
 use crate::commands::keys::scan::ScanOptions;
-use crate::commands::{Command, numbers};
-use crate::encoding::head::Kind;
-use crate::error::{CommandError, Result};
+use crate::commands::prelude::*;
 use crate::parse::float::Float;
-use crate::resp::{Args, Reply, parse_integer};
-use crate::state::apply::{Apply, KeyState};
-use crate::state::reader::Reader;
 use crate::types::{Hash, Item};
 
 pub(crate) const COMMANDS: &[Command] = commands! {
@@ -22,8 +18,8 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "hlen" 2 READ_FAST ONE "hash" Read(hlen);
     "hstrlen" 3 READ_FAST ONE "hash" Read(hstrlen);
     "hgetall" 2 READ ONE "hash" Read(hgetall);
-    "hkeys" 2 READ ONE "hash" Read(|reader, args, reply| list(reader, args, reply, Item::name));
-    "hvals" 2 READ ONE "hash" Read(|reader, args, reply| list(reader, args, reply, Item::value));
+    "hkeys" 2 READ ONE "hash" Read(with!(list, Item::name));
+    "hvals" 2 READ ONE "hash" Read(with!(list, Item::value));
     "hrandfield" -2 READ ONE "hash" Read(hrandfield);
     "hscan" -3 READ ONE "hash" Read(hscan);
     "hset" -4 WRITE_FAST ONE "hash" write(hset);
@@ -32,18 +28,14 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "hdel" -3 REMOVE_FAST ONE "hash" write(hdel);
     "hincrby" 4 WRITE_FAST ONE "hash" write(hincrby);
     "hincrbyfloat" 4 WRITE_FAST ONE "hash" write(hincrbyfloat);
-    "httl" -5 READ_FAST ONE "hash" Read(|reader, args, reply| httl(reader, args, reply, EX));
-    "hpttl" -5 READ_FAST ONE "hash" Read(|reader, args, reply| httl(reader, args, reply, PX));
-    "hexpiretime" -5 READ_FAST ONE "hash" Read(|r, args, reply| httl(r, args, reply, EXAT));
-    "hpexpiretime" -5 READ_FAST ONE "hash" Read(|r, args, reply| httl(r, args, reply, PXAT));
-    "hexpire" -6 REMOVE_FAST ONE "hash"
-        write(|apply, args, reply| hexpire(apply, args, reply, EX, "hexpire"));
-    "hpexpire" -6 REMOVE_FAST ONE "hash"
-        write(|apply, args, reply| hexpire(apply, args, reply, PX, "hpexpire"));
-    "hexpireat" -6 REMOVE_FAST ONE "hash"
-        write(|apply, args, reply| hexpire(apply, args, reply, EXAT, "hexpireat"));
-    "hpexpireat" -6 REMOVE_FAST ONE "hash"
-        write(|apply, args, reply| hexpire(apply, args, reply, PXAT, "hpexpireat"));
+    "httl" -5 READ_FAST ONE "hash" Read(with!(httl, EX));
+    "hpttl" -5 READ_FAST ONE "hash" Read(with!(httl, PX));
+    "hexpiretime" -5 READ_FAST ONE "hash" Read(with!(httl, EXAT));
+    "hpexpiretime" -5 READ_FAST ONE "hash" Read(with!(httl, PXAT));
+    "hexpire" -6 REMOVE_FAST ONE "hash" write(with!(hexpire, EX, "hexpire"));
+    "hpexpire" -6 REMOVE_FAST ONE "hash" write(with!(hexpire, PX, "hpexpire"));
+    "hexpireat" -6 REMOVE_FAST ONE "hash" write(with!(hexpire, EXAT, "hexpireat"));
+    "hpexpireat" -6 REMOVE_FAST ONE "hash" write(with!(hexpire, PXAT, "hpexpireat"));
     "hpersist" -5 REMOVE_FAST ONE "hash" write(expiry::hpersist);
     "hgetdel" -5 REMOVE_FAST ONE "hash" write(expiry::hgetdel);
     "hgetex" -5 REMOVE_FAST ONE "hash" write(expiry::hgetex);
@@ -55,7 +47,7 @@ fn read(reader: &mut Reader<'_>, args: Args<'_>) -> Result<Hash> {
     Hash::read(reader, args.at(1), head.as_ref())
 }
 
-fn open(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result<(KeyState, Hash)> {
+fn open(apply: &mut Apply<'_>, args: Args<'_>) -> Result<(KeyState, Hash)> {
     let mut key = apply.find(args.at(1))?;
     if Hash::delete_expired_in_passing(apply, &key)? {
         key = apply.find(args.at(1))?;
@@ -129,13 +121,11 @@ fn list(
 
 /// `HRANDFIELD key [count [WITHVALUES]]`
 fn hrandfield(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let is_single = args.len() == 2;
-    let (count, with_values) =
-        if is_single { (1, false) } else { Sample::parse(args, "withvalues")? };
+    let (count, with_values) = Sample::parse(args, "withvalues")?;
     let hash = read(reader, args)?;
     let position_of = hash.live_positions(reader)?;
     let sample = Sample::new(reader.random, hash.len(), count);
-    sample.begin_reply(reply, is_single, with_values)?;
+    sample.begin_reply(reply, args.len() == 2, with_values)?;
     for drawn in sample {
         let item = hash.stored().at(reader, position_of(drawn)?)?;
         if with_values {
@@ -167,22 +157,22 @@ fn hscan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
 }
 
 /// `HSET key field value [field value ...]`
-fn hset(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn hset(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     reply.count(set_fields(apply, args, "hset")?);
     Ok(())
 }
 
 /// `HMSET key field value [field value ...]`
-fn hmset(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn hmset(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     set_fields(apply, args, "hmset")?;
     reply.ok();
     Ok(())
 }
 
 /// Sets the fields in the arguments of the command `name`, and returns how many are new.
-fn set_fields(apply: &mut Apply<'_, '_>, args: Args<'_>, name: &str) -> Result<usize> {
+fn set_fields(apply: &mut Apply<'_>, args: Args<'_>, name: &str) -> Result<usize> {
     if args.len() % 2 == 1 {
-        return Err(CommandError::Arity(name.into()).into());
+        return refuse(Arity(name.into()));
     }
     let (key, mut hash) = open(apply, args)?;
     let mut added = 0;
@@ -194,7 +184,7 @@ fn set_fields(apply: &mut Apply<'_, '_>, args: Args<'_>, name: &str) -> Result<u
 }
 
 /// `HSETNX key field value`
-fn hsetnx(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn hsetnx(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (key, mut hash) = open(apply, args)?;
     let is_new = !hash.contains(apply, args.at(2))?;
     if is_new {
@@ -206,7 +196,7 @@ fn hsetnx(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
 }
 
 /// `HDEL key field [field ...]`
-fn hdel(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn hdel(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (key, mut hash) = open(apply, args)?;
     let mut removed = 0;
     for field in args.from(2) {
@@ -220,7 +210,7 @@ fn hdel(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
 }
 
 /// `HINCRBY key field increment`
-fn hincrby(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn hincrby(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let increment = numbers::integer(args.at(3))?;
     let (key, mut hash) = open(apply, args)?;
     let before = hash.get(apply, args.at(2))?.map_or(Some(0), |item| parse_integer(item.value()));
@@ -233,11 +223,9 @@ fn hincrby(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
 }
 
 /// `HINCRBYFLOAT key field increment`
-fn hincrbyfloat(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn hincrbyfloat(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let increment = Float::parse(args.at(3)).ok_or(CommandError::NotFloat)?;
-    if Float::ZERO.add(increment).is_none() {
-        return Err(CommandError::other("ERR value is NaN or Infinity").into());
-    }
+    refuse_if(Float::ZERO.add(increment).is_none(), "ERR value is NaN or Infinity")?;
     let (key, mut hash) = open(apply, args)?;
     let item = hash.get(apply, args.at(2))?;
     let before = item.map_or(Some(Float::ZERO), |item| Float::parse(item.value()));

@@ -5,13 +5,7 @@ use std::collections::HashMap;
 
 use super::{begin_members, write_member};
 use crate::commands::collections::{Operation, parse_cardinality_limit};
-use crate::commands::numbers;
-use crate::encoding::head::Kind;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::apply::Apply;
-use crate::state::budget::Store;
-use crate::state::reader::Reader;
+use crate::commands::prelude::*;
 use crate::types::{Collection, Dictionary, Member, SortedSet};
 
 enum Set {
@@ -34,12 +28,9 @@ impl Input {
     ) -> Result<(Vec<Self>, Args<'a>)> {
         let count = usize::try_from(numbers::integer(args.at(0))?).unwrap_or(0);
         if count == 0 {
-            let text = format!("ERR at least 1 input key is needed for '{name}' command");
-            return Err(CommandError::Other(text.into()).into());
+            return refuse(format!("ERR at least 1 input key is needed for '{name}' command"));
         }
-        if count >= args.len() {
-            return Err(CommandError::Syntax.into());
-        }
+        refuse_if(count >= args.len(), Syntax)?;
         let inputs = args.from(1).take(count).map(|key| {
             let head = reader.find(key)?;
             let set = match head.as_ref() {
@@ -114,14 +105,12 @@ fn parse_options(
             args = args.rest(1 + inputs.len());
         } else if is_weighted && args.is(0, "aggregate") {
             let all: [(_, Aggregate); 3] = [("sum", SUM), ("min", f64::min), ("max", f64::max)];
-            let found = all.into_iter().find(|(word, _)| args.is(1, word));
-            aggregate = found.ok_or(CommandError::Syntax)?.1;
+            aggregate = args.choice(1, all).ok_or(Syntax)?;
             args = args.rest(2);
-        } else if !stores && args.is(0, "withscores") {
+        } else if !stores && args.take("withscores") {
             with_scores = true;
-            args = args.rest(1);
         } else {
-            return Err(CommandError::Syntax);
+            return refuse(Syntax);
         }
     }
     Ok((aggregate, with_scores))
@@ -200,7 +189,7 @@ pub(super) fn read(
 
 /// `ZUNIONSTORE destination numkeys key [key ...] [option ...]`, `ZINTERSTORE` and `ZDIFFSTORE`
 pub(super) fn store(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
     operation: Operation,

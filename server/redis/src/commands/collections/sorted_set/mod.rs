@@ -6,14 +6,10 @@ mod range;
 use strandline_engine::Direction::{self, Backward, Forward};
 
 use super::Operation::{Difference, Intersection, Union};
-use super::{MultiPop, SCAN_AT_ONCE_MAX, Sample};
+use super::{MultiPop, SCAN_AT_ONCE_MAX, Sample, first_key};
 use crate::commands::keys::scan::{ScanOptions, write_page};
-use crate::commands::{Command, numbers};
-use crate::encoding::head::Kind;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply, format_double};
-use crate::state::apply::{Apply, KeyState};
-use crate::state::reader::Reader;
+use crate::commands::prelude::*;
+use crate::resp::format_double;
 use crate::types::{Member, SortedSet};
 use range::By::{Lex, Rank, Score};
 
@@ -21,74 +17,63 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "zcard" 2 READ_FAST ONE "sorted-set" Read(zcard);
     "zscore" 3 READ_FAST ONE "sorted-set" Read(write_scores);
     "zmscore" -3 READ_FAST ONE "sorted-set" Read(zmscore);
-    "zrank" -3 READ_FAST ONE "sorted-set" Read(|r, args, reply| rank(r, args, reply, Forward));
-    "zrevrank" -3 READ_FAST ONE "sorted-set"
-        Read(|r, args, reply| rank(r, args, reply, Backward));
+    "zrank" -3 READ_FAST ONE "sorted-set" Read(with!(rank, Forward));
+    "zrevrank" -3 READ_FAST ONE "sorted-set" Read(with!(rank, Backward));
     "zrandmember" -2 READ ONE "sorted-set" Read(zrandmember);
     "zscan" -3 READ ONE "sorted-set" Read(zscan);
-    "zcount" 4 READ_FAST ONE "sorted-set"
-        Read(|r, args, reply| range::count(r, args, reply, Score));
-    "zlexcount" 4 READ_FAST ONE "sorted-set"
-        Read(|r, args, reply| range::count(r, args, reply, Lex));
-    "zrange" -4 READ ONE "sorted-set" Read(|r, args, reply| range::read(r, args, reply, None));
-    "zrevrange" -4 READ ONE "sorted-set"
-        Read(|r, args, reply| range::read(r, args, reply, Some((Rank, Backward))));
-    "zrangebyscore" -4 READ ONE "sorted-set"
-        Read(|r, args, reply| range::read(r, args, reply, Some((Score, Forward))));
-    "zrevrangebyscore" -4 READ ONE "sorted-set"
-        Read(|r, args, reply| range::read(r, args, reply, Some((Score, Backward))));
-    "zrangebylex" -4 READ ONE "sorted-set"
-        Read(|r, args, reply| range::read(r, args, reply, Some((Lex, Forward))));
-    "zrevrangebylex" -4 READ ONE "sorted-set"
-        Read(|r, args, reply| range::read(r, args, reply, Some((Lex, Backward))));
-    "zunion" -3 READ COUNTED "sorted-set"
-        Read(|r, args, reply| combine::read(r, args, reply, Union, "zunion"));
-    "zinter" -3 READ COUNTED "sorted-set"
-        Read(|r, args, reply| combine::read(r, args, reply, Intersection, "zinter"));
-    "zdiff" -3 READ COUNTED "sorted-set"
-        Read(|r, args, reply| combine::read(r, args, reply, Difference, "zdiff"));
+    "zcount" 4 READ_FAST ONE "sorted-set" Read(with!(range::count, Score));
+    "zlexcount" 4 READ_FAST ONE "sorted-set" Read(with!(range::count, Lex));
+    "zrange" -4 READ ONE "sorted-set" Read(with!(range::read, None));
+    "zrevrange" -4 READ ONE "sorted-set" Read(with!(range::read, Some((Rank, Backward))));
+    "zrangebyscore" -4 READ ONE "sorted-set" Read(with!(range::read, Some((Score, Forward))));
+    "zrevrangebyscore" -4 READ ONE "sorted-set" Read(with!(range::read, Some((Score, Backward))));
+    "zrangebylex" -4 READ ONE "sorted-set" Read(with!(range::read, Some((Lex, Forward))));
+    "zrevrangebylex" -4 READ ONE "sorted-set" Read(with!(range::read, Some((Lex, Backward))));
+    "zunion" -3 READ COUNTED "sorted-set" Read(with!(combine::read, Union, "zunion"));
+    "zinter" -3 READ COUNTED "sorted-set" Read(with!(combine::read, Intersection, "zinter"));
+    "zdiff" -3 READ COUNTED "sorted-set" Read(with!(combine::read, Difference, "zdiff"));
     "zintercard" -3 READ COUNTED "sorted-set" Read(combine::zintercard);
-    "zadd" -4 WRITE_FAST ONE "sorted-set" write(|a, args, reply| add(a, args, reply, false));
-    "zincrby" 4 WRITE_FAST ONE "sorted-set" write(|a, args, reply| add(a, args, reply, true));
+    "zadd" -4 WRITE_FAST ONE "sorted-set" write(with!(add, false));
+    "zincrby" 4 WRITE_FAST ONE "sorted-set" write(with!(add, true));
     "zrem" -3 REMOVE_FAST ONE "sorted-set" write(zrem);
-    "zpopmin" -2 REMOVE_FAST ONE "sorted-set"
-        write(|a, args, reply| pop(a, args, reply, Forward));
-    "zpopmax" -2 REMOVE_FAST ONE "sorted-set"
-        write(|a, args, reply| pop(a, args, reply, Backward));
+    "zpopmin" -2 REMOVE_FAST ONE "sorted-set" write(with!(pop, Forward));
+    "zpopmax" -2 REMOVE_FAST ONE "sorted-set" write(with!(pop, Backward));
     "zmpop" -4 REMOVE COUNTED "sorted-set" write(zmpop);
-    "zremrangebyrank" 4 REMOVE ONE "sorted-set"
-        write(|a, args, reply| range::remove(a, args, reply, Rank));
-    "zremrangebyscore" 4 REMOVE ONE "sorted-set"
-        write(|a, args, reply| range::remove(a, args, reply, Score));
-    "zremrangebylex" 4 REMOVE ONE "sorted-set"
-        write(|a, args, reply| range::remove(a, args, reply, Lex));
+    "zremrangebyrank" 4 REMOVE ONE "sorted-set" write(with!(range::remove, Rank));
+    "zremrangebyscore" 4 REMOVE ONE "sorted-set" write(with!(range::remove, Score));
+    "zremrangebylex" 4 REMOVE ONE "sorted-set" write(with!(range::remove, Lex));
     "zrangestore" -5 WRITE TWO "sorted-set" write(range::zrangestore);
     "zunionstore" -4 WRITE ONE_AND_COUNTED "sorted-set"
-        write(|a, args, reply| combine::store(a, args, reply, Union, "zunionstore"));
+        write(with!(combine::store, Union, "zunionstore"));
     "zinterstore" -4 WRITE ONE_AND_COUNTED "sorted-set"
-        write(|a, args, reply| combine::store(a, args, reply, Intersection, "zinterstore"));
+        write(with!(combine::store, Intersection, "zinterstore"));
     "zdiffstore" -4 WRITE ONE_AND_COUNTED "sorted-set"
-        write(|a, args, reply| combine::store(a, args, reply, Difference, "zdiffstore"));
+        write(with!(combine::store, Difference, "zdiffstore"));
 };
 
-fn read(reader: &mut Reader<'_>, name: &[u8]) -> Result<SortedSet> {
+pub(crate) fn read(reader: &mut Reader<'_>, name: &[u8]) -> Result<SortedSet> {
     Ok(reader.collection(name, Kind::SortedSet)?.into())
 }
 
-fn open(apply: &Apply<'_, '_>, name: &[u8]) -> Result<(KeyState, SortedSet)> {
+pub(crate) fn open(apply: &Apply<'_>, name: &[u8]) -> Result<(KeyState, SortedSet)> {
     let key = apply.find(name)?;
     let set = key.collection(Kind::SortedSet)?.into();
     Ok((key, set))
 }
 
-fn save(apply: &mut Apply<'_, '_>, key: &KeyState, set: SortedSet, event: &'static str) -> Result {
+pub(crate) fn save(
+    apply: &mut Apply<'_>,
+    key: &KeyState,
+    set: SortedSet,
+    event: &'static str,
+) -> Result {
     let rows = set.finish(apply)?;
     apply.save(key, &rows, event)
 }
 
 /// Replaces the key `name` with a sorted set of distinct members, and replies with their number.
-fn store(
-    apply: &mut Apply<'_, '_>,
+pub(crate) fn store(
+    apply: &mut Apply<'_>,
     name: &[u8],
     members: &[Member],
     event: &'static str,
@@ -151,15 +136,12 @@ fn rank(
     reply: &mut Reply<'_>,
     direction: Direction,
 ) -> Result {
-    let with_score = match args.len() {
-        3 => false,
-        4 if args.is(3, "withscore") => true,
-        4 => return Err(CommandError::Syntax.into()),
-        _ => {
-            let name = if direction == Forward { "zrank" } else { "zrevrank" };
-            return Err(CommandError::Arity(name.into()).into());
-        }
-    };
+    if args.len() > 4 {
+        return refuse(Arity(if direction == Forward { "zrank" } else { "zrevrank" }.into()));
+    }
+    let with_score = args.is(3, "withscore");
+    refuse_if(args.len() == 4 && !with_score, Syntax)?;
+
     let set = read(reader, args.at(1))?;
     let Some(score) = set.score(reader, args.at(2))? else {
         if with_score {
@@ -184,12 +166,10 @@ fn rank(
 
 /// `ZRANDMEMBER key [count [WITHSCORES]]`
 fn zrandmember(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let is_single = args.len() == 2;
-    let (count, with_scores) =
-        if is_single { (1, false) } else { Sample::parse(args, "withscores")? };
+    let (count, with_scores) = Sample::parse(args, "withscores")?;
     let set = read(reader, args.at(1))?;
     let sample = Sample::new(reader.random, set.len(), count);
-    sample.begin_reply(reply, is_single, with_scores)?;
+    sample.begin_reply(reply, args.len() == 2, with_scores)?;
     for rank in sample {
         write_member(reply, &set.at(reader, rank)?, with_scores);
         reply.check_limit()?;
@@ -253,9 +233,7 @@ impl AddOptions {
             let Self { nx, xx, gt, lt, ch, incr } = &mut options;
             let flags =
                 [("nx", nx), ("xx", xx), ("gt", gt), ("lt", lt), ("ch", ch), ("incr", incr)];
-            let Some((_, flag)) = flags.into_iter().find(|(word, _)| rest.is(0, word)) else {
-                break;
-            };
+            let Some(flag) = rest.choice(0, flags) else { break };
             *flag = true;
             rest = rest.rest(1);
         }
@@ -271,23 +249,21 @@ impl AddOptions {
         } else {
             return Ok((options, rest));
         };
-        Err(CommandError::other(error))
+        refuse(error)
     }
 
     /// Returns the new score of a member, or `None` if an option prevents the change.
     fn new_score(&self, before: Option<f64>, given: f64) -> Result<Option<f64>, CommandError> {
         let Some(before) = before else { return Ok((!self.xx).then_some(given)) };
         let after = if self.incr { before + given } else { given };
-        if after.is_nan() && !self.nx {
-            return Err(CommandError::other("ERR resulting score is not a number (NaN)"));
-        }
+        refuse_if(after.is_nan() && !self.nx, "ERR resulting score is not a number (NaN)")?;
         let is_prevented = self.nx || self.gt && after <= before || self.lt && after >= before;
         Ok((!is_prevented).then_some(after))
     }
 }
 
 /// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]` and `ZINCRBY`
-fn add(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>, incr: bool) -> Result {
+fn add(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>, incr: bool) -> Result {
     let (options, pairs) = AddOptions::parse(args, incr)?;
     let scores = pairs.from(0).step_by(2).map(numbers::double).collect::<Result<Vec<_>, _>>()?;
     let (key, mut set) = open(apply, args.at(1))?;
@@ -314,7 +290,7 @@ fn add(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>, incr: b
 }
 
 /// `ZREM key member [member ...]`
-fn zrem(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn zrem(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (key, mut set) = open(apply, args.at(1))?;
     let len = set.len();
     for name in args.from(2) {
@@ -326,7 +302,7 @@ fn zrem(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
 
 /// Removes and returns up to `count` members, starting with the lowest if `direction` is forward.
 pub(super) fn pop_members(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     key: &KeyState,
     mut set: SortedSet,
     direction: Direction,
@@ -345,14 +321,12 @@ pub(super) fn pop_members(
 
 /// `ZPOPMIN key [count]` and `ZPOPMAX key [count]`
 fn pop(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
     direction: Direction,
 ) -> Result {
-    if args.len() > 3 {
-        return Err(CommandError::Syntax.into());
-    }
+    refuse_if(args.len() > 3, Syntax)?;
     let count = args.get(2).map(numbers::count).transpose()?;
     let (key, set) = open(apply, args.at(1))?;
     let members = pop_members(apply, &key, set, direction, count.unwrap_or(1))?;
@@ -369,9 +343,11 @@ fn pop(
 }
 
 /// `ZMPOP numkeys key [key ...] MIN | MAX [COUNT count]`
-pub(super) fn zmpop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn zmpop(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let pop = MultiPop::parse(args, ["min", "max"])?;
-    let Some((key, rows)) = pop.find(apply, Kind::SortedSet, reply)? else { return Ok(()) };
+    let found = first_key(apply, pop.keys, reply, Kind::SortedSet, 2)?;
+    let Some((key, rows)) = found else { return Ok(()) };
+    reply.array(pop.count.min(rows.len) as usize);
     let direction = if pop.is_first { Forward } else { Backward };
     for member in pop_members(apply, &key, rows.into(), direction, pop.count)? {
         reply.array(2);

@@ -8,14 +8,7 @@ use std::ops::Range;
 use strandline_engine::Direction;
 
 use super::{begin_members, open, save, store, write_member};
-use crate::commands::numbers;
-use crate::encoding::head::Kind;
-use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::state::apply::Apply;
-use crate::state::budget::Store;
-use crate::state::events::EventClass;
-use crate::state::reader::Reader;
+use crate::commands::prelude::*;
 use crate::types::SortedSet;
 
 /// The meaning of the bounds of a range.
@@ -57,7 +50,7 @@ impl Cut {
             ([b'[', name @ ..], false) | ([b'(', name @ ..], true) => Ok(Cut::Name(name.to_vec())),
             // The successor of a string is the string followed by a zero byte.
             ([b'[' | b'(', name @ ..], _) => Ok(Cut::Name([name, &[0]].concat())),
-            _ => Err(CommandError::other("ERR min or max not valid string range item")),
+            _ => refuse("ERR min or max not valid string range item"),
         }
     }
 
@@ -137,38 +130,34 @@ impl Query {
         let mut offset = 0;
         let mut count = -1;
         let mut with_scores = false;
-        let mut at = 2;
-        while at < args.len() {
-            if !stores && args.is(at, "withscores") {
+        let mut rest = args.rest(2);
+        while !rest.is_empty() {
+            if !stores && rest.take("withscores") {
                 with_scores = true;
-            } else if args.is(at, "limit") && at + 2 < args.len() {
-                offset = numbers::integer(args.at(at + 1))?;
-                count = numbers::integer(args.at(at + 2))?;
-                at += 2;
-            } else if direction.is_none() && args.is(at, "rev") {
+            } else if let Some([skipped, wanted]) = rest.take_values::<2>("limit") {
+                offset = numbers::integer(skipped)?;
+                count = numbers::integer(wanted)?;
+            } else if direction.is_none() && rest.take("rev") {
                 direction = Some(Direction::Backward);
-            } else if by.is_none() && args.is(at, "bylex") {
+            } else if by.is_none() && rest.take("bylex") {
                 by = Some(By::Lex);
-            } else if by.is_none() && args.is(at, "byscore") {
+            } else if by.is_none() && rest.take("byscore") {
                 by = Some(By::Score);
             } else {
-                return Err(CommandError::Syntax);
+                return refuse(Syntax);
             }
-            at += 1;
         }
 
         let by = by.unwrap_or(By::Rank);
         let direction = direction.unwrap_or(Direction::Forward);
         if by == By::Rank && count != -1 {
-            return Err(CommandError::other(
+            return refuse(
                 "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or \
                  BYLEX",
-            ));
+            );
         }
         if by == By::Lex && with_scores {
-            return Err(CommandError::other(
-                "ERR syntax error, WITHSCORES not supported in combination with BYLEX",
-            ));
+            return refuse("ERR syntax error, WITHSCORES not supported in combination with BYLEX");
         }
 
         let is_swapped = by != By::Rank && direction == Direction::Backward;
@@ -182,11 +171,8 @@ impl Query {
     }
 
     fn ranks(&self, store: &dyn Store, set: &SortedSet) -> Result<Range<u64>> {
-        Ok(within(
-            self.bounds.ranks(store, set, self.direction)?,
-            self.limit.clone(),
-            self.direction,
-        ))
+        let ranks = self.bounds.ranks(store, set, self.direction)?;
+        Ok(within(ranks, self.limit.clone(), self.direction))
     }
 }
 
@@ -209,13 +195,9 @@ pub(super) fn read(
 }
 
 /// `ZRANGESTORE destination source start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count]`
-pub(super) fn zrangestore(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result {
+pub(super) fn zrangestore(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let query = Query::parse(args.rest(3), None, true)?;
-    let set = SortedSet::from(apply.find(args.at(2))?.collection(Kind::SortedSet)?);
+    let (_, set) = open(apply, args.at(2))?;
     let ranks = query.ranks(apply, &set)?;
     let members: Vec<_> = set.range(apply, ranks, Direction::Forward).collect::<Result<_>>()?;
     store(apply, args.at(1), &members, "zrangestore", reply)
@@ -237,7 +219,7 @@ pub(super) fn count(
 
 /// `ZREMRANGEBYRANK key start stop`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`
 pub(super) fn remove(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
     by: By,
