@@ -1,15 +1,7 @@
 use super::*;
 use crate::commands::table::find;
-use crate::resp::{Args, Protocol, Reply, Span};
-
-fn with_args<T>(line: &str, use_args: impl FnOnce(Args<'_>) -> T) -> T {
-    let mut spans: Vec<Span> = Vec::new();
-    for word in line.split(' ') {
-        let start = spans.last().map_or(0, |previous| previous.end + 1);
-        spans.push(Span { start, end: start + word.len() });
-    }
-    use_args(Args::new(line.as_bytes(), &spans))
-}
+use crate::resp::{Protocol, Reply};
+use crate::tests::fixture::with_args;
 
 fn user(rules: &str) -> Result<User, RuleError> {
     let mut user = User::new("alice", 0);

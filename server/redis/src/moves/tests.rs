@@ -1,6 +1,8 @@
 //! Tests of ownership, and of moves between two machines with real stores.
 
-use std::sync::{Arc, Mutex};
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use strandline_disk::SimulatedDisk;
@@ -18,15 +20,14 @@ use crate::encoding::slot::slot_of;
 use crate::encoding::{DATA, ELEMENTS, EXPIRY};
 use crate::executor::expiry::ActiveExpiry;
 use crate::executor::machine::{RedisMachine, Shared};
-use crate::executor::{OPCODE_WATCH, RedisExecutor, Stop};
+use crate::executor::{RedisExecutor, Stop};
 use crate::resp::{Protocol, Reply};
 use crate::session::{Subscriber, Topic};
 use crate::slots::{Answer, Step, Usage};
 use crate::state::apply::KEYSPACES;
 use crate::state::reader::{Reader, Source, keys_in_slot};
-use crate::tests::fixture::{
-    command_request, flatten, request, run_round, transaction_request, with_args,
-};
+use crate::tests::fixture::{flatten, request, run_round, with_args};
+use crate::tests::runner::{self, Subject};
 
 const NOW_MS: u64 = 1_000_000;
 
@@ -56,18 +57,18 @@ struct Group {
     id: GroupId,
     db: Db,
     shared: Arc<Shared>,
-    executor: Mutex<RedisExecutor>,
+    executor: RefCell<RedisExecutor>,
 }
 
 impl Group {
-    fn new(id: u64, slots: SlotSet) -> Group {
+    fn new(id: u64, slots: SlotSet) -> Rc<Group> {
         let id = GroupId(id);
         let shared = Arc::new(Shared::sharded(id));
         shared.cache.set_len_max(1 << 20);
         let machine = Box::new(Adapter(RedisMachine::new(shared.clone())));
         let options = DbOptions { background: false, ..DbOptions::default() };
         let db = Db::open_with(SimulatedDisk::new(1), "/node".as_ref(), options, machine).unwrap();
-        let executor = Mutex::new(RedisExecutor::new(shared.clone()));
+        let executor = RefCell::new(RedisExecutor::new(shared.clone()));
         let group = Group { id, db, shared, executor };
         for (name, _) in KEYSPACES {
             if group.db.keyspace(name).is_none() {
@@ -75,7 +76,7 @@ impl Group {
             }
         }
         group.apply(&Step::Grant(slots).encode(NOW_MS));
-        group
+        Rc::new(group)
     }
 
     fn append(&self, entry: &[u8]) {
@@ -90,19 +91,10 @@ impl Group {
     fn apply_at(&self, request: &[u8], time_ms: u64) -> Vec<u8> {
         let requests = &[request.to_vec()];
         let work = Work { requests, origin: None, time_ms, must_wait: true };
-        let (executor, view) = (&mut *self.executor.lock().unwrap(), self.db.view());
+        let (executor, view) = (&mut *self.executor.borrow_mut(), self.db.view());
         let (reply, entries) = run_round(executor, (&self.shared, &view), 1, work, Protocol::Resp2);
         entries.iter().for_each(|entry| self.append(entry));
         reply
-    }
-
-    /// Like [`apply`](Self::apply), for the request of a client.
-    fn send(&self, request: &[u8]) -> Vec<u8> {
-        let mut reply = self.apply(request);
-        match Stop::take(&mut reply) {
-            Some(Stop::Closed(closed)) => format!("-{closed}").into_bytes(),
-            _ => reply,
-        }
     }
 
     fn read<T>(&self, action: impl FnOnce(&mut Reader<'_>) -> T) -> T {
@@ -113,28 +105,22 @@ impl Group {
         action(&mut reader.owning(self.shared.slots.ownership()))
     }
 
-    /// Runs a command and returns its reply, with spaces for line ends.
+    /// Runs a read or a [`request`] and returns its reply, with spaces for line ends.
     fn run(&self, line: &str) -> String {
         let mut bytes = Vec::new();
-        with_args(line, |args| match table::find(args.at(0)).unwrap().handler {
-            Handler::Write { .. } => bytes = self.send(&command_request(0, line)),
-            Handler::Read(handler) => {
+        with_args(line, |args| match table::find(args.at(0)).map(|command| command.handler) {
+            Some(Handler::Read(handler)) => {
                 let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
                 if let Err(error) = self.read(|reader| reader.execute(handler, args, &mut reply)) {
                     reply.error(&error.to_string());
                 }
             }
-            Handler::Server => panic!("{line} needs a server"),
+            _ => bytes = self.apply(&request(line)),
         });
-        flatten(&bytes)
-    }
-
-    fn watch(&self, ticket: u64, key: &str) -> String {
-        flatten(&self.send(&request(OPCODE_WATCH, ticket, [&[1], key.as_bytes()])))
-    }
-
-    fn exec(&self, watch: u64, lines: &[&str]) -> String {
-        flatten(&self.send(&transaction_request(watch, lines)))
+        match Stop::take(&mut bytes) {
+            Some(Stop::Closed(closed)) => format!("-{closed}"),
+            _ => flatten(&bytes),
+        }
     }
 
     #[track_caller]
@@ -147,8 +133,8 @@ impl Group {
 
     /// Creates a hash that is too large for its head.
     fn fill_hash(&self, key: &str, len: usize) {
-        let fields: Vec<_> = (0..len).map(|number| format!("field{number} {number}")).collect();
-        assert_eq!(self.run(&format!("hset {key} {}", fields.join(" "))), format!(":{len}"));
+        let line = runner::expand(&format!("hset {key} <0..{len} field# #>"));
+        assert_eq!(self.run(&line), format!(":{len}"));
     }
 
     fn clean_up(&self) {
@@ -179,21 +165,22 @@ fn slot() -> SlotSet {
     SlotSet::from_iter([slot_of(b"a")])
 }
 
-fn pair() -> (Group, Group) {
+fn pair() -> (Rc<Group>, Rc<Group>) {
     (Group::new(1, SlotSet::all()), Group::new(2, SlotSet::default()))
 }
 
-struct Move<'a> {
-    from: &'a Group,
-    to: &'a Group,
+struct Move {
+    from: Rc<Group>,
+    to: Rc<Group>,
     mover: Mover,
 }
 
-impl<'a> Move<'a> {
-    fn new(id: u64, from: &'a Group, to: &'a Group, token: u64) -> Move<'a> {
+impl Move {
+    fn new(id: u64, from: &Rc<Group>, to: &Rc<Group>, token: u64) -> Move {
         let order =
             SlotMove { id, slots: slot(), from: from.id, to: to.id, intent: MoveIntent::Once };
-        Move { from, to, mover: Mover::new(order, from.shared.clone(), token) }
+        let mover = Mover::new(order, from.shared.clone(), token);
+        Move { from: from.clone(), to: to.clone(), mover }
     }
 
     /// Carries out one action, and returns the outcome if the move has ended. Each entry is applied
@@ -202,11 +189,11 @@ impl<'a> Move<'a> {
         match self.mover.next(&self.from.db, NOW_MS, 0).unwrap() {
             Action::Propose(id, entry) => {
                 assert!(entry.len() < 300 << 10, "a piece is bounded");
-                let group = if id == self.from.id { self.from } else { self.to };
+                let group = if id == self.from.id { &self.from } else { &self.to };
                 group.apply(&entry);
                 self.mover.answered(Some(&group.apply(&entry)));
             }
-            Action::Wait(_) => [self.from, self.to].into_iter().for_each(Group::clean_up),
+            Action::Wait(_) => [&*self.from, &*self.to].into_iter().for_each(Group::clean_up),
             Action::ChangeMap(MapChange::EndMove { has_moved, .. }) => return Some(has_moved),
             other => panic!("a mover does not ask for {other:?}"),
         }
@@ -230,74 +217,63 @@ impl<'a> Move<'a> {
     }
 }
 
-#[test]
-fn a_request_for_a_slot_that_is_not_open_changes_nothing() {
-    let group = Group::new(3, slot());
-    let session = group.run("strandline session open")[1..].to_owned();
-    let numbered = |line| format!("strandline session do {session} 1 {line}");
-    group.check(&[
-        ("set b 1", "-NOTOWNED slot 3300 "),
-        ("get b", "-NOTOWNED slot 3300 "),
-        ("spublish b text", "-NOTOWNED"),
-        ("mset a 1 b 2", "-CROSSSLOT"),
-        ("mget a b", "-CROSSSLOT"),
-        ("move a 1", "-ERR a sharded database"),
-        ("swapdb 0 1", "-ERR a sharded database"),
-        (&numbered("incr b"), "-NOTOWNED"),
-        ("dbsize", ":0"),
-        (&numbered("incr a"), ":1"),
-    ]);
-    assert!(group.exec(0, &["set b 1"]).starts_with("-NOTOWNED"));
-    assert!(group.exec(0, &["incr a", "get b"]).starts_with("-CROSSSLOT"));
-    assert!(group.watch(1, "b").starts_with("-NOTOWNED"));
-    assert_eq!(group.exec(1, &["incr a"]), "*-1");
-    group.check(&[("get a", "$1 1")]);
+/// Two groups without slots, and a move between them. Each request starts with the id of a group.
+struct Cluster {
+    groups: [Rc<Group>; 2],
+    moving: Option<Move>,
+}
 
-    let other = Group::new(4, slot());
-    other.run("strandline session open");
-    other.check(&[(&numbered("incr a"), "-EXPIRED")]);
+impl Default for Cluster {
+    fn default() -> Self {
+        Self { groups: [1, 2].map(|id| Group::new(id, SlotSet::default())), moving: None }
+    }
+}
+
+impl Subject for Cluster {
+    fn answer(&mut self, request: &str) -> String {
+        let (id, line) = request.split_once(' ').unwrap();
+        let [first, second] = &self.groups;
+        let (group, other) = if id == "1" { (first, second) } else { (second, first) };
+        let (name, argument) = line.split_once(' ').unwrap_or((line, ""));
+        let number = || argument.parse::<u64>().unwrap();
+        let grant = |slots| drop(group.apply(&Step::Grant(slots).encode(NOW_MS)));
+        let shown = |Usage { keys, expires, bytes }| format!("{keys} {expires} {bytes}");
+
+        match name {
+            "!grant-all" => grant(SlotSet::all()),
+            "!grant-a" => grant(slot()),
+            "!grant-others" => grant(slot().complement()),
+            // Starts the move with this id, of the slot of `a` to the other group.
+            "!move" => self.moving = Some(Move::new(number(), group, other, 1)),
+            "!steps" => self.moving = self.moving.take().map(|one| one.steps(number() as usize)),
+            "!seal" => self.moving = self.moving.take().map(Move::until_sealed),
+            "!finish" => return format!("moved: {}", self.moving.take().unwrap().finish()),
+            "!clean" => group.clean_up(),
+            // Runs active expiry after this many milliseconds.
+            "!sweep" => {
+                let sweep =
+                    group.next_deletion(&mut ActiveExpiry::default(), NOW_MS + number(), true);
+                group.apply_at(&sweep.unwrap(), NOW_MS + number());
+            }
+            "!rows" => return format!("{:?}", group.rows()),
+            // The keys, expiring keys and bytes in the slot of `a`, and the slots that have any.
+            "!usage" => return shown(group.shared.slots.usage(slot_of(b"a"))),
+            "!slots" => return group.shared.slots.usages().len().to_string(),
+            // Lists up to this many keys of that slot, and counts them.
+            "!list" => {
+                let keys =
+                    group.read(|reader| keys_in_slot(reader, slot_of(b"a"), number() as usize));
+                return keys.unwrap().len().to_string();
+            }
+            _ => return group.run(line),
+        }
+        String::new()
+    }
 }
 
 #[test]
-fn a_move_carries_the_writes_that_happen_during_it() {
-    let (source, target) = pair();
-    source.check(&[
-        ("set b stays", "+OK"),
-        ("set {a}gone 1 ex 100", "+OK"),
-        ("rpush {a}l x", ":1"),
-    ]);
-    source.fill_hash("{a}large", 3000);
-    source.fill_hash("{a}doomed", 200);
-    let mut moving = Move::new(5, &source, &target, 1).steps(3);
-    target.check(&[("dbsize", ":0"), ("keys *", "*0"), ("get {a}gone", "-NOTOWNED")]);
-    source.check(&[("del {a}gone", ":1"), ("rename {a}large {a}hash", "+OK")]);
-    source.check(&[("hdel {a}hash field0", ":1"), ("expire {a}l 50", ":1")]);
-    moving = moving.steps(4);
-    source.check(&[("del {a}doomed", ":1"), ("incr {a}n", ":1")]);
-    let usage = source.shared.slots.usage(slot_of(b"a"));
-    moving = moving.until_sealed();
-    source.check(&[
-        ("incr {a}n", "-TRYAGAIN"),
-        ("get {a}n", "-TRYAGAIN"),
-        ("flushall", "-TRYAGAIN"),
-    ]);
-    assert!(moving.finish());
-
-    source.check(&[("get {a}n", "-NOTOWNED"), ("dbsize", ":1"), ("scan 0", "*2 $1 0 *1 $1 b")]);
-    assert_eq!(source.shared.slots.usage(slot_of(b"a")), Usage::default());
-    assert_eq!(target.shared.slots.usages(), [(slot_of(b"a"), usage)]);
-    assert_eq!(target.read(|reader| keys_in_slot(reader, slot_of(b"a"), 2)).unwrap().len(), 2);
-    target.fill_hash("{a}new", 200);
-    target.check(&[
-        ("dbsize", ":4"),
-        ("ttl {a}l", ":50"),
-        ("incr {a}n", ":2"),
-        ("hget {a}hash field0", "$-1"),
-        ("hget {a}hash field2999", "$4 2999"),
-        ("del {a}hash {a}new", ":2"),
-    ]);
-    [&source, &target].into_iter().for_each(Group::clean_up);
-    assert_eq!((source.rows(), target.rows()), ([1, 0, 0], [2, 1, 0]));
+fn scripted_moves_have_the_listed_results() {
+    runner::run::<Cluster>(include_str!("tests.txt"));
 }
 
 #[test]
@@ -324,108 +300,6 @@ fn a_successor_cancels_or_completes_a_move_that_was_stopped_at_any_step() {
     assert_eq!(outcomes, [true, false, false, false, true, true]);
 }
 
-#[test]
-fn a_slot_returns_intact_although_its_old_rows_were_flushed() {
-    let (first, second) = pair();
-    first.fill_hash("a", 200);
-    first.check(&[("set b 1", "+OK"), ("get {a}s", "$-1")]);
-    assert_eq!([first.watch(1, "a"), first.watch(2, "{a}absent")], ["+OK"; 2]);
-    assert!(Move::new(5, &first, &second, 1).finish());
-    first.check(&[("flushdb", "+OK")]);
-    second.check(&[("set {a}s 1", "+OK")]);
-    first.apply(&Step::Grant(SlotSet::all()).encode(NOW_MS));
-    first.check(&[("hlen a", "-NOTOWNED")]);
-    assert!(Move::new(6, &second, &first, 1).finish());
-    first.clean_up();
-    first.check(&[("hget a field7", "$1 7"), ("get {a}s", "$1 1"), ("dbsize", ":2")]);
-    for watch in [1, 2] {
-        assert_eq!(first.exec(watch, &["del a"]), "*-1");
-    }
-}
-
-#[test]
-fn the_rows_of_a_large_removal_are_reclaimed_wherever_the_slot_goes() {
-    let (first, second) = pair();
-    let members: Vec<_> = (0..3_000).map(|number| format!("{number} m{number}")).collect();
-    first.run(&format!("zadd a {}", members.join(" ")));
-    first.check(&[("zremrangebyrank a 0 -2", ":2999"), ("setbit {a}bits 99999999 1", ":0")]);
-    assert!(Move::new(5, &first, &second, 1).finish());
-    second.check(&[("zscore a m1500", "$-1")]);
-    second.clean_up();
-    assert_eq!(second.rows(), [2, 0, 2]);
-
-    // The first group still has the collection in its garbage queue.
-    assert!(Move::new(6, &second, &first, 1).finish());
-    first.check(&[("zscore a m1500", "$-1"), ("bitpos {a}bits 1", ":99999999")]);
-
-    [&first, &second].into_iter().for_each(Group::clean_up);
-    first.check(&[("zscore a m1500", "$-1"), ("zscore a m2999", "$4 2999")]);
-    assert_eq!([first.rows(), second.rows()], [[2, 0, 2], [0; 3]]);
-}
-
-#[test]
-fn a_flush_of_either_group_cancels_a_move() {
-    for flushes_source in [true, false] {
-        let source = Group::new(1, slot());
-        let target = Group::new(2, slot().complement());
-        source.fill_hash("a", 2000);
-        target.check(&[("set b 1", "+OK")]);
-        let moving = Move::new(5, &source, &target, 1).steps(2);
-        if flushes_source { &source } else { &target }.check(&[("flushall", "+OK")]);
-        assert!(!moving.finish());
-        assert!(Move::new(6, &source, &target, 1).finish());
-        target.check(&[("hlen a", if flushes_source { ":0" } else { ":2000" }), ("del a", ":")]);
-        [&source, &target].into_iter().for_each(Group::clean_up);
-        assert_eq!((source.rows(), target.rows()[2]), ([0; 3], 0));
-    }
-}
-
-#[test]
-fn the_fields_of_a_moved_hash_expire_in_the_target() {
-    let (source, target) = pair();
-    source.fill_hash("a", 200);
-    source.check(&[("hpexpire a 20 fields 1 field7", "*1 :1")]);
-    let moving = Move::new(5, &source, &target, 1).steps(2);
-    source.check(&[("hpexpire a 10 fields 1 field8", "*1 :1")]);
-    assert!(moving.finish());
-    target.check(&[("hpttl a fields 2 field7 field8", "*2 :20 :10")]);
-
-    let sweep = target.next_deletion(&mut ActiveExpiry::default(), NOW_MS + 50, true);
-    target.apply_at(&sweep.unwrap(), NOW_MS + 50);
-    [&source, &target].into_iter().for_each(Group::clean_up);
-    assert_eq!((source.rows(), target.rows()), ([0; 3], [1, 0, 2 * 198]));
-}
-
-#[test]
-fn a_key_does_not_expire_while_it_is_being_imported() {
-    let source = Group::new(1, slot());
-    let target = Group::new(2, slot().complement());
-    source.fill_hash("a", 200);
-    source.check(&[("pexpire a 20", ":1")]);
-    target.check(&[("set b 1 px 10", "+OK")]);
-    let moving = Move::new(5, &source, &target, 1).steps(2);
-    let mut expiry = ActiveExpiry::default();
-    let sweep = target.next_deletion(&mut expiry, NOW_MS + 50, true).unwrap();
-    target.apply_at(&sweep, NOW_MS + 50);
-    source.check(&[("persist a", ":1")]);
-    assert!(moving.finish());
-    target.clean_up();
-    target.check(&[("hget a field7", "$1 7"), ("dbsize", ":1")]);
-}
-
-#[test]
-fn a_collection_that_is_deleted_during_the_copy_leaves_no_rows_in_the_target() {
-    let (source, target) = pair();
-    source.fill_hash("a", 3000);
-    let moving = Move::new(5, &source, &target, 1).steps(3);
-    source.check(&[("del a", ":1")]);
-    source.clean_up();
-
-    assert!(moving.finish());
-    [&source, &target].into_iter().for_each(Group::clean_up);
-    assert_eq!((source.rows(), target.rows()), ([0; 3], [0; 3]));
-}
-
 /// Each round of this test writes more than a slice can delete.
 #[test]
 fn deletion_keeps_up_with_any_rate_of_writes() {
@@ -446,7 +320,7 @@ fn deletion_keeps_up_with_any_rate_of_writes() {
             for number in 0..repetitions {
                 for line in lines {
                     let line = line.replace("KEY", &format!("{{a}}{second}:{number}"));
-                    group.apply_at(&crate::tests::fixture::command_request(0, &line), now_ms);
+                    group.apply_at(&request(&line), now_ms);
                 }
             }
             if name == "flushes" {
@@ -480,7 +354,7 @@ fn blocked_clients_and_shard_subscribers_learn_that_their_slot_has_left() {
     let (source, target) = pair();
     let context = Context::from_waker(Waker::noop());
     let ticket = source.shared.waiters.register(1);
-    source.send(&command_request(1, "blpop a 0"));
+    source.run("block 1 blpop a 0");
     let mut subscriber = Subscriber::new(source.shared.broker.clone(), 1);
     [b"a", b"b"].into_iter().for_each(|name| subscriber.subscribe(Topic::Shard, name));
     let moving = Move::new(5, &source, &target, 1).steps(2);

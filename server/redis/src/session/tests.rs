@@ -8,20 +8,16 @@ use strandline_replication::group::Machine;
 use super::*;
 use crate::commands::{BlockingRequest, table};
 use crate::resp::{Protocol, Reply};
-use crate::tests::fixture::{Fixture, check, flatten, transaction_request, with_args};
-
-fn commit(fixture: &mut Fixture, lines: &[&str]) -> String {
-    flatten(&fixture.submit(&[transaction_request(0, lines)]))
-}
+use crate::tests::fixture::{Fixture, check, flatten, request, with_args};
+use crate::tests::runner::expand;
 
 #[test]
 fn an_exceeded_budget_rolls_back_writes_and_messages() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::default();
     let mut subscriber = Subscriber::new(fixture.shared.broker.clone(), 1);
     subscriber.subscribe(Topic::Channel, b"c");
-    let large = |key: &str| format!("set {key} {}", "x".repeat(30_000_000));
-    let lines = ["set k v", "publish c m", &large("a"), &large("b")];
-    let reply = commit(&mut fixture, &lines);
+    let line = expand("multi 0 set k v, publish c m, set a <30000000*x>, set b <30000000*x>");
+    let reply = flatten(&fixture.submit(&[request(&line)]));
     assert!(reply.starts_with("-ERR the command is over the limit"), "{reply}");
     check(&mut fixture, &[("dbsize", ":0"), ("get k", "$-1")]);
     assert_eq!(received(&mut subscriber), "");
@@ -37,14 +33,14 @@ fn received(subscriber: &mut Subscriber) -> String {
 
 #[test]
 fn messages_and_notifications_arrive_in_the_order_of_their_commands() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::default();
     let broker = fixture.shared.broker.clone();
     broker.set_flags(NotifyFlags::parse("K$").unwrap());
     let mut subscriber = Subscriber::new(broker.clone(), 1);
     subscriber.subscribe(Topic::Channel, b"c");
     subscriber.subscribe(Topic::Channel, b"__keyspace@0__:k");
-    let lines = ["publish c 1", "set k v", "spublish c 2", "publish c 3", "del k", "append k v"];
-    assert_eq!(commit(&mut fixture, &lines), "*6 :1 +OK :0 :1 :1 :1");
+    let line = "multi 0 publish c 1, set k v, spublish c 2, publish c 3, del k, append k v";
+    assert_eq!(flatten(&fixture.submit(&[request(line)])), "*6 :1 +OK :0 :1 :1 :1");
     let expected = "message c 1 message __keyspace@0__:k set message c 3 \
                     message __keyspace@0__:k append";
     assert_eq!(received(&mut subscriber), expected);
@@ -62,7 +58,7 @@ fn notification_flags_have_a_normal_form() {
 
 #[test]
 fn a_reader_is_woken_by_its_key_and_by_a_snapshot() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::default();
     let ticket = fixture.shared.waiters.register_reader(1, 0, vec![b"k".into()]);
     let is_woken = || ticket.poll_woken(&Context::from_waker(Waker::noop())).is_ready();
     fixture.run("xadd other * f v");

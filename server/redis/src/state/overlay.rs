@@ -420,8 +420,7 @@ mod tests {
 
     #[test]
     fn reads_match_a_model_through_savepoints_rounds_and_installs() {
-        let seed = crate::tests::test_seed();
-        let mut random = Random::new(seed);
+        let mut random = crate::tests::seeded_random();
         let (mut overlay, mut base, mut model) = (Overlay::default(), Map::default(), Model::new());
         let (mut savepoints, mut entries, mut number) = (Vec::new(), VecDeque::new(), 0);
         for step in 0..50_000_u32 {
@@ -486,7 +485,7 @@ mod tests {
                     let layered = Layered { overlay: &mut overlay, base: &base };
                     let found = layered.range(ELEMENTS, range).map(Result::unwrap);
                     let found: Vec<_> = found.map(|(key, value)| (key, value.to_vec())).collect();
-                    assert_eq!(found, expected, "step {step} of seed {seed}");
+                    assert_eq!(found, expected, "step {step}");
                 }
             }
         }

@@ -1,10 +1,7 @@
 //! Tests of `RESTORE` with damaged and hostile payloads.
 
-use crc::{CRC_64_REDIS, Crc};
-
 use super::fixture::{Fixture, check};
 use crate::encoding::ELEMENTS;
-use crate::state::random::Random;
 
 /// Returns the payload of a key without the version and the checksum.
 fn dump(fixture: &mut Fixture, key: &str) -> Vec<u8> {
@@ -15,28 +12,16 @@ fn dump(fixture: &mut Fixture, key: &str) -> Vec<u8> {
 
 /// Restores `body` under the key `target`, with a valid checksum.
 fn restore(fixture: &mut Fixture, ttl: &str, body: &[u8]) -> String {
-    let mut payload = [body, &[10, 0]].concat();
-    payload.extend(Crc::<u64>::new(&CRC_64_REDIS).checksum(&payload).to_le_bytes());
+    let payload = crate::rdb::seal(body.to_vec(), 10);
     let reply = fixture.call(&[b"restore", &b"target"[..], ttl.as_bytes(), &payload, b"replace"]);
     String::from_utf8(reply).unwrap().trim_end().to_owned()
 }
 
 #[test]
-fn restore_checks_its_arguments_and_sets_the_expiry_time() {
-    let mut fixture = Fixture::new();
+fn restore_sets_the_expiry_time() {
+    let mut fixture = Fixture::default();
     assert_eq!(restore(&mut fixture, "500", b"\x00\x01a"), "+OK");
-    check(
-        &mut fixture,
-        &[
-            ("pttl target", ":500"),
-            ("dump absent", "$-1"),
-            ("restore target 0 x", "-BUSYKEY Target key name already exists."),
-            ("restore other -1 x", "-ERR Invalid TTL value, must be >= 0"),
-            ("restore other 0 x freq 1 idletime 1", "-ERR syntax error"),
-            ("restore other 0 x freq 256", "-ERR Invalid FREQ value, must be >= 0 and <= 255"),
-            ("restore other 0 01234567890", "-ERR DUMP payload version or checksum are wrong"),
-        ],
-    );
+    check(&mut fixture, &[("pttl target", ":500")]);
 }
 
 #[test]
@@ -52,7 +37,7 @@ fn hostile_payloads_are_refused() {
         (b"\x00\xc3\x02\x80\xff\xff\xff\xff\x00a", "bytes after decompression"),
         (b"\x0e\x01", "Bad data format"),
     ];
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::default();
     for (body, expected) in cases {
         let reply = restore(&mut fixture, "0", body);
         assert!(reply.starts_with("-ERR") && reply.contains(expected), "{body:?}: {reply}");
@@ -62,9 +47,9 @@ fn hostile_payloads_are_refused() {
 
 #[test]
 fn a_mutated_payload_is_restored_whole_or_changes_nothing() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::default();
     for line in [
-        &format!("rpush list {} b c", "a".repeat(1100)),
+        "rpush list <1100*a> b c",
         "hset hash a 1 b 2",
         "hset timed a 1 b 2",
         "hexpire timed 100 fields 1 a",
@@ -85,9 +70,7 @@ fn a_mutated_payload_is_restored_whole_or_changes_nothing() {
     // A hash as a ziplist and as a zipmap.
     bodies.push(b"\x0d\x10\x10\0\0\0\x0d\0\0\0\x02\0\0\x01a\x03\xf6\xff".to_vec());
     bodies.push(b"\x09\x09\x01\x01f\x01\x02v??\xff".to_vec());
-    let seed = super::test_seed();
-    println!("seed {seed}");
-    let mut random = Random::new(seed);
+    let mut random = super::seeded_random();
     for body in bodies {
         assert_eq!(restore(&mut fixture, "0", &body), "+OK", "{body:?}");
         for _ in 0..400 {

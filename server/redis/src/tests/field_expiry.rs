@@ -4,56 +4,32 @@ use std::collections::BTreeMap;
 
 use super::fixture::{Fixture, check};
 use crate::encoding::ELEMENTS;
-use crate::executor::expiry::OPCODE_SWEEP;
 use crate::state::budget::SLICE_KEYS_MAX;
-use crate::state::random::Random;
-
-fn sweep(fixture: &mut Fixture) {
-    fixture.propose(OPCODE_SWEEP, [&[][..]].into_iter());
-}
 
 /// Returns a fixture with a hash `h` of the field `stays`, and `len` fields that expire in 10 ms.
 fn with_expiring_fields(len: usize) -> Fixture {
-    let mut fixture = Fixture::new();
-    let pairs: String = (0..len).map(|number| format!(" f{number} 1")).collect();
-    let line = format!("hsetex h px 10 fields {len}{pairs}");
-    assert_eq!(fixture.call(&line.split(' ').collect::<Vec<_>>()), b":1\r\n");
+    let mut fixture = Fixture::default();
+    check(&mut fixture, &[(&format!("hsetex h px 10 fields {len} <0..{len} f# 1>"), ":1")]);
     fixture.run("hset h stays 7");
     fixture
 }
 
+/// Runs a command and returns the fields in its reply, in order.
+fn listed_fields(fixture: &mut Fixture, line: &str) -> Vec<String> {
+    let reply = fixture.run(line);
+    let fields = reply.lines().filter(|line| line.starts_with(['f', 's']));
+    let mut fields: Vec<_> = fields.map(String::from).collect();
+    fields.sort_unstable();
+    fields
+}
+
 #[test]
-fn no_command_sees_an_expired_field() {
+fn dump_leaves_out_the_fields_that_have_expired() {
     for len in [2, 4 * SLICE_KEYS_MAX] {
-        let mut original = with_expiring_fields(len);
-        original.run("rpush l h");
-        original.run("hset plain stays 7");
-        let dump = original.run("dump plain").trim_end().replace("\r\n", " ");
-        for case in [
-            ("hget h f1", "$-1"),
-            ("hexists h f1", ":0"),
-            ("hstrlen h f1", ":0"),
-            ("hlen h", ":1"),
-            ("hgetall h", "*2 $5 stays $1 7"),
-            ("hkeys h", "*1 $5 stays"),
-            ("hrandfield h -2", "*2 $5 stays $5 stays"),
-            ("hscan h 0 count 9999 novalues", "*2 $1 0 *1 $5 stays"),
-            ("httl h fields 1 f1", "*1 :-2"),
-            ("sort_ro l by nosort get *->f1", "*1 $-1"),
-            ("dump h", &dump),
-            ("hset h f999 1", ":1"),
-            ("hsetnx h f999 1", ":1"),
-            ("hincrby h f999 5", ":5"),
-            ("hdel h f1 f999", ":0"),
-            ("hpersist h fields 2 f1 f999", "*2 :-2 :-2"),
-            ("hexpire h 5 fields 2 f1 f999", "*2 :-2 :-2"),
-            ("hsetex h fxx fields 1 f999 1", ":0"),
-            ("hgetdel h fields 2 f999 stays", "*2 $-1 $1 7"),
-        ] {
-            let mut fixture = original.duplicate();
-            fixture.now_ms += 10;
-            check(&mut fixture, &[case]);
-        }
+        let mut fixture = with_expiring_fields(len);
+        fixture.run("hset plain stays 7");
+        fixture.now_ms += 10;
+        assert_eq!(fixture.call(&["dump", "h"]), fixture.call(&["dump", "plain"]), "{len} fields");
     }
 }
 
@@ -66,57 +42,13 @@ fn active_expiry_deletes_fields_in_slices_and_follows_the_key() {
     let mut events = Vec::new();
     while fixture.stored().1 > 0 {
         let before = fixture.rows(ELEMENTS);
-        sweep(&mut fixture);
+        fixture.sweep();
         assert!((1..=4 * SLICE_KEYS_MAX).contains(&(before - fixture.rows(ELEMENTS))));
         events.append(&mut fixture.events);
     }
     events.sort();
     assert_eq!(events, ["hexpired c", "hexpired r"]);
     assert_eq!(fixture.rows(ELEMENTS), 4, "each hash has the two rows of one field");
-}
-
-#[test]
-fn the_key_goes_with_its_last_field() {
-    for (expires_first, events) in [(false, ["hexpired h", "del h"]), (true, ["hdel h", "del h"])] {
-        let mut fixture = with_expiring_fields(4 * SLICE_KEYS_MAX);
-        if expires_first {
-            fixture.now_ms += 10;
-            fixture.run("hdel h stays");
-        } else {
-            fixture.run("hdel h stays");
-            fixture.now_ms += 10;
-            check(&mut fixture, &[("exists h", ":0"), ("keys *", "*0")]);
-            sweep(&mut fixture);
-        }
-        assert!(fixture.events.ends_with(&events.map(String::from)), "{:?}", fixture.events);
-        while fixture.reclaim() {}
-        assert_eq!((fixture.stored(), fixture.rows(ELEMENTS)), ((0, 0), 0));
-    }
-}
-
-#[test]
-fn expired_fields_do_not_return_when_the_clock_is_set_back() {
-    let mut fixture = with_expiring_fields(4 * SLICE_KEYS_MAX);
-    fixture.now_ms += 100;
-    sweep(&mut fixture);
-    fixture.now_ms -= 100;
-    check(
-        &mut fixture,
-        &[
-            ("hlen h", ":1"),
-            ("hget h f999", "$-1"),
-            ("hpexpire h 5 fields 1 stays", "*1 :1"),
-            ("hgetall h", "*2 $5 stays $1 7"),
-        ],
-    );
-}
-
-#[test]
-fn changing_one_time_in_a_large_hash_touches_few_rows() {
-    let mut fixture = with_expiring_fields(20_000);
-    (fixture.written, _) = (0, fixture.map.visited.take());
-    check(&mut fixture, &[("hpexpire h 5 fields 1 f777", "*1 :1")]);
-    assert!(fixture.written < 16 << 10 && fixture.map.visited.get() < 40);
 }
 
 #[test]
@@ -128,11 +60,7 @@ fn reads_do_not_pass_over_expired_fields() {
 
     for line in ["hgetall h", "hkeys h", "hrandfield h 9", "hscan h 0", "hscan h 0 count 99999"] {
         fixture.map.visited.set(0);
-        let reply = fixture.run(line);
-        let mut fields: Vec<_> =
-            reply.lines().filter(|line| line.starts_with(['f', 's'])).collect();
-        fields.sort_unstable();
-        assert_eq!(fields, ["f5000", "f7", "stays"], "{line}");
+        assert_eq!(listed_fields(&mut fixture, line), ["f5000", "f7", "stays"], "{line}");
         assert!(fixture.map.visited.get() < 50, "{line}: {}", fixture.map.visited.get());
     }
 }
@@ -140,10 +68,8 @@ fn reads_do_not_pass_over_expired_fields() {
 /// The number of fields with a time crosses the limits of the bitmap in both directions.
 #[test]
 fn a_large_hash_agrees_with_a_model_while_most_fields_expire() {
-    let seed = super::test_seed();
-    println!("seed {seed}");
-    let mut random = Random::new(seed);
-    let mut fixture = Fixture::new();
+    let mut random = super::seeded_random();
+    let mut fixture = Fixture::default();
     let mut model = BTreeMap::<String, u64>::new();
     for _ in 0..80 {
         let kind = random.below(9);
@@ -162,7 +88,7 @@ fn a_large_hash_agrees_with_a_model_while_most_fields_expire() {
             6 => "copy h c replace".to_owned(),
             _ => "hdel h absent".to_owned(),
         };
-        fixture.call(&line.split(' ').collect::<Vec<_>>());
+        fixture.run(&line);
         for name in names {
             match kind {
                 0..3 => _ = model.insert(name, expire_ms),
@@ -179,20 +105,15 @@ fn a_large_hash_agrees_with_a_model_while_most_fields_expire() {
         fixture.now_ms += random.below(10);
         model.retain(|_, time| *time > fixture.now_ms);
         for line in ["hkeys h", "hrandfield h 9999", "hscan h 0 count 9999"] {
-            let reply = fixture.run(line);
-            let mut fields: Vec<_> = reply.lines().filter(|line| line.starts_with('f')).collect();
-            fields.sort_unstable();
-            assert!(fields.into_iter().eq(model.keys()), "{line}");
+            assert!(listed_fields(&mut fixture, line).iter().eq(model.keys()), "{line}");
         }
     }
 }
 
 #[test]
 fn random_commands_agree_with_a_model_while_time_passes() {
-    let seed = super::test_seed();
-    println!("seed {seed}");
-    let mut random = Random::new(seed);
-    let mut fixture = Fixture::new();
+    let mut random = super::seeded_random();
+    let mut fixture = Fixture::default();
     let mut model = BTreeMap::<String, u64>::new();
     for _ in 0..3_000 {
         let field = format!("field{}", random.below(60));
@@ -209,16 +130,13 @@ fn random_commands_agree_with_a_model_while_time_passes() {
                 fixture.run(&format!("hpexpire h {ttl} lt fields 1 {field}"));
                 model.entry(field).and_modify(|time| *time = expire_ms.min(*time));
             }
-            6 => sweep(&mut fixture),
+            6 => fixture.sweep(),
             _ => fixture.now_ms += ttl / 10,
         }
 
         model.retain(|_, time| *time > fixture.now_ms);
         for line in ["hkeys h", "hrandfield h 99"] {
-            let reply = fixture.run(line);
-            let mut fields: Vec<_> = reply.lines().filter(|line| line.starts_with('f')).collect();
-            fields.sort_unstable();
-            assert!(fields.into_iter().eq(model.keys()), "{line}");
+            assert!(listed_fields(&mut fixture, line).iter().eq(model.keys()), "{line}");
         }
     }
 }

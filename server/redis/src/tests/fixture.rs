@@ -2,7 +2,6 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::sync::Arc;
 
 use strandline_engine::{
@@ -11,15 +10,23 @@ use strandline_engine::{
 };
 use strandline_replication::group::{Executor, Machine, NodeId, ReplyBuffer, Work, round_entry};
 
+use super::runner::expand;
 use crate::commands::{Handler, table};
 use crate::encoding::databases::DATABASE_COUNT;
 use crate::encoding::{DATA, EXPIRY};
 use crate::error::Failure;
-use crate::executor::expiry::{OPCODE_RECLAIM_ELEMENTS, OPCODE_RECLAIM_KEYS, first_flushed_key};
+use crate::executor::expiry::{
+    OPCODE_RECLAIM_ELEMENTS, OPCODE_RECLAIM_KEYS, OPCODE_SWEEP, first_flushed_key,
+};
 use crate::executor::machine::{RedisMachine, Shared};
-use crate::executor::{OPCODE_COMMAND, OPCODE_TRANSACTION, RedisExecutor, Transaction};
+use crate::executor::{
+    OPCODE_COMMAND, OPCODE_RELEASE, OPCODE_TRANSACTION, OPCODE_WATCH, RedisExecutor, Transaction,
+};
 use crate::request::{self as requests, Envelope};
 use crate::resp::{Args, Limits, Parsed, Parser, Protocol, Reply};
+use crate::session::OwnedArgs;
+use crate::state::budget::SLICE_KEYS_MAX;
+use crate::state::overlay::key_of;
 use crate::state::random::Random;
 use crate::state::reader::{Reader, Source};
 
@@ -88,10 +95,7 @@ impl Map {
         keyspace: KeyspaceId,
         range: Range,
     ) -> impl Iterator<Item = (&Vec<u8>, Option<&Value>)> {
-        let key = |bound: &Bound<Vec<u8>>| match bound {
-            Bound::Included(key) | Bound::Excluded(key) => Some((keyspace, key.clone())),
-            Bound::Unbounded => None,
-        };
+        let key = |bound| key_of(bound).map(|key| (keyspace, key.to_vec()));
         let start = key(&range.start).unwrap_or((keyspace, Vec::new()));
         let end = key(&range.end).unwrap_or((KeyspaceId(keyspace.0 + 1), Vec::new()));
         let is_forward = range.direction == Direction::Forward;
@@ -103,8 +107,11 @@ impl Map {
     }
 }
 
-/// Calls `action` with the arguments of an inline request.
+/// Calls `action` with the arguments of a line, which may have the quotes of an inline request.
 pub(crate) fn with_args<T>(line: &str, action: impl FnOnce(Args<'_>) -> T) -> T {
+    if !line.contains('\'') {
+        return action(OwnedArgs::new(line.split(' ').map(str::as_bytes)).args());
+    }
     let mut parser = Parser::new();
     let bytes = format!("{line}\n").into_bytes();
     let parsed = parser.parse(&bytes, &Limits::AFTER_AUTH).unwrap();
@@ -112,57 +119,43 @@ pub(crate) fn with_args<T>(line: &str, action: impl FnOnce(Args<'_>) -> T) -> T 
     action(parser.args(&bytes))
 }
 
-/// Encodes a request as an array of bulk strings.
-pub(crate) fn encode_request(words: &[impl AsRef<[u8]>]) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    let mut request = Reply::new(&mut bytes, Protocol::Resp2);
-    request.array(words.len());
-    words.iter().for_each(|word| request.bulk(word.as_ref()));
-    bytes
-}
-
 /// Returns replies with spaces for line ends.
 pub(crate) fn flatten(replies: &[u8]) -> String {
     String::from_utf8_lossy(replies).trim_end().replace("\r\n", " ")
 }
 
-/// Encodes a request to the executor for database 0.
-pub(crate) fn request<const N: usize>(opcode: u16, ticket: u64, arguments: [&[u8]; N]) -> Vec<u8> {
-    encode_for_executor(opcode, ticket, arguments.into_iter())
-}
+/// Encodes a request to the executor for database 0. It is a command or one of the following, of
+/// which the number is a ticket:
+///
+/// - `block 1 command`: a command that may block
+/// - `watch 1 key` and `watch-also 1 key`
+/// - `multi 1 command, command ...`: a transaction, with 0 if it has no watch
+/// - `release 1`
+pub(crate) fn request(line: &str) -> Vec<u8> {
+    fn words(text: &str) -> impl Iterator<Item = &[u8]> {
+        text.split(' ').map(str::as_bytes)
+    }
 
-fn encode_for_executor<'a>(
-    opcode: u16,
-    ticket: u64,
-    arguments: impl Iterator<Item = &'a [u8]> + Clone,
-) -> Vec<u8> {
-    let header = EntryHeader::of_kind(EntryKind::COMMAND);
-    let mut bytes = Vec::new();
-    requests::encode(
-        &mut bytes,
-        &header,
-        Envelope { ticket, ..Envelope::internal(opcode) },
-        arguments,
-    );
-    bytes
-}
-
-/// Encodes the request for a command, which may block if `ticket` is not 0.
-pub(crate) fn command_request(ticket: u64, line: &str) -> Vec<u8> {
-    with_args(line, |args| {
-        encode_for_executor(OPCODE_COMMAND, ticket, [&[][..]].into_iter().chain(args.from(0)))
-    })
-}
-
-/// Encodes the request for a transaction, which has a watch if `ticket` is not 0.
-pub(crate) fn transaction_request(ticket: u64, lines: &[&str]) -> Vec<u8> {
+    let mut parts = line.splitn(3, ' ');
+    let [kind, number, rest] = std::array::from_fn(|_| parts.next().unwrap_or_default());
+    let ticket = || number.parse().unwrap();
+    let no_user = [&b""[..]].into_iter();
     let mut transaction = Transaction::default();
-    lines.iter().for_each(|line| transaction.push(line.split(' ').map(str::as_bytes)));
-    encode_for_executor(
-        OPCODE_TRANSACTION,
-        ticket,
-        [&[][..]].into_iter().chain(transaction.arguments()),
-    )
+    let (opcode, ticket, arguments): (_, _, Vec<&[u8]>) = match kind {
+        "block" => (OPCODE_COMMAND, ticket(), no_user.chain(words(rest)).collect()),
+        "watch" => (OPCODE_WATCH, ticket(), vec![&[1], rest.as_bytes()]),
+        "watch-also" => (OPCODE_WATCH, ticket(), vec![&[0], rest.as_bytes()]),
+        "multi" => {
+            rest.split(", ").for_each(|command| transaction.push(words(command)));
+            (OPCODE_TRANSACTION, ticket(), no_user.chain(transaction.arguments()).collect())
+        }
+        "release" => (OPCODE_RELEASE, ticket(), Vec::new()),
+        _ => (OPCODE_COMMAND, 0, no_user.chain(words(line)).collect()),
+    };
+
+    let mut bytes = requests::internal(opcode, &arguments, 0);
+    requests::set_ticket(&mut bytes, ticket);
+    bytes
 }
 
 /// Runs one round on `base`, and returns its replies and its entries.
@@ -195,8 +188,7 @@ pub(crate) fn run_round(
 #[track_caller]
 pub(crate) fn check(fixture: &mut Fixture, cases: &[(&str, &str)]) {
     for (line, expected) in cases {
-        let reply = fixture.run(line);
-        assert_eq!(reply.trim_end().replace("\r\n", " "), *expected, "{line}");
+        assert_eq!(flatten(fixture.run(line).as_bytes()), *expected, "{line}");
     }
 }
 
@@ -224,13 +216,9 @@ pub(crate) struct Fixture {
     random: Random,
 }
 
-impl Fixture {
-    pub(crate) fn new() -> Self {
-        Self::with(Shared::default())
-    }
-
-    pub(crate) fn with(shared: Shared) -> Self {
-        let shared = Arc::new(shared);
+impl Default for Fixture {
+    fn default() -> Self {
+        let shared = Arc::new(Shared::default());
         shared.cache.set_len_max(1 << 20);
         Self {
             map: Map::default(),
@@ -249,28 +237,32 @@ impl Fixture {
             random: Random::new(0),
         }
     }
+}
 
-    /// Returns a fixture with the same data.
+impl Fixture {
+    /// Returns a fixture with the same data and time.
     pub(crate) fn duplicate(&self) -> Self {
-        let mut copy = Self { map: self.map.clone(), last_index: self.last_index, ..Self::new() };
+        let Self { last_index, now_ms, .. } = *self;
+        let mut copy = Self { map: self.map.clone(), last_index, now_ms, ..Self::default() };
         copy.machine.restore(&self.machine.state()).unwrap();
         copy
     }
 
-    /// Executes an inline request and returns the reply.
+    /// Executes a line, after [expanding](expand) it, and returns the reply.
     pub(crate) fn run(&mut self, line: &str) -> String {
-        String::from_utf8_lossy(&with_args(line, |args| self.execute(args))).into_owned()
+        String::from_utf8_lossy(&with_args(&expand(line), |args| self.execute(args))).into_owned()
     }
 
-    /// Executes a request with binary or long arguments and returns the reply.
+    /// Runs a line and returns its flat reply, the rows it visited and the bytes it written.
+    pub(crate) fn cost(&mut self, line: &str) -> (String, usize, usize) {
+        self.map.visited.set(0);
+        self.written = 0;
+        (flatten(self.run(line).as_bytes()), self.map.visited.get(), self.written)
+    }
+
+    /// Executes a request with binary arguments and returns the reply.
     pub(crate) fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Vec<u8> {
-        let mut parser = Parser::new();
-        let bytes = encode_request(words);
-        assert_eq!(
-            parser.parse(&bytes, &Limits::AFTER_AUTH).unwrap(),
-            Parsed::Request(bytes.len())
-        );
-        self.execute(parser.args(&bytes))
+        self.execute(OwnedArgs::new(words.iter().map(AsRef::as_ref)).args())
     }
 
     fn execute(&mut self, args: Args<'_>) -> Vec<u8> {
@@ -283,8 +275,7 @@ impl Fixture {
             (_, Handler::Server) => panic!("{} needs a server", command.name),
             (_, Handler::Read(handler)) => {
                 let source = Source::View(&self.map);
-                let database = self.database;
-                let database = self.shared.directory.get(database);
+                let database = self.shared.directory.get(self.database);
                 let mut scratch = Vec::new();
                 let mut reader =
                     Reader::new(source, database, self.now_ms, self.random.bits(), &mut scratch)
@@ -366,6 +357,22 @@ impl Fixture {
         Ok(())
     }
 
+    /// Runs one slice of active expiry.
+    pub(crate) fn sweep(&mut self) {
+        self.propose(OPCODE_SWEEP, [&[][..]].into_iter());
+    }
+
+    /// Reclaims all garbage, checks that each slice is small, and returns the bytes written.
+    pub(crate) fn reclaim_all(&mut self) -> usize {
+        let mut total = 0;
+        self.written = 0;
+        while self.reclaim() {
+            assert!(self.written < 64 * SLICE_KEYS_MAX, "a slice of {} bytes", self.written);
+            total += std::mem::take(&mut self.written);
+        }
+        total
+    }
+
     /// Deletes one slice of flushed keys or discarded elements. Returns false if there are none.
     pub(crate) fn reclaim(&mut self) -> bool {
         let epochs: Vec<_> =
@@ -388,11 +395,24 @@ impl Fixture {
         (self.rows(DATA), self.rows(EXPIRY))
     }
 
-    /// Runs a scan command and returns the next cursor and the strings.
-    pub(crate) fn scan(&mut self, line: &str) -> (String, Vec<String>) {
-        let reply = self.run(line);
-        let mut lines = reply.lines().filter(|line| !line.starts_with(['*', '$']));
-        let next = lines.next().unwrap().to_owned();
-        (next, lines.map(str::to_owned).collect())
+    /// Runs a whole scan with this `COUNT`, and returns the strings of each page. `after_page` gets
+    /// the number of each page, including the last.
+    pub(crate) fn scan(
+        &mut self,
+        command: &str,
+        count: usize,
+        mut after_page: impl FnMut(&mut Self, usize),
+    ) -> Vec<Vec<String>> {
+        let mut cursor = "0".to_owned();
+        let mut pages = Vec::new();
+        while pages.is_empty() || cursor != "0" {
+            self.map.visited.set(0);
+            let reply = self.run(&format!("{command} {cursor} count {count}"));
+            let mut lines = reply.lines().filter(|line| !line.starts_with(['*', '$']));
+            cursor = lines.next().unwrap().to_owned();
+            after_page(self, pages.len());
+            pages.push(lines.map(str::to_owned).collect());
+        }
+        pages
     }
 }

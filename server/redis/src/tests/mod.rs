@@ -8,14 +8,18 @@ mod dump;
 mod field_expiry;
 pub(crate) mod fixture;
 mod keys;
-mod large;
+mod lists;
 mod patches;
+pub(crate) mod runner;
 mod scripts;
-mod sort;
-mod storage;
 mod streams;
 
-/// Returns the seed in `STRANDLINE_SEED`, or a fixed one, so that `cargo test` is repeatable.
-pub(crate) fn test_seed() -> u64 {
-    std::env::var("STRANDLINE_SEED").map_or(1, |seed| seed.parse().unwrap())
+use crate::state::random::Random;
+
+/// Returns a generator with the seed in `STRANDLINE_SEED`, or with a fixed one, so that
+/// `cargo test` is repeatable. It prints the seed.
+pub(crate) fn seeded_random() -> Random {
+    let seed = std::env::var("STRANDLINE_SEED").map_or(1, |seed| seed.parse().unwrap());
+    println!("seed {seed}");
+    Random::new(seed)
 }

@@ -47,10 +47,8 @@ fn contents(fixture: &mut Fixture, reads: &[&str]) -> Vec<String> {
 /// Builds a value with `build` for each number, and then patches a copy after random `changes`.
 /// Most patches must succeed, and be much smaller than the value.
 fn check(build: &str, changes: &[&str], reads: &[&str]) {
-    let seed = super::test_seed();
-    println!("seed {seed}");
-    let mut source = Fixture::new();
-    let mut random = Random::new(seed);
+    let mut source = Fixture::default();
+    let mut random = super::seeded_random();
     for number in 1..=4000 {
         source.run(&build.replace('#', &number.to_string()));
     }
@@ -117,29 +115,22 @@ fn a_set_is_patched() {
 
 #[test]
 fn a_hash_is_patched() {
-    let long = "n".repeat(300);
-    let set = format!("hset k {long}% #");
-    let expire = format!("hpexpire k 9# fields 1 {long}%");
-    let times = format!("hpexpiretime k fields 6 1 2 0 {long}0 {long}1 {long}2");
     let changes = [
         "hset k # # % #",
         "hdel k # %",
         "hpexpire k 9# fields 1 %",
         "hpersist k fields 1 %",
-        &set,
-        &expire,
+        "hset k <300*n>% #",
+        "hpexpire k 9# fields 1 <300*n>%",
     ];
-    check("hset k # v", &changes, &["hgetall k", &times]);
+    let times = "hpexpiretime k fields 6 1 2 0 <300*n>0 <300*n>1 <300*n>2";
+    check("hset k # v", &changes, &["hgetall k", times]);
 }
 
 #[test]
 fn a_sorted_set_is_patched() {
-    let long = "n".repeat(300);
-    let add = format!("zadd k # {long}%");
-    let remove = format!("zrem k {long}%");
-    let mut changes =
-        vec!["zincrby k 0.1 #", "zadd k # x#", "zrem k #", "zpopmin k", &add, &remove];
-    changes = changes.repeat(8);
+    let short = ["zincrby k 0.1 #", "zadd k # x#", "zrem k #", "zpopmin k"];
+    let mut changes = [&short[..], &["zadd k # <300*n>%", "zrem k <300*n>%"]].concat().repeat(8);
     changes.push("zremrangebyrank k 1500 2700");
     check("zadd k # #", &changes, &["zrange k 0 -1 withscores"]);
 }
@@ -183,15 +174,14 @@ fn a_stream_is_patched() {
         "xgroup delconsumer k g% c%",
         "xgroup destroy k g0",
     ];
-    let mut reads =
-        vec!["xrange k - +".to_owned(), "xinfo stream k".into(), "xinfo groups k".into()];
-    reads.extend((0..3).map(|group| format!("xpending k g{group} - + 1000")));
-    check("xadd k # f v", &changes, &reads.iter().map(String::as_str).collect::<Vec<_>>());
+    let whole = ["xrange k - +", "xinfo stream k", "xinfo groups k"];
+    let pending = ["xpending k g0 - + 1000", "xpending k g1 - + 1000", "xpending k g2 - + 1000"];
+    check("xadd k # f v", &changes, &[whole, pending].concat());
 }
 
 #[test]
 fn a_large_value_is_encoded_in_pieces() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::default();
     fixture.run("setrange k 5000000 x");
 
     let mut lens = Vec::new();

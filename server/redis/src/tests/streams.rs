@@ -1,42 +1,15 @@
-//! Tests of the stream behaviour that the comparison with Redis cannot cover: time and cost.
+//! Tests of the stream behaviour that the comparison with Redis cannot cover: cost.
 
 use super::fixture::{Fixture, check};
 use crate::encoding::ELEMENTS;
 
 #[test]
-fn a_consumer_that_polls_is_seen_but_not_active() {
-    let mut fixture = Fixture::new();
-    fixture.run("xgroup create s g 0 mkstream");
-    let mut poll = |elapsed_ms, idle, inactive| {
-        fixture.now_ms += elapsed_ms;
-        fixture.run("xreadgroup group g c streams s >");
-        let reply = fixture.run("xinfo consumers s g").replace("\r\n", " ");
-        assert!(reply.ends_with(&format!("idle :{idle} $8 inactive :{inactive} ")), "{reply}");
-        if elapsed_ms == 1 {
-            fixture.run("xadd s * f v");
-        }
-    };
-    poll(0, 0, -1);
-    poll(1, 1, -1);
-    poll(5, 0, 0);
-    poll(2000, 0, 2000);
-}
-
-#[test]
-fn approximate_trimming_respects_its_limit() {
-    let mut fixture = Fixture::new();
-    (0..10).for_each(|_| drop(fixture.run("xadd s 1-* a 1")));
-    let cases = [("xtrim s maxlen ~ 2 limit 3", ":3"), ("xtrim s minid ~ 1-8", ":5")];
-    check(&mut fixture, &cases);
-}
-
-#[test]
 fn a_queue_visits_no_more_rows_after_many_rounds() {
     // In the second case, the oldest entry is never acknowledged or deleted.
     for has_stuck_entry in [false, true] {
-        let mut fixture = Fixture::new();
+        let mut fixture = Fixture::default();
         fixture.run("xgroup create s g 0 mkstream");
-        fixture.run(&format!("xadd s 1 padding {}", "x".repeat(2000)));
+        fixture.run("xadd s 1 padding <2000*x>");
         fixture.run("xreadgroup group g c streams s >");
         if !has_stuck_entry {
             fixture.run("xack s g 1");
@@ -64,7 +37,7 @@ fn a_queue_visits_no_more_rows_after_many_rounds() {
 
 #[test]
 fn destroying_a_group_and_trimming_leave_no_rows() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::default();
     fixture.run("xgroup create s g 0 mkstream");
     for number in 0..600 {
         fixture.run("xadd s * a 1");

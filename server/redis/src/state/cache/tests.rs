@@ -1,178 +1,78 @@
 //! Tests of which values the cache may and may not hold.
 
+use std::collections::BTreeMap;
+
 use super::*;
 use crate::encoding::head::encode_string;
 use crate::encoding::key::data_key;
+use crate::tests::runner::{self, Subject};
 
-fn stored(text: &str) -> Head {
-    Head::decode(encode_string(text.as_bytes(), None).into()).unwrap()
+/// A cache with the reads and writes that are in progress.
+struct Clients {
+    cache: Cache,
+    /// The tickets of misses, by the name of their reader.
+    tickets: BTreeMap<String, Ticket>,
+    writes: VecDeque<Write>,
 }
 
-/// Begins a write that replaces the value of a key that has been read.
-fn replace(cache: &Cache, key: &[u8], text: &str) -> Write {
-    if let Found::Miss(ticket) = cache.find(key) {
-        cache.fill(key, ticket, Some(&stored("old")));
+impl Default for Clients {
+    fn default() -> Self {
+        let cache = Cache::default();
+        cache.set_len_max(1 << 20);
+        Self { cache, tickets: BTreeMap::new(), writes: VecDeque::new() }
     }
-    cache.begin_write(key, Some(&encode_string(text.as_bytes(), None)))
 }
 
-/// Writes a key that did not exist.
-fn create(cache: &Cache, key: &[u8], text: &str) {
-    let value = encode_string(text.as_bytes(), None);
-    cache.finish_write(cache.begin_write(key, Some(&value)));
-}
+impl Subject for Clients {
+    fn answer(&mut self, request: &str) -> String {
+        let mut words = request.split(' ');
+        let [name, key, value, reader] = std::array::from_fn(|_| words.next().unwrap_or_default());
+        // The key `a+b` is not `a`, but has the same hash.
+        let (hashed, suffix) = key.split_once('+').unwrap_or((key, ""));
+        let key = [&data_key(0, hashed.as_bytes()), suffix.as_bytes()].concat();
+        let encoded = (value != "absent").then(|| encode_string(value.as_bytes(), None));
+        let head = encoded.clone().map(|bytes| Head::decode(bytes.into()).unwrap());
 
-fn cache() -> Cache {
-    let cache = Cache::default();
-    cache.set_len_max(1 << 20);
-    cache
-}
-
-fn hit(cache: &Cache, key: &[u8]) -> Option<String> {
-    match cache.find(key) {
-        Found::Hit(found) => {
-            let text = found.map(|stored| String::from_utf8(stored.payload().to_vec()).unwrap());
-            Some(text.unwrap_or("none".into()))
+        match name {
+            // `find key [reader]`. A reader keeps the ticket of a miss.
+            "find" => match self.cache.find(&key) {
+                Found::Hit(Some(head)) => return head.payload().escape_ascii().to_string(),
+                Found::Hit(None) => return "absent".into(),
+                Found::Miss(ticket) => {
+                    self.tickets.insert(value.into(), ticket);
+                    return "miss".into();
+                }
+            },
+            "fill" => self.cache.fill(&key, self.tickets[reader], head.as_ref()),
+            // A whole read that finds this value in the store, unless it hits.
+            "read" => {
+                if let Found::Miss(ticket) = self.cache.find(&key) {
+                    self.cache.fill(&key, ticket, head.as_ref());
+                }
+            }
+            "begin" => self.writes.push_back(self.cache.begin_write(&key, encoded.as_deref())),
+            "finish" => self.cache.finish_write(self.writes.pop_front().unwrap()),
+            "clear" => self.cache.clear(),
+            _ => panic!("unknown request: {request}"),
         }
-        Found::Miss(_) => None,
-    }
-}
-
-fn ticket(cache: &Cache, key: &[u8]) -> Ticket {
-    match cache.find(key) {
-        Found::Miss(ticket) => ticket,
-        Found::Hit(_) => panic!("expected a miss"),
+        String::new()
     }
 }
 
 #[test]
-fn a_read_that_overlaps_a_write_is_not_cached() {
-    let cache = cache();
-    let key = data_key(0, b"a");
-    let early = ticket(&cache, &key);
-    let write = replace(&cache, &key, "new");
-    let during = ticket(&cache, &key);
-    cache.fill(&key, early, Some(&stored("old")));
-    cache.fill(&key, during, Some(&stored("old")));
-    assert_eq!(hit(&cache, &key), None);
-    cache.finish_write(write);
-    cache.fill(&key, early, Some(&stored("old")));
-    cache.fill(&key, during, Some(&stored("old")));
-    assert_eq!(hit(&cache, &key).as_deref(), Some("new"));
-}
-
-/// Regression test: a node served cached values of its previous state after installing a snapshot.
-#[test]
-fn clearing_removes_entries_and_invalidates_tickets() {
-    let cache = cache();
-    let key = data_key(0, b"key");
-    cache.finish_write(replace(&cache, &key, "old"));
-    assert_eq!(hit(&cache, &key), Some("old".into()));
-    let other = data_key(0, b"other");
-    let begun = ticket(&cache, &other);
-    cache.clear();
-    assert_eq!(hit(&cache, &key), None);
-    cache.fill(&other, begun, Some(&stored("old")));
-    assert_eq!(hit(&cache, &other), None, "the ticket predates the clear");
-}
-
-#[test]
-fn the_absence_of_a_key_is_cached_until_it_is_written() {
-    let cache = cache();
-    let key = data_key(0, b"a");
-    let first = ticket(&cache, &key);
-    cache.fill(&key, first, None);
-    assert_eq!(hit(&cache, &key).as_deref(), Some("none"));
-    let _begun = replace(&cache, &key, "new");
-    assert_eq!(hit(&cache, &key), None);
-}
-
-#[test]
-fn a_new_key_is_cached_only_if_it_was_read() {
-    let cache = cache();
-    let asked = data_key(0, b"asked");
-    let unasked = data_key(0, b"unasked");
-    cache.fill(&asked, ticket(&cache, &asked), None);
-    create(&cache, &asked, "1");
-    assert_eq!(hit(&cache, &asked).as_deref(), Some("1"));
-    let early = ticket(&cache, &unasked);
-    create(&cache, &unasked, "2");
-    cache.fill(&unasked, early, None);
-    assert_eq!(hit(&cache, &unasked), None, "the key is not cached as absent");
-    cache.fill(&unasked, ticket(&cache, &unasked), Some(&stored("2")));
-    assert_eq!(hit(&cache, &unasked).as_deref(), Some("2"));
-}
-
-#[test]
-fn a_deleted_and_recreated_key_is_not_cached_as_absent() {
-    let cache = cache();
-    let key = data_key(0, b"a");
-    let deleted = cache.begin_write(&key, None);
-    let made = cache.begin_write(&key, Some(&encode_string(b"new", None)));
-    cache.finish_write(deleted);
-    cache.finish_write(made);
-    assert_eq!(hit(&cache, &key).as_deref(), Some("new"));
-}
-
-/// Regression test: a client read the later value from the store and then the earlier one from the
-/// cache.
-#[test]
-fn a_write_is_not_cached_while_a_later_one_is_pending() {
-    let cache = cache();
-    let key = data_key(0, b"a");
-    let [first, second] = ["1", "2"].map(|text| replace(&cache, &key, text));
-    cache.finish_write(first);
-    assert_eq!(hit(&cache, &key), None);
-    cache.finish_write(second);
-    assert_eq!(hit(&cache, &key).as_deref(), Some("2"));
-    // With more than `COMPARED_MAX` pending writes, only the last one is cached.
-    let earlier: Vec<_> = (1..2 * COMPARED_MAX).map(|_| replace(&cache, &key, "3")).collect();
-    let last = replace(&cache, &key, "last");
-    for write in earlier {
-        cache.finish_write(write);
-        assert_eq!(hit(&cache, &key), None);
-    }
-    cache.finish_write(last);
-    assert_eq!(hit(&cache, &key).as_deref(), Some("last"));
-}
-
-#[test]
-fn large_values_replace_nothing_and_leave_nothing_stale() {
-    let cache = cache();
-    let key = data_key(0, b"a");
-    let small = replace(&cache, &key, "small");
-    let large = replace(&cache, &key, &"x".repeat(ENTRY_LEN_MAX + 1));
-    cache.finish_write(small);
-    cache.finish_write(large);
-    assert_eq!(hit(&cache, &key), None);
+fn only_current_values_are_cached() {
+    runner::run::<Clients>(include_str!("tests.txt"));
 }
 
 #[test]
 fn memory_is_bounded_and_used_entries_stay() {
-    let cache = cache();
-    let favourite = data_key(0, b"favourite");
-    let first = ticket(&cache, &favourite);
-    cache.fill(&favourite, first, Some(&stored("v")));
-    for number in 0..100_000u32 {
-        let key = data_key(0, &number.to_le_bytes());
-        let ticket = ticket(&cache, &key);
-        cache.fill(&key, ticket, Some(&stored("v")));
-        assert!(hit(&cache, &favourite).is_some());
+    let mut clients = Clients::default();
+    clients.answer("read favourite v");
+    for number in 0..100_000 {
+        clients.answer(&format!("read {number} v"));
+        assert_eq!(clients.answer("find favourite"), "v");
     }
-    let kept: usize =
-        cache.shards.iter().map(|shard| lock(shard)).map(|shard| shard.slots.len()).sum();
+    let kept: usize = clients.cache.shards.iter().map(|shard| lock(shard).slots.len()).sum();
     assert!(kept * ENTRY_OVERHEAD <= 1 << 20, "{kept} entries are kept");
     assert!(kept > 1000);
-}
-
-#[test]
-fn a_key_is_not_mistaken_for_another_with_the_same_hash() {
-    let cache = cache();
-    let key = data_key(0, b"a");
-    let twin = [&key[..], b"twin"].concat();
-    cache.finish_write(replace(&cache, &key, "1"));
-    assert_eq!(hit(&cache, &twin), None);
-
-    cache.finish_write(replace(&cache, &twin, "2"));
-    assert_eq!((hit(&cache, &key), hit(&cache, &twin)), (None, Some("2".into())));
 }

@@ -12,10 +12,11 @@ use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::fixture::{Fixture, encode_request};
+use super::fixture::Fixture;
+use super::runner::expand;
 use crate::encoding::ELEMENTS;
 use crate::rdb::{self, Family};
-use crate::resp::Protocol;
+use crate::resp::{Protocol, encode_strings};
 use crate::state::random::Random;
 
 /// The commands to generate. Groups of words are separated by commas. A group that ends in `?` is
@@ -23,212 +24,16 @@ use crate::state::random::Random;
 /// `a/b` is a choice, and [`Generator::word`] expands `$x`. Arguments are sometimes corrupted,
 /// unless the line starts with `=`. That protects keys and times whose results Redis leaves
 /// unspecified.
-const TEMPLATES: &str = "
-    set $s $v, nx/xx?, get?, keepttl?
-    =set $s $v pxat $t
-    =getex $s, pxat $t?
-    get/getdel/strlen/incr/decr $s
-    setnx/getset/append $s $v
-    incrby/decrby/getbit $s $i
-    mset/msetnx, $s $v+
-    mget, $a+
-    getrange $s $i $i
-    =setrange $s $c $v
-    =setbit $s $c 0/1
-    =setrange $S $F $v
-    =append $S $v
-    =setbit $S $F/$F/$T 0/1
-    =getbit $S $F/$T
-    =getrange $S $F $F/-1
-    =get/strlen/incr/getex/getdel/get $S
-    =set $S $v, get?
-    =bitcount $S, $F $F/$T/-1?
-    =bitcount $S $T $T/-1 bit
-    =bitpos $S 0/1, $F?
-    =bitpos $S 0/1 $T $T/-1 bit
-    =bitop and/or/xor/not/not $S, $S+
-    =bitfield $S, set/incrby $w $T $j+, get $w $T?
-    =copy/rename $S $S
-    bitcount $s, $i $i?, bit/byte?
-    lcs $s $s, len?
-    =incrbyfloat float $q
-    type/exists/pexpiretime/persist/touch $a
-    type/exists/pexpiretime/del/unlink $a
-    =pexpireat $a $t/$t/$t/1, nx/xx/gt/lt?
-    rename/renamenx $a $a
-    copy $a $a, replace?, db 1?
-    =move $a 1
-    dbsize
-    keys */h*/?1
-    hset/hmset $h, $m $v+
-    hset $h, $m $v*
-    hsetnx $h $m $v
-    hget/hexists/hstrlen $h $m
-    hmget/hdel $h, $m+
-    hdel $h, $m*
-    hlen/hgetall/hkeys/hvals $h
-    hincrby $h $m $i
-    =hincrbyfloat floats a/b $q
-    =hrandfield $h, $i?, withvalues?
-    lpush/rpush/lpushx/rpushx $l, $v+
-    lpush/rpush $l, $m*
-    lpop/rpop $l, $c?
-    lmpop 2 $l $l left/right, count $c?
-    lmove $l $l left/right left/right
-    rpoplpush $l $l
-    llen $l
-    lindex $l $i
-    lrange/ltrim $l $i $i
-    lset/lrem $l $i $m
-    linsert $l before/after $m $v
-    lpos $l $m, rank $i?, count $c?, maxlen $c?
-    sadd/srem/smismember $e, $m+
-    sadd/sadd/srem $e, $m*
-    sismember $e $m
-    scard/smembers $e
-    smove $e $e $m
-    sunion/sinter/sdiff, $e+
-    sunionstore/sinterstore/sdiffstore $e, $e+
-    sintercard 2 $e $e, limit $c?
-    =spop $e, $c?
-    =srandmember $e, $i?
-    zadd $z, nx/xx?, gt/lt?, ch?, $f $m+
-    zadd $z, nx/xx?, gt/lt?, incr $f $m
-    zadd $z, $f $m*
-    zadd $z, $f $m*
-    zincrby $z $f $m
-    zrem/zmscore $z, $m+
-    zrem $z, $m*
-    zscore/zrank/zrevrank $z $m
-    zcard $z
-    zpopmin/zpopmax $z, $c?
-    zmpop 2 $z $z min/max, count $c?
-    zcount/zremrangebyscore $z $b $b
-    zremrangebyrank $z $i $i
-    zrange/zrevrange $z $i $i, rev?, withscores?
-    zrange $z $b $b byscore, rev?, limit $i $i?, withscores?
-    zrangebyscore/zrevrangebyscore $z $b $b, limit $i $i?, withscores?
-    zrangestore $z $z $i $i, rev?
-    zrangestore $z $z $b $b byscore, rev?, limit $i $i?
-    zunion/zinter 2 $z $z/$e, weights $f $f?, aggregate sum/min/max?, withscores?
-    zunionstore/zinterstore $z 3 $z $z $z/$e, weights $f $f $f?, aggregate sum/min/max?
-    zdiff 2 $z/$e $z, withscores?
-    zdiffstore $z 2 $z $z/$e
-    zintercard 2 $z $z/$e, limit $c?
-    =zrandmember $z, $i?, withscores?
-    =zadd lex, 0 $m*
-    =zlexcount/zremrangebylex lex $x $x
-    =zrangebylex/zrevrangebylex lex $x $x, limit $i $i?
-    =zrange lex $x $x bylex, rev?, limit $i $i?, withscores?
-    =xadd $r, nomkstream?, $n, $m $v+
-    =xadd $r $n $m $v
-    =xadd $r $n $m $v
-    =xadd $r maxlen 5/30/100/-1 $n $m $v
-    xadd $r, minid = $d?, $d, $m $v+
-    xlen $r
-    xrange/xrevrange $r $y $y, count $i?
-    xread, count $i?, streams $r $r $d/$ $d/0
-    xdel $r, $d+
-    xtrim $r maxlen/minid, =?, $c
-    xsetid $r $d, entriesadded $c?, maxdeletedid $d?
-    xgroup create $r $g $d/0/$, mkstream?, entriesread $i?
-    =xgroup create $r $g 0 mkstream
-    xgroup setid $r $g $d/0/$, entriesread $i?
-    xgroup destroy $r $g/$m/$m
-    xgroup createconsumer/delconsumer $r $g $u
-    xreadgroup group $g $u, count $i?, noack?, streams $r >
-    xreadgroup group $g $u, count $c?, streams $r $r >/0 >/$d
-    xack $r $g, $d+
-    xpending $r $g
-    xpending $r $g, idle 0/99999999?, $y $y $i, $u?
-    =xclaim $r $g $u 0/0/99999999, $d+, idle 5/x?, retrycount $i?, force?, justid?, lastid $d?
-    =xautoclaim $r $g $u 0/0/99999999 $y, count $i?, justid?
-    xinfo stream/groups $r
-    xinfo stream $r full, count $i?
-    xinfo consumers $r $g
-    bitpos $s 0/1, $i?, $i?, bit/byte?
-    bitop and/or/xor/not $s, $s+
-    bitfield_ro $s, get $w $o+
-    =bitfield $s, overflow wrap/sat/fail set/incrby $w $o $j+, get $w $o?
-    bitfield $s, overflow sat?, get $w $o?
-    sort/sort_ro $l/$e/$z, limit $i $i?, asc/desc?, alpha?, get #/s*/h*->m1?, get #?
-    =sort numbers/lex by nosort, limit $c $i?, desc?, store $l?
-    =rpush/lrem numbers $c $c
-    sort numbers, by s*/h*->m1?, limit $c $i?, get s*?, desc?, store $l?
-    =pfadd $p, $m*
-    =pfadd $p, $m?
-    =pfcount/pfmerge, $p+
-    geoadd $G, nx/xx?, ch?, $L $B $m+
-    =geoadd $G, $L $B $m*
-    geopos/geohash $G, $m+
-    geodist $G $m $m, m/km/ft/mi?
-    =geosearch $G fromlonlat $L $B bybox $D $D km/mi asc/desc, count $i?, withdist?, withcoord?
-    =geosearch $G frommember $m byradius $D/x/-1 km/km/x asc, withhash?, any?
-    =geosearchstore found $G fromlonlat $L $B byradius $D km/ft, count $i?
-    =georadius/georadius_ro $G $L $B $D km asc/desc, withdist?, store found?
-    =georadiusbymember/georadiusbymember_ro $G $m $D mi asc, count $c?, withcoord?
-";
+const TEMPLATES: &str = include_str!("redis_7.txt");
 
 /// Commands that Redis 8.8 and Valkey 9.1 have and Redis 7.0 lacks, with their set-up.
-const CURRENT_TEMPLATES: &str = "
-    set $s v/$v, get?
-    set $s v/$v ifeq v/v/$v, get?, keepttl?
-    =set $s v ifeq v pxat $t
-    msetex 2 $s v $s $v, nx/xx?, keepttl?
-    =msetex 1 $s v, nx/xx?, pxat $t
-    get/pexpiretime $s
-    hset $h, $m $v+
-    hset $h, $m $v*
-    hdel $h, $m*
-    hincrby $h $m $i
-    hsetnx $h $m $v
-    hlen/hgetall $h
-    =hscan $h 0 novalues count 9999
-    hpexpireat $h $t, nx/xx/gt/lt?, fields 3 $m $m $m
-    hpexpireat $h $t fields 8 $m $m $m $m $m $m $m $m
-    hexpireat $h 9000000000/9000000001, nx/xx/gt/lt?, fields 1 $m
-    hpexpiretime/hpersist/hgetdel $h fields 3 $m $m $m
-    hgetex $h, persist?, fields 2 $m $m
-    hgetex $h pxat $t fields 2 $m $m
-    hsetex $h, fnx/fxx?, keepttl?, fields 2 $m $v $m $v
-    hsetex $h, fnx/fxx?, pxat $t fields 2 $m $v $m $v
-    =rename $h $h
-    =copy $h $h replace
-    =del $a
-    zadd $z, $f $m+
-    zrank/zrevrank $z $m, withscore?
-    zrange $z 0 -1 withscores
-    =xadd $r $n $m $v
-    =xadd $r $n $m $v
-    =xgroup create $r $g 0 mkstream
-    =xreadgroup group $g $u count 1/2, noack?, streams $r >/>/0/+
-    =xread, count $c?, streams $r $r + +/0
-    =xclaim $r $g $u 0/99999999 $d
-    =xautoclaim $r $g $u 0/99999999 0
-    =xinfo consumers $r $g
-    =xpending $r $g
-";
+const CURRENT_TEMPLATES: &str = include_str!("current.txt");
 
 /// Commands that only Redis 8.8 has, or whose replies or events differ in Valkey.
-const REDIS_TEMPLATES: &str = "
-    set $s v/$v ifne v/$v, get?
-    =set $s v/$v ifdeq/ifdne f7042be43fb80714/F7042BE43FB80714/0000000000000000/x
-    digest $s
-    delex $s, ifeq/ifne v/$v?
-    delex $s ifdeq/ifdne f7042be43fb80714/0000000000000000
-    hpexpireat $h $t/0/1 fields 2 $m $m, nx/xx/gt/lt?, nx/lt?
-    hexpiretime $h fields 2 $m $m
-    hgetex $h fields 2 $m $m, pxat $t/1?, persist?
-    hsetex $h fields 1 $m $v, pxat $t/1?, keepttl/fnx/fxx?
-    xdelex $r, keepref/delref/acked?, ids 2 $d $d
-    xackdel $r $g, keepref/delref/acked?, ids 3 $d $d $d
-";
+const REDIS_TEMPLATES: &str = include_str!("redis_8.txt");
 
 /// Commands that only Valkey 9.1 has.
-const VALKEY_TEMPLATES: &str = "
-    delifeq $s v/$v
-    hsetex $h nx/xx, pxat $t?, fields 1 $m $v
-";
+const VALKEY_TEMPLATES: &str = include_str!("valkey_9.txt");
 
 /// The server that gives the expected replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -503,7 +308,7 @@ struct Connection(BufReader<UnixStream>);
 
 impl Connection {
     fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Frame {
-        self.0.get_mut().write_all(&encode_request(words)).unwrap();
+        self.0.get_mut().write_all(&encode_strings(words)).unwrap();
         Frame::read(&mut self.0)
     }
 }
@@ -519,17 +324,8 @@ impl Server {
         };
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new(program);
-        command.args([
-            "--port",
-            "0",
-            "--save",
-            "",
-            "--notify-keyspace-events",
-            "EA",
-            "--sanitize-dump-payload",
-            "yes",
-            "--unixsocket",
-        ]);
+        command.args(["--port", "0", "--save", "", "--notify-keyspace-events", "EA"]);
+        command.args(["--sanitize-dump-payload", "yes", "--unixsocket"]);
         // SORT ALPHA follows the locale.
         command.env("LC_ALL", "C");
         command.arg(dir.path().join("socket")).current_dir(&dir).stdout(Stdio::null());
@@ -570,7 +366,7 @@ impl Comparison {
         let redis = server.connect();
         let mut subscriber = server.connect();
         subscriber.call(&["psubscribe", "*"]);
-        let fixture = Fixture::new();
+        let fixture = Fixture::default();
         let differences = Vec::new();
         Some(Self { oracle, _server: server, fixture, redis, subscriber, differences })
     }
@@ -635,6 +431,11 @@ impl Comparison {
         ours
     }
 
+    /// Like [`compare`](Self::compare), for a line that is [expanded](expand) first.
+    fn compare_line(&mut self, line: &str) -> Frame {
+        self.compare(&expand(line).split(' ').collect::<Vec<_>>())
+    }
+
     fn select(&mut self, database: usize, protocol: Protocol) {
         (self.fixture.database, self.fixture.protocol) = (database, protocol);
         self.redis.call(&["select", &database.to_string()]);
@@ -647,7 +448,7 @@ impl Comparison {
         let family = if self.oracle == Oracle::Valkey9 { Family::Valkey } else { Family::Redis };
         let converted = rdb::Value::from_payload(&ours).unwrap().converted_for(family).unwrap();
         let ours = converted.unwrap_or(ours);
-        self.redis.0.get_mut().write_all(&encode_request(&["dump", key])).unwrap();
+        self.redis.0.get_mut().write_all(&encode_strings(&["dump", key])).unwrap();
         let theirs = read_bulk(&mut self.redis.0);
         let restore = |payload| [b"restore", key.as_bytes(), b"0", payload, b"replace"];
         assert_eq!(self.fixture.call(&restore(&theirs)).escape_ascii().to_string(), "+OK\\r\\n");
@@ -683,7 +484,7 @@ impl Comparison {
         self.compare(&["flushall"]);
         while self.fixture.reclaim() {}
         assert_eq!((self.fixture.stored(), self.fixture.rows(ELEMENTS)), ((0, 0), 0));
-        self.fixture = Fixture::new();
+        self.fixture = Fixture::default();
     }
 }
 
@@ -709,13 +510,11 @@ fn compare_random_commands(oracle: Oracle, templates: &[&str]) {
     const DIFFERENCES_MAX: usize = 20;
     let Some(mut comparison) = Comparison::start(oracle) else { return };
     let setting = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
-    let seed = super::test_seed();
-    println!("seed {seed}");
-    let mut generator = Generator(Random::new(seed));
+    let mut generator = Generator(super::seeded_random());
     // Invalid arguments get the errors of Redis, so Valkey is sent only valid ones.
     let prefix = if oracle == Oracle::Valkey9 { "=" } else { "" };
-    let lines = templates.iter().flat_map(|text| text.trim().lines());
-    let lines: Vec<_> = lines.map(|line| [prefix, line.trim()].concat()).collect();
+    let lines = templates.iter().flat_map(|text| text.lines());
+    let lines: Vec<_> = lines.map(|line| [prefix, line].concat()).collect();
     let templates: Vec<_> = lines.iter().map(String::as_str).collect();
     for round in 0..setting("STRANDLINE_DIFF_COMMANDS").unwrap_or(4 * ROUND).div_ceil(ROUND) {
         comparison.select(0, if round % 2 == 0 { Protocol::Resp2 } else { Protocol::Resp3 });
@@ -740,13 +539,7 @@ fn large_and_compactly_encoded_values_can_be_exchanged_with_redis() {
         comparison.compare(&["set", &format!("string{at}"), &value]);
         comparison.compare(&["rpush", "list", &value]);
         comparison.compare(&["sadd", &format!("set{}", at / 5), &value]);
-        comparison.compare(&[
-            "xadd",
-            "stream",
-            &format!("{}-{}", at * at * 999, 99 - at),
-            "f",
-            &value,
-        ]);
+        comparison.compare_line(&format!("xadd stream {}-{} f {value}", at * at * 999, 99 - at));
     }
     for score in ["-inf", "-1e30", "-7", "0.5", "1e17", "1e19", "1e30", "inf"] {
         comparison.compare(&["zadd", "not-geohashes", score, "member"]);
@@ -755,9 +548,7 @@ fn large_and_compactly_encoded_values_can_be_exchanged_with_redis() {
     }
     // The HyperLogLog starts sparse and becomes dense.
     for round in 0..12 {
-        let elements = (0..1 << round).map(|number| format!("{round}:{number}:element"));
-        let words: Vec<_> = ["pfadd".into(), "hll".into()].into_iter().chain(elements).collect();
-        comparison.compare(&words);
+        comparison.compare_line(&format!("pfadd hll <0..{} {round}:#:element>", 1 << round));
         comparison.compare(&["pfcount", "hll"]);
     }
     for number in 0..200 {
@@ -769,47 +560,21 @@ fn large_and_compactly_encoded_values_can_be_exchanged_with_redis() {
 }
 
 /// Commands that remove thousands of elements, and others that could see the rows that remain.
-const LARGE_TEMPLATES: &str = "
-    =zremrangebyscore/zremrangebyrank/zcount z $N $N/$N/-1
-    =zpopmin/zpopmax z $N/$c
-    =zadd z, nx/xx?, ch?, $N $N+
-    =zrem/zmscore z, $N+
-    =zrank/zscore z $N
-    =zintercard 2 z copy
-    =ltrim l $N/$c -1/-1/-1500
-    =lpop/rpop l, $N/$c?
-    =lrem l 0/1/-1/$N $c/$N
-    =linsert l before/after $c/$N $m
-    =lset l $N $m
-    =lindex l $N
-    =lpush/rpush l, $m+
-    =lpos l $c, rank $i?
-    =xtrim r maxlen/minid $N
-    =xdel r, $N+
-    =xrange/xrevrange r $N $N count 3
-    =copy z copy replace
-    =copy l/r other replace
-";
+const LARGE_TEMPLATES: &str = include_str!("large.txt");
 
 #[test]
 fn large_removals_behave_as_in_redis() {
     let Some(mut comparison) = Comparison::start(Oracle::Redis7) else { return };
-    let seed = super::test_seed();
-    println!("seed {seed}");
-    let mut generator = Generator(Random::new(seed));
-    let templates: Vec<_> = LARGE_TEMPLATES.trim().lines().map(str::trim).collect();
+    let mut generator = Generator(super::seeded_random());
+    let templates: Vec<_> = LARGE_TEMPLATES.lines().collect();
 
     for id in 1..3_000 {
         comparison.compare(&["xadd", "r", &id.to_string(), "f", "v"]);
     }
     for _ in 0..6 {
-        let mut members = generator.command(&["=zadd z"]);
-        let mut elements = generator.command(&["=rpush l"]);
-        members.extend((0..8_000).map(|number| (number / 2).to_string()));
-        elements
-            .extend((0..4_000).map(|number| if number % 2 == 0 { 1 } else { number }.to_string()));
-        comparison.compare(&members);
-        comparison.compare(&elements);
+        comparison.compare_line("zadd z <0..4000 # #>");
+        let elements: String = (0..2_000).map(|half| format!(" 1 {}", 2 * half + 1)).collect();
+        comparison.compare_line(&format!("rpush l{elements}"));
         for step in 0..60 {
             comparison.compare(&generator.command(&templates));
             if step % 8 == 0 {
