@@ -1,15 +1,7 @@
 use super::*;
 use crate::commands::table::find;
-use crate::resp::{Args, Protocol, Reply, Span};
-
-fn with_args<T>(line: &str, use_args: impl FnOnce(Args<'_>) -> T) -> T {
-    let mut spans: Vec<Span> = Vec::new();
-    for word in line.split(' ') {
-        let start = spans.last().map_or(0, |previous| previous.end + 1);
-        spans.push(Span { start, end: start + word.len() });
-    }
-    use_args(Args::new(line.as_bytes(), &spans))
-}
+use crate::resp::{Protocol, Reply};
+use crate::tests::fixture::with_args;
 
 fn user(rules: &str) -> Result<User, RuleError> {
     let mut user = User::new("alice", 0);
@@ -87,12 +79,14 @@ fn invalid_rules_are_rejected() {
 }
 
 #[test]
-fn the_table_round_trips_and_a_failed_change_leaves_it_alone() {
-    let mut table = UserTable::default();
+fn the_table_round_trips_and_invalid_changes_fail() {
+    let mut bytes = Vec::new();
     let mut set = |line: &str| {
         let mut output = Vec::new();
-        let mut reply = Reply::new(&mut output, Protocol::Resp2);
-        with_args(line, |args| table.change(7, super::OPCODE_SET_USER, args, &mut reply)).is_ok()
+        let reply = &mut Reply::new(&mut output, Protocol::Resp2);
+        let edited =
+            with_args(line, |args| UserTable::edit(&bytes, 7, OPCODE_SET_USER, args, reply));
+        edited.map(|after| bytes = after).is_ok()
     };
     assert!(set("- alice on nopass ~a* %R~b &c +@read -get +config|get"));
     assert!(set("- default -flushall"));
@@ -100,15 +94,12 @@ fn the_table_round_trips_and_a_failed_change_leaves_it_alone() {
     let patterns: String = (0..300).map(|number| format!(" ~{number:01000}")).collect();
     assert!(!set(&format!("- alice{patterns}")));
 
-    let mut bytes = Vec::new();
-    table.encode(&mut bytes);
     let text = "7 alice on nopass ~a* %R~b resetchannels &c -@all +@read -get +config|get\n\
                 0 default on nopass ~* &* +@all -flushall\n";
-    assert_eq!(
-        bytes,
-        [&u32::try_from(text.len()).unwrap().to_le_bytes(), text.as_bytes()].concat()
-    );
+    assert_eq!(bytes, [&(text.len() as u32).to_le_bytes(), text.as_bytes()].concat());
     let (decoded, rest) = UserTable::decode(&bytes).unwrap();
-    assert!(rest.is_empty() && table.names().all(|name| decoded.get(name) == table.get(name)));
+    let alice = user("on nopass ~a* %R~b &c +@read -get +config|get").unwrap();
+    assert!(rest.is_empty() && decoded.names().eq(["alice", "default"]));
+    assert_eq!(decoded.get("alice").unwrap().to_string(), alice.to_string());
     assert!(UserTable::decode(&bytes[..bytes.len() - 1]).is_err());
 }

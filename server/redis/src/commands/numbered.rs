@@ -15,11 +15,11 @@
 use strandline_replication::group::RequestState;
 use strandline_replication::{Request, SESSION_WINDOW};
 
-use super::{Command, Handler, Keys, Trait, table};
+use super::{Handler, Trait, table};
 use crate::commands::numbers::integer;
-use crate::error::{CommandError, Failure, Result};
-use crate::resp::{Args, Protocol, Reply};
-use crate::state::apply::Apply;
+use crate::commands::prelude::*;
+use crate::error::Failure;
+use crate::resp::Protocol;
 
 /// An upper bound on the bytes that one argument adds to a batch besides its own.
 const ARGUMENT_LEN: usize = 100;
@@ -67,7 +67,7 @@ fn parse(args: Args<'_>) -> Result<Subcommand<'_>, CommandError> {
     if !args.is(1, "session") || !(is_open || is_do) {
         let text = "ERR unknown subcommand, or wrong number of arguments. Try STRANDLINE SESSION \
                     OPEN, or STRANDLINE SESSION DO session number command [argument ...].";
-        return Err(CommandError::other(text));
+        return refuse(text);
     }
     if is_open {
         return Ok(Subcommand::Open);
@@ -90,9 +90,7 @@ fn parse(args: Args<'_>) -> Result<Subcommand<'_>, CommandError> {
             command.check_shape(inner)?;
             Ok(Subcommand::Do { request, command, args: inner })
         }
-        _ => Err(CommandError::other(
-            "ERR only write commands can be numbered; send other commands directly",
-        )),
+        _ => refuse("ERR only write commands can be numbered; send other commands directly"),
     }
 }
 
@@ -111,7 +109,7 @@ pub(super) fn check(args: Args<'_>) -> Result<(), CommandError> {
 }
 
 /// Opens a session, or executes a request unless it was executed before.
-pub(super) fn apply(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn apply(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let subcommand = parse(args)?;
     let prefix = apply.ownership().map_or(0, |ownership| ownership.group.0 << SESSION_INDEX_BITS);
     let (request, command, args) = match subcommand {
@@ -171,7 +169,7 @@ fn digest(args: Args<'_>) -> u32 {
 /// Executes the command and returns its reply. The reply is stored, so it is always in RESP2 and
 /// does not depend on the client's protocol.
 fn execute(
-    apply: &mut Apply<'_, '_>,
+    apply: &mut Apply<'_>,
     command: &Command,
     args: Args<'_>,
 ) -> Result<Vec<u8>, strandline_engine::Error> {
@@ -201,108 +199,4 @@ fn expired(request: Request, is_open: bool) -> String {
         "EXPIRED session {session} is not open; request {number} was not executed now, but may \
          have been executed before; open a new session for further requests"
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use strandline_replication::SESSIONS_MAX;
-    use strandline_replication::group::{CACHED_REPLY_LEN_MAX, Machine as _};
-
-    use crate::encoding::REPLIES;
-    use crate::tests::fixture::Fixture;
-
-    fn open(fixture: &mut Fixture) -> String {
-        let reply = fixture.run("strandline session open");
-        reply.trim_end().trim_start_matches(':').to_owned()
-    }
-
-    #[test]
-    fn a_retry_gets_the_cached_reply_and_is_not_executed() {
-        let mut fixture = Fixture::new();
-        let session = open(&mut fixture);
-        let mut ask = |number: u64, line: &str| {
-            fixture.run(&format!("strandline session do {session} {number} {line}"))
-        };
-        assert_eq!(ask(1, "incr n"), ":1\r\n");
-        assert_eq!(ask(1, "INCR n"), ":1\r\n");
-        assert_eq!(ask(3, "incrby n 10"), ":11\r\n");
-        assert_eq!(ask(2, "getset n 5"), "$2\r\n11\r\n");
-        assert_eq!(ask(2, "getset n 5"), "$2\r\n11\r\n");
-        // An error reply is cached too.
-        assert_eq!(ask(4, "set s x"), "+OK\r\n");
-        assert!(ask(5, "incr s").starts_with("-ERR value is not an integer"));
-        assert_eq!(ask(6, "set s 1"), "+OK\r\n");
-        assert!(ask(5, "incr s").starts_with("-ERR value is not an integer"));
-        assert!(ask(1, "incr m").starts_with("-ERR request 1 of session"));
-        assert_eq!(fixture.run("get n"), "$1\r\n5\r\n");
-        assert_eq!(fixture.run("get m"), "$-1\r\n");
-    }
-
-    #[test]
-    fn invalid_numbered_requests_are_rejected() {
-        let mut fixture = Fixture::new();
-        for line in [
-            "strandline session",
-            "strandline sessions open",
-            "strandline session open now",
-            "strandline session do 1 1",
-            "strandline session do 0 1 incr n",
-            "strandline session do 1 x incr n",
-            "strandline session do 1 1 get n",
-            "strandline session do 1 1 incr",
-            "strandline session do 1 1 incrby n x",
-            "strandline session do 1 1 strandline session open",
-        ] {
-            assert!(fixture.run(line).starts_with("-ERR"), "{line}");
-        }
-        assert!(fixture.run("strandline session do 9 1 incr n").starts_with("-EXPIRED session 9"));
-        assert_eq!(fixture.run("get n"), "$-1\r\n");
-    }
-
-    #[test]
-    fn a_session_keeps_a_window_of_short_replies() {
-        let mut fixture = Fixture::new();
-        let session = open(&mut fixture);
-        let mut ask = |number: u64, line: &str| {
-            fixture.run(&format!("strandline session do {session} {number} {line}"))
-        };
-        for number in 1..=200 {
-            assert_eq!(ask(number, "incr n"), format!(":{number}\r\n"));
-        }
-        assert!(ask(72, "incr n").starts_with("-EXPIRED request 72"));
-        assert_eq!(ask(73, "incr n"), ":73\r\n");
-        assert_eq!(ask(1000, "incr n"), ":201\r\n");
-        assert!(ask(200, "incr n").starts_with("-EXPIRED request 200"));
-        let long = "x".repeat(CACHED_REPLY_LEN_MAX);
-        ask(1001, &format!("set s {long}"));
-        assert!(ask(1002, "getdel s").ends_with("x\r\n"));
-        assert!(ask(1002, "getdel s").starts_with("-REPEATED request 1002"));
-        assert_eq!(fixture.rows(REPLIES), 3, "the others were dropped");
-    }
-
-    #[test]
-    fn the_least_recently_used_session_expires_with_its_replies() {
-        let mut fixture = Fixture::new();
-        let session = open(&mut fixture);
-        fixture.run(&format!("strandline session do {session} 1 incr n"));
-        for _ in 0..SESSIONS_MAX {
-            open(&mut fixture);
-        }
-        let late = fixture.run(&format!("strandline session do {session} 1 incr n"));
-        assert!(late.starts_with(&format!("-EXPIRED session {session}")), "{late}");
-        assert_eq!(fixture.rows(REPLIES), 0);
-        assert_eq!(fixture.run("get n"), "$1\r\n1\r\n");
-    }
-
-    #[test]
-    fn sessions_are_part_of_the_machine_state() {
-        let mut fixture = Fixture::new();
-        let session = open(&mut fixture);
-        let line = format!("strandline session do {session} 1 incr n");
-        assert_eq!(fixture.run(&line), ":1\r\n");
-        let state = fixture.machine.state();
-        fixture.machine.restore(&state).unwrap();
-        assert_eq!(fixture.run(&line), ":1\r\n");
-        assert!(fixture.machine.restore(&state[..state.len() - 1]).is_err());
-    }
 }

@@ -320,7 +320,8 @@ fn is_older(row: Option<&Version>, stamp: u64) -> bool {
     row.is_none_or(|row| row.stamp < stamp)
 }
 
-fn key_of(bound: &Bound<Vec<u8>>) -> Option<&[u8]> {
+/// Returns the key in a bound of a range, if it has one.
+pub(crate) fn key_of(bound: &Bound<Vec<u8>>) -> Option<&[u8]> {
     match bound {
         Bound::Included(key) | Bound::Excluded(key) => Some(key),
         Bound::Unbounded => None,
@@ -419,8 +420,7 @@ mod tests {
 
     #[test]
     fn reads_match_a_model_through_savepoints_rounds_and_installs() {
-        let seed = crate::tests::test_seed();
-        let mut random = Random::new(seed);
+        let mut random = crate::tests::seeded_random();
         let (mut overlay, mut base, mut model) = (Overlay::default(), Map::default(), Model::new());
         let (mut savepoints, mut entries, mut number) = (Vec::new(), VecDeque::new(), 0);
         for step in 0..50_000_u32 {
@@ -485,7 +485,7 @@ mod tests {
                     let layered = Layered { overlay: &mut overlay, base: &base };
                     let found = layered.range(ELEMENTS, range).map(Result::unwrap);
                     let found: Vec<_> = found.map(|(key, value)| (key, value.to_vec())).collect();
-                    assert_eq!(found, expected, "step {step} of seed {seed}");
+                    assert_eq!(found, expected, "step {step}");
                 }
             }
         }
