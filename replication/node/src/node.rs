@@ -47,14 +47,19 @@ pub type Groups = Arc<BTreeMap<GroupId, GroupHandle>>;
 ///
 /// Clones refer to the same node. A node hosts any number of groups, which share its connections.
 /// A group runs until it or the node is closed, or until all handles of both have been dropped.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Node {
     /// Dropped before `inner`. The node's own tasks have none.
     _upkeep: Option<Arc<upkeep::Upkeep>>,
     inner: Arc<Inner>,
 }
 
-#[derive(Debug)]
+impl std::fmt::Debug for Node {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Node").field("dir", &self.inner.dir).finish_non_exhaustive()
+    }
+}
+
 struct Inner {
     dir: PathBuf,
     local_address: std::net::SocketAddr,

@@ -38,7 +38,7 @@ use crate::group::network::Network;
 use crate::group::network::mailbox::{Mailbox, OWN_CLOCK, Query, Request, Responder};
 use crate::sync::lock;
 use crate::transport::link::PIECE_LEN;
-use crate::transport::{Frame, Peers, Stripe};
+use crate::transport::{Frame, FrameKind, Peers, Stripe};
 use crate::{GroupOptions, StorageError, clock};
 
 /// The unit of a replica's logical time.
@@ -312,7 +312,7 @@ impl Driver {
     fn repeat_heartbeats(&mut self) {
         if self.replica.is_leader() && !self.is_corked {
             for (to, heartbeat) in self.heartbeats.due(Instant::now(), self.next_tick) {
-                self.peers.send(to, Frame::Urgent(heartbeat));
+                self.peers.send(to, Frame::new(FrameKind::Urgent, heartbeat));
             }
         }
     }
@@ -641,7 +641,7 @@ impl Driver {
         self.sent_forwards.observe_received(message);
         self.received_forwards.observe_received(from, message);
         if self.broadcasts.reveals_loss(from, message) {
-            self.mailbox.on_missed_broadcast.get().inspect(|hook| (hook.0)());
+            self.mailbox.on_missed_broadcast.get().inspect(|hook| hook());
         }
 
         match message {
@@ -761,13 +761,13 @@ impl Driver {
         let bytes = message.encode(self.site.group);
         self.heartbeats.observe(to, message, &bytes);
         let len = u64::try_from(bytes.len()).expect("a length fits 64 bits");
-        let frame = match message {
-            _ if message.is_urgent() => Frame::Urgent(bytes),
-            PeerMessage::ForwardReply { .. } => Frame::Reply(bytes),
-            _ => Frame::Data(bytes),
+        let kind = match message {
+            _ if message.is_urgent() => FrameKind::Urgent,
+            PeerMessage::ForwardReply { .. } => FrameKind::Reply,
+            _ => FrameKind::Data,
         };
 
-        let is_queued = peers.send_corked(to, frame);
+        let is_queued = peers.send_corked(to, Frame::new(kind, bytes));
         if !self.unflushed.contains(&to) {
             self.unflushed.push(to);
         }

@@ -40,7 +40,6 @@ use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
 use crate::group::network::control::Control;
-use crate::group::network::mailbox::Hook;
 use crate::{Error, GroupOptions, Result, clock};
 use local::Local;
 use replicated::Replicated;
@@ -378,7 +377,7 @@ impl GroupHandle {
     /// it gets a later one. The hook must not block, and only the first one is kept.
     pub fn on_missed_broadcast(&self, hook: impl Fn() + Send + Sync + 'static) {
         if let Some(replicated) = self.replicated() {
-            replicated.on_missed_broadcast(Hook(Box::new(hook)));
+            replicated.on_missed_broadcast(Box::new(hook));
         }
     }
 

@@ -175,12 +175,6 @@ impl Runner {
     }
 }
 
-impl std::fmt::Debug for Runner {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("Runner").finish_non_exhaustive()
-    }
-}
-
 /// Returns the time until the next idle round. All drivers choose the same instants, so that one
 /// wake-up serves them all and their heartbeats share packets.
 fn until_idle_round() -> Duration {

@@ -61,12 +61,6 @@ impl Hosted {
     }
 }
 
-impl std::fmt::Debug for Hosted {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("Hosted").finish_non_exhaustive()
-    }
-}
-
 pub(super) type Factory = Box<dyn Fn(GroupId, &ClusterMap) -> Hosted + Send>;
 
 /// The `host` thread, and a channel that stops it when dropped.

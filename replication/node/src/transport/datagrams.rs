@@ -85,7 +85,7 @@ struct Recipient {
 
 #[derive(Default)]
 struct DatagramState {
-    /// `None` once the transport has stopped.
+    /// `None` if the port could not be bound, and once the transport has stopped.
     socket: Option<UdpSocket>,
     recipients: BTreeMap<NodeId, Recipient>,
     senders: BTreeMap<NodeId, (Hmac<Sha256>, ReplayWindow)>,
@@ -99,13 +99,15 @@ pub(super) struct Datagrams {
 }
 
 impl Datagrams {
-    pub(super) fn bind(own: NodeId, address: SocketAddr) -> io::Result<Datagrams> {
-        let socket = UdpSocket::bind(address)?;
-        socket.set_nonblocking(true)?;
-        Ok(Datagrams {
-            own,
-            state: Mutex::new(DatagramState { socket: Some(socket), ..DatagramState::default() }),
-        })
+    /// Datagrams are only an optimization, so the node runs without them if the port is taken.
+    pub(super) fn bind(own: NodeId, address: SocketAddr) -> Datagrams {
+        let socket = UdpSocket::bind(address)
+            .and_then(|socket| socket.set_nonblocking(true).map(|()| socket))
+            .inspect_err(|error| {
+                tracing::warn!(%error, "cannot bind the peer port for UDP; heartbeats will use TCP");
+            });
+        let state = DatagramState { socket: socket.ok(), ..DatagramState::default() };
+        Datagrams { own, state: Mutex::new(state) }
     }
 
     /// Releases the port.
@@ -146,8 +148,8 @@ impl Datagrams {
         }
     }
 
-    /// Passes the sender and the payload of each valid datagram to `take`. Returns only if the
-    /// socket cannot be registered.
+    /// Passes the sender and the payload of each valid datagram to `take`. Returns only if there is
+    /// no socket, or it cannot be registered.
     pub(super) async fn receive_into(&self, take: impl Fn(NodeId, &[u8])) -> io::Result<()> {
         let Some(socket) = lock(&self.state).socket.as_ref().map(UdpSocket::try_clone) else {
             return Ok(());
@@ -210,7 +212,7 @@ mod tests {
 
     fn pair() -> (Datagrams, Datagrams) {
         let address: SocketAddr = "127.0.0.1:0".parse().unwrap();
-        let [one, two] = [1, 2].map(|id| Datagrams::bind(NodeId(id), address).unwrap());
+        let [one, two] = [1, 2].map(|id| Datagrams::bind(NodeId(id), address));
         one.start_sending(NodeId(2), address, &[7; MAC_LEN]);
         two.accept_from(NodeId(1), &[7; MAC_LEN]);
         (one, two)

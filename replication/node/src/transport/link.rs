@@ -25,7 +25,7 @@ mod writer;
 
 use std::convert::Infallible;
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use strandline_replication::group::NodeId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
@@ -36,10 +36,11 @@ pub use error::{Error, Result};
 #[cfg(test)]
 pub(crate) use frame::FRAME_COST;
 pub(crate) use frame::PIECE_LEN;
-pub use frame::{BODY_LEN_MAX, CONTROL_LEN_MAX, Frame, URGENT_LEN_MAX};
+pub use frame::{BODY_LEN_MAX, CONTROL_LEN_MAX, Frame, FrameKind, URGENT_LEN_MAX};
 use frame::{Opener, Sealer};
 use handshake::{
     ANSWER_LEN, HELLO_LEN, Hello, HelloStatus, NO_CLUSTER, NONCE_LEN, PROOF_LEN, Role, Transcript,
+    decode_answer, encode_answer,
 };
 pub(crate) use handshake::{Identity, VERSION};
 use stream::Stream;
@@ -88,21 +89,22 @@ impl Link {
         called: NodeId,
         stripe: Stripe,
     ) -> Result<Link> {
-        stream.set_nodelay(true).map_err(io_error("set up the connection"))?;
-        let mut stream = in_time("negotiate TLS", Stream::dialled(stream, identity)).await?;
+        let mut stream = set_up(stream, Role::Dialer, identity).await?;
         let own = identity.hello(Role::Dialer, called, HelloStatus::Accepted, nonce()?);
         let dialer = Hello { stripe, ..own }.encode();
         write(&mut stream, &dialer, "send a hello").await?;
         let acceptor: [u8; HELLO_LEN] = read(&mut stream, "read a hello").await?;
         identity.check_acceptor(&Hello::decode(&acceptor, Role::Acceptor)?, called)?;
+
         let transcript = Transcript { dialer, acceptor };
-        let secret = identity.secret.as_ref();
+        let secret = identity.secret();
         let proof = transcript.proof(secret, Role::Dialer);
         write(&mut stream, &proof, "send a proof").await?;
         let answer: [u8; ANSWER_LEN] = read(&mut stream, "read the answer to a proof").await?;
-        let (status, proof) = handshake::decode_answer(&answer)?;
+        let (status, proof) = decode_answer(&answer)?;
         status.check(identity.own)?;
         transcript.verify(secret, Role::Acceptor, &proof)?;
+
         let is_call = identity.cluster == NO_CLUSTER;
         Ok(Link { is_call, stripe, ..Link::new(stream, secret, called, Role::Dialer, &transcript) })
     }
@@ -118,15 +120,14 @@ impl Link {
         identity: &Identity,
         caller: &mut Option<NodeId>,
     ) -> Result<Link> {
-        stream.set_nodelay(true).map_err(io_error("set up the connection"))?;
-        let mut stream = in_time("negotiate TLS", Stream::accepted(stream, identity)).await?;
+        let mut stream = set_up(stream, Role::Acceptor, identity).await?;
         let dialer: [u8; HELLO_LEN] = read(&mut stream, "read a hello").await?;
         let mut is_call = false;
         let mut stripe = Stripe::ONLY;
         let checked = Hello::decode(&dialer, Role::Dialer).and_then(|hello| {
             is_call = hello.cluster == NO_CLUSTER;
             stripe = hello.stripe;
-            *caller = identity.nodes.get().get(hello.from).map(|node| node.id);
+            *caller = identity.nodes().get(hello.from).map(|node| node.id);
             identity.check_dialer(&hello)?;
             stream.check_certificate()?;
             Ok(hello.from)
@@ -152,15 +153,13 @@ impl Link {
         // The rest of the connection uses the secret that the dialer has proved.
         let is_proved =
             |secret: &&Secret| transcript.verify(Some(secret), Role::Dialer, &proof).is_ok();
-        let secret =
-            identity.secret.as_ref().map(|own| own.accepted().find(is_proved).unwrap_or(own));
+        let secret = identity.secret().map(|own| own.accepted().find(is_proved).unwrap_or(own));
         let verified = transcript.verify(secret, Role::Dialer, &proof);
         let answer = match &verified {
             Ok(()) => {
-                let proof = transcript.proof(secret, Role::Acceptor);
-                handshake::encode_answer(HelloStatus::Accepted, &proof)
+                encode_answer(HelloStatus::Accepted, &transcript.proof(secret, Role::Acceptor))
             }
-            Err(error) => handshake::encode_answer(HelloStatus::of(error), &[0; PROOF_LEN]),
+            Err(error) => encode_answer(HelloStatus::of(error), &[0; PROOF_LEN]),
         };
         write(&mut stream, &answer, "answer a proof").await?;
         verified?;
@@ -195,34 +194,28 @@ impl Link {
 
     /// Sends the request or the response of a call.
     pub(crate) async fn send_message(&mut self, message: Vec<u8>) -> Result<()> {
-        let frame = Frame::Control(message);
-        let sealed = self.sealer.seal(&frame, frame.body());
-        let bytes = [&sealed.header[..], frame.body(), sealed.tag()].concat();
+        let frame = Frame::new(FrameKind::Control, message);
+        let bytes = self.sealer.seal(&frame, &frame.body).around(&frame.body);
         write(&mut self.stream, &bytes, "send a call").await
     }
 
     /// Waits for the request or the response of a call.
     pub(crate) async fn receive_message(&mut self, within: Duration) -> Result<Vec<u8>> {
         let operation = "read the other side of a call";
-        let deadline = tokio::time::Instant::now() + within;
+        let began = Instant::now();
         let mut buffer = Vec::new();
         loop {
             if let Some(opened) = self.opener.open(&buffer)? {
-                let Some(Frame::Control(message)) = opened.frame else { break };
-                return Ok(message);
+                let Some(Frame { kind: FrameKind::Control, body }) = opened.frame else { break };
+                return Ok(body);
             }
             if buffer.len() > 2 * CONTROL_LEN_MAX {
                 break;
             }
 
-            let read = tokio::time::timeout_at(deadline, self.stream.read_buf(&mut buffer)).await;
-            match read.map_err(|_| Error::Timeout { operation })? {
-                Ok(0) => return Err(Error::Closed { operation }),
-                Ok(_) => {}
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                    return Err(Error::Closed { operation });
-                }
-                Err(source) => return Err(Error::Io { operation, source }),
+            let left = within.saturating_sub(began.elapsed());
+            if in_time(left, operation, self.stream.read_buf(&mut buffer)).await? == 0 {
+                return Err(Error::Closed { operation });
             }
         }
         Err(Error::Frame { number: 0, reason: "a call consists of one control frame" })
@@ -254,10 +247,8 @@ impl Link {
             ended = receive(reader, self.opener, take) => ended,
             ended = Writer::new(writer, self.sealer).run(outgoing) => ended,
         };
-        match ended {
-            Ok(never) => match never {},
-            Err(error) => error,
-        }
+        let Err(error) = ended;
+        error
     }
 }
 
@@ -304,8 +295,13 @@ async fn receive(
     }
 }
 
+async fn set_up(socket: TcpStream, role: Role, identity: &Identity) -> Result<Stream> {
+    socket.set_nodelay(true).map_err(io_error("set up the connection"))?;
+    in_time(HANDSHAKE_MAX, "negotiate TLS", Stream::new(socket, role, &identity.security)).await
+}
+
 async fn write(stream: &mut Stream, bytes: &[u8], operation: &'static str) -> Result<()> {
-    in_time(operation, async {
+    in_time(HANDSHAKE_MAX, operation, async {
         stream.write_all(bytes).await?;
         stream.flush().await
     })
@@ -314,16 +310,17 @@ async fn write(stream: &mut Stream, bytes: &[u8], operation: &'static str) -> Re
 
 async fn read<const LEN: usize>(stream: &mut Stream, operation: &'static str) -> Result<[u8; LEN]> {
     let mut bytes = [0; LEN];
-    in_time(operation, stream.read_exact(&mut bytes)).await?;
+    in_time(HANDSHAKE_MAX, operation, stream.read_exact(&mut bytes)).await?;
     Ok(bytes)
 }
 
-/// Runs one step of the handshake with a timeout.
+/// Runs one step of a handshake or a call with a timeout.
 async fn in_time<T>(
+    limit: Duration,
     operation: &'static str,
     step: impl Future<Output = io::Result<T>>,
 ) -> Result<T> {
-    match timeout(HANDSHAKE_MAX, step).await {
+    match timeout(limit, step).await {
         Err(_) => Err(Error::Timeout { operation }),
         Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
             Err(Error::Closed { operation })

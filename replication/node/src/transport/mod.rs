@@ -11,7 +11,7 @@ pub mod tls;
 
 pub use calls::{Greeter, Greeting};
 pub use datagrams::DatagramStats;
-pub use link::Frame;
+pub use link::{Frame, FrameKind};
 pub use peers::{Inbox, Peers, Security};
 pub use secret::Secret;
 pub use stripe::Stripe;

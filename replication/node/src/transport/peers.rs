@@ -25,7 +25,7 @@ mod outgoing;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -60,8 +60,8 @@ const EXHAUSTED_PAUSE: Duration = Duration::from_millis(50);
 /// How often [`Peers::drain`] checks the queues.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Receives every frame with its sender. It runs on a stripe's thread, so it must not block.
-pub type Inbox = Arc<dyn Fn(NodeId, Frame) + Send + Sync>;
+/// Receives each [`PeerEvent`] with its peer. It runs on a stripe's thread, so it must not block.
+pub type Inbox = Box<dyn Fn(NodeId, PeerEvent<'_>) + Send + Sync>;
 
 /// How nodes authenticate each other.
 #[derive(Clone, Debug, Default)]
@@ -91,17 +91,6 @@ pub struct Peers {
     stripe: Stripe,
 }
 
-impl std::fmt::Debug for Peers {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let queues = self.shared.queues();
-        let connected = queues.iter().filter(|(_, outgoing)| outgoing.is_open());
-        out.debug_struct("Peers")
-            .field("own", &self.shared.identity.own)
-            .field("connected", &connected.map(|(route, _)| route).collect::<Vec<_>>())
-            .finish_non_exhaustive()
-    }
-}
-
 /// The state shared between the transport's thread and the senders.
 struct Transport {
     identity: Identity,
@@ -110,13 +99,11 @@ struct Transport {
     /// The stripes on which this node dials its peers. It is locked while the queues are replaced.
     stripes: Mutex<BTreeSet<Stripe>>,
     threads: StripeThreads,
-    /// `None` if the UDP port could not be bound.
-    datagrams: Option<Datagrams>,
+    /// They take their keys from the connections of the first stripe.
+    datagrams: Datagrams,
     failures: FailureLog,
-    /// Called when a connection ends.
-    ended: OnceLock<EndHook>,
-    /// Called when a connection opens or a datagram arrives.
-    events: OnceLock<EventHook>,
+    inbox: Inbox,
+    greeter: Arc<dyn Greeter>,
     /// Notified when the list of nodes or of stripes has changed.
     changed: Notify,
     /// Notified when the first stripe has connected to a peer, so that the others follow at once.
@@ -126,19 +113,17 @@ struct Transport {
 }
 
 /// A peer, and one of the stripes to or from it.
-pub type Route = (NodeId, Stripe);
+type Route = (NodeId, Stripe);
 
 type Queues = BTreeMap<Route, Arc<Outgoing>>;
 
-/// Called when a connection to or from a peer has ended.
-pub type EndHook = Box<dyn Fn(Route, Direction) + Send + Sync>;
-
-/// Receives each [`PeerEvent`]. It runs on the transport's thread, so it must not block.
-pub type EventHook = Box<dyn Fn(NodeId, PeerEvent<'_>) + Send + Sync>;
-
-/// A sign of life from a peer, other than a frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Something that has arrived from a peer, or has happened to a connection with it.
+#[derive(Debug, PartialEq, Eq)]
 pub enum PeerEvent<'a> {
+    /// A frame has arrived.
+    Frame(Frame),
+    /// A connection has ended.
+    Ended(Stripe, Direction),
     /// The first stripe's connection on which this node sends has opened.
     Connected,
     /// An authenticated datagram with this payload has arrived for the first time.
@@ -155,42 +140,19 @@ pub enum Direction {
 }
 
 impl Transport {
-    fn has_ended(&self, route: Route, direction: Direction) {
-        let (peer, stripe) = route;
-        if let (Some(datagrams), Direction::To) = (self.datagrams_on(stripe), direction) {
-            datagrams.stop_sending(peer);
+    fn has_ended(&self, (peer, stripe): Route, direction: Direction) {
+        if stripe.is_first() && direction == Direction::To {
+            self.datagrams.stop_sending(peer);
         }
-        if let Some(ended) = self.ended.get() {
-            ended(route, direction);
-        }
-    }
-
-    /// The datagrams, if they take their keys from the connections of this stripe.
-    fn datagrams_on(&self, stripe: Stripe) -> Option<&Datagrams> {
-        self.datagrams.as_ref().filter(|_| stripe.is_first())
+        (self.inbox)(peer, PeerEvent::Ended(stripe, direction));
     }
 
     fn queues(&self) -> Arc<Queues> {
         self.outgoing.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
-
-    fn report(&self, peer: NodeId, event: PeerEvent<'_>) {
-        if let Some(events) = self.events.get() {
-            events(peer, event);
-        }
-    }
 }
 
 impl Peers {
-    /// Binds this node's peer address from the list.
-    ///
-    /// # Errors
-    ///
-    /// If the port is in use or the address is not local.
-    pub fn bind(nodes: &NodeList) -> io::Result<std::net::TcpListener> {
-        std::net::TcpListener::bind(nodes.own().peer_address.as_str())
-    }
-
     /// Starts the transport's thread.
     ///
     /// # Errors
@@ -210,10 +172,6 @@ impl Peers {
 
         let identity = Identity::new(&nodes, security);
         listener.set_nonblocking(true)?;
-        // Datagrams are only an optimization, so the node can run without them.
-        let datagrams = Datagrams::bind(nodes.own, listener.local_addr()?).inspect_err(|error| {
-            tracing::warn!(%error, "cannot bind the peer port for UDP; heartbeats will use TCP");
-        });
 
         let stripe = Stripe::of(GroupId::FIRST);
         let queues = nodes.others().map(|node| ((node.id, stripe), Arc::default()));
@@ -222,10 +180,10 @@ impl Peers {
             outgoing: ShardedLock::new(Arc::new(queues.collect())),
             stripes: Mutex::new([stripe].into()),
             threads: StripeThreads::default(),
-            datagrams: datagrams.ok(),
-            events: OnceLock::new(),
+            datagrams: Datagrams::bind(nodes.own, listener.local_addr()?),
             failures: FailureLog::default(),
-            ended: OnceLock::new(),
+            inbox,
+            greeter,
             changed: Notify::new(),
             reached: Notify::new(),
             stopping: Notify::new(),
@@ -236,7 +194,7 @@ impl Peers {
         let thread = std::thread::Builder::new().name("links".into()).spawn(move || {
             // Close the queues however the thread ends, so that senders notice.
             let closing = Closing(shared.clone());
-            let ended = runtime.block_on(run(&shared, listener, &inbox, &greeter));
+            let ended = runtime.block_on(run(&shared, listener));
             // A pending DNS lookup must not delay the shutdown.
             runtime.shutdown_background();
             drop(closing);
@@ -250,7 +208,7 @@ impl Peers {
     pub fn on_stripe(&self, stripe: Stripe) -> Peers {
         let mut stripes = lock(&self.shared.stripes);
         if stripes.insert(stripe) {
-            self.replace_queues(&stripes, self.shared.identity.nodes.get());
+            self.replace_queues(&stripes, self.shared.identity.nodes());
         }
         Peers { shared: self.shared.clone(), stripe }
     }
@@ -288,19 +246,12 @@ impl Peers {
     /// Sends a datagram without blocking, if there is a connection to the peer. It may be lost or
     /// reordered, but arrives at most once.
     pub fn send_datagram(&self, to: NodeId, payload: &[u8]) {
-        if let Some(datagrams) = &self.shared.datagrams {
-            datagrams.send(to, payload);
-        }
+        self.shared.datagrams.send(to, payload);
     }
 
     /// The counts of the datagrams that were sent, accepted and rejected.
     pub fn datagram_stats(&self) -> DatagramStats {
-        self.shared.datagrams.as_ref().map(Datagrams::stats).unwrap_or_default()
-    }
-
-    /// Sets the function that receives each [`PeerEvent`]. Only the first one takes effect.
-    pub fn set_event_hook(&self, events: EventHook) {
-        let _ = self.shared.events.set(events);
+        self.shared.datagrams.stats()
     }
 
     /// Waits until all queued frames have been sent, or until `within` has passed.
@@ -332,12 +283,6 @@ impl Peers {
         self.with_queue(to, |outgoing| outgoing.is_sending(end))
     }
 
-    /// Sets the function that is called when a connection ends. It must not block.
-    pub fn set_end_hook(&self, ended: EndHook) {
-        // Only the first hook takes effect.
-        let _ = self.shared.ended.set(ended);
-    }
-
     /// A peer that rejects this node's connections because their settings differ, if there is one.
     pub(crate) fn fault(&self) -> Option<(NodeId, PeerFault)> {
         let queues = self.shared.queues();
@@ -351,9 +296,9 @@ impl Peers {
 
     fn replace_queues(&self, stripes: &BTreeSet<Stripe>, nodes: Arc<NodeList>) {
         let before = self.shared.queues();
-        let old = self.shared.identity.nodes.get();
-        let may_connect =
-            |node: &&NodeInfo| self.shared.identity.is_protected() || node.is_loopback();
+        let old = self.shared.identity.nodes();
+        let is_authenticated = self.shared.identity.security.is_authenticated();
+        let may_connect = |node: &&NodeInfo| is_authenticated || node.is_loopback();
 
         let mut queues = Queues::new();
         for node in nodes.others().filter(may_connect) {
@@ -364,7 +309,7 @@ impl Peers {
             }
         }
 
-        self.shared.identity.nodes.set(nodes);
+        *lock(&self.shared.identity.nodes) = nodes;
         *self.shared.outgoing.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(queues);
         self.shared.changed.notify_one();
     }
@@ -382,22 +327,17 @@ impl Drop for Closing {
     fn drop(&mut self) {
         self.0.threads.stop();
         self.0.queues().values().for_each(|outgoing| outgoing.close());
-        self.0.datagrams.iter().for_each(Datagrams::close);
+        self.0.datagrams.close();
     }
 }
 
 /// Dials and accepts connections until the transport is stopped.
-async fn run(
-    shared: &Arc<Transport>,
-    listener: std::net::TcpListener,
-    inbox: &Inbox,
-    greeter: &Arc<dyn Greeter>,
-) -> io::Result<()> {
+async fn run(shared: &Arc<Transport>, listener: std::net::TcpListener) -> io::Result<()> {
     let listener = TcpListener::from_std(listener)?;
     let mut tasks = JoinSet::new();
     let mut calls = BTreeMap::new();
     let incoming = Arc::new(Incoming::default());
-    dial_all(shared, greeter, &mut tasks, &mut calls);
+    dial_all(shared, &mut tasks, &mut calls);
     tasks.spawn(receive_datagrams(shared.clone()));
 
     loop {
@@ -405,8 +345,7 @@ async fn run(
             accepted = listener.accept() => match accepted {
                 Ok((stream, remote)) => {
                     let number = incoming.number();
-                    let owners = (inbox.clone(), greeter.clone());
-                    let task = accept::answer(shared.clone(), incoming.clone(), number, stream, owners);
+                    let task = accept::answer(shared.clone(), incoming.clone(), number, stream);
                     incoming.admit(number, remote.ip(), tasks.spawn(task));
                 }
                 Err(error) => {
@@ -416,11 +355,11 @@ async fn run(
             },
             Some(ended) = tasks.join_next() => pass_on_panic(ended).unwrap_or(()),
             () = shared.changed.notified() => {
-                dial_all(shared, greeter, &mut tasks, &mut calls);
-                let nodes = shared.identity.nodes.get();
+                dial_all(shared, &mut tasks, &mut calls);
+                let nodes = shared.identity.nodes();
                 let is_gone = |peer| !nodes.may_connect(peer);
                 incoming.dismiss(is_gone);
-                shared.datagrams.iter().for_each(|datagrams| datagrams.dismiss(is_gone));
+                shared.datagrams.dismiss(is_gone);
             }
             () = shared.stopping.notified() => return Ok(()),
         }
@@ -428,9 +367,8 @@ async fn run(
 }
 
 async fn receive_datagrams(shared: Arc<Transport>) {
-    let Some(datagrams) = &shared.datagrams else { return };
-    let take = |from, payload: &[u8]| shared.report(from, PeerEvent::Datagram(payload));
-    if let Err(error) = datagrams.receive_into(take).await {
+    let take = |from, payload: &[u8]| (shared.inbox)(from, PeerEvent::Datagram(payload));
+    if let Err(error) = shared.datagrams.receive_into(take).await {
         tracing::warn!(%error, "cannot receive datagrams; heartbeats will use TCP");
     }
 }
@@ -439,12 +377,7 @@ async fn receive_datagrams(shared: Arc<Transport>) {
 type Calls = BTreeMap<Route, (Arc<Outgoing>, AbortHandle)>;
 
 /// Starts a dialing task for each new queue, and stops the tasks whose queue is gone.
-fn dial_all(
-    shared: &Arc<Transport>,
-    greeter: &Arc<dyn Greeter>,
-    tasks: &mut JoinSet<()>,
-    calls: &mut Calls,
-) {
+fn dial_all(shared: &Arc<Transport>, tasks: &mut JoinSet<()>, calls: &mut Calls) {
     let queues = shared.queues();
     calls.retain(|route, (queue, task)| {
         let is_kept = queues.get(route).is_some_and(|kept| Arc::ptr_eq(kept, queue));
@@ -456,14 +389,14 @@ fn dial_all(
         is_kept
     });
 
-    let nodes = shared.identity.nodes.get();
+    let nodes = shared.identity.nodes();
     for (route @ (peer, stripe), queue) in queues.iter() {
         if calls.contains_key(route) {
             continue;
         }
         // An even newer list may have dropped the node. Another notification follows in that case.
         let Some(node) = nodes.get(*peer).cloned() else { continue };
-        let task = keep_connected(shared.clone(), greeter.clone(), node, *stripe, queue.clone());
+        let task = keep_connected(shared.clone(), node, *stripe, queue.clone());
         let task = tasks.spawn_on(task, &shared.threads.runtime(*stripe));
         calls.insert(*route, (queue.clone(), task));
     }
@@ -481,7 +414,6 @@ fn pass_on_panic<T>(ended: Result<T, JoinError>) -> Option<T> {
 /// Keeps a connection to one node.
 async fn keep_connected(
     shared: Arc<Transport>,
-    greeter: Arc<dyn Greeter>,
     node: NodeInfo,
     stripe: Stripe,
     outgoing: Arc<Outgoing>,
@@ -491,17 +423,15 @@ async fn keep_connected(
     let mut pause = PAUSE_MIN;
     loop {
         let reached = shared.reached.notified();
-        match connect(&shared.identity, greeter.clone(), &node, stripe).await {
+        match connect(&shared, &node, stripe).await {
             Ok(Some((link, address))) => {
                 shared.failures.clear(subject);
                 let began = Instant::now();
                 outgoing.open();
-                if let Some(datagrams) = shared.datagrams_on(stripe) {
-                    datagrams.start_sending(node.id, address, &link.datagram_key);
-                }
                 tracing::info!(peer = %node.id, %stripe, address = node.peer_address, "linked");
                 if stripe.is_first() {
-                    shared.report(node.id, PeerEvent::Connected);
+                    shared.datagrams.start_sending(node.id, address, &link.datagram_key);
+                    (shared.inbox)(node.id, PeerEvent::Connected);
                     shared.reached.notify_waiters();
                 }
 
@@ -535,17 +465,16 @@ async fn keep_connected(
 /// Returns the connection, and the address to which the node's name was resolved, unless the
 /// greeter objects.
 async fn connect(
-    identity: &Identity,
-    greeter: Arc<dyn Greeter>,
+    shared: &Transport,
     node: &NodeInfo,
     stripe: Stripe,
 ) -> Result<Option<(Link, SocketAddr)>, Error> {
-    if !greeter.approve(node.clone()).await? {
+    if !shared.greeter.clone().approve(node.clone()).await? {
         return Ok(None);
     }
 
     let (stream, address) = calls::connect(&node.peer_address).await?;
-    Ok(Some((Link::dial(stream, identity, node.id, stripe).await?, address)))
+    Ok(Some((Link::dial(stream, &shared.identity, node.id, stripe).await?, address)))
 }
 
 /// Returns between half and all of `pause`, so that nodes do not redial in step.

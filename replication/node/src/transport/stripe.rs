@@ -4,15 +4,13 @@
 //! therefore has its own connections, queues and thread. A stripe costs nothing until a group uses
 //! it, so a node with one group has one `links` thread and one connection to each peer.
 
-use std::io;
+use std::collections::BTreeMap;
 use std::sync::{LazyLock, Mutex};
-use std::thread::JoinHandle;
 
 use strandline_replication::group::GroupId;
-use tokio::runtime::{Builder, Handle};
-use tokio::sync::oneshot;
+use tokio::runtime::Handle;
 
-use crate::sync::lock;
+use crate::sync::{RuntimeThread, lock};
 
 /// A `links` thread has about a quarter of the work of a replicated write, so four of them keep up
 /// with 16 cores. Beyond that, they leave more of it to the groups' own threads.
@@ -72,15 +70,7 @@ fn number_of(group: GroupId, count: u8) -> u8 {
 
 /// The threads of all stripes but the first, which uses the transport's own thread.
 #[derive(Default)]
-pub(super) struct StripeThreads(Mutex<Vec<StripeThread>>);
-
-struct StripeThread {
-    number: u8,
-    runtime: Handle,
-    /// Dropping it ends the thread.
-    stop: oneshot::Sender<()>,
-    thread: JoinHandle<()>,
-}
+pub(super) struct StripeThreads(Mutex<BTreeMap<u8, RuntimeThread>>);
 
 impl StripeThreads {
     /// Returns the runtime of a stripe, and starts its thread if necessary. It must be called on
@@ -91,15 +81,11 @@ impl StripeThreads {
         }
 
         let mut threads = lock(&self.0);
-        if let Some(running) = threads.iter().find(|running| running.number == stripe.number) {
+        if let Some(running) = threads.get(&stripe.number) {
             return running.runtime.clone();
         }
-        match StripeThread::start(stripe.number) {
-            Ok(started) => {
-                let runtime = started.runtime.clone();
-                threads.push(started);
-                runtime
-            }
+        match RuntimeThread::start(&format!("links-{stripe}"), std::future::pending()) {
+            Ok(started) => threads.entry(stripe.number).or_insert(started).runtime.clone(),
             Err(error) => {
                 tracing::warn!(%error, "cannot start another thread for the peer connections");
                 Handle::current()
@@ -109,33 +95,10 @@ impl StripeThreads {
 
     /// Ends the threads, and waits until their connections are closed.
     pub(super) fn stop(&self) {
-        for StripeThread { stop, thread, .. } in std::mem::take(&mut *lock(&self.0)) {
-            drop(stop);
+        for thread in std::mem::take(&mut *lock(&self.0)).into_values() {
             // Only tasks can panic, and the runtime reports that to the transport's own thread.
-            let _ = thread.join();
+            let _ = thread.stop();
         }
-    }
-}
-
-impl StripeThread {
-    fn start(number: u8) -> io::Result<StripeThread> {
-        let (stop, stopped) = oneshot::channel();
-        let (report, started) = std::sync::mpsc::channel();
-
-        // The new thread builds the runtime, because the caller's thread must never drop one.
-        let run = move || match Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => {
-                let _ = report.send(Ok(runtime.handle().clone()));
-                let _ = runtime.block_on(stopped);
-                // A pending DNS lookup must not delay the shutdown.
-                runtime.shutdown_background();
-            }
-            Err(error) => _ = report.send(Err(error)),
-        };
-
-        let thread = std::thread::Builder::new().name(format!("links-{number}")).spawn(run)?;
-        let runtime = started.recv().map_err(io::Error::other)??;
-        Ok(StripeThread { number, runtime, stop, thread })
     }
 }
 

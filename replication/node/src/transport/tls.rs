@@ -205,7 +205,6 @@ impl ClientAcceptor {
     }
 }
 
-/// Returns the cryptography provider. Using it on an unsupported processor would panic.
 /// Makes our cryptography the default of the process, which HTTP clients use. A default that the
 /// program has already chosen is kept.
 ///
@@ -218,6 +217,7 @@ pub fn install_provider() -> Result<(), Error> {
     Ok(())
 }
 
+/// Returns the cryptography provider. Using it on an unsupported processor would panic.
 fn provider() -> Result<Arc<rustls::crypto::CryptoProvider>, Error> {
     if graviola::util::is_cpu_supported() {
         Ok(Arc::new(rustls_graviola::default_provider()))

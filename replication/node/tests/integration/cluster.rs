@@ -1,6 +1,7 @@
 //! A cluster of embedded nodes in this process.
 
-use std::net::{SocketAddr, TcpListener};
+use std::io;
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
@@ -53,6 +54,41 @@ pub(crate) fn unused_address() -> SocketAddr {
             return address;
         }
     }
+}
+
+/// Passes each connection on to `destination`. `forward` and `back` copy the two directions.
+pub(crate) fn relay(
+    listener: TcpListener,
+    destination: SocketAddr,
+    forward: impl Fn(&TcpStream, &TcpStream) -> io::Result<()> + Clone + Send + 'static,
+    back: fn(&TcpStream, &TcpStream) -> io::Result<()>,
+) {
+    std::thread::spawn(move || {
+        for dialer in listener.incoming().flatten() {
+            let Ok(node) = TcpStream::connect(destination) else { continue };
+            let _ = dialer.set_nodelay(true).and(node.set_nodelay(true));
+            let forward = forward.clone();
+            std::thread::spawn(move || {
+                std::thread::scope(|scope| {
+                    scope.spawn(|| back(&node, &dialer).and(dialer.shutdown(Shutdown::Both)));
+                    let _ = forward(&dialer, &node).and(node.shutdown(Shutdown::Both));
+                });
+            });
+        }
+    });
+}
+
+/// Returns the certificate that all nodes of the tests use.
+#[cfg(feature = "tls")]
+pub(crate) fn tls() -> strandline_node::Tls {
+    use std::os::unix::fs::PermissionsExt;
+
+    let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/tls");
+    let [certificate, key, authority] =
+        ["node.pem", "node.key", "authority.pem"].map(|name| dir.join(name));
+    // Git does not preserve this mode.
+    std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).expect("the key exists");
+    strandline_node::Tls::load(&certificate, &key, &authority).expect("the files are valid")
 }
 
 impl Cluster {
@@ -137,6 +173,10 @@ pub(crate) fn wait_for<T>(mut condition: impl FnMut() -> Option<T>) -> T {
         assert!(Instant::now() < deadline, "the condition never held");
         std::thread::sleep(Duration::from_millis(5));
     }
+}
+
+pub(crate) fn wait_until(mut condition: impl FnMut() -> bool) {
+    wait_for(|| condition().then_some(()));
 }
 
 pub(crate) fn term(group: &GroupHandle) -> u64 {

@@ -1,12 +1,12 @@
 //! A cluster whose nodes are connected by slow links.
 
 use std::io::{self, Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use socket2::SockRef;
 
-use crate::cluster::{Cluster, Writes, get, term, unused_address};
+use crate::cluster::{Cluster, Writes, get, relay, term, unused_address};
 
 const LINK_BYTES_PER_SECOND: u32 = 4 << 20;
 
@@ -18,31 +18,18 @@ pub(crate) fn start_slow_proxy(public: &str) -> io::Result<SocketAddr> {
     let listener = TcpListener::bind(public)?;
     SockRef::from(&listener).set_recv_buffer_size(PROXY_BUFFER_LEN)?;
     let private = unused_address();
-    std::thread::spawn(move || {
-        for dialer in listener.incoming().flatten() {
-            let Ok(node) = TcpStream::connect(private) else { continue };
-            std::thread::spawn(move || {
-                std::thread::scope(|scope| {
-                    scope.spawn(|| relay(&dialer, &node));
-                    relay(&node, &dialer);
-                });
-            });
-        }
-    });
+    relay(listener, private, copy_slowly, copy_slowly);
     Ok(private)
 }
 
-fn relay(mut from: &TcpStream, mut to: &TcpStream) {
-    let _ = to.set_nodelay(true);
+fn copy_slowly(mut from: &TcpStream, mut to: &TcpStream) -> io::Result<()> {
     let mut buffer = vec![0; PROXY_BUFFER_LEN];
-    while let Ok(len @ 1..) = from.read(&mut buffer) {
-        if to.write_all(&buffer[..len]).is_err() {
-            break;
-        }
+    while let len @ 1.. = from.read(&mut buffer)? {
+        to.write_all(&buffer[..len])?;
         let len = u32::try_from(len).expect("the buffer is small");
         std::thread::sleep(Duration::from_secs(1) * len / LINK_BYTES_PER_SECOND);
     }
-    let _ = to.shutdown(Shutdown::Both);
+    Ok(())
 }
 
 #[test]

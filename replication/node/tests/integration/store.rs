@@ -127,13 +127,7 @@ fn a_node_joins_takes_over_leadership_and_removes_another() {
 #[test]
 fn nodes_replicate_over_tls() {
     let mut cluster = Cluster::new(3);
-    let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/tls");
-    cluster.start_all(|_, options| {
-        let [certificate, key] = ["pem", "key"].map(|kind| dir.join(format!("node.{kind}")));
-        options.tls(
-            strandline_node::Tls::load(&certificate, &key, &dir.join("authority.pem")).unwrap(),
-        )
-    });
+    cluster.start_all(|_, options| options.tls(crate::cluster::tls()));
     cluster.groups[0].put("key", b"value").unwrap();
     assert_eq!(get(&cluster.groups[2], "key"), Some(b"value".to_vec()));
 }

@@ -27,7 +27,7 @@ use super::Routes;
 use crate::Result;
 use crate::clock::steady_us;
 use crate::sync::{join, lock};
-use crate::transport::{Frame, Peers};
+use crate::transport::{Frame, FrameKind, Peers};
 
 /// The interval between the controller's ticks.
 pub(crate) const CONTROL_TICK: Duration = Duration::from_millis(20);
@@ -360,7 +360,7 @@ impl Driver {
         }
 
         for (to, bytes) in effects.messages {
-            self.peers.send(to, Frame::Control(bytes));
+            self.peers.send(to, Frame::new(FrameKind::Control, bytes));
         }
         for (to, payload) in effects.datagrams {
             self.peers.send_datagram(to, &payload);

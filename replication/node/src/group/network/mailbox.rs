@@ -48,16 +48,9 @@ pub(crate) enum Query {
 }
 
 /// A function of the program that the replica calls.
-pub(crate) struct Hook(pub(crate) Box<dyn Fn() + Send + Sync>);
-
-impl std::fmt::Debug for Hook {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("Hook").finish_non_exhaustive()
-    }
-}
+pub(crate) type Hook = Box<dyn Fn() + Send + Sync>;
 
 /// The state shared between the replica's thread and all others.
-#[derive(Debug)]
 pub(crate) struct Mailbox {
     pub(crate) requests: Sender<Request>,
     pub(in crate::group) runner: Runner,
@@ -141,7 +134,7 @@ impl Mailbox {
     /// handled on this thread.
     pub(crate) fn receive_frame(&self, from: NodeId, frame: Frame, may_step: bool) {
         let cost = frame.cost();
-        let input = match PeerMessage::decode(frame.into_body()) {
+        let input = match PeerMessage::decode(frame.body) {
             Ok((_, message)) => Input::Received(from, message),
             Err(error) => return tracing::warn!(%from, %error, "received a malformed message"),
         };

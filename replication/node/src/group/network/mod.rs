@@ -41,8 +41,8 @@ use crate::group::network::positions::Positions;
 use crate::group::network::services::{Exchange, Services};
 use crate::introduction::Caller;
 use crate::sync::{join, lock};
-use crate::transport::peers::{Direction, PeerEvent, Route};
-use crate::transport::{Frame, Peers};
+use crate::transport::peers::{Direction, PeerEvent};
+use crate::transport::{Frame, FrameKind, Inbox, Peers, Stripe};
 use crate::{Error, Result};
 
 /// At shutdown, the last messages are given this long to leave.
@@ -58,7 +58,6 @@ thread_local! {
 
 /// A node's connections to its peers. The node and each open group hold a reference, and the
 /// threads stop when the last one is dropped.
-#[derive(Debug)]
 pub(crate) struct Network {
     peers: Peers,
     routes: Arc<Routes>,
@@ -90,22 +89,14 @@ impl Network {
 
         let routes = Arc::new(Routes::default());
         let (exchange, requests) = Exchange::new();
-        let dispatcher = Arc::new(Dispatcher {
+        let dispatcher = Dispatcher {
             routes: routes.clone(),
             exchange: exchange.clone(),
             control: control.clone(),
             calls: calls.clone(),
-        });
-        let receiver = dispatcher.clone();
-        let inbox = Arc::new(move |from, frame| receiver.receive(from, frame));
-
-        // The peers are added only after the hooks, which must not miss a connection.
-        let alone = NodeList::alone(nodes.cluster, nodes.own().clone());
-        let (peers, links) = Peers::start(alone, listener, security, inbox, calls.clone())?;
-        let receiver = dispatcher.clone();
-        peers.set_event_hook(Box::new(move |peer, event| receiver.report(peer, event)));
-        peers.set_end_hook(Box::new(move |route, direction| dispatcher.end(route, direction)));
-        peers.update(Arc::new(nodes.clone()));
+        };
+        let inbox: Inbox = Box::new(move |peer, event| dispatcher.dispatch(peer, event));
+        let (peers, links) = Peers::start(nodes.clone(), listener, security, inbox, calls.clone())?;
 
         let corked = peers.clone();
         let flush = move || {
@@ -168,7 +159,7 @@ impl Drop for Network {
 }
 
 /// The mailboxes of the node's open replicas.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Routes {
     mailboxes: ShardedLock<BTreeMap<GroupId, Arc<Mailbox>>>,
     /// The newest map and the suspected nodes, for replicas that open later.
@@ -232,20 +223,28 @@ struct Dispatcher {
 }
 
 impl Dispatcher {
-    fn receive(&self, from: NodeId, frame: Frame) {
-        match frame {
-            Frame::Data(_) | Frame::Reply(_) | Frame::Urgent(_) => self.deliver(from, frame),
-            Frame::Control(bytes) => {
-                self.calls.hear(from);
-                self.control.step(ControlInput::Received(from, bytes));
+    fn dispatch(&self, peer: NodeId, event: PeerEvent<'_>) {
+        match event {
+            PeerEvent::Frame(frame) => match frame.kind {
+                FrameKind::Data | FrameKind::Reply | FrameKind::Urgent => self.deliver(peer, frame),
+                FrameKind::Control => {
+                    self.calls.hear(peer);
+                    self.control.step(ControlInput::Received(peer, frame.body));
+                }
+                FrameKind::Request => _ = self.exchange.receive_request(peer, frame.body),
+                FrameKind::Response => self.exchange.receive_response(peer, frame.body),
+            },
+            PeerEvent::Datagram(payload) => {
+                self.calls.hear(peer);
+                self.control.step(ControlInput::Datagram(peer, payload.to_vec()));
             }
-            Frame::Request(bytes) => _ = self.exchange.receive_request(from, bytes),
-            Frame::Response(bytes) => self.exchange.receive_response(from, bytes),
+            PeerEvent::Connected => self.control.step(ControlInput::Connected(peer)),
+            PeerEvent::Ended(stripe, direction) => self.end(peer, stripe, direction),
         }
     }
 
     fn deliver(&self, from: NodeId, frame: Frame) {
-        let group = PeerMessage::group(frame.body());
+        let group = PeerMessage::group(&frame.body);
         let Some(mailbox) = group.and_then(|group| self.routes.mailbox(group)) else {
             return tracing::debug!(%from, ?group, "dropped a message for a group that is not open");
         };
@@ -261,7 +260,7 @@ impl Dispatcher {
         STEPPING.set((period, spent + began.elapsed()));
     }
 
-    fn end(&self, (peer, stripe): Route, direction: Direction) {
+    fn end(&self, peer: NodeId, stripe: Stripe, direction: Direction) {
         self.routes.broadcast(|group| {
             stripe.carries(group).then_some(match direction {
                 Direction::To => Input::Disconnected(peer),
@@ -277,15 +276,5 @@ impl Dispatcher {
             Direction::To => self.control.step(ControlInput::Disconnected(peer)),
             Direction::From => self.calls.disconnect(peer),
         }
-    }
-
-    fn report(&self, peer: NodeId, event: PeerEvent<'_>) {
-        self.control.step(match event {
-            PeerEvent::Connected => ControlInput::Connected(peer),
-            PeerEvent::Datagram(payload) => {
-                self.calls.hear(peer);
-                ControlInput::Datagram(peer, payload.to_vec())
-            }
-        });
     }
 }

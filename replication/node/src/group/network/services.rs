@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use futures_timer::Delay;
@@ -18,8 +17,8 @@ use strandline_replication::group::NodeId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::clock::Randomness;
-use crate::sync::{join, lock, until};
-use crate::transport::{Frame, Peers};
+use crate::sync::{RuntimeThread, lock, until};
+use crate::transport::{Frame, FrameKind, Peers};
 
 /// The numbers of the services that nodes offer to each other. See
 /// [`Node::serve`](crate::Node::serve).
@@ -215,7 +214,7 @@ impl Sender {
         if to == self.own {
             self.exchange.receive_request(to, frame)
         } else {
-            self.peers.send(to, Frame::Request(frame))
+            self.peers.send(to, Frame::new(FrameKind::Request, frame))
         }
     }
 
@@ -228,7 +227,7 @@ impl Sender {
             self.exchange.receive_response(to, frame);
         } else {
             // The caller of a lost response times out.
-            let _ = self.peers.send(to, Frame::Response(frame));
+            let _ = self.peers.send(to, Frame::new(FrameKind::Response, frame));
         }
     }
 }
@@ -238,8 +237,8 @@ pub(crate) struct Services {
     sender: Sender,
     handlers: Arc<Handlers>,
     runtime: tokio::runtime::Handle,
-    /// The thread, and a channel that stops it when dropped.
-    thread: Mutex<Option<(JoinHandle<()>, oneshot::Sender<()>)>>,
+    /// `None` once it has been stopped.
+    thread: Mutex<Option<RuntimeThread>>,
 }
 
 impl Services {
@@ -252,29 +251,15 @@ impl Services {
         let sender = Sender { own, peers, exchange };
         let handlers = Arc::<Handlers>::default();
 
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .thread_name("services-blocking")
-            .build()?;
-        let handle = runtime.handle().clone();
-
-        let (stop, mut stopped) = oneshot::channel();
         let responder = sender.clone();
         let registered = handlers.clone();
-        let thread = std::thread::Builder::new().name("services".into()).spawn(move || {
-            runtime.block_on(async {
-                loop {
-                    tokio::select! {
-                        Some(received) = queue.recv() => serve(received, &registered, &responder),
-                        _ = &mut stopped => break,
-                    }
-                }
-            });
-            // A blocking task may itself be waiting for this thread to end.
-            runtime.shutdown_background();
+        let thread = RuntimeThread::start("services", async move {
+            while let Some(received) = queue.recv().await {
+                serve(received, &registered, &responder);
+            }
         })?;
-
-        Ok(Services { sender, handlers, runtime: handle, thread: Mutex::new(Some((thread, stop))) })
+        let runtime = thread.runtime.clone();
+        Ok(Services { sender, handlers, runtime, thread: Mutex::new(Some(thread)) })
     }
 
     pub(crate) fn serve(&self, service: u8, handler: Handler) {
@@ -306,20 +291,12 @@ impl Services {
 
     /// Cancels all tasks and drops the handlers, which may own handles of the node.
     pub(crate) fn stop(&self) -> crate::Result<()> {
-        let Some((thread, stop)) = lock(&self.thread).take() else { return Ok(()) };
-        drop(stop);
-        let is_current = thread.thread().id() == std::thread::current().id();
-        let joined = if is_current { Ok(()) } else { join(thread) };
+        let Some(thread) = lock(&self.thread).take() else { return Ok(()) };
+        let joined = thread.stop();
         let handlers = std::mem::take(&mut *lock(&self.handlers));
         drop(handlers);
         lock(&self.sender.exchange.pending).callers.clear();
         joined
-    }
-}
-
-impl std::fmt::Debug for Services {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("Services").finish_non_exhaustive()
     }
 }
 

@@ -40,113 +40,72 @@ pub(crate) const FRAME_COST: usize = 64;
 const KIND: usize = 4;
 const RESERVED: usize = KIND + 1;
 
+// These frames carry no message of their own.
 const KEEPALIVE: u8 = 0;
-const DATA: u8 = 1;
-const REPLY: u8 = 2;
-const URGENT: u8 = 3;
 const PIECE: u8 = 5;
-const CONTROL: u8 = 6;
-const REQUEST: u8 = 7;
-const RESPONSE: u8 = 8;
 
-/// An opaque message from one node to another. The variant decides how it is queued.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Frame {
+/// The kind of a message, which decides how it is queued.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FrameKind {
     /// An ordinary message of a group.
-    Data(Vec<u8>),
+    Data = 1,
     /// The reply to a forwarded write. It may use more of the queue, because it is never resent.
-    Reply(Vec<u8>),
+    Reply = 2,
     /// A short message, such as a heartbeat, that overtakes queued data.
-    Urgent(Vec<u8>),
+    Urgent = 3,
     /// A message about the cluster as a whole. It overtakes queued data.
-    Control(Vec<u8>),
+    Control = 6,
     /// A request or notification for one of the receiving node's services.
-    Request(Vec<u8>),
+    Request = 7,
     /// The response to a request. It is queued like a [`Reply`](Self::Reply).
-    Response(Vec<u8>),
+    Response = 8,
+}
+
+impl FrameKind {
+    fn decode(number: u8) -> Option<FrameKind> {
+        use FrameKind::{Control, Data, Reply, Request, Response, Urgent};
+        let all = [Data, Reply, Urgent, Control, Request, Response];
+        all.into_iter().find(|kind| *kind as u8 == number)
+    }
+
+    /// Whether such a frame may overtake queued frames. It is then never split into pieces.
+    pub(crate) fn is_urgent(self) -> bool {
+        matches!(self, FrameKind::Urgent | FrameKind::Control)
+    }
+
+    /// The longest body of such a frame.
+    fn len_max(self) -> usize {
+        match self {
+            FrameKind::Urgent => URGENT_LEN_MAX,
+            FrameKind::Control => CONTROL_LEN_MAX,
+            _ => BODY_LEN_MAX,
+        }
+    }
+}
+
+/// An opaque message from one node to another.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Frame {
+    /// The way in which it is queued and dispatched.
+    pub kind: FrameKind,
+    /// The message.
+    pub body: Vec<u8>,
 }
 
 impl Frame {
-    /// The message.
-    pub fn body(&self) -> &[u8] {
-        let (Self::Data(body)
-        | Self::Reply(body)
-        | Self::Urgent(body)
-        | Self::Control(body)
-        | Self::Request(body)
-        | Self::Response(body)) = self;
-        body
-    }
-
-    /// Takes the message.
-    pub fn into_body(self) -> Vec<u8> {
-        let (Self::Data(body)
-        | Self::Reply(body)
-        | Self::Urgent(body)
-        | Self::Control(body)
-        | Self::Request(body)
-        | Self::Response(body)) = self;
-        body
+    /// Wraps a message.
+    pub fn new(kind: FrameKind, body: impl Into<Vec<u8>>) -> Frame {
+        Frame { kind, body: body.into() }
     }
 
     /// The bytes that the frame counts in a queue.
     pub(crate) fn cost(&self) -> usize {
-        FRAME_COST + self.body().len()
+        FRAME_COST + self.body.len()
     }
 
     /// Whether the body is within the limit for its kind.
-    pub fn is_sendable(&self) -> bool {
-        self.body().len() <= len_max(self.kind())
-    }
-
-    /// Whether the frame may overtake queued frames.
-    pub(crate) fn is_urgent(&self) -> bool {
-        matches!(self, Frame::Urgent(_) | Frame::Control(_))
-    }
-
-    /// Whether a long frame of this kind is split into pieces.
-    pub(crate) fn has_pieces(&self) -> bool {
-        has_pieces(self.kind())
-    }
-
-    fn kind(&self) -> u8 {
-        match self {
-            Frame::Data(_) => DATA,
-            Frame::Reply(_) => REPLY,
-            Frame::Urgent(_) => URGENT,
-            Frame::Control(_) => CONTROL,
-            Frame::Request(_) => REQUEST,
-            Frame::Response(_) => RESPONSE,
-        }
-    }
-
-    fn new(kind: u8, body: Vec<u8>) -> Option<Frame> {
-        let frame = match kind {
-            DATA => Frame::Data,
-            REPLY => Frame::Reply,
-            URGENT => Frame::Urgent,
-            CONTROL => Frame::Control,
-            REQUEST => Frame::Request,
-            RESPONSE => Frame::Response,
-            _ => return None,
-        };
-        Some(frame(body))
-    }
-}
-
-/// Whether a frame of this kind can be preceded by pieces.
-fn has_pieces(kind: u8) -> bool {
-    matches!(kind, DATA | REPLY | REQUEST | RESPONSE)
-}
-
-/// The longest body of a frame of this kind.
-fn len_max(kind: u8) -> usize {
-    match kind {
-        KEEPALIVE => 0,
-        URGENT => URGENT_LEN_MAX,
-        CONTROL => CONTROL_LEN_MAX,
-        PIECE => PIECE_LEN,
-        _ => BODY_LEN_MAX,
+    pub(crate) fn is_sendable(&self) -> bool {
+        self.body.len() <= self.kind.len_max()
     }
 }
 
@@ -181,14 +140,18 @@ pub(crate) struct Sealer {
 /// The header and tag that enclose a body.
 pub(crate) struct Sealed {
     pub(crate) header: [u8; HEADER_LEN],
-    /// Only the first `tag_len` bytes are used, which is none without a secret.
-    tag: [u8; TAG_LEN],
-    tag_len: usize,
+    /// `None` without a secret.
+    tag: Option<[u8; TAG_LEN]>,
 }
 
 impl Sealed {
     pub(crate) fn tag(&self) -> &[u8] {
-        &self.tag[..self.tag_len]
+        self.tag.as_slice().as_flattened()
+    }
+
+    /// Returns the header, `body` and the tag in one buffer.
+    pub(crate) fn around(&self, body: &[u8]) -> Vec<u8> {
+        [&self.header, body, self.tag()].concat()
     }
 }
 
@@ -202,7 +165,7 @@ impl Sealer {
     /// sealed frame must be sent, or all later tags are wrong.
     pub(crate) fn seal(&mut self, frame: &Frame, rest: &[u8]) -> Sealed {
         assert!(frame.is_sendable(), "the queue rejects frames that are too long");
-        self.seal_body(frame.kind(), rest)
+        self.seal_body(frame.kind as u8, rest)
     }
 
     /// Seals a piece of the next frame's body.
@@ -210,11 +173,9 @@ impl Sealer {
         self.seal_body(PIECE, piece)
     }
 
-    /// Appends a keepalive frame.
-    pub(crate) fn keepalive(&mut self, out: &mut Vec<u8>) {
-        let sealed = self.seal_body(KEEPALIVE, &[]);
-        out.extend_from_slice(&sealed.header);
-        out.extend_from_slice(sealed.tag());
+    /// Returns a keepalive frame.
+    pub(crate) fn keepalive(&mut self) -> Vec<u8> {
+        self.seal_body(KEEPALIVE, &[]).around(&[])
     }
 
     fn seal_body(&mut self, kind: u8, body: &[u8]) -> Sealed {
@@ -222,13 +183,9 @@ impl Sealer {
         let len = u32::try_from(body.len()).expect("the limit fits 32 bits");
         header[..KIND].copy_from_slice(&len.to_le_bytes());
         header[KIND] = kind;
-        let mut tag = [0; TAG_LEN];
-        let mut tag_len = 0;
-        if let Some(mac) = self.tags.next(&header, body) {
-            tag.copy_from_slice(&mac.finalize().into_bytes()[..TAG_LEN]);
-            tag_len = TAG_LEN;
-        }
-        Sealed { header, tag, tag_len }
+
+        let mac = self.tags.next(&header, body).map(|mac| mac.finalize().into_bytes());
+        Sealed { header, tag: mac.map(|mac| std::array::from_fn(|at| mac[at])) }
     }
 }
 
@@ -267,18 +224,21 @@ impl Opener {
 
         let number = self.tags.number;
         let refused = |reason| Err(Error::Frame { number, reason });
-        let kind = header[KIND];
-        if kind > RESPONSE {
-            return refused("its kind is unknown");
-        }
+        let kind = FrameKind::decode(header[KIND]);
+        let (len_max, follows_pieces) = match (kind, header[KIND]) {
+            (Some(kind), _) => (kind.len_max(), !kind.is_urgent()),
+            (None, KEEPALIVE) => (0, false),
+            (None, PIECE) => (PIECE_LEN, true),
+            (None, _) => return refused("its kind is unknown"),
+        };
         if header[RESERVED..] != [0; HEADER_LEN - RESERVED] {
             return refused("a reserved byte is not zero");
         }
 
         let body_len = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
         let body_len = usize::try_from(body_len).unwrap_or(usize::MAX);
-        let before = if has_pieces(kind) || kind == PIECE { self.pieces.len() } else { 0 };
-        if body_len > len_max(kind) || before + body_len > BODY_LEN_MAX {
+        let before = if follows_pieces { self.pieces.len() } else { 0 };
+        if body_len > len_max || before + body_len > BODY_LEN_MAX {
             return refused("it is too long");
         }
 
@@ -292,42 +252,35 @@ impl Opener {
             mac.verify_truncated_left(tag).map_err(|_| Error::Altered { number })?;
         }
 
-        if kind == PIECE {
+        let Some(kind) = kind else {
+            // The body of a keepalive is empty.
             self.pieces.extend_from_slice(body);
             return Ok(Some(Opened { len, frame: None }));
-        }
-        let mut whole =
-            if has_pieces(kind) { std::mem::take(&mut self.pieces) } else { Vec::new() };
+        };
+        let mut whole = if follows_pieces { std::mem::take(&mut self.pieces) } else { Vec::new() };
         whole.extend_from_slice(body);
-        Ok(Some(Opened { len, frame: Frame::new(kind, whole) }))
+        Ok(Some(Opened { len, frame: Some(Frame::new(kind, whole)) }))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::FrameKind::{Control, Data, Reply, Request, Response, Urgent};
     use super::*;
 
     const KEYS: [Option<[u8; 32]>; 2] = [None, Some([7; 32])];
 
     fn bytes_of(sealer: &mut Sealer, frame: &Frame) -> Vec<u8> {
-        let sealed = sealer.seal(frame, frame.body());
-        [&sealed.header[..], frame.body(), sealed.tag()].concat()
+        sealer.seal(frame, &frame.body).around(&frame.body)
     }
 
     #[test]
     fn frames_round_trip_however_the_input_is_split() {
         for key in KEYS {
             let (mut sealer, mut opener) = (Sealer::new(key), Opener::new(key));
-            let frames = [
-                Frame::Data(b"one".to_vec()),
-                Frame::Data(Vec::new()),
-                Frame::Reply(vec![0; 1000]),
-                Frame::Urgent(b"well".to_vec()),
-                Frame::Control(b"map".to_vec()),
-                Frame::Request(b"question".to_vec()),
-                Frame::Response(b"answer".to_vec()),
-            ];
-            for frame in frames {
+            let kinds = [Data, Data, Reply, Urgent, Control, Request, Response];
+            for (kind, len) in kinds.into_iter().zip([3, 0, 1000, 4, 3, 8, 6]) {
+                let frame = Frame::new(kind, vec![7; len]);
                 let mut bytes = bytes_of(&mut sealer, &frame);
                 for len in 0..bytes.len() {
                     assert_eq!(opener.open(&bytes[..len]).unwrap(), None);
@@ -335,8 +288,8 @@ mod tests {
                 let len = bytes.len();
                 bytes.extend_from_slice(b"the next");
                 assert_eq!(opener.open(&bytes).unwrap(), Some(Opened { len, frame: Some(frame) }));
-                let mut keepalive = Vec::new();
-                sealer.keepalive(&mut keepalive);
+
+                let keepalive = sealer.keepalive();
                 let opened = opener.open(&keepalive).unwrap();
                 assert_eq!(opened, Some(Opened { len: keepalive.len(), frame: None }));
             }
@@ -348,16 +301,14 @@ mod tests {
     fn urgent_frames_arrive_between_the_pieces_of_a_long_body() {
         for key in KEYS {
             let (mut sealer, mut opener) = (Sealer::new(key), Opener::new(key));
-            let (long, word) =
-                (Frame::Data(b"onetwothree".to_vec()), Frame::Urgent(b"I lead".to_vec()));
-            let whole =
-                |sealed: Sealed, body: &[u8]| [&sealed.header[..], body, sealed.tag()].concat();
+            let long = Frame::new(Data, "onetwothree");
+            let word = Frame::new(Urgent, "I lead");
             let bytes = [
-                whole(sealer.seal_piece(b"one"), b"one"),
-                whole(sealer.seal(&word, word.body()), word.body()),
-                whole(sealer.seal_piece(b"two"), b"two"),
-                whole(sealer.seal(&long, b"three"), b"three"),
-                whole(sealer.seal(&long, long.body()), long.body()),
+                sealer.seal_piece(b"one").around(b"one"),
+                bytes_of(&mut sealer, &word),
+                sealer.seal_piece(b"two").around(b"two"),
+                sealer.seal(&long, b"three").around(b"three"),
+                bytes_of(&mut sealer, &long),
             ];
             let frames = bytes.map(|bytes| opener.open(&bytes).unwrap().unwrap().frame);
             assert_eq!(frames, [None, Some(word), None, Some(long.clone()), Some(long)]);
@@ -366,7 +317,7 @@ mod tests {
 
     #[test]
     fn every_flipped_bit_is_found() {
-        let frame = Frame::Data(b"some entries".to_vec());
+        let frame = Frame::new(Data, "some entries");
         let valid = bytes_of(&mut Sealer::new(KEYS[1]), &frame);
         for at in 0..8 * valid.len() {
             let mut bytes = valid.clone();
@@ -383,8 +334,8 @@ mod tests {
     #[test]
     fn a_frame_is_valid_only_at_its_position_and_with_its_key() {
         let mut sealer = Sealer::new(KEYS[1]);
-        let first = bytes_of(&mut sealer, &Frame::Data(b"same".to_vec()));
-        let second = bytes_of(&mut sealer, &Frame::Data(b"same".to_vec()));
+        let first = bytes_of(&mut sealer, &Frame::new(Data, "same"));
+        let second = bytes_of(&mut sealer, &Frame::new(Data, "same"));
         let mut opener = Opener::new(KEYS[1]);
         assert!(opener.open(&first).unwrap().is_some());
         assert!(matches!(opener.open(&first), Err(Error::Altered { number: 1 })), "repeated");
@@ -397,15 +348,15 @@ mod tests {
     #[test]
     fn an_invalid_header_is_rejected_before_its_body_arrives() {
         for (header, expected) in [
+            ([0, 0, 0, 0, 4, 0, 0, 0], "kind is unknown"),
             ([0, 0, 0, 0, 9, 0, 0, 0], "kind is unknown"),
-            ([1, 0, 64, 0, CONTROL, 0, 0, 0], "too long"),
-            ([1, 0, 1, 0, URGENT, 0, 0, 0], "too long"),
+            ([1, 0, 64, 0, Control as u8, 0, 0, 0], "too long"),
+            ([1, 0, 1, 0, Urgent as u8, 0, 0, 0], "too long"),
             ([1, 0, 4, 0, PIECE, 0, 0, 0], "too long"),
-            ([0, 0, 0, 0, DATA, 0, 0, 1], "reserved"),
-            ([1, 0, 16, 10, DATA, 0, 0, 0], "too long"),
-            ([1, 0, 16, 10, REPLY, 0, 0, 0], "too long"),
-            ([1, 0, 64, 0, CONTROL, 0, 0, 0], "too long"),
-            ([1, 0, 0, 0, 0, 0, 0, 0], "too long"),
+            ([0, 0, 0, 0, Data as u8, 0, 0, 1], "reserved"),
+            ([1, 0, 16, 10, Data as u8, 0, 0, 0], "too long"),
+            ([1, 0, 16, 10, Reply as u8, 0, 0, 0], "too long"),
+            ([1, 0, 0, 0, KEEPALIVE, 0, 0, 0], "too long"),
         ] {
             let error = Opener::new(None).open(&header).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");

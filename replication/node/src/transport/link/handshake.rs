@@ -13,15 +13,16 @@
 //! prevents reflection. The frame keys are derived from the same bytes, so they differ for each
 //! connection and direction.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex};
 
-use hmac::Mac;
-use strandline_replication::group::{ClusterId, NodeId, NodeInfo};
+use hmac::{Hmac, Mac};
+use sha2::Sha256;
+use strandline_replication::group::{ClusterId, NodeId, NodeInfo, NodeList};
 
 use super::error::{Error, Result};
+use crate::sync::lock;
 use crate::transport::secret::{self, MAC_LEN, Secret};
 use crate::transport::{Security, Stripe};
-use strandline_replication::group::nodes::NodeList;
 
 /// The newest version of the handshake, the frames and the group messages.
 pub(crate) const VERSION: u16 = 6;
@@ -41,8 +42,7 @@ pub(crate) const NONCE_LEN: usize = 32;
 pub(super) const NO_CLUSTER: u64 = 0;
 
 const MAGIC: [u8; 4] = *b"SLLK";
-const MAGIC_AT: usize = 0;
-const VERSION_AT: usize = MAGIC_AT + 4;
+const VERSION_AT: usize = MAGIC.len();
 const ROLE: usize = VERSION_AT + 2;
 const PROTECTION: usize = ROLE + 1;
 const STATUS: usize = PROTECTION + 1;
@@ -59,78 +59,39 @@ const ANSWER_RESERVED: usize = ANSWER_STATUS + 1;
 const ANSWER_PROOF: usize = ANSWER_RESERVED + 7;
 
 /// This node's identity and credentials, and what it needs to check a peer's.
-#[derive(Clone, Debug)]
 pub(crate) struct Identity {
     /// This node's id.
     pub(crate) own: NodeId,
     /// The cluster id.
     pub(crate) cluster: u64,
-    /// The newest known list of nodes.
-    pub(crate) nodes: SharedNodes,
-    /// The cluster secret.
-    pub(crate) secret: Option<Secret>,
-    /// The TLS configuration.
-    #[cfg(feature = "tls")]
-    pub(crate) tls: Option<crate::transport::tls::Tls>,
-}
-
-/// The list of nodes. All connections share it, because it can change while they are open.
-#[derive(Clone, Debug)]
-pub(crate) struct SharedNodes(Arc<RwLock<Arc<NodeList>>>);
-
-impl SharedNodes {
-    pub(crate) fn new(nodes: NodeList) -> SharedNodes {
-        SharedNodes(Arc::new(RwLock::new(Arc::new(nodes))))
-    }
-
-    pub(crate) fn get(&self) -> Arc<NodeList> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    pub(crate) fn set(&self, nodes: Arc<NodeList>) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = nodes;
-    }
+    /// The newest known list of nodes, which can change while connections are open.
+    pub(crate) nodes: Mutex<Arc<NodeList>>,
+    pub(crate) security: Security,
 }
 
 /// One end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
     /// The end that connected. It sends the frames.
-    Dialer,
+    Dialer = 1,
     /// The end that accepted. It receives them.
-    Acceptor,
+    Acceptor = 2,
 }
 
 /// The acceptor's decision. A rejection is not authenticated, and serves only the dialer's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HelloStatus {
-    Accepted,
-    Version,
-    Cluster,
-    Node,
-    UnknownPeer,
-    Protection,
-    Secret,
-    Certificate,
+    Accepted = 0,
+    Version = 1,
+    Cluster = 2,
+    Node = 3,
+    UnknownPeer = 4,
+    Protection = 5,
+    Secret = 6,
+    Certificate = 7,
 }
 
-const STATUSES: [HelloStatus; 8] = [
-    HelloStatus::Accepted,
-    HelloStatus::Version,
-    HelloStatus::Cluster,
-    HelloStatus::Node,
-    HelloStatus::UnknownPeer,
-    HelloStatus::Protection,
-    HelloStatus::Secret,
-    HelloStatus::Certificate,
-];
-
 impl HelloStatus {
-    fn number(self) -> u8 {
-        let place = STATUSES.iter().position(|status| *status == self);
-        place.and_then(|place| u8::try_from(place).ok()).expect("all of them are in the table")
-    }
-
     /// The status that reports `error` to the dialer.
     pub(crate) fn of(error: &Error) -> HelloStatus {
         match error {
@@ -155,8 +116,10 @@ impl HelloStatus {
         }
     }
 
-    fn from_number(number: u8) -> Result<HelloStatus> {
-        let status = STATUSES.get(usize::from(number)).copied();
+    fn decode(number: u8) -> Result<HelloStatus> {
+        use HelloStatus::*;
+        let all = [Accepted, Version, Cluster, Node, UnknownPeer, Protection, Secret, Certificate];
+        let status = all.into_iter().find(|status| *status as u8 == number);
         status.ok_or(Error::Hello { reason: "the status is unknown" })
     }
 }
@@ -181,14 +144,11 @@ pub(crate) struct Hello {
 impl Hello {
     pub(crate) fn encode(&self) -> [u8; HELLO_LEN] {
         let mut bytes = [0; HELLO_LEN];
-        bytes[MAGIC_AT..VERSION_AT].copy_from_slice(&MAGIC);
+        bytes[..VERSION_AT].copy_from_slice(&MAGIC);
         bytes[VERSION_AT..ROLE].copy_from_slice(&self.version.to_le_bytes());
-        bytes[ROLE] = match self.role {
-            Role::Dialer => 1,
-            Role::Acceptor => 2,
-        };
+        bytes[ROLE] = self.role as u8;
         bytes[PROTECTION] = u8::from(self.is_protected);
-        bytes[STATUS] = self.status.number();
+        bytes[STATUS] = self.status as u8;
         bytes[OLDER] = self.older_versions;
         bytes[STRIPE..RESERVED].copy_from_slice(&self.stripe.encode());
         bytes[CLUSTER..FROM].copy_from_slice(&self.cluster.to_le_bytes());
@@ -204,22 +164,21 @@ impl Hello {
     ///
     /// [`Error::Magic`] and [`Error::Version`] take precedence over [`Error::Hello`].
     pub(crate) fn decode(bytes: &[u8; HELLO_LEN], role: Role) -> Result<Hello> {
-        let magic = [bytes[0], bytes[1], bytes[2], bytes[3]];
+        let magic = array_at(bytes, 0);
         if magic != MAGIC {
             return Err(Error::Magic { found: magic });
         }
 
-        let version = u16::from_le_bytes([bytes[VERSION_AT], bytes[VERSION_AT + 1]]);
+        let version = u16::from_le_bytes(array_at(bytes, VERSION_AT));
         let older_versions = bytes[OLDER];
         let oldest = version.saturating_sub(older_versions.into());
         if oldest > VERSION || version < VERSION - u16::from(OLDER_VERSIONS) {
             return Err(Error::Version { found: version });
         }
 
-        match (bytes[ROLE], role) {
-            (1, Role::Dialer) | (2, Role::Acceptor) => {}
-            // This rejects a reflected hello.
-            _ => return Err(Error::Hello { reason: "the hello has the wrong role" }),
+        // This rejects a reflected hello.
+        if bytes[ROLE] != role as u8 {
+            return Err(Error::Hello { reason: "the hello has the wrong role" });
         }
         let is_protected = match bytes[PROTECTION] {
             0 => false,
@@ -231,43 +190,33 @@ impl Hello {
         }
 
         let stripe = Stripe::new(bytes[STRIPE], bytes[STRIPE + 1]);
-        let stripe = stripe.ok_or(Error::Hello { reason: "the stripe is unknown" })?;
-        let status = HelloStatus::from_number(bytes[STATUS])?;
-        let from = NodeId(number_at(bytes, FROM));
-        let to = NodeId(number_at(bytes, TO));
-        let cluster = number_at(bytes, CLUSTER);
-        // A rejection may not know the dialer's id.
-        if status == HelloStatus::Accepted && cluster != NO_CLUSTER && (from.0 == 0 || to.0 == 0) {
-            return Err(Error::Hello { reason: "no node has the id 0" });
-        }
-
-        let nonce = array_at(bytes, NONCE);
-        Ok(Hello {
+        let hello = Hello {
             version,
             older_versions,
-            stripe,
+            stripe: stripe.ok_or(Error::Hello { reason: "the stripe is unknown" })?,
             role,
             is_protected,
-            status,
-            cluster,
-            from,
-            to,
-            nonce,
-        })
+            status: HelloStatus::decode(bytes[STATUS])?,
+            cluster: number_at(bytes, CLUSTER),
+            from: NodeId(number_at(bytes, FROM)),
+            to: NodeId(number_at(bytes, TO)),
+            nonce: array_at(bytes, NONCE),
+        };
+
+        // A rejection may not know the dialer's id.
+        let needs_ids = hello.status == HelloStatus::Accepted && hello.cluster != NO_CLUSTER;
+        if needs_ids && (hello.from.0 == 0 || hello.to.0 == 0) {
+            return Err(Error::Hello { reason: "no node has the id 0" });
+        }
+        Ok(hello)
     }
 }
 
 impl Identity {
     /// The identity of the list's own node.
     pub(crate) fn new(nodes: &NodeList, security: Security) -> Identity {
-        Identity {
-            own: nodes.own,
-            cluster: nodes.cluster.0,
-            nodes: SharedNodes::new(nodes.clone()),
-            secret: security.secret,
-            #[cfg(feature = "tls")]
-            tls: security.tls,
-        }
+        let list = Mutex::new(Arc::new(nodes.clone()));
+        Identity { own: nodes.own, cluster: nodes.cluster.0, nodes: list, security }
     }
 
     /// The identity with which a node makes and answers calls.
@@ -281,13 +230,12 @@ impl Identity {
         Identity::new(&NodeList::alone(ClusterId(NO_CLUSTER), own), security)
     }
 
-    /// Whether peers must authenticate.
-    pub(crate) fn is_protected(&self) -> bool {
-        #[cfg(feature = "tls")]
-        let has_tls = self.tls.is_some();
-        #[cfg(not(feature = "tls"))]
-        let has_tls = false;
-        has_tls || self.secret.is_some()
+    pub(crate) fn nodes(&self) -> Arc<NodeList> {
+        lock(&self.nodes).clone()
+    }
+
+    pub(crate) fn secret(&self) -> Option<&Secret> {
+        self.security.secret.as_ref()
     }
 
     /// Builds this node's hello.
@@ -303,7 +251,7 @@ impl Identity {
             older_versions: OLDER_VERSIONS,
             stripe: Stripe::ONLY,
             role,
-            is_protected: self.secret.is_some(),
+            is_protected: self.secret().is_some(),
             status,
             cluster: self.cluster,
             from: self.own,
@@ -317,8 +265,8 @@ impl Identity {
         if hello.cluster != NO_CLUSTER {
             self.check_member(hello)?;
         }
-        if hello.is_protected != self.secret.is_some() {
-            return Err(Error::Protection { is_ours: self.secret.is_some() });
+        if hello.is_protected != self.secret().is_some() {
+            return Err(Error::Protection { is_ours: self.secret().is_some() });
         }
         Ok(())
     }
@@ -330,7 +278,7 @@ impl Identity {
         if hello.to != self.own {
             return Err(Error::Node { found: self.own, expected: hello.to });
         }
-        if !self.nodes.get().may_connect(hello.from) {
+        if !self.nodes().may_connect(hello.from) {
             return Err(Error::UnknownPeer { found: hello.from });
         }
         Ok(())
@@ -345,8 +293,8 @@ impl Identity {
         if hello.from != called {
             return Err(Error::Node { found: hello.from, expected: called });
         }
-        if hello.is_protected != self.secret.is_some() {
-            return Err(Error::Protection { is_ours: self.secret.is_some() });
+        if hello.is_protected != self.secret().is_some() {
+            return Err(Error::Protection { is_ours: self.secret().is_some() });
         }
         hello.status.check(self.own)?;
         if hello.to != self.own {
@@ -364,19 +312,18 @@ pub(crate) struct Transcript {
 }
 
 impl Transcript {
-    fn mac(&self, secret: &Secret, label: &[u8; LABEL_LEN]) -> hmac::Hmac<sha2::Sha256> {
+    fn mac(&self, keyed: Hmac<Sha256>, label: &[u8; LABEL_LEN]) -> Hmac<Sha256> {
         // All parts have fixed lengths, so the input is unambiguous.
-        secret.mac().chain_update(label).chain_update(self.dialer).chain_update(self.acceptor)
+        keyed.chain_update(label).chain_update(self.dialer).chain_update(self.acceptor)
+    }
+
+    fn derive(&self, keyed: Hmac<Sha256>, label: &[u8; LABEL_LEN]) -> [u8; MAC_LEN] {
+        self.mac(keyed, label).finalize().into_bytes().into()
     }
 
     /// Computes the proof of the end with this role. It is all zeros without a secret.
     pub(crate) fn proof(&self, secret: Option<&Secret>, role: Role) -> [u8; PROOF_LEN] {
-        let mut proof = [0; PROOF_LEN];
-        if let Some(secret) = secret {
-            let mac = self.mac(secret, proof_label(role));
-            proof.copy_from_slice(&mac.finalize().into_bytes());
-        }
-        proof
+        secret.map_or([0; PROOF_LEN], |secret| self.derive(secret.mac(), proof_label(role)))
     }
 
     /// Verifies the proof of the end with this role, in constant time.
@@ -388,7 +335,8 @@ impl Transcript {
     ) -> Result<()> {
         match secret {
             Some(secret) => {
-                self.mac(secret, proof_label(role)).verify_slice(proof).map_err(|_| Error::Secret)
+                let expected = self.mac(secret.mac(), proof_label(role));
+                expected.verify_slice(proof).map_err(|_| Error::Secret)
             }
             None if *proof == [0; PROOF_LEN] => Ok(()),
             None => Err(Error::Protection { is_ours: false }),
@@ -398,9 +346,8 @@ impl Transcript {
     /// Derives the key for the datagrams that the dialer sends. Without a secret it depends only on
     /// the nonces, which are confidential if the connection uses TLS.
     pub(crate) fn datagram_key(&self, secret: Option<&Secret>) -> [u8; MAC_LEN] {
-        let mac = secret.map_or_else(|| secret::mac(&[]), Secret::mac);
-        let mac = mac.chain_update(b"link 1 datagram key     ");
-        mac.chain_update(self.dialer).chain_update(self.acceptor).finalize().into_bytes().into()
+        let keyed = secret.map_or_else(|| secret::mac(&[]), Secret::mac);
+        self.derive(keyed, b"link 1 datagram key     ")
     }
 
     /// Derives the key for the frames that the end with this role sends.
@@ -409,10 +356,7 @@ impl Transcript {
             Role::Dialer => b"link 1 dialer key       ",
             Role::Acceptor => b"link 1 acceptor key     ",
         };
-        let secret = secret?;
-        let mut key = [0; MAC_LEN];
-        key.copy_from_slice(&self.mac(secret, label).finalize().into_bytes());
-        Some(key)
+        Some(self.derive(secret?.mac(), label))
     }
 }
 
@@ -429,7 +373,7 @@ fn proof_label(role: Role) -> &'static [u8; LABEL_LEN] {
 /// Encodes the acceptor's answer to a proof.
 pub(crate) fn encode_answer(status: HelloStatus, proof: &[u8; PROOF_LEN]) -> [u8; ANSWER_LEN] {
     let mut bytes = [0; ANSWER_LEN];
-    bytes[ANSWER_STATUS] = status.number();
+    bytes[ANSWER_STATUS] = status as u8;
     bytes[ANSWER_PROOF..].copy_from_slice(proof);
     bytes
 }
@@ -443,7 +387,7 @@ pub(crate) fn decode_answer(bytes: &[u8; ANSWER_LEN]) -> Result<(HelloStatus, [u
     if bytes[ANSWER_RESERVED..ANSWER_PROOF].iter().any(|byte| *byte != 0) {
         return Err(Error::Hello { reason: "a reserved byte of the answer is not zero" });
     }
-    Ok((HelloStatus::from_number(bytes[ANSWER_STATUS])?, array_at(bytes, ANSWER_PROOF)))
+    Ok((HelloStatus::decode(bytes[ANSWER_STATUS])?, array_at(bytes, ANSWER_PROOF)))
 }
 
 fn number_at(bytes: &[u8], at: usize) -> u64 {

@@ -9,7 +9,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 use super::error::Result as LinkResult;
-use super::handshake::Identity;
+use super::handshake::Role;
+use crate::transport::Security;
 
 /// A peer connection, with or without TLS.
 pub(crate) enum Stream {
@@ -33,49 +34,31 @@ impl Stream {
         *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
         Ok(())
     }
-}
 
-#[cfg(not(feature = "tls"))]
-impl Stream {
-    pub(super) async fn dialled(stream: TcpStream, _: &Identity) -> io::Result<Stream> {
-        Ok(Stream::Plain(stream))
-    }
-
-    pub(super) async fn accepted(stream: TcpStream, _: &Identity) -> io::Result<Stream> {
-        Ok(Stream::Plain(stream))
-    }
-
-    pub(super) fn check_certificate(&self) -> LinkResult<()> {
-        Ok(())
-    }
-}
-
-#[cfg(feature = "tls")]
-impl Stream {
-    /// Wraps a dialed connection, performing the TLS handshake if TLS is configured.
-    pub(super) async fn dialled(stream: TcpStream, identity: &Identity) -> io::Result<Stream> {
-        match &identity.tls {
-            Some(tls) => Ok(Stream::Tls(Box::new(tls.connect(stream).await?))),
-            None => Ok(Stream::Plain(stream)),
+    /// Wraps one end of a connection, and performs the TLS handshake if TLS is configured.
+    #[cfg_attr(not(feature = "tls"), allow(unused_variables))]
+    pub(super) async fn new(
+        socket: TcpStream,
+        role: Role,
+        security: &Security,
+    ) -> io::Result<Self> {
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &security.tls {
+            return Ok(Stream::Tls(Box::new(match role {
+                Role::Dialer => tls.connect(socket).await?,
+                Role::Acceptor => tls.accept(socket).await?,
+            })));
         }
-    }
-
-    /// Wraps an accepted connection, performing the TLS handshake if TLS is configured.
-    pub(super) async fn accepted(stream: TcpStream, identity: &Identity) -> io::Result<Stream> {
-        match &identity.tls {
-            Some(tls) => Ok(Stream::Tls(Box::new(tls.accept(stream).await?))),
-            None => Ok(Stream::Plain(stream)),
-        }
+        Ok(Stream::Plain(socket))
     }
 
     /// Checks that the peer's certificate, if TLS is used, was issued for a node.
     pub(super) fn check_certificate(&self) -> LinkResult<()> {
-        match self {
-            Stream::Tls(stream) if !crate::transport::tls::is_from_node(stream) => {
-                Err(super::Error::Certificate)
-            }
-            _ => Ok(()),
+        #[cfg(feature = "tls")]
+        if matches!(self, Stream::Tls(stream) if !crate::transport::tls::is_from_node(stream)) {
+            return Err(super::Error::Certificate);
         }
+        Ok(())
     }
 }
 

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use strandline_replication::group::NodeList;
 use tokio::net::TcpListener;
 
-use super::handshake::{SharedNodes, decode_answer, encode_answer};
 use super::*;
-use crate::transport::secret::Secret;
-use strandline_replication::group::nodes::NodeList;
+use crate::transport::Security;
 
 const SECRET: &[u8] = b"a secret of the golden file";
 
@@ -15,18 +14,14 @@ fn identity(own: u64, secret: Option<&[u8]>) -> Identity {
     // Node 4 counts as removed, because a higher id is listed.
     let ids = [1, 2, 3, 9].into_iter().chain((own == 4).then_some(4));
     let list: Vec<String> = ids.map(|id| format!("{id}=n{id}:1@2")).collect();
-    Identity {
-        own: NodeId(own),
-        cluster: 1,
-        nodes: SharedNodes::new(NodeList::parse(own, &list.join(",")).unwrap()),
-        secret: secret.map(|secret| Secret::new(secret).unwrap()),
-        #[cfg(feature = "tls")]
-        tls: None,
-    }
+    let secret = secret.map(|secret| Secret::new(secret).unwrap());
+    let nodes = NodeList::parse(own, &list.join(",")).unwrap();
+    Identity { cluster: 1, ..Identity::new(&nodes, Security { secret, ..Security::default() }) }
 }
 
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
+/// Returns the hello of node `from`, which has the secret, to the other of nodes 1 and 2.
+fn hello(from: u64, role: Role, nonce: [u8; NONCE_LEN]) -> Hello {
+    identity(from, Some(SECRET)).hello(role, NodeId(3 - from), HelloStatus::Accepted, nonce)
 }
 
 /// Returns both ends of a TCP connection.
@@ -38,57 +33,59 @@ async fn pair() -> (TcpStream, TcpStream) {
 }
 
 /// Runs a handshake in which `dialer` dials node `called` and reaches `acceptor`.
-fn handshake(dialer: &Identity, called: u64, acceptor: &Identity) -> (Result<Link>, Result<Link>) {
-    block_on(async {
-        let (dialled, accepted) = pair().await;
-        let mut caller = None;
-        tokio::join!(
-            Link::dial(dialled, dialer, NodeId(called), Stripe::ONLY),
-            Link::accept(accepted, acceptor, &mut caller)
-        )
-    })
+async fn handshake(dialer: &Identity, called: u64, acceptor: &Identity) -> [Result<Link>; 2] {
+    let (dialled, accepted) = pair().await;
+    let dial = Link::dial(dialled, dialer, NodeId(called), Stripe::ONLY);
+    let mut caller = None;
+    tokio::join!(dial, Link::accept(accepted, acceptor, &mut caller)).into()
+}
+
+/// Lets node 1 dial node 2, in whose place `acceptor` answers.
+async fn dial_to<T>(acceptor: impl AsyncFnOnce(Stream) -> T) -> (Result<Link>, T) {
+    let one = identity(1, Some(SECRET));
+    let (dialled, accepted) = pair().await;
+    let dial = Link::dial(dialled, &one, NodeId(2), Stripe::ONLY);
+    tokio::join!(dial, acceptor(Stream::Plain(accepted)))
 }
 
 /// Sends raw bytes to an acceptor, and returns its error and its response.
-fn accept_bytes(bytes: &[u8]) -> (Error, Vec<u8>) {
-    block_on(async {
-        let (mut dialled, accepted) = pair().await;
-        dialled.write_all(bytes).await.unwrap();
-        dialled.shutdown().await.unwrap();
-        let mut caller = None;
-        let acceptor = identity(2, Some(SECRET));
-        let error = Link::accept(accepted, &acceptor, &mut caller).await.map(|_| ()).unwrap_err();
-        let mut said = Vec::new();
-        // Closing with unread bytes resets the connection, so only the bytes before that count.
-        let _ = dialled.read_to_end(&mut said).await;
-        (error, said)
-    })
+async fn accept_bytes(bytes: &[u8]) -> (Error, Vec<u8>) {
+    let (mut dialled, accepted) = pair().await;
+    dialled.write_all(bytes).await.unwrap();
+    dialled.shutdown().await.unwrap();
+    let error = Link::accept(accepted, &identity(2, Some(SECRET)), &mut None).await.err().unwrap();
+
+    let mut said = Vec::new();
+    // Closing with unread bytes resets the connection, so only the bytes before that count.
+    let _ = dialled.read_to_end(&mut said).await;
+    (error, said)
 }
 
+/// Checks the errors of the dialer and the acceptor. One pattern stands for both.
 macro_rules! assert_refused {
-    ($met:expr, $dialer:pat $(if $if_dialer:expr)?, $acceptor:pat $(if $if_acceptor:expr)?) => {
-        let (dialled, accepted) = $met;
-        let (dialled, accepted) = (dialled.err().unwrap(), accepted.err().unwrap());
-        assert!(matches!(dialled, $dialer $(if $if_dialer)?), "the dialer sees: {dialled:?}");
-        assert!(matches!(accepted, $acceptor $(if $if_acceptor)?), "the acceptor sees: {accepted:?}");
+    ($handshake:expr, $both:pat) => {
+        assert_refused!($handshake, $both, $both)
     };
+    ($handshake:expr, $dialer:pat, $acceptor:pat) => {{
+        let errors = $handshake.await.map(|end| end.err().unwrap());
+        assert!(matches!(errors, [$dialer, $acceptor]), "{errors:?}");
+    }};
 }
 
-#[test]
-fn both_ends_learn_the_peers_id() {
+#[tokio::test]
+async fn both_ends_learn_the_peers_id() {
     for secret in [None, Some(SECRET)] {
-        let (dialled, accepted) = handshake(&identity(1, secret), 2, &identity(2, secret));
-        assert_eq!(dialled.unwrap().peer, NodeId(2));
-        assert_eq!(accepted.unwrap().peer, NodeId(1));
+        let ends = handshake(&identity(1, secret), 2, &identity(2, secret)).await;
+        assert_eq!(ends.map(|end| end.unwrap().peer), [NodeId(2), NodeId(1)]);
     }
 }
 
-#[test]
-fn both_ends_report_why_the_handshake_failed() {
-    let one = identity(1, Some(SECRET));
-    let two = identity(2, Some(SECRET));
+#[tokio::test]
+async fn both_ends_report_why_the_handshake_failed() {
+    let [one, two, removed] = [1, 2, 4].map(|own| identity(own, Some(SECRET)));
     let other = identity(2, Some(b"another secret of some length"));
-    assert_refused!(handshake(&one, 2, &other), Error::Secret, Error::Secret);
+    assert_refused!(handshake(&one, 2, &other), Error::Secret);
+
     let bare = identity(2, None);
     assert_refused!(
         handshake(&one, 2, &bare),
@@ -100,22 +97,15 @@ fn both_ends_report_why_the_handshake_failed() {
         Error::Protection { is_ours: false },
         Error::Protection { is_ours: true }
     );
+
     assert_refused!(
         handshake(&one, 3, &two),
-        Error::Node { found: NodeId(2), expected: NodeId(3) },
         Error::Node { found: NodeId(2), expected: NodeId(3) }
     );
-    assert_refused!(
-        handshake(&identity(4, Some(SECRET)), 2, &two),
-        Error::UnknownPeer { found: NodeId(4) },
-        Error::UnknownPeer { found: NodeId(4) }
-    );
+    assert_refused!(handshake(&removed, 2, &two), Error::UnknownPeer { found: NodeId(4) });
     // The dialer was started with the id of the node that it dials.
-    assert_refused!(
-        handshake(&two, 2, &two),
-        Error::UnknownPeer { found: NodeId(2) },
-        Error::UnknownPeer { found: NodeId(2) }
-    );
+    assert_refused!(handshake(&two, 2, &two), Error::UnknownPeer { found: NodeId(2) });
+
     let elsewhere = Identity { cluster: 7, ..two };
     assert_refused!(
         handshake(&one, 2, &elsewhere),
@@ -124,116 +114,83 @@ fn both_ends_report_why_the_handshake_failed() {
     );
 }
 
-#[test]
-fn a_caller_with_another_protocol_gets_no_answer() {
-    let mut wrong_role = Identity::hello(
-        &identity(1, Some(SECRET)),
-        Role::Acceptor,
-        NodeId(2),
-        HelloStatus::Accepted,
-        [0; NONCE_LEN],
-    );
+#[tokio::test]
+async fn a_caller_with_another_protocol_gets_no_answer() {
+    let mut wrong_role = hello(1, Role::Acceptor, [0; NONCE_LEN]);
     let request = [&b"GET / HTTP/1.1\r\n"[..], &[b'x'; HELLO_LEN]].concat();
-    let (error, said) = accept_bytes(&request);
+    let (error, said) = accept_bytes(&request).await;
     assert!(matches!(error, Error::Magic { found } if found == *b"GET "), "{error:?}");
     assert!(said.is_empty());
-    let (error, said) = accept_bytes(&wrong_role.encode());
-    assert!(matches!(error, Error::Hello { .. }), "{error:?}");
-    assert!(said.is_empty());
-    let (error, said) = accept_bytes(&wrong_role.encode()[..HELLO_LEN - 1]);
-    assert!(matches!(error, Error::Closed { .. }), "{error:?}");
-    assert!(said.is_empty());
+
+    let (error, said) = accept_bytes(&wrong_role.encode()).await;
+    assert!(matches!(error, Error::Hello { .. }) && said.is_empty(), "{error:?}");
+    let (error, said) = accept_bytes(&wrong_role.encode()[..HELLO_LEN - 1]).await;
+    assert!(matches!(error, Error::Closed { .. }) && said.is_empty(), "{error:?}");
+
     let newer = Hello { version: VERSION + 1, older_versions: 1, ..wrong_role.clone() };
     assert_eq!(Hello::decode(&newer.encode(), newer.role).unwrap(), newer);
+
     // A peer of another version is sent this node's version, for its log.
     wrong_role.version = VERSION + 1;
-    let (error, said) = accept_bytes(&wrong_role.encode());
+    let (error, said) = accept_bytes(&wrong_role.encode()).await;
     assert!(matches!(error, Error::Version { found } if found == VERSION + 1), "{error:?}");
     let logged = Hello::decode(said.as_slice().try_into().unwrap(), Role::Acceptor).unwrap();
     assert_eq!((logged.version, logged.status), (VERSION, HelloStatus::Version));
 }
 
-#[test]
-fn a_silent_peer_times_out() {
-    block_on(async {
-        let (_dialled, accepted) = pair().await;
-        let mut caller = None;
-        let error = Link::accept(accepted, &identity(2, None), &mut caller).await.err().unwrap();
-        assert!(matches!(error, Error::Timeout { .. }), "{error:?}");
-    });
-    block_on(async {
-        let (dialled, accepted) = pair().await;
-        let one = identity(1, None);
-        let two = identity(2, None);
-        let mut caller = None;
-        let (dialled, accepted) = tokio::join!(
-            Link::dial(dialled, &one, NodeId(2), Stripe::ONLY),
-            Link::accept(accepted, &two, &mut caller)
-        );
-        let _silent = dialled.unwrap();
-        let ended = receive(accepted.unwrap().stream, Opener::new(None), |_, _| Ok(())).await;
-        assert!(matches!(ended, Err(Error::Idle)), "{ended:?}");
-    });
+#[tokio::test]
+async fn a_silent_peer_times_out() {
+    let (_dialled, accepted) = pair().await;
+    let error = Link::accept(accepted, &identity(2, None), &mut None).await.err().unwrap();
+    assert!(matches!(error, Error::Timeout { .. }), "{error:?}");
+
+    let ends = handshake(&identity(1, None), 2, &identity(2, None)).await;
+    let [_silent, accepted] = ends.map(Result::unwrap);
+    let ended = receive(accepted.stream, Opener::new(None), |_, _| Ok(())).await;
+    assert!(matches!(ended, Err(Error::Idle)), "{ended:?}");
 }
 
 /// An attacker without the secret plays the acceptor and reflects the dialer's messages.
-#[test]
-fn a_reflected_handshake_is_rejected() {
-    let one = identity(1, Some(SECRET));
-    let mirror = async |stream: TcpStream, is_hello_repaired: bool| {
-        let mut stream = Stream::Plain(stream);
-        let mut hello: [u8; HELLO_LEN] = read(&mut stream, "hello").await.unwrap();
-        if is_hello_repaired {
-            let two = identity(2, Some(SECRET));
-            let nonce = Hello::decode(&hello, Role::Dialer).unwrap().nonce;
-            hello = two.hello(Role::Acceptor, NodeId(1), HelloStatus::Accepted, nonce).encode();
-        }
-        stream.write_all(&hello).await.unwrap();
-        if is_hello_repaired {
-            let proof: [u8; PROOF_LEN] = read(&mut stream, "proof").await.unwrap();
-            stream.write_all(&encode_answer(HelloStatus::Accepted, &proof)).await.unwrap();
-        }
+#[tokio::test]
+async fn a_reflected_handshake_is_rejected() {
+    // The reflected hello has the dialer's role.
+    let mirror = async |mut stream: Stream| {
+        let dialer: [u8; HELLO_LEN] = read(&mut stream, "hello").await.unwrap();
+        stream.write_all(&dialer).await.unwrap();
     };
-    for is_hello_repaired in [false, true] {
-        let (dialled, ()) = block_on(async {
-            let (dialled, accepted) = pair().await;
-            let dial = Link::dial(dialled, &one, NodeId(2), Stripe::ONLY);
-            tokio::join!(dial, mirror(accepted, is_hello_repaired))
-        });
-        let error = dialled.err().unwrap();
-        match is_hello_repaired {
-            // The reflected hello has the dialer's role.
-            false => assert!(matches!(error, Error::Hello { .. }), "{error:?}"),
-            true => assert!(matches!(error, Error::Secret), "{error:?}"),
-        }
-    }
+    let error = dial_to(mirror).await.0.err().unwrap();
+    assert!(matches!(error, Error::Hello { .. }), "{error:?}");
+
+    let mirror_of_proof = async |mut stream: Stream| {
+        let dialer: [u8; HELLO_LEN] = read(&mut stream, "hello").await.unwrap();
+        let nonce = Hello::decode(&dialer, Role::Dialer).unwrap().nonce;
+        stream.write_all(&hello(2, Role::Acceptor, nonce).encode()).await.unwrap();
+        let proof: [u8; PROOF_LEN] = read(&mut stream, "proof").await.unwrap();
+        stream.write_all(&encode_answer(HelloStatus::Accepted, &proof)).await.unwrap();
+    };
+    let error = dial_to(mirror_of_proof).await.0.err().unwrap();
+    assert!(matches!(error, Error::Secret), "{error:?}");
 }
 
-#[test]
-fn a_replayed_handshake_is_rejected() {
-    let one = identity(1, Some(SECRET));
-    let recorded = block_on(async {
-        let (dialled, accepted) = pair().await;
-        let mut accepted = Stream::Plain(accepted);
-        let record = async {
-            let dialer: [u8; HELLO_LEN] = read(&mut accepted, "hello").await.unwrap();
-            let two = identity(2, Some(SECRET));
-            let own = two.hello(Role::Acceptor, NodeId(1), HelloStatus::Accepted, [9; NONCE_LEN]);
-            accepted.write_all(&own.encode()).await.unwrap();
-            let proof: [u8; PROOF_LEN] = read(&mut accepted, "proof").await.unwrap();
-            let transcript = Transcript { dialer, acceptor: own.encode() };
-            let secret = two.secret.as_ref();
-            transcript.verify(secret, Role::Dialer, &proof).unwrap();
-            let answer = transcript.proof(secret, Role::Acceptor);
-            accepted.write_all(&encode_answer(HelloStatus::Accepted, &answer)).await.unwrap();
-            [&dialer[..], &proof].concat()
-        };
-        let (dialled, recorded) =
-            tokio::join!(Link::dial(dialled, &one, NodeId(2), Stripe::ONLY), record);
-        dialled.unwrap();
-        recorded
-    });
-    let (error, said) = accept_bytes(&recorded);
+#[tokio::test]
+async fn a_replayed_handshake_is_rejected() {
+    let secret = Secret::new(SECRET).unwrap();
+    let record = async |mut stream: Stream| {
+        let dialer: [u8; HELLO_LEN] = read(&mut stream, "hello").await.unwrap();
+        let acceptor = hello(2, Role::Acceptor, [9; NONCE_LEN]).encode();
+        stream.write_all(&acceptor).await.unwrap();
+
+        let proof: [u8; PROOF_LEN] = read(&mut stream, "proof").await.unwrap();
+        let transcript = Transcript { dialer, acceptor };
+        transcript.verify(Some(&secret), Role::Dialer, &proof).unwrap();
+        let answer = transcript.proof(Some(&secret), Role::Acceptor);
+        stream.write_all(&encode_answer(HelloStatus::Accepted, &answer)).await.unwrap();
+        [&dialer[..], &proof].concat()
+    };
+    let (dialled, recorded) = dial_to(record).await;
+    dialled.unwrap();
+
+    let (error, said) = accept_bytes(&recorded).await;
     assert!(matches!(error, Error::Secret), "{error:?}");
     let answer = decode_answer(said[HELLO_LEN..].try_into().unwrap()).unwrap();
     assert_eq!(answer, (HelloStatus::Secret, [0; PROOF_LEN]));
@@ -250,11 +207,8 @@ fn golden() -> BTreeMap<&'static str, Vec<u8>> {
             continue;
         }
         let hex = line.split_whitespace().last().unwrap();
-        let bytes: &mut Vec<u8> = sections.entry(title).or_default();
-        let digits = hex.as_bytes().chunks(2);
-        bytes.extend(
-            digits.map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap()),
-        );
+        let byte = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
+        sections.entry(title).or_insert_with(Vec::new).extend((0..hex.len()).step_by(2).map(byte));
     }
     sections
 }
@@ -262,19 +216,16 @@ fn golden() -> BTreeMap<&'static str, Vec<u8>> {
 #[test]
 fn the_bytes_are_those_of_the_golden_file() {
     let golden = golden();
-    let one = identity(1, Some(SECRET));
-    let two = identity(2, Some(SECRET));
     let nonce = |first: u8| std::array::from_fn(|at| first + u8::try_from(at).unwrap());
-    let dialer = one.hello(Role::Dialer, NodeId(2), HelloStatus::Accepted, nonce(0));
-    let dialer = Hello { stripe: Stripe::new(2, 4).unwrap(), ..dialer };
-    let acceptor = two.hello(Role::Acceptor, NodeId(1), HelloStatus::Accepted, nonce(32));
+    let dialer = Hello { stripe: Stripe::new(2, 4).unwrap(), ..hello(1, Role::Dialer, nonce(0)) };
+    let acceptor = hello(2, Role::Acceptor, nonce(32));
     assert_eq!(dialer.encode()[..], golden["dialer's hello"]);
     assert_eq!(acceptor.encode()[..], golden["acceptor's hello"]);
     assert_eq!(Hello::decode(&dialer.encode(), Role::Dialer).unwrap(), dialer);
     assert_eq!(Hello::decode(&acceptor.encode(), Role::Acceptor).unwrap(), acceptor);
 
     let transcript = Transcript { dialer: dialer.encode(), acceptor: acceptor.encode() };
-    let secret = one.secret.as_ref();
+    let secret = Some(&Secret::new(SECRET).unwrap());
     let proof = transcript.proof(secret, Role::Dialer);
     assert_eq!(proof[..], golden["dialer's proof"]);
     let proof = transcript.proof(secret, Role::Acceptor);
@@ -288,20 +239,16 @@ fn the_bytes_are_those_of_the_golden_file() {
 
     let mut sealer = Sealer::new(Some(dialer_key));
     for (title, frame) in [
-        ("dialer's frame 0: data", Frame::Data(b"message".to_vec())),
-        ("dialer's frame 1: empty data", Frame::Data(Vec::new())),
-        ("dialer's frame 2: reply", Frame::Reply(b"OK".to_vec())),
-        ("dialer's frame 3: urgent", Frame::Urgent(b"well".to_vec())),
+        ("dialer's frame 0: data", Frame::new(FrameKind::Data, "message")),
+        ("dialer's frame 1: empty data", Frame::new(FrameKind::Data, "")),
+        ("dialer's frame 2: reply", Frame::new(FrameKind::Reply, "OK")),
+        ("dialer's frame 3: urgent", Frame::new(FrameKind::Urgent, "well")),
     ] {
-        let sealed = sealer.seal(&frame, frame.body());
-        assert_eq!([&sealed.header[..], frame.body(), sealed.tag()].concat(), golden[title]);
+        assert_eq!(sealer.seal(&frame, &frame.body).around(&frame.body), golden[title]);
     }
-    let mut dialers = Vec::new();
-    let mut acceptors = Vec::new();
-    sealer.keepalive(&mut dialers);
-    assert_eq!(dialers, golden["dialer's frame 4: keepalive"]);
-    Sealer::new(Some(acceptor_key)).keepalive(&mut acceptors);
-    assert_eq!(acceptors, golden["acceptor's frame 0: keepalive"]);
+    assert_eq!(sealer.keepalive(), golden["dialer's frame 4: keepalive"]);
+    let mut sealer = Sealer::new(Some(acceptor_key));
+    assert_eq!(sealer.keepalive(), golden["acceptor's frame 0: keepalive"]);
 }
 
 #[cfg(feature = "tls")]
@@ -317,46 +264,42 @@ mod with_tls {
         // Git does not preserve this mode.
         std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
         let certificate = dir.join(format!("{files}.pem"));
-        let authority = dir.join(authority);
-        let tls = Tls::load(&certificate, &key, &authority).unwrap();
-        Identity { tls: Some(tls), ..identity(own, None) }
+        let tls = Tls::load(&certificate, &key, &dir.join(authority)).unwrap();
+        Identity { security: Security { secret: None, tls: Some(tls) }, ..identity(own, None) }
     }
 
     fn valid(own: u64) -> Identity {
         certified(own, "node", "authority.pem")
     }
 
-    #[test]
-    fn both_ends_learn_the_peers_id() {
-        let (dialled, accepted) = handshake(&valid(1), 2, &valid(2));
-        assert_eq!(dialled.unwrap().peer, NodeId(2));
-        let accepted = accepted.unwrap();
-        assert_eq!(accepted.peer, NodeId(1));
+    #[tokio::test]
+    async fn both_ends_learn_the_peers_id() {
+        let [dialled, accepted] = handshake(&valid(1), 2, &valid(2)).await.map(Result::unwrap);
+        assert_eq!([dialled.peer, accepted.peer], [NodeId(2), NodeId(1)]);
         assert!(matches!(accepted.stream, Stream::Tls(_)));
     }
 
-    #[test]
-    fn a_certificate_is_valid_for_the_nodes_of_one_cluster() {
+    #[tokio::test]
+    async fn a_certificate_is_valid_for_the_nodes_of_one_cluster() {
         let posing = certified(1, "client", "authority.pem");
-        assert_refused!(handshake(&posing, 2, &valid(2)), Error::Certificate, Error::Certificate);
+        assert_refused!(handshake(&posing, 2, &valid(2)), Error::Certificate);
         let posing = certified(2, "client", "authority.pem");
-        assert_refused!(handshake(&valid(1), 2, &posing), Error::Io { .. }, Error::Io { .. });
+        assert_refused!(handshake(&valid(1), 2, &posing), Error::Io { .. });
         let elsewhere = certified(1, "other-node", "other-authority.pem");
         assert_refused!(handshake(&elsewhere, 2, &valid(2)), Error::Io { .. }, _);
+
         // This node trusts the acceptor's authority, but not the other way round.
         let elsewhere = certified(1, "other-node", "authority.pem");
-        let (_, accepted) = handshake(&elsewhere, 2, &valid(2));
+        let [_, accepted] = handshake(&elsewhere, 2, &valid(2)).await;
         assert!(matches!(accepted.err().unwrap(), Error::Io { .. }));
     }
 
-    #[test]
-    fn a_node_without_tls_reports_that_its_peer_uses_it() {
-        let (dialled, accepted) = handshake(&valid(1), 2, &identity(2, None));
-        let dialled = dialled.err().unwrap();
-        let accepted = accepted.err().unwrap();
+    #[tokio::test]
+    async fn a_node_without_tls_reports_that_its_peer_uses_it() {
+        let ends = handshake(&valid(1), 2, &identity(2, None)).await;
+        let [dialled, accepted] = ends.map(|end| end.err().unwrap());
         assert!(accepted.to_string().contains("uses TLS"), "{accepted}");
         assert!(dialled.is_ordinary(), "{dialled}");
-        let (dialled, accepted) = handshake(&identity(1, None), 2, &valid(2));
-        assert!(dialled.is_err() && accepted.is_err());
+        assert_refused!(handshake(&identity(1, None), 2, &valid(2)), _);
     }
 }

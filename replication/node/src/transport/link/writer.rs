@@ -13,7 +13,7 @@ use std::task::{Context, Poll, Waker};
 use tokio::io::{AsyncWrite, AsyncWriteExt, WriteHalf};
 use tokio::time::timeout;
 
-use super::frame::Sealer;
+use super::frame::{Sealed, Sealer};
 use super::{Error, Frame, KEEPALIVE_INTERVAL, PIECE_LEN, Result, Stream, io_error};
 use crate::transport::peers::Outgoing;
 
@@ -32,12 +32,6 @@ pub(crate) struct Writer {
     buffer: Vec<u8>,
     /// The cost of the frames that have been sealed but not released from the queue's budget.
     leaving: usize,
-}
-
-impl std::fmt::Debug for Writer {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("Writer").field("leaving", &self.leaving).finish_non_exhaustive()
-    }
 }
 
 impl Writer {
@@ -81,21 +75,21 @@ impl Writer {
             self = outgoing.reclaim().ok_or(Error::Closed { operation: "send frames" })?;
 
             if frames.is_empty() {
-                self.sealer.keepalive(&mut self.buffer);
+                self.buffer.extend(self.sealer.keepalive());
             }
             self.send(frames.into(), outgoing).await?;
         }
     }
 
     async fn send(&mut self, mut frames: VecDeque<Frame>, outgoing: &Outgoing) -> Result<()> {
-        let is_long = frames.iter().map(|frame| frame.body().len()).sum::<usize>() > PIECE_LEN;
+        let is_long = frames.iter().map(|frame| frame.body.len()).sum::<usize>() > PIECE_LEN;
         if is_long {
             // Move urgent frames ahead of bulk data.
-            frames.make_contiguous().sort_by_key(|frame| !frame.is_urgent());
+            frames.make_contiguous().sort_by_key(|frame| !frame.kind.is_urgent());
         }
 
         while let Some(frame) = frames.pop_front() {
-            if frame.body().len() > COPY_LEN_MAX {
+            if frame.body.len() > COPY_LEN_MAX {
                 self.send_long(&frame, outgoing).await?;
             } else {
                 self.add(&frame);
@@ -122,13 +116,11 @@ impl Writer {
     /// Writes a body without copying it, and lets urgent frames pass between its pieces. The
     /// frame's last tag stays in the buffer.
     async fn send_long(&mut self, frame: &Frame, outgoing: &Outgoing) -> Result<()> {
-        let mut body = frame.body();
-        while frame.has_pieces() && body.len() > PIECE_LEN {
+        let mut body = &frame.body[..];
+        while !frame.kind.is_urgent() && body.len() > PIECE_LEN {
             let (piece, rest) = body.split_at(PIECE_SENT_LEN);
             let sealed = self.sealer.seal_piece(piece);
-            self.buffer.extend_from_slice(&sealed.header);
-            self.write_with(piece).await?;
-            self.buffer.extend_from_slice(sealed.tag());
+            self.write_sealed(&sealed, piece).await?;
 
             // The other connections share this thread, and their heartbeats must not wait.
             tokio::task::yield_now().await;
@@ -138,6 +130,10 @@ impl Writer {
 
         let sealed = self.sealer.seal(frame, body);
         self.leaving += frame.cost();
+        self.write_sealed(&sealed, body).await
+    }
+
+    async fn write_sealed(&mut self, sealed: &Sealed, body: &[u8]) -> Result<()> {
         self.buffer.extend_from_slice(&sealed.header);
         self.write_with(body).await?;
         self.buffer.extend_from_slice(sealed.tag());
@@ -146,10 +142,10 @@ impl Writer {
 
     /// Appends a whole frame to the buffer.
     fn add(&mut self, frame: &Frame) {
-        let sealed = self.sealer.seal(frame, frame.body());
+        let sealed = self.sealer.seal(frame, &frame.body);
         self.leaving += frame.cost();
         self.buffer.extend_from_slice(&sealed.header);
-        self.buffer.extend_from_slice(frame.body());
+        self.buffer.extend_from_slice(&frame.body);
         self.buffer.extend_from_slice(sealed.tag());
     }
 

@@ -5,14 +5,15 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use strandline_replication::group::NodeId;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinHandle};
 
 use super::failures::{FailureLog, Subject};
-use super::{Direction, EXHAUSTED_PAUSE, Inbox, Route, Security, Transport, pass_on_panic};
+use super::{Direction, EXHAUSTED_PAUSE, PeerEvent, Route, Security, Transport, pass_on_panic};
+use crate::sync::lock;
 use crate::transport::calls::{self, Greeter};
 use crate::transport::link::{self, Identity, Link};
 
@@ -63,7 +64,7 @@ impl Incoming {
 
     /// Registers a connection that has not authenticated yet.
     pub(super) fn admit(&self, number: u64, address: IpAddr, task: AbortHandle) {
-        let mut calls = self.lock();
+        let mut calls = lock(&self.calls);
         if calls.unauthenticated.len() >= UNAUTHENTICATED_MAX {
             calls.evict();
         }
@@ -79,7 +80,7 @@ impl Incoming {
         route: Route,
         start: impl FnOnce() -> JoinHandle<T>,
     ) -> JoinHandle<T> {
-        let mut calls = self.lock();
+        let mut calls = lock(&self.calls);
         // An evicted connection's task was aborted, so it cannot get here.
         calls.unauthenticated.remove(&number).expect("every caller is admitted first");
         if let Some((_, older)) = calls.authenticated.remove(&route) {
@@ -93,7 +94,7 @@ impl Incoming {
 
     /// Closes the connections from nodes that have been removed.
     pub(super) fn dismiss(&self, is_gone: impl Fn(NodeId) -> bool) {
-        self.lock().authenticated.retain(|(peer, _), (_, task)| {
+        lock(&self.calls).authenticated.retain(|(peer, _), (_, task)| {
             let is_kept = !is_gone(*peer);
             if !is_kept {
                 task.abort();
@@ -104,13 +105,9 @@ impl Incoming {
 
     /// Forgets a connection that has ended.
     fn forget(&self, number: u64) {
-        let mut calls = self.lock();
+        let mut calls = lock(&self.calls);
         calls.unauthenticated.remove(&number);
         calls.authenticated.retain(|_, (other, _)| *other != number);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Calls> {
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -129,22 +126,22 @@ pub(super) async fn answer(
     incoming: Arc<Incoming>,
     number: u64,
     stream: TcpStream,
-    (inbox, greeter): (Inbox, Arc<dyn Greeter>),
 ) {
     let mut caller = None;
+    let greeter = shared.greeter.clone();
     let ended = match accept_link(stream, &shared.identity, greeter, &mut caller).await {
         Ok(None) => None,
         Ok(Some(link)) => {
             let route = (link.peer, link.stripe);
-            if let Some(datagrams) = shared.datagrams_on(link.stripe) {
-                datagrams.accept_from(link.peer, &link.datagram_key);
+            if link.stripe.is_first() {
+                shared.datagrams.accept_from(link.peer, &link.datagram_key);
             }
             shared.failures.clear(Subject::From(Some(link.peer)));
 
             let runtime = shared.threads.runtime(link.stripe);
             // The guard also runs if the task is aborted in favour of a newer connection.
             let ended = Ended(shared.clone(), route);
-            let start = || runtime.spawn(receive(link, inbox, ended));
+            let start = || runtime.spawn(receive(link, ended));
             pass_on_panic(incoming.prove(number, route, start).await)
         }
         Err(error) => Some(error),
@@ -157,14 +154,14 @@ pub(super) async fn answer(
 }
 
 /// Runs on the thread of the link's stripe, until the connection ends.
-async fn receive(mut link: Link, inbox: Inbox, _ended: Ended) -> link::Error {
-    let peer = link.peer;
+async fn receive(mut link: Link, ended: Ended) -> link::Error {
+    let Ended(shared, (peer, _)) = &ended;
     if !link.stripe.is_first()
         && let Err(error) = link.move_to_this_thread()
     {
         return error;
     }
-    link.receive_into(|frame| inbox(peer, frame)).await
+    link.receive_into(|frame| (shared.inbox)(*peer, PeerEvent::Frame(frame))).await
 }
 
 /// Performs the handshake, and returns the link unless the connection was a call. A call counts as
@@ -241,51 +238,41 @@ mod tests {
         incoming.prove(number, route, || tokio::spawn(std::future::pending()))
     }
 
-    fn in_runtime(test: impl Future<Output = ()>) {
-        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(test);
+    #[tokio::test]
+    async fn the_oldest_pending_handshake_is_evicted() {
+        let incoming = Incoming::default();
+        let mut calls: Vec<_> = (0..=UNAUTHENTICATED_MAX).map(|_| connect(&incoming)).collect();
+        let (_, first) = calls.remove(0);
+        assert!(first.await.unwrap_err().is_cancelled());
+        assert_eq!(lock(&incoming.calls).unauthenticated.len(), UNAUTHENTICATED_MAX);
+        // Authenticated and closed connections no longer count towards the limit.
+        drop(prove(&incoming, calls[0].0, 1, 0));
+        incoming.forget(calls[1].0);
+        let more = [connect(&incoming), connect(&incoming)];
+        tokio::task::yield_now().await;
+        assert!(calls.iter().chain(&more).all(|(_, task)| !task.is_finished()));
     }
 
-    #[test]
-    fn the_oldest_pending_handshake_is_evicted() {
-        in_runtime(async {
-            let incoming = Incoming::default();
-            let mut calls: Vec<_> = (0..=UNAUTHENTICATED_MAX).map(|_| connect(&incoming)).collect();
-            let (_, first) = calls.remove(0);
-            assert!(first.await.unwrap_err().is_cancelled());
-            assert_eq!(incoming.lock().unauthenticated.len(), UNAUTHENTICATED_MAX);
-            // Authenticated and closed connections no longer count towards the limit.
-            drop(prove(&incoming, calls[0].0, 1, 0));
-            incoming.forget(calls[1].0);
-            let more = [connect(&incoming), connect(&incoming)];
-            tokio::task::yield_now().await;
-            assert!(calls.iter().chain(&more).all(|(_, task)| !task.is_finished()));
-        });
+    #[tokio::test]
+    async fn a_flood_does_not_evict_the_handshake_from_another_address() {
+        let incoming = Incoming::default();
+        let (number, _) = connect_from(&incoming, 2);
+        (0..2 * UNAUTHENTICATED_MAX).for_each(|_| drop(connect(&incoming)));
+        assert_eq!(lock(&incoming.calls).unauthenticated.len(), UNAUTHENTICATED_MAX);
+        assert!(lock(&incoming.calls).unauthenticated.contains_key(&number));
     }
 
-    #[test]
-    fn a_flood_does_not_evict_the_handshake_from_another_address() {
-        in_runtime(async {
-            let incoming = Incoming::default();
-            let (number, _) = connect_from(&incoming, 2);
-            (0..2 * UNAUTHENTICATED_MAX).for_each(|_| drop(connect(&incoming)));
-            assert_eq!(incoming.lock().unauthenticated.len(), UNAUTHENTICATED_MAX);
-            assert!(incoming.lock().unauthenticated.contains_key(&number));
-        });
-    }
-
-    #[test]
-    fn a_newer_connection_from_a_node_replaces_the_older_one_of_its_stripe() {
-        in_runtime(async {
-            let incoming = Incoming::default();
-            let [older, newer, other] = std::array::from_fn(|_| connect(&incoming).0);
-            let older_task = prove(&incoming, older, 1, 0);
-            let other_task = prove(&incoming, other, 1, 1);
-            let newer_task = prove(&incoming, newer, 1, 0);
-            assert!(older_task.await.unwrap_err().is_cancelled());
-            // Cleaning up the older connection must not remove the newer one.
-            incoming.forget(older);
-            assert_eq!(incoming.lock().authenticated.len(), 2);
-            assert!(!newer_task.is_finished() && !other_task.is_finished());
-        });
+    #[tokio::test]
+    async fn a_newer_connection_from_a_node_replaces_the_older_one_of_its_stripe() {
+        let incoming = Incoming::default();
+        let [older, newer, other] = std::array::from_fn(|_| connect(&incoming).0);
+        let older_task = prove(&incoming, older, 1, 0);
+        let other_task = prove(&incoming, other, 1, 1);
+        let newer_task = prove(&incoming, newer, 1, 0);
+        assert!(older_task.await.unwrap_err().is_cancelled());
+        // Cleaning up the older connection must not remove the newer one.
+        incoming.forget(older);
+        assert_eq!(lock(&incoming.calls).authenticated.len(), 2);
+        assert!(!newer_task.is_finished() && !other_task.is_finished());
     }
 }

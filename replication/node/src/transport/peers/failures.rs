@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::mem::{Discriminant, discriminant};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use strandline_replication::group::NodeId;
 
@@ -41,7 +41,7 @@ impl FailureLog {
     /// Records a failure, and returns whether it is the first of its kind since the last success.
     pub(super) fn is_new(&self, subject: Subject, error: &Error) -> bool {
         let kind = discriminant(error);
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = lock(&self.logged);
         let kinds = logged.entry(subject).or_default();
         let is_new = !kinds.contains(&kind);
         if is_new {
@@ -82,7 +82,7 @@ impl FailureLog {
 
     /// Records a successful connection, so that the next failure is logged again.
     pub(super) fn clear(&self, subject: Subject) {
-        self.logged.lock().unwrap_or_else(PoisonError::into_inner).remove(&subject);
+        lock(&self.logged).remove(&subject);
         if let Subject::To(peer, _) = subject {
             lock(&self.faults).remove(&peer);
         }

@@ -6,11 +6,12 @@
 //! A sender writes a few short frames to the socket itself if no earlier frame is still being sent.
 //! Otherwise it wakes the link's task.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use tokio::sync::Notify;
 
-use crate::transport::link::{Frame, Writer};
+use crate::sync::lock;
+use crate::transport::link::{Frame, FrameKind, Writer};
 
 /// The queue rejects data frames once it holds this many bytes. That is two or three of the largest
 /// entries, or a second of a fast network. The frame that crosses the limit is accepted, however
@@ -21,7 +22,7 @@ pub const QUEUE_BYTES_MAX: usize = 64 << 20;
 const DIRECT_COST_MAX: usize = 64 << 10;
 
 /// The frames that wait to be sent to one peer.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Outgoing {
     queue: Mutex<Queue>,
     /// Notified when there are frames to send.
@@ -30,7 +31,7 @@ pub(crate) struct Outgoing {
     pub(super) distrusted: Notify,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Queue {
     /// Whether there is a connection. If not, the queue is empty.
     is_open: bool,
@@ -50,12 +51,12 @@ impl Queue {
     /// Queues a frame. Returns false if it is rejected.
     fn push(&mut self, frame: Frame) -> bool {
         let cost = frame.cost();
-        let cost_max = match &frame {
+        let cost_max = match frame.kind {
             // Dropping heartbeats would cause an election.
-            frame if frame.is_urgent() => 4 * QUEUE_BYTES_MAX,
+            FrameKind::Urgent | FrameKind::Control => 4 * QUEUE_BYTES_MAX,
             // A reply is never resent, and a client is waiting for it.
-            Frame::Reply(_) | Frame::Response(_) => 2 * QUEUE_BYTES_MAX,
-            _ => QUEUE_BYTES_MAX,
+            FrameKind::Reply | FrameKind::Response => 2 * QUEUE_BYTES_MAX,
+            FrameKind::Data | FrameKind::Request => QUEUE_BYTES_MAX,
         };
         let may = self.is_open && self.cost < cost_max && frame.is_sendable();
         if may {
@@ -89,7 +90,7 @@ impl Queue {
 impl Outgoing {
     /// Queues a frame. Returns false if it will certainly not be sent.
     pub(crate) fn push(&self, frame: Frame) -> bool {
-        let mut queue = self.lock();
+        let mut queue = lock(&self.queue);
         let is_queued = queue.push(frame);
         self.send(queue);
         is_queued
@@ -97,12 +98,12 @@ impl Outgoing {
 
     /// Like [`push`](Self::push), but the frame may wait for the next `push` or `flush`.
     pub(crate) fn push_corked(&self, frame: Frame) -> bool {
-        self.lock().push(frame)
+        lock(&self.queue).push(frame)
     }
 
     /// Makes sure that the queued frames are sent.
     pub(crate) fn flush(&self) {
-        self.send(self.lock());
+        self.send(lock(&self.queue));
     }
 
     fn send(&self, mut queue: MutexGuard<'_, Queue>) {
@@ -120,7 +121,7 @@ impl Outgoing {
     pub(crate) async fn take(&self) -> Vec<Frame> {
         loop {
             {
-                let mut queue = self.lock();
+                let mut queue = lock(&self.queue);
                 queue.is_announced = false;
                 let has_unsent = queue.writer.as_ref().is_some_and(|writer| writer.has_unsent());
                 if has_unsent || !queue.frames.is_empty() {
@@ -133,60 +134,56 @@ impl Outgoing {
 
     /// Lets senders use the connection until [`reclaim`](Self::reclaim) or [`close`](Self::close).
     pub(crate) fn lend(&self, writer: Box<Writer>) {
-        self.lock().writer = Some(writer);
+        lock(&self.queue).writer = Some(writer);
     }
 
     /// Takes the writer back. Returns `None` if the queue has been closed.
     pub(crate) fn reclaim(&self) -> Option<Box<Writer>> {
-        self.lock().writer.take()
+        lock(&self.queue).writer.take()
     }
 
     /// Takes the queued urgent frames.
     pub(crate) fn take_urgent(&self) -> Vec<Frame> {
-        self.lock().frames.extract_if(.., |frame| frame.is_urgent()).collect()
+        lock(&self.queue).frames.extract_if(.., |frame| frame.kind.is_urgent()).collect()
     }
 
     /// Releases the cost of frames that have been sent.
     pub(crate) fn left(&self, cost: usize) {
-        self.lock().release(cost);
+        lock(&self.queue).release(cost);
     }
 
     /// Opens the queue for a new connection.
     pub(crate) fn open(&self) {
-        self.lock().is_open = true;
+        lock(&self.queue).is_open = true;
     }
 
     /// Closes the queue and drops its frames. They would be out of date after a reconnection, and
     /// their senders handle the loss.
     pub(crate) fn close(&self) {
-        let mut queue = self.lock();
+        let mut queue = lock(&self.queue);
         *queue = Queue { position: queue.position.wrapping_add(queue.cost), ..Queue::default() };
     }
 
     /// The position at which the queue's last frame ends.
     pub(crate) fn end(&self) -> usize {
-        let queue = self.lock();
+        let queue = lock(&self.queue);
         queue.position.wrapping_add(queue.cost)
     }
 
     /// Whether any frame before `end` is still queued or being sent.
     pub(crate) fn is_sending(&self, end: usize) -> bool {
-        let queue = self.lock();
+        let queue = lock(&self.queue);
         (1..=queue.cost).contains(&end.wrapping_sub(queue.position))
     }
 
     /// Whether nothing is queued or being sent.
     pub(crate) fn is_drained(&self) -> bool {
-        self.lock().cost == 0
+        lock(&self.queue).cost == 0
     }
 
     /// Whether there is a connection.
     pub(crate) fn is_open(&self) -> bool {
-        self.lock().is_open
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.queue).is_open
     }
 }
 
@@ -194,26 +191,26 @@ impl Outgoing {
 mod tests {
     use std::task::{Context, Poll, Waker};
 
+    use super::FrameKind::{Data, Reply, Urgent};
     use super::*;
     use crate::transport::link::{BODY_LEN_MAX, FRAME_COST, URGENT_LEN_MAX};
 
     fn taken(outgoing: &Outgoing) -> Vec<Frame> {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        runtime.block_on(outgoing.take())
+        pollster::block_on(outgoing.take())
     }
 
     #[test]
     fn taken_frames_count_towards_the_bound_until_they_are_sent() {
         let outgoing = Outgoing::default();
-        let frame = || Frame::Data(vec![0; QUEUE_BYTES_MAX / 4 - FRAME_COST]);
+        let frame = || Frame::new(Data, vec![0; QUEUE_BYTES_MAX / 4 - FRAME_COST]);
         assert!(!outgoing.push(frame()), "there is no connection");
         outgoing.open();
         for _ in 0..4 {
             assert!(outgoing.push(frame()));
         }
-        let tiny = || Frame::Data(Vec::new());
+        let tiny = || Frame::new(Data, Vec::new());
         assert!(!outgoing.push(tiny()), "it is full");
-        assert!(outgoing.push(Frame::Urgent(Vec::new())));
+        assert!(outgoing.push(Frame::new(Urgent, Vec::new())));
         assert_eq!(outgoing.take_urgent().len(), 1);
         outgoing.left(FRAME_COST);
         assert_eq!(taken(&outgoing).len(), 4);
@@ -232,7 +229,7 @@ mod tests {
     fn corked_frames_wake_the_sender_only_with_a_flush_or_another_frame() {
         let outgoing = Outgoing::default();
         outgoing.open();
-        let frame = || Frame::Urgent(Vec::new());
+        let frame = || Frame::new(Urgent, Vec::new());
         let mut context = Context::from_waker(Waker::noop());
 
         for is_flushed in [true, false, true] {
@@ -255,9 +252,9 @@ mod tests {
     fn later_frames_do_not_make_an_earlier_one_look_unsent() {
         let outgoing = Outgoing::default();
         outgoing.open();
-        assert!(outgoing.push(Frame::Data(Vec::new())));
+        assert!(outgoing.push(Frame::new(Data, Vec::new())));
         let end = outgoing.end();
-        assert!(outgoing.push(Frame::Data(Vec::new())) && outgoing.is_sending(end));
+        assert!(outgoing.push(Frame::new(Data, Vec::new())) && outgoing.is_sending(end));
         outgoing.left(FRAME_COST);
         assert!(!outgoing.is_sending(end) && outgoing.is_sending(outgoing.end()));
     }
@@ -266,10 +263,10 @@ mod tests {
     fn a_long_frame_may_cross_the_bound_and_an_oversized_one_is_rejected() {
         let outgoing = Outgoing::default();
         outgoing.open();
-        assert!(!outgoing.push(Frame::Data(vec![0; BODY_LEN_MAX + 1])));
-        assert!(!outgoing.push(Frame::Urgent(vec![0; URGENT_LEN_MAX + 1])));
-        assert!(outgoing.push(Frame::Data(Vec::new())));
-        assert!(outgoing.push(Frame::Reply(vec![0; BODY_LEN_MAX])));
-        assert!(!outgoing.push(Frame::Data(Vec::new())));
+        assert!(!outgoing.push(Frame::new(Data, vec![0; BODY_LEN_MAX + 1])));
+        assert!(!outgoing.push(Frame::new(Urgent, vec![0; URGENT_LEN_MAX + 1])));
+        assert!(outgoing.push(Frame::new(Data, Vec::new())));
+        assert!(outgoing.push(Frame::new(Reply, vec![0; BODY_LEN_MAX])));
+        assert!(!outgoing.push(Frame::new(Data, Vec::new())));
     }
 }

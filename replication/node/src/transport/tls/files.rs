@@ -3,13 +3,14 @@
 use std::fmt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use rustls::RootCertStore;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::Error;
+use crate::sync::lock;
 use crate::transport::secret::open_private;
 
 /// The inode, length and change time of each file. It differs after a file is edited or replaced,
@@ -63,7 +64,7 @@ impl<T: Clone> Reloading<T> {
     /// Returns the value for the newest valid version of the files.
     pub(super) fn get(&self) -> T {
         let current = fingerprint(&self.paths);
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         if current != state.loaded {
             let path = self.paths[0].display();
             match (self.load)() {

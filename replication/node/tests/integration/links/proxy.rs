@@ -1,9 +1,11 @@
 //! A proxy between two nodes. It passes the handshake through and tampers with one frame.
 
 use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+
+use crate::cluster::relay;
 
 /// The length of the dialer's hello and proof.
 const HANDSHAKE_LEN: usize = 72 + 32;
@@ -27,8 +29,8 @@ pub(crate) enum Tampering {
     Cut,
 }
 
+#[derive(Clone, Default)]
 pub(crate) struct Proxy {
-    pub(crate) port: u16,
     /// The number of connections so far.
     pub(crate) connections: Arc<AtomicU64>,
     /// Applied once, to the first frame whose body starts with `victim`.
@@ -36,36 +38,20 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    /// Starts a proxy that forwards to this port.
-    pub(crate) fn start(to: u16) -> Proxy {
+    /// Starts to forward to the port `to`, and returns the proxy's own port.
+    pub(crate) fn start(&self, to: u16) -> u16 {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let proxy = Proxy {
-            port: listener.local_addr().unwrap().port(),
-            connections: Arc::default(),
-            tampering: Arc::default(),
+        let port = listener.local_addr().unwrap().port();
+        let proxy = self.clone();
+        let forward = move |dialer: &TcpStream, node: &TcpStream| {
+            proxy.connections.fetch_add(1, Ordering::SeqCst);
+            pass_on(dialer, node, &proxy.tampering)
         };
-        let (connections, tampering) = (proxy.connections.clone(), proxy.tampering.clone());
-        std::thread::spawn(move || {
-            for dialer in listener.incoming() {
-                let dialer = dialer.unwrap();
-                connections.fetch_add(1, Ordering::SeqCst);
-                let Ok(node) = TcpStream::connect(("127.0.0.1", to)) else { continue };
-                dialer.set_nodelay(true).unwrap();
-                node.set_nodelay(true).unwrap();
-                let (mut from, mut back) = (node.try_clone().unwrap(), dialer.try_clone().unwrap());
-                std::thread::spawn(move || {
-                    let _ = std::io::copy(&mut from, &mut back);
-                    let _ = back.shutdown(Shutdown::Both);
-                });
-                let tampering = tampering.clone();
-                std::thread::spawn(move || {
-                    let _ = pass_on(&dialer, &node, &tampering);
-                    let _ = dialer.shutdown(Shutdown::Both);
-                    let _ = node.shutdown(Shutdown::Both);
-                });
-            }
-        });
-        proxy
+        let back = |mut node: &TcpStream, mut dialer: &TcpStream| {
+            std::io::copy(&mut node, &mut dialer).map(drop)
+        };
+        relay(listener, ([127, 0, 0, 1], to).into(), forward, back);
+        port
     }
 }
 
