@@ -31,9 +31,10 @@ pub(super) fn bring_local_store(
     if Layout::of_restored(dir)?.is_none() && !has_data(dir)? {
         return Ok(options);
     }
-    Ok(options.local_data(|dir| {
+    let local_data = node::LocalData::new(|dir| {
         convert(dir).map_err(|error| node::Error::InvalidInput(error.to_string()))
-    }))
+    });
+    Ok(node::NodeOptions { local_data: Some(local_data), ..options })
 }
 
 /// Opens the store, which refuses the directory of another program and recovers unsynced writes.

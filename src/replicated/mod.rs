@@ -28,6 +28,7 @@
 //! a round trip to a majority. [`Db::snapshot_async`](crate::Db::snapshot_async) and
 //! [`Db::transact_async`](crate::Db::transact_async) wait for it without blocking, on any runtime.
 
+pub(crate) mod backup;
 mod group;
 mod local_data;
 mod node;
@@ -35,8 +36,9 @@ mod options;
 #[doc(hidden)]
 pub mod protocol;
 
+pub use backup::restore;
 pub use group::{Group, Status};
-pub use node::{Node, Recovery, restore};
+pub use node::{Node, Recovery};
 pub use options::NodeOptions;
 /// Needs the feature `tls`.
 ///

@@ -1,4 +1,4 @@
-//! Opening replicated stores, and restoring them from backups.
+//! Opening replicated stores, and recovering them from a lost majority.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use strandline_disk::{RealDisk, SyncMethod};
 use strandline_node as node;
-use strandline_node::{GroupId, GroupOptions, Joining, NodeId};
+use strandline_node::{GroupId, Joining, NodeId};
 use strandline_replication::cluster::{DEFAULT_DATABASE, RecoveryPlan};
 
 use super::local_data::bring_local_store;
 use super::{ModeChange, NodeOptions};
-use crate::backup::{self, Point, Restored, Target};
 use crate::commit::writer::Log;
 use crate::replicated_log::ReplicatedLog;
 use crate::replicated_log::machine::RequestMachine;
@@ -47,7 +46,6 @@ pub struct Node(Arc<Inner>);
 struct Inner {
     /// It is shared so that a forked child can keep it from being dropped.
     joining: Arc<Joining>,
-    join_timeout: Duration,
     options: NodeOptions,
     stores: Mutex<BTreeMap<GroupId, Weak<Store>>>,
     lifecycle: Lifecycle,
@@ -99,10 +97,8 @@ impl Node {
     /// belongs to another program or is fenced, or [`Error::Storage`] if the port is in use.
     pub fn open(dir: impl AsRef<Path>, options: NodeOptions) -> Result<Node> {
         let node_options = bring_local_store(options.of_node()?, dir.as_ref())?;
-        let join_timeout = node_options.time_to_join();
         Ok(Node(Arc::new(Inner {
             joining: Arc::new(Joining::start(dir, node_options)?),
-            join_timeout,
             options,
             stores: Mutex::default(),
             lifecycle: Lifecycle::new(),
@@ -112,7 +108,7 @@ impl Node {
     /// Waits until the node belongs to a cluster.
     fn member(&self) -> Result<node::Node> {
         self.0.lifecycle.check()?;
-        Ok(self.0.joining.wait(self.0.join_timeout)?)
+        Ok(self.0.joining.wait(self.0.options.join_timeout)?)
     }
 
     /// Implements [`Options::replicated`].
@@ -237,20 +233,4 @@ fn check_options(options: &Options) -> Result<()> {
         return options.validate();
     };
     Err(Error::InvalidArgument(reason.into()))
-}
-
-/// Restores the cluster that is backed up in `target` into the empty directory `dir`. Open the
-/// directory as one founder of a new cluster, whose other founders are empty. `target` must have a
-/// backup of every store, including `default`.
-///
-/// # Errors
-///
-/// As for [`backup::restore`].
-pub fn restore(
-    target: &Target,
-    dir: impl AsRef<Path>,
-    point: &Point,
-) -> backup::Result<Vec<Restored>> {
-    let applier = |_| Box::new(RequestMachine::new()) as _;
-    node::backup::restore(target, dir, point, &GroupOptions::default(), applier)
 }

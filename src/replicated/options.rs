@@ -8,6 +8,9 @@ use strandline_node::{self as node, GroupOptions};
 use super::{Mode, Secret};
 use crate::{Error, Options, Result};
 
+/// How long a node waits for its cluster by default. It leaves time to start the nodes by hand.
+const JOIN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
+
 /// The addresses of a node and of its peers, and how they talk to each other. The settings are
 /// checked when the node is opened.
 #[derive(Clone, Debug)]
@@ -15,6 +18,7 @@ use crate::{Error, Options, Result};
 pub struct NodeOptions {
     node: Result<node::NodeOptions>,
     group: GroupOptions,
+    pub(super) join_timeout: Duration,
 }
 
 impl NodeOptions {
@@ -26,16 +30,19 @@ impl NodeOptions {
     /// cluster, they found one. One of them may bring the data of a local store, in place.
     pub fn new(address: &str, join: &str) -> Self {
         let node = node::NodeOptions::new(address, join).map_err(Into::into);
-        Self { node, group: GroupOptions::default() }
+        Self { node, group: GroupOptions::default(), join_timeout: JOIN_TIMEOUT_DEFAULT }
     }
 
-    fn with(self, change: impl FnOnce(node::NodeOptions) -> node::NodeOptions) -> Self {
-        Self { node: self.node.map(change), ..self }
+    fn with(mut self, change: impl FnOnce(&mut node::NodeOptions)) -> Self {
+        if let Ok(node) = &mut self.node {
+            change(node);
+        }
+        self
     }
 
     /// Makes the node vote without holding data.
     pub fn witness(self, is_witness: bool) -> Self {
-        self.with(|node| node.witness(is_witness))
+        self.with(|node| node.entry.is_witness = is_witness)
     }
 
     /// Makes a node without a cluster found one alone, unless a listed node answers that it has one,
@@ -44,42 +51,45 @@ impl NodeOptions {
     /// Pass `true` only for one start, for example from a flag of your program. A node that has lost
     /// its disk and reaches nobody would otherwise found a second, empty cluster.
     pub fn init(self, must_init: bool) -> Self {
-        self.with(|node| node.init(must_init))
+        self.with(|node| node.must_init = must_init)
     }
 
     /// Sets how long opening a store waits for the node to found or join its cluster, which happens
     /// only at its first start. The default is 5 minutes.
     pub fn join_timeout(self, timeout: Duration) -> Self {
-        self.with(|node| node.join_timeout(timeout))
+        Self { join_timeout: timeout, ..self }
     }
 
     /// Authenticates peers with the shared secret in this file. Traffic is not encrypted. A secret
     /// or TLS is required unless all nodes have loopback addresses.
     pub fn secret_file(self, path: impl Into<PathBuf>) -> Self {
-        self.with(|node| node.secret_file(path))
+        self.with(|node| node.secret_file = Some(path.into()))
     }
 
     /// Like [`secret_file`](Self::secret_file), with a secret from elsewhere.
     pub fn secret(self, secret: Secret) -> Self {
-        self.with(|node| node.secret(secret))
+        self.with(|node| {
+            node.secret_file = None;
+            node.security.secret = Some(secret);
+        })
     }
 
     /// Authenticates and encrypts peer connections with mutual TLS. Needs the feature `tls`.
     #[cfg(feature = "tls")]
     pub fn tls(self, tls: super::Tls) -> Self {
-        self.with(|node| node.tls(tls))
+        self.with(|node| node.security.tls = Some(tls))
     }
 
     /// Listens for peers on this `HOST:PORT` in place of the node's address, for
     /// example inside a container.
     pub fn listen(self, address: impl Into<String>) -> Self {
-        self.with(|node| node.listen(address))
+        self.with(|node| node.listen = Some(address.into()))
     }
 
     /// Sets the replication mode of a new cluster. Give all founders the same mode. An existing
     /// cluster keeps its own, which [`Node::set_mode`](super::Node::set_mode) changes.
     pub fn mode(self, mode: Mode) -> Self {
-        self.with(|node| node.mode(mode))
+        self.with(|node| node.settings.mode = mode)
     }
 
     /// Sets how long a request waits for a leader and for its outcome. A write can wait as long

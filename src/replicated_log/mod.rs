@@ -126,13 +126,13 @@ impl ReplicatedLog {
 
     /// Waits until this node has every write that was acknowledged more than `max_age` ago.
     pub(crate) fn catch_up(&self, max_age: Duration) -> Result<()> {
-        self.group().read_stale(max_age).map(drop).map_err(|error| self.proposer.explain(error))
+        self.group().catch_up(max_age).map_err(|error| self.proposer.explain(error))
     }
 
     /// Waits until this node has every acknowledged write, without blocking.
     pub(crate) async fn catch_up_async(&self) -> Result<()> {
-        let read = self.group().read_stale_async(Duration::ZERO).await;
-        read.map(drop).map_err(|error| self.proposer.explain(error))
+        let read = self.group().catch_up_async(Duration::ZERO).await;
+        read.map_err(|error| self.proposer.explain(error))
     }
 
     /// Returns the index up to which this node's log is committed and applied.

@@ -1,7 +1,7 @@
 //! The errors of a node and its group.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use strandline_replication::cluster::ChangeError;
 use strandline_replication::group::{NodeId, Refusal, nodes};
@@ -95,4 +95,16 @@ pub enum Error {
     /// A thread panicked.
     #[error("thread {0} panicked; this is a bug in the state machine or in Strandline")]
     Panicked(String),
+}
+
+impl Error {
+    /// Converts the failure to open a replica or the cluster map in the node's directory `dir`.
+    pub(crate) fn of_opening(dir: &Path, error: strandline_replication::Error) -> Error {
+        match error {
+            strandline_replication::Error::Identity { reason } => {
+                Error::WrongDirectory { dir: dir.to_owned(), reason }
+            }
+            error => error.into(),
+        }
+    }
 }

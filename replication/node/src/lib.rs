@@ -5,12 +5,12 @@
 //! log replicated by Raft, a storage engine and a state machine. Any node accepts writes and reads.
 //!
 //! ```
-//! use strandline_node::{Node, NodeOptions};
+//! use strandline_node::{Joining, NodeOptions};
 //!
 //! # let dir = tempfile::tempdir()?;
 //! # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
 //! // A real cluster lists three or five nodes: "10.0.0.1:7101,10.0.0.2:7101,...".
-//! let node = Node::open(dir.path(), NodeOptions::new(&address, &address)?.init(true))?;
+//! let node = Joining::start(dir.path(), NodeOptions::new(&address, &address)?)?.init()?;
 //! assert_eq!(node.map().map(|map| map.groups.len()), Some(1));
 //! node.close()?;
 //! # Ok::<(), Box<dyn std::error::Error>>(())
@@ -62,7 +62,7 @@ pub use group::network::services::{REQUEST_LEN_MAX, RequestError, service};
 pub use group::{ClusterStatus, GroupHandle, GroupStatus, TICK};
 pub use joining::Joining;
 pub use node::{Groups, Hosted, Node, check_zone};
-pub use options::{GroupOptions, NodeOptions};
+pub use options::{GroupOptions, LocalData, NodeOptions};
 pub use strandline_engine::{
     Batch, Changes, DbOptions, Direction, Entry, EntryHeader, Error as StorageError, Index,
     KeyspaceId, Op, OpKind, Range, Read, View,

@@ -125,12 +125,7 @@ impl Node {
         node.serve(service::RECOVERY, move |_, _| recover::serve(weak.clone()));
 
         let calls = node.inner.network.calls().clone();
-        let (checking, checked) = std::sync::mpsc::channel::<()>();
-        node.spawn(async move {
-            calls.fence_if_cloned().await;
-            drop(checking);
-        });
-        let _ = checked.recv();
+        let _ = pollster::block_on(node.run(async move { calls.fence_if_cloned().await }));
         Ok(node)
     }
 
@@ -176,11 +171,11 @@ impl Node {
     ///
     /// ```
     /// use strandline_node::cluster::MapChange;
-    /// use strandline_node::{Node, NodeInfo, NodeOptions};
+    /// use strandline_node::{Joining, NodeInfo, NodeOptions};
     ///
     /// # let dir = tempfile::tempdir()?;
     /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
-    /// let node = Node::open(dir.path(), NodeOptions::new(&address, &address)?.init(true))?;
+    /// let node = Joining::start(dir.path(), NodeOptions::new(&address, &address)?)?.init()?;
     /// let change = MapChange::add_node(&NodeInfo::parse_peer("2=127.0.0.1:1")?);
     /// let map = pollster::block_on(node.change_map(change))?;
     /// assert_eq!((map.version, map.nodes.len()), (2, 2));
@@ -200,11 +195,11 @@ impl Node {
     /// once [`ModeStatus::is_commit_pending`](crate::ModeStatus::is_commit_pending) is false.
     ///
     /// ```
-    /// use strandline_node::{ModeChange, Node, NodeOptions, Route};
+    /// use strandline_node::{Joining, ModeChange, NodeOptions, Route};
     ///
     /// # let dir = tempfile::tempdir()?;
     /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
-    /// let node = Node::open(dir.path(), NodeOptions::new(&address, &address)?.init(true))?;
+    /// let node = Joining::start(dir.path(), NodeOptions::new(&address, &address)?)?.init()?;
     /// node.set_mode(ModeChange { route: Some(Route::Chain), ..ModeChange::default() })?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
@@ -214,16 +209,6 @@ impl Node {
     /// As for [`change_map`](Self::change_map).
     pub fn set_mode(&self, change: ModeChange) -> Result<()> {
         pollster::block_on(self.change_map(MapChange::SetMode(change))).map(drop)
-    }
-
-    /// Replaces the map by an edited copy without asking the acceptors, and returns it as it was
-    /// stored. See [`ControlInput::Force`](crate::cluster::ControlInput::Force) for the conditions.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Map`] if `map` is not based on this node's newest version or cannot be saved.
-    pub async fn force_map(&self, map: ClusterMap) -> Result<Arc<ClusterMap>> {
-        Ok(self.inner.network.control().force(map).await?)
     }
 
     /// This node's view of which nodes are alive, and of which node leads each group.
@@ -273,10 +258,12 @@ impl Node {
     pub fn named_group(
         &self,
         name: &str,
-        options: GroupOptions,
+        mut options: GroupOptions,
         machine: impl Machine + 'static,
     ) -> Result<GroupHandle> {
-        self.group(self.select(name, options)?, machine)
+        let found = named::find_or_create(self, name, options.request_timeout);
+        options.db.group = pollster::block_on(found)?;
+        self.group(options, machine)
     }
 
     /// Keeps a replica open for each group that the cluster map places on this node, until the node
@@ -330,8 +317,7 @@ impl Node {
     /// added or began to drain. Returns `None` if there is none, or if the node has been removed.
     pub async fn planner_progress(&self, node: NodeId) -> Option<String> {
         let own = self.clone();
-        let (sender, description) = oneshot::channel();
-        self.spawn(async move { drop(sender.send(planner::describe(&own, node).await)) });
+        let description = self.run(async move { planner::describe(&own, node).await });
         description.await.unwrap_or_else(|_| Some(Refusal::Closed.to_string()))
     }
 
@@ -375,11 +361,11 @@ impl Node {
     /// [closed](Node::close).
     ///
     /// ```
-    /// use strandline_node::{Node, NodeOptions};
+    /// use strandline_node::{Joining, NodeOptions};
     ///
     /// # let dir = tempfile::tempdir()?;
     /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
-    /// let node = Node::open(dir.path(), NodeOptions::new(&address, &address)?.init(true))?;
+    /// let node = Joining::start(dir.path(), NodeOptions::new(&address, &address)?)?.init()?;
     /// node.serve(128, |_from, body| async move { Ok(body.to_ascii_uppercase()) });
     /// let response = pollster::block_on(node.request(node.id(), 128, b"hello".to_vec()))?;
     /// assert_eq!(response, b"HELLO");
@@ -421,6 +407,16 @@ impl Node {
     /// and is cancelled when the node is closed.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.inner.network.services().spawn(task);
+    }
+
+    /// [Spawns](Self::spawn) a task, and returns its result, which fails if the node is closed first.
+    fn run<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> oneshot::Receiver<T> {
+        let (sender, result) = oneshot::channel();
+        self.spawn(async move { drop(sender.send(task.await)) });
+        result
     }
 
     /// Prepares a planned stop: passes on the leadership of all groups while the node keeps serving.
@@ -484,8 +480,7 @@ impl Node {
     ) -> Option<link::Result<Answer>> {
         let calls = self.inner.network.calls().clone();
         let address = address.to_owned();
-        let (sender, answer) = oneshot::channel();
-        self.spawn(async move { drop(sender.send(calls.call(&address, purpose, within).await)) });
+        let answer = self.run(async move { calls.call(&address, purpose, within).await });
         pollster::block_on(answer).ok()
     }
 
@@ -499,13 +494,6 @@ impl Node {
         let closed: Vec<Result<()>> = groups.values().map(GroupHandle::close).collect();
         drop(storage);
         closed.into_iter().chain(host).collect()
-    }
-
-    /// Makes `options` refer to the group called `name`.
-    fn select(&self, name: &str, mut options: GroupOptions) -> Result<GroupOptions> {
-        let found = named::find_or_create(self, name, options.request_timeout);
-        options.db.group = pollster::block_on(found)?;
-        Ok(options)
     }
 
     fn close_group(&self, id: GroupId) -> Result<()> {
@@ -543,15 +531,8 @@ impl Node {
             tick_us: u64::from(TICK.subsec_micros()),
         };
         let replica_options = self.identify(replica_options);
-        let replica =
-            GroupMember::open(disk, dir, replica_options, config, machine).map_err(|error| {
-                match error {
-                    strandline_replication::Error::Identity { reason } => {
-                        self.wrong_directory(reason)
-                    }
-                    error => error.into(),
-                }
-            })?;
+        let replica = GroupMember::open(disk, dir, replica_options, config, machine)
+            .map_err(|error| Error::of_opening(dir, error))?;
         if let Some(SetAside { path, reason }) = replica.replica().set_aside() {
             tracing::error!(
                 group = id.0,
@@ -563,7 +544,8 @@ impl Node {
         let db = replica.replica().db();
         let is_misplaced = |(name, id): &&(&str, _)| db.keyspace(name).is_some_and(|at| at != *id);
         if let Some((name, _)) = keyspaces.iter().find(is_misplaced) {
-            return Err(self.wrong_directory(format!("its keyspace {name} has another id")));
+            let reason = format!("its keyspace {name} has another id");
+            return Err(Error::WrongDirectory { dir: dir.clone(), reason });
         }
 
         // The replica must not vote or answer before it is known to have all that it has promised.
@@ -604,10 +586,6 @@ impl Node {
 
     fn current_map(&self) -> Result<Arc<ClusterMap>> {
         self.map().ok_or_else(|| Error::Fenced(self.fenced().unwrap_or_default().to_owned()))
-    }
-
-    fn wrong_directory(&self, reason: String) -> Error {
-        Error::WrongDirectory { dir: self.inner.dir.clone(), reason }
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use strandline_engine::DbOptions;
 use strandline_replication::cluster::joining::ClusterSettings;
-use strandline_replication::cluster::{Mode, NodeEntry, SlotSet};
+use strandline_replication::cluster::{NodeEntry, SlotSet};
 use strandline_replication::group::NodeId;
 use strandline_replication::group::nodes::Listed;
 use strandline_replication::{LeaseOptions, Options};
@@ -21,36 +21,48 @@ const HEARTBEATS_PER_ELECTION: u32 = 5;
 /// which a leader with leases relies on, whatever this node's own settings are.
 const QUIET_TICKS: u32 = 15;
 
-/// How long a node waits for its cluster by default. It leaves time to start the nodes by hand.
-const JOIN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
-
 /// The addresses of a node and of its peers, and how they authenticate each other.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct NodeOptions {
-    pub(crate) entry: NodeEntry,
-    pub(crate) is_host_unknown: bool,
+    /// The node's addresses, role and name. A witness votes without holding data.
+    pub entry: NodeEntry,
+    /// Lets a node that listens on all addresses replace its loopback host by the one that its first
+    /// connection to another machine uses.
+    pub is_host_unknown: bool,
     /// The peer addresses of the listed nodes.
-    pub(crate) join: Vec<String>,
-    secret_file: Option<PathBuf>,
-    security: Security,
-    pub(crate) password: Option<Secret>,
-    pub(crate) listen: Option<String>,
-    pub(crate) settings: ClusterSettings,
-    pub(crate) slots: SlotSet,
-    pub(crate) local_data: Option<LocalData>,
-    pub(crate) must_init: bool,
-    pub(crate) join_timeout: Duration,
+    pub join: Vec<String>,
+    /// A secret or TLS is required unless all nodes have loopback addresses. Only TLS encrypts.
+    pub security: Security,
+    /// The file from which the shared secret is loaded, in place of the one in `security`.
+    pub secret_file: Option<PathBuf>,
+    /// Makes a node without a secret or TLS admit only nodes with the same password. Otherwise anyone
+    /// on its machine could read its data by starting a node that joins it.
+    pub password: Option<Secret>,
+    /// The `HOST:PORT` on which the node listens for peers in place of its address, for example
+    /// inside a container.
+    pub listen: Option<String>,
+    /// The settings of a new cluster. Give all founders the same ones. An existing cluster keeps its
+    /// own, whose mode [`Node::set_mode`](crate::Node::set_mode) changes.
+    pub settings: ClusterSettings,
+    /// The slots that the node has [claimed](crate::Joining::claim_slots) in an earlier run.
+    pub slots: SlotSet,
+    /// Declares that the directory holds a store that is not replicated.
+    pub local_data: Option<LocalData>,
+    /// Makes a node without a cluster call [`Joining::init`](crate::Joining::init) by itself.
+    pub must_init: bool,
 }
 
 type Convert = dyn Fn(&Path) -> Result<()> + Send + Sync;
 
 /// The owner's way to prepare a store that is not replicated for the founding of a cluster.
 #[derive(Clone)]
-pub(crate) struct LocalData(Arc<Convert>);
+pub struct LocalData(pub(crate) Arc<Convert>);
 
 impl LocalData {
-    pub(crate) fn convert(&self, dir: &Path) -> Result<()> {
-        self.0(dir)
+    /// `convert` is called only if the node founds a cluster, and must call
+    /// [`prepare_founder`](crate::backup::prepare_founder).
+    pub fn new(convert: impl Fn(&Path) -> Result<()> + Send + Sync + 'static) -> Self {
+        Self(Arc::new(convert))
     }
 }
 
@@ -81,127 +93,8 @@ impl NodeOptions {
     /// Creates the options of a node with the addresses, role and name in `entry`. With an empty
     /// list, the node waits until it [meets](crate::Joining::meet) another.
     pub fn of_entry(entry: NodeEntry, join: &[Listed]) -> Self {
-        Self {
-            entry,
-            is_host_unknown: false,
-            join: join.iter().map(|node| node.peer_address.clone()).collect(),
-            secret_file: None,
-            security: Security::default(),
-            password: None,
-            listen: None,
-            settings: ClusterSettings::default(),
-            slots: SlotSet::default(),
-            local_data: None,
-            must_init: false,
-            join_timeout: JOIN_TIMEOUT_DEFAULT,
-        }
-    }
-
-    /// Makes a node without a secret or TLS admit only nodes with the same `password`. Otherwise anyone
-    /// on its machine could read its data by starting a node that joins it.
-    #[must_use]
-    pub fn password(mut self, password: &str) -> Self {
-        self.password = Some(Secret::of_password(password));
-        self
-    }
-
-    /// Lets a node that listens on all addresses replace its loopback host by the one that its first
-    /// connection to another machine uses.
-    #[must_use]
-    pub fn unknown_host(mut self, is_unknown: bool) -> Self {
-        self.is_host_unknown = is_unknown;
-        self
-    }
-
-    /// Makes the node vote without holding data.
-    #[must_use]
-    pub fn witness(mut self, is_witness: bool) -> Self {
-        self.entry.is_witness = is_witness;
-        self
-    }
-
-    /// Makes a node without a cluster call [`Joining::init`](crate::Joining::init) by itself.
-    #[must_use]
-    pub fn init(mut self, must_init: bool) -> Self {
-        self.must_init = must_init;
-        self
-    }
-
-    /// Sets how long [`Node::open`](crate::Node::open) waits for a cluster. The default is 5 minutes.
-    #[must_use]
-    pub fn join_timeout(mut self, timeout: Duration) -> Self {
-        self.join_timeout = timeout;
-        self
-    }
-
-    /// Returns the [join timeout](Self::join_timeout).
-    pub fn time_to_join(&self) -> Duration {
-        self.join_timeout
-    }
-
-    /// Declares that the directory holds a store that is not replicated. `convert` is called only if
-    /// the node founds a cluster, and must call [`prepare_founder`](crate::backup::prepare_founder).
-    #[must_use]
-    pub fn local_data(
-        mut self,
-        convert: impl Fn(&Path) -> Result<()> + Send + Sync + 'static,
-    ) -> Self {
-        self.local_data = Some(LocalData(Arc::new(convert)));
-        self
-    }
-
-    /// Sets the slots that the node has [claimed](crate::Joining::claim_slots) in an earlier run.
-    #[must_use]
-    pub fn slots(mut self, slots: SlotSet) -> Self {
-        self.slots = slots;
-        self
-    }
-
-    /// Authenticates peers with the shared secret in this file. Traffic is not encrypted. A secret
-    /// or TLS is required unless all nodes have loopback addresses.
-    #[must_use]
-    pub fn secret_file(mut self, path: impl Into<PathBuf>) -> Self {
-        self.secret_file = Some(path.into());
-        self
-    }
-
-    /// Like [`secret_file`](Self::secret_file), with a secret from elsewhere.
-    #[must_use]
-    pub fn secret(mut self, secret: Secret) -> Self {
-        (self.secret_file, self.security.secret) = (None, Some(secret));
-        self
-    }
-
-    /// Authenticates and encrypts peer connections with mutual TLS.
-    #[cfg(feature = "tls")]
-    #[must_use]
-    pub fn tls(mut self, tls: crate::Tls) -> Self {
-        self.security.tls = Some(tls);
-        self
-    }
-
-    /// Listens for peers on this `HOST:PORT` in place of the node's address, for
-    /// example inside a container.
-    #[must_use]
-    pub fn listen(mut self, address: impl Into<String>) -> Self {
-        self.listen = Some(address.into());
-        self
-    }
-
-    /// Sets all settings of a new cluster, including its [mode](Self::mode).
-    #[must_use]
-    pub fn settings(mut self, settings: ClusterSettings) -> Self {
-        self.settings = settings;
-        self
-    }
-
-    /// Sets the route, the commit rule and the minimum of replicas in sync of a new cluster. Give
-    /// all founders the same mode. An existing cluster keeps its own, which
-    /// [`Node::set_mode`](crate::Node::set_mode) changes.
-    #[must_use]
-    pub fn mode(mut self, mode: Mode) -> Self {
-        self.settings.mode = mode;
-        self
+        let join = join.iter().map(|node| node.peer_address.clone()).collect();
+        Self { entry, join, ..Self::default() }
     }
 
     /// Checks the options without opening a node.

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use strandline_node::NodeOptions;
+use strandline_node::{NodeOptions, Secret};
 
 use crate::config::Config;
 use crate::error::{Error, Result};
@@ -11,19 +11,16 @@ const TLS_SETTINGS: [&str; 3] = ["cluster-tls-cert", "cluster-tls-key", "cluster
 
 /// Adds the configured credentials to the options of a node.
 pub(crate) fn add(mut options: NodeOptions, config: &Config) -> Result<NodeOptions> {
-    if let Some(secret) = config.cluster_secret()? {
-        options = options.secret(secret);
-    }
+    options.security.secret = config.cluster_secret()?;
+    options.password = config.requirepass.as_deref().map(Secret::of_password);
 
-    if let Some(password) = &config.requirepass {
-        options = options.password(password);
+    #[cfg_attr(not(feature = "tls"), allow(unused_variables))]
+    let files = tls_files(config)?;
+    #[cfg(feature = "tls")]
+    if let Some(files) = files {
+        options.security.tls = Some(load_tls(files)?);
     }
-
-    match tls_files(config)? {
-        #[cfg(feature = "tls")]
-        Some(files) => Ok(options.tls(load_tls(files)?)),
-        _ => Ok(options),
-    }
+    Ok(options)
 }
 
 /// Returns the certificate, its key and the authority, if TLS between the nodes is configured.

@@ -46,8 +46,10 @@ pub(crate) fn options(config: &Config, bound: &[SocketAddr], name: String) -> Re
         balancing,
     };
 
-    let options = NodeOptions::of_entry(entry, &listed).unknown_host(is_host_unknown);
-    let options = credentials::add(options.listen(listen.to_string()).settings(settings), config)?;
+    let listen = Some(listen.to_string());
+    let options = NodeOptions::of_entry(entry, &listed);
+    let options = NodeOptions { is_host_unknown, listen, settings, ..options };
+    let options = credentials::add(options, config)?;
     options.validate()?;
     Ok(options)
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use strandline_engine::{DbOptions, Index, MemoryBudget};
 use strandline_node::backup::Layout;
-use strandline_node::{GroupOptions, Joining, NodeOptions, check_zone};
+use strandline_node::{GroupOptions, Joining, LocalData, NodeOptions, check_zone};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
 use crate::cluster::elected::Elected;
@@ -76,10 +76,8 @@ fn start_on(config: Config, listeners: Vec<Listener>) -> Result<RunningServer> {
     let membership = saved.as_ref().map(|(_, membership)| membership.clone());
     let (name, slots) = membership.map(|saved| (saved.name, saved.slots)).unwrap_or_default();
 
-    let mut options = forming::options(&config, &bound, name)?.slots(slots);
-    if has_local_data {
-        options = with_standalone_store(options, db_options(&config));
-    }
+    let local_data = has_local_data.then(|| standalone_data(db_options(&config)));
+    let options = NodeOptions { slots, local_data, ..forming::options(&config, &bound, name)? };
     let forming = Forming::new(Arc::new(Joining::start(&dir, options)?), saved);
     let core = Core::new(Arc::new(Elected), None, Some(forming.joining.clone()), config);
     serve(Server::new(core, Replicaof::default(), Some(forming)), listeners, member::begin)
@@ -121,8 +119,8 @@ fn check_directory(config: &Config) -> Result<bool> {
     Ok(true)
 }
 
-fn with_standalone_store(node: NodeOptions, options: DbOptions) -> NodeOptions {
-    node.local_data(move |dir| {
+fn standalone_data(options: DbOptions) -> LocalData {
+    LocalData::new(move |dir| {
         tracing::info!("the standalone store becomes the data of a new cluster");
         ownership::convert_to_founder(StandaloneStore::open(dir, options.clone())?.store(), dir)
     })

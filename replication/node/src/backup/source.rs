@@ -22,7 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 ///
 /// # Errors
 ///
-/// As for [`Node::archiver`], or if the name of a local store cannot be saved.
+/// [`Error::Unavailable`] on a witness or a fenced node, or if the name of a local store cannot be
+/// saved.
 pub fn archiver(
     node: Option<&Node>,
     group: &GroupHandle,

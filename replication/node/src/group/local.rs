@@ -22,7 +22,6 @@ use strandline_replication::group::{
 };
 
 use super::executor::{ExecutorThread, run_round};
-use super::spawn;
 use crate::sync::{join, lock};
 
 /// With this many entries in flight, waking the helper costs about a hundredth of applying them.
@@ -77,7 +76,8 @@ impl Local {
         let (wake, signals) = channel::bounded(1);
         let state = helper.clone();
         let store = db.clone();
-        let thread = spawn("apply", move || state.run(&store, &signals));
+        let thread = std::thread::Builder::new().name("apply".into());
+        let thread = thread.spawn(move || state.run(&store, &signals));
 
         let local = Arc::new(Self {
             db: db.clone(),

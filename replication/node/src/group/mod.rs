@@ -6,7 +6,7 @@
 //! saves two thread switches per write.
 //!
 //! This module has the low-level interface, which never retries and suits an event loop. The
-//! `client` module builds `propose`, `read` and the other convenient methods on it.
+//! `client` module builds `propose`, `catch_up` and the other convenient methods on it.
 
 mod broadcasts;
 pub(crate) mod client;
@@ -25,7 +25,6 @@ mod worker;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use strandline_disk::Disk;
@@ -39,8 +38,7 @@ use strandline_wal::Tail;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
-use crate::group::network::control::Control;
-use crate::{Error, GroupOptions, Result, clock};
+use crate::{GroupOptions, Result, clock};
 use local::Local;
 use replicated::Replicated;
 
@@ -304,14 +302,8 @@ impl GroupHandle {
     pub async fn admin(&self, command: AdminCommand) -> std::result::Result<(), Refusal> {
         match self.replicated() {
             Some(replicated) => replicated.admin(command).await,
-            None => Err(Refusal::Invalid("this node is not part of a cluster".into())),
+            None => Err(not_in_cluster()),
         }
-    }
-
-    /// The control thread of the group's node.
-    pub(crate) fn control(&self) -> std::result::Result<&Control, Refusal> {
-        let standalone = || Refusal::Invalid("this node is not part of a cluster".into());
-        self.replicated().map(Replicated::control).ok_or_else(standalone)
     }
 
     /// Completes the next time that entries are applied, the start of a replica's log moves, or the
@@ -363,7 +355,7 @@ impl GroupHandle {
 
     /// Transfers leadership if this node has it, makes everything durable, stops the group's
     /// threads and releases the directory. Writes that are still in progress fail with
-    /// [`Error::Unknown`], and later requests on any handle are refused. The node's other groups
+    /// [`Unknown`](crate::Error::Unknown), and later requests on any handle are refused. The node's other groups
     /// and its peer connections are not affected.
     ///
     /// # Errors
@@ -393,10 +385,6 @@ impl GroupHandle {
         if let Some(replicated) = self.replicated() {
             replicated.begin_close();
         }
-    }
-
-    fn request_timeout(&self) -> Duration {
-        self.inner.request_timeout
     }
 
     /// The index up to which this node's log is known to be committed. This can be below the
@@ -434,11 +422,6 @@ impl GroupHandle {
     /// Whether this replica votes without holding data.
     pub fn is_witness(&self) -> bool {
         self.replicated().is_some_and(Replicated::is_witness)
-    }
-
-    /// A misconfiguration that keeps this node from connecting to a peer, if there is one.
-    pub(crate) fn peer_fault(&self) -> Option<Error> {
-        self.replicated()?.peer_fault()
     }
 
     fn local(&self) -> Option<&Local> {
@@ -481,6 +464,10 @@ impl Drop for Inner {
     }
 }
 
+fn not_in_cluster() -> Refusal {
+    Refusal::Invalid("this node is not part of a cluster".into())
+}
+
 fn watch_progress(shared: &Shared) -> Arc<Notify> {
     let progress = Arc::new(Notify::new());
     let notify = progress.clone();
@@ -512,8 +499,4 @@ fn log_recovery(db: &Db) {
     if let Some(corruption) = db.rebuilt() {
         tracing::error!(%corruption, "the state is corrupt; it is being rebuilt from the log");
     }
-}
-
-fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> std::io::Result<JoinHandle<()>> {
-    std::thread::Builder::new().name(name.into()).spawn(run)
 }

@@ -249,6 +249,7 @@ impl Replicated {
         lock(&self.mailbox.mode).clone()
     }
 
+    /// A misconfiguration that keeps this node from connecting to a peer, if there is one.
     pub(super) fn peer_fault(&self) -> Option<Error> {
         self.peers.fault().map(|(peer, fault)| match fault {
             PeerFault::WrongSecret => Error::WrongSecret { peer },

@@ -22,6 +22,7 @@ use strandline_replication::cluster::{
 };
 use strandline_replication::{ReplicaId, found_group, stored_replica};
 
+use super::waiting::Outcome;
 use crate::clock::Randomness;
 use crate::group::network::control::{CONTROL_TICK, FENCED_FILE};
 use crate::node::layout::Layout;
@@ -73,12 +74,7 @@ impl Directory {
     /// Returns the controller, if the directory has a map.
     pub(super) fn resume(&self) -> Result<Option<Controller>> {
         let opened = Controller::open(self.disk.clone(), &self.path, control_config());
-        let controller = opened.map_err(|error| match error {
-            strandline_replication::Error::Identity { reason } => {
-                Error::WrongDirectory { dir: self.path.clone(), reason }
-            }
-            error => error.into(),
-        })?;
+        let controller = opened.map_err(|error| Error::of_opening(&self.path, error))?;
 
         if controller.is_some() {
             self.remove_markers()?;
@@ -118,19 +114,29 @@ impl Directory {
         first_error.map_or(Ok(None), |error| Err(error.into()))
     }
 
-    /// Saves the first map, which makes this the directory of node `own` for good.
+    /// Saves the first map, which makes this the directory of its node for good.
     pub(super) fn save_map(
         &self,
         contents: Contents,
-        own: NodeId,
-        map: ClusterMap,
+        outcome: Outcome,
+        local: Option<&LocalData>,
     ) -> Result<Controller> {
+        let (own, map, verb) = match outcome {
+            Outcome::Founded(own, map) if contents.has_data => {
+                (own, self.bring_data(map, own, local)?, "founded")
+            }
+            Outcome::Founded(own, map) => (own, map, "founded"),
+            Outcome::Admitted(own, map) => (own, map, "joined"),
+        };
+
         drop(contents.lock);
+        let cluster = map.cluster;
         let disk = self.disk.clone();
         let controller =
             Controller::create(disk, &self.path, control_config(), own, contents.id, map)?;
 
         self.remove_markers()?;
+        tracing::info!("this node has {verb} cluster {cluster} as node {own}");
         Ok(controller)
     }
 
@@ -146,14 +152,14 @@ impl Directory {
     }
 
     /// Replaces the empty groups of a first map by those that the directory holds.
-    pub(super) fn bring_data(
+    fn bring_data(
         &self,
         mut map: ClusterMap,
         own: NodeId,
         local: Option<&LocalData>,
     ) -> Result<ClusterMap> {
         if let Some(local) = local {
-            local.convert(&self.path)?;
+            local.0(&self.path)?;
         }
         let layout = Layout::of_restored(&self.path)?.ok_or_else(|| {
             let reason = "its data has disappeared while the node was waiting".into();

@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 
 use strandline_replication::cluster::joining::{Answer, Applicant, Purpose, Standing, Verdict};
 use strandline_replication::cluster::{NodeEntry, SlotSet};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 
-use self::directory::{Contents, Directory};
+use self::directory::Directory;
 use self::waiting::{Outcome, Request, Setback, Waiting};
 use crate::clock::Randomness;
 use crate::introduction::{ADMISSION_TIMEOUT, Caller, LOOK_TIMEOUT};
@@ -60,19 +60,6 @@ struct Outlet {
     filled: Condvar,
 }
 
-impl Node {
-    /// Opens a node, and blocks until it belongs to a cluster. That takes time only at its first
-    /// start; see [`Joining`] for a way that does not block.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Joining::start`], and for [`Joining::wait`] with the options' join timeout.
-    pub fn open(dir: impl AsRef<Path>, options: NodeOptions) -> Result<Node> {
-        let timeout = options.join_timeout;
-        Joining::start(dir, options)?.wait(timeout)
-    }
-}
-
 impl Joining {
     /// Loads the secret, binds the port for peers, and starts to call them. The port number is used
     /// for both TCP and UDP.
@@ -109,17 +96,24 @@ impl Joining {
         let (waiting, requests) = Waiting::new(caller.clone(), applicant);
 
         let (stop, stopped) = oneshot::channel();
-        let outlet = result.clone();
-        let wait = Wait {
-            waiting: waiting.clone(),
-            caller: caller.clone(),
-            listener,
-            directory,
-            contents,
-            options,
+        let open = {
+            let waiting = waiting.clone();
+            let caller = caller.clone();
+            move || {
+                let decided = waiting.clone().run(requests, options.must_init);
+                let answering = listener.try_clone().map_err(Error::System)?;
+                let answering = answer_calls(answering, caller.security().clone(), waiting);
+                let outcome = wait_for_outcome(decided, answering, stopped)?;
+
+                let controller =
+                    directory.save_map(contents, outcome, options.local_data.as_ref())?;
+                Node::start(directory.path(), &options, caller, listener, controller)
+            }
         };
+
+        let outlet = result.clone();
         let thread = std::thread::Builder::new().name("joining".into()).spawn(move || {
-            let node = wait.run(requests, stopped);
+            let node = open();
             *lock(&outlet.node) = Some(node.map_err(|error| error.to_string()));
             outlet.filled.notify_all();
         });
@@ -155,7 +149,7 @@ impl Joining {
         self.caller.update(|entry| entry.name = name);
     }
 
-    /// Tells a node with an [unknown host](NodeOptions::unknown_host) at which of its addresses an
+    /// Tells a node with an [unknown host](NodeOptions::is_host_unknown) at which of its addresses an
     /// operator has reached it.
     pub fn note_address(&self, local: IpAddr) {
         self.caller.learn_host(local.to_canonical());
@@ -269,53 +263,23 @@ fn invite(node: &Node, address: &str) -> std::result::Result<String, Setback> {
     }
 }
 
-/// Everything that the waiting thread owns.
-struct Wait {
-    waiting: Arc<Waiting>,
-    caller: Arc<Caller>,
-    listener: TcpListener,
-    directory: Directory,
-    contents: Contents,
-    options: NodeOptions,
-}
+/// Answers calls on this thread until the node has `decided` on its first map, or is stopped.
+fn wait_for_outcome(
+    decided: impl Future<Output = Outcome>,
+    answering: impl Future<Output = std::io::Error>,
+    stopped: oneshot::Receiver<()>,
+) -> Result<Outcome> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(Error::System)?;
+    let outcome = runtime.block_on(async {
+        tokio::select! {
+            outcome = decided => Ok(outcome),
+            error = answering => Err(Error::System(error)),
+            _ = stopped => Err(crate::Refusal::Closed.into()),
+        }
+    });
 
-impl Wait {
-    fn run(
-        self,
-        requests: mpsc::Receiver<Request>,
-        stopped: oneshot::Receiver<()>,
-    ) -> Result<Node> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(Error::System)?;
-        let listener = self.listener.try_clone().map_err(Error::System)?;
-        let answering =
-            answer_calls(listener, self.caller.security().clone(), self.waiting.clone());
-
-        let outcome = runtime.block_on(async {
-            tokio::select! {
-                outcome = self.waiting.clone().run(requests, self.options.must_init) => Ok(outcome),
-                error = answering => Err(Error::System(error)),
-                _ = stopped => Err(crate::Refusal::Closed.into()),
-            }
-        });
-        // A pending DNS lookup must not delay the start or the shutdown.
-        runtime.shutdown_background();
-        self.open(outcome?)
-    }
-
-    fn open(self, outcome: Outcome) -> Result<Node> {
-        let Wait { caller, listener, directory, contents, options, .. } = self;
-        let (own, map, verb) = match outcome {
-            Outcome::Founded(own, map) if contents.has_data => {
-                (own, directory.bring_data(map, own, options.local_data.as_ref())?, "founded")
-            }
-            Outcome::Founded(own, map) => (own, map, "founded"),
-            Outcome::Admitted(own, map) => (own, map, "joined"),
-        };
-
-        let cluster = map.cluster;
-        let controller = directory.save_map(contents, own, map)?;
-        tracing::info!("this node has {verb} cluster {cluster} as node {own}");
-        Node::start(directory.path(), &options, caller, listener, controller)
-    }
+    // A pending DNS lookup must not delay the start or the shutdown.
+    runtime.shutdown_background();
+    outcome
 }

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use strandline_replication::cluster::{ClusterMap, NodeReport, RecoveryPlan, Survivor};
 use strandline_replication::group::{NodeId, Refusal};
-use tokio::sync::oneshot;
 
 use super::{Inner, Node};
 use crate::group::network::services::service;
@@ -71,11 +70,11 @@ impl Node {
     /// `lost` confirms the nodes that do not answer. They must stay stopped, or come back empty.
     ///
     /// ```
-    /// use strandline_node::{Node, NodeOptions};
+    /// use strandline_node::{Joining, NodeOptions};
     ///
     /// # let dir = tempfile::tempdir()?;
     /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
-    /// let node = Node::open(dir.path(), NodeOptions::new(&address, &address)?.init(true))?;
+    /// let node = Joining::start(dir.path(), NodeOptions::new(&address, &address)?)?.init()?;
     /// let plan = pollster::block_on(node.plan_recovery())?;
     /// // Show the plan to an operator first.
     /// let done = pollster::block_on(node.recover(&plan.silent))?;
@@ -105,7 +104,7 @@ impl Node {
         if plan.forces_map {
             let forced = plan.forced_map(&map, clock::now_ms());
             let forced = forced.map_err(|error| Error::Map(error.into()))?;
-            self.force_map(forced).await?;
+            self.inner.network.control().force(forced).await?;
         } else {
             for change in plan.changes() {
                 self.change_map(change).await?;
@@ -120,11 +119,7 @@ impl Node {
         let ask = |peer: &NodeId| {
             let node = self.clone();
             let peer = *peer;
-            let (sender, answer) = oneshot::channel();
-            self.spawn(async move {
-                let _ = sender.send(node.request(peer, service::RECOVERY, Vec::new()).await);
-            });
-            (peer, answer)
+            (peer, self.run(async move { node.request(peer, service::RECOVERY, Vec::new()).await }))
         };
         let mut reports = BTreeMap::new();
         for (peer, answer) in Vec::from_iter(map.nodes.keys().map(ask)) {

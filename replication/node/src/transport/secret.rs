@@ -130,7 +130,8 @@ impl Secret {
     }
 
     /// Derives a key from a password of any length.
-    pub(crate) fn of_password(password: &str) -> Secret {
+    #[doc(hidden)]
+    pub fn of_password(password: &str) -> Secret {
         let key = mac(password.as_bytes()).chain_update("strandline admission").finalize();
         let text: String = key.into_bytes().iter().map(|byte| format!("{byte:02x}")).collect();
         Secret::new(text.as_bytes()).expect("64 digits are a valid secret")

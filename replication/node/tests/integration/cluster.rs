@@ -2,13 +2,14 @@
 
 use std::io;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use strandline_engine::EntryKind;
 use strandline_node::{
     Batch, Changes, Entry, EntryHeader, Error, Failure, GroupHandle, GroupOptions, Joining,
-    KeyspaceId, Machine, Node, NodeOptions, Read, ReplyBuffer, StorageError,
+    KeyspaceId, Machine, Node, NodeOptions, Read, ReplyBuffer, Secret, StorageError,
 };
 use tempfile::TempDir;
 
@@ -34,10 +35,31 @@ impl Machine for Counter {
     }
 }
 
+/// Declares some keyspaces, and passes each command to a function.
+pub(crate) struct Stub {
+    pub(crate) keyspaces: Vec<(&'static str, KeyspaceId)>,
+    pub(crate) apply: fn(&[u8]) -> Result<(), StorageError>,
+}
+
+impl Machine for Stub {
+    fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
+        &self.keyspaces
+    }
+
+    fn apply(
+        &mut self,
+        entry: &Entry<'_>,
+        _: &mut Changes<'_>,
+        _: ReplyBuffer<'_>,
+    ) -> Result<(), StorageError> {
+        (self.apply)(entry.command)
+    }
+}
+
 pub(crate) struct Cluster {
-    pub(crate) dir: TempDir,
-    /// The `HOST:PORT` of each node, and of one more that can join.
-    pub(crate) peers: Vec<String>,
+    dir: TempDir,
+    /// The options of each founder, and of one more node that can join.
+    pub(crate) nodes: Vec<NodeOptions>,
     pub(crate) options: GroupOptions,
     pub(crate) groups: Vec<GroupHandle>,
 }
@@ -94,7 +116,11 @@ pub(crate) fn tls() -> strandline_node::Tls {
 impl Cluster {
     /// Chooses addresses for `size` nodes and starts none of them.
     pub(crate) fn new(size: usize) -> Self {
-        let peers = (0..=size).map(|_| unused_address().to_string()).collect();
+        let peers: Vec<String> = (0..=size).map(|_| unused_address().to_string()).collect();
+        let node = |address: &String| NodeOptions::new(address, &peers[..size].join(","));
+        let mut nodes: Vec<_> = peers.iter().map(node).map(Result::unwrap).collect();
+        nodes[0].must_init = size == 1;
+
         let mut options = GroupOptions {
             request_timeout: PATIENCE,
             election_timeout: Duration::from_millis(600),
@@ -103,65 +129,64 @@ impl Cluster {
         };
         options.db.wal.segment_size = 1 << 20;
         let dir = tempfile::tempdir().expect("a directory can be created");
-        Self { dir, peers, options, groups: Vec::new() }
+        Self { dir, nodes, options, groups: Vec::new() }
     }
 
     pub(crate) fn start(size: usize) -> Self {
         let mut cluster = Self::new(size);
-        cluster.start_all(|_, options| options);
+        cluster.start_all();
         cluster
     }
 
-    pub(crate) fn start_all(&mut self, change: impl Fn(u64, NodeOptions) -> NodeOptions) {
-        self.groups.clear();
-        for node in self.open_nodes(change) {
-            let group = node.group(self.options.clone(), Counter).expect("the group opens");
-            self.groups.push(group);
+    /// Gives the nodes a secret, which is the same only if it `is_shared`.
+    pub(crate) fn set_secrets(&mut self, is_shared: bool) {
+        for (id, node) in (1..).zip(&mut self.nodes) {
+            let text = format!("the secret number {}", if is_shared { 0 } else { id });
+            node.security.secret = Some(Secret::new(text.as_bytes()).unwrap());
         }
     }
 
+    /// Starts all founders with their first group, after stopping those that are running.
+    pub(crate) fn start_all(&mut self) {
+        self.groups.clear();
+        self.groups = self.open_nodes().iter().map(|node| self.group(node)).collect();
+    }
+
     /// Starts all founders, and does not wait for them to form a cluster.
-    pub(crate) fn start_joining(
-        &self,
-        change: impl Fn(u64, NodeOptions) -> NodeOptions,
-    ) -> Vec<Joining> {
-        let start = |id: u64| {
-            let options = change(id, self.node_options(id));
-            Joining::start(self.dir.path().join(id.to_string()), options).expect("the node starts")
-        };
-        (1..).take(self.peers.len() - 1).map(start).collect()
+    pub(crate) fn start_joining(&self) -> Vec<Joining> {
+        let start = |id| Joining::start(self.dir(id), self.nodes[id - 1].clone()).unwrap();
+        (1..self.nodes.len()).map(start).collect()
     }
 
     /// Opens all founders, without their groups.
-    pub(crate) fn open_nodes(&self, change: impl Fn(u64, NodeOptions) -> NodeOptions) -> Vec<Node> {
-        let wait = |joining: Joining| joining.wait(PATIENCE).expect("the cluster forms");
-        self.start_joining(change).into_iter().map(wait).collect()
+    pub(crate) fn open_nodes(&self) -> Vec<Node> {
+        self.start_joining().into_iter().map(|joining| joining.wait(PATIENCE).unwrap()).collect()
     }
 
-    pub(crate) fn address(&self, id: u64) -> &str {
-        &self.peers[usize::try_from(id).expect("it is small") - 1]
+    pub(crate) fn open(&self, id: usize) -> Node {
+        open_node(self.dir(id), self.nodes[id - 1].clone()).unwrap()
     }
 
-    pub(crate) fn node_options(&self, id: u64) -> NodeOptions {
-        let founders = &self.peers[..self.peers.len() - 1];
-        let options = NodeOptions::new(self.address(id), &founders.join(","));
-        let founds_alone = founders.len() == 1 && id == 1;
-        options.expect("the list is valid").init(founds_alone).join_timeout(PATIENCE)
+    pub(crate) fn group(&self, node: &Node) -> GroupHandle {
+        node.group(self.options.clone(), Counter).unwrap()
     }
 
-    pub(crate) fn open(
-        &self,
-        id: u64,
-        options: NodeOptions,
-    ) -> strandline_node::Result<GroupHandle> {
-        let node = Node::open(self.dir.path().join(id.to_string()), options)?;
-        node.group(self.options.clone(), Counter)
+    pub(crate) fn dir(&self, id: usize) -> PathBuf {
+        self.dir.path().join(id.to_string())
+    }
+
+    pub(crate) fn address(&self, id: usize) -> &str {
+        &self.nodes[id - 1].entry.peer_address
     }
 
     /// Waits for a leader, and returns its position in `groups`.
     pub(crate) fn leader(&self) -> usize {
         wait_for(|| self.groups.iter().position(|group| group.status().is_leader))
     }
+}
+
+pub(crate) fn open_node(dir: PathBuf, options: NodeOptions) -> strandline_node::Result<Node> {
+    Joining::start(dir, options)?.wait(PATIENCE)
 }
 
 pub(crate) fn wait_for<T>(mut condition: impl FnMut() -> Option<T>) -> T {
@@ -206,7 +231,9 @@ impl Writes for GroupHandle {
                 Ok(reply) => return Ok(reply),
                 Err(Failure::Unknown) => return Err(Error::Unknown),
                 // A read waits for a leader, and fails if none can come.
-                Err(Failure::Refused(refusal)) if refusal.is_transient() => drop(self.read()?),
+                Err(Failure::Refused(refusal)) if refusal.is_transient() => {
+                    self.catch_up(Duration::ZERO)?
+                }
                 Err(Failure::Refused(refusal)) => return Err(refusal.into()),
             }
         }
@@ -214,8 +241,6 @@ impl Writes for GroupHandle {
 }
 
 pub(crate) fn get(group: &GroupHandle, key: &str) -> Option<Vec<u8>> {
-    let view = group.read().expect("a majority answers");
-    view.get(KeyspaceId::DEFAULT, key.as_bytes())
-        .expect("it is readable")
-        .map(|value| value.to_vec())
+    group.catch_up(Duration::ZERO).expect("a majority answers");
+    group.db().get(KeyspaceId::DEFAULT, key.as_bytes()).unwrap().map(|value| value.to_vec())
 }

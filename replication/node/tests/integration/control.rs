@@ -1,28 +1,18 @@
 //! The cluster map and the heartbeats, over real sockets.
 
-#![allow(clippy::unwrap_used)]
-
 use std::net::UdpSocket;
 
 use pollster::block_on;
 use strandline_node::cluster::{ChangeError, Health, MapChange};
-use strandline_node::{Error, GroupId, Node, NodeId, NodeInfo, NodeOptions, Secret};
+use strandline_node::{Error, GroupId, Node, NodeId, NodeInfo, NodeOptions};
 
-use crate::cluster::{Cluster, Counter, wait_for};
+use crate::cluster::{Cluster, get, open_node, wait_for, wait_until};
 use crate::slow_link::start_slow_proxy;
 
-fn with_secret(options: NodeOptions) -> NodeOptions {
-    options.secret(Secret::new(b"the secret of these tests").unwrap())
-}
-
-fn open(cluster: &Cluster, id: u64) -> Node {
-    let options = with_secret(cluster.node_options(id));
-    Node::open(cluster.dir.path().join(id.to_string()), options).unwrap()
-}
-
 fn start(size: usize) -> (Cluster, Vec<Node>) {
-    let cluster = Cluster::new(size);
-    let nodes = cluster.open_nodes(|_, options| with_secret(options));
+    let mut cluster = Cluster::new(size);
+    cluster.set_secrets(true);
+    let nodes = cluster.open_nodes();
     (cluster, nodes)
 }
 
@@ -33,13 +23,13 @@ fn add(id: u64, address: &str) -> MapChange {
 #[test]
 fn a_joining_node_and_a_wiped_node_learn_the_map_from_their_peers() {
     let (cluster, nodes) = start(3);
-    let _joined = open(&cluster, 4);
+    let _joined = cluster.open(4);
     wait_for(|| nodes[0].map()?.nodes.get(&NodeId(4))?.directory);
 
     let lost = nodes[2].map().unwrap().nodes[&NodeId(3)].directory;
     nodes[2].close().unwrap();
     std::fs::remove_dir_all(nodes[2].dir()).unwrap();
-    let wiped = open(&cluster, 3);
+    let wiped = cluster.open(3);
     let map = wait_for(|| wiped.map().filter(|map| map.nodes[&NodeId(3)].directory != lost));
     assert_eq!((map.nodes.len(), map.acceptors.len()), (4, 3));
     assert!(map.acceptors.values().all(|directory| Some(*directory) != lost));
@@ -48,7 +38,7 @@ fn a_joining_node_and_a_wiped_node_learn_the_map_from_their_peers() {
 #[test]
 fn a_removed_node_learns_of_its_removal() {
     let (cluster, nodes) = start(1);
-    let joining = open(&cluster, 2);
+    let joining = cluster.open(2);
     wait_for(|| joining.map()?.nodes[&NodeId(2)].directory);
     let group = GroupId::FIRST;
     let node = joining.id();
@@ -65,7 +55,7 @@ fn a_node_moves_to_the_address_of_a_node_that_is_down() {
     let (cluster, nodes) = start(3);
     nodes[1..].iter().for_each(|node| node.close().unwrap());
 
-    let moved = Node::open(nodes[2].dir(), with_secret(cluster.node_options(2))).unwrap();
+    let moved = open_node(cluster.dir(3), cluster.nodes[1].clone()).unwrap();
     wait_for(|| {
         assert_eq!(moved.fenced(), None);
         (nodes[0].map()?.nodes[&NodeId(3)].peer_address == cluster.address(2)).then_some(())
@@ -76,16 +66,16 @@ fn a_node_moves_to_the_address_of_a_node_that_is_down() {
 fn the_map_survives_a_restart_and_its_directory_is_locked() {
     let (cluster, nodes) = start(1);
     let map = block_on(nodes[0].change_map(add(2, cluster.address(2)))).unwrap();
-    let second = Node::open(nodes[0].dir(), cluster.node_options(1).listen("127.0.0.1:0"));
-    assert!(second.unwrap_err().to_string().contains("is locked"));
+    let second = NodeOptions { listen: Some("127.0.0.1:0".into()), ..cluster.nodes[0].clone() };
+    assert!(open_node(cluster.dir(1), second).unwrap_err().to_string().contains("is locked"));
     nodes[0].close().unwrap();
-    assert_eq!(open(&cluster, 1).map(), Some(map));
+    assert_eq!(cluster.open(1).map(), Some(map));
 }
 
 #[test]
 fn a_node_on_another_machine_cannot_be_added_without_authentication() {
     let cluster = Cluster::new(1);
-    let node = Node::open(cluster.dir.path(), cluster.node_options(1)).unwrap();
+    let node = cluster.open(1);
     let error = block_on(node.change_map(add(2, "10.0.0.2:7101"))).unwrap_err();
     assert!(matches!(error, Error::Map(ChangeError::Refused(_))), "{error}");
 }
@@ -93,8 +83,8 @@ fn a_node_on_another_machine_cannot_be_added_without_authentication() {
 #[test]
 fn every_node_learns_the_leader_and_that_a_closed_node_is_down() {
     let (cluster, nodes) = start(3);
-    let groups = [0, 1, 2].map(|at| nodes[at].group(cluster.options.clone(), Counter).unwrap());
-    wait_for(|| groups[2].read().ok());
+    let groups = [0, 1, 2].map(|at| cluster.group(&nodes[at]));
+    get(&groups[2], "key");
     // Without a replica, the last node can learn the leader only from heartbeats.
     groups[2].close().unwrap();
     wait_for(|| {
@@ -102,19 +92,19 @@ fn every_node_learns_the_leader_and_that_a_closed_node_is_down() {
         groups[..2].iter().all(|group| group.status().leader == Some(leader)).then_some(())
     });
     nodes[2].close().unwrap();
-    wait_for(|| (nodes[0].liveness().health(NodeId(3)) == Health::Down).then_some(()));
+    wait_until(|| nodes[0].liveness().health(NodeId(3)) == Health::Down);
 }
 
 /// Node 2 listens behind a TCP proxy, so the datagrams for it arrive at the test's socket.
 #[test]
 fn forged_replayed_and_malformed_datagrams_are_counted_and_have_no_effect() {
-    let cluster = Cluster::new(2);
-    let public = cluster.address(2);
-    let (hidden, socket) = (start_slow_proxy(public).unwrap(), UdpSocket::bind(public).unwrap());
-    let nodes = cluster.open_nodes(|id, options| match id {
-        2 => with_secret(options).listen(hidden.to_string()),
-        _ => with_secret(options),
-    });
+    let mut cluster = Cluster::new(2);
+    let hidden = start_slow_proxy(cluster.address(2)).unwrap();
+    let socket = UdpSocket::bind(cluster.address(2)).unwrap();
+    cluster.nodes[1].listen = Some(hidden.to_string());
+    cluster.set_secrets(true);
+    let nodes = cluster.open_nodes();
+
     let [one, two] = &nodes[..] else { panic!("there are two founders") };
     let mut buffer = [0; 2000];
     socket.set_read_timeout(Some(crate::cluster::PATIENCE)).unwrap();
@@ -123,9 +113,9 @@ fn forged_replayed_and_malformed_datagrams_are_counted_and_have_no_effect() {
     let send = |bytes: &[u8]| assert_eq!(socket.send_to(bytes, hidden).unwrap(), bytes.len());
 
     send(genuine);
-    wait_for(|| (two.datagram_stats().received == 1).then_some(()));
+    wait_until(|| two.datagram_stats().received == 1);
     one.close().unwrap();
-    wait_for(|| (two.liveness().health(NodeId(1)) != Health::Up).then_some(()));
+    wait_until(|| two.liveness().health(NodeId(1)) != Health::Up);
 
     let mut later = genuine.to_vec();
     later[12] += 1;

@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use strandline_disk::RealDisk;
 use strandline_node::{
-    Changes, Entry, Error, GroupHandle, GroupId, Joining, KeyspaceId, Machine, Node, NodeId,
-    NodeOptions, Refusal, ReplyBuffer, Secret, StorageError,
+    Error, GroupHandle, GroupId, Joining, KeyspaceId, NodeId, NodeOptions, Refusal, StorageError,
 };
 
-use crate::cluster::{Cluster, Counter, Writes, get, wait_for};
+use crate::cluster::{Cluster, Counter, Stub, Writes, get, open_node, wait_for, wait_until};
 
 #[test]
 fn a_malformed_or_unprotected_list_of_nodes_is_rejected() {
@@ -17,18 +16,18 @@ fn a_malformed_or_unprotected_list_of_nodes_is_rejected() {
         assert!(matches!(NodeOptions::new("a:1", join), Err(Error::PeerList(_))), "{join}");
     }
     let public = NodeOptions::new("10.0.0.1:7101", "10.0.0.1:7101").unwrap();
-    assert!(matches!(Node::open("unused", public.clone()), Err(Error::Unauthenticated)));
-    assert!(matches!(Node::open("unused", public.secret_file("/missing")), Err(Error::Secret(_))));
+    assert!(matches!(Joining::start("unused", public.clone()), Err(Error::Unauthenticated)));
+    let missing = NodeOptions { secret_file: Some("/missing".into()), ..public };
+    assert!(matches!(Joining::start("unused", missing), Err(Error::Secret(_))));
 }
 
 #[test]
 fn a_wrong_secret_is_named_as_the_reason_for_having_no_leader() {
     let mut cluster = Cluster::new(2);
     cluster.options.request_timeout = Duration::from_millis(100);
-    cluster.start_all(|_, options| options);
-    cluster.start_all(|id, options| {
-        options.secret(Secret::new(format!("the secret of node {id}").as_bytes()).unwrap())
-    });
+    cluster.start_all();
+    cluster.set_secrets(false);
+    cluster.start_all();
     wait_for(|| match cluster.groups[0].put("key", b"value") {
         Err(Error::WrongSecret { peer: NodeId(2) }) => Some(()),
         Ok(_) => panic!("the write succeeded"),
@@ -38,10 +37,9 @@ fn a_wrong_secret_is_named_as_the_reason_for_having_no_leader() {
 
 #[test]
 fn a_wrong_secret_is_named_as_the_reason_for_waiting() {
-    let cluster = Cluster::new(2);
-    let joining = cluster.start_joining(|id, options| {
-        options.secret(Secret::new(format!("the secret of node {id}").as_bytes()).unwrap())
-    });
+    let mut cluster = Cluster::new(2);
+    cluster.set_secrets(false);
+    let joining = cluster.start_joining();
     wait_for(|| match joining[0].wait(Duration::ZERO) {
         Err(Error::Waiting(reason)) => reason.contains("secret").then_some(()),
         other => panic!("{other:?}"),
@@ -56,79 +54,49 @@ fn a_younger_cluster_at_the_address_of_a_member_is_fenced_and_left_intact() {
     cluster.groups.clear();
 
     // While the others are down, the third node founds a cluster in another directory.
-    let dir = cluster.dir.path().join("other");
-    let options = cluster.node_options(3).init(true);
-    let stranger = Node::open(&dir, options.clone()).unwrap();
-    let group = stranger.group(cluster.options.clone(), Counter).unwrap();
+    let options = NodeOptions { must_init: true, ..cluster.nodes[2].clone() };
+    let open_stranger = || open_node(cluster.dir(0), options.clone());
+    let stranger = open_stranger().unwrap();
+    let group = cluster.group(&stranger);
     group.put("key", b"other").unwrap();
 
-    let members = [1, 2].map(|id| cluster.open(id, cluster.node_options(id)).unwrap());
+    let members = [1, 2].map(|id| cluster.group(&cluster.open(id)));
     let cause = wait_for(|| stranger.fenced().map(str::to_owned));
     assert!(cause.contains("cluster"), "{cause}");
     assert!(group.put("key", b"late").is_err());
-    assert!(matches!(group.read_stale(Duration::from_secs(60)), Err(Error::Fenced(_))));
+    assert!(matches!(group.catch_up(Duration::from_secs(60)), Err(Error::Fenced(_))));
     assert_eq!(get(&members[0], "key"), Some(b"value".to_vec()));
 
     // A fenced node closes its groups on a thread of its own, which keeps the port until it is done.
     drop((group, stranger));
-    let refusal = || Node::open(&dir, options.clone()).unwrap_err().to_string();
-    wait_for(|| refusal().contains(&cause).then_some(()));
-    assert!(GroupId::FIRST.dir(&dir).exists());
-}
-
-/// Declares the given keyspaces.
-struct Declares(Vec<(&'static str, KeyspaceId)>);
-
-impl Machine for Declares {
-    fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
-        &self.0
-    }
-
-    fn apply(
-        &mut self,
-        _: &Entry<'_>,
-        _: &mut Changes<'_>,
-        _: ReplyBuffer<'_>,
-    ) -> Result<(), StorageError> {
-        Ok(())
-    }
+    wait_until(|| open_stranger().unwrap_err().to_string().contains(&cause));
+    assert!(GroupId::FIRST.dir(&cluster.dir(0)).exists());
 }
 
 #[test]
 fn keyspace_names_that_are_invalid_reserved_or_repeated_are_rejected() {
     let cluster = Cluster::new(1);
-    let node = Node::open(&cluster.dir, cluster.node_options(1)).unwrap();
+    let node = cluster.open(1);
     for names in [&[""][..], &["default"], &["same", "same"]] {
-        let machine = Declares(names.iter().copied().zip((1..).map(KeyspaceId)).collect());
-        let opened = node.group(cluster.options.clone(), machine);
+        let keyspaces = names.iter().copied().zip((1..).map(KeyspaceId)).collect();
+        let opened = node.group(cluster.options.clone(), Stub { keyspaces, apply: |_| Ok(()) });
         assert!(matches!(opened, Err(Error::InvalidInput(_))), "{names:?}");
     }
 }
 
-/// Panics on every command.
-struct Broken;
-
-impl Machine for Broken {
-    fn apply(
-        &mut self,
-        _: &Entry<'_>,
-        _: &mut Changes<'_>,
-        _: ReplyBuffer<'_>,
-    ) -> Result<(), StorageError> {
-        panic!("a bug in the machine")
-    }
-}
+const BROKEN: Stub = Stub { keyspaces: Vec::new(), apply: |_| panic!("a bug in the machine") };
 
 #[test]
 fn a_local_group_does_not_open_after_a_panic_during_replay() {
-    let Cluster { dir, options, .. } = Cluster::new(1);
-    let (dir, options) = (dir.path(), options.db);
+    let cluster = Cluster::new(1);
+    let dir = &cluster.dir(1);
+    let options = cluster.options.db.clone();
     let disk = Arc::new(RealDisk::open(dir, None).unwrap());
     let group = GroupHandle::open_local(disk.clone(), dir, options.clone(), Counter).unwrap();
     assert_eq!(group.execute(b"count").unwrap(), [1]);
     group.close().unwrap();
 
-    let error = GroupHandle::open_local(disk.clone(), dir, options.clone(), Broken).unwrap_err();
+    let error = GroupHandle::open_local(disk.clone(), dir, options.clone(), BROKEN).unwrap_err();
     assert!(matches!(error, StorageError::ApplyPanicked { .. }), "{error}");
     assert!(error.to_string().contains("a bug in the machine"), "{error}");
 
@@ -142,15 +110,15 @@ fn a_replica_serves_nothing_after_a_panic_during_replay() {
     assert_eq!(cluster.groups.remove(0).execute(b"count").unwrap(), [1]);
 
     // A replica replays its log only after it has opened and learned what is committed.
-    let node = Node::open(cluster.dir.path().join("1"), cluster.node_options(1)).unwrap();
-    let group = node.group(cluster.options.clone(), Broken).unwrap();
-    assert!(matches!(group.read(), Err(Error::Refused(Refusal::Stopped))));
+    let node = cluster.open(1);
+    let group = node.group(cluster.options.clone(), BROKEN).unwrap();
+    assert!(matches!(group.catch_up(Duration::ZERO), Err(Error::Refused(Refusal::Stopped))));
     assert!(matches!(group.put("key", b"value"), Err(Error::Refused(Refusal::Stopped))));
     assert!(!group.is_readable(Duration::from_secs(3600)));
     assert!(group.failure().is_some_and(|reason| reason.contains("a bug in the machine")));
     drop((group, node));
 
-    cluster.start_all(|_, options| options);
+    cluster.start_all();
     assert_eq!(get(&cluster.groups[0], "count"), Some(vec![1]));
 }
 
@@ -161,9 +129,7 @@ fn the_only_founder_does_not_start_after_its_map_was_deleted() {
     cluster.groups[0].put("key", b"value").unwrap();
     cluster.groups.clear();
 
-    let dir = cluster.dir.path().join("1");
-    std::fs::remove_file(dir.join("cluster-map")).unwrap();
-    let joining = Joining::start(&dir, cluster.node_options(1)).unwrap();
-    let error = joining.init().unwrap_err().to_string();
+    std::fs::remove_file(cluster.dir(1).join("cluster-map")).unwrap();
+    let error = cluster.start_joining()[0].init().unwrap_err().to_string();
     assert!(error.contains("is node 1 of cluster"), "{error}");
 }

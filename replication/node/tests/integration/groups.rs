@@ -1,16 +1,14 @@
 //! Several groups on one node, and requests between nodes.
 
-#![allow(clippy::unwrap_used)]
-
 use std::sync::mpsc;
 
 use pollster::block_on;
 use strandline_engine::EntryKind;
 use strandline_node::{
-    EntryHeader, Failure, GroupHandle, GroupId, Node, NodeId, Refusal, RequestError,
+    EntryHeader, Error, Failure, GroupHandle, GroupId, Node, NodeId, Refusal, RequestError,
 };
 
-use crate::cluster::{Cluster, Counter, PATIENCE, Writes, get, term, wait_for};
+use crate::cluster::{Cluster, Counter, PATIENCE, Writes, get, term, wait_for, wait_until};
 
 const ECHO: u8 = 128;
 
@@ -18,7 +16,7 @@ const ECHO: u8 = 128;
 fn open_group(cluster: &Cluster, nodes: &[Node], name: &str) -> Vec<GroupHandle> {
     let open = |node: &Node| node.named_group(name, cluster.options.clone(), Counter).unwrap();
     let groups: Vec<GroupHandle> = nodes.iter().map(open).collect();
-    groups.iter().for_each(|group| drop(group.read().unwrap()));
+    groups.iter().for_each(|group| drop(get(group, "key")));
     groups
 }
 
@@ -29,7 +27,7 @@ fn command(text: &[u8]) -> Vec<u8> {
 #[test]
 fn groups_on_the_same_nodes_are_independent() {
     let cluster = Cluster::new(3);
-    let nodes = cluster.open_nodes(|_, options| options);
+    let nodes = cluster.open_nodes();
     let [first, second] = ["default", "second"].map(|name| open_group(&cluster, &nodes, name));
     first[0].put("key", b"first").unwrap();
     second[1].put("key", b"second").unwrap();
@@ -46,9 +44,29 @@ fn groups_on_the_same_nodes_are_independent() {
 }
 
 #[test]
+fn named_groups_have_their_own_directories_and_reopen_without_a_majority() {
+    let cluster = Cluster::new(2);
+    let nodes = cluster.open_nodes();
+    let named = |node: &Node, name| node.named_group(name, cluster.options.clone(), Counter);
+    let [orders, users] = ["orders", "users"].map(|name| open_group(&cluster, &nodes, name));
+    orders[0].put("key", b"order").unwrap();
+    users[1].put("key", b"user").unwrap();
+    assert_eq!(get(&orders[1], "key"), Some(b"order".to_vec()));
+    assert!(matches!(named(&nodes[0], "no spaces"), Err(Error::Map(_))));
+    nodes.iter().for_each(|node| node.close().unwrap());
+
+    let groups = cluster.dir(1).join("groups");
+    assert!(["log", "state", "hard-state"].iter().all(|name| groups.join("2").join(name).exists()));
+    assert!(!groups.join("1").exists());
+
+    let reopened = [1, 2].map(|id| named(&cluster.open(id), "users").unwrap());
+    assert_eq!(get(&reopened[0], "key"), Some(b"user".to_vec()));
+}
+
+#[test]
 fn a_node_without_a_replica_proposes_through_its_peers() {
     let cluster = Cluster::new(3);
-    let nodes = cluster.open_nodes(|_, options| options);
+    let nodes = cluster.open_nodes();
     open_group(&cluster, &nodes, "default")[2].close().unwrap();
     let reply = wait_for(|| match block_on(nodes[2].propose_to(GroupId(1), &command(b"count"))) {
         Err(Failure::Refused(refusal)) if refusal.is_transient() => None,
@@ -62,10 +80,10 @@ fn a_node_without_a_replica_proposes_through_its_peers() {
 #[test]
 fn requests_are_answered_and_notifications_arrive_in_order() {
     let cluster = Cluster::new(2);
-    let nodes = cluster.open_nodes(|_, options| options);
+    let nodes = cluster.open_nodes();
     let (peer, (sender, seen)) = (NodeId(2), mpsc::channel());
     let ask = |body: &[u8]| block_on(nodes[0].request(peer, ECHO, body.to_vec()));
-    wait_for(|| (ask(b"") == Err(RequestError::NoService(peer))).then_some(()));
+    wait_until(|| ask(b"") == Err(RequestError::NoService(peer)));
     nodes[1].serve(ECHO, move |from, body| {
         sender.send((from, body.len())).unwrap();
         async move {
@@ -88,5 +106,5 @@ fn requests_are_answered_and_notifications_arrive_in_order() {
         nodes[1].close().unwrap();
         assert_eq!(hanging.join().unwrap(), Err(RequestError::Unknown(peer)));
     });
-    wait_for(|| (ask(b"") == Err(RequestError::Unreachable(peer))).then_some(()));
+    wait_until(|| ask(b"") == Err(RequestError::Unreachable(peer)));
 }

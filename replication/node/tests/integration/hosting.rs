@@ -1,23 +1,13 @@
 //! Replicas that follow the cluster map: opening, reopening, rebuilding and deleting them.
 
-#![allow(clippy::unwrap_used)]
-
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
 use pollster::block_on;
-use strandline_node::cluster::joining::ClusterSettings;
-use strandline_node::cluster::{Balancing, DatabaseChange, MapChange};
-use strandline_node::{
-    Changes, Entry, Error, GroupHandle, GroupId, Hosted, Machine, Node, NodeId, ReplyBuffer,
-    StorageError,
-};
+use strandline_node::cluster::{DatabaseChange, MapChange};
+use strandline_node::{GroupHandle, GroupId, Hosted, Node, NodeId, StorageError};
 
-use crate::cluster::{Cluster, Counter, Writes, get, wait_for};
-
-fn open(cluster: &Cluster, id: u64) -> Node {
-    Node::open(cluster.dir.path().join(id.to_string()), cluster.node_options(id)).unwrap()
-}
+use crate::cluster::{Cluster, Counter, Stub, Writes, get, wait_for, wait_until};
 
 /// Makes a node host the groups of the map and take part in repairs.
 fn host(cluster: &Cluster, node: Node) -> Node {
@@ -44,30 +34,11 @@ fn wait_for_voters(group: &GroupHandle, absent: NodeId) -> Vec<NodeId> {
 }
 
 #[test]
-fn named_groups_are_separate_and_reopen_without_a_majority() {
-    let cluster = Cluster::new(2);
-    let nodes = cluster.open_nodes(|_, options| options);
-    let named =
-        |node: &Node, name| node.named_group(name, cluster.options.clone(), Counter).unwrap();
-    let [orders, users] = ["orders", "users"].map(|name| [0, 1].map(|at| named(&nodes[at], name)));
-    orders[0].put("key", b"order").unwrap();
-    users[1].put("key", b"user").unwrap();
-    assert_eq!(get(&orders[1], "key"), Some(b"order".to_vec()));
-    let refused = nodes[0].named_group("no spaces", cluster.options.clone(), Counter);
-    assert!(matches!(refused, Err(Error::Map(_))));
-    nodes.iter().for_each(|node| node.close().unwrap());
-
-    let reopened = [1, 2].map(|id| named(&open(&cluster, id), "users"));
-    assert_eq!(get(&reopened[0], "key"), Some(b"user".to_vec()));
-}
-
-#[test]
 fn a_dead_nodes_replica_is_rebuilt_elsewhere_and_deleted_when_it_returns() {
-    let cluster = Cluster::new(4);
-    let balancing = Balancing { rebuild_after_ms: 1000, ..Balancing::default() };
-    let settings = ClusterSettings { balancing, ..ClusterSettings::default() };
-    let nodes = cluster.open_nodes(|_, options| options.settings(settings));
-    let mut nodes: Vec<Node> = nodes.into_iter().map(|node| host(&cluster, node)).collect();
+    let mut cluster = Cluster::new(4);
+    cluster.nodes.iter_mut().for_each(|node| node.settings.balancing.rebuild_after_ms = 1000);
+    let mut nodes: Vec<_> =
+        cluster.open_nodes().into_iter().map(|node| host(&cluster, node)).collect();
     let id = create_database(&nodes[0], "orders", 3);
     let group = wait_for(|| nodes[1].hosted(id));
     group.put("key", b"value").unwrap();
@@ -83,8 +54,8 @@ fn a_dead_nodes_replica_is_rebuilt_elsewhere_and_deleted_when_it_returns() {
 
     let dir = id.dir(nodes[0].dir());
     assert!(dir.exists());
-    nodes[0] = host(&cluster, open(&cluster, 1));
-    wait_for(|| (!dir.exists() && nodes[0].hosted(id).is_none()).then_some(()));
+    nodes[0] = host(&cluster, cluster.open(1));
+    wait_until(|| !dir.exists() && nodes[0].hosted(id).is_none());
 
     // A drained node hands its replica on, leaves the cluster and keeps its files.
     block_on(nodes[0].change_map(MapChange::Drain { node: NodeId(4), is_draining: true })).unwrap();
@@ -96,30 +67,22 @@ fn a_dead_nodes_replica_is_rebuilt_elsewhere_and_deleted_when_it_returns() {
 }
 
 /// Fails on every command: with a panic if the command says so, and otherwise with an error.
-struct Failing;
-
-impl Machine for Failing {
-    fn apply(
-        &mut self,
-        entry: &Entry<'_>,
-        _: &mut Changes<'_>,
-        _: ReplyBuffer<'_>,
-    ) -> Result<(), StorageError> {
-        assert_ne!(entry.command, b"panic");
-        Err(StorageError::Stopped { reason: "a temporary fault".into() })
-    }
+fn fail(command: &[u8]) -> Result<(), StorageError> {
+    assert_ne!(command, b"panic");
+    Err(StorageError::Stopped { reason: "a temporary fault".into() })
 }
 
 #[test]
 fn a_failed_replica_is_reopened_alone_unless_it_has_panicked() {
     let cluster = Cluster::new(1);
-    let (node, opened) = (open(&cluster, 1), Arc::new(Mutex::new(Vec::new())));
+    let (node, opened) = (cluster.open(1), Arc::new(Mutex::new(Vec::new())));
     let log = opened.clone();
     let factory = move |id, _: &_| {
         let mut log = log.lock().unwrap();
         let is_first = !log.contains(&id);
         log.push(id);
-        if is_first { Hosted::new(Failing) } else { Hosted::new(Counter) }
+        let failing = Stub { keyspaces: Vec::new(), apply: fail };
+        if is_first { Hosted::new(failing) } else { Hosted::new(Counter) }
     };
     node.host_groups(cluster.options.clone(), factory).unwrap();
     let [panics, fails] = ["panics", "fails"].map(|name| create_database(&node, name, 1));

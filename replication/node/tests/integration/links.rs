@@ -1,7 +1,5 @@
 //! Tests of the transport on loopback: delivery, restarts, unknown callers and tampering.
 
-#![allow(clippy::unwrap_used)]
-
 mod proxy;
 
 use std::io::{self, Read, Write};

@@ -1,5 +1,7 @@
 //! Integration tests that run nodes over real sockets and disks.
 
+#![allow(clippy::unwrap_used)]
+
 mod cluster;
 mod control;
 mod errors;

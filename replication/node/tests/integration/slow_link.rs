@@ -37,11 +37,10 @@ fn a_32_mib_value_on_a_slow_link_causes_no_election() {
     let mut cluster = Cluster::new(3);
     cluster.options.election_timeout = Duration::from_secs(2);
     cluster.options.db.wal.segment_size = 64 << 20;
-    let peers = cluster.peers.clone();
-    cluster.start_all(|id, options| {
-        let public = &peers[usize::try_from(id).unwrap() - 1];
-        options.listen(start_slow_proxy(public).unwrap().to_string())
-    });
+    for node in &mut cluster.nodes[..3] {
+        node.listen = Some(start_slow_proxy(&node.entry.peer_address).unwrap().to_string());
+    }
+    cluster.start_all();
     for group in &cluster.groups {
         group.put("key", b"small").unwrap();
     }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use strandline_node::{
-    CommitRule, Error, GroupHandle, Joining, KeyspaceId, Mode, NodeId, Read, Refusal, Route,
+    CommitRule, Error, GroupHandle, Joining, KeyspaceId, Mode, NodeId, Refusal, Route,
 };
 
-use crate::cluster::{Cluster, Counter, PATIENCE, Writes, get, term, wait_for};
+use crate::cluster::{Cluster, PATIENCE, Writes, get, term, wait_for, wait_until};
 
 fn id(position: usize) -> NodeId {
     NodeId(u64::try_from(position).expect("it is small") + 1)
@@ -16,19 +16,23 @@ fn id(position: usize) -> NodeId {
 fn a_group_can_be_founded_as_a_chain_that_waits_for_all_members() {
     let mode = Mode { route: Route::Chain, commit: CommitRule::All, min_in_sync: 3 };
     let mut cluster = Cluster::new(3);
-    let too_many =
-        cluster.start_joining(|_, options| options.mode(Mode { min_in_sync: 4, ..mode }));
-    let names_setting = |node: &Joining| matches!(node.wait(Duration::ZERO), Err(Error::Waiting(reason)) if reason.contains("min-in-sync"));
-    wait_for(|| too_many.iter().any(names_setting).then_some(()));
+    let set_mode = |cluster: &mut Cluster, mode| {
+        cluster.nodes.iter_mut().for_each(|node| node.settings.mode = mode);
+    };
+    set_mode(&mut cluster, Mode { min_in_sync: 4, ..mode });
+    let too_many = cluster.start_joining();
+    let names_setting = |node: &Joining| matches!(node.wait(Duration::ZERO), Err(Error::Waiting(text)) if text.contains("min-in-sync"));
+    wait_until(|| too_many.iter().any(names_setting));
     drop(too_many);
 
-    cluster.start_all(|_, options| options.mode(mode));
+    set_mode(&mut cluster, mode);
+    cluster.start_all();
     wait_for(|| cluster.groups[0].put("key", b"value").ok());
     let index = cluster.groups.iter().map(|group| group.db().applied()).max().unwrap();
     assert!(cluster.groups.iter().all(|group| group.db().durable() >= index));
     let status = |group: &GroupHandle| group.mode_status().unwrap();
     let is_link = |group: &&GroupHandle| status(group).downstream.len() == 1;
-    wait_for(|| (cluster.groups.iter().filter(is_link).count() == 2).then_some(()));
+    wait_until(|| cluster.groups.iter().filter(is_link).count() == 2);
 }
 
 #[test]
@@ -42,24 +46,9 @@ fn every_node_writes_and_reads_and_the_data_survives_a_restart() {
     }
     assert_eq!(cluster.groups[0].execute(b"count").unwrap(), [1]);
     cluster.groups.iter().for_each(|group| group.db().flush().unwrap());
-    cluster.start_all(|_, options| options);
+    cluster.start_all();
     assert_eq!(get(&cluster.groups[0], "key"), Some(vec![2]));
     assert_eq!(cluster.groups[1].execute(b"count").unwrap(), [2]);
-}
-
-#[test]
-fn a_group_keeps_its_files_in_the_directory_of_its_id() {
-    let cluster = Cluster::new(2);
-    let open = || {
-        let nodes = cluster.open_nodes(|_, options| options);
-        [0, 1].map(|at| nodes[at].named_group("second", cluster.options.clone(), Counter).unwrap())
-    };
-    open()[0].put("key", b"value").unwrap();
-    assert_eq!(get(&open()[1], "key"), Some(b"value".to_vec()));
-
-    let groups = cluster.dir.path().join("1/groups");
-    assert!(["log", "state", "hard-state"].iter().all(|name| groups.join("2").join(name).exists()));
-    assert!(!groups.join("1").exists());
 }
 
 #[test]
@@ -80,9 +69,9 @@ fn a_follower_serves_bounded_stale_reads_by_itself() {
     let follower = &cluster.groups[(cluster.leader() + 1) % 3];
     follower.put("key", b"value").unwrap();
     wait_for(|| {
-        let view = follower.read_stale(Duration::from_secs(5)).unwrap();
+        follower.catch_up(Duration::from_secs(5)).unwrap();
         let is_local = follower.status().cluster.unwrap().stale_reads > 0;
-        view.get(KeyspaceId::DEFAULT, b"key").unwrap().filter(|_| is_local)
+        follower.db().get(KeyspaceId::DEFAULT, b"key").unwrap().filter(|_| is_local)
     });
 }
 
@@ -108,7 +97,7 @@ fn a_node_joins_takes_over_leadership_and_removes_another() {
     cluster.groups[0].put("key", b"value").unwrap();
     let position = cluster.leader();
     let (leader, follower) = (&cluster.groups[position], &cluster.groups[(position + 1) % 3]);
-    let new = cluster.open(4, cluster.node_options(4)).unwrap();
+    let new = cluster.group(&cluster.open(4));
     get(follower, "key");
     let refused = follower.transfer_leadership(NodeId(1));
     assert!(matches!(refused, Err(Error::Refused(Refusal::NotLeader(at))) if at == id(position)));
@@ -116,7 +105,7 @@ fn a_node_joins_takes_over_leadership_and_removes_another() {
     assert_eq!(get(&new, "key"), Some(b"value".to_vec()));
     wait_for(|| (leader.status().cluster?.replica.membership.voters().len() == 4).then_some(()));
     leader.transfer_leadership(NodeId(4)).unwrap();
-    wait_for(|| new.status().is_leader.then_some(()));
+    wait_until(|| new.status().is_leader);
     new.put("key", b"new").unwrap();
     new.remove_node(id(position), false).unwrap();
     assert_eq!(new.status().cluster.unwrap().nodes.all().count(), 3);
@@ -127,7 +116,8 @@ fn a_node_joins_takes_over_leadership_and_removes_another() {
 #[test]
 fn nodes_replicate_over_tls() {
     let mut cluster = Cluster::new(3);
-    cluster.start_all(|_, options| options.tls(crate::cluster::tls()));
+    cluster.nodes.iter_mut().for_each(|node| node.security.tls = Some(crate::cluster::tls()));
+    cluster.start_all();
     cluster.groups[0].put("key", b"value").unwrap();
     assert_eq!(get(&cluster.groups[2], "key"), Some(b"value".to_vec()));
 }

@@ -409,7 +409,6 @@ mod tests {
     };
 
     use super::*;
-    use crate::group::network::control::Unstarted;
     use crate::transport::Security;
     use crate::{ClusterId, GroupId, NodeOptions};
 
@@ -436,7 +435,7 @@ mod tests {
         let config = ControlConfig { tick_us: 1000, seed: 1 };
         let disk = SimulatedDisk::new(1);
         let controller = Controller::create(disk, dir, config, OWN, position.directory, map);
-        let control = Unstarted::new(dir, controller.unwrap(), false).control().clone();
+        let (control, _) = Control::new(&controller.unwrap(), false);
         control.set_liveness(liveness);
 
         let caller = Caller::new(&NodeOptions::new(address, join).unwrap(), Security::default());

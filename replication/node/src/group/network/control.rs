@@ -23,7 +23,7 @@ use strandline_replication::cluster::{
 use strandline_replication::group::{NodeId, NodeInfo, NodeList};
 use tokio::sync::{oneshot, watch};
 
-use super::Routes;
+use super::{Network, Routes};
 use crate::Result;
 use crate::clock::steady_us;
 use crate::sync::{join, lock};
@@ -55,7 +55,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 type ChangeResult = std::result::Result<Arc<ClusterMap>, ChangeError>;
 
 #[derive(Debug)]
-enum Request {
+pub(super) enum Request {
     Step(ControlInput),
     Change(MapChange, oneshot::Sender<ChangeResult>),
     Force(Box<ClusterMap>, oneshot::Sender<ChangeResult>),
@@ -98,16 +98,12 @@ pub(crate) struct Control {
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// A control thread that has not started. Requests are queued until it does.
-pub(crate) struct Unstarted {
-    dir: PathBuf,
-    control: Arc<Control>,
-    controller: Controller,
-    requests: Receiver<Request>,
-}
-
-impl Unstarted {
-    pub(crate) fn new(dir: &Path, controller: Controller, is_authenticated: bool) -> Unstarted {
+impl Control {
+    /// Returns the callers' side, and its requests, which are queued until the thread is started.
+    pub(super) fn new(
+        controller: &Controller,
+        is_authenticated: bool,
+    ) -> (Arc<Control>, Receiver<Request>) {
         let (requests, received) = channel::unbounded();
         let control = Arc::new(Control {
             requests,
@@ -120,30 +116,27 @@ impl Unstarted {
             liveness: watch::Sender::default(),
             thread: Mutex::default(),
         });
-        Unstarted { dir: dir.to_owned(), control, controller, requests: received }
+        (control, received)
     }
 
-    pub(crate) fn control(&self) -> &Arc<Control> {
-        &self.control
-    }
-
-    /// Starts the thread. `nodes` is the list with which the transport was started.
-    pub(crate) fn start(
-        self,
+    /// Starts the thread of `network`. `nodes` is the list with which the transport was started.
+    pub(super) fn start(
+        network: &Network,
+        dir: &Path,
         nodes: NodeList,
-        peers: Peers,
-        routes: Arc<Routes>,
+        controller: Controller,
+        requests: Receiver<Request>,
     ) -> io::Result<()> {
-        let Unstarted { dir, control, controller, requests } = self;
+        let Network { control, peers, routes, .. } = network;
         routes.publish_map(controller.map());
         let mut driver = Driver {
-            dir,
+            dir: dir.to_owned(),
             located: BTreeMap::new(),
             controller,
             control: control.clone(),
             nodes: Arc::new(nodes),
-            peers,
-            routes,
+            peers: peers.clone(),
+            routes: routes.clone(),
             responders: BTreeMap::new(),
             last_token: 0,
             logged_at: None,
@@ -154,9 +147,7 @@ impl Unstarted {
         *lock(&control.thread) = Some(thread.spawn(move || driver.run(&requests))?);
         Ok(())
     }
-}
 
-impl Control {
     /// Passes an input to the controller without blocking.
     pub(crate) fn step(&self, input: ControlInput) {
         let _ = self.send(Request::Step(input));
@@ -214,6 +205,8 @@ impl Control {
         result.await.unwrap_or(Err(ChangeError::Unknown))
     }
 
+    /// Replaces the map by an edited copy without asking the acceptors, and returns it as it was
+    /// stored. See [`ControlInput::Force`] for the conditions.
     pub(crate) async fn force(&self, map: ClusterMap) -> ChangeResult {
         let (responder, result) = oneshot::channel();
         self.send(Request::Force(Box::new(map), responder))?;

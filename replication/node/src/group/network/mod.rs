@@ -35,7 +35,7 @@ use strandline_replication::cluster::{ClusterMap, ControlInput, Controller};
 use strandline_replication::group::{GroupId, Input, NodeId, NodeList, PeerMessage};
 
 use crate::group::network::calls::Calls;
-use crate::group::network::control::{Control, Unstarted};
+use crate::group::network::control::Control;
 use crate::group::network::mailbox::Mailbox;
 use crate::group::network::positions::Positions;
 use crate::group::network::services::{Exchange, Services};
@@ -82,8 +82,7 @@ impl Network {
         let security = caller.security().clone();
         let index = controller.map().version;
         let map = Position { group: Position::MAP, directory: controller.directory(), index };
-        let unstarted = Unstarted::new(dir, controller, security.is_authenticated());
-        let control = unstarted.control().clone();
+        let (control, queued) = Control::new(&controller, security.is_authenticated());
         let positions = Positions::open(dir, caller.run(), map);
         let calls = Arc::new(Calls::new(own, caller, control.clone(), positions));
 
@@ -110,7 +109,7 @@ impl Network {
             .inspect_err(|_| peers.stop())?;
         let links = Mutex::new(Some(links));
         let network = Arc::new(Network { peers, routes, services, control, calls, flusher, links });
-        unstarted.start(nodes, network.peers.clone(), network.routes.clone())?;
+        Control::start(&network, dir, nodes, controller, queued)?;
         Ok(network)
     }
 

@@ -1,0 +1,199 @@
+//! The convenient methods of [`GroupHandle`]: single proposals, reads and administration.
+//!
+//! A read or a command that the group refuses for a transient reason, such as an election, is
+//! retried until the request timeout. A proposal is never retried.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use futures_timer::Delay;
+use pollster::block_on;
+use strandline_replication::cluster::{ChangeError, MapChange};
+use strandline_replication::group::{
+    AdminCommand, Completion, CompletionSink, Failure, NodeId, Refusal, Tag, Waiter,
+};
+use tokio::sync::oneshot;
+
+use super::{Replicated, not_in_cluster};
+use crate::sync::{lock, until};
+use crate::{ClusterStatus, Error, GroupHandle, Result};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+/// How long a change is given to take effect before it is checked or sent again. All are idempotent.
+const REPEAT_INTERVAL: Duration = Duration::from_millis(50);
+
+impl GroupHandle {
+    /// Blocks until this node's state contains every write that was acknowledged, on any node, more
+    /// than `max_age` ago. Repeated calls normally need no round trip. If `max_age` is zero or
+    /// cannot be proven, the next read is linearizable.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Refused`] if no majority answers within the request timeout.
+    pub fn catch_up(&self, max_age: Duration) -> Result<()> {
+        block_on(self.catch_up_async(max_age))
+    }
+
+    /// The async form of [`catch_up`](Self::catch_up).
+    ///
+    /// # Errors
+    ///
+    /// As for [`catch_up`](Self::catch_up).
+    pub async fn catch_up_async(&self, max_age: Duration) -> Result<()> {
+        if self.is_readable(max_age) {
+            return Ok(());
+        }
+
+        let mut deadline = Delay::new(self.inner.request_timeout);
+        loop {
+            let confirmed = until(&mut deadline, self.confirm_read()).await;
+            match confirmed.ok_or_else(|| self.explain(Refusal::NoQuorum))? {
+                Ok(()) => return Ok(()),
+                Err(refusal) => self.pause_or_fail(refusal, &mut deadline).await?,
+            }
+        }
+    }
+
+    /// Submits one encoded entry at once. [`Proposed::wait`] returns its outcome.
+    pub fn propose(&self, entry: &[u8]) -> Proposed {
+        let (sender, receiver) = oneshot::channel();
+        let sink = Arc::new(OneCompletion(Mutex::new(Some(sender))));
+        let waiter = Waiter { tag: Tag::default(), format: 0, replies: Vec::new(), sink };
+        if self.submit(&[entry], waiter) {
+            self.drive();
+        }
+        Proposed(receiver)
+    }
+
+    /// Waits before a retry, or fails if the refusal is permanent or the deadline passes.
+    async fn pause_or_fail(&self, refusal: Refusal, deadline: &mut Delay) -> Result<()> {
+        if !refusal.is_transient() || self.fenced().is_some() {
+            return Err(self.explain(refusal));
+        }
+        // A stopped or removed replica will never learn of a leader, so a retry cannot help.
+        if self.status().cluster.is_some_and(|cluster| cluster.has_stopped) {
+            return Err(Refusal::Stopped.into());
+        }
+        if self.is_removed() {
+            return Err(Refusal::Leaving.into());
+        }
+        // The deadline is polled first, so that no attempt starts after it.
+        match until(&mut Delay::new(RETRY_PAUSE), &mut *deadline).await {
+            Some(()) => Err(self.explain(refusal)),
+            None => Ok(()),
+        }
+    }
+
+    /// Replaces the lack of a leader with its cause, if that is a fence or a misconfigured peer.
+    pub fn explain(&self, refusal: Refusal) -> Error {
+        if let Some(cause) = self.fenced() {
+            return Error::Fenced(cause.to_owned());
+        }
+
+        let lacks_leader = matches!(
+            refusal,
+            Refusal::NoLeader | Refusal::NoQuorum | Refusal::LeaderUnreachable(_)
+        );
+        let fault = self.replicated().and_then(Replicated::peer_fault);
+        fault.filter(|_| lacks_leader).unwrap_or_else(|| refusal.into())
+    }
+
+    /// Removes a node from this group. If it is then in no group, it leaves the cluster, and its id
+    /// cannot be used again. Call this on any other member. A leader transfers its leadership
+    /// first, and the removal waits until a majority of the remaining voters is running.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Map`]. Unless `is_forced`, the removal is refused if the group would lose its running
+    /// majority or its last spare copy. With [`ChangeError::Unknown`], the request timeout has passed,
+    /// but the cluster may still finish the work; call again to keep waiting.
+    pub fn remove_node(&self, id: NodeId, is_forced: bool) -> Result<()> {
+        let control = self.replicated().ok_or_else(not_in_cluster)?.control();
+        block_on(control.change(MapChange::LeaveGroup { group: self.id(), node: id, is_forced }))?;
+        self.wait_until(|_| control.map().is_some_and(|map| !map.hosts(self.id(), id)))?;
+        self.wait_until(|status| {
+            id == status.nodes.own || status.replica.membership.on_node(id).is_none()
+        })?;
+        if control.map().is_some_and(|map| map.replica_count(id) > 0) {
+            return Ok(());
+        }
+
+        block_on(control.change(MapChange::RemoveNode(id)))?;
+        self.wait_until(|status| id == status.nodes.own || status.nodes.get(id).is_none())
+    }
+
+    /// Makes the voter `to` the leader without losing a write. Call this on the leader.
+    ///
+    /// # Errors
+    ///
+    /// [`NotLeader`](crate::Refusal::NotLeader) names the leader. [`Error::Unknown`] means that the
+    /// transfer did not finish within the request timeout.
+    pub fn transfer_leadership(&self, to: NodeId) -> Result<()> {
+        let mut deadline = Delay::new(self.inner.request_timeout);
+        let mut was_accepted = false;
+        loop {
+            let result = block_on(until(&mut deadline, self.admin(AdminCommand::Transfer(to))));
+            let result = result.ok_or(Error::Unknown)?;
+            was_accepted |= result.is_ok();
+
+            let is_late =
+                block_on(until(&mut Delay::new(REPEAT_INTERVAL), &mut deadline)).is_some();
+            match result {
+                _ if was_accepted && self.status().leader == Some(to) => return Ok(()),
+                Err(refusal) if !refusal.is_transient() => return Err(refusal.into()),
+                Err(refusal) if is_late && !was_accepted => return Err(self.explain(refusal)),
+                _ if is_late => return Err(Error::Unknown),
+                _ => {}
+            }
+        }
+    }
+
+    fn wait_until(&self, is_done: impl Fn(&ClusterStatus) -> bool) -> Result<()> {
+        let began = Instant::now();
+        while !self.status().cluster.is_some_and(|status| is_done(&status)) {
+            if began.elapsed() > self.inner.request_timeout {
+                return Err(ChangeError::Unknown.into());
+            }
+            std::thread::sleep(REPEAT_INTERVAL);
+        }
+        Ok(())
+    }
+}
+
+/// An entry that was passed to [`GroupHandle::propose`].
+#[derive(Debug)]
+pub struct Proposed(oneshot::Receiver<Completion>);
+
+impl Proposed {
+    /// Blocks until the entry is executed, and returns its reply.
+    ///
+    /// # Errors
+    ///
+    /// [`Failure::Unknown`] if `timeout` passes first, or the reason for a refusal.
+    pub fn wait(self, timeout: Duration) -> std::result::Result<Vec<u8>, Failure> {
+        block_on(until(&mut Delay::new(timeout), self.outcome())).unwrap_or(Err(Failure::Unknown))
+    }
+
+    /// The async form of [`wait`](Self::wait). It has no timeout of its own.
+    ///
+    /// # Errors
+    ///
+    /// [`Failure::Unknown`] if the entry may have been executed, or the reason for a refusal.
+    pub async fn outcome(self) -> std::result::Result<Vec<u8>, Failure> {
+        let Completion { failure, replies, .. } = self.0.await.map_err(|_| Failure::Unknown)?;
+        failure.map_or(Ok(replies), Err)
+    }
+}
+
+struct OneCompletion(Mutex<Option<oneshot::Sender<Completion>>>);
+
+impl CompletionSink for OneCompletion {
+    fn push(&self, completion: Completion) -> bool {
+        if let Some(sender) = lock(&self.0).take() {
+            // The caller may have timed out.
+            let _ = sender.send(completion);
+        }
+        false
+    }
+}
