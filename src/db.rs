@@ -9,10 +9,11 @@ use strandline_engine as engine;
 use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId};
 
 use crate::commit::journal::PageCache;
+use crate::commit::writer::Log;
 use crate::handles::retry::{transact, transact_async};
 use crate::keys::layout::Layout;
 use crate::read_only;
-use crate::store::Store;
+use crate::store::{Store, recover_local};
 use crate::write::{Action, INTERNAL_KEYSPACE, Write, is_internal};
 use crate::{
     Batch, Bytes, ChangeFeed, Error, KeyType, Keyspace, Machine, Options, Position, Readable,
@@ -77,14 +78,15 @@ impl Db {
         Options::default()
     }
 
-    /// Opens a local store. `page_cache` is called once its directory exists.
+    /// Opens a local store for writing. `page_cache` is called once its directory exists.
     pub(crate) fn open_on(
         disk: Arc<dyn Disk>,
         path: &Path,
         options: &Options,
         page_cache: impl FnOnce(&Path) -> PageCache,
     ) -> Result<Db> {
-        Ok(Db::of(Arc::new(Store::open(disk, path, options, page_cache)?)))
+        let (engine, journal) = recover_local(Arc::clone(&disk), path, options, page_cache)?;
+        Ok(Db::of(Arc::new(Store::new(engine, Log::Local(journal.into()), disk, path, options)?)))
     }
 
     pub(crate) fn of(store: Arc<Store>) -> Db {

@@ -16,8 +16,8 @@ use crate::commit::purge;
 use crate::commit::queue::Queue;
 use crate::commit::writer::{Log, Writer};
 use crate::fork::{self, NotInherited};
-use crate::write::{Done, Write, closure, lock};
-use crate::{Durability, Error, Options, Result, Value};
+use crate::write::{Write, closure, lock};
+use crate::{Durability, Error, Options, Position, Result, Value};
 
 /// The most async transactions of a store that are retried at once. Each has a thread, which mostly
 /// waits for an fsync that they share.
@@ -61,18 +61,6 @@ enum Access {
 }
 
 impl Store {
-    /// Opens a store that is not replicated.
-    pub(crate) fn open(
-        disk: Arc<dyn Disk>,
-        path: &Path,
-        options: &Options,
-        page_cache: impl FnOnce(&Path) -> PageCache,
-    ) -> Result<Self> {
-        let (engine, journal) = recover_local(Arc::clone(&disk), path, options, page_cache)?;
-        let log = if options.is_read_only { Log::ReadOnly } else { Log::Local(journal.into()) };
-        Self::new(engine, log, disk, path, options)
-    }
-
     pub(crate) fn new(
         engine: engine::Db,
         log: Log,
@@ -80,8 +68,7 @@ impl Store {
         dir: &Path,
         options: &Options,
     ) -> Result<Self> {
-        let clock = options.is_simulated.then(|| Arc::clone(&disk));
-        let writer = Arc::new(Writer::new(engine, log, options)?.with_clock(clock));
+        let writer = Arc::new(Writer::new(engine, log, &disk, options)?);
         let access = if options.is_read_only {
             let options = Box::new(options.clone().into());
             Access::Reading { writer: Arc::new(writer.into()), options }
@@ -176,8 +163,7 @@ impl Store {
             return Err(strandline_wal::Error::Foreign { path, expected, found }.into());
         }
 
-        let new = Writer::new(engine, Log::ReadOnly, &options)?;
-        let new = Arc::new(new.with_clock(self.simulated_disk().cloned()));
+        let new = Arc::new(Writer::new(engine, Log::ReadOnly, &self.disk, &options)?);
         let old = std::mem::replace(&mut *lock(writer), new);
         old.notify_listeners();
         Ok(())
@@ -258,14 +244,8 @@ impl Store {
         if view.has_keyspace(keyspace) { Ok(()) } else { self.check_keyspace(keyspace) }
     }
 
-    /// This works on a closed store too.
-    #[cfg(feature = "replicated")]
-    pub(crate) fn is_replicated(&self) -> bool {
-        self.replica().is_some()
-    }
-
     /// Commits a write after all async writes that were submitted before it.
-    pub(crate) fn commit(&self, write: impl Into<Arc<Write>>) -> Result<Done> {
+    pub(crate) fn commit(&self, write: impl Into<Arc<Write>>) -> Result<Position> {
         let write = write.into();
         let writer = self.writer()?;
         match &self.access {
@@ -277,7 +257,7 @@ impl Store {
         }
     }
 
-    pub(crate) async fn commit_async(&self, write: impl Into<Arc<Write>>) -> Result<Done> {
+    pub(crate) async fn commit_async(&self, write: impl Into<Arc<Write>>) -> Result<Position> {
         let write = write.into();
         // A closure that blocks on this future may have the turn for which the queue would wait.
         let has_turn = closure::is_running() && self.writer()?.has_turn();

@@ -16,8 +16,8 @@ use std::sync::{Arc, Mutex};
 use strandline_disk::pool::{self, Lane, Next};
 
 use super::writer::Writer;
-use crate::write::{Done, Write, lock};
-use crate::{Error, MemoryReservation, Result};
+use crate::write::{Write, lock};
+use crate::{Error, MemoryReservation, Position, Result};
 
 /// A round takes writes until it has this many of them, or this many bytes.
 const ROUND_LEN: usize = 1024;
@@ -41,7 +41,7 @@ struct Waiting {
 
 struct Queued {
     write: Arc<Write>,
-    reply: async_channel::Sender<Result<Done>>,
+    reply: async_channel::Sender<Result<Position>>,
     _memory: Option<MemoryReservation>,
 }
 
@@ -141,15 +141,15 @@ impl Queue {
 pub(crate) struct Submitted<'a> {
     queue: &'a Queue,
     id: u64,
-    outcome: async_channel::Receiver<Result<Done>>,
+    outcome: async_channel::Receiver<Result<Position>>,
 }
 
 impl Submitted<'_> {
-    pub(crate) fn wait(self) -> Result<Done> {
+    pub(crate) fn wait(self) -> Result<Position> {
         self.outcome.recv_blocking().unwrap_or(Err(Error::Unknown))
     }
 
-    pub(crate) async fn outcome(self) -> Result<Done> {
+    pub(crate) async fn outcome(self) -> Result<Position> {
         self.outcome.recv().await.unwrap_or(Err(Error::Unknown))
     }
 }

@@ -44,8 +44,8 @@ use crate::replicated_log::{ReplicatedLog, proposer::Ticket};
 use crate::write::history::{Footprint, History, ReadSet};
 use crate::write::turns::{Claim, PlaceId, TURN_MIN, Turns};
 use crate::write::waiting::PeriodicSync;
-use crate::write::{Action, Done, Write, lock};
-use crate::{Durability, Error, Options, Result};
+use crate::write::{Action, Write, lock};
+use crate::{Durability, Error, Options, Position, Result};
 
 /// A turn on all nodes is longer by this many round trips, in which it begins and commits. Until one
 /// has been measured, it is assumed to take [`ROUND_TRIP_GUESS`].
@@ -70,7 +70,7 @@ pub(crate) enum Appended {
     Unneeded(u64),
     /// Nothing was appended, because of the write with this sequence number.
     Conflict(u64),
-    Finished(Done),
+    Finished(Position),
 }
 
 /// The only path by which the library writes.
@@ -90,7 +90,12 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    pub(crate) fn new(engine: engine::Db, log: Log, options: &Options) -> Result<Self> {
+    pub(crate) fn new(
+        engine: engine::Db,
+        log: Log,
+        disk: &Arc<dyn Disk>,
+        options: &Options,
+    ) -> Result<Self> {
         let committed = Arc::<Event>::default();
         let start_sync =
             || PeriodicSync::new(engine.log().clone(), options.sync_interval, committed.clone());
@@ -109,13 +114,8 @@ impl Writer {
             turns,
             committed,
             has_listeners: AtomicBool::new(false),
-            clock: None,
+            clock: options.is_simulated.then(|| Arc::clone(disk)),
         })
-    }
-
-    pub(crate) fn with_clock(mut self, clock: Option<Arc<dyn Disk>>) -> Self {
-        self.clock = clock;
-        self
     }
 
     pub(crate) fn engine(&self) -> &engine::Db {
@@ -317,21 +317,21 @@ impl Writer {
     }
 
     /// Waits until an appended write is visible and as durable as requested.
-    pub(crate) fn finish(&self, appended: Appended) -> Result<Done> {
+    pub(crate) fn finish(&self, appended: Appended) -> Result<Position> {
         let (index, write) = match appended {
             Appended::Local(index, write) => (index, write),
             #[cfg(feature = "replicated")]
             Appended::Proposed(ticket) => return ticket.wait(),
             Appended::Unneeded(sequence) => {
                 self.wait_until_visible(sequence)?;
-                return Ok(Done::at(self.engine.applied().0));
+                return Ok(Position(self.engine.applied().0));
             }
             Appended::Conflict(sequence) => {
                 // Until the other write is visible, a new transaction would fail in the same way.
                 self.wait_until_visible(sequence)?;
                 return Err(Error::Conflict);
             }
-            Appended::Finished(done) => return Ok(done),
+            Appended::Finished(position) => return Ok(position),
         };
 
         let waited = match write.durability {
@@ -343,14 +343,14 @@ impl Writer {
 
         // Without background threads, writers do their work. A failure does not affect this write.
         while self.periodic_sync.is_none() && matches!(self.engine.work(), Ok(Worked::Done)) {}
-        Ok(Done::at(index.0))
+        Ok(Position(index.0))
     }
 
     /// Returns the sequence number up to which no write is pending.
     fn visible(&self) -> u64 {
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.replica() {
-            return replica.settled();
+            return replica.proposer().settled();
         }
         self.engine.applied().0
     }
@@ -361,7 +361,7 @@ impl Writer {
         }
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.replica() {
-            replica.wait_until_settled(sequence);
+            replica.proposer().wait_until_settled(sequence);
             return Ok(());
         }
         Ok(self.engine.wait(Index(sequence))?)
@@ -577,11 +577,24 @@ mod tests {
     fn open() -> Writer {
         let mut options = Options::default();
         options.engine.background = false;
-        let disk = SimulatedDisk::new(1);
+        let disk: Arc<dyn Disk> = SimulatedDisk::new(1);
         let dir = "/db".as_ref();
         let engine = engine::Db::open_on_disk(disk.clone(), dir, options.engine.clone()).unwrap();
-        let journal = Journal::recover(disk, dir, &engine, PageCache::UNKNOWN, true).unwrap();
-        Writer::new(engine, Log::Local(journal.into()), &options).unwrap()
+        let journal =
+            Journal::recover(disk.clone(), dir, &engine, PageCache::UNKNOWN, true).unwrap();
+        Writer::new(engine, Log::Local(journal.into()), &disk, &options).unwrap()
+    }
+
+    fn reads(set: ReadSet, sequence: u64) -> Reads {
+        Reads {
+            set,
+            sequence,
+            is_speculative: false,
+            is_retried: false,
+            deadline: Deadline::NEVER,
+            #[cfg(feature = "replicated")]
+            proof: Vec::new(),
+        }
     }
 
     /// Appends a transaction that has read `key` in `snapshot`, and makes its value longer.
@@ -589,16 +602,9 @@ mod tests {
         let len = snapshot.get(KeyspaceId::DEFAULT, key).unwrap().map_or(0, |value| value.len());
         let mut batch = engine::Batch::new();
         batch.put(KeyspaceId::DEFAULT, key, &vec![0; len + 1]).unwrap();
-        let reads = Reads {
-            set: ReadSet::new([(KeyspaceId::DEFAULT, Bounds::of_key(key))].into_iter()),
-            sequence,
-            is_speculative: false,
-            is_retried: false,
-            deadline: Deadline::NEVER,
-            #[cfg(feature = "replicated")]
-            proof: Vec::new(),
-        };
-        let write = Write { reads: Some(reads), ..Write::durable(Action::Batch(batch)) };
+        let set = ReadSet::new([(KeyspaceId::DEFAULT, Bounds::of_key(key))].into_iter());
+        let write =
+            Write { reads: Some(reads(set, sequence)), ..Write::durable(Action::Batch(batch)) };
         writer.append(Arc::new(write)).unwrap()
     }
 
@@ -627,15 +633,8 @@ mod tests {
     fn a_result_that_depends_on_a_pending_write_waits_for_its_fsync() {
         let writer = open();
         let _pending = extend(&writer, writer.begin().unwrap(), b"key");
-        let reads = Reads {
-            set: ReadSet::default(),
-            sequence: writer.begin_speculative().unwrap().1,
-            is_speculative: true,
-            is_retried: true,
-            deadline: Deadline::NEVER,
-            #[cfg(feature = "replicated")]
-            proof: Vec::new(),
-        };
+        let reads = reads(ReadSet::default(), writer.begin_speculative().unwrap().1);
+        let reads = Reads { is_speculative: true, is_retried: true, ..reads };
         let empty = Write::durable(Action::Batch(engine::Batch::new()));
         let appended = writer.append(Arc::new(Write { reads: Some(reads), ..empty })).unwrap();
         writer.finish(appended).unwrap();

@@ -189,7 +189,7 @@ impl Batch {
     ///
     /// Those of a write to a [`Keyspace`](Keyspace#errors).
     pub fn commit(self) -> Result<Position> {
-        Ok(Arc::clone(&self.store).commit(self.into_write())?.position)
+        Arc::clone(&self.store).commit(self.into_write())
     }
 
     /// Like [`commit`](Batch::commit), but does not block. It works on any async runtime, and
@@ -214,7 +214,7 @@ impl Batch {
     ///
     /// The same as [`commit`](Batch::commit).
     pub async fn commit_async(self) -> Result<Position> {
-        Ok(Arc::clone(&self.store).commit_async(self.into_write()).await?.position)
+        Arc::clone(&self.store).commit_async(self.into_write()).await
     }
 
     /// Returns the encoded length, in bytes.

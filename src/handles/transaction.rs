@@ -251,7 +251,7 @@ impl Transaction {
     /// [`Error::Conflict`], after which nothing was written, and the errors of [`Batch::commit`].
     pub fn commit(self) -> Result<Position> {
         let (open, write) = self.into_write(false)?;
-        Ok(open.store.commit(write)?.position)
+        open.store.commit(write)
     }
 
     /// Like [`commit`](Self::commit), but does not block. See [`Batch::commit_async`].
@@ -261,7 +261,7 @@ impl Transaction {
     /// The same as [`commit`](Self::commit).
     pub async fn commit_async(self) -> Result<Position> {
         let (open, write) = self.into_write(false)?;
-        Ok(open.store.commit_async(write).await?.position)
+        open.store.commit_async(write).await
     }
 
     /// Forgets the writes, but not the reads.

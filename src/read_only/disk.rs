@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use strandline_disk::{
     Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, RealDisk, Submitted, WriteQueue,
-    descriptors_max,
+    descriptors_max, io_error,
 };
 use strandline_wal::Result as DiskResult;
 
@@ -54,7 +54,9 @@ impl CopyOnWrite {
     fn shadow(&self, path: &Path) -> DiskResult<Arc<Shadow>> {
         let mut changed = lock(&self.changed);
         if let Some(known) = changed.get(path) {
-            return known.clone().ok_or_else(|| io_error("open", path, ErrorKind::NotFound.into()));
+            return known
+                .clone()
+                .ok_or_else(|| io_error("open", path, 0, ErrorKind::NotFound.into()));
         }
 
         let original = self.real.open(path, OpenMode::Read)?;
@@ -166,7 +168,7 @@ pub(super) struct WithoutLinks(pub RealDisk);
 
 impl Disk for WithoutLinks {
     fn link(&self, _: &Path, to: &Path) -> DiskResult<()> {
-        Err(io_error("link", to, ErrorKind::Unsupported.into()))
+        Err(io_error("link", to, 0, ErrorKind::Unsupported.into()))
     }
 
     fn create_dir_all(&self, dir: &Path) -> DiskResult<()> {
@@ -308,12 +310,4 @@ impl WriteQueue for Immediate {
     fn complete(&self) -> Vec<Completion> {
         Vec::new()
     }
-}
-
-pub(super) fn io_error(
-    operation: &'static str,
-    path: &Path,
-    source: std::io::Error,
-) -> strandline_wal::Error {
-    strandline_wal::Error::Io { operation, path: path.into(), offset: 0, source }
 }

@@ -15,21 +15,21 @@ mod replica;
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_disk::{Disk, RealDisk, SyncMethod};
+use strandline_disk::{Disk, RealDisk, SyncMethod, io_error};
 use strandline_engine as engine;
 
 use crate::commit::journal::{self, PageCache};
 use crate::commit::writer::Log;
 use crate::store::{Store, recover_local};
 use crate::{Error, Options, Result};
-use disk::{CopyOnWrite, WithoutLinks, io_error};
+use disk::{CopyOnWrite, WithoutLinks};
 
 /// The most attempts to recover, and how often the same error must recur to count as real.
 const ATTEMPTS_MAX: usize = 100;
 const REPEATS_MIN: usize = 4;
 
 pub(crate) fn open(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Result<Store> {
-    let path = &std::path::absolute(path).map_err(|error| io_error("open", path, error))?;
+    let path = &std::path::absolute(path).map_err(|error| io_error("open", path, 0, error))?;
 
     // Nothing should be flushed or compacted, because the results would only take memory.
     let mut options = options.clone().memtable_size(1 << 30);

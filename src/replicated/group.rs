@@ -50,7 +50,7 @@ impl Db {
     /// Returns the group of a replicated store, or `None` if the store is local. Needs the feature
     /// `replicated`.
     pub fn group(&self) -> Option<Group> {
-        self.store().is_replicated().then(|| Group(Arc::clone(self.store())))
+        self.store().replica().map(|_| Group(Arc::clone(self.store())))
     }
 }
 

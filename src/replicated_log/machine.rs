@@ -220,6 +220,7 @@ mod tests {
 
     use super::super::format::request_prefix;
     use super::super::proof::{limit, prove};
+    use super::super::session::{Session, Setback};
     use super::*;
     use crate::keys::layout::Deadline;
     use crate::keys::overlay::{Layered, Overlay};
@@ -246,31 +247,43 @@ mod tests {
             Self { db, shared }
         }
 
-        fn append(&self, entry: &[u8]) -> Completion {
+        fn append(&self, entries: &[&[u8]]) -> Completion {
             let sink = Arc::<Mutex<Vec<Completion>>>::default();
             let waiter =
                 Waiter { tag: Tag::default(), format: 0, replies: Vec::new(), sink: sink.clone() };
             let first = LogId { index: Index(self.db.applied().0 + 1), term: 0 };
-            self.shared.register(first, 1, waiter);
-            self.db.wait(self.db.append(&[entry], Durability::Disk).unwrap()).unwrap();
+            self.shared.register(first, entries.len() as u64, waiter);
+            self.db.wait(self.db.append(entries, Durability::Disk).unwrap()).unwrap();
             sink.lock().unwrap().remove(0)
         }
 
         fn session(&self) -> u64 {
-            self.append(&EntryHeader::of_kind(OPEN_SESSION).encode()).last.index.0
+            self.append(&[&EntryHeader::of_kind(OPEN_SESSION).encode()]).last.index.0
         }
 
         fn send(&self, (session, number): (u64, u64), body: &Body<'_>) -> Reply {
             let header = EntryHeader { time_ms: NOW_MS, ..EntryHeader::of_kind(REQUEST) };
             let mut entry = request_prefix(header, Request { session, number }, 7);
             body.encode_into(&mut entry);
-            Reply::decode_all(&self.append(&entry).replies).unwrap().remove(0)
+            Reply::decode_all(&self.append(&[&entry]).replies).unwrap().remove(0)
         }
 
         fn put(&self, request: (u64, u64), proof: &[u8], value: &str) -> Reply {
             let mut batch = engine::Batch::new();
             batch.put(KeyspaceId::DEFAULT, b"key", value.as_bytes()).unwrap();
             self.send(request, &Body::Write { proof, batch: batch.encoded() })
+        }
+
+        /// Puts each of `keys` in one attempt. Returns how many have a final reply.
+        fn attempt(&self, session: &mut Session, keys: &[&str]) -> usize {
+            let mut entries = session.begin_attempt(0, keys.len());
+            for (entry, key) in entries.iter_mut().zip(keys) {
+                let mut batch = engine::Batch::new();
+                batch.put(KeyspaceId::DEFAULT, key.as_bytes(), b"").unwrap();
+                Body::Write { proof: b"", batch: batch.encoded() }.encode_into(entry);
+            }
+            let entries: Vec<&[u8]> = entries.iter().map(Vec::as_slice).collect();
+            session.finish_attempt(self.append(&entries)).len()
         }
 
         fn change_keyspaces(&self, request: (u64, u64), entry: &[u8]) -> Outcome {
@@ -344,6 +357,33 @@ mod tests {
             assert_eq!(log.put((session, 1), b"", "first"), first);
             assert_eq!(log.value(), "second");
         }
+    }
+
+    /// Regression: the whole attempt was sent again in a new session, so `second` was written twice.
+    #[test]
+    fn an_attempt_is_not_repeated_if_a_session_with_the_same_id_has_executed_part_of_it() {
+        let open_session = |log: &Log, owner| {
+            let mut session = Session::new(owner);
+            let done = log.append(&[&session.begin_opening(0).unwrap()]);
+            session.finish_attempt(done);
+            session
+        };
+
+        // The entry that opened this session is lost, and another session gets its index.
+        let mut lost = open_session(&Log::open(&SimulatedDisk::new(1)), 1);
+        let log = Log::open(&SimulatedDisk::new(1));
+        let mut other = open_session(&log, 2);
+        assert_eq!(log.attempt(&mut other, &["other"]), 1);
+
+        assert_eq!(log.attempt(&mut lost, &["first", "second"]), 0);
+        let has = |key: &[u8]| log.db.get(KeyspaceId::DEFAULT, key).unwrap().is_some();
+        assert!(!has(b"first") && has(b"second"));
+        assert_eq!((lost.setback(), lost.uncertain()), (Some(&Setback::Forgotten), 2));
+
+        // An attempt of which nothing was executed is simply sent again.
+        assert_eq!(log.attempt(&mut other, &["refused"]), 0);
+        other.resume();
+        assert!(other.begin_opening(1).is_some());
     }
 
     #[test]

@@ -86,14 +86,6 @@ impl ReplicatedLog {
         self.proposer.push(write, then)
     }
 
-    pub(crate) fn settled(&self) -> u64 {
-        self.proposer.settled()
-    }
-
-    pub(crate) fn wait_until_settled(&self, sequence: u64) {
-        self.proposer.wait_until_settled(sequence);
-    }
-
     pub(crate) fn turns(&self) -> &Arc<Turns> {
         &self.turns
     }

@@ -27,8 +27,8 @@ use super::format::{Body, Outcome, Reply};
 use super::session::{Session, Setback};
 use crate::keys::layout::Layout;
 use crate::write::waiting::block_on;
-use crate::write::{Action, Done, Write, lock};
-use crate::{Error, Result};
+use crate::write::{Action, Write, lock};
+use crate::{Error, Position, Result};
 
 /// An attempt takes further writes only while it stays below this many bytes.
 const ATTEMPT_SIZE: usize = 4 << 20;
@@ -96,7 +96,7 @@ pub(crate) struct Ticket {
 }
 
 impl Ticket {
-    pub(crate) fn wait(self) -> Result<Done> {
+    pub(crate) fn wait(self) -> Result<Position> {
         self.proposer.send();
         let (reply, index) = self.outcome.recv().map_err(|_| Error::Unknown)?;
         self.proposer.settle(self.sequence, index);
@@ -223,9 +223,9 @@ impl Proposer {
         self.settled.fetch_max(sequence, Ordering::AcqRel);
     }
 
-    fn outcome(&self, Reply { outcome, index: Index(index), detail }: Reply) -> Result<Done> {
+    fn outcome(&self, Reply { outcome, index: Index(index), detail }: Reply) -> Result<Position> {
         Err(match outcome {
-            Outcome::Done => return Ok(Done::at(index)),
+            Outcome::Done => return Ok(Position(index)),
             Outcome::Conflict => Error::Conflict,
             Outcome::NoKeyspace => {
                 let id = detail.first_chunk().map(|id| KeyspaceId(u32::from_le_bytes(*id)));

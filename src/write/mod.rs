@@ -7,8 +7,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read, View};
 
+use crate::Durability;
 use crate::keys::layout::Deadline;
-use crate::{Durability, Position};
 use history::ReadSet;
 
 pub(crate) mod closure;
@@ -84,18 +84,6 @@ impl Write {
             Action::Request(request) => request.len(),
         };
         size_of::<Self>() + action + self.reads.as_ref().map_or(0, |reads| reads.set.size())
-    }
-}
-
-/// The outcome of a committed [`Write`].
-#[derive(Debug)]
-pub(crate) struct Done {
-    pub position: Position,
-}
-
-impl Done {
-    pub(crate) fn at(index: u64) -> Self {
-        Self { position: Position(index) }
     }
 }
 

@@ -1,7 +1,6 @@
 //! Opening a local store.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -11,7 +10,7 @@ use strandline::{Db, Durability, Error, MemoryBudget, Position, Snapshot};
 use strandline_disk::RealDisk;
 use strandline_engine as engine;
 
-use crate::{keys, open};
+use crate::{contents, copy_dir, keys, open};
 
 #[test]
 fn a_directory_has_one_writer_and_any_number_of_readers() {
@@ -72,13 +71,6 @@ fn a_reader_sees_whole_commits_while_the_writer_flushes_and_compacts() {
     assert_eq!(reader.checkpoint(&copy).unwrap(), Position(400));
     let copy = Db::open(&copy).unwrap();
     check(&copy.snapshot(), &copy);
-}
-
-fn contents(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    match std::fs::read_dir(path) {
-        Ok(entries) => entries.flat_map(|entry| contents(&entry.unwrap().path())).collect(),
-        Err(_) => [(path.to_owned(), std::fs::read(path).unwrap())].into(),
-    }
 }
 
 #[test]
@@ -182,16 +174,6 @@ fn the_directory_of_a_server_is_refused() {
         }
         server.close().unwrap();
         assert!(matches!(Db::open(&dir), Err(Error::Incompatible(_))));
-    }
-}
-
-fn copy_dir(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
-        match entry.file_type().unwrap().is_dir() {
-            true => copy_dir(&entry.path(), &to.join(entry.file_name())),
-            false => drop(std::fs::copy(entry.path(), to.join(entry.file_name())).unwrap()),
-        }
     }
 }
 

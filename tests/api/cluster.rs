@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use strandline::replicated::{Node, NodeOptions};
-use strandline::{Db, Options};
+use strandline::{Db, Result};
 
 use crate::{PATIENCE, wait_for};
 
@@ -66,13 +66,25 @@ impl Cluster {
             .election_timeout(Duration::from_millis(600))
     }
 
-    pub(crate) fn open(&self, id: u64, options: &Options) -> Db {
-        options.clone().replicated(self.options(id)).open(self.dir(id)).unwrap()
+    pub(crate) fn open(&self, id: u64) -> Db {
+        self.open_with(id, self.options(id)).unwrap()
+    }
+
+    pub(crate) fn open_with(&self, id: u64, node: NodeOptions) -> Result<Db> {
+        Db::options().replicated(node).open(self.dir(id))
     }
 
     pub(crate) fn node(&self, id: u64) -> Node {
         Node::open(self.dir(id), self.options(id)).unwrap()
     }
+}
+
+pub(crate) fn store(node: &Node, name: &str) -> Db {
+    node.store(name, &Db::options()).unwrap()
+}
+
+pub(crate) fn voters(db: &Db) -> Vec<u64> {
+    db.group().unwrap().status().unwrap().voters
 }
 
 /// Passes the TCP connections for one address on to another, and can cut them.

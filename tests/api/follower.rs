@@ -18,11 +18,12 @@ struct Place {
 impl Place {
     fn new() -> Self {
         let cluster = Cluster::new(3);
-        Self { others: [1, 2].map(|id| cluster.open(id, &Db::options())), cluster }
+        Self { others: [1, 2].map(|id| cluster.open(id)), cluster }
     }
 
     fn open(&self, options: &Options) -> Db {
-        let db = self.cluster.open(3, options);
+        let options = options.clone().replicated(self.cluster.options(3));
+        let db = options.open(self.cluster.dir(3)).unwrap();
         let group = db.group().unwrap();
         wait_for(|| match group.status().unwrap().leader? {
             3 => group.transfer_leadership(1).ok().and(None),

@@ -1,4 +1,4 @@
-//! Founding a cluster, joining it, and the fencing of a node whose directory is wrong.
+//! Founding, joining and recovering a cluster, and the fencing of a node whose directory is wrong.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,34 +8,14 @@ use strandline::{Db, Durability, Error};
 use strandline_replication::cluster::joining::PeerPositions;
 use strandline_replication::group::NodeId;
 
-use crate::cluster::{Cluster, unused_address};
-use crate::{keys, wait_for};
-
-fn store(node: &Node, name: &str) -> Db {
-    node.store(name, &Db::options()).unwrap()
-}
-
-fn voters(db: &Db) -> Vec<u64> {
-    db.group().unwrap().status().unwrap().voters
-}
+use crate::cluster::{Cluster, store, unused_address, voters};
+use crate::{copy_dir, keys, wait_for};
 
 /// Whether the node in `dir` has been told that the log of `peer` has reached `index`.
 fn has_seen(dir: &Path, peer: u64, index: u64) -> bool {
     let file = std::fs::read(dir.join("peer-positions")).unwrap();
     let seen = PeerPositions::decode(&file).unwrap_or_default().before_run(NodeId(peer), 0);
     seen.iter().any(|(_, position)| position.group == 1 && position.index >= index)
-}
-
-fn copy_directory(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let target = to.join(entry.file_name());
-        if entry.path().is_dir() {
-            copy_directory(&entry.path(), &target);
-        } else {
-            std::fs::copy(entry.path(), target).unwrap();
-        }
-    }
 }
 
 #[test]
@@ -92,7 +72,7 @@ fn two_local_stores_found_no_cluster_and_stay_local() {
 fn a_node_that_finds_nobody_does_not_serve_alone() {
     let cluster = Cluster::unfounded(2);
     let options = cluster.options(1).join_timeout(Duration::from_secs(1));
-    let opened = Db::options().replicated(options).open(cluster.dir(1));
+    let opened = cluster.open_with(1, options);
     let Err(Error::Unavailable(reason)) = opened else { panic!("{opened:?}") };
     assert!(reason.contains(&cluster.peers[1]), "{reason}");
 }
@@ -100,14 +80,14 @@ fn a_node_that_finds_nobody_does_not_serve_alone() {
 #[test]
 fn an_emptied_node_replaces_its_member() {
     let cluster = Cluster::new(3);
-    let [first, second, third] = [1, 2, 3].map(|id| cluster.open(id, &Db::options()));
+    let [first, second, third] = [1, 2, 3].map(|id| cluster.open(id));
     first.put("key", "").unwrap();
     assert!([&second, &third].iter().all(|db| keys(db.iter()) == "key"));
 
     // The first listed node is the one that would found a second cluster.
     first.close().unwrap();
     std::fs::remove_dir_all(cluster.dir(1)).unwrap();
-    let first = cluster.open(1, &Db::options());
+    let first = cluster.open(1);
     assert_eq!(keys(first.iter()), "key");
     wait_for(|| (voters(&first) == [1, 2, 3]).then_some(()));
 }
@@ -132,11 +112,11 @@ fn a_fourth_node_joins_the_default_store_and_a_named_one() {
 #[test]
 fn a_directory_that_was_rolled_back_is_fenced() {
     let cluster = Cluster::new(3);
-    let open = |id| Db::options().replicated(cluster.options(id)).open(cluster.dir(id));
+    let open = |id| cluster.open_with(id, cluster.options(id));
     let [first, second, third] = [1, 2, 3].map(|id| open(id).unwrap());
     third.put("early", "").unwrap();
     third.close().unwrap();
-    copy_directory(&cluster.dir(3), &cluster.dir(0));
+    copy_dir(&cluster.dir(3), &cluster.dir(0));
 
     let third = open(3).unwrap();
     (0..20).for_each(|_| third.put("late", "").unwrap());
@@ -156,4 +136,45 @@ fn a_directory_that_was_rolled_back_is_fenced() {
 
     first.put("unharmed", "").unwrap();
     assert_eq!(keys(second.iter()), "early late unharmed");
+}
+
+/// Regression: the library had no way to recover, so the survivor's data could not be read.
+#[test]
+fn a_survivor_recovers_all_its_stores() {
+    let cluster = Cluster::new(3);
+    let open = |id| {
+        let node = cluster.node(id);
+        let default = store(&node, "default");
+        (node, default)
+    };
+    let nodes = [1, 2, 3].map(open);
+    let orders = nodes.each_ref().map(|(node, _)| store(node, "orders"));
+    for db in [&nodes[0].1, &orders[0]] {
+        db.put("old", "").unwrap();
+        assert_eq!(keys(db.iter()), "old");
+    }
+    assert!(!wait_for(|| nodes[0].0.plan_recovery().ok()).is_needed);
+    for (node, _) in nodes {
+        node.close().unwrap();
+    }
+
+    // The survivor starts first. A peer that still waits to dial it again would drop its answer,
+    // and the plan would wait for a timeout.
+    let (node, default) = open(1);
+    let orders = store(&node, "orders");
+
+    // The other nodes answer with empty disks, which saves waiting for silent ones.
+    let _emptied = [2, 3].map(|id| {
+        std::fs::remove_dir_all(cluster.dir(id)).unwrap();
+        open(id)
+    });
+    let plan = wait_for(|| node.plan_recovery().ok().filter(|plan| plan.silent_nodes.is_empty()));
+    assert!(plan.is_needed && plan.rebuilt_stores.len() == 2, "{plan:?}");
+    assert!(matches!(node.recover(&[2]), Err(Error::InvalidArgument(_))));
+
+    assert_eq!(node.recover(&[]).unwrap(), plan);
+    for db in [default, orders] {
+        db.put("new", "").unwrap();
+        assert_eq!(keys(db.iter()), "new old");
+    }
 }

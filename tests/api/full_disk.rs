@@ -3,7 +3,7 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{BufRead, BufReader, Write};
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -13,19 +13,25 @@ use strandline::{Db, Error, Keyspace, Loader};
 const CHILD_DIR: &str = "STRANDLINE_FULL_DISK_CHILD";
 const BATCH_KEYS: u64 = 100;
 
-struct Mount(PathBuf);
+/// A file system of 32 MiB.
+struct Volume(tempfile::TempDir);
 
-impl Mount {
-    fn new(dir: &Path) -> Option<Mount> {
+impl Volume {
+    fn mount() -> Option<Volume> {
+        let dir = tempfile::tempdir().unwrap();
         let options = ["-t", "tmpfs", "-o", "size=32m", "tmpfs"];
-        let mounted = Command::new("mount").args(options).arg(dir).output().ok()?;
-        mounted.status.success().then(|| Mount(dir.to_owned()))
+        let mounted = Command::new("mount").args(options).arg(dir.path()).output();
+        if !mounted.is_ok_and(|mounted| mounted.status.success()) {
+            eprintln!("skipped: a full disk, because mounting is not allowed");
+            return None;
+        }
+        Some(Volume(dir))
     }
 }
 
-impl Drop for Mount {
+impl Drop for Volume {
     fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(&self.0).status();
+        let _ = Command::new("umount").arg("-l").arg(self.0.path()).status();
     }
 }
 
@@ -126,11 +132,8 @@ fn a_full_disk_is_emptied_five_times() {
         std::io::stdin().read_line(&mut String::new()).unwrap();
         return;
     }
-    let volume = tempfile::tempdir().unwrap();
-    let Some(_mount) = Mount::new(volume.path()) else {
-        return eprintln!("skipped: a full disk, because mounting is not allowed");
-    };
-    let dir = volume.path().join("store");
+    let Some(volume) = Volume::mount() else { return };
+    let dir = volume.0.path().join("store");
 
     // The process is killed, and the next one deletes a third of the keys.
     let count = fill_and_kill(&dir);
@@ -158,7 +161,7 @@ fn a_full_disk_is_emptied_five_times() {
 
     // Another program takes the last byte, and the store is reopened.
     load_patiently(&db, &other, 0..6000);
-    let mut filler = std::fs::File::create(volume.path().join("filler")).unwrap();
+    let mut filler = std::fs::File::create(volume.0.path().join("filler")).unwrap();
     drop((db, data, other));
     while filler.write_all(&[1; 4096]).is_ok() {}
     let db = Db::open(&dir).unwrap();
@@ -172,11 +175,8 @@ fn a_full_disk_is_emptied_five_times() {
 /// Regression: giving up a load needed a put, so its hidden keyspace kept the disk full for ever.
 #[test]
 fn a_load_that_fills_the_disk_gives_its_space_back() {
-    let volume = tempfile::tempdir().unwrap();
-    let Some(_mount) = Mount::new(volume.path()) else {
-        return eprintln!("skipped: a full disk, because mounting is not allowed");
-    };
-    let db = Db::open(volume.path().join("store")).unwrap();
+    let Some(volume) = Volume::mount() else { return };
+    let db = Db::open(volume.0.path().join("store")).unwrap();
     let is_hidden = |name| matches!(db.keyspace(name), Err(Error::InvalidArgument(_)));
 
     // A load is dropped by its own call or, as after a crash, by the next load of its name.
@@ -199,11 +199,8 @@ fn a_load_that_fills_the_disk_gives_its_space_back() {
 /// flushed nor deleted.
 #[test]
 fn a_value_whose_segments_would_fill_the_disk_is_refused() {
-    let volume = tempfile::tempdir().unwrap();
-    let Some(_mount) = Mount::new(volume.path()) else {
-        return eprintln!("skipped: a full disk, because mounting is not allowed");
-    };
-    let db = Db::open(volume.path().join("store")).unwrap();
+    let Some(volume) = Volume::mount() else { return };
+    let db = Db::open(volume.0.path().join("store")).unwrap();
 
     let large: Vec<u8> = (0..3200).flat_map(value).collect();
     let refused = db.put("large", &large);

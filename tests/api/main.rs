@@ -13,11 +13,12 @@ mod full_disk;
 mod local;
 mod maintenance;
 mod model;
-mod recovery;
 mod replicated;
 mod space;
 mod types;
 
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use strandline::{Db, Iter};
@@ -34,6 +35,26 @@ fn wait_for<T>(mut condition: impl FnMut() -> Option<T>) -> T {
         }
         assert!(Instant::now() < deadline, "the condition never held");
         std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+/// Returns every file below `path` with its bytes.
+fn contents(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flat_map(|entry| contents(&entry.unwrap().path())).collect(),
+        Err(_) => [(path.to_owned(), std::fs::read(path).unwrap())].into(),
+    }
+}
+
+fn copy_dir(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let target = to.join(entry.file_name());
+        if entry.path().is_dir() {
+            copy_dir(&entry.path(), &target);
+        } else {
+            std::fs::copy(entry.path(), target).unwrap();
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use strandline::replicated::{self, Node, NodeOptions};
 use strandline::{Change, Db, Error, Position, Result, Value};
 
 use crate::changes::drain;
-use crate::cluster::{Cluster, Relay, unused_address};
+use crate::cluster::{Cluster, Relay, store, unused_address, voters};
 use crate::{PATIENCE, keys, wait_for};
 
 fn number(value: Option<Value>) -> u64 {
@@ -22,7 +22,7 @@ fn leader(db: &Db) -> u64 {
 #[test]
 fn transfers_are_applied_exactly_once_while_leaders_stop() {
     let cluster = Cluster::new(3);
-    let open = |id| cluster.open(id, &Db::options());
+    let open = |id| cluster.open(id);
     let mut nodes = [1, 2, 3].map(open);
     nodes[0].put([0], 900_u64.to_le_bytes()).unwrap();
     let (acknowledged, is_done) = (AtomicU64::new(0), AtomicBool::new(false));
@@ -72,18 +72,18 @@ fn transfers_are_applied_exactly_once_while_leaders_stop() {
 fn without_a_majority_requests_fail_and_say_whether_they_may_have_an_effect() {
     let cluster = Cluster::new(2);
     let options = cluster.options(1).request_timeout(Duration::from_millis(300));
-    let db = Db::options().replicated(options).open(cluster.dir(1)).unwrap();
+    let db = cluster.open_with(1, options).unwrap();
     assert!(matches!(db.put("key", "refused"), Err(Error::Unavailable(_))));
     assert!(matches!(db.get("key"), Err(Error::Unavailable(_))));
     assert!(matches!(db.snapshot().get(&db, "key"), Err(Error::Unavailable(_))));
 
-    let other = cluster.open(2, &Db::options());
+    let other = cluster.open(2);
     assert_eq!(other.get("key").unwrap(), None);
     wait_for(|| db.put("key", "first").ok());
     other.close().unwrap();
     assert!(matches!(db.put("key", "second"), Err(Error::Unknown | Error::Unavailable(_))));
 
-    let other = cluster.open(2, &Db::options());
+    let other = cluster.open(2);
     wait_for(|| db.put("key", "third").ok());
     assert_eq!(other.get("key").unwrap().unwrap(), "third");
 }
@@ -91,20 +91,25 @@ fn without_a_majority_requests_fail_and_say_whether_they_may_have_an_effect() {
 #[test]
 fn invalid_settings_are_reported_by_open() {
     let cluster = Cluster::new(1);
-    let open = |node| Db::options().replicated(node).open(cluster.dir(1));
-    for [address, join] in [["", ""], ["127.0.0.1:1", "host"], ["10.0.0.1:7101"; 2]] {
-        assert!(matches!(open(NodeOptions::new(address, join)), Err(Error::InvalidArgument(_))));
+    for (case, node) in [
+        ("empty", NodeOptions::new("", "")),
+        ("no port", NodeOptions::new("127.0.0.1:1", "host")),
+        ("no secret", NodeOptions::new("10.0.0.1:7101", "10.0.0.1:7101")),
+        ("endless election", cluster.options(1).election_timeout(Duration::MAX)),
+    ] {
+        assert!(matches!(cluster.open_with(1, node), Err(Error::InvalidArgument(_))), "{case}");
     }
-    open(cluster.options(1)).unwrap().put("key", "").unwrap();
+
+    cluster.open(1).put("key", "").unwrap();
     assert!(matches!(Db::open(cluster.dir(1)), Err(Error::Incompatible(_))));
-    assert_eq!(keys(open(cluster.options(1)).unwrap().iter()), "key");
+    assert_eq!(keys(cluster.open(1).iter()), "key");
 }
 
 /// Regression: an empty local store was created beside the node's stores.
 #[test]
 fn the_directory_of_a_node_is_not_opened_as_a_local_store() {
     let cluster = Cluster::new(1);
-    cluster.node(1).store("orders", &Db::options()).unwrap().put("key", "").unwrap();
+    store(&cluster.node(1), "orders").put("key", "").unwrap();
     for is_read_only in [false, true] {
         let opened = Db::options().read_only(is_read_only).open(cluster.dir(1));
         assert!(matches!(opened, Err(Error::Incompatible(_))), "{opened:?}");
@@ -114,33 +119,15 @@ fn the_directory_of_a_node_is_not_opened_as_a_local_store() {
 #[test]
 fn the_group_of_a_closed_store_reports_it() {
     let cluster = Cluster::new(1);
-    let db = cluster.open(1, &Db::options());
+    let db = cluster.open(1);
     db.clone().close().unwrap();
     assert!(matches!(db.group().unwrap().status(), Err(Error::Closed)));
 }
 
 #[test]
-fn an_endless_election_timeout_is_refused() {
-    let cluster = Cluster::unfounded(2);
-    let options = cluster.options(1).election_timeout(std::time::Duration::MAX);
-    assert!(matches!(Node::open(cluster.dir(1), options), Err(Error::InvalidArgument(_))));
-}
-
-#[test]
-fn a_witness_writes_but_serves_no_reads() {
-    let cluster = Cluster::unfounded(2);
-    let nodes = [1, 2].map(|id| Node::open(cluster.dir(id), cluster.options(id).witness(id == 2)));
-    let [db, witness] = nodes.map(|node| node.unwrap().store("default", &Db::options()).unwrap());
-    witness.put("key", "").unwrap();
-    assert_eq!(keys(db.iter()), "key");
-    assert!(matches!(witness.get("key"), Err(Error::InvalidArgument(_))));
-    assert!(matches!(witness.changes(Position::START), Err(Error::InvalidArgument(_))));
-}
-
-#[test]
 fn a_keyspace_that_all_nodes_create_and_one_drops_changes_once() {
     let cluster = Cluster::new(3);
-    let nodes = [1, 2, 3].map(|id| cluster.open(id, &Db::options()));
+    let nodes = [1, 2, 3].map(|id| cluster.open(id));
     let handles = std::thread::scope(|scope| {
         let threads = nodes.each_ref().map(|db| scope.spawn(|| db.keyspace("moons").unwrap()));
         threads.map(|thread| thread.join().unwrap())
@@ -159,14 +146,13 @@ fn a_keyspace_that_all_nodes_create_and_one_drops_changes_once() {
 fn membership_calls_change_only_their_own_store() {
     let cluster = Cluster::new(3);
     let nodes = [1, 2, 3].map(|id| cluster.node(id));
-    let [first, orders] = ["default", "orders"]
-        .map(|name| nodes.each_ref().map(|node| node.store(name, &Db::options()).unwrap()));
+    let [first, orders] =
+        ["default", "orders"].map(|name| nodes.each_ref().map(|node| store(node, name)));
     orders[0].put("key", "").unwrap();
-    let voters = |db: &Db| db.group().unwrap().status().unwrap().voters;
 
     let options = cluster.options_at(&unused_address().to_string());
     let fourth = Node::open(cluster.dir(4), options).unwrap();
-    let joined = fourth.store("orders", &Db::options()).unwrap();
+    let joined = store(&fourth, "orders");
     assert_eq!(keys(joined.iter()), "key");
 
     orders[0].group().unwrap().remove_node(3).unwrap();
@@ -178,7 +164,7 @@ fn membership_calls_change_only_their_own_store() {
 #[test]
 fn a_node_that_has_left_the_cluster_says_so() {
     let cluster = Cluster::new(3);
-    let nodes = [1, 2, 3].map(|id| cluster.open(id, &Db::options()));
+    let nodes = [1, 2, 3].map(|id| cluster.open(id));
     let mut feed = nodes[2].changes(Position::START).unwrap();
 
     let waited = std::thread::scope(|scope| {
@@ -192,7 +178,7 @@ fn a_node_that_has_left_the_cluster_says_so() {
     assert!(nodes[2].group().unwrap().status().unwrap().failure.is_some());
 
     nodes[2].clone().close().unwrap();
-    assert_removed(cluster.open(3, &Db::options()).get("key"));
+    assert_removed(cluster.open(3).get("key"));
 }
 
 #[track_caller]
@@ -204,7 +190,7 @@ fn assert_removed<T: std::fmt::Debug>(result: Result<T>) {
 fn a_node_that_has_left_one_store_returns_with_an_empty_directory() {
     let cluster = Cluster::new(3);
     let nodes = [1, 2, 3].map(|id| cluster.node(id));
-    let open = |node: &Node| node.store("orders", &Db::options()).unwrap();
+    let open = |node| store(node, "orders");
     let [first, _second, third] = nodes.each_ref().map(open);
     third.put("key", "").unwrap();
 
@@ -229,9 +215,7 @@ fn a_node_that_has_left_one_store_returns_with_an_empty_directory() {
 fn a_waiting_feed_learns_that_a_snapshot_has_skipped_its_commits() {
     let cluster = Cluster::new(3);
     let relay = Relay::new(&cluster.peers[2]);
-    let open = |id, node: NodeOptions| {
-        Db::options().replicated(node.retention_bytes(1)).open(cluster.dir(id)).unwrap()
-    };
+    let open = |id, node: NodeOptions| cluster.open_with(id, node.retention_bytes(1)).unwrap();
     let nodes = [1, 2].map(|id| open(id, cluster.options(id)));
     let third = open(3, cluster.options(3).listen(relay.destination.to_string()));
     let group = third.group().unwrap();
@@ -256,55 +240,47 @@ fn a_waiting_feed_learns_that_a_snapshot_has_skipped_its_commits() {
 
 /// Regression: the backups of a program that had only named stores could not be restored.
 #[test]
-fn a_named_store_is_backed_up_together_with_the_default_store() {
+fn a_named_store_is_backed_up_with_the_default_store_and_restored_as_a_new_cluster() {
     let cluster = Cluster::new(1);
     let target = Target::open(cluster.dir(0).to_str().unwrap()).unwrap();
     let back_up = |db: &Db| db.archiver(&target)?.backup(&Progress::default()).map(drop);
     let restore = || replicated::restore(&target, cluster.dir(2), &Point::Latest);
 
     let node = cluster.node(1);
-    let orders = node.store("orders", &Db::options()).unwrap();
+    let orders = store(&node, "orders");
     orders.put("order:1", "paid").unwrap();
     let error = back_up(&orders).unwrap_err();
     assert!(error.to_string().contains("the store `default`"), "{error}");
 
-    let default = node.store("default", &Db::options()).unwrap();
+    let default = store(&node, "default");
     back_up(&orders).unwrap();
     let error = restore().unwrap_err();
     assert!(error.to_string().contains("no backup of group 1"), "{error}");
     assert_eq!(keys(default.iter()), "");
-    back_up(&default).unwrap();
+
+    default.put("copied", "").unwrap();
+    let mut archiver = default.archiver(&target).unwrap();
+    archiver.backup(&Progress::default()).unwrap();
+    default.put("logged", "").unwrap();
+    archiver.archive_log().unwrap();
     node.close().unwrap();
 
     restore().unwrap();
     let node = Node::open(cluster.dir(2), cluster.options(1)).unwrap();
-    let orders = node.store("orders", &Db::options()).unwrap();
-    assert_eq!(orders.get("order:1").unwrap().unwrap(), "paid");
+    assert_eq!(store(&node, "orders").get("order:1").unwrap().unwrap(), "paid");
+    assert_eq!(keys(store(&node, "default").iter()), "copied logged");
 }
 
 #[test]
-fn a_backup_is_restored_as_a_new_cluster() {
-    let cluster = Cluster::new(1);
-    let db = cluster.open(1, &Db::options());
-    let target = Target::open(cluster.dir(0).to_str().unwrap()).unwrap();
-    db.put("copied", "").unwrap();
-    let mut archiver = db.archiver(&target).unwrap();
-    archiver.backup(&Progress::default()).unwrap();
-    db.put("logged", "").unwrap();
-    archiver.archive_log().unwrap();
-    drop((archiver, db));
-
-    replicated::restore(&target, cluster.dir(2), &Point::Latest).unwrap();
-    let node = Node::open(cluster.dir(2), cluster.options(1)).unwrap();
-    assert_eq!(keys(node.store("default", &Db::options()).unwrap().iter()), "copied logged");
-}
-
-#[test]
-fn a_lone_survivor_is_read_and_copied_if_stale_data_is_asked_for() {
+fn a_witness_serves_no_reads_and_a_lone_survivor_is_read_if_stale_data_is_asked_for() {
     let cluster = Cluster::unfounded(2);
     let hosts = [1, 2].map(|id| Node::open(cluster.dir(id), cluster.options(id).witness(id == 2)));
-    let nodes = hosts.map(|host| host.unwrap().store("default", &Db::options()).unwrap());
-    nodes[0].put("flushed", "").unwrap();
+    let nodes = hosts.map(|host| store(&host.unwrap(), "default"));
+    nodes[1].put("flushed", "").unwrap();
+    assert_eq!(keys(nodes[0].iter()), "flushed");
+    assert!(matches!(nodes[1].get("flushed"), Err(Error::InvalidArgument(_))));
+    assert!(matches!(nodes[1].changes(Position::START), Err(Error::InvalidArgument(_))));
+
     nodes[0].compact_range(..).unwrap();
     nodes[0].put("logged", "").unwrap();
     drop(nodes);
@@ -327,7 +303,7 @@ fn a_lone_survivor_is_read_and_copied_if_stale_data_is_asked_for() {
 #[allow(unsafe_code)]
 fn a_forked_child_holds_neither_the_lock_nor_the_port() {
     let cluster = Cluster::new(1);
-    let db = cluster.open(1, &Db::options());
+    let db = cluster.open(1);
     db.put("key", "").unwrap();
 
     // SAFETY: the child only makes system calls, and never returns.
@@ -348,7 +324,7 @@ fn a_forked_child_holds_neither_the_lock_nor_the_port() {
         (!open.any(|entry| entry.path().read_link().is_ok_and(is_of_log))).then_some(())
     });
     db.close().unwrap();
-    let reopened = Db::options().replicated(cluster.options(1)).open(cluster.dir(1));
+    let reopened = cluster.open_with(1, cluster.options(1));
 
     // SAFETY: the child has not been waited for, so the id is still its own.
     let is_alive = unsafe {

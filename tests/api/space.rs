@@ -6,11 +6,10 @@ use std::process::Command;
 use strandline::{Db, Position};
 use strandline_disk::simulated::Random;
 
-fn size_of(path: &Path) -> u64 {
-    match path.read_dir() {
-        Ok(entries) => entries.map(|entry| size_of(&entry.unwrap().path())).sum(),
-        Err(_) => path.metadata().unwrap().len(),
-    }
+use crate::contents;
+
+fn size_of(path: &Path) -> usize {
+    contents(path).values().map(Vec::len).sum()
 }
 
 /// Commits one batch of incompressible values of 500 bytes.

@@ -2,13 +2,12 @@
 
 use std::collections::HashSet;
 use std::fmt::Debug;
-use std::process::Command;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use strandline::{AsKey, Db, Error, KEY_LEN_MAX, KeyType, Keyspace, VALUE_LEN_MAX};
 
-use crate::PATIENCE;
+use crate::{PATIENCE, copy_dir};
 
 #[test]
 fn a_key_that_would_be_misread_is_refused() {
@@ -109,7 +108,7 @@ fn a_reader_does_not_go_back_to_an_older_copy_of_its_store() {
     let parent = tempfile::tempdir().unwrap();
     let [dir, copy] = ["store", "copy"].map(|name| parent.path().join(name));
     Db::open(&dir).unwrap().put("key", "old").unwrap();
-    assert!(Command::new("cp").arg("-R").args([&dir, &copy]).status().unwrap().success());
+    copy_dir(&dir, &copy);
     Db::open(&dir).unwrap().put("key", "new").unwrap();
     let reader = Db::options().read_only(true).open(&dir).unwrap();
 
