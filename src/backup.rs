@@ -37,6 +37,10 @@ use strandline_engine::{DbOptions, GroupId};
 
 use crate::Db;
 
+/// The program name in the backups of replicated stores.
+#[cfg(feature = "replicated")]
+pub(crate) const REPLICATED: &str = "replicated";
+
 impl Db {
     /// Returns an archiver that backs this store up to `target`. See the [module](crate::backup).
     /// The directory stays locked until the archiver is dropped or the store is
@@ -53,13 +57,30 @@ impl Db {
         writer.check_writable().map_err(|error| Error::InvalidInput(error.to_string()))?;
         #[cfg(feature = "replicated")]
         if let Some(replica) = writer.replica() {
-            return crate::replicated::backup::archiver(replica.node(), replica.group(), target);
+            use strandline_node::backup::archiver;
+
+            let node = replica.node();
+            check_default_store(node)?;
+            return archiver(Some(node), replica.group(), node.dir(), REPLICATED, target);
         }
 
         let (disk, dir) = self.store().location();
         let archive = target.archive(&standalone_name(disk, dir)?, GroupId::FIRST);
         Ok(Archiver::new(Embedded(writer.engine().clone()), archive))
     }
+}
+
+/// A program that uses only named stores would take backups that cannot be restored.
+#[cfg(feature = "replicated")]
+fn check_default_store(node: &strandline_node::Node) -> Result<()> {
+    let is_member = node.map().is_some_and(|map| map.hosts(GroupId::FIRST, node.id()));
+    let is_missing = GroupId::stored_in(node.dir()).is_ok_and(|ids| !ids.contains(&GroupId::FIRST));
+    if is_member && is_missing {
+        let reason = "a restore needs a backup of every store, including the store `default`; \
+                      open that store on every node, and back it up too";
+        return Err(Error::InvalidInput(reason.into()));
+    }
+    Ok(())
 }
 
 /// Restores the store that is backed up in `target` into the empty directory `dir`, which can then

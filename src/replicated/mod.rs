@@ -28,18 +28,18 @@
 //! a round trip to a majority. [`Db::snapshot_async`](crate::Db::snapshot_async) and
 //! [`Db::transact_async`](crate::Db::transact_async) wait for it without blocking, on any runtime.
 
-pub(crate) mod backup;
 mod group;
 mod local_data;
 mod node;
 mod options;
 #[doc(hidden)]
 pub mod protocol;
+mod restore;
 
-pub use backup::restore;
 pub use group::{Group, Status};
 pub use node::{Node, Recovery};
 pub use options::NodeOptions;
+pub use restore::restore;
 /// Needs the feature `tls`.
 ///
 #[cfg(feature = "tls")]

@@ -355,8 +355,8 @@ impl GroupHandle {
 
     /// Transfers leadership if this node has it, makes everything durable, stops the group's
     /// threads and releases the directory. Writes that are still in progress fail with
-    /// [`Unknown`](crate::Error::Unknown), and later requests on any handle are refused. The node's other groups
-    /// and its peer connections are not affected.
+    /// [`Unknown`](crate::Error::Unknown), and later requests on any handle are refused. The node's
+    /// other groups and its peer connections are not affected.
     ///
     /// # Errors
     ///

@@ -11,7 +11,7 @@
 //! its old one. All of this holds for each stripe separately.
 //!
 //! A queued frame arrives at most once and in the order of its stripe, except that
-//! [urgent](Frame::Urgent) frames may overtake others. When a connection breaks, its queued frames
+//! [urgent](super::FrameKind::Urgent) frames may overtake others. When a connection breaks, its queued frames
 //! are dropped and its last sent frames may be lost.
 //!
 //! The node's [`Greeter`] approves each link before it is dialed, and answers the peers' calls.

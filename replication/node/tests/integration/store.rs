@@ -21,7 +21,10 @@ fn a_group_can_be_founded_as_a_chain_that_waits_for_all_members() {
     };
     set_mode(&mut cluster, Mode { min_in_sync: 4, ..mode });
     let too_many = cluster.start_joining();
-    let names_setting = |node: &Joining| matches!(node.wait(Duration::ZERO), Err(Error::Waiting(text)) if text.contains("min-in-sync"));
+    let names_setting = |node: &Joining| match node.wait(Duration::ZERO) {
+        Err(Error::Waiting(reason)) => reason.contains("min-in-sync"),
+        _ => false,
+    };
     wait_until(|| too_many.iter().any(names_setting));
     drop(too_many);
 

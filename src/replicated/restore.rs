@@ -1,36 +1,17 @@
-//! Backups of replicated stores, and restoring them as a new cluster.
+//! Restores the backups of replicated stores as a new cluster.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use strandline_backup::Restore;
 use strandline_disk::RealDisk;
-use strandline_engine::{DbOptions, GroupId};
+use strandline_engine::DbOptions;
 use strandline_node::backup::{Layout, replaying};
-use strandline_node::{GroupHandle, Node};
 
-use crate::backup::{Archive, Archiver, Backup, Error, Point, Progress, Restored, Result, Target};
+use crate::backup::{
+    Archive, Backup, Error, Point, Progress, REPLICATED, Restored, Result, Target,
+};
 use crate::replicated_log::machine::RequestMachine;
-
-/// The program name in the backups of replicated stores.
-const REPLICATED: &str = "replicated";
-
-pub(crate) fn archiver(node: &Node, group: &GroupHandle, target: &Target) -> Result<Archiver> {
-    check_default_store(node)?;
-    strandline_node::backup::archiver(Some(node), group, node.dir(), REPLICATED, target)
-}
-
-/// A program that uses only named stores would take backups that cannot be restored.
-fn check_default_store(node: &Node) -> Result<()> {
-    let is_member = node.map().is_some_and(|map| map.hosts(GroupId::FIRST, node.id()));
-    let is_missing = GroupId::stored_in(node.dir()).is_ok_and(|ids| !ids.contains(&GroupId::FIRST));
-    if is_member && is_missing {
-        let reason = "a restore needs a backup of every store, including the store `default`; \
-                      open that store on every node, and back it up too";
-        return Err(Error::InvalidInput(reason.into()));
-    }
-    Ok(())
-}
 
 /// Restores the cluster that is backed up in `target` into the empty directory `dir`. Open the
 /// directory as one founder of a new cluster, whose other founders are empty. `target` must have a
