@@ -37,6 +37,10 @@ use strandline_engine::{DbOptions, GroupId};
 
 use crate::Db;
 
+/// The program name in the backups of replicated stores.
+#[cfg(feature = "replicated")]
+pub(crate) const REPLICATED: &str = "replicated";
+
 impl Db {
     /// Returns an archiver that backs this store up to `target`. See the [module](crate::backup).
     /// The directory stays locked until the archiver is dropped or the store is
@@ -53,8 +57,11 @@ impl Db {
         writer.check_writable().map_err(|error| Error::InvalidInput(error.to_string()))?;
         #[cfg(feature = "replicated")]
         if let Some(replica) = writer.replica() {
-            check_default_store(replica.node())?;
-            return replica.node().archiver(replica.group(), target);
+            use strandline_node::backup::archiver;
+
+            let node = replica.node();
+            check_default_store(node)?;
+            return archiver(Some(node), replica.group(), node.dir(), REPLICATED, target);
         }
 
         let (disk, dir) = self.store().location();

@@ -34,10 +34,12 @@ mod node;
 mod options;
 #[doc(hidden)]
 pub mod protocol;
+mod restore;
 
 pub use group::{Group, Status};
-pub use node::{Node, Recovery, restore};
+pub use node::{Node, Recovery};
 pub use options::NodeOptions;
+pub use restore::restore;
 /// Needs the feature `tls`.
 ///
 #[cfg(feature = "tls")]
