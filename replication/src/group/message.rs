@@ -3,11 +3,14 @@
 //! Every message starts with the group id (8 bytes) and a kind (1 byte). All integers are
 //! little-endian. `docs/format/peer-protocol.md` describes the fields of each kind.
 
+use std::ops::RangeInclusive;
+
 use bytes::Bytes;
 
 use super::mode::message::KINDS as MODE_KINDS;
-use super::{Failure, GroupId, LogId, ModeMessage, NodeId, Refusal};
-use crate::{Body, Envelope, Error, Index, MemberRole, Result, Role, Status, Term};
+use super::{Failure, GroupId, LogId, ModeMessage, Refusal};
+use crate::message::fields::{Field, Reader, put_slice, put_words};
+use crate::{Body, Envelope, Error, MemberRole, Result, Role, Status, Term};
 
 const RAFT: u8 = 1;
 const FORWARD: u8 = 2;
@@ -165,10 +168,10 @@ impl PeerMessage {
     /// Encodes the message for `group`.
     pub fn encode(&self, group: GroupId) -> Vec<u8> {
         let mut out = Vec::with_capacity(128);
+        group.0.put(&mut out);
         let mut begin = |kind: u8, words: &[u64]| {
-            out.extend_from_slice(&group.0.to_le_bytes());
             out.push(kind);
-            words.iter().for_each(|word| out.extend_from_slice(&word.to_le_bytes()));
+            put_words(&mut out, words.iter().copied());
         };
 
         match self {
@@ -176,20 +179,17 @@ impl PeerMessage {
                 begin(RAFT, &[]);
                 crate::encode(envelope, &mut out);
             }
-            Self::Mode(message) => {
-                out.extend_from_slice(&group.0.to_le_bytes());
-                message.encode(&mut out);
-            }
+            Self::Mode(message) => message.encode(&mut out),
             Self::Forward { id, term, format, entries } => {
                 begin(FORWARD, &[*id, *term, word(entries.len())]);
                 out.reserve(1 + entries.iter().map(|entry| 4 + entry.len()).sum::<usize>());
                 out.push(*format);
-                entries.iter().for_each(|entry| put_bytes(&mut out, entry));
+                entries.iter().for_each(|entry| put_slice(&mut out, entry));
             }
             Self::ForwardReply { id, executed, last, failure, replies } => {
                 begin(FORWARD_REPLY, &[*id, *executed, last.index.0, last.term]);
                 put_failure(&mut out, failure.as_ref());
-                put_bytes(&mut out, replies);
+                put_slice(&mut out, replies);
             }
             Self::ForwardQuery { term, anchor, ids } => {
                 begin(FORWARD_QUERY, &[&[*term, *anchor, word(ids.len())], &ids[..]].concat());
@@ -199,7 +199,7 @@ impl PeerMessage {
             Self::Busy => begin(BUSY, &[]),
             Self::Broadcast { term, serial, bytes } => {
                 begin(BROADCAST, &[*term, *serial]);
-                put_bytes(&mut out, bytes);
+                put_slice(&mut out, bytes);
             }
             Self::WaitRequest { id, entry } => {
                 begin(WAIT_REQUEST, &[*id, entry.index.0, entry.term]);
@@ -215,7 +215,7 @@ impl PeerMessage {
 
     /// Returns the group that an encoded message is for, without decoding the rest.
     pub fn group(bytes: &[u8]) -> Option<GroupId> {
-        Input(bytes).word().map(GroupId)
+        Reader::new(bytes).take().ok().map(GroupId)
     }
 
     /// Decodes a message and the group that it is for.
@@ -224,28 +224,22 @@ impl PeerMessage {
     ///
     /// [`Error::Message`] if the bytes are not exactly one message.
     pub fn decode(bytes: Vec<u8>) -> Result<(GroupId, PeerMessage)> {
-        let mut input = Input(&bytes);
-        let header = input.word().zip(input.byte());
-        let message = match header {
-            Some((group, RAFT)) => {
-                let start = bytes.len() - input.0.len();
-                let envelope = crate::decode_shared(&Bytes::from(bytes).slice(start..))?;
-                return Ok((GroupId(group), Self::Raft(envelope)));
-            }
-            Some((group, kind)) if MODE_KINDS.contains(&kind) => {
-                let offset = bytes.len() - input.0.len();
-                let message = ModeMessage::decode(kind, &Bytes::from(bytes).slice(offset..));
-                let reason = || format!("malformed group message of kind {kind}");
-                let message = message.ok_or_else(|| Error::Message { offset, reason: reason() })?;
-                return Ok((GroupId(group), Self::Mode(message)));
-            }
-            Some((group, kind)) => input.message(kind).map(|message| (GroupId(group), message)),
-            None => None,
+        let mut input = Reader::new(&bytes);
+        let malformed = |input: &Reader<'_>| input.invalid("malformed group message");
+        let group = GroupId(input.take().map_err(|_| malformed(&input))?);
+        let kind = input.take().map_err(|_| malformed(&input))?;
+
+        let offset = input.at;
+        let message = if kind == RAFT {
+            Self::Raft(crate::decode_shared(&Bytes::from(bytes).slice(offset..))?)
+        } else if MODE_KINDS.contains(&kind) {
+            let message = ModeMessage::decode(kind, &Bytes::from(bytes).slice(offset..));
+            let reason = || format!("malformed group message of kind {kind}");
+            Self::Mode(message.map_err(|_| Error::Message { offset, reason: reason() })?)
+        } else {
+            take_message(kind, &mut input).map_err(|_| malformed(&input))?
         };
-        message.filter(|_| input.0.is_empty()).ok_or_else(|| Error::Message {
-            offset: bytes.len() - input.0.len(),
-            reason: "malformed group message".into(),
-        })
+        Ok((group, message))
     }
 }
 
@@ -253,10 +247,10 @@ pub(super) fn word(len: usize) -> u64 {
     u64::try_from(len).expect("a length fits 64 bits")
 }
 
-pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    // Anything this long exceeds the transport's limit and is never sent.
-    out.extend_from_slice(&u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes());
-    out.extend_from_slice(bytes);
+/// Reads the length of a list (8), which must be in `allowed`.
+pub(super) fn take_count(input: &mut Reader<'_>, allowed: RangeInclusive<u64>) -> Result<u64> {
+    let count = input.take()?;
+    if allowed.contains(&count) { Ok(count) } else { Err(input.invalid("invalid count")) }
 }
 
 /// Encodes the failures that a leader can report for a write. A leader that is stopping or is no
@@ -270,11 +264,11 @@ fn put_failure(out: &mut Vec<u8>, failure: Option<&Failure>) {
         Some(Failure::Refused(Refusal::DiskFull)) => out.push(4),
         Some(Failure::Refused(Refusal::LeaderUnreachable(leader))) => {
             out.push(6);
-            out.extend_from_slice(&leader.0.to_le_bytes());
+            leader.put(out);
         }
         Some(Failure::Refused(Refusal::Invalid(reason))) => {
             out.push(7);
-            put_bytes(out, reason.as_bytes());
+            put_slice(out, reason.as_bytes());
         }
         Some(Failure::Refused(Refusal::Deferred)) => out.push(8),
         Some(Failure::Refused(Refusal::Busy)) => out.push(9),
@@ -285,108 +279,85 @@ fn put_failure(out: &mut Vec<u8>, failure: Option<&Failure>) {
     }
 }
 
-/// The bytes that remain to be decoded.
-pub(super) struct Input<'a>(pub(super) &'a [u8]);
+fn take_failure(input: &mut Reader<'_>) -> Result<Option<Failure>> {
+    let refusal = match input.take::<u8>()? {
+        0 => return Ok(None),
+        1 => return Ok(Some(Failure::Unknown)),
+        2 => Refusal::Overwritten,
+        3 => Refusal::Overloaded,
+        4 => Refusal::DiskFull,
+        5 => Refusal::NoLeader,
+        6 => Refusal::LeaderUnreachable(input.take()?),
+        7 => {
+            let reason = String::from_utf8(input.slice()?.to_vec());
+            Refusal::Invalid(reason.map_err(|_| input.invalid("the reason is not UTF-8"))?)
+        }
+        8 => Refusal::Deferred,
+        9 => Refusal::Busy,
+        16 => Refusal::TooFewInSync { in_sync: input.take()?, min: input.take()? },
+        _ => return Err(input.invalid("unknown failure")),
+    };
+    Ok(Some(Failure::Refused(refusal)))
+}
 
-impl<'a> Input<'a> {
-    fn array<const LEN: usize>(&mut self) -> Option<[u8; LEN]> {
-        let (array, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        Some(*array)
-    }
+/// Reads the fields of a message of `kind`, which must be all that is left.
+fn take_message(kind: u8, input: &mut Reader<'_>) -> Result<PeerMessage> {
+    let message = match kind {
+        FORWARD => {
+            let id = input.take()?;
+            let term = input.take()?;
+            let count = take_count(input, 1..=FORWARD_ENTRIES_MAX)?;
+            let format = input.take()?;
+            let entries = (0..count).map(|_| input.slice().map(<[u8]>::to_vec));
+            PeerMessage::Forward { id, term, format, entries: entries.collect::<Result<_>>()? }
+        }
+        FORWARD_REPLY => PeerMessage::ForwardReply {
+            id: input.take()?,
+            executed: input.take()?,
+            last: LogId { index: input.take()?, term: input.take()? },
+            failure: take_failure(input)?,
+            replies: input.slice()?.to_vec(),
+        },
+        FORWARD_QUERY => {
+            let term = input.take()?;
+            let anchor = input.take()?;
+            let count = take_count(input, 0..=FORWARD_ENTRIES_MAX)?;
+            PeerMessage::ForwardQuery { term, anchor, ids: input.take_many(count)? }
+        }
 
-    pub(super) fn byte(&mut self) -> Option<u8> {
-        self.array().map(u8::from_le_bytes)
-    }
-
-    pub(super) fn word(&mut self) -> Option<u64> {
-        self.array().map(u64::from_le_bytes)
-    }
-
-    pub(super) fn bytes(&mut self) -> Option<&'a [u8]> {
-        let len = usize::try_from(self.array().map(u32::from_le_bytes)?).ok()?;
-        let (bytes, rest) = self.0.split_at_checked(len)?;
-        self.0 = rest;
-        Some(bytes)
-    }
-
-    fn log_id(&mut self) -> Option<LogId> {
-        Some(LogId { index: Index(self.word()?), term: self.word()? })
-    }
-
-    fn failure(&mut self) -> Option<Option<Failure>> {
-        let refusal = match self.byte()? {
-            0 => return Some(None),
-            1 => return Some(Some(Failure::Unknown)),
-            2 => Refusal::Overwritten,
-            3 => Refusal::Overloaded,
-            4 => Refusal::DiskFull,
-            5 => Refusal::NoLeader,
-            6 => Refusal::LeaderUnreachable(NodeId(self.word()?)),
-            7 => Refusal::Invalid(String::from_utf8(self.bytes()?.to_vec()).ok()?),
-            8 => Refusal::Deferred,
-            9 => Refusal::Busy,
-            16 => Refusal::TooFewInSync { in_sync: self.byte()?, min: self.byte()? },
-            _ => return None,
-        };
-        Some(Some(Failure::Refused(refusal)))
-    }
-
-    fn message(&mut self, kind: u8) -> Option<PeerMessage> {
-        Some(match kind {
-            FORWARD => {
-                let id = self.word()?;
-                let term = self.word()?;
-                let count =
-                    self.word().filter(|count| (1..=FORWARD_ENTRIES_MAX).contains(count))?;
-                let format = self.byte()?;
-                let entries = (0..count).map(|_| self.bytes().map(<[u8]>::to_vec));
-                PeerMessage::Forward { id, term, format, entries: entries.collect::<Option<_>>()? }
-            }
-            FORWARD_REPLY => PeerMessage::ForwardReply {
-                id: self.word()?,
-                executed: self.word()?,
-                last: self.log_id()?,
-                failure: self.failure()?,
-                replies: self.bytes()?.to_vec(),
-            },
-            FORWARD_QUERY => {
-                let term = self.word()?;
-                let anchor = self.word()?;
-                let count = self.word().filter(|count| *count <= FORWARD_ENTRIES_MAX)?;
-                let ids = (0..count).map(|_| self.word()).collect::<Option<_>>()?;
-                PeerMessage::ForwardQuery { term, anchor, ids }
-            }
-            BROADCAST_COUNT => {
-                PeerMessage::BroadcastCount { term: self.word()?, count: self.word()? }
-            }
-            TIME => PeerMessage::Time(self.word()?),
-            BUSY => PeerMessage::Busy,
-            BROADCAST => PeerMessage::Broadcast {
-                term: self.word()?,
-                serial: self.word()?,
-                bytes: self.bytes()?.to_vec(),
-            },
-            WAIT_REQUEST => PeerMessage::WaitRequest { id: self.word()?, entry: self.log_id()? },
-            WAIT_REPLY => {
-                let id = self.word()?;
-                let replicas = usize::try_from(self.word()?).ok()?;
-                let copies = match self.byte()? {
-                    0 if replicas == 0 => None,
-                    state @ (1 | 2) => Some(Copies { on_leader: state == 2, replicas }),
-                    _ => return None,
-                };
-                PeerMessage::WaitReply { id, copies }
-            }
-            _ => return None,
-        })
-    }
+        BROADCAST_COUNT => {
+            PeerMessage::BroadcastCount { term: input.take()?, count: input.take()? }
+        }
+        TIME => PeerMessage::Time(input.take()?),
+        BUSY => PeerMessage::Busy,
+        BROADCAST => PeerMessage::Broadcast {
+            term: input.take()?,
+            serial: input.take()?,
+            bytes: input.slice()?.to_vec(),
+        },
+        WAIT_REQUEST => PeerMessage::WaitRequest {
+            id: input.take()?,
+            entry: LogId { index: input.take()?, term: input.take()? },
+        },
+        WAIT_REPLY => {
+            let id = input.take()?;
+            let copies = match (usize::try_from(input.take::<u64>()?), input.take::<u8>()?) {
+                (Ok(0), 0) => None,
+                (Ok(replicas), state @ (1 | 2)) => Some(Copies { on_leader: state == 2, replicas }),
+                _ => return Err(input.invalid("invalid copies")),
+            };
+            PeerMessage::WaitReply { id, copies }
+        }
+        _ => return Err(input.invalid("unknown kind")),
+    };
+    input.finish().map(|()| message)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::golden;
+    use crate::group::NodeId;
+    use crate::{Index, golden};
 
     fn samples() -> Vec<PeerMessage> {
         let last = LogId { index: Index(9), term: 1 << 33 };
@@ -439,13 +410,5 @@ mod tests {
             }
             assert!(PeerMessage::decode([&bytes[..], b"x"].concat()).is_err());
         }
-    }
-
-    #[test]
-    fn a_forward_has_the_documented_layout() {
-        let message = PeerMessage::Forward { id: 2, term: 3, format: 1, entries: vec![vec![9]] };
-        let words = [2_u64, 3, 1].map(u64::to_le_bytes).concat();
-        let expected = [&[5, 0, 0, 0, 0, 0, 0, 0, 2][..], &words, &[1, 1, 0, 0, 0, 9]].concat();
-        assert_eq!(message.encode(GroupId(5)), expected);
     }
 }

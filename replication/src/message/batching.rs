@@ -30,21 +30,14 @@ pub(crate) fn merge(messages: &mut Vec<(ReplicaId, Message)>, len_max: usize) {
 
 /// Merges `next` into `body`, or returns it if that is not possible.
 fn absorb(body: &mut Body, next: Body, len_max: usize) -> Option<Body> {
+    let len = |entries: &[bytes::Bytes]| entries.iter().map(bytes::Bytes::len).sum::<usize>();
     match (body, next) {
         (
             Body::Append { previous, committed, entries, .. },
-            Body::Append { previous: from, previous_term, committed: later, entries: more },
-        ) => {
-            let len =
-                |entries: &[bytes::Bytes]| entries.iter().map(bytes::Bytes::len).sum::<usize>();
-            let count = u64::try_from(entries.len()).expect("a length fits 64 bits");
-            let continues = from == Index(previous.0 + count);
-            if !continues || len(entries) + len(&more) > len_max {
-                let previous = from;
-                let committed = later;
-                let entries = more;
-                return Some(Body::Append { previous, previous_term, committed, entries });
-            }
+            Body::Append { previous: from, committed: later, entries: more, .. },
+        ) if from == Index(previous.0 + entries.len() as u64)
+            && len(entries) + len(&more) <= len_max =>
+        {
             *committed = later.max(*committed);
             entries.extend(more);
             None

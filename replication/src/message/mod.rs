@@ -2,6 +2,7 @@
 
 pub(crate) mod batching;
 pub(crate) mod codec;
+pub(crate) mod fields;
 pub(crate) mod validate;
 
 use bytes::Bytes;
@@ -259,7 +260,7 @@ pub enum SnapshotBody {
 }
 
 /// A file in a snapshot offer.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FileOffer {
     /// The file's name in the checkpoint.
     pub name: String,

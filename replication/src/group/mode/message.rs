@@ -7,9 +7,10 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 use super::Hop;
-use crate::group::message::{Input, put_bytes, word};
+use crate::group::message::{take_count, word};
 use crate::group::{NodeId, PeerMessage};
-use crate::{Body, Envelope, ReplicaId, Term};
+use crate::message::fields::{Reader, put_slice, put_words};
+use crate::{Body, Envelope, ReplicaId, Result, Term};
 
 const RELAY: u8 = 16;
 const ACKS: u8 = 17;
@@ -91,7 +92,7 @@ impl ModeMessage {
                     encoded.clear();
                     crate::encode(envelope, &mut encoded);
                     out.push(*hops);
-                    put_bytes(out, &encoded);
+                    put_slice(out, &encoded);
                 }
             }
             Self::Layout { term, hops } => {
@@ -110,48 +111,49 @@ impl ModeMessage {
     }
 
     /// Decodes the fields of a message of `kind`. Relayed entries share the memory of `fields`.
-    pub(in crate::group) fn decode(kind: u8, fields: &Bytes) -> Option<ModeMessage> {
-        let mut input = Input(fields);
+    pub(in crate::group) fn decode(kind: u8, fields: &Bytes) -> Result<ModeMessage> {
+        let mut input = Reader::sharing(fields, 0);
         let message = match kind {
             RELAY => {
-                let rest = list(&mut input, |input| input.word().map(ReplicaId))?;
-                let append = crate::decode_shared(&fields.slice_ref(input.0)).ok()?;
-                let is_append = matches!(append.message.body, Body::Append { .. });
-                return is_append.then_some(Self::Relay { append, rest });
+                let rest = list(&mut input, Reader::take)?;
+                let append = crate::decode_shared(&fields.slice(input.at..))?;
+                return match append.message.body {
+                    Body::Append { .. } => Ok(Self::Relay { append, rest }),
+                    _ => Err(input.invalid("not an append")),
+                };
             }
-            ACKS => Self::Acks(list(&mut input, |input| {
-                let hops = input.byte()?;
-                let envelope = crate::decode_shared(&fields.slice_ref(input.bytes()?)).ok()?;
-                let is_ack = matches!(envelope.message.body, Body::Appended { .. });
-                is_ack.then_some(RelayedAck { envelope, hops })
-            })?),
-            LAYOUT => Self::Layout { term: Term(input.word()?), hops: list(&mut input, hop)? },
+            ACKS => Self::Acks(list(&mut input, ack)?),
+            LAYOUT => Self::Layout { term: input.take()?, hops: list(&mut input, hop)? },
             _ => Self::Report {
-                term: Term(input.word()?),
-                map_version: input.word()?,
-                suspected: list(&mut input, |input| input.word().map(NodeId))?,
+                term: input.take()?,
+                map_version: input.take()?,
+                suspected: list(&mut input, Reader::take)?,
             },
         };
-        input.0.is_empty().then_some(message)
+        input.finish().map(|()| message)
     }
 }
 
-fn put_words(out: &mut Vec<u8>, words: impl IntoIterator<Item = u64>) {
-    words.into_iter().for_each(|word| out.extend_from_slice(&word.to_le_bytes()));
+fn list<'a, T>(input: &mut Reader<'a>, item: fn(&mut Reader<'a>) -> Result<T>) -> Result<Vec<T>> {
+    (0..take_count(input, 0..=word(LIST_LEN_MAX))?).map(|_| item(input)).collect()
 }
 
-fn list<T>(input: &mut Input<'_>, item: impl Fn(&mut Input<'_>) -> Option<T>) -> Option<Vec<T>> {
-    let count = input.word().filter(|count| *count <= word(LIST_LEN_MAX))?;
-    (0..count).map(|_| item(input)).collect()
+fn ack(input: &mut Reader<'_>) -> Result<RelayedAck> {
+    let hops = input.take()?;
+    let envelope = crate::decode_shared(&input.take()?)?;
+    match envelope.message.body {
+        Body::Appended { .. } => Ok(RelayedAck { envelope, hops }),
+        _ => Err(input.invalid("not an acknowledgement")),
+    }
 }
 
-fn hop(input: &mut Input<'_>) -> Option<Hop> {
-    Some(Hop {
-        from: NodeId(input.word()?),
-        to: NodeId(input.word()?),
-        lag_entries: input.word()?,
-        lag_bytes: input.word()?,
-        lag_ms: input.word()?,
+fn hop(input: &mut Reader<'_>) -> Result<Hop> {
+    Ok(Hop {
+        from: input.take()?,
+        to: input.take()?,
+        lag_entries: input.take()?,
+        lag_bytes: input.take()?,
+        lag_ms: input.take()?,
     })
 }
 
@@ -199,14 +201,5 @@ mod tests {
         ] {
             assert!(PeerMessage::decode(encode(&malformed)).is_err());
         }
-    }
-
-    #[test]
-    fn a_report_has_the_documented_layout() {
-        let report =
-            ModeMessage::Report { term: Term(3), map_version: 9, suspected: vec![NodeId(4)] };
-        let words = [3_u64, 9, 1, 4].map(u64::to_le_bytes).concat();
-        let expected = [&[5, 0, 0, 0, 0, 0, 0, 0, 19][..], &words].concat();
-        assert_eq!(PeerMessage::Mode(report).encode(GroupId(5)), expected);
     }
 }

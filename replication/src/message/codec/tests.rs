@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::{Member, MemberRole};
+use crate::{Index, Member, MemberRole, Term};
 
 fn bodies() -> Vec<Body> {
     let context = Bytes::from_static(b"12345678");
@@ -84,6 +84,12 @@ fn envelope(body: Body) -> Envelope {
     Envelope { from: ReplicaId(1), to: ReplicaId(2), cluster: 1, message }
 }
 
+fn encoded(envelope: &Envelope) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    encode(envelope, &mut bytes);
+    bytes
+}
+
 #[test]
 fn every_message_round_trips() {
     for body in bodies() {
@@ -96,20 +102,14 @@ fn every_message_round_trips() {
 
 #[test]
 fn messages_match_the_golden_file() {
-    let encoded = |body| {
-        let mut bytes = Vec::new();
-        encode(&envelope(body), &mut bytes);
-        bytes
-    };
-    let samples: Vec<_> = bodies().into_iter().map(encoded).collect();
+    let samples: Vec<_> = bodies().into_iter().map(|body| encoded(&envelope(body))).collect();
     crate::golden::assert_matches(VERSION, "messages.txt", &samples);
 }
 
 #[test]
 fn every_truncation_and_every_flipped_bit_is_rejected() {
     for body in bodies() {
-        let mut bytes = Vec::new();
-        encode(&envelope(body.clone()), &mut bytes);
+        let mut bytes = encoded(&envelope(body.clone()));
         for len in 0..bytes.len() {
             assert!(decode(&bytes[..len]).is_err(), "{body:?} cut at {len}");
         }
@@ -128,8 +128,7 @@ fn every_truncation_and_every_flipped_bit_is_rejected() {
 #[test]
 fn declared_lengths_are_checked() {
     for body in bodies() {
-        let mut bytes = Vec::new();
-        encode(&envelope(body.clone()), &mut bytes);
+        let bytes = encoded(&envelope(body.clone()));
         for at in ENVELOPE_HEADER_LEN..bytes.len() {
             let mut lying = bytes.clone();
             lying[at] = 0xff;
@@ -137,9 +136,7 @@ fn declared_lengths_are_checked() {
             lying[CHECKSUM].copy_from_slice(&sum.to_le_bytes());
             // Decoding must not panic, and a message that decodes must encode to the same bytes.
             if let Ok(decoded) = decode(&lying) {
-                let mut again = Vec::new();
-                encode(&decoded, &mut again);
-                assert_eq!(again, lying, "{body:?} with byte {at}");
+                assert_eq!(encoded(&decoded), lying, "{body:?} with byte {at}");
             }
         }
     }
