@@ -182,13 +182,12 @@ pub(crate) fn decode_changes(command: &[u8]) -> Result<Vec<MembershipChange>> {
     }
     let decode = |(at, bytes): (usize, &[u8; CHANGE_LEN])| {
         let offset = at * CHANGE_LEN;
-        let mut id = [0; 8];
-        id.copy_from_slice(&bytes[2..]);
+        let [tag, role, id @ ..] = *bytes;
         let id = ReplicaId(u64::from_le_bytes(id));
         if id.0 == 0 {
             return Err(malformed(offset + 2, "replica id 0 is invalid".into()));
         }
-        match (bytes[0], bytes[1]) {
+        match (tag, role) {
             (SET, role) => {
                 let role = MemberRole::from_tag(role, offset + 1)?;
                 Ok(MembershipChange::Set(Member { id, role }))
@@ -307,10 +306,8 @@ impl Membership {
         let count = |low: u8, high: u8| usize::from(u16::from_le_bytes([low, high]));
         let mut membership = Membership::default();
         for _ in 0..count(counts[0], counts[1]) {
-            let (member, after) = rest.split_first_chunk::<9>().ok_or_else(short)?;
-            let mut id = [0; 8];
-            id.copy_from_slice(&member[1..]);
-            let role = MemberRole::from_tag(member[0], 0)?;
+            let (&[role, id @ ..], after) = rest.split_first_chunk::<9>().ok_or_else(short)?;
+            let role = MemberRole::from_tag(role, 0)?;
             membership.members.push(Member { id: ReplicaId(u64::from_le_bytes(id)), role });
             rest = after;
         }

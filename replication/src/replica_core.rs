@@ -142,11 +142,7 @@ impl Core {
     }
 
     pub(crate) fn send_message(&self, to: ReplicaId, message: Message, output: &mut Output) {
-        output.messages.push(Envelope {
-            from: self.id(),
-            to,
-            cluster: self.options.cluster,
-            message,
-        });
+        let cluster = self.options.cluster;
+        output.messages.push(Envelope { from: self.id(), to, cluster, message });
     }
 }

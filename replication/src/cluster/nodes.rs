@@ -408,6 +408,13 @@ fn check_host(host: &str) -> Result<(), &'static str> {
 
 const UNSPECIFIED: &str = "the host means every address of a machine, but peers need one address";
 
+/// The nodes 1 to `count`.
+#[cfg(test)]
+pub(super) fn numbered(count: u64) -> NodeList {
+    let list: Vec<String> = (1..=count).map(|id| format!("{id}=localhost:{id}")).collect();
+    NodeList::parse_peers(1, &list.join(",")).unwrap()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

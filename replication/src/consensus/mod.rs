@@ -159,30 +159,17 @@ impl Consensus {
         let last = log.last();
         // A witness has no state to send.
         let prefers_snapshots = options.prefers_snapshots && !options.is_witness;
-        let node = RawNode::new(
-            &config,
-            Store {
-                log,
-                last,
-                start,
-                snapshot_meta: None,
-                wanted: Cell::default(),
-                prefers_snapshots,
-            },
-            &logger,
-        )
-        .map_err(|error| Error::InvalidOption { reason: error.to_string() })?;
+        let wanted = Cell::default();
+        let store = Store { log, last, start, snapshot_meta: None, wanted, prefers_snapshots };
+        let node = RawNode::new(&config, store, &logger)
+            .map_err(|error| Error::InvalidOption { reason: error.to_string() })?;
 
-        let election_ticks = u64::from(options.election_ticks);
-        let id = options.id.0;
-        let seed = options.seed;
-        let is_witness = options.is_witness;
         let mut consensus = Self {
             node,
-            id,
-            seed,
-            election_ticks,
-            is_witness,
+            id: options.id.0,
+            seed: options.seed,
+            election_ticks: u64::from(options.election_ticks),
+            is_witness: options.is_witness,
             suspicion: None,
             stalled_ticks: 0,
             last_led_term: hard.term.0,

@@ -51,7 +51,7 @@ impl Storage for Store {
         }
         if !context.can_async() {
             // raft-rs needs only the terms and types here. The store applies entries from the log.
-            return Ok((low..high).map(|index| self.entry_without_data(index)).collect());
+            return Ok((low..high).map(|index| self.entry(index, Bytes::new())).collect());
         }
         if low == 1 && self.prefers_snapshots && self.log.db().flushed().0 > 0 {
             return Err(StorageError::Compacted.into());
@@ -98,10 +98,6 @@ impl Storage for Store {
 }
 
 impl Store {
-    fn entry_without_data(&self, index: u64) -> Entry {
-        self.entry(index, Bytes::new())
-    }
-
     fn entry(&self, index: u64, data: Bytes) -> Entry {
         let term = self.log.term(index).expect("an entry that is there has a term");
         let mut entry = Entry { index, term, data, ..Entry::default() };

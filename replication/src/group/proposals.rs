@@ -130,12 +130,6 @@ struct Pending {
     waiter: Waiter,
 }
 
-impl Pending {
-    fn end(&self) -> u64 {
-        self.first.index.0 + self.count
-    }
-}
-
 /// A proposal that was sent to the leader.
 #[derive(Debug)]
 pub(super) struct Forwarded {
@@ -211,7 +205,7 @@ impl Registry {
 }
 
 /// The applying thread's side: collects replies and completes proposals.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Matcher {
     registry: Arc<Registry>,
     /// In the order in which they were appended.
@@ -231,15 +225,7 @@ pub(super) struct Matcher {
 
 impl Matcher {
     pub(super) fn new(registry: Arc<Registry>) -> Self {
-        Self {
-            registry,
-            pending: VecDeque::new(),
-            finished: Vec::new(),
-            decided: Vec::new(),
-            term: 0,
-            is_matched: false,
-            discarded: Vec::new(),
-        }
+        Self { registry, ..Self::default() }
     }
 
     /// Starts an entry of any kind: finds its proposal, and fails the proposals that it overwrote.
@@ -347,7 +333,7 @@ impl Matcher {
         }
         let front = self.pending.front_mut().expect("a matched entry has a proposal");
         front.executed += 1;
-        if front.first.index.0 + front.executed == front.end() {
+        if front.executed == front.count {
             self.finished.extend(self.pending.pop_front().map(|done| (done, None)));
         }
     }
@@ -407,16 +393,13 @@ mod tests {
 
     const LOST: Option<Failure> = Some(Failure::Refused(Refusal::Overwritten));
 
+    #[derive(Default)]
     struct Fixture {
         matcher: Matcher,
         sink: Arc<Mutex<Vec<Completion>>>,
     }
 
     impl Fixture {
-        fn new() -> Self {
-            Self { matcher: Matcher::new(Arc::default()), sink: Arc::default() }
-        }
-
         fn waiter(&self, client: u64) -> Waiter {
             let tag = Tag { client, ..Tag::default() };
             Waiter { tag, format: 0, replies: Vec::new(), sink: self.sink.clone() }
@@ -459,7 +442,7 @@ mod tests {
 
     #[test]
     fn replies_reach_their_proposal_only_when_visible() {
-        let mut fixture = Fixture::new();
+        let mut fixture = Fixture::default();
         fixture.propose(0, 5, 2);
         fixture.propose(0, 8, 1);
         (4..=8).for_each(|index| fixture.apply(0, index, 0));
@@ -470,7 +453,7 @@ mod tests {
 
     #[test]
     fn overwritten_proposals_are_refused() {
-        let mut fixture = Fixture::new();
+        let mut fixture = Fixture::default();
         for (term, first, count) in [(2, 5, 2), (2, 7, 1), (4, 7, 1)] {
             fixture.propose(term, first, count);
         }
@@ -488,7 +471,7 @@ mod tests {
 
     #[test]
     fn proposals_behind_an_overwritten_one_get_their_own_replies() {
-        let mut fixture = Fixture::new();
+        let mut fixture = Fixture::default();
         fixture.propose(2, 10, 1);
         fixture.propose(2, 11, 1);
         fixture.apply(2, 10, 0);
@@ -501,7 +484,7 @@ mod tests {
 
     #[test]
     fn the_surviving_prefix_of_a_proposal_is_reported_as_executed() {
-        let mut fixture = Fixture::new();
+        let mut fixture = Fixture::default();
         fixture.propose(2, 11, 4);
         fixture.propose(4, 14, 1);
         for (term, index) in [(2, 11), (2, 12), (4, 14)] {
@@ -515,7 +498,7 @@ mod tests {
 
     #[test]
     fn abandoning_reports_the_remaining_entries_as_unknown() {
-        let mut fixture = Fixture::new();
+        let mut fixture = Fixture::default();
         fixture.propose(0, 1, 3);
         fixture.apply(0, 1, 0);
         fixture.propose(0, 4, 1);
@@ -526,7 +509,7 @@ mod tests {
 
     #[test]
     fn a_follower_decides_forwarded_proposals_from_its_own_log() {
-        let mut fixture = Fixture::new();
+        let mut fixture = Fixture::default();
         fixture.forward(77, 2, 2);
         fixture.forward(78, 2, 1);
         for (index, seed) in [(1, 5), (2, 77), (3, 6)] {
@@ -539,7 +522,7 @@ mod tests {
 
     #[test]
     fn a_forwarded_proposal_that_a_snapshot_may_contain_is_not_refused() {
-        let mut fixture = Fixture::new();
+        let mut fixture = Fixture::default();
         fixture.forward(77, 2, 1);
         fixture.matcher.abandon();
         fixture.apply(3, 9, 0);
@@ -550,7 +533,7 @@ mod tests {
     #[test]
     fn a_forwarded_proposal_that_only_the_leader_can_answer_is_not_refused() {
         for (replies, needs_leaders_reply) in [(None, false), (Some(&b"ok"[..]), true)] {
-            let mut fixture = Fixture::new();
+            let mut fixture = Fixture::default();
             fixture.matcher.registry.set_needs_leaders_reply(needs_leaders_reply);
             fixture.forward(77, 2, 1);
             fixture.apply(2, 1, 0);

@@ -30,7 +30,7 @@ use crate::replica_core::Core;
 use crate::{Options, Term};
 
 /// The leader's lease and the follower's quiet period.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Lease {
     /// The duration of a lease in microseconds, or 0 if leases are disabled.
     len_us: u64,
@@ -53,10 +53,7 @@ impl Lease {
             len_us: options.lease_len_us(),
             requested_ticks: options.lease.map_or(0, |_| options.election_ticks),
             quiet_ticks: options.quiet_ticks,
-            until: None,
-            not_before_us: 0,
-            given_up_in: Term(0),
-            reads: 0,
+            ..Self::default()
         }
     }
 

@@ -33,7 +33,7 @@ const LEADERLESS_TIMEOUTS: u64 = 10;
 #[derive(Debug)]
 pub(crate) struct Reads {
     rounds: Rounds,
-    lease: Lease,
+    pub(crate) lease: Lease,
     /// The leader to which the current round was sent.
     asked_leader: Option<ReplicaId>,
 }
@@ -45,17 +45,11 @@ fn reject(tokens: Vec<u64>, reason: &RejectReason, output: &mut Output) {
 
 impl Reads {
     pub(crate) fn new(options: &Options, run_id: u64) -> Self {
-        let rounds = Rounds::new(options.id, run_id);
-        let lease = Lease::new(options);
-        Self { rounds, lease, asked_leader: None }
-    }
-
-    pub(crate) fn lease(&self) -> &Lease {
-        &self.lease
-    }
-
-    pub(crate) fn lease_mut(&mut self) -> &mut Lease {
-        &mut self.lease
+        Self {
+            rounds: Rounds::new(options.id, run_id),
+            lease: Lease::new(options),
+            asked_leader: None,
+        }
     }
 
     /// See [`RaftReplica::fresh_us`](crate::RaftReplica::fresh_us).
@@ -137,11 +131,8 @@ impl Reads {
     ) -> Result<()> {
         if self.lease.is_held(core) {
             self.lease.count_reads(1);
-            core.send(
-                from,
-                Body::ReadAnswer { index: core.consensus.committed(), context },
-                output,
-            );
+            let index = core.consensus.committed();
+            core.send(from, Body::ReadAnswer { index, context }, output);
             return Ok(());
         }
         if core.consensus.pending_reads() >= PEER_REQUESTS_MAX {

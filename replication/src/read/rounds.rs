@@ -42,7 +42,7 @@ pub(super) struct RoundStart {
 }
 
 /// The reads that are waiting, in flight or confirmed.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Rounds {
     /// The replica's id and run id, which prefix every context.
     identity: [u8; 16],
@@ -66,12 +66,7 @@ impl Rounds {
         let mut identity = [0; 16];
         identity[..8].copy_from_slice(&id.0.to_le_bytes());
         identity[8..].copy_from_slice(&run_id.to_le_bytes());
-        let waiting = Vec::new();
-        let round = None;
-        let confirmed = VecDeque::new();
-        let fresh_us = None;
-        let keep = None;
-        Self { identity, rounds: 0, requests: 0, waiting, round, confirmed, fresh_us, keep }
+        Self { identity, ..Self::default() }
     }
 
     pub(super) fn count(&self) -> usize {

@@ -26,8 +26,8 @@ use strandline_disk::{Disk, canary};
 use strandline_engine::{Db, Index, StateMachine};
 
 use self::identity::{Assignment, Identity};
+use self::lag::LagLimit;
 use self::monitor::Monitor;
-use self::proposal::Proposals;
 use self::space::FullDisks;
 use crate::consensus::{Progress, Ready};
 use crate::message::validate::{Recipient, validate};
@@ -52,7 +52,7 @@ pub struct RaftReplica {
     core: Core,
     identity: Identity,
     set_aside: Option<SetAside>,
-    proposals: Proposals,
+    lag_limit: LagLimit,
     full_disks: FullDisks,
     reads: Reads,
     monitor: Monitor,
@@ -96,7 +96,7 @@ impl RaftReplica {
         Ok(Self {
             identity: Identity::default(),
             set_aside,
-            proposals: Proposals::default(),
+            lag_limit: LagLimit::default(),
             full_disks: FullDisks::default(),
             reads: Reads::new(&core.options, run_id),
             monitor: Monitor::default(),
@@ -176,8 +176,7 @@ impl RaftReplica {
             output.outcomes.push(Outcome::Refused { token, reason: RejectReason::Stopped });
             return Ok(());
         }
-        self.proposals
-            .propose(&mut self.core, &self.full_disks, token, entries, output)
+        proposal::propose(&mut self.core, &self.lag_limit, &self.full_disks, token, entries, output)
             .inspect_err(|error| self.failure = Some(error.to_string()))
     }
 
@@ -258,7 +257,7 @@ impl RaftReplica {
     }
 
     fn leave_raft(&mut self) {
-        election::step_down(&mut self.core, self.reads.lease_mut());
+        election::step_down(&mut self.core, &mut self.reads.lease);
         self.sender.clear();
     }
 
@@ -295,12 +294,12 @@ impl RaftReplica {
 
     /// Whether this replica is the leader and holds a lease.
     pub fn has_lease(&self) -> bool {
-        self.reads.lease().is_held(&self.core)
+        self.reads.lease.is_held(&self.core)
     }
 
     /// The number of reads that this replica has confirmed by a lease, including followers' reads.
     pub fn lease_reads(&self) -> u64 {
-        self.reads.lease().reads()
+        self.reads.lease.reads()
     }
 
     /// Whether the log holds a membership change that is not yet applied. Until it is, proposals
@@ -422,19 +421,19 @@ impl RaftReplica {
                 output.outcomes.push(Outcome::Refused { token, reason: RejectReason::Overloaded });
             }
             Event::Propose { token, entries } => {
-                self.proposals.propose(core, &self.full_disks, token, entries, output)?;
+                proposal::propose(core, &self.lag_limit, &self.full_disks, token, entries, output)?;
             }
             Event::ChangeMembership { token, changes } => {
-                self.proposals.change_membership(core, token, &changes, output)?;
+                proposal::change_membership(core, &self.lag_limit, token, &changes, output)?;
             }
             Event::Read { token } => self.reads.submit(core, token, output),
             Event::KeepFresh { age_us_max } => self.reads.keep_fresh(age_us_max),
             Event::Applied(result) => core.applier.finish(result),
             Event::DisksLost(members) => self.rejoin.set_lost_disks(members, core.consensus.term()),
-            Event::Transfer { to } => election::transfer(core, self.reads.lease_mut(), to),
+            Event::Transfer { to } => election::transfer(core, &mut self.reads.lease, to),
             Event::Campaign => {
                 if !self.log_repair.is_log_corrupt()
-                    && election::may_campaign_on_request(core, self.reads.lease())
+                    && election::may_campaign_on_request(core, &self.reads.lease)
                 {
                     core.consensus.campaign();
                 }
@@ -497,7 +496,7 @@ impl RaftReplica {
         let core = &mut self.core;
         let read_retry = self.reads.tick(core);
         self.monitor.tick(&core.consensus);
-        self.proposals.tick(core);
+        self.lag_limit.tick(&core.consensus, &core.options);
         // A replica whose disk does not keep up sends no heartbeats and starts no election, which
         // lets another replica lead.
         if core.pipeline.is_stalled() {
@@ -509,7 +508,7 @@ impl RaftReplica {
         {
             return;
         }
-        let lease = self.reads.lease();
+        let lease = &self.reads.lease;
         let may_campaign =
             is_leader || election::may_campaign_on_timeout(core, lease, &self.state_repair);
         core.consensus.tick(may_campaign);
@@ -582,7 +581,7 @@ impl RaftReplica {
         self.detect_state_corruption(output);
         match self.state_repair.tick(&self.core, self.receiver.sender(), output) {
             Some(Resign::Transfer) => self.transfer_to_successor(),
-            Some(Resign::StepDown) => election::step_down(&mut self.core, self.reads.lease_mut()),
+            Some(Resign::StepDown) => election::step_down(&mut self.core, &mut self.reads.lease),
             None => {}
         }
     }
@@ -598,7 +597,7 @@ impl RaftReplica {
         if !self.core.consensus.is_transferring()
             && let Some(successor) = self.status().successor()
         {
-            election::transfer(&mut self.core, self.reads.lease_mut(), successor.id);
+            election::transfer(&mut self.core, &mut self.reads.lease, successor.id);
         }
     }
 
@@ -614,7 +613,7 @@ impl RaftReplica {
         self.core.restart_raft()?;
         self.log_repair.raft_started(&self.core);
         self.rejoin.start_new_run();
-        self.reads.lease_mut().invalidate(self.core.now_us());
+        self.reads.lease.invalidate(self.core.now_us());
         Ok(())
     }
 
@@ -710,15 +709,12 @@ impl RaftReplica {
         }
 
         // The answer renews a lease, so the promise not to vote must be recorded first.
-        self.reads.lease_mut().admit(&heartbeat, term);
+        self.reads.lease.admit(&heartbeat, term);
         core.consensus.hear_leader();
         if let Body::Heartbeat { context, .. } = heartbeat.body {
             // The stalled entries are not in the log, so no commit index may count them.
-            core.send(
-                from,
-                Body::HeartbeatAnswer { committed: core.applier.applied(), context },
-                output,
-            );
+            let committed = core.applier.applied();
+            core.send(from, Body::HeartbeatAnswer { committed, context }, output);
         }
     }
 
@@ -730,7 +726,7 @@ impl RaftReplica {
         output: &mut Output,
     ) -> Result<()> {
         let core = &mut self.core;
-        if !self.reads.lease_mut().admit(&message, core.consensus.term())
+        if !self.reads.lease.admit(&message, core.consensus.term())
             || !self.rejoin.admit(core, from, &mut message, output)
         {
             return Ok(());
@@ -959,7 +955,7 @@ impl RaftReplica {
                     self.rejoin.acknowledge(core, message.term, *last)?
                 }
                 Body::Heartbeat { lease_ticks, .. } => {
-                    *lease_ticks = self.reads.lease().requested_ticks()
+                    *lease_ticks = self.reads.lease.requested_ticks()
                 }
                 // Remove the suffix that made the follower's request unique.
                 Body::ReadAnswer { context, .. } => context.truncate(READ_CONTEXT_LEN),
@@ -985,7 +981,7 @@ impl RaftReplica {
         }
         let core = &mut self.core;
         if !result.changes.is_empty() {
-            self.reads.lease_mut().invalidate(core.now_us());
+            self.reads.lease.invalidate(core.now_us());
         }
         reconfigure::apply(core, &result)?;
         // raft-rs would let a removed leader continue, and treat it as a quorum if one voter is

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use strandline_disk::Disk;
-use strandline_engine::{Commit, Db, GroupId, Index, StateMachine, group_dir};
+use strandline_engine::{Commit, Db, GroupId, Index, StateMachine};
 use strandline_wal::{Recovery, Tail, Wal};
 
 use crate::driver_interface::applier::Applier;
@@ -134,8 +134,8 @@ pub(super) fn run_id(seed: u64, open_count: u64) -> u64 {
 ///
 /// Returns [`Error::Corruption`] if the hard state is corrupt. Also fails if the disk fails.
 pub fn identity(disk: &dyn Disk, dir: &Path) -> Result<Option<(u64, NodeId)>> {
-    let found = HardStateFile::read(disk, &group_dir(dir))?;
-    Ok(found.map(|(_, state)| (state.cluster, NodeId::hosting(state.id))))
+    let found = crate::stored_replica(disk, dir, GroupId::FIRST)?;
+    Ok(found.map(|(cluster, id)| (cluster, NodeId::hosting(id))))
 }
 
 fn new_directory_id(options: &Options) -> DirectoryId {
@@ -217,22 +217,11 @@ fn create_hard_state(
 #[cfg(test)]
 mod tests {
     use strandline_disk::SimulatedDisk;
-    use strandline_engine::{Changes, DbOptions, Entry, Error as EngineError};
+    use strandline_engine::DbOptions;
 
     use super::*;
+    use crate::replica::tests::Nothing;
     use crate::{Participation, RaftReplica, ReplicaId};
-
-    struct Nothing;
-
-    impl StateMachine for Nothing {
-        fn apply(
-            &mut self,
-            _: &Entry<'_>,
-            _: &mut Changes<'_>,
-        ) -> std::result::Result<(), EngineError> {
-            Ok(())
-        }
-    }
 
     const DIR: &str = "/node";
 

@@ -15,101 +15,88 @@ use crate::replica_core::Core;
 use crate::storage::log::Appended;
 use crate::{MembershipChange, Outcome, Output, RejectReason, Result};
 
-/// Admits proposals.
-#[derive(Debug, Default)]
-pub(super) struct Proposals {
-    lag_limit: LagLimit,
+/// Handles [`Event::Propose`](crate::Event::Propose).
+pub(super) fn propose(
+    core: &mut Core,
+    lag_limit: &LagLimit,
+    full_disks: &FullDisks,
+    token: u64,
+    mut entries: Vec<Vec<u8>>,
+    output: &mut Output,
+) -> Result<()> {
+    let len_max = core.options.db.wal.payload_len_max();
+    let invalid = || validate(&entries, len_max).err();
+    let rejection = check_capacity(core, lag_limit)
+        .or_else(|| invalid().map(|reason| RejectReason::Invalid { reason }))
+        .or_else(|| lacks_space(core, full_disks, &entries).then_some(RejectReason::Full));
+    if let Some(reason) = rejection {
+        output.outcomes.push(Outcome::Refused { token, reason });
+        return Ok(());
+    }
+    for entry in &mut entries {
+        EntryHeader::stamp_term(entry, core.consensus.term().0)?;
+    }
+    let payloads: Vec<Bytes> = entries.into_iter().map(Bytes::from).collect();
+    output.outcomes.push(append(core, token, &payloads, None)?);
+    Ok(())
 }
 
-impl Proposals {
-    pub(super) fn tick(&mut self, core: &Core) {
-        self.lag_limit.tick(&core.consensus, &core.options);
-    }
-
-    /// Handles [`Event::Propose`](crate::Event::Propose).
-    pub(super) fn propose(
-        &self,
-        core: &mut Core,
-        full_disks: &FullDisks,
-        token: u64,
-        mut entries: Vec<Vec<u8>>,
-        output: &mut Output,
-    ) -> Result<()> {
-        let len_max = core.options.db.wal.payload_len_max();
-        let invalid = || validate(&entries, len_max).err();
-        let rejection = self
-            .check_capacity(core)
-            .or_else(|| invalid().map(|reason| RejectReason::Invalid { reason }))
-            .or_else(|| lacks_space(core, full_disks, &entries).then_some(RejectReason::Full));
-        if let Some(reason) = rejection {
-            output.outcomes.push(Outcome::Refused { token, reason });
-            return Ok(());
-        }
-        for entry in &mut entries {
-            EntryHeader::stamp_term(entry, core.consensus.term().0)?;
-        }
-        let payloads: Vec<Bytes> = entries.into_iter().map(Bytes::from).collect();
-        output.outcomes.push(Self::append(core, token, &payloads, None)?);
-        Ok(())
-    }
-
-    /// Handles [`Event::ChangeMembership`](crate::Event::ChangeMembership).
-    pub(super) fn change_membership(
-        &self,
-        core: &mut Core,
-        token: u64,
-        changes: &[MembershipChange],
-        output: &mut Output,
-    ) -> Result<()> {
-        let outcome = match self.check_capacity(core).or_else(|| reconfigure::check(core, changes))
-        {
+/// Handles [`Event::ChangeMembership`](crate::Event::ChangeMembership).
+pub(super) fn change_membership(
+    core: &mut Core,
+    lag_limit: &LagLimit,
+    token: u64,
+    changes: &[MembershipChange],
+    output: &mut Output,
+) -> Result<()> {
+    let outcome =
+        match check_capacity(core, lag_limit).or_else(|| reconfigure::check(core, changes)) {
             Some(reason) => Outcome::Refused { token, reason },
             None => {
                 let entry = new_entry(core, EntryKind::MEMBERSHIP, &encode_changes(changes));
-                Self::append(core, token, &[entry], Some(changes))?
+                append(core, token, &[entry], Some(changes))?
             }
         };
-        output.outcomes.push(outcome);
-        Ok(())
-    }
+    output.outcomes.push(outcome);
+    Ok(())
+}
 
-    /// Why no proposal can be accepted now, if none can.
-    fn check_capacity(&self, core: &Core) -> Option<RejectReason> {
-        let consensus = &core.consensus;
-        if !consensus.is_leader() {
-            return Some(RejectReason::NotLeader { leader: consensus.leader() });
-        }
-        if consensus.is_transferring() || core.lacks_state() {
-            return Some(RejectReason::NotLeader { leader: None });
-        }
-        // Entries after an unapplied change would be committed by the old voters, and might be on
-        // no quorum of the new ones. One lost disk could then elect a leader without them.
-        let is_overloaded = core.log().has_unapplied_change()
-            || core.pipeline.is_stalled()
-            || core.db().stalled()
-            || core.log().bytes_after(core.applier.applied().0) >= core.options.uncommitted_len_max
-            || self.lag_limit.is_exceeded(consensus, core.options.lag_bytes_max);
-        is_overloaded.then_some(RejectReason::Overloaded)
+/// Why no proposal can be accepted now, if none can.
+fn check_capacity(core: &Core, lag_limit: &LagLimit) -> Option<RejectReason> {
+    let consensus = &core.consensus;
+    if !consensus.is_leader() {
+        return Some(RejectReason::NotLeader { leader: consensus.leader() });
     }
+    if consensus.is_transferring() || core.lacks_state() {
+        return Some(RejectReason::NotLeader { leader: None });
+    }
+    // Entries after an unapplied change would be committed by the old voters, and might be on
+    // no quorum of the new ones. One lost disk could then elect a leader without them.
+    let is_overloaded = core.log().has_unapplied_change()
+        || core.pipeline.is_stalled()
+        || core.db().stalled()
+        || core.log().bytes_after(core.applier.applied().0) >= core.options.uncommitted_len_max
+        || lag_limit.is_exceeded(consensus, core.options.lag_bytes_max);
+    is_overloaded.then_some(RejectReason::Overloaded)
+}
 
-    /// Appends payloads that already carry the current term, and passes them to Raft.
-    fn append(
-        core: &mut Core,
-        token: u64,
-        payloads: &[Bytes],
-        changes: Option<&[MembershipChange]>,
-    ) -> Result<Outcome> {
-        let first = core.log().last() + 1;
-        match core.consensus.log_mut().append(payloads)? {
-            Appended::Done => core.consensus.propose(payloads, changes)?,
-            Appended::Wait => {
-                return Ok(Outcome::Refused { token, reason: RejectReason::Overloaded });
-            }
-            Appended::Full => return Ok(Outcome::Refused { token, reason: RejectReason::Full }),
+/// Appends payloads that already carry the current term, and passes them to Raft.
+fn append(
+    core: &mut Core,
+    token: u64,
+    payloads: &[Bytes],
+    changes: Option<&[MembershipChange]>,
+) -> Result<Outcome> {
+    let first = core.log().last() + 1;
+    match core.consensus.log_mut().append(payloads)? {
+        Appended::Done => core.consensus.propose(payloads, changes)?,
+        Appended::Wait => {
+            return Ok(Outcome::Refused { token, reason: RejectReason::Overloaded });
         }
-        let count = u64::try_from(payloads.len()).expect("a length fits 64 bits");
-        Ok(Outcome::Accepted { token, first: Index(first), count, term: core.consensus.term() })
+        Appended::Full => return Ok(Outcome::Refused { token, reason: RejectReason::Full }),
     }
+    let count = u64::try_from(payloads.len()).expect("a length fits 64 bits");
+    Ok(Outcome::Accepted { token, first: Index(first), count, term: core.consensus.term() })
 }
 
 /// Whether the entries may add data although the leader's disk, or a quorum's, is full.

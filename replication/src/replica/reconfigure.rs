@@ -27,10 +27,8 @@ pub(super) fn check(core: &Core, changes: &[MembershipChange]) -> Option<RejectR
 /// or acknowledges a later entry. The change may be applied much later, and a replica that lost its
 /// log tail in between would otherwise fall back to the old membership.
 pub(super) fn save_committed_change(core: &mut Core) -> Result<()> {
-    match core.log().newest_change(core.consensus.committed().0) {
-        Some(index) => save_committed(core, Index(index)),
-        None => Ok(()),
-    }
+    let newest = core.log().changes(core.consensus.committed().0).next();
+    newest.map_or(Ok(()), |index| save_committed(core, Index(index)))
 }
 
 /// Passes the membership entries that an apply task has applied to Raft.

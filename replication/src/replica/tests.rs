@@ -8,7 +8,8 @@ use strandline_engine::{Changes, DbOptions, Entry, EntryHeader, EntryKind};
 use super::*;
 use crate::Member;
 
-struct Nothing;
+/// Ignores every command.
+pub(crate) struct Nothing;
 
 impl StateMachine for Nothing {
     fn apply(&mut self, _: &Entry<'_>, _: &mut Changes<'_>) -> strandline_engine::Result<()> {
@@ -46,10 +47,8 @@ pub(crate) fn sole_leader() -> RaftReplica {
 /// An append of `count` entries, starting at index 1.
 fn append(from: u64, term: u64, count: usize) -> Event {
     let entries = vec![Bytes::from(command(term)); count];
-    let previous = Index(0);
-    let previous_term = Term(0);
-    let committed = Index(0);
-    let body = Body::Append { previous, previous_term, committed, entries };
+    let body =
+        Body::Append { previous: Index(0), previous_term: Term(0), committed: Index(0), entries };
     let message = Message { term: Term(term), body };
     Event::Received(Envelope { from: ReplicaId(from), to: ReplicaId(1), cluster: 1, message })
 }
@@ -63,25 +62,19 @@ fn no_message_waits_for_truncated_entries() {
     disk.set_stepped(true);
     let mut output = Output::default();
     replica.step_and_apply(append(2, 1, 3), &mut output).unwrap();
-    assert_eq!(
-        (replica.core.consensus.log().last(), replica.core.consensus.log().durable()),
-        (3, 0)
-    );
+    assert_eq!((replica.core.log().last(), replica.core.log().durable()), (3, 0));
     replica.handle_event(append(3, 2, 1), &mut output).unwrap();
     replica.report_durable(&mut output).unwrap();
     while disk.complete_one().is_some() {}
-    replica.core.consensus.log().start_sync().unwrap();
-    assert!(replica.core.consensus.log().is_idle());
+    replica.core.log().start_sync().unwrap();
+    assert!(replica.core.log().is_idle());
     let ready = replica.core.consensus.next_ready().unwrap();
     replica.handle_ready(ready, &mut output).unwrap();
     for _ in 0..5 {
         replica.step_and_apply(Event::LogMoved, &mut output).unwrap();
         while disk.complete_one().is_some() {}
     }
-    assert_eq!(
-        (replica.core.consensus.log().last(), replica.core.consensus.log().term(1)),
-        (1, Some(2))
-    );
+    assert_eq!((replica.core.log().last(), replica.core.log().term(1)), (1, Some(2)));
     assert!(replica.core.pipeline.is_empty());
 }
 

@@ -51,6 +51,7 @@ pub struct Staging {
 }
 
 /// The progress of one file.
+#[derive(Default)]
 struct Staged {
     offer: FileOffer,
     /// The bytes received so far.
@@ -112,7 +113,7 @@ impl Staging {
         for offer in offers {
             let path = dir.join(&offer.name);
             let part = dir.join(format!("{}{PART_SUFFIX}", offer.name));
-            let mut staged = Staged::new(offer);
+            let mut staged = Staged { offer, ..Staged::default() };
             let name = &staged.offer.name;
 
             if wanted.contains(name) {
@@ -147,9 +148,8 @@ impl Staging {
         let progress = begin_progress(&*disk, dir, &files)?;
         let reused = files.iter().map(|file| file.here).sum();
         let dir = dir.to_path_buf();
-        let note_every = NOTE_EVERY;
         let pacer = Pacer::new(&*disk).urgent();
-        Ok(Self { disk, dir, files, progress, pacer, reused, note_every })
+        Ok(Self { disk, dir, files, progress, pacer, reused, note_every: NOTE_EVERY })
     }
 
     /// Allocates the disk space for all missing files now, so that a transfer that cannot fit fails
@@ -290,7 +290,7 @@ impl Staging {
         self.disk.remove(&path)?;
         let file = &mut self.files[at];
         let corrupt = file.corrupt + 1;
-        *file = Staged { corrupt, ..Staged::new(file.offer.clone()) };
+        *file = Staged { offer: file.offer.clone(), corrupt, ..Staged::default() };
         Ok(())
     }
 
@@ -328,19 +328,6 @@ impl std::fmt::Debug for Staging {
 }
 
 impl Staged {
-    fn new(offer: FileOffer) -> Self {
-        Self {
-            offer,
-            here: 0,
-            noted: 0,
-            checksum: Hasher::new(),
-            part: None,
-            is_reserved: false,
-            is_complete: false,
-            corrupt: 0,
-        }
-    }
-
     /// Resumes a partial file at its recorded length, if its bytes match the recorded checksum.
     fn resume(&mut self, disk: &dyn Disk, path: &Path, (len, checksum): (u64, u32)) -> Result<()> {
         let file = disk.open(path, OpenMode::Read)?;

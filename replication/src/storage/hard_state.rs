@@ -161,11 +161,7 @@ fn decode(bytes: &[u8]) -> std::result::Result<(HardState, u64), String> {
     let Some(bytes) = bytes.first_chunk::<LEN>() else {
         return Err(format!("slot has {} bytes, expected {LEN}", bytes.len()));
     };
-    let word = |at: usize| {
-        let mut word = [0; 8];
-        word.copy_from_slice(&bytes[at..at + 8]);
-        u64::from_le_bytes(word)
-    };
+    let word = |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| bytes[at + byte]));
 
     let version = u16::from_le_bytes([bytes[4], bytes[5]]);
     if bytes[0..4] == MAGIC && version != VERSION {
@@ -250,23 +246,6 @@ impl HardStateFile {
         state.open_count += 1;
         opened.save(state)?;
         Ok(Some(opened))
-    }
-
-    /// Reads the file in `dir`, if it exists, without changing it.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Corruption`] if neither slot is valid.
-    pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<(PathBuf, HardState)>> {
-        let path = dir.join(HARD_STATE_FILE);
-        if !disk.exists(&path)? {
-            return Ok(None);
-        }
-        let slots = read_slots(&*disk.open(&path, OpenMode::Read)?)?;
-        match newest(&slots) {
-            Some((state, _)) => Ok(Some((path, state))),
-            None => Err(both_invalid(path, slots)),
-        }
     }
 
     /// Creates the file in `dir` atomically.
@@ -372,7 +351,13 @@ pub fn stored_replica(
     dir: &Path,
     group: strandline_engine::GroupId,
 ) -> Result<Option<(u64, ReplicaId)>> {
-    Ok(HardStateFile::read(disk, &group.dir(dir))?.map(|(_, state)| (state.cluster, state.id)))
+    let path = group.dir(dir).join(HARD_STATE_FILE);
+    if !disk.exists(&path)? {
+        return Ok(None);
+    }
+    let slots = read_slots(&*disk.open(&path, OpenMode::Read)?)?;
+    let (state, _) = newest(&slots).ok_or_else(|| both_invalid(path, slots))?;
+    Ok(Some((state.cluster, state.id)))
 }
 
 #[cfg(test)]
@@ -385,16 +370,13 @@ mod tests {
     const DIR: &str = "/group";
 
     fn state(term: u64, vote: u64) -> HardState {
-        let (cluster, id) = (1, ReplicaId(7));
-        let (committed, committed_in) = (Index(term * 10), Term(7));
-        let vote = ReplicaId(vote);
         HardState {
-            cluster,
-            id,
+            cluster: 1,
+            id: ReplicaId(7),
             term: Term(term),
-            vote,
-            committed,
-            committed_in,
+            vote: ReplicaId(vote),
+            committed: Index(term * 10),
+            committed_in: Term(7),
             ..HardState::default()
         }
     }

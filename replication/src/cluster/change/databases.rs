@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::MapError;
+use super::{MapError, invalid};
 use crate::ReplicaId;
 use crate::cluster::nodes::NodeList;
 use crate::cluster::{
@@ -58,15 +58,17 @@ pub enum DatabaseChange {
 pub(super) fn edit(map: &mut ClusterMap, change: &DatabaseChange) -> Result<(), MapError> {
     match change {
         DatabaseChange::Create { name, is_sharded, copies, nodes, avoid } => {
-            let is_sharded = *is_sharded;
-            let copies = *copies;
-            let nodes = nodes.clone();
-            let database =
-                Database { is_sharded, is_balanced: true, copies, nodes, ..Database::default() };
+            let database = Database {
+                is_sharded: *is_sharded,
+                is_balanced: true,
+                copies: *copies,
+                nodes: nodes.clone(),
+                ..Database::default()
+            };
             create(map, name, database, avoid)
         }
         DatabaseChange::Drop { name, .. } if name == DEFAULT_DATABASE => {
-            Err(MapError::Invalid("the default database cannot be dropped; use FLUSHALL".into()))
+            invalid("the default database cannot be dropped; use FLUSHALL")
         }
         DatabaseChange::Drop { name, last_group } => {
             if map.groups_of(name).any(|(id, _)| id.0 <= *last_group) {
@@ -85,7 +87,7 @@ pub(super) fn edit(map: &mut ClusterMap, change: &DatabaseChange) -> Result<(), 
 fn set_nodes(map: &mut ClusterMap, name: &str, nodes: &BTreeSet<NodeId>) -> Result<(), MapError> {
     if name == DEFAULT_DATABASE {
         let reason = "the default database is on all nodes; add or remove nodes instead";
-        return Err(MapError::Invalid(reason.into()));
+        return invalid(reason);
     }
     if let Some(unknown) = nodes.iter().find(|id| !map.nodes.contains_key(id)) {
         return Err(MapError::UnknownNode(*unknown));
@@ -94,12 +96,13 @@ fn set_nodes(map: &mut ClusterMap, name: &str, nodes: &BTreeSet<NodeId>) -> Resu
 
     let database = &map.databases[name];
     let usable: Vec<NodeId> = map.nodes_for(database).collect();
-    let can_lead = |id: &NodeId| !map.nodes[id].is_witness && map.nodes[id].replicates.is_none();
-    if usable.len() < usize::from(database.copies) || !usable.iter().any(can_lead) {
-        return Err(MapError::Invalid(format!(
+    if usable.len() < usize::from(database.copies)
+        || !usable.iter().any(|id| map.nodes[id].can_own())
+    {
+        return invalid(format!(
             "these nodes cannot keep the {} copies of database {name}",
             database.copies
-        )));
+        ));
     }
 
     // The planner never moves an owner's replica, so such a group needs another owner first.
@@ -144,7 +147,6 @@ fn create(
     database: Database,
     avoid: &BTreeSet<NodeId>,
 ) -> Result<(), MapError> {
-    let invalid = |reason: String| Err(MapError::Invalid(reason));
     let settings = |one: &Database| (one.is_sharded, one.copies, one.nodes.clone());
     match map.databases.get(name) {
         Some(known) if settings(known) == settings(&database) => return Ok(()),
@@ -172,7 +174,7 @@ fn create(
     let available: Vec<NodeId> =
         map.nodes_for(&database).filter(|id| !avoid.contains(id)).collect();
     let mut leaders = available.clone();
-    leaders.retain(|id| !map.nodes[id].is_witness && map.nodes[id].replicates.is_none());
+    leaders.retain(|id| map.nodes[id].can_own());
     if leaders.is_empty() || !(1..=available.len()).contains(&usize::from(database.copies)) {
         return invalid(format!(
             "cannot keep {} copies: {} of the allowed nodes are running and can hold a replica",
@@ -297,11 +299,7 @@ impl ClusterMap {
 mod tests {
     use super::*;
     use crate::cluster::MapChange;
-
-    fn nodes(count: u64) -> NodeList {
-        let list: Vec<String> = (1..=count).map(|id| format!("{id}=host{id}:1")).collect();
-        NodeList::parse_peers(1, &list.join(",")).unwrap()
-    }
+    use crate::cluster::nodes::numbered;
 
     fn create(name: &str, copies: u8, nodes: &[u64]) -> MapChange {
         let nodes = nodes.iter().map(|id| NodeId(*id)).collect();
@@ -318,7 +316,7 @@ mod tests {
     #[test]
     fn founders_share_the_slots_and_the_replicas_evenly() {
         for count in 1..=9 {
-            let map = ClusterMap::founding_sharded(&nodes(count), 3);
+            let map = ClusterMap::founding_sharded(&numbered(count), 3);
             assert_eq!(map.databases[DEFAULT_DATABASE].slots.assigned(), SlotSet::all());
             for (id, plan) in &map.groups {
                 let share = usize::from(SLOT_COUNT) / map.groups.len();
@@ -333,7 +331,7 @@ mod tests {
 
     #[test]
     fn nodes_with_equal_loads_take_turns_at_leading_new_databases() {
-        let mut map = ClusterMap::founding(&nodes(3));
+        let mut map = ClusterMap::founding(&numbered(3));
         let leaders = ["orders", "stock", "users"].map(|name| {
             map = map.apply(&create(name, 3, &[])).unwrap().unwrap();
             map.groups_of(name).next().unwrap().1.preferred_leader.unwrap().0
@@ -343,7 +341,7 @@ mod tests {
 
     #[test]
     fn database_is_created_on_its_own_nodes_or_refused() {
-        let map = ClusterMap::founding(&nodes(4));
+        let map = ClusterMap::founding(&numbered(4));
         let next = map.apply(&create("orders", 2, &[3, 4])).unwrap().unwrap();
         let (_, plan) = next.groups_of("orders").next().unwrap();
         assert_eq!(plan.replicas.iter().map(|one| one.node().0).collect::<Vec<_>>(), [3, 4]);
@@ -364,7 +362,7 @@ mod tests {
     fn delayed_drop_spares_a_later_database_of_the_same_name() {
         let apply = |map: &ClusterMap, change| map.apply(change).unwrap().unwrap();
         let create = create("orders", 3, &[]);
-        let first = apply(&ClusterMap::founding(&nodes(3)), &create);
+        let first = apply(&ClusterMap::founding(&numbered(3)), &create);
         let (name, last_group) = ("orders".to_owned(), first.last_group);
         let drop = MapChange::Database(DatabaseChange::Drop { name, last_group });
         let dropped = apply(&first, &drop);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{MapError, RoleChange, databases, nodes, replicas, roles, slots};
+use super::{MapError, RoleChange, databases, invalid, nodes, replicas, roles, slots};
 use crate::cluster::planner::Step;
 use crate::cluster::{
     ClusterMap, CommitRule, DEFAULT_DATABASE, GroupPlan, NODE_REPLICAS_MAX, Placement,
@@ -32,10 +32,10 @@ pub(super) fn drain(
         let homes = map.nodes_for(database).filter(is_home).filter(|id| !map.nodes[id].is_witness);
         let homes = homes.count();
         if homes == 0 {
-            return Err(MapError::Invalid(format!(
+            return invalid(format!(
                 "node {node} holds the last copy of database {name}, and no other node may take it; \
                  add a node first"
-            )));
+            ));
         }
         let groups = map.groups_of(name).filter(|(_, plan)| plan.placement_on(node).is_some());
         for (group, plan) in groups.filter(|(group, _)| database.slots.groups().contains(group)) {
@@ -76,7 +76,7 @@ fn check_can_leave(
     } else {
         return check_min_in_sync(node, group, plan, homes);
     };
-    Err(MapError::Invalid(reason))
+    invalid(reason)
 }
 
 /// Checks that a group still accepts writes with the `copies` that are left without `node`.
@@ -87,10 +87,10 @@ pub(super) fn check_min_in_sync(
     copies: usize,
 ) -> Result<(), MapError> {
     if plan.commit == CommitRule::All && copies < usize::from(plan.min_in_sync) {
-        return Err(MapError::Invalid(format!(
+        return invalid(format!(
             "without node {node}, group {group} would have fewer copies than min-in-sync and would \
              refuse writes; add a node or lower that setting first"
-        )));
+        ));
     }
     Ok(())
 }
@@ -106,7 +106,7 @@ pub(super) fn set_balancing(
 
     if !(1..=NODE_REPLICAS_MAX).contains(&balancing.groups_per_node.into()) {
         let reason = format!("groups-per-node must be from 1 to {NODE_REPLICAS_MAX}");
-        return Err(MapError::Invalid(reason));
+        return invalid(reason);
     }
     Ok(())
 }
@@ -148,10 +148,10 @@ pub(super) fn check_replica_counts(map: &ClusterMap) -> Result<(), MapError> {
         *counts.entry(placement.node()).or_default() += 1;
     }
     match counts.into_iter().find(|(_, count)| *count > NODE_REPLICAS_MAX) {
-        Some((node, _)) => Err(MapError::Invalid(format!(
+        Some((node, _)) => invalid(format!(
             "node {node} would hold more than {NODE_REPLICAS_MAX} replicas; add nodes, or use fewer \
              databases or copies"
-        ))),
+        )),
         None => Ok(()),
     }
 }

@@ -9,7 +9,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use strandline_disk::canary;
 
-use super::MapError;
+use super::{MapError, invalid};
 use crate::cluster::{ClusterMap, CommitRule, GroupPlan, Route};
 use crate::{ReplicaId, Term};
 
@@ -136,7 +136,7 @@ pub(super) fn set_mode(map: &mut ClusterMap, change: &ModeChange) -> Result<(), 
         return Err(MapError::UnknownDatabase(name.clone()));
     }
     if *min_in_sync == Some(0) {
-        return Err(MapError::Invalid("min-in-sync must be at least 1".into()));
+        return invalid("min-in-sync must be at least 1");
     }
 
     if database.is_none() {
@@ -152,10 +152,10 @@ pub(super) fn set_mode(map: &mut ClusterMap, change: &ModeChange) -> Result<(), 
         if let Some(min) = *min_in_sync {
             let copies = plan.data_replicas().count();
             if usize::from(min) > copies {
-                return Err(MapError::Invalid(format!(
+                return invalid(format!(
                     "min-in-sync must be at most {copies}, the number of replicas of group \
                      {group} that hold data"
-                )));
+                ));
             }
             plan.min_in_sync = min;
         }

@@ -230,10 +230,14 @@ pub enum MapError {
     Invalid(String),
 }
 
+fn invalid<T>(reason: impl Into<String>) -> Result<T, MapError> {
+    Err(MapError::Invalid(reason.into()))
+}
+
 impl MapChange {
     /// Returns the change that adds `node`.
     pub fn add_node(node: &NodeInfo) -> MapChange {
-        MapChange::AddNode { id: node.id, entry: nodes::unnamed_entry(node) }
+        MapChange::AddNode { id: node.id, entry: NodeEntry::unnamed(node) }
     }
 }
 
@@ -279,7 +283,7 @@ impl ClusterMap {
                 Ok(())
             }
             MapChange::SetUsers { .. } => {
-                Err(MapError::Invalid("the users were changed at the same time; try again".into()))
+                invalid("the users were changed at the same time; try again")
             }
 
             MapChange::AddNode { id, entry } => nodes::add(self, *id, entry),

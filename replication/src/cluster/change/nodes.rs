@@ -2,13 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::{MapError, replicas};
+use super::{MapError, invalid, replicas};
 use crate::cluster::nodes::{NODES_MAX, NodeInfo};
 use crate::cluster::{ClusterMap, DEFAULT_DATABASE, NodeEntry};
 use crate::ids::{GroupId, NodeId};
 
 pub(super) fn add(map: &mut ClusterMap, id: NodeId, entry: &NodeEntry) -> Result<(), MapError> {
-    let invalid = |reason: String| Err(MapError::Invalid(reason));
     if let Some(known) = map.nodes.get(&id) {
         // Anything but a repetition would take the id away from the node that has it.
         if known.info(id) == entry.info(id) && known.is_proxy == entry.is_proxy {
@@ -61,14 +60,14 @@ pub(super) fn remove(map: &mut ClusterMap, id: NodeId) -> Result<(), MapError> {
         return Err(MapError::UnknownNode(id));
     }
     if let Some(group) = map.groups.keys().find(|group| map.hosts(**group, id)) {
-        return Err(MapError::Invalid(format!(
+        return invalid(format!(
             "node {id} still holds a replica of group {group}; move or remove its replicas first"
-        )));
+        ));
     }
     // An empty set would allow the database on every node.
     let is_last = |nodes: &BTreeSet<NodeId>| nodes.iter().eq([&id]);
     if let Some((name, _)) = map.databases.iter().find(|(_, database)| is_last(&database.nodes)) {
-        return Err(MapError::Invalid(format!("node {id} is the only node of database {name}")));
+        return invalid(format!("node {id} is the only node of database {name}"));
     }
 
     map.moved.remove(&id);
@@ -76,9 +75,9 @@ pub(super) fn remove(map: &mut ClusterMap, id: NodeId) -> Result<(), MapError> {
         return Ok(());
     }
     if !map.acceptors.is_empty() && map.nodes.values().all(|node| node.directory.is_none()) {
-        return Err(MapError::Invalid(format!(
+        return invalid(format!(
             "node {id} is the only node that can decide the cluster map; start another node first"
-        )));
+        ));
     }
 
     for node in map.nodes.values_mut() {
@@ -90,14 +89,9 @@ pub(super) fn remove(map: &mut ClusterMap, id: NodeId) -> Result<(), MapError> {
     Ok(())
 }
 
-pub(super) fn unnamed_entry(node: &NodeInfo) -> NodeEntry {
-    let NodeInfo { address, peer_address, is_witness, .. } = node.clone();
-    NodeEntry { address, peer_address, is_witness, ..NodeEntry::default() }
-}
-
 pub(super) fn add_member(map: &mut ClusterMap, node: &NodeInfo) -> Result<(), MapError> {
     let gains_capacity = !map.nodes.contains_key(&node.id) && !node.is_witness;
-    add(map, node.id, &unnamed_entry(node))?;
+    add(map, node.id, &NodeEntry::unnamed(node))?;
 
     // The operator expects the node to get its share, even if the slots were assigned by hand.
     if let Some(database) = map.databases.get_mut(DEFAULT_DATABASE) {
@@ -199,9 +193,9 @@ pub(super) fn check_spare(
         Some(down) => format!("start or remove node {}, which is down,", down.node()),
         None => "add a node".to_owned(),
     };
-    Err(MapError::Invalid(format!(
+    invalid(format!(
         "without node {id}, group {group} would have {loss}; {remedy} first, or force the removal"
-    )))
+    ))
 }
 
 pub(super) fn leave_group(

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use strandline_disk::canary;
 
-use super::MapError;
+use super::{MapError, invalid};
 use crate::Term;
 use crate::cluster::{ClusterMap, CommitRule, DirectoryId, Leaving, Placement, Recovery};
 use crate::ids::{GroupId, LogId, NodeId};
@@ -15,7 +15,7 @@ pub(super) fn add(map: &mut ClusterMap, group: GroupId, node: NodeId) -> Result<
     }
     let entry = map.node_mut(node)?;
     if entry.is_proxy {
-        return Err(MapError::Invalid(format!("node {node} is a proxy and holds no replicas")));
+        return invalid(format!("node {node} is a proxy and holds no replicas"));
     }
     let is_witness = entry.is_witness;
     let replica = map.new_replica_id(node);
@@ -29,9 +29,9 @@ pub(super) fn remove(map: &mut ClusterMap, group: GroupId, node: NodeId) -> Resu
         plan.retire(placement.replica);
     }
     if plan.replicas.iter().all(|placement| placement.is_witness) {
-        return Err(MapError::Invalid(format!(
+        return invalid(format!(
             "node {node} holds the last copy of group {group}; add another replica first"
-        )));
+        ));
     }
     Ok(())
 }
@@ -73,7 +73,7 @@ pub(super) fn prefer_leader(
 ) -> Result<(), MapError> {
     let plan = map.plan_mut(group)?;
     if plan.placement_on(node).is_none_or(|placement| placement.is_witness) {
-        return Err(MapError::Invalid(format!("node {node} holds no copy of group {group}")));
+        return invalid(format!("node {node} holds no copy of group {group}"));
     }
     if plan.preferred_leader == instead_of {
         plan.preferred_leader = Some(node);
@@ -97,10 +97,7 @@ pub(super) fn recover(
         return Ok(());
     }
     if !plan.lists(seed.replica) || seed.is_witness {
-        return Err(MapError::Invalid(format!(
-            "replica {} holds no current copy of group {group}",
-            seed.replica
-        )));
+        return invalid(format!("replica {} holds no current copy of group {group}", seed.replica));
     }
 
     let mut survivors: Vec<&Placement> =

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use super::databases::{database_mut, give_slots, loads, new_group};
-use super::{MapError, nodes, replicas};
+use super::{MapError, invalid, nodes, replicas};
 use crate::cluster::{ClusterMap, DEFAULT_DATABASE, NodeEntry, SlotSet};
 use crate::ids::{GroupId, NodeId};
 
@@ -60,10 +60,6 @@ pub(super) fn edit(map: &mut ClusterMap, change: &RoleChange) -> Result<(), MapE
     }
 }
 
-fn invalid(reason: impl Into<String>) -> Result<(), MapError> {
-    Err(MapError::Invalid(reason.into()))
-}
-
 fn join(
     map: &mut ClusterMap,
     entry: &NodeEntry,
@@ -96,7 +92,7 @@ fn add_slots(
 ) -> Result<(), MapError> {
     let entry = map.node_mut(node)?.clone();
     let database = database_mut(map, name)?.clone();
-    if entry.is_witness || entry.replicates.is_some() {
+    if !entry.can_own() {
         return invalid(format!("node {node} is a witness or a replica, and cannot own slots"));
     }
     if !database.is_sharded || !map.nodes_for(&database).any(|id| id == node) {
@@ -181,7 +177,7 @@ impl ClusterMap {
 mod tests {
     use super::*;
     use crate::cluster::MapChange;
-    use crate::cluster::nodes::NodeList;
+    use crate::cluster::nodes::numbered;
 
     /// Applies a change, and checks that repeating it has no effect.
     fn apply(map: &ClusterMap, change: RoleChange) -> Result<ClusterMap, MapError> {
@@ -198,8 +194,7 @@ mod tests {
     }
 
     fn founded(slots: SlotSet) -> ClusterMap {
-        let map =
-            ClusterMap::founding_without_slots(&NodeList::parse_peers(1, "1=a:1").unwrap(), 3);
+        let map = ClusterMap::founding_without_slots(&numbered(1), 3);
         let (database, avoid) = (DEFAULT_DATABASE.to_owned(), BTreeSet::new());
         apply(&map, RoleChange::AddSlots { database, node: NodeId(1), slots, avoid }).unwrap()
     }

@@ -3,8 +3,8 @@
 
 use strandline_disk::canary;
 
-use super::MapError;
 use super::databases::database_mut;
+use super::{MapError, invalid};
 use crate::cluster::{ClusterMap, Database, MoveIntent, SlotMove, SlotSet};
 use crate::ids::GroupId;
 
@@ -103,10 +103,6 @@ fn enqueue(database: &mut Database, order: SlotMove) -> Result<(), MapError> {
     Ok(())
 }
 
-fn invalid<T>(reason: String) -> Result<T, MapError> {
-    Err(MapError::Invalid(reason))
-}
-
 pub(super) fn cancel(map: &mut ClusterMap, id: u64) {
     let moves = map.databases.values_mut().flat_map(|database| &mut database.moves);
     moves.filter(|one| one.id == id).for_each(|one| one.intent = MoveIntent::Cancelled);
@@ -142,13 +138,12 @@ impl ClusterMap {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::nodes::NodeList;
+    use crate::cluster::nodes::numbered;
     use crate::cluster::{DEFAULT_DATABASE, MapChange};
 
     #[test]
     fn slots_change_their_group_only_when_a_move_has_succeeded() {
-        let nodes = NodeList::parse_peers(1, "1=a:1,2=b:1,3=c:1").unwrap();
-        let first = ClusterMap::founding_sharded(&nodes, 3);
+        let first = ClusterMap::founding_sharded(&numbered(3), 3);
         let start = |last, from, to| MapChange::StartMove {
             slots: SlotSet::range(0..=last),
             from: GroupId(from),
@@ -171,8 +166,7 @@ mod tests {
 
     #[test]
     fn promised_slots_join_a_waiting_move_and_stay_queued_until_they_move_or_are_cancelled() {
-        let nodes = NodeList::parse_peers(1, "1=a:1,2=b:1,3=c:1").unwrap();
-        let mut map = ClusterMap::founding_sharded(&nodes, 3);
+        let mut map = ClusterMap::founding_sharded(&numbered(3), 3);
         let promise = |slot, to| MapChange::PromiseMove {
             slots: SlotSet::range(slot..=slot),
             from: GroupId(1),

@@ -7,7 +7,7 @@ use strandline_disk::SimulatedDisk;
 use super::*;
 use crate::cluster::RecoveryPlan;
 use crate::cluster::detector::Heartbeat;
-use crate::cluster::nodes::{NodeInfo, NodeList};
+use crate::cluster::nodes::{NodeInfo, numbered};
 use crate::cluster::paxos::Proposal;
 use crate::cluster::{Leader, MapError, SlotSet};
 use crate::ids::ClusterId;
@@ -37,8 +37,7 @@ fn info(id: u64) -> NodeInfo {
 }
 
 fn founding(count: u64) -> ClusterMap {
-    let list: Vec<String> = (1..=count).map(|id| info(id).to_string()).collect();
-    ClusterMap::founding(&NodeList::parse_peers(1, &list.join(",")).unwrap())
+    ClusterMap::founding(&numbered(count))
         .with_directories((1..=count).map(|id| (NodeId(id), DirectoryId(id))))
 }
 
@@ -72,14 +71,9 @@ impl Cluster {
     /// Starts a node on an empty disk.
     fn create(&mut self, id: u64, directory: DirectoryId, map: ClusterMap) {
         let disk = SimulatedDisk::new(id);
-        let created = Controller::create(
-            disk.mount(),
-            DIR.as_ref(),
-            self.config(),
-            NodeId(id),
-            directory,
-            map,
-        );
+        let config = self.config();
+        let created =
+            Controller::create(disk.mount(), DIR.as_ref(), config, NodeId(id), directory, map);
         self.running.insert(id, created.unwrap());
         self.disks.insert(id, disk);
     }

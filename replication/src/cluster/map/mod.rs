@@ -360,13 +360,12 @@ impl ClusterMap {
 impl NodeEntry {
     /// Creates the entry of a node, with a name that derives from the cluster and the node's id.
     pub fn new(cluster: ClusterId, node: &NodeInfo) -> NodeEntry {
-        NodeEntry {
-            address: node.address.clone(),
-            peer_address: node.peer_address.clone(),
-            is_witness: node.is_witness,
-            ..NodeEntry::default()
-        }
-        .named(cluster, node.id)
+        Self::unnamed(node).named(cluster, node.id)
+    }
+
+    pub(super) fn unnamed(node: &NodeInfo) -> NodeEntry {
+        let NodeInfo { address, peer_address, is_witness, .. } = node.clone();
+        NodeEntry { address, peer_address, is_witness, ..NodeEntry::default() }
     }
 
     /// Gives an entry without a name the one that derives from the cluster and the node's id.
@@ -376,6 +375,11 @@ impl NodeEntry {
             self.name = format!("{:08x}{:032x}", id.0, cluster.0);
         }
         self
+    }
+
+    /// Whether the node can be the preferred leader of a group.
+    pub(super) fn can_own(&self) -> bool {
+        !self.is_witness && self.replicates.is_none()
     }
 
     /// Checks the form of the addresses.

@@ -200,19 +200,14 @@ impl SlotTable {
         self.0.iter().map(|run| run.group).collect()
     }
 
-    /// Gives `slots` to `group`, whichever groups had them before.
-    pub fn assign(&mut self, slots: &SlotSet, group: GroupId) {
-        self.set(slots, Some(group));
-    }
-
-    fn set(&mut self, slots: &SlotSet, owner: Option<GroupId>) {
+    /// Gives `slots` to `owner`, whichever groups had them before.
+    pub fn assign(&mut self, slots: &SlotSet, owner: GroupId) {
         let mut groups = self.groups();
-        groups.extend(owner);
+        groups.insert(owner);
         let mut runs = Vec::new();
         for group in groups {
             let before = self.slots_of(group);
-            let after =
-                if Some(group) == owner { before.union(slots) } else { before.difference(slots) };
+            let after = if group == owner { before.union(slots) } else { before.difference(slots) };
             runs.extend(after.0.into_iter().map(|(first, last)| Run { first, last, group }));
         }
         runs.sort_unstable_by_key(|run| run.first);
@@ -245,12 +240,12 @@ mod tests {
             assert_eq!(one.intersection(&other), (&left & &right).into_iter().collect());
             assert_eq!(one.len() + one.complement().len(), usize::from(SLOT_COUNT));
 
-            let owner = Some(GroupId(random.below(3))).filter(|group| group.0 > 0);
-            table.set(&one, owner);
+            let owner = GroupId(1 + random.below(3));
+            table.assign(&one, owner);
             owners.extend(one.iter().map(|slot| (slot, owner)));
             for slot in (0..12).chain(SLOT_COUNT - 12..SLOT_COUNT + 2) {
                 assert_eq!(one.contains(slot), left.contains(&slot));
-                assert_eq!(table.owner(slot), owners.get(&slot).copied().flatten());
+                assert_eq!(table.owner(slot), owners.get(&slot).copied());
             }
         }
     }

@@ -209,8 +209,7 @@ impl<'a> Scope<'a> {
         let groups: BTreeMap<GroupId, &GroupPlan> = map.groups_of(name).collect();
         let nodes: BTreeSet<NodeId> =
             map.nodes_for(database).filter(|node| !cluster.is_lost(*node)).collect();
-        let can_own =
-            |id: &&NodeId| !map.nodes[id].is_witness && map.nodes[id].replicates.is_none();
+        let can_own = |id: &&NodeId| map.nodes[id].can_own();
         let mut owners: BTreeMap<_, _> = nodes.iter().filter(can_own).map(|id| (*id, 0)).collect();
         for owner in groups.values().filter_map(|plan| plan.preferred_leader) {
             owners.entry(owner).and_modify(|count| *count += 1);

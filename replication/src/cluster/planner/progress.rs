@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Cluster, Observations, holders, next_step};
-use crate::cluster::{ClusterMap, SlotSet};
+use crate::cluster::{ClusterMap, SlotMove, SlotSet};
 use crate::ids::NodeId;
 
 /// The most tasks that one description names.
@@ -28,13 +28,8 @@ pub fn progress(
     let needed = map.groups.values().flat_map(holders).chain([node]).filter(is_awaited);
     let mut silent = needed.filter(|id| !cluster.is_running(*id) && !map.nodes[id].is_draining);
     tasks.extend(silent.next().map(|id| format!("node {id} does not answer")));
-    tasks.extend(map.moves().map(|moving| {
-        format!(
-            "moving {} slots from group {} to group {}",
-            moving.slots.len(),
-            moving.from,
-            moving.to
-        )
+    tasks.extend(map.moves().map(|SlotMove { slots, from, to, .. }| {
+        format!("moving {} slots from group {from} to group {to}", slots.len())
     }));
     for (id, plan) in map.groups.iter().filter(|(id, _)| !cluster.is_settled(**id)) {
         let voters = seen.groups.get(id).map(|report| &report.voters);

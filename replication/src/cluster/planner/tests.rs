@@ -1,7 +1,7 @@
 //! Runs the planner against a model in which replicas and slots move in random order.
 
 use super::*;
-use crate::cluster::nodes::NodeList;
+use crate::cluster::nodes::{NodeList, numbered};
 use crate::cluster::{DatabaseChange, MapChange, MapError, NodeEntry, RoleChange, SLOT_COUNT};
 
 const MIB: u64 = 1 << 20;
@@ -21,14 +21,6 @@ struct Model {
     random: u64,
 }
 
-fn list(text: &str) -> NodeList {
-    NodeList::parse_peers(1, text).unwrap()
-}
-
-fn nodes(count: u64) -> NodeList {
-    list(&(1..=count).map(|id| format!("{id}=host{id}:1")).collect::<Vec<_>>().join(","))
-}
-
 impl Model {
     fn new(map: ClusterMap) -> Model {
         Model {
@@ -46,7 +38,7 @@ impl Model {
     }
 
     fn sharded(count: u64) -> Model {
-        Model::new(ClusterMap::founding_sharded(&nodes(count), 3))
+        Model::new(ClusterMap::founding_sharded(&numbered(count), 3))
     }
 
     /// Gives each slot a random size with this mean.
@@ -70,11 +62,18 @@ impl Model {
 
     fn add(&mut self, entry: NodeEntry) -> NodeId {
         let id = NodeId(self.map.last_node + 1);
-        self.change(MapChange::AddNode {
-            id,
-            entry: NodeEntry { peer_address: format!("host{id}:1"), ..entry },
-        });
+        let entry = NodeEntry { peer_address: format!("host{id}:1"), ..entry };
+        self.change(MapChange::AddNode { id, entry });
         id
+    }
+
+    /// Creates the unsharded database `orders`.
+    fn create(&mut self, copies: u8, nodes: [u64; 3]) {
+        let name = "orders".to_owned();
+        let nodes = nodes.map(NodeId).into();
+        let avoid = BTreeSet::new();
+        let create = DatabaseChange::Create { name, is_sharded: false, copies, nodes, avoid };
+        self.change(MapChange::Database(create));
     }
 
     fn drain(&mut self, node: u64) -> Result<(), MapError> {
@@ -267,10 +266,8 @@ fn copies_are_spread_over_zones() {
     for _ in 0..2 {
         model.settle();
         for plan in model.map.groups.values() {
-            assert_eq!(
-                holders(plan).map(|node| &model.zones[&node]).collect::<BTreeSet<_>>().len(),
-                3
-            );
+            let zones: BTreeSet<_> = holders(plan).map(|node| &model.zones[&node]).collect();
+            assert_eq!(zones.len(), 3);
         }
         assert!(!model.lost.is_empty() || model.imbalance() < 1.1);
         model.lose(1);
@@ -279,7 +276,7 @@ fn copies_are_spread_over_zones() {
 
 #[test]
 fn an_ordinary_cluster_changes_only_when_a_node_is_drained() {
-    let mut model = Model::new(ClusterMap::founding(&nodes(5)));
+    let mut model = Model::new(ClusterMap::founding(&numbered(5)));
     model.add(NodeEntry::default());
     model.lose(2);
     assert_eq!(model.settle(), []);
@@ -290,7 +287,8 @@ fn an_ordinary_cluster_changes_only_when_a_node_is_drained() {
 
 #[test]
 fn proxies_get_nothing_and_witnesses_only_fill_a_gap() {
-    let mut model = Model::new(ClusterMap::founding_sharded(&list("1=a:1,2=b:1,3=c:1+witness"), 3));
+    let nodes = NodeList::parse_peers(1, "1=a:1,2=b:1,3=c:1+witness").unwrap();
+    let mut model = Model::new(ClusterMap::founding_sharded(&nodes, 3));
     let proxy = model.add(NodeEntry { is_proxy: true, ..NodeEntry::default() });
     assert_eq!(model.settle(), []);
     model.add(NodeEntry::default());
@@ -302,16 +300,7 @@ fn proxies_get_nothing_and_witnesses_only_fill_a_gap() {
 #[test]
 fn a_database_stays_on_its_nodes_and_keeps_its_last_copy() {
     let mut model = Model::sharded(5);
-    let name = "orders".to_owned();
-    let nodes = [3, 4, 5].map(NodeId).into();
-    let create = DatabaseChange::Create {
-        name,
-        is_sharded: false,
-        copies: 1,
-        nodes,
-        avoid: BTreeSet::new(),
-    };
-    model.change(MapChange::Database(create));
+    model.create(1, [3, 4, 5]);
     for _ in 0..2 {
         model.drain(model.holders(6)[0]).unwrap();
         model.settle();
@@ -326,11 +315,7 @@ fn a_database_stays_on_its_nodes_and_keeps_its_last_copy() {
 fn a_database_with_its_own_nodes_regains_a_copy_when_one_is_replaced() {
     for adds_first in [true, false] {
         let mut model = Model::sharded(3);
-        let name = "orders".to_owned();
-        let nodes = [1, 2, 3].map(NodeId).into();
-        let avoid = BTreeSet::new();
-        let create = DatabaseChange::Create { name, is_sharded: false, copies: 3, nodes, avoid };
-        model.change(MapChange::Database(create));
+        model.create(3, [1, 2, 3]);
         model.lose(3);
         for adds in [adds_first, !adds_first] {
             if adds {
@@ -391,10 +376,8 @@ fn a_follower_keeps_its_replica_and_takes_over_from_a_lost_primary() {
 #[test]
 fn a_manual_transfer_of_leadership_moves_no_data() {
     let mut model = Model::sharded(3);
-    let group = GroupId(1);
-    let node = NodeId(2);
     let instead_of = Some(NodeId(1));
-    model.change(MapChange::PreferLeader { group, node, instead_of });
+    model.change(MapChange::PreferLeader { group: GroupId(1), node: NodeId(2), instead_of });
     assert_eq!(model.settle(), []);
 }
 

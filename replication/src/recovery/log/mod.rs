@@ -70,7 +70,7 @@ pub(crate) struct LogRepair {
 }
 
 /// The half-open range of entries that is being fetched.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Fetch {
     first: u64,
     end: u64,
@@ -91,12 +91,7 @@ struct Fetch {
 
 impl Fetch {
     fn new((first, end): (u64, u64), corrupt_end: u64, is_tail: bool) -> Self {
-        let entries = Vec::new();
-        let failed = BTreeSet::new();
-        let asked = None;
-        let has_timed_out = false;
-        let leader = None;
-        Self { first, end, corrupt_end, entries, asked, failed, has_timed_out, leader, is_tail }
+        Self { first, end, corrupt_end, is_tail, ..Self::default() }
     }
 
     fn next(&self) -> u64 {
@@ -195,11 +190,8 @@ pub(crate) fn answer_request(core: &Core, from: ReplicaId, request: &Body, outpu
     }
 
     let is_leader = core.consensus.is_leader();
-    core.send(
-        from,
-        Body::Repair { end_term, first, entries, is_leader, is_trimmed, is_tail },
-        output,
-    );
+    let answer = Body::Repair { end_term, first, entries, is_leader, is_trimmed, is_tail };
+    core.send(from, answer, output);
 }
 
 impl LogRepair {

@@ -53,6 +53,17 @@ fn fetch(disk: &Arc<SimulatedDisk>, contents: &[Vec<u8>], fetched: &mut u64) -> 
     Ok(staging)
 }
 
+/// Returns a disk that has received the manifest and two thirds of the first table.
+fn interrupted(contents: &[Vec<u8>]) -> Arc<SimulatedDisk> {
+    let disk = SimulatedDisk::new(1);
+    let mut staging = begin(&disk, contents).unwrap();
+    staging.write(0, &contents[0]).unwrap();
+    for piece in contents[1].chunks(16 << 10).take(6) {
+        staging.write(1, piece).unwrap();
+    }
+    disk
+}
+
 fn check(disk: &Arc<SimulatedDisk>, contents: &[Vec<u8>], what: &str) {
     for (offer, bytes) in offers(contents).iter().zip(contents) {
         let found = disk.visible_content(&Path::new(DIR).join(&offer.name)).unwrap();
@@ -95,12 +106,7 @@ fn any_fault_loses_at_most_one_progress_interval() {
 #[test]
 fn a_newer_offer_reuses_the_files_of_an_older_one() {
     let contents = contents();
-    let disk = SimulatedDisk::new(1);
-    let mut staging = begin(&disk, &contents).unwrap();
-    staging.write(0, &contents[0]).unwrap();
-    for piece in contents[1].chunks(16 << 10).take(6) {
-        staging.write(1, piece).unwrap();
-    }
+    let disk = interrupted(&contents);
     disk.kill();
     let staging = begin(&disk, &contents).unwrap();
     assert_eq!(staging.extent(1), Some((144 << 10, 64 << 10)), "up to the last saved progress");
@@ -119,13 +125,7 @@ fn a_newer_offer_reuses_the_files_of_an_older_one() {
 #[test]
 fn a_partial_file_that_was_corrupted_is_fetched_again() {
     let contents = contents();
-    let disk = SimulatedDisk::new(1);
-    let mut staging = begin(&disk, &contents).unwrap();
-    staging.write(0, &contents[0]).unwrap();
-    for piece in contents[1].chunks(16 << 10).take(6) {
-        staging.write(1, piece).unwrap();
-    }
-    drop(staging);
+    let disk = interrupted(&contents);
     disk.flip_bit(&Path::new(DIR).join("1-a.table.part"), 8 << 13);
     let mut fetched = 0;
     let staging = fetch(&disk, &contents, &mut fetched).unwrap();

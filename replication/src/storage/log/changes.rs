@@ -17,15 +17,14 @@ impl Log {
 
     /// Whether any membership change is unapplied. The list of initial members is not a change.
     pub(crate) fn has_unapplied_change(&self) -> bool {
-        self.memberships.values().any(|entry| matches!(entry, MembershipEntry::Change(_)))
+        self.changes(u64::MAX).next().is_some()
     }
 
-    /// The index of the newest unapplied membership change at or before `last`.
-    pub(crate) fn newest_change(&self, last: u64) -> Option<u64> {
-        let mut changes = self.memberships.range(..=last).rev();
-        changes
-            .find(|(_, entry)| matches!(entry, MembershipEntry::Change(_)))
-            .map(|(index, _)| *index)
+    /// The indexes of the unapplied membership changes up to `last`, newest first.
+    pub(crate) fn changes(&self, last: u64) -> impl Iterator<Item = u64> {
+        let entries = self.memberships.range(..=last).rev();
+        let changes = entries.filter(|(_, entry)| matches!(entry, MembershipEntry::Change(_)));
+        changes.map(|(index, _)| *index)
     }
 
     /// The initial members, if the entry that lists them is unapplied.
@@ -47,9 +46,7 @@ impl Log {
         }
         let is_there = |term| term == hard.committed_in.0;
         let saved = self.term(hard.committed.0).is_some_and(is_there).then_some(hard.committed.0);
-        let is_change = |entry: &MembershipEntry| matches!(entry, MembershipEntry::Change(_));
-        let changes = self.memberships.iter().rev().filter(|(_, entry)| is_change(entry));
         let is_followed = |index: &u64| self.terms.has_pair_from(*index, self.last);
-        saved.max(changes.map(|(index, _)| *index).find(is_followed))
+        saved.max(self.changes(u64::MAX).find(is_followed))
     }
 }

@@ -409,11 +409,7 @@ impl Log {
 const MARK_EVERY: u64 = 1 << 20;
 
 /// The size of the smallest entry, which is only a header.
-const ENTRY_LEN_MIN: u64 = {
-    // A constant expression cannot call `try_from`.
-    assert!(ENTRY_HEADER_LEN == 32);
-    32
-};
+const ENTRY_LEN_MIN: u64 = ENTRY_HEADER_LEN as u64;
 
 fn corrupt(error: impl std::fmt::Display) -> Error {
     let reason = error.to_string();
@@ -425,17 +421,10 @@ mod tests {
     use std::path::Path;
 
     use strandline_disk::SimulatedDisk;
-    use strandline_engine::{Changes, Commit, DbOptions, EntryHeader, StateMachine};
+    use strandline_engine::{Commit, DbOptions, EntryHeader};
 
     use super::*;
-
-    struct NoCommands;
-
-    impl StateMachine for NoCommands {
-        fn apply(&mut self, _: &Entry<'_>, _: &mut Changes<'_>) -> strandline_engine::Result<()> {
-            panic!("nothing is committed")
-        }
-    }
+    use crate::replica::tests::Nothing;
 
     fn payload(len: usize) -> Bytes {
         let header = EntryHeader { term: 1, ..EntryHeader::of_kind(EntryKind::COMMAND) };
@@ -450,8 +439,8 @@ mod tests {
         options.wal.segment_size = 4 << 20;
         options.wal.segment_size_min = 4 << 20;
         let disk = SimulatedDisk::new(1);
-        let db = Db::open_with(disk, Path::new("/store"), options.clone(), Box::new(NoCommands))
-            .unwrap();
+        let db =
+            Db::open_with(disk, Path::new("/store"), options.clone(), Box::new(Nothing)).unwrap();
         Log::open(db, Terms::default(), &options).unwrap()
     }
 
@@ -465,10 +454,7 @@ mod tests {
             for batch in vec![payload(len); count].chunks(64) {
                 assert_eq!(log.append(batch).unwrap(), Appended::Done);
                 log.db().log().sync().unwrap();
-                ends.extend(batch.iter().map(|_| 0));
-                for at in ends.len() - batch.len()..ends.len() {
-                    ends[at] = ends[at - 1] + u64::try_from(len).unwrap();
-                }
+                batch.iter().for_each(|_| ends.push(ends[ends.len() - 1] + len as u64));
             }
         }
         assert!(log.first_in_memory() > 64, "the large entries are not cached");
@@ -481,6 +467,7 @@ mod tests {
             );
         }
     }
+
     /// An open reader would keep a trimmed segment from being reused.
     #[test]
     fn readers_of_trimmed_segments_are_closed() {
