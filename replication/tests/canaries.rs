@@ -9,9 +9,11 @@ mod common;
 
 use std::collections::BTreeSet;
 use std::panic::catch_unwind;
-use std::path::Path;
 
-use common::{Cluster, DIR, options, set, workload};
+use common::groups::Groups;
+use common::script::replicas::Replicas;
+use common::script::run_one;
+use common::{Cluster, corrupt_log, options, set, workload};
 use strandline_disk::canary;
 use strandline_disk::simulated::Survival;
 use strandline_replication::{
@@ -19,6 +21,22 @@ use strandline_replication::{
 };
 
 type Checker = fn(u64);
+
+/// Three replicas that have elected a leader and are idle. Also returns the leader.
+fn idle_cluster(seed: u64) -> (Cluster, u64) {
+    let mut cluster = Cluster::new(3, seed);
+    let leader = cluster.elect();
+    cluster.rounds(20);
+    (cluster, leader)
+}
+
+fn lost_logs(title: &str, seed: u64) {
+    run_one::<Replicas>("lost_logs", title, seed);
+}
+
+fn cluster_map(title: &str) {
+    run_one::<Groups>("cluster_map", title, 0);
+}
 
 fn random(seed: u64) {
     workload::run(seed);
@@ -29,35 +47,12 @@ fn full_followers(seed: u64) {
     common::full_disks::fill_and_empty(&[2, 3], seed);
 }
 
-/// A follower loses its log while the leader is partitioned.
-fn lost_log(seed: u64) {
-    let mut cluster = Cluster::new(3, seed);
-    let leader = cluster.elect();
-    cluster.rounds(20);
-    let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-    cluster.isolate(others[1]);
-    cluster.commit(leader, &[b"precious"]);
-    cluster.heal();
-    cluster.isolate(leader);
-    cluster.lose_log(others[0]);
-    cluster.rounds(100);
-    for id in others {
-        cluster.propose(id, &[b"other"]);
-    }
-    cluster.rounds(20);
-    cluster.heal();
-    cluster.settle();
-}
-
 /// Leaders are repeatedly partitioned with entries that no other replica has.
 fn divergence(seed: u64) {
-    let mut cluster = Cluster::new(3, seed);
-    cluster.elect();
-    cluster.rounds(20);
+    let (mut cluster, _) = idle_cluster(seed);
     for _ in 0..8 {
-        cluster.until("a leader", |cluster| cluster.leader().is_some());
-        let leader = cluster.leader().unwrap();
-        let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+        let leader = cluster.await_any_leader();
+        let others = cluster.others(leader);
         // One follower may stay connected.
         let unreachable = others[cluster.random.index(2)];
         match cluster.random.chance(500) {
@@ -81,11 +76,11 @@ fn divergence(seed: u64) {
                 cluster.propose(id, &[&value]);
             }
         }
-        let rounds = cluster.random.below(4);
-        cluster.rounds(usize::try_from(rounds).unwrap());
+        let rounds = cluster.random.index(4);
+        cluster.rounds(rounds);
         cluster.heal();
-        let rounds = cluster.random.below(20);
-        cluster.rounds(usize::try_from(rounds).unwrap());
+        let rounds = cluster.random.index(20);
+        cluster.rounds(rounds);
     }
     cluster.settle();
 }
@@ -98,9 +93,8 @@ fn figure_8(seed: u64) {
     cluster.elect();
     cluster.rounds(20);
     for _ in 0..12 {
-        cluster.until("a leader", |cluster| cluster.leader().is_some());
-        let first = cluster.leader().unwrap();
-        let others: Vec<u64> = (1..=3).filter(|id| *id != first).collect();
+        let first = cluster.await_any_leader();
+        let others = cluster.others(first);
         cluster.isolate(first);
         let value = cluster.token.to_le_bytes();
         cluster.propose(first, &[&value]);
@@ -151,9 +145,7 @@ fn figure_8(seed: u64) {
 /// Two candidates that cannot reach each other campaign in the same term. The third replica loses
 /// power after each vote that it grants.
 fn double_vote(seed: u64) {
-    let mut cluster = Cluster::new(3, seed);
-    cluster.elect();
-    cluster.rounds(20);
+    let (mut cluster, _) = idle_cluster(seed);
     for _ in 0..6 {
         for id in 1..=3 {
             cluster.reopen(id, true);
@@ -161,7 +153,7 @@ fn double_vote(seed: u64) {
             cluster.step(id, Event::LogMoved);
         }
         let voter = 1 + cluster.random.below(3);
-        let others: Vec<u64> = (1..=3).filter(|id| *id != voter).collect();
+        let others = cluster.others(voter);
         cluster.cut.extend([(others[0], others[1]), (others[1], others[0])]);
         for id in &others {
             cluster.step(*id, Event::Campaign);
@@ -190,9 +182,7 @@ fn double_vote(seed: u64) {
 /// The leader fails before its followers learn the commit index, and its successor is asked to read
 /// at once.
 fn early_reader(seed: u64) {
-    let mut cluster = Cluster::new(3, seed);
-    let leader = cluster.elect();
-    cluster.rounds(20);
+    let (mut cluster, leader) = idle_cluster(seed);
     let token = cluster.propose(leader, &[b"acknowledged"]);
     while !cluster.acknowledged.contains(&token) {
         cluster.deliver_one();
@@ -229,16 +219,14 @@ fn unsynced_follower(seed: u64) {
 /// Only the leader and one follower are connected. One of them has a slow disk and loses power, and
 /// must then form a quorum with the third replica.
 fn unsynced(seed: u64, stalls_leader: bool) {
-    let mut cluster = Cluster::new(3, seed);
-    let leader = cluster.elect();
-    cluster.rounds(20);
-    let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+    let (mut cluster, leader) = idle_cluster(seed);
+    let others = cluster.others(leader);
     let (stalled, healthy) = match stalls_leader {
         true => (leader, others[0]),
         false => (others[0], leader),
     };
     cluster.isolate(others[1]);
-    let disk = cluster.nodes[&stalled].disk.clone();
+    let disk = cluster.disk(stalled).clone();
     disk.set_survival(Survival::NOTHING);
     cluster.slow = stalled;
     cluster.propose(leader, &[b"precious"]);
@@ -262,11 +250,9 @@ fn unsynced(seed: u64, stalls_leader: bool) {
 
 /// A partitioned leader whose clock has stopped receives reads after it has been deposed.
 fn deposed_reader(seed: u64) {
-    let mut cluster = Cluster::new(3, seed);
-    let leader = cluster.elect();
-    cluster.rounds(20);
+    let (mut cluster, leader) = idle_cluster(seed);
     cluster.isolate(leader);
-    let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+    let others = cluster.others(leader);
     for _ in 0..60 {
         for id in others.iter().copied() {
             cluster.step(id, Event::Tick);
@@ -284,12 +270,10 @@ fn deposed_reader(seed: u64) {
 
 /// Two of three voters are replaced in one change, while the old and new voters are partitioned.
 fn joint(seed: u64) {
-    let mut cluster = Cluster::new(3, seed);
-    let leader = cluster.elect();
-    cluster.rounds(20);
+    let (mut cluster, leader) = idle_cluster(seed);
     cluster.add(options(4, &[], seed));
     cluster.add(options(5, &[], seed));
-    let gone: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+    let gone = cluster.others(leader);
     for id in [4, 5] {
         cluster.change(vec![set(id, MemberRole::Learner)]);
         cluster.rounds(30);
@@ -323,14 +307,13 @@ fn joint(seed: u64) {
 fn snapshot(seed: u64) {
     let mut cluster =
         Cluster::of(&[1, 2, 3], seed, |options| options.retention_bytes_max = 128 << 10);
-    let leader = cluster.elect();
-    let away = (1..=3).find(|id| *id != leader).unwrap();
+    let (leader, away) = cluster.elect_with_follower();
     cluster.isolate(away);
     cluster.write_rounds(leader, 150, &[&[5; 1000]]);
     cluster.heal();
-    cluster.nodes[&away].disk.set_survival(Survival::NOTHING);
-    let rounds = cluster.random.below(60);
-    cluster.rounds(usize::try_from(rounds).unwrap());
+    cluster.disk(away).set_survival(Survival::NOTHING);
+    let rounds = cluster.random.index(60);
+    cluster.rounds(rounds);
     cluster.reopen(away, true);
     cluster.settle();
 }
@@ -338,9 +321,7 @@ fn snapshot(seed: u64) {
 /// A partitioned leader loses power as it starts its second segment, and the end of its first is
 /// corrupt. Neither the corrupt entries nor those just before them were committed.
 fn corrupt_uncommitted_entries(seed: u64) {
-    let mut cluster = Cluster::new(3, seed);
-    let first = cluster.elect();
-    cluster.rounds(20);
+    let (mut cluster, first) = idle_cluster(seed);
     for _ in 0..cluster.random.below(4) {
         cluster.propose(first, &[b"before"]);
         cluster.round();
@@ -353,18 +334,15 @@ fn corrupt_uncommitted_entries(seed: u64) {
     }
     cluster.propose(first, &[&[8; 1000]]);
     for _ in 0..cluster.random.below(4) {
-        cluster.nodes[&first].disk.complete_one();
+        cluster.disk(first).complete_one();
         cluster.step(first, Event::LogMoved);
     }
     cluster.crash(first, true);
-    let path = Path::new(DIR).join("groups/1/log/0000000000000001.segment");
     let start = 4096 * (4 + cluster.random.below(10));
-    for offset in (start..60 << 10).step_by(4096) {
-        cluster.nodes[&first].disk.corrupt(&path, offset, &[0xa5; 300]);
-    }
+    corrupt_log::blocks(&cluster, first, 1, start..60 << 10);
     cluster.heal();
     cluster.queue.clear();
-    cluster.until("another leader", |cluster| cluster.leader().is_some());
+    cluster.await_any_leader();
     for _ in 0..20 {
         let leader = cluster.leader().unwrap();
         cluster.propose(leader, &[b"committed"]);
@@ -379,45 +357,8 @@ fn corrupt_uncommitted_entries(seed: u64) {
     cluster.settle();
 }
 
-/// A voter's newer slot of the hard state is corrupt after it has voted.
-fn corrupt_slot(seed: u64) {
-    let mut cluster = Cluster::new(3, seed);
-    let leader = cluster.elect();
-    let voter = leader % 3 + 1;
-    cluster.rounds(5);
-    cluster.crash(leader, true);
-    cluster.elect();
-    let before = cluster.replica(voter).hard_state();
-    cluster.crash(voter, true);
-    let path = Path::new(DIR).join("groups/1/hard-state");
-    cluster.nodes[&voter].disk.flip_bit(&path, 8 * (4096 * (seed % 2) + 33));
-    cluster.open(voter).unwrap();
-    let after = cluster.replica(voter).hard_state();
-    assert_eq!((after.term, after.vote), (before.term, before.vote), "a vote was forgotten");
-}
-
-fn empty_disk(_: u64) {
-    common::groups::replace_the_disk_of_the_second_copy();
-}
-
-fn old_members(_: u64) {
-    common::groups::return_after_a_recovery();
-}
-
-fn newer_survivor(_: u64) {
-    common::groups::recover_from_the_older_survivor();
-}
-
-/// The initial member loses its log tail, including the change that added a second voter.
-fn lost_membership_change(seed: u64) {
-    let mut cluster = common::grown::lose_membership_change(seed, |_| ());
-    cluster.rounds(100);
-    cluster.open(2).unwrap();
-    cluster.settle();
-}
-
 /// Each canary's number, its budget of seeds, and the scenario that must catch it.
-const CANARIES: [(u8, u64, Checker); 29] = [
+const CANARIES: [(u8, u64, Checker); 28] = [
     (canary::LEADER_COUNTS_UNSYNCED, 1_000, unsynced_leader),
     (canary::FOLLOWER_ACKNOWLEDGES_UNSYNCED, 500, unsynced_follower),
     (canary::VOTE_NOT_PERSISTED, 2_000, double_vote),
@@ -434,20 +375,20 @@ const CANARIES: [(u8, u64, Checker); 29] = [
     (canary::READ_BEFORE_FIRST_COMMIT, 50, early_reader),
     (canary::READ_BEFORE_APPLY, 2_000, random),
     (canary::JOINT_QUORUM_AS_ONE_MAJORITY, 1_000, joint),
-    (canary::EMPTY_DISK_VOTES, 1, empty_disk),
+    (canary::EMPTY_DISK_VOTES, 1, |_| cluster_map("An empty disk does not vote")),
     (canary::ELECTION_BY_HALF, 50, random),
     (canary::REPAIRED_BEHIND_ANOTHER_TERM, 100, corrupt_uncommitted_entries),
-    (canary::MEMBERS_FORGOTTEN, 10, lost_membership_change),
-    (canary::CONDITIONAL_VOTE_COUNTED, 50, lost_log),
-    (canary::HARD_STATE_WRITTEN_ONCE, 10, corrupt_slot),
-    (canary::REMOVED_CANDIDATE_GETS_VOTE, 10, common::grown::campaign_after_removal),
-    (canary::UNINFORMED_CANDIDATE_GETS_VOTE, 10, common::grown::campaign_with_old_voters),
-    (canary::OLD_MEMBER_NOT_FENCED, 1, old_members),
-    (canary::NEWER_SURVIVOR_KEEPS_DATA, 1, newer_survivor),
+    (canary::MEMBERS_FORGOTTEN, 10, |seed| lost_logs("A replica that lost a membership", seed)),
+    (canary::CONDITIONAL_VOTE_COUNTED, 50, |seed| lost_logs("The followers elect nobody", seed)),
+    (canary::HARD_STATE_WRITTEN_ONCE, 10, |seed| {
+        run_one::<Replicas>("corruption", "A corrupt slot", seed)
+    }),
+    (canary::REMOVED_CANDIDATE_GETS_VOTE, 10, |seed| lost_logs("A removed node", seed)),
+    (canary::UNINFORMED_CANDIDATE_GETS_VOTE, 10, |seed| lost_logs("A node that still", seed)),
+    (canary::OLD_MEMBER_NOT_FENCED, 1, |_| cluster_map("Old members are fenced")),
+    (canary::NEWER_SURVIVOR_KEEPS_DATA, 1, |_| cluster_map("A survivor that is ahead")),
     (canary::FULL_FOLLOWERS_IGNORED, 1, full_followers),
     (canary::WRITERS_OUTRUN_SNAPSHOT, 1, common::transfers::outrun_a_transfer),
-    // Skipped here. The test also runs every scenario without a canary.
-    (0, 0, random),
 ];
 
 #[test]
@@ -458,7 +399,7 @@ fn every_canary_is_caught_within_its_budget() {
         std::env::var("STRANDLINE_CANARY").ok().and_then(|text| text.parse().ok());
     let mut missed = Vec::new();
     for (number, budget, checker) in CANARIES {
-        if number == 0 || only.is_some_and(|only| only != number) {
+        if only.is_some_and(|only| only != number) {
             continue;
         }
         canary::switch_on(number);
@@ -477,9 +418,10 @@ fn every_canary_is_caught_within_its_budget() {
             None => missed.push((number, budget)),
         }
     }
-    let checkers: [Checker; 15] = [
+
+    // Without a canary all of them pass. The other test program shows that for the scripts.
+    let checkers: [Checker; 12] = [
         random,
-        lost_log,
         joint,
         snapshot,
         divergence,
@@ -490,8 +432,6 @@ fn every_canary_is_caught_within_its_budget() {
         unsynced_follower,
         deposed_reader,
         corrupt_uncommitted_entries,
-        corrupt_slot,
-        lost_membership_change,
         common::transfers::outrun_a_transfer,
     ];
     for checker in checkers {

@@ -5,7 +5,9 @@
 mod api;
 mod common;
 mod corruption;
+mod group;
 mod membership;
 mod real_disk;
 mod recovery;
+mod scenarios;
 mod snapshot;

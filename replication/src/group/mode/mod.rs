@@ -278,6 +278,3 @@ impl ModeLayer {
         }
     }
 }
-
-#[cfg(test)]
-mod tests;

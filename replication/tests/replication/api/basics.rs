@@ -1,81 +1,17 @@
 //! Elections, proposals and reads under crashes and partitions.
 
+use strandline_replication::{Body, Envelope, Event, RejectReason, ReplicaId, Role, VoteKind};
+
 use crate::common;
-
-use common::{Cluster, options, voters};
-use strandline_replication::{
-    Body, Envelope, Event, Options, RejectReason, ReplicaId, Role, VoteKind,
-};
-
-#[test]
-fn a_leader_is_elected_and_entries_reach_all_replicas() {
-    let mut cluster = Cluster::new(3, 1);
-    let leader = cluster.elect();
-    cluster.commit(leader, &[b"a", b"b"]);
-    cluster.converge();
-    let status = cluster.status(leader);
-    assert_eq!(status.committed, status.last);
-    cluster.rounds(5);
-    assert_eq!(cluster.status(leader).min_match_index, status.last);
-    for node in cluster.nodes.values() {
-        let db = node.replica.as_ref().unwrap().db();
-        let value = db.get(strandline_engine::KeyspaceId::DEFAULT, b"b").unwrap();
-        assert!(value.is_some(), "replica {}", node.id);
-    }
-}
+use crate::common::Cluster;
 
 #[test]
 fn a_follower_refuses_proposals_and_names_the_leader() {
     let mut cluster = Cluster::new(3, 2);
-    let leader = cluster.elect();
-    let follower = (1..=3).find(|id| *id != leader).unwrap();
+    let (leader, follower) = cluster.elect_with_follower();
     let token = cluster.propose(follower, &[b"a"]);
     let leader = Some(ReplicaId(leader));
     assert_eq!(cluster.refusal(follower, token), Some(RejectReason::NotLeader { leader }));
-}
-
-#[test]
-fn a_sole_replica_commits() {
-    let mut cluster = Cluster::new(1, 3);
-    let leader = cluster.elect();
-    cluster.commit(leader, &[b"a"]);
-    cluster.reopen(leader, true);
-    cluster.settle();
-    assert!(cluster.history.values().any(|(_, command)| command == b"a"));
-}
-
-#[test]
-fn a_crashed_leader_is_replaced_and_rejoins() {
-    let mut cluster = Cluster::new(3, 4);
-    let first = cluster.elect();
-    cluster.write_rounds(first, 50, &[]);
-    cluster.crash(first, true);
-    let second = cluster.await_successor(first);
-    for at in 50..100_u32 {
-        cluster.propose(second, &[&at.to_le_bytes()]);
-        cluster.round();
-    }
-    cluster.open(first).unwrap();
-    cluster.converge();
-    assert!(cluster.acknowledged.len() >= 90, "{}", cluster.acknowledged.len());
-}
-
-/// The deposed leader holds entries that no other replica has. The next leader overwrites them.
-#[test]
-fn a_conflicting_suffix_is_truncated() {
-    let mut cluster = Cluster::new(3, 5);
-    let first = cluster.elect();
-    cluster.isolate(first);
-    let lost = cluster.propose(first, &[b"lost 1", b"lost 2"]);
-    assert!(cluster.taken.contains_key(&lost));
-    let second = cluster.await_successor(first);
-    cluster.commit(second, &[b"kept"]);
-    cluster.heal();
-    cluster.converge();
-    assert!(!cluster.acknowledged.contains(&lost));
-    let entry = &cluster.taken[&lost][0];
-    assert!(cluster.history[&entry.index].0 > entry.term);
-    assert!(cluster.history.values().all(|(_, command)| !command.starts_with(b"lost")));
 }
 
 #[test]
@@ -90,35 +26,16 @@ fn acknowledged_entries_survive_a_power_cut_on_all_replicas() {
         }
         let acknowledged = cluster.acknowledged.len();
         cluster.cut_power(1..=3);
-        for id in 1..=3 {
-            cluster.open(id).unwrap();
-        }
+        (1..=3).for_each(|id| cluster.open(id).unwrap());
         cluster.settle();
         assert!(acknowledged > 10, "seed {seed}: {acknowledged}");
     }
 }
 
 #[test]
-fn a_deposed_leader_serves_no_reads() {
-    let mut cluster = Cluster::new(3, 6);
-    let first = cluster.elect();
-    cluster.isolate(first);
-    let stale = cluster.read(first);
-    let second = cluster.await_successor(first);
-    cluster.commit(second, &[b"new"]);
-    // The leader steps down because no quorum answers it.
-    cluster.until("stepped down", |cluster| cluster.status(first).role != Role::Leader);
-    assert_eq!(cluster.refusal(first, stale), Some(RejectReason::NoQuorum));
-    let fresh = cluster.read(second);
-    cluster.until("readable", |cluster| !cluster.reads.contains_key(&fresh));
-    assert_eq!(cluster.reads_done, 1);
-}
-
-#[test]
 fn follower_reads_see_acknowledged_writes() {
     let mut cluster = Cluster::new(3, 7);
-    let leader = cluster.elect();
-    let follower = (1..=3).find(|id| *id != leader).unwrap();
+    let (leader, follower) = cluster.elect_with_follower();
     for at in 0..20_u32 {
         cluster.commit(leader, &[&at.to_le_bytes()]);
         cluster.read(follower);
@@ -126,15 +43,6 @@ fn follower_reads_see_acknowledged_writes() {
     }
     cluster.until("all are read", |cluster| cluster.reads.is_empty());
     assert_eq!(cluster.reads_done, 40);
-}
-
-#[test]
-fn leadership_is_transferred() {
-    let mut cluster = Cluster::new(3, 8);
-    let first = cluster.elect();
-    let next = (1..=3).find(|id| *id != first).unwrap();
-    cluster.transfer(first, next);
-    cluster.commit(next, &[b"a"]);
 }
 
 #[test]
@@ -156,52 +64,20 @@ fn a_disk_that_fails_stops_the_replica_and_not_the_group() {
     let mut cluster = Cluster::new(3, 10);
     let leader = cluster.elect();
     cluster.write_rounds(leader, 10, &[]);
-    let disk = cluster.nodes[&leader].disk.clone();
+    let disk = cluster.disk(leader).clone();
     for later in 1..40 {
         disk.fail_at(disk.operations() + later, Fault::Eio);
     }
-    for at in 10..20_u32 {
-        cluster.propose(leader, &[&at.to_le_bytes()]);
-        cluster.round();
-    }
+    cluster.write_rounds(leader, 10, &[]);
     assert!(cluster.nodes[&leader].stopped.is_some());
     let token = cluster.propose(leader, &[b"x"]);
     assert_eq!(cluster.refusal(leader, token), Some(RejectReason::Stopped));
     cluster.until("another leader", |cluster| {
-        let others = cluster.nodes.values().filter(|node| node.id != leader);
-        others.into_iter().any(|node| node.replica.as_ref().unwrap().status().role == Role::Leader)
+        cluster.others(leader).iter().any(|id| cluster.status(*id).role == Role::Leader)
     });
     disk.clear_faults();
     cluster.reopen(leader, true);
     cluster.settle();
-}
-
-/// `Event::Lost` starts an election early, and a false report does no harm.
-#[test]
-fn a_leader_that_is_known_to_be_gone_is_replaced_at_once() {
-    for seed in 10..20 {
-        let mut cluster = Cluster::new(3, seed);
-        let leader = cluster.elect();
-        cluster.propose(leader, &[b"a"]);
-        cluster.rounds(30);
-        let term = cluster.status(leader).term;
-        let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-        // One follower loses its connection although the leader is alive.
-        cluster.step(others[0], Event::Lost(ReplicaId(leader)));
-        cluster.rounds(30);
-        assert_eq!(cluster.leader(), Some(leader), "seed {seed}");
-        assert_eq!(cluster.status(leader).term, term, "seed {seed}");
-        cluster.crash(leader, false);
-        for id in &others {
-            cluster.step(*id, Event::Lost(ReplicaId(leader)));
-        }
-        // This is less than one election timeout.
-        let rounds = (0..9).find(|_| {
-            cluster.round();
-            cluster.leader().is_some_and(|id| id != leader)
-        });
-        assert!(rounds.is_some(), "seed {seed}: nobody leads yet");
-    }
 }
 
 /// There are more terms than the state saves, with no flush or only an early one. The log must
@@ -209,21 +85,16 @@ fn a_leader_that_is_known_to_be_gone_is_replaced_at_once() {
 #[test]
 fn replicas_restart_after_more_than_a_thousand_terms() {
     for is_trimmed in [false, true] {
-        let mut cluster = Cluster::empty(4);
-        for id in 1..=3 {
-            let options = options(id, &voters(&[1, 2, 3]), 4);
-            let retention_bytes_max = if is_trimmed { 1 } else { options.retention_bytes_max };
-            cluster.add(Options { retention_bytes_max, ..options });
-        }
+        let retention = if is_trimmed { 1 } else { 1 << 30 };
+        let mut cluster =
+            Cluster::of(&[1, 2, 3], 4, |options| options.retention_bytes_max = retention);
         let mut leader = cluster.elect();
         for count in 0..1100 {
             let next = leader % 3 + 1;
             cluster.transfer(leader, next);
             leader = next;
             if is_trimmed && count == 40 {
-                cluster.nodes.values().for_each(|node| {
-                    node.replica.as_ref().unwrap().db().request_flush();
-                });
+                (1..=3).for_each(|id| cluster.replica(id).db().request_flush());
             }
         }
         let first = cluster.replica(leader).db().log().first().0;

@@ -4,16 +4,16 @@
 //! the true values. The resulting state is not checked, because Byzantine peers are outside the
 //! fault model.
 
-use crate::common;
-
 use bytes::Bytes;
-use common::{Cluster, command, voters};
 use strandline_disk::simulated::Random;
 use strandline_engine::EntryKind;
 use strandline_replication::{
     Body, Envelope, Event, FileOffer, Index, Membership, Message, Output, ReplicaId, SnapshotBody,
     Status, Term, VoteKind,
 };
+
+use crate::common;
+use crate::common::{Cluster, command, voters};
 
 /// A number that is usually close to `about` and sometimes extreme.
 fn near(random: &mut Random, about: u64) -> u64 {
@@ -128,8 +128,8 @@ fn a_malformed_membership_entry_is_appended_like_any_other() {
     let mut cluster = Cluster::new(3, 5);
     let leader = cluster.elect();
     cluster.converge();
-    let to = ReplicaId(1 + leader % 3);
-    let Status { term, last, .. } = cluster.status(to.0);
+    let to = cluster.follower();
+    let Status { term, last, .. } = cluster.status(to);
     for (previous, kind) in [(last, EntryKind::MEMBERSHIP), (Index(last.0 + 1), EntryKind::COMMAND)]
     {
         let mut payload = command(b"strange");
@@ -137,10 +137,8 @@ fn a_malformed_membership_entry_is_appended_like_any_other() {
         payload[24..32].copy_from_slice(&term.0.to_le_bytes());
         let entries = vec![Bytes::from(payload)];
         let body = Body::Append { previous, previous_term: term, committed: Index(0), entries };
-        let message = Message { term, body };
-        let envelope = Envelope { from: ReplicaId(leader), to, cluster: 1, message };
-        cluster.step(to.0, Event::Received(envelope));
-        assert_eq!(cluster.status(to.0).last.0, previous.0 + 1);
+        cluster.forge(leader, to, term, body);
+        assert_eq!(cluster.status(to).last.0, previous.0 + 1);
     }
 }
 
@@ -171,7 +169,7 @@ fn no_message_stops_a_replica() {
                 Err(strandline_replication::Error::Message { .. }) => refused += 1,
                 Err(error) => panic!("{context}: {error}"),
             }
-            while cluster.nodes[&victim].disk.complete_one().is_some() {}
+            while cluster.disk(victim).complete_one().is_some() {}
         }
     }
     println!("{refused} messages were refused");

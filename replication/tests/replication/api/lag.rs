@@ -1,9 +1,8 @@
 //! Log retention and backpressure for replicas that lag.
 
-use crate::common;
-
-use common::Cluster;
 use strandline_replication::{PeerStatus, RejectReason};
+
+use crate::common::Cluster;
 
 const BOUND: u64 = 12 << 10;
 
@@ -42,8 +41,7 @@ fn flood(cluster: &mut Cluster, leader: u64, id: u64, rounds: u32) -> (u32, u64)
 /// Runs [`flood`] while one follower has a slow disk and clock.
 fn slowed(seed: u64, lag_bytes_max: Option<u64>) -> (u32, u64) {
     let mut cluster = cluster(seed, lag_bytes_max);
-    let leader = cluster.elect();
-    let slow = (1..=3).find(|id| *id != leader).unwrap();
+    let (leader, slow) = cluster.elect_with_follower();
     cluster.rounds(5);
     (cluster.slow, cluster.disk_speed) = (slow, 900);
     let seen = flood(&mut cluster, leader, slow, 150);
@@ -65,8 +63,7 @@ fn a_lag_limit_makes_the_leader_wait_for_a_slow_voter() {
 #[test]
 fn the_leader_does_not_wait_for_a_dead_or_returning_voter() {
     let mut cluster = cluster(2, Some(BOUND));
-    let leader = cluster.elect();
-    let dead = (1..=3).find(|id| *id != leader).unwrap();
+    let (leader, dead) = cluster.elect_with_follower();
     cluster.rounds(5);
     cluster.crash(dead, true);
     // The leader stops waiting after two election timeouts of ten ticks.
@@ -87,7 +84,7 @@ fn the_leader_waits_for_a_voter_that_stalls_briefly() {
         let mut cluster = cluster(seed, Some(BOUND));
         let leader = cluster.elect();
         cluster.rounds(5);
-        let slow = (1..=3).find(|id| *id != leader).unwrap();
+        let slow = cluster.follower();
         cluster.hangs = slow;
         let (refused, lag) = flood(&mut cluster, leader, slow, 18);
         assert!(refused > 10, "seed {seed}: {refused}");
@@ -104,8 +101,7 @@ fn the_leader_waits_for_a_voter_that_stalls_briefly() {
 #[test]
 fn the_disk_cannot_fill_behind_a_dead_follower() {
     let mut cluster = cluster(3, None);
-    let leader = cluster.elect();
-    let dead = (1..=3).find(|id| *id != leader).unwrap();
+    let (leader, dead) = cluster.elect_with_follower();
     cluster.crash(dead, true);
     let mut used = Vec::new();
     for _ in 0..4 {
@@ -115,7 +111,7 @@ fn the_disk_cannot_fill_behind_a_dead_follower() {
         // Four retained segments, plus the unflushed entries and the active segment.
         assert!(segments <= 4 + 3, "{segments} segments of 64 KiB");
         let status = replica.status();
-        used.push((cluster.nodes[&leader].disk.used(), status.last.0 - status.first.0));
+        used.push((cluster.disk(leader).used(), status.last.0 - status.first.0));
         assert!(peer(&cluster, leader, dead).lag_ticks > 200);
     }
     let (first, last) = (used[0].0, used[3].0);
@@ -130,7 +126,7 @@ fn a_follower_catches_up_from_segment_files() {
     let mut cluster = Cluster::of(&[1, 2, 3], 4, |options| options.message_len_max = 16 << 10);
     for away in 1..=3 {
         let leader = cluster.elect();
-        let others: Vec<u64> = (1..=3).filter(|id| *id != away).collect();
+        let others = cluster.others(away);
         let had = cluster.replica(away).db().log().last();
         cluster.crash(away, true);
         let leader = if leader == away { cluster.elect() } else { leader };
@@ -151,27 +147,6 @@ fn a_follower_catches_up_from_segment_files() {
         // After a snapshot its log would start later.
         assert!(cluster.replica(away).db().log().first() <= had.next(), "{away}");
     }
-}
-
-#[test]
-fn the_min_match_index_falls_when_a_voter_loses_its_log() {
-    let mut cluster = Cluster::new(3, 54);
-    let leader = cluster.elect();
-    for at in 0..50_u32 {
-        cluster.propose(leader, &[&at.to_le_bytes(), &[7; 600]]);
-    }
-    let has_all = |cluster: &Cluster| {
-        let status = cluster.status(leader);
-        status.min_match_index == status.last
-    };
-    cluster.until("all voters have the whole log", has_all);
-    let follower = (1..=3).find(|id| *id != leader).unwrap();
-    cluster.lose_log(follower);
-    cluster.hangs = follower;
-    cluster.rounds(20);
-    assert!(!has_all(&cluster));
-    cluster.hangs = 0;
-    cluster.until("all voters have the whole log again", has_all);
 }
 
 /// A follower waits in the same way for a new log segment, which a large value can need at any time.

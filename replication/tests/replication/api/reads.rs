@@ -1,60 +1,39 @@
 //! Bounded staleness, and read requests that are duplicated or delayed.
 
-use crate::common;
+use strandline_replication::{Body, Envelope, Event, ReplicaId, Role};
 
-use common::Cluster;
-use strandline_replication::{Body, Envelope, Event, Message, Outcome, ReplicaId, Role};
-
-/// Advances all clocks by a millisecond and runs a round.
-fn round(cluster: &mut Cluster, now_us: &mut u64) {
-    *now_us += 1000;
-    let ids: Vec<u64> = cluster.nodes.keys().copied().collect();
-    for id in ids {
-        if let Some(replica) = &mut cluster.node(id).replica {
-            replica.set_time(*now_us);
-        }
-    }
-    cluster.round();
-}
+use crate::common::Cluster;
 
 /// Freshness is measured from the follower's own request. It is unknown until requested and does
 /// not advance during a partition.
 #[test]
 fn a_follower_bounds_the_age_of_its_state() {
     let mut cluster = Cluster::new(3, 5);
-    let leader = cluster.elect();
-    let follower = (1..=3).find(|id| *id != leader).unwrap();
-    let mut now_us = 1_000_000;
-    for _ in 0..20 {
-        round(&mut cluster, &mut now_us);
-    }
+    let (leader, follower) = cluster.elect_with_follower();
+    cluster.now_us = Some(1_000_000);
+    cluster.rounds(20);
     assert_eq!(cluster.replica(follower).fresh_us(), None, "no refresh was requested");
-    for _ in 0..40 {
-        cluster.step(follower, Event::KeepFresh { age_us_max: 8_000 });
-        round(&mut cluster, &mut now_us);
-    }
+
+    // A request lasts for 100 ticks.
+    let keep_fresh = || Event::KeepFresh { age_us_max: 8_000 };
+    cluster.step(follower, keep_fresh());
+    cluster.rounds(40);
+    let now_us = cluster.now_us.unwrap();
     let fresh_us = cluster.replica(follower).fresh_us().unwrap();
     assert!(fresh_us < now_us, "freshness dates from the request");
     assert!(now_us - fresh_us <= 8_000, "{} us old", now_us - fresh_us);
 
     cluster.isolate(follower);
-    let cut_us = now_us;
-    for token in 0..40_u64 {
-        cluster.step(follower, Event::KeepFresh { age_us_max: 8_000 });
-        cluster.propose(leader, &[&token.to_le_bytes()]);
-        round(&mut cluster, &mut now_us);
-    }
+    cluster.write_rounds(leader, 40, &[]);
     let fresh_us = cluster.replica(follower).fresh_us().unwrap();
-    assert!(fresh_us <= cut_us, "no round completes during the partition");
+    assert!(fresh_us <= now_us, "no round completes during the partition");
 
     cluster.heal();
-    let acknowledged = cluster.acknowledged_index;
-    for _ in 0..60 {
-        cluster.step(follower, Event::KeepFresh { age_us_max: 8_000 });
-        round(&mut cluster, &mut now_us);
-    }
+    cluster.step(follower, keep_fresh());
+    cluster.rounds(60);
     let replica = cluster.replica(follower);
-    assert!(replica.fresh_us().unwrap() > cut_us);
+    assert!(replica.fresh_us().unwrap() > now_us);
+    let acknowledged = cluster.acknowledged_index;
     assert!(replica.db().applied().0 >= acknowledged, "a fresh state has all acknowledged writes");
 }
 
@@ -71,7 +50,7 @@ fn a_duplicated_read_request_is_not_confirmed_by_earlier_answers() {
     let leader = cluster.elect();
     cluster.propose(leader, &[b"a"]);
     cluster.rounds(20);
-    let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+    let others = cluster.others(leader);
     let (reader, other) = (others[0], others[1]);
     cluster.queue.clear();
     cluster.read(reader);
@@ -107,8 +86,7 @@ fn a_duplicated_read_request_is_not_confirmed_by_earlier_answers() {
     cluster.step(leader, Event::LogMoved);
     cluster.step(leader, Event::Received(request));
     cluster.step(leader, Event::Received(from(other)));
-    let is_answered = |outcome: &Outcome| matches!(outcome, Outcome::Readable { token: read, .. } if *read == token);
-    assert!(!cluster.nodes[&leader].outcomes.iter().any(is_answered));
+    assert!(!cluster.is_readable(leader, token));
 }
 
 /// A restart resets the round numbers. A delayed answer to the first round of the earlier run must
@@ -118,7 +96,7 @@ fn read_contexts_are_not_reused_after_a_restart() {
     let mut cluster = Cluster::new(3, 8);
     let leader = cluster.elect();
     cluster.rounds(20);
-    let reader = (1..=3).find(|id| *id != leader).unwrap();
+    let reader = cluster.follower();
     cluster.read(reader);
     let is_answer = |e: &Envelope| matches!(e.message.body, Body::ReadAnswer { .. });
     for _ in 0..10 {
@@ -147,11 +125,9 @@ fn unconfirmed_read_requests_are_bounded() {
     cluster.converge();
     cluster.queue.clear();
     let term = cluster.status(leader).term;
-    let (from, to) = (ReplicaId(leader % 3 + 1), ReplicaId(leader));
     for at in 0..3000_u32 {
         let context = [at.to_le_bytes(); 6].concat().into();
-        let message = Message { term, body: Body::ReadRequest { context } };
-        cluster.step(leader, Event::Received(Envelope { from, to, cluster: 1, message }));
+        cluster.forge(cluster.follower(), leader, term, Body::ReadRequest { context });
     }
     assert!((1000..2500).contains(&cluster.queue.len()), "{}", cluster.queue.len());
 }

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use strandline_disk::simulated::{Fault, Random, Survival};
-use strandline_replication::{Event, Options, RaftReplica, RejectReason, Role};
+use strandline_replication::Event;
 
-use super::{Cluster, options, voters};
+use super::Cluster;
 
 /// Three replicas with small tables and short logs.
 pub fn cluster(seed: u64) -> Cluster {
@@ -14,14 +14,12 @@ pub fn cluster(seed: u64) -> Cluster {
 
 /// Like [`cluster`], with these members.
 pub fn cluster_of(ids: &[u64], seed: u64) -> Cluster {
-    let mut cluster = Cluster::empty(seed);
-    for id in ids {
-        let mut options = options(*id, &voters(ids), seed);
+    let mut cluster = Cluster::of(ids, seed, |options| {
         options.db.engine.memtable_size = 16 << 10;
         options.db.engine.table_size = 16 << 10;
-        cluster.add(Options { retention_bytes_max: 64 << 10, ..options });
-        cluster.node(*id).may_be_corrupt = true;
-    }
+        options.retention_bytes_max = 64 << 10;
+    });
+    cluster.nodes.values_mut().for_each(|node| node.may_be_corrupt = true);
     cluster
 }
 
@@ -40,13 +38,7 @@ pub fn write(cluster: &mut Cluster, count: u32) {
 pub fn fill(cluster: &mut Cluster) {
     write(cluster, 200);
     cluster.converge();
-    let ids: Vec<u64> = cluster.nodes.keys().copied().collect();
-    assert!(ids.into_iter().all(|id| cluster.status(id).first.0 > 1));
-}
-
-pub fn follower(cluster: &Cluster) -> u64 {
-    let leader = cluster.leader().unwrap();
-    cluster.nodes.keys().copied().find(|id| *id != leader).unwrap()
+    assert!(cluster.ids().into_iter().all(|id| cluster.status(id).first.0 > 1));
 }
 
 /// The paths and lengths of an open replica's tables.
@@ -59,7 +51,7 @@ pub fn tables(cluster: &Cluster, id: u64) -> Vec<(PathBuf, u64)> {
 /// The tables, the manifest and `CURRENT`.
 pub fn files(cluster: &Cluster, id: u64) -> Vec<(PathBuf, u64)> {
     let mut files = tables(cluster, id);
-    let all = cluster.nodes[&id].disk.files().into_iter();
+    let all = cluster.disk(id).files().into_iter();
     let is_manifest = |path: &Path| {
         let name = path.file_name().unwrap().display().to_string();
         name.starts_with("MANIFEST") || name == "CURRENT"
@@ -88,17 +80,6 @@ pub fn check_valid(cluster: &mut Cluster, id: u64, context: &str) {
     assert!(cluster.replica(id).db().verify().unwrap().is_clean(), "{context}");
 }
 
-/// Checks that a leader that has detected corruption rejects proposals and transfers leadership.
-pub fn check_resigns(cluster: &mut Cluster, id: u64) {
-    cluster.step(id, Event::Tick);
-    assert!(is_corrupt(cluster, id));
-    let token = cluster.propose(id, &[b"too late"]);
-    assert_eq!(cluster.refusal(id, token), Some(RejectReason::NotLeader { leader: None }));
-    cluster.until("another leads", |cluster| {
-        cluster.status(id).role != Role::Leader && cluster.leader().is_some()
-    });
-}
-
 /// Cuts the power of a replica, and flips a bit in one of its tables. `offset` gets its length.
 pub fn corrupt_table(
     cluster: &mut Cluster,
@@ -108,7 +89,7 @@ pub fn corrupt_table(
 ) -> PathBuf {
     let (path, len) = tables(cluster, id).swap_remove(table);
     cluster.crash(id, true);
-    cluster.nodes[&id].disk.flip_bit(&path, 8 * offset(len));
+    cluster.disk(id).flip_bit(&path, 8 * offset(len));
     path
 }
 
@@ -125,27 +106,23 @@ pub fn cut_power_throughout(
     for at in (first..2000).step_by(6 * super::stride()) {
         let mut cluster = cluster(seed);
         fill(&mut cluster);
-        let id = follower(&cluster);
+        let id = cluster.follower();
         let path = damage(&mut cluster, id);
         cluster.open(id).unwrap();
         read_all(&cluster, id);
 
-        let disk = cluster.nodes[&id].disk.clone();
+        let disk = cluster.disk(id).clone();
         disk.set_survival(Survival::of(500));
         disk.fail_at(disk.operations() + 1 + at, Fault::PowerCut);
         cluster.rounds(100);
-        let status = cluster.node(id).replica.take().as_ref().map(RaftReplica::status);
-        disk.clear_faults();
-        if disk.restart().is_none() {
-            disk.power_cut();
-        }
+        let was_replaced = replaced(&cluster, id) > 0;
 
-        cluster.open(id).unwrap();
+        cluster.revive(id);
         read_all(&cluster, id);
         cluster.step(id, Event::Tick);
         cluster.until("the state is replaced", |cluster| !is_corrupt(cluster, id));
         check(&mut cluster, id, &path, &format!("{} at {at}", path.display()));
-        if status.is_some_and(|status| status.states_replaced > 0) {
+        if was_replaced {
             return;
         }
     }

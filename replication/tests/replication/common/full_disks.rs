@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use strandline_engine::{Batch, KeyspaceId};
-use strandline_replication::{Event, RejectReason, ReplicaId};
+use strandline_replication::{Event, RejectReason};
 
 use super::Cluster;
 
@@ -105,8 +105,7 @@ pub fn spend_the_reserve_of_a_follower(seed: u64) {
     }
 
     // The follower must also learn of a new leader while it is stuck.
-    cluster.step(1, Event::Transfer { to: ReplicaId(2) });
-    cluster.until("replica 2 leads", |cluster| cluster.leader() == Some(2));
+    cluster.transfer(1, 2);
 
     delete_all(&mut cluster);
     disk.set_capacity(Some(disk.used() + VALUE_LEN as u64));

@@ -1,16 +1,17 @@
-//! Runs group replicas that follow a cluster map. A change of the map takes effect at once, in
-//! place of Paxos, and reaches every connected node with its next tick.
+//! Runs group members that follow a cluster map, with links that deliver in order. A change of the
+//! map takes effect at once, in place of Paxos, and reaches every connected node with its next tick.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use strandline_disk::SimulatedDisk;
-use strandline_engine::{Changes, Entry, KeyspaceId, Read};
-use strandline_replication::cluster::{ClusterMap, GroupPlan, MapChange, Placement};
+use strandline_engine::{Changes, Entry, KeyspaceId};
+use strandline_replication::cluster::{ClusterMap, GroupPlan, MapChange, Mode, Placement};
 use strandline_replication::group::{
-    AdminCommand, ClusterId, Completion, Effects, GroupConfig, GroupId, GroupMember, Input, LogId,
-    Machine, NodeId, NodeInfo, NodeList, Now, PeerMessage, Proposal, ReplyBuffer, Tag, Waiter,
+    AdminCommand, ClusterId, Completion, Effects, Failure, GroupConfig, GroupId, GroupMember,
+    Input, LogId, Machine, NodeId, NodeInfo, NodeList, Now, PeerMessage, Proposal, ReplyBuffer,
+    Tag, Waiter,
 };
 use strandline_replication::{MemberRole, Options, Participation, Role, Status};
 
@@ -19,7 +20,10 @@ use super::{DIR, command, options};
 pub const GROUP: GroupId = GroupId::FIRST;
 const TICK_US: u64 = 10_000;
 
-/// Stores each command as a key.
+/// Returns true for the messages that are lost, given the sender and the receiver.
+type LossRule = Box<dyn Fn(u64, u64, &PeerMessage) -> bool>;
+
+/// Stores each command as a key, and replies with it.
 struct Keys;
 
 impl Machine for Keys {
@@ -27,8 +31,9 @@ impl Machine for Keys {
         &mut self,
         entry: &Entry<'_>,
         changes: &mut Changes<'_>,
-        _: ReplyBuffer<'_>,
+        reply: ReplyBuffer<'_>,
     ) -> strandline_engine::Result<()> {
+        reply.bytes.extend_from_slice(entry.command);
         changes.put(KeyspaceId::DEFAULT, entry.command, b"")
     }
 }
@@ -39,8 +44,17 @@ pub struct Groups {
     pub running: BTreeMap<u64, GroupMember>,
     /// The nodes that reach only each other, and receive no maps.
     pub apart: BTreeSet<u64>,
+    /// The nodes that are not stepped, but keep their memory.
+    pub frozen: BTreeSet<u64>,
+    /// The nodes that learn of no newer map.
+    pub without_maps: BTreeSet<u64>,
+    pub is_map_available: bool,
+    pub drops: LossRule,
     pub queue: VecDeque<(u64, u64, PeerMessage)>,
-    completions: Arc<Mutex<Vec<Completion>>>,
+    /// The bytes of the messages that each node has sent.
+    pub sent: BTreeMap<u64, usize>,
+    pub completions: Arc<Mutex<Vec<Completion>>>,
+    adjust: Box<dyn Fn(&mut Options)>,
     leaders: BTreeMap<u64, u64>,
     now: Now,
     opened: u64,
@@ -49,21 +63,37 @@ pub struct Groups {
 impl Groups {
     /// Starts the nodes 1 to `count`, and waits until all have joined.
     pub fn start(count: u64, witnesses: &[u64]) -> Self {
+        Self::start_with(count, witnesses, Mode::default(), |_| {})
+    }
+
+    /// Like [`start`](Self::start), with the options that `adjust` leaves.
+    pub fn start_with(
+        count: u64,
+        witnesses: &[u64],
+        mode: Mode,
+        adjust: impl Fn(&mut Options) + 'static,
+    ) -> Self {
         let suffix = |id| if witnesses.contains(&id) { "+witness" } else { "" };
         let list: Vec<_> = (1..=count).map(|id| format!("{id}=host:{id}{}", suffix(id))).collect();
+        let nodes = NodeList::parse_peers(1, &list.join(",")).unwrap();
         let mut groups = Self {
-            map: Arc::new(ClusterMap::founding(
-                &NodeList::parse_peers(1, &list.join(",")).unwrap(),
-            )),
+            map: Arc::new(ClusterMap::founding(&nodes).with_mode(mode)),
             disks: BTreeMap::new(),
             running: BTreeMap::new(),
             apart: BTreeSet::new(),
+            frozen: BTreeSet::new(),
+            without_maps: BTreeSet::new(),
+            is_map_available: true,
+            drops: Box::new(|_, _, _| false),
             queue: VecDeque::new(),
+            sent: BTreeMap::new(),
             completions: Arc::default(),
+            adjust: Box::new(adjust),
             leaders: BTreeMap::new(),
             now: Now::default(),
             opened: 0,
         };
+
         (1..=count).for_each(|id| groups.open(id));
         groups.settle();
         groups
@@ -81,13 +111,15 @@ impl Groups {
         nodes.cluster = cluster;
         let config = GroupConfig { nodes, tick_us: TICK_US };
         let is_witness = self.map.nodes.get(&NodeId(id)).is_some_and(|node| node.is_witness);
-        let options = Options {
+        let mut options = Options {
             cluster: cluster.0,
             starts_dormant: true,
             replaces_unusable: true,
             is_witness,
             ..options(id, &[], self.opened)
         };
+        (self.adjust)(&mut options);
+
         let replica =
             GroupMember::open(disk.mount(), Path::new(DIR), options, config, Box::new(Keys));
         self.running.insert(id, replica.unwrap());
@@ -107,7 +139,7 @@ impl Groups {
     }
 
     pub fn change(&mut self, change: &MapChange) {
-        if let Some(map) = self.map.apply(change).unwrap() {
+        if let Some(map) = self.map.apply(change).unwrap().filter(|_| self.is_map_available) {
             self.map = Arc::new(map);
         }
     }
@@ -151,17 +183,31 @@ impl Groups {
     }
 
     pub fn has(&self, id: u64, key: &[u8]) -> bool {
-        self.running[&id].replica().db().view().get(KeyspaceId::DEFAULT, key).unwrap().is_some()
+        self.running[&id].replica().db().get(KeyspaceId::DEFAULT, key).unwrap().is_some()
+    }
+
+    pub fn propose(&mut self, id: u64, keys: &[&[u8]]) {
+        let entries = keys.iter().map(|key| command(key)).collect();
+        let sink = self.completions.clone();
+        let waiter = Waiter { tag: Tag::default(), format: 0, replies: Vec::new(), sink };
+        self.step(id, Input::Propose(vec![Proposal { entries, waiter }]));
+    }
+
+    /// Runs these rounds, and returns the replies or the failure of the proposal that has ended.
+    pub fn outcome(&mut self, rounds: usize) -> Option<Result<Vec<u8>, Failure>> {
+        self.rounds(rounds);
+        let mut completions = self.completions.lock().unwrap();
+        let Completion { replies, failure, .. } = completions.pop()?;
+        assert!(completions.is_empty(), "a proposal ends once");
+        assert!(failure.is_none() || replies.is_empty(), "{failure:?} has replies");
+        Some(failure.map_or(Ok(replies), Err))
     }
 
     /// Proposes a key on a node, and returns whether it was acknowledged.
     pub fn write(&mut self, id: u64, key: &[u8]) -> bool {
         self.completions = Arc::default();
-        let sink = self.completions.clone();
-        let waiter = Waiter { tag: Tag::default(), format: 0, replies: Vec::new(), sink };
-        self.step(id, Input::Propose(vec![Proposal { entries: vec![command(key)], waiter }]));
-        self.rounds(5);
-        self.completions.lock().unwrap().pop().is_some_and(|done| done.failure.is_none())
+        self.propose(id, &[key]);
+        self.outcome(5).is_some_and(|outcome| outcome.is_ok())
     }
 
     pub fn transfer(&mut self, to: u64) {
@@ -171,7 +217,8 @@ impl Groups {
     }
 
     pub fn step(&mut self, id: u64, input: Input) {
-        let Some(replica) = self.running.get_mut(&id) else { return };
+        let running = self.running.get_mut(&id).filter(|_| !self.frozen.contains(&id));
+        let Some(replica) = running else { return };
         let mut effects = Effects::default();
         let mut next = Some(input);
         while let Some(input) = next.take() {
@@ -187,7 +234,12 @@ impl Groups {
             let term = replica.replica().status().term.0;
             assert_eq!(*self.leaders.entry(term).or_insert(id), id, "two leaders in term {term}");
         }
-        self.queue.extend(effects.messages.into_iter().map(|(to, message)| (id, to.0, message)));
+
+        for (to, message) in effects.messages {
+            let bytes = message.encode(GROUP);
+            *self.sent.entry(id).or_default() += bytes.len();
+            self.queue.push_back((id, to.0, PeerMessage::decode(bytes).unwrap().1));
+        }
         if !self.apart.contains(&id) {
             effects.map_changes.iter().for_each(|change| self.change(change));
         }
@@ -197,14 +249,16 @@ impl Groups {
     /// ticked.
     pub fn advance(&mut self) -> bool {
         if let Some((from, to, message)) = self.queue.pop_front() {
-            if self.apart.contains(&from) == self.apart.contains(&to) {
+            let is_linked = self.apart.contains(&from) == self.apart.contains(&to);
+            if is_linked && !(self.drops)(from, to, &message) {
                 self.step(to, Input::Received(NodeId(from), message));
             }
             return false;
         }
         self.now.steady_us += TICK_US;
         for id in Vec::from_iter(self.running.keys().copied()) {
-            if !self.apart.contains(&id) && self.running[&id].map() != Some(&self.map) {
+            let gets_maps = !self.apart.contains(&id) && !self.without_maps.contains(&id);
+            if gets_maps && self.running[&id].map() != Some(&self.map) {
                 self.step(id, Input::Map(self.map.clone()));
             }
             self.step(id, Input::Tick);
@@ -245,64 +299,4 @@ impl Groups {
             plan.leaving.is_empty() && !leader.is_changing && plan.replicas.iter().all(is_ready)
         });
     }
-}
-
-/// A write is on the leader and one follower. That follower's disk is replaced while the leader is
-/// down, so only the third node, which lacks the write, could be elected.
-pub fn replace_the_disk_of_the_second_copy() {
-    let mut groups = Groups::start(3, &[]);
-    groups.transfer(1);
-    groups.apart.insert(3);
-    assert!(groups.write(1, b"precious"));
-    groups.stop(1);
-    groups.queue.clear();
-    groups.apart.clear();
-    groups.wipe(2);
-    groups.rounds(200);
-    assert_eq!(groups.leader(), None);
-    groups.open(1);
-    groups.settle();
-    assert!((1..=3).all(|id| groups.has(id, b"precious")));
-}
-
-/// A majority returns with its old data after the group was rebuilt without it.
-pub fn return_after_a_recovery() {
-    let mut groups = Groups::start(3, &[]);
-    groups.transfer(2);
-    assert!(groups.write(2, b"kept"));
-    groups.apart.insert(1);
-    assert!(groups.write(2, b"lost"));
-    [2, 3].into_iter().for_each(|id| groups.stop(id));
-    groups.queue.clear();
-    groups.apart.clear();
-    groups.recover(1, &[]);
-    groups.settle();
-    assert!(groups.write(1, b"new"));
-    [2, 3].into_iter().for_each(|id| groups.open(id));
-    groups.rounds(100);
-    for id in [2, 3] {
-        assert!(!groups.write(id, b"forked"), "an old member acknowledged a write");
-        assert_eq!(groups.status(id).participation, Participation::Fenced);
-        groups.wipe(id);
-    }
-    groups.settle();
-    for id in 1..=3 {
-        assert!(groups.has(id, b"kept") && groups.has(id, b"new") && !groups.has(id, b"lost"));
-    }
-}
-
-/// A group is rebuilt from one survivor, although another has applied a later write.
-pub fn recover_from_the_older_survivor() {
-    let mut groups = Groups::start(5, &[]);
-    groups.transfer(3);
-    groups.rounds(5);
-    groups.apart.insert(1);
-    assert!(groups.write(3, b"lost"));
-    (3..=5).for_each(|id| groups.stop(id));
-    groups.queue.clear();
-    groups.apart.clear();
-    groups.recover(1, &[2]);
-    groups.rounds(100);
-    assert_eq!(groups.status(2).participation, Participation::Fenced);
-    assert!(groups.write(1, b"new") && !groups.has(1, b"lost"));
 }

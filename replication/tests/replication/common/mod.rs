@@ -4,42 +4,53 @@
 //! Every acknowledged proposal must be among these entries.
 #![allow(dead_code, unreachable_pub, unused_imports, clippy::unwrap_used)]
 
+pub mod blocked_task;
+pub mod corrupt_log;
 pub mod corrupt_state;
-mod disks;
 pub mod full_disks;
 pub mod groups;
-pub mod grown;
-pub mod log_groups;
-mod members;
 mod recorder;
+pub mod script;
 mod steps;
 pub mod transfers;
 pub mod workload;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_disk::SimulatedDisk;
 use strandline_disk::simulated::Random;
+use strandline_disk::{Disk, SimulatedDisk};
 use strandline_engine::Index;
 use strandline_replication::{
-    ApplyTask, Envelope, Error, Event, Options, Outcome, Output, RaftReplica, RejectReason,
+    ApplyTask, Body, Envelope, Error, Event, Options, Outcome, Output, RaftReplica, RejectReason,
     ReplicaId, Role, decode, encode,
 };
 
-pub use disks::remove_log;
-pub use members::set;
 pub use recorder::{
-    AcceptedEntry, Applied, BEFORE_APPLY, IDLE, Recorder, command, options, voters,
+    AcceptedEntry, Applied, BEFORE_APPLY, IDLE, Recorder, command, options, set, voters,
 };
 
 pub const DIR: &str = "/store";
+pub const TICK_US: u64 = 1000;
 
 /// The step of a slow sweep. Every case runs if `STRANDLINE_EXHAUSTIVE=1`, and every fifth
 /// otherwise.
 pub fn stride() -> usize {
     if std::env::var_os("STRANDLINE_EXHAUSTIVE").is_some_and(|value| value == "1") { 1 } else { 5 }
+}
+
+/// The path of a file in the directory of a replica's group.
+pub fn group_file(name: &str) -> PathBuf {
+    Path::new(DIR).join("groups/1").join(name)
+}
+
+/// Deletes the files whose paths contain `part`.
+pub fn remove_files(disk: &SimulatedDisk, part: &str) {
+    let mut files = disk.files();
+    files.retain(|file| file.path.to_string_lossy().contains(part));
+    assert!(!files.is_empty());
+    files.iter().for_each(|file| disk.remove(&file.path).unwrap());
 }
 
 /// One replica with its disk and its recorded outputs.
@@ -72,6 +83,8 @@ pub struct Cluster {
     pub queue: VecDeque<Envelope>,
     /// The links that drop all messages, as (from, to).
     pub cut: BTreeSet<(u64, u64)>,
+    /// Returns true for the messages that are always lost.
+    pub drops: fn(&Body) -> bool,
     pub random: Random,
     /// This and the next two are chances per mille for each message.
     pub loss: u32,
@@ -91,8 +104,8 @@ pub struct Cluster {
     /// The node whose apply tasks do not run; 0 for none.
     pub apply_hangs: u64,
     pub token: u64,
-    /// A round counter for tests that need one.
-    pub ticks: u64,
+    /// The time of the last round, if the replicas have clocks. A round takes [`TICK_US`].
+    pub now_us: Option<u64>,
     /// Proposals by token.
     pub proposed: BTreeMap<u64, Vec<Vec<u8>>>,
     /// Entries by the token of their proposal.
@@ -124,6 +137,7 @@ impl Cluster {
             nodes: BTreeMap::new(),
             queue: VecDeque::new(),
             cut: BTreeSet::new(),
+            drops: |_| false,
             random: Random::new(seed),
             loss: 0,
             duplication: 0,
@@ -135,7 +149,7 @@ impl Cluster {
             apply_speed: 1000,
             apply_hangs: 0,
             token: 0,
-            ticks: 0,
+            now_us: None,
             proposed: BTreeMap::new(),
             taken: BTreeMap::new(),
             waiting: BTreeSet::new(),
@@ -150,6 +164,12 @@ impl Cluster {
     }
 
     pub fn add(&mut self, options: Options) {
+        let id = options.id.0;
+        self.add_closed(options);
+        self.open(id).unwrap();
+    }
+
+    pub fn add_closed(&mut self, options: Options) {
         let id = options.id.0;
         let node = Node {
             id,
@@ -168,7 +188,18 @@ impl Cluster {
             result: None,
         };
         self.nodes.insert(id, node);
-        self.open(id).unwrap();
+    }
+
+    pub fn ids(&self) -> Vec<u64> {
+        self.nodes.keys().copied().collect()
+    }
+
+    pub fn others(&self, id: u64) -> Vec<u64> {
+        self.ids().into_iter().filter(|other| *other != id).collect()
+    }
+
+    pub fn disk(&self, id: u64) -> &Arc<SimulatedDisk> {
+        &self.nodes[&id].disk
     }
 
     pub fn node(&mut self, id: u64) -> &mut Node {
@@ -189,7 +220,7 @@ impl Cluster {
         (node.task, node.result) = (None, None);
         let applied = node.applied.clone();
         let machine = Recorder { applied, count: 0 };
-        let mut disk: Arc<dyn strandline_disk::Disk> = node.disk.mount();
+        let mut disk: Arc<dyn Disk> = node.disk.mount();
         if node.has_reserve {
             disk = strandline_engine::with_reserve(disk, Path::new(DIR));
         }
@@ -228,10 +259,8 @@ impl Cluster {
 
     /// Partitions a node from all others.
     pub fn isolate(&mut self, id: u64) {
-        let others: Vec<u64> = self.nodes.keys().copied().filter(|other| *other != id).collect();
-        for other in others {
-            self.cut.insert((id, other));
-            self.cut.insert((other, id));
+        for other in self.others(id) {
+            self.cut.extend([(id, other), (other, id)]);
         }
     }
 
@@ -242,8 +271,9 @@ impl Cluster {
     /// Steps one node and processes its output.
     pub fn step(&mut self, id: u64, event: Event) {
         let mut output = Output::default();
-        let node = self.node(id);
+        let node = self.nodes.get_mut(&id).unwrap();
         let Some(replica) = &mut node.replica else { return };
+        replica.set_time(self.now_us.unwrap_or(0));
         if matches!(event, Event::Tick) && node.scrub_len > 0 {
             replica.db().scrub(node.scrub_len);
         }
@@ -330,25 +360,16 @@ impl Cluster {
 
     /// Acknowledges the proposals whose entries, with the same term, are applied on their proposer.
     fn acknowledge(&mut self, id: u64, applied: Index) {
-        let history = &self.history;
-        let mut done_now = Vec::new();
-        for token in &self.waiting {
-            let entries = &self.taken[token];
-            if !entries.iter().all(|entry| self.leaders.get(&entry.term) == Some(&id)) {
-                continue;
-            }
-            let done = entries.iter().all(|entry| {
-                entry.index <= applied.0
-                    && history.get(&entry.index).is_some_and(|(term, _)| *term == entry.term)
-            });
-            if done {
-                done_now.push(*token);
-                let last = entries.last().unwrap().index;
-                self.acknowledged_index = self.acknowledged_index.max(last);
-            }
-        }
-        for token in done_now {
+        let is_done = |entry: &AcceptedEntry| {
+            self.leaders.get(&entry.term) == Some(&id)
+                && entry.index <= applied.0
+                && self.history.get(&entry.index).is_some_and(|(term, _)| *term == entry.term)
+        };
+        let done = self.waiting.iter().filter(|token| self.taken[token].iter().all(is_done));
+        for token in Vec::from_iter(done.copied()) {
             self.waiting.remove(&token);
+            let last = self.taken[&token].last().unwrap().index;
+            self.acknowledged_index = self.acknowledged_index.max(last);
             self.acknowledged.insert(token);
         }
     }
@@ -407,7 +428,8 @@ impl Cluster {
         }
         for envelope in batch {
             let pair = (envelope.from.0, envelope.to.0);
-            if self.cut.contains(&pair) || self.random.chance(self.loss) {
+            let is_cut = self.cut.contains(&pair) || (self.drops)(&envelope.message.body);
+            if is_cut || self.random.chance(self.loss) {
                 continue;
             }
             if self.random.chance(self.duplication) {
@@ -434,10 +456,24 @@ impl Cluster {
         self.queue.extend(rest);
     }
 
+    /// Completes pending writes, each with the chance `disk_speed`.
+    pub fn turn_disks(&mut self) {
+        for id in self.others(self.hangs) {
+            let speed = if self.slow == id { self.disk_speed / 10 } else { self.disk_speed };
+            let mut ended = false;
+            for _ in 0..self.disk(id).in_flight().len() {
+                ended |= self.random.chance(speed) && self.disk(id).complete_one().is_some();
+            }
+            if ended {
+                self.step(id, Event::LogMoved);
+            }
+        }
+    }
+
     /// Ticks every node whose clock runs, then advances the network, the disks and the apply tasks.
     pub fn round(&mut self) {
-        let ids: Vec<u64> = self.nodes.keys().copied().collect();
-        for id in ids {
+        self.now_us = self.now_us.map(|now_us| now_us + TICK_US);
+        for id in self.ids() {
             let chance = match id {
                 _ if id == self.paused => 0,
                 _ if id == self.slow => 300,
@@ -451,9 +487,8 @@ impl Cluster {
             }
         }
         for _ in 0..3 {
-            self.deliver();
-            self.turn_disks();
-            for id in self.nodes.keys().copied().collect::<Vec<_>>() {
+            self.exchange();
+            for id in self.ids() {
                 self.turn_applier(id);
             }
         }
@@ -481,11 +516,9 @@ impl Cluster {
 
     /// The leader with the highest term.
     pub fn leader(&self) -> Option<u64> {
-        let leads = |node: &&Node| {
-            node.replica.as_ref().is_some_and(|replica| replica.status().role == Role::Leader)
-        };
-        let leaders = self.nodes.values().filter(leads);
-        leaders.max_by_key(|node| node.replica.as_ref().unwrap().status().term).map(|node| node.id)
+        let statuses = self.nodes.values().filter_map(|node| Some(node.replica.as_ref()?.status()));
+        let leaders = statuses.filter(|status| status.role == Role::Leader);
+        leaders.max_by_key(|status| status.term).map(|status| status.id.0)
     }
 
     /// Waits for a leader that every running, connected replica follows.
@@ -518,8 +551,7 @@ impl Cluster {
             let open = cluster.nodes.values().filter_map(|node| node.replica.as_ref());
             open.into_iter().all(|replica| replica.status().applied == last)
         });
-        let ids: Vec<u64> = self.nodes.keys().copied().collect();
-        for id in ids {
+        for id in self.ids() {
             self.note(id);
             let Some(replica) = &self.nodes[&id].replica else { continue };
             let (applied, digest) = (replica.db().applied().0, replica.db().digest().unwrap());

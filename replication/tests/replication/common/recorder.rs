@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use strandline_engine::{
     Changes, DbOptions, Entry, EntryHeader, EntryKind, KeyspaceId, StateMachine,
 };
-use strandline_replication::{Member, MemberRole, Options, ReplicaId};
+use strandline_replication::{Member, MemberRole, MembershipChange, Options, ReplicaId};
 
 /// The term and command that a replica applied at each index.
 pub type Applied = Arc<Mutex<BTreeMap<u64, (u64, Vec<u8>)>>>;
@@ -70,6 +70,10 @@ pub fn voters(ids: &[u64]) -> Vec<Member> {
     ids.iter().map(|id| Member { id: ReplicaId(*id), role: MemberRole::Voter }).collect()
 }
 
+pub fn set(id: u64, role: MemberRole) -> MembershipChange {
+    MembershipChange::Set(Member { id: ReplicaId(id), role })
+}
+
 pub fn options(id: u64, members: &[Member], seed: u64) -> Options {
     let mut db = DbOptions { background: false, ..DbOptions::default() };
     db.wal.segment_size = 64 << 10;
@@ -96,16 +100,4 @@ pub struct AcceptedEntry {
     pub index: u64,
     pub term: u64,
     pub command: Vec<u8>,
-}
-
-impl super::Cluster {
-    /// The index and the command count that the last execution of `key` stored. Empty if there was
-    /// none.
-    pub fn executions(&self, id: u64, key: &[u8]) -> Vec<u64> {
-        let db = self.replica(id).db();
-        let value = db.get(KeyspaceId::DEFAULT, key).unwrap();
-        value.map_or(Vec::new(), |value| {
-            value.chunks(8).map(|word| u64::from_le_bytes(word.try_into().unwrap())).collect()
-        })
-    }
 }

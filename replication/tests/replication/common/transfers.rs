@@ -39,7 +39,7 @@ pub fn left_behind(cluster: &mut Cluster) -> (u64, u64) {
     let leader = cluster.elect();
     // Otherwise the follower would save the first membership in the middle of the transfer.
     cluster.converge();
-    let away = (1..=3).find(|id| *id != leader).unwrap();
+    let away = cluster.follower();
     cluster.isolate(away);
     fill(cluster, leader, 250);
     leave_behind(cluster, leader, away);
@@ -61,8 +61,7 @@ pub fn leave_behind(cluster: &mut Cluster, leader: u64, away: u64) {
 
 /// Runs a round in which `look` can inspect or hold back messages before each delivery.
 pub fn watched_round(cluster: &mut Cluster, mut look: impl FnMut(&mut Cluster)) {
-    let ids: Vec<u64> = cluster.nodes.keys().copied().collect();
-    for id in ids {
+    for id in cluster.ids() {
         cluster.step(id, Event::Tick);
         let _ = cluster.replica(id).db().work();
     }

@@ -39,10 +39,8 @@ pub fn run(seed: u64) -> (usize, u64) {
     let crashes = fault(&mut cluster, 40);
     let partitions = fault(&mut cluster, 40);
     let transfers = fault(&mut cluster, 40);
-    cluster.slow = match cluster.random.chance(300) {
-        true => 1 + cluster.random.below(count),
-        false => 0,
-    };
+    cluster.slow = if cluster.random.chance(300) { 1 + cluster.random.below(count) } else { 0 };
+
     let mut down: Vec<u64> = Vec::new();
     for _ in 0..300 {
         let node = 1 + cluster.random.below(count);

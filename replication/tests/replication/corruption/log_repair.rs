@@ -1,42 +1,28 @@
 //! Repair of corrupt log segments with entries from peers.
 
-use crate::common;
-
 use std::path::Path;
 
-use common::{Applied, Cluster, DIR, Recorder, options, voters};
-use strandline_replication::{
-    Body, Envelope, Event, Index, Message, Options, RaftReplica, RecoveryStatus, ReplicaId, Term,
-};
+use strandline_replication::{Body, Event, Index, RaftReplica, Term};
+
+use crate::common::corrupt_log::{self, LogGroup};
+use crate::common::{Applied, Cluster, DIR, Recorder};
 
 /// A cluster whose memtables are so large that nothing is flushed.
-pub(crate) fn cluster(seed: u64, scrub_len: u64) -> Cluster {
-    let mut cluster = Cluster::empty(seed);
-    for id in 1..=3 {
-        let mut options = options(id, &voters(&[1, 2, 3]), seed);
-        options.db.engine.memtable_size = 8 << 20;
-        cluster.add(options);
-        cluster.node(id).scrub_len = scrub_len;
-    }
+fn cluster(seed: u64, scrub_len: u64) -> Cluster {
+    let mut cluster =
+        Cluster::of(&[1, 2, 3], seed, |options| options.db.engine.memtable_size = 8 << 20);
+    cluster.nodes.values_mut().for_each(|node| node.scrub_len = scrub_len);
     cluster
 }
 
 /// Writes several segments and waits until every replica has applied them.
-pub(crate) fn fill(cluster: &mut Cluster) {
+fn fill(cluster: &mut Cluster) {
     let leader = cluster.elect();
     cluster.write_rounds(leader, 150, &[&[5; 1000]]);
     cluster.converge();
 }
 
-/// Corrupts every group in the middle of a segment.
-fn corrupt_segment(cluster: &Cluster, id: u64, segment: u64) {
-    let path = Path::new(DIR).join(format!("groups/1/log/{segment:016}.segment"));
-    for offset in (20 << 10..44 << 10).step_by(4096) {
-        cluster.nodes[&id].disk.corrupt(&path, offset, &[0xa5; 300]);
-    }
-}
-
-pub(crate) fn repaired(cluster: &Cluster, id: u64) -> u64 {
+fn repaired(cluster: &Cluster, id: u64) -> u64 {
     cluster.status(id).repaired
 }
 
@@ -44,7 +30,7 @@ pub(crate) fn repaired(cluster: &Cluster, id: u64) -> u64 {
 fn corruption_at_rest_is_found_and_repaired() {
     let mut cluster = cluster(1, 8 << 10);
     fill(&mut cluster);
-    corrupt_segment(&cluster, 2, 4);
+    corrupt_log::segment(&cluster, 2, 4);
     cluster.until("repaired", |cluster| repaired(cluster, 2) > 0);
     assert_eq!(cluster.status(2).corrupt, 0);
     assert!(cluster.replica(2).db().log().corruptions().is_empty());
@@ -52,24 +38,6 @@ fn corruption_at_rest_is_found_and_repaired() {
     // A restart reads the whole log again.
     cluster.reopen(2, true);
     assert!(!cluster.status(2).is_log_corrupt);
-    cluster.settle();
-}
-
-#[test]
-fn a_replica_that_opens_with_corruption_is_repaired_before_it_takes_part() {
-    let mut cluster = cluster(2, 0);
-    fill(&mut cluster);
-    cluster.crash(2, true);
-    corrupt_segment(&cluster, 2, 3);
-    // Adjacent segments are repaired together.
-    corrupt_segment(&cluster, 2, 5);
-    corrupt_segment(&cluster, 2, 6);
-    cluster.open(2).unwrap();
-    let status = cluster.status(2);
-    assert!(status.is_log_corrupt && status.corrupt > 0, "{status:?}");
-    cluster.step(2, Event::Campaign);
-    cluster.await_valid_log(2);
-    assert!(repaired(&cluster, 2) > 0);
     cluster.settle();
 }
 
@@ -82,9 +50,9 @@ fn unreadable_sectors_are_repaired() {
         if !is_open {
             cluster.crash(2, true);
         }
-        let path = Path::new(DIR).join("groups/1/log/0000000000000004.segment");
+        let path = corrupt_log::segment_path(4);
         for offset in (20 << 10..44 << 10).step_by(4096) {
-            cluster.nodes[&2].disk.make_unreadable(&path, offset);
+            cluster.disk(2).make_unreadable(&path, offset);
         }
         if !is_open {
             cluster.open(2).unwrap();
@@ -106,139 +74,19 @@ fn corruption_that_spreads_before_the_repair_is_found() {
         let mut cluster = cluster(2, 0);
         fill(&mut cluster);
         cluster.crash(2, true);
-        corrupt_segment(&cluster, 2, 5);
+        corrupt_log::segment(&cluster, 2, 5);
         cluster.isolate(2);
         cluster.open(2).unwrap();
         assert!(cluster.status(2).is_log_corrupt);
         // Let the initial scrub finish.
         cluster.rounds(20);
-        let path = Path::new(DIR).join("groups/1/log/0000000000000005.segment");
-        for offset in beside.clone().step_by(4096) {
-            cluster.nodes[&2].disk.corrupt(&path, offset, &[0xa5; 300]);
-        }
+        corrupt_log::blocks(&cluster, 2, 5, beside.clone());
         cluster.heal();
         cluster.await_valid_log(2);
         cluster.settle();
         cluster.reopen(2, true);
         assert!(!cluster.status(2).is_log_corrupt, "corrupt at {beside:?}, too");
     }
-}
-
-/// Every entry survives on some replica, so none is lost.
-#[test]
-fn three_replicas_with_different_corrupt_segments_recover() {
-    let mut cluster = cluster(3, 0);
-    fill(&mut cluster);
-    for id in 1..=3 {
-        cluster.crash(id, true);
-        corrupt_segment(&cluster, id, id + 3);
-    }
-    for id in 1..=3 {
-        cluster.open(id).unwrap();
-        assert!(cluster.status(id).is_log_corrupt, "{id}");
-    }
-    cluster.until("all logs are repaired", |cluster| {
-        (1..=3).all(|id| !cluster.status(id).is_log_corrupt)
-    });
-    cluster.settle();
-}
-
-/// No replica has the entries, so all keep reporting the corruption.
-#[test]
-fn the_same_corruption_on_a_quorum_stops_the_group() {
-    let mut cluster = cluster(4, 0);
-    fill(&mut cluster);
-    for id in 1..=3 {
-        cluster.crash(id, true);
-        for segment in 3..=5 {
-            corrupt_segment(&cluster, id, segment);
-        }
-    }
-    for id in 1..=3 {
-        cluster.open(id).unwrap();
-    }
-    cluster.rounds(300);
-    for id in 1..=3 {
-        let status = cluster.status(id);
-        assert!(status.is_log_corrupt && status.corrupt > 0, "{status:?}");
-    }
-    assert!(cluster.leader().is_none());
-}
-
-/// The leader's log is corrupt where a lagging follower needs it.
-#[test]
-fn a_leader_repairs_entries_that_a_follower_needs() {
-    let mut cluster = cluster(5, 0);
-    let leader = cluster.elect();
-    let away = (1..=3).find(|id| *id != leader).unwrap();
-    cluster.isolate(away);
-    fill_without(&mut cluster, leader, away);
-    cluster.crash(leader, true);
-    corrupt_segment(&cluster, leader, 4);
-    cluster.heal();
-    cluster.open(leader).unwrap();
-    cluster.await_valid_log(leader);
-    cluster.settle();
-}
-
-fn fill_without(cluster: &mut Cluster, leader: u64, away: u64) {
-    cluster.write_rounds(leader, 150, &[&[5; 1000]]);
-    cluster.until("the other two have it", |cluster| {
-        let last = cluster.status(leader).last;
-        (1..=3).filter(|id| *id != away).all(|id| cluster.status(id).applied == last)
-    });
-}
-
-/// All peers have trimmed the corrupt entries, so the leader sends a snapshot instead.
-#[test]
-fn a_replica_that_cannot_be_repaired_gets_a_snapshot() {
-    let mut cluster = cluster(6, 0);
-    let leader = cluster.elect();
-    let away = (1..=3).find(|id| *id != leader).unwrap();
-    for id in (1..=3).filter(|id| *id != away) {
-        cluster.node(id).options.retention_bytes_max = 128 << 10;
-        cluster.node(id).options.db.engine.memtable_size = 16 << 10;
-        cluster.reopen(id, false);
-    }
-    cluster.elect();
-    fill(&mut cluster);
-    cluster.crash(away, true);
-    corrupt_segment(&cluster, away, 4);
-    let leader = cluster.elect();
-    cluster.write_rounds(leader, 200, &[&[6; 1000]]);
-    let first = cluster.status(leader).first;
-    cluster.open(away).unwrap();
-    let status = cluster.status(away);
-    assert!(status.is_log_corrupt && status.last < first, "{status:?}, {first}");
-    cluster.await_valid_log(away);
-    assert_eq!(cluster.status(away).repaired, 0);
-    cluster.converge();
-    assert_eq!(cluster.status(away).recovery_status, RecoveryStatus::Normal);
-}
-
-/// A partitioned leader wrote the corrupt entries, so no peer can ever supply them.
-#[test]
-fn corrupt_uncommitted_entries_are_discarded() {
-    let mut cluster = cluster(7, 0);
-    let first = cluster.elect();
-    cluster.rounds(20);
-    cluster.isolate(first);
-    for at in 0..200_u32 {
-        cluster.propose(first, &[&at.to_le_bytes(), &[7; 1000]]);
-        cluster.turn_disks();
-        cluster.replica(first).db().work().unwrap();
-    }
-    cluster.crash(first, true);
-    cluster.queue.clear();
-    corrupt_segment(&cluster, first, 1);
-    cluster.heal();
-    cluster.until("another leader", |cluster| cluster.leader().is_some());
-    cluster.open(first).unwrap();
-    let status = cluster.status(first);
-    assert!(status.is_log_corrupt && status.last.0 > 20, "{status:?}");
-    cluster.await_valid_log(first);
-    cluster.converge();
-    assert_eq!(cluster.status(first).recovery_status, RecoveryStatus::Normal);
 }
 
 /// A peer supplies entries only if it has the same entry after the range or, if there is none,
@@ -250,15 +98,13 @@ fn entries_are_supplied_only_next_to_a_matching_entry() {
     let leader = cluster.elect();
     cluster.write_rounds(leader, 10, &[]);
     cluster.converge();
-    let asker = (1..=3).find(|id| *id != leader).unwrap();
+    let asker = cluster.follower();
     let term = cluster.status(leader).term;
     let mut given = |before_term, end_term| {
         cluster.queue.clear();
-        let (from, to) = (ReplicaId(asker), ReplicaId(leader));
         let (first, end) = (Index(5), Index(7));
         let body = Body::RepairRequest { first, end, before_term, end_term, is_tail: false };
-        let message = Message { term, body };
-        cluster.step(leader, Event::Received(Envelope { from, to, cluster: 1, message }));
+        cluster.forge(asker, leader, term, body);
         cluster.queue.drain(..).find_map(|envelope| match envelope.message.body {
             Body::Repair { entries, .. } => Some(entries.len()),
             _ => None,
@@ -278,13 +124,13 @@ fn entries_are_supplied_only_next_to_a_matching_entry() {
 fn a_log_without_any_valid_entry_opens() {
     let mut cluster = Cluster::new(1, 8);
     cluster.elect();
-    let path = Path::new(DIR).join(format!("groups/1/log/{:016}.segment", 1));
+    let path = corrupt_log::segment_path(1);
     let mut opened_corrupt = 0;
     for at in 0..90_u32 {
         cluster.propose(1, &[&at.to_le_bytes(), &[7; 1000]]);
         cluster.replica(1).db().work().unwrap();
-        while cluster.nodes[&1].disk.complete_one().is_some() {
-            let disk = cluster.nodes[&1].disk.fork(1);
+        while cluster.disk(1).complete_one().is_some() {
+            let disk = cluster.disk(1).fork(1);
             disk.kill();
             disk.set_stepped(false);
             for offset in (4096..60 << 10).step_by(4096) {
@@ -305,21 +151,19 @@ fn a_log_without_any_valid_entry_opens() {
 /// A cluster that can hold more unflushed entries than the log caches. Returns the leader's id
 /// first.
 fn cluster_with_large_log(seed: u64) -> (Cluster, [u64; 3]) {
-    let mut cluster = Cluster::empty(seed);
-    for id in 1..=3 {
-        let mut options = options(id, &voters(&[1, 2, 3]), seed);
+    let mut cluster = Cluster::of(&[1, 2, 3], seed, |options| {
         options.db.engine.memtable_size = 64 << 20;
         options.db.wal.segment_size = 1 << 20;
         options.db.wal.segment_size_min = 1 << 20;
         options.db.wal.group_size_max = 256 << 10;
         options.db.wal.pending_size_max = 512 << 10;
-        let (message_len_max, uncommitted_len_max) = (256 << 10, 64 << 20);
-        cluster.add(Options { message_len_max, uncommitted_len_max, ..options });
-    }
+        options.message_len_max = 256 << 10;
+        options.uncommitted_len_max = 64 << 20;
+    });
     let leader = cluster.elect();
     cluster.replica(leader).db().request_flush();
     cluster.until("it is in tables", |cluster| cluster.replica(leader).db().flushed().0 > 0);
-    let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+    let others = cluster.others(leader);
     (cluster, [leader, others[0], others[1]])
 }
 
@@ -342,7 +186,7 @@ fn a_follower_gets_a_snapshot_if_no_replica_can_read_its_entries() {
         [leader, lost].iter().all(|id| cluster.status(*id).applied == last)
     });
     cluster.crash(lost, true);
-    corrupt_segment(&cluster, leader, 4);
+    corrupt_log::segment(&cluster, leader, 4);
     cluster.heal();
     cluster.commit(leader, &[b"after"]);
     cluster.converge();
@@ -356,47 +200,60 @@ fn a_leader_that_cannot_read_an_unreplicated_entry_resigns() {
         cluster.turn_disks();
         cluster.queue.clear();
     });
-    corrupt_segment(&cluster, leader, 4);
+    corrupt_log::segment(&cluster, leader, 4);
     cluster.await_successor(leader);
     cluster.converge();
 }
 
-/// A replica raises its term in a failed campaign and then finds its log corrupt. It can neither
-/// follow the older leader nor discard its log on that leader's answer, so its repair request must
-/// depose the leader.
+/// The corrupt groups of two replicas alternate and the third replica is down. Neither can read the
+/// whole range that the other requests, so each must supply the part that it can.
 #[test]
-fn a_log_corrupt_replica_with_a_higher_term_recovers() {
-    let mut cluster = Cluster::empty(13);
-    for id in 1..=3 {
-        let mut options = options(id, &voters(&[1, 2, 3]), 13);
-        options.db.engine.memtable_size = if id == 3 { 8 << 20 } else { 16 << 10 };
-        cluster.add(Options { retention_bytes_max: 128 << 10, ..options });
+fn replicas_with_interleaved_corruption_repair_each_other() {
+    for corrupt_groups in [[(1, [1, 3]), (2, [2, 4])], [(1, [1, 2]), (2, [3, 5])]] {
+        let mut cluster = cluster(11, 0);
+        fill(&mut cluster);
+        cluster.cut_power(1..=3);
+        let groups = |id| corrupt_log::groups(&cluster, id);
+        let firsts: Vec<u64> = groups(1).iter().map(|group| group.first).collect();
+        let from = firsts.len() / 2;
+        let mut lost = Vec::new();
+        for (id, places) in corrupt_groups {
+            for at in places {
+                let all = groups(id);
+                let at = all.iter().rposition(|group| group.first <= firsts[from + at]).unwrap();
+                let group = &all[at];
+                corrupt_log::group(&cluster, id, group);
+                lost.push((group.first, all[at + 1].first));
+            }
+        }
+        lost.sort_unstable();
+        assert!(
+            lost.windows(2).all(|pair| pair[0].1 <= pair[1].0),
+            "every entry survives on one of them"
+        );
+        for id in [1, 2] {
+            cluster.open(id).unwrap();
+            assert!(cluster.status(id).is_log_corrupt, "{id}");
+        }
+        cluster.elect();
+        cluster.open(3).unwrap();
+        cluster.converge();
+        assert!(repaired(&cluster, 1) > 0 && repaired(&cluster, 2) > 0);
     }
-    let leader = cluster.elect();
-    if leader == 3 {
-        cluster.transfer(3, 1);
-    }
+}
+
+/// The last group of one segment and the first group of the next are corrupt.
+#[test]
+fn corruption_on_both_sides_of_a_segment_boundary_is_repaired() {
+    let mut cluster = cluster(2, 0);
     fill(&mut cluster);
-    let leader = cluster.leader().unwrap();
-    let term = cluster.status(leader).term;
-    cluster.isolate(leader);
-    cluster.paused = leader;
-    (1..=3)
-        .filter(|id| *id != leader)
-        .for_each(|id| cluster.step(id, Event::Lost(ReplicaId(leader))));
-    while cluster.replica(3).hard_state().term == term {
-        cluster.step(3, Event::Tick);
-        cluster.deliver();
+    cluster.crash(2, true);
+    let groups = corrupt_log::groups(&cluster, 2);
+    let ends = |pair: &&[LogGroup]| pair[0].path != pair[1].path && pair[0].first > 40;
+    for group in groups.windows(2).find(ends).unwrap() {
+        corrupt_log::group(&cluster, 2, group);
     }
-    cluster.crash(3, true);
-    cluster.queue.clear();
-    cluster.paused = 0;
-    cluster.heal();
-    corrupt_segment(&cluster, 3, 4);
-    cluster.write_rounds(leader, 200, &[&[6; 1000]]);
-    assert_eq!(cluster.status(leader).term, term);
-    cluster.open(3).unwrap();
-    assert!(cluster.status(3).is_log_corrupt);
-    cluster.await_valid_log(3);
-    cluster.converge();
+    cluster.open(2).unwrap();
+    assert!(cluster.status(2).is_log_corrupt);
+    cluster.await_valid_log(2);
 }

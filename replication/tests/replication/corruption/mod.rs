@@ -1,6 +1,5 @@
 //! Repair of corrupt logs and replacement of corrupt state.
 
-mod log_groups;
 mod log_repair;
 mod state_replacement;
 mod unreadable;

@@ -1,21 +1,20 @@
 //! A state with unreadable sectors is replaced like a corrupt one.
 
-use crate::common;
-
 use std::path::{Path, PathBuf};
 
-use common::corrupt_state::{
-    check_resigns, check_valid, cluster, cluster_of, cut_power_throughout, files, fill, follower,
-    is_corrupt, read_all, replaced, tables, write,
-};
-use common::{Cluster, options, voters};
 use strandline_disk::Disk as _;
-use strandline_replication::{Event, Options, RejectReason, ReplicaId};
+use strandline_replication::{Event, RejectReason, ReplicaId};
+
+use crate::common::Cluster;
+use crate::common::corrupt_state::{
+    check_valid, cluster, cluster_of, cut_power_throughout, files, fill, is_corrupt, read_all,
+    replaced, tables, write,
+};
 
 /// Checks that the state is valid again and that the unreadable file is gone.
 fn check_replaced(cluster: &mut Cluster, id: u64, path: &Path, context: &str) {
     check_valid(cluster, id, context);
-    let disk = &cluster.nodes[&id].disk;
+    let disk = cluster.disk(id);
     // `CURRENT` is replaced by a file of the same name.
     let is_current = path.ends_with("CURRENT");
     assert!(is_current || !disk.exists(path).unwrap(), "{context}: it is still there");
@@ -35,9 +34,9 @@ fn any_unreadable_state_file_is_replaced() {
     fill(&mut cluster);
     let mut count = 0;
     for kind in 0..6 {
-        let places = files(&cluster, follower(&cluster)).len();
+        let places = files(&cluster, cluster.follower()).len();
         for place in 0..places {
-            let id = follower(&cluster);
+            let id = cluster.follower();
             let files = files(&cluster, id);
             let Some((path, len)) = files.get(place) else { break };
             let is_open = kind >= 3;
@@ -50,7 +49,7 @@ fn any_unreadable_state_file_is_replaced() {
             if !is_open {
                 cluster.crash(id, place % 2 == 0);
             }
-            cluster.nodes[&id].disk.make_unreadable(path, offset);
+            cluster.disk(id).make_unreadable(path, offset);
             if !is_open {
                 cluster.open(id).unwrap();
             }
@@ -67,11 +66,7 @@ fn any_unreadable_state_file_is_replaced() {
             }
             cluster.until(&context, |cluster| replaced(cluster, id) > before);
             count += 1;
-            assert_eq!(
-                cluster.replica(id).hard_state().recovery_status,
-                hard.recovery_status,
-                "{context}"
-            );
+            assert_eq!(cluster.status(id).recovery_status, hard.recovery_status, "{context}");
             // Replaced files that were open are deleted by background work.
             cluster.rounds(10);
             check_replaced(&mut cluster, id, path, &context);
@@ -81,40 +76,19 @@ fn any_unreadable_state_file_is_replaced() {
     assert!(count > 40, "{count}");
 }
 
-/// The leader detects the fault in a table that it has open.
-#[test]
-fn a_leader_with_an_unreadable_table_transfers_leadership() {
-    for is_flipped in [false, true] {
-        let mut cluster = cluster(22);
-        fill(&mut cluster);
-        let id = cluster.elect();
-        let path = tables(&cluster, id)[0].0.clone();
-        let disk = cluster.nodes[&id].disk.clone();
-        match is_flipped {
-            true => disk.flip_bit(&path, 8 * 60),
-            false => disk.make_unreadable(&path, 60),
-        }
-        // Reads may be served from the cache, but the scrub reads the disk.
-        cluster.replica(id).db().scrub_tables(1 << 30);
-        check_resigns(&mut cluster, id);
-        cluster.until("replaced", |cluster| replaced(cluster, id) == 1);
-        check_valid(&mut cluster, id, "replaced");
-    }
-}
-
 /// The leader detects the fault while it sends a snapshot. The third replica then repairs both.
 #[test]
 fn a_leader_that_cannot_read_its_snapshot_resigns() {
     let mut cluster = cluster(23);
     fill(&mut cluster);
-    let (leader, id) = (cluster.elect(), follower(&cluster));
+    let (leader, id) = cluster.elect_with_follower();
     let manifest = files(&cluster, id).pop().unwrap().0;
     let (path, len) = tables(&cluster, leader)[0].clone();
     for offset in (0..len).step_by(512) {
-        cluster.nodes[&leader].disk.make_unreadable(&path, offset);
+        cluster.disk(leader).make_unreadable(&path, offset);
     }
     cluster.crash(id, true);
-    cluster.nodes[&id].disk.remove(&manifest).unwrap();
+    cluster.disk(id).remove(&manifest).unwrap();
     cluster.open(id).unwrap();
     cluster.until("replaced", |cluster| replaced(cluster, id) == 1);
     cluster.until("replaced", |cluster| replaced(cluster, leader) == 1);
@@ -127,12 +101,12 @@ fn a_leader_that_cannot_read_its_snapshot_resigns() {
 fn a_transient_read_error_does_not_replace_the_state() {
     let mut cluster = cluster(24);
     fill(&mut cluster);
-    for place in 0..files(&cluster, follower(&cluster)).len() {
-        let id = follower(&cluster);
+    for place in 0..files(&cluster, cluster.follower()).len() {
+        let id = cluster.follower();
         let Some((path, len)) = files(&cluster, id).get(place).cloned() else { break };
         for offset in [0, len / 2, len - 1] {
             cluster.crash(id, false);
-            cluster.nodes[&id].disk.fail_reads(&path, offset, 1);
+            cluster.disk(id).fail_reads(&path, offset, 1);
             cluster.open(id).unwrap();
             read_all(&cluster, id);
             cluster.replica(id).db().scrub_tables(1 << 30);
@@ -140,7 +114,7 @@ fn a_transient_read_error_does_not_replace_the_state() {
             assert!(!is_corrupt(&cluster, id), "{} at {offset}", path.display());
             cluster.elect();
             // Stop if opening has replaced the manifest under test.
-            if !cluster.nodes[&id].disk.exists(&path).unwrap() {
+            if !cluster.disk(id).exists(&path).unwrap() {
                 break;
             }
         }
@@ -155,7 +129,7 @@ fn a_sole_replica_reports_the_unreadable_sector() {
     let mut cluster = cluster_of(&[1], 25);
     fill(&mut cluster);
     let (path, len) = tables(&cluster, 1)[0].clone();
-    let disk = cluster.nodes[&1].disk.clone();
+    let disk = cluster.disk(1).clone();
     cluster.crash(1, true);
     disk.make_unreadable(&path, 1030);
     cluster.open(1).unwrap();
@@ -183,7 +157,7 @@ fn a_power_cut_leaves_the_bad_sector_or_a_valid_state() {
                 _ => tables(cluster, id)[0].clone(),
             };
             cluster.crash(id, true);
-            cluster.nodes[&id].disk.make_unreadable(&path, if kind == 1 { len - 9 } else { 60 });
+            cluster.disk(id).make_unreadable(&path, if kind == 1 { len - 9 } else { 60 });
             path
         };
         cut_power_throughout(26, kind, damage, |cluster, id, path, at| {
@@ -197,18 +171,14 @@ fn a_power_cut_leaves_the_bad_sector_or_a_valid_state() {
 /// leader stays healthy, so it must abandon that checkpoint.
 #[test]
 fn an_unreadable_checkpoint_is_replaced_by_a_newer_one() {
-    let mut cluster = Cluster::empty(9);
-    for id in 1..=3 {
-        let mut options = options(id, &voters(&[1, 2, 3]), 9);
+    let mut cluster = Cluster::of(&[1, 2, 3], 9, |options| {
         options.db.engine.memtable_size = 4 << 10;
         options.db.engine.table_size = 1 << 10;
+        options.retention_bytes_max = 128 << 10;
         // One chunk is sent per tick.
-        let slow =
-            Options { snapshot_bytes_per_tick: 6 << 10, retention_bytes_max: 128 << 10, ..options };
-        cluster.add(slow);
-    }
-    let leader = cluster.elect();
-    let away = follower(&cluster);
+        options.snapshot_bytes_per_tick = 6 << 10;
+    });
+    let (leader, away) = cluster.elect_with_follower();
     cluster.isolate(away);
     let last = cluster.status(away).last;
     while cluster.status(leader).first.0 <= last.0 + 1 {
@@ -227,7 +197,7 @@ fn an_unreadable_checkpoint_is_replaced_by_a_newer_one() {
         write(&mut cluster, 1);
     }
     let path = old(&cluster).unwrap();
-    cluster.nodes[&leader].disk.make_unreadable(&path, 60);
+    cluster.disk(leader).make_unreadable(&path, 60);
     cluster.heal();
     cluster.until("it has a newer one", |cluster| cluster.status(away).applied > last);
     cluster.converge();

@@ -1,7 +1,4 @@
 //! Membership changes and witnesses.
 
 mod changes;
-mod map;
-mod recovery_plan;
-mod removal;
 mod witness;

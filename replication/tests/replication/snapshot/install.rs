@@ -1,85 +1,31 @@
 //! Installing snapshots on replicas that cannot catch up from the log.
 
-use crate::common;
+use strandline_replication::{Body, Event, ReplicaId, SnapshotBody};
 
-use common::{Cluster, options, voters};
-use strandline_replication::{Body, Event, MemberRole, Options, ReplicaId, SnapshotBody};
+use crate::common;
+use crate::common::Cluster;
 
 /// A cluster that retains so little log that a replica needs a snapshot after a short outage.
 fn cluster(seed: u64) -> Cluster {
-    let mut cluster = Cluster::empty(seed);
-    for id in 1..=3 {
-        cluster.add(small(options(id, &voters(&[1, 2, 3]), seed)));
-    }
-    cluster
-}
-
-fn small(options: Options) -> Options {
-    Options { retention_bytes_max: 128 << 10, snapshot_bytes_per_tick: 8 << 10, ..options }
+    common::transfers::cluster_with(seed, |options| options.snapshot_bytes_per_tick = 8 << 10)
 }
 
 fn fill(cluster: &mut Cluster, leader: u64, count: u32) {
-    for at in 0..count {
-        cluster.propose(leader, &[&at.to_le_bytes(), &[5; 1000]]);
-        cluster.round();
-    }
-}
-
-/// Writes until the leader has trimmed entries that `id` lacks.
-fn leave_behind(cluster: &mut Cluster, leader: u64, id: u64) {
-    let replica = cluster.nodes.get(&id).and_then(|node| node.replica.as_ref());
-    let last = replica.map_or(1, |replica| replica.status().last.0);
-    for _ in 0..40 {
-        fill(cluster, leader, 10);
-        if cluster.status(leader).first.0 > last + 1 {
-            return;
-        }
-    }
-    panic!("the log is not trimmed: {:?}", cluster.status(leader));
+    cluster.write_rounds(leader, count, &[&[5; 1000]]);
 }
 
 /// Partitions a follower after `count` proposals until it needs a snapshot. Returns the healed
 /// cluster, the leader and that follower.
 fn left_behind(seed: u64, count: u32) -> (Cluster, u64, u64) {
     let mut cluster = cluster(seed);
-    let leader = cluster.elect();
-    let away = (1..=3).find(|id| *id != leader).unwrap();
+    let (leader, away) = cluster.elect_with_follower();
     fill(&mut cluster, leader, count);
     cluster.isolate(away);
-    leave_behind(&mut cluster, leader, away);
+    while cluster.status(leader).first.0 <= cluster.status(away).last.0 + 1 {
+        fill(&mut cluster, leader, 10);
+    }
     cluster.heal();
     (cluster, leader, away)
-}
-
-#[test]
-fn a_lagging_follower_gets_a_snapshot_and_then_the_log() {
-    let (mut cluster, leader, away) = left_behind(1, 5);
-    let mut seen = false;
-    for _ in 0..400 {
-        cluster.round();
-        seen |= cluster.status(away).receiving.is_some();
-        seen |= cluster.status(leader).peers.iter().any(|peer| peer.sending.is_some());
-    }
-    assert!(seen, "it took a snapshot");
-    cluster.converge();
-    fill(&mut cluster, leader, 3);
-    cluster.converge();
-    cluster.reopen(away, true);
-    cluster.converge();
-}
-
-#[test]
-fn a_new_member_gets_a_snapshot() {
-    let mut cluster = cluster(2);
-    let leader = cluster.elect();
-    leave_behind(&mut cluster, leader, 99);
-    cluster.add(small(options(4, &[], 2)));
-    cluster.change(vec![common::set(4, MemberRole::Voter)]);
-    cluster.until("it is up to date", |cluster| {
-        cluster.status(4).applied == cluster.status(leader).applied
-    });
-    assert_eq!(cluster.status(4).membership.voters().len(), 4);
-    cluster.converge();
 }
 
 /// The sender or the receiver loses power at varying points of the transfer.
@@ -92,18 +38,15 @@ fn a_snapshot_survives_crashes_of_either_side() {
         let rounds = 5 + seed * 3;
         cluster.rounds(usize::try_from(rounds).unwrap());
         let victim = if seed % 3 == 0 { leader } else { away };
-        let operations = cluster.nodes[&victim].disk.operations();
+        let operations = cluster.disk(victim).operations();
         let fault = strandline_disk::simulated::Fault::PowerCut;
-        cluster.nodes[&victim].disk.fail_at(operations + 1 + seed % 40, fault);
+        cluster.disk(victim).fail_at(operations + 1 + seed % 40, fault);
         while cluster.nodes[&victim].stopped.is_none() {
             fill(&mut cluster, leader, 1);
         }
-        let node = cluster.node(victim);
-        node.replica = None;
-        node.disk.restart();
-        node.disk.clear_faults();
+        cluster.node(victim).replica = None;
         cluster.rounds(5);
-        cluster.open(victim).unwrap();
+        cluster.revive(victim);
         (cluster.loss, cluster.duplication, cluster.reordering) = (0, 0, 0);
         cluster.settle();
         installed += u64::from(cluster.status(away).first.0 > 1);
@@ -126,7 +69,7 @@ fn a_snapshot_is_installed_while_log_writes_hang() {
             cluster.propose(away, &[&[at]]);
         }
         for _ in 0..ended {
-            cluster.nodes[&away].disk.complete_one();
+            cluster.disk(away).complete_one();
             cluster.step(away, Event::LogMoved);
         }
         let before = cluster.status(away);
@@ -148,30 +91,6 @@ fn a_snapshot_is_installed_while_log_writes_hang() {
         cluster.reopen(away, true);
         cluster.converge();
     }
-}
-
-#[test]
-fn a_deposed_leader_installs_a_snapshot_over_its_uncommitted_entries() {
-    let mut cluster = cluster(4);
-    let leader = cluster.elect();
-    let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-    // The first entry reaches the followers, but their acknowledgements are lost.
-    for other in &others {
-        cluster.cut.insert((*other, leader));
-    }
-    let kept = cluster.propose(leader, &[b"kept"]);
-    cluster.exchange();
-    cluster.isolate(leader);
-    let lost = cluster.propose(leader, &[b"lost"]);
-    let second = cluster.await_successor(leader);
-    leave_behind(&mut cluster, second, leader);
-    cluster.heal();
-    cluster.converge();
-    let at = |token: u64| cluster.taken[&token][0].index;
-    assert!(!cluster.executions(leader, b"kept").is_empty());
-    assert!(cluster.executions(leader, b"lost").is_empty());
-    assert_ne!(cluster.history[&at(lost)].1, b"lost");
-    assert_eq!(cluster.history[&at(kept)].1, b"kept");
 }
 
 #[test]
@@ -208,7 +127,7 @@ fn with_format_version(manifest: &[u8], version: u16) -> Vec<u8> {
 #[test]
 fn a_snapshot_waits_for_room() {
     let (mut cluster, _, away) = left_behind(5, 5);
-    let disk = cluster.nodes[&away].disk.clone();
+    let disk = cluster.disk(away).clone();
     for more in [0, 4 << 10, 20 << 10, 60 << 10] {
         disk.set_capacity(Some(disk.used() + more));
         cluster.rounds(300);
@@ -216,6 +135,18 @@ fn a_snapshot_waits_for_room() {
     }
     disk.set_capacity(None);
     cluster.converge();
+}
+
+/// Proposes a command in each round. Returns how many proposals were acknowledged meanwhile.
+fn write_to_any_leader(cluster: &mut Cluster, rounds: u32, command: &[u8]) -> usize {
+    let before = cluster.acknowledged.len();
+    for _ in 0..rounds {
+        if let Some(leader) = cluster.leader() {
+            cluster.propose(leader, &[command]);
+        }
+        cluster.round();
+    }
+    cluster.acknowledged.len() - before
 }
 
 /// If the retained entries were kept, they would block all writes, and eventually elections.
@@ -228,18 +159,8 @@ fn a_full_disk_reclaims_the_log_retained_for_peers() {
         node.disk.set_capacity(Some(node.disk.used() + (600 << 10)));
     }
     for round in 0..3 {
-        let before = cluster.acknowledged.len();
-        for _ in 0..1000 {
-            if let Some(leader) = cluster.leader() {
-                cluster.propose(leader, &[&[5; 1000]]);
-            }
-            cluster.round();
-        }
-        assert!(
-            cluster.acknowledged.len() > before + 300,
-            "{round}: {}",
-            cluster.acknowledged.len()
-        );
+        let acknowledged = write_to_any_leader(&mut cluster, 1000, &[5; 1000]);
+        assert!(acknowledged > 300, "{round}: {acknowledged}");
         (1..=3).for_each(|id| cluster.reopen(id, true));
         cluster.elect();
     }
@@ -254,13 +175,6 @@ fn a_full_disk_reclaims_entries_that_wrote_nothing() {
     for node in cluster.nodes.values() {
         node.disk.set_capacity(Some(node.disk.used() + (600 << 10)));
     }
-    let before = cluster.acknowledged.len();
-    for _ in 0..3000 {
-        if let Some(leader) = cluster.leader() {
-            cluster.propose(leader, &[&command]);
-        }
-        cluster.round();
-    }
-    let acknowledged = cluster.acknowledged.len() - before;
+    let acknowledged = write_to_any_leader(&mut cluster, 3000, &command);
     assert!(acknowledged > 2000, "{acknowledged}");
 }

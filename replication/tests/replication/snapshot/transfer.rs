@@ -1,15 +1,15 @@
 //! Snapshot transfers: resuming, reusing files, and how long the leader keeps a checkpoint.
 
-use crate::common;
-
 use std::collections::VecDeque;
 
-use common::Cluster;
-use common::transfers::{
-    cluster_with, fill, leave_behind, left_behind, offers_until, outrun_a_transfer, watched_round,
-};
 use strandline_disk::simulated::Fault;
 use strandline_replication::{Body, Envelope, Event, SnapshotBody};
+
+use crate::common;
+use crate::common::Cluster;
+use crate::common::transfers::{
+    cluster_with, fill, leave_behind, left_behind, offers_until, outrun_a_transfer, watched_round,
+};
 
 /// A cluster with small tables that retains little log.
 fn cluster(seed: u64) -> Cluster {
@@ -27,17 +27,17 @@ fn queued_chunk_bytes(cluster: &Cluster, to: u64) -> u64 {
 }
 
 /// Runs at most 1,000 rounds until `is_over`. Returns the bytes of chunks sent to `to`.
-fn count_chunk_bytes(cluster: &mut Cluster, to: u64, is_over: impl Fn(&Cluster) -> bool) -> u64 {
+fn count_chunk_bytes(
+    cluster: &mut Cluster,
+    to: u64,
+    mut is_over: impl FnMut(&Cluster) -> bool,
+) -> u64 {
     let mut sent = 0;
     for _ in 0..1000 {
         if is_over(cluster) {
             return sent;
         }
-        cluster.ticks += 1;
-        let ids: Vec<u64> = cluster.nodes.keys().copied().collect();
-        for id in ids {
-            cluster.step(id, Event::Tick);
-        }
+        (1..=3).for_each(|id| cluster.step(id, Event::Tick));
         for _ in 0..3 {
             sent += queued_chunk_bytes(cluster, to);
             cluster.exchange();
@@ -50,10 +50,10 @@ fn count_chunk_bytes(cluster: &mut Cluster, to: u64, is_over: impl Fn(&Cluster) 
 fn operations_of_a_transfer() -> (u64, u64) {
     let mut cluster = cluster(1);
     let (_, away) = left_behind(&mut cluster);
-    let first = cluster.nodes[&away].disk.operations();
+    let first = cluster.disk(away).operations();
     let last = cluster.status(away).last;
     cluster.until("installed", |cluster| cluster.status(away).first > last);
-    let end = cluster.nodes[&away].disk.operations();
+    let end = cluster.disk(away).operations();
     assert!(end - first > 60, "{first} to {end}");
     (first, end)
 }
@@ -79,14 +79,10 @@ fn the_receiver_survives_a_crash_at_every_operation() {
         for at in (first + 1..last).step_by(stride) {
             let mut cluster = cluster(1);
             let (_, away) = left_behind(&mut cluster);
-            assert_eq!(cluster.nodes[&away].disk.operations(), first);
+            assert_eq!(cluster.disk(away).operations(), first);
             cluster.node(away).disk.fail_at(at, fault);
             cluster.until("it dies", |cluster| cluster.nodes[&away].stopped.is_some());
-            let node = cluster.node(away);
-            node.replica = None;
-            node.disk.restart();
-            node.disk.clear_faults();
-            cluster.open(away).unwrap();
+            cluster.revive(away);
             cluster.converge();
         }
     }
@@ -102,8 +98,8 @@ fn a_crashed_receiver_resumes_the_transfer() {
         sent += count_chunk_bytes(&mut cluster, away, |cluster| {
             cluster.status(away).receiving.is_some()
         });
-        let end = cluster.ticks + rounds;
-        sent += count_chunk_bytes(&mut cluster, away, |cluster| cluster.ticks == end);
+        let mut left = 0..rounds;
+        sent += count_chunk_bytes(&mut cluster, away, |_| left.next().is_none());
         let transfer = cluster.status(away).receiving.unwrap();
         let theirs = cluster.status(leader);
         let theirs = theirs.peers.iter().find(|peer| peer.id.0 == away).unwrap().sending.unwrap();
@@ -112,11 +108,10 @@ fn a_crashed_receiver_resumes_the_transfer() {
         assert!(transfer.files < transfer.files_total && transfer.files > 2, "{transfer:?}");
         cluster.reopen(away, power_cut);
     }
-    let mut total = 0;
     cluster.until("it is offered again", |cluster| cluster.status(away).receiving.is_some());
     let transfer = cluster.status(away).receiving.unwrap();
     assert!(transfer.bytes_reused * 2 > transfer.bytes_total, "{transfer:?}");
-    total += transfer.bytes_total;
+    let total = transfer.bytes_total;
     sent +=
         count_chunk_bytes(&mut cluster, away, |cluster| cluster.status(away).receiving.is_none());
     // Each crash loses only the chunks in the window, which are whole files here.
@@ -131,9 +126,7 @@ fn tables_that_the_receiver_has_are_not_sent() {
     let (leader, away) = left_behind(&mut cluster);
     cluster.converge();
     cluster.reopen(away, true);
-    cluster.elect();
-    let leader_now = cluster.leader().unwrap();
-    assert_eq!(leader_now, leader, "both snapshots must come from the same leader");
+    assert_eq!(cluster.elect(), leader, "both snapshots must come from the same leader");
     leave_behind(&mut cluster, leader, away);
     let mut reused = 0;
     for _ in 0..1000 {
@@ -146,7 +139,7 @@ fn tables_that_the_receiver_has_are_not_sent() {
     }
     assert!(reused > 0, "the first snapshot is still there");
     cluster.converge();
-    assert!(cluster.nodes[&away].disk.files().iter().all(|file| {
+    assert!(cluster.disk(away).files().iter().all(|file| {
         !file.path.to_string_lossy().contains("incoming") || file.path.ends_with("PROGRESS")
     }));
 }
@@ -269,8 +262,7 @@ fn a_follower_keeps_its_log_only_while_the_group_is_busy() {
         options.retention_bytes_max = 1 << 30;
         options.db.engine.memtable_size = 64 << 20;
     });
-    let leader = cluster.elect();
-    let follower = (1..=3).find(|id| *id != leader).unwrap();
+    let (leader, follower) = cluster.elect_with_follower();
     let log_len = |cluster: &Cluster| cluster.replica(follower).db().log().stats().live_bytes;
     while log_len(&cluster) < 9 << 20 {
         cluster.propose(leader, &[&[7; 20_000]]);

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use strandline_disk::{RealDisk, SyncMethod};
 use strandline_engine::{Batch, Changes, Entry, Index, KeyspaceId, StateMachine};
 use strandline_replication::{
-    ApplyTask, Event, Member, MemberRole, Options, Outcome, Output, RaftReplica, ReplicaId, Role,
+    ApplyTask, Event, Options, Outcome, Output, RaftReplica, ReplicaId, Role,
 };
 
 struct Batches;
@@ -35,10 +35,9 @@ struct Node {
 }
 
 fn options(id: u64) -> Options {
-    let member = |id| Member { id: ReplicaId(id), role: MemberRole::Voter };
     let mut options = Options {
         id: ReplicaId(id),
-        members: vec![member(1), member(2), member(3)],
+        members: crate::common::voters(&[1, 2, 3]),
         seed: id,
         retention_bytes_max: 4 << 20,
         ..Options::default()

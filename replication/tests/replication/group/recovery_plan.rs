@@ -1,15 +1,14 @@
 //! The plan of `cluster recover`: which majority is lost, and which survivor the group continues
 //! from.
 
-use crate::common;
-
 use std::collections::BTreeMap;
 
-use common::groups::{GROUP, Groups};
 use strandline_replication::cluster::{
     ClusterMap, DirectoryId, NodeReport, RecoveryPlan, Survivor,
 };
 use strandline_replication::group::NodeId;
+
+use crate::common::groups::{GROUP, Groups};
 
 /// Plans with these acceptors, once the survivors have noticed that their leader is gone.
 fn plan(groups: &mut Groups, acceptors: &[u64]) -> (ClusterMap, RecoveryPlan) {

@@ -1,0 +1,6 @@
+//! Groups whose members forward proposals and follow a cluster map.
+
+mod forwarding;
+mod map;
+mod modes;
+mod recovery_plan;

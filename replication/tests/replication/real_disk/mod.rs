@@ -1,3 +1,0 @@
-//! Replicas on real disks, driven by threads.
-
-mod threads;
