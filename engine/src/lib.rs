@@ -29,12 +29,14 @@ mod options;
 mod recovery;
 mod stats;
 mod table;
+#[cfg(test)]
+mod testing;
 mod tree;
 mod types;
 mod value;
 
 pub use compaction::backpressure::PRESSURE_MAX;
-pub use db::changes::{Changes, Savepoint};
+pub use db::changes::Changes;
 pub use db::log_hold::LogHold;
 pub use db::space::{GrowthCheck, with_reserve};
 pub use db::state_machine::StateMachine;

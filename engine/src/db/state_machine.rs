@@ -14,9 +14,8 @@ pub trait StateMachine: Send {
     /// # Errors
     ///
     /// Return only errors of the store itself, such as a corrupt file. They stop the store, as does
-    /// a panic. A command that is invalid or exceeds a limit is not an error here: [roll
-    /// back](Changes::rollback) its writes and give its client an error reply, the same on every
-    /// replica.
+    /// a panic. A command that is invalid or exceeds a limit is not an error here: check it before
+    /// writing, and give its client an error reply, the same on every replica.
     fn apply(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> Result<()>;
 
     /// Returns whether this state machine executes any commands. If not, a standalone store refuses
