@@ -137,16 +137,9 @@ impl Error {
             || matches!(self, Error::Wal(error) if error.is_full())
     }
 
-    /// Returns whether a key, a value or a batch was outside its size limit.
-    ///
-    /// Such an error depends only on the writes, so it occurs on every replica alike. A state
-    /// machine should [roll back](crate::Changes::rollback) and reply with an error instead of
-    /// returning it from `apply`.
-    pub fn is_over_limit(&self) -> bool {
-        matches!(
-            self,
-            Error::KeyLength { .. } | Error::ValueLength { .. } | Error::BatchLength { .. }
-        )
+    /// Describes a structure that is invalid as a whole.
+    pub(crate) fn malformed(what: &'static str, reason: impl Into<String>) -> Error {
+        Error::Malformed { what, offset: 0, reason: reason.into() }
     }
 }
 

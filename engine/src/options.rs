@@ -1,9 +1,8 @@
 //! The settings of the LSM tree.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::table::{BlockCache, Compression, TableOptions};
+use crate::table::{BlockCache, TableOptions};
 use crate::{Error, MemoryBudget, Result};
 
 /// The settings of an [`Engine`](crate::Engine). The defaults suit a machine with a few gigabytes
@@ -26,11 +25,6 @@ pub struct Options {
     pub memory_budget: Option<MemoryBudget>,
     /// The target size of a data block, which is the unit of reading. The default is 4 KiB.
     pub block_size: usize,
-    /// How data blocks are compressed. The default is LZ4.
-    pub compression: Compression,
-    /// Bloom filter bits per key. The default of 10 gives about 1% false positives; 0 disables
-    /// filters.
-    pub filter_bits_per_key: usize,
     /// The target size of tables written by compaction, including the large values that they point
     /// to. Larger tables mean fewer files but larger compactions. The default is 32 MiB.
     pub table_size: u64,
@@ -45,8 +39,6 @@ pub struct Options {
     /// rewrite. Reading such a value takes one more lookup. `usize::MAX` keeps all values in
     /// tables. A change affects only later flushes. The default is 1 KiB.
     pub large_value_len_min: usize,
-    /// Overrides `large_value_len_min` for the keyspaces with these names.
-    pub large_value_len_min_by_keyspace: BTreeMap<String, usize>,
     /// Value files are rewritten while their share of garbage exceeds this percentage (1 to 99). A
     /// lower value saves space and costs more writes. A value counts as garbage once compaction has
     /// dropped its pointer. Writers slow down if the rewrites fall behind. The default is 40.
@@ -55,21 +47,17 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        let table = TableOptions::default();
         Self {
             memtable_size: 64 << 20,
             sealed_max: 4,
             block_cache_size: 256 << 20,
             memory_budget: None,
-            block_size: table.block_size,
-            compression: table.compression,
-            filter_bits_per_key: table.filter_bits_per_key,
+            block_size: TableOptions::default().block_size,
             table_size: 32 << 20,
             level_0_trigger: 4,
             level_0_max: 24,
             level_1_size: 256 << 20,
             large_value_len_min: 1 << 10,
-            large_value_len_min_by_keyspace: BTreeMap::new(),
             garbage_percent_max: 40,
         }
     }
@@ -100,7 +88,6 @@ impl Options {
                 self.block_size >= 64 && self.block_size <= 1 << 20,
                 "block_size must be 64 B to 1 MiB",
             ),
-            (self.filter_bits_per_key <= 64, "filter_bits_per_key must be at most 64"),
             (self.level_0_trigger >= 1, "level_0_trigger must be at least 1"),
             (
                 self.level_0_max > 2 * self.level_0_trigger,
@@ -121,16 +108,6 @@ impl Options {
         match &self.memory_budget {
             Some(budget) => BlockCache::sharing(budget.blocks()),
             None => BlockCache::new(self.block_cache_size),
-        }
-    }
-
-    /// Returns the settings that apply to writing tables.
-    pub(crate) fn table(&self) -> TableOptions {
-        TableOptions {
-            block_size: self.block_size,
-            compression: self.compression,
-            filter_bits_per_key: self.filter_bits_per_key,
-            filters: self.filter_bits_per_key > 0,
         }
     }
 }

@@ -1,37 +1,8 @@
 //! The engine's statistics.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crossbeam_utils::CachePadded;
-
-/// Counts background work since the engine was opened.
-#[derive(Debug, Default)]
-pub(crate) struct Counters {
-    pub flushes: AtomicU64,
-    pub flushed_bytes: AtomicU64,
-    pub compactions: AtomicU64,
-    pub rewrites: AtomicU64,
-    pub compaction_read_bytes: AtomicU64,
-    pub compaction_written_bytes: AtomicU64,
-    pub moves: AtomicU64,
-    pub tables_removed: AtomicU64,
-    pub slices: AtomicU64,
-    pub scrubbed_bytes: AtomicU64,
-    pub scrub_passes: AtomicU64,
-    pub scrub_repairs: AtomicU64,
-}
-
-impl Counters {
-    /// Adds `count` to a counter.
-    pub(crate) fn add(counter: &AtomicU64, count: u64) {
-        counter.fetch_add(count, Ordering::Relaxed);
-    }
-
-    /// Reads a counter.
-    pub(crate) fn read(counter: &AtomicU64) -> u64 {
-        counter.load(Ordering::Relaxed)
-    }
-}
 
 /// The number of stripes in a [`StripedCount`].
 const STRIPES: usize = 16;
@@ -124,6 +95,8 @@ pub struct Stats {
     pub slices: u64,
     /// Bytes of tables, value files and the WAL that scrubbing has verified.
     pub scrubbed_bytes: u64,
+    /// The number of scrub passes that have ended.
+    pub scrub_passes: u64,
     /// How often scrubbing found the manifest or a WAL segment corrupt or missing, and replaced it
     /// from memory.
     pub scrub_repairs: u64,

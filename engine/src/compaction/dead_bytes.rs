@@ -69,7 +69,7 @@ impl DeadBytes {
 fn estimate(version: &Version, level: usize, table: &Arc<Table>) -> Result<u64> {
     let blocks = table.block_count();
     let stride = blocks.div_ceil(BLOCKS_MAX);
-    let mut cursor = table.uncached_cursor();
+    let mut cursor = table.cursor(ReadMode::Uncached);
     let mut dead = 0;
     let mut sampled = 0;
     for block in (0..blocks).step_by(stride) {

@@ -17,7 +17,6 @@ use crate::types::cursor::Cursor;
 use crate::types::key::{Cell, CellKind};
 use crate::types::keyspace::Keyspaces;
 use crate::types::range_tombstones::RangeTombstones;
-use crate::value::separation::Separation;
 use crate::{Index, Options, Result};
 
 /// A memtable that no longer receives writes.
@@ -41,7 +40,7 @@ pub(crate) struct Flush {
     /// The position of the last cell processed.
     reached: Option<(Vec<u8>, Index)>,
     retention: Retention,
-    separation: Separation,
+    large_value_len_min: usize,
     table: OutputWriter,
     values: OutputWriter,
 }
@@ -57,7 +56,7 @@ impl Flush {
         let older = OlderTables::than_memtables(version);
         Flush {
             reached: None,
-            separation: Separation::new(options, &sealed.keyspaces),
+            large_value_len_min: options.large_value_len_min,
             retention: Retention::new(sealed.range_tombstones.clone(), older),
             sealed,
             // Level 0 is ordered by index range, so a flush must produce a single table.
@@ -77,8 +76,7 @@ impl Flush {
     ///
     /// If the disk fails. The flush must then be abandoned.
     pub(crate) fn step(&mut self, budget: usize) -> Result<bool> {
-        let memtable = Arc::clone(&self.sealed.memtable);
-        let mut cursor = memtable.cursor(self.sealed.last);
+        let mut cursor = self.sealed.memtable.cursor(self.sealed.last);
         match &self.reached {
             Some((key, index)) => {
                 cursor.seek(key, *index)?;
@@ -92,7 +90,7 @@ impl Flush {
         let mut spent = 0;
         while let Some(cell) = cursor.cell() {
             if self.retention.keeps(&cell) {
-                if self.separation.is_large(&cell) {
+                if cell.kind == CellKind::Put && cell.value.len() >= self.large_value_len_min {
                     self.values.add(cell)?;
                     let value = &pointer::encode(cell.value);
                     self.table.add(Cell { kind: CellKind::Pointer, value, ..cell })?;

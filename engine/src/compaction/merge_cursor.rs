@@ -1,8 +1,8 @@
 //! A bidirectional k-way merge of cursors.
 //!
 //! A heap orders the children by their current cell. A step advances the top child and sifts it
-//! down, which is cheap while the same child stays on top. Changing direction costs one seek per
-//! child, but is rare.
+//! down, which is cheap while the same child stays on top. Only a seek changes the direction, because
+//! no scan turns around.
 //!
 //! Two children never have a cell at the same position, because an entry writes each key once and
 //! each cell is in one memtable or table. The merge does not handle duplicates.
@@ -17,16 +17,16 @@ use crate::{Direction, Index, Result, Value};
 /// A cursor over the union of its children.
 ///
 /// Invariant: `heap` holds the valid children, and its top has the next cell in `direction`.
-pub(crate) struct MergeCursor<C> {
-    children: Vec<C>,
+pub(crate) struct MergeCursor {
+    children: Vec<Box<dyn Cursor + Send>>,
     /// Positions in `children`, as a binary heap.
     heap: Vec<usize>,
     direction: Direction,
 }
 
-impl<C: Cursor> MergeCursor<C> {
+impl MergeCursor {
     /// Creates an invalid cursor over `children`.
-    pub(crate) fn new(children: Vec<C>) -> Self {
+    pub(crate) fn new(children: Vec<Box<dyn Cursor + Send>>) -> Self {
         let heap = Vec::with_capacity(children.len());
         Self { children, heap, direction: Direction::Forward }
     }
@@ -35,25 +35,21 @@ impl<C: Cursor> MergeCursor<C> {
     fn place_all(
         &mut self,
         direction: Direction,
-        mut place: impl FnMut(&mut C) -> Result<()>,
+        mut place: impl FnMut(&mut dyn Cursor) -> Result<()>,
     ) -> Result<()> {
         self.heap.clear();
         self.direction = direction;
         for child in &mut self.children {
-            place(child)?;
+            place(&mut **child)?;
         }
-        self.rebuild();
-        Ok(())
-    }
 
-    fn rebuild(&mut self) {
-        self.heap.clear();
         let on_a_cell =
             self.children.iter().enumerate().filter(|(_, child)| child.cell().is_some());
         self.heap.extend(on_a_cell.map(|(child, _)| child));
         for parent in (0..self.heap.len() / 2).rev() {
             self.sift_down(parent);
         }
+        Ok(())
     }
 
     /// Returns whether the cell of child `a` comes before that of child `b` in the current
@@ -89,9 +85,10 @@ impl<C: Cursor> MergeCursor<C> {
         }
     }
 
-    /// Moves one cell in the current direction.
-    fn step(&mut self) -> Result<()> {
+    /// Moves one cell in `direction`, which must be that of the last seek.
+    fn step(&mut self, direction: Direction) -> Result<()> {
         let Some(&top) = self.heap.first() else { return Ok(()) };
+        assert_eq!(direction, self.direction, "only a seek changes the direction");
         let child = &mut self.children[top];
         let moved = match self.direction {
             Direction::Forward => child.next(),
@@ -109,35 +106,9 @@ impl<C: Cursor> MergeCursor<C> {
         }
         Ok(())
     }
-
-    /// Changes direction at the current cell by moving the other children to its far side.
-    fn turn(&mut self, direction: Direction) -> Result<()> {
-        let Some(&top) = self.heap.first() else { return Ok(()) };
-        let cell = self.children[top].cell().expect("the heap holds children on a cell");
-        let key = cell.key.to_vec();
-        let index = cell.index;
-        self.heap.clear();
-        for (position, child) in self.children.iter_mut().enumerate() {
-            if position == top {
-                continue;
-            }
-            match direction {
-                Direction::Forward => child.seek(&key, index)?,
-                Direction::Backward => child.seek_before(&key, index)?,
-            }
-        }
-        self.direction = direction;
-        self.rebuild();
-        debug_assert_eq!(
-            self.heap.first(),
-            Some(&top),
-            "the current cell is still first in the heap"
-        );
-        Ok(())
-    }
 }
 
-impl<C: Cursor> Cursor for MergeCursor<C> {
+impl Cursor for MergeCursor {
     fn seek(&mut self, key: &[u8], index: Index) -> Result<()> {
         self.place_all(Direction::Forward, |child| child.seek(key, index))
     }
@@ -147,25 +118,15 @@ impl<C: Cursor> Cursor for MergeCursor<C> {
     }
 
     fn first(&mut self) -> Result<()> {
-        self.place_all(Direction::Forward, Cursor::first)
-    }
-
-    fn last(&mut self) -> Result<()> {
-        self.place_all(Direction::Backward, Cursor::last)
+        self.place_all(Direction::Forward, |child| child.first())
     }
 
     fn next(&mut self) -> Result<()> {
-        if self.direction == Direction::Backward {
-            self.turn(Direction::Forward)?;
-        }
-        self.step()
+        self.step(Direction::Forward)
     }
 
     fn prev(&mut self) -> Result<()> {
-        if self.direction == Direction::Forward {
-            self.turn(Direction::Backward)?;
-        }
-        self.step()
+        self.step(Direction::Backward)
     }
 
     fn cell(&self) -> Option<Cell<'_>> {
@@ -185,53 +146,27 @@ impl<C: Cursor> Cursor for MergeCursor<C> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
     use crate::memtable::{Memtable, Scratch};
-    use crate::{Batch, KeyspaceId};
+    use crate::testing::{batch, key, walk};
 
     #[test]
     fn merge_matches_a_single_cursor_in_both_directions() {
-        let whole = Memtable::new();
-        let parts = [Memtable::new(), Memtable::new(), Memtable::new()];
-        let mut scratch = Scratch::default();
-        for index in 1..=60_u64 {
-            let mut batch = Batch::new();
-            let key = [u8::try_from(index * 7 % 20).unwrap()];
-            batch.put(KeyspaceId::DEFAULT, &key, &index.to_le_bytes()).unwrap();
-            whole.insert(Index(index), batch.ops(), &mut scratch);
-            let part = usize::try_from(index * 5 % 3).unwrap();
-            parts[part].insert(Index(index), batch.ops(), &mut scratch);
-        }
-        // No version is shadowed at index 0.
-        let mut expected = whole.cursor(Index(0));
-        let mut merged = MergeCursor::new(parts.iter().map(|part| part.cursor(Index(0))).collect());
-        expected.first().unwrap();
-        merged.first().unwrap();
-        // A fixed pattern with turns after runs of every length, which also leaves and re-enters
-        // the range.
-        for round in 0..200_usize {
-            let steps = round % 17;
-            for _ in 0..steps {
-                assert_eq!(merged.cell(), expected.cell(), "in round {round}");
-                let Some(cell) = expected.cell() else {
-                    if round % 2 == 0 {
-                        expected.last().unwrap();
-                        merged.last().unwrap();
-                    } else {
-                        expected.first().unwrap();
-                        merged.first().unwrap();
-                    }
-                    continue;
-                };
-                assert_eq!(*merged.value(), *cell.value);
-                if round % 3 == 1 {
-                    expected.prev().unwrap();
-                    merged.prev().unwrap();
-                } else {
-                    expected.next().unwrap();
-                    merged.next().unwrap();
-                }
+        let [whole, parts @ ..] = [(); 4].map(|()| Arc::new(Memtable::new()));
+        for index in 1..=60 {
+            let batch = batch(&key(index * 7 % 20), &index.to_le_bytes());
+            for memtable in [&whole, &parts[index as usize % 3]] {
+                memtable.insert(Index(index), batch.ops(), &mut Scratch::default());
             }
+        }
+
+        // No version is shadowed at index 0.
+        let mut merged =
+            MergeCursor::new(parts.map(|part| Box::new(part.cursor(Index(0))) as _).into());
+        for direction in [Direction::Forward, Direction::Backward] {
+            assert_eq!(walk(&mut merged, direction), walk(&mut whole.cursor(Index(0)), direction));
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::manifest::VALUES;
 use crate::manifest::edit::Edit;
 use crate::manifest::level_cursor::LevelCursor;
 use crate::manifest::version::Version;
-use crate::table::{Table, TableId};
+use crate::table::{ReadMode, Table, TableId};
 use crate::types::cursor::Cursor;
 use crate::types::key::Cell;
 use crate::value::file::ValueFiles;
@@ -51,7 +51,7 @@ pub(crate) struct Compaction {
     input_bytes: u64,
     /// The index up to which the compaction knows all range deletions.
     purged: Index,
-    cursor: MergeCursor<Box<dyn Cursor + Send>>,
+    cursor: MergeCursor,
     /// Whether the cursor has been positioned.
     is_started: bool,
     keep: Keep,
@@ -108,7 +108,7 @@ impl Compaction {
             };
             if position == VALUES {
                 for table in tables {
-                    cursors.push(Box::new(table.uncached_cursor()));
+                    cursors.push(Box::new(table.cursor(ReadMode::Uncached)));
                 }
             } else if position == 0 {
                 for table in tables {

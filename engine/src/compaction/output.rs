@@ -259,9 +259,7 @@ impl OutputWriter {
 
     /// Removes the output. Files that cannot be removed now are removed at the next opening.
     pub(crate) fn abandon(self) {
-        if let Some(writer) = self.writer {
-            writer.abandon();
-        }
+        drop(self.writer);
         for table in self.finished {
             let path = self.storage.dir.join(crate::table::file_name(table.id));
             let _ = self.storage.disk.remove(&path);

@@ -102,15 +102,24 @@ pub(crate) fn pick_manual(
             && table.index_min <= manual.flushed
             && (level < last || table.id < manual.first_new_table || table.purged < manual.flushed)
     })?;
-    Some(match level_number(level) {
-        0 => pick_level_0(shape, options),
-        _ if level < last => push_down(shape, level, table, options),
-        to => Task::Merge(Inputs { tables: vec![(to, table.id)], to }),
+    Some(if level < last {
+        push_down(shape, level, table, options)
+    } else {
+        rewrite(level_number(level), table)
     })
 }
 
-/// Returns the task that moves or merges a table of a sorted level into the next level.
+/// Returns the task that rewrites a table in its own level.
+pub(super) fn rewrite(level: u8, table: &TableMeta) -> Task {
+    Task::Merge(Inputs { tables: vec![(level, table.id)], to: level })
+}
+
+/// Returns the task that moves or merges a table into the next level. A table cannot leave level 0
+/// before the older ones, so the task for that level as a whole is returned.
 fn push_down(shape: &Shape<'_>, level: usize, table: &TableMeta, options: &Options) -> Task {
+    if level == 0 {
+        return pick_level_0(shape, options);
+    }
     let below = overlapping(&shape[level + 1], &table.smallest, &table.largest);
     let from = level_number(level);
     if below.is_empty() && !is_wide(shape, level, table, options) {
@@ -173,10 +182,7 @@ pub(crate) fn pick_dead_bytes(
         // Small amounts wait for a regular compaction.
         dead > options.table_size / 8 && dead > cost(level, table)
     })
-    .map(|(level, table)| match level {
-        0 => pick_level_0(shape, options),
-        _ => push_down(shape, level, table, options),
-    })
+    .map(|(level, table)| push_down(shape, level, table, options))
 }
 
 /// Picks a table with many tombstones and nothing below it, as is left when the data that they
@@ -196,7 +202,7 @@ pub(crate) fn pick_needless_tombstones(shape: &Shape<'_>, options: &Options) -> 
     })
     .map(|(level, table)| match level_number(level) {
         0 => pick_level_0(shape, options),
-        to => Task::Merge(Inputs { tables: vec![(to, table.id)], to }),
+        level => rewrite(level, table),
     })
 }
 

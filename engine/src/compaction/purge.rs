@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use super::picker::{Inputs, OVERLAP_TABLES_MAX, Task};
+use super::picker::{Inputs, OVERLAP_TABLES_MAX, Task, rewrite};
 use crate::Options;
 use crate::manifest::VALUES;
 use crate::manifest::version::Version;
@@ -94,7 +94,7 @@ pub(crate) fn rewrite_if_hidden(
         hidden_bytes(&version.range_tombstones, table, options) > table.meta().weight() / divisor
     };
     let (level, table) = tables(version).find(|(_, table)| is_worthwhile(table))?;
-    Some(rewrite(level, table))
+    Some(rewrite(level, table.meta()))
 }
 
 /// Rewrites the table that frees the most tombstones per byte, if they are over their limit.
@@ -110,7 +110,7 @@ pub(crate) fn rewrite_for_memory(version: &Version, options: &Options) -> Option
     };
     let densities = tables(version).map(|(level, table)| (density(table.meta()), level, table));
     let (density, level, table) = densities.max_by_key(|(density, ..)| *density)?;
-    (density > 0).then(|| rewrite(level, table))
+    (density > 0).then(|| rewrite(level, table.meta()))
 }
 
 /// Returns the memory of the version's tombstones, as a percentage of their limit. The limit grows
@@ -135,10 +135,6 @@ pub(crate) fn hidden_bytes(tombstones: &RangeTombstones, table: &Table, options:
     // A failed read is recorded as corruption where that applies.
     let estimate = |tombstone: &RangeTombstone| table.estimate_size(&tombstone.range).unwrap_or(0);
     pending(tombstones, meta).map(|tombstone| estimate(tombstone).saturating_sub(excess)).sum()
-}
-
-fn rewrite(level: u8, table: &Table) -> Task {
-    Task::Merge(Inputs { tables: vec![(level, table.meta().id)], to: level })
 }
 
 /// Iterates over the tables with their levels, unless the version has no tombstones.

@@ -20,7 +20,6 @@ use strandline_wal::{Lsn, Wal};
 use super::commit::Committer;
 use super::scrub::{ScrubRate, Scrubber};
 use crate::db::log_hold::LogHolds;
-use crate::stats::Counters;
 use crate::tree::engine::Engine;
 use crate::tree::work::SLICE_LEN;
 use crate::{Error, Index, Result, Worked};
@@ -167,7 +166,7 @@ impl Background {
 
         self.wal.trim(self.unneeded_through(last));
         if self.wal.first() > last {
-            Counters::add(&self.engine.counters.scrub_repairs, 1);
+            self.engine.counters().scrub_repairs += 1;
             self.wal.seal()?;
         }
         Ok(())

@@ -138,14 +138,11 @@ impl Committer {
         let first = wal.first();
         let last = wal.durable();
         if last.0 < flushed.0 || first.0 > flushed.0 + 1 {
-            return Err(Error::Malformed {
-                what: "log",
-                offset: 0,
-                reason: format!(
-                    "the log holds entries {first} to {last}, but the tables end at {flushed}; log \
-                     files are missing or come from a different backup, so restore the whole directory"
-                ),
-            });
+            let reason = format!(
+                "the log holds entries {first} to {last}, but the tables end at {flushed}; log \
+                 files are missing or come from a different backup, so restore the whole directory"
+            );
+            return Err(Error::malformed("log", reason));
         }
 
         self.lock().reader = Some(wal.reader(Lsn(flushed.0 + 1)));
@@ -375,11 +372,8 @@ impl Applier {
         self.log_len += GROUP_OVERHEAD;
         let mut is_overrun = false;
         for record in records.iter() {
-            let (lsn, record) = record.map_err(|refusal| Error::Malformed {
-                what: "log record",
-                offset: 0,
-                reason: refusal.to_string(),
-            })?;
+            let (lsn, record) =
+                record.map_err(|refusal| Error::malformed("log record", refusal.to_string()))?;
             if lsn.0 > self.limit.0 {
                 break;
             }
@@ -469,7 +463,7 @@ impl Applier {
         if !self.keeps_state {
             self.batch.clear();
         }
-        engine.apply(index, &self.batch)?;
+        engine.apply(index, &self.batch);
         if self.batch.encoded().len() > REUSED_BATCH_LEN_MAX {
             self.batch = Batch::new();
         }

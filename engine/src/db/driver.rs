@@ -22,7 +22,8 @@ impl Db {
         self.stepped(self.inner.wal.submit_due())
     }
 
-    fn stepped(&self, result: strandline_wal::Result<()>) -> Result<()> {
+    /// Notifies the state machine if a call of the WAL has failed.
+    pub(super) fn stepped(&self, result: strandline_wal::Result<()>) -> Result<()> {
         result.map_err(|error| {
             let error = Error::from(error);
             self.inner.committer.log_failed(&error);

@@ -374,11 +374,7 @@ impl Db {
     ///
     /// If the WAL has failed or the store has stopped applying entries.
     pub fn wait(&self, index: Index) -> Result<()> {
-        if let Err(error) = self.inner.wal.wait(Lsn(index.0)) {
-            let error = Error::from(error);
-            self.inner.committer.log_failed(&error);
-            return Err(error);
-        }
+        self.stepped(self.inner.wal.wait(Lsn(index.0)))?;
         if self.applied() < index {
             self.inner.committer.check()?;
         }
@@ -516,7 +512,7 @@ impl Db {
     ///
     /// If a table is corrupt or cannot be read.
     pub fn digest(&self) -> Result<u64> {
-        self.inner.engine.digest()
+        self.view().digest()
     }
 
     /// Reads every table and every WAL record and verifies their checksums.
@@ -525,7 +521,7 @@ impl Db {
     ///
     /// If the WAL is corrupt. Corrupt tables are listed in the report.
     pub fn verify(&self) -> Result<VerifyReport> {
-        let report = self.inner.engine.verify()?;
+        let report = self.inner.engine.verify();
         let mut reader = self.inner.wal.reader(self.inner.wal.first());
         loop {
             match reader.next_records() {

@@ -25,14 +25,11 @@ struct Batches;
 
 impl StateMachine for Batches {
     fn apply(&mut self, entry: &Entry<'_>, _: &mut Changes<'_>) -> Result<()> {
-        Err(Error::Malformed {
-            what: "entry",
-            offset: 0,
-            reason: format!(
-                "kind {} at index {}: this directory was written by a server, open it with one",
-                entry.header.kind.0, entry.index
-            ),
-        })
+        let reason = format!(
+            "kind {} at index {}: this directory was written by a server, open it with one",
+            entry.header.kind.0, entry.index
+        );
+        Err(Error::malformed("entry", reason))
     }
 
     fn has_commands(&self) -> bool {

@@ -17,7 +17,6 @@ use strandline_disk::Pacer;
 use strandline_disk::pool::Next;
 use strandline_wal::Wal;
 
-use crate::stats::Counters;
 use crate::{Db, Engine};
 
 /// A small store rests after each pass as if it had this many bytes, so that it stays idle.
@@ -59,12 +58,12 @@ impl Db {
 
     /// Returns the number of scrub passes that have ended since the store was opened.
     pub fn scrub_passes(&self) -> u64 {
-        Counters::read(&self.inner.engine.counters.scrub_passes)
+        self.inner.engine.counters().scrub_passes
     }
 
     /// Counts the repair of a file that the store's owner keeps beside it and scrubs by itself.
     pub fn count_scrub_repair(&self) {
-        Counters::add(&self.inner.engine.counters.scrub_repairs, 1);
+        self.inner.engine.counters().scrub_repairs += 1;
     }
 }
 
@@ -106,7 +105,7 @@ impl Scrubber {
         }
 
         if *phase == Phase::Tables {
-            let scrubbed = || Counters::read(&engine.counters.scrubbed_bytes);
+            let scrubbed = || engine.counters().scrubbed_bytes;
             let before = scrubbed();
             if engine.scrub(len) {
                 *phase = Phase::Log;
@@ -119,12 +118,12 @@ impl Scrubber {
             && step.len < len
             && let Ok(log) = wal.scrub(len - step.len)
         {
-            Counters::add(&engine.counters.scrubbed_bytes, log.bytes);
+            engine.counters().scrubbed_bytes += log.bytes;
             step = Step { len: step.len + log.bytes, has_ended_pass: log.finished };
         }
 
         if step.has_ended_pass {
-            Counters::add(&engine.counters.scrub_passes, 1);
+            engine.counters().scrub_passes += 1;
             *phase = Phase::Manifest;
         }
         step

@@ -55,33 +55,26 @@ impl Contents {
         for (level, id) in &edit.removed {
             if !self.levels[usize::from(*level)].contains_key(id) {
                 return Err(format!(
-                    "an edit that removes table {}, which is not in level {level}",
-                    id.0
+                    "an edit that removes table {id}, which is not in level {level}"
                 ));
             }
         }
 
-        if edit.next_table > NUMBER_MAX {
-            return Err(format!(
-                "a next table number of {}, which is out of range",
-                edit.next_table
-            ));
+        let next_table = edit.next_table;
+        if next_table > NUMBER_MAX {
+            return Err(format!("a next table number of {next_table}, which is out of range"));
         }
 
         let mut added = BTreeSet::new();
-        for (_, table) in &edit.added {
-            let is_moved = edit.removed.iter().any(|(_, id)| *id == table.id);
-            let is_there = self.levels.iter().any(|tables| tables.contains_key(&table.id));
-            if is_there && !is_moved || !added.insert(table.id) {
-                return Err(format!(
-                    "an edit that adds table {}, which is there already",
-                    table.id.0
-                ));
+        for (_, TableMeta { id, .. }) in &edit.added {
+            let is_moved = edit.removed.iter().any(|(_, removed)| removed == id);
+            let is_there = self.levels.iter().any(|tables| tables.contains_key(id));
+            if is_there && !is_moved || !added.insert(id) {
+                return Err(format!("an edit that adds table {id}, which is there already"));
             }
-            if table.id.0 >= edit.next_table.max(self.next_table) {
+            if id.0 >= next_table.max(self.next_table) {
                 return Err(format!(
-                    "an edit that adds table {} before that number was assigned",
-                    table.id.0
+                    "an edit that adds table {id} before that number was assigned"
                 ));
             }
         }

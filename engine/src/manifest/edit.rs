@@ -17,7 +17,8 @@ use super::VALUES;
 use super::replay::NUMBER_MAX;
 
 use crate::table::{TableId, TableMeta, Written};
-use crate::types::key::FullRange;
+use crate::types::bytes::Bytes;
+use crate::types::key::{FullRange, KEYSPACE_LEN};
 use crate::types::keyspace::{KEYSPACE_NAME_LEN_MAX, Keyspace};
 use crate::types::range_tombstones::RangeTombstone;
 use crate::value::garbage::Usage;
@@ -33,7 +34,7 @@ pub(crate) const MACHINE_STATE_LEN_MAX: usize = 8 << 20;
 /// An upper bound on the size of a value file, low enough that sums cannot overflow.
 const USAGE_BYTES_MAX: u64 = 1 << 40;
 /// The maximum length of a full key, in bytes.
-const FULL_KEY_LEN_MAX: usize = crate::types::key::KEYSPACE_LEN + KEY_LEN_MAX;
+const FULL_KEY_LEN_MAX: usize = KEYSPACE_LEN + KEY_LEN_MAX;
 /// The maximum number of tables, range tombstones or keyspaces in one edit of a base. It keeps a
 /// record far below the payload limit even with the longest keys.
 pub(super) const ITEMS_PER_EDIT: usize = 256;
@@ -228,10 +229,8 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Record, String> {
         return Err(format!("record number {}, which is out of range", position.sequence));
     }
     if durable >= position.sequence {
-        return Err(format!(
-            "record {}, whose durable sequence number is too high",
-            position.sequence
-        ));
+        let sequence = position.sequence;
+        return Err(format!("record {sequence}, whose durable sequence number is too high"));
     }
     let flags = input.take(1)?[0];
     if input.take(7)?.iter().any(|byte| *byte != 0) {
@@ -283,7 +282,7 @@ fn decode_range_tombstone(input: &mut Input<'_>) -> Result<RangeTombstone, Strin
     let [start_len, end_len] = [input.len(FULL_KEY_LEN_MAX + 1)?, input.len(FULL_KEY_LEN_MAX + 1)?];
     let [start, end] = [input.take(start_len)?.to_vec(), input.take(end_len)?.to_vec()];
 
-    if start >= end || start_len.min(end_len) < crate::types::key::KEYSPACE_LEN {
+    if start >= end || start_len.min(end_len) < KEYSPACE_LEN {
         return Err("a range tombstone with bounds that are too short or in the wrong order".into());
     }
     Ok(RangeTombstone { range: FullRange { start, end }, index })
@@ -331,9 +330,7 @@ fn decode_table(input: &mut Input<'_>) -> Result<(u8, TableMeta), String> {
     if smallest > largest || index_min > index_max || index_max > purged {
         return Err(format!("table {} with bounds in the wrong order", id.0));
     }
-    if smallest.len() < crate::types::key::KEYSPACE_LEN
-        || largest.len() < crate::types::key::KEYSPACE_LEN
-    {
+    if smallest.len() < KEYSPACE_LEN || largest.len() < KEYSPACE_LEN {
         return Err(format!("table {} with a key that is too short", id.0));
     }
 
@@ -365,10 +362,10 @@ impl<'a> Input<'a> {
     fn take(&mut self, len: usize) -> Result<&'a [u8], String> {
         let rest = &self.bytes[self.offset..];
         let Some(taken) = rest.get(..len) else {
+            let Input { offset, .. } = self;
             return Err(format!(
-                "only {} bytes at offset {} for a field of {len}",
-                rest.len(),
-                self.offset
+                "only {} bytes at offset {offset} for a field of {len}",
+                rest.len()
             ));
         };
         self.offset += len;
@@ -376,15 +373,11 @@ impl<'a> Input<'a> {
     }
 
     fn u32(&mut self) -> Result<u32, String> {
-        let mut word = [0; 4];
-        word.copy_from_slice(self.take(4)?);
-        Ok(u32::from_le_bytes(word))
+        Ok(Bytes(self.take(4)?).u32(0))
     }
 
     fn u64(&mut self) -> Result<u64, String> {
-        let mut word = [0; 8];
-        word.copy_from_slice(self.take(8)?);
-        Ok(u64::from_le_bytes(word))
+        Ok(Bytes(self.take(8)?).u64(0))
     }
 
     fn len(&mut self, len_max: usize) -> Result<usize, String> {

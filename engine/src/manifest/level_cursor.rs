@@ -49,7 +49,7 @@ impl LevelCursor {
             return Ok(());
         };
         let table = &self.tables[position];
-        let mut cursor = table.cursor_with(self.mode);
+        let mut cursor = table.cursor(self.mode);
         // A compaction must see every pointer, to count its value as garbage.
         if let Some(tombstones) = self.purged.as_ref().filter(|_| table.meta().pointed == 0) {
             cursor.pass_over(table.hidden_blocks(tombstones)?);
@@ -58,10 +58,6 @@ impl LevelCursor {
         place(&mut cursor)?;
         self.current = Some((position, cursor));
         Ok(())
-    }
-
-    fn is_on_a_cell(&self) -> bool {
-        self.current.as_ref().is_some_and(|(_, cursor)| cursor.cell().is_some())
     }
 
     /// Continues in the next table if a forward move left the current one.
@@ -81,7 +77,7 @@ impl LevelCursor {
             && cursor.cell().is_none()
         {
             let before = position.checked_sub(1);
-            self.enter(before, Cursor::last)?;
+            self.enter(before, TableCursor::last)?;
         }
         Ok(())
     }
@@ -103,11 +99,6 @@ impl Cursor for LevelCursor {
     fn first(&mut self) -> Result<()> {
         self.enter(Some(0), Cursor::first)?;
         self.settle_forward()
-    }
-
-    fn last(&mut self) -> Result<()> {
-        self.enter(self.tables.len().checked_sub(1), Cursor::last)?;
-        self.settle_backward()
     }
 
     fn next(&mut self) -> Result<()> {
@@ -133,8 +124,7 @@ impl Cursor for LevelCursor {
     }
 
     fn value(&self) -> Value {
-        assert!(self.is_on_a_cell(), "an invalid cursor has no value");
-        self.current.as_ref().expect("asserted just above").1.value()
+        self.current.as_ref().expect("an invalid cursor has no value").1.value()
     }
 
     fn skip_hidden(&mut self, tombstone: &RangeTombstone, direction: Direction) -> Result<()> {
@@ -166,7 +156,7 @@ impl Cursor for LevelCursor {
                     .rev()
                     .take_while(|at| self.tables[*at].meta().largest >= range.start);
                 match ahead.find(|at| is_newer(&self.tables[*at])) {
-                    Some(newer) => self.enter(Some(newer), Cursor::last),
+                    Some(newer) => self.enter(Some(newer), TableCursor::last),
                     None => self.seek_before(&range.start, Index(u64::MAX)),
                 }
             }

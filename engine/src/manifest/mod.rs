@@ -35,7 +35,7 @@ pub(crate) mod version;
 use contents::Contents;
 use edit::{Edit, RecordPosition, encode_marker};
 pub use inspect::inspect_manifest;
-use replay::{FORMAT_VERSION, HEADER_LEN, Header, corruption, replay};
+use replay::{FORMAT_VERSION, HEADER_LEN, Header, Replayed, corruption, replay};
 
 /// The number of levels. Tables in level 0 may overlap; levels 1 to 6 are sorted.
 pub(crate) const LEVELS: usize = 7;
@@ -177,38 +177,19 @@ impl Manifest {
     }
 
     fn read(&mut self) -> Result<()> {
-        let number = read_current(&*self.disk, &self.dir)?;
-        let path = self.dir.join(manifest_name(number));
-        let bytes = read_file(&*self.disk, &path).map_err(|error| match error {
-            Error::Wal(error) if error.is_not_found() => {
-                let expected = format!("the manifest that {CURRENT} names");
-                corruption(&path, 0, expected, "no such file".into()).into()
-            }
-            other => other,
-        })?;
-
-        let replayed = replay(&path, &bytes)?;
-        if replayed.number != number {
-            return Err(strandline_wal::Error::Foreign {
-                path,
-                expected: format!("manifest {number}"),
-                found: format!("manifest {}", replayed.number),
-            }
-            .into());
-        }
-
-        self.number = number;
-        self.next_number = self.next_number.max(number + 1);
+        let (replayed, len) = replay_current(&*self.disk, &self.dir)?;
+        self.number = replayed.number;
+        self.next_number = self.next_number.max(self.number + 1);
         self.next_sequence = replayed.next_sequence;
         // The file stays in use only if it holds just its base, which is durable.
         self.durable = replayed.next_sequence - 1;
         self.contents = replayed.contents;
-        self.offset = to_u64(bytes.len());
+        self.offset = to_u64(len);
         self.base_len = self.offset;
 
         if !replayed.was_appended_to && replayed.torn_at.is_none() {
             // Opening writes nothing, so it is retried like a read.
-            self.file = Some(twice(|| self.disk.open(&path, OpenMode::Write))?);
+            self.file = Some(twice(|| self.disk.open(&self.path(), OpenMode::Write))?);
             // A killed process may have left the rename of `CURRENT` unsynced.
             self.disk.sync_dir(&self.dir)?;
             self.health = Health::Ready;
@@ -224,16 +205,6 @@ impl Manifest {
     /// Returns the result of applying all edits.
     pub(crate) fn contents(&self) -> &Contents {
         &self.contents
-    }
-
-    /// Returns the disk that holds the manifest.
-    pub(crate) fn disk(&self) -> &dyn Disk {
-        &*self.disk
-    }
-
-    /// Returns the directory that holds the manifest.
-    pub(crate) fn dir(&self) -> &Path {
-        &self.dir
     }
 
     /// Returns the path of the current file.
@@ -433,6 +404,30 @@ pub(crate) fn read_current(disk: &dyn Disk, dir: &Path) -> Result<u64> {
             Err(corruption(&path, 0, expected, format!("\"{shown}\"")).into())
         }
     }
+}
+
+/// Replays the manifest that `CURRENT` names. Also returns the length of its file.
+pub(crate) fn replay_current(disk: &dyn Disk, dir: &Path) -> Result<(Replayed, usize)> {
+    let number = read_current(disk, dir)?;
+    let path = dir.join(manifest_name(number));
+    let bytes = read_file(disk, &path).map_err(|error| match error {
+        Error::Wal(error) if error.is_not_found() => {
+            let expected = format!("the manifest that {CURRENT} names");
+            corruption(&path, 0, expected, "no such file".into()).into()
+        }
+        other => other,
+    })?;
+
+    let replayed = replay(&path, &bytes)?;
+    if replayed.number != number {
+        return Err(strandline_wal::Error::Foreign {
+            path,
+            expected: format!("manifest {number}"),
+            found: format!("manifest {}", replayed.number),
+        }
+        .into());
+    }
+    Ok((replayed, bytes.len()))
 }
 
 /// Reads a whole file.

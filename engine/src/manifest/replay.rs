@@ -22,6 +22,7 @@ use strandline_wal::record::{self, Kind, RECORD_HEADER_LEN};
 
 use super::contents::Contents;
 use super::edit::{Record, RecordBody, RecordPosition, decode};
+use crate::types::bytes::Bytes;
 
 /// The first bytes of a manifest.
 const MAGIC: [u8; 8] = *b"STRNDMNF";
@@ -81,23 +82,15 @@ impl Header {
             });
         }
 
-        let u32_at = |at: usize| {
-            u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
-        };
-        let u64_at = |at: usize| {
-            let mut word = [0; 8];
-            word.copy_from_slice(&header[at..at + 8]);
-            u64::from_le_bytes(word)
-        };
-
-        let expected = u32_at(HEADER_COVERED);
+        let fields = Bytes(header);
+        let expected = fields.u32(HEADER_COVERED);
         let found = crc32fast::hash(&header[..HEADER_COVERED]);
         if expected != found && !canary::is_on(canary::CHECKSUM_NOT_VERIFIED) {
             let found = format!("{found:#010x}");
             return Err(corruption(path, 0, format!("header checksum {expected:#010x}"), found));
         }
 
-        let version = u16::from_le_bytes([header[8], header[9]]);
+        let version = fields.u16(8);
         if version != FORMAT_VERSION {
             let path = path.to_path_buf();
             let known = FORMAT_VERSION;
@@ -108,17 +101,13 @@ impl Header {
             return Err(corruption(path, 8, "a supported manifest header".into(), found));
         }
 
-        let base_records = u32_at(12);
-        let number = u64_at(16);
-        let first_sequence = u64_at(24);
+        let base_records = fields.u32(12);
+        let number = fields.u64(16);
+        let first_sequence = fields.u64(24);
         let header = Header { version, base_records, number, first_sequence };
         if header.number.max(header.first_sequence) > NUMBER_MAX || header.first_sequence == 0 {
-            return Err(corruption(
-                path,
-                16,
-                "header fields within their valid ranges".into(),
-                format!("{header:?}"),
-            ));
+            let expected = "header fields within their valid ranges".into();
+            return Err(corruption(path, 16, expected, format!("{header:?}")));
         }
         Ok(header)
     }

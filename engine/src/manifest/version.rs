@@ -293,7 +293,7 @@ impl Version {
         match self.pointing_at(full_key, index) {
             Ok(Some(table)) => table.corrupt_at(full_key, index, expected, found),
             // A scan found the cell but a lookup does not.
-            Ok(None) => Error::Malformed { what: "table", offset: 0, reason: found },
+            Ok(None) => Error::malformed("table", found),
             Err(error) => error,
         }
     }

@@ -28,7 +28,6 @@ mod leaf;
 pub(crate) mod sample;
 
 use std::collections::VecDeque;
-use std::ops::Deref;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, Weak};
 
@@ -287,9 +286,16 @@ impl Memtable {
         None
     }
 
-    /// Returns a cursor for a reader at `at`.
-    pub(crate) fn cursor(&self, at: Index) -> MemtableCursor<&Self> {
-        MemtableCursor::new(self, at)
+    /// Returns an invalid cursor for a reader at `at`.
+    pub(crate) fn cursor(self: &Arc<Self>, at: Index) -> MemtableCursor {
+        MemtableCursor {
+            memtable: Arc::clone(self),
+            reader: at,
+            run: Cells::default(),
+            next_run: Cells::default(),
+            at: 0,
+            run_len: RUN_LEN_MIN,
+        }
     }
 
     /// Estimates the bytes of the keys and values of the puts that `selects` accepts by their full
@@ -359,9 +365,8 @@ const RUN_LEN_MAX: usize = 256;
 ///
 /// It holds no lock between calls. Instead it copies a run of cells and fetches the next run when
 /// that one is exhausted.
-pub(crate) struct MemtableCursor<M> {
-    /// A reference to the memtable, or an `Arc` for a cursor that borrows nothing.
-    memtable: M,
+pub(crate) struct MemtableCursor {
+    memtable: Arc<Memtable>,
     /// The index of the reader.
     reader: Index,
     /// A copy of the cells around the position.
@@ -374,58 +379,40 @@ pub(crate) struct MemtableCursor<M> {
     run_len: usize,
 }
 
-/// The place from which a run is copied.
-enum RunStart<'s> {
+/// The place of a run, relative to a position.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RunStart {
     /// The run starts at or after the position.
-    AtOrAfter(&'s SearchKey<'s>),
+    AtOrAfter,
     /// The run starts strictly after the position.
-    After(&'s SearchKey<'s>),
+    After,
     /// The run ends strictly before the position.
-    Before(&'s SearchKey<'s>),
-    /// The run ends with the last cell.
-    Last,
+    Before,
 }
 
-impl<M: Deref<Target = Memtable>> MemtableCursor<M> {
-    /// Creates an invalid cursor.
-    pub(crate) fn new(memtable: M, reader: Index) -> Self {
-        let run = Cells::default();
-        let next_run = Cells::default();
-        Self { memtable, reader, run, next_run, at: 0, run_len: RUN_LEN_MIN }
-    }
-
-    /// Copies a run of cells and moves to the one nearest to `from`.
-    fn take(&mut self, from: RunStart<'_>) {
+impl MemtableCursor {
+    /// Copies a run of cells and moves to the one nearest to `sought`.
+    fn take(&mut self, from: RunStart, sought: &SearchKey<'_>) {
         let Self { reader, run_len, .. } = *self;
         let run = &mut self.run;
         run.clear();
 
         let directory = self.memtable.directory();
         let last = directory.leaves.len() - 1;
-        let mut number = match from {
-            RunStart::AtOrAfter(sought) | RunStart::After(sought) | RunStart::Before(sought) => {
-                directory.leaf_of(sought)
-            }
-            RunStart::Last => last,
-        };
+        let mut number = directory.leaf_of(sought);
 
         // Count and copy under one lock. Otherwise a concurrent insert could shift the cells.
         let leaf = directory.read_leaf(number);
         match from {
-            RunStart::AtOrAfter(sought) => {
-                leaf.copy_forward(leaf.count_before(sought), reader, run, run_len);
+            RunStart::AtOrAfter => {
+                leaf.copy_forward(leaf.count_before(sought), reader, run, run_len)
             }
-            RunStart::After(sought) => {
-                leaf.copy_forward(leaf.count_up_to(sought), reader, run, run_len);
-            }
-            RunStart::Before(sought) => {
-                leaf.copy_backward(leaf.count_before(sought), reader, run, run_len);
-            }
-            RunStart::Last => leaf.copy_backward(leaf.len(), reader, run, run_len),
+            RunStart::After => leaf.copy_forward(leaf.count_up_to(sought), reader, run, run_len),
+            RunStart::Before => leaf.copy_backward(leaf.count_before(sought), reader, run, run_len),
         }
         drop(leaf);
 
-        if matches!(from, RunStart::AtOrAfter(_) | RunStart::After(_)) {
+        if from != RunStart::Before {
             while run.len() < run_len && number < last {
                 // The shadowed versions of the last key may fill many leaves.
                 let oldest = run.last_shadowing(reader).map(SearchKey::oldest);
@@ -458,36 +445,24 @@ impl<M: Deref<Target = Memtable>> MemtableCursor<M> {
         let next = std::mem::take(&mut self.next_run);
         std::mem::replace(&mut self.run, next)
     }
-
-    fn restart(&mut self) {
-        self.run_len = RUN_LEN_MIN;
-    }
 }
 
-impl<M: Deref<Target = Memtable>> Cursor for MemtableCursor<M> {
+impl Cursor for MemtableCursor {
     fn seek(&mut self, key: &[u8], index: Index) -> Result<()> {
-        self.restart();
-        self.take(RunStart::AtOrAfter(&SearchKey::new(key, index)));
+        self.run_len = RUN_LEN_MIN;
+        self.take(RunStart::AtOrAfter, &SearchKey::new(key, index));
         Ok(())
     }
 
     fn seek_before(&mut self, key: &[u8], index: Index) -> Result<()> {
-        self.restart();
-        self.take(RunStart::Before(&SearchKey::new(key, index)));
+        self.run_len = RUN_LEN_MIN;
+        self.take(RunStart::Before, &SearchKey::new(key, index));
         Ok(())
     }
 
     fn first(&mut self) -> Result<()> {
-        self.restart();
         // The empty key at the highest index is the first position.
-        self.take(RunStart::AtOrAfter(&SearchKey::new(&[], Index(u64::MAX))));
-        Ok(())
-    }
-
-    fn last(&mut self) -> Result<()> {
-        self.restart();
-        self.take(RunStart::Last);
-        Ok(())
+        self.seek(&[], Index(u64::MAX))
     }
 
     fn next(&mut self) -> Result<()> {
@@ -495,7 +470,7 @@ impl<M: Deref<Target = Memtable>> Cursor for MemtableCursor<M> {
             self.at += 1;
         } else if self.at < self.run.len() {
             let run = self.exchange_run();
-            self.take(RunStart::After(&run.search_key(self.at)));
+            self.take(RunStart::After, &run.search_key(self.at));
             self.next_run = run;
         }
         Ok(())
@@ -506,7 +481,7 @@ impl<M: Deref<Target = Memtable>> Cursor for MemtableCursor<M> {
             self.at -= 1;
         } else if self.run.len() > 0 {
             let run = self.exchange_run();
-            self.take(RunStart::Before(&run.search_key(0)));
+            self.take(RunStart::Before, &run.search_key(0));
             self.next_run = run;
         }
         Ok(())
@@ -530,99 +505,75 @@ impl<M: Deref<Target = Memtable>> Cursor for MemtableCursor<M> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::Batch;
-    use crate::KeyspaceId;
-    use crate::types::key::{KEYSPACE_LEN, full_key, keyspace_of};
+    use std::collections::BTreeMap;
 
-    fn filled() -> Memtable {
-        let memtable = Memtable::new();
-        let mut scratch = Scratch::default();
-        for index in 1..=3_u8 {
-            let mut batch = Batch::new();
-            batch.put(KeyspaceId::DEFAULT, b"b", b"lost").unwrap();
-            batch.put(KeyspaceId::DEFAULT, b"b", &[index]).unwrap();
-            batch.delete(KeyspaceId::DEFAULT, &[b'c', index]).unwrap();
-            memtable.insert(Index(index.into()), batch.ops(), &mut scratch);
+    use strandline_disk::simulated::Random;
+
+    use super::*;
+    use crate::testing::{KEYSPACE, OwnedCell, batch, walk};
+    use crate::types::key::full_key;
+    use crate::{Batch, Direction};
+
+    /// Returns a memtable in which entry `n` has put the `n`th key, with `n` as its value. Also
+    /// returns those cells, oldest first.
+    fn filled(keys: impl Iterator<Item = Vec<u8>>) -> (Arc<Memtable>, Vec<OwnedCell>) {
+        let memtable = Arc::new(Memtable::new());
+        let mut cells = Vec::new();
+        for (index, key) in (1..).map(Index).zip(keys) {
+            let value = index.0.to_le_bytes();
+            memtable.insert(index, batch(&key, &value).ops(), &mut Scratch::default());
+            cells.push((full_key(KEYSPACE, &key), index, value.to_vec()));
         }
-        memtable
+        (memtable, cells)
     }
 
     #[test]
-    fn a_reader_at_an_index_gets_the_version_of_that_index() {
-        let memtable = filled();
-        let key = full_key(KeyspaceId::DEFAULT, b"b");
+    fn a_reader_at_an_index_gets_the_last_write_of_that_index() {
+        let memtable = Memtable::new();
+        for index in 1..=3_u8 {
+            let mut batch = batch(b"b", b"lost");
+            batch.put(KEYSPACE, b"b", &[index]).unwrap();
+            batch.delete(KEYSPACE, &[b'c', index]).unwrap();
+            memtable.insert(Index(index.into()), batch.ops(), &mut Scratch::default());
+        }
+
+        let key = full_key(KEYSPACE, b"b");
         assert!(memtable.get(&key, Index(0)).is_none());
         for index in 1..=3_u8 {
             let newest = memtable.get(&key, Index(index.into())).unwrap();
             assert_eq!((&*newest.value, newest.index), (&[index][..], Index(index.into())));
         }
-        let deleted = memtable.get(&full_key(KeyspaceId::DEFAULT, b"c\x02"), Index(9)).unwrap();
+        let deleted = memtable.get(&full_key(KEYSPACE, b"c\x02"), Index(9)).unwrap();
         assert_eq!(deleted.kind, CellKind::Delete);
     }
 
     #[test]
-    fn a_cursor_walks_both_ways_in_the_engines_order() {
-        let memtable = filled();
-        let mut cursor = memtable.cursor(Index(0));
-        let mut forward = Vec::new();
-        cursor.first().unwrap();
-        while let Some(cell) = cursor.cell() {
-            forward.push((cell.key[KEYSPACE_LEN..].to_vec(), cell.index.0));
-            cursor.next().unwrap();
-        }
-        let b = |index| (b"b".to_vec(), index);
-        let c = |index: u8| (vec![b'c', index], u64::from(index));
-        assert_eq!(forward, [b(3), b(2), b(1), c(1), c(2), c(3)]);
-        let mut backward = Vec::new();
-        cursor.seek_before(&full_key(KeyspaceId::DEFAULT, b"c\x03"), Index(9)).unwrap();
-        while let Some(cell) = cursor.cell() {
-            backward.push((cell.key[KEYSPACE_LEN..].to_vec(), cell.index.0));
-            cursor.prev().unwrap();
-        }
-        assert_eq!(backward, [c(2), c(1), b(1), b(2), b(3)]);
-    }
-
-    #[test]
     fn a_cursor_skips_shadowed_versions_but_never_the_one_that_its_reader_sees() {
-        let mut random = strandline_disk::simulated::Random::new(7);
-        let memtable = Memtable::new();
-        let mut scratch = Scratch::default();
-        let mut writes = Vec::new();
-        for index in 1..=4_000 {
+        let mut random = Random::new(7);
+        let (memtable, writes) = filled((0..4_000).map(|_| {
             // The versions of the first keys fill many leaves. Odd keys have equal prefixes.
             let key = u8::try_from(random.below(40) >> random.below(6)).unwrap();
-            let key = [vec![0; 20 * usize::from(key % 2)], vec![key]].concat();
-            let mut batch = Batch::new();
-            batch.put(KeyspaceId::DEFAULT, &key, b"").unwrap();
-            memtable.insert(Index(index), batch.ops(), &mut scratch);
-            writes.push((full_key(KeyspaceId::DEFAULT, &key), Index(index)));
-        }
+            [vec![0; 20 * usize::from(key % 2)], vec![key]].concat()
+        }));
 
         for at in (0..=4_000).step_by(125) {
-            let expected: std::collections::BTreeMap<_, _> = writes[..at].iter().cloned().collect();
-            for is_forward in [true, false] {
-                let mut cursor = memtable.cursor(Index(at as u64));
-                if is_forward { cursor.first() } else { cursor.last() }.unwrap();
-                let mut cells = Vec::new();
-                while let Some(cell) = cursor.cell() {
-                    cells.push((cell.key.to_vec(), cell.index));
-                    if is_forward { cursor.next() } else { cursor.prev() }.unwrap();
-                }
-
-                cells.retain(|(_, index)| index.0 <= at as u64);
+            let expected: BTreeMap<_, _> =
+                writes[..at].iter().map(|(key, index, _)| (key, index)).collect();
+            for direction in [Direction::Forward, Direction::Backward] {
+                let mut cells = walk(&mut memtable.cursor(Index(at as u64)), direction);
+                cells.retain(|(_, index, _)| index.0 <= at as u64);
                 assert!(cells.len() <= 2 * expected.len(), "{} cells at {at}", cells.len());
-                cells.sort();
-                assert_eq!(expected, cells.into_iter().collect(), "at {at}");
+
+                let newest = cells.iter().rev().map(|(key, index, _)| (key, index)).collect();
+                assert_eq!(expected, newest, "at {at}");
             }
         }
     }
 
     #[test]
     fn a_hot_key_takes_few_cells_and_every_reader_keeps_its_version() {
-        let mut random = strandline_disk::simulated::Random::new(7);
+        let mut random = Random::new(7);
         let memtable = Memtable::new();
-        let mut scratch = Scratch::default();
         let mut generation = Generation::default();
         let mut readers = VecDeque::new();
         // Some of these values are in leaves, and some in chunks.
@@ -631,9 +582,9 @@ mod tests {
         for index in 1..=2_000 {
             let mut batch = Batch::new();
             for key in (0..8).rev() {
-                batch.put(KeyspaceId::DEFAULT, &[key], &value_at(index)).unwrap();
+                batch.put(KEYSPACE, &[key], &value_at(index)).unwrap();
             }
-            memtable.insert(Index(index), batch.ops(), &mut scratch);
+            memtable.insert(Index(index), batch.ops(), &mut Scratch::default());
 
             readers.push_back((index, generation.clone()));
             readers.retain(|(at, _)| at + random.below(8) >= index);
@@ -641,7 +592,7 @@ mod tests {
                 memtable.end_generation(&mut generation, Index(index));
             }
             for (at, _) in &readers {
-                let key = full_key(KeyspaceId::DEFAULT, &[random.below(8) as u8]);
+                let key = full_key(KEYSPACE, &[random.below(8) as u8]);
                 assert_eq!(memtable.get(&key, Index(*at)).unwrap().value, value_at(*at));
             }
         }
@@ -649,23 +600,11 @@ mod tests {
     }
 
     #[test]
-    fn a_full_key_names_its_keyspace() {
-        let keyspace = KeyspaceId(0x0102_0304);
-        assert_eq!(keyspace_of(&full_key(keyspace, b"k")), keyspace);
-    }
-
-    #[test]
     fn leaves_tell_keys_apart_behind_a_long_shared_prefix() {
-        let (memtable, mut scratch) = (Memtable::new(), Scratch::default());
         let key = |number: u64| format!("a collection with a long name/{number:04}").into_bytes();
-        for number in 0..5000 {
-            let mut batch = Batch::new();
-            batch.put(KeyspaceId::DEFAULT, &key(number * 617 % 5000 * 2), b"").unwrap();
-            memtable.insert(Index(number + 1), batch.ops(), &mut scratch);
-        }
-
+        let (memtable, _) = filled((0..5000).map(|number| key(number * 617 % 5000 * 2)));
         for number in 0..10_000 {
-            let found = memtable.get(&full_key(KeyspaceId::DEFAULT, &key(number)), Index(5000));
+            let found = memtable.get(&full_key(KEYSPACE, &key(number)), Index(5000));
             assert_eq!(found.is_some(), number % 2 == 0, "{number}");
         }
 
@@ -676,50 +615,31 @@ mod tests {
     }
 
     #[test]
-    fn many_leaves_match_a_sorted_map() {
-        let mut random = strandline_disk::simulated::Random::new(7);
-        for ascending in [false, true] {
-            let memtable = Memtable::new();
-            let mut scratch = Scratch::default();
-            let mut model = std::collections::BTreeMap::new();
-            for index in 1..=5_000_u64 {
-                let number = if ascending { index } else { random.below(900) };
+    fn many_leaves_match_a_sorted_list() {
+        let mut random = Random::new(7);
+        for is_ascending in [false, true] {
+            let (memtable, mut expected) = filled((1..=5_000).map(|index| {
                 // Short keys are zero-padded in a prefix, and long keys extend beyond it.
-                let text = format!("{number:04}");
-                let long = text.repeat(5);
-                let key = if number % 2 == 0 { text.as_bytes() } else { long.as_bytes() };
-                let mut batch = Batch::new();
-                batch.put(KeyspaceId::DEFAULT, key, &index.to_le_bytes()).unwrap();
-                memtable.insert(Index(index), batch.ops(), &mut scratch);
-                model.insert((key.to_vec(), u64::MAX - index), index);
-            }
-            let expected: Vec<(Vec<u8>, u64)> =
-                model.iter().map(|((key, _), index)| (key.clone(), *index)).collect();
+                let number = if is_ascending { index } else { random.below(900) };
+                format!("{number:04}").repeat(if number % 2 == 0 { 1 } else { 5 }).into_bytes()
+            }));
+            expected.sort_by(|a, b| compare((&a.0, a.1), (&b.0, b.1)));
+
             let mut cursor = memtable.cursor(Index(0));
-            let mut found = Vec::new();
-            cursor.first().unwrap();
-            while let Some(cell) = cursor.cell() {
-                found.push((cell.key[KEYSPACE_LEN..].to_vec(), cell.index.0));
-                cursor.next().unwrap();
+            for direction in [Direction::Forward, Direction::Backward] {
+                assert!(walk(&mut cursor, direction) == expected, "{direction:?}");
             }
-            assert!(found == expected, "forward");
-            found.clear();
-            cursor.last().unwrap();
-            while let Some(cell) = cursor.cell() {
-                found.push((cell.key[KEYSPACE_LEN..].to_vec(), cell.index.0));
+
+            let index_of = |cursor: &MemtableCursor| cursor.cell().map(|cell| cell.index);
+            let mut before = None;
+            for (key, index, _) in expected {
+                assert_eq!(memtable.get(&key, index).unwrap().index, index);
+                cursor.seek_before(&key, index).unwrap();
+                assert_eq!(index_of(&cursor), before);
+                cursor.seek(&key, index).unwrap();
+                assert_eq!(index_of(&cursor), Some(index));
                 cursor.prev().unwrap();
-            }
-            found.reverse();
-            assert!(found == expected, "backward");
-            for (key, index) in &expected {
-                let key = full_key(KeyspaceId::DEFAULT, key);
-                assert_eq!(memtable.get(&key, Index(*index)).unwrap().index, Index(*index));
-                cursor.seek_before(&key, Index(*index)).unwrap();
-                let before = cursor.cell().map(|cell| (cell.key.to_vec(), cell.index));
-                cursor.seek(&key, Index(*index)).unwrap();
-                assert_eq!(cursor.cell().map(|cell| cell.index), Some(Index(*index)));
-                cursor.prev().unwrap();
-                assert!(cursor.cell().map(|cell| (cell.key.to_vec(), cell.index)) == before);
+                assert_eq!(index_of(&cursor), before.replace(index));
             }
         }
     }

@@ -27,11 +27,12 @@ use std::sync::Arc;
 use strandline_disk::Disk;
 use strandline_wal::{Error as Corruption, Lsn};
 
+use crate::compaction::output::Storage;
 use crate::error::as_corruption;
 use crate::manifest::contents::Contents;
-use crate::manifest::replay::{corruption, replay};
+use crate::manifest::replay::corruption;
 use crate::manifest::version::Version;
-use crate::manifest::{CURRENT, Manifest, manifest_name, read_current, read_file, table_of_name};
+use crate::manifest::{CURRENT, Manifest, replay_current, table_of_name};
 use crate::table::file_name;
 use crate::tree::engine::{LIST_LOCK, remove_orphans};
 use crate::{Engine, Index, Options, Result};
@@ -40,19 +41,6 @@ use crate::{Engine, Index, Options, Result};
 const ASIDE_MAX: usize = 4;
 /// The suffix of a corrupt file that is kept.
 const ASIDE_SUFFIX: &str = ".aside-1";
-
-/// Reads the contents of the current manifest.
-fn read_contents(disk: &dyn Disk, dir: &Path) -> Result<Contents> {
-    let number = read_current(disk, dir)?;
-    let path = dir.join(manifest_name(number));
-    let replayed = replay(&path, &read_file(disk, &path)?)?;
-    if replayed.number == number {
-        Ok(replayed.contents)
-    } else {
-        let found = format!("manifest {}", replayed.number);
-        Err(corruption(&path, 0, format!("manifest {number}"), found).into())
-    }
-}
 
 impl Engine {
     /// Like [`open`](Engine::open), but opens without tables if the state is corrupt or ends before
@@ -78,7 +66,7 @@ impl Engine {
         };
 
         let names = disk.list(dir)?;
-        let known = read_contents(&*disk, dir).ok();
+        let known = replay_current(&*disk, dir).ok().map(|(replayed, _)| replayed.contents);
         let reusable_files = known.iter().flat_map(Contents::tables);
         let reusable_files =
             reusable_files.map(|(_, meta)| (meta.content_name(), dir.join(file_name(meta.id))));
@@ -139,15 +127,13 @@ impl Engine {
         else {
             return;
         };
-        let Ok(names) = self.storage.disk.list(&self.storage.dir) else { return };
+        let Storage { disk, dir, .. } = &self.storage;
+        let Ok(names) = disk.list(dir) else { return };
         let kept = names.iter().filter(|name| name.ends_with(ASIDE_SUFFIX)).count();
         if let Some(name) = path.file_name().and_then(std::ffi::OsStr::to_str)
             && kept < ASIDE_MAX
         {
-            let _ = self
-                .storage
-                .disk
-                .link(path, &self.storage.dir.join(format!("{name}{ASIDE_SUFFIX}")));
+            let _ = disk.link(path, &dir.join(format!("{name}{ASIDE_SUFFIX}")));
         }
     }
 

@@ -102,8 +102,7 @@ impl Engine {
         let bytes = crate::manifest::read_file(&*self.storage.disk, &path)?;
         let replayed = replay(&path, &bytes)?;
         if replayed.torn_at.is_some() {
-            let reason = "it is truncated".into();
-            return Err(Error::Malformed { what: "checkpoint's manifest", offset: 0, reason });
+            return Err(Error::malformed("checkpoint's manifest", "it is truncated"));
         }
         let contents = replayed.contents;
         let waiting = contents.tables().map(|(level, meta)| (level, meta.clone())).collect();

@@ -38,23 +38,15 @@ struct Position {
     bytes: Arc<Vec<u8>>,
     /// The offset of the cell in the block.
     offset: usize,
-    index: Index,
-    kind: CellKind,
-    /// The range of the value in the block. The next cell starts at its end.
-    value: Range<usize>,
-}
-
-impl Position {
-    fn new(number: usize, bytes: Arc<Vec<u8>>, offset: usize, cell: CellFields) -> Self {
-        let CellFields { index, kind, value } = cell;
-        Self { number, bytes, offset, index, kind, value }
-    }
+    cell: CellFields,
 }
 
 /// The fields of an encoded cell other than its key.
+#[derive(Debug)]
 struct CellFields {
     index: Index,
     kind: CellKind,
+    /// The range of the value in the block. The next cell starts at its end.
     value: Range<usize>,
 }
 
@@ -106,8 +98,13 @@ impl TableCursor {
         self.key.clear();
         let cell = step(bytes.as_slice(), 0, &mut self.key);
         let cell = cell.map_err(|malformed| self.table.malformed(number, malformed))?;
-        self.at = Some(Position::new(number, bytes, 0, cell));
+        self.at = Some(Position { number, bytes, offset: 0, cell });
         Ok(())
+    }
+
+    /// Moves to the last cell.
+    pub(crate) fn last(&mut self) -> Result<()> {
+        self.enter_last_of(self.table.block_count() - 1)
     }
 
     /// Moves to the last cell of block `number`.
@@ -123,7 +120,7 @@ impl TableCursor {
     fn enter_last_before(&mut self, number: usize, bytes: Arc<Vec<u8>>, end: usize) -> Result<()> {
         let found = last_before(bytes.as_slice(), end, &mut self.key);
         let (offset, cell) = found.map_err(|malformed| self.table.malformed(number, malformed))?;
-        self.at = Some(Position::new(number, bytes, offset, cell));
+        self.at = Some(Position { number, bytes, offset, cell });
         Ok(())
     }
 }
@@ -173,7 +170,7 @@ impl Cursor for TableCursor {
         self.key.extend_from_slice(&key[..cell.shared]);
         self.key.extend_from_slice(cell.suffix);
         let cell = cell.into();
-        self.at = Some(Position::new(number, bytes, offset, cell));
+        self.at = Some(Position { number, bytes, offset, cell });
         Ok(())
     }
 
@@ -186,14 +183,10 @@ impl Cursor for TableCursor {
         self.enter_first_of(0)
     }
 
-    fn last(&mut self) -> Result<()> {
-        self.enter_last_of(self.table.block_count() - 1)
-    }
-
     fn next(&mut self) -> Result<()> {
         let Some(at) = &mut self.at else { return Ok(()) };
         let number = at.number;
-        let offset = at.value.end;
+        let offset = at.cell.value.end;
         let step = match Block::new(at.bytes.as_slice()) {
             Ok(block) if offset == block.cells_len() => return self.enter_first_of(number + 1),
             Ok(block) => block.cell_at(offset).and_then(|cell| {
@@ -205,7 +198,7 @@ impl Cursor for TableCursor {
         match step {
             Ok(cell) => {
                 at.offset = offset;
-                CellFields { index: at.index, kind: at.kind, value: at.value } = cell;
+                at.cell = cell;
                 Ok(())
             }
             Err(malformed) => {
@@ -226,12 +219,12 @@ impl Cursor for TableCursor {
 
     fn cell(&self) -> Option<Cell<'_>> {
         let at = self.at.as_ref()?;
-        let value = at.bytes.as_slice().get(at.value.clone()).unwrap_or(&[]);
-        Some(Cell { key: &self.key, index: at.index, kind: at.kind, value })
+        let value = at.bytes.as_slice().get(at.cell.value.clone()).unwrap_or(&[]);
+        Some(Cell { key: &self.key, index: at.cell.index, kind: at.cell.kind, value })
     }
 
     fn value(&self) -> Value {
         let at = self.at.as_ref().expect("the cursor is on a cell");
-        Value::new(at.bytes.clone(), at.value.clone())
+        Value::new(at.bytes.clone(), at.cell.value.clone())
     }
 }

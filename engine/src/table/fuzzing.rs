@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use strandline_disk::Disk;
 
-use crate::table::{self, BlockCache, TableCursor, TableId, TableOptions, TableWriter};
+use super::format::footer::decode_header;
+use super::reader::{Parts, read_file};
+use crate::table::{self, BlockCache, ReadMode, TableCursor, TableId, TableOptions, TableWriter};
 use crate::types::cursor::Cursor;
 use crate::types::key::{self, CellKind};
 use crate::{Compression, Index, Result};
@@ -38,7 +40,7 @@ pub fn write_table(
     cells: &[Cell],
     (block_size, compression, filters): (usize, Compression, bool),
 ) -> Result<()> {
-    let options = TableOptions { block_size, compression, filters, ..TableOptions::default() };
+    let options = TableOptions { block_size, compression, filters };
     let mut writer = TableWriter::create(disk, dir, TableId(id), &options)?;
     for cell in cells {
         let kind = if cell.value.is_some() { CellKind::Put } else { CellKind::Delete };
@@ -60,15 +62,16 @@ impl Table {
     ///
     /// If its metadata is corrupt.
     pub fn open(disk: &Arc<dyn Disk>, dir: &Path, id: u64) -> Result<Table> {
-        let meta = table::meta_of(disk, &dir.join(table_name(id)))?;
+        let path = dir.join(table_name(id));
+        let file = read_file(&**disk, &path)?;
+        let parts = Parts::decode(&file, 0, decode_header(&file, &path)?);
+        let meta = parts.map_err(|corruption| corruption.of(&path))?.meta;
+
+        let id = TableId(id);
+        let meta =
+            table::TableMeta { id, written_as: id, checksum: crc32fast::hash(&file), ..meta };
         // The cache is small enough to cause evictions.
-        let cache = BlockCache::new(16 << 10);
-        Ok(Table(table::Table::open(
-            disk,
-            dir,
-            table::TableMeta { id: TableId(id), written_as: TableId(id), ..meta },
-            cache,
-        )?))
+        Ok(Table(table::Table::open(disk, dir, meta, BlockCache::new(16 << 10))?))
     }
 
     /// Returns the newest cell of `key` at or below `at`.
@@ -87,7 +90,7 @@ impl Table {
 
     /// Returns an unpositioned cursor.
     pub fn cursor(&self) -> Walk {
-        Walk(self.0.cursor())
+        Walk(self.0.cursor(ReadMode::Cached))
     }
 
     /// Verifies the whole table and returns the number of cells.
@@ -104,65 +107,45 @@ impl Table {
 #[derive(Debug)]
 pub struct Walk(TableCursor);
 
+/// A move of a [`Walk`].
+#[derive(Clone, Copy, Debug)]
+pub enum Move<'a> {
+    /// To the first cell at or after the position.
+    Seek(&'a [u8], Index),
+    /// To the last cell before the position.
+    SeekBefore(&'a [u8], Index),
+    /// To the first cell.
+    First,
+    /// To the last cell.
+    Last,
+    /// To the next cell.
+    Next,
+    /// To the previous cell.
+    Previous,
+}
+
 impl Walk {
-    /// Moves to the first cell at or after the position.
+    /// Moves the cursor, and returns the cell that it is then on, if there is one.
     ///
     /// # Errors
     ///
     /// If the block is corrupt.
-    pub fn seek(&mut self, key: &[u8], index: Index) -> Result<()> {
-        self.0.seek(key, index)
-    }
+    pub fn go(&mut self, to: Move<'_>) -> Result<Option<Cell>> {
+        let Walk(cursor) = self;
+        let moved = match to {
+            Move::Seek(key, index) => cursor.seek(key, index),
+            Move::SeekBefore(key, index) => cursor.seek_before(key, index),
+            Move::First => cursor.first(),
+            Move::Last => cursor.last(),
+            Move::Next => cursor.next(),
+            Move::Previous => cursor.prev(),
+        };
+        assert!(moved.is_ok() || cursor.cell().is_none(), "an error invalidates the cursor");
+        moved?;
 
-    /// Moves to the last cell before the position.
-    ///
-    /// # Errors
-    ///
-    /// If the block is corrupt.
-    pub fn seek_before(&mut self, key: &[u8], index: Index) -> Result<()> {
-        self.0.seek_before(key, index)
-    }
-
-    /// Moves to the first cell.
-    ///
-    /// # Errors
-    ///
-    /// If the block is corrupt.
-    pub fn first(&mut self) -> Result<()> {
-        self.0.first()
-    }
-
-    /// Moves to the last cell.
-    ///
-    /// # Errors
-    ///
-    /// If the block is corrupt.
-    pub fn last(&mut self) -> Result<()> {
-        self.0.last()
-    }
-
-    /// Moves to the next cell.
-    ///
-    /// # Errors
-    ///
-    /// If the block is corrupt.
-    pub fn forward(&mut self) -> Result<()> {
-        self.0.next()
-    }
-
-    /// Moves to the previous cell.
-    ///
-    /// # Errors
-    ///
-    /// If the block is corrupt.
-    pub fn back(&mut self) -> Result<()> {
-        self.0.prev()
-    }
-
-    /// Returns the current cell, if there is one.
-    pub fn cell(&self) -> Option<Cell> {
-        let cell = self.0.cell()?;
-        let value = (cell.kind != CellKind::Delete).then(|| self.0.value().to_vec());
-        Some(Cell { key: cell.key.to_vec(), index: cell.index, value })
+        Ok(cursor.cell().map(|cell| {
+            let value = (cell.kind != CellKind::Delete).then(|| cursor.value().to_vec());
+            Cell { key: cell.key.to_vec(), index: cell.index, value }
+        }))
     }
 }

@@ -54,7 +54,6 @@ pub use format::trailer::Compression;
 pub use load::Miss;
 pub(crate) use load::ReadMode;
 pub(crate) use reader::Table;
-pub(crate) use reader::meta_of;
 pub(crate) use writer::TableWriter;
 
 /// Identifies a table. Numbers are never reused.
@@ -68,7 +67,7 @@ impl std::fmt::Display for TableId {
 }
 
 /// The metadata that the manifest records for a table.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TableMeta {
     /// The number in the table's file name.
     pub id: TableId,
@@ -133,8 +132,6 @@ pub(crate) struct TableOptions {
     pub block_size: usize,
     /// The compression for blocks. It is used only where it saves at least an eighth.
     pub compression: Compression,
-    /// Bloom filter bits per key.
-    pub filter_bits_per_key: usize,
     /// Whether to write a Bloom filter.
     pub filters: bool,
 }
@@ -145,8 +142,6 @@ impl Default for TableOptions {
             // One page, which is the least that a disk read returns.
             block_size: 4096,
             compression: Compression::Lz4,
-            // About 1% false positives.
-            filter_bits_per_key: 10,
             filters: true,
         }
     }

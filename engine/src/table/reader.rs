@@ -104,12 +104,8 @@ impl Table {
         let parts = Parts::decode(&bytes, start, id).map_err(|corruption| corruption.of(&path))?;
         if !parts.matches(&meta) {
             let offset = parts.footer.properties.offset;
-            let corruption = Corruption::new(
-                offset,
-                format!("as in the manifest: {meta:?}"),
-                format!("{:?}", parts.meta),
-            );
-            return Err(corruption.of(&path));
+            let expected = format!("as in the manifest: {meta:?}");
+            return Err(Corruption::new(offset, expected, format!("{:?}", parts.meta)).of(&path));
         }
 
         let metadata = Metadata::new(start, bytes, &cache.blocks);
@@ -189,18 +185,8 @@ impl Table {
         Ok(filter.may_contain(&self.metadata_bytes(filter.line(hash), mode)?, hash))
     }
 
-    /// Returns a cursor over all cells that fills the block cache.
-    pub(crate) fn cursor(self: &Arc<Self>) -> TableCursor {
-        self.cursor_with(ReadMode::Cached)
-    }
-
-    /// Returns a cursor that does not fill the block cache, for compactions and other full scans.
-    pub(crate) fn uncached_cursor(self: &Arc<Self>) -> TableCursor {
-        self.cursor_with(ReadMode::Uncached)
-    }
-
     /// Returns a cursor over all cells that reads in the given mode.
-    pub(crate) fn cursor_with(self: &Arc<Self>, mode: ReadMode) -> TableCursor {
+    pub(crate) fn cursor(self: &Arc<Self>, mode: ReadMode) -> TableCursor {
         TableCursor::new(Arc::clone(self), mode)
     }
 
@@ -445,12 +431,13 @@ impl Table {
         &self.metadata
     }
 
-    /// Records corruption if `found` is not the file's checksum in the manifest.
-    pub(crate) fn check_file(&self, found: u32) {
-        if found != self.meta.checksum {
-            let expected = format!("a file with the checksum {:#010x}", self.meta.checksum);
-            let _ = self.file_corruption(expected, format!("{found:#010x}"));
+    /// Checks that `found` is the file's checksum in the manifest, and records corruption if not.
+    pub(crate) fn check_file(&self, found: u32) -> Result<()> {
+        if found == self.meta.checksum {
+            return Ok(());
         }
+        let expected = format!("a file with the checksum {:#010x}", self.meta.checksum);
+        Err(self.file_corruption(expected, format!("{found:#010x}")))
     }
 
     /// Records corruption and returns its error.
@@ -477,11 +464,8 @@ impl Table {
         found: String,
     ) -> crate::Error {
         let number = self.find_block(full_key, index, ReadMode::Cached).ok().flatten();
-        self.corrupt(Corruption::new(
-            number.map_or(0, |number| self.offset_of(number)),
-            expected,
-            found,
-        ))
+        let offset = number.map_or(0, |number| self.offset_of(number));
+        self.corrupt(Corruption::new(offset, expected, found))
     }
 
     /// Converts a disk error, and records it as corruption if stored data is lost.
@@ -519,14 +503,6 @@ fn request(file: &dyn File, range: Range<usize>) -> ReadRequest<'_> {
 /// Converts an offset in a table. One that is too large stays beyond the end of every file.
 pub(super) fn to_usize(offset: u64) -> usize {
     usize::try_from(offset).unwrap_or(usize::MAX)
-}
-
-/// Reads a table's metadata from the file itself, for fuzz targets, which have no manifest.
-pub(crate) fn meta_of(disk: &Arc<dyn Disk>, path: &Path) -> Result<TableMeta> {
-    let file = read_file(&**disk, path)?;
-    let id = decode_header(&file, path)?;
-    let meta = Parts::decode(&file, 0, id).map_err(|corruption| corruption.of(path))?.meta;
-    Ok(TableMeta { checksum: crc32fast::hash(&file), ..meta })
 }
 
 /// Reads a whole table file without verifying it.

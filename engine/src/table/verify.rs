@@ -200,13 +200,7 @@ impl Table {
             digest.add(stored.last_chunk().expect("a verified block ends with its trailer"));
         }
         checksum.update(&tail.bytes);
-
-        let expected = self.meta().checksum;
-        let found = checksum.finalize();
-        if expected != found {
-            let expected = format!("a file with the checksum {expected:#010x}");
-            return Err(self.file_corruption(expected, format!("{found:#010x}")));
-        }
+        self.check_file(checksum.finalize())?;
 
         // A table that was opened without a manifest has no digest.
         let expected = self.meta().digest;

@@ -36,7 +36,6 @@ const WRITE_LEN: usize = 256 << 10;
 const SYNC_LEN: u64 = 1 << 20;
 
 /// Writes one table.
-#[derive(Debug)]
 pub(crate) struct TableWriter {
     disk: Arc<dyn Disk>,
     path: PathBuf,
@@ -56,22 +55,14 @@ pub(crate) struct TableWriter {
     /// Buffers for a block before and after compression.
     encoded: Vec<u8>,
     compressed: Vec<u8>,
-    compress_table: CompressScratch,
+    /// The compressor's hash table, which is reused for all blocks.
+    compress_table: CompressTable,
     index: IndexBuilder,
     filter: Option<FilterBuilder>,
     /// The metadata so far. `size`, `checksum`, `digest` and `largest` are set at the end.
     meta: TableMeta,
     /// Whether the file is complete and must stay when the writer is dropped.
     finished: bool,
-}
-
-/// The compressor's hash table, which is reused for all blocks.
-struct CompressScratch(CompressTable);
-
-impl std::fmt::Debug for CompressScratch {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str("CompressScratch")
-    }
 }
 
 impl TableWriter {
@@ -102,23 +93,14 @@ impl TableWriter {
             block: BlockBuilder::default(),
             encoded: Vec::new(),
             compressed: Vec::new(),
-            compress_table: CompressScratch(CompressTable::default()),
+            compress_table: CompressTable::default(),
             index: IndexBuilder::default(),
-            filter: options.filters.then(|| FilterBuilder::new(options.filter_bits_per_key)),
+            filter: options.filters.then(FilterBuilder::default),
             meta: TableMeta {
                 id,
                 written_as: id,
-                size: 0,
-                checksum: 0,
-                digest: 0,
-                smallest: Vec::new(),
-                largest: Vec::new(),
                 index_min: Index(u64::MAX),
-                index_max: Index(0),
-                cells: 0,
-                tombstones: 0,
-                pointed: 0,
-                purged: Index(0),
+                ..TableMeta::default()
             },
             finished: false,
         })
@@ -209,11 +191,6 @@ impl TableWriter {
         Ok(self.meta.clone())
     }
 
-    /// Discards the table and removes its file.
-    pub(crate) fn abandon(self) {
-        drop(self);
-    }
-
     /// Writes the current block. `next` is the first key of the next block.
     fn write_block(&mut self, next: Option<&[u8]>) -> Result<()> {
         let mut encoded = std::mem::take(&mut self.encoded);
@@ -229,7 +206,7 @@ impl TableWriter {
         if self.options.compression == Compression::Lz4 {
             let mut compressed = std::mem::take(&mut self.compressed);
             compressed.resize(get_maximum_output_size(encoded.len()), 0);
-            let table = &mut self.compress_table.0;
+            let table = &mut self.compress_table;
             let len = compress_into_with_table(encoded, &mut compressed, table)
                 .expect("the output has the largest size that can be needed");
             // Saving less than an eighth is not worth the decompression and the cache space.

@@ -35,15 +35,14 @@ use crate::manifest::edit::{Edit, MACHINE_STATE_LEN_MAX};
 use crate::manifest::version::Version;
 use crate::memory::{MemoryBudget, MemtableShare};
 use crate::memtable::{Generation, Memtable, Scratch};
-use crate::stats::Counters;
-use crate::table::{BlockCache, ReadMode, Table, TableId, TableMeta, or_missing};
+use crate::table::{BlockCache, ReadMode, Table, TableId, TableMeta, TableOptions, or_missing};
 use crate::tree::scrub::Scrub;
 use crate::tree::view::State;
 use crate::tree::work::{Compacting, SLOTS_DEFAULT, Slot};
 use crate::types::key::{FullRange, full_key};
 use crate::types::keyspace::Keyspaces;
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
-use crate::{Batch, Index, KeyspaceId, Op, OpKind, Options, Range, Result, Value, View};
+use crate::{Batch, Index, KeyspaceId, Op, OpKind, Options, Range, Result, Stats, Value, View};
 
 /// Larger memtables are sealed at half their size, or at this size if that is more, until the
 /// store holds [`STORED_PER_MEMTABLE`] times as much.
@@ -74,8 +73,6 @@ pub struct Engine {
     /// Held while an entry is applied. Holds buffers that are reused between entries.
     pub(crate) applier: Mutex<Scratch>,
     manifest: Mutex<Manifest>,
-    /// The number of the current manifest, readable without waiting for the manifest's lock.
-    pub(crate) manifest_number: AtomicU64,
     /// The flushed index that is known to be durable in the manifest.
     pub(crate) confirmed: AtomicU64,
     /// Whether a checkpoint's rows are visible before the state machine has restored its state.
@@ -101,7 +98,8 @@ pub struct Engine {
     /// Tables that a manifest on disk may or may not name: those of failed edits, and those of a
     /// state that is being rebuilt. They are removed after the next successful edit.
     pub(crate) uncertain: Mutex<Vec<TableId>>,
-    pub(crate) counters: Counters,
+    /// The statistics that record events. [`stats`](Engine::stats) adds the current sizes.
+    pub(crate) counters: Mutex<Stats>,
 }
 
 impl std::fmt::Debug for Engine {
@@ -173,7 +171,7 @@ impl Engine {
             storage: Storage {
                 disk,
                 dir: dir.to_path_buf(),
-                options: options.table(),
+                options: TableOptions { block_size: options.block_size, ..TableOptions::default() },
                 next_table,
                 is_closed: Arc::default(),
             },
@@ -184,7 +182,7 @@ impl Engine {
             replacing: Mutex::default(),
             applied: AtomicU64::new(flushed.0),
             applier: Mutex::new(Scratch::default()),
-            manifest_number: AtomicU64::new(manifest.number()),
+            counters: Mutex::new(Stats { manifest: manifest.number(), ..Stats::default() }),
             manifest: Mutex::new(manifest),
             confirmed: AtomicU64::new(confirmed.0),
             is_restoring: AtomicBool::new(false),
@@ -198,7 +196,6 @@ impl Engine {
             reusable_files: Mutex::default(),
             obsolete: Mutex::default(),
             uncertain: Mutex::default(),
-            counters: Counters::default(),
         }
     }
 
@@ -241,15 +238,11 @@ impl Engine {
     /// Applies the writes of the entry at `index` atomically. Writes to a keyspace that does not
     /// exist are ignored. An empty batch only advances the applied index.
     ///
-    /// # Errors
-    ///
-    /// None at present, because the writes only go to memory.
-    ///
     /// # Panics
     ///
     /// If `index` is not above [`applied`](Engine::applied), unless the entry created or dropped a
     /// keyspace.
-    pub fn apply(&self, index: Index, ops: &Batch) -> Result<()> {
+    pub fn apply(&self, index: Index, ops: &Batch) {
         let mut scratch = self.applier.lock().expect("an earlier apply panicked");
         let is_new = index > self.applied() || index == self.applied() && ops.is_empty();
         assert!(is_new, "entries are applied in order, each once");
@@ -263,7 +256,6 @@ impl Engine {
         if generation() != before {
             self.replace_state(|state| state.active.end_generation(&mut state.generation, index));
         }
-        Ok(())
     }
 
     /// Inserts the puts and deletions of the entry at `index`, which stay invisible until that entry
@@ -475,21 +467,6 @@ impl Engine {
     /// Returns whether the keyspace exists.
     pub fn has_keyspace(&self, id: KeyspaceId) -> bool {
         self.state().keyspaces.is_live(id)
-    }
-
-    /// Lists the keyspaces in order of their numbers.
-    pub fn keyspaces(&self) -> Vec<(KeyspaceId, String)> {
-        let state = self.state();
-        state.keyspaces.live().map(|keyspace| (keyspace.id, keyspace.name.clone())).collect()
-    }
-
-    /// Hashes all visible data. See [`View::digest`].
-    ///
-    /// # Errors
-    ///
-    /// If a table is corrupt or cannot be read.
-    pub fn digest(&self) -> Result<u64> {
-        self.view().digest()
     }
 
     /// Returns whether compaction has failed on a corrupt table that is still in use.

@@ -13,7 +13,6 @@ use strandline_disk::{File, OpenMode, twice};
 use crate::error::as_corruption;
 use crate::manifest::edit::Edit;
 use crate::manifest::replay::corruption;
-use crate::stats::Counters;
 use crate::table::{Table, TableId, or_missing};
 use crate::tree::engine::LIST_LOCK;
 use crate::{Engine, Error, VerifyReport};
@@ -92,7 +91,7 @@ impl Engine {
         if self.install(Edit::default(), &[], |_| ()).is_err() {
             return Some(corruption);
         }
-        Counters::add(&self.counters.scrub_repairs, 1);
+        self.counters().scrub_repairs += 1;
         None
     }
 
@@ -115,10 +114,10 @@ impl Engine {
             }
 
             match scrub.read(self, table, left) {
-                Ok(0) => table.check_file(std::mem::take(&mut scrub.checksum).finalize()),
+                Ok(0) => drop(table.check_file(std::mem::take(&mut scrub.checksum).finalize())),
                 Ok(count) => {
                     left -= count;
-                    Counters::add(&self.counters.scrubbed_bytes, count as u64);
+                    self.counters().scrubbed_bytes += count as u64;
                     continue;
                 }
                 // An error that does not indicate lost data is not recorded, and the next pass

@@ -1,10 +1,10 @@
 //! Collects the engine's statistics.
 
-use std::sync::atomic::Ordering;
+use std::sync::MutexGuard;
 
 use super::engine::{ERROR_LOCK, Engine, LIST_LOCK};
 use crate::memtable::Memtable;
-use crate::stats::{Counters, LevelStats, Stats, ValueFileStats};
+use crate::stats::{LevelStats, Stats, ValueFileStats};
 
 impl Engine {
     /// Returns the engine's statistics. This takes neither a job's lock nor the manifest's, so it
@@ -13,11 +13,11 @@ impl Engine {
         // Take each lock in its own statement. Within one expression, all the guards would be held
         // at once.
         let obsolete_tables = self.obsolete.lock().expect(LIST_LOCK).len();
+        let counters = self.counters().clone();
         let state = self.state();
         let views = state.open_views.sum();
         let levels = state.version.levels.iter().zip(state.version.bytes);
         let memory = |memtable: &Memtable| u64::try_from(memtable.size()).unwrap_or(u64::MAX);
-        let counters = &self.counters;
         let files = state.version.values.all();
         let usage = state.version.values.usage();
 
@@ -38,19 +38,13 @@ impl Engine {
             range_tombstones: state.version.range_tombstones.len(),
             views,
             obsolete_tables,
-            flushes: Counters::read(&counters.flushes),
-            flushed_bytes: Counters::read(&counters.flushed_bytes),
-            compactions: Counters::read(&counters.compactions),
-            rewrites: Counters::read(&counters.rewrites),
-            compaction_read_bytes: Counters::read(&counters.compaction_read_bytes),
-            compaction_written_bytes: Counters::read(&counters.compaction_written_bytes),
-            moves: Counters::read(&counters.moves),
-            tables_removed: Counters::read(&counters.tables_removed),
-            slices: Counters::read(&counters.slices),
-            scrubbed_bytes: Counters::read(&counters.scrubbed_bytes),
-            scrub_repairs: Counters::read(&counters.scrub_repairs),
-            manifest: self.manifest_number.load(Ordering::Relaxed),
             compaction_error: self.compaction_corruption.read().expect(ERROR_LOCK).clone(),
+            ..counters
         }
+    }
+
+    /// Locks the statistics that record events. No other lock may be taken meanwhile.
+    pub(crate) fn counters(&self) -> MutexGuard<'_, Stats> {
+        self.counters.lock().expect("the counter lock is not poisoned")
     }
 }

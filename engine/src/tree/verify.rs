@@ -72,7 +72,7 @@ fn follow_all(
     table: &Arc<Table>,
     live: &mut BTreeMap<TableId, u64>,
 ) -> Result<()> {
-    let mut cursor = table.uncached_cursor();
+    let mut cursor = table.cursor(ReadMode::Uncached);
     let mut pointed = 0;
     cursor.first()?;
     while let Some(cell) = cursor.cell() {
@@ -97,12 +97,8 @@ fn check_pointed(table: &Table, expected: u64, found: u64) -> Result<()> {
 
 impl Engine {
     /// Reads every table and the manifest, checks all checksums, and checks that every pointer has
-    /// its value.
-    ///
-    /// # Errors
-    ///
-    /// None at present. Corruption and read errors are listed in the report.
-    pub fn verify(&self) -> Result<VerifyReport> {
+    /// its value. Corruption and read errors are listed in the report.
+    pub fn verify(&self) -> VerifyReport {
         let mut report = VerifyReport::default();
         if let Err(error) = self.verify_manifest(&mut report) {
             report.corruption.push(error);
@@ -116,7 +112,7 @@ impl Engine {
             report.add(table.verify());
         }
         report.check_pointers(version);
-        Ok(report)
+        report
     }
 
     pub(crate) fn verify_manifest(&self, report: &mut VerifyReport) -> Result<()> {
@@ -125,12 +121,12 @@ impl Engine {
             return Ok(());
         }
         let path = manifest.path();
-        let named = read_current(manifest.disk(), manifest.dir())?;
+        let named = read_current(&*self.storage.disk, &self.storage.dir)?;
         if named != manifest.number() {
             let expected = format!("CURRENT naming manifest {}", manifest.number());
             return Err(corruption(&path, 0, expected, format!("manifest {named}")).into());
         }
-        let bytes = read_file(manifest.disk(), &path)?;
+        let bytes = read_file(&*self.storage.disk, &path)?;
         let replayed = replay(&path, &bytes)?;
         if let Some(offset) = replayed.torn_at {
             let expected = "a durable record".into();

@@ -13,13 +13,12 @@ use strandline_disk::Pacer;
 use crate::compaction::flush::Sealed;
 use crate::compaction::merge_cursor::MergeCursor;
 use crate::manifest::version::Version;
-use crate::memtable::{Generation, Memtable, MemtableCursor};
+use crate::memtable::{Generation, Memtable};
 use crate::stats::StripedCount;
 use crate::table::ReadMode;
 use crate::table::pointer;
 use crate::tree::dead_ranges::DeadRanges;
 use crate::tree::visible::Visible;
-use crate::types::cursor::Cursor;
 use crate::types::key::full_key;
 use crate::types::key::{CellKind, Found, FullRange};
 use crate::types::keyspace::Keyspaces;
@@ -147,24 +146,15 @@ impl State {
         std::iter::once(&self.active).chain(self.sealed.iter().map(|sealed| &sealed.memtable))
     }
 
-    /// Returns a cursor over all memtables and tables for a reader at `at`.
-    pub(crate) fn cursor(&self, at: Index) -> StateCursor {
-        let mut cursors: Vec<Box<dyn Cursor + Send>> = Vec::new();
-        for memtable in self.memtables() {
-            cursors.push(Box::new(MemtableCursor::new(Arc::clone(memtable), at)));
-        }
-        for cursor in self.version.cursors(self.mode) {
-            cursors.push(cursor);
-        }
-        MergeCursor::new(cursors)
+    /// Returns a cursor over all memtables and tables for a reader at `at`. It keeps them alive.
+    pub(crate) fn cursor(&self, at: Index) -> MergeCursor {
+        let in_memory = self.memtables().map(|memtable| Box::new(memtable.cursor(at)) as _);
+        MergeCursor::new(in_memory.chain(self.version.cursors(self.mode)).collect())
     }
 }
 
-/// A cursor over a whole state. It keeps the memtables and tables alive.
-type StateCursor = MergeCursor<Box<dyn Cursor + Send>>;
-
 /// An iterator over a range of a [`View`] that borrows nothing. It ends after its first error.
-pub struct Scan(Visible<Arc<State>, StateCursor>);
+pub struct Scan(Visible<Arc<State>, MergeCursor>);
 
 impl Scan {
     /// Returns the next key and the length of its value, without reading a value file.
@@ -250,6 +240,10 @@ impl View {
         Scan(Visible::new(self.state.cursor(self.index), state, self.index(), keyspace, range))
     }
 
+    fn visible(&self, keyspace: KeyspaceId, range: &Range) -> Visible<&State, MergeCursor> {
+        Visible::new(self.state.cursor(self.index), self.state(), self.index, keyspace, range)
+    }
+
     /// Returns the length of the value of `key`, without reading a value file.
     ///
     /// # Errors
@@ -296,7 +290,7 @@ impl View {
         mut pacer: Pacer,
         mut between: impl FnMut() -> std::result::Result<(), E>,
     ) -> std::result::Result<u64, E> {
-        let mut digest = Digest::new();
+        let mut digest = Digest(Digest::OFFSET);
         for (id, name) in self.keyspaces() {
             digest.add(&id.0.to_le_bytes());
             digest.add(name.as_bytes());
@@ -321,7 +315,7 @@ impl View {
             // Without the count, a pair could hash like an empty keyspace.
             digest.add(&count.to_le_bytes());
         }
-        Ok(digest.finish())
+        Ok(digest.0)
     }
 }
 
@@ -343,13 +337,7 @@ impl Read for View {
         keyspace: KeyspaceId,
         range: Range,
     ) -> Box<dyn Iterator<Item = Result<Pair>> + 'a> {
-        Box::new(Visible::new(
-            self.state.cursor(self.index),
-            self.state(),
-            self.index(),
-            keyspace,
-            &range,
-        ))
+        Box::new(self.visible(keyspace, &range))
     }
 
     fn range_bounded<'a>(
@@ -358,13 +346,7 @@ impl Read for View {
         range: Range,
         skip_limit: usize,
     ) -> Box<dyn Iterator<Item = Result<ScanItem>> + 'a> {
-        let mut scan = Visible::new(
-            self.state.cursor(self.index),
-            self.state(),
-            self.index(),
-            keyspace,
-            &range,
-        );
+        let mut scan = self.visible(keyspace, &range);
         scan.limit_skips(skip_limit);
         Box::new(std::iter::from_fn(move || scan.next_item()))
     }
@@ -378,18 +360,10 @@ impl Digest {
     const OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
     const PRIME: u64 = 0x0000_0100_0000_01b3;
 
-    fn new() -> Self {
-        Self(Self::OFFSET)
-    }
-
     fn add(&mut self, bytes: &[u8]) {
         let len = u64::try_from(bytes.len()).expect("lengths fit 64 bits").to_le_bytes();
         for byte in len.iter().chain(bytes) {
             self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(Self::PRIME);
         }
-    }
-
-    fn finish(self) -> u64 {
-        self.0
     }
 }

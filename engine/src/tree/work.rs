@@ -21,7 +21,6 @@ use crate::compaction::picker::{ManualCompaction, Task};
 use crate::compaction::scheduler::{Scheduler, pick_manual};
 use crate::manifest::edit::{Edit, Flushed};
 use crate::manifest::version::Version;
-use crate::stats::Counters;
 use crate::table::{Table, TableId, TableMeta};
 use crate::tree::engine::{ERROR_LOCK, LIST_LOCK};
 use crate::tree::view::State;
@@ -132,29 +131,18 @@ impl Engine {
         }
         let Some(flush) = flushing.as_mut() else { return Ok(Worked::Idle) };
 
-        match flush.step(SLICE_LEN) {
-            Ok(false) => {
-                Counters::add(&self.counters.slices, 1);
-                return Ok(Worked::Done);
+        let stepped = flush.step(SLICE_LEN);
+        match stepped.and_then(|is_done| is_done.then(|| flush.finish()).transpose()) {
+            Ok(None) => self.counters().slices += 1,
+            Ok(Some(edit)) => {
+                self.install_flush(&flushing.take().expect("a job is running"), edit)?
             }
-            Ok(true) => {}
             Err(error) => {
                 flushing.take().expect("a job is running").abandon();
                 return Err(error);
             }
         }
-
-        let mut flush = flushing.take().expect("a job is running");
-        match flush.finish() {
-            Ok(edit) => {
-                self.install_flush(&flush, edit)?;
-                Ok(Worked::Done)
-            }
-            Err(error) => {
-                flush.abandon();
-                Err(error)
-            }
-        }
+        Ok(Worked::Done)
     }
 
     /// Returns whether the sealed memtables hold more than twice the amount at which writes stall.
@@ -195,8 +183,10 @@ impl Engine {
             let flushed = state.sealed.pop().expect("the flushed memtable is sealed");
             assert!(Arc::ptr_eq(&flushed, sealed), "memtables are flushed oldest first");
         })?;
-        Counters::add(&self.counters.flushes, 1);
-        Counters::add(&self.counters.flushed_bytes, tables.iter().map(|table| table.size).sum());
+
+        let mut counters = self.counters();
+        counters.flushes += 1;
+        counters.flushed_bytes += tables.iter().map(|table| table.size).sum::<u64>();
         Ok(())
     }
 
@@ -348,7 +338,7 @@ impl Engine {
     fn continue_compaction(&self, slot: usize, job: &mut Option<Compaction>) -> Result<Worked> {
         let running = job.as_mut().expect("a job is running");
         if !running.step(SLICE_LEN)? {
-            Counters::add(&self.counters.slices, 1);
+            self.counters().slices += 1;
             return Ok(Worked::Done);
         }
         let mut edit = running.finish()?;
@@ -441,21 +431,22 @@ impl Engine {
         let edit =
             Edit { removed: vec![(from, id)], added: vec![(from + 1, meta)], ..Edit::default() };
         self.install(edit, &[], |_| ())?;
-        Counters::add(&self.counters.moves, 1);
+        self.counters().moves += 1;
         Ok(())
     }
 
     fn install_compaction(&self, job: &Compaction, edit: Edit) -> Result<()> {
         let tables = edit.tables();
         self.install(edit, &tables, |_| ())?;
-        let counters = &self.counters;
-        let count = if job.is_rewrite() { &counters.rewrites } else { &counters.compactions };
-        Counters::add(count, 1);
-        Counters::add(&counters.compaction_read_bytes, job.input_bytes());
-        Counters::add(
-            &counters.compaction_written_bytes,
-            tables.iter().map(|table| table.size).sum(),
-        );
+
+        let mut counters = self.counters();
+        if job.is_rewrite() {
+            counters.rewrites += 1;
+        } else {
+            counters.compactions += 1;
+        }
+        counters.compaction_read_bytes += job.input_bytes();
+        counters.compaction_written_bytes += tables.iter().map(|table| table.size).sum::<u64>();
         Ok(())
     }
 
@@ -500,7 +491,7 @@ impl Engine {
         let old = Arc::clone(&self.state().version);
         old.forget_range_tombstones(&mut edit);
         let appended = manifest.append(&edit);
-        self.manifest_number.store(manifest.number(), Ordering::Relaxed);
+        self.counters().manifest = manifest.number();
         if let Err(error) = appended {
             let mut uncertain = self.uncertain.lock().expect(LIST_LOCK);
             uncertain.extend(tables.iter().map(|table| table.id));
@@ -557,7 +548,7 @@ impl Engine {
             let path = self.table_path(table.meta().id);
             drop(table);
             if self.storage.disk.remove(&path).is_ok() {
-                Counters::add(&self.counters.tables_removed, 1);
+                self.counters().tables_removed += 1;
             }
         }
         Worked::Done

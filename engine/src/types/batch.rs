@@ -12,6 +12,7 @@
 
 use std::ops::Bound;
 
+use crate::types::bytes::Bytes;
 use crate::types::key::{FullRange, successor};
 use crate::{
     BATCH_LEN_MAX, ENTRY_HEADER_LEN, EntryHeader, EntryKind, Error, KEY_LEN_MAX, KeyspaceId, Range,
@@ -83,18 +84,8 @@ impl Batch {
     ///
     /// If the key, the value or the batch would exceed its limit. The batch is then unchanged.
     pub fn put(&mut self, keyspace: KeyspaceId, key: &[u8], value: &[u8]) -> Result<()> {
-        self.put_parts(keyspace, key, [value, &[]])
-    }
-
-    /// Sets `key` to the concatenation of two slices, which saves the caller a copy.
-    ///
-    /// # Errors
-    ///
-    /// The same as [`put`](Batch::put).
-    pub fn put_parts(&mut self, keyspace: KeyspaceId, key: &[u8], value: [&[u8]; 2]) -> Result<()> {
-        let len = value[0].len() + value[1].len();
-        if len > VALUE_LEN_MAX {
-            return Err(Error::ValueLength { len });
+        if value.len() > VALUE_LEN_MAX {
+            return Err(Error::ValueLength { len: value.len() });
         }
         check_key(key)?;
         self.encode(TAG_PUT, keyspace, key, value)
@@ -107,7 +98,7 @@ impl Batch {
     /// The same as [`put`](Batch::put).
     pub fn delete(&mut self, keyspace: KeyspaceId, key: &[u8]) -> Result<()> {
         check_key(key)?;
-        self.encode(TAG_DELETE, keyspace, key, [&[], &[]])
+        self.encode(TAG_DELETE, keyspace, key, &[])
     }
 
     /// Deletes the keys in `range`, including those that earlier operations of this batch put. The
@@ -147,20 +138,13 @@ impl Batch {
                 if len > BOUND_LEN_MAX {
                     return Err(Error::KeyLength { len });
                 }
-                self.encode(TAG_DELETE_RANGE, keyspace, key, [end, &[]])
+                self.encode(TAG_DELETE_RANGE, keyspace, key, end)
             }
         }
     }
 
-    fn encode(
-        &mut self,
-        tag: u8,
-        keyspace: KeyspaceId,
-        key: &[u8],
-        value: [&[u8]; 2],
-    ) -> Result<()> {
-        let value_len = value[0].len() + value[1].len();
-        let len = self.encoded().len() + OP_HEADER_LEN + key.len() + value_len;
+    fn encode(&mut self, tag: u8, keyspace: KeyspaceId, key: &[u8], value: &[u8]) -> Result<()> {
+        let len = self.encoded().len() + OP_HEADER_LEN + key.len() + value.len();
         if len > BATCH_LEN_MAX {
             return Err(Error::BatchLength { len });
         }
@@ -169,14 +153,13 @@ impl Batch {
             self.bytes.extend_from_slice(&EntryHeader::of_kind(EntryKind::BATCH).encode());
         }
         let key_len = u32::try_from(key.len()).expect("bounded by KEY_LEN_MAX");
-        let value_len = u32::try_from(value_len).expect("bounded by VALUE_LEN_MAX");
+        let value_len = u32::try_from(value.len()).expect("bounded by VALUE_LEN_MAX");
         self.bytes.push(tag);
         self.bytes.extend_from_slice(&keyspace.0.to_le_bytes());
         self.bytes.extend_from_slice(&key_len.to_le_bytes());
         self.bytes.extend_from_slice(&value_len.to_le_bytes());
         self.bytes.extend_from_slice(key);
-        self.bytes.extend_from_slice(value[0]);
-        self.bytes.extend_from_slice(value[1]);
+        self.bytes.extend_from_slice(value);
         self.count += 1;
         Ok(())
     }
@@ -269,11 +252,8 @@ fn decode_op(bytes: &[u8], offset: usize) -> Result<(Op<'_>, usize)> {
         return Err(malformed(format!("expected {OP_HEADER_LEN} bytes, found {}", rest.len())));
     };
 
-    let u32_at = |at: usize| {
-        u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
-    };
-    let key_len = usize::try_from(u32_at(5)).unwrap_or(usize::MAX);
-    let value_len = usize::try_from(u32_at(9)).unwrap_or(usize::MAX);
+    let key_len = usize::try_from(Bytes(header).u32(5)).unwrap_or(usize::MAX);
+    let value_len = usize::try_from(Bytes(header).u32(9)).unwrap_or(usize::MAX);
     let is_within_limits = match header[0] {
         TAG_DELETE_RANGE => key_len.max(value_len) <= BOUND_LEN_MAX,
         _ => key_len <= KEY_LEN_MAX && value_len <= VALUE_LEN_MAX,
@@ -283,11 +263,8 @@ fn decode_op(bytes: &[u8], offset: usize) -> Result<(Op<'_>, usize)> {
     }
 
     let Some(key_and_value) = body.get(..key_len + value_len) else {
-        return Err(malformed(format!(
-            "found {} bytes, expected {}",
-            body.len(),
-            key_len + value_len
-        )));
+        let expected = key_len + value_len;
+        return Err(malformed(format!("found {} bytes, expected {expected}", body.len())));
     };
     let (key, value) = key_and_value.split_at(key_len);
 
@@ -299,7 +276,7 @@ fn decode_op(bytes: &[u8], offset: usize) -> Result<(Op<'_>, usize)> {
         TAG_DELETE_RANGE => return Err(malformed("an empty range".into())),
         tag => return Err(malformed(format!("tag {tag} with a value of {value_len} bytes"))),
     };
-    let keyspace = KeyspaceId(u32_at(1));
+    let keyspace = KeyspaceId(Bytes(header).u32(1));
     Ok((Op { keyspace, key, kind }, OP_HEADER_LEN + key_and_value.len()))
 }
 

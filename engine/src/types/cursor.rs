@@ -15,8 +15,6 @@ pub(crate) trait Cursor {
     fn seek_before(&mut self, key: &[u8], index: Index) -> Result<()>;
     /// Moves to the first cell.
     fn first(&mut self) -> Result<()>;
-    /// Moves to the last cell.
-    fn last(&mut self) -> Result<()>;
     /// Moves to the next cell. An invalid cursor stays invalid.
     fn next(&mut self) -> Result<()>;
     /// Moves to the previous cell. An invalid cursor stays invalid.
@@ -33,35 +31,5 @@ pub(crate) trait Cursor {
     /// hides. A cursor skips only those that it can tell from others without reading them.
     fn skip_hidden(&mut self, _tombstone: &RangeTombstone, _direction: Direction) -> Result<()> {
         Ok(())
-    }
-}
-
-impl<C: Cursor + ?Sized> Cursor for Box<C> {
-    fn seek(&mut self, key: &[u8], index: Index) -> Result<()> {
-        (**self).seek(key, index)
-    }
-    fn seek_before(&mut self, key: &[u8], index: Index) -> Result<()> {
-        (**self).seek_before(key, index)
-    }
-    fn first(&mut self) -> Result<()> {
-        (**self).first()
-    }
-    fn last(&mut self) -> Result<()> {
-        (**self).last()
-    }
-    fn next(&mut self) -> Result<()> {
-        (**self).next()
-    }
-    fn prev(&mut self) -> Result<()> {
-        (**self).prev()
-    }
-    fn cell(&self) -> Option<Cell<'_>> {
-        (**self).cell()
-    }
-    fn value(&self) -> Value {
-        (**self).value()
-    }
-    fn skip_hidden(&mut self, tombstone: &RangeTombstone, direction: Direction) -> Result<()> {
-        (**self).skip_hidden(tombstone, direction)
     }
 }

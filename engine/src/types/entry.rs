@@ -11,6 +11,7 @@
 //! +------+-------+----------+------+--------+----------+--------+--------+---------+
 //! ```
 
+use crate::types::bytes::Bytes;
 use crate::{BATCH_LEN_MAX, Error, Index, Result};
 
 /// The length of an encoded [`EntryHeader`], in bytes.
@@ -98,7 +99,7 @@ impl EntryHeader {
         let len = payload.len();
         if len < ENTRY_HEADER_LEN {
             let reason = format!("expected {ENTRY_HEADER_LEN} bytes, found {len}");
-            return Err(Error::Malformed { what: "entry", offset: 0, reason });
+            return Err(Error::malformed("entry", reason));
         }
         payload[offset..offset + 8].copy_from_slice(&word.to_le_bytes());
         Ok(())
@@ -133,19 +134,15 @@ impl<'a> Entry<'a> {
                 return Err(malformed(offset, "a reserved byte is not zero".into()));
             }
         }
-        let u16_at = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
-        let u64_at = |at: usize| {
-            let mut word = [0; 8];
-            word.copy_from_slice(&bytes[at..at + 8]);
-            u64::from_le_bytes(word)
-        };
+
+        let fields = Bytes(bytes);
         let header = EntryHeader {
             kind: EntryKind(bytes[0]),
-            database: u16_at(2),
-            slot: u16_at(4),
-            time_ms: u64_at(8),
-            seed: u64_at(16),
-            term: u64_at(TERM_OFFSET),
+            database: fields.u16(2),
+            slot: fields.u16(4),
+            time_ms: fields.u64(TIME_OFFSET),
+            seed: fields.u64(16),
+            term: fields.u64(TERM_OFFSET),
         };
         Ok(Entry { index, header, command })
     }
@@ -161,10 +158,8 @@ impl<'a> Entry<'a> {
             EntryKind::BATCH if self.command.len() > BATCH_LEN_MAX => {
                 Err(Error::BatchLength { len: self.command.len() })
             }
-            EntryKind::BATCH => {
-                crate::Batch::decode(self.command).try_for_each(|op| op.map(|_| ()))
-            }
-            EntryKind::KEYSPACE => crate::types::keyspace_entry::check(self.command),
+            EntryKind::BATCH => crate::Batch::decode(self.command).try_for_each(|op| op.map(drop)),
+            EntryKind::KEYSPACE => crate::types::keyspace_entry::decode(self.command).map(drop),
             _ => Ok(()),
         }
     }
@@ -178,7 +173,7 @@ impl<'a> Entry<'a> {
             let kind = entry.header.kind;
             if kind > EntryKind::KEYSPACE && (kind < EntryKind::COMMAND || !has_commands) {
                 let reason = format!("this store cannot execute entries of kind {}", kind.0);
-                return Err(Error::Malformed { what: "entry", offset: 0, reason });
+                return Err(Error::malformed("entry", reason));
             }
         }
         Ok(())

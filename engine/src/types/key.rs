@@ -57,15 +57,6 @@ pub(crate) fn compare(a: (&[u8], Index), b: (&[u8], Index)) -> std::cmp::Orderin
     a.0.cmp(b.0).then(b.1.cmp(&a.1))
 }
 
-/// Returns the keyspace of a full key.
-pub(crate) fn keyspace_of(full_key: &[u8]) -> KeyspaceId {
-    let mut number = 0;
-    for byte in &full_key[..KEYSPACE_LEN] {
-        number = (number << 8) | u32::from(*byte);
-    }
-    KeyspaceId(number)
-}
-
 /// The result of a point lookup.
 #[derive(Clone, Debug)]
 pub(crate) struct Found {

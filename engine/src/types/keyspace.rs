@@ -27,6 +27,17 @@ pub const KEYSPACE_NAME_LEN_MAX: usize = 255;
 /// The number of keyspaces in a chunk. A change copies one chunk and one pointer for each other.
 const CHUNK_LEN: usize = 256;
 
+/// Checks that a name is neither empty nor too long.
+pub(crate) fn check_name(name: &str) -> Result<()> {
+    let len = name.len();
+    if (1..=KEYSPACE_NAME_LEN_MAX).contains(&len) {
+        return Ok(());
+    }
+    let reason =
+        format!("keyspace name has {len} bytes, but must have 1 to {KEYSPACE_NAME_LEN_MAX}");
+    Err(Error::InvalidOption { reason })
+}
+
 /// A live or dropped keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Keyspace {
@@ -126,25 +137,15 @@ impl Keyspaces {
     ///
     /// If the name is empty or too long, or all numbers are used.
     pub(crate) fn create(&mut self, index: Index, name: &str) -> Result<KeyspaceId> {
-        if name.is_empty() || name.len() > KEYSPACE_NAME_LEN_MAX {
-            let len = name.len();
-            return Err(Error::InvalidOption {
-                reason: format!(
-                    "keyspace name has {len} bytes, but must have 1 to {KEYSPACE_NAME_LEN_MAX}"
-                ),
-            });
-        }
+        check_name(name)?;
         if let Some(id) = self.find(name) {
             return Ok(id);
         }
-        let id = match u32::try_from(self.len()) {
-            // The last number is never assigned, so that every keyspace has an upper bound.
-            Ok(id) if id < u32::MAX => KeyspaceId(id),
-            _ => {
-                return Err(Error::InvalidOption {
-                    reason: "all keyspace numbers are used".into(),
-                });
-            }
+
+        // The last number is never assigned, so that every keyspace has an upper bound.
+        let Some(id) = u32::try_from(self.len()).ok().filter(|id| *id < u32::MAX).map(KeyspaceId)
+        else {
+            return Err(Error::InvalidOption { reason: "all keyspace numbers are used".into() });
         };
         self.store(Keyspace { id, name: name.to_owned(), created: index, dropped: None });
         Ok(id)

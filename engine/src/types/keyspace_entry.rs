@@ -10,13 +10,11 @@
 //! Tag 1 creates a keyspace. Its number field is 0, because the engine assigns the number when it
 //! applies the entry. Tag 2 drops a keyspace, and its name is empty.
 
+use crate::types::keyspace::{KEYSPACE_NAME_LEN_MAX, check_name};
 use crate::{ENTRY_HEADER_LEN, EntryHeader, EntryKind, Error, KeyspaceId, Result};
 
 const TAG_CREATE: u8 = 1;
 const TAG_DROP: u8 = 2;
-
-/// The maximum length of a keyspace name, in bytes.
-pub(crate) const NAME_LEN_MAX: usize = 255;
 
 /// Encodes an entry that creates a keyspace.
 ///
@@ -24,14 +22,7 @@ pub(crate) const NAME_LEN_MAX: usize = 255;
 ///
 /// [`Error::InvalidOption`] if the name is empty or too long.
 pub fn create(name: &str) -> Result<Vec<u8>> {
-    if name.is_empty() || name.len() > NAME_LEN_MAX {
-        return Err(Error::InvalidOption {
-            reason: format!(
-                "keyspace name has {} bytes, but must have 1 to {NAME_LEN_MAX}",
-                name.len()
-            ),
-        });
-    }
+    check_name(name)?;
     Ok(encode(TAG_CREATE, KeyspaceId(0), name.as_bytes()))
 }
 
@@ -64,11 +55,7 @@ pub enum Decoded<'a> {
 ///
 /// [`Error::Malformed`] if it is invalid.
 pub fn decode(command: &[u8]) -> Result<Decoded<'_>> {
-    let malformed = |reason: &str| Error::Malformed {
-        what: "keyspace entry",
-        offset: 0,
-        reason: reason.into(),
-    };
+    let malformed = |reason: &str| Error::malformed("keyspace entry", reason);
     let Some((head, name)) = command.split_first_chunk::<5>() else {
         return Err(malformed("it is shorter than 5 bytes"));
     };
@@ -77,16 +64,11 @@ pub fn decode(command: &[u8]) -> Result<Decoded<'_>> {
         TAG_CREATE => {
             let name = std::str::from_utf8(name).map_err(|_| malformed("the name is not UTF-8"))?;
             match name.len() {
-                1..=NAME_LEN_MAX => Ok(Decoded::Create(name)),
+                1..=KEYSPACE_NAME_LEN_MAX => Ok(Decoded::Create(name)),
                 _ => Err(malformed("the name must have 1 to 255 bytes")),
             }
         }
         TAG_DROP => Ok(Decoded::Drop(keyspace)),
         _ => Err(malformed("its tag is not 1 or 2")),
     }
-}
-
-/// Checks that the command is well formed.
-pub(crate) fn check(command: &[u8]) -> Result<()> {
-    decode(command).map(|_| ())
 }

@@ -2,6 +2,7 @@
 //! reading. Nothing here does I/O.
 
 pub(crate) mod batch;
+pub(crate) mod bytes;
 pub(crate) mod cursor;
 pub(crate) mod entry;
 pub(crate) mod group;

@@ -1,6 +1,6 @@
 //! The read interface that views and state machines share.
 
-use std::ops::{Bound, Deref};
+use std::ops::{Bound, Deref, RangeBounds};
 use std::sync::Arc;
 
 use crate::{KeyspaceId, Result};
@@ -141,17 +141,8 @@ impl Range {
 
     /// Returns whether `key` is within the bounds.
     pub fn contains(&self, key: &[u8]) -> bool {
-        let from_start = match &self.start {
-            Bound::Included(start) => key >= start.as_slice(),
-            Bound::Excluded(start) => key > start.as_slice(),
-            Bound::Unbounded => true,
-        };
-        let to_end = match &self.end {
-            Bound::Included(end) => key <= end.as_slice(),
-            Bound::Excluded(end) => key < end.as_slice(),
-            Bound::Unbounded => true,
-        };
-        from_start && to_end
+        let [start, end] = [&self.start, &self.end].map(|bound| bound.as_ref().map(Vec::as_slice));
+        RangeBounds::<[u8]>::contains(&(start, end), key)
     }
 }
 

@@ -33,7 +33,7 @@ pub(crate) fn run(seed: u64) -> std::result::Result<u64, String> {
             continue;
         }
 
-        if let Some(error) = engine.verify().map_err(text)?.corruption.first() {
+        if let Some(error) = engine.verify().corruption.first() {
             return Err(format!("verify: {error}"));
         }
         let view = engine.view();
@@ -62,7 +62,7 @@ fn write(engine: &Engine, random: &mut Random, expected: &mut Pairs) -> Result<(
         }
     }
 
-    engine.apply(Index(engine.applied().0 + 1), &batch)?;
+    engine.apply(Index(engine.applied().0 + 1), &batch);
     engine.seal(Vec::new());
     while engine.flush_work(engine.applied())? == Worked::Done {}
     Ok(())

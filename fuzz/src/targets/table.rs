@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_disk::{Disk, SimulatedDisk};
-use strandline_engine::fuzzing::{Cell, Table, Walk, table_name, write_table};
+use strandline_engine::fuzzing::{Cell, Move, Table, table_name, write_table};
 use strandline_engine::{Compression, Index, Result, inspect_table};
 
 use crate::corruption::{Corruption, edit};
@@ -105,14 +105,21 @@ fn exercise(disk: &Arc<dyn Disk>, id: u64, choices: &mut Choices<'_>) -> Option<
     let table = Table::open(disk, Path::new(DIR), id).ok()?;
     assert!(described.is_ok_and(|text| !text.is_empty()), "inspect failed on a table that opens");
     let verified = table.verify();
-    let forward = walk(&table, Walk::first, Walk::forward);
-    let backward = walk(&table, Walk::last, Walk::back);
+    let forward = walk(&table, Move::First, Move::Next);
+    let backward = walk(&table, Move::Last, Move::Previous);
     for _ in 0..choices.below(16) {
         let (key, index) = (choices.bytes(12), Index(choices.below(300).try_into().unwrap_or(0)));
         let _ = table.get(key, index);
         let mut at = table.cursor();
-        let _ = at.seek(key, index).and_then(|()| at.back()).and_then(|()| at.forward());
-        let _ = at.seek_before(key, index).and_then(|()| at.forward());
+        for to in [
+            Move::Seek(key, index),
+            Move::Previous,
+            Move::Next,
+            Move::SeekBefore(key, index),
+            Move::Next,
+        ] {
+            let _ = at.go(to);
+        }
     }
     let Ok(count) = verified else { return Some((table, false)) };
     let forward = forward.expect("a table that verifies can be read");
@@ -129,20 +136,13 @@ fn exercise(disk: &Arc<dyn Disk>, id: u64, choices: &mut Choices<'_>) -> Option<
     Some((table, true))
 }
 
-fn walk(
-    table: &Table,
-    start: fn(&mut Walk) -> Result<()>,
-    step: fn(&mut Walk) -> Result<()>,
-) -> Result<Vec<Cell>> {
+fn walk(table: &Table, start: Move<'_>, step: Move<'_>) -> Result<Vec<Cell>> {
     let mut at = table.cursor();
     let mut cells = Vec::new();
-    start(&mut at)?;
-    while let Some(cell) = at.cell().filter(|_| cells.len() < STEPS_MAX) {
+    let mut next = at.go(start)?;
+    while let Some(cell) = next.filter(|_| cells.len() < STEPS_MAX) {
         cells.push(cell);
-        if let Err(error) = step(&mut at) {
-            assert!(at.cell().is_none(), "after an error a cursor is off the end");
-            return Err(error);
-        }
+        next = at.go(step)?;
     }
     Ok(cells)
 }
@@ -150,28 +150,25 @@ fn walk(
 /// Checks that every successful read matches the model. Reads of a valid table must succeed.
 fn compare(table: &Table, model: &Model, is_valid: bool) {
     let cells: Vec<Cell> = model.iter().map(cell_of).collect();
-    match walk(table, Walk::first, Walk::forward) {
+    match walk(table, Move::First, Move::Next) {
         Ok(found) => assert!(found == cells, "a scan returned the wrong cells"),
         Err(_) => assert!(!is_valid),
     }
     for (key, Reverse(index)) in model.keys() {
         for at in [index.0 - 1, index.0, index.0 + 1, u64::MAX].map(Index) {
-            let expected = model.range((key.clone(), Reverse(at))..).next();
-            let expected = expected.filter(|((other, _), _)| other == key).map(cell_of);
-            match table.get(key, at) {
-                Ok(found) => assert_eq!(found, expected, "a lookup"),
-                Err(_) => assert!(!is_valid),
-            }
-            let mut cursor = table.cursor();
-            let sought = cursor.seek(key, at).map(|()| cursor.cell());
-            let before = cursor.seek_before(key, at).map(|()| cursor.cell());
             let sort_key = (key.clone(), Reverse(at));
             let after = model.range(sort_key.clone()..).next().map(cell_of);
-            let last = model.range(..sort_key).next_back().map(cell_of);
-            for (found, expected) in [(sought, after), (before, last)] {
+            let before = model.range(..sort_key).next_back().map(cell_of);
+
+            let mut cursor = table.cursor();
+            for (read, found, expected) in [
+                ("a lookup", table.get(key, at), after.clone().filter(|cell| cell.key == *key)),
+                ("a seek", cursor.go(Move::Seek(key, at)), after),
+                ("a backward seek", cursor.go(Move::SeekBefore(key, at)), before),
+            ] {
                 match found {
-                    Ok(found) => assert_eq!(found, expected, "a cursor"),
-                    Err(_) => assert!(!is_valid),
+                    Ok(found) => assert_eq!(found, expected, "{read}"),
+                    Err(_) => assert!(!is_valid, "{read} failed"),
                 }
             }
         }

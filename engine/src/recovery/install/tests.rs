@@ -18,7 +18,7 @@ fn put(engine: &Engine, index: u64, key: &str) {
     let mut batch = Batch::new();
     let value = format!("{key} at {index}");
     batch.put(KeyspaceId::DEFAULT, key.as_bytes(), value.as_bytes()).unwrap();
-    engine.apply(Index(index), &batch).unwrap();
+    engine.apply(Index(index), &batch);
 }
 
 fn flush(engine: &Engine) {
@@ -28,7 +28,7 @@ fn flush(engine: &Engine) {
 
 #[track_caller]
 fn assert_intact(engine: &Engine) {
-    let report = engine.verify().unwrap();
+    let report = engine.verify();
     assert!(report.is_clean(), "{report:?}");
 }
 
@@ -36,7 +36,7 @@ fn assert_intact(engine: &Engine) {
 fn source() -> Engine {
     let engine = open(&SimulatedDisk::new(1)).unwrap();
     engine.create_keyspace(Index(1), "more").unwrap();
-    engine.apply(Index(1), &Batch::new()).unwrap();
+    engine.apply(Index(1), &Batch::new());
     for index in 2..=60 {
         put(&engine, index, &format!("key {}", index % 25));
         if index % 20 == 0 {
@@ -89,7 +89,7 @@ fn a_view_taken_during_an_installation_is_consistent() {
         let view = engine.view();
         drop(obsolete);
         assert_eq!(view.index(), install.index());
-        assert_eq!(view.digest().unwrap(), source.digest().unwrap());
+        assert_eq!(view.digest().unwrap(), source.view().digest().unwrap());
     });
 }
 
@@ -119,7 +119,7 @@ fn checkpoint_replaces_the_whole_state() {
     let checkpoint = source.checkpoint();
     let disk = SimulatedDisk::new(2);
     let engine = install_checkpoint(&disk, &checkpoint).unwrap();
-    assert_eq!(engine.digest().unwrap(), source.digest().unwrap());
+    assert_eq!(engine.view().digest().unwrap(), source.view().digest().unwrap());
     assert_eq!((engine.applied(), engine.flushed()), (Index(60), Index(60)));
     assert_eq!(engine.machine_state(), b"state at 60");
     assert_eq!(engine.keyspace("more"), source.keyspace("more"));
@@ -127,10 +127,10 @@ fn checkpoint_replaces_the_whole_state() {
         put(engine, 61, "after");
         flush(engine);
     }
-    assert_eq!(engine.digest().unwrap(), source.digest().unwrap());
+    assert_eq!(engine.view().digest().unwrap(), source.view().digest().unwrap());
     drop(engine);
     let engine = open(&disk).unwrap();
-    assert_eq!(engine.digest().unwrap(), source.digest().unwrap());
+    assert_eq!(engine.view().digest().unwrap(), source.view().digest().unwrap());
     assert_intact(&engine);
 }
 
@@ -138,7 +138,7 @@ fn checkpoint_replaces_the_whole_state() {
 fn every_fault_at_every_operation_leaves_one_state_or_the_other() {
     let source = source();
     let checkpoint = source.checkpoint();
-    let wanted = source.digest().unwrap();
+    let wanted = source.view().digest().unwrap();
     let operations = {
         let disk = SimulatedDisk::new(2);
         install_checkpoint(&disk, &checkpoint).unwrap();
@@ -157,7 +157,9 @@ fn every_fault_at_every_operation_leaves_one_state_or_the_other() {
             let engine = open(&disk).unwrap();
             assert_intact(&engine);
             match engine.flushed() {
-                Index(60) => assert_eq!(engine.digest().unwrap(), wanted, "{fault:?} at {at}"),
+                Index(60) => {
+                    assert_eq!(engine.view().digest().unwrap(), wanted, "{fault:?} at {at}")
+                }
                 flushed => assert!(flushed <= Index(5), "{fault:?} at {at}: {flushed}"),
             }
         }
@@ -208,7 +210,7 @@ fn table_with_the_same_crc_and_other_values_is_rejected() {
         let engine = open(&SimulatedDisk::new(1)).unwrap();
         let mut batch = Batch::new();
         batch.put(KeyspaceId::DEFAULT, b"key", value).unwrap();
-        engine.apply(Index(1), &batch).unwrap();
+        engine.apply(Index(1), &batch);
         flush(&engine);
         engine.checkpoint()
     });
@@ -241,6 +243,6 @@ fn files_that_the_store_already_has_are_recognized() {
     // The state can be passed on to a third engine.
     let disk = SimulatedDisk::new(5);
     let third = install_checkpoint(&disk, &engine.checkpoint()).unwrap();
-    assert_eq!(third.digest().unwrap(), source.digest().unwrap());
+    assert_eq!(third.view().digest().unwrap(), source.view().digest().unwrap());
     assert_intact(&third);
 }

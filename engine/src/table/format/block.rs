@@ -107,11 +107,7 @@ impl BlockBuilder {
         self.since_restart += 1;
 
         let suffix = &cell.key[shared..];
-        self.bytes.push(match cell.kind {
-            CellKind::Put => 1,
-            CellKind::Delete => 2,
-            CellKind::Pointer => 3,
-        });
+        self.bytes.push(cell.kind as u8);
         for len in [shared, suffix.len(), cell.value.len()] {
             push_varint(&mut self.bytes, u64::try_from(len).expect("a length fits 64 bits"));
         }

@@ -48,36 +48,3 @@ impl std::fmt::Display for Corruption {
         write!(out, "CORRUPT at {}: expected {}, found {}", self.offset, self.expected, self.found)
     }
 }
-
-/// Reads little-endian numbers from a slice whose length was already checked.
-#[derive(Clone, Copy)]
-pub(in crate::table) struct Bytes<'a>(pub(in crate::table) &'a [u8]);
-
-impl Bytes<'_> {
-    /// Reads the two-byte number at `at`.
-    ///
-    /// # Panics
-    ///
-    /// If the slice is too short.
-    #[inline]
-    pub(in crate::table) fn u16(self, at: usize) -> u16 {
-        u16::from_le_bytes(self.array(at))
-    }
-
-    /// Reads the four-byte number at `at`.
-    #[inline]
-    pub(in crate::table) fn u32(self, at: usize) -> u32 {
-        u32::from_le_bytes(self.array(at))
-    }
-
-    /// Reads the eight-byte number at `at`.
-    #[inline]
-    pub(in crate::table) fn u64(self, at: usize) -> u64 {
-        u64::from_le_bytes(self.array(at))
-    }
-
-    #[inline]
-    fn array<const N: usize>(self, at: usize) -> [u8; N] {
-        *self.0[at..].first_chunk().expect("the caller has checked the length")
-    }
-}

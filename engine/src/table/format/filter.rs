@@ -25,6 +25,11 @@ const TAIL_LEN: usize = 8;
 const PROBE_BITS: u32 = 9;
 const PROBES_MAX: u32 = 7;
 
+/// The size of a new filter, and its number of probes. The best number is about ln 2 times the
+/// bits per key.
+const BITS_PER_KEY: usize = 10;
+const PROBES: u8 = 6;
+
 const _: () = assert!(1 << PROBE_BITS == LINE_BITS, "a probe addresses every bit of a line");
 const _: () = assert!(PROBES_MAX * PROBE_BITS <= u64::BITS, "all probes fit one hash");
 
@@ -72,18 +77,12 @@ fn probes_of(hash: u64, probes: u32) -> impl Iterator<Item = (usize, u8)> {
 }
 
 /// Collects the key hashes of a table being written.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::table) struct FilterBuilder {
     hashes: Vec<u64>,
-    bits_per_key: usize,
 }
 
 impl FilterBuilder {
-    /// Creates an empty builder.
-    pub(in crate::table) fn new(bits_per_key: usize) -> Self {
-        Self { hashes: Vec::new(), bits_per_key: bits_per_key.max(1) }
-    }
-
     /// Adds the hash of a key. Each key should be added once.
     pub(in crate::table) fn add(&mut self, hash: u64) {
         self.hashes.push(hash);
@@ -95,23 +94,20 @@ impl FilterBuilder {
     }
 
     fn lines(&self) -> usize {
-        let bits = self.hashes.len().saturating_mul(self.bits_per_key);
+        let bits = self.hashes.len().saturating_mul(BITS_PER_KEY);
         bits.div_ceil(LINE_BITS).clamp(1, LINES_MAX)
     }
 
     /// Encodes the section for writing at `offset`.
     pub(in crate::table) fn encode(&self, offset: u64) -> Vec<u8> {
         let lines = self.lines();
-        // The optimal number of probes is ln 2 times the bits per key.
-        let probes = u32::try_from(self.bits_per_key.saturating_mul(69) / 100);
-        let probes = probes.unwrap_or(PROBES_MAX).clamp(1, PROBES_MAX);
         let pad = pad_at(offset);
         let mut section = vec![0; pad + lines * LINE_LEN + TAIL_LEN];
         let (body, tail) = section.split_at_mut(pad + lines * LINE_LEN);
-        tail[0] = u8::try_from(probes).expect("at most PROBES_MAX");
+        tail[0] = PROBES;
         for &hash in &self.hashes {
             let start = pad + line_of(hash, lines) * LINE_LEN;
-            for (byte, mask) in probes_of(hash, probes) {
+            for (byte, mask) in probes_of(hash, PROBES.into()) {
                 body[start + byte] |= mask;
             }
         }
@@ -189,7 +185,7 @@ mod tests {
     #[test]
     fn no_false_negatives_and_few_false_positives() {
         for (count, offset) in [(1_u32, 0_u64), (100, 1), (20_000, 63)] {
-            let mut builder = FilterBuilder::new(10);
+            let mut builder = FilterBuilder::default();
             (0..count).for_each(|key| builder.add(hash(format!("key{key:08}").as_bytes())));
             let section = builder.encode(offset);
             let extent = Extent { offset, len: u64::try_from(section.len()).unwrap() };

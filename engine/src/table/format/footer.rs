@@ -20,9 +20,10 @@
 
 use std::path::Path;
 
-use super::corruption::{Bytes, Corruption};
+use super::corruption::Corruption;
 use super::trailer::Extent;
 use crate::table::TableId;
+use crate::types::bytes::Bytes;
 use strandline_wal::Error;
 
 /// The newest table format version that this program understands.

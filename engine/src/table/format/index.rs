@@ -18,9 +18,10 @@
 use std::ops::Range;
 
 use super::block::common_prefix_len;
-use super::corruption::{Bytes, Corruption};
+use super::corruption::Corruption;
 use super::trailer::{Compression, Extent};
 use crate::Index;
+use crate::types::bytes::Bytes;
 
 /// The length of an entry.
 pub(in crate::table) const ENTRY_LEN: usize = 32;
@@ -72,7 +73,7 @@ impl IndexBuilder {
         self.entries.extend_from_slice(&separator.1.0.to_le_bytes());
         self.entries.extend_from_slice(&key_end.to_le_bytes());
         self.entries.extend_from_slice(&stored_len.to_le_bytes());
-        self.entries.push(compression.code());
+        self.entries.push(compression as u8);
         self.entries.extend_from_slice(&[0; ENTRY_LEN - RESERVED_AT]);
     }
 

@@ -8,9 +8,10 @@
 //! +-----------+-----------+-------+------------+--------------+-------------+----------+---------+
 //! ```
 
-use super::corruption::{Bytes, Corruption};
+use super::corruption::Corruption;
 use crate::Index;
 use crate::table::{TableId, TableMeta};
+use crate::types::bytes::Bytes;
 
 const INDEX_MIN_AT: usize = 0;
 const INDEX_MAX_AT: usize = 8;
@@ -58,16 +59,13 @@ pub(in crate::table) fn decode(
         id,
         written_as: id,
         size,
-        checksum: 0,
-        digest: 0,
-        pointed: 0,
-        purged: Index(0),
         smallest: smallest.to_vec(),
         largest: largest.to_vec(),
         index_min: Index(fixed.u64(INDEX_MIN_AT)),
         index_max: Index(fixed.u64(INDEX_MAX_AT)),
         cells: fixed.u64(CELLS_AT),
         tombstones: fixed.u64(TOMBSTONES_AT),
+        ..TableMeta::default()
     };
 
     let sane = largest.len() == largest_len

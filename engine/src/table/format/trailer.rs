@@ -15,8 +15,9 @@
 //! `decoded length` is the uncompressed length, at most [`DECODED_LEN_MAX`]. It is used only after
 //! the checksum has matched.
 
-use super::corruption::{Bytes, Corruption};
+use super::corruption::Corruption;
 use crate::table::TableId;
+use crate::types::bytes::Bytes;
 use crate::{KEY_LEN_MAX, VALUE_LEN_MAX};
 
 /// The length of a trailer.
@@ -49,14 +50,6 @@ pub enum Compression {
 }
 
 impl Compression {
-    /// Returns the code stored in the file.
-    pub(in crate::table) fn code(self) -> u8 {
-        match self {
-            Compression::None => 0,
-            Compression::Lz4 => 1,
-        }
-    }
-
     /// Decodes a code from the file.
     pub(in crate::table) fn of_code(code: u8) -> Option<Self> {
         match code {
@@ -126,7 +119,7 @@ pub(in crate::table) fn encode(
 ) -> [u8; TRAILER_LEN] {
     let decoded_len = u32::try_from(decoded_len).expect("a section is under 4 GiB");
     let mut trailer = [0; TRAILER_LEN];
-    trailer[COMPRESSION_AT] = compression.code();
+    trailer[COMPRESSION_AT] = compression as u8;
     trailer[DECODED_LEN_AT..CRC_AT].copy_from_slice(&decoded_len.to_le_bytes());
     let crc = checksum(table, offset, stored, &trailer[..CRC_AT]);
     trailer[CRC_AT..].copy_from_slice(&crc.to_le_bytes());

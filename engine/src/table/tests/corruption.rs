@@ -13,7 +13,7 @@ use super::model::{Model, Random, disk_with, empty_disk, write};
 use crate::table::format::footer::HEADER_LEN;
 use crate::table::format::trailer::{Extent, TRAILER_LEN};
 use crate::table::{
-    BlockCache, Compression, Table, TableId, TableMeta, TableOptions, file_name, inspect,
+    BlockCache, Compression, ReadMode, Table, TableId, TableMeta, TableOptions, file_name, inspect,
 };
 use crate::tree::tests::sweep_stride;
 use crate::types::cursor::Cursor;
@@ -74,7 +74,7 @@ fn any_read_of_table_fails(table: &Arc<Table>, model: &Model) -> bool {
             Err(_) => refused = true,
         }
     }
-    let mut cursor = table.cursor();
+    let mut cursor = table.cursor(ReadMode::Cached);
     let mut step = cursor.first();
     for ((key, Reverse(index)), (kind, value)) in model {
         if step.is_err() {
@@ -92,12 +92,7 @@ fn any_read_of_table_fails(table: &Arc<Table>, model: &Model) -> bool {
 
 fn all_options() -> impl Iterator<Item = TableOptions> {
     [Compression::None, Compression::Lz4].into_iter().flat_map(|compression| {
-        [true, false].map(|filters| TableOptions {
-            block_size: 150,
-            compression,
-            filters,
-            ..TableOptions::default()
-        })
+        [true, false].map(|filters| TableOptions { block_size: 150, compression, filters })
     })
 }
 
@@ -218,8 +213,8 @@ fn garbage_with_valid_checksums_does_not_panic() {
                     let _ = inspect(&disk, &path());
                     let Ok(table) = table else { continue };
                     let _ = table.verify();
-                    let mut forward = table.cursor();
-                    let mut backward = table.cursor();
+                    let mut forward = table.cursor(ReadMode::Cached);
+                    let mut backward = table.cursor(ReadMode::Cached);
                     for (key, Reverse(index)) in model.keys() {
                         let _ = table.get(key, *index);
                         let _ = forward.seek(key, *index);

@@ -53,7 +53,7 @@ fn cells() -> Vec<(Vec<u8>, Index, CellKind, Vec<u8>)> {
 fn written(id: TableId, compression: Compression, filters: bool) -> (TableMeta, Vec<u8>) {
     let simulated = empty_disk();
     let disk: Arc<dyn Disk> = Arc::clone(&simulated) as Arc<dyn Disk>;
-    let options = TableOptions { block_size: 256, compression, filters, filter_bits_per_key: 10 };
+    let options = TableOptions { block_size: 256, compression, filters };
     let mut writer = TableWriter::create(&disk, Path::new("/t"), id, &options).unwrap();
     for (key, index, kind, value) in &cells() {
         writer.add(Cell { key, index: *index, kind: *kind, value }).unwrap();

@@ -14,8 +14,8 @@ use strandline_disk::{Disk, OpenMode, RealDisk};
 
 use crate::Index;
 use crate::table::{
-    BlockCache, Compression, Table, TableCursor, TableId, TableMeta, TableOptions, TableWriter,
-    file_name, inspect,
+    BlockCache, Compression, ReadMode, Table, TableCursor, TableId, TableMeta, TableOptions,
+    TableWriter, file_name, inspect,
 };
 use crate::types::cursor::Cursor;
 use crate::types::key::{Cell, CellKind};
@@ -87,7 +87,6 @@ impl Random {
             block_size: [1, 64, 512, 4096][self.below_usize(4)],
             compression: [Compression::None, Compression::Lz4][self.below_usize(2)],
             filters: self.below(4) > 0,
-            ..TableOptions::default()
         }
     }
 }
@@ -168,7 +167,11 @@ fn cursors_agree_with_a_map_both_ways() {
         let model = random.model(cells);
         let table = table_of(&mut random, &model);
         let places: Vec<_> = model.keys().cloned().collect();
-        let mut cursor = if seed % 2 == 0 { table.cursor() } else { table.uncached_cursor() };
+        let mut cursor = if seed % 2 == 0 {
+            table.cursor(ReadMode::Cached)
+        } else {
+            table.cursor(ReadMode::Uncached)
+        };
         let mut at: Option<usize> = None;
         for _ in 0..3_000 {
             let place = match random.below(2) {
@@ -220,7 +223,7 @@ fn a_full_scan_returns_every_cell_once_in_both_directions() {
         let mut random = Random::new(seed);
         let model = random.model(1_000);
         let table = table_of(&mut random, &model);
-        let mut cursor = table.cursor();
+        let mut cursor = table.cursor(ReadMode::Cached);
         cursor.next().unwrap();
         assert!(cursor.cell().is_none(), "a new cursor is invalid and stays so");
         cursor.first().unwrap();
@@ -282,8 +285,6 @@ fn an_unfinished_table_is_removed_and_an_existing_file_is_kept() {
     let disk: Arc<dyn Disk> = empty_disk();
     let create =
         || TableWriter::create(&disk, Path::new("/t"), TableId(5), &TableOptions::default());
-    create().unwrap().abandon();
-    assert!(disk.list(Path::new("/t")).unwrap().is_empty());
     drop(create().unwrap());
     assert!(disk.list(Path::new("/t")).unwrap().is_empty());
     write(&disk, &Random::new(1).model(3), &TableOptions::default());

@@ -34,7 +34,7 @@ fn is_noticed(disk: &Arc<SimulatedDisk>, model: &Model, context: &str) -> bool {
     let pairs = model.pairs(KeyspaceId::DEFAULT).unwrap().clone();
     let expected: Vec<_> = pairs.into_iter().collect();
     assert_eq!(read, expected, "{context}: a wrong answer");
-    !engine.verify().unwrap().is_clean()
+    !engine.verify().is_clean()
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn corrupt_tables_stop_neither_reads_nor_flushes() {
     let mut errors = 0;
     for number in 61..=300_u64 {
         let batch = random_batch(&mut random, 1, 5);
-        engine.apply(Index(number), &batch).unwrap();
+        engine.apply(Index(number), &batch);
         if number % 10 == 0 {
             engine.seal(machine_state(engine.applied()));
         }
@@ -100,7 +100,7 @@ fn corrupt_tables_stop_neither_reads_nor_flushes() {
     assert!(last_errors <= self::tables(&disk).len(), "at most one error for each table");
     assert!(engine.flushed() >= flushed && engine.flushed() == Index(300));
     assert!(!engine.stalled(), "writers do not wait for a blocked compaction");
-    assert!(!engine.verify().unwrap().is_clean());
+    assert!(!engine.verify().is_clean());
 }
 
 /// Runs all background work, and returns the number of errors.
@@ -124,7 +124,7 @@ fn compaction_works_around_a_corrupt_table_until_its_corrupt_block_is_deleted() 
         };
         let engine = Engine::open(disk.mount(), Path::new(DIR), options).unwrap();
         let flush = |batch: &Batch| {
-            engine.apply(Index(engine.applied().0 + 1), batch).unwrap();
+            engine.apply(Index(engine.applied().0 + 1), batch);
             engine.seal(machine_state(engine.applied()));
             work_despite_corruption(&engine)
         };

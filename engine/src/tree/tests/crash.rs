@@ -89,7 +89,7 @@ fn check(disk: &Arc<SimulatedDisk>, outcome: &Outcome, context: &str) -> Index {
     engine.seal(machine_state(engine.applied()));
     work_all(&engine);
     model.check(&engine.view(), context);
-    assert!(engine.verify().unwrap().is_clean(), "{context}");
+    assert!(engine.verify().is_clean(), "{context}");
     engine.flushed()
 }
 

@@ -12,8 +12,8 @@ use strandline_disk::simulated::{Random, SimulatedDisk};
 use strandline_disk::{Disk, OpenMode};
 
 use crate::{
-    Batch, Changes, Checkpoint, Compression, Engine, Entry, Error, Index, KeyspaceId, OpKind,
-    Options, Range, Read, Result, StateMachine,
+    Batch, Changes, Checkpoint, Engine, Entry, Error, Index, KeyspaceId, OpKind, Options, Range,
+    Read, Result, StateMachine,
 };
 
 mod corruption;
@@ -108,14 +108,14 @@ fn collect(read: &dyn Read, keyspace: KeyspaceId, range: Range) -> Vec<(Vec<u8>,
 /// Applies an entry to the engine, as a store does.
 fn apply(engine: &Engine, index: Index, entry: &Logged) {
     match entry {
-        Logged::Batch(batch) => engine.apply(index, batch).unwrap(),
+        Logged::Batch(batch) => engine.apply(index, batch),
         Logged::Create(name) => {
             engine.create_keyspace(index, name).unwrap();
-            engine.apply(index, &Batch::new()).unwrap();
+            engine.apply(index, &Batch::new());
         }
         Logged::Drop(id) => {
             let _ = engine.drop_keyspace(index, *id);
-            engine.apply(index, &Batch::new()).unwrap();
+            engine.apply(index, &Batch::new());
         }
     }
 }
@@ -177,7 +177,6 @@ fn tiny() -> Options {
         memtable_size: 2 << 10,
         block_cache_size: 64 << 10,
         block_size: 256,
-        compression: Compression::Lz4,
         table_size: 1 << 10,
         level_0_trigger: 2,
         level_0_max: 8,

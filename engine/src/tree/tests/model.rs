@@ -186,21 +186,21 @@ fn run(seed: u64) {
     }
     let context = format!("seed {seed}");
     run.model.check(&run.engine.view(), &context);
-    let digest = run.engine.digest().unwrap();
+    let digest = run.engine.view().digest().unwrap();
     run.engine.seal(machine_state(run.engine.applied()));
     run.views.clear();
     work_all(&run.engine);
     run.model.check(&run.engine.view(), &context);
     assert_eq!(
-        run.engine.digest().unwrap(),
+        run.engine.view().digest().unwrap(),
         digest,
         "{context}: the digest does not depend on the layout"
     );
-    let report = run.engine.verify().unwrap();
+    let report = run.engine.verify();
     assert!(report.is_clean() && report.manifest, "{context}: {report:?}");
     run.reopen();
     assert_eq!(run.engine.flushed(), run.engine.applied());
-    assert_eq!(run.engine.digest().unwrap(), digest, "{context}: after reopening");
+    assert_eq!(run.engine.view().digest().unwrap(), digest, "{context}: after reopening");
     let stats = run.engine.stats();
     assert_eq!(stats.obsolete_tables, 0, "{context}");
     assert_eq!(stats.values.live_bytes, values::pointed_at(&run.engine), "{context}");
@@ -228,7 +228,7 @@ fn replicas_with_different_layouts_have_equal_digests() {
     for index in (1..400).map(Index) {
         let batch = random_batch(&mut random, 1, 4);
         for engine in [&a, &b] {
-            engine.apply(index, &batch).unwrap();
+            engine.apply(index, &batch);
         }
         if index.0 % 20 == 0 {
             b.seal(Vec::new());
@@ -236,11 +236,11 @@ fn replicas_with_different_layouts_have_equal_digests() {
         }
     }
     assert!(b.stats().compactions > 0);
-    assert_eq!(a.digest().unwrap(), b.digest().unwrap());
+    assert_eq!(a.view().digest().unwrap(), b.view().digest().unwrap());
     let mut batch = Batch::new();
     batch.put(KeyspaceId::DEFAULT, b"one more", b"").unwrap();
-    a.apply(Index(400), &batch).unwrap();
-    assert_ne!(a.digest().unwrap(), b.digest().unwrap());
+    a.apply(Index(400), &batch);
+    assert_ne!(a.view().digest().unwrap(), b.view().digest().unwrap());
 }
 
 #[test]
@@ -300,7 +300,7 @@ fn an_open_view_costs_only_the_versions_that_it_sees() {
     let put = |index: u64| {
         let mut batch = Batch::new();
         batch.put(KeyspaceId::DEFAULT, b"key", &index.to_le_bytes()).unwrap();
-        engine.apply(Index(index), &batch).unwrap();
+        engine.apply(Index(index), &batch);
         if index % 10 == 1 {
             engine.seal(Vec::new());
             work_all(&engine);
@@ -330,7 +330,7 @@ fn digest_depends_on_keyspaces() {
     let mut batch = Batch::new();
     batch.put(KeyspaceId::DEFAULT, &1_u32.to_le_bytes(), b"x").unwrap();
     apply(&b, Index(1), &Logged::Batch(batch));
-    assert_ne!(a.digest().unwrap(), b.digest().unwrap());
+    assert_ne!(a.view().digest().unwrap(), b.view().digest().unwrap());
 }
 
 /// Regression: a view at the previous index already showed the new keyspace.

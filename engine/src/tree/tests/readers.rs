@@ -72,7 +72,7 @@ fn readers_see_whole_batches_in_order() {
                 value.resize(40, key);
                 batch.put(KeyspaceId::DEFAULT, &[key], &value).unwrap();
             }
-            engine.apply(index, &batch).unwrap();
+            engine.apply(index, &batch);
             if engine.wants_seal() {
                 engine.seal(Vec::new());
             }

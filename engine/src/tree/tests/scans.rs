@@ -36,10 +36,6 @@ impl<C: Cursor> Cursor for Counting<'_, C> {
         self.moved().first()
     }
 
-    fn last(&mut self) -> Result<()> {
-        self.moved().last()
-    }
-
     fn next(&mut self) -> Result<()> {
         self.moved().next()
     }
@@ -98,14 +94,14 @@ fn write(engine: &Engine, keys: impl IntoIterator<Item = u32>, value: Option<u32
             None => batch.delete(KEYSPACE, &encode(key)).unwrap(),
         }
     }
-    engine.apply(Index(engine.applied().0 + 1), &batch).unwrap();
+    engine.apply(Index(engine.applied().0 + 1), &batch);
 }
 
 fn delete_range(engine: &Engine, keys: &std::ops::Range<u32>) {
     let mut batch = Batch::new();
     let range = Range::half_open(&encode(keys.start), Some(&encode(keys.end)));
     batch.delete_range(KEYSPACE, &range).unwrap();
-    engine.apply(Index(engine.applied().0 + 1), &batch).unwrap();
+    engine.apply(Index(engine.applied().0 + 1), &batch);
 }
 
 /// Flushes without compacting.

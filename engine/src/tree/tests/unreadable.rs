@@ -123,7 +123,7 @@ fn a_sector_that_becomes_bad_while_it_is_open_is_found() {
             }
             scrub_round(&engine);
             check_named(&Error::Wal(engine.corruption().unwrap()), &path, sector);
-            assert!(!engine.verify().unwrap().is_clean());
+            assert!(!engine.verify().is_clean());
         }
     }
     assert!(by_reading > 3 && by_compacting > 0, "{by_reading}, {by_compacting}");

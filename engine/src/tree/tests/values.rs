@@ -10,7 +10,6 @@ use super::*;
 use crate::manifest::VALUES;
 use crate::manifest::edit::Edit;
 use crate::table::pointer::{self, weight};
-use crate::types::cursor::Cursor;
 use crate::value::garbage::Usage;
 use crate::{InstallProgress, Worked, verify_state};
 
@@ -94,7 +93,7 @@ impl Store {
 
     pub(super) fn check(&self) {
         self.model.check(&self.engine.view(), "large values");
-        let report = self.engine.verify().unwrap();
+        let report = self.engine.verify();
         assert!(report.is_clean(), "{report:?}");
         assert_eq!(self.engine.stats().values.live_bytes, pointed_at(&self.engine));
     }
@@ -261,25 +260,6 @@ fn rewrites_are_not_starved_by_table_compactions() {
 }
 
 #[test]
-fn keyspaces_can_override_the_large_value_threshold() {
-    let own = BTreeMap::from([("inline".to_owned(), usize::MAX), ("apart".to_owned(), 10)]);
-    let mut store =
-        Store::with(Options { large_value_len_min_by_keyspace: own, ..Store::options() });
-    for name in ["inline", "apart"] {
-        store.append(&Logged::Create(name.into()));
-    }
-    for keyspace in 0..3 {
-        store.put(keyspace, 1, 10);
-        store.put(keyspace, 2, LEN);
-    }
-    store.settle();
-    store.check();
-    let full_key = [0; 11];
-    let expected = 2 * weight(&full_key, LEN) + weight(&full_key, 10);
-    assert_eq!(store.engine.stats().values.live_bytes, expected);
-}
-
-#[test]
 fn a_checkpoint_brings_its_value_files_and_their_garbage() {
     let mut source = Store::new();
     source.make_garbage();
@@ -314,7 +294,7 @@ fn a_corrupt_value_is_an_error_that_names_its_file_and_is_not_rewritten() {
     assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
     assert!(engine.corruption().is_some(), "a replica has its state replaced");
     assert_eq!(engine.get(KeyspaceId::DEFAULT, b"key0004").unwrap().unwrap().len(), LEN);
-    assert_eq!(engine.verify().unwrap().corruption.len(), 1);
+    assert_eq!(engine.verify().corruption.len(), 1);
     while matches!(engine.compact_work(), Ok(Worked::Done)) {}
     assert!(engine.stats().compaction_error.is_some());
     engine.get(KeyspaceId::DEFAULT, b"key0000").unwrap_err();
@@ -330,7 +310,7 @@ fn a_pointer_without_its_value_is_corruption() {
     let error = store.engine.get(KeyspaceId::DEFAULT, b"key0007").unwrap_err();
     assert!(error.to_string().contains("no value file"), "{error}");
     assert!(store.engine.corruption().is_some());
-    assert!(!store.engine.verify().unwrap().is_clean());
+    assert!(!store.engine.verify().is_clean());
     let disk: Arc<dyn Disk> = store.disk.mount();
     assert!(!verify_state(&disk, Path::new(DIR)).unwrap().is_clean());
 }
@@ -363,7 +343,7 @@ fn wrong_usage_totals_never_remove_a_value() {
         let garbage = file.usage.bytes - if is_marked_dead { 0 } else { 10 };
         let usage = vec![(file.table.meta().id, Usage { garbage, ..file.usage })];
         store.engine.install(Edit { usage, ..Edit::default() }, &[], |_| ()).unwrap();
-        assert!(!store.engine.verify().unwrap().is_clean());
+        assert!(!store.engine.verify().is_clean());
         while matches!(store.engine.compact_work(), Ok(Worked::Done)) {}
         assert!(store.engine.stats().compaction_error.is_some());
         store.model.check(&store.engine.view(), "with a wrong count");
