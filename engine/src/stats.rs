@@ -95,8 +95,6 @@ pub struct Stats {
     pub slices: u64,
     /// Bytes of tables, value files and the WAL that scrubbing has verified.
     pub scrubbed_bytes: u64,
-    /// The number of scrub passes that have ended.
-    pub scrub_passes: u64,
     /// How often scrubbing found the manifest or a WAL segment corrupt or missing, and replaced it
     /// from memory.
     pub scrub_repairs: u64,

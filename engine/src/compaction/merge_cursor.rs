@@ -1,8 +1,8 @@
 //! A bidirectional k-way merge of cursors.
 //!
 //! A heap orders the children by their current cell. A step advances the top child and sifts it
-//! down, which is cheap while the same child stays on top. Only a seek changes the direction, because
-//! no scan turns around.
+//! down, which is cheap while the same child stays on top. Only a seek changes the direction,
+//! because no scan turns around.
 //!
 //! Two children never have a cell at the same position, because an entry writes each key once and
 //! each cell is in one memtable or table. The merge does not handle duplicates.

@@ -10,6 +10,7 @@
 //! | WAL segment | flushed from memory and trimmed; a replica fetches the entries from a peer |
 //! | manifest | written again from memory, and counted; reported only if that fails |
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -58,7 +59,7 @@ impl Db {
 
     /// Returns the number of scrub passes that have ended since the store was opened.
     pub fn scrub_passes(&self) -> u64 {
-        self.inner.engine.counters().scrub_passes
+        self.inner.background.scrubber.passes.load(Ordering::Relaxed)
     }
 
     /// Counts the repair of a file that the store's owner keeps beside it and scrubs by itself.
@@ -72,6 +73,8 @@ impl Db {
 pub(super) struct Scrubber {
     /// Locked during each step.
     phase: Mutex<Phase>,
+    /// The number of passes that have ended. A replica reads it often, so it needs no lock.
+    passes: AtomicU64,
     /// The corruption in a manifest that could not be written again.
     manifest_finding: Mutex<Option<strandline_wal::Error>>,
 }
@@ -123,7 +126,7 @@ impl Scrubber {
         }
 
         if step.has_ended_pass {
-            engine.counters().scrub_passes += 1;
+            self.passes.fetch_add(1, Ordering::Relaxed);
             *phase = Phase::Manifest;
         }
         step

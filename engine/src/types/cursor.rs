@@ -7,7 +7,7 @@ use crate::{Direction, Index, Result, Value};
 /// A position in a sorted sequence of cells. See [`super::key`] for the order.
 ///
 /// A cursor is either on a cell or invalid. It is invalid when new, after moving past either end,
-/// and after an error.
+/// and after an error. A merge moves only in the direction of its last seek.
 pub(crate) trait Cursor {
     /// Moves to the first cell at or after the position (`key`, `index`).
     fn seek(&mut self, key: &[u8], index: Index) -> Result<()>;
