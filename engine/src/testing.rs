@@ -1,14 +1,22 @@
 //! Helpers that the tests of several modules share.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::path::{Path, PathBuf};
 
-use strandline_disk::simulated::Random;
+use strandline_disk::simulated::{Random, SimulatedDisk};
+use strandline_disk::{Disk, OpenMode};
 
 use crate::types::cursor::Cursor;
-use crate::{Batch, Direction, Index, KeyspaceId, Range, Read, Result};
+use crate::{
+    Batch, Checkpoint, CheckpointInstall, Direction, Engine, Index, InstallProgress, KeyspaceId,
+    Range, Read, Result,
+};
 
 pub(crate) const KEYSPACE: KeyspaceId = KeyspaceId::DEFAULT;
+
+/// The directory into which checkpoints are copied.
+pub(crate) const STAGING: &str = "/staging";
 
 /// The contents of one keyspace.
 pub(crate) type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -73,4 +81,80 @@ pub(crate) fn walk(cursor: &mut dyn Cursor, direction: Direction) -> Vec<OwnedCe
         cells.reverse();
     }
     cells
+}
+
+/// Runs `call` on another thread and fails the test if it hangs.
+pub(crate) fn returns<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
+    let (sender, receiver) = std::sync::mpsc::channel();
+    std::thread::spawn(move || sender.send(call()));
+    receiver.recv_timeout(std::time::Duration::from_secs(60)).expect("it returns")
+}
+
+/// Writes the files of a checkpoint to [`STAGING`].
+pub(crate) fn stage(disk: &dyn Disk, checkpoint: &Checkpoint) -> Result<()> {
+    let staging = Path::new(STAGING);
+    disk.create_dir_all(staging)?;
+    for (place, file) in checkpoint.files().into_iter().enumerate() {
+        let path = staging.join(&file.name);
+        if disk.exists(&path)? {
+            disk.remove(&path)?;
+        }
+        let bytes = checkpoint.read(place, 0, file.len as usize).unwrap().unwrap();
+        let file = disk.open(&path, OpenMode::Create)?;
+        file.write_at(&bytes, 0)?;
+        file.sync()?;
+    }
+    Ok(disk.sync_dir(staging)?)
+}
+
+/// Stages a checkpoint and links its tables, ready to be installed.
+pub(crate) fn prepare_install(
+    engine: &Engine,
+    checkpoint: &Checkpoint,
+) -> Result<CheckpointInstall> {
+    stage(&*engine.storage.disk, checkpoint)?;
+    let mut install = engine.begin_install(Path::new(STAGING))?;
+    let mut checked = BTreeSet::new();
+    while !matches!(engine.continue_install(&mut install, &mut checked)?, InstallProgress::All) {}
+    Ok(install)
+}
+
+/// Lists all tables and value files that are not staged, including obsolete ones.
+pub(crate) fn tables(disk: &SimulatedDisk) -> Vec<PathBuf> {
+    let mut paths: Vec<_> = disk.files().into_iter().map(|file| file.path).collect();
+    paths.retain(|path| !path.starts_with(STAGING) && path.extension() == Some("table".as_ref()));
+    paths
+}
+
+/// Cancels the planned faults, and restarts the disk after its crash or else after a power cut.
+pub(crate) fn restart(disk: &SimulatedDisk) {
+    disk.clear_faults();
+    if disk.restart().is_none() {
+        disk.power_cut();
+    }
+}
+
+/// Enables the canary (injected bug) named by an environment variable. The tests must then fail:
+/// `STRANDLINE_CANARY=30 cargo test -p strandline-engine`.
+pub(crate) fn switch_on_canary() {
+    #[cfg(any(feature = "canary", debug_assertions))]
+    if let Ok(number) = std::env::var("STRANDLINE_CANARY") {
+        strandline_disk::canary::switch_on(number.parse().unwrap());
+    }
+}
+
+/// Returns the seeds for a random test: `usual`, or the one in `STRANDLINE_SEED`.
+pub(crate) fn seeds(usual: std::ops::Range<u64>) -> std::ops::Range<u64> {
+    let chosen = std::env::var("STRANDLINE_SEED").map(|seed| seed.parse::<u64>().unwrap());
+    chosen.map_or(usual, |seed| seed..seed + 1)
+}
+
+/// Returns the step between the cases that a sweep tries: `full` with `STRANDLINE_EXHAUSTIVE=1`,
+/// and otherwise `thinned`.
+pub(crate) fn sweep_stride(full: usize, thinned: usize) -> usize {
+    if std::env::var("STRANDLINE_EXHAUSTIVE").is_ok_and(|value| value == "1") {
+        full
+    } else {
+        thinned
+    }
 }

@@ -324,132 +324,114 @@ mod tests {
 
     const TABLE_SIZE: u64 = 4;
 
-    fn table(id: u64, keys: (&str, &str), size: u64) -> TableMeta {
-        let full = |key: &str| full_key(KeyspaceId(1), key.as_bytes());
-        TableMeta {
-            id: TableId(id),
-            written_as: TableId(id),
-            size,
-            checksum: 0,
-            digest: 0,
-            smallest: full(keys.0),
-            largest: full(keys.1),
-            index_min: Index(id),
-            index_max: Index(id),
-            cells: 1,
-            tombstones: 0,
-            pointed: 0,
-            purged: Index(id),
-        }
+    /// A table with its level.
+    type Placed = (usize, TableMeta);
+
+    fn table(level: usize, id: u64, [smallest, largest]: &[u8; 2], size: u64) -> Placed {
+        let [smallest, largest] = [smallest, largest].map(|key| full_key(KeyspaceId(1), &[*key]));
+        let id = TableId(id);
+        (level, TableMeta { id, size, smallest, largest, cells: 1, ..TableMeta::default() })
     }
 
-    fn picked(levels: &[(usize, &TableMeta)]) -> Option<Task> {
-        picked_beside(&[], levels)
+    /// Gives the table this many cells, and tombstones among them.
+    fn with_cells((level, table): Placed, cells: u64, tombstones: u64) -> Placed {
+        (level, TableMeta { cells, tombstones, ..table })
     }
 
-    fn picked_beside(running: &[Task], levels: &[(usize, &TableMeta)]) -> Option<Task> {
-        let mut shape: Shape<'_> = std::array::from_fn(|_| Vec::new());
-        for (level, table) in levels {
-            shape[*level].push(table);
-        }
-        let (level_0_trigger, level_1_size, table_size) = (2, 100, TABLE_SIZE);
-        let options = Options { level_0_trigger, level_1_size, table_size, ..Options::default() };
-        let running = running.iter().map(|task| Claim::of(task, &shape));
+    fn merge(tables: &[(u8, u64)], to: u8) -> Option<Task> {
+        let tables = tables.iter().map(|(level, id)| (*level, TableId(*id))).collect();
+        Some(Task::Merge(Inputs { tables, to }))
+    }
+
+    fn picked(tables: &[Placed]) -> Option<Task> {
+        picked_beside(&[], tables, 100)
+    }
+
+    fn picked_beside(
+        running: &[Option<Task>],
+        tables: &[Placed],
+        level_1_size: u64,
+    ) -> Option<Task> {
+        let mut shape = Shape::default();
+        tables.iter().for_each(|(level, table)| shape[*level].push(table));
+        let options = Options {
+            level_0_trigger: 2,
+            level_1_size,
+            table_size: TABLE_SIZE,
+            ..Options::default()
+        };
+        let running = running.iter().flatten().map(|task| Claim::of(task, &shape));
         pick(&shape, &options, &mut Claims::new(running.collect()))
     }
 
     #[test]
     fn compactions_run_together_unless_they_overlap_or_delay_a_more_urgent_one() {
-        let tables =
-            [table(1, ("a", "c"), 100), table(2, ("d", "f"), 60), table(3, ("x", "z"), 60)];
-        let below = [table(4, ("a", "d"), 10), table(5, ("y", "y"), 90)];
-        let mut levels: Vec<_> = tables.iter().map(|table| (1, table)).collect();
-        levels.extend(below.iter().map(|table| (2, table)));
-        let merge = |upper, lower| {
-            Task::Merge(Inputs { tables: vec![(1, TableId(upper)), (2, TableId(lower))], to: 2 })
-        };
+        let mut tables =
+            vec![table(1, 1, b"ac", 100), table(1, 2, b"df", 60), table(1, 3, b"xz", 60)];
+        tables.extend([table(2, 4, b"ad", 10), table(2, 5, b"yy", 90)]);
+        let tasks = [merge(&[(1, 1), (2, 4)], 2), merge(&[(1, 3), (2, 5)], 2), None];
+        for (running, next) in tasks.iter().enumerate() {
+            assert_eq!(picked_beside(&tasks[..running], &tables, 100), *next);
+        }
 
-        assert_eq!(picked(&levels), Some(merge(1, 4)));
-        assert_eq!(picked_beside(&[merge(1, 4)], &levels), Some(merge(3, 5)));
-        assert_eq!(picked_beside(&[merge(1, 4), merge(3, 5)], &levels), None);
-
-        let new = [9, 8, 7].map(|id| table(id, ("a", "z"), 1));
-        levels.extend(new.iter().map(|table| (0, table)));
-        assert_eq!(picked_beside(&[merge(1, 4)], &levels), None, "level 0 waits for all keys");
+        tables.extend([9, 8, 7].map(|id| table(0, id, b"az", 1)));
+        assert_eq!(picked_beside(&tasks[..1], &tables, 100), None, "level 0 waits for all keys");
     }
 
     #[test]
     fn nothing_is_due_below_the_targets() {
-        let tables = [table(2, ("a", "c"), 10), table(1, ("a", "c"), 99)];
-        assert_eq!(picked(&[(0, &tables[0]), (1, &tables[1])]), None);
+        assert_eq!(picked(&[table(0, 2, b"ac", 10), table(1, 1, b"ac", 99)]), None);
     }
 
     #[test]
     fn level_0_is_merged_with_its_overlap() {
-        let tables = [table(4, ("a", "c"), 10), table(3, ("b", "d"), 10), table(1, ("d", "f"), 50)];
-        let other = table(2, ("x", "z"), 50);
-        let levels = [(0, &tables[0]), (0, &tables[1]), (1, &tables[2]), (1, &other)];
-        let expected =
-            Inputs { tables: vec![(0, TableId(4)), (0, TableId(3)), (1, TableId(1))], to: 1 };
-        assert_eq!(picked(&levels), Some(Task::Merge(expected)));
+        let level_0 = [table(0, 4, b"ac", 10), table(0, 3, b"bd", 10)];
+        let level_1 = [table(1, 1, b"df", 50), table(1, 2, b"xz", 50)];
+        assert_eq!(picked(&[level_0, level_1].concat()), merge(&[(0, 4), (0, 3), (1, 1)], 1));
     }
 
     #[test]
     fn sequential_keys_cause_only_trivial_moves() {
-        let tables = [table(2, ("c", "d"), 10), table(1, ("a", "b"), 10)];
-        let levels = [(0, &tables[0]), (0, &tables[1])];
-        assert_eq!(picked(&levels), Some(Task::Move { from: 0, table: TableId(1) }));
+        let tables = [table(0, 2, b"cd", 10), table(0, 1, b"ab", 10)];
+        assert_eq!(picked(&tables), Some(Task::Move { from: 0, table: TableId(1) }));
     }
 
     #[test]
     fn table_with_the_least_overlap_is_picked() {
-        let tables = [table(1, ("a", "c"), 100), table(2, ("d", "f"), 100)];
-        let below = [table(3, ("a", "c"), 90), table(4, ("e", "e"), 10)];
-        let levels = [(1, &tables[0]), (1, &tables[1]), (2, &below[0]), (2, &below[1])];
-        let expected = Inputs { tables: vec![(1, TableId(2)), (2, TableId(4))], to: 2 };
-        assert_eq!(picked(&levels), Some(Task::Merge(expected)));
+        let level_1 = [table(1, 1, b"ac", 100), table(1, 2, b"df", 100)];
+        let level_2 = [table(2, 3, b"ac", 90), table(2, 4, b"ee", 10)];
+        assert_eq!(picked(&[level_1, level_2].concat()), merge(&[(1, 2), (2, 4)], 2));
     }
 
     /// Regression: deleted data was never reclaimed, because the tombstones were too small to
     /// trigger a compaction.
     #[test]
     fn table_that_deletes_half_of_the_data_below_is_compacted() {
-        let data = TableMeta { cells: 10, ..table(1, ("a", "z"), 50) };
-        let deleting =
-            |id, tombstones| TableMeta { cells: 8, tombstones, ..table(id, ("b", "c"), 1) };
-        let (few, many) = (deleting(2, 4), deleting(3, 7));
-        assert_eq!(picked(&[(1, &few), (2, &data)]), None);
-        let merged = Inputs { tables: vec![(1, TableId(3)), (2, TableId(1))], to: 2 };
-        assert_eq!(picked(&[(1, &many), (2, &data)]), Some(Task::Merge(merged)));
-        let moved = |from| Some(Task::Move { from, table: TableId(3) });
-        assert_eq!(picked(&[(0, &many), (3, &data)]), moved(0));
-        assert_eq!(picked(&[(1, &many), (3, &data)]), moved(1));
-        assert_eq!(picked(&[(3, &many), (2, &data)]), None, "nothing is below it");
+        let data = |level| with_cells(table(level, 1, b"az", 50), 10, 0);
+        let deleting = |level, tombstones| with_cells(table(level, 2, b"bc", 1), 8, tombstones);
+        let moved = |from| Some(Task::Move { from, table: TableId(2) });
+
+        assert_eq!(picked(&[deleting(1, 4), data(2)]), None);
+        assert_eq!(picked(&[deleting(1, 7), data(2)]), merge(&[(1, 2), (2, 1)], 2));
+        assert_eq!(picked(&[deleting(0, 7), data(3)]), moved(0));
+        assert_eq!(picked(&[deleting(1, 7), data(3)]), moved(1));
+        assert_eq!(picked(&[deleting(3, 7), data(2)]), None, "nothing is below it");
     }
 
     #[test]
     fn table_with_a_large_grandparent_overlap_is_split() {
-        let wide = TableMeta { cells: 8, tombstones: 8, ..table(2, ("a", "z"), 1) };
-        let data = table(1, ("b", "c"), OVERLAP_TABLES_MAX * TABLE_SIZE + 1);
         for from in [0, 1] {
-            let alone = Inputs { tables: vec![(from, TableId(2))], to: from + 1 };
-            let levels = [(usize::from(from), &wide), (usize::from(from) + 2, &data)];
-            assert_eq!(picked(&levels), Some(Task::Merge(alone)));
+            let wide = with_cells(table(from.into(), 2, b"az", 1), 8, 8);
+            let data = table(usize::from(from) + 2, 1, b"bc", OVERLAP_TABLES_MAX * TABLE_SIZE + 1);
+            assert_eq!(picked(&[wide, data]), merge(&[(from, 2)], from + 1));
         }
     }
 
     #[test]
     fn a_backlog_over_a_large_level_1_is_merged_within_level_0() {
-        let new: Vec<_> = (10..16).rev().map(|id| table(id, ("a", "z"), 10)).collect();
-        let large = table(1, ("a", "z"), 1000);
-        let mut levels: Vec<_> = new.iter().map(|table| (0, table)).collect();
-        levels.push((1, &large));
-        let shape: Shape<'_> = std::array::from_fn(|level| {
-            levels.iter().filter(|(own, _)| *own == level).map(|(_, table)| *table).collect()
-        });
-        let options = Options { level_0_trigger: 2, level_1_size: 5000, ..Options::default() };
-        let task = pick(&shape, &options, &mut Claims::default());
-        let Some(Task::Merge(inputs)) = task else { panic!("{task:?} is not a merge") };
-        assert_eq!((inputs.to, inputs.tables.len()), (0, 6));
+        let ids = [15, 14, 13, 12, 11, 10];
+        let mut tables = Vec::from(ids.map(|id| table(0, id, b"az", 10)));
+        tables.push(table(1, 1, b"az", 1000));
+        assert_eq!(picked_beside(&[], &tables, 5000), merge(&ids.map(|id| (0, id)), 0));
     }
 }

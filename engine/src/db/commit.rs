@@ -61,7 +61,7 @@ pub(crate) struct Committer {
 type Early = Mutex<VecDeque<(Index, Vec<u8>)>>;
 
 /// The state of the apply loop. One thread at a time holds it.
-struct Applier {
+pub(super) struct Applier {
     machine: Box<dyn StateMachine>,
     /// Reads durable entries from the WAL. `None` until replay starts.
     reader: Option<Reader>,
@@ -120,7 +120,7 @@ impl Committer {
         Ok(Self { engine, applier: Mutex::new(applier), early, has_failed: AtomicBool::new(false) })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Applier> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Applier> {
         self.applier.lock().unwrap_or_else(|poisoned| {
             let mut applier = poisoned.into_inner();
             // A thread panicked after reading entries. Continuing would skip them.
@@ -570,6 +570,3 @@ impl Read for AtApplied<'_> {
         self.view.get_or_init(|| self.engine.view()).range(keyspace, range)
     }
 }
-
-#[cfg(test)]
-mod tests;

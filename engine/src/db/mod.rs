@@ -30,6 +30,8 @@ mod replicated;
 mod scrub;
 pub(crate) mod space;
 pub(crate) mod state_machine;
+#[cfg(test)]
+mod tests;
 
 pub use self::open::{RESTORING_FILE, group_dir, log_dir, state_dir};
 
@@ -590,58 +592,5 @@ impl Db {
 impl std::fmt::Debug for Db {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("Db").field("applied", &self.applied()).finish_non_exhaustive()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::path::Path;
-
-    use strandline_disk::SimulatedDisk;
-
-    use super::*;
-    use crate::tree::tests::{BatchesOnly, returns};
-
-    fn open(disk: &Arc<SimulatedDisk>) -> Db {
-        let options = DbOptions { background: false, ..DbOptions::default() };
-        Db::open_with(disk.clone(), Path::new("/store"), options, Box::new(BatchesOnly)).unwrap()
-    }
-
-    /// Regression: a closed handle kept compacting and removed tables that the next opener needed.
-    #[test]
-    fn a_closed_store_leaves_the_directory_alone() {
-        let disk = SimulatedDisk::new(1);
-        let db = open(&disk);
-        for number in 0..6 {
-            db.put(KeyspaceId::DEFAULT, b"key", &[number]).unwrap();
-            db.flush().unwrap();
-        }
-        db.close().unwrap();
-        let next = open(&disk);
-        for _ in 0..30 {
-            assert!(matches!(db.work(), Err(Error::Closed)));
-        }
-        drop(next);
-        let value = open(&disk).get(KeyspaceId::DEFAULT, b"key").unwrap();
-        assert_eq!(value.unwrap()[..], [5]);
-    }
-
-    #[test]
-    fn the_default_keyspace_is_not_dropped() {
-        let db = open(&SimulatedDisk::new(3));
-        db.drop_keyspace(KeyspaceId::DEFAULT).unwrap_err();
-        assert_eq!(db.applied(), Index(0));
-    }
-
-    /// Regression: the write was not durable, so its memtable could never be flushed.
-    #[test]
-    fn flush_finishes_despite_unsynced_writes() {
-        let db = open(&SimulatedDisk::new(2));
-        let mut batch = Batch::new();
-        batch.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
-        let index = db.write(&batch, Durability::Memory).unwrap();
-        let flushing = db.clone();
-        returns(move || flushing.inner.flush_applied()).unwrap();
-        assert_eq!(db.flushed(), index);
     }
 }

@@ -238,8 +238,7 @@ mod tests {
     /// flushed index reappeared.
     #[test]
     fn inconsistent_edits_are_rejected() {
-        let mut edit = sample();
-        edit.removed.clear();
+        let mut edit = Edit { removed: Vec::new(), ..sample() };
         let refused = |change: fn(&mut Edit)| {
             let mut changed = edit.clone();
             change(&mut changed);
@@ -283,8 +282,7 @@ mod tests {
     #[test]
     fn contents_round_trip_through_edits() {
         let mut contents = Contents::new();
-        let mut edit = sample();
-        edit.removed.clear();
+        let edit = Edit { removed: Vec::new(), ..sample() };
         contents.apply(&edit).unwrap();
         contents.apply(&value_file(8, 3, 20)).unwrap();
         let mut again = Contents::new();

@@ -1,20 +1,22 @@
 //! Tests of the manifest file: replay, corruption and crashes.
 
 use strandline_disk::simulated::{Fault, SimulatedDisk, Survival};
+use strandline_wal::Error::{Corruption, Foreign, FormatVersion};
 
+use super::edit::Flushed;
 use super::edit::tests::{sample, value_file};
-use super::edit::{Flushed, RecordBody};
 use super::inspect::describe;
 use super::*;
 use crate::Index;
 use crate::table::{TableId, TableMeta};
+use crate::testing::{restart, sweep_stride, switch_on_canary};
 use crate::types::key::FullRange;
 use crate::types::range_tombstones::RangeTombstone;
 
 const DIR: &str = "/engine";
 
 fn open(disk: &Arc<SimulatedDisk>) -> Result<Manifest> {
-    crate::tree::tests::switch_on_canary();
+    switch_on_canary();
     let disk: Arc<dyn Disk> = disk.mount();
     disk.create_dir_all(Path::new(DIR))?;
     let names = disk.list(Path::new(DIR))?;
@@ -37,30 +39,26 @@ fn filled() -> Arc<SimulatedDisk> {
     let mut manifest = open(&disk).unwrap();
     manifest.append(&flushed(10)).unwrap();
     manifest.append(&flushed(20)).unwrap();
-    let mut edit = sample();
-    edit.removed.clear();
-    manifest.append(&edit).unwrap();
+    manifest.append(&Edit { removed: Vec::new(), ..sample() }).unwrap();
     disk
 }
 
-/// Like `filled`, but replaces the manifest's bytes.
-fn with_bytes(bytes: &[u8]) -> Arc<SimulatedDisk> {
+/// Returns the bytes of that manifest, and the offset of each record.
+fn records() -> (Vec<u8>, Vec<usize>) {
+    let bytes = filled().visible_content(&path(1)).unwrap();
+    let next = |offset: &usize| Some(offset + replay::record_at(&bytes, *offset).unwrap().1);
+    let starts =
+        std::iter::successors(Some(HEADER_LEN), |at| next(at).filter(|at| *at < bytes.len()));
+    let starts = starts.collect();
+    (bytes, starts)
+}
+
+/// Opens that manifest after replacing its bytes.
+fn open_with(bytes: &[u8]) -> Result<Manifest> {
     let disk = filled();
     disk.remove(&path(1)).unwrap();
     disk.open(&path(1), OpenMode::Create).unwrap().write_at(bytes, 0).unwrap();
-    disk
-}
-
-/// Lists the offset and contents of each record.
-fn records(bytes: &[u8]) -> Vec<(usize, RecordBody)> {
-    let mut offset = HEADER_LEN;
-    let mut records = Vec::new();
-    while offset < bytes.len() {
-        let (record, taken) = replay::record_at(bytes, offset).unwrap();
-        records.push((offset, record.body));
-        offset += taken;
-    }
-    records
+    open(&disk)
 }
 
 #[test]
@@ -80,13 +78,10 @@ fn edits_are_read_back_and_an_appended_file_is_rewritten() {
 
 #[test]
 fn a_torn_tail_is_ignored_and_never_written_over() {
-    let bytes = filled().visible_content(&path(1)).unwrap();
-    let records = records(&bytes);
-    let last_edit = records[records.len() - 2].0;
-    for end in last_edit + 1..bytes.len() {
-        let disk = with_bytes(&bytes[..end]);
-        let manifest = open(&disk).unwrap();
-        let is_whole = end >= records[records.len() - 1].0;
+    let (bytes, starts) = records();
+    for end in starts[5] + 1..bytes.len() {
+        let manifest = open_with(&bytes[..end]).unwrap();
+        let is_whole = end >= starts[6];
         assert_eq!(manifest.contents().flushed.0, if is_whole { 41 } else { 20 }, "cut at {end}");
         assert_eq!(manifest.number(), 2);
     }
@@ -94,20 +89,19 @@ fn a_torn_tail_is_ignored_and_never_written_over() {
 
 #[test]
 fn corruption_before_a_valid_record_is_corruption() {
-    let bytes = filled().visible_content(&path(1)).unwrap();
-    let marker = records(&bytes).last().unwrap().0;
-    for bit in (0..bytes.len() * 8).step_by(crate::tree::tests::sweep_stride(1, 7)) {
+    let (bytes, starts) = records();
+    for bit in (0..bytes.len() * 8).step_by(sweep_stride(1, 7)) {
         let mut corrupt = bytes.clone();
         corrupt[bit / 8] ^= 1 << (bit % 8);
-        match open(&with_bytes(&corrupt)) {
+        match open_with(&corrupt) {
             Ok(manifest) => {
-                assert!(bit / 8 >= marker, "bit {bit} was mistaken for a torn tail");
+                assert!(bit / 8 >= starts[6], "bit {bit} was mistaken for a torn tail");
                 assert_eq!(manifest.contents().flushed, Index(41));
             }
-            Err(Error::Wal(strandline_wal::Error::Corruption { offset, .. })) => {
+            Err(Error::Wal(Corruption { offset, .. })) => {
                 assert!(offset <= u64::try_from(bit / 8).unwrap(), "bit {bit} seen at {offset}");
             }
-            Err(Error::Wal(strandline_wal::Error::Foreign { .. })) => assert!(bit / 8 < 8),
+            Err(Error::Wal(Foreign { .. })) => assert!(bit / 8 < 8),
             Err(error) => panic!("bit {bit}: {error}"),
         }
         // The description covers whatever is readable.
@@ -119,40 +113,27 @@ fn corruption_before_a_valid_record_is_corruption() {
 /// mistaken for proof that the marker had been durable.
 #[test]
 fn an_unsynced_edit_behind_a_lost_marker_is_a_torn_tail() {
-    let bytes = filled().visible_content(&path(1)).unwrap();
-    let records = records(&bytes);
-    let marker = records[4].0;
-    let last_edit = records[5].0;
-    let last_marker = records[6].0;
-    let mut torn = bytes[..last_marker].to_vec();
-    torn[marker..last_edit].fill(0);
-    assert_eq!(open(&with_bytes(&torn)).unwrap().contents().flushed, Index(20));
+    let (bytes, starts) = records();
+    let mut torn = bytes[..starts[6]].to_vec();
+    torn[starts[4]..starts[5]].fill(0);
+    assert_eq!(open_with(&torn).unwrap().contents().flushed, Index(20));
 }
 
 #[test]
 fn truncation_within_the_base_records_is_corruption() {
-    let disk = SimulatedDisk::new(1);
-    open(&disk).unwrap();
-    let bytes = disk.visible_content(&path(1)).unwrap();
-    for end in 0..bytes.len() {
-        assert!(matches!(
-            open(&with_bytes(&bytes[..end])),
-            Err(Error::Wal(strandline_wal::Error::Corruption { .. }))
-        ));
+    let (bytes, starts) = records();
+    for end in 0..starts[1] {
+        assert!(matches!(open_with(&bytes[..end]), Err(Error::Wal(Corruption { .. }))), "{end}");
     }
 }
 
 #[test]
 fn a_misplaced_record_is_not_valid() {
-    let bytes = filled().visible_content(&path(1)).unwrap();
-    let starts: Vec<usize> = records(&bytes).iter().map(|(offset, _)| *offset).collect();
+    let (bytes, starts) = records();
     // Repeat the second edit in place of the third. It is valid but stale.
-    let mut stale = bytes[..starts[5]].to_vec();
-    stale.extend_from_slice(&bytes[starts[3]..starts[4]]);
+    let stale = [&bytes[..starts[5]], &bytes[starts[3]..starts[4]]].concat();
     // Nothing states that a third edit was durable, so this is a torn tail.
-    let torn = open(&with_bytes(&stale)).unwrap();
-    let cut = open(&with_bytes(&bytes[..starts[5]])).unwrap();
-    assert_eq!(torn.contents().flushed, cut.contents().flushed);
+    assert_eq!(open_with(&stale).unwrap().contents().flushed, Index(20));
 }
 
 /// Regression: the store was rejected as corrupt. A power cut kept the manifest's length but not
@@ -160,10 +141,10 @@ fn a_misplaced_record_is_not_valid() {
 #[test]
 fn stale_bytes_of_a_deleted_manifest_in_a_torn_tail_are_not_corruption() {
     let disk = filled();
-    let deleted = disk.visible_content(&path(1)).unwrap();
+    let (deleted, starts) = records();
     let expected = open(&disk).unwrap().contents().clone();
     let present = disk.visible_content(&path(2)).unwrap();
-    for (start, _) in records(&deleted) {
+    for start in starts {
         let disk = filled();
         open(&disk).unwrap();
         let file = disk.open(&path(2), OpenMode::Write).unwrap();
@@ -174,21 +155,16 @@ fn stale_bytes_of_a_deleted_manifest_in_a_torn_tail_are_not_corruption() {
 }
 
 #[test]
-fn newer_and_foreign_files_are_distinguished() {
-    let bytes = filled().visible_content(&path(1)).unwrap();
-    let mut newer = bytes.clone();
+fn newer_older_and_foreign_files_are_distinguished() {
+    let (mut newer, _) = records();
     newer[8] = 9;
     let crc = crc32fast::hash(&newer[..HEADER_LEN - 4]);
     newer[HEADER_LEN - 4..HEADER_LEN].copy_from_slice(&crc.to_le_bytes());
-    assert!(matches!(
-        open(&with_bytes(&newer)),
-        Err(Error::Wal(strandline_wal::Error::FormatVersion { found: 9, known: 3, .. }))
-    ));
-    let foreign = vec![b'x'; 400];
-    assert!(matches!(
-        open(&with_bytes(&foreign)),
-        Err(Error::Wal(strandline_wal::Error::Foreign { .. }))
-    ));
+    let older = include_bytes!("../../testdata/format/v1/MANIFEST-0000000000000001");
+
+    assert!(matches!(open_with(&newer), Err(Error::Wal(FormatVersion { found: 9, known: 3, .. }))));
+    assert!(matches!(open_with(older), Err(Error::Wal(FormatVersion { found: 1, known: 3, .. }))));
+    assert!(matches!(open_with(&[b'x'; 400]), Err(Error::Wal(Foreign { .. }))));
 }
 
 #[test]
@@ -251,15 +227,6 @@ fn long_manifest_is_replaced() {
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v3/");
 
 #[test]
-fn a_manifest_of_an_earlier_format_is_refused() {
-    let bytes = include_bytes!("../../testdata/format/v1/MANIFEST-0000000000000001");
-    assert!(matches!(
-        open(&with_bytes(bytes)),
-        Err(Error::Wal(strandline_wal::Error::FormatVersion { found: 1, known: 3, .. }))
-    ));
-}
-
-#[test]
 fn no_fault_loses_a_manifest_while_it_is_rewritten() {
     let durable = filled();
     durable.open(&path(1), OpenMode::Write).unwrap().sync().unwrap();
@@ -274,10 +241,7 @@ fn no_fault_loses_a_manifest_while_it_is_rewritten() {
             disk.set_survival(Survival::of(500));
             disk.fail_at(at, fault);
             let _ = open(&disk);
-            disk.clear_faults();
-            if disk.restart().is_none() {
-                disk.power_cut();
-            }
+            restart(&disk);
             assert_eq!(*open(&disk).unwrap().contents(), expected, "{fault:?} at {at}");
         }
     }
@@ -320,39 +284,23 @@ fn write_missing() {
 
 /// Regression: installing many tables with long keys exceeded the record size limit and panicked.
 #[test]
-fn an_edit_may_name_any_number_of_tables() {
-    let disk = SimulatedDisk::new(1);
-    let mut manifest = open(&disk).unwrap();
-    let (_, table) = sample().added.remove(0);
+fn an_edit_may_have_any_number_of_tables_or_range_tombstones() {
     let key = |at: u64, end: u8| [&at.to_le_bytes()[..], &vec![end; 65_000]].concat();
-    let table = |at: u64| TableMeta {
-        id: TableId(10 + at),
-        written_as: TableId(10 + at),
-        smallest: key(at, 0),
-        largest: key(at, 1),
-        ..table.clone()
+    let table = |at| {
+        let id = TableId(at);
+        (1, TableMeta { id, smallest: key(at, 0), largest: key(at, 1), ..TableMeta::default() })
     };
-    let added: Vec<_> = (0..600).map(|at| (1, table(at))).collect();
-    manifest.append(&Edit { next_table: 700, added, ..sample_without_tables() }).unwrap();
-    drop(manifest);
-    disk.power_cut();
-    assert_eq!(open(&disk).unwrap().contents().tables().count(), 600);
-}
-
-#[test]
-fn an_edit_may_have_any_number_of_range_tombstones() {
-    let disk = SimulatedDisk::new(1);
-    let mut manifest = open(&disk).unwrap();
-    let key = |at: u64, end: u8| [&at.to_le_bytes()[..], &vec![end; 65_000]].concat();
     let range = |at| FullRange { start: key(at, 0), end: key(at, 1) };
-    let range_tombstones = (0..600).map(|at| RangeTombstone { range: range(at), index: Index(1) });
+    let tombstone = |at| RangeTombstone { range: range(at), index: Index(1) };
 
-    manifest.append(&Edit { range_tombstones: range_tombstones.collect(), ..flushed(1) }).unwrap();
-    drop(manifest);
-    disk.power_cut();
-    assert_eq!(open(&disk).unwrap().contents().range_tombstones.len(), 600);
-}
-
-fn sample_without_tables() -> Edit {
-    Edit { removed: Vec::new(), added: Vec::new(), ..sample() }
+    for edit in [
+        Edit { next_table: 600, added: (0..600).map(table).collect(), ..flushed(1) },
+        Edit { range_tombstones: (0..600).map(tombstone).collect(), ..flushed(1) },
+    ] {
+        let disk = SimulatedDisk::new(1);
+        open(&disk).unwrap().append(&edit).unwrap();
+        disk.power_cut();
+        let contents = open(&disk).unwrap().contents;
+        assert_eq!(contents.tables().count() + contents.range_tombstones.len(), 600);
+    }
 }

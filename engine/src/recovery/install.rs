@@ -244,6 +244,3 @@ impl Engine {
         Ok(())
     }
 }
-
-#[cfg(test)]
-mod tests;

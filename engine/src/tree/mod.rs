@@ -16,4 +16,4 @@ pub(crate) mod visible;
 pub(crate) mod work;
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

@@ -1,62 +1,118 @@
-//! Checks that no corrupt byte causes a wrong result. Every byte of every file of a small engine is
-//! flipped in turn. Opening or reading must fail, or verification must report the corruption.
+//! Checks that corrupt bytes and unreadable sectors never cause a wrong result, and that they are
+//! reported. Every byte and every sector of a small engine is damaged in turn, before or after the
+//! engine is opened. A read error counts as corruption only if it persists.
 
 use strandline_wal::Lsn;
 
 use super::*;
 
-pub(super) fn filled(seed: u64) -> (Arc<SimulatedDisk>, Model) {
-    let disk = SimulatedDisk::new(seed);
-    let engine = open(&disk).unwrap();
-    let mut random = Random::new(seed);
-    let mut model = Model::new();
-    for number in 1..=60_u64 {
-        let entry = Logged::Batch(random_batch(&mut random, 1, 5));
-        model.apply(&entry);
-        apply(&engine, Index(number), &entry);
-        if number % 20 == 0 {
-            engine.seal(machine_state(engine.applied()));
-            work_all(&engine);
-        }
+const SECTOR: usize = 512;
+
+/// Returns the disk of an engine that has flushed 60 entries and was killed, and its state.
+fn filled(seed: u64) -> (Arc<SimulatedDisk>, Model) {
+    let mut store = Store::new(seed);
+    for _ in 0..3 {
+        store.write_random(20);
+        store.settle();
     }
-    (disk, model)
+    store.disk.kill();
+    (store.disk, store.model)
 }
 
-/// Returns whether opening, reading or verifying detects the corruption.
-fn is_noticed(disk: &Arc<SimulatedDisk>, model: &Model, context: &str) -> bool {
-    let Ok(engine) = open(disk) else { return true };
-    let view = engine.view();
-    let mut read = Vec::new();
-    for pair in view.range(KeyspaceId::DEFAULT, Range::all()) {
-        let Ok((key, value)) = pair else { return true };
-        read.push((key, value.to_vec()));
+/// Opens the engine of a standalone store, without reading its data.
+fn open(disk: &SimulatedDisk) -> Result<Engine> {
+    switch_on_canary();
+    Engine::open(disk.mount(), Path::new(DIR), tiny())
+}
+
+/// Opens the engine of a replica whose log starts at `log_first`.
+fn open_replica(disk: &SimulatedDisk, log_first: u64) -> Result<Engine> {
+    Engine::open_allowing_corruption(disk.mount(), Path::new(DIR), tiny(), Lsn(log_first))
+}
+
+/// Reads everything and compares it with the model, unless a read fails.
+fn read_all(engine: &Engine, model: &Model) -> Result<()> {
+    model.read(&engine.view(), &Range::all())
+}
+
+/// Scrubs all tables, and returns the corruption that is known afterwards.
+fn scrub(engine: &Engine) -> Option<Error> {
+    engine.scrub(1 << 30);
+    engine.corruption().map(Error::Wal)
+}
+
+/// Applies one more random entry, and seals the memtable after every tenth.
+fn write_next(engine: &Engine) {
+    let index = engine.applied().0 + 1;
+    engine.apply(Index(index), &random_batch(&mut Random::new(index), 1, 5));
+    if index.is_multiple_of(10) {
+        seal(engine);
     }
-    let pairs = model.pairs(KeyspaceId::DEFAULT).unwrap().clone();
-    let expected: Vec<_> = pairs.into_iter().collect();
-    assert_eq!(read, expected, "{context}: a wrong answer");
-    !engine.verify().is_clean()
+}
+
+/// Runs all background work, and returns the number of errors.
+fn work_despite_corruption(engine: &Engine) -> usize {
+    std::iter::from_fn(|| work_all(engine).err()).take(1000).count()
+}
+
+/// Lists every sector of every file.
+fn sectors(disk: &SimulatedDisk) -> Vec<(PathBuf, u64)> {
+    let files = disk.files().into_iter();
+    files
+        .flat_map(|file| (0..file.len).step_by(SECTOR).map(move |at| (file.path.clone(), at)))
+        .collect()
+}
+
+/// Asserts that `error` reports this sector as unreadable.
+fn check_named(error: &Error, path: &Path, sector: u64) {
+    let Error::Wal(error @ WalError::Io { path: named, offset, .. }) = error else {
+        panic!("{error} is of another kind")
+    };
+    assert!(error.is_unreadable(), "{error}");
+    assert_eq!((named.as_path(), *offset), (path, sector), "{error}");
 }
 
 #[test]
 fn every_flipped_byte_is_noticed_or_harmless() {
     let (disk, model) = filled(21);
-    disk.kill();
-    let files = disk.files();
     let mut harmless = 0;
-    for file in &files {
+    for file in disk.files() {
         for offset in (0..file.len).step_by(sweep_stride(1, 7)) {
-            let corrupt = disk.fork(offset);
-            corrupt.flip_bit(&file.path, offset * 8 + offset % 8);
-            let context = format!("{} at {offset}", file.path.display());
-            if !is_noticed(&corrupt, &model, &context) {
+            println!("{} at {offset}", file.path.display());
+            let fork = disk.fork(offset);
+            fork.flip_bit(&file.path, offset * 8 + offset % 8);
+
+            let Ok(engine) = open(&fork) else { continue };
+            if read_all(&engine, &model).is_ok() && engine.verify().is_clean() {
+                // Only the manifest's final marker can be corrupted unnoticed. It holds no data.
+                assert!(file.path.to_string_lossy().contains("MANIFEST"));
                 harmless += 1;
-                // Only the manifest's final marker can be corrupted unnoticed, because it holds no
-                // data.
-                assert!(file.path.to_string_lossy().contains("MANIFEST"), "{context} unnoticed");
             }
         }
     }
     assert!(harmless <= 44, "{harmless} bytes are more than one marker");
+}
+
+/// The scrubber must read the file, because the cache may still have the old bytes.
+#[test]
+fn a_byte_that_flips_while_the_table_is_open_is_found() {
+    let (disk, model) = filled(35);
+    for path in tables(&disk) {
+        let len = disk.visible_content(&path).unwrap().len() as u64;
+        for offset in (0..len).step_by(sweep_stride(7, 43)) {
+            let fork = disk.fork(offset);
+            let engine = open(&fork).unwrap();
+            fork.flip_bit(&path, 8 * offset);
+            let _ = read_all(&engine, &model);
+            let corruption = scrub(&engine).expect("it was found").to_string();
+            assert!(corruption.contains(path.to_str().unwrap()), "{corruption}");
+        }
+
+        let fork = disk.fork(1);
+        let engine = open(&fork).unwrap();
+        fork.remove(&path).unwrap();
+        assert!(scrub(&engine).unwrap().to_string().contains("no such file"));
+    }
 }
 
 #[test]
@@ -66,91 +122,87 @@ fn a_file_that_is_missing_is_named() {
         let fork = disk.fork(1);
         fork.remove(&file.path).unwrap();
         let error = open(&fork).expect_err("a file is missing").to_string();
-        let name = file.path.file_name().unwrap().to_string_lossy().into_owned();
-        assert!(error.contains(&name), "{error} does not name {name}");
+        assert!(error.contains(file.path.file_name().unwrap().to_str().unwrap()), "{error}");
     }
+}
+
+#[test]
+fn offline_verification_lists_each_damaged_table_or_else_the_manifest() {
+    let mut store = Store::with(Options::default());
+    for number in 0..2 {
+        store.put(0, number, 5);
+        store.flush();
+    }
+    let verify = || {
+        let report = crate::verify_state(&(store.disk.clone() as _), Path::new(DIR)).unwrap();
+        (report.manifest, report.tables, report.checked, report.corruption.len())
+    };
+    assert_eq!(verify(), (true, 2, 2, 0));
+
+    let paths = tables(&store.disk);
+    store.disk.flip_bit(&paths[0], 8 * 40);
+    store.disk.remove(&paths[1]).unwrap();
+    assert_eq!(verify(), (true, 2, 0, 2));
+
+    store.disk.remove(&Path::new(DIR).join("CURRENT")).unwrap();
+    assert_eq!(verify(), (false, 0, 0, 1));
 }
 
 #[test]
 fn corrupt_tables_stop_neither_reads_nor_flushes() {
     let (disk, _) = filled(23);
     let engine = open(&disk).unwrap();
-    let mut random = Random::new(23);
-    let tables = disk.files().into_iter().map(|file| file.path);
-    let tables = tables.filter(|path| path.to_string_lossy().ends_with(".table"));
-    drop(engine);
     // The first bytes after the header belong to the first data block.
-    for path in tables {
+    for path in tables(&disk) {
         disk.corrupt(&path, 40, &[0xa5; 8]);
     }
-    let Ok(engine) = open(&disk) else { return };
+
     let mut errors = 0;
-    for number in 61..=300_u64 {
-        let batch = random_batch(&mut random, 1, 5);
-        engine.apply(Index(number), &batch);
-        if number % 10 == 0 {
-            engine.seal(machine_state(engine.applied()));
-        }
-        errors += u32::from(engine.work(Index(number)).is_err());
+    while engine.applied() < Index(300) {
+        write_next(&engine);
+        errors += u32::from(engine.work(engine.applied()).is_err());
     }
     assert!(errors > 0, "corruption is returned");
     assert!(engine.stats().compaction_error.is_some());
-    let flushed = engine.flushed();
+
     let last_errors = work_despite_corruption(&engine);
-    assert!(last_errors <= self::tables(&disk).len(), "at most one error for each table");
-    assert!(engine.flushed() >= flushed && engine.flushed() == Index(300));
+    assert!(last_errors <= tables(&disk).len(), "at most one error for each table");
+    assert_eq!(engine.flushed(), Index(300));
     assert!(!engine.stalled(), "writers do not wait for a blocked compaction");
     assert!(!engine.verify().is_clean());
-}
-
-/// Runs all background work, and returns the number of errors.
-fn work_despite_corruption(engine: &Engine) -> usize {
-    let results = std::iter::repeat_with(|| engine.work(engine.applied()));
-    let results = results.take_while(|result| !matches!(result, Ok(crate::Worked::Idle)));
-    results.filter(Result::is_err).take(1000).count()
 }
 
 /// Regression: one corrupt table stopped all compaction for good, even after its keys were deleted.
 #[test]
 fn compaction_works_around_a_corrupt_table_until_its_corrupt_block_is_deleted() {
-    let key = |number: u32| format!("key{number:04}").into_bytes();
+    let flush = |store: &Store| {
+        seal(&store.engine);
+        work_despite_corruption(&store.engine)
+    };
+    let write = |store: &mut Store, numbers: std::ops::Range<u64>| {
+        numbers.for_each(|number| store.put(0, number, 1));
+        flush(store)
+    };
+
     for deleted_end in [150, 200] {
-        let disk = SimulatedDisk::new(25);
-        let options = Options {
-            memtable_size: 1 << 20,
-            table_size: 1 << 20,
-            level_1_size: 1 << 20,
-            ..tiny()
-        };
-        let engine = Engine::open(disk.mount(), Path::new(DIR), options).unwrap();
-        let flush = |batch: &Batch| {
-            engine.apply(Index(engine.applied().0 + 1), batch);
-            engine.seal(machine_state(engine.applied()));
-            work_despite_corruption(&engine)
-        };
-        let write = |numbers: std::ops::Range<u32>| {
-            let mut batch = Batch::new();
-            numbers.for_each(|number| batch.put(KeyspaceId::DEFAULT, &key(number), b"v").unwrap());
-            flush(&batch)
-        };
+        let size = 1 << 20;
+        let options =
+            Options { memtable_size: 1 << 20, table_size: size, level_1_size: size, ..tiny() };
+        let mut store = Store::with(options);
 
         // The error is returned once, and level 0 is blocked by the table below it.
-        assert_eq!(write(0..200), 0);
-        let corrupt = tables(&disk).remove(0);
-        disk.flip_bit(&corrupt, 8 * 40);
-        let errors: usize = (0..4).map(|_| write(190..200)).sum();
-        assert_eq!(errors, 1);
-        assert!(engine.stats().compaction_error.is_some());
+        assert_eq!(write(&mut store, 0..200), 0);
+        let corrupt = tables(&store.disk).remove(0);
+        store.disk.flip_bit(&corrupt, 8 * 40);
+        assert_eq!((0..4).map(|_| write(&mut store, 190..200)).sum::<usize>(), 1);
+        assert!(store.engine.stats().compaction_error.is_some());
 
-        let mut batch = Batch::new();
-        let range = Range::half_open(b"", Some(&key(deleted_end)));
-        batch.delete_range(KeyspaceId::DEFAULT, &range).unwrap();
-        assert_eq!(flush(&batch), 0);
-
-        assert!(!tables(&disk).contains(&corrupt));
-        assert!(engine.corruption().is_none() && engine.stats().compaction_error.is_none());
-        let left = collect(&engine.view(), KeyspaceId::DEFAULT, Range::all());
-        assert!(left.into_iter().map(|(key, _)| key).eq((deleted_end..200).map(key)));
+        store.delete_range(&Range::half_open(b"", Some(&key(deleted_end))));
+        assert_eq!(flush(&store), 0);
+        assert!(!tables(&store.disk).contains(&corrupt));
+        assert!(store.engine.corruption().is_none());
+        assert!(store.engine.stats().compaction_error.is_none());
+        store.check();
     }
 }
 
@@ -158,17 +210,152 @@ fn compaction_works_around_a_corrupt_table_until_its_corrupt_block_is_deleted() 
 #[test]
 fn first_flush_after_a_rebuild_removes_the_old_tables() {
     let (disk, _) = filled(24);
-    disk.kill();
     let old = tables(&disk);
     disk.corrupt(&Path::new(DIR).join("CURRENT"), 0, &[0xa5; 8]);
-    let engine =
-        Engine::open_allowing_corruption(disk.clone(), Path::new(DIR), tiny(), Lsn(1)).unwrap();
+    let engine = open_replica(&disk, 1).unwrap();
     assert!(engine.rebuilt().is_some());
     assert_eq!(tables(&disk), old, "no file is removed until the state is replaced");
-    apply(&engine, Index(1), &Logged::Create("new".into()));
-    engine.seal(machine_state(engine.applied()));
-    work_all(&engine);
+
+    engine.create_keyspace(Index(1), "new").unwrap();
+    seal(&engine);
+    work_all(&engine).unwrap();
     assert_eq!(tables(&disk), Vec::<PathBuf>::new());
-    drop(engine);
     assert_eq!(open(&disk).unwrap().flushed(), Index(1));
+}
+
+#[test]
+fn a_sector_that_is_bad_before_opening_is_named_or_opens_without_tables() {
+    let (disk, model) = filled(31);
+    let mut without_tables = 0;
+    for (path, sector) in sectors(&disk) {
+        let fork = disk.fork(sector);
+        fork.make_unreadable(&path, sector);
+
+        // A standalone engine fails to open, or finds the sector later.
+        let find = |engine| read_all(&engine, &model).err().or_else(|| scrub(&engine));
+        check_named(&open(&fork).map_or_else(Some, find).expect("it is detected"), &path, sector);
+
+        // A replica's engine opens anyway.
+        fork.kill();
+        let engine = open_replica(&fork, 61).unwrap();
+        if engine.is_without_tables() {
+            without_tables += 1;
+            assert!(read_all(&engine, &model).is_err());
+        }
+        check_named(&scrub(&engine).unwrap(), &path, sector);
+    }
+    assert!(without_tables > 3, "{without_tables}");
+}
+
+#[test]
+fn a_sector_that_becomes_bad_while_it_is_open_is_found() {
+    let (disk, model) = filled(32);
+    let mut by_reading = 0;
+    let mut by_compacting = 0;
+    for (path, sector) in
+        sectors(&disk).into_iter().filter(|(path, _)| tables(&disk).contains(path))
+    {
+        for finder in ["reader", "compaction", "scrubber"] {
+            let fork = disk.fork(sector);
+            let engine = open(&fork).unwrap();
+            let is_in_use = || engine.files().values().any(|used| *used == path);
+            if !is_in_use() {
+                continue;
+            }
+            fork.make_unreadable(&path, sector);
+
+            if finder == "reader"
+                && let Err(error) = read_all(&engine, &model)
+            {
+                check_named(&error, &path, sector);
+                assert!(engine.corruption().is_some());
+                by_reading += 1;
+            }
+            if finder == "compaction" {
+                for _ in 0..60 {
+                    write_next(&engine);
+                    work_despite_corruption(&engine);
+                }
+                let has_ended = engine.stats().compaction_error.is_some();
+                assert!(!has_ended || engine.corruption().is_some());
+                by_compacting += usize::from(has_ended);
+            }
+            if is_in_use() {
+                check_named(&scrub(&engine).unwrap(), &path, sector);
+                assert!(!engine.verify().is_clean());
+            }
+        }
+    }
+    assert!(by_reading > 3 && by_compacting > 0, "{by_reading}, {by_compacting}");
+}
+
+#[test]
+fn a_transient_read_error_is_not_corruption() {
+    let (disk, model) = filled(33);
+    for (path, sector) in sectors(&disk) {
+        for is_opened_before in [true, false] {
+            let fork = disk.fork(sector);
+            let early = is_opened_before.then(|| open(&fork).unwrap());
+            if fork.exists(&path).unwrap() {
+                fork.fail_reads(&path, sector, 1);
+            }
+
+            let engine = early.unwrap_or_else(|| open(&fork).unwrap());
+            read_all(&engine, &model).unwrap();
+            assert!(scrub(&engine).is_none());
+        }
+    }
+}
+
+/// A single failed operation during opening must not be mistaken for corruption, even if it opens a
+/// file for writing. Found by the cluster simulator (profile `state`, seed 31028442).
+#[test]
+fn a_transient_error_never_opens_the_store_without_tables() {
+    let (disk, model) = filled(36);
+    // The first opening starts a new manifest, and the second reuses it.
+    for _ in 0..2 {
+        let whole = disk.fork(0);
+        open_replica(&whole, 61).unwrap();
+
+        let mut opened = 0;
+        for at in disk.operations() + 1..=whole.operations() {
+            let fork = disk.fork(at);
+            fork.fail_at(at, Fault::Eio);
+            let Ok(engine) = open_replica(&fork, 61) else { continue };
+            assert_eq!(engine.corruption().map(|error| error.to_string()), None, "at {at}");
+            read_all(&engine, &model).unwrap();
+            opened += 1;
+        }
+        assert!((1..whole.operations() - disk.operations()).contains(&opened), "{opened}");
+
+        open_replica(&disk, 61).unwrap();
+        disk.kill();
+    }
+}
+
+/// Any one operation fails once. Reads are retried, and a failed write says nothing about stored
+/// data.
+#[test]
+fn a_failed_write_is_not_reported_as_corruption() {
+    let run = |disk: &SimulatedDisk| -> Result<()> {
+        let engine = open(disk)?;
+        for _ in 0..40 {
+            write_next(&engine);
+            let worked = engine.work(engine.applied());
+            assert!(engine.corruption().is_none() && engine.stats().compaction_error.is_none());
+            worked?;
+        }
+        Ok(())
+    };
+
+    let (disk, _) = filled(34);
+    let whole = disk.fork(0);
+    run(&whole).unwrap();
+    for fault in [Fault::Eio, Fault::Enospc] {
+        for at in disk.operations() + 1..=whole.operations() {
+            let fork = disk.fork(at);
+            fork.fail_at(at, fault);
+            let _ = run(&fork);
+        }
+    }
 }

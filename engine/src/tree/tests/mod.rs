@@ -1,40 +1,33 @@
 //! Tests of the whole engine: against a model, with crashes, with corruption and with concurrent
-//! readers.
-//!
-//! A list of entries stands in for the WAL. It never loses anything, so after a crash the entries
-//! after `flushed` are replayed from it.
+//! readers. Most of them use a [`Store`].
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_disk::simulated::{Random, SimulatedDisk};
-use strandline_disk::{Disk, OpenMode};
+use strandline_disk::Disk;
+use strandline_disk::simulated::{Fault, Random, SimulatedDisk};
+use strandline_wal::Error as WalError;
 
+use crate::table::pointer;
+use crate::testing::{
+    KEYSPACE, Pairs, batch, collect, key, prepare_install, restart, seeds, select, sweep_stride,
+    switch_on_canary, tables,
+};
 use crate::{
-    Batch, Changes, Checkpoint, Engine, Entry, Error, Index, KeyspaceId, OpKind, Options, Range,
-    Read, Result, StateMachine,
+    Batch, Checkpoint, Direction, Engine, Error, Index, KeyspaceId, OpKind, Options, Range, Read,
+    Result, View, Worked,
 };
 
 mod corruption;
 mod crash;
+mod install;
 mod model;
 mod range_deletions;
 mod readers;
 mod scans;
-mod unreadable;
 mod values;
 
 const DIR: &str = "/engine";
-
-/// The contents of one keyspace.
-type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
-
-/// The expected state: each keyspace by number, with its pairs or `None` if it was dropped.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Model {
-    keyspaces: Vec<(String, Option<Pairs>)>,
-}
 
 /// An entry of the log.
 #[derive(Clone, Debug)]
@@ -44,21 +37,18 @@ enum Logged {
     Drop(KeyspaceId),
 }
 
+/// The expected state: each keyspace by number, with its pairs or `None` if it was dropped.
+#[derive(Clone)]
+struct Model(Vec<(String, Option<Pairs>)>);
+
 impl Model {
-    fn new() -> Self {
-        Model { keyspaces: vec![("default".into(), Some(Pairs::new()))] }
-    }
-
-    fn pairs(&self, keyspace: KeyspaceId) -> Option<&Pairs> {
-        self.keyspaces.get(usize::try_from(keyspace.0).unwrap())?.1.as_ref()
-    }
-
     fn apply(&mut self, entry: &Logged) {
+        let Model(keyspaces) = self;
         match entry {
             Logged::Batch(batch) => {
                 for op in batch.ops() {
-                    let keyspace = usize::try_from(op.keyspace.0).unwrap();
-                    let Some((_, Some(pairs))) = self.keyspaces.get_mut(keyspace) else { continue };
+                    let keyspace = keyspaces.get_mut(op.keyspace.0 as usize);
+                    let Some((_, Some(pairs))) = keyspace else { continue };
                     match op.kind {
                         OpKind::Put(value) => drop(pairs.insert(op.key.to_vec(), value.to_vec())),
                         OpKind::Delete => drop(pairs.remove(op.key)),
@@ -70,104 +60,183 @@ impl Model {
                 }
             }
             Logged::Create(name) => {
-                let is_there =
-                    self.keyspaces.iter().any(|(own, pairs)| own == name && pairs.is_some());
-                if !is_there {
-                    self.keyspaces.push((name.clone(), Some(Pairs::new())));
+                if !keyspaces.iter().any(|(own, pairs)| own == name && pairs.is_some()) {
+                    keyspaces.push((name.clone(), Some(Pairs::new())));
                 }
             }
             Logged::Drop(id) => {
-                if let Some(keyspace) = self.keyspaces.get_mut(usize::try_from(id.0).unwrap()) {
-                    keyspace.1 = None;
+                if let Some((_, pairs)) = keyspaces.get_mut(id.0 as usize) {
+                    *pairs = None;
                 }
             }
         }
     }
 
-    /// Asserts that `read` shows exactly this state, in both directions.
-    fn check(&self, read: &dyn Read, context: &str) {
-        for (number, (_, pairs)) in (0..).zip(&self.keyspaces) {
-            let empty = Pairs::new();
-            let pairs = pairs.as_ref().unwrap_or(&empty);
-            let expected: Vec<_> =
-                pairs.iter().map(|(key, value)| (key.clone(), value.clone())).collect();
-            let id = KeyspaceId(number);
-            assert_eq!(collect(read, id, Range::all()), expected, "{context}: keyspace {number}");
-            let mut backward = collect(read, id, Range::all().backward());
-            backward.reverse();
-            assert_eq!(backward, expected, "{context}: keyspace {number}, backward");
+    /// Scans `range` of each keyspace, and asserts that it shows this state unless a read fails.
+    fn read(&self, view: &View, range: &Range) -> Result<()> {
+        for (id, (_, pairs)) in (0..).map(KeyspaceId).zip(&self.0) {
+            let expected = pairs.as_ref().map_or(Vec::new(), |pairs| select(pairs, range));
+            assert_eq!(collect(view, id, range)?, expected, "{id:?}, {range:?}");
         }
+        Ok(())
+    }
+
+    /// Asserts that `view` shows exactly this state, in both directions.
+    fn check(&self, view: &View) {
+        self.read(view, &Range::all()).unwrap();
+        self.read(view, &Range::all().backward()).unwrap();
+
+        let live = (0..).map(KeyspaceId).zip(&self.0).filter(|(_, (_, pairs))| pairs.is_some());
+        assert!(live.map(|(id, (name, _))| (id, name.clone())).eq(view.keyspaces()));
     }
 }
 
-fn collect(read: &dyn Read, keyspace: KeyspaceId, range: Range) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let pairs = read.range(keyspace, range);
-    pairs.map(|pair| pair.map(|(key, value)| (key, value.to_vec())).unwrap()).collect()
+/// An engine and its model. A list of entries stands in for the WAL, and never loses anything.
+struct Store {
+    disk: Arc<SimulatedDisk>,
+    engine: Engine,
+    model: Model,
+    log: Vec<Logged>,
+    random: Random,
 }
 
-/// Applies an entry to the engine, as a store does.
-fn apply(engine: &Engine, index: Index, entry: &Logged) {
-    match entry {
-        Logged::Batch(batch) => engine.apply(index, batch),
-        Logged::Create(name) => {
-            engine.create_keyspace(index, name).unwrap();
-            engine.apply(index, &Batch::new());
+impl Store {
+    /// Returns an empty store with [tiny] files.
+    fn new(seed: u64) -> Store {
+        let store = Store::open(&SimulatedDisk::new(seed), tiny(), &[]).unwrap();
+        Store { random: Random::new(seed), ..store }
+    }
+
+    fn with(options: Options) -> Store {
+        Store::open(&SimulatedDisk::new(1), options, &[]).unwrap()
+    }
+
+    /// Opens the engine, checks that it has the state of `log` at its flushed index, and replays
+    /// the rest of the log.
+    fn open(disk: &Arc<SimulatedDisk>, options: Options, log: &[Logged]) -> Result<Store> {
+        switch_on_canary();
+        let engine = Engine::open(disk.mount(), Path::new(DIR), options)?;
+        let flushed = engine.flushed();
+        assert_eq!(engine.applied(), flushed);
+        assert!(flushed == Index(0) || engine.machine_state() == machine_state(flushed));
+
+        let (in_tables, rest) = log.split_at(flushed.0 as usize);
+        let mut model = Model(vec![("default".into(), Some(Pairs::new()))]);
+        in_tables.iter().for_each(|entry| model.apply(entry));
+        model.check(&engine.view());
+
+        let log = in_tables.to_vec();
+        let mut store = Store { disk: disk.clone(), engine, model, log, random: Random::new(1) };
+        rest.iter().for_each(|entry| store.append(entry.clone()));
+        Ok(store)
+    }
+
+    fn reopen(&mut self) {
+        *self = Store::open(&self.disk, self.engine.options.clone(), &self.log).unwrap();
+    }
+
+    /// Applies an entry to the engine, as the apply loop does, and to the model.
+    fn append(&mut self, entry: Logged) {
+        let index = Index(self.log.len() as u64 + 1);
+        let mut writes = &Batch::new();
+        match &entry {
+            Logged::Batch(batch) => writes = batch,
+            Logged::Create(name) => drop(self.engine.create_keyspace(index, name).unwrap()),
+            Logged::Drop(id) => drop(self.engine.drop_keyspace(index, *id)),
         }
-        Logged::Drop(id) => {
-            let _ = engine.drop_keyspace(index, *id);
-            engine.apply(index, &Batch::new());
+        self.engine.apply(index, writes);
+        assert_eq!(self.engine.applied(), index);
+
+        self.model.apply(&entry);
+        self.log.push(entry);
+    }
+
+    fn write(&mut self, batch: Batch) {
+        self.append(Logged::Batch(batch));
+    }
+
+    /// Puts a value of `len` random bytes.
+    fn put(&mut self, keyspace: u32, number: u64, len: usize) {
+        let mut batch = Batch::new();
+        let mut value = vec![0; len];
+        self.random.fill(&mut value);
+        batch.put(KeyspaceId(keyspace), &key(number), &value).unwrap();
+        self.write(batch);
+    }
+
+    fn delete_range(&mut self, range: &Range) {
+        let mut batch = Batch::new();
+        batch.delete_range(KEYSPACE, range).unwrap();
+        self.write(batch);
+    }
+
+    /// Writes `count` random batches.
+    fn write_random(&mut self, count: usize) {
+        for _ in 0..count {
+            let batch = random_batch(&mut self.random, 1, 5);
+            self.write(batch);
         }
     }
-}
 
-/// A state machine that rejects all commands.
-pub(crate) struct BatchesOnly;
-
-impl StateMachine for BatchesOnly {
-    fn apply(&mut self, _: &Entry<'_>, _: &mut Changes<'_>) -> Result<()> {
-        Err(Error::InvalidOption { reason: "there are only batches".into() })
+    /// Replaces the state with a checkpoint of `source`, which must have flushed everything.
+    fn install(&mut self, source: &Store) -> Result<()> {
+        self.install_checkpoint(&source.engine.checkpoint())?;
+        self.model = source.model.clone();
+        self.log = source.log.clone();
+        Ok(())
     }
-}
 
-/// Runs `call` on another thread and fails the test if it hangs.
-pub(crate) fn returns<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
-    let (sender, receiver) = std::sync::mpsc::channel();
-    std::thread::spawn(move || sender.send(call()));
-    receiver.recv_timeout(std::time::Duration::from_secs(60)).expect("it returns")
-}
+    fn install_checkpoint(&self, checkpoint: &Checkpoint) -> Result<()> {
+        self.engine.finish_install(&prepare_install(&self.engine, checkpoint)?)
+    }
 
-/// Writes the files of a checkpoint to the directory `staging`.
-pub(crate) fn stage(
-    disk: &Arc<SimulatedDisk>,
-    staging: &Path,
-    checkpoint: &Checkpoint,
-) -> Result<()> {
-    disk.create_dir_all(staging)?;
-    for (place, file) in checkpoint.files().into_iter().enumerate() {
-        let path = staging.join(&file.name);
-        if disk.exists(&path)? {
-            disk.remove(&path)?;
+    /// Flushes without compacting.
+    fn flush(&self) {
+        seal(&self.engine);
+        while self.engine.flush_work(self.engine.applied()).unwrap() == Worked::Done {}
+    }
+
+    /// Flushes, and compacts until nothing is left to do.
+    fn settle(&self) {
+        seal(&self.engine);
+        work_all(&self.engine).unwrap();
+    }
+
+    /// Compares the engine with the model, and verifies its files and its garbage totals.
+    fn check(&self) {
+        self.model.check(&self.engine.view());
+        let report = self.engine.verify();
+        assert!(report.is_clean(), "{report:?}");
+
+        let mut pointed = 0;
+        for mut cursor in self.engine.state().version.cursors(Default::default()) {
+            cursor.first().unwrap();
+            while let Some(cell) = cursor.cell() {
+                pointed += pointer::pointed(&cell);
+                cursor.next().unwrap();
+            }
         }
-        let len = usize::try_from(file.len).unwrap();
-        let bytes = &checkpoint.read(place, 0, len).unwrap().unwrap();
-        let file = disk.open(&path, OpenMode::Create)?;
-        file.write_at(bytes, 0)?;
-        file.sync()?;
+        assert_eq!(self.engine.stats().values.live_bytes, pointed);
     }
-    Ok(disk.sync_dir(staging)?)
-}
 
-/// Lists all table files in the engine's directory, including obsolete ones.
-pub(crate) fn tables(disk: &SimulatedDisk) -> Vec<PathBuf> {
-    let paths = disk.files().into_iter().map(|file| file.path);
-    paths
-        .filter(|path| path.starts_with(DIR) && path.extension().is_some_and(|end| end == "table"))
-        .collect()
+    fn digest(&self) -> u64 {
+        self.engine.view().digest().unwrap()
+    }
 }
 
 /// Returns a state machine state that identifies `index`.
 fn machine_state(index: Index) -> Vec<u8> {
     format!("state at {index}").into_bytes()
+}
+
+fn seal(engine: &Engine) {
+    engine.seal(machine_state(engine.applied()));
+}
+
+/// Runs background work until there is none left.
+fn work_all(engine: &Engine) -> Result<()> {
+    while engine.work(engine.applied())? == Worked::Done {}
+    Ok(())
 }
 
 /// Returns settings with which a few hundred small writes fill several levels, and a third of the
@@ -184,51 +253,6 @@ fn tiny() -> Options {
         large_value_len_min: 40,
         ..Options::default()
     }
-}
-
-fn open(disk: &Arc<SimulatedDisk>) -> Result<Engine> {
-    switch_on_canary();
-    let disk: Arc<dyn Disk> = disk.mount();
-    Engine::open(disk, Path::new(DIR), tiny())
-}
-
-/// Enables the canary (injected bug) named by an environment variable. The tests must then fail:
-/// `STRANDLINE_CANARY=30 cargo test -p strandline-engine`.
-#[cfg(any(feature = "canary", debug_assertions))]
-pub(crate) fn switch_on_canary() {
-    if let Ok(number) = std::env::var("STRANDLINE_CANARY") {
-        strandline_disk::canary::switch_on(number.parse().unwrap());
-    }
-}
-
-#[cfg(not(any(feature = "canary", debug_assertions)))]
-pub(crate) fn switch_on_canary() {}
-
-/// Returns the seeds for a random test: `usual`, or the one in `STRANDLINE_SEED`.
-fn seeds(usual: std::ops::Range<u64>) -> std::ops::Range<u64> {
-    match std::env::var("STRANDLINE_SEED") {
-        Ok(seed) => {
-            let seed = seed.parse().unwrap();
-            seed..seed + 1
-        }
-        Err(_) => usual,
-    }
-}
-
-/// Returns the step between the cases that a sweep tries: `full` with `STRANDLINE_EXHAUSTIVE=1`,
-/// and otherwise `thinned`.
-pub(crate) fn sweep_stride(full: usize, thinned: usize) -> usize {
-    if std::env::var("STRANDLINE_EXHAUSTIVE").is_ok_and(|value| value == "1") {
-        full
-    } else {
-        thinned
-    }
-}
-
-/// Runs background work until there is none left.
-fn work_all(engine: &Engine) {
-    let synced = engine.applied();
-    while engine.work(synced).unwrap() == crate::Worked::Done {}
 }
 
 /// Returns a batch of 1 to `ops_max` operations, often with repeated keys.

@@ -1,28 +1,25 @@
 //! Checks what range deletions cost, and that their space and their tombstones go away. The model
 //! and crash tests check what they delete.
 
-use super::values::Store;
+use super::values::options;
 use super::*;
-use crate::Worked;
 
 const KEYS: u64 = 2000;
 
-fn key(number: u64) -> Vec<u8> {
-    format!("key{number:04}").into_bytes()
-}
-
-fn deletion(keys: std::ops::Range<u64>) -> Logged {
-    let mut batch = Batch::new();
-    let range = Range::half_open(&key(keys.start), Some(&key(keys.end)));
-    batch.delete_range(KeyspaceId::DEFAULT, &range).unwrap();
-    Logged::Batch(batch)
+fn delete(store: &mut Store, keys: std::ops::Range<u64>) {
+    store.delete_range(&Range::half_open(&key(keys.start), Some(&key(keys.end))));
 }
 
 /// Returns a store with many tables, whose values have `len` bytes.
 fn filled(len: usize) -> Store {
-    let mut store = Store::with(Options { table_size: 16 << 10, ..Store::options() });
+    filled_by(617, len)
+}
+
+/// Like [`filled`], with this distance between the keys of consecutive writes.
+fn filled_by(stride: u64, len: usize) -> Store {
+    let mut store = Store::with(Options { table_size: 16 << 10, ..options() });
     for number in 0..KEYS {
-        store.put(0, number * 617 % KEYS, len);
+        store.put(0, number * stride % KEYS, len);
         if number % 250 == 249 {
             store.settle();
         }
@@ -35,7 +32,7 @@ fn a_flush_writes_no_tombstone_for_the_keys_of_a_range() {
     let mut store = filled(100);
     let before = store.engine.stats();
 
-    store.append(&deletion(100..1900));
+    delete(&mut store, 100..1900);
     assert!(store.engine.is_flush_worthwhile());
     store.flush();
 
@@ -50,7 +47,7 @@ fn hidden_tables_are_removed_without_reading_or_writing_a_table() {
         let mut store = filled(len);
         let before = store.engine.stats();
 
-        store.append(&deletion(0..KEYS));
+        delete(&mut store, 0..KEYS);
         store.settle();
 
         let after = store.engine.stats();
@@ -65,16 +62,10 @@ fn hidden_tables_are_removed_without_reading_or_writing_a_table() {
 fn value_files_that_other_tables_point_to_stay() {
     // Keys that are written in order have value files of their own, and scattered ones share them.
     for (stride, is_read) in [(1, false), (617, true)] {
-        let mut store = Store::with(Options { table_size: 16 << 10, ..Store::options() });
-        for number in 0..KEYS {
-            store.put(0, number * stride % KEYS, 1000);
-            if number % 250 == 249 {
-                store.settle();
-            }
-        }
+        let mut store = filled_by(stride, 1000);
         let before = store.engine.stats();
 
-        store.append(&deletion(0..1500));
+        delete(&mut store, 0..1500);
         store.settle();
 
         let after = store.engine.stats();
@@ -91,7 +82,7 @@ fn the_space_of_partly_hidden_tables_returns() {
         let before = store.engine.stats().stored_bytes();
 
         // Each table keeps some keys.
-        (0..KEYS).step_by(10).for_each(|first| store.append(&deletion(first + 1..first + 10)));
+        (0..KEYS).step_by(10).for_each(|first| delete(&mut store, first + 1..first + 10));
         store.settle();
 
         let after = store.engine.stats();
@@ -105,7 +96,7 @@ fn a_few_small_deletions_cause_no_flush_and_no_compaction() {
     let mut store = filled(100);
     let before = store.engine.stats();
 
-    (0..KEYS).step_by(200).for_each(|first| store.append(&deletion(first..first + 2)));
+    (0..KEYS).step_by(200).for_each(|first| delete(&mut store, first..first + 2));
     assert!(!store.engine.wants_seal() && !store.engine.is_flush_worthwhile());
     store.settle();
 
@@ -120,10 +111,7 @@ fn the_number_of_tombstones_is_bounded() {
     let mut store = filled(100);
 
     for number in 0..KEYS {
-        let mut batch = Batch::new();
-        let range = Range::prefix(&[&key(number)[..], b"-"].concat());
-        batch.delete_range(KeyspaceId::DEFAULT, &range).unwrap();
-        store.append(&Logged::Batch(batch));
+        store.delete_range(&Range::prefix(&[&key(number)[..], b"-"].concat()));
 
         if number % 20 == 0 {
             store.settle();
@@ -145,7 +133,7 @@ fn a_tombstone_outlives_a_compaction_that_started_before_it() {
     assert_eq!(store.engine.compact_work().unwrap(), Worked::Done);
     assert_eq!(store.engine.stats().compactions, compactions);
 
-    store.append(&deletion(700..702));
+    delete(&mut store, 700..702);
     store.settle();
 
     assert!(store.engine.stats().compactions > compactions);
@@ -155,15 +143,15 @@ fn a_tombstone_outlives_a_compaction_that_started_before_it() {
 /// Regression: tables that a dropped keyspace shared with a live one were never compacted.
 #[test]
 fn dropped_keyspaces_give_back_the_space_of_shared_tables() {
-    let mut store = Store::with(Options { table_size: 1 << 20, ..Store::options() });
+    let mut store = Store::with(Options { table_size: 1 << 20, ..options() });
     for name in ["dropped", "behind it"] {
-        store.append(&Logged::Create(name.into()));
+        store.append(Logged::Create(name.into()));
     }
     [0, 2].into_iter().for_each(|keyspace| store.put(keyspace, 0, 10));
     (0..KEYS).for_each(|number| store.put(1, number, 100));
     store.settle();
 
-    store.append(&Logged::Drop(KeyspaceId(1)));
+    store.append(Logged::Drop(KeyspaceId(1)));
     assert!(store.engine.is_flush_worthwhile());
     store.settle();
 

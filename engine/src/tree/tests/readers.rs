@@ -5,72 +5,61 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use super::*;
+use crate::testing::returns;
 
 const KEYS: u8 = 12;
 const ENTRIES: u64 = 1500;
 
 fn number_of(value: &[u8]) -> u64 {
-    let mut word = [0; 8];
-    word.copy_from_slice(&value[..8]);
-    u64::from_le_bytes(word)
+    u64::from_le_bytes(*value.first_chunk().unwrap())
+}
+
+/// Scans a new view and then looks up a key. Returns its number, which must not be below `last`.
+fn read(engine: &Engine, range: &Range, last: u64) -> u64 {
+    let view = engine.view();
+    let pairs = collect(&view, KEYSPACE, range).unwrap();
+    assert_eq!(pairs.len(), if view.index() == Index(0) { 0 } else { usize::from(KEYS) });
+    assert!(pairs.iter().all(|(_, value)| number_of(value) == view.index().0));
+
+    let number = engine.get(KEYSPACE, &[KEYS - 1]).unwrap().map_or(0, |value| number_of(&value));
+    assert!(number >= view.index().0.max(last), "a later read is older than an earlier one");
+    number
 }
 
 #[test]
 fn readers_see_whole_batches_in_order() {
-    let engine = open(&SimulatedDisk::new(1)).unwrap();
-    let is_done = AtomicBool::new(false);
+    let engine = &Store::new(1).engine;
+    let is_done = &AtomicBool::new(false);
+    let flush = |engine: &Engine| engine.flush_work(engine.applied());
     thread::scope(|scope| {
-        for reader in 0..2_u64 {
-            let engine = &engine;
-            let is_done = &is_done;
+        for range in [Range::all(), Range::all().backward()] {
             scope.spawn(move || {
                 let mut last = 0;
                 while !is_done.load(Ordering::Relaxed) {
-                    let view = engine.view();
-                    let range = Range::all();
-                    let range = if reader == 0 { range } else { range.backward() };
-                    let pairs = collect(&view, KeyspaceId::DEFAULT, range);
-                    let expected = if view.index() == Index(0) { 0 } else { usize::from(KEYS) };
-                    assert_eq!(pairs.len(), expected);
-                    for (_, value) in &pairs {
-                        assert_eq!(number_of(value), view.index().0);
-                    }
-                    let value = engine.get(KeyspaceId::DEFAULT, &[KEYS - 1]).unwrap();
-                    let number = value.map_or(0, |value| number_of(&value));
-                    assert!(
-                        number >= view.index().0 && number >= last,
-                        "a later view is older than an earlier one"
-                    );
-                    last = number;
+                    last = read(engine, &range, last);
                 }
             });
         }
-        for worker in 0..2 {
-            let engine = &engine;
-            let is_done = &is_done;
+        for work in [flush, Engine::compact_work] {
             scope.spawn(move || {
                 while !is_done.load(Ordering::Relaxed) {
-                    let worked = if worker == 0 {
-                        engine.flush_work(engine.applied()).unwrap()
-                    } else {
-                        engine.compact_work().unwrap()
-                    };
-                    if worked == crate::Worked::Idle {
+                    if work(engine).unwrap() == Worked::Idle {
                         thread::yield_now();
                     }
                 }
             });
         }
+
         for index in (1..=ENTRIES).map(Index) {
             let mut batch = Batch::new();
             if index.0.is_multiple_of(3) {
                 // This replaces the state, which readers must not see apart from the puts.
-                batch.delete_range(KeyspaceId::DEFAULT, &Range::all()).unwrap();
+                batch.delete_range(KEYSPACE, &Range::all()).unwrap();
             }
             for key in 0..KEYS {
                 let mut value = index.0.to_le_bytes().to_vec();
                 value.resize(40, key);
-                batch.put(KeyspaceId::DEFAULT, &[key], &value).unwrap();
+                batch.put(KEYSPACE, &[key], &value).unwrap();
             }
             engine.apply(index, &batch);
             if engine.wants_seal() {
@@ -89,15 +78,15 @@ fn readers_see_whole_batches_in_order() {
 fn the_engine_and_its_views_can_be_sent_to_other_threads() {
     fn check<T: Send + Sync + 'static>() {}
     check::<Engine>();
-    check::<crate::View>();
+    check::<View>();
 }
 
 #[test]
 fn reads_do_not_wait_while_the_state_is_replaced() {
-    let engine = Arc::new(open(&SimulatedDisk::new(1)).unwrap());
+    let engine = Arc::new(Store::new(1).engine);
     engine.replace_state(|_| {
         let engine = Arc::clone(&engine);
-        returns(move || (engine.view().index(), engine.get(KeyspaceId::DEFAULT, b"key").unwrap()));
+        returns(move || (engine.view().index(), engine.get(KEYSPACE, b"key").unwrap()));
     });
 }
 
@@ -105,7 +94,7 @@ fn reads_do_not_wait_while_the_state_is_replaced() {
 /// compaction. It must return even while both jobs and the manifest are locked.
 #[test]
 fn statistics_wait_for_no_background_work() {
-    let engine = open(&SimulatedDisk::new(1)).unwrap();
+    let engine = Store::new(1).engine;
     let _flushing = engine.flushing.lock().unwrap();
     let _compacting = engine.compacting.lock().unwrap();
     let manifest = engine.manifest();

@@ -9,9 +9,7 @@ use crate::tree::visible::Visible;
 use crate::types::cursor::Cursor;
 use crate::types::key::Cell;
 use crate::types::range_tombstones::RangeTombstone;
-use crate::{Direction, ScanItem, Value, View, Worked};
-
-const KEYSPACE: KeyspaceId = KeyspaceId::DEFAULT;
+use crate::{ScanItem, Value};
 
 /// Counts the moves of a cursor.
 struct Counting<'a, C>(C, &'a Counter<usize>);
@@ -62,13 +60,8 @@ fn scan(view: &View, direction: Direction, limit: usize) -> (Vec<(u32, u32)>, us
     let moves = Counter::new(0);
     let state = view.state();
     let range = Range { direction, ..Range::all() };
-    let pairs = Visible::new(
-        Counting(state.cursor(view.index()), &moves),
-        state,
-        view.index(),
-        KEYSPACE,
-        &range,
-    );
+    let cursor = Counting(state.cursor(view.index()), &moves);
+    let pairs = Visible::new(cursor, state, view.index(), KEYSPACE, &range);
     let pairs = pairs.take(limit).map(Result::unwrap);
     (pairs.map(|(key, value)| (decode(&key), decode(&value))).collect(), moves.get())
 }
@@ -81,12 +74,8 @@ fn decode(bytes: &[u8]) -> u32 {
     u32::from_le_bytes(bytes.try_into().unwrap()).swap_bytes()
 }
 
-fn new_engine() -> Engine {
-    Engine::open(SimulatedDisk::new(1), Path::new(DIR), Options::default()).unwrap()
-}
-
 /// Applies one entry that puts or deletes each of `keys`.
-fn write(engine: &Engine, keys: impl IntoIterator<Item = u32>, value: Option<u32>) {
+fn write(store: &mut Store, keys: impl IntoIterator<Item = u32>, value: Option<u32>) {
     let mut batch = Batch::new();
     for key in keys {
         match value {
@@ -94,35 +83,26 @@ fn write(engine: &Engine, keys: impl IntoIterator<Item = u32>, value: Option<u32
             None => batch.delete(KEYSPACE, &encode(key)).unwrap(),
         }
     }
-    engine.apply(Index(engine.applied().0 + 1), &batch);
+    store.write(batch);
 }
 
-fn delete_range(engine: &Engine, keys: &std::ops::Range<u32>) {
-    let mut batch = Batch::new();
-    let range = Range::half_open(&encode(keys.start), Some(&encode(keys.end)));
-    batch.delete_range(KEYSPACE, &range).unwrap();
-    engine.apply(Index(engine.applied().0 + 1), &batch);
-}
-
-/// Flushes without compacting.
-fn flush(engine: &Engine) {
-    engine.seal(Vec::new());
-    while engine.flush_work(engine.applied()).unwrap() == Worked::Done {}
+fn delete_range(store: &mut Store, keys: std::ops::Range<u32>) {
+    store.delete_range(&Range::half_open(&encode(keys.start), Some(&encode(keys.end))));
 }
 
 #[test]
 fn scans_seek_past_old_and_new_versions() {
-    let engine = new_engine();
+    let mut store = Store::with(Options::default());
     let mut views = Vec::new();
     for round in 0..1000 {
-        write(&engine, 0..20, Some(round));
+        write(&mut store, 0..20, Some(round));
         if round % 333 == 0 {
-            views.push((engine.view(), round));
+            views.push((store.engine.view(), round));
         }
     }
     // The earlier views keep the memtable, which has every version.
-    flush(&engine);
-    views.push((engine.view(), 999));
+    store.flush();
+    views.push((store.engine.view(), 999));
     for (view, round) in &views {
         for direction in [Direction::Forward, Direction::Backward] {
             let (mut pairs, moves) = scan(view, direction, usize::MAX);
@@ -137,20 +117,20 @@ fn scans_seek_past_old_and_new_versions() {
 fn the_cost_of_a_queue_does_not_grow() {
     for direction in [Direction::Forward, Direction::Backward] {
         for (is_flushed, lag) in [(false, 0), (true, 0), (false, 5)] {
-            let engine = new_engine();
+            let mut store = Store::with(Options::default());
             let key = |at: u32| if direction == Direction::Forward { at } else { u32::MAX - at };
-            write(&engine, (0..100).map(key), Some(0));
+            write(&mut store, (0..100).map(key), Some(0));
             for round in 0..3000 {
-                write(&engine, [key(round + 100)], Some(0));
-                let view = engine.view();
+                write(&mut store, [key(round + 100)], Some(0));
+                let view = store.engine.view();
                 // Other writers may be ahead of the reader.
-                (0..lag).for_each(|_| write(&engine, [key(1 << 20)], Some(0)));
+                (0..lag).for_each(|_| write(&mut store, [key(1 << 20)], Some(0)));
                 let (first, moves) = scan(&view, direction, 1);
                 assert_eq!(first, [(key(round), 0)]);
                 assert!(moves <= 100, "{moves} moves {direction:?} in round {round}");
-                write(&engine, [key(round)], None);
+                write(&mut store, [key(round)], None);
                 if is_flushed && round % 500 == 499 {
-                    flush(&engine);
+                    store.flush();
                 }
             }
         }
@@ -160,10 +140,10 @@ fn the_cost_of_a_queue_does_not_grow() {
 #[test]
 fn a_bounded_scan_pauses_and_resumes() {
     for direction in [Direction::Forward, Direction::Backward] {
-        let engine = new_engine();
-        write(&engine, 0..30_000, Some(0));
-        write(&engine, (0..30_000).filter(|key| key % 10_000 != 7), None);
-        let view = engine.view();
+        let mut store = Store::with(Options::default());
+        write(&mut store, 0..30_000, Some(0));
+        write(&mut store, (0..30_000).filter(|key| key % 10_000 != 7), None);
+        let view = store.engine.view();
         let mut range = Some(Range { direction, ..Range::all() });
         let mut keys = Vec::new();
         let mut pauses = 0;
@@ -189,10 +169,10 @@ fn a_bounded_scan_pauses_and_resumes() {
 
 #[test]
 fn only_the_first_scan_after_a_mass_deletion_steps_over_it() {
-    let engine = new_engine();
-    write(&engine, 0..=300_000, Some(0));
-    write(&engine, 0..300_000, None);
-    let [first, second] = [(); 2].map(|()| scan(&engine.view(), Direction::Forward, 1));
+    let mut store = Store::with(Options::default());
+    write(&mut store, 0..=300_000, Some(0));
+    write(&mut store, 0..300_000, None);
+    let [first, second] = [(); 2].map(|()| scan(&store.engine.view(), Direction::Forward, 1));
     assert_eq!(second.0, [(300_000, 0)]);
     assert!(first.1 > 300_000 && second.1 < 100, "{} and {} moves", first.1, second.1);
 }
@@ -202,22 +182,22 @@ fn even_the_first_scan_seeks_past_a_deleted_range() {
     for direction in [Direction::Forward, Direction::Backward] {
         for is_flushed in [false, true] {
             let options = Options { table_size: 8 << 10, level_0_trigger: 2, ..Options::default() };
-            let engine = Engine::open(SimulatedDisk::new(1), Path::new(DIR), options).unwrap();
+            let mut store = Store::with(options);
             for _ in 0..3 {
-                write(&engine, 0..10_000, Some(0));
-                flush(&engine);
+                write(&mut store, 0..10_000, Some(0));
+                store.flush();
             }
-            work_all(&engine);
-            write(&engine, 0..10_000, Some(0));
-            flush(&engine);
+            store.settle();
+            write(&mut store, 0..10_000, Some(0));
+            store.flush();
 
-            delete_range(&engine, &(1..9999));
-            write(&engine, [5000], Some(1));
+            delete_range(&mut store, 1..9999);
+            write(&mut store, [5000], Some(1));
             if is_flushed {
-                flush(&engine);
+                store.flush();
             }
 
-            let (mut pairs, moves) = scan(&engine.view(), direction, usize::MAX);
+            let (mut pairs, moves) = scan(&store.engine.view(), direction, usize::MAX);
             pairs.sort_unstable();
             assert_eq!(pairs, [(0, 0), (5000, 1), (9999, 0)]);
             assert!(moves < 50, "{moves} moves {direction:?}");
@@ -229,46 +209,31 @@ fn even_the_first_scan_seeks_past_a_deleted_range() {
 #[test]
 fn skipping_dead_ranges_matches_a_sorted_map() {
     for seed in seeds(0..40).step_by(sweep_stride(1, 5)) {
-        let options = Options { memtable_size: 1 << 20, ..tiny() };
-        let engine = Engine::open(SimulatedDisk::new(1), Path::new(DIR), options).unwrap();
+        println!("seed {seed}");
+        let mut store = Store::with(Options { memtable_size: 1 << 20, ..tiny() });
         let mut random = Random::new(seed);
-        let mut model = BTreeMap::new();
-        let mut views = vec![(engine.view(), model.clone())];
+        let mut views = vec![(store.engine.view(), store.model.clone())];
         for step in 0..1500 {
-            let start = u32::try_from(random.below(400)).unwrap();
-            let run = start..start + u32::try_from(random.below(150)).unwrap();
+            let start = random.below(400) as u32;
+            let run = start..start + random.below(150) as u32;
             match random.below(100) {
-                0..10 => {
-                    if random.chance(500) {
-                        write(&engine, run.clone(), None)
-                    } else {
-                        delete_range(&engine, &run)
-                    }
-                    model.retain(|key, _| !run.contains(key));
-                }
-                10..35 => {
-                    let keys = if random.chance(100) { run } else { start..start + 1 };
-                    write(&engine, keys.clone(), Some(step));
-                    model.extend(keys.map(|key| (key, step)));
-                }
-                35 => flush(&engine),
-                36 => (0..random.below(10)).for_each(|_| _ = engine.compact_work().unwrap()),
+                0..5 => write(&mut store, run, None),
+                5..10 => delete_range(&mut store, run),
+                10..13 => write(&mut store, run, Some(step)),
+                13..35 => write(&mut store, [start], Some(step)),
+                35 => store.flush(),
+                36 => (0..random.below(10)).for_each(|_| _ = store.engine.compact_work().unwrap()),
                 37..60 => {
                     if views.len() == 4 {
                         views.remove(random.index(4));
                     }
-                    views.push((engine.view(), model.clone()));
+                    views.push((store.engine.view(), store.model.clone()));
                 }
                 choice => {
                     let (view, model) = &views[random.index(views.len())];
-                    let mut expected: Vec<_> = model.clone().into_iter().collect();
-                    let mut direction = Direction::Forward;
-                    if choice % 2 == 0 {
-                        expected.reverse();
-                        direction = Direction::Backward;
-                    }
-                    let (pairs, _) = scan(view, direction, usize::MAX);
-                    assert_eq!(pairs, expected, "seed {seed}, step {step}");
+                    let range =
+                        if choice % 2 == 0 { Range::all().backward() } else { Range::all() };
+                    model.read(view, &range).unwrap();
                 }
             }
         }
@@ -278,13 +243,13 @@ fn skipping_dead_ranges_matches_a_sorted_map() {
 /// The scan's view predates more puts than the log of recent puts holds.
 #[test]
 fn an_old_view_does_not_hide_keys_that_were_put_since() {
-    let engine = new_engine();
-    write(&engine, 0..100, None);
-    let old = engine.view();
+    let mut store = Store::with(Options::default());
+    write(&mut store, 0..100, None);
+    let old = store.engine.view();
     assert_eq!(scan(&old, Direction::Forward, 1).0, []);
-    write(&engine, 100..200, None);
-    let old = engine.view();
-    write(&engine, [150].into_iter().chain(1000..20_000), Some(1));
+    write(&mut store, 100..200, None);
+    let old = store.engine.view();
+    write(&mut store, [150].into_iter().chain(1000..20_000), Some(1));
     assert_eq!(scan(&old, Direction::Forward, 1).0, []);
-    assert_eq!(scan(&engine.view(), Direction::Forward, 1).0, [(150, 1)]);
+    assert_eq!(scan(&store.engine.view(), Direction::Forward, 1).0, [(150, 1)]);
 }

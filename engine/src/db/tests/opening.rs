@@ -1,0 +1,158 @@
+//! Tests of opening and closing a store.
+
+use strandline_disk::Disk;
+
+use super::*;
+use crate::log_dir;
+
+/// Returns the setup of a closed store that has flushed one write.
+fn flushed() -> Setup {
+    let setup = Setup::new();
+    let db = setup.open();
+    write(&db, b"key", Durability::Disk).unwrap();
+    db.flush().unwrap();
+    setup
+}
+
+/// The replayed entries exceed the memtable limit, and no flush can succeed.
+#[test]
+fn a_store_opens_on_a_full_disk() {
+    let setup = Setup::new();
+    let db = setup.open();
+    for number in 0..200 {
+        db.put(KEYSPACE, &[number], &[number; 1000]).unwrap();
+    }
+    drop(db);
+
+    setup.disk.set_full(true);
+    let db = setup.with(|options| options.engine.memtable_size = 8 << 10).open();
+    for number in 0..200 {
+        assert_eq!(db.get(KEYSPACE, &[number]).unwrap().unwrap(), [number; 1000]);
+    }
+}
+
+/// Regression: such entries became durable, and the store could never be opened again.
+#[test]
+fn entries_that_cannot_be_applied_are_not_appended() {
+    let Setup { disk, options } = Setup::new();
+    let open = || Db::open_on_disk(disk.mount(), Path::new(DIR), options.clone()).unwrap();
+    let db = open();
+    let valid = entry(EntryKind::NOOP, b"");
+    for other in [
+        b"short".to_vec(),
+        entry(EntryKind::BATCH, b"no batch"),
+        entry(EntryKind::KEYSPACE, b""),
+        entry(EntryKind::MEMBERSHIP, b"\x01"),
+        command("of a server"),
+    ] {
+        let refused = db.append(&[&valid, &other], Durability::Disk);
+        assert!(matches!(refused, Err(Error::Malformed { .. })), "{refused:?}");
+    }
+
+    assert_eq!(db.append(&[&valid], Durability::Disk).unwrap(), Index(1));
+    drop(db);
+    assert_eq!(open().applied(), Index(1));
+}
+
+/// Regression: with the WAL deleted and nothing flushed, the store opened as empty.
+#[test]
+fn a_store_that_has_lost_its_log_is_not_opened_empty() {
+    let setup = Setup::new();
+    write(&setup.open(), b"key", Durability::Disk).unwrap();
+    for file in setup.disk.files() {
+        if file.path.starts_with(log_dir(Path::new(DIR))) {
+            setup.disk.remove(&file.path).unwrap();
+        }
+    }
+
+    for _ in 0..2 {
+        let error = setup.open_with(Commands::default()).unwrap_err();
+        assert!(error.to_string().contains("files are missing"), "{error}");
+    }
+}
+
+/// On a full disk the manifest may exist only in the page cache. A power cut can then bring back an
+/// earlier state, which needs the WAL.
+#[test]
+fn log_is_kept_until_the_manifest_is_durable() {
+    let setup = flushed();
+    setup.disk.set_full(true);
+    let db = setup.open();
+    assert!(db.reset_log(Index(2)).unwrap_err().is_full());
+    assert_eq!(db.log().last().0, 1);
+
+    setup.disk.set_full(false);
+    db.reset_log(Index(2)).unwrap();
+    assert_eq!(db.log().first().0, 2);
+    drop(db);
+    setup.disk.power_cut();
+    assert!(has(&setup.open(), b"key"));
+}
+
+/// Replay stalls, and the compaction that it waits for finds a corrupt table.
+#[test]
+fn store_opens_when_compaction_finds_corruption_during_replay() {
+    let mut setup = Setup::new();
+    let db = setup.open();
+    for _ in 0..5 {
+        write(&db, b"key", Durability::Disk).unwrap();
+        db.flush().unwrap();
+    }
+    db.put(KEYSPACE, b"key", b"last").unwrap();
+    drop(db);
+
+    tables(&setup.disk).iter().for_each(|path| setup.disk.corrupt(path, 40, &[0xa5; 8]));
+    setup.options.engine.level_0_trigger = 1;
+    setup.options.engine.level_0_max = 3;
+    let db = setup.open();
+    assert!(db.stats().0.compaction_error.is_some());
+    assert_eq!(db.get(KEYSPACE, b"key").unwrap().unwrap(), b"last");
+}
+
+/// Regression: a closed store wrote a manifest into a directory that it no longer owned.
+#[test]
+fn a_closed_store_confirms_nothing() {
+    let setup = flushed();
+    setup.disk.set_full(true);
+    let db = setup.open();
+    setup.disk.set_full(false);
+    db.close().unwrap();
+    assert!(matches!(db.confirm(), Err(Error::Closed)));
+}
+
+/// Regression: a closed handle kept compacting and removed tables that the next opener needed.
+#[test]
+fn a_closed_store_leaves_the_directory_alone() {
+    let setup = Setup::new();
+    let db = setup.open();
+    for number in 0..6 {
+        db.put(KEYSPACE, b"key", &[number]).unwrap();
+        db.flush().unwrap();
+    }
+    db.close().unwrap();
+
+    let next = setup.open();
+    assert!((0..30).all(|_| matches!(db.work(), Err(Error::Closed))));
+    drop(next);
+    assert_eq!(setup.open().get(KEYSPACE, b"key").unwrap().unwrap(), [5]);
+}
+
+/// Regression: a write at level `Memory` was accepted during close and lost.
+#[test]
+fn closing_loses_no_write() {
+    for seed in 0..50 {
+        let setup = Setup { disk: SimulatedDisk::new(seed), ..Setup::new() };
+        let db = setup.open();
+        let writing = db.clone();
+        let writer = std::thread::spawn(move || {
+            (0_u64..).take_while(|_| write(&writing, b"a", Durability::Memory).is_ok()).count()
+        });
+        while db.applied() < Index(5 + seed) {
+            std::thread::yield_now();
+        }
+
+        db.close().unwrap();
+        let count = writer.join().unwrap();
+        assert_eq!(setup.open().applied(), Index(count as u64), "seed {seed}");
+    }
+}

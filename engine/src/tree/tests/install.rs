@@ -1,0 +1,182 @@
+//! Tests of installing a checkpoint.
+
+use std::collections::BTreeSet;
+
+use strandline_disk::simulated::Survival;
+
+use super::*;
+use crate::InstallProgress;
+use crate::testing::{STAGING, stage};
+
+/// Returns a store at index 60 with three tables and a second keyspace.
+fn source() -> Store {
+    let mut store = Store::with(Options::default());
+    store.append(Logged::Create("more".into()));
+    for index in 2..=60 {
+        store.put(0, index % 25, 12);
+        if index % 20 == 0 {
+            store.settle();
+        }
+    }
+    store
+}
+
+/// Returns a store with a state of its own, which is flushed up to index 5.
+fn receiver(disk: &Arc<SimulatedDisk>) -> Result<Store> {
+    let mut store = Store::open(disk, Options::default(), &[])?;
+    (0..5).for_each(|_| store.write(batch(b"old", b"flushed")));
+    seal(&store.engine);
+    work_all(&store.engine)?;
+    store.write(batch(b"old", b"in memory"));
+    Ok(store)
+}
+
+#[test]
+fn checkpoint_replaces_the_whole_state() {
+    let mut store = receiver(&SimulatedDisk::new(2)).unwrap();
+    store.install(&source()).unwrap();
+    store.check();
+    assert_eq!((store.engine.applied(), store.engine.flushed()), (Index(60), Index(60)));
+    assert_eq!(store.engine.machine_state(), machine_state(Index(60)));
+
+    store.put(0, 61, 12);
+    store.settle();
+    store.check();
+    store.reopen();
+    store.check();
+}
+
+/// Regression: the new tables became visible at the old index, where they lack most keys.
+#[test]
+fn a_view_taken_during_an_installation_is_consistent() {
+    let source = source();
+    let engine = receiver(&SimulatedDisk::new(6)).unwrap().engine;
+    let install = prepare_install(&engine, &source.engine.checkpoint()).unwrap();
+    std::thread::scope(|scope| {
+        // The installation blocks on this lock just after the new tables become visible.
+        let obsolete = engine.obsolete.lock().unwrap();
+        scope.spawn(|| engine.finish_install(&install).unwrap());
+        while engine.flushed() < install.index() {
+            std::thread::yield_now();
+        }
+
+        let view = engine.view();
+        drop(obsolete);
+        assert_eq!(view.index(), install.index());
+        source.model.check(&view);
+    });
+}
+
+/// Regression: the linked tables used space until the store was reopened.
+#[test]
+fn an_abandoned_checkpoint_leaves_no_files() {
+    let source = source();
+    let mut store = receiver(&SimulatedDisk::new(7)).unwrap();
+    let before = tables(&store.disk);
+    stage(&*store.disk, &source.engine.checkpoint()).unwrap();
+    let mut install = store.engine.begin_install(Path::new(STAGING)).unwrap();
+    store.engine.continue_install(&mut install, &mut BTreeSet::new()).unwrap();
+    assert_eq!(tables(&store.disk).len(), before.len() + 1);
+    drop(install);
+    assert_eq!(tables(&store.disk), before);
+
+    store.install(&source).unwrap();
+    store.settle();
+    assert_eq!(tables(&store.disk).len(), tables(&source.disk).len());
+    store.check();
+}
+
+#[test]
+fn every_fault_at_every_operation_leaves_one_state_or_the_other() {
+    let source = source();
+    let install = |disk: &Arc<SimulatedDisk>| receiver(disk)?.install(&source);
+    let undisturbed = SimulatedDisk::new(2);
+    install(&undisturbed).unwrap();
+
+    for fault in [Fault::PowerCut, Fault::Kill, Fault::Eio] {
+        for at in 1..=undisturbed.operations() {
+            println!("{fault:?} at {at}");
+            let disk = SimulatedDisk::new(at);
+            disk.set_survival(Survival::of(500));
+            disk.fail_at(at, fault);
+            let _ = install(&disk);
+            restart(&disk);
+
+            let engine = Engine::open(disk, Path::new(DIR), Options::default()).unwrap();
+            assert!(engine.verify().is_clean());
+            match engine.flushed() {
+                Index(60) => source.model.check(&engine.view()),
+                flushed => assert!(flushed <= Index(5), "{flushed}"),
+            }
+        }
+    }
+}
+
+#[test]
+fn a_corrupt_table_is_refused() {
+    let checkpoint = source().engine.checkpoint();
+    let Store { disk, engine, .. } = Store::new(3);
+    let staging = Path::new(STAGING);
+    stage(&*disk, &checkpoint).unwrap();
+    let first = checkpoint.files().remove(1).name;
+    disk.flip_bit(&staging.join(&first), 8 * 100);
+
+    let mut install = engine.begin_install(staging).unwrap();
+    let mut checked = BTreeSet::new();
+    let mut proceed = |install: &mut _| engine.continue_install(install, &mut checked).unwrap();
+    assert!(
+        matches!(proceed(&mut install), InstallProgress::Corrupt { name, .. } if name == first)
+    );
+
+    // Repair the file, and the installation continues from there.
+    disk.flip_bit(&staging.join(first), 8 * 100);
+    while matches!(proceed(&mut install), InstallProgress::Part) {}
+
+    // A restarted installation must not verify the tables again. For a large state that could take
+    // longer than the leader retains its log.
+    assert!(matches!(proceed(&mut engine.begin_install(staging).unwrap()), InstallProgress::All));
+    engine.finish_install(&install).unwrap();
+    assert!(engine.verify().is_clean());
+}
+
+/// Regression: tables with the same number and section lengths have the same CRC-32. They had the
+/// same name, and a node mistook its own table for the one being sent.
+#[test]
+fn table_with_the_same_crc_and_other_values_is_rejected() {
+    let Store { disk, engine, .. } = Store::new(2);
+    let [own, meant] = [b"ours", b"them"].map(|value| {
+        let mut source = Store::new(1);
+        source.write(batch(b"key", value));
+        source.flush();
+        stage(&*disk, &source.engine.checkpoint()).unwrap();
+        source.engine.checkpoint().files().remove(1)
+    });
+    assert_eq!((own.len, own.checksum), (meant.len, meant.checksum));
+    assert_ne!(own.name, meant.name);
+
+    // The wrong table is also rejected under the right name.
+    let staging = Path::new(STAGING);
+    disk.rename(&staging.join(own.name), &staging.join(meant.name)).unwrap();
+    let mut install = engine.begin_install(staging).unwrap();
+    let progress = engine.continue_install(&mut install, &mut BTreeSet::new());
+    assert!(matches!(progress, Ok(InstallProgress::Corrupt { .. })), "{progress:?}");
+}
+
+/// An installed table is the same file and keeps its content name, so it can be passed on.
+#[test]
+fn files_that_the_store_already_has_are_recognized() {
+    let mut source = source();
+    let files = source.engine.checkpoint().files().split_off(1);
+    for seed in [4, 5] {
+        let mut store = receiver(&SimulatedDisk::new(seed)).unwrap();
+        store.install(&source).unwrap();
+        store.check();
+
+        assert_eq!(store.engine.checkpoint().files()[1..], files);
+        for file in &files {
+            let bytes = store.disk.visible_content(&store.engine.files()[&file.name]).unwrap();
+            assert_eq!(crc32fast::hash(&bytes), file.checksum);
+        }
+        source = store;
+    }
+}
