@@ -18,6 +18,9 @@ const CANARIES: &[(u8, u64, Simulation)] = &[
     (canary::CONCURRENT_GARBAGE_LOST, 20, common::compactions::run),
     (canary::RESERVE_SPENT_ON_GROWTH, 20, common::full_disk::run),
     (canary::RESERVE_NOT_HELD, 20, common::full_disk::run),
+    (canary::BLOCK_VERIFIED_ONLY_ONCE, 50, |seed| {
+        common::bit_rot::run(seed, ".table").map(u64::from)
+    }),
 ];
 
 /// The canary switch is process-wide, so this binary has a single test.
@@ -38,11 +41,6 @@ fn every_canary_is_caught_within_its_budget() {
             None => missed.push((number, budget)),
         }
     }
-
-    canary::switch_on(canary::BLOCK_VERIFIED_ONLY_ONCE);
-    let wrong = (1..=50).find_map(|seed| common::bit_rot::run(seed, ".table").err());
-    canary::switch_on(0);
-    println!("canary {}: {}", canary::BLOCK_VERIFIED_ONLY_ONCE, wrong.expect("it is caught"));
 
     assert!(missed.is_empty(), "not caught (number, budget): {missed:?}");
 }

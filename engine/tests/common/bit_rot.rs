@@ -1,19 +1,16 @@
 //! Flips bits in the files of a running store, before or after their bytes were read. The store
 //! then compacts, is copied and restarts, and every read must give the right value or an error.
 
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 
 use strandline_disk::simulated::{Random, SimulatedDisk};
-use strandline_engine::{Batch, Db, DbOptions, Durability, KeyspaceId, Range, Read, Worked};
+use strandline_engine::{Batch, Db, DbOptions, Durability, Range, Read};
 use strandline_wal::Lsn;
 
-use super::{DIR, Nothing, Pairs, options};
+use super::{DIR, KEYSPACE, Pairs, files, open, options, work};
 
 /// The kinds of file, by a part of their names. Tables and value files have the same suffix.
 pub(crate) const KINDS: [&str; 4] = [".table", ".segment", "MANIFEST", "CURRENT"];
-
-const KEYSPACE: KeyspaceId = KeyspaceId::DEFAULT;
 
 /// Whether any read failed, or the description of a wrong answer.
 type Outcome = Result<bool, String>;
@@ -43,7 +40,7 @@ impl Store {
             }
             self.pairs.insert(key, value);
             self.entries.push(batch.as_entry().to_vec());
-            while matches!(self.db.work(), Ok(Worked::Done)) {}
+            let _ = work(&self.db);
         }
     }
 
@@ -116,8 +113,7 @@ fn read_checkpoint(db: &Db) -> Outcome {
 
 /// Flips a bit in each of a few files whose names contain `kind`.
 fn flip(disk: &SimulatedDisk, kind: &str, random: &mut Random) {
-    let paths = disk.files().into_iter().map(|file| file.path);
-    let paths: Vec<PathBuf> = paths.filter(|path| path.to_string_lossy().contains(kind)).collect();
+    let paths = files(disk, kind);
     for _ in 0..3 {
         let path = &paths[random.index(paths.len())];
         // Most of a segment can be unused.
@@ -133,9 +129,7 @@ pub(crate) fn run(seed: u64, kind: &str) -> Outcome {
     let mut options = DbOptions { retained_entries: 100, ..options() };
     options.engine.memtable_size = 32 << 10;
     options.engine.block_cache_size = [0, 20 << 10, 1 << 20][random.index(3)];
-    let open = |disk: &Arc<SimulatedDisk>| {
-        Db::open_with(disk.clone(), Path::new(DIR), options.clone(), Box::new(Nothing))
-    };
+    let open = |disk: &SimulatedDisk| open(disk, &options);
 
     let disk = SimulatedDisk::new(seed);
     let mut store = Store { db: open(&disk).unwrap(), pairs: Pairs::new(), entries: Vec::new() };

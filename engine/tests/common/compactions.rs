@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use strandline_disk::simulated::{Random, SimulatedDisk};
-use strandline_engine::{Batch, Engine, Index, KeyspaceId, Options, Range, Read, Result, Worked};
+use strandline_engine::{Batch, Engine, Index, Options, Result, Worked};
 
-use super::Pairs;
+use super::{KEYSPACE, Pairs, contents};
 
 /// Writes faster than it compacts, so that several levels and the value files are due together.
 /// Returns the first difference from a sorted map, or the first inconsistency.
@@ -36,10 +36,7 @@ pub(crate) fn run(seed: u64) -> std::result::Result<u64, String> {
         if let Some(error) = engine.verify().corruption.first() {
             return Err(format!("verify: {error}"));
         }
-        let view = engine.view();
-        let pairs = view.range(KeyspaceId::DEFAULT, Range::all());
-        let found: Result<Pairs> = pairs.map(|pair| pair.map(|(k, v)| (k, v.to_vec()))).collect();
-        if found.map_err(text)? != expected {
+        if contents(&engine.view()).map_err(text)? != expected {
             return Err(format!("a scan shows another state in round {round}"));
         }
     }
@@ -52,12 +49,12 @@ fn write(engine: &Engine, random: &mut Random, expected: &mut Pairs) -> Result<(
     for _ in 0..30 {
         let key = format!("key{:03}", random.below(600)).into_bytes();
         if random.chance(200) {
-            batch.delete(KeyspaceId::DEFAULT, &key)?;
+            batch.delete(KEYSPACE, &key)?;
             expected.remove(&key);
         } else {
             let mut value = vec![0; random.index(100)];
             random.fill(&mut value);
-            batch.put(KeyspaceId::DEFAULT, &key, &value)?;
+            batch.put(KEYSPACE, &key, &value)?;
             expected.insert(key, value);
         }
     }

@@ -10,11 +10,9 @@ use std::time::Duration;
 
 use strandline_disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 use strandline_disk::{Disk, OpenMode};
-use strandline_engine::{
-    Batch, Db, DbOptions, Durability, Error, KeyspaceId, Read, Result, Worked, with_reserve,
-};
+use strandline_engine::{Batch, Db, Durability, Error, Result, with_reserve};
 
-use super::{DIR, Pairs};
+use super::{DIR, KEYSPACE, Pairs, contents, defaults, work};
 
 const CAPACITY: u64 = 16 << 20;
 const FILLER: &str = "/filler";
@@ -32,8 +30,7 @@ struct Run {
 }
 
 fn open(disk: &Arc<SimulatedDisk>) -> Result<Db> {
-    let options = DbOptions { background: false, ..DbOptions::default() };
-    Db::open_on_disk(with_reserve(disk.mount(), Path::new(DIR)), Path::new(DIR), options)
+    Db::open_on_disk(with_reserve(disk.mount(), Path::new(DIR)), Path::new(DIR), defaults())
 }
 
 impl Run {
@@ -45,7 +42,7 @@ impl Run {
                 let (mut key, mut value) = (vec![0; 8], vec![0; self.value_len]);
                 self.random.fill(&mut key);
                 self.random.fill(&mut value);
-                batch.put(KeyspaceId::DEFAULT, &key, &value)?;
+                batch.put(KEYSPACE, &key, &value)?;
                 added.insert(key, value);
             }
 
@@ -64,7 +61,7 @@ impl Run {
         let chosen = self.pairs.keys().filter(|_| self.random.below(100) < percent);
         for keys in chosen.cloned().collect::<Vec<_>>().chunks(200) {
             let mut batch = Batch::new();
-            keys.iter().try_for_each(|key| batch.delete(KeyspaceId::DEFAULT, key))?;
+            keys.iter().try_for_each(|key| batch.delete(KEYSPACE, key))?;
             self.db.write(&batch, Durability::Disk)?;
             keys.iter().for_each(|key| drop(self.pairs.remove(key)));
         }
@@ -73,13 +70,7 @@ impl Run {
 
     /// Does what the background threads would do now.
     fn work(&self) -> Result<()> {
-        loop {
-            match self.db.work() {
-                Ok(Worked::Done) => {}
-                Err(error) if !error.is_full() => return Err(error),
-                _ => return Ok(()),
-            }
-        }
+        work(&self.db).or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })
     }
 
     /// Lets a few seconds pass.
@@ -108,11 +99,8 @@ impl Run {
     }
 
     fn compare(&self) -> Result<()> {
-        let view = self.db.view();
-        let pairs = view.range(KeyspaceId::DEFAULT, strandline_engine::Range::all());
-        let found: Result<Pairs> =
-            pairs.map(|pair| pair.map(|(key, value)| (key, value.to_vec()))).collect();
-        expect(found? == self.pairs, "the store differs from the acknowledged writes")
+        let found = contents(&self.db.view())?;
+        expect(found == self.pairs, "the store differs from the acknowledged writes")
     }
 
     /// Takes all free space, as another program would.

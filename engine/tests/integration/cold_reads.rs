@@ -1,16 +1,12 @@
 //! Checks how much a read fetches from the disk, and the reads that do not wait for it.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use strandline_disk::simulated::{Random, SimulatedDisk};
-use strandline_engine::{
-    Batch, Db, DbOptions, Durability, Error, KeyspaceId, MemoryBudget, Range, Read,
-};
+use strandline_engine::{Batch, Db, DbOptions, Durability, Error, MemoryBudget, Range, Read};
 
-use crate::common::{DIR, Nothing, options};
+use crate::common::{KEYSPACE, open, options};
 
-const KEYSPACE: KeyspaceId = KeyspaceId::DEFAULT;
 const COUNT: u64 = 3000;
 
 fn key(number: u64) -> Vec<u8> {
@@ -29,7 +25,7 @@ fn cold_store(budget: &MemoryBudget) -> (Arc<SimulatedDisk>, Db) {
     let disk = SimulatedDisk::new(1);
     let mut options = DbOptions { engine: Default::default(), ..options() };
     options.engine.memory_budget = Some(budget.clone());
-    let db = Db::open_with(disk.clone(), Path::new(DIR), options, Box::new(Nothing)).unwrap();
+    let db = open(&disk, &options).unwrap();
     for number in 0..COUNT {
         let mut batch = Batch::new();
         batch.put(KEYSPACE, &key(number), &value(number)).unwrap();

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use strandline_disk::simulated::{Random, SimulatedDisk, Survival};
-use strandline_engine::{Db, DbOptions, KeyspaceId, Worked};
+use strandline_engine::{Db, Worked};
 
-use crate::common::{Nothing, options};
+use crate::common::{KEYSPACE, defaults, open, options, work};
 
 /// A new store's directory was created outside the `Disk` trait without syncing its parent, so a
 /// power cut lost the store and its first acknowledged writes.
@@ -14,31 +14,31 @@ fn the_directory_of_a_new_store_outlives_a_power_cut() {
     let dir = Path::new("/not/there/yet");
     let disk = SimulatedDisk::new(1);
     disk.set_survival(Survival::NOTHING);
-    let open = || Db::open_with(disk.mount(), dir, options(), Box::new(Nothing)).unwrap();
+    let open = || Db::open_on_disk(disk.mount(), dir, options()).unwrap();
 
     let db = open();
-    db.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
+    db.put(KEYSPACE, b"key", b"value").unwrap();
     disk.power_cut();
     drop(db);
 
     let db = open();
-    assert_eq!(db.get(KeyspaceId::DEFAULT, b"key").unwrap().as_deref(), Some(&b"value"[..]));
+    assert_eq!(db.get(KEYSPACE, b"key").unwrap().as_deref(), Some(&b"value"[..]));
     assert!(!dir.exists(), "nothing was created on the real disk");
 }
 
 /// A deletion was refused, because the output of a compaction had taken the last free space.
 #[test]
 fn a_deletion_takes_the_space_of_a_running_compaction() {
-    let mut options = DbOptions { background: false, ..DbOptions::default() };
+    let mut options = defaults();
     options.wal.segment_size = 64 << 10;
     let disk = SimulatedDisk::new(1);
-    let db = Db::open_on_disk(disk.clone(), Path::new("/db"), options).unwrap();
+    let db = open(&disk, &options).unwrap();
 
     let mut random = Random::new(1);
     for count in 1..=4000 {
         let mut row = [0; 900];
         random.fill(&mut row);
-        db.put(KeyspaceId::DEFAULT, &row[..8], &row).unwrap();
+        db.put(KEYSPACE, &row[..8], &row).unwrap();
         if count % 700 == 0 {
             db.flush().unwrap();
         }
@@ -50,7 +50,7 @@ fn a_deletion_takes_the_space_of_a_running_compaction() {
         lowest = lowest.min(disk.used());
     }
     disk.set_capacity(Some(disk.used()));
-    (0..200_u8).for_each(|key| assert!(db.delete(KeyspaceId::DEFAULT, &[key]).is_ok(), "{key}"));
+    (0..200_u8).for_each(|key| assert!(db.delete(KEYSPACE, &[key]).is_ok(), "{key}"));
 }
 
 /// Deleted data was never reclaimed, because its tombstones were too small to trigger a compaction.
@@ -61,30 +61,28 @@ fn deleted_data_is_reclaimed() {
         let mut options = options();
         // Fill three levels, with more overlap than one compaction takes.
         (options.engine.table_size, options.engine.level_1_size) = (4 << 10, 32 << 10);
-        let disk = SimulatedDisk::new(1);
-        let db = Db::open_with(disk.clone(), Path::new("/db"), options, Box::new(Nothing)).unwrap();
-        let work = |db: &Db| while db.work().unwrap() != Worked::Idle {};
-        let size = |db: &Db| db.stats().0.levels.iter().map(|level| level.bytes).sum::<u64>();
+        let db = open(&SimulatedDisk::new(1), &options).unwrap();
+        let settled_size = || {
+            db.flush().and_then(|()| work(&db)).unwrap();
+            db.stats().0.stored_bytes()
+        };
+
         let (count, mut value, mut random) = (800_u32, [0; 1000], Random::new(1));
         for number in 0..count {
             random.fill(&mut value);
-            db.put(KeyspaceId::DEFAULT, &(number * 7919 % count).to_le_bytes(), &value).unwrap();
+            db.put(KEYSPACE, &(number * 7919 % count).to_le_bytes(), &value).unwrap();
             db.work().unwrap();
         }
-        db.flush().unwrap();
-        work(&db);
-        let full = size(&db);
+        let full = settled_size();
         assert!(full > u64::from(count) * 900);
         for number in (0..count).filter(|number| !is_kept(*number)) {
-            db.delete(KeyspaceId::DEFAULT, &number.to_le_bytes()).unwrap();
+            db.delete(KEYSPACE, &number.to_le_bytes()).unwrap();
         }
-        db.flush().unwrap();
-        work(&db);
-        let left = size(&db);
+        let left = settled_size();
         let kept = u64::try_from((0..count).filter(|number| is_kept(*number)).count()).unwrap();
         assert!(left <= full / u64::from(count) * kept + full / 5, "{left} of {full}");
         for number in 0..count {
-            let found = db.get(KeyspaceId::DEFAULT, &number.to_le_bytes()).unwrap();
+            let found = db.get(KEYSPACE, &number.to_le_bytes()).unwrap();
             assert_eq!(found.is_some(), is_kept(number), "{number}");
         }
     }

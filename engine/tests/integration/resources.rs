@@ -1,15 +1,14 @@
 //! Checks that disk space comes back by itself and that memory stays within its budget.
 
-use std::path::Path;
 use std::time::Duration;
 
 use strandline_disk::simulated::{Random, SimulatedDisk};
-use strandline_engine::{Batch, Db, DbOptions, Durability, KeyspaceId, MemoryBudget, Worked};
+use strandline_engine::{Batch, Db, DbOptions, Durability, Index, MemoryBudget};
 
-use crate::common::Nothing;
+use crate::common::{KEYSPACE, defaults, files, open, work};
 
 fn options() -> DbOptions {
-    let mut options = DbOptions { background: false, ..DbOptions::default() };
+    let mut options = defaults();
     options.wal.segment_size = 1 << 20;
     options.wal.group_size_max = 64 << 10;
     options.engine.memtable_size = 1 << 20;
@@ -18,8 +17,15 @@ fn options() -> DbOptions {
     options
 }
 
-fn open(options: DbOptions) -> Db {
-    Db::open_with(SimulatedDisk::new(1), Path::new("/db"), options, Box::new(Nothing)).unwrap()
+fn new_store(options: &DbOptions) -> Db {
+    open(&SimulatedDisk::new(1), options).unwrap()
+}
+
+/// Opens a store whose memtables are limited only by `budget`.
+fn within(budget: &MemoryBudget, mut options: DbOptions) -> Db {
+    options.engine.memtable_size = 64 << 20;
+    options.engine.memory_budget = Some(budget.clone());
+    new_store(&options)
 }
 
 /// Puts `value` under each key, or deletes the keys.
@@ -27,15 +33,11 @@ fn write(db: &Db, keys: impl IntoIterator<Item = u32>, value: Option<&[u8]>) {
     let mut batch = Batch::new();
     for key in keys {
         match value {
-            Some(value) => batch.put(KeyspaceId::DEFAULT, &key.to_le_bytes(), value).unwrap(),
-            None => batch.delete(KeyspaceId::DEFAULT, &key.to_le_bytes()).unwrap(),
+            Some(value) => batch.put(KEYSPACE, &key.to_le_bytes(), value).unwrap(),
+            None => batch.delete(KEYSPACE, &key.to_le_bytes()).unwrap(),
         }
     }
     db.write(&batch, Durability::Memory).unwrap();
-}
-
-fn work(db: &Db) {
-    while db.work().unwrap() == Worked::Done {}
 }
 
 /// Writes 20,000 small values, and 100 of 64 KiB among them. Returns the keys of the large ones.
@@ -45,72 +47,67 @@ fn load(db: &Db) -> impl Iterator<Item = u32> + use<> {
     for group in 0..100 {
         write(db, group * 200..(group + 1) * 200, Some(b"small"));
         write(db, [group * 200], Some(&large));
-        work(db);
+        work(db).unwrap();
     }
     db.flush().unwrap();
-    work(db);
+    work(db).unwrap();
     assert!(db.stats().0.stored_bytes() > 6 << 20);
     (0..100).map(|group| group * 200)
 }
 
 #[test]
 fn a_few_deleted_or_overwritten_large_values_are_reclaimed() {
-    for replacement in [None, Some(&b"small"[..])] {
-        for large_value_len_min in [1 << 10, usize::MAX] {
-            let mut options = options();
-            options.engine.large_value_len_min = large_value_len_min;
-            if large_value_len_min == usize::MAX && replacement.is_some() {
-                // Inline values that are overwritten wait for a regular compaction.
-                continue;
-            }
-            let db = open(options);
-            write(&db, load(&db), replacement);
-            assert!(db.reclaim_space().unwrap());
-            work(&db);
-            let stats = db.stats().0;
-            assert!(stats.stored_bytes() < 1 << 20, "{replacement:?}: {stats:?}");
-        }
+    // Inline values that are overwritten wait for a regular compaction.
+    for (large_value_len_min, replacement) in
+        [(1 << 10, None), (1 << 10, Some(&b"small"[..])), (usize::MAX, None)]
+    {
+        let mut options = options();
+        options.engine.large_value_len_min = large_value_len_min;
+        let db = new_store(&options);
+        write(&db, load(&db), replacement);
+        assert!(db.reclaim_space().unwrap());
+        work(&db).unwrap();
+        let stats = db.stats().0;
+        assert!(stats.stored_bytes() < 1 << 20, "{replacement:?}: {stats:?}");
     }
 }
 
 #[test]
 fn values_that_a_view_kept_alive_are_reclaimed_after_it_closes() {
     let disk = SimulatedDisk::new(1);
-    let db = Db::open_with(disk.clone(), Path::new("/db"), options(), Box::new(Nothing)).unwrap();
-    let table_bytes = || -> usize {
-        let paths = disk.files().into_iter().map(|file| file.path);
-        let tables = paths.filter(|path| path.extension().is_some_and(|end| end == "table"));
-        tables.map(|path| disk.visible_content(&path).unwrap().len()).sum()
-    };
+    let db = open(&disk, &options()).unwrap();
+    let len = |path: &_| disk.visible_content(path).unwrap().len();
+    let table_bytes =
+        || files(&disk, ".table").iter().map(|path| len(path.as_path())).sum::<usize>();
 
     let (large, view) = (load(&db), db.view());
     write(&db, large, None);
     assert!(db.reclaim_space().unwrap());
-    work(&db);
+    work(&db).unwrap();
     assert!(table_bytes() > 6 << 20);
 
     drop(view);
-    work(&db);
+    work(&db).unwrap();
     assert!(table_bytes() < 1 << 20, "{:?}", db.stats().0);
 }
 
 /// The sealed memtable is not durable, and no writer is left to sync it.
 #[test]
 fn deletions_behind_an_unsynced_memtable_are_reclaimed() {
-    let db = open(options());
+    let db = new_store(&options());
     let large = load(&db);
     write(&db, 100_000..110_000, Some(b"small"));
     write(&db, large, None);
     assert_eq!(db.stats().0.sealed, 1);
     while db.reclaim_space().unwrap() {
-        work(&db);
+        work(&db).unwrap();
     }
     assert!(db.stats().0.stored_bytes() < 1 << 20, "{:?}", db.stats().0);
 }
 
 #[test]
 fn a_few_small_writes_are_not_flushed_early() {
-    let db = open(options());
+    let db = new_store(&options());
     write(&db, 0..5000, Some(b"small"));
     write(&db, 0..50, None);
     assert!(!db.reclaim_space().unwrap());
@@ -118,7 +115,7 @@ fn a_few_small_writes_are_not_flushed_early() {
 
 #[test]
 fn tombstones_are_compacted_under_a_trickle_of_writes() {
-    let db = open(DbOptions { background: true, ..options() });
+    let db = new_store(&DbOptions { background: true, ..options() });
     write(&db, 1..5000, Some(b"small"));
     db.flush().unwrap();
     write(&db, 1..5000, None);
@@ -133,15 +130,12 @@ fn tombstones_are_compacted_under_a_trickle_of_writes() {
 #[test]
 fn several_stores_stay_within_one_budget() {
     let budget = MemoryBudget::new(4 << 20);
-    let mut options = options();
-    options.engine.memtable_size = 64 << 20;
-    options.engine.memory_budget = Some(budget.clone());
-    let stores = [(); 3].map(|()| open(options.clone()));
+    let stores = [(); 3].map(|()| within(&budget, options()));
     let value = [7; 500];
     for group in 0..600 {
         for db in &stores {
             write(db, group * 10..(group + 1) * 10, Some(&value));
-            assert!(db.get(KeyspaceId::DEFAULT, &(group * 5).to_le_bytes()).unwrap().is_some());
+            assert!(db.get(KEYSPACE, &(group * 5).to_le_bytes()).unwrap().is_some());
             assert!(budget.usage().total() <= budget.limit(), "{:?}", budget.usage());
         }
     }
@@ -157,10 +151,7 @@ fn several_stores_stay_within_one_budget() {
 #[test]
 fn a_store_keeps_writing_after_its_budget_shrinks() {
     let budget = MemoryBudget::new(1 << 30);
-    let mut options = options();
-    options.engine.memtable_size = 64 << 20;
-    options.engine.memory_budget = Some(budget.clone());
-    let db = open(options);
+    let db = within(&budget, options());
     for group in 0..100 {
         write(&db, group * 100..(group + 1) * 100, Some(&[7; 500]));
     }
@@ -176,9 +167,7 @@ fn a_store_keeps_writing_after_its_budget_shrinks() {
 #[test]
 fn many_stores_stay_within_one_budget() {
     let budget = MemoryBudget::new(16 << 20);
-    let mut options = DbOptions { background: false, ..DbOptions::default() };
-    options.engine.memory_budget = Some(budget.clone());
-    let stores = [(); 20].map(|()| open(options.clone()));
+    let stores = [(); 20].map(|()| within(&budget, defaults()));
 
     for db in &stores {
         (0..4).for_each(|group| write(db, group * 50..(group + 1) * 50, Some(&[7; 500])));
@@ -190,8 +179,7 @@ fn many_stores_stay_within_one_budget() {
 #[test]
 fn a_store_with_one_key_and_default_options_is_small() {
     let disk = SimulatedDisk::new(1);
-    let options = DbOptions::default();
-    let db = Db::open_with(disk.clone(), Path::new("/db"), options, Box::new(Nothing)).unwrap();
+    let db = open(&disk, &DbOptions::default()).unwrap();
     write(&db, [1], Some(b"value"));
     db.close().unwrap();
     assert!(disk.used() <= 2 << 20, "{} bytes", disk.used());
@@ -201,13 +189,9 @@ fn a_store_with_one_key_and_default_options_is_small() {
 fn a_closing_store_trims_its_log_except_for_a_reader_that_was_just_stopped() {
     for is_held in [false, true] {
         let disk = SimulatedDisk::new(1);
-        let open = || {
-            let options =
-                DbOptions { background: false, shrink_on_close: true, ..DbOptions::default() };
-            Db::open_with(disk.mount(), Path::new("/db"), options, Box::new(Nothing)).unwrap()
-        };
+        let open = || open(&disk, &DbOptions { shrink_on_close: true, ..defaults() }).unwrap();
         let db = open();
-        let hold = is_held.then(|| db.hold_log(strandline_engine::Index(1)));
+        let hold = is_held.then(|| db.hold_log(Index(1)));
         (0..40).for_each(|key| write(&db, [key], Some(&[7; 64 << 10])));
         drop(hold);
         db.close().unwrap();

@@ -1,33 +1,33 @@
 //! Checks that an open store notices corrupt and missing files that nothing reads.
 
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use strandline_disk::{Disk, SimulatedDisk};
-use strandline_engine::{Db, DbOptions, KeyspaceId};
+use strandline_engine::{Db, DbOptions, Index};
 
-use crate::common::{DIR, open, options};
+use crate::common::{KEYSPACE, files, open, options};
 
 /// Writes one table and one value file, and more than one segment of the WAL.
 fn fill(db: &Db) {
-    db.keep_from(Some(strandline_engine::Index(1)));
+    db.keep_from(Some(Index(1)));
     for key in 0..15 {
-        db.put(KeyspaceId::DEFAULT, &[key], &[key; 2000]).unwrap();
+        db.put(KEYSPACE, &[key], &[key; 2000]).unwrap();
     }
     db.flush().unwrap();
-    db.put(KeyspaceId::DEFAULT, b"last", &[7; 2000]).unwrap();
+    db.put(KEYSPACE, b"last", &[7; 2000]).unwrap();
 }
 
-/// Returns the files whose name contains `part`, sorted.
-fn files(disk: &SimulatedDisk, part: &str) -> Vec<PathBuf> {
-    let mut paths: Vec<_> = disk.files().into_iter().map(|file| file.path).collect();
-    paths.retain(|path| path.to_string_lossy().contains(part));
-    paths.sort();
-    paths
+/// Waits for something that the background scrub does.
+fn wait_until(db: &Db, is_done: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(120);
+    while !is_done() {
+        assert!(Instant::now() < deadline, "{:?}", db.findings());
+        std::thread::sleep(Duration::from_millis(20));
+    }
 }
 
-fn damage(disk: &Arc<SimulatedDisk>, path: &Path, offset: u64, is_removed: bool) {
+fn damage(disk: &SimulatedDisk, path: &Path, offset: u64, is_removed: bool) {
     if is_removed { disk.remove(path).unwrap() } else { disk.flip_bit(path, 8 * offset) }
 }
 
@@ -40,7 +40,7 @@ fn corrupt_and_missing_tables_value_files_and_segments_are_reported() {
     for (part, place, offset) in [(".table", 0, 50), (".table", 1, 50), (".segment", 0, 4200)] {
         for is_removed in [false, true] {
             let disk = SimulatedDisk::new(1);
-            let db = open(&disk).unwrap();
+            let db = open(&disk, &options()).unwrap();
             fill(&db);
             scrub_once(&db);
             assert!(db.findings().is_empty());
@@ -62,7 +62,7 @@ fn a_corrupt_or_missing_manifest_is_written_again() {
     for part in ["MANIFEST", "CURRENT"] {
         for is_removed in [false, true] {
             let disk = SimulatedDisk::new(2);
-            let db = open(&disk).unwrap();
+            let db = open(&disk, &options()).unwrap();
             fill(&db);
             damage(&disk, &files(&disk, part)[0], 10, is_removed);
 
@@ -78,7 +78,7 @@ fn a_corrupt_or_missing_manifest_is_written_again() {
 
             let digest = db.digest().unwrap();
             disk.power_cut();
-            assert_eq!(open(&disk).unwrap().digest().unwrap(), digest);
+            assert_eq!(open(&disk, &options()).unwrap().digest().unwrap(), digest);
         }
     }
 }
@@ -86,45 +86,32 @@ fn a_corrupt_or_missing_manifest_is_written_again() {
 #[test]
 fn a_store_scrubs_in_the_background() {
     let disk = SimulatedDisk::new(3);
-    let options = DbOptions { background: true, ..options() };
-    let db = Db::open_on_disk(disk.clone(), Path::new(DIR), options).unwrap();
+    let db = open(&disk, &DbOptions { background: true, ..options() }).unwrap();
     fill(&db);
     disk.flip_bit(&files(&disk, ".table")[0], 8 * 50);
-
-    let deadline = Instant::now() + Duration::from_secs(120);
-    while db.findings().is_empty() {
-        assert!(Instant::now() < deadline, "the corruption was not found");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait_until(&db, || !db.findings().is_empty());
 }
 
 /// The WAL is the only durable copy of these writes, and the memtable the only good one.
 #[test]
 fn writes_in_a_corrupt_or_missing_segment_are_saved_from_memory() {
     for (count, is_removed) in [(3, false), (12, false), (12, true)] {
+        println!("{count} writes, removed: {is_removed}");
         let disk = SimulatedDisk::new(4);
         let mut options = DbOptions { background: true, ..options() };
         options.engine.memtable_size = 1 << 20;
-        options.wal.segment_size = 64 << 10;
         options.scrub_bytes_per_second = 100 << 20;
-        let open = || Db::open_on_disk(disk.mount(), Path::new(DIR), options.clone()).unwrap();
-        let put = |db: &Db, key| db.put(KeyspaceId::DEFAULT, &[key], &[key; 8000]).unwrap();
+        let open = || open(&disk, &options).unwrap();
+        let put = |db: &Db, key| db.put(KEYSPACE, &[key], &[key; 8000]).unwrap();
 
         let db = open();
         (0..count).for_each(|key| _ = put(&db, key));
         let path = &files(&disk, ".segment")[0];
         damage(&disk, path, 9000, is_removed);
 
-        let deadline = Instant::now() + Duration::from_secs(120);
-        let wait_until = |is_done: &dyn Fn() -> bool| {
-            while !is_done() {
-                assert!(Instant::now() < deadline, "{count}, {is_removed}: {:?}", db.findings());
-                std::thread::sleep(Duration::from_millis(20));
-            }
-        };
-        wait_until(&|| db.stats().0.scrub_repairs > 0);
+        wait_until(&db, || db.stats().0.scrub_repairs > 0);
         let passes = db.scrub_passes();
-        wait_until(&|| db.scrub_passes() > passes);
+        wait_until(&db, || db.scrub_passes() > passes);
         assert!(db.findings().is_empty());
 
         // These would go to the damaged file if it were recycled.
@@ -134,7 +121,7 @@ fn writes_in_a_corrupt_or_missing_segment_are_saved_from_memory() {
 
         let db = open();
         for key in 0..60 {
-            let value = db.get(KeyspaceId::DEFAULT, &[key]).unwrap();
+            let value = db.get(KEYSPACE, &[key]).unwrap();
             assert_eq!(value.as_deref(), Some(&[key; 8000][..]), "{count}, {is_removed}");
         }
     }

@@ -14,7 +14,7 @@ use strandline::{
     AsKey, AsValue, Batch, Change, Db, Durability, Error, KeyType, Position, Readable, Snapshot,
     Transaction, ValueType,
 };
-use strandline_disk::simulated::Fault;
+use strandline_disk::simulated::{Fault, Survival};
 
 use crate::handle::{Handle, decode, with};
 use crate::machine::{Machine, STORE};
@@ -54,7 +54,7 @@ pub fn run_here(program: &Program, tally: &mut Tally) -> std::result::Result<(),
         has_reported_corruption: false,
         tally,
     };
-    let outcome = runner.run(&program.steps);
+    let outcome = runner.run(program);
     runner.machine.finish(runner.tally);
     runner.tally.corruptions_reported += u64::from(runner.has_reported_corruption);
 
@@ -89,12 +89,16 @@ struct Runner<'a> {
 
 /// The course of a program.
 impl Runner<'_> {
-    fn run(&mut self, steps: &[Step]) -> Result {
-        self.recover(&[])?;
+    fn run(&mut self, program: &Program) -> Result {
+        // Half of the power cuts of a sweep lose everything that is not synced.
+        if program.first_fault.is_some_and(|planned| planned.after % 2 == 1) {
+            self.machine.disk().set_survival(Survival::NOTHING);
+        }
+        self.recover(program.first_fault.as_slice())?;
         // The store is created honestly, so that it is the writes that get lost.
         self.machine.disk().set_lying(self.setup.ignores_fsync);
 
-        for step in steps {
+        for step in &program.steps {
             let Some(db) = self.db.clone() else { break };
             self.tally.steps += 1;
             let outcome = self.step(db, step);

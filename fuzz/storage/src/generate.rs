@@ -64,7 +64,7 @@ impl Program {
         while !generator.choices.is_empty() && steps.len() < STEPS_MAX {
             steps.push(generator.step());
         }
-        Program { setup, steps }
+        Program { setup, first_fault: None, steps }
     }
 }
 

@@ -71,10 +71,10 @@ impl From<Failure> for Stop {
 
 /// Fails with a wrong answer unless `holds`.
 pub(crate) fn ensure(holds: bool, message: impl FnOnce() -> String) -> Result {
-    match holds {
-        true => Ok(()),
-        false => Err(Failure { kind: FailureKind::WrongAnswer, message: message() }.into()),
+    if holds {
+        return Ok(());
     }
+    Err(Failure { kind: FailureKind::WrongAnswer, message: message() }.into())
 }
 
 /// Counts of what programs have done. Faults count only if they took effect.

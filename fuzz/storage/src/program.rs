@@ -27,6 +27,8 @@ pub(crate) const TTLS: [Duration; 3] =
 #[derive(Clone, Debug)]
 pub struct Program {
     pub(crate) setup: Setup,
+    /// A fault that is planned before the store is created.
+    pub(crate) first_fault: Option<Planned>,
     pub(crate) steps: Vec<Step>,
 }
 
@@ -194,11 +196,31 @@ impl Program {
         self
     }
 
+    /// Replaces the program's crashes, I/O errors and corruption by one `fault`, which follows this
+    /// many I/O operations. A test can thus try each fault at each operation.
+    #[must_use]
+    pub fn with_only_fault(mut self, after: u64, fault: Fault) -> Self {
+        use Step::{Burst, Corrupt, Crash, FailSyncs, FillVolume, Plan};
+        self.steps.retain(|step| {
+            !matches!(
+                step,
+                Burst(_)
+                    | Corrupt(_)
+                    | Crash { .. }
+                    | FailSyncs { .. }
+                    | FillVolume { .. }
+                    | Plan(_)
+            )
+        });
+        Program { first_fault: Some(Planned { after, fault }), ..self }
+    }
+
     /// Describes the program, one line for each step.
     pub fn lines(&self) -> Vec<String> {
         let steps = self.steps.iter().map(Step::to_string);
         let last = "cut the power, reopen the store and compare it with the model".to_owned();
-        [self.setup.to_string()].into_iter().chain(steps).chain([last]).collect()
+        let first = self.first_fault.iter().map(Planned::to_string);
+        first.chain([self.setup.to_string()]).chain(steps).chain([last]).collect()
     }
 }
 

@@ -4,6 +4,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use strandline_disk::simulated::Fault;
 use strandline_storage_fuzzer::{FailureKind, Program, TIMEOUT, Tally, run, shrink};
 
 fn take_turn() -> MutexGuard<'static, ()> {
@@ -15,20 +16,44 @@ fn number(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(otherwise)
 }
 
+/// Runs a program that must pass. Otherwise it is shrunk, and the test fails.
+fn pass(seed: u64, program: Program) -> Tally {
+    let (tally, failure) = run(&program, TIMEOUT);
+    if let Some(failure) = failure {
+        let (program, failure) = shrink(program, failure, || false);
+        panic!("seed {seed}: {failure}\n{program}");
+    }
+    tally
+}
+
 #[test]
 fn the_store_survives_every_kind_of_fault() {
     let _turn = take_turn();
     let (first, mut all) = (number("STRANDLINE_SEED", 0), Tally::default());
     for seed in first..first + number("STRANDLINE_SEEDS", 100) {
-        let program = Program::from_seed(seed);
-        let (tally, failure) = run(&program, TIMEOUT);
-        if let Some(failure) = failure {
-            let (program, failure) = shrink(program, failure, || false);
-            panic!("seed {seed}: {failure}\n{program}");
-        }
-        all += tally;
+        all += pass(seed, Program::from_seed(seed));
     }
     println!("{all:?}");
+}
+
+/// `STRANDLINE_STRIDE` sets the step between the operations that are tried, and
+/// `STRANDLINE_EXHAUSTIVE=1` lowers its default.
+#[test]
+fn the_store_survives_every_fault_at_every_operation() {
+    let _turn = take_turn();
+    let is_exhaustive = number("STRANDLINE_EXHAUSTIVE", 0) == 1;
+    let stride = number("STRANDLINE_STRIDE", if is_exhaustive { 23 } else { 115 });
+    // These programs make 1,000 to 1,500 operations, and the cost is quadratic in that number.
+    for seed in [1, 3] {
+        // The sweep ends when the program does before its fault.
+        let is_reached = |after: &u64| {
+            let program = |fault| Program::from_seed(seed).with_only_fault(*after, fault);
+            Fault::ALL.map(|fault| pass(seed, program(fault))).iter().any(|tally| tally.kills > 0)
+        };
+        let last = (seed * 5..).step_by(stride as usize).take_while(is_reached).last();
+        println!("seed {seed}: tried up to operation {last:?}");
+        assert!(last > Some(100), "the program of seed {seed} is too short");
+    }
 }
 
 #[test]
