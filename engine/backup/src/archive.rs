@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use strandline_engine::{GroupId, Index};
 
+use crate::error::unless_damaged;
 use crate::format::{
     self, BACKUPS, CHUNKS, HEADS, Head, Invalid, LOG, Manifest, Segment, SegmentName,
 };
@@ -224,12 +225,10 @@ impl Archive {
         }
         catalog.backups.sort_by_key(|backup| (backup.0.era, backup.time_ms(), backup.index()));
         for Backup(Manifest { timeline, .. }) in &catalog.backups {
-            if !catalog.heads.contains_key(timeline) {
-                match self.read_head(timeline) {
-                    Ok(head) => drop(catalog.heads.insert(timeline.clone(), head)),
-                    Err(error) if error.is_damage() => {}
-                    Err(error) => return Err(error),
-                }
+            if !catalog.heads.contains_key(timeline)
+                && let Some(head) = unless_damaged(self.read_head(timeline))?
+            {
+                catalog.heads.insert(timeline.clone(), head);
             }
         }
         Ok(catalog)

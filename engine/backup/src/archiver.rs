@@ -15,6 +15,7 @@ use strandline_engine::{Checkpoint, Db, Entry, Index, LogHold};
 use strandline_wal::Lsn;
 
 use crate::clock::SKEW_MAX_MS;
+use crate::error::unless_damaged;
 use crate::format::{
     self, BACKUPS, Base, CHUNK_LEN, CHUNKS, File, HEADS, Head, LOG, Manifest, SEGMENT_LEN, Segment,
     SegmentName,
@@ -727,7 +728,10 @@ fn read_log(db: &Db, first: u64, last: u64) -> Result<Vec<Vec<u8>>> {
             Err(error) => return Err(error.into()),
         };
         for record in records.iter() {
-            let (lsn, record) = record.map_err(|error| malformed("log record", error))?;
+            let (lsn, record) = record.map_err(|error| {
+                let reason = error.to_string();
+                strandline_engine::Error::Malformed { what: "log record", offset: 0, reason }
+            })?;
             if lsn.0 == first + entries.len() as u64 {
                 entries.push(record.payload.to_vec());
                 len += record.payload.len();
@@ -737,16 +741,4 @@ fn read_log(db: &Db, first: u64, last: u64) -> Result<Vec<Vec<u8>>> {
             }
         }
     }
-}
-
-/// Turns a corrupt or missing object into `None`.
-fn unless_damaged<T>(read: Result<T>) -> Result<Option<T>> {
-    match read {
-        Err(error) if error.is_damage() => Ok(None),
-        read => read.map(Some),
-    }
-}
-
-fn malformed(what: &'static str, reason: impl ToString) -> Error {
-    strandline_engine::Error::Malformed { what, offset: 0, reason: reason.to_string() }.into()
 }

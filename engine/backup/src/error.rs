@@ -130,3 +130,11 @@ impl From<strandline_wal::Error> for Error {
         Error::Store(error.into())
     }
 }
+
+/// Turns a corrupt or missing object into `None`.
+pub(crate) fn unless_damaged<T>(read: Result<T>) -> Result<Option<T>> {
+    match read {
+        Err(error) if error.is_damage() => Ok(None),
+        read => read.map(Some),
+    }
+}

@@ -118,7 +118,7 @@ impl Restore {
             }
             let lock = disk.lock(&dir.join(RESTORING_FILE))?;
             disk.sync_dir(dir)?;
-            remove_files(&*disk, &dir.join("groups"))?;
+            remove_files(&*disk, &GroupId::parent_dir(dir))?;
             Ok(lock)
         };
         let _lock = claim().map_err(|error| explain(dir, error))?;
@@ -163,7 +163,9 @@ impl Restore {
                 None => Db::open_on_disk(disk, dir, options)?,
             };
             let Backup(manifest) = &backup;
-            let mut replay = Replay::new(archive, manifest, &db, lease, progress);
+            let time_ms = manifest.time_ms;
+            let mut replay =
+                Replay { archive, manifest, db: &db, lease, progress, fingerprint: 0, time_ms };
             replay.install(&*self.disk, &group.dir(dir).join(STAGING_DIR))?;
             let (digest, time_ms) = replay.run(&last)?;
             let time_ms = if let Point::Time(time_ms) = point { *time_ms } else { time_ms };
@@ -215,7 +217,7 @@ impl Drop for Restore {
     fn drop(&mut self) {
         if !self.is_finished {
             // This only frees space. The next restore removes whatever is left.
-            let _ = remove_files(&*self.disk, &self.dir.join("groups"));
+            let _ = remove_files(&*self.disk, &GroupId::parent_dir(&self.dir));
         }
     }
 }
@@ -302,17 +304,7 @@ struct Replay<'a> {
     time_ms: u64,
 }
 
-impl<'a> Replay<'a> {
-    fn new(
-        archive: &'a Archive,
-        manifest: &'a Manifest,
-        db: &'a Db,
-        lease: Lease,
-        progress: &'a Progress,
-    ) -> Self {
-        Self { archive, manifest, db, lease, progress, fingerprint: 0, time_ms: manifest.time_ms }
-    }
-
+impl Replay<'_> {
     fn install(&mut self, disk: &dyn Disk, staging: &Path) -> Result<()> {
         let base = &self.manifest.base;
         if base.index == 0 {

@@ -4,13 +4,13 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use strandline_backup::{
     Archive, Archiver, Backup, Embedded, Error, Point, Progress, Restore, Restored, Result, Source,
     Target, details_at,
 };
-use strandline_disk::simulated::Fault;
+use strandline_disk::simulated::{Fault, Random};
 use strandline_disk::{Disk, SimulatedDisk, replace_file};
 use strandline_engine::{Batch, Db, DbOptions, Durability, GroupId, Index, KeyspaceId, Range};
 
@@ -38,13 +38,9 @@ fn archiver(db: &Db, target: &Arc<SimulatedDisk>) -> Archiver {
 /// Writes incompressible values of 256 bytes to the keys in `keys`, in one entry.
 fn write(db: &Db, keys: impl Iterator<Item = u64>) -> u64 {
     let mut batch = Batch::new();
-    let mut state = db.applied().0 + 1;
     for key in keys {
-        let word = |_| {
-            state = (state ^ state >> 29 ^ key).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            state.to_le_bytes()
-        };
-        let value: Vec<u8> = (0..32).flat_map(word).collect();
+        let mut value = [0; 256];
+        Random::new((db.applied().0 << 32) | key).fill(&mut value);
         batch.put(KeyspaceId::DEFAULT, format!("{key:06}").as_bytes(), &value).unwrap();
     }
     db.write(&batch, Durability::Disk).unwrap().0
@@ -147,28 +143,54 @@ fn a_corrupt_head_does_not_hide_the_newest_log() {
     assert!(matches!(archive.prune(1, false, &Progress::default()), Err(Error::Corrupt { .. })));
 }
 
-/// A store whose clock and details are both the number of its entries.
-struct Described(Embedded);
+/// An embedded store whose clock, details and connection to its group the test controls.
+struct Controlled {
+    store: Embedded,
+    clock: Box<dyn Fn(&Embedded) -> u64 + Send>,
+    details: Box<dyn Fn(&Db) -> Option<u64> + Send>,
+    is_cut_off: Arc<AtomicBool>,
+}
 
-impl Source for Described {
+impl Controlled {
+    fn new(db: &Db) -> Controlled {
+        Controlled {
+            store: Embedded(db.clone()),
+            clock: Box::new(Embedded::now_ms),
+            details: Box::new(|_| None),
+            is_cut_off: Arc::default(),
+        }
+    }
+
+    /// Returns a store whose details are the number of its entries.
+    fn counting(db: &Db, clock: fn(&Embedded) -> u64) -> Controlled {
+        let details = Box::new(|db: &Db| Some(db.applied().0));
+        Controlled { clock: Box::new(clock), details, ..Controlled::new(db) }
+    }
+}
+
+impl Source for Controlled {
     fn db(&self) -> &Db {
-        self.0.db()
+        self.store.db()
     }
 
     fn program(&self) -> &str {
-        self.0.program()
+        self.store.program()
     }
 
     fn committed(&self) -> Index {
-        self.0.committed()
+        self.store.committed()
     }
 
     fn details(&self) -> serde_json::Value {
-        self.now_ms().into()
+        (self.details)(self.db()).into()
     }
 
     fn now_ms(&self) -> u64 {
-        self.db().applied().0
+        (self.clock)(&self.store)
+    }
+
+    fn confirm(&self) -> std::result::Result<(), String> {
+        if self.is_cut_off.load(Ordering::Relaxed) { Err("it is cut off".into()) } else { Ok(()) }
     }
 }
 
@@ -176,7 +198,8 @@ impl Source for Described {
 fn details_that_change_after_a_backup_are_restored_too() {
     let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
     let archives = [archive(&target)];
-    let mut archiver = Archiver::new(Described(Embedded(db.clone())), archive(&target));
+    let source = Controlled::counting(&db, |store| store.0.applied().0);
+    let mut archiver = Archiver::new(source, archive(&target));
     write(&db, 0..1);
     let name = archiver.backup(&Progress::default()).unwrap().backup.name();
     for _ in 2..=3 {
@@ -198,60 +221,16 @@ fn details_that_change_after_a_backup_are_restored_too() {
     assert_eq!(details_at(&archives, &Point::Latest).unwrap(), Some(4.into()));
 }
 
-/// A store that is written to whenever a backup has read the clock.
-struct Busy(Described);
-
-impl Source for Busy {
-    fn db(&self) -> &Db {
-        self.0.db()
-    }
-
-    fn program(&self) -> &str {
-        self.0.program()
-    }
-
-    fn committed(&self) -> Index {
-        self.0.committed()
-    }
-
-    fn details(&self) -> serde_json::Value {
-        self.0.details()
-    }
-
-    fn now_ms(&self) -> u64 {
-        write(self.db(), 0..1)
-    }
-}
-
 /// Regression: a restore to a time during a backup lacked a database that was dropped after it.
 #[test]
 fn a_backup_has_the_details_of_its_start() {
     let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
-    let mut archiver = Archiver::new(Busy(Described(Embedded(db))), archive(&target));
+    // The store is written to whenever the backup has read the clock.
+    let source = Controlled::counting(&db, |store| write(&store.0, 0..1));
+    let mut archiver = Archiver::new(source, archive(&target));
     let time_ms = archiver.backup(&Progress::default()).unwrap().backup.time_ms();
     let details = details_at(&[archive(&target)], &Point::Time(time_ms)).unwrap();
     assert_eq!(details, Some(time_ms.into()));
-}
-
-/// A replica that is cut off from its group while the flag is set.
-struct Replica(Embedded, Arc<AtomicBool>);
-
-impl Source for Replica {
-    fn db(&self) -> &Db {
-        self.0.db()
-    }
-
-    fn program(&self) -> &str {
-        self.0.program()
-    }
-
-    fn committed(&self) -> Index {
-        self.0.committed()
-    }
-
-    fn confirm(&self) -> std::result::Result<(), String> {
-        if self.1.load(Ordering::Relaxed) { Err("it is cut off".into()) } else { Ok(()) }
-    }
 }
 
 /// Regression: after `cluster recover`, the survivor appended to the log that the lost nodes had
@@ -263,7 +242,7 @@ fn a_survivor_that_lacks_archived_entries_starts_a_new_timeline() {
         let [survivor, lost] = [1, 2].map(|seed| open(&SimulatedDisk::new(seed)));
         let (target, is_cut_off) = (SimulatedDisk::new(3), Arc::new(AtomicBool::new(false)));
         let (archive, progress) = (archive(&target), Progress::default());
-        let replica = Replica(Embedded(survivor.clone()), is_cut_off.clone());
+        let replica = Controlled { is_cut_off: is_cut_off.clone(), ..Controlled::new(&survivor) };
         let mut first = Archiver::new(replica, archive.clone());
         assert_eq!(write(&survivor, 0..40), write(&lost, 0..40));
         let backup = first.backup(&progress).unwrap().backup;
@@ -507,7 +486,7 @@ fn damage_to_any_object_is_detected_and_never_restored() {
             let archive = archive(&damaged);
             let problems = archive.verify(&Progress::default()).unwrap().problems;
             assert!(!problems.is_empty(), "{path:?} at {offset:?}");
-            let points = backups.iter().map(|it| (Point::Backup(it.name()), it.digest()));
+            let points = backups.iter().map(|one| (Point::Backup(one.name()), one.digest()));
             for (point, digest) in points.chain([(Point::Latest, db.digest().unwrap())]) {
                 match restore(&archive, &point) {
                     Ok(found) => assert_eq!(found, digest),
@@ -555,31 +534,6 @@ fn pruning_waits_for_the_lease_of_a_restore() {
     assert_eq!(archive.prune(1, false, &progress).unwrap().kept, 1);
 }
 
-/// A store whose clock is set by the test, and whose details are its time.
-struct Timed(Embedded, Arc<AtomicU64>);
-
-impl Source for Timed {
-    fn db(&self) -> &Db {
-        self.0.db()
-    }
-
-    fn program(&self) -> &str {
-        self.0.program()
-    }
-
-    fn committed(&self) -> Index {
-        self.0.committed()
-    }
-
-    fn details(&self) -> serde_json::Value {
-        self.now_ms().into()
-    }
-
-    fn now_ms(&self) -> u64 {
-        self.1.load(Ordering::Relaxed)
-    }
-}
-
 /// Regression: a backup from a clock that was ahead stayed the newest, and a restore to a later
 /// time stopped at the first entry of that period.
 #[test]
@@ -588,7 +542,6 @@ fn a_clock_that_was_wrong_for_a_moment_misleads_neither_restores_nor_pruning() {
     for wrong_ms in [2 * START, 1000] {
         let db = open(&SimulatedDisk::new(1));
         let target = SimulatedDisk::new(2);
-        let clock = Arc::<AtomicU64>::default();
         let archives = [archive(&target)];
         let archive = &archives[0];
         let mut digests = Vec::new();
@@ -600,9 +553,10 @@ fn a_clock_that_was_wrong_for_a_moment_misleads_neither_restores_nor_pruning() {
             (START + 40_000, true),
             (START + 50_000, false),
         ] {
-            clock.store(time_ms, Ordering::Relaxed);
-            let mut archiver =
-                Archiver::new(Timed(Embedded(db.clone()), clock.clone()), archive.clone());
+            let mut source = Controlled::new(&db);
+            source.clock = Box::new(move |_| time_ms);
+            source.details = Box::new(move |_| Some(time_ms));
+            let mut archiver = Archiver::new(source, archive.clone());
             archiver.resume().unwrap();
             write(&db, 0..1);
             digests.push(db.digest().unwrap());
