@@ -1,5 +1,9 @@
 //! Corrupts the contents of a file as directed by the fuzzer input.
 
+use std::path::{Path, PathBuf};
+
+use strandline_disk::{Disk, OpenMode, SimulatedDisk};
+
 use crate::Choices;
 
 /// The limit on edits per input. Some bugs need several edits in combination.
@@ -16,6 +20,29 @@ pub(crate) enum Corruption {
     Disk,
     /// Arbitrary edits with valid checksums, as another program might write.
     Forged,
+}
+
+/// Returns the files whose paths contain `part`.
+pub(crate) fn files(disk: &SimulatedDisk, part: &str) -> Vec<PathBuf> {
+    let files = disk.files().into_iter().map(|file| file.path);
+    let has_part = |path: &PathBuf| path.to_str().is_some_and(|path| path.contains(part));
+    files.filter(has_part).collect()
+}
+
+/// Durably replaces the contents of a file.
+pub(crate) fn replace(disk: &SimulatedDisk, path: &Path, bytes: &[u8]) {
+    let dir = path.parent().expect("the path has a parent");
+    let old = disk.visible_content(path);
+    if old.as_ref().is_some_and(|old| old.len() == bytes.len()) {
+        return disk.corrupt(path, 0, bytes);
+    }
+    if old.is_some() {
+        disk.remove(path).expect("a disk without faults");
+    }
+    let file = disk.open(path, OpenMode::Create).expect("a disk without faults");
+    file.write_at(bytes, 0).expect("a disk without faults");
+    file.sync().expect("a disk without faults");
+    disk.sync_dir(dir).expect("a disk without faults");
 }
 
 /// Corrupts `file`. `unit` is the alignment of the file's structures, and `seal` recomputes its

@@ -80,11 +80,10 @@ pub(crate) fn segment(file: &mut [u8]) {
         let sum = crc(&[&header[..HEADER_CRC_AT]]);
         header[HEADER_CRC_AT..].copy_from_slice(&sum);
     }
-    let mut log_id = [0; 8];
-    log_id.copy_from_slice(&header[8..16]);
+    let log_id = word_at(header, 8);
     for at in (BLOCK_LEN..file.len()).step_by(BLOCK_LEN) {
         if file[at..].starts_with(b"SLGR") {
-            group(&mut file[at..], u64::from_le_bytes(log_id));
+            group(&mut file[at..], log_id);
         } else if file[at..].starts_with(b"SLSF") {
             footer(&mut file[at..]);
         }
@@ -105,8 +104,7 @@ pub(crate) fn table(file: &mut [u8]) {
     }
     let sum = crc(&[&file[..28]]);
     file[28..TABLE_HEADER_LEN].copy_from_slice(&sum);
-    let mut id = [0; 8];
-    id.copy_from_slice(&file[16..24]);
+    let id = word_at(file, 16).to_le_bytes();
     let footer = file.len() - TABLE_FOOTER_LEN;
     let [index, filter, properties] =
         [0, 16, 32].map(|at| (u64_at(file, footer + at), u64_at(file, footer + at + 8)));
@@ -134,9 +132,13 @@ fn section(file: &mut [u8], id: [u8; 8], (offset, len): (usize, usize)) {
     file[end + 8..end + TRAILER_LEN].copy_from_slice(&sum);
 }
 
+/// Reads the number at `at`, or returns 0 if the bytes end before it does.
+pub(crate) fn word_at(bytes: &[u8], at: usize) -> u64 {
+    bytes.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |word| u64::from_le_bytes(*word))
+}
+
 fn u64_at(bytes: &[u8], at: usize) -> usize {
-    let word = bytes.get(at..).and_then(<[u8]>::first_chunk).map(|word| u64::from_le_bytes(*word));
-    word.and_then(|word| usize::try_from(word).ok()).unwrap_or_default()
+    usize::try_from(word_at(bytes, at)).unwrap_or_default()
 }
 
 /// Rewrites the checksums of a manifest's header and records.

@@ -22,17 +22,23 @@ impl StateMachine for Batches {
     }
 }
 
+/// Returns options with segments and groups so small that a few writes fill them.
+pub(crate) fn wal_options() -> strandline_wal::Options {
+    strandline_wal::Options {
+        segment_size: 64 << 10,
+        preallocated_segments: 1,
+        group_size_max: 8 << 10,
+        pending_size_max: 32 << 10,
+        background: false,
+        new_log_id: 7,
+        ..strandline_wal::Options::default()
+    }
+}
+
 /// Returns options with memtables, tables and levels so small that a few writes fill them.
 fn options() -> DbOptions {
     DbOptions {
-        wal: strandline_wal::Options {
-            segment_size: 64 << 10,
-            preallocated_segments: 1,
-            group_size_max: 8 << 10,
-            pending_size_max: 32 << 10,
-            new_log_id: 7,
-            ..strandline_wal::Options::default()
-        },
+        wal: wal_options(),
         engine: Options {
             memtable_size: 8 << 10,
             block_cache_size: 64 << 10,
@@ -44,7 +50,6 @@ fn options() -> DbOptions {
             large_value_len_min: 64,
             ..Options::default()
         },
-        sync_method: None,
         background: false,
         ..DbOptions::default()
     }

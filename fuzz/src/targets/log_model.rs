@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use strandline_disk::SimulatedDisk;
 use strandline_disk::simulated::{Fault, Survival};
-use strandline_wal::{Error, Lsn, Options, Reader, Result, Wal};
+use strandline_wal::{Error, Lsn, Reader, Result, Wal};
 
-use crate::Choices;
+use crate::{Choices, store};
 
 const DIR: &str = "/log";
 
@@ -79,16 +79,7 @@ pub(crate) fn run(input: &[u8]) {
 }
 
 fn open(disk: &Arc<SimulatedDisk>) -> Result<Wal> {
-    let options = Options {
-        segment_size: 64 << 10,
-        preallocated_segments: 1,
-        group_size_max: 8 << 10,
-        pending_size_max: 32 << 10,
-        background: false,
-        new_log_id: 7,
-        ..Options::default()
-    };
-    Ok(Wal::open(disk.mount(), Path::new(DIR), options)?.0)
+    Ok(Wal::open(disk.mount(), Path::new(DIR), store::wal_options())?.0)
 }
 
 /// Returns the payload of a record.
@@ -130,53 +121,36 @@ impl Model {
 impl Run<'_> {
     fn step(&mut self) -> Result<()> {
         match self.choices.below(20) {
-            0..=5 => self.append(),
-            6 => {
-                let lsn = self.wal.last();
-                self.wait(lsn)
-            }
+            0..=5 => self.append()?,
+            6 => self.wait(self.wal.last())?,
             7 => {
                 let back = u64::from(self.choices.any::<u8>() % 8);
-                let lsn = Lsn(self.wal.last().0.saturating_sub(back));
-                self.wait(lsn)
+                self.wait(Lsn(self.wal.last().0.saturating_sub(back)))?;
             }
-            8 => self.truncate(),
-            9 => self.trim(),
-            10 => tolerate(self.wal.prepare(self.choices.any())),
-            11 => self.reopen(),
+            8 => self.truncate()?,
+            9 => self.trim()?,
+            10 => tolerate(self.wal.prepare(self.choices.any()))?,
+            11 => self.reopen()?,
             12 => {
-                let operation =
-                    self.disk.operations() + 1 + u64::from(self.choices.any::<u8>() % 40);
+                let after = u64::from(self.choices.any::<u8>() % 40);
                 let fault = self.choices.pick(&Fault::ALL);
                 self.may_hide |= !fault.is_crash();
-                self.disk.fail_at(operation, fault);
-                Ok(())
+                self.disk.fail_at(self.disk.operations() + 1 + after, fault);
             }
-            13 => {
-                self.disk.set_full(self.choices.once_in(2));
-                Ok(())
-            }
+            13 => self.disk.set_full(self.choices.once_in(2)),
             14 => {
-                let chances = [0, 100, 500, 900, 1000];
-                self.disk.set_survival(Survival::of(self.choices.pick(&chances)));
-                Ok(())
+                self.disk.set_survival(Survival::of(self.choices.pick(&[0, 100, 500, 900, 1000])))
             }
             15 => {
                 let position = self.choices.below(self.model.current().len() + 2);
                 self.reader = Some(self.wal.reader(lsn(position)));
-                Ok(())
             }
-            16 => self.follow(),
-            17 => {
-                self.disk.complete_one();
-                Ok(())
-            }
-            18 => {
-                self.crash();
-                Ok(())
-            }
-            _ => self.compare_current(),
+            16 => self.follow()?,
+            17 => _ = self.disk.complete_one(),
+            18 => self.crash(),
+            _ => self.compare_current()?,
         }
+        Ok(())
     }
 
     fn append(&mut self) -> Result<()> {

@@ -14,8 +14,7 @@ use strandline_engine::{
     verify_state,
 };
 
-use crate::corruption::{Corruption, edit};
-use crate::targets::segment::replace;
+use crate::corruption::{Corruption, edit, files, replace};
 use crate::{Choices, seal, store};
 
 /// A valid, closed store.
@@ -66,13 +65,6 @@ fn corruption(disk: &SimulatedDisk, choices: &mut Choices<'_>) -> Corruption {
     corruption
 }
 
-/// Returns the files whose paths contain `part`.
-fn files(disk: &SimulatedDisk, part: &str) -> Vec<PathBuf> {
-    let files = disk.files().into_iter().map(|file| file.path);
-    let has_part = |path: &PathBuf| path.to_str().is_some_and(|path| path.contains(part));
-    files.filter(has_part).collect()
-}
-
 fn manifest_of(disk: &SimulatedDisk) -> PathBuf {
     let manifests = files(disk, "MANIFEST-");
     manifests.into_iter().next_back().expect("a store has a manifest")
@@ -90,12 +82,9 @@ fn exercise(disk: &Arc<SimulatedDisk>) -> Option<u64> {
     let verified = verified.expect("the directory can be listed");
     let db = store::open(disk).ok()?;
     assert!(verified.manifest, "open accepted a manifest that verify rejected");
-    let digest = match db.digest() {
-        Ok(digest) => digest,
-        Err(_) => {
-            assert!(!verified.is_clean(), "verify missed corruption that a read found");
-            return None;
-        }
+    let Ok(digest) = db.digest() else {
+        assert!(!verified.is_clean(), "verify missed corruption that a read found");
+        return None;
     };
     assert!(db.verify().is_ok_and(|report| !verified.is_clean() || report.is_clean()));
     // Compaction panics on unsorted cells with valid checksums, so only compact a verified store.
@@ -103,11 +92,7 @@ fn exercise(disk: &Arc<SimulatedDisk>) -> Option<u64> {
         let after = write_and_compact(&db).expect("a store that verifies takes writes");
         drop(db);
         let db = store::open(disk).expect("a cleanly closed store reopens");
-        assert_eq!(
-            db.digest().expect("it was read before"),
-            after,
-            "reopening changed the contents"
-        );
+        assert_eq!(db.digest().ok(), Some(after), "reopening changed the contents");
     }
     Some(digest)
 }

@@ -57,11 +57,7 @@ fn group(bytes: &mut [u8], is_sealed: bool) {
     if is_sealed {
         seal::group(bytes, log_id);
     }
-    let word = |at: usize| {
-        let word = bytes.get(at..).and_then(<[u8]>::first_chunk);
-        u64::from_le_bytes(word.copied().unwrap_or_default())
-    };
-    let (sequence, offset) = (word(8), word(16));
+    let [sequence, offset] = [8, 16].map(|at| seal::word_at(bytes, at));
     let Ok(header) = GroupHeader::decode(bytes, log_id, sequence, offset) else { return };
     let encoded = header.encode(log_id);
     assert_eq!(encoded, bytes[..GROUP_HEADER_LEN], "the group header does not round-trip");

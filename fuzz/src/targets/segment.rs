@@ -8,11 +8,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use strandline_disk::{Disk, OpenMode, SimulatedDisk};
+use strandline_disk::{Disk, SimulatedDisk};
 use strandline_wal::frame::GroupHeader;
 use strandline_wal::{Error, Lsn, Options, SegmentHeader, Wal, inspect_segment, verify};
 
-use crate::corruption::{Corruption, edit};
+use crate::corruption::{Corruption, edit, files, replace};
 use crate::{Choices, seal};
 
 const DIR: &str = "/log";
@@ -89,9 +89,7 @@ fn corrupt(log: &Log, choices: &mut Choices<'_>) {
 fn has_any(file: &[u8], path: &Path) -> bool {
     let has_group = file.chunks(BLOCK_LEN).enumerate().skip(1).any(|(number, block)| {
         let offset = u64::try_from(number * BLOCK_LEN).expect("a short file");
-        let sequence = block.get(8..).and_then(<[u8]>::first_chunk);
-        let sequence = u64::from_le_bytes(sequence.copied().unwrap_or_default());
-        GroupHeader::decode(block, LOG_ID, sequence, offset).is_ok()
+        GroupHeader::decode(block, LOG_ID, seal::word_at(block, 8), offset).is_ok()
     });
     has_group || SegmentHeader::decode(file, path).is_ok_and(|header| header.is_some())
 }
@@ -140,69 +138,36 @@ fn exercise(disk: &Arc<SimulatedDisk>) -> Option<(Records, bool)> {
 }
 
 fn open(disk: &Arc<SimulatedDisk>) -> strandline_wal::Result<(Wal, strandline_wal::Recovery)> {
-    Wal::open(Arc::clone(disk) as _, Path::new(DIR), options())
-}
-
-/// The error that stopped reading.
-#[derive(Debug)]
-struct ReadError {
-    /// The message, shown in assertion failures.
-    _error: String,
-}
-
-/// Reads records until the end of the log or the first error.
-fn read(wal: &Wal) -> (Vec<(Lsn, Vec<u8>)>, Option<ReadError>) {
-    let mut records: Vec<(Lsn, Vec<u8>)> = Vec::new();
-    let mut reader = wal.reader(wal.first());
-    loop {
-        let some = match reader.next_records() {
-            Ok(Some(some)) => some,
-            Ok(None) => return (records, None),
-            Err(error) => {
-                return (records, Some(ReadError { _error: error.to_string() }));
-            }
-        };
-        for record in some.iter() {
-            match record {
-                Ok((lsn, record)) => records.push((lsn, record.payload.to_vec())),
-                // Only a forged group can have a valid checksum over invalid records.
-                Err(refusal) => {
-                    return (records, Some(ReadError { _error: refusal.to_string() }));
-                }
-            }
-        }
-    }
-}
-
-fn options() -> Options {
-    Options {
+    let options = Options {
         segment_size: 64 << 10,
         preallocated_segments: 1,
         background: false,
         new_log_id: LOG_ID,
         ..Options::default()
-    }
+    };
+    Wal::open(Arc::clone(disk) as _, Path::new(DIR), options)
+}
+
+/// Reads records until the end of the log or the first error, whose message it also returns.
+fn read(wal: &Wal) -> (Records, Option<String>) {
+    let mut records = Records::new();
+    let mut reader = wal.reader(wal.first());
+    let mut read_all = || -> Result<(), String> {
+        while let Some(some) = reader.next_records().map_err(|error| error.to_string())? {
+            for record in some.iter() {
+                // Only a forged group can have a valid checksum over invalid records.
+                let (lsn, record) = record.map_err(|refusal| refusal.to_string())?;
+                records.push((lsn, record.payload.to_vec()));
+            }
+        }
+        Ok(())
+    };
+    let error = read_all().err();
+    (records, error)
 }
 
 fn segments(disk: &SimulatedDisk) -> Vec<PathBuf> {
-    let files = disk.files().into_iter().map(|file| file.path);
-    files.filter(|path| path.extension().is_some_and(|end| end == "segment")).collect()
-}
-
-/// Durably replaces the contents of a file.
-pub(crate) fn replace(disk: &SimulatedDisk, path: &Path, bytes: &[u8]) {
-    let dir = path.parent().expect("the path has a parent");
-    let old = disk.visible_content(path);
-    if old.as_ref().is_some_and(|old| old.len() == bytes.len()) {
-        return disk.corrupt(path, 0, bytes);
-    }
-    if old.is_some() {
-        disk.remove(path).expect("a disk without faults");
-    }
-    let file = disk.open(path, OpenMode::Create).expect("a disk without faults");
-    file.write_at(bytes, 0).expect("a disk without faults");
-    file.sync().expect("a disk without faults");
-    disk.sync_dir(dir).expect("a disk without faults");
+    files(disk, ".segment")
 }
 
 /// Returns the valid logs, which are built once.
@@ -224,8 +189,7 @@ fn append(wal: &Wal, count: usize, len: usize) {
 
 fn written(write: impl Fn(&Wal), is_closed: bool) -> Log {
     let disk = SimulatedDisk::new(1);
-    let opened = Wal::open(Arc::clone(&disk) as _, Path::new(DIR), options());
-    let (wal, _) = opened.expect("a new log opens");
+    let (wal, _) = open(&disk).expect("a new log opens");
     write(&wal);
     wal.sync().expect("a disk without faults");
     let (records, _) = read(&wal);

@@ -13,8 +13,7 @@ use strandline_disk::{Disk, SimulatedDisk};
 use strandline_engine::fuzzing::{Cell, Move, Table, table_name, write_table};
 use strandline_engine::{Compression, Index, Result, inspect_table};
 
-use crate::corruption::{Corruption, edit};
-use crate::targets::segment::replace;
+use crate::corruption::{Corruption, edit, replace};
 use crate::{Choices, seal};
 
 const DIR: &str = "/t";
@@ -40,8 +39,7 @@ pub(crate) fn run(input: &[u8]) {
         if is_sealed {
             seal::table(&mut file);
         }
-        let id = file.get(16..).and_then(<[u8]>::first_chunk).copied().unwrap_or_default();
-        let id = u64::from_le_bytes(id);
+        let id = seal::word_at(&file, 16);
         replace(&memory, &path(id), &file);
         exercise(&disk, id, &mut Choices::new(&file));
         return;
