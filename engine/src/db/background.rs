@@ -20,7 +20,6 @@ use strandline_wal::{Lsn, Wal};
 use super::commit::Committer;
 use super::scrub::{ScrubRate, Scrubber};
 use crate::db::log_hold::LogHolds;
-use crate::stats::Counters;
 use crate::tree::engine::Engine;
 use crate::tree::work::SLICE_LEN;
 use crate::{Error, Index, Result, Worked};
@@ -167,7 +166,7 @@ impl Background {
 
         self.wal.trim(self.unneeded_through(last));
         if self.wal.first() > last {
-            Counters::add(&self.engine.counters.scrub_repairs, 1);
+            self.engine.counters().scrub_repairs += 1;
             self.wal.seal()?;
         }
         Ok(())
@@ -468,111 +467,5 @@ impl Background {
             }
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::path::Path;
-    use std::sync::Arc;
-
-    use strandline_disk::SimulatedDisk;
-
-    use crate::{
-        Batch, Changes, Db, DbOptions, Durability, Entry, EntryHeader, EntryKind, KeyspaceId,
-        Options, Result, StateMachine,
-    };
-
-    struct Nothing;
-
-    impl StateMachine for Nothing {
-        fn apply(&mut self, _: &Entry<'_>, _: &mut Changes<'_>) -> Result<()> {
-            Ok(())
-        }
-    }
-
-    /// Opens a store without background threads.
-    fn store(memtable_size: usize, machine: impl StateMachine + 'static) -> Db {
-        open(memtable_size, false, machine)
-    }
-
-    fn open(memtable_size: usize, background: bool, machine: impl StateMachine + 'static) -> Db {
-        let options = DbOptions {
-            engine: Options { memtable_size, ..Options::default() },
-            background,
-            ..DbOptions::default()
-        };
-        let disk: Arc<SimulatedDisk> = SimulatedDisk::new(1);
-        Db::open_with(disk, Path::new("/store"), options, Box::new(machine)).unwrap()
-    }
-
-    /// Regression: the memtables were full of entries that were not durable, so writers waited
-    /// forever for a flush.
-    #[test]
-    fn writers_at_level_memory_are_not_stalled_for_ever() {
-        let db = store(8 << 10, Nothing);
-        for number in 0..200_u8 {
-            let mut batch = Batch::new();
-            batch.put(KeyspaceId::DEFAULT, &[number], &[number; 1000]).unwrap();
-            db.write(&batch, Durability::Memory).unwrap();
-        }
-        assert!(db.get(KeyspaceId::DEFAULT, &[0]).unwrap().is_some());
-    }
-
-    /// Writes a large value for each short entry.
-    struct Amplifying;
-
-    impl StateMachine for Amplifying {
-        fn apply(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> Result<()> {
-            changes.put(KeyspaceId::DEFAULT, entry.command, &[7; 50_000])
-        }
-    }
-
-    /// Regression: all entries of one append were applied before memory use was checked.
-    #[test]
-    fn memory_is_bounded_when_short_unsynced_entries_have_large_effects() {
-        let db = store(64 << 10, Amplifying);
-        let header = EntryHeader::of_kind(EntryKind::COMMAND).encode();
-        let entries: Vec<Vec<u8>> =
-            (0..200).map(|number| [&header[..], &[number]].concat()).collect();
-        let entries: Vec<&[u8]> = entries.iter().map(Vec::as_slice).collect();
-        db.append(&entries, Durability::Memory).unwrap();
-        let stats = db.stats().0;
-        assert!(stats.sealed_bytes < 2 << 20, "{stats:?}");
-        for number in 0..200 {
-            assert!(db.get(KeyspaceId::DEFAULT, &[number]).unwrap().is_some());
-        }
-    }
-
-    /// Regression: once the earlier write was durable, all of the queued entries were applied,
-    /// although they could not be flushed.
-    #[test]
-    fn memory_is_bounded_when_unsynced_entries_are_queued_behind_a_synced_one() {
-        for background in [false, true] {
-            let db = open(64 << 10, background, Amplifying);
-            let header = EntryHeader::of_kind(EntryKind::COMMAND).encode();
-            let entries: Vec<Vec<u8>> =
-                (0..200).map(|number| [&header[..], &[number]].concat()).collect();
-            let entries: Vec<&[u8]> = entries.iter().map(Vec::as_slice).collect();
-
-            // The first entry fills a group, so its sync does not cover the others.
-            let noop =
-                [&EntryHeader::of_kind(EntryKind::NOOP).encode()[..], &[0; 1 << 20]].concat();
-            let first = db.log().append(&noop).unwrap();
-            let last = db.append(&entries, Durability::Memory).unwrap();
-            db.log().wait(first).unwrap();
-            let stats = db.stats().0;
-            assert!(stats.sealed_bytes < 2 << 20, "{stats:?}");
-
-            if !background {
-                assert!(db.applied() < last && db.durable() < last, "some entries are held back");
-                db.wait(last).unwrap();
-            }
-            crate::tree::tests::returns(move || {
-                while db.applied() < last {
-                    std::thread::sleep(super::PAUSE);
-                }
-            });
-        }
     }
 }

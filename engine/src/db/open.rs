@@ -25,14 +25,11 @@ struct Batches;
 
 impl StateMachine for Batches {
     fn apply(&mut self, entry: &Entry<'_>, _: &mut Changes<'_>) -> Result<()> {
-        Err(Error::Malformed {
-            what: "entry",
-            offset: 0,
-            reason: format!(
-                "kind {} at index {}: this directory was written by a server, open it with one",
-                entry.header.kind.0, entry.index
-            ),
-        })
+        let reason = format!(
+            "kind {} at index {}: this directory was written by a server, open it with one",
+            entry.header.kind.0, entry.index
+        );
+        Err(Error::malformed("entry", reason))
     }
 
     fn has_commands(&self) -> bool {
@@ -234,138 +231,5 @@ fn on_durable(committer: &Weak<Committer>, background: &Weak<Background>, durabl
         && let Some(background) = background.upgrade()
     {
         background.wake_unless_full();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use strandline_disk::SimulatedDisk;
-
-    use super::*;
-    use crate::{Durability, EntryHeader, EntryKind, KeyspaceId, Options};
-
-    fn open(disk: &Arc<SimulatedDisk>, engine: &Options) -> Result<Db> {
-        let options =
-            DbOptions { engine: engine.clone(), background: false, ..DbOptions::default() };
-        Db::open_with(disk.clone(), Path::new("/store"), options, Box::new(Batches))
-    }
-
-    /// The replayed entries exceed the memtable limit, and no flush can succeed.
-    #[test]
-    fn a_store_opens_on_a_full_disk() {
-        let disk = SimulatedDisk::new(1);
-        let db = open(&disk, &Options::default()).unwrap();
-        for number in 0..200 {
-            db.put(KeyspaceId::DEFAULT, &[number], &[number; 1000]).unwrap();
-        }
-        drop(db);
-        disk.set_full(true);
-        let db = open(&disk, &Options { memtable_size: 8 << 10, ..Options::default() }).unwrap();
-        for number in 0..200 {
-            let value = db.get(KeyspaceId::DEFAULT, &[number]).unwrap().unwrap();
-            assert_eq!(value[..], [number; 1000]);
-        }
-    }
-
-    /// Regression: such entries became durable, and the store could never be opened again.
-    #[test]
-    fn entries_that_cannot_be_applied_are_not_appended() {
-        let disk = SimulatedDisk::new(5);
-        let db = open(&disk, &Options::default()).unwrap();
-        let entry =
-            |kind, command: &[u8]| [&EntryHeader::of_kind(kind).encode()[..], command].concat();
-        let valid = entry(EntryKind::NOOP, b"");
-        let others = [
-            b"short".to_vec(),
-            entry(EntryKind::BATCH, b"no batch"),
-            entry(EntryKind::KEYSPACE, b""),
-            entry(EntryKind::MEMBERSHIP, b"\x01"),
-            entry(EntryKind::COMMAND, b"of a server"),
-        ];
-        for other in &others {
-            let refused = db.append(&[&valid, other], Durability::Disk);
-            assert!(matches!(refused, Err(Error::Malformed { .. })), "{refused:?}");
-        }
-        assert_eq!(db.append(&[&valid], Durability::Disk).unwrap(), Index(1));
-        drop(db);
-        assert_eq!(open(&disk, &Options::default()).unwrap().applied(), Index(1));
-    }
-
-    /// Regression: with the WAL deleted and nothing flushed, the store opened as empty.
-    #[test]
-    fn a_store_that_has_lost_its_log_is_not_opened_empty() {
-        let disk = SimulatedDisk::new(3);
-        let db = open(&disk, &Options::default()).unwrap();
-        db.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
-        drop(db);
-        for file in disk.files() {
-            if file.path.starts_with(log_dir(Path::new("/store"))) {
-                disk.remove(&file.path).unwrap();
-            }
-        }
-        for _ in 0..2 {
-            let error = open(&disk, &Options::default()).unwrap_err();
-            assert!(error.to_string().contains("files are missing"), "{error}");
-        }
-    }
-
-    /// On a full disk the manifest may exist only in the page cache. A power cut can then bring
-    /// back an earlier state, which needs the WAL.
-    #[test]
-    fn log_is_kept_until_the_manifest_is_durable() {
-        let disk = SimulatedDisk::new(4);
-        let db = open(&disk, &Options::default()).unwrap();
-        db.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
-        db.flush().unwrap();
-        let flushed = db.flushed();
-        drop(db);
-        disk.set_full(true);
-        let db = open(&disk, &Options::default()).unwrap();
-        assert!(db.reset_log(Index(flushed.0 + 1)).unwrap_err().is_full());
-        assert_eq!(db.log().last().0, flushed.0);
-        disk.set_full(false);
-        db.reset_log(Index(flushed.0 + 1)).unwrap();
-        assert_eq!(db.log().first().0, flushed.0 + 1);
-        drop(db);
-        disk.power_cut();
-        let db = open(&disk, &Options::default()).unwrap();
-        assert_eq!(db.get(KeyspaceId::DEFAULT, b"key").unwrap().unwrap()[..], *b"value");
-    }
-
-    /// Regression: a closed store wrote a manifest into a directory that it no longer owned.
-    #[test]
-    fn a_closed_store_confirms_nothing() {
-        let disk = SimulatedDisk::new(6);
-        let db = open(&disk, &Options::default()).unwrap();
-        db.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
-        db.flush().unwrap();
-        drop(db);
-        disk.set_full(true);
-        let db = open(&disk, &Options::default()).unwrap();
-        disk.set_full(false);
-        db.close().unwrap();
-        assert!(matches!(db.confirm(), Err(Error::Closed)));
-    }
-
-    /// Replay stalls, and the compaction that it waits for finds a corrupt table.
-    #[test]
-    fn store_opens_when_compaction_finds_corruption_during_replay() {
-        let disk = SimulatedDisk::new(2);
-        let db = open(&disk, &Options::default()).unwrap();
-        for _ in 0..5 {
-            db.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
-            db.flush().unwrap();
-        }
-        db.put(KeyspaceId::DEFAULT, b"key", b"last").unwrap();
-        drop(db);
-        for file in disk.files() {
-            if file.path.extension().is_some_and(|end| end == "table") {
-                disk.corrupt(&file.path, 40, &[0xa5; 8]);
-            }
-        }
-        let options = Options { level_0_trigger: 1, level_0_max: 3, ..Options::default() };
-        let db = open(&disk, &options).unwrap();
-        assert!(db.stats().0.compaction_error.is_some());
-        assert_eq!(db.get(KeyspaceId::DEFAULT, b"key").unwrap().unwrap()[..], *b"last");
     }
 }

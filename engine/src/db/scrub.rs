@@ -10,6 +10,7 @@
 //! | WAL segment | flushed from memory and trimmed; a replica fetches the entries from a peer |
 //! | manifest | written again from memory, and counted; reported only if that fails |
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -17,7 +18,6 @@ use strandline_disk::Pacer;
 use strandline_disk::pool::Next;
 use strandline_wal::Wal;
 
-use crate::stats::Counters;
 use crate::{Db, Engine};
 
 /// A small store rests after each pass as if it had this many bytes, so that it stays idle.
@@ -59,12 +59,12 @@ impl Db {
 
     /// Returns the number of scrub passes that have ended since the store was opened.
     pub fn scrub_passes(&self) -> u64 {
-        Counters::read(&self.inner.engine.counters.scrub_passes)
+        self.inner.background.scrubber.passes.load(Ordering::Relaxed)
     }
 
     /// Counts the repair of a file that the store's owner keeps beside it and scrubs by itself.
     pub fn count_scrub_repair(&self) {
-        Counters::add(&self.inner.engine.counters.scrub_repairs, 1);
+        self.inner.engine.counters().scrub_repairs += 1;
     }
 }
 
@@ -73,6 +73,8 @@ impl Db {
 pub(super) struct Scrubber {
     /// Locked during each step.
     phase: Mutex<Phase>,
+    /// The number of passes that have ended. A replica reads it often, so it needs no lock.
+    passes: AtomicU64,
     /// The corruption in a manifest that could not be written again.
     manifest_finding: Mutex<Option<strandline_wal::Error>>,
 }
@@ -106,7 +108,7 @@ impl Scrubber {
         }
 
         if *phase == Phase::Tables {
-            let scrubbed = || Counters::read(&engine.counters.scrubbed_bytes);
+            let scrubbed = || engine.counters().scrubbed_bytes;
             let before = scrubbed();
             if engine.scrub(len) {
                 *phase = Phase::Log;
@@ -119,12 +121,12 @@ impl Scrubber {
             && step.len < len
             && let Ok(log) = wal.scrub(len - step.len)
         {
-            Counters::add(&engine.counters.scrubbed_bytes, log.bytes);
+            engine.counters().scrubbed_bytes += log.bytes;
             step = Step { len: step.len + log.bytes, has_ended_pass: log.finished };
         }
 
         if step.has_ended_pass {
-            Counters::add(&engine.counters.scrub_passes, 1);
+            self.passes.fetch_add(1, Ordering::Relaxed);
             *phase = Phase::Manifest;
         }
         step
