@@ -6,7 +6,8 @@
 
 #[path = "wal/common/mod.rs"]
 mod common;
-use common::Family;
+use common::model::{Family, Model};
+use common::scenarios::{self, misdirected_write};
 
 use std::panic::catch_unwind;
 use std::time::Duration;
@@ -16,23 +17,19 @@ use strandline_disk::canary;
 /// A seed that takes longer than this is reported as a hang.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs one seed and returns the violation that it found, if any.
-type Checker = fn(u64, Family) -> Option<String>;
+/// Runs one seed and panics at a violation.
+type Checker = fn(u64, Family);
 
-fn simulation(seed: u64, family: Family) -> Option<String> {
-    common::run_on(seed, Some(family)).err()
+fn simulation(seed: u64, family: Family) {
+    Model::new(seed, Some(family), false).run();
 }
 
-fn orphaned_writes(seed: u64, _: Family) -> Option<String> {
-    common::orphaned_writes::run(seed).err()
+fn orphaned_writes(seed: u64, _: Family) {
+    scenarios::orphaned_writes(seed);
 }
 
-fn flipped_bit(seed: u64, family: Family) -> Option<String> {
-    common::flip(seed, None, family).err()
-}
-
-fn misdirected_write(seed: u64, family: Family) -> Option<String> {
-    common::misdirect(seed, family).err()
+fn flipped_bit(seed: u64, family: Family) {
+    scenarios::flipped_bit(seed, None, family);
 }
 
 /// Each entry has a canary, its budget of seeds, the checker that must detect it, and a fragment of
@@ -53,14 +50,9 @@ const CANARIES: [(u8, u64, Checker, &str); 11] = [
 
 /// Runs a checker on its own thread, so that a hang can be detected.
 fn caught(checker: Checker, seed: u64, family: Family) -> Option<String> {
-    match catch_unwind(|| common::within(TIMEOUT, move || checker(seed, family))) {
-        Ok(found) => found.unwrap_or_else(|| Some("a waiter hangs".into())),
-        Err(panic) => {
-            let text = panic.downcast_ref::<String>().cloned();
-            let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| text.to_string()));
-            Some(text.unwrap_or_default())
-        }
-    }
+    let panic = catch_unwind(|| common::within(TIMEOUT, move || checker(seed, family))).err()?;
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    Some(text.or(panic.downcast_ref::<&str>().copied()).unwrap_or_default().to_owned())
 }
 
 /// This is a single test because only one canary can be active in a process.

@@ -1,64 +1,51 @@
 //! A log on a full disk, and readers that pin segments.
-use std::path::Path;
-use std::sync::Arc;
 
-use strandline_disk::simulated::SimulatedDisk;
-use strandline_wal::{Error, Lsn, Options, Space, Wal};
+use crate::common::*;
 
-const DIR: &str = "/log";
 const SEGMENT: u64 = 64 << 10;
 /// Room for eight segments.
 const CAP: u64 = 8 * SEGMENT + 8192;
+const DATA: Series = Series(|lsn| numbered(lsn, 9000));
 
 fn options() -> Options {
-    Options {
-        segment_size: SEGMENT,
-        preallocated_segments: 1,
-        background: false,
-        new_log_id: 7,
-        ..Options::default()
-    }
+    fixed_size(SEGMENT)
 }
 
-fn disk_of(capacity: u64) -> Arc<SimulatedDisk> {
+/// Commits records until an append is refused because the disk is full.
+#[track_caller]
+fn fill(wal: &Wal) {
+    assert!(DATA.fill(wal).is_full());
+}
+
+/// Fills a disk and reopens its log, so that readers use the files.
+fn filled(capacity: u64) -> (Arc<SimulatedDisk>, Wal) {
     let disk = SimulatedDisk::new(1);
     disk.set_capacity(Some(capacity));
-    disk
-}
-
-fn open(disk: &Arc<SimulatedDisk>) -> Wal {
-    Wal::open(disk.mount(), Path::new(DIR), options()).unwrap().0
-}
-
-/// Appends until an append fails, and returns the error.
-fn fill(wal: &Wal) -> Error {
-    loop {
-        match wal.append(&[7; 9000]) {
-            Ok(lsn) => wal.wait(lsn).unwrap(),
-            Err(error) => return error,
-        }
-    }
+    fill(&open(&disk, options()));
+    let wal = open(&disk, options());
+    (disk, wal)
 }
 
 #[test]
 fn appends_are_refused_on_a_full_disk_and_resume_when_the_log_is_trimmed() {
-    let disk = disk_of(CAP);
-    let wal = open(&disk);
+    let (disk, wal) = create(1, options());
+    disk.set_capacity(Some(CAP));
     assert_eq!(wal.stats().space, Space::Normal);
     for round in 0..20 {
-        assert!(fill(&wal).is_full());
+        fill(&wal);
         let last = wal.last();
         assert_eq!(last, wal.durable(), "a rejected append changes nothing");
-        assert!(wal.try_append_all(&[&[7; 9000]]).unwrap_err().is_full());
+        assert!(DATA.try_append(&wal).unwrap_err().is_full());
         assert_eq!(wal.stats().space, Space::Full);
         assert!(disk.used() <= CAP, "round {round}: {} bytes", disk.used());
+
         // A full log can still be opened.
         if round % 5 == 0 {
-            let before = disk.used();
             let again = disk.fork(1);
-            assert_eq!(open(&again).last(), last);
-            assert!(again.used() <= before, "opening needs no room");
+            assert_eq!(open(&again, options()).last(), last);
+            assert!(again.used() <= disk.used(), "opening needs no room");
         }
+
         wal.trim(Lsn(last.0 - 3));
         wal.prepare(false).unwrap();
         assert_eq!(wal.stats().space, Space::Normal);
@@ -68,28 +55,20 @@ fn appends_are_refused_on_a_full_disk_and_resume_when_the_log_is_trimmed() {
 
 #[test]
 fn a_reader_that_never_advances_holds_one_segment_and_no_more() {
-    let disk = disk_of(CAP);
-    drop(open(&disk));
-    let wal = open(&disk);
-    fill(&wal);
-    // The reader reads from the oldest segment once and never advances.
-    drop(wal);
-    let wal = open(&disk);
+    let (disk, wal) = filled(CAP);
     let mut reader = wal.reader(Lsn(1));
     let records = reader.next_records().unwrap().unwrap();
     for _ in 0..20 {
         wal.trim(Lsn(wal.durable().0 - 3));
         wal.prepare(false).unwrap();
         assert_eq!(wal.stats().segments_read, 1, "only the reader's segment is pinned");
-        assert!(fill(&wal).is_full());
+        fill(&wal);
         assert_eq!(wal.stats().segments_held, 1);
         assert!(disk.used() <= CAP);
     }
-    assert_eq!(records.iter().next().unwrap().unwrap().1.payload, [7; 9000]);
-    assert!(
-        matches!(reader.next_records(), Err(Error::OutOfRange { .. })),
-        "the reader was overtaken by the trim"
-    );
+    assert_eq!(records.iter().next().unwrap().unwrap().1.payload, DATA.payload(1));
+    assert!(matches!(reader.next_records(), Err(Error::OutOfRange { .. })), "it was overtaken");
+
     drop((reader, records));
     wal.trim(wal.durable());
     wal.prepare(false).unwrap();
@@ -99,17 +78,14 @@ fn a_reader_that_never_advances_holds_one_segment_and_no_more() {
 /// Regression test: a reader that had caught up kept pinning the sealed segment that it started in.
 #[test]
 fn a_reader_at_the_tail_pins_no_segment() {
-    let disk = disk_of(CAP);
-    let wal = open(&disk);
-    fill(&wal);
-    drop(wal);
-    let wal = open(&disk);
+    let (_, wal) = filled(CAP);
     let mut reader = wal.reader(Lsn(1));
     while reader.next_records().unwrap().is_some() {}
     wal.trim(wal.durable());
     wal.prepare(false).unwrap();
     assert_eq!(wal.stats().segments_read, 0);
-    wal.wait(wal.append(b"more").unwrap()).unwrap();
+
+    write(&wal, b"more");
     assert_eq!(reader.next_records().unwrap().unwrap().iter().count(), 1);
 }
 
@@ -117,21 +93,16 @@ fn a_reader_at_the_tail_pins_no_segment() {
 /// no room for that header, so it never accepted another append.
 #[test]
 fn a_full_log_resumes_after_truncation() {
-    let disk = SimulatedDisk::new(3);
-    let wal = open(&disk);
-    (0..15).for_each(|_| wal.wait(wal.append(&[7; 9000]).unwrap()).unwrap());
+    let (disk, wal) = create(3, options());
+    DATA.write(&wal, 15);
     disk.set_full(true);
-    assert!(fill(&wal).is_full());
+    fill(&wal);
+
     wal.truncate(Lsn(5)).unwrap();
-    for is_stepped in [false, true] {
-        let lsn = match is_stepped {
-            true => wal.try_append_all(&[&[8; 9000]]).unwrap().unwrap(),
-            false => wal.append(&[8; 9000]).unwrap(),
-        };
-        wal.wait(lsn).unwrap();
-    }
+    DATA.write(&wal, 1);
+    wal.wait(DATA.try_append(&wal).unwrap().unwrap()).unwrap();
     assert_eq!(wal.durable(), Lsn(7));
-    assert!(fill(&wal).is_full());
+    fill(&wal);
     assert!(wal.last() > Lsn(10), "truncation frees space: {}", wal.last());
 }
 
@@ -140,39 +111,34 @@ fn a_full_log_resumes_after_truncation() {
 /// a replacement for it.
 #[test]
 fn a_full_log_resumes_if_the_oldest_segments_have_another_size() {
-    let disk = disk_of(2 * CAP);
-    fill(&open(&disk));
+    let (disk, _) = filled(2 * CAP);
     disk.set_capacity(None);
-    let options = Options { segment_size: 2 * SEGMENT, ..options() };
-    let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options).unwrap();
+    let wal = open(&disk, fixed_size(2 * SEGMENT));
     disk.set_capacity(Some(3 * CAP));
-    assert!(fill(&wal).is_full());
+    fill(&wal);
+
     wal.trim(Lsn(4));
-    assert!(fill(&wal).is_full());
+    fill(&wal);
     assert_eq!(wal.stats().preallocated_segments, 1);
     assert_resumes_after_trim(&wal);
 }
 
 #[test]
 fn a_full_log_resumes_if_readers_pin_the_oldest_segments() {
-    let disk = disk_of(2 * CAP);
-    fill(&open(&disk));
-    let wal = open(&disk);
-    let _held = crate::common::hold_oldest(&wal, 8);
+    let (_, wal) = filled(2 * CAP);
+    let _held = hold_oldest(&wal, 8);
     assert_resumes_after_trim(&wal);
     assert_eq!(wal.stats().segments_read, 8);
 }
 
 /// Fills and trims the log, and checks that it then accepts more than one segment of data.
 fn assert_resumes_after_trim(wal: &Wal) {
-    assert!(fill(wal).is_full());
+    fill(wal);
     let last = wal.last();
     wal.trim(last);
-    assert!(fill(wal).is_full());
-    assert!(
-        wal.last().0 > last.0 + wal.stats().segment_size / 9000,
-        "from {last} to {}",
-        wal.last()
-    );
+
+    fill(wal);
+    let accepted = wal.last().0 - last.0;
+    assert!(accepted > wal.stats().segment_size / 9000, "{accepted} records");
     assert_eq!(wal.stats().preallocated_segments, 1, "the reserve segment is restored");
 }

@@ -1,25 +1,11 @@
 //! Large appends, which are encoded as their own group before the log is locked.
 
-use std::path::Path;
-use std::sync::Arc;
+use crate::common::*;
 
-use strandline_disk::SimulatedDisk;
-use strandline_wal::{Error, Lsn, Options, Wal};
-
-use crate::common::read_back::contents_from;
-
-const DIR: &str = "/log";
-const SEGMENT: u64 = 256 << 10;
 const GROUP: usize = 16 << 10;
 
-fn open(disk: &Arc<SimulatedDisk>) -> Wal {
-    let options = Options {
-        segment_size: SEGMENT,
-        group_size_max: GROUP,
-        background: false,
-        ..Options::default()
-    };
-    Wal::open(disk.clone(), Path::new(DIR), options).unwrap().0
+fn options() -> Options {
+    Options { group_size_max: GROUP, preallocated_segments: 2, ..fixed_size(256 << 10) }
 }
 
 /// Returns a payload whose bytes depend on both `number` and their offset.
@@ -34,8 +20,7 @@ fn all(wal: &Wal) -> Vec<Vec<u8>> {
 /// Mixes small and large records, in batches of less than, exactly and more than one group.
 #[test]
 fn large_and_small_appends_keep_their_order() {
-    let disk = SimulatedDisk::new(3);
-    let wal = open(&disk);
+    let (disk, wal) = create(3, options());
     let mut expected = Vec::new();
     let half = GROUP / 2;
     let batches: [&[usize]; 9] = [
@@ -50,15 +35,9 @@ fn large_and_small_appends_keep_their_order() {
         &[10],
     ];
     for lens in batches.iter().cycle().take(40) {
-        let payloads: Vec<_> = lens
-            .iter()
-            .map(|len| {
-                expected.push(payload(expected.len(), *len));
-                expected.last().unwrap().clone()
-            })
-            .collect();
-        let payloads: Vec<_> = payloads.iter().map(Vec::as_slice).collect();
-        let last = wal.append_all(&payloads).unwrap();
+        let first = expected.len();
+        expected.extend(lens.iter().zip(first..).map(|(len, number)| payload(number, *len)));
+        let last = append_all(&wal, &expected[first..]).unwrap();
         assert_eq!(last, Lsn(u64::try_from(expected.len()).unwrap()));
         if expected.len() % 3 == 0 {
             wal.wait(last).unwrap();
@@ -66,19 +45,16 @@ fn large_and_small_appends_keep_their_order() {
     }
     wal.sync().unwrap();
     assert_eq!(all(&wal), expected);
-    drop(wal);
+
     disk.power_cut();
-    disk.restart();
-    let wal = open(&disk.mount());
-    assert_eq!(all(&wal), expected);
-    let verified = strandline_wal::verify(&*disk.mount(), Path::new(DIR)).unwrap();
-    assert!(verified.corruptions.is_empty(), "{:?}", verified.corruptions);
+    assert_eq!(all(&open(&disk, options())), expected);
+    assert_eq!(verify(&disk).corruptions.len(), 0);
 }
 
 /// A large append starts its own group, and small records may still join that group.
 #[test]
 fn each_large_append_is_one_group() {
-    let wal = open(&SimulatedDisk::new(4));
+    let (_, wal) = create(4, options());
     let groups = || wal.stats().groups;
     let before = groups();
     for number in 0..4 {
@@ -95,19 +71,11 @@ fn each_large_append_is_one_group() {
 /// An append that is rejected for lack of space changes nothing.
 #[test]
 fn a_rejected_large_append_leaves_no_trace() {
-    let disk = SimulatedDisk::new(5);
-    let wal = open(&disk);
+    let (disk, wal) = create(5, options());
     disk.set_full(true);
     let large = payload(0, 100 << 10);
-    let mut count = 0;
-    let refused = loop {
-        match wal.append(&large) {
-            Ok(_) => count += 1,
-            Err(error) => break error,
-        }
-        assert!(count < 100, "a full disk must reject an append eventually");
-    };
-    assert!(matches!(refused, Error::Full { .. }), "{refused}");
+    let count = (0..100).take_while(|_| wal.append(&large).is_ok()).count();
+    assert!(matches!(wal.append(&large), Err(Error::Full { .. })));
     assert!(matches!(wal.append_all(&[&large[..GROUP / 4]; 3]), Ok(_) | Err(Error::Full { .. })));
     disk.set_full(false);
     wal.append(&large).unwrap();

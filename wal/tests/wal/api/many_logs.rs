@@ -1,28 +1,18 @@
 //! Many logs in one process. No log loses acknowledged records or suffers from another's
 //! failure.
 
-use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Barrier};
+use std::sync::Barrier;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use strandline_disk::simulated::{Fault, SimulatedDisk};
-use strandline_wal::{Error, Lsn, Options, Wal};
-
-use crate::common::read_back::read;
-use crate::common::sweep::extent;
-use crate::common::write;
+use crate::common::*;
 
 fn options() -> Options {
-    Options {
-        segment_size: 64 << 10,
-        preallocated_segments: 1,
-        group_size_max: 8 << 10,
-        ..Options::default()
-    }
+    Options { group_size_max: 8 << 10, background: true, ..fixed_size(64 << 10) }
 }
 
-fn dir(log: usize) -> PathBuf {
-    PathBuf::from(format!("/log-{log}"))
+fn open_log(disk: &SimulatedDisk, log: usize, options: Options) -> Wal {
+    let options = Options { new_log_id: log as u64, ..options };
+    Wal::open(disk.mount(), Path::new(&format!("/log-{log}")), options).unwrap().0
 }
 
 fn payload(log: usize, number: u64) -> Vec<u8> {
@@ -34,20 +24,14 @@ fn payload(log: usize, number: u64) -> Vec<u8> {
 /// schedules the crash after the first round.
 fn fill(wal: &Wal, log: usize, rounds: &Barrier, call_for_crash: impl Fn()) -> u64 {
     let mut acknowledged = 0;
-    let mut is_healthy = true;
     for round in 0..30 {
         if rounds.wait().is_leader() && round == 1 {
             call_for_crash();
         }
         for _ in 0..3 {
-            let record = payload(log, acknowledged + 1);
-            let done = wal.append(&record).and_then(|lsn| wal.wait(lsn).map(|()| lsn));
-            is_healthy &= done.is_ok();
-            match done {
-                Ok(lsn) if is_healthy => assert_eq!(lsn, Lsn(acknowledged + 1)),
-                _ => break,
-            }
+            let Ok(lsn) = commit(wal, &payload(log, acknowledged + 1)) else { break };
             acknowledged += 1;
+            assert_eq!(lsn, Lsn(acknowledged));
         }
     }
     acknowledged
@@ -57,39 +41,22 @@ fn fill(wal: &Wal, log: usize, rounds: &Barrier, call_for_crash: impl Fn()) -> u
 #[test]
 fn many_logs_keep_their_acknowledged_records_in_a_crash() {
     let count = extent(30, 120);
-    for (seed, crash, stepped) in [
-        (1, Fault::PowerCut, true),
-        (2, Fault::PowerCut, false),
-        (3, Fault::Kill, true),
-        (4, Fault::Kill, false),
-    ] {
+    for (seed, crash) in (1..).zip([Fault::PowerCut, Fault::PowerCut, Fault::Kill, Fault::Kill]) {
         let disk = SimulatedDisk::new(seed);
-        disk.set_stepped(stepped);
-        let process = disk.mount();
-        let logs: Vec<Wal> = (0..count)
-            .map(|log| Wal::open(process.clone(), &dir(log), options()).unwrap().0)
-            .collect();
-        let rounds = Arc::new(Barrier::new(count));
-        let threads: Vec<_> = logs
-            .into_iter()
-            .enumerate()
-            .map(|(log, wal)| {
-                let (rounds, disk) = (rounds.clone(), disk.clone());
-                let crash = move || disk.fail_at(disk.operations() + 100 * seed, crash);
-                std::thread::spawn(move || fill(&wal, log, &rounds, crash))
-            })
-            .collect();
-        let acknowledged: Vec<u64> =
-            threads.into_iter().map(|thread| thread.join().unwrap()).collect();
-        assert!(acknowledged.iter().all(|count| *count > 0), "{seed}: {acknowledged:?}");
-        assert_eq!(disk.restart(), Some(crash), "{seed}");
+        disk.set_stepped(seed % 2 == 1);
+        let logs: Vec<Wal> = (0..count).map(|log| open_log(&disk, log, options())).collect();
+        let rounds = Barrier::new(count);
+        let call_for_crash = || disk.fail_at(disk.operations() + 100 * seed, crash);
+        let acknowledged = in_threads(count, |log| fill(&logs[log], log, &rounds, call_for_crash));
+        assert_eq!(disk.restart(), Some(crash), "seed {seed}");
+
         disk.set_stepped(false);
-        let process = disk.mount();
         for (log, acknowledged) in acknowledged.into_iter().enumerate() {
-            let (wal, _) = Wal::open(process.clone(), &dir(log), options()).unwrap();
-            let found = read(&wal, Lsn(1), |lsn| payload(log, lsn)).unwrap().len() as u64;
-            assert!(found >= acknowledged, "{seed}: log {log} has {found} of {acknowledged}");
-            assert!(found <= acknowledged + 1, "{seed}: log {log} has {found}");
+            let _case = Case(format!("seed {seed}, log {log} with {acknowledged} acknowledged"));
+            let found = contents_from(&open_log(&disk, log, options()), Lsn(1));
+            assert!(found.iter().all(|(lsn, found)| *found == payload(log, *lsn)));
+            assert!(acknowledged > 0);
+            assert!((acknowledged..=acknowledged + 1).contains(&(found.len() as u64)));
         }
     }
 }
@@ -99,32 +66,29 @@ fn many_logs_keep_their_acknowledged_records_in_a_crash() {
 fn a_log_whose_file_fails_does_not_hurt_the_others() {
     let disk = SimulatedDisk::new(6);
     disk.set_stepped(true);
-    let process = disk.mount();
-    let options = Options { background: false, ..options() };
-    let logs =
-        [0, 1, 2].map(|log| Wal::open(process.clone(), &dir(log), options.clone()).unwrap().0);
+    let logs = [0, 1, 2].map(|log| open_log(&disk, log, fixed_size(64 << 10)));
     let [broken, one, two] = &logs;
     let submit_all = || {
+        // The first write belongs to the first log.
+        disk.fail_writes_from(0, 1);
         for wal in &logs {
             wal.append(b"in flight with the others").unwrap();
+            wal.pump().unwrap();
         }
-        // The first write belongs to the first log.
-        logs.iter().for_each(|wal| wal.pump().unwrap());
         assert_eq!(disk.in_flight().len(), 3);
     };
-    disk.fail_writes_from(disk.operations() + 1, 1);
+
     submit_all();
     logs.iter().for_each(|wal| wal.sync().unwrap());
     assert_eq!(logs.each_ref().map(|wal| wal.stats().rewrites), [1, 0, 0]);
     logs.iter().for_each(|wal| wal.prepare(false).unwrap());
 
-    disk.fail_writes_from(disk.operations() + 1, 1);
     submit_all();
     one.sync().unwrap();
     two.sync().unwrap();
-    disk.fail_writes_from(disk.operations() + 1, 100);
-    let error = broken.sync().unwrap_err();
-    assert!(matches!(error, Error::Poisoned { .. }), "{error}");
+    disk.fail_writes_from(0, 100);
+    assert!(matches!(broken.sync(), Err(Error::Poisoned { .. })));
+
     disk.clear_faults();
     for wal in [one, two] {
         write(wal, b"still well");
@@ -135,47 +99,32 @@ fn a_log_whose_file_fails_does_not_hurt_the_others() {
 
 #[test]
 fn logs_are_closed_and_opened_while_others_write() {
-    const LOGS: usize = 24;
-    for stepped in [true, false] {
+    for is_stepped in [true, false] {
         let disk = SimulatedDisk::new(7);
-        disk.set_stepped(stepped);
-        let process = disk.mount();
-        let ends = Arc::new(AtomicBool::new(false));
-        let openings = Arc::new(AtomicU64::new(0));
-        let writers: Vec<_> = (0..LOGS)
-            .map(|log| {
-                let (process, ends, openings) = (process.clone(), ends.clone(), openings.clone());
-                std::thread::spawn(move || {
-                    // Every other log is reopened after a few records.
-                    let records = if log % 2 == 0 { 3 } else { u64::MAX };
-                    let mut written = 0;
-                    while !ends.load(Ordering::Acquire) {
-                        let (wal, _) = Wal::open(process.clone(), &dir(log), options()).unwrap();
-                        openings.fetch_add(1, Ordering::AcqRel);
-                        assert_eq!(wal.last(), Lsn(written));
-                        for _ in 0..records {
-                            written += 1;
-                            write(&wal, &payload(log, written));
-                            if ends.load(Ordering::Acquire) {
-                                break;
-                            }
-                            wal.trim(Lsn(written));
-                        }
-                        wal.close().unwrap();
-                    }
-                    written
-                })
-            })
-            .collect();
-        while openings.load(Ordering::Acquire) < 200 {
-            std::thread::yield_now();
-        }
-        ends.store(true, Ordering::Release);
-        for (log, writer) in writers.into_iter().enumerate() {
-            let written = writer.join().unwrap();
-            assert!(written > 0, "log {log} was starved");
-            let (wal, _) = Wal::open(process.clone(), &dir(log), options()).unwrap();
-            assert_eq!(wal.last(), Lsn(written));
+        disk.set_stepped(is_stepped);
+        let openings = AtomicU64::new(0);
+
+        let written = in_threads(24, |log| {
+            let mut wal = open_log(&disk, log, options());
+            let mut written = 0;
+            while written == 0 || openings.load(Ordering::Acquire) < 200 {
+                written += 1;
+                wal.trim(write(&wal, &payload(log, written)));
+
+                // Every other log is reopened after a few records.
+                if log % 2 == 0 && written % 3 == 0 {
+                    wal.close().unwrap();
+                    wal = open_log(&disk, log, options());
+                    assert_eq!(wal.last(), Lsn(written));
+                    openings.fetch_add(1, Ordering::AcqRel);
+                }
+            }
+            wal.close().unwrap();
+            written
+        });
+
+        for (log, written) in written.into_iter().enumerate() {
+            assert_eq!(open_log(&disk, log, options()).last(), Lsn(written), "log {log}");
         }
     }
 }

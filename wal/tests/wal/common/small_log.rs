@@ -2,14 +2,7 @@
 //! several records, empty and large records, markers, a truncated suffix, a recycled segment and
 //! preallocated segments.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-
-use strandline_disk::simulated::{Random, SimulatedDisk};
-use strandline_wal::{Lsn, Wal};
-
-use super::{DIR, options};
+use super::*;
 
 /// The state in which the process left the log.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -23,11 +16,15 @@ pub(crate) enum End {
 pub(crate) struct Log {
     pub disk: Arc<SimulatedDisk>,
     /// The payload of every record, by LSN.
-    pub records: BTreeMap<u64, Vec<u8>>,
-    /// The path of the newest segment.
-    pub newest: PathBuf,
+    pub records: Contents,
     /// The first LSN whose durability is not proven by a later group, if any.
     pub unproven: Option<u64>,
+}
+
+impl Log {
+    pub(crate) fn is_unproven(&self, lsn: u64) -> bool {
+        self.unproven.is_some_and(|unproven| lsn >= unproven)
+    }
 }
 
 pub(crate) fn payload(lsn: u64, turn: u8) -> Vec<u8> {
@@ -43,15 +40,12 @@ pub(crate) fn payload(lsn: u64, turn: u8) -> Vec<u8> {
 }
 
 pub(crate) fn written(end: End) -> Log {
-    let disk = SimulatedDisk::new(1);
-    let (wal, _) = Wal::open(disk.clone(), Path::new(DIR), options()).unwrap();
-    let append = |count: u64, turn: u8| {
-        let next = wal.last().0 + 1;
-        let payloads: Vec<_> = (next..next + count).map(|lsn| payload(lsn, turn)).collect();
-        let slices: Vec<&[u8]> = payloads.iter().map(Vec::as_slice).collect();
-        let lsn = wal.append_all(&slices).unwrap();
-        wal.wait(lsn).unwrap();
+    let (disk, wal) = create(1, small());
+    let append = |count: usize, turn: u8| {
+        let payloads = (wal.last().0 + 1..).take(count).map(|lsn| payload(lsn, turn));
+        wal.wait(append_all(&wal, &payloads.collect::<Vec<_>>()).unwrap()).unwrap();
     };
+
     // Fill the first segment. It is later trimmed and recycled as the last one.
     while wal.stats().segments_in_use < 2 {
         append(3, 1);
@@ -82,13 +76,5 @@ pub(crate) fn written(end: End) -> Log {
     let disk = disk.fork(1);
     let turn = |lsn| if lsn < turned { 1 } else { 2 };
     let records = (first..=last).map(|lsn| (lsn, payload(lsn, turn(lsn)))).collect();
-    let newest = disk.files().into_iter().filter(|file| file.path.extension().is_some());
-    let newest = newest
-        .max_by_key(|file| {
-            let content = disk.visible_content(&file.path).unwrap();
-            u64::from_le_bytes(content[16..24].try_into().unwrap())
-        })
-        .unwrap()
-        .path;
-    Log { disk, records, newest, unproven: (end == End::Killed).then_some(last) }
+    Log { disk, records, unproven: (end == End::Killed).then_some(last) }
 }

@@ -14,71 +14,59 @@
 //! its last group, and may lose at most that group.
 //!
 //! Release builds try every case, and debug builds a sample. `--nocapture` prints the matrix.
+
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use strandline_disk::Disk;
-use strandline_disk::simulated::SimulatedDisk;
-use strandline_wal::record::{Kind, Record};
-use strandline_wal::{Options, Tail, Wal};
-
-use crate::common::read_back::{contents, read_until_error};
 use crate::common::small_log::{End, Log, written};
-use crate::common::sweep::stride;
-use crate::common::{DIR, options, write};
+use crate::common::*;
 
-const BLOCK: usize = 4096;
+/// The names and lengths of the fields of a header, in order.
+type Layout = &'static [(&'static str, usize)];
 
-const SEGMENT_FIELDS: [(&str, usize, usize); 11] = [
-    ("segment.magic", 0, 4),
-    ("segment.version", 4, 2),
-    ("segment.state", 6, 2),
-    ("segment.log_id", 8, 8),
-    ("segment.sequence", 16, 8),
-    ("segment.first", 24, 8),
-    ("segment.chain", 32, 8),
-    ("segment.len", 40, 8),
-    ("segment.trimmed", 48, 8),
-    ("segment.back", 56, 4),
-    ("segment.crc32", 60, 4),
+const SEGMENT_FIELDS: Layout = &[
+    ("magic", 4),
+    ("version", 2),
+    ("state", 2),
+    ("log_id", 8),
+    ("sequence", 8),
+    ("first", 8),
+    ("chain", 8),
+    ("len", 8),
+    ("trimmed", 8),
+    ("back", 4),
+    ("crc32", 4),
 ];
 
-const GROUP_FIELDS: [(&str, usize, usize); 12] = [
-    ("magic", 0, 4),
-    ("version", 4, 2),
-    ("flags", 6, 2),
-    ("sequence", 8, 8),
-    ("offset", 16, 8),
-    ("first", 24, 8),
-    ("count", 32, 4),
-    ("body_len", 36, 4),
-    ("durable", 40, 8),
-    ("chain", 48, 8),
-    ("body_crc", 56, 4),
-    ("crc32", 60, 4),
+const GROUP_FIELDS: Layout = &[
+    ("magic", 4),
+    ("version", 2),
+    ("flags", 2),
+    ("sequence", 8),
+    ("offset", 8),
+    ("first", 8),
+    ("count", 4),
+    ("body_len", 4),
+    ("durable", 8),
+    ("chain", 8),
+    ("body_crc", 4),
+    ("crc32", 4),
 ];
 
-const FOOTER_FIELDS: [(&str, usize, usize); 10] = [
-    ("footer.magic", 0, 4),
-    ("footer.version", 4, 2),
-    ("footer.count", 6, 2),
-    ("footer.log_id", 8, 8),
-    ("footer.sequence", 16, 8),
-    ("footer.first", 24, 8),
-    ("footer.end", 32, 8),
-    ("footer.chain", 40, 8),
-    ("footer.reserved", 48, 12),
-    ("footer.crc32", 60, 4),
+const FOOTER_FIELDS: Layout = &[
+    ("magic", 4),
+    ("version", 2),
+    ("count", 2),
+    ("log_id", 8),
+    ("sequence", 8),
+    ("first", 8),
+    ("end", 8),
+    ("chain", 8),
+    ("reserved", 12),
+    ("crc32", 4),
 ];
 
-const RECORD_FIELDS: [(&str, usize, usize); 5] = [
-    ("record.length", 0, 4),
-    ("record.crc32", 4, 4),
-    ("record.kind", 8, 1),
-    ("record.form", 9, 1),
-    ("record.reserved", 10, 2),
-];
+const RECORD_FIELDS: Layout =
+    &[("length", 4), ("crc32", 4), ("kind", 1), ("form", 1), ("reserved", 2)];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
@@ -92,173 +80,138 @@ enum Outcome {
 }
 
 /// Opens and reads a corrupted log. Panics on a silent loss or on wrong data.
-fn outcome(log: &Log, disk: Arc<SimulatedDisk>, what: &str) -> Outcome {
-    let Ok((wal, recovery)) = Wal::open(disk.clone(), Path::new(DIR), options()) else {
-        check_repaired(log, &disk, what);
+fn outcome(log: &Log, disk: &SimulatedDisk) -> Outcome {
+    let Ok((wal, recovery)) = recover(disk, small()) else {
+        check_repaired(log, disk);
         return Outcome::Corruption;
     };
-    let (found, error) = read_until_error(&wal, wal.first());
+    let (found, error) = read_until_error(&mut wal.reader(wal.first()));
     for (lsn, payload) in &found {
-        assert_eq!(log.records.get(lsn), Some(payload), "{what}: wrong payload at LSN {lsn}");
+        assert_eq!(log.records.get(lsn), Some(payload), "wrong payload at LSN {lsn}");
     }
     if error.is_some() {
         return Outcome::OnReading;
     }
+
     let missing = log.records.keys().find(|lsn| !found.contains_key(lsn));
     match (recovery.tail, missing) {
         (Tail::Clean, None) => Outcome::Unused,
-        (Tail::Clean, Some(lsn)) if log.unproven == Some(*lsn) && !recovery.closed => {
-            Outcome::Unclosed
-        }
-        (Tail::Clean, Some(lsn)) => panic!("{what}: LSN {lsn} was lost silently"),
-        (_, None) => Outcome::Suspect,
-        (_, Some(lsn)) => {
-            let unproven = log.unproven.unwrap_or(u64::MAX);
-            assert!(
-                *lsn >= unproven,
-                "{what}: LSN {lsn} was proven durable, but is reported as suspect"
-            );
-            Outcome::Suspect
-        }
+        (Tail::Clean, Some(lsn)) if log.is_unproven(*lsn) && !recovery.closed => Outcome::Unclosed,
+        (Tail::Clean, Some(lsn)) => panic!("LSN {lsn} was lost silently"),
+        (_, Some(lsn)) if !log.is_unproven(*lsn) => panic!("suspect LSN {lsn} was proven durable"),
+        _ => Outcome::Suspect,
     }
 }
 
 /// If the log opens with `allow_corrupt_tail`, repairs it from the original records and checks that
 /// it is intact again.
-fn check_repaired(log: &Log, disk: &Arc<SimulatedDisk>, what: &str) {
-    let corrupt = Options { allow_corrupt_tail: true, ..options() };
-    let Ok((wal, recovery)) = Wal::open(disk.clone(), Path::new(DIR), corrupt) else { return };
+fn check_repaired(log: &Log, disk: &SimulatedDisk) {
+    let options = Options { allow_corrupt_tail: true, ..small() };
+    let Ok((wal, recovery)) = recover(disk, options) else { return };
     let last = wal.last().0;
-    let is_cut = log.records.range(last + 1..).next().is_some_and(|(lsn, _)| {
-        assert!(log.unproven.is_some_and(|unproven| *lsn >= unproven), "{what}: {lsn} is gone");
-        true
-    });
-    assert_eq!(recovery.tail != Tail::Clean, is_cut, "{what}: {recovery:?}");
-    while !wal.scrub(1 << 20).unwrap().finished {}
-    assert!(!wal.corruptions().is_empty(), "{what}: nothing is corrupt");
-    let record = |payload| Record { kind: Kind::ENTRY, payload };
-    let records = log.records.range(wal.first().0..=last).map(|(_, payload)| record(payload));
-    let records: Vec<Record<'_>> = records.collect();
-    wal.repair(wal.first(), &records).unwrap();
-    let next = write(&wal, b"next");
-    assert_eq!(next.0, last + 1, "{what}");
-    let (wal, _) = Wal::open(disk.fork(1), Path::new(DIR), options()).unwrap();
-    let found = contents(&wal);
-    for (lsn, payload) in &found {
-        let expected = if *lsn == next.0 { &b"next"[..] } else { &log.records[lsn] };
-        assert_eq!(payload, expected, "{what}: wrong payload at LSN {lsn}");
-    }
-    assert_eq!(found.len(), records.len() + 1, "{what}");
+    let mut expected = log.records.clone();
+    let cut = expected.split_off(&(last + 1));
+    assert!(cut.keys().all(|lsn| log.is_unproven(*lsn)), "the log ends at {last}");
+    assert_eq!(recovery.tail == Tail::Clean, cut.is_empty(), "{recovery:?}");
+
+    assert!(!scrub_all(&wal).is_empty(), "nothing is corrupt");
+    let mut expected = expected.split_off(&wal.first().0);
+    repair_with(&wal, wal.first().0, &Vec::from_iter(expected.values().cloned())).unwrap();
+
+    assert_eq!(write(&wal, b"next").0, last + 1);
+    expected.insert(last + 1, b"next".to_vec());
+    assert!(contents(&open(&disk.fork(1), small())) == expected, "the repaired log differs");
 }
 
-/// The location of one header field.
-struct Field {
-    path: PathBuf,
-    name: String,
-    offset: usize,
-    len: usize,
-}
-
-/// Lists every field of every header that is in use.
-fn places(log: &Log) -> Vec<Field> {
-    let mut places = Vec::new();
-    for file in log.disk.files() {
-        if file.path.extension().is_none() {
-            continue;
-        }
-        let content = log.disk.visible_content(&file.path).unwrap();
-        let mut push = |prefix: &str, fields: &[(&str, usize, usize)], at: usize| {
-            places.extend(fields.iter().map(|(name, offset, len)| Field {
-                path: file.path.clone(),
-                name: format!("{prefix}{name}"),
-                offset: at + offset,
-                len: *len,
-            }));
-        };
-        let in_use = content[6] == 2;
-        push(if in_use { "" } else { "preallocated " }, &SEGMENT_FIELDS, 0);
-        let footer = content.len() - BLOCK;
-        if content[footer..].starts_with(b"SLSF") {
-            push("", &FOOTER_FIELDS, footer);
-        }
-        let mut at = BLOCK;
-        while in_use && at < content.len() && content[at + 8..at + 16] == content[16..24] {
-            let number =
-                |from: usize| u32::from_le_bytes(content[from..from + 4].try_into().unwrap());
-            let (count, body_len) = (number(at + 32), number(at + 36));
-            push(if count == 0 { "marker." } else { "group." }, &GROUP_FIELDS, at);
-            let mut record = at + 64;
-            for _ in 0..count {
-                push("", &RECORD_FIELDS, record);
-                record += 12 + usize::try_from(number(record)).unwrap();
+/// Lists the name, the file and the bits of every field of every header that is in use.
+fn fields(log: &Log) -> Vec<(String, PathBuf, std::ops::Range<usize>)> {
+    let mut fields = Vec::new();
+    for (path, content) in segment_files(&log.disk) {
+        let mut push = |header: &str, layout: Layout, mut at: usize| {
+            for (name, len) in layout {
+                fields.push((format!("{header}.{name}"), path.clone(), at * 8..(at + len) * 8));
+                at += len;
             }
-            let len = 64 + usize::try_from(body_len).unwrap();
-            at += len.next_multiple_of(BLOCK);
+        };
+
+        push(if is_in_use(&content) { "segment" } else { "preallocated" }, SEGMENT_FIELDS, 0);
+        let footer = content.len() - BLOCK_LEN;
+        if content[footer..].starts_with(b"SLSF") {
+            push("footer", FOOTER_FIELDS, footer);
+        }
+
+        for group in groups_in(&content) {
+            let mut at = usize::try_from(group.offset).unwrap();
+            push(if group.count == 0 { "marker" } else { "group" }, GROUP_FIELDS, at);
+            at += 64;
+            for _ in 0..group.count {
+                push("record", RECORD_FIELDS, at);
+                at += strandline_wal::record::decode(&content[at..]).unwrap().1;
+            }
         }
     }
-    places
+    fields
 }
 
-fn unclosed(matrix: &Matrix) -> u64 {
-    matrix.values().filter_map(|row| row.get(&Outcome::Unclosed)).sum()
+/// How often each kind of corruption of one log had each outcome.
+struct Matrix {
+    end: End,
+    log: Log,
+    rows: BTreeMap<String, BTreeMap<Outcome, u64>>,
 }
 
-type Matrix = BTreeMap<String, BTreeMap<Outcome, u64>>;
+impl Matrix {
+    fn new(end: End) -> Matrix {
+        Matrix { end, log: written(end), rows: BTreeMap::new() }
+    }
 
-fn print(end: End, matrix: &Matrix) {
-    println!("{end:?}: corrupt, corruption, suspect, on reading, unused, unclosed");
-    for (name, row) in matrix {
-        let of = |outcome| row.get(&outcome).copied().unwrap_or(0);
-        println!(
-            "{name:22} {:7} {:7} {:5} {:7} {:7} {:3}",
-            row.values().sum::<u64>(),
-            of(Outcome::Corruption),
-            of(Outcome::Suspect),
-            of(Outcome::OnReading),
-            of(Outcome::Unused),
-            of(Outcome::Unclosed)
-        );
+    /// Adds the outcome for `disk`, which is corrupt at `place`, to the row `name`.
+    fn add(&mut self, name: &str, place: String, disk: &SimulatedDisk) {
+        let _case = Case(format!("{:?}: {name}, {place}", self.end));
+        let row = self.rows.entry(name.to_owned()).or_default();
+        *row.entry(outcome(&self.log, disk)).or_default() += 1;
+    }
+
+    /// Returns the names of the rows in which an outcome matches.
+    fn rows_with(&self, matches: impl Fn(Outcome) -> bool) -> Vec<&String> {
+        let rows = self.rows.iter().filter(|(_, row)| row.keys().copied().any(&matches));
+        rows.map(|(name, _)| name).collect()
+    }
+
+    fn print(&self) {
+        use Outcome::*;
+        println!("{:?}: corrupt, corruption, suspect, on reading, unused, unclosed", self.end);
+        for (name, row) in &self.rows {
+            let columns = [Corruption, Suspect, OnReading, Unused, Unclosed]
+                .map(|outcome| format!(" {:7}", row.get(&outcome).unwrap_or(&0)));
+            println!("{name:24} {:7}{}", row.values().sum::<u64>(), columns.concat());
+        }
     }
 }
 
 #[test]
 fn every_bit_of_every_header_field() {
     for end in [End::Closed, End::Idle, End::Killed] {
-        let log = written(end);
-        let mut matrix = Matrix::new();
-        let places = places(&log);
-        let has = |name: &str| places.iter().any(|place| place.name == name);
-        for (name, ..) in SEGMENT_FIELDS {
-            assert!(has(name) && has(&format!("preallocated {name}")), "{name}");
+        let mut matrix = Matrix::new(end);
+        let fields = fields(&matrix.log);
+        for header in ["segment.", "preallocated.", "group.", "marker.", "record.", "footer."] {
+            assert!(fields.iter().any(|(name, ..)| name.starts_with(header)), "{header}");
         }
-        for (name, ..) in GROUP_FIELDS {
-            assert!(has(&format!("group.{name}")) && has(&format!("marker.{name}")), "{name}");
+
+        let bits = fields.iter().flat_map(|field| field.2.clone().map(move |bit| (field, bit)));
+        for ((name, path, _), bit) in bits.step_by(stride(353, 59)) {
+            let disk = with_flipped_bit(&matrix.log.disk, path, bit as u64);
+            matrix.add(name, format!("bit {bit} of {path:?}"), &disk);
         }
-        for (name, ..) in RECORD_FIELDS.iter().chain(&FOOTER_FIELDS) {
-            assert!(has(name), "{name}");
-        }
-        let bits = places
-            .iter()
-            .flat_map(|place| (0..place.len * 8).map(move |bit| (place, place.offset * 8 + bit)));
-        for (place, bit) in bits.step_by(stride(353, 59)) {
-            let disk = log.disk.fork(1);
-            disk.flip_bit(&place.path, u64::try_from(bit).unwrap());
-            let what = format!("{end:?}: {}, bit {bit} of {}", place.name, place.path.display());
-            let outcome = outcome(&log, disk, &what);
-            *matrix.entry(place.name.clone()).or_default().entry(outcome).or_default() += 1;
-        }
-        print(end, &matrix);
-        let of_footers = matrix.iter().filter(|(name, _)| name.starts_with("footer."));
-        let is_unused = |row: &BTreeMap<_, _>| row.keys().eq([&Outcome::Unused]);
-        assert!(
-            of_footers.into_iter().all(|(_, row)| is_unused(row)),
-            "recovery does not depend on footers"
-        );
-        assert_eq!(unclosed(&matrix), 0, "one flipped bit must not make a group look unwritten");
-        let suspects = matrix.iter().filter(|(_, row)| row.contains_key(&Outcome::Suspect));
-        let names: Vec<_> = suspects.map(|(name, _)| name).collect();
-        let of_markers = names.iter().all(|name| name.starts_with("marker."));
-        assert_eq!(of_markers, end != End::Killed, "{end:?}: {names:?}");
+        matrix.print();
+
+        let used = matrix.rows_with(|outcome| outcome != Outcome::Unused);
+        assert!(!used.iter().any(|name| name.starts_with("footer.")), "recovery needs a footer");
+        let unclosed = matrix.rows_with(|outcome| outcome == Outcome::Unclosed);
+        assert!(unclosed.is_empty(), "one flipped bit must not make a group look unwritten");
+        let suspects = matrix.rows_with(|outcome| outcome == Outcome::Suspect);
+        let of_markers = suspects.iter().all(|name| name.starts_with("marker."));
+        assert_eq!(of_markers, end != End::Killed, "{end:?}: {suspects:?}");
     }
 }
 
@@ -267,20 +220,18 @@ fn every_byte_of_a_small_log() {
     let distance = std::env::var("STRANDLINE_MATRIX_DISTANCE");
     let at_least = distance.map_or(1, |distance| distance.parse().expect("a number of bytes"));
     for end in [End::Closed, End::Idle, End::Killed] {
-        let log = written(end);
-        let mut matrix = Matrix::new();
-        for file in log.disk.files() {
+        let mut matrix = Matrix::new(end);
+        for file in matrix.log.disk.files() {
+            let name = file.path.file_name().unwrap().to_string_lossy();
             for at in (0..file.len).step_by(stride(7499, 1499).max(at_least)) {
-                let disk = log.disk.fork(1);
-                disk.flip_bit(&file.path, at * 8 + at % 8);
-                let what = format!("{end:?}: byte {at} of {}", file.path.display());
-                let outcome = outcome(&log, disk, &what);
-                let name = file.path.file_name().unwrap().to_string_lossy().into_owned();
-                *matrix.entry(name).or_default().entry(outcome).or_default() += 1;
+                let disk = with_flipped_bit(&matrix.log.disk, &file.path, at * 8 + at % 8);
+                matrix.add(&name, format!("byte {at}"), &disk);
             }
         }
-        print(end, &matrix);
-        assert_eq!(unclosed(&matrix), 0, "one changed byte must not make a group look unwritten");
+
+        matrix.print();
+        let unclosed = matrix.rows_with(|outcome| outcome == Outcome::Unclosed);
+        assert!(unclosed.is_empty(), "one changed byte must not make a group look unwritten");
     }
 }
 
@@ -289,37 +240,27 @@ fn every_byte_of_a_small_log() {
 #[test]
 fn every_block_and_every_file() {
     for end in [End::Closed, End::Killed] {
-        let log = written(end);
-        let mut matrix = Matrix::new();
-        let mut count = |name: &str, disk, what: String| {
-            let outcome = outcome(&log, disk, &what);
-            *matrix.entry(name.to_owned()).or_default().entry(outcome).or_default() += 1;
-        };
-        let files = log.disk.files().into_iter().filter(|file| file.path.extension().is_some());
-        for file in files {
-            let content = log.disk.visible_content(&file.path).unwrap();
-            for at in (0..content.len()).step_by(BLOCK * stride(11, 9)) {
-                let what = format!("{end:?}: block {at} of {}", file.path.display());
-                let offset = u64::try_from(at).unwrap();
-                let behind = (at + BLOCK) % content.len();
+        let mut matrix = Matrix::new(end);
+        let original = matrix.log.disk.clone();
+        for (path, content) in segment_files(&original) {
+            for at in (0..content.len()).step_by(BLOCK_LEN * stride(11, 9)) {
+                let place = || format!("block {at} of {path:?}");
+                let next = &content[(at + BLOCK_LEN) % content.len()..];
                 for (name, bytes) in [
-                    ("zeros", vec![0; BLOCK]),
-                    ("ones", vec![0xff; BLOCK]),
-                    ("a copy of the next block", content[behind..behind + BLOCK].to_vec()),
-                    ("half of the next block", content[behind..behind + BLOCK / 2].to_vec()),
+                    ("zeros", &[0; BLOCK_LEN][..]),
+                    ("ones", &[0xff; BLOCK_LEN]),
+                    ("a copy of the next block", &next[..BLOCK_LEN]),
+                    ("half of the next block", &next[..BLOCK_LEN / 2]),
                 ] {
-                    let disk = log.disk.fork(1);
-                    disk.corrupt(&file.path, offset, &bytes);
-                    count(name, disk, format!("{what}: {name}"));
+                    matrix.add(name, place(), &with_bytes(&original, &path, at as u64, bytes));
                 }
-                let disk = log.disk.fork(1);
-                disk.make_unreadable(&file.path, offset);
-                count("unreadable", disk, format!("{what}: unreadable"));
+                matrix.add("unreadable", place(), &with_bad_sector(&original, &path, at as u64));
             }
-            let disk = log.disk.fork(1);
-            disk.remove(&file.path).unwrap();
-            count("a file that is gone", disk, format!("{end:?}: {} gone", file.path.display()));
+
+            let disk = original.fork(1);
+            disk.remove(&path).unwrap();
+            matrix.add("a file that is gone", format!("{path:?}"), &disk);
         }
-        print(end, &matrix);
+        matrix.print();
     }
 }

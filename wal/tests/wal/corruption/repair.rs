@@ -1,37 +1,40 @@
 //! Online scrubbing of an open log, and repairing it with records from another replica.
-use std::path::PathBuf;
-use std::sync::Arc;
 
-use strandline_disk::simulated::{Fault, SimulatedDisk, Survival};
+use std::ops::Range;
+
+use strandline_wal::Corruption;
 use strandline_wal::record::{Kind, Record};
-use strandline_wal::{Corruption, Error, Lsn, Wal};
 
-use crate::common::read_back::{group_of, read_until_error};
-use crate::common::{open, write};
+use crate::common::*;
 
-const BLOCK: u64 = 4096;
-
-fn payload(lsn: u64) -> Vec<u8> {
-    vec![u8::try_from(lsn % 251).unwrap(); 5000]
-}
+const DATA: Series = Series(|lsn| numbered(lsn, 5000));
+/// Offsets in a group: one in its header, and one in its body.
+const IN_HEADER: u64 = 6;
+const IN_BODY: u64 = 100;
 
 /// Writes three sealed segments and an active one, with one record per group and a marker after the
 /// twelfth.
-fn written(disk: &Arc<SimulatedDisk>) -> Wal {
-    let wal = open(disk);
+fn written(seed: u64) -> (Arc<SimulatedDisk>, Wal) {
+    let (disk, wal) = create(seed, small());
     while wal.stats().segments_in_use < 4 {
-        let lsn = write(&wal, &payload(wal.last().0 + 1));
-        wal.prepare(lsn.0 == 12).unwrap();
+        wal.prepare(DATA.commit(&wal).unwrap() == Lsn(12)).unwrap();
     }
+
     // Reopen, so that reads go to the disk.
-    wal.close().unwrap();
     drop(wal);
-    open(disk)
+    let wal = open(&disk, small());
+    (disk, wal)
 }
 
 fn is_intact(wal: &Wal) -> bool {
-    let (found, error) = read_until_error(wal, wal.first());
-    error.is_none() && (1..=wal.last().0).all(|lsn| found.get(&lsn) == Some(&payload(lsn)))
+    DATA.read(wal, 1).is_ok_and(|last| last == wal.last().0)
+}
+
+/// Asserts that a power cut leaves the records up to `last` intact.
+#[track_caller]
+fn assert_durable(disk: &SimulatedDisk, last: Lsn) {
+    lose_unsynced(disk);
+    assert_eq!(DATA.read(&open(disk, small()), 1).unwrap(), last.0);
 }
 
 /// Runs one complete scrub in small steps.
@@ -48,78 +51,84 @@ fn scrub(wal: &Wal) -> Vec<Corruption> {
     }
 }
 
-fn repair(wal: &Wal, first: Lsn, end: Lsn) -> Result<strandline_wal::Repaired, Error> {
-    let payloads: Vec<_> = (first.0..end.0).map(payload).collect();
-    let records: Vec<_> =
-        payloads.iter().map(|payload| Record { kind: Kind::ENTRY, payload }).collect();
-    wal.repair(first, &records)
+/// Runs a scrub, and returns the first LSN and the end of each finding.
+fn corrupt_lsns(wal: &Wal) -> Vec<(u64, u64)> {
+    scrub(wal).iter().map(|found| (found.first.0, found.end.0)).collect()
 }
 
-/// Returns the file and offset of the group that starts at `lsn`.
-fn locate(disk: &Arc<SimulatedDisk>, lsn: u64) -> (PathBuf, u64) {
-    let (path, offset, _) = group_of(disk, crate::common::options().new_log_id, lsn);
-    (path, offset)
+/// Flips a bit this many bytes after the start of the group with `lsn`. Returns the file.
+fn flip(disk: &SimulatedDisk, lsn: u64, at: u64) -> PathBuf {
+    let (path, group) = groups(disk).remove(&lsn).unwrap();
+    disk.flip_bit(&path, (group.offset + at) * 8);
+    path
 }
 
-/// Flips a bit in the body of the group that starts at `lsn`.
-fn corrupt_record(disk: &Arc<SimulatedDisk>, lsn: u64) {
-    let (path, offset) = locate(disk, lsn);
-    disk.flip_bit(&path, offset * 8 + 800);
+/// Overwrites `len` bytes from the start of the group with `lsn`.
+fn overwrite(disk: &SimulatedDisk, lsn: u64, len: usize) {
+    let (path, group) = &groups(disk)[&lsn];
+    disk.corrupt(path, group.offset, &vec![0xff; len]);
+}
+
+/// Repairs the log, and returns the numbers of places, of records and of verified records.
+fn repair(wal: &Wal, lsns: Range<u64>) -> (u64, u64, u64) {
+    let done = DATA.repair(wal, lsns).unwrap();
+    (done.places, done.records, done.proven)
 }
 
 #[test]
 fn scrubbing_a_valid_log_finds_nothing() {
-    let disk = SimulatedDisk::new(1);
-    let wal = written(&disk);
-    assert_eq!(scrub(&wal), vec![]);
-    assert_eq!(scrub(&wal), vec![], "a second scrub finds nothing either");
-    let records = repair(&wal, Lsn(1), Lsn(3)).unwrap();
-    assert_eq!(records.places, 0, "there is nothing to repair");
+    let (_, wal) = written(1);
+    assert_eq!(scrub(&wal), []);
+    assert_eq!(scrub(&wal), [], "a second scrub finds nothing either");
+    assert_eq!(repair(&wal, 1..3), (0, 0, 0), "there is nothing to repair");
 }
 
 /// Flips bits in a group's body, in its header and in a marker.
 #[test]
 fn corruption_is_found_and_repaired_and_the_records_are_verified() {
-    for (lsn, bit, first, end) in [
-        (10, 8 * 100, 10, 11),
-        (10, 8 * 4200, 10, 11),
-        (10, 8 * 6, 10, 11),
-        (10, 8 * 40, 10, 11),
-        (12, 8 * (2 * BLOCK + 20), 13, 13),
-    ] {
-        let disk = SimulatedDisk::new(2);
-        let wal = written(&disk);
-        let (path, offset) = locate(&disk, lsn);
-        disk.flip_bit(&path, offset * 8 + bit);
+    let in_group = [IN_BODY, 4200, IN_HEADER, 40].map(|at| (10, at, 10, 11));
+    for (lsn, at, first, end) in in_group.into_iter().chain([(12, 2 * BLOCK + 20, 13, 13)]) {
+        let _case = Case(format!("{at} bytes after the start of LSN {lsn}"));
+        let (disk, wal) = written(2);
+        let path = flip(&disk, lsn, at);
+
         let corruptions = scrub(&wal);
-        assert_eq!(corruptions.len(), 1, "bit {bit}: {corruptions:?}");
-        assert_eq!((corruptions[0].first, corruptions[0].end), (Lsn(first), Lsn(end)), "bit {bit}");
-        assert_eq!(corruptions[0].path, path);
+        let [found] = &corruptions[..] else { panic!("{corruptions:?}") };
+        assert_eq!((found.first.0, found.end.0, &found.path), (first, end, &path));
         assert_eq!(wal.corruptions(), corruptions);
         // A marker holds no records, and the offsets of the later groups are known.
-        assert_eq!(is_intact(&wal), first == end, "bit {bit}");
-        let done = repair(&wal, Lsn(first), Lsn(end)).unwrap();
-        assert_eq!((done.records, done.proven), (end - first, end - first), "bit {bit}");
-        assert!(is_intact(&wal), "bit {bit}");
-        assert_eq!(scrub(&wal), vec![]);
-        assert_eq!(wal.corruptions(), vec![]);
-        disk.set_survival(Survival::NOTHING);
-        disk.power_cut();
-        drop(wal);
-        assert!(is_intact(&open(&disk)), "bit {bit}: it was durable");
+        assert_eq!(is_intact(&wal), first == end);
+
+        assert_eq!(repair(&wal, first..end), (1, end - first, end - first));
+        assert!(is_intact(&wal));
+        assert_eq!((scrub(&wal), wal.corruptions()), (vec![], vec![]));
+        assert_durable(&disk, wal.last());
     }
+}
+
+#[test]
+fn a_deleted_segment_is_found_and_repaired() {
+    let (disk, wal) = written(1);
+    let path = &segments_in_use(&disk)[0];
+    disk.remove(path).unwrap();
+    let corruptions = scrub(&wal);
+    let [found] = &corruptions[..] else { panic!("{corruptions:?}") };
+    assert_eq!(found.path, *path);
+
+    repair(&wal, found.first.0..found.end.0);
+    assert_eq!((scrub(&wal), wal.corruptions()), (vec![], vec![]));
+    assert_durable(&disk, wal.last());
 }
 
 /// An earlier reader may have either the old or the new file open, so neither may be recycled.
 #[test]
 fn a_repaired_segment_is_not_recycled_while_it_is_read() {
-    let disk = SimulatedDisk::new(9);
-    let wal = written(&disk);
+    let (disk, wal) = written(9);
     let mut reader = wal.reader(Lsn(10));
     let records = reader.next_records().unwrap().unwrap();
-    let (path, offset) = locate(&disk, 10);
-    disk.flip_bit(&path, (offset + 100) * 8);
-    repair(&wal, Lsn(10), Lsn(11)).unwrap();
+    flip(&disk, 10, IN_BODY);
+    repair(&wal, 10..11);
+
     wal.trim(wal.last());
     wal.prepare(false).unwrap();
     assert_eq!(wal.stats().segments_read, 1);
@@ -133,49 +142,39 @@ fn a_repaired_segment_is_not_recycled_while_it_is_read() {
 #[test]
 fn corruption_in_the_active_segment_is_repaired_too() {
     for is_full in [false, true] {
-        let disk = SimulatedDisk::new(6);
-        let wal = written(&disk);
+        let (disk, wal) = written(6);
         let last = wal.last().0;
-        corrupt_record(&disk, last);
-        let corruptions = scrub(&wal);
-        assert_eq!((corruptions[0].first, corruptions[0].end), (Lsn(last), Lsn(last + 1)));
-        assert!(matches!(repair(&wal, Lsn(last), Lsn(last + 2)), Err(Error::OutOfRange { .. })));
+        flip(&disk, last, IN_BODY);
+        assert_eq!(corrupt_lsns(&wal), [(last, last + 1)]);
+        assert!(matches!(DATA.repair(&wal, last..last + 2), Err(Error::OutOfRange { .. })));
         if is_full {
             disk.set_full(true);
-            assert!(repair(&wal, Lsn(last), Lsn(last + 1)).unwrap_err().is_full());
+            assert!(DATA.repair(&wal, last..last + 1).unwrap_err().is_full());
             disk.set_full(false);
         }
-        let done = repair(&wal, Lsn(last), Lsn(last + 1)).unwrap();
-        assert_eq!((done.records, done.proven), (1, 1));
+
+        assert_eq!(repair(&wal, last..last + 1), (1, 1, 1));
         assert!(is_intact(&wal));
-        let lsn = write(&wal, &payload(last + 1));
-        assert_eq!(scrub(&wal), vec![]);
-        disk.set_survival(Survival::NOTHING);
-        disk.power_cut();
-        drop(wal);
-        let wal = open(&disk);
-        assert_eq!(wal.last(), lsn);
-        assert!(is_intact(&wal));
+        DATA.write(&wal, 1);
+        assert_eq!(scrub(&wal), []);
+        assert_durable(&disk, wal.last());
     }
 }
 
 /// If consecutive groups are lost with their headers, no checksum can verify the replacement.
 #[test]
 fn consecutive_lost_groups_are_repaired_without_verification() {
-    let disk = SimulatedDisk::new(3);
-    let wal = written(&disk);
-    let (path, offset) = locate(&disk, 10);
-    disk.corrupt(&path, offset, &[0xff; 4 * 4096]);
-    let corruptions = scrub(&wal);
-    assert_eq!((corruptions[0].first, corruptions[0].end), (Lsn(10), Lsn(12)));
-    assert!(matches!(repair(&wal, Lsn(10), Lsn(11)), Err(Error::OutOfRange { .. })));
-    let done = repair(&wal, Lsn(9), Lsn(13)).unwrap();
-    assert_eq!((done.places, done.records, done.proven), (1, 2, 0));
+    let (disk, wal) = written(3);
+    overwrite(&disk, 10, 4 * BLOCK_LEN);
+    assert_eq!(corrupt_lsns(&wal), [(10, 12)]);
+    assert!(matches!(DATA.repair(&wal, 10..11), Err(Error::OutOfRange { .. })));
+    assert_eq!(repair(&wal, 9..13), (1, 2, 0));
     assert!(is_intact(&wal));
+
     drop(wal);
-    let wal = open(&disk);
+    let wal = open(&disk, small());
     assert!(is_intact(&wal));
-    assert_eq!(scrub(&wal), vec![]);
+    assert_eq!(scrub(&wal), []);
 }
 
 /// A repair ignores corruption in other segments, but must cover all corruption in its own. It used
@@ -183,41 +182,32 @@ fn consecutive_lost_groups_are_repaired_without_verification() {
 /// `corruption`, seed 31107702.)
 #[test]
 fn a_repair_leaves_corruption_in_other_segments() {
-    let disk = SimulatedDisk::new(7);
-    let wal = written(&disk);
-    let end = wal.segment_end(Lsn(10)).unwrap();
-    for lsn in [end.0 - 3, end.0 - 1, end.0] {
-        corrupt_record(&disk, lsn);
+    let (disk, wal) = written(7);
+    let end = wal.segment_end(Lsn(10)).unwrap().0;
+    for lsn in [end - 3, end - 1, end] {
+        flip(&disk, lsn, IN_BODY);
     }
-    let refused = repair(&wal, Lsn(end.0 - 1), end).unwrap_err();
-    assert!(matches!(refused, Error::OutOfRange { .. }), "{refused}");
-    let done = repair(&wal, Lsn(end.0 - 3), end).unwrap();
-    assert_eq!((done.places, done.records), (2, 2));
-    let corruptions = scrub(&wal);
-    assert_eq!((corruptions.len(), corruptions[0].first), (1, end), "{corruptions:?}");
-    assert_eq!(repair(&wal, end, end.next()).unwrap().places, 1);
+
+    assert!(matches!(DATA.repair(&wal, end - 1..end), Err(Error::OutOfRange { .. })));
+    assert_eq!(repair(&wal, end - 3..end), (2, 2, 2));
+    assert_eq!(corrupt_lsns(&wal), [(end, end + 1)]);
+    assert_eq!(repair(&wal, end..end + 1), (1, 1, 1));
     assert!(is_intact(&wal));
 }
 
 #[test]
 fn a_wrong_replacement_record_is_rejected() {
-    for bit in [8 * 100, 8 * 6] {
-        let disk = SimulatedDisk::new(4);
-        let wal = written(&disk);
-        let (path, offset) = locate(&disk, 10);
-        disk.flip_bit(&path, offset * 8 + bit);
-        let before = disk.visible_content(&path);
-        let other = payload(11);
-        let offered = wal.repair(Lsn(10), &[Record { kind: Kind::ENTRY, payload: &other }]);
-        if bit == 8 * 100 {
-            // The group header is intact, so its checksum exposes the wrong record.
-            assert!(matches!(offered, Err(Error::Mismatch { lsn: 10, .. })), "{offered:?}");
-            assert_eq!(disk.visible_content(&path), before, "nothing has changed");
-        } else {
-            // Without the header, the replacement cannot be verified.
-            assert_eq!(offered.unwrap().proven, 0);
-        }
-    }
+    // The group header is intact, so its checksum exposes the wrong record.
+    let (disk, wal) = written(4);
+    flip(&disk, 10, IN_BODY);
+    let before = segment_files(&disk);
+    let offered = repair_with(&wal, 10, &[DATA.payload(11)]);
+    assert!(matches!(offered, Err(Error::Mismatch { lsn: 10, .. })), "{offered:?}");
+    assert!(segment_files(&disk) == before, "nothing has changed");
+
+    // Without the header, the replacement cannot be verified.
+    flip(&disk, 10, IN_HEADER);
+    assert_eq!(repair_with(&wal, 10, &[DATA.payload(11)]).unwrap().proven, 0);
 }
 
 /// If the offered records differ from valid ones in the log, they come from another history and
@@ -225,43 +215,42 @@ fn a_wrong_replacement_record_is_rejected() {
 /// ones. (Cluster simulator, profile `corruption`, seed 31127943.)
 #[test]
 fn replacement_records_must_match_the_intact_ones() {
-    let disk = SimulatedDisk::new(4);
-    let wal = written(&disk);
-    for lsn in [10, 14] {
-        let (path, offset) = locate(&disk, lsn);
-        disk.corrupt(&path, offset, &[0xff; 100]);
-    }
-    let corruptions = scrub(&wal);
-    assert_eq!((corruptions[0].first, corruptions[1].end), (Lsn(10), Lsn(15)));
-    let before: Vec<_> = disk.files().iter().map(|f| disk.visible_content(&f.path)).collect();
-    let payloads: Vec<_> = (9..16).map(payload).collect();
-    for (other, kind) in [(9, Kind::ENTRY), (12, Kind::ENTRY), (15, Kind::ENTRY), (12, Kind::EDIT)]
+    let (disk, wal) = written(4);
+    overwrite(&disk, 10, 100);
+    overwrite(&disk, 14, 100);
+    assert_eq!(corrupt_lsns(&wal), [(10, 11), (14, 15)]);
+
+    let before = segment_files(&disk);
+    let payloads: Vec<_> = (9..16).map(DATA.0).collect();
+    let other_payload = Record { kind: Kind::ENTRY, payload: b"other" };
+    let other_kind = Record { kind: Kind::EDIT, payload: &payloads[3] };
+    for (at, other) in [(0, other_payload), (3, other_payload), (6, other_payload), (3, other_kind)]
     {
-        let record = |(lsn, payload)| match lsn == other {
-            true => Record { kind, payload: if kind == Kind::EDIT { payload } else { b"other" } },
-            false => Record { kind: Kind::ENTRY, payload },
-        };
-        let records: Vec<Record<'_>> =
-            (9..).zip(payloads.iter().map(Vec::as_slice)).map(record).collect();
+        let records = payloads.iter().map(|payload| Record { kind: Kind::ENTRY, payload });
+        let mut records: Vec<_> = records.collect();
+        records[at] = other;
         let refused = wal.repair(Lsn(9), &records).unwrap_err();
-        assert!(matches!(refused, Error::Mismatch { lsn, .. } if lsn == other), "{refused}");
+        assert!(
+            matches!(refused, Error::Mismatch { lsn, .. } if lsn == 9 + at as u64),
+            "{refused}"
+        );
     }
-    let after: Vec<_> = disk.files().iter().map(|f| disk.visible_content(&f.path)).collect();
-    assert_eq!(before, after, "nothing has changed");
-    assert_eq!(repair(&wal, Lsn(9), Lsn(16)).unwrap().places, 2);
+    assert!(segment_files(&disk) == before, "nothing has changed");
+
+    assert_eq!(repair(&wal, 9..16).0, 2);
     assert!(is_intact(&wal));
 }
 
 #[test]
 fn a_full_disk_refuses_a_repair_and_nothing_else() {
-    let disk = SimulatedDisk::new(5);
-    let wal = written(&disk);
-    corrupt_record(&disk, 10);
+    let (disk, wal) = written(5);
+    flip(&disk, 10, IN_BODY);
     disk.set_full(true);
-    assert!(matches!(repair(&wal, Lsn(10), Lsn(11)), Err(Error::Full { .. })));
-    write(&wal, &payload(wal.last().0 + 1));
+    assert!(matches!(DATA.repair(&wal, 10..11), Err(Error::Full { .. })));
+    DATA.write(&wal, 1);
+
     disk.set_full(false);
-    repair(&wal, Lsn(10), Lsn(11)).unwrap();
+    repair(&wal, 10..11);
     assert!(is_intact(&wal));
 }
 
@@ -270,51 +259,33 @@ fn a_full_disk_refuses_a_repair_and_nothing_else() {
 #[test]
 fn an_interrupted_repair_is_atomic() {
     let mut repaired = 0;
-    for fault in Fault::ALL {
-        for ahead in 1.. {
-            let disk = SimulatedDisk::new(ahead);
-            disk.set_survival(Survival::of(500));
-            let wal = written(&disk);
-            corrupt_record(&disk, 10);
-            let before = disk.operations();
-            disk.fail_at(before + ahead, fault);
-            let outcome = repair(&wal, Lsn(10), Lsn(11));
-            let is_past = disk.operations() < before + ahead;
-            assert!(outcome.is_ok() || !is_past, "{fault:?}: {outcome:?}");
-            disk.clear_faults();
-            let last = wal.last();
-            if disk.restart().is_none() {
-                // The process survived. Recycle the replaced segment, then cut the power.
-                wal.trim(Lsn(last.0 - 1));
-                wal.prepare(false).unwrap();
-                while wal.last() < Lsn(last.0 + 30) {
-                    write(&wal, &payload(wal.last().0 + 1));
-                }
-                let (_, error) = read_until_error(&wal, wal.first());
-                assert!(error.is_none(), "{fault:?} at {ahead}: {error:?}");
-                let (first, last) = (wal.first(), wal.last());
-                disk.power_cut();
-                drop(wal);
-                let wal = open(&disk);
-                let (found, error) = read_until_error(&wal, wal.first());
-                assert!(error.is_none(), "{fault:?} at {ahead}: {error:?}");
-                let is_there = |lsn| found.get(&lsn) == Some(&payload(lsn));
-                assert!((first.0..=last.0).all(is_there), "{fault:?} at {ahead}");
-            } else {
-                drop(wal);
-                let wal = open(&disk);
-                assert_eq!(wal.last(), last, "{fault:?} at {ahead}");
-                let left = disk.files().iter().any(|file| file.path.ends_with("replacement"));
-                assert!(!left, "nothing is left over");
-                repaired += u32::from(is_intact(&wal));
-                repair(&wal, Lsn(10), Lsn(11)).unwrap();
-                assert!(is_intact(&wal), "{fault:?} at {ahead}");
-            }
-            if is_past {
-                break;
-            }
+    at_every_operation(&Fault::ALL, 1, |injection| {
+        let (disk, wal) = written(injection.at);
+        disk.set_survival(Survival::of(500));
+        flip(&disk, 10, IN_BODY);
+        let outcome = injection.run(&disk, || DATA.repair(&wal, 10..11));
+        assert!(outcome.is_ok() || injection.was_reached(), "{outcome:?}");
+        let last = wal.last().0;
+
+        if disk.restart().is_some() {
+            let wal = open(&disk, small());
+            assert_eq!(wal.last().0, last);
+            assert!(!has_replacement(&disk), "nothing is left over");
+            repaired += u32::from(is_intact(&wal));
+            repair(&wal, 10..11);
+            return assert!(is_intact(&wal));
         }
-    }
+
+        // The process survived. Recycle the replaced segment, then cut the power.
+        wal.trim(Lsn(last - 1));
+        wal.prepare(false).unwrap();
+        DATA.write(&wal, 30);
+        DATA.assert_intact(&wal, wal.first().0);
+        disk.power_cut();
+        let reopened = open(&disk, small());
+        assert!(reopened.first() <= wal.first());
+        assert_eq!(DATA.read(&reopened, reopened.first().0).unwrap(), last + 30);
+    });
     assert!(repaired > 0);
 }
 
@@ -322,17 +293,14 @@ fn an_interrupted_repair_is_atomic() {
 /// reported all later records as corrupt.
 #[test]
 fn records_appended_after_corruption_are_valid() {
-    let disk = SimulatedDisk::new(7);
-    let wal = written(&disk);
+    let (disk, wal) = written(7);
     let last = wal.last();
-    let (path, offset) = locate(&disk, last.0);
-    disk.flip_bit(&path, (offset + 6) * 8);
+    flip(&disk, last.0, IN_HEADER);
     while wal.corruptions().is_empty() {
         wal.scrub(1).unwrap();
     }
-    for lsn in last.0 + 1..last.0 + 6 {
-        write(&wal, &payload(lsn));
-    }
+
+    DATA.write(&wal, 5);
     (0..3).for_each(|_| drop(scrub(&wal)));
     let corruptions = wal.corruptions();
     assert!(corruptions.iter().all(|corruption| corruption.end <= last.next()), "{corruptions:?}");
@@ -343,20 +311,13 @@ fn records_appended_after_corruption_are_valid() {
 #[test]
 fn corruption_in_dropped_records_is_forgotten() {
     for is_reset in [false, true] {
-        let disk = SimulatedDisk::new(1);
-        let wal = written(&disk);
-        let (path, offset) = locate(&disk, 10);
-        disk.corrupt(&path, offset, &[0xa5; 100]);
-        let corruption = &scrub(&wal)[0];
-        let last = Lsn(corruption.first.0 - 1);
-        match is_reset {
-            true => wal.reset(last.next()).unwrap(),
-            false => wal.truncate(last).unwrap(),
-        }
-        while wal.last() < corruption.end {
-            wal.wait(wal.append(&payload(wal.last().0 + 1)).unwrap()).unwrap();
-        }
-        assert_eq!(wal.corruptions(), []);
+        let (disk, wal) = written(1);
+        overwrite(&disk, 10, 100);
+        assert_eq!(corrupt_lsns(&wal), [(10, 11)]);
+
+        if is_reset { wal.reset(Lsn(10)) } else { wal.truncate(Lsn(9)) }.unwrap();
+        DATA.write(&wal, 2);
+        assert_eq!(wal.corruptions(), [], "reset: {is_reset}");
     }
 }
 
@@ -364,15 +325,9 @@ fn corruption_in_dropped_records_is_forgotten() {
 /// recorded the truncation. After a power cut, the log had a gap.
 #[test]
 fn records_truncated_before_a_repair_do_not_return() {
-    let disk = SimulatedDisk::new(4);
-    let wal = written(&disk);
-    corrupt_record(&disk, 10);
+    let (disk, wal) = written(4);
+    flip(&disk, 10, IN_BODY);
     wal.truncate(Lsn(11)).unwrap();
-    repair(&wal, Lsn(10), Lsn(11)).unwrap();
-    disk.set_survival(Survival::NOTHING);
-    disk.power_cut();
-    drop(wal);
-    let wal = open(&disk);
-    assert!(is_intact(&wal), "{:?}", read_until_error(&wal, wal.first()).1);
-    assert_eq!(wal.last(), Lsn(11));
+    repair(&wal, 10..11);
+    assert_durable(&disk, Lsn(11));
 }

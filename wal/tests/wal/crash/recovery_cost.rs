@@ -1,129 +1,93 @@
 //! The cost of recovery: it reads a few blocks of every segment, and at most one whole segment.
 
-use std::path::Path;
-
-use strandline_disk::Disk;
-use strandline_disk::simulated::{Fault, SimulatedDisk};
-use strandline_wal::{Lsn, Options, Wal};
-
-use crate::common::write;
+use crate::common::*;
 
 const SEGMENT: u64 = 256 << 10;
-const BLOCK: u64 = 4096;
 /// The bytes read from the start of each segment: its header block and the first group's header.
 const FRONT: u64 = BLOCK + 64;
+const DATA: Series = Series(|lsn| numbered(lsn, 1008));
 
-fn options() -> Options {
-    Options { segment_size: SEGMENT, background: false, ..Options::default() }
+fn options(segment_size: u64) -> Options {
+    Options { preallocated_segments: 2, ..fixed_size(segment_size) }
 }
 
 /// For comparison, recovering 64 segments of 64 MiB reads 65 MiB of the 4 GiB.
 #[test]
 fn after_a_kill_headers_are_read_and_at_most_one_segment() {
     // The large segment is read in several slices.
-    let cases = [(SEGMENT, 100), (SEGMENT, 5000), (SEGMENT, 40_000), (9 << 20, 10_000_u64)];
-    for (segment_size, records) in cases {
-        let options = || Options { segment_size, segment_size_min: segment_size, ..options() };
-        let disk = SimulatedDisk::new(9);
-        let (wal, _) = Wal::open(disk.clone(), Path::new("/log"), options()).unwrap();
+    for (size, records) in [(SEGMENT, 100), (SEGMENT, 5000), (SEGMENT, 40_000), (9 << 20, 10_000)] {
+        let _case = Case(format!("{records} records in segments of {size} bytes"));
+        let (disk, wal) = create(9, options(size));
         for number in 0..records {
-            let lsn = wal.append(&[&number.to_le_bytes()[..], &[5; 1000]].concat()).unwrap();
+            let lsn = DATA.append(&wal, 1).unwrap();
             if number % 16 == 0 {
                 wal.wait(lsn).unwrap();
             }
         }
         wal.sync().unwrap();
         wal.prepare(false).unwrap();
-        let count = |count: usize| u64::try_from(count).unwrap();
-        let (in_use, unused) = (wal.stats().segments_in_use, wal.stats().preallocated_segments);
-        let (sealed, unused) = (count(in_use) - 1, count(unused));
+        let sealed = wal.stats().segments_in_use as u64 - 1;
+        let unused = wal.stats().preallocated_segments as u64;
         disk.kill();
-        disk.restart();
-        let disk = disk.mount();
-        let before = disk.counters();
-        let (wal, recovery) = Wal::open(disk.clone(), Path::new("/log"), options()).unwrap();
-        let after = disk.counters();
+
+        let before = disk.counters().bytes_read;
+        let (wal, recovery) = recover(&disk, options(size)).unwrap();
+        let read = disk.counters().bytes_read - before;
         assert_eq!(recovery.last, Lsn(records));
-        let read = after.bytes_read - before.bytes_read;
         assert_eq!(recovery.bytes_read, read, "the reported byte count is accurate");
+
         // The newest segment is read completely, and its header is part of its front.
-        let scanned = (sealed + unused + 1) * FRONT + sealed * BLOCK + segment_size - BLOCK;
+        let scanned = (sealed + unused + 1) * FRONT + sealed * BLOCK + size - BLOCK;
         // Unused segments are read again so that they can be rewritten, but unproven groups are
         // not. Only the oldest sealed segments are rewritten.
         let headers = (sealed.min(8) + 1) * BLOCK;
         let unproven = recovery.bytes_rewritten - headers;
         assert!(unproven < unused * BLOCK + 64 * 1024, "{unproven} bytes");
-        assert_eq!(
-            read,
-            scanned + unused * BLOCK,
-            "{sealed} sealed segments of {segment_size} bytes"
-        );
-        // Every LSN can be found, although only some group offsets are indexed.
-        for lsn in (1..=records).step_by(997) {
-            let read = wal.reader(Lsn(lsn)).next_records().unwrap().expect("it is durable");
-            let (found, record) = read.iter().next().unwrap().unwrap();
-            assert_eq!(found, Lsn(lsn));
-            assert_eq!(record.payload[..8], (lsn - 1).to_le_bytes());
-        }
-    }
-}
+        assert_eq!(read, scanned + unused * BLOCK);
 
-/// Regression test: a group had grown in a larger segment from an earlier run. When its write
-/// failed, it did not fit in a new segment. The log panicked, and the next thread wrote the group
-/// to the failed segment.
-#[test]
-fn a_failed_write_is_rewritten_after_the_segment_size_shrank() {
-    let disk = SimulatedDisk::new(3);
-    let open = |segment_size| {
-        let options = Options { segment_size, segment_size_min: segment_size, ..options() };
-        Wal::open(disk.mount(), Path::new("/log"), options).unwrap().0
-    };
-    let wal = open(4 << 20);
-    wal.wait(wal.append(b"before").unwrap()).unwrap();
-    wal.close().unwrap();
-    let wal = open(64 << 10);
-    let last = wal.append_all(&[&[7; 8000][..]; 20]).unwrap();
-    disk.fail_writes_from(0, 1);
-    wal.wait(last).unwrap();
-    assert_eq!(wal.stats().rewrites, 1);
-    disk.power_cut();
-    drop(wal);
-    assert_eq!(open(64 << 10).last(), last);
+        // Every LSN can be found, although only some group offsets are indexed.
+        assert!((1..=records).step_by(997).all(|lsn| DATA.is_found(&wal, lsn)));
+    }
 }
 
 /// Regression test: a kill during preallocation left a file without a header, which recovery read
 /// completely.
 #[test]
 fn an_unfinished_preallocation_does_not_slow_recovery() {
-    for fault in [Fault::Kill, Fault::PowerCut] {
-        for at in 1..40 {
-            let disk = SimulatedDisk::new(at);
-            let (wal, _) = Wal::open(disk.clone(), Path::new("/log"), options()).unwrap();
-            // Append enough to activate a new segment, so that another must be preallocated.
-            let half = vec![7; usize::try_from(SEGMENT / 2).unwrap()];
-            wal.append(&half).unwrap();
-            let lsn = write(&wal, &half);
-            let (_, before) = Wal::open(disk.fork(at), Path::new("/log"), options()).unwrap();
-            disk.fail_at(disk.operations() + at, fault);
-            let _ = wal.prepare(false);
-            if !disk.is_down() {
-                assert!(at > 6, "nothing was cut off at {at}");
-                break;
-            }
-            disk.restart();
-            let disk = disk.mount();
-            let (wal, after) = Wal::open(disk.clone(), Path::new("/log"), options()).unwrap();
-            assert_eq!(after.last, lsn);
-            // There may be one more segment, if its rename survived.
-            let bound = before.bytes_read + FRONT + BLOCK;
-            assert!(
-                after.bytes_read <= bound,
-                "{before:?} and {after:?}, cut off at operation {at}"
-            );
-            let names = disk.list(Path::new("/log")).unwrap();
-            let is_known = |name: &String| name.ends_with(".segment") || name == "LOCK";
-            assert!(names.iter().all(is_known), "{names:?}");
-            wal.close().unwrap();
+    at_every_operation(&[Fault::Kill, Fault::PowerCut], 1, |injection| {
+        let (disk, wal) = create(injection.at, options(SEGMENT));
+        // Append enough to activate a new segment, so that another must be preallocated.
+        let half = vec![7; usize::try_from(SEGMENT / 2).unwrap()];
+        wal.append(&half).unwrap();
+        let lsn = write(&wal, &half);
+        let (_, before) = recover(&disk.fork(injection.at), options(SEGMENT)).unwrap();
+
+        let _ = injection.run(&disk, || wal.prepare(false));
+        if disk.restart().is_none() {
+            return assert!(injection.at > 6, "nothing was cut off");
         }
-    }
+
+        let (wal, after) = recover(&disk, options(SEGMENT)).unwrap();
+        assert_eq!(after.last, lsn);
+        // There may be one more segment, if its rename survived.
+        assert!(after.bytes_read <= before.bytes_read + FRONT + BLOCK, "{before:?} and {after:?}");
+        let names = disk.list(Path::new(DIR)).unwrap();
+        assert!(names.iter().all(|name| name.ends_with(".segment") || name == "LOCK"), "{names:?}");
+        wal.close().unwrap();
+    });
+}
+
+/// Regression test: groups of the active segment were read one at a time, with two reads each.
+/// Replaying many small groups took eleven seconds.
+#[test]
+fn small_groups_are_not_read_one_by_one() {
+    let (disk, wal) = create(5, fixed_size(2 << 20));
+    DATA.write(&wal, 500);
+    disk.kill();
+
+    let wal = open(&disk, fixed_size(2 << 20));
+    let before = disk.counters().reads;
+    assert_eq!(DATA.read(&wal, 1).unwrap(), 500);
+    let reads = disk.counters().reads - before;
+    assert!(reads < 20, "{reads} reads for 500 groups of one block");
 }

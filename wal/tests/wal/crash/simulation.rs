@@ -1,13 +1,10 @@
 //! Runs the random workload on the simulated disk, with many seeds and with every fault at every
-//! operation.
+//! operation, and runs the other seeded scenarios.
 //!
 //! `STRANDLINE_SEED` sets the first seed and `STRANDLINE_SEEDS` the number of seeds.
 
-use std::sync::Arc;
-
-use crate::common::sweep::{extent, stride};
-use crate::common::{Family, Model, check, flip, misdirect, run, set_resizing, work};
-use strandline_disk::simulated::{Fault, Random, SimulatedDisk, Survival};
+use crate::common::model::{Family, Model};
+use crate::common::*;
 
 fn number(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(otherwise)
@@ -15,22 +12,17 @@ fn number(name: &str, otherwise: u64) -> u64 {
 
 #[test]
 fn random_faults_lose_no_acknowledged_record() {
-    let (first, count) =
-        (number("STRANDLINE_SEED", 1), number("STRANDLINE_SEEDS", extent(40, 100)));
-    let (mut acknowledged, mut crashes) = (0, 0);
+    let first = number("STRANDLINE_SEED", 1);
+    let count = number("STRANDLINE_SEEDS", extent(40, 100));
+    let command = "cargo test -p strandline-wal --test wal crash::simulation";
+    let mut acknowledged = 0;
+    let mut crashes = 0;
+
     for seed in first..first + count {
-        set_resizing(seed % 5 < 2);
-        match run(seed) {
-            Ok(outcome) => {
-                acknowledged += outcome.acknowledged;
-                crashes += outcome.crashes;
-            }
-            Err(reason) => {
-                panic!(
-                    "{reason}; replay: STRANDLINE_SEED={seed} STRANDLINE_SEEDS=1 cargo test -p strandline-wal --test wal crash::simulation"
-                )
-            }
-        }
+        let _case = Case(format!("STRANDLINE_SEED={seed} STRANDLINE_SEEDS=1 {command}"));
+        let model = Model::new(seed, None, seed % 5 < 2).run();
+        acknowledged += model.count;
+        crashes += model.crashes;
     }
     println!("{count} seeds from {first}: {acknowledged} acknowledged, {crashes} crashes, 0 lost");
     assert!(acknowledged > count, "the workload acknowledges something");
@@ -39,76 +31,69 @@ fn random_faults_lose_no_acknowledged_record() {
 #[test]
 fn a_seed_is_deterministic() {
     for seed in 1..20 {
-        set_resizing(seed % 5 == 0);
-        let once = run(seed).unwrap().event_hash;
-        assert_eq!(once, run(seed).unwrap().event_hash, "seed {seed}");
+        let hash = || Model::new(seed, None, seed % 5 == 0).run().disk.event_hash();
+        assert_eq!(hash(), hash(), "seed {seed}");
     }
 }
 
 /// Runs the same workload repeatedly, moving the fault one operation further each time.
 #[test]
 fn every_fault_at_every_operation_of_a_workload() {
-    every_fault_at_every_operation(stride(67, 13));
+    every_fault_at_every_operation(false, stride(67, 13));
 }
 
 #[test]
 fn every_fault_at_every_operation_of_a_resizing_workload() {
-    set_resizing(true);
-    every_fault_at_every_operation(stride(211, 41));
+    every_fault_at_every_operation(true, stride(211, 41));
 }
 
-fn every_fault_at_every_operation(stride: usize) {
-    let operations = {
-        let disk = SimulatedDisk::new(5);
-        work(&disk, &mut Random::new(5), &mut Model::default(), 200).unwrap();
-        disk.operations()
-    };
-    let mut runs = 0;
-    for fault in Fault::ALL {
-        for at in (1..=operations).step_by(stride) {
-            for survival in [Survival::NOTHING, Survival::of(500)] {
-                let disk: Arc<SimulatedDisk> = SimulatedDisk::new(5);
-                disk.set_survival(survival);
-                disk.fail_at(at, fault);
-                let mut model = Model::default();
-                let ended = work(&disk, &mut Random::new(5), &mut model, 200);
-                assert!(
-                    ended.is_err() || !fault.is_crash(),
-                    "{fault:?} at {at} did not stop the workload"
-                );
-                disk.clear_faults();
-                if disk.restart().is_none() {
-                    disk.power_cut();
-                }
-                check(&disk, &mut model).unwrap_or_else(|reason| {
-                    panic!("{fault:?} at operation {at}, {survival:?}: {reason}")
-                });
-                runs += 1;
+fn every_fault_at_every_operation(is_resizing: bool, step: usize) {
+    for survival in [Survival::NOTHING, Survival::of(500)] {
+        let _case = Case(format!("{survival:?}"));
+        at_every_operation(&Fault::ALL, step, |injection| {
+            let mut model = Model::new(5, Some(Family::Threads), is_resizing);
+            let disk = model.disk.clone();
+            disk.set_survival(survival);
+
+            let ended = injection.run(&disk, || model.work(200));
+            if injection.was_reached() {
+                assert!(ended.is_err() || !injection.fault.is_crash(), "the workload went on");
+            } else {
+                ended.unwrap();
             }
-        }
+
+            reboot(&disk);
+            model.check();
+        });
     }
-    println!("{runs} runs over {operations} operations, 0 lost");
 }
 
 /// Flips each bit of a small closed log. Either all records are returned or corruption is reported.
 #[test]
 fn every_flipped_bit_is_noticed_or_harmless() {
-    let stride = stride(1009, 101);
-    let mut noticed = 0;
-    for bit in (0..11 * 4096 * 8).step_by(stride) {
-        noticed += u64::from(
-            flip(9, Some(bit), Family::Threads).unwrap_or_else(|reason| panic!("{reason}")),
-        );
-    }
-    println!("{noticed} flipped bits were noticed, the others harmless");
+    let noticed = (0..11 * BLOCK * 8).step_by(stride(1009, 101)).filter(|bit| {
+        let _case = Case(format!("bit {bit}"));
+        scenarios::flipped_bit(9, Some(*bit), Family::Threads)
+    });
+    println!("{} flipped bits were noticed, the others harmless", noticed.count());
 }
 
 #[test]
 fn a_misdirected_write_is_never_read_as_another() {
     for seed in 0..extent(20, 100) {
         for family in Family::ALL {
-            misdirect(seed, family)
-                .unwrap_or_else(|reason| panic!("{family:?}, seed {seed}: {reason}"));
+            let _case = Case(format!("{family:?}, seed {seed}"));
+            scenarios::misdirected_write(seed, family);
         }
+    }
+}
+
+/// Regression test, also reproduced on a slowed real disk: the next process recovered without these
+/// writes, reused their offsets, and lost its own records when they completed.
+#[test]
+fn writes_of_a_killed_process_complete_before_the_next_one_starts() {
+    for seed in 0..300 {
+        let _case = Case(format!("seed {seed}"));
+        scenarios::orphaned_writes(seed);
     }
 }

@@ -9,33 +9,21 @@
 //!
 //! `cargo test -p strandline-wal --test wal golden -- --ignored` writes missing files. It never
 //! overwrites one, because a changed file requires a new format version.
+use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::fs;
 
-use strandline_disk::simulated::SimulatedDisk;
-use strandline_disk::{Disk, OpenMode};
-use strandline_wal::{Lsn, Options, Tail, Wal, inspect_segment};
+use strandline_wal::inspect_segment;
+
+use crate::common::*;
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v1");
-const DIR: &str = "/log";
 const DUMP: &str = "log.txt";
 /// The golden log with a multi-part record.
 const IN_PARTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v1/parts");
 
 fn options() -> Options {
-    Options {
-        segment_size: 64 << 10,
-        preallocated_segments: 1,
-        group_size_max: 8 << 10,
-        pending_size_max: 32 << 10,
-        depth_max: 1,
-        depth: 0,
-        background: false,
-        events: false,
-        new_log_id: 0x7469_6465_6c6f_6731,
-        ..Options::default()
-    }
+    Options { depth_max: 1, depth: 0, new_log_id: 0x7469_6465_6c6f_6731, ..small() }
 }
 
 /// Returns the payload written to `lsn` for the `turn`th time. Most are short, every seventh is
@@ -53,9 +41,7 @@ fn payload(lsn: u64, turn: u64) -> Vec<u8> {
 fn append(wal: &Wal, count: u64, turn: u64) {
     let next = wal.last().0 + 1;
     let payloads: Vec<_> = (next..next + count).map(|lsn| payload(lsn, turn)).collect();
-    let slices: Vec<&[u8]> = payloads.iter().map(Vec::as_slice).collect();
-    let lsn = wal.append_all(&slices).unwrap();
-    wal.wait(lsn).unwrap();
+    wal.wait(append_all(wal, &payloads).unwrap()).unwrap();
 }
 
 /// The last LSN of the first segment, which is trimmed.
@@ -67,8 +53,7 @@ const LAST: u64 = 45;
 
 /// Writes the main golden log and returns its disk.
 fn written() -> Arc<SimulatedDisk> {
-    let disk = SimulatedDisk::new(1);
-    let (wal, _) = Wal::open(disk.clone(), Path::new(DIR), options()).unwrap();
+    let (disk, wal) = create(1, options());
     // Fill the first segment with groups of one to five records.
     for count in [1, 2, 3, 1, 1, 1, 5, 1, 1, 1, 1, 4] {
         append(&wal, count, 1);
@@ -94,14 +79,9 @@ fn written() -> Arc<SimulatedDisk> {
 
 /// Writes a log with a two-part record that is followed by another record in the same group.
 fn written_in_parts() -> Arc<SimulatedDisk> {
-    let disk = SimulatedDisk::new(1);
-    let options = Options {
-        segment_size: 128 << 10,
-        group_size_max: 96 << 10,
-        pending_size_max: 96 << 10,
-        ..options()
-    };
-    let (wal, _) = Wal::open(disk.clone(), Path::new(DIR), options).unwrap();
+    let sizes = Options { group_size_max: 96 << 10, pending_size_max: 96 << 10, ..options() };
+    let (disk, wal) =
+        create(1, Options { segment_size: 128 << 10, segment_size_min: 128 << 10, ..sizes });
     append(&wal, 1, 1);
     let large = b"tide 2.1 ".repeat(8000);
     let lsn = wal.append_all(&[&large, &payload(3, 1)]).unwrap();
@@ -110,35 +90,26 @@ fn written_in_parts() -> Arc<SimulatedDisk> {
     disk
 }
 
-/// Dumps every segment as text.
-fn inspected(disk: &Arc<SimulatedDisk>) -> String {
-    let mut text = String::new();
-    for report in disk.files().iter().filter(|report| is_segment(&report.path)) {
-        text.push_str(&inspect_segment(&**disk, &report.path).unwrap());
-    }
-    text
-}
-
 /// Dumps every segment and every record as text.
-fn described(disk: &Arc<SimulatedDisk>) -> String {
-    let (wal, recovery) = Wal::open(disk.fork(1), Path::new(DIR), options()).unwrap();
-    assert!(recovery.closed, "the log was closed cleanly");
-    assert_eq!(recovery.tail, Tail::Clean);
-    let mut text = inspected(disk);
+fn described(disk: &SimulatedDisk) -> String {
+    let (wal, recovery) = recover(&disk.fork(1), options()).unwrap();
+    assert_eq!((recovery.closed, recovery.tail), (true, Tail::Clean));
+    let inspected = segment_files(disk).into_keys().map(|path| inspect_segment(disk, &path));
+    let mut text = inspected.collect::<Result<String>>().unwrap();
+
     let mut reader = wal.reader(wal.first());
     let mut next = wal.first().0;
     while let Some(records) = reader.next_records().unwrap() {
         for record in records.iter() {
             let (lsn, record) = record.unwrap();
-            let turn = if lsn.0 < TRUNCATED { 1 } else { 2 };
             assert_eq!(lsn, Lsn(next), "LSNs are consecutive");
-            let expected = payload(lsn.0, turn);
-            let repeated = record.payload.len() / expected.len().max(1);
+            let expected = payload(lsn.0, if lsn.0 < TRUNCATED { 1 } else { 2 });
+            let len = record.payload.len();
+            let repeated = len / expected.len().max(1);
             assert_eq!(record.payload, expected.repeat(repeated.max(1)), "LSN {lsn}");
-            let start = record.payload.iter().take(10).copied().collect();
-            let start = String::from_utf8(start).unwrap();
-            let (kind, len) = (record.kind.0, record.payload.len());
-            writeln!(text, "record {lsn}: kind {kind}, {len} bytes, {start:?}").unwrap();
+
+            let start = str::from_utf8(&record.payload[..len.min(10)]).unwrap();
+            writeln!(text, "record {lsn}: kind {}, {len} bytes, {start:?}", record.kind.0).unwrap();
             next += 1;
         }
     }
@@ -146,91 +117,61 @@ fn described(disk: &Arc<SimulatedDisk>) -> String {
     text
 }
 
-fn is_segment(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension == "segment")
-}
-
-fn golden_files(dir: &str) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let mut files: Vec<_> = entries.filter(|path| is_segment(path)).collect();
-    files.sort();
-    files
+/// Returns the contents of the golden segments in `dir`, by their paths on a simulated disk.
+fn golden_files(dir: &str) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let segments = paths.filter(|path| path.extension().is_some_and(|name| name == "segment"));
+    let on_disk = |path: &Path| Path::new(DIR).join(path.file_name().unwrap());
+    segments.map(|path| (on_disk(&path), fs::read(&path).unwrap())).collect()
 }
 
 #[test]
-fn the_golden_log_is_readable() {
-    assert_dump_matches(GOLDEN);
-}
+fn the_golden_logs_are_readable() {
+    for dir in [GOLDEN, IN_PARTS] {
+        let disk = SimulatedDisk::new(2);
+        golden_files(dir).iter().for_each(|(path, content)| put_file(&disk, path, content));
 
-#[test]
-fn the_golden_log_with_a_large_payload_is_readable() {
-    assert_dump_matches(IN_PARTS);
-}
-
-/// A simulated disk that holds the golden segments of `dir`.
-fn disk_with(dir: &str) -> Arc<SimulatedDisk> {
-    let disk = SimulatedDisk::new(2);
-    disk.create_dir_all(Path::new(DIR)).unwrap();
-    for path in golden_files(dir) {
-        let at = Path::new(DIR).join(path.file_name().unwrap());
-        let file = disk.open(&at, OpenMode::Create).unwrap();
-        file.write_at(&std::fs::read(&path).unwrap(), 0).unwrap();
-        file.sync().unwrap();
+        let expected = fs::read_to_string(Path::new(dir).join(DUMP)).unwrap();
+        assert_eq!(described(&disk), expected, "{dir}");
+        let found = verify(&disk);
+        assert!(found.corruptions.is_empty(), "{dir}: {found:?}");
     }
-    disk
 }
 
-fn assert_dump_matches(dir: &str) {
-    let disk = disk_with(dir);
-    let expected = std::fs::read_to_string(Path::new(dir).join(DUMP)).unwrap();
-    assert_eq!(described(&disk), expected);
-    let found = strandline_wal::verify(&*disk, Path::new(DIR)).unwrap();
-    assert!(found.corruptions.is_empty(), "{:?}", found.corruptions);
+/// Returns the directory of each golden log, and the disk that this version writes for it.
+fn written_logs() -> [(&'static str, Arc<SimulatedDisk>); 2] {
+    // Preallocated segments are left out of this log.
+    let in_parts = written_in_parts();
+    let free = segment_files(&in_parts).into_iter().filter(|(_, content)| !is_in_use(content));
+    free.for_each(|(path, _)| in_parts.lose(&path));
+    [(GOLDEN, written()), (IN_PARTS, in_parts)]
 }
 
 #[test]
 fn the_same_steps_write_the_same_bytes() {
-    let disk = written();
-    let names: Vec<_> = disk.files().into_iter().filter(|file| is_segment(&file.path)).collect();
-    assert_eq!(names.len(), golden_files(GOLDEN).len(), "the number of segments has changed");
-    assert_bytes_match(&disk, GOLDEN);
-    assert_bytes_match(&written_in_parts(), IN_PARTS);
-}
+    for (dir, disk) in written_logs() {
+        let written = segment_files(&disk);
+        let golden = golden_files(dir);
+        assert!(written.keys().eq(golden.keys()), "{dir}: the segments have changed");
 
-fn assert_bytes_match(disk: &SimulatedDisk, dir: &str) {
-    for path in golden_files(dir) {
-        let at = Path::new(DIR).join(path.file_name().unwrap());
-        let found = disk.visible_content(&at).unwrap();
-        let expected = std::fs::read(&path).unwrap();
-        let difference = found.iter().zip(&expected).position(|(found, kept)| found != kept);
-        assert_eq!(difference, None, "{} differs from the golden file", path.display());
-        assert_eq!(found.len(), expected.len(), "{}", path.display());
+        for ((path, found), kept) in written.iter().zip(golden.values()) {
+            let difference = found.iter().zip(kept).position(|(found, kept)| found != kept);
+            assert_eq!((difference, found.len()), (None, kept.len()), "{path:?} of {dir}");
+        }
     }
 }
 
 #[test]
 #[ignore = "writes golden files that are missing"]
 fn write_missing() {
-    write_missing_of(GOLDEN, &written(), |_| true);
-    // Preallocated segments are left out of this log.
-    write_missing_of(IN_PARTS, &written_in_parts(), |content| content[6] == 2);
-}
-
-fn write_missing_of(dir: &str, disk: &Arc<SimulatedDisk>, is_kept: fn(&[u8]) -> bool) {
-    std::fs::create_dir_all(dir).unwrap();
-    for report in disk.files().into_iter().filter(|report| is_segment(&report.path)) {
-        let content = disk.visible_content(&report.path).unwrap();
-        if is_kept(&content) {
-            write_if_missing(&Path::new(dir).join(report.path.file_name().unwrap()), &content);
-        } else {
-            disk.remove(&report.path).unwrap();
+    for (dir, disk) in written_logs() {
+        fs::create_dir_all(dir).unwrap();
+        let dump = (DUMP.into(), described(&disk).into_bytes());
+        for (path, content) in segment_files(&disk).into_iter().chain([dump]) {
+            let path = Path::new(dir).join(path.file_name().unwrap());
+            if !path.exists() {
+                fs::write(path, content).unwrap();
+            }
         }
-    }
-    write_if_missing(&Path::new(dir).join(DUMP), described(disk).as_bytes());
-}
-
-fn write_if_missing(path: &Path, content: &[u8]) {
-    if !path.exists() {
-        std::fs::write(path, content).unwrap();
     }
 }

@@ -1,16 +1,11 @@
 //! Event queues, and logs driven by an event loop, on every sync method.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use strandline_disk::{Buffer, Disk, DurableWrite, OpenMode, RealDisk, Submitted};
-use strandline_wal::{Lsn, Options, Wal};
 
-use super::on_every_sync_method;
-
-use crate::common::sweep::extent;
+use super::*;
 
 /// Returns whether the descriptor is readable now or, without `at_once`, within 30 seconds.
 fn is_readable(descriptor: BorrowedFd<'_>, at_once: bool) -> bool {
@@ -25,36 +20,48 @@ fn is_readable(descriptor: BorrowedFd<'_>, at_once: bool) -> bool {
     }
 }
 
+fn open_with_events(disk: &RealDisk, dir: &Path) -> Wal {
+    let options = Options { segment_size: 256 << 10, events: true, ..Options::default() };
+    Wal::open(Arc::new(disk.clone()), dir, options).unwrap().0
+}
+
+/// Sleeps on the descriptor and pumps the log, until `is_done` holds.
+fn run_loop_until(wal: &Wal, mut is_done: impl FnMut() -> bool) {
+    while !is_done() {
+        assert!(is_readable(wal.completion_fd().unwrap(), false), "the loop was not woken");
+        wal.pump().unwrap();
+    }
+}
+
 #[test]
 fn completions_make_the_descriptor_readable() {
     on_every_sync_method(|disk, dir| {
         let queue = disk.event_queue().unwrap();
         let descriptor = queue.completion_fd().expect("an event queue has a descriptor");
         assert!(descriptor.as_raw_fd() >= 0);
-        let file = disk.open(&dir.join("log"), OpenMode::CreateLog).unwrap();
-        file.allocate(64 * 4096).unwrap();
-        let depth = u64::try_from(disk.profile().depth_max).unwrap();
-        for round in 0..20 {
+        let file = log_file(disk, dir);
+        file.allocate(1 << 21).unwrap();
+        let depth = disk.profile().depth_max as u64;
+
+        // Small and large writes take different paths. New buffers reuse the addresses of old ones.
+        for len in [4096, 4096, 64 << 10, 68 << 10].repeat(5) {
             assert!(queue.poll().is_empty());
             assert!(!is_readable(descriptor, true), "not readable while nothing is in flight");
-            let write = |id| {
-                let mut bytes = Buffer::with_capacity(4096);
-                bytes.extend(&[u8::try_from(round + 1).unwrap(); 4096]);
-                DurableWrite { id, file: file.clone(), offset: id * 4096, bytes: bytes.into() }
-            };
-            for submitted in queue.submit_all((0..depth).map(write).collect()) {
+            for submitted in queue.submit_all((0..depth).map(|id| piece(&file, id, len)).collect())
+            {
                 assert!(matches!(submitted, Submitted::Queued), "{submitted:?}");
             }
+
             let mut ended = Vec::new();
-            while u64::try_from(ended.len()).unwrap() < depth {
+            while (ended.len() as u64) < depth {
                 assert!(is_readable(descriptor, false), "the descriptor was not signalled");
-                for one in queue.poll() {
-                    one.result.unwrap();
-                    ended.push(one.id);
-                }
+                ended.extend(
+                    queue.poll().into_iter().map(|one| one.result.map(|()| one.id).unwrap()),
+                );
             }
             ended.sort_unstable();
-            assert_eq!(ended, (0..depth).collect::<Vec<_>>());
+            assert_eq!(ended, Vec::from_iter(0..depth));
+            assert_pieces(&*file, depth, len);
         }
     });
 }
@@ -64,13 +71,10 @@ fn completions_make_the_descriptor_readable() {
 fn an_invalid_write_does_not_affect_its_batch() {
     on_every_sync_method(|disk, dir| {
         let queue = disk.event_queue().unwrap();
-        let file = disk.open(&dir.join("log"), OpenMode::CreateLog).unwrap();
-        let write = |id, offset| {
-            let mut bytes = Buffer::with_capacity(4096);
-            bytes.resize(4096);
-            DurableWrite { id, file: file.clone(), offset, bytes: bytes.into() }
-        };
-        let writes = vec![write(0, 0), write(1, 77), write(2, 4096)];
+        let file = log_file(disk, dir);
+        let mut writes: Vec<_> = (0..3).map(|id| piece(&file, id, 4096)).collect();
+        writes[1].offset = 77;
+
         let mut results = std::collections::BTreeMap::new();
         for (id, submitted) in (0..).zip(queue.submit_all(writes)) {
             if let Submitted::Done(result) = submitted {
@@ -80,8 +84,7 @@ fn an_invalid_write_does_not_affect_its_batch() {
         while results.len() < 3 {
             results.extend(queue.complete().into_iter().map(|one| (one.id, one.result)));
         }
-        assert!(results[&0].is_ok() && results[&2].is_ok(), "{results:?}");
-        assert!(results[&1].is_err(), "{results:?}");
+        assert!(results.values().map(Result::is_ok).eq([true, false, true]), "{results:?}");
     });
 }
 
@@ -89,23 +92,21 @@ fn an_invalid_write_does_not_affect_its_batch() {
 #[test]
 fn an_event_loop_and_waiting_threads_share_a_log() {
     on_every_sync_method(|disk, dir| {
-        let options = Options { segment_size: 256 << 10, events: true, ..Options::default() };
-        let (wal, _) = Wal::open(Arc::new(disk.clone()), &dir.join("log"), options).unwrap();
+        let wal = open_with_events(disk, dir);
         let durable = Arc::new(AtomicU64::new(0));
         let seen = durable.clone();
-        wal.set_hook(Box::new(move |lsn| {
-            seen.fetch_max(lsn.0, Ordering::AcqRel);
-        }));
+        wal.set_hook(Box::new(move |lsn| _ = seen.fetch_max(lsn.0, Ordering::AcqRel)));
+
         std::thread::scope(|scope| {
             for _ in 0..3 {
                 scope.spawn(|| {
                     for round in 0..50_u64 {
-                        let lsn = wal.append(&round.to_le_bytes()).unwrap();
-                        wal.wait(lsn).unwrap();
+                        let lsn = write(&wal, &round.to_le_bytes());
                         assert!(durable.load(Ordering::Acquire) >= lsn.0);
                     }
                 });
             }
+
             let descriptor = wal.completion_fd().expect("it was opened for events");
             for round in 0..300_u64 {
                 let Some(lsn) = wal.try_append_all(&[&[7; 900], &round.to_le_bytes()]).unwrap()
@@ -122,53 +123,10 @@ fn an_event_loop_and_waiting_threads_share_a_log() {
                 }
             }
         });
-        let last = wal.last();
-        wal.close().unwrap();
-        let disk = RealDisk::open(dir, None).unwrap();
-        let (wal, _) = Wal::open(Arc::new(disk), &dir.join("log"), Options::default()).unwrap();
-        assert_eq!(wal.last(), last);
-        assert_eq!(wal.first(), Lsn(1));
-    });
-}
 
-/// Each new buffer here is likely to get the address of the previous one. A second buffer is
-/// reused and grows.
-#[test]
-fn a_new_buffer_at_a_reused_address_is_written_correctly() {
-    on_every_sync_method(|disk, dir| {
-        let queue = disk.event_queue().unwrap();
-        let file = disk.open(&dir.join("log"), OpenMode::CreateLog).unwrap();
-        file.allocate(1 << 20).unwrap();
-        let mut reused = Arc::new(Buffer::with_capacity(1 << 20));
-        for round in 0..60_u8 {
-            let len = (64 << 10) + usize::from(round / 10) * 4096;
-            let mut fresh = Buffer::with_capacity(len);
-            fresh.extend(&vec![round; len]);
-            let again = Arc::get_mut(&mut reused).expect("nothing is in flight");
-            again.clear();
-            again.extend(&vec![round ^ 0xFF; len]);
-            let bytes = [Arc::new(fresh), reused.clone()];
-            let writes = bytes.into_iter().zip([0, 512 << 10]);
-            let writes = writes.map(|(bytes, offset)| DurableWrite {
-                id: offset,
-                file: file.clone(),
-                offset,
-                bytes,
-            });
-            queue.submit_all(writes.collect());
-            let mut ended = 0;
-            while ended < 2 {
-                for one in queue.complete() {
-                    one.result.unwrap();
-                    ended += 1;
-                }
-            }
-            let mut found = vec![0; len];
-            for (offset, byte) in [(0, round), (512 << 10, round ^ 0xFF)] {
-                file.read_at(&mut found, offset).unwrap();
-                assert!(found.iter().all(|one| *one == byte), "round {round} at {offset}");
-            }
-        }
+        wal.close().unwrap();
+        let (reopened, _) = open_real(dir, Options::default()).unwrap();
+        assert_eq!((reopened.first(), reopened.last()), (Lsn(1), wal.last()));
     });
 }
 
@@ -177,23 +135,16 @@ fn a_new_buffer_at_a_reused_address_is_written_correctly() {
 #[test]
 fn a_departing_waiter_wakes_the_event_loop() {
     on_every_sync_method(|disk, dir| {
-        let options = Options { segment_size: 256 << 10, events: true, ..Options::default() };
-        let (wal, _) = Wal::open(Arc::new(disk.clone()), &dir.join("log"), options).unwrap();
-        let descriptor = wal.completion_fd().unwrap();
+        let wal = open_with_events(disk, dir);
         for _ in 0..extent(50, 200) {
             let first = wal.append(b"first").unwrap();
             wal.pump().unwrap();
-            let next = std::thread::scope(|scope| {
-                let waits = scope.spawn(|| wal.wait(first).unwrap());
-                let next = wal.append(b"next").unwrap();
+            std::thread::scope(|scope| {
+                scope.spawn(|| wal.wait(first).unwrap());
+                wal.append(b"next").unwrap();
                 wal.pump().unwrap();
-                waits.join().unwrap();
-                next
             });
-            while wal.durable() < next {
-                assert!(is_readable(descriptor, false), "the descriptor was not signalled");
-                wal.pump().unwrap();
-            }
+            run_loop_until(&wal, || wal.durable() == wal.last());
         }
     });
 }
@@ -203,15 +154,18 @@ fn a_departing_waiter_wakes_the_event_loop() {
 #[test]
 fn the_event_loop_is_woken_when_a_segment_is_ready() {
     on_every_sync_method(|disk, dir| {
-        let options = Options { segment_size: 256 << 10, events: true, ..Options::default() };
-        let (wal, _) = Wal::open(Arc::new(disk.clone()), &dir.join("log"), options).unwrap();
-        let descriptor = wal.completion_fd().unwrap();
+        let wal = open_with_events(disk, dir);
         for _ in 0..extent(50, 200) {
-            while wal.try_append_all(&[&[7; 100 << 10]]).unwrap().is_none() {
-                assert!(is_readable(descriptor, false), "the descriptor was not signalled");
-                wal.pump().unwrap();
-            }
+            run_loop_until(&wal, || wal.try_append_all(&[&[7; 100 << 10]]).unwrap().is_some());
             wal.pump().unwrap();
         }
     });
+}
+
+#[test]
+fn the_event_loop_is_woken_when_larger_segments_are_ready() {
+    let dir = tempfile::tempdir().unwrap();
+    let (wal, _) = open_real(dir.path(), Options { events: true, ..Options::default() }).unwrap();
+    run_loop_until(&wal, || wal.try_append_all(&[&vec![7; 500 << 10]]).unwrap().is_some());
+    wal.close().unwrap();
 }

@@ -1,9 +1,8 @@
 //! Files, directories, locks and mappings.
 
-use strandline_disk::{Disk, OpenMode, replace_file};
-use strandline_wal::Error;
+use strandline_disk::replace_file;
 
-use super::{on_every_sync_method, pattern, read};
+use super::*;
 
 #[test]
 fn a_file_that_ends_inside_a_block_is_read_to_its_end() {
@@ -28,7 +27,7 @@ fn a_file_that_ends_inside_a_block_is_read_to_its_end() {
 #[test]
 fn allocating_sets_the_length_and_keeps_the_contents() {
     on_every_sync_method(|disk, dir| {
-        let file = disk.open(&dir.join("log"), OpenMode::CreateLog).unwrap();
+        let file = log_file(disk, dir);
         for len in [1 << 20, 1 << 16, 0, 4096] {
             file.allocate(len).unwrap();
             assert_eq!(file.len().unwrap(), len);

@@ -5,15 +5,8 @@
 
 use std::fs;
 use std::io::Write;
-use std::path::Path;
-use std::sync::Arc;
 
-use strandline_disk::RealDisk;
-use strandline_wal::{Lsn, Options, Wal};
-
-use super::{CHILD_DIRECTORY, assert_passed, child_directory, rerun_in_child};
-
-use crate::common::write;
+use super::*;
 
 #[test]
 fn a_log_opens_on_a_full_disk() {
@@ -21,33 +14,19 @@ fn a_log_opens_on_a_full_disk() {
         return fill_and_open(&dir);
     }
     let mount = format!("mount -t tmpfs -o size=1m tmpfs \"${CHILD_DIRECTORY}\" && exec \"$@\"");
-    match rerun_in_child(&[
-        "unshare",
-        "--user",
-        "--map-root-user",
-        "--mount",
-        "sh",
-        "-c",
-        &mount,
-        "sh",
-    ]) {
+    let wrapper = ["unshare", "--user", "--map-root-user", "--mount", "sh", "-c", &mount, "sh"];
+    match rerun_in_child(&wrapper) {
         // The test harness prints a header, so empty output means that it never started.
         Ok(child) if !child.stdout.is_empty() => assert_passed(&child),
         other => eprintln!("skipped: cannot mount a tmpfs in a new namespace: {other:?}"),
     }
 }
 
-fn open(dir: &Path) -> strandline_wal::Result<Wal> {
-    let disk = RealDisk::open(dir, None)?;
-    let options =
-        Options { segment_size: 64 << 10, preallocated_segments: 1, ..Options::default() };
-    Ok(Wal::open(Arc::new(disk), dir, Options { background: false, ..options })?.0)
-}
-
 fn fill_and_open(root: &Path) {
+    let open = |dir: &Path| open_real(dir, fixed_size(64 << 10)).unwrap().0;
     let [first, second] = ["first", "second"].map(|name| root.join(name));
     for dir in [&first, &second] {
-        let wal = open(dir).unwrap();
+        let wal = open(dir);
         write(&wal, b"kept");
         wal.close().unwrap();
     }
@@ -55,10 +34,8 @@ fn fill_and_open(root: &Path) {
     for dir in [&first, &second, &second] {
         // Fill the disk again, because closing a log may have freed some space.
         while filler.write_all(&[1; 4096]).is_ok() {}
-        let wal = open(dir).unwrap();
-        assert_eq!(wal.last(), Lsn(1));
-        let records = wal.reader(Lsn(1)).next_records().unwrap().unwrap();
-        assert_eq!(records.iter().next().unwrap().unwrap().1.payload, b"kept");
+        let wal = open(dir);
+        assert_eq!((wal.last(), read_one(&wal, 1).unwrap()), (Lsn(1), b"kept".to_vec()));
         wal.close().unwrap();
     }
 }

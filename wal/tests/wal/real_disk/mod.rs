@@ -14,15 +14,12 @@ mod vanished;
 mod write_queue;
 
 use std::io;
-use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::sync::Arc;
 
 use strandline_disk::real::probe::PREFERENCE_ORDER;
-use strandline_disk::{Buffer, Disk, File, RealDisk};
-use strandline_wal::Error;
+use strandline_disk::{Buffer, DurableWrite, File, OpenMode, Submitted, SyncMethod};
 
-use crate::common::sweep::extent;
+use crate::common::*;
 
 /// The variable through which [`rerun_in_child`] passes a directory to the child.
 const CHILD_DIRECTORY: &str = "STRANDLINE_TEST_CHILD_DIRECTORY";
@@ -43,6 +40,7 @@ fn on_every_sync_method(test: impl Fn(&RealDisk, &Path)) {
                 Ok(disk) => {
                     assert!(sync_method.is_none_or(|wanted| wanted == disk.profile().sync_method));
                     assert!(disk.list(dir.path()).unwrap().is_empty(), "a trial left a file");
+                    let _case = Case(format!("{sync_method:?} in {}", parent.display()));
                     test(&disk, dir.path());
                 }
                 Err(error @ Error::InvalidOption { .. }) => eprintln!("skipped: {error}"),
@@ -77,13 +75,27 @@ fn assert_passed(child: &Output) {
 /// Returns `len` pseudo-random bytes that depend on `seed`.
 fn pattern(seed: u64, len: usize) -> Arc<Buffer> {
     let mut buffer = Buffer::with_capacity(len);
-    let mut state = seed.wrapping_mul(2).wrapping_add(0x9E37_79B9_7F4A_7C15);
-    while buffer.len() < len {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        buffer.extend(&(state >> 11).to_le_bytes());
-    }
     buffer.resize(len);
+    Random::new(seed).fill(buffer.as_mut_slice());
     Arc::new(buffer)
+}
+
+/// Creates a file for durable writes.
+fn log_file(disk: &RealDisk, dir: &Path) -> Arc<dyn File> {
+    disk.open(&dir.join("log"), OpenMode::CreateLog).unwrap()
+}
+
+/// Returns the write of the `id`th piece of `len` bytes of a file, with a pattern of its own.
+fn piece(file: &Arc<dyn File>, id: u64, len: usize) -> DurableWrite {
+    DurableWrite { id, file: file.clone(), offset: id * len as u64, bytes: pattern(id, len) }
+}
+
+/// Asserts that the file holds the first `count` [pieces](piece).
+#[track_caller]
+fn assert_pieces(file: &dyn File, count: u64, len: usize) {
+    for id in 0..count {
+        assert!(read(file, id * len as u64, len) == pattern(id, len)[..], "piece {id} differs");
+    }
 }
 
 fn read(file: &dyn File, offset: u64, len: usize) -> Vec<u8> {

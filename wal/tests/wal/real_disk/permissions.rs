@@ -2,13 +2,10 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
-use std::sync::Arc;
 
-use strandline_disk::{RealDisk, replace_file};
-use strandline_wal::{Options, Wal};
+use strandline_disk::replace_file;
 
-use super::{assert_passed, child_directory, rerun_in_child};
+use super::*;
 
 #[test]
 fn new_files_and_directories_are_private() {
@@ -23,7 +20,7 @@ fn new_files_and_directories_are_private() {
     replace_file(&*disk, &dir.join("settings"), b"secret").unwrap();
     let options = Options { segment_size: 64 << 10, ..Options::default() };
     let (wal, _) = Wal::open(disk, &dir.join("log"), options).unwrap();
-    wal.wait(wal.append(b"secret").unwrap()).unwrap();
+    write(&wal, b"secret");
     wal.close().unwrap();
     assert!(count_private_files(&parent.join("new")) >= 3, "settings, a lock and a segment");
 }

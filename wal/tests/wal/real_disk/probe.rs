@@ -1,10 +1,8 @@
 //! Choosing a sync method.
 
-use strandline_disk::real::probe::PREFERENCE_ORDER;
-use strandline_disk::{Disk, ProbeResult, RealDisk, SyncMethod, probe};
-use strandline_wal::Error;
+use strandline_disk::{ProbeResult, probe};
 
-use super::test_directories;
+use super::*;
 
 #[test]
 fn probing_chooses_a_sync_method_and_leaves_no_files() {
@@ -17,10 +15,7 @@ fn probing_chooses_a_sync_method_and_leaves_no_files() {
         assert!(disk.list(&dir).unwrap().is_empty(), "the trials left a file");
         let report = probe(&dir).unwrap();
         eprintln!("{report}");
-        assert_eq!(
-            report.sync_methods.iter().map(|one| one.sync_method).collect::<Vec<_>>(),
-            PREFERENCE_ORDER
-        );
+        assert!(report.sync_methods.iter().map(|one| one.sync_method).eq(PREFERENCE_ORDER));
         let chosen =
             report.sync_methods.iter().find(|one| one.sync_method == report.chosen).unwrap();
         assert!(matches!(chosen.result, ProbeResult::Works(_)));

@@ -1,14 +1,9 @@
 //! A log stops acknowledging writes when its directory or active segment disappears.
 
 use std::fs;
-use std::path::Path;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use strandline_disk::RealDisk;
-use strandline_wal::{Error, Options, Wal};
-
-use super::on_every_sync_method;
+use super::*;
 
 const ACTIVE: &str = "data/log/0000000000000001.segment";
 
@@ -35,20 +30,16 @@ fn a_log_stops_when_its_storage_vanishes() {
         replace_segment,
     ];
     on_every_sync_method(|disk, dir| {
-        std::thread::scope(|scope| {
-            for (number, accident) in accidents.into_iter().enumerate() {
-                let dir = dir.join(number.to_string());
-                scope.spawn(move || assert_stops(disk, &dir, number % 2 == 0, accident));
-            }
+        in_threads(accidents.len(), |number| {
+            assert_stops(disk, &dir.join(number.to_string()), number % 2 == 0, accidents[number]);
         });
     });
 }
 
 fn assert_stops(disk: &RealDisk, dir: &Path, events: bool, accident: fn(&Path)) {
-    let options =
-        Options { segment_size: 256 << 10, background: false, events, ..Options::default() };
+    let options = Options { events, ..fixed_size(256 << 10) };
     let (wal, _) = Wal::open(Arc::new(disk.clone()), &dir.join("data/log"), options).unwrap();
-    let commit = || wal.append(b"record").and_then(|lsn| wal.wait(lsn));
+    let commit = || commit(&wal, b"record");
     commit().unwrap();
     accident(dir);
     let began = Instant::now();
@@ -56,7 +47,7 @@ fn assert_stops(disk: &RealDisk, dir: &Path, events: bool, accident: fn(&Path)) 
         // Write slowly enough that the log is still in its first segment when the check is due.
         std::thread::sleep(Duration::from_millis(50));
         match commit() {
-            Ok(()) => assert!(began.elapsed().as_secs() < 60, "writes are still acknowledged"),
+            Ok(_) => assert!(began.elapsed().as_secs() < 60, "writes are still acknowledged"),
             Err(error) => break error,
         }
     };
