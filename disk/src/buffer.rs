@@ -87,6 +87,13 @@ impl Buffer {
         Self { memory, start, end: start, end_max }
     }
 
+    /// Creates a buffer of `len` zeros.
+    pub fn zeroed(len: usize) -> Self {
+        let mut buffer = Self::with_capacity(len);
+        buffer.resize(len);
+        buffer
+    }
+
     /// Returns the length in bytes.
     pub fn len(&self) -> usize {
         self.end - self.start
@@ -147,6 +154,20 @@ impl Buffer {
         let mut larger = Self::with_capacity((self.len() + more).next_power_of_two());
         larger.extend(self.as_slice());
         *self = larger;
+    }
+}
+
+impl From<&[u8]> for Buffer {
+    fn from(bytes: &[u8]) -> Self {
+        let mut buffer = Self::with_capacity(bytes.len());
+        buffer.extend(bytes);
+        buffer
+    }
+}
+
+impl AsRef<[u8]> for Buffer {
+    fn as_ref(&self) -> &[u8] {
+        self.as_slice()
     }
 }
 

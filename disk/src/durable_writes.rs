@@ -79,9 +79,7 @@ mod tests {
     const BLOCK: u64 = 4096;
 
     fn filled(byte: u8) -> Arc<Buffer> {
-        let mut bytes = Buffer::with_capacity(ALIGNMENT_MAX);
-        bytes.extend(&[byte; ALIGNMENT_MAX]);
-        Arc::new(bytes)
+        Arc::new(Buffer::from(&[byte; ALIGNMENT_MAX][..]))
     }
 
     /// Creates a file of `count` blocks on a disk that loses all unsynced data, and one write for

@@ -372,8 +372,3 @@ impl File for RealFile {
         }
     }
 }
-
-/// Opens a file as a trait object.
-pub(crate) fn open(path: &Path, mode: OpenMode, access: Access) -> Result<Arc<dyn File>> {
-    Ok(Arc::new(RealFile::open(path, mode, access)?))
-}

@@ -21,19 +21,17 @@ use std::path::{Path, PathBuf};
 use rustix::fs::FlockOperation;
 
 use super::{FILE_MODE, orphaned_writes};
-use crate::{Error, Lock, Result, io_error};
+use crate::{Error, Result, io_error};
 
 /// The guard of a lock file.
 #[derive(Debug)]
-struct LockFile {
+pub(crate) struct LockFile {
     file: fs::File,
     directory: Option<fs::File>,
     path: PathBuf,
     /// The ID of the process that took the lock.
     holder: u32,
 }
-
-impl Lock for LockFile {}
 
 impl Drop for LockFile {
     fn drop(&mut self) {
@@ -54,11 +52,7 @@ impl Drop for LockFile {
 ///
 /// Returns [`Error::Locked`] if the lock is held. Returns [`Error::Io`] if the file cannot be
 /// opened or locked, or if a write of an earlier process does not complete.
-pub(crate) fn lock(path: &Path) -> Result<Box<dyn Lock>> {
-    Ok(Box::new(take(path)?))
-}
-
-fn take(path: &Path) -> Result<LockFile> {
+pub(crate) fn lock(path: &Path) -> Result<LockFile> {
     let mut options = fs::OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false).mode(FILE_MODE);
     let file = options.open(path).map_err(|error| io_error("open", path, 0, error))?;
@@ -106,11 +100,11 @@ mod tests {
     fn a_descriptor_inherited_by_a_child_does_not_keep_the_lock() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("LOCK");
-        let held = take(&path).unwrap();
+        let held = lock(&path).unwrap();
         let childs = held.file.try_clone().unwrap();
-        assert!(matches!(take(&path), Err(Error::Locked { .. })));
+        assert!(matches!(lock(&path), Err(Error::Locked { .. })));
         drop(held);
-        take(&path).unwrap();
+        lock(&path).unwrap();
         drop(childs);
     }
 
@@ -118,13 +112,13 @@ mod tests {
     fn removing_the_file_does_not_release_the_lock() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("LOCK");
-        let held = take(&path).unwrap();
+        let held = lock(&path).unwrap();
 
         fs::remove_file(&path).unwrap();
-        assert!(matches!(take(&path), Err(Error::Locked { .. })));
+        assert!(matches!(lock(&path), Err(Error::Locked { .. })));
 
         drop(held);
-        take(&path).unwrap();
+        lock(&path).unwrap();
     }
 
     /// Simulates a forked child that drops the guard.
@@ -132,12 +126,12 @@ mod tests {
     fn a_forked_child_does_not_release_the_lock() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("LOCK");
-        let mut copied = take(&path).unwrap();
+        let mut copied = lock(&path).unwrap();
         let parents = copied.file.try_clone().unwrap();
         copied.holder += 1;
         drop(copied);
-        assert!(matches!(take(&path), Err(Error::Locked { .. })));
+        assert!(matches!(lock(&path), Err(Error::Locked { .. })));
         drop(parents);
-        take(&path).unwrap();
+        lock(&path).unwrap();
     }
 }

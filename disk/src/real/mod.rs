@@ -37,7 +37,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use self::file::Access;
+use self::file::{Access, RealFile};
 use self::immutable::ImmutableFile;
 use self::probe::trial::SECTOR;
 use self::root::{Identity, Root};
@@ -127,7 +127,7 @@ impl RealDisk {
 /// A lock that also keeps the disk bound to its directory.
 #[derive(Debug)]
 struct BoundLock {
-    _lock: Box<dyn Lock>,
+    _lock: lock_file::LockFile,
     _binding: Option<Arc<Identity>>,
 }
 
@@ -146,7 +146,7 @@ impl Disk for RealDisk {
         if mode == OpenMode::Immutable {
             return Ok(Arc::new(ImmutableFile::open(&self.root, path)?));
         }
-        file::open(&self.root.resolve(path)?, mode, self.access)
+        Ok(Arc::new(RealFile::open(&self.root.resolve(path)?, mode, self.access)?))
     }
 
     fn exists(&self, path: &Path) -> Result<bool> {

@@ -10,8 +10,8 @@
 //! write completes. Taking a directory's lock waits until no file in the directory is marked.
 //!
 //! A process removes its own marks when it releases the directory lock, because readers may keep
-//! the files open. It also removes a mark when it closes the file, because a ring keeps registered
-//! files open.
+//! the files open. It also removes a mark when it closes the file, because a child process may
+//! share the descriptor.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -187,18 +187,18 @@ mod tests {
         assert!(is_marked());
     }
 
-    /// A ring keeps a registered file open after its last handle is dropped.
+    /// A child process keeps a file open between `fork` and `exec`.
     #[test]
-    fn a_closed_but_registered_file_does_not_block_the_next_lock() {
+    fn a_closed_but_inherited_file_does_not_block_the_next_lock() {
         let dir = tempfile::tempdir().unwrap();
         let (path, lock_path) = (dir.path().join("segment"), dir.path().join("LOCK"));
         let access = Access::of(SyncMethod::BufferedFdatasync, 1);
         let file = RealFile::open(&path, OpenMode::CreateLog, access).unwrap();
         file.mark();
-        // This shares the open file description, as a ring's registration does.
-        let registered = file.as_fd().try_clone_to_owned().unwrap();
+        // This shares the open file description, as a child's descriptor does.
+        let inherited = file.as_fd().try_clone_to_owned().unwrap();
         drop(file);
         lock(&lock_path).unwrap();
-        drop(registered);
+        drop(inherited);
     }
 }

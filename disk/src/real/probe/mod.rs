@@ -137,8 +137,7 @@ pub(crate) fn check(dir: &Path, sync_method: SyncMethod) -> Result<usize> {
         Err(error) if error.is_full() => return Ok(crate::ALIGNMENT_MAX),
         Err(error) => return Err(error),
     };
-    let queue = write_queue(sync_method, dir).map_err(|error| refuse(error.to_string()))?;
-    file.measure(sync_method, &*queue, ONCE).map_err(refuse)?;
+    measure(dir, &file, sync_method, ONCE).map_err(refuse)?;
     Ok(file.direct_alignment().unwrap_or(self::trial::SECTOR))
 }
 
@@ -164,7 +163,8 @@ fn examine(dir: &Path, effort: Effort, all: bool) -> Result<ProbeReport> {
             }
             Some(file) => match file_system.objection(sync_method) {
                 Some(reason) => ProbeResult::Refused { reason },
-                None => examine_sync_method(dir, file, sync_method, effort),
+                None => measure(dir, file, sync_method, effort)
+                    .map_or_else(|reason| ProbeResult::Refused { reason }, ProbeResult::Works),
             },
         };
         sync_methods.push(SyncMethodReport { sync_method, result });
@@ -191,17 +191,15 @@ fn examine(dir: &Path, effort: Effort, all: bool) -> Result<ProbeReport> {
     })
 }
 
-fn examine_sync_method(
+/// Measures a sync method. The error explains why it does not work.
+fn measure(
     dir: &Path,
     file: &TrialFile,
     sync_method: SyncMethod,
     effort: Effort,
-) -> ProbeResult {
-    let queue = write_queue(sync_method, dir).map_err(|error| error.to_string());
-    match queue.and_then(|queue| file.measure(sync_method, &*queue, effort)) {
-        Ok(timing) => ProbeResult::Works(timing),
-        Err(reason) => ProbeResult::Refused { reason },
-    }
+) -> std::result::Result<Timing, String> {
+    let queue = write_queue(sync_method, dir).map_err(|error| error.to_string())?;
+    file.measure(sync_method, &*queue, effort)
 }
 
 /// Applies the rules in the module documentation. Returns `None` if no method works.
@@ -210,15 +208,13 @@ pub(crate) fn choose(
     device: Option<&Device>,
     file_system: &FileSystem,
 ) -> Option<(SyncMethod, String)> {
-    let timing = |sync_method: SyncMethod| {
-        sync_methods.iter().find(|report| report.sync_method == sync_method).and_then(|report| {
-            match &report.result {
-                ProbeResult::Works(timing) => {
-                    Some(timing).filter(|_| file_system.objection(sync_method).is_none())
-                }
-                _ => None,
-            }
-        })
+    let result = |sync_method: SyncMethod| {
+        let report = sync_methods.iter().find(|report| report.sync_method == sync_method);
+        report.map(|report| &report.result)
+    };
+    let works = |sync_method: SyncMethod| {
+        matches!(result(sync_method), Some(ProbeResult::Works(_)))
+            && file_system.objection(sync_method).is_none()
     };
 
     if sync_methods.iter().all(|report| matches!(report.result, ProbeResult::NotTried { .. })) {
@@ -226,21 +222,17 @@ pub(crate) fn choose(
         return Some((FALLBACK_SYNC_METHOD, why.into()));
     }
 
-    let refused = |sync_method: SyncMethod| {
-        let of_sync_method = |report: &&SyncMethodReport| report.sync_method == sync_method;
-        let result = sync_methods.iter().find(of_sync_method).map(|report| &report.result);
-        matches!(result, Some(ProbeResult::Refused { .. }))
-    };
-    if file_system.in_memory && !refused(FALLBACK_SYNC_METHOD) {
+    let is_refused = matches!(result(FALLBACK_SYNC_METHOD), Some(ProbeResult::Refused { .. }));
+    if file_system.in_memory && !is_refused {
         let why =
             format!("{} is in memory, so no method can make writes durable", file_system.name);
         return Some((FALLBACK_SYNC_METHOD, why));
     }
 
-    if timing(SyncMethod::IoUring).is_some() && timing(SyncMethod::Pwritev2).is_some() {
+    if works(SyncMethod::IoUring) && works(SyncMethod::Pwritev2) {
         return Some(choose_direct_method(device));
     }
-    let first = PREFERENCE_ORDER.into_iter().find(|sync_method| timing(*sync_method).is_some())?;
+    let first = PREFERENCE_ORDER.into_iter().find(|sync_method| works(*sync_method))?;
     Some((first, "the best method that works here".into()))
 }
 
@@ -311,6 +303,11 @@ mod tests {
         SyncMethodReport { sync_method, result: ProbeResult::Refused { reason: "no".into() } }
     }
 
+    fn none_tried() -> [SyncMethodReport; 5] {
+        let result = || ProbeResult::NotTried { reason: "full".into() };
+        PREFERENCE_ORDER.map(|sync_method| SyncMethodReport { sync_method, result: result() })
+    }
+
     fn chosen(
         sync_methods: &[SyncMethodReport],
         fua: Option<bool>,
@@ -322,13 +319,12 @@ mod tests {
     }
 
     fn file_system() -> FileSystem {
-        let (honors_dsync, has_orphaned_writes) = (true, false);
         FileSystem {
             name: "f".into(),
             free_bytes: 0,
             in_memory: false,
-            honors_dsync,
-            has_orphaned_writes,
+            honors_dsync: true,
+            has_orphaned_writes: false,
         }
     }
 
@@ -354,11 +350,7 @@ mod tests {
 
     #[test]
     fn a_working_method_is_not_chosen_where_it_is_unsafe() {
-        let not_tried = |sync_method| SyncMethodReport {
-            sync_method,
-            result: ProbeResult::NotTried { reason: "no need".into() },
-        };
-        let mut sync_methods: Vec<_> = PREFERENCE_ORDER.into_iter().map(not_tried).collect();
+        let mut sync_methods = none_tried();
         sync_methods[0] = works(SyncMethod::IoUring, 2);
         sync_methods[1] = works(SyncMethod::Pwritev2, 1);
         let choose = |sync_methods: &[SyncMethodReport], file_system| {
@@ -377,11 +369,6 @@ mod tests {
 
     #[test]
     fn a_full_disk_can_be_opened() {
-        let not_tried = |sync_method| SyncMethodReport {
-            sync_method,
-            result: ProbeResult::NotTried { reason: "full".into() },
-        };
-        let sync_methods: Vec<_> = PREFERENCE_ORDER.into_iter().map(not_tried).collect();
-        assert_eq!(chosen(&sync_methods, None, false), Some(FALLBACK_SYNC_METHOD));
+        assert_eq!(chosen(&none_tried(), None, false), Some(FALLBACK_SYNC_METHOD));
     }
 }

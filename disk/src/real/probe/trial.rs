@@ -87,12 +87,7 @@ impl TrialFile {
         queue: &dyn WriteQueue,
         effort: Effort,
     ) -> std::result::Result<Timing, String> {
-        let file = match sync_method {
-            SyncMethod::IoUring | SyncMethod::Pwritev2 | SyncMethod::DirectFdatasync => {
-                &self.direct.as_ref()?.0
-            }
-            _ => &self.buffered,
-        };
+        let file = if sync_method.is_direct() { &self.direct.as_ref()?.0 } else { &self.buffered };
         let mut micros =
             sequential_latencies(file, queue, effort).map_err(|error| error.to_string())?;
         micros.sort_unstable();
@@ -162,8 +157,7 @@ fn first_that_writes(
     let mut reason = String::new();
     for (file, alignment) in candidates {
         // Use an address and an offset that have exactly this alignment and no more.
-        let mut memory = Buffer::with_capacity(2 * alignment);
-        memory.resize(2 * alignment);
+        let mut memory = Buffer::zeroed(2 * alignment);
         let offset = u64::try_from(alignment).expect("an alignment fits a u64");
         let tried = file
             .write_at(&memory[alignment..], offset)
@@ -183,19 +177,13 @@ fn block(file: &Arc<dyn File>, id: usize, bytes: &Arc<Buffer>) -> DurableWrite {
     DurableWrite { id: number(id), file: file.clone(), offset, bytes: bytes.clone() }
 }
 
-fn zeros() -> Arc<Buffer> {
-    let mut bytes = Buffer::with_capacity(ALIGNMENT_MAX);
-    bytes.resize(ALIGNMENT_MAX);
-    Arc::new(bytes)
-}
-
 /// Returns the latencies of one or more sequential writes, in microseconds.
 fn sequential_latencies(
     file: &Arc<dyn File>,
     queue: &dyn WriteQueue,
     effort: Effort,
 ) -> Result<Vec<u64>> {
-    let bytes = zeros();
+    let bytes = Arc::new(Buffer::zeroed(ALIGNMENT_MAX));
     let begun = Instant::now();
     let mut micros = Vec::new();
     for id in 0..effort.sequential.max(1) {
@@ -211,19 +199,16 @@ fn sequential_latencies(
 
 /// Measures writes per second with several in flight in an io_uring.
 fn ring_throughput(file: &Arc<dyn File>, queue: &dyn WriteQueue, effort: Effort) -> Result<u64> {
-    let bytes = zeros();
+    let bytes = Arc::new(Buffer::zeroed(ALIGNMENT_MAX));
     let start = Instant::now();
     let mut submitted = 0;
     let mut ended = 0;
     loop {
         let stop = submitted >= effort.concurrent || start.elapsed() >= effort.time_max;
         if submitted - ended < TOGETHER && (!stop || submitted == 0) {
-            match queue.submit(block(file, submitted, &bytes)) {
-                Submitted::Done(result) => {
-                    result?;
-                    ended += 1;
-                }
-                Submitted::Queued => {}
+            if let Submitted::Done(result) = queue.submit(block(file, submitted, &bytes)) {
+                result?;
+                ended += 1;
             }
             submitted += 1;
             continue;
@@ -241,7 +226,7 @@ fn ring_throughput(file: &Arc<dyn File>, queue: &dyn WriteQueue, effort: Effort)
 /// Measures writes per second from several threads. The workers read the clock themselves, because
 /// the calling thread may be scheduled late.
 fn thread_throughput(file: &Arc<dyn File>, queue: &dyn WriteQueue, effort: Effort) -> Result<u64> {
-    let bytes = zeros();
+    let bytes = Arc::new(Buffer::zeroed(ALIGNMENT_MAX));
     let next = AtomicUsize::new(0);
     let ready = Barrier::new(TOGETHER);
     let work = || -> Result<(Instant, Instant, usize)> {
@@ -259,10 +244,7 @@ fn thread_throughput(file: &Arc<dyn File>, queue: &dyn WriteQueue, effort: Effor
     };
     let shares = std::thread::scope(|scope| -> Result<Vec<_>> {
         let threads: Vec<_> = (0..TOGETHER).map(|_| scope.spawn(work)).collect();
-        let join = |thread: std::thread::ScopedJoinHandle<'_, _>| {
-            thread.join().expect("a thread of the trial does not panic")
-        };
-        threads.into_iter().map(join).collect()
+        threads.into_iter().map(|thread| thread.join().expect("a trial does not panic")).collect()
     })?;
     let begun = shares.iter().map(|share| share.0).min().expect("there are several threads");
     let ended = shares.iter().map(|share| share.1).max().expect("there are several threads");

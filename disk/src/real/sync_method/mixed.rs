@@ -14,14 +14,14 @@
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, poll};
 
-use super::event_fd::EventFd;
 use super::uring::UringQueue;
 use super::writer_threads::WriterThreads;
+use crate::platform::Notifier;
 use crate::{ALIGNMENT_MAX, Completion, DurableWrite, Result, Submitted, WriteQueue};
 
 /// The largest write sent to the ring. A larger one holds enough records to amortize waking a
@@ -37,7 +37,7 @@ const PAUSE_MAX: u32 = 16 << 10;
 pub(crate) struct MixedQueue {
     ring: UringQueue,
     threads: WriterThreads,
-    event_fd: EventFd,
+    event_fd: Arc<Notifier>,
     /// The number of writes whose completion has not been fetched yet.
     in_flight: AtomicUsize,
     router: Mutex<Router>,
@@ -93,7 +93,7 @@ impl MixedQueue {
     /// Creates a ring, and up to `writers_max` threads that submit to the blocking queue `inner`.
     /// `dir` is used in error messages. Fails if io_uring is unavailable.
     pub(crate) fn new(inner: Box<dyn WriteQueue>, writers_max: usize, dir: &Path) -> Result<Self> {
-        let event_fd = EventFd::new(dir)?;
+        let event_fd = super::new_event_fd(dir)?;
         let ring = UringQueue::with_event_fd(event_fd.clone(), dir)?;
         let threads = WriterThreads::with_event_fd(inner, writers_max, event_fd.clone());
         Ok(Self {

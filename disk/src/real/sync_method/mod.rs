@@ -1,6 +1,5 @@
 //! The write queues of the real disk, one for each way of making a write durable.
 
-mod event_fd;
 mod fdatasync;
 #[cfg(all(target_os = "linux", not(strandline_portable)))]
 mod mixed;
@@ -12,10 +11,18 @@ mod uring;
 mod writer_threads;
 
 use std::path::Path;
+use std::sync::Arc;
 
 pub use writer_threads::WriterThreads;
 
-use crate::{Error, Result, SyncMethod, WriteQueue};
+use crate::platform::Notifier;
+use crate::{Error, Result, SyncMethod, WriteQueue, io_error};
+
+/// Creates the descriptor through which a queue wakes an event loop. One reset clears any number of
+/// notifications. `dir` is used in error messages.
+fn new_event_fd(dir: &Path) -> Result<Arc<Notifier>> {
+    Notifier::new().map(Arc::new).map_err(|error| io_error("eventfd", dir, 0, error))
+}
 
 /// Creates the queue of a sync method. `dir` is used in error messages.
 ///
@@ -54,8 +61,7 @@ pub(crate) fn event_queue(
     let writers_max = depth_max(sync_method);
     #[cfg(all(target_os = "linux", not(strandline_portable)))]
     if sync_method == SyncMethod::IoUring {
-        let event_fd = event_fd::EventFd::new(dir)?;
-        return Ok(Box::new(uring::UringQueue::with_event_fd(event_fd, dir)?));
+        return Ok(Box::new(uring::UringQueue::with_event_fd(new_event_fd(dir)?, dir)?));
     } else if sync_method == SyncMethod::Pwritev2
         && is_probed
         && let Ok(mixed) = mixed::MixedQueue::new(write_queue(sync_method, dir)?, writers_max, dir)

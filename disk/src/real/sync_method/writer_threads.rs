@@ -1,7 +1,7 @@
 //! Turns a blocking write queue into an asynchronous one, for event loops.
 //!
 //! Threads are started on demand, up to the queue depth. Each takes a waiting write, performs it
-//! and stores the completion for [`poll`](WriteQueue::poll). The [`EventFd`] is signalled when the
+//! and stores the completion for [`poll`](WriteQueue::poll). The descriptor is signalled when the
 //! list of completions becomes non-empty.
 //!
 //! ```text
@@ -18,7 +18,7 @@ use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
-use super::event_fd::EventFd;
+use crate::platform::Notifier;
 use crate::{Completion, DurableWrite, Result, Submitted, WriteQueue};
 
 /// A [`WriteQueue`] that performs the writes of a blocking queue on a pool of threads.
@@ -39,7 +39,7 @@ struct WritersShared {
     work: Condvar,
     /// Signalled when a write completes.
     done: Condvar,
-    event_fd: EventFd,
+    event_fd: Arc<Notifier>,
 }
 
 #[derive(Default)]
@@ -66,14 +66,14 @@ impl WriterThreads {
     ///
     /// Returns [`Error::Io`](crate::Error::Io) if the process is out of file descriptors.
     pub fn new(inner: Box<dyn WriteQueue>, writers_max: usize, dir: &Path) -> Result<Self> {
-        Ok(Self::with_event_fd(inner, writers_max, EventFd::new(dir)?))
+        Ok(Self::with_event_fd(inner, writers_max, super::new_event_fd(dir)?))
     }
 
     /// Like [`new`](WriterThreads::new), but signals an existing descriptor.
     pub(crate) fn with_event_fd(
         inner: Box<dyn WriteQueue>,
         writers_max: usize,
-        event_fd: EventFd,
+        event_fd: Arc<Notifier>,
     ) -> Self {
         let shared = Arc::new(WritersShared {
             inner,
@@ -88,13 +88,7 @@ impl WriterThreads {
     /// Performs a waiting write in the calling thread, if there is one.
     pub(crate) fn perform_one(&self) -> Option<Completion> {
         let write = self.shared.lock().waiting.pop_front()?;
-        let id = write.id;
-        match self.shared.inner.submit(write) {
-            Submitted::Done(result) => Some(Completion { id, result }),
-            Submitted::Queued => {
-                unreachable!("the inner queue is a blocking one")
-            }
-        }
+        Some(self.shared.perform(write))
     }
 
     /// Takes the available completions without resetting the descriptor.
@@ -123,6 +117,14 @@ impl WritersShared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn perform(&self, write: DurableWrite) -> Completion {
+        let id = write.id;
+        let Submitted::Done(result) = self.inner.submit(write) else {
+            unreachable!("the inner queue is a blocking one");
+        };
+        Completion { id, result }
+    }
+
     /// The main loop of a writer thread.
     fn write(&self) {
         let mut state = self.lock();
@@ -130,14 +132,11 @@ impl WritersShared {
             if let Some(write) = state.waiting.pop_front() {
                 state.busy += 1;
                 drop(state);
-                let id = write.id;
-                let Submitted::Done(result) = self.inner.submit(write) else {
-                    unreachable!("the inner queue is a blocking one");
-                };
+                let completion = self.perform(write);
 
                 state = self.lock();
                 state.busy -= 1;
-                state.ended.push(Completion { id, result });
+                state.ended.push(completion);
                 let is_first = state.ended.len() == 1;
                 let waiters = state.waiters;
                 drop(state);

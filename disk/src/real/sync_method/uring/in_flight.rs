@@ -31,10 +31,9 @@ impl PendingWrite {
         use crate::real::file::{Access, SyncCall};
         use crate::{Buffer, OpenMode};
         let access = Access { direct: false, alignment: 512, sync: SyncCall::Fdatasync };
-        let file = crate::real::file::open(&dir.join("log"), OpenMode::CreateLog, access).unwrap();
-        let mut bytes = Buffer::with_capacity(8192);
-        bytes.resize(8192);
-        let write = DurableWrite { id: 3, file, offset: 4096, bytes: bytes.into() };
+        let file = RealFile::open(&dir.join("log"), OpenMode::CreateLog, access).unwrap();
+        let bytes = Buffer::zeroed(8192).into();
+        let write = DurableWrite { id: 3, file: std::sync::Arc::new(file), offset: 4096, bytes };
         PendingWrite { write, done: 0, attempts: 0 }
     }
 

@@ -36,14 +36,14 @@ use std::fmt;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use io_uring::{EnterFlags, IoUring, opcode, types};
 use rustix::io::ReadWriteFlags;
 
 use self::in_flight::{PAUSE, PendingWrite, persist_while_busy};
-use super::event_fd::EventFd;
 use super::pwritev2::write_durably;
+use crate::platform::Notifier;
 use crate::real::file::RealFile;
 use crate::real::transfer::{TRANSFER_MAX, offset_after};
 use crate::{Completion, DurableWrite, Result, Submitted, WriteQueue, io_error};
@@ -63,7 +63,7 @@ struct RingState {
 /// A write queue backed by one io_uring.
 pub(crate) struct UringQueue {
     /// The descriptor that the kernel signals at each completion, for event loops.
-    event_fd: Option<EventFd>,
+    event_fd: Option<Arc<Notifier>>,
     /// Invariant: the submission queue is accessed only under `state`, and the completion queue
     /// only under `waiter`.
     ring: IoUring,
@@ -92,7 +92,7 @@ impl UringQueue {
     ///
     /// The `_async` variant of the registration is unsuitable. It only signals for requests that
     /// went through a kernel worker, which most direct writes do not.
-    pub(crate) fn with_event_fd(event_fd: EventFd, dir: &Path) -> Result<Self> {
+    pub(crate) fn with_event_fd(event_fd: Arc<Notifier>, dir: &Path) -> Result<Self> {
         let mut queue = Self::new(dir)?;
         let registered = queue.ring.submitter().register_eventfd(event_fd.as_fd().as_raw_fd());
         registered.map_err(|error| io_error("io_uring_register", dir, 0, error))?;
@@ -314,11 +314,11 @@ impl WriteQueue for UringQueue {
     }
 
     fn completion_fd(&self) -> Option<BorrowedFd<'_>> {
-        self.event_fd.as_ref().map(EventFd::as_fd)
+        self.event_fd.as_deref().map(Notifier::as_fd)
     }
 
     fn notify(&self) {
-        self.event_fd.iter().for_each(EventFd::notify);
+        self.event_fd.iter().for_each(|event_fd| event_fd.notify());
     }
 }
 
