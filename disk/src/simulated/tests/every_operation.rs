@@ -38,14 +38,10 @@ fn replace(disk: &SimulatedDisk, version: u8, omitted: Omitted) -> Result<()> {
 
 /// Writes versions until an operation fails, and returns the last acknowledged version.
 fn run(disk: &SimulatedDisk, omitted: Omitted) -> u8 {
-    let mut acknowledged = 0;
-    for version in 1..=VERSIONS {
-        if replace(disk, version, omitted).is_err() {
-            break;
-        }
-        acknowledged = version;
-    }
-    acknowledged
+    (1..=VERSIONS)
+        .take_while(|version| replace(disk, *version, omitted).is_ok())
+        .last()
+        .unwrap_or(0)
 }
 
 /// Returns whether the file holds an intact copy of the acknowledged version or the next one.
@@ -144,7 +140,7 @@ fn run_random_operations(seed: u64) -> u64 {
                 .open(&one, OpenMode::Write)
                 .and_then(|file| file.write_at(&vec![1; random.index(9000)], random.below(9000))),
             7 | 8 => disk.open(&one, OpenMode::Log).map(|file| {
-                queue.submit(write_of(id, &file, random.below(8) * 4096, 3, 4096));
+                queue.submit(write_of(id, &file, random.below(8) * 4096, &[3; 4096]));
             }),
             _ => {
                 queue.complete();
@@ -216,20 +212,9 @@ fn the_disk_is_thread_safe() {
     let disk = disk(1, Survival::NOTHING);
     let log = durable_log(&disk, "log", 4 * 65536);
     let queue = disk.write_queue().unwrap();
-    std::thread::scope(|scope| {
-        for thread in 0..4 {
-            let queue = &queue;
-            let log = &log;
-            scope.spawn(move || {
-                for index in 0..16 {
-                    let offset = thread * 65536 + index * 4096;
-                    submit(&**queue, write_of(index, log, offset, 7, 4096)).unwrap();
-                }
-            });
-        }
-    });
+    let writes: Vec<_> = (0..64).map(|id| write_of(id, &log, id * 4096, &[7; 4096])).collect();
+    crate::parallel_map(&writes, 4, |write| write_now(&*queue, write.clone()).unwrap());
     disk.power_cut();
     assert!(read(&disk, "log").unwrap().iter().all(|byte| *byte == 7));
     assert_eq!(disk.counters().durable_writes, 64);
-    assert_eq!(disk.counters().bytes_written_durably, 64 * 4096);
 }

@@ -1,18 +1,17 @@
 //! Tests of the simulated disk's model, and their helpers.
 
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
 use super::{Fault, SimulatedDisk, Survival};
-use crate::{Buffer, Disk, DurableWrite, Error, File, OpenMode, Result, Submitted, WriteQueue};
+use crate::{
+    Buffer, Disk, DurableWrite, Error, File, OpenMode, Result, Submitted, WriteQueue, write_now,
+};
 
-mod content;
-mod corruption;
-mod crash;
-mod durable_write;
 mod every_operation;
-mod full_disk;
-mod names;
+mod model;
+mod script;
 
 /// The durable directory that every test starts with.
 const DIR: &str = "/db";
@@ -47,19 +46,8 @@ fn durable_log(disk: &SimulatedDisk, name: &str, len: u64) -> Arc<dyn File> {
     file
 }
 
-/// Builds a durable write of `len` bytes with the value `fill`.
-fn write_of(id: u64, file: &Arc<dyn File>, offset: u64, fill: u8, len: usize) -> DurableWrite {
-    let mut buffer = Buffer::with_capacity(len);
-    buffer.extend(&vec![fill; len]);
-    DurableWrite { id, file: Arc::clone(file), offset, bytes: Arc::new(buffer) }
-}
-
-/// Submits a write when the disk is not in stepped mode, and returns its result.
-fn submit(queue: &dyn WriteQueue, write: DurableWrite) -> Result<()> {
-    match queue.submit(write) {
-        Submitted::Done(result) => result,
-        Submitted::Queued => panic!("the queue is not stepped"),
-    }
+fn write_of(id: u64, file: &Arc<dyn File>, offset: u64, bytes: &[u8]) -> DurableWrite {
+    DurableWrite { id, file: Arc::clone(file), offset, bytes: Arc::new(Buffer::from(bytes)) }
 }
 
 /// Opens a file and reads all of it.
@@ -75,26 +63,7 @@ fn exists(disk: &SimulatedDisk, name: &str) -> bool {
     disk.exists(&path(name)).unwrap()
 }
 
-fn kind(error: &Error) -> std::io::ErrorKind {
-    match error {
-        Error::Io { source, .. } => source.kind(),
-        other => panic!("not an I/O error: {other}"),
-    }
-}
-
-fn code(error: &Error) -> Option<i32> {
-    match error {
-        Error::Io { source, .. } => source.raw_os_error(),
-        other => panic!("not an I/O error: {other}"),
-    }
-}
-
 /// Plans a fault for the next operation.
 fn fail_next(disk: &SimulatedDisk, fault: Fault) {
     disk.fail_at(disk.operations() + 1, fault);
-}
-
-/// Returns, for each sector of `bytes`, whether all its bytes equal `fill`.
-fn sectors_with(bytes: &[u8], fill: u8) -> Vec<bool> {
-    bytes.chunks(512).map(|sector| sector.iter().all(|byte| *byte == fill)).collect()
 }
