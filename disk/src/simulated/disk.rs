@@ -42,13 +42,8 @@ impl SimulatedDisk {
 }
 
 /// Opens or creates a file and increments its user count.
-fn open_file(state: &mut DiskState, path: &Path, mode: OpenMode) -> io::Result<(FileId, u64)> {
-    let file = match mode {
-        OpenMode::Read | OpenMode::Immutable | OpenMode::Write | OpenMode::Log => {
-            state.names.file(path)?
-        }
-        OpenMode::Create | OpenMode::CreateLog => create_file(state, path)?,
-    };
+fn open_file(state: &mut DiskState, path: &Path, is_new: bool) -> io::Result<(FileId, u64)> {
+    let file = if is_new { create_file(state, path)? } else { state.names.file(path)? };
     state.content(file).users += 1;
     Ok((file, state.generation))
 }
@@ -100,15 +95,12 @@ impl Disk for SimulatedDisk {
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>> {
-        let operation = match mode {
-            OpenMode::Read | OpenMode::Immutable | OpenMode::Write | OpenMode::Log => {
-                Operation::Open
-            }
-            OpenMode::Create | OpenMode::CreateLog => Operation::Create,
-        };
+        let is_new = matches!(mode, OpenMode::Create | OpenMode::CreateLog);
+        let operation = if is_new { Operation::Create } else { Operation::Open };
         let (file, generation) =
-            self.operate(operation, path, |state| open_file(state, path, mode))?;
-        Ok(Arc::new(SimulatedFile::new(&self.state, generation, file, path, mode)))
+            self.operate(operation, path, |state| open_file(state, path, is_new))?;
+        let state = Arc::clone(&self.state);
+        Ok(Arc::new(SimulatedFile { state, generation, file, path: path.to_path_buf(), mode }))
     }
 
     fn exists(&self, path: &Path) -> Result<bool> {
@@ -160,7 +152,7 @@ impl Disk for SimulatedDisk {
         let locked = self.operate(Operation::Lock, path, |state| lock_file(state, path))?;
         let (file, generation) =
             locked.ok_or_else(|| Error::Locked { path: path.to_path_buf() })?;
-        Ok(Box::new(SimulatedLock::new(&self.state, generation, file)))
+        Ok(Box::new(SimulatedLock { state: Arc::clone(&self.state), generation, file }))
     }
 
     fn write_queue(&self) -> Result<Box<dyn WriteQueue>> {

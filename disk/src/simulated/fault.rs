@@ -109,24 +109,14 @@ pub struct Counters {
     pub reads: u64,
     /// Bytes returned by reads.
     pub bytes_read: u64,
-    /// Buffered writes.
-    pub writes: u64,
-    /// Bytes passed to buffered writes.
-    pub bytes_written: u64,
     /// File syncs.
     pub syncs: u64,
     /// Directory syncs.
     pub directory_syncs: u64,
     /// Durable writes submitted.
     pub durable_writes: u64,
-    /// Bytes passed to durable writes.
-    pub bytes_written_durably: u64,
-    /// Files created, renamed, removed or linked.
-    pub name_changes: u64,
     /// Planned faults that were injected.
     pub faults: u64,
-    /// Power cuts and kills.
-    pub crashes: u64,
 }
 
 /// The kinds of operation that are numbered and can be made to fail.
@@ -188,30 +178,12 @@ impl Operation {
         }
     }
 
-    /// Counts one operation that was passed `len` bytes.
-    pub(super) fn count(self, counters: &mut Counters, len: u64) {
+    /// Counts one operation.
+    pub(super) fn count(self, counters: &mut Counters) {
         counters.operations += 1;
-        match self {
-            Operation::Read => counters.reads += 1,
-            Operation::Write => {
-                counters.writes += 1;
-                counters.bytes_written += len;
-            }
-            Operation::Sync => counters.syncs += 1,
-            Operation::SyncDirectory => counters.directory_syncs += 1,
-            Operation::DurableWrite => {
-                counters.durable_writes += 1;
-                counters.bytes_written_durably += len;
-            }
-            Operation::Create | Operation::Rename | Operation::Remove | Operation::Link => {
-                counters.name_changes += 1;
-            }
-            Operation::CreateDirectory
-            | Operation::List
-            | Operation::Open
-            | Operation::Exists
-            | Operation::Lock
-            | Operation::Allocate => {}
-        }
+        counters.reads += u64::from(self == Operation::Read);
+        counters.syncs += u64::from(self == Operation::Sync);
+        counters.directory_syncs += u64::from(self == Operation::SyncDirectory);
+        counters.durable_writes += u64::from(self == Operation::DurableWrite);
     }
 }

@@ -1,8 +1,7 @@
 //! File handles and lock guards of the simulated disk.
 
 use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::PathBuf;
 
 use super::fault::{self, Operation};
 use super::names::FileId;
@@ -10,54 +9,21 @@ use super::state::{DiskState, Shared, bounded, lock_state, to_u64};
 use crate::{Error, Result};
 use crate::{File, Lock, OpenMode, io_error};
 
-/// An open file. It keeps an unlinked file alive, and stops working after a crash.
+/// An open file. It counts as a user, which keeps an unlinked file alive, and stops working after a
+/// crash.
 pub(super) struct SimulatedFile {
     /// The state of the disk.
-    state: Shared,
+    pub(super) state: Shared,
     /// The simulated process that opened the file.
-    generation: u64,
+    pub(super) generation: u64,
     /// The identity of the file, which does not change when it is renamed.
-    file: FileId,
+    pub(super) file: FileId,
     /// The path used to open the file, for error messages.
-    path: PathBuf,
-    mode: OpenMode,
+    pub(super) path: PathBuf,
+    pub(super) mode: OpenMode,
 }
 
 impl SimulatedFile {
-    /// Creates a handle. The caller must have incremented the file's user count.
-    pub(super) fn new(
-        shared: &Shared,
-        generation: u64,
-        file: FileId,
-        path: &Path,
-        mode: OpenMode,
-    ) -> Self {
-        SimulatedFile {
-            state: Arc::clone(shared),
-            generation,
-            file,
-            path: path.to_path_buf(),
-            mode,
-        }
-    }
-
-    pub(super) fn id(&self) -> FileId {
-        self.file
-    }
-
-    pub(super) fn path(&self) -> &Path {
-        &self.path
-    }
-
-    pub(super) fn generation(&self) -> u64 {
-        self.generation
-    }
-
-    /// Returns whether this file belongs to the given disk.
-    pub(super) fn is_of(&self, shared: &Shared) -> bool {
-        Arc::ptr_eq(&self.state, shared)
-    }
-
     /// Rejects a durable write that a real disk would reject.
     pub(super) fn check_log(&self, state: &DiskState, offset: u64, len: usize) -> Result<()> {
         if !self.is_log() {
@@ -191,20 +157,13 @@ impl std::fmt::Debug for SimulatedFile {
     }
 }
 
-/// The guard of a lock file.
+/// The guard of a file that is in the set of held locks.
 pub(super) struct SimulatedLock {
     /// The state of the disk.
-    state: Shared,
+    pub(super) state: Shared,
     /// The simulated process that holds the lock.
-    generation: u64,
-    file: FileId,
-}
-
-impl SimulatedLock {
-    /// Creates a guard. The caller must have added the file to the set of held locks.
-    pub(super) fn new(shared: &Shared, generation: u64, file: FileId) -> Self {
-        SimulatedLock { state: Arc::clone(shared), generation, file }
-    }
+    pub(super) generation: u64,
+    pub(super) file: FileId,
 }
 
 impl Lock for SimulatedLock {}

@@ -7,7 +7,7 @@
 //!
 //! Each change records the file that it affects, and has no effect if its source did not survive.
 //! For example, a rename that survives without the creation of its source leaves the old target in
-//! entry.
+//! place.
 //!
 //! A directory has an ID that is independent of its name, so renaming it keeps its entries.
 //! Directories are never removed, because [`Disk`](crate::Disk) has no such operation.
@@ -42,52 +42,37 @@ type Tree = BTreeMap<Entry, Node>;
 
 /// One atomic change to the directory tree.
 #[derive(Clone, Debug)]
-enum Change {
-    Make { at: Entry, node: Node },
-    Link { from: Entry, to: Entry, node: Node },
-    Move { from: Entry, to: Entry, node: Node },
-    Remove { at: Entry, node: Node },
+struct Change {
+    node: Node,
+    /// The entry that must refer to `node` for the change to have an effect. `None` for a new node.
+    from: Option<Entry>,
+    /// The entry that refers to `node` afterwards. `None` for a removal.
+    to: Option<Entry>,
+    /// Whether the entry `from` stays.
+    is_link: bool,
 }
 
 impl Change {
-    fn entries(&self) -> [&Entry; 2] {
-        match self {
-            Change::Make { at, .. } | Change::Remove { at, .. } => [at, at],
-            Change::Link { from, to, .. } | Change::Move { from, to, .. } => [from, to],
-        }
+    fn make(at: Entry, node: Node) -> Self {
+        Change { node, from: None, to: Some(at), is_link: false }
     }
 
-    fn node(&self) -> Node {
-        match self {
-            Change::Make { node, .. }
-            | Change::Link { node, .. }
-            | Change::Move { node, .. }
-            | Change::Remove { node, .. } => *node,
-        }
+    fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.from.iter().chain(&self.to)
     }
 
     /// Applies the change, unless its source is missing from `tree`.
     fn apply(&self, tree: &mut Tree) {
-        match self {
-            Change::Make { at, node } => {
-                tree.insert(at.clone(), *node);
+        if let Some(from) = &self.from {
+            if tree.get(from) != Some(&self.node) {
+                return;
             }
-            Change::Link { from, to, node } => {
-                if tree.get(from) == Some(node) {
-                    tree.insert(to.clone(), *node);
-                }
+            if !self.is_link {
+                tree.remove(from);
             }
-            Change::Move { from, to, node } => {
-                if tree.get(from) == Some(node) {
-                    tree.remove(from);
-                    tree.insert(to.clone(), *node);
-                }
-            }
-            Change::Remove { at, node } => {
-                if tree.get(at) == Some(node) {
-                    tree.remove(at);
-                }
-            }
+        }
+        if let Some(to) = &self.to {
+            tree.insert(to.clone(), self.node);
         }
     }
 }
@@ -136,10 +121,8 @@ impl Names {
 
     /// Returns the names in a directory, sorted.
     pub(super) fn list(&self, path: &Path) -> io::Result<Vec<String>> {
-        let directory = self.directory(path)?;
-        let names = self.visible.range((directory, String::new())..);
-        let inside = names.take_while(|((parent, _), _)| *parent == directory);
-        Ok(inside.map(|((_, name), _)| name.clone()).collect())
+        let inside = children(&self.visible, self.directory(path)?);
+        Ok(inside.map(|(name, _)| name.clone()).collect())
     }
 
     /// Adds a name for a new file.
@@ -148,7 +131,7 @@ impl Names {
         if self.visible.contains_key(&at) {
             return Err(ErrorKind::AlreadyExists.into());
         }
-        self.change(Change::Make { at, node: Node::File(file) });
+        self.change(Change::make(at, Node::File(file)));
         Ok(())
     }
 
@@ -164,7 +147,7 @@ impl Names {
                 None => {
                     self.directory_count += 1;
                     let made = DirectoryId(self.directory_count);
-                    self.change(Change::Make { at: at.clone(), node: Node::Directory(made) });
+                    self.change(Change::make(at.clone(), Node::Directory(made)));
                     made
                 }
             };
@@ -197,7 +180,7 @@ impl Names {
             }
             _ => {}
         }
-        self.change(Change::Move { from: source, to: target, node });
+        self.change(Change { node, from: Some(source), to: Some(target), is_link: false });
         Ok(())
     }
 
@@ -205,7 +188,7 @@ impl Names {
     pub(super) fn remove(&mut self, path: &Path) -> io::Result<FileId> {
         let file = self.file(path)?;
         let at = entry(&self.visible, path)?;
-        self.change(Change::Remove { at, node: Node::File(file) });
+        self.change(Change { node: Node::File(file), from: Some(at), to: None, is_link: false });
         Ok(file)
     }
 
@@ -228,7 +211,7 @@ impl Names {
         if self.visible.contains_key(&to) {
             return Err(ErrorKind::AlreadyExists.into());
         }
-        self.change(Change::Link { from, to, node });
+        self.change(Change { node, from: Some(from), to: Some(to), is_link: true });
         Ok(())
     }
 
@@ -263,7 +246,7 @@ impl Names {
         let node = Node::File(file);
         self.is_visible(file)
             || self.durable.values().any(|found| *found == node)
-            || self.unsynced.iter().any(|(_, change)| change.node() == node)
+            || self.unsynced.iter().any(|(_, change)| change.node == node)
     }
 
     /// Returns whether the file has a name in the visible tree.
@@ -276,10 +259,7 @@ impl Names {
         let mut files = Vec::new();
         let mut open = vec![(PathBuf::from("/"), ROOT)];
         while let Some((path, directory)) = open.pop() {
-            for ((parent, name), node) in self.visible.range((directory, String::new())..) {
-                if *parent != directory {
-                    break;
-                }
+            for (name, node) in children(&self.visible, directory) {
                 match node {
                     Node::Directory(inner) => open.push((path.join(name), *inner)),
                     Node::File(file) => files.push((path.join(name), *file)),
@@ -302,9 +282,9 @@ impl Names {
         let mut needed: BTreeSet<Entry> = BTreeSet::new();
         let mut carried = vec![false; self.unsynced.len()];
         for ((_, change), carried) in self.unsynced.iter().zip(&mut carried).rev() {
-            *carried = change.entries().iter().any(|at| chosen(at) || needed.contains(*at));
+            *carried = change.entries().any(|at| chosen(at) || needed.contains(at));
             if *carried {
-                needed.extend(change.entries().into_iter().cloned());
+                needed.extend(change.entries().cloned());
             }
         }
         let mut carried = carried.into_iter();
@@ -323,9 +303,8 @@ impl Names {
         let mut reached = BTreeSet::from([ROOT]);
         let mut open = vec![ROOT];
         while let Some(directory) = open.pop() {
-            for ((parent, _), node) in self.durable.range((directory, String::new())..) {
+            for (_, node) in children(&self.durable, directory) {
                 match node {
-                    _ if *parent != directory => break,
                     Node::Directory(inner) if reached.insert(*inner) => open.push(*inner),
                     Node::Directory(_) | Node::File(_) => {}
                 }
@@ -333,6 +312,13 @@ impl Names {
         }
         self.durable.retain(|(parent, _), _| reached.contains(parent));
     }
+}
+
+/// Returns the names in a directory, sorted, and their nodes.
+fn children(tree: &Tree, directory: DirectoryId) -> impl Iterator<Item = (&String, &Node)> {
+    let later = tree.range((directory, String::new())..);
+    let inside = later.take_while(move |((parent, _), _)| *parent == directory);
+    inside.map(|((_, name), node)| (name, node))
 }
 
 /// Splits a path into names, skipping the root and `.`.

@@ -55,6 +55,10 @@ impl Clone for Queue {
 }
 
 impl DiskState {
+    fn queue(&mut self, number: u64) -> &mut Queue {
+        self.queues.get_mut(&number).expect("queues are never removed")
+    }
+
     /// Returns the writes in flight, queue by queue and in submission order.
     pub(super) fn in_flight(&self) -> Vec<InFlight> {
         let flights = self.queues.values().flat_map(|queue| &queue.flights);
@@ -95,12 +99,10 @@ impl DiskState {
     }
 
     fn complete_at(&mut self, queue: u64, position: usize) -> u64 {
-        let inside = self.queues.get_mut(&queue).expect("the queue exists");
-        let flight = inside.flights.remove(position);
+        let flight = self.queue(queue).flights.remove(position);
         self.record_event("complete", flight.id);
         let result = self.perform_and_release(&flight);
-        let inside = self.queues.get_mut(&queue).expect("queues are never removed");
-        inside.ended.push(Completion { id: flight.id, result });
+        self.queue(queue).ended.push(Completion { id: flight.id, result });
         flight.id
     }
 
@@ -115,8 +117,7 @@ impl DiskState {
     pub(super) fn fail_pending_writes(&mut self, crash: Fault) {
         let queues: Vec<u64> = self.queues.keys().copied().collect();
         for queue in queues {
-            let inside = self.queues.get_mut(&queue).expect("the queue exists");
-            for flight in std::mem::take(&mut inside.flights) {
+            for flight in std::mem::take(&mut self.queue(queue).flights) {
                 if self.is_issued(crash) {
                     if crash == Fault::Kill && self.orphan_timing.chance(500) {
                         self.orphaned_writes.push(flight.clone())
@@ -125,8 +126,7 @@ impl DiskState {
                     }
                 }
                 let result = Err(flight_error(&flight, fault::down()));
-                let inside = self.queues.get_mut(&queue).expect("queues are never removed");
-                inside.ended.push(Completion { id: flight.id, result });
+                self.queue(queue).ended.push(Completion { id: flight.id, result });
             }
         }
     }
@@ -172,7 +172,7 @@ impl SimulatedQueue {
         let file: &dyn std::any::Any = &*write.file;
         let file = file
             .downcast_ref::<SimulatedFile>()
-            .filter(|file| file.is_of(&self.state))
+            .filter(|file| Arc::ptr_eq(&file.state, &self.state))
             .ok_or_else(|| Error::InvalidOption {
                 reason: format!(
                     "cannot write to {:?}: the file belongs to another disk",
@@ -182,9 +182,9 @@ impl SimulatedQueue {
         file.check_log(state, write.offset, write.bytes.len())?;
 
         let operation = Operation::DurableWrite;
-        let path = file.path();
+        let path = &file.path;
         state
-            .check_alive(Some(file.generation()))
+            .check_alive(Some(file.generation))
             .map_err(|error| io_error(operation.name(), path, write.offset, error))?;
         let offset = bounded(write.offset, write.bytes.len())
             .map_err(|error| io_error(operation.name(), path, write.offset, error))?;
@@ -193,8 +193,8 @@ impl SimulatedQueue {
             state.begin(Some(self.generation), operation, path, write.offset, &write.bytes)?;
         let flight = PendingWrite {
             id: write.id,
-            file: file.id(),
-            path: path.to_path_buf(),
+            file: file.file,
+            path: path.clone(),
             offset,
             bytes: Arc::clone(&write.bytes),
             fault,
@@ -210,8 +210,7 @@ impl SimulatedQueue {
         }
 
         if state.stepped {
-            let queue = state.queues.get_mut(&self.number).expect("queues are never removed");
-            queue.flights.push(flight);
+            state.queue(self.number).flights.push(flight);
             return Ok(Submitted::Queued);
         }
         Ok(Submitted::Done(state.perform_and_release(&flight)))
@@ -221,27 +220,20 @@ impl SimulatedQueue {
 impl WriteQueue for SimulatedQueue {
     fn submit(&self, write: DurableWrite) -> Submitted {
         let mut state = lock_state(&self.state);
-        match self.start(&mut state, &write) {
-            Ok(submitted) => submitted,
-            Err(error) => Submitted::Done(Err(error)),
-        }
+        self.start(&mut state, &write).unwrap_or_else(|error| Submitted::Done(Err(error)))
     }
 
     fn complete(&self) -> Vec<Completion> {
         let mut state = lock_state(&self.state);
-        let nothing_ended =
-            state.queues.get(&self.number).is_some_and(|queue| queue.ended.is_empty());
-        if nothing_ended {
+        if state.queue(self.number).ended.is_empty() {
             state.complete_random(Some(self.number));
         }
-        let queue = state.queues.get_mut(&self.number).expect("queues are never removed");
-        std::mem::take(&mut queue.ended)
+        std::mem::take(&mut state.queue(self.number).ended)
     }
 
     fn poll(&self) -> Vec<Completion> {
         let mut state = lock_state(&self.state);
-        let queue = state.queues.get_mut(&self.number).expect("queues are never removed");
-        std::mem::take(&mut queue.ended)
+        std::mem::take(&mut state.queue(self.number).ended)
     }
 
     fn concurrency(&self) -> Option<usize> {

@@ -138,9 +138,8 @@ impl DiskState {
     ) -> Result<Option<Fault>> {
         self.check_alive(generation)
             .map_err(|error| io_error(operation.name(), path, offset, error))?;
-        let len = u64::try_from(bytes.len()).expect("a length fits 64 bits");
         self.apply_orphaned_writes(false);
-        operation.count(&mut self.counters, len);
+        operation.count(&mut self.counters);
         self.names.operation = self.counters.operations;
         self.record_event(operation.name(), offset);
         self.hash_bytes(path.as_os_str().as_encoded_bytes());
@@ -203,7 +202,6 @@ impl DiskState {
         self.fail_pending_writes(crash);
         self.end_process();
         self.record_event(if crash == Fault::PowerCut { "power cut" } else { "kill" }, 0);
-        self.counters.crashes += 1;
         if crash == Fault::PowerCut {
             self.apply_orphaned_writes(true);
             self.names.power_cut(self.survival.names, &mut self.random);
