@@ -45,133 +45,94 @@ struct Model {
     canaries: &'static [(u8, &'static str)],
 }
 
-const NONE: &[Range<usize>] = &[0..0];
+/// The settings of most models. No write fails.
+const USUAL: Model = Model {
+    name: "",
+    threads: 3,
+    preemptions: 2,
+    order: Order::Caller,
+    depth: 2,
+    fails: &[0..0],
+    pending_size_max: 1 << 20,
+    work: commit_once,
+    canaries: &[],
+};
 
 const MODELS: &[Model] = &[
     Model {
         name: "waking: two commits each",
         threads: 2,
         preemptions: 3,
-        order: Order::Caller,
         depth: 1,
         fails: &[0..0, 1..2, 2..3, 2..9],
-        pending_size_max: 1 << 20,
         work: commit_twice,
         canaries: &[(canary::WATERMARK_STANDS_STILL, "deadlock")],
+        ..USUAL
     },
-    Model {
-        name: "waking: a group of three",
-        threads: 3,
-        preemptions: 2,
-        order: Order::Caller,
-        depth: 1,
-        fails: NONE,
-        pending_size_max: 1 << 20,
-        work: commit_once,
-        canaries: &[],
-    },
-    Model {
-        name: "waking: a group of three, two in flight",
-        threads: 3,
-        preemptions: 2,
-        order: Order::Caller,
-        depth: 2,
-        fails: NONE,
-        pending_size_max: 1 << 20,
-        work: commit_once,
-        canaries: &[],
-    },
+    Model { name: "waking: a group of three", depth: 1, work: commit_once, ..USUAL },
+    Model { name: "waking: a group of three, two in flight", work: commit_once, ..USUAL },
     Model {
         name: "reaping: late wakeup of the next leader",
-        threads: 3,
-        preemptions: 2,
         order: Order::Oldest,
         depth: 1,
-        fails: NONE,
-        pending_size_max: 1 << 20,
         work: commit_or_ask,
         // The futex of the models spins, so a lost wakeup exceeds loom's branch limit.
         canaries: &[(canary::LEADER_PARKS_ON_SHARED_WAITER, "maximum number of branches")],
+        ..USUAL
     },
     Model {
         name: "reservation: batches",
-        threads: 3,
         preemptions: 1,
-        order: Order::Caller,
-        depth: 2,
-        fails: NONE,
-        pending_size_max: 1 << 20,
         work: reserve,
         canaries: &[(canary::LSN_READ_LATE, "another record")],
+        ..USUAL
     },
     Model {
         name: "reservation: no room for a second batch",
         threads: 2,
-        preemptions: 2,
-        order: Order::Caller,
-        depth: 2,
-        fails: NONE,
         pending_size_max: 4096,
         work: reserve,
-        canaries: &[],
+        ..USUAL
     },
     Model {
         name: "sealing: a segment each",
-        threads: 3,
-        preemptions: 2,
-        order: Order::Caller,
-        depth: 2,
-        fails: NONE,
-        pending_size_max: 1 << 20,
         work: seal,
         canaries: &[(canary::SEGMENT_BEGINS_EARLY, "segment begins")],
+        ..USUAL
     },
     Model {
         name: "reaping: groups of one",
-        threads: 3,
-        preemptions: 2,
         order: Order::Oldest,
-        depth: 2,
-        fails: NONE,
-        pending_size_max: 1 << 20,
         work: commit_large,
         canaries: &[(canary::REAPER_NOT_REPLACED, "deadlock")],
+        ..USUAL
     },
     Model {
         name: "reaping: by a dedicated leader",
-        threads: 3,
-        preemptions: 2,
         order: Order::Newest,
-        depth: 2,
-        fails: NONE,
-        pending_size_max: 1 << 20,
         work: lead_for_others,
-        canaries: &[],
+        ..USUAL
     },
     Model {
         name: "prefix: the newest completes first",
         threads: 2,
-        preemptions: 2,
         order: Order::Newest,
         depth: 3,
         fails: &[0..0, 1..2, 2..3, 3..4, 1..9, 2..9],
-        pending_size_max: 1 << 20,
         work: commit_two_groups,
         canaries: &[
             (canary::GAP_ACKNOWLEDGED, "not durable"),
             (canary::SYNC_ERROR_IGNORED, "not durable"),
         ],
+        ..USUAL
     },
     Model {
         name: "closing: during a commit",
         threads: 2,
         preemptions: 3,
-        order: Order::Caller,
         depth: 1,
-        fails: NONE,
-        pending_size_max: 1 << 20,
         work: close_or_commit,
-        canaries: &[],
+        ..USUAL
     },
 ];
 
