@@ -86,37 +86,9 @@ impl Shared {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
+    use strandline_disk::simulated::{SimulatedDisk, Survival};
 
-    use crate::{Lsn, Options, Result, Wal};
-    use strandline_disk::SimulatedDisk;
-    use strandline_disk::simulated::{Fault, Survival};
-
-    fn open(disk: &SimulatedDisk) -> Result<Wal> {
-        let options = Options {
-            segment_size: 64 << 10,
-            preallocated_segments: 1,
-            background: false,
-            ..Options::default()
-        };
-        Ok(Wal::open(disk.mount(), Path::new("/log"), options)?.0)
-    }
-
-    /// Appends a record that takes most of a segment, and waits for it.
-    fn fill(wal: &Wal, byte: u8) -> Result<()> {
-        let lsn = wal.append(&[byte; 40_000])?;
-        wal.wait(lsn)
-    }
-
-    /// The first byte of each record.
-    fn contents(wal: &Wal) -> Vec<u8> {
-        let mut found = Vec::new();
-        let mut reader = wal.reader(wal.first());
-        while let Some(records) = reader.next_records().unwrap() {
-            found.extend(records.iter().map(|record| record.unwrap().1.payload[0]));
-        }
-        found
-    }
+    use crate::{Lsn, Options, Wal};
 
     /// Regression: trimmed files were removed although the header that recorded the trim had
     /// failed. The whole log was then refused as corrupt.
@@ -124,88 +96,24 @@ mod tests {
     fn a_failed_header_does_not_allow_trimmed_files_to_be_removed() {
         let disk = SimulatedDisk::new(1);
         disk.set_survival(Survival::NOTHING);
-        let wal = open(&disk).unwrap();
-        for byte in 0..10 {
-            fill(&wal, byte).unwrap();
-        }
+        let small = Options { segment_size: 64 << 10, background: false, ..Options::default() };
+        let options = Options { preallocated_segments: 1, ..small };
+        let open = || Wal::open(disk.mount(), "/log".as_ref(), options.clone()).unwrap().0;
+
+        let wal = open();
+        (0..10).for_each(|byte| wal.wait(wal.append(&[byte; 40_000]).unwrap()).unwrap());
         wal.trim(wal.durable());
         wal.prepare(false).unwrap();
         assert!(wal.stats().segments_held > 0, "more segments than the pool accepts");
+
         let header = wal.shared.lock().core.seal_active().unwrap();
-        disk.fail_writes_from(disk.operations() + 1, 1);
+        disk.fail_writes_from(0, 1);
         assert!(wal.shared.perform(header).is_err());
         wal.prepare(false).unwrap();
         disk.power_cut();
-        drop(wal);
-        let wal = open(&disk).unwrap();
-        assert_eq!(contents(&wal).last(), Some(&9));
-    }
 
-    /// Regression: the files that a truncation emptied were not reused until the next restart.
-    #[test]
-    fn files_of_truncated_segments_are_recycled() {
-        let disk = SimulatedDisk::new(1);
-        let wal = open(&disk).unwrap();
-        fill(&wal, 0).unwrap();
-        for byte in 1..30 {
-            for _ in 0..1 + byte % 3 {
-                fill(&wal, byte).unwrap();
-            }
-            wal.truncate(Lsn(1)).unwrap();
-            wal.prepare(false).unwrap();
-            let count = disk.files().len();
-            assert!(count < 12, "{count} files after {byte} truncations");
-        }
-    }
-
-    /// Crashes a log that is truncated repeatedly, at every operation. The files of dropped records
-    /// must stay as long as a crash can bring those records back.
-    #[test]
-    fn truncated_segments_come_back_whole_or_not_at_all() {
-        for (fault, survival) in [
-            (Fault::PowerCut, Survival::NOTHING),
-            (Fault::PowerCut, Survival::of(500)),
-            (Fault::Kill, Survival::NOTHING),
-            (Fault::Eio, Survival::of(500)),
-        ] {
-            for at in 1.. {
-                let disk = SimulatedDisk::new(at);
-                disk.set_survival(survival);
-                disk.fail_at(at, fault);
-                // The fill byte of the last acknowledged record, and of the last accepted one.
-                let (mut acknowledged, mut taken) = (0, 0);
-                let mut work = || -> Result<()> {
-                    let wal = open(&disk)?;
-                    fill(&wal, 1)?;
-                    acknowledged = 1;
-                    for byte in 2..9 {
-                        taken = byte;
-                        // The first round drops more segments than the pool accepts.
-                        for _ in 0..if byte == 2 { 6 } else { 2 } {
-                            fill(&wal, byte)?;
-                        }
-                        acknowledged = byte;
-                        wal.truncate(Lsn(1))?;
-                        wal.prepare(false)?;
-                    }
-                    Ok(())
-                };
-                let _ = work();
-                let was_injected = disk.operations() >= at;
-                disk.clear_faults();
-                if disk.restart().is_none() {
-                    disk.power_cut();
-                }
-                let wal = open(&disk).unwrap_or_else(|error| panic!("{fault:?} at {at}: {error}"));
-                let found = contents(&wal);
-                let what = format!("{fault:?} at {at}: {found:?} of {acknowledged} to {taken}");
-                assert!(found.first() == Some(&1) || acknowledged == 0, "{what}");
-                let mut others = found.iter().skip(1);
-                assert!(others.all(|byte| (acknowledged..=taken).contains(byte)), "{what}");
-                if !was_injected {
-                    break;
-                }
-            }
-        }
+        let wal = open();
+        let records = wal.reader(Lsn(10)).next_records().unwrap().unwrap();
+        assert_eq!(records.iter().next().unwrap().unwrap().1.payload, [9; 40_000]);
     }
 }

@@ -110,9 +110,7 @@ impl Footer {
         }
         let crc = crc(head, index);
         head[HEAD_LEN - 4..].copy_from_slice(&crc.to_le_bytes());
-        let mut block = Buffer::with_capacity(LEN);
-        block.extend(&bytes);
-        block
+        Buffer::from(&bytes[..])
     }
 
     /// Decodes a block. Returns `None` unless it is a valid footer of this format version.
@@ -204,16 +202,7 @@ mod tests {
     use super::*;
 
     fn header(sequence: u64, first: u64, chain: u64) -> SegmentHeader {
-        SegmentHeader {
-            in_use: true,
-            log_id: 7,
-            sequence,
-            first: Lsn(first),
-            chain,
-            len: 64 << 20,
-            trimmed: Lsn(0),
-            previous: 0,
-        }
+        SegmentHeader { sequence, first: Lsn(first), chain, ..SegmentHeader::initial(7, 64 << 20) }
     }
 
     fn footer(index: u64) -> Footer {

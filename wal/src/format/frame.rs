@@ -222,17 +222,14 @@ impl GroupHeader {
         }
         header.check_known(version)?;
 
-        let impossible = [
-            (
-                header.first == Lsn(0) || header.first > Lsn::MAX,
-                "a first position that is out of range",
-            ),
-            (header.durable >= header.first, "a durable position that is not before the group"),
-        ];
-        match impossible.iter().find(|(is_so, _)| *is_so) {
-            Some((_, field)) => Err(GroupDecodeError::Impossible(field)),
-            None => Ok(header),
+        let impossible = |field| Err(GroupDecodeError::Impossible(field));
+        if header.first == Lsn(0) || header.first > Lsn::MAX {
+            return impossible("a first position that is out of range");
         }
+        if header.durable >= header.first {
+            return impossible("a durable position that is not before the group");
+        }
+        Ok(header)
     }
 
     /// Checks the version and the flags. The checksum must have been verified, so that an unknown

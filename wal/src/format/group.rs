@@ -192,11 +192,7 @@ impl Group {
         let len = GROUP_HEADER_LEN + self.body().len();
         let mut crc = crc32fast::Hasher::new();
         crc.update(self.body());
-        let mut buffer = Arc::try_unwrap(self.bytes).unwrap_or_else(|shared| {
-            let mut copy = Buffer::with_capacity(shared.len());
-            copy.extend(&shared);
-            copy
-        });
+        let mut buffer = Arc::try_unwrap(self.bytes).unwrap_or_else(|shared| shared[..].into());
         buffer.resize(len);
         let GroupHeader { first, count, .. } = self.header;
         PendingGroup { buffer, crc, first, count, new_segment, wanted_at: None }

@@ -11,7 +11,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_disk::{Buffer, Disk, File, OpenMode};
+use strandline_disk::{ALIGNMENT_MAX, Buffer, Disk, File, OpenMode};
 
 use crate::format::frame::{BLOCK_LEN, FORMAT_VERSION, u32_at, u64_at};
 use crate::{Error, Lsn, Result};
@@ -83,7 +83,7 @@ impl SegmentId {
 }
 
 /// The header of a segment, which describes the current use of the file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SegmentHeader {
     /// Whether the segment has been started. Otherwise it is only preallocated.
     pub in_use: bool,
@@ -105,9 +105,14 @@ pub struct SegmentHeader {
 }
 
 impl SegmentHeader {
+    /// The header of the first segment of a new log.
+    pub(crate) fn initial(log_id: u64, len: u64) -> Self {
+        Self { in_use: true, log_id, sequence: 1, first: Lsn(1), len, ..Self::default() }
+    }
+
     /// Encodes the header as one block.
     pub(crate) fn encode(&self) -> Buffer {
-        let mut bytes = [0; HEADER_LEN];
+        let mut bytes = [0; ALIGNMENT_MAX];
         let state = if self.in_use { STATE_IN_USE } else { STATE_FREE };
         bytes[0..4].copy_from_slice(&MAGIC.to_le_bytes());
         bytes[4..6].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
@@ -122,11 +127,8 @@ impl SegmentHeader {
         let back = u32::try_from(back).expect("fewer than 2^32 uses lie between two segments");
         bytes[56..60].copy_from_slice(&back.to_le_bytes());
         let crc = crc32fast::hash(&bytes[..HEADER_LEN - 4]);
-        bytes[HEADER_LEN - 4..].copy_from_slice(&crc.to_le_bytes());
-        let mut block = Buffer::with_capacity(ALIGNED_BLOCK);
-        block.extend(&bytes);
-        block.pad_to(ALIGNED_BLOCK);
-        block
+        bytes[HEADER_LEN - 4..HEADER_LEN].copy_from_slice(&crc.to_le_bytes());
+        Buffer::from(&bytes[..])
     }
 
     /// Decodes the header of the segment file `path`. Returns `None` if it is all zeros, as in a
@@ -210,9 +212,6 @@ impl SegmentHeader {
     }
 }
 
-/// The block size as a `usize`.
-const ALIGNED_BLOCK: usize = strandline_disk::ALIGNMENT_MAX;
-
 /// An open segment file.
 #[derive(Clone, Debug)]
 pub(crate) struct Segment {
@@ -246,76 +245,60 @@ impl Segment {
         let count = self.file.read_at(&mut bytes, 0)?;
         SegmentHeader::decode(&bytes[..count], &self.path)
     }
+
+    /// The error for wrong data at `offset`.
+    pub(crate) fn corruption(&self, offset: u64, expected: String, found: String) -> Error {
+        Error::Corruption { path: self.path.clone(), offset, expected, found }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Regression: a segment in an unknown state was taken for a free one and would have been
-    /// overwritten.
+    const PATH: &str = "0000000000000001.segment";
+    const HEADER: SegmentHeader = SegmentHeader {
+        in_use: true,
+        log_id: 7,
+        sequence: 3,
+        first: Lsn(100),
+        chain: 55,
+        len: 65536,
+        trimmed: Lsn(40),
+        previous: 1,
+    };
+
+    /// Changes one byte of `header`, corrects the checksum, and returns the decoding error.
+    fn refusal(header: SegmentHeader, at: usize, byte: u8) -> Error {
+        let mut bytes = header.encode().to_vec();
+        bytes[at] = byte;
+        let crc = crc32fast::hash(&bytes[..HEADER_LEN - 4]);
+        bytes[HEADER_LEN - 4..HEADER_LEN].copy_from_slice(&crc.to_le_bytes());
+        SegmentHeader::decode(&bytes, Path::new(PATH)).expect_err(&format!("{byte} at {at}"))
+    }
+
     #[test]
     fn invalid_values_with_a_valid_checksum_are_refused() {
-        let header = SegmentHeader {
-            in_use: true,
-            log_id: 7,
-            sequence: 3,
-            first: Lsn(100),
-            chain: 55,
-            len: 65536,
-            trimmed: Lsn(40),
-            previous: 1,
-        };
-        let version_and_state = [(4, 0), (6, 0), (6, 3), (7, 1)];
         // Corrupt the sequence number, the first LSN, the trimmed LSN and the predecessor.
-        let numbers = [(16, 0), (23, 0x80), (24, 0), (31, 0x80), (48, 100), (56, 3), (59, 1)];
-        for (at, byte) in version_and_state.iter().chain(&numbers) {
-            let mut bytes = header.encode().to_vec();
-            bytes[*at] = *byte;
-            let crc = crc32fast::hash(&bytes[..HEADER_LEN - 4]);
-            bytes[HEADER_LEN - 4..HEADER_LEN].copy_from_slice(&crc.to_le_bytes());
-            let refused = SegmentHeader::decode(&bytes, Path::new("1.segment"));
-            let is_named = matches!(refused, Err(Error::Corruption { .. } | Error::Unknown { .. }));
-            assert!(is_named, "{byte} at {at}");
+        for (at, byte) in [(16, 0), (23, 0x80), (24, 0), (31, 0x80), (48, 100), (56, 3), (59, 1)] {
+            let error = refusal(HEADER, at, byte);
+            assert!(matches!(error, Error::Corruption { .. }), "{byte} at {at}: {error}");
         }
     }
 
     /// Regression: a predecessor before sequence number 1 was taken for no predecessor.
     #[test]
     fn a_free_segment_with_an_impossible_predecessor_is_refused() {
-        let free = SegmentHeader {
-            in_use: false,
-            log_id: 7,
-            sequence: 3,
-            first: Lsn(0),
-            chain: 0,
-            len: 65536,
-            trimmed: Lsn(0),
-            previous: 1,
-        };
-        let mut bytes = free.encode().to_vec();
-        bytes[56] = 3;
-        let crc = crc32fast::hash(&bytes[..HEADER_LEN - 4]);
-        bytes[HEADER_LEN - 4..HEADER_LEN].copy_from_slice(&crc.to_le_bytes());
-        let refused = SegmentHeader::decode(&bytes, Path::new("1.segment"));
-        assert!(matches!(refused, Err(Error::Corruption { .. })), "{refused:?}");
+        let free = SegmentHeader { sequence: 3, previous: 1, ..SegmentHeader::default() };
+        let error = refusal(free, 56, 3);
+        assert!(matches!(error, Error::Corruption { .. }), "{error}");
     }
 
     #[test]
     fn header_round_trips_and_every_flipped_bit_is_refused() {
-        let header = SegmentHeader {
-            in_use: true,
-            log_id: 7,
-            sequence: 3,
-            first: Lsn(100),
-            chain: 55,
-            len: 65536,
-            trimmed: Lsn(40),
-            previous: 1,
-        };
-        let path = Path::new("0000000000000001.segment");
-        let block = header.encode();
-        assert_eq!(SegmentHeader::decode(&block, path).unwrap(), Some(header));
+        let path = Path::new(PATH);
+        let block = HEADER.encode();
+        assert_eq!(SegmentHeader::decode(&block, path).unwrap(), Some(HEADER));
         for bit in 0..HEADER_LEN * 8 {
             let mut corrupt = block.to_vec();
             corrupt[bit / 8] ^= 1 << (bit % 8);
@@ -325,30 +308,17 @@ mod tests {
     }
 
     /// A valid checksum means that the value was written on purpose. The segment is neither corrupt
-    /// nor free.
+    /// nor free. Regression: it was taken for a free one and would have been overwritten.
     #[test]
     fn unknown_states_and_versions_are_reported() {
-        let header = SegmentHeader {
-            in_use: true,
-            log_id: 7,
-            sequence: 3,
-            first: Lsn(100),
-            chain: 55,
-            len: 65536,
-            trimmed: Lsn(40),
-            previous: 1,
-        };
-        let path = Path::new("0000000000000001.segment");
-        for (at, byte, offset, found) in [(4, 0, 4, "0"), (6, 3, 6, "3"), (6, 0, 6, "0")] {
-            let mut bytes = header.encode().to_vec();
-            bytes[at] = byte;
-            let crc = crc32fast::hash(&bytes[..HEADER_LEN - 4]);
-            bytes[HEADER_LEN - 4..HEADER_LEN].copy_from_slice(&crc.to_le_bytes());
-            match SegmentHeader::decode(&bytes, path) {
-                Err(Error::Unknown { path: named, offset: place, found: what, .. }) => {
-                    assert_eq!((named.as_path(), place, what.as_str()), (path, offset, found));
+        for (at, byte, field, value) in
+            [(4, 0, 4, "0"), (6, 3, 6, "3"), (6, 0, 6, "0"), (7, 1, 6, "258")]
+        {
+            match refusal(HEADER, at, byte) {
+                Error::Unknown { path, offset, found, .. } => {
+                    assert_eq!((&*path, offset, &*found), (Path::new(PATH), field, value));
                 }
-                other => panic!("byte {at} = {byte}: {other:?}"),
+                other => panic!("{byte} at {at}: {other}"),
             }
         }
     }

@@ -150,16 +150,7 @@ mod tests {
     const BLOCK: usize = 4096;
 
     fn header(sequence: u64) -> SegmentHeader {
-        SegmentHeader {
-            in_use: true,
-            log_id: 5,
-            sequence,
-            first: Lsn(1),
-            chain: 0,
-            len: 4 << 20,
-            trimmed: Lsn(0),
-            previous: 0,
-        }
+        SegmentHeader { sequence, ..SegmentHeader::initial(5, 4 << 20) }
     }
 
     /// A file with `count` one-byte groups, one per block from the second block on.

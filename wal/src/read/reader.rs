@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use strandline_disk::{Buffer, canary};
+use strandline_disk::canary;
 
 use crate::driver::Shared;
 use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
@@ -140,7 +140,7 @@ impl Reader {
             Source::Recent(group) => {
                 let len = group.body().len();
                 let body = GROUP_HEADER_LEN..GROUP_HEADER_LEN + len;
-                self.records(Arc::new(BufferOwner(group.bytes)), body, &group.header)
+                self.records(group.bytes, body, &group.header)
             }
             Source::Sealed(in_use) => {
                 self.read_sealed(in_use).map_err(|error| self.closed_or(error))?
@@ -342,14 +342,6 @@ fn find_after_corruption(in_use: &LiveSegment, lsn: Lsn) -> Option<u64> {
         }
     }
     None
-}
-
-struct BufferOwner(Arc<Buffer>);
-
-impl AsRef<[u8]> for BufferOwner {
-    fn as_ref(&self) -> &[u8] {
-        self.0.as_slice()
-    }
 }
 
 /// The error for invalid data where a durable group should be.

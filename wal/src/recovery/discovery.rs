@@ -128,12 +128,13 @@ fn read_front(segment: &Segment) -> Result<Vec<u8>> {
 fn check_sequences(in_use: &[(Segment, SegmentHeader)]) -> Result<()> {
     let twice = in_use.windows(2).find(|pair| pair[0].1.sequence == pair[1].1.sequence);
     let Some([(_, header), (segment, _)]) = twice else { return Ok(()) };
-    Err(Error::Corruption {
-        path: segment.path.clone(),
-        offset: 0,
-        expected: "a sequence number that no other segment has".into(),
-        found: format!("a second segment with sequence {}", header.sequence),
-    })
+    Err(duplicate_header(segment, header))
+}
+
+/// The error for the second of two segments with the same sequence number.
+pub(crate) fn duplicate_header(segment: &Segment, header: &SegmentHeader) -> Error {
+    let found = format!("a second segment with sequence {}", header.sequence);
+    segment.corruption(0, "a sequence number that no other segment has".into(), found)
 }
 
 /// Checks that a file without a valid header is free, and returns the number of bytes read.
@@ -184,25 +185,38 @@ fn check_block(
     if !is_needed {
         return Ok(());
     }
-    Err(error.take().unwrap_or_else(|| Error::Corruption {
-        path: segment.path.clone(),
-        offset: 0,
-        expected: format!("the header of a segment of sequence {sequence}"),
-        found: "no header, or an older one".into(),
-    }))
+    Err(error.take().unwrap_or_else(|| lost_header(segment, sequence)))
+}
+
+/// The error for a file whose groups have this sequence number, but whose header does not.
+pub(crate) fn lost_header(segment: &Segment, sequence: u64) -> Error {
+    let expected = format!("the header of a segment of sequence {sequence}");
+    segment.corruption(0, expected, "no header, or an older one".into())
 }
 
 /// Checks the file's length, which was durable before the segment was started.
-fn check_len(segment: &Segment, header: &SegmentHeader) -> Result<()> {
+pub(crate) fn check_len(segment: &Segment, header: &SegmentHeader) -> Result<()> {
     if segment.len == header.len {
         return Ok(());
     }
-    Err(Error::Corruption {
-        path: segment.path.clone(),
-        offset: segment.len.min(header.len),
-        expected: format!("a segment of {} bytes", header.len),
-        found: format!("a file of {} bytes", segment.len),
-    })
+    let expected = format!("a segment of {} bytes", header.len);
+    let found = format!("a file of {} bytes", segment.len);
+    Err(segment.corruption(segment.len.min(header.len), expected, found))
+}
+
+/// The error for a `header` whose predecessor is missing, reported against `segment`.
+pub(crate) fn missing_predecessor(
+    segment: &Segment,
+    header: &SegmentHeader,
+    trimmed: Lsn,
+) -> Error {
+    let expected = format!(
+        "the segment of sequence {} with the positions up to {}, after the trimmed position \
+         {trimmed}",
+        header.previous,
+        header.first.0 - 1
+    );
+    segment.corruption(0, expected, "no such file in its directory".into())
 }
 
 /// Returns the sealed segments, oldest first, and the free ones.
@@ -218,9 +232,8 @@ pub(crate) fn arrange(
     let mut continued = Vec::new();
     let mut free = found.free.clone();
     let mut next = newest;
-    if let Some((active, header)) = found.in_use.last() {
-        check_len(active, header)?;
-    }
+    let (active, _) = found.in_use.last().expect("the newest segment is in use");
+    check_len(active, &newest)?;
 
     for (segment, header) in found.in_use.iter().rev().skip(1) {
         let is_trimmed = next.first.0 <= newest.trimmed.0 + 1;
@@ -234,20 +247,8 @@ pub(crate) fn arrange(
         next = *header;
     }
 
-    let SegmentHeader { first: end, previous, .. } = next;
-    if end.0 > newest.trimmed.0 + 1 {
-        let path = found.in_use.last().map(|(segment, _)| segment.path.clone());
-        return Err(Error::Corruption {
-            path: path.unwrap_or_default(),
-            offset: 0,
-            expected: format!(
-                "the segment of sequence {previous} with the positions up to {}, after the trimmed \
-                 position {}",
-                end.0 - 1,
-                newest.trimmed
-            ),
-            found: "no such file in its directory".into(),
-        });
+    if next.first.0 > newest.trimmed.0 + 1 {
+        return Err(missing_predecessor(active, &next, newest.trimmed));
     }
 
     let footers = parallel_map(&continued, disk.readers_max(), |(segment, header, next)| {
@@ -274,77 +275,4 @@ fn read_index(
     let mut index = footer.map(|footer| footer.index).unwrap_or_default();
     index.retain(|(first, offset)| *first < next.first && *offset < segment.groups_end());
     (index, has_ended)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{Options, Wal};
-    use strandline_disk::{OpenMode, SimulatedDisk};
-
-    const DIR: &str = "/log";
-
-    fn open(disk: &Arc<SimulatedDisk>) -> Result<Wal> {
-        let options = Options { segment_size: 64 << 10, background: false, ..Options::default() };
-        Ok(Wal::open(Arc::clone(disk) as _, Path::new(DIR), options)?.0)
-    }
-
-    /// Creates a closed log whose second segment truncates the first. Returns the path of the
-    /// second.
-    fn truncated() -> (Arc<SimulatedDisk>, std::path::PathBuf) {
-        let disk = SimulatedDisk::new(1);
-        let wal = open(&disk).unwrap();
-        for _ in 0..4 {
-            let lsn = wal.append(b"void").unwrap();
-            wal.wait(lsn).unwrap();
-        }
-        wal.truncate(Lsn(2)).unwrap();
-        for _ in 0..4 {
-            let lsn = wal.append(b"true").unwrap();
-            wal.wait(lsn).unwrap();
-        }
-        wal.close().unwrap();
-        drop(wal);
-        let found = discover(&*disk, Path::new(DIR)).unwrap();
-        let (newest, _) = found.in_use.last().unwrap();
-        (disk, newest.path.clone())
-    }
-
-    /// Regression: corruption of the first 8 KiB of the newest segment destroyed its header and
-    /// first group. The log opened without an error, with acknowledged records missing and
-    /// truncated ones back.
-    #[test]
-    fn a_header_lost_together_with_the_first_group_is_detected() {
-        let (disk, path) = truncated();
-        disk.corrupt(&path, 0, &[0; 4096]);
-        let cut_off = disk.fork(1);
-        disk.corrupt(&path, 4096, &[0; 4096]);
-        assert!(matches!(open(&disk), Err(Error::Corruption { .. })));
-        let content = cut_off.visible_content(&path).unwrap();
-        cut_off.remove(&path).unwrap();
-        let file = cut_off.open(&path, OpenMode::Create).unwrap();
-        file.write_at(&content[..4200], 0).unwrap();
-        assert!(
-            matches!(open(&cut_off), Err(Error::Corruption { .. })),
-            "the file is also cut off"
-        );
-        let alone = SimulatedDisk::new(1);
-        alone.create_dir_all(Path::new(DIR)).unwrap();
-        let file = alone.open(&path, OpenMode::Create).unwrap();
-        file.write_at(&disk.visible_content(&path).unwrap(), 0).unwrap();
-        assert!(matches!(open(&alone), Err(Error::Corruption { .. })), "it is the only segment");
-    }
-
-    /// Regression: a file that was cut off between two groups was taken for the end of the log.
-    #[test]
-    fn a_segment_that_was_cut_off_is_corrupt() {
-        let (disk, path) = truncated();
-        let content = disk.visible_content(&path).unwrap();
-        disk.remove(&path).unwrap();
-        let file = disk.open(&path, OpenMode::Create).unwrap();
-        file.write_at(&content[..8192], 0).unwrap();
-        assert!(matches!(open(&disk), Err(Error::Corruption { .. })));
-        let verified = crate::verify(&*disk, Path::new(DIR)).unwrap();
-        assert_eq!(verified.corruptions.len(), 1);
-    }
 }

@@ -63,7 +63,7 @@ use crate::{Error, Lsn, Options, Result};
 const SCAN_LEN: usize = 1 << 20;
 
 /// A report on the recovery of a log.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Recovery {
     /// Whether the log had been closed cleanly.
@@ -80,10 +80,11 @@ pub struct Recovery {
 }
 
 /// The state of the end of a log.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Tail {
     /// Nothing follows the last valid group.
+    #[default]
     Clean,
     /// Invalid data follows the last valid group, and nothing proves that it was durable. Usually
     /// it is a write that a crash interrupted. It could also be the last acknowledged group,
@@ -195,7 +196,7 @@ fn accept(
 ) -> Result<(Scan, bool)> {
     let supported = |scan: Scan| scan.unsupported(&active.path).map_or(Ok(scan), Err);
     let mut scan = supported(scan)?;
-    let corruption = scan.corruption(&active.path);
+    let corruption = scan.corruption(active);
     let corruption = corruption.filter(|_| !canary::is_on(canary::CORRUPTION_TAKEN_FOR_TORN_TAIL));
     let is_corrupt = corruption.is_some();
     if let Some(error) = corruption {
@@ -267,16 +268,7 @@ fn create(
     let (len, _) = options.segment_size_bounds();
     let segment = create_segment(disk, dir, id, len, log_id, &mut unthrottled)?;
 
-    let header = SegmentHeader {
-        in_use: true,
-        log_id,
-        sequence: 1,
-        first: Lsn(1),
-        chain: 0,
-        len,
-        trimmed: Lsn(0),
-        previous: 0,
-    };
+    let header = SegmentHeader::initial(log_id, len);
     let file = segment.file.clone();
     let bytes = Arc::new(header.encode());
     write_now(queue, DurableWrite { id: 0, file, offset: 0, bytes })?;
@@ -292,12 +284,5 @@ fn create(
         recorded: Lsn(0),
         fence: Fence::default(),
     };
-    let recovery = Recovery {
-        closed: true,
-        tail: Tail::Clean,
-        bytes_read: 0,
-        bytes_rewritten: 0,
-        last: Lsn(0),
-    };
-    Ok((recovered, recovery))
+    Ok((recovered, Recovery { closed: true, ..Recovery::default() }))
 }

@@ -16,6 +16,7 @@ use crate::recovery::window::Window;
 use crate::{Error, Lsn};
 
 /// The result of scanning one segment.
+#[derive(Default)]
 pub(crate) struct Scan {
     /// The first LSN and the offset of each group with records.
     pub offsets: Vec<(Lsn, u64)>,
@@ -61,32 +62,31 @@ impl Scan {
     }
 
     /// The error if later data proves that the missing records were durable.
-    pub(crate) fn corruption(&self, path: &Path) -> Option<Error> {
+    pub(crate) fn corruption(&self, segment: &Segment) -> Option<Error> {
         let (offset, proven) = self.evidence?;
-        let found = self.error.as_ref().map(ToString::to_string);
-        Some(Error::Corruption {
-            path: path.to_path_buf(),
-            offset: self.end_offset,
-            expected: format!(
-                "the group of position {}: the data at offset {offset} proves that all records \
-                 up to position {proven} were durable",
-                self.next
-            ),
-            found: found.unwrap_or("the end of the segment".into()),
-        })
+        let expected = format!(
+            "the group of position {}: the data at offset {offset} proves that all records up to \
+             position {proven} were durable",
+            self.next
+        );
+        Some(self.missing_group(segment, expected))
+    }
+
+    /// The error for the place at which the scan stopped, where the `expected` group must exist.
+    pub(crate) fn missing_group(&self, segment: &Segment, expected: String) -> Error {
+        let found =
+            self.error.as_ref().map_or("the end of the segment".into(), ToString::to_string);
+        segment.corruption(self.end_offset, expected, found)
     }
 
     /// The error if this is the newest existing segment although its footer shows that it had a
     /// successor. A footer is written only after the successor's header is durable.
     pub(crate) fn missing_successor(&self, segment: &Segment) -> Option<Error> {
-        self.continued.map(|first| Error::Corruption {
-            path: segment.path.clone(),
-            offset: segment.groups_end(),
-            expected: format!(
-                "a newer segment from position {first} on, which the footer shows was started"
-            ),
-            found: "no such file in its directory, or an old copy of it".into(),
-        })
+        let first = self.continued?;
+        let expected =
+            format!("a newer segment from position {first} on, which the footer shows was started");
+        let found = "no such file in its directory, or an old copy of it".into();
+        Some(segment.corruption(segment.groups_end(), expected, found))
     }
 
     /// Whether the file is too short and its groups run up to its end. A crash never shortens a
@@ -154,23 +154,8 @@ impl Scan {
 
     /// Starts a scan at `at`.
     fn begin(at: Walk) -> Self {
-        Self {
-            offsets: Vec::new(),
-            next: at.next,
-            end_offset: at.offset,
-            chain: at.chain,
-            recorded: Lsn(0),
-            unproven_offset: at.offset,
-            unproven: None,
-            closed: false,
-            error: None,
-            has_residue: false,
-            evidence: None,
-            unknown: None,
-            continued: None,
-            misdirected: Lsn(0),
-            is_rest: false,
-        }
+        let Walk { offset, next, chain } = at;
+        Self { next, end_offset: offset, chain, unproven_offset: offset, ..Self::default() }
     }
 
     /// Reads consecutive valid groups, up to the LSN `end` if that is known.
@@ -344,16 +329,7 @@ mod tests {
                 chain: 0,
                 body_crc: crc32fast::hash(&body),
             };
-            let header = SegmentHeader {
-                in_use: true,
-                log_id: 7,
-                sequence: 1,
-                first: Lsn(1),
-                chain: 0,
-                len: 64 << 10,
-                trimmed: Lsn(0),
-                previous: 0,
-            };
+            let header = SegmentHeader::initial(7, 64 << 10);
             let disk = SimulatedDisk::new(1);
             let id = SegmentId(1);
             let file = disk.open(Path::new(&id.file_name()), OpenMode::Create).unwrap();

@@ -44,7 +44,7 @@ use crate::format::segment::{Segment, SegmentHeader};
 use crate::recovery::scan::Scan;
 use crate::segments::LiveSegment;
 use crate::segments::REUSED_EARLY_MAX;
-use crate::{Error, Lsn, Result};
+use crate::{Lsn, Result};
 
 /// The size of one write, in bytes.
 const SLICE_LEN: u64 = 1 << 20;
@@ -186,25 +186,18 @@ pub(crate) fn write(
 /// Copies part of the data that the scan has read and validated.
 fn slice(bytes: &Buffer, from: u64, len: u64) -> Buffer {
     let index = |offset: u64| usize::try_from(offset).expect("it is in memory");
-    let mut slice = Buffer::with_capacity(index(len));
-    slice.extend(&bytes[index(from)..index(from + len)]);
-    slice
+    Buffer::from(&bytes[index(from)..index(from + len)])
 }
 
 fn read(segment: &Segment, offset: u64, len: u64) -> Result<Buffer> {
     let len_usize = usize::try_from(len).expect("a slice is small");
-    let mut bytes = Buffer::with_capacity(len_usize);
-    bytes.resize(len_usize);
+    let mut bytes = Buffer::zeroed(len_usize);
     // A window would replace an unreadable block by ones, which would then overwrite the real data.
     // A read error must fail recovery instead.
     let count = segment.file.read_at(bytes.as_mut_slice(), offset)?;
     if count < len_usize {
-        return Err(Error::Corruption {
-            path: segment.path.clone(),
-            offset,
-            expected: format!("{len} bytes, which were readable during the scan"),
-            found: format!("{count} bytes"),
-        });
+        let expected = format!("{len} bytes, which were readable during the scan");
+        return Err(segment.corruption(offset, expected, format!("{count} bytes")));
     }
     Ok(bytes)
 }

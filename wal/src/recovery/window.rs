@@ -90,10 +90,7 @@ impl Window {
         let place = |offset: u64| usize::try_from(offset.checked_sub(self.start)?).ok();
         let is_valid = self.of == Some(segment.id) && self.unreadable == 0;
         let held = self.bytes.get(place(range.start)?..place(range.end)?);
-        let held = held.filter(|_| is_valid)?;
-        let mut copy = Buffer::with_capacity(held.len());
-        copy.extend(held);
-        Some(copy)
+        held.filter(|_| is_valid).map(Buffer::from)
     }
 
     fn fill(&mut self, segment: &Segment, offset: u64, len: usize) {

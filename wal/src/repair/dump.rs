@@ -1,6 +1,5 @@
 //! Describes a segment file as text.
 
-use std::fmt::Write;
 use std::path::Path;
 
 use strandline_disk::{Disk, OpenMode};
@@ -107,46 +106,29 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
 }
 
 fn describe_footer(footer: &Footer, segment: &Segment, header: &SegmentHeader) -> String {
-    let is_own = footer.matches_header(header);
-    if footer.is_closing {
-        return format!(
-            "{}: {}closing footer of sequence {}, positions {} to {} durable",
-            segment.groups_end(),
-            if is_own { "" } else { "old " },
-            footer.sequence,
-            footer.first,
-            footer.end.0 - 1,
-        );
-    }
+    let Footer { sequence, first, chain, .. } = footer;
+    let offset = segment.groups_end();
+    let age = if footer.matches_header(header) { "" } else { "old " };
+    let name = format!("footer of sequence {sequence}, positions {first} to {}", footer.end.0 - 1);
 
-    format!(
-        "{}: {}footer of sequence {}, positions {} to {}, index of {} groups, next chain {:016x}",
-        segment.groups_end(),
-        if is_own { "" } else { "old " },
-        footer.sequence,
-        footer.first,
-        footer.end.0 - 1,
-        footer.index.len(),
-        footer.chain
-    )
+    if footer.is_closing {
+        return format!("{offset}: {age}closing {name} durable");
+    }
+    let groups = footer.index.len();
+    format!("{offset}: {age}{name}, index of {groups} groups, next chain {chain:016x}")
 }
 
 fn describe(group: &GroupHeader) -> String {
-    let mut text = format!("{}: ", group.offset);
-    // Writing to a string cannot fail.
-    let _ = match group.count {
-        0 if group.flags & FLAG_CLOSED != 0 => write!(text, "marker, closed cleanly"),
-        0 => write!(text, "marker"),
-        count => {
-            write!(text, "positions {} to {}, {count} records", group.first, group.end().0 - 1)
-        }
+    let GroupHeader { offset, body_len, durable, chain, body_crc, .. } = group;
+    let content = match group.count {
+        0 if group.flags & FLAG_CLOSED != 0 => "marker, closed cleanly".into(),
+        0 => "marker".into(),
+        count => format!("positions {} to {}, {count} records", group.first, group.end().0 - 1),
     };
-    let _ = write!(
-        text,
-        ", {} bytes, durable up to {}, chain {:016x}, crc {:08x}",
-        group.body_len, group.durable, group.chain, group.body_crc
-    );
-    text
+    format!(
+        "{offset}: {content}, {body_len} bytes, durable up to {durable}, chain {chain:016x}, \
+         crc {body_crc:08x}"
+    )
 }
 
 /// Describes the groups of a segment whose header is lost. Their checksums cover the unknown log

@@ -31,11 +31,9 @@ pub(super) fn verify_group(
     }
 
     let segment = &in_use.segment;
-    let corrupt = |found: &dyn std::fmt::Display| Error::Corruption {
-        path: segment.path.clone(),
-        offset: group.offset,
-        expected: format!("the group of position {}", group.first),
-        found: found.to_string(),
+    let corrupt = |found: &dyn std::fmt::Display| {
+        let expected = format!("the group of position {}", group.first);
+        segment.corruption(group.offset, expected, found.to_string())
     };
 
     let len = usize::try_from(group.body_len).expect("a group was in memory");

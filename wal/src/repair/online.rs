@@ -11,7 +11,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_disk::{Buffer, Disk, File, OpenMode};
+use strandline_disk::{Buffer, Disk, OpenMode};
 
 use super::judge::{verify_gap, verify_group};
 use crate::driver::Shared;
@@ -206,7 +206,7 @@ fn write_replacement(
             });
         }
 
-        write_aligned(&*new.file, &bytes, offset)?;
+        new.file.write_at(&bytes, offset)?;
         if group.count > 0 {
             offsets.push((group.first, offset));
         }
@@ -297,25 +297,15 @@ pub(crate) fn relocate(
     bytes.resize(len, 0);
     let body_len = usize::try_from(group.body_len).expect("a group was in memory");
     let body = &bytes[GROUP_HEADER_LEN..GROUP_HEADER_LEN + body_len];
-    group.check_body(body).map_err(|error| Error::Corruption {
-        path: segment.path.clone(),
-        offset: group.offset,
-        expected: format!(
-            "the group of position {}, which was valid at the start of the repair",
-            group.first
-        ),
-        found: error.to_string(),
+    group.check_body(body).map_err(|error| {
+        let first = group.first;
+        let expected =
+            format!("the group of position {first}, which was valid at the start of the repair");
+        segment.corruption(group.offset, expected, error.to_string())
     })?;
     let moved = GroupHeader { offset, chain, ..group };
     bytes[..GROUP_HEADER_LEN].copy_from_slice(&moved.encode(log_id));
     Ok((moved, bytes))
-}
-
-/// Writes whole blocks from aligned memory, as direct I/O requires.
-pub(crate) fn write_aligned(file: &dyn File, bytes: &[u8], offset: u64) -> Result<()> {
-    let mut buffer = Buffer::with_capacity(bytes.len());
-    buffer.extend(bytes);
-    file.write_at(&buffer, offset)
 }
 
 fn replacement_of(path: &Path) -> PathBuf {

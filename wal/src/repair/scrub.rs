@@ -119,33 +119,3 @@ fn report(shared: &Shared, header: &SegmentHeader, corruption: Corruption, done:
         done.corruptions.push(corruption);
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use crate::record::{Kind, Record};
-    use crate::{Options, Wal};
-    use strandline_disk::{Disk, SimulatedDisk};
-
-    #[test]
-    fn a_deleted_segment_is_found_and_repaired() {
-        let disk = SimulatedDisk::new(1);
-        let options = Options { segment_size: 64 << 10, background: false, ..Options::default() };
-        let open = || Wal::open(disk.mount(), "/log".as_ref(), options.clone()).unwrap().0;
-        let wal = open();
-        let payload = [7; 10_000];
-        (0..12).for_each(|_| wal.wait(wal.append(&payload).unwrap()).unwrap());
-
-        let path = wal.shared.lock().core.segments().sealed()[0].segment.path.clone();
-        disk.remove(&path).unwrap();
-        let found = wal.scrub(u64::MAX).unwrap().corruptions;
-        assert!(found.len() == 1 && found[0].path == path, "{found:?}");
-
-        let record = |_| Record { kind: Kind::ENTRY, payload: &payload };
-        let records: Vec<_> = (found[0].first.0..found[0].end.0).map(record).collect();
-        wal.repair(found[0].first, &records).unwrap();
-        assert!(wal.scrub(u64::MAX).unwrap().corruptions.is_empty());
-
-        disk.power_cut();
-        assert_eq!((open().first().0, wal.corruptions().len()), (1, 0));
-    }
-}

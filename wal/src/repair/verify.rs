@@ -9,7 +9,7 @@ use crate::repair::check::{Part, check};
 use crate::{Error, Lsn, Result};
 
 /// The result of [`verify`].
-#[derive(Debug)]
+#[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Verification {
     /// The number of segments that make up the log.
@@ -38,15 +38,7 @@ pub struct Verification {
 /// If the directory cannot be read or has an unsupported format. Corruption is returned as a
 /// finding and not as an error.
 pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<Verification> {
-    let mut report = Verification {
-        segments: 0,
-        groups: 0,
-        footers: 0,
-        first: Lsn(0),
-        last: Lsn(0),
-        corruptions: Vec::new(),
-        tail: Tail::Clean,
-    };
+    let mut report = Verification::default();
     let Some(found) = check(disk, dir)? else { return Ok(report) };
     report.segments = found.parts.len();
     report.groups = found.groups;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use strandline_disk::{Buffer, Disk, File, OpenMode, SyncMethod, canary, io_error};
 
+use crate::Result;
 use crate::format::segment::{Segment, SegmentHeader, SegmentId, UNFINISHED};
-use crate::{Lsn, Result};
 
 /// The largest single write of zeros, in bytes.
 pub(crate) const SLICE_LEN_MAX: usize = 1 << 20;
@@ -105,8 +105,7 @@ fn write_free_segment(
 ) -> Result<()> {
     file.allocate(len)?;
     let slice_len = usize::try_from(len).unwrap_or(SLICE_LEN_MAX).min(SLICE_LEN_MAX);
-    let mut zeros = Buffer::with_capacity(slice_len);
-    zeros.resize(slice_len);
+    let zeros = Buffer::zeroed(slice_len);
 
     let mut offset = 0;
     let mut unsynced = 0;
@@ -122,16 +121,7 @@ fn write_free_segment(
         unsynced += slice;
     }
 
-    let header = SegmentHeader {
-        in_use: false,
-        log_id,
-        sequence: 0,
-        first: Lsn(0),
-        chain: 0,
-        len,
-        trimmed: Lsn(0),
-        previous: 0,
-    };
+    let header = SegmentHeader { log_id, len, ..SegmentHeader::default() };
     file.write_at(&header.encode(), 0)?;
     file.sync()
 }

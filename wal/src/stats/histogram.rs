@@ -21,13 +21,12 @@ const BUCKETS: usize = POWERS * PARTS;
 pub struct Histogram {
     buckets: [u64; BUCKETS],
     count: u64,
-    sum: u64,
     max: u64,
 }
 
 impl Default for Histogram {
     fn default() -> Self {
-        Self { buckets: [0; BUCKETS], count: 0, sum: 0, max: 0 }
+        Self { buckets: [0; BUCKETS], count: 0, max: 0 }
     }
 }
 
@@ -36,18 +35,12 @@ impl Histogram {
     pub fn record(&mut self, value: u64) {
         self.buckets[bucket_of(value)] += 1;
         self.count += 1;
-        self.sum = self.sum.saturating_add(value);
         self.max = self.max.max(value);
     }
 
     /// The number of values.
     pub fn count(&self) -> u64 {
         self.count
-    }
-
-    /// The mean, or 0 if the histogram is empty.
-    pub fn mean(&self) -> u64 {
-        self.sum.checked_div(self.count).unwrap_or(0)
     }
 
     /// The largest value.
@@ -70,16 +63,6 @@ impl Histogram {
             }
         }
         self.max
-    }
-
-    /// Adds all values of another histogram.
-    pub fn merge(&mut self, other: &Histogram) {
-        for (mine, theirs) in self.buckets.iter_mut().zip(&other.buckets) {
-            *mine += theirs;
-        }
-        self.count += other.count;
-        self.sum = self.sum.saturating_add(other.sum);
-        self.max = self.max.max(other.max);
     }
 
     /// The upper bound and the count of every bucket that is not empty.
@@ -142,7 +125,7 @@ mod tests {
     #[test]
     fn percentiles_are_close_and_never_exceed_the_maximum() {
         let mut histogram = Histogram::default();
-        assert_eq!((histogram.percentile(99.0), histogram.mean()), (0, 0));
+        assert_eq!(histogram.percentile(99.0), 0);
         for value in 1..=10_000 {
             histogram.record(value);
         }
@@ -152,8 +135,5 @@ mod tests {
             assert!(found >= exact && found <= exact + exact / 4, "{percent}: {found}");
         }
         assert_eq!(histogram.percentile(100.0), 10_000);
-        let mut twice = histogram;
-        twice.merge(&histogram);
-        assert_eq!((twice.count(), twice.max(), twice.mean()), (20_000, 10_000, 5000));
     }
 }

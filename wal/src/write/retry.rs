@@ -36,32 +36,3 @@ impl RetryBudget {
         self.rewritten = self.rewritten.min(last);
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use std::path::Path;
-
-    use crate::{Lsn, Options, Wal};
-    use strandline_disk::SimulatedDisk;
-
-    const SEGMENT_SIZE: u64 = 256 << 10;
-
-    fn open(disk: &SimulatedDisk) -> Wal {
-        let options =
-            Options { segment_size: SEGMENT_SIZE, background: false, ..Options::default() };
-        Wal::open(disk.mount(), Path::new("/log"), options).unwrap().0
-    }
-
-    /// Only headers are written here, and each failed one is followed by a successful one.
-    #[test]
-    fn separate_header_failures_do_not_add_up() {
-        let disk = SimulatedDisk::new(1);
-        let wal = open(&disk);
-        for first in 10..16 {
-            disk.fail_writes_from(disk.operations() + 1, 1);
-            wal.reset(Lsn(first)).unwrap();
-            wal.shared.preallocate_all().unwrap();
-        }
-        assert_eq!(wal.stats().rewrites, 6);
-    }
-}

@@ -7,6 +7,7 @@ use strandline_disk::{ALIGNMENT_MAX, Disk};
 use super::Check;
 use crate::format::frame::{BLOCK_LEN, GROUP_HEADER_LEN, GroupHeader};
 use crate::format::segment::{GROUPS_START, SEGMENT_LEN_MIN, Segment, SegmentHeader, SegmentId};
+use crate::recovery::discovery::{duplicate_header, lost_header};
 use crate::recovery::scan::{read_group, scan};
 use crate::recovery::walk::Walk;
 use crate::recovery::window::Window;
@@ -101,12 +102,7 @@ impl Files {
             }
 
             let (segment, header, _) = self.headed.remove(if first { at + 1 } else { at });
-            let error = Error::Corruption {
-                path: segment.path.clone(),
-                offset: 0,
-                expected: "a sequence number that no other segment has".into(),
-                found: format!("a second segment with sequence {}", header.sequence),
-            };
+            let error = duplicate_header(&segment, &header);
             self.headerless.push((segment, Some(error), true));
         }
     }
@@ -214,35 +210,15 @@ impl Files {
         let is_len_trusted = is_plausible && sequence < newest.sequence;
         let len = if is_len_trusted { segment.len } else { segment.len.max(newest.len) };
         let trimmed = newest.trimmed.min(Lsn(first.0 - 1));
-        let mut header = SegmentHeader {
-            in_use: true,
-            log_id: newest.log_id,
-            sequence,
-            first,
-            chain,
-            len,
-            trimmed,
-            previous: 0,
-        };
-
         let before = self.headed.iter().rev();
         let mut before = before.filter(|one| one.1.sequence < sequence && one.1.first < first);
         let proven = before.find(|(segment, header, _)| {
             let scan = scan(segment, header, Some(first), window);
             scan.next >= first && scan.chain == chain
         });
-        header.previous = proven.map_or(0, |(_, one, _)| one.sequence);
-        Some(header)
-    }
-}
-
-/// The error for a file whose groups have this sequence number, but whose header does not.
-fn lost_header(segment: &Segment, sequence: u64) -> Error {
-    Error::Corruption {
-        path: segment.path.clone(),
-        offset: 0,
-        expected: format!("the header of a segment of sequence {sequence}"),
-        found: "no header, or an older one".into(),
+        let previous = proven.map_or(0, |(_, one, _)| one.sequence);
+        let log_id = newest.log_id;
+        Some(SegmentHeader { in_use: true, log_id, sequence, first, chain, len, trimmed, previous })
     }
 }
 

@@ -22,6 +22,7 @@ use strandline_disk::Disk;
 use crate::format::frame::GroupHeader;
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
 use crate::recovery::Tail;
+use crate::recovery::discovery::{check_len, missing_predecessor};
 use crate::recovery::scan::scan;
 use crate::recovery::walk::{Step, Walk};
 use crate::recovery::window::Window;
@@ -30,7 +31,7 @@ use crate::{Error, Lsn, Result};
 use files::{Files, find_group_headers, first_group};
 
 /// The findings of the offline check.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Check {
     /// The existing segments of the log, oldest first.
     pub parts: Vec<Part>,
@@ -98,6 +99,13 @@ pub(crate) struct Hole {
     pub is_certain: bool,
 }
 
+impl Hole {
+    /// A hole of durable records that keeps the log from opening.
+    fn new(part: usize, first: Lsn, end: Lsn, chain: u64) -> Self {
+        Self { first, end, chain, part, is_blocking: true, is_certain: true }
+    }
+}
+
 /// Checks the log in `dir`. Returns `None` if there is no log.
 ///
 /// # Errors
@@ -108,21 +116,7 @@ pub(crate) fn check(disk: &dyn Disk, dir: &Path) -> Result<Option<Check>> {
     if !disk.exists(dir)? {
         return Ok(None);
     }
-    let mut found = Check {
-        parts: Vec::new(),
-        holes: Vec::new(),
-        unplaced: Vec::new(),
-        away: Vec::new(),
-        corruptions: Vec::new(),
-        tail: Tail::Clean,
-        blocked_reason: None,
-        trimmed: Lsn(0),
-        groups: 0,
-        footers: 0,
-        sequence: 0,
-        id_max: 0,
-        seen: Lsn(1),
-    };
+    let mut found = Check { seen: Lsn(1), ..Check::default() };
     check_segments(disk, dir, &mut found)?;
     let is_empty = found.parts.is_empty() && found.corruptions.is_empty();
     Ok((!is_empty).then_some(found))
@@ -176,16 +170,11 @@ impl Check {
                 continue;
             }
 
+            let found =
+                "zeros or the header of a free segment, followed by what looks like a group";
             self.corruptions.push(match error {
                 Some(error) => error.duplicate(),
-                None => Error::Corruption {
-                    path: segment.path.clone(),
-                    offset: 0,
-                    expected: "the header of a segment".into(),
-                    found:
-                        "zeros or the header of a free segment, followed by what looks like a group"
-                            .into(),
-                },
+                None => segment.corruption(0, "the header of a segment".into(), found.into()),
             });
             self.unplaced.push((0, segment.clone()));
         }
@@ -206,14 +195,7 @@ impl Check {
         let mut is_continued = true;
         while let Some((segment, header, was_rebuilt)) = rest.pop() {
             let is_cut = segment.len != header.len;
-            if is_cut {
-                self.corruptions.push(Error::Corruption {
-                    path: segment.path.clone(),
-                    offset: segment.len.min(header.len),
-                    expected: format!("a segment of {} bytes", header.len),
-                    found: format!("a file of {} bytes", segment.len),
-                });
-            }
+            self.corruptions.extend(check_len(segment, header).err());
 
             self.parts.push(Part {
                 segment: segment.clone(),
@@ -237,19 +219,9 @@ impl Check {
                 continue;
             }
 
-            self.corruptions.push(missing(segment, header, self.trimmed));
+            self.corruptions.push(missing_predecessor(segment, header, self.trimmed));
             if rest.is_empty() {
-                let first = Lsn(self.trimmed.0 + 1);
-                let chain = 0;
-                let end = header.first;
-                self.holes.push(Hole {
-                    first,
-                    end,
-                    chain,
-                    part: 0,
-                    is_blocking: true,
-                    is_certain: true,
-                });
+                self.holes.push(Hole::new(0, self.trimmed.next(), header.first, 0));
             }
         }
 
@@ -276,18 +248,12 @@ impl Check {
         self.seen = self.seen.max(found.next);
 
         let newer = self.unplaced.iter().find(|(number, _)| *number > header.sequence);
-        let newer = newer.map(|(_, newer)| Error::Corruption {
-            path: segment.path.clone(),
-            offset: found.end_offset,
-            expected: format!(
-                "the group of position {}, because the log continues in {}",
-                found.next,
-                newer.path.display()
-            ),
-            found: found
-                .error
-                .as_ref()
-                .map_or("the end of the segment".into(), ToString::to_string),
+        let newer = newer.map(|(_, newer)| {
+            let next = found.next;
+            let newer = newer.path.display();
+            let expected =
+                format!("the group of position {next}, because the log continues in {newer}");
+            found.missing_group(&segment, expected)
         });
         // The amount of data in a missing file is unknown. A file that was cut off may or may not
         // have held more.
@@ -309,14 +275,8 @@ impl Check {
                 self.seen = Lsn::MAX.next();
             }
             let Part { end: first, chain, .. } = self.parts[newest];
-            self.holes.push(Hole {
-                first,
-                end: self.seen.max(first.next()),
-                chain,
-                part: newest,
-                is_blocking: true,
-                is_certain: newer.is_some(),
-            });
+            let hole = Hole::new(newest, first, self.seen.max(first.next()), chain);
+            self.holes.push(Hole { is_certain: newer.is_some(), ..hole });
             self.corruptions.extend(newer);
         }
 
@@ -349,14 +309,7 @@ impl Check {
                 }
                 Some(Step::Gap(gap)) => {
                     self.corruptions.push(gap.error(&segment.path));
-                    self.holes.push(Hole {
-                        first: gap.first,
-                        end: gap.end,
-                        chain: before.chain,
-                        part: newest,
-                        is_blocking: true,
-                        is_certain: false,
-                    });
+                    self.holes.push(Hole::new(newest, gap.first, gap.end, before.chain));
                 }
             }
         }
@@ -414,17 +367,8 @@ impl Check {
                     let is_blocking = gap.end == end && !is_followed;
                     is_whole &= gap.end < end;
                     self.corruptions.push(gap.error(&segment.path));
-                    let first = gap.first;
-                    let end = gap.end;
-                    let chain = before.chain;
-                    self.holes.push(Hole {
-                        first,
-                        end,
-                        chain,
-                        part: at,
-                        is_blocking,
-                        is_certain: true,
-                    });
+                    let hole = Hole::new(at, gap.first, gap.end, before.chain);
+                    self.holes.push(Hole { is_blocking, ..hole });
                 }
             }
         }
@@ -434,15 +378,10 @@ impl Check {
         let part = &mut self.parts[at];
         part.chain = walk.chain;
         if window.unreadable > unreadable {
-            // Sealed segments are read through a memory map, which does not work with unreadable
-            // blocks.
+            // Readers fail at an unreadable block, so the file is replaced by a readable copy.
             part.needs_rewrite = true;
-            self.corruptions.push(Error::Corruption {
-                path: segment.path.clone(),
-                offset: 0,
-                expected: "readable blocks".into(),
-                found: format!("{} unreadable blocks", window.unreadable - unreadable),
-            });
+            let found = format!("{} unreadable blocks", window.unreadable - unreadable);
+            self.corruptions.push(segment.corruption(0, "readable blocks".into(), found));
         }
 
         self.seen = self.seen.max(end);
@@ -453,20 +392,5 @@ impl Check {
             next.needs_rewrite = true;
         }
         Ok(())
-    }
-}
-
-/// The error for a segment whose predecessor is missing.
-fn missing(segment: &Segment, header: &SegmentHeader, trimmed: Lsn) -> Error {
-    Error::Corruption {
-        path: segment.path.clone(),
-        offset: 0,
-        expected: format!(
-            "the segment of sequence {} with the positions up to {}, after the trimmed position {}",
-            header.previous,
-            header.first.0 - 1,
-            trimmed
-        ),
-        found: "no such file in its directory".into(),
     }
 }

@@ -54,7 +54,7 @@ impl Positions {
 }
 
 /// The problems of a log that is not open, and a plan that makes it open again.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Salvage {
     /// All corruption that was found.
@@ -107,7 +107,7 @@ impl Salvage {
     ///
     /// If the directory cannot be read or has an unsupported format.
     pub fn plan(disk: &dyn Disk, dir: &Path, needed: Lsn) -> Result<Salvage> {
-        let mut salvage = Salvage::none();
+        let mut salvage = Salvage::default();
         let Some(mut found) = check(disk, dir)? else { return Ok(salvage) };
         salvage.corruptions = std::mem::take(&mut found.corruptions);
         salvage.tail = found.tail.clone();
@@ -182,26 +182,7 @@ impl Salvage {
     #[must_use]
     pub fn refused(self, reason: String) -> Salvage {
         let Salvage { corruptions, tail, .. } = self;
-        Salvage { corruptions, tail, blocked_reason: Some(reason), ..Salvage::none() }
-    }
-
-    fn none() -> Self {
-        Self {
-            corruptions: Vec::new(),
-            tail: Tail::Clean,
-            lost: Vec::new(),
-            suspect: Vec::new(),
-            cut: None,
-            trimmed: None,
-            unreadable: Vec::new(),
-            uncertain: None,
-            remains: None,
-            backups: Vec::new(),
-            restored: Vec::new(),
-            blocked_reason: None,
-            is_applied: false,
-            steps: Steps::default(),
-        }
+        Salvage { corruptions, tail, blocked_reason: Some(reason), ..Salvage::default() }
     }
 
     /// Decides where the log is cut at both ends, and plans the steps.

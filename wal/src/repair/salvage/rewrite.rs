@@ -8,9 +8,9 @@ use crate::format::frame::BLOCK_LEN;
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
 use crate::recovery::walk::{Gap, Step, Walk};
 use crate::recovery::window::Window;
-use crate::repair::online::{relocate, write_aligned, write_and_rename};
+use crate::repair::online::{relocate, write_and_rename};
 use crate::segments::create;
-use crate::{Error, Lsn, Result};
+use crate::{Lsn, Result};
 
 /// The size of one copy operation, in bytes.
 const SLICE_LEN: u64 = 1 << 20;
@@ -65,7 +65,7 @@ impl Rewrite {
                 }
                 let (group, bytes) =
                     relocate(old, group, header.log_id, offset, chain, &mut window)?;
-                write_aligned(&*new.file, &bytes, offset)?;
+                new.file.write_at(&bytes, offset)?;
                 chain = group.chain_after();
                 offset += group.len_on_disk();
             }
@@ -75,8 +75,7 @@ impl Rewrite {
             while offset + BLOCK_LEN <= old.len.min(new.len) {
                 let left = (old.len.min(new.len) - offset) / BLOCK_LEN * BLOCK_LEN;
                 let len = usize::try_from(left.min(SLICE_LEN)).expect("a slice is small");
-                let bytes = window.bytes(old, offset, len).to_vec();
-                write_aligned(&*new.file, &bytes, offset)?;
+                new.file.write_at(window.bytes(old, offset, len), offset)?;
                 offset += left.min(SLICE_LEN);
             }
 
@@ -104,15 +103,10 @@ impl Rewrite {
         if self.holes.iter().any(|hole| hole.0 <= gap.first && end <= hole.1) {
             return Ok(());
         }
-        Err(Error::Corruption {
-            path: self.segment.path.clone(),
-            offset: gap.offset,
-            expected: format!(
-                "the group of position {}, which was valid during planning",
-                gap.first
-            ),
-            found: "corruption; the file was not changed, so try again".into(),
-        })
+        let first = gap.first;
+        let expected = format!("the group of position {first}, which was valid during planning");
+        let found = "corruption; the file was not changed, so try again".into();
+        Err(self.segment.corruption(gap.offset, expected, found))
     }
 }
 

@@ -74,8 +74,7 @@ fn assert_passed(child: &Output) {
 
 /// Returns `len` pseudo-random bytes that depend on `seed`.
 fn pattern(seed: u64, len: usize) -> Arc<Buffer> {
-    let mut buffer = Buffer::with_capacity(len);
-    buffer.resize(len);
+    let mut buffer = Buffer::zeroed(len);
     Random::new(seed).fill(buffer.as_mut_slice());
     Arc::new(buffer)
 }
