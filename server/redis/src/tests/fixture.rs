@@ -253,7 +253,7 @@ impl Fixture {
         String::from_utf8_lossy(&with_args(&expand(line), |args| self.execute(args))).into_owned()
     }
 
-    /// Runs a line and returns its flat reply, the rows it visited and the bytes it written.
+    /// Runs a line and returns its flat reply, the rows visited and the bytes written.
     pub(crate) fn cost(&mut self, line: &str) -> (String, usize, usize) {
         self.map.visited.set(0);
         self.written = 0;

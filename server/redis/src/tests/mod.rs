@@ -12,7 +12,6 @@ mod lists;
 mod patches;
 pub(crate) mod runner;
 mod scripts;
-mod streams;
 
 use crate::state::random::Random;
 

@@ -70,27 +70,16 @@ impl Oracle {
     /// changed nothing.
     fn predates(self, words: &[&str], ours: &Frame) -> bool {
         let errors = ["Unbalanced", "current max_deleted_entry_id"];
+        let is_new = |line: &str| errors.iter().any(|text| line.contains(text));
         self == Self::Redis7
             && (matches!(words, ["zrank" | "zrevrank", _, _, _])
-                || matches!(ours, Frame::Line(line) if errors.iter().any(|it| line.contains(it))))
+                || matches!(ours, Frame::Line(line) if is_new(line)))
     }
 }
 
-/// Arguments that replace or follow valid ones.
-const JUNK: [&str; 12] = [
-    "",
-    "x",
-    "0",
-    "-1",
-    "1.5",
-    "nan",
-    "1e999",
-    "(",
-    "count",
-    "withscores",
-    "9223372036854775807",
-    "-9223372036854775807",
-];
+/// A choice of arguments that replace or follow valid ones. The first is empty.
+const JUNK: &str =
+    "/x/0/-1/1.5/nan/1e999/(/count/withscores/9223372036854775807/-9223372036854775807";
 
 struct Generator(Random);
 
@@ -103,8 +92,13 @@ impl Generator {
         choices[self.below(choices.len())]
     }
 
+    /// Picks one of the words of `a/b`.
+    fn choose<'a>(&mut self, choice: &'a str) -> &'a str {
+        self.pick(&choice.split('/').collect::<Vec<_>>())
+    }
+
     fn word(&mut self, template: &str) -> String {
-        let template = self.pick(&template.split('/').collect::<Vec<_>>());
+        let template = self.choose(template);
         // Small numbers are more likely, so that commands often hit the same elements.
         let scale = [4, 20, 400][self.below(3)];
         let number = self.below(scale);
@@ -174,7 +168,7 @@ impl Generator {
         }
         if !template.starts_with('=') && words.len() > 1 && self.below(12) == 0 {
             let at = 1 + self.below(words.len() - 1);
-            let junk = self.pick(&JUNK).to_owned();
+            let junk = self.choose(JUNK).to_owned();
             match self.below(3) {
                 0 => words[at] = junk,
                 1 => words.push(junk),
@@ -228,7 +222,7 @@ impl Frame {
 
     /// Hides the times and the storage statistics in one level of a description of a stream.
     fn hide_stream_details(frames: &mut Vec<Frame>, oracle: Oracle) {
-        let is_ignored = |it: &Self| matches!(it, Self::Bulk(name) if oracle.ignores_field(name));
+        let is_ignored = |one: &Self| matches!(one, Self::Bulk(name) if oracle.ignores_field(name));
         while let Some(at) = frames.iter().position(is_ignored) {
             frames.drain(at..at + 2);
         }
@@ -391,20 +385,19 @@ impl Comparison {
         }
         let mut our_events = std::mem::take(&mut self.fixture.events);
         our_events.retain(|event| !event.starts_with("new "));
+
         let is_spop = words[0] == "spop" && !our_events.is_empty();
-        if is_spop {
+        let theirs = if is_spop {
             // Let Redis pop from a copy, and then remove the members that the machine chose.
             self.redis.call(&["copy", words[1], "copy"]);
-        }
-        let theirs = if is_spop {
-            self.redis.call(&[&["spop", "copy"], &words[2..]].concat())
+            let reply = self.redis.call(&[&["spop", "copy"], &words[2..]].concat());
+            self.redis.call(&["del", "copy"]);
+            self.redis.call(&[vec!["srem".into(), words[1].to_owned()], ours.strings()].concat());
+            reply
         } else {
             self.redis.call(&words)
         };
-        if is_spop {
-            self.redis.call(&["del", "copy"]);
-            self.redis.call(&[vec!["srem".into(), words[1].to_owned()], ours.strings()].concat());
-        }
+
         // Redis 7.0 creates a consumer only when it gets an entry.
         let creates_late = self.oracle == Oracle::Redis7
             && matches!(words[0], "xreadgroup" | "xclaim" | "xautoclaim");
