@@ -389,8 +389,8 @@ pub(crate) fn first_flushed_key(
 }
 
 /// Returns the key at which a slice starts, which must have at least `len_min` bytes.
-fn start_key<'a>(args: Args<'a>, len_min: usize) -> Result<&'a [u8]> {
-    let key = args.get(1).filter(|key| key.len() >= len_min);
+fn start_key(args: Args<'_>, len_min: usize) -> Result<Vec<u8>> {
+    let key = args.get(1).filter(|key| key.len() >= len_min).map(<[u8]>::to_vec);
     Ok(key.ok_or_else(|| malformed("active expiry command", "the start key is missing"))?)
 }
 
@@ -412,7 +412,7 @@ pub(crate) fn discard_unfinished(apply: &mut Apply<'_>) -> Result {
 
 /// Deletes expired keys and hash fields, and returns the number of those keys.
 pub(crate) fn sweep(apply: &mut Apply<'_>, args: Args<'_>) -> Result<u64> {
-    let mut from = start_key(args, 0)?.to_vec();
+    let mut from = start_key(args, 0)?;
     let mut count = 0;
     in_slices(apply, args, |apply, slice| sweep_slice(apply, &mut from, &mut count, slice))?;
     Ok(count)
@@ -470,28 +470,44 @@ fn sweep_slice(
 
 /// Deletes keys of abandoned epochs.
 pub(crate) fn reclaim_keys(apply: &mut Apply<'_>, args: Args<'_>) -> Result {
-    let mut from = start_key(args, key::EPOCH_LEN)?.to_vec();
+    let mut from = start_key(args, key::EPOCH_LEN)?;
     in_slices(apply, args, |apply, slice| {
         let epochs = apply.state.databases.epochs();
         let Some(first) = first_flushed_key(&apply.changes, &epochs, &from)? else {
             return Ok(false);
         };
-        let mut range = Range::prefix(&first[..key::EPOCH_LEN]);
-        range.start = Bound::Included(first);
+        let epoch = Range::prefix(&first[..key::EPOCH_LEN]);
+        let range = Range { start: Bound::Included(first), ..epoch };
 
-        let mut flushed = Vec::new();
-        for row in apply.changes.range(DATA, range) {
-            let (data_key, value) = row?;
-            if !slice.takes(2 * data_key.len() + value.len()) {
-                break;
-            }
-            from.clone_from(&data_key);
-            flushed.push((data_key, Head::decode(value)?));
-        }
-
-        flushed.iter().try_for_each(|(data_key, head)| apply.delete_flushed(data_key, head))?;
+        delete_heads(apply, range, slice, |apply, data_key, head| {
+            data_key.clone_into(&mut from);
+            apply.delete_flushed(data_key, head)
+        })?;
         Ok(true)
     })
+}
+
+/// Calls `delete` for the heads in a range that fit into the slice. Returns the key at which the
+/// next slice must continue.
+pub(super) fn delete_heads(
+    apply: &mut Apply<'_>,
+    range: Range,
+    slice: &mut Slice,
+    mut delete: impl FnMut(&mut Apply<'_>, &[u8], &Head) -> Result,
+) -> Result<Option<Vec<u8>>> {
+    let mut heads = Vec::new();
+    let mut next = None;
+    for row in apply.changes.range(DATA, range) {
+        let (data_key, value) = row?;
+        if !slice.takes(2 * data_key.len() + value.len()) {
+            next = Some(data_key);
+            break;
+        }
+        heads.push((data_key, Head::decode(value)?));
+    }
+
+    heads.iter().try_for_each(|(data_key, head)| delete(apply, data_key, head))?;
+    Ok(next)
 }
 
 /// Deletes element rows of the collections at the front of the garbage queue.

@@ -1,18 +1,20 @@
 //! The interfaces of the executor to the server and to scripts.
 
 use std::any::Any;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use strandline_engine::Read;
 
 use super::reply_with_error;
-use super::tracked::UndeclaredReads;
 use crate::acl::User;
 use crate::commands::{Command, Trait, functions, table};
 use crate::error::{CommandError, Failure, Result, refuse};
 use crate::resp::{Args, Reply};
-use crate::state::apply::Apply;
+use crate::session::Tracking;
+use crate::state::apply::{Apply, Effects};
 use crate::state::reader::Lookups;
+use crate::state::round::Change;
 
 /// The parts of executing a request that need a clock, an interpreter or the server's settings.
 ///
@@ -127,9 +129,9 @@ pub struct Calls<'r, 'a, 'h> {
     pub(super) apply: &'r mut Apply<'a>,
     pub(super) host: &'h dyn Host,
     /// The user whose permissions apply to scripts. The connection has checked all other commands.
-    pub(super) user: Option<&'r User>,
+    user: Option<&'r User>,
     /// Set if the client has turned tracking on.
-    pub(super) reads: Option<&'r mut UndeclaredReads>,
+    reads: Option<&'r mut UndeclaredReads>,
     /// Whether the running script may only read.
     pub is_read_only: bool,
     /// Whether the client takes a sharded database for one server.
@@ -306,5 +308,52 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
     /// Returns the error reply if the server forbids writes at present.
     pub fn write_refusal(&self) -> Option<&'static str> {
         self.host.refusal(true)
+    }
+}
+
+/// The most bytes that the undeclared keys of one request add to an entry.
+const KEYS_LEN_MAX: usize = 64 << 10;
+/// An upper bound on the bytes that logging a key takes besides the key.
+const KEY_OVERHEAD: usize = 16;
+
+/// The keys that the scripts of one request have read without declaring them, if its client has
+/// turned tracking on.
+///
+/// A connection enters the keys that a command names into its node's table by itself. Only the
+/// executor knows which other keys a script reads, and which events a request has caused. It logs
+/// both, so that the client's node learns them in order with the changes.
+#[derive(Debug, Default)]
+pub(super) struct UndeclaredReads {
+    /// The declared keys of the script that is running.
+    declared: BTreeSet<Vec<u8>>,
+    keys: BTreeSet<Vec<u8>>,
+    len: usize,
+}
+
+impl UndeclaredReads {
+    fn note(&mut self, key: &[u8]) {
+        if self.len <= KEYS_LEN_MAX && !self.declared.contains(key) && self.keys.insert(key.into())
+        {
+            self.len += key.len() + KEY_OVERHEAD;
+        }
+    }
+
+    /// Reports a request of the client with `token` that has caused the events from `first` on.
+    pub(super) fn log(self, token: u64, first: usize, effects: &mut Effects) {
+        let end = effects.events.iter().len();
+        if first < end {
+            effects.log(Change::Writer(token, first, end));
+        }
+        if self.len > KEYS_LEN_MAX {
+            return effects.log(Change::Read(token, None));
+        }
+        self.keys.iter().for_each(|key| effects.log(Change::Read(token, Some(key))));
+    }
+
+    /// Keeps the client from caching the reply, on a replica that cannot log the keys.
+    pub(super) fn give_up(self, token: u64, tracking: &Tracking) {
+        if !self.keys.is_empty() {
+            tracking.note_read(token, None);
+        }
     }
 }

@@ -23,7 +23,6 @@ mod protocol;
 mod slots;
 #[cfg(test)]
 mod tests;
-mod tracked;
 mod watches;
 
 use std::collections::{BTreeSet, HashMap};
@@ -36,6 +35,7 @@ use strandline_engine::{Db, Entry, EntryHeader, EntryKind, Error, Index, Miss, R
 use strandline_replication::group::{Executor, Listener, NodeId, Progress, ReplyBuffer, Work};
 
 use blocked::{Blocked, Waiter};
+use host::UndeclaredReads;
 pub use host::{Calls, Executed, Host, Sender};
 use machine::{Counters, Shared};
 use protocol::Step;
@@ -43,7 +43,6 @@ pub use protocol::{
     OPCODE_COMMAND, OPCODE_RELEASE, OPCODE_TRANSACTION, OPCODE_WATCH, Stop, Transaction,
 };
 pub use slots::run_without_rows;
-use tracked::UndeclaredReads;
 use watches::{WatchedKey, Watches};
 
 use crate::acl::{self, User, UserTable};
@@ -136,26 +135,43 @@ struct Request<'a> {
     protocol: Protocol,
 }
 
-impl Request<'_> {
+impl<'a> Request<'a> {
+    /// Decodes a request of a proposal. Returns `None` if it is malformed.
+    fn decode(
+        work: Work<'a>,
+        position: usize,
+        protocol: Protocol,
+        spans: &'a mut Vec<Span>,
+    ) -> Option<Self> {
+        let Entry { header, command, .. } =
+            Entry::decode(Index(0), &work.requests[position]).ok()?;
+        if header.kind != EntryKind::COMMAND || usize::from(header.database) >= DATABASE_COUNT {
+            return None;
+        }
+
+        let header = EntryHeader { time_ms: work.time_ms, ..header };
+        let envelope = request::decode(command, spans).ok()?;
+        let args = Args::new(command, spans);
+        Some(Self { header, envelope, args, origin: work.origin, position, protocol })
+    }
+
+    /// Returns whether it is a single command with this trait.
+    fn is_command_with(&self, wanted: Trait) -> bool {
+        let name = self.args.get(2).filter(|_| self.envelope.opcode == OPCODE_COMMAND);
+        name.and_then(table::find).is_some_and(|command| command.has(wanted))
+    }
+
     /// Whether it can be undone at any point, to run again when its data is in memory.
     fn can_be_repeated(&self) -> bool {
-        match self.envelope.opcode {
-            // The table of sessions cannot be rolled back.
-            OPCODE_COMMAND => {
-                let command = self.args.get(2).and_then(table::find);
-                command.is_none_or(|command| !command.has(Trait::Numbered))
-            }
-            opcode => matches!(opcode, OPCODE_TRANSACTION | OPCODE_WATCH),
-        }
+        // The table of sessions cannot be rolled back.
+        matches!(self.envelope.opcode, OPCODE_COMMAND | OPCODE_TRANSACTION | OPCODE_WATCH)
+            && !self.is_command_with(Trait::Numbered)
     }
 
     /// Whether its messages need an entry. When the leader fails, a follower repeats the requests
     /// that its log does not show. It leaves out a `PUBLISH`, but cannot tell what a script did.
     fn must_log_messages(&self) -> bool {
-        let command = self.args.get(2).filter(|_| self.envelope.opcode == OPCODE_COMMAND);
-        let is_publish =
-            command.and_then(table::find).is_some_and(|command| command.has(Trait::Publishes));
-        self.origin.is_some() && !is_publish
+        self.origin.is_some() && !self.is_command_with(Trait::Publishes)
     }
 
     /// Whether `CLIENT PAUSE WRITE` holds it back.
@@ -188,13 +204,25 @@ struct Draft {
     /// The number of those that have only published messages which need no entry.
     publications: u64,
     is_disk_full: bool,
-    /// The [tracker](Envelope::tracker) of the request that is being executed.
-    tracker: u64,
-    /// Whether that request [is proxied](Envelope::is_proxied).
-    is_proxied: bool,
+    /// The envelope of the request that is being executed, or the default between requests.
+    envelope: Envelope,
 }
 
 impl Draft {
+    /// Creates a draft without changes of the state whose counters are `installed`.
+    fn new(shared: Arc<Shared>, installed: Counters, is_disk_full: bool) -> Self {
+        Self {
+            state: shared.load(installed),
+            shared,
+            overlay: Overlay::default(),
+            effects: Effects::default(),
+            changes: 0,
+            publications: 0,
+            is_disk_full,
+            envelope: Envelope::default(),
+        }
+    }
+
     /// Runs `action` as one request, which is undone if it fails.
     fn run(
         &mut self,
@@ -203,6 +231,7 @@ impl Draft {
         reply: &mut Reply<'_>,
         action: impl FnOnce(&mut Calls<'_, '_, '_>, &mut Reply<'_>) -> Result,
     ) -> Result {
+        let Envelope { tracker, is_proxied, .. } = self.envelope;
         let Self { shared, state, overlay, effects, .. } = self;
         let host = shared.host();
         // On a replica, the cache can be ahead of the view.
@@ -215,10 +244,9 @@ impl Draft {
 
         let mut expired = 0;
         let first_event = apply.effects.events.iter().len();
-        let mut reads = (self.tracker != 0).then(UndeclaredReads::default);
+        let mut reads = (tracker != 0).then(UndeclaredReads::default);
         apply.atomically(reply, |apply, reply| {
-            let reads = reads.as_mut();
-            action(&mut Calls::new(apply, host, reads, self.is_proxied), reply)?;
+            action(&mut Calls::new(apply, host, reads.as_mut(), is_proxied), reply)?;
             if may_write && !host.is_paused() {
                 expired = apply.delete_expired(Hash::delete_expired_in_passing)?;
                 for (database, name) in apply.take_long_strings() {
@@ -230,11 +258,8 @@ impl Draft {
             Ok(())
         })?;
         match reads {
-            Some(reads) if may_write => {
-                let events = first_event..effects.events.iter().len();
-                reads.log(self.tracker, events, effects);
-            }
-            Some(reads) => reads.give_up(self.tracker, shared.broker.tracking()),
+            Some(reads) if may_write => reads.log(tracker, first_event, effects),
+            Some(reads) => reads.give_up(tracker, shared.broker.tracking()),
             None => {}
         }
         if expired > 0 {
@@ -272,19 +297,8 @@ pub struct RedisExecutor {
 impl RedisExecutor {
     /// Creates the executor for the machine that has `shared`.
     pub fn new(shared: Arc<Shared>) -> Self {
-        let state = shared.load(Counters::default());
         Self {
-            draft: Draft {
-                shared,
-                state,
-                overlay: Overlay::default(),
-                effects: Effects::default(),
-                changes: 0,
-                publications: 0,
-                is_disk_full: false,
-                tracker: 0,
-                is_proxied: false,
-            },
+            draft: Draft::new(shared, Counters::default(), false),
             ended: None,
             serial: 0,
             time_ms: 0,
@@ -294,29 +308,6 @@ impl RedisExecutor {
             users: HashMap::new(),
             spans: Vec::new(),
         }
-    }
-
-    /// Executes one request as a round of its own while nothing else uses the store, whose rows are
-    /// `base`. Appends the round's command to `entry` and returns the reply, unless nothing
-    /// changed.
-    ///
-    /// # Errors
-    ///
-    /// If `base` cannot be read.
-    pub fn run_alone(
-        shared: Arc<Shared>,
-        base: &dyn Read,
-        request: Vec<u8>,
-        entry: &mut Vec<u8>,
-    ) -> Result<Option<Vec<u8>>, Error> {
-        let time_ms = Entry::decode(Index(0), &request)?.header.time_ms;
-        let counters = shared.published.counters();
-        let mut bytes = Vec::new();
-        let mut executor = Self::new(shared);
-        executor.begin(base, counters, 1, time_ms)?;
-        let work = Work { requests: &[request], origin: None, time_ms, must_wait: true };
-        executor.work([base; 2], work, ReplyBuffer { bytes: &mut bytes, format: 0 })?;
-        Ok(executor.end_round(entry).then_some(bytes))
     }
 
     /// Starts a round on `base`, whose counters are `installed`.
@@ -336,9 +327,8 @@ impl RedisExecutor {
             ended.round >= installed.round && ended.restores == installed.restores
         };
         if !self.ended.as_ref().is_some_and(is_current) {
-            self.draft.state = self.draft.shared.load(installed.clone());
-            (self.draft.overlay, self.draft.effects, self.draft.changes) = Default::default();
-            self.draft.publications = 0;
+            let Draft { shared, is_disk_full, .. } = &self.draft;
+            self.draft = Draft::new(shared.clone(), installed.clone(), *is_disk_full);
             self.watches = Watches::default();
             self.ended = Some(installed);
         }
@@ -358,33 +348,18 @@ impl RedisExecutor {
         let protocol = Protocol::from_format(format);
         self.time_ms = work.time_ms;
         let began = self.draft.shared.host().elapsed();
-        for (position, request) in work.requests.iter().enumerate() {
+        for position in 0..work.requests.len() {
             let before = self.draft.changes;
             let publications = self.draft.publications;
-            let decoded = Entry::decode(Index(0), request).ok().and_then(|entry| {
-                let Entry { header, command, .. } = entry;
-                let envelope = request::decode(command, &mut spans).ok()?;
-                let is_valid = header.kind == EntryKind::COMMAND
-                    && usize::from(header.database) < DATABASE_COUNT;
-                let header = EntryHeader { time_ms: work.time_ms, ..header };
-                let args = Args::new(command, &spans);
-                is_valid.then_some(Request {
-                    header,
-                    envelope,
-                    args,
-                    origin: work.origin,
-                    position,
-                    protocol,
-                })
-            });
+            let decoded = Request::decode(work, position, protocol, &mut spans);
             let is_brief = decoded.is_some_and(|request| request.envelope.is_brief);
             let result = decoded.ok_or_else(malformed_request).and_then(|request| {
                 let must_wait = work.must_wait && position == 0 || !request.can_be_repeated();
-                self.draft.tracker = request.envelope.tracker;
-                self.draft.is_proxied = request.envelope.is_proxied;
+                self.draft.envelope = request.envelope;
                 self.execute_request(if must_wait { base } else { in_memory }, request, bytes)
             });
-            (self.draft.tracker, self.draft.is_proxied) = (0, false);
+            self.draft.envelope = Envelope::default();
+
             let stop = match result {
                 Ok(stop) => stop,
                 Err(Failure::Refused(CommandError::Closed(closed))) => Some(Stop::Closed(closed)),
@@ -428,14 +403,12 @@ impl RedisExecutor {
         if self.draft.shared.host().is_paused() && request.is_held_by_pause() {
             return Ok(Some(Stop::Paused));
         }
-        if request.envelope.opcode == OPCODE_COMMAND {
-            return self.command(base, request, replies);
-        }
 
         let ticket = request.envelope.ticket;
         let args = request.args;
         let reply = &mut Reply::new(replies, request.protocol);
         match request.envelope.opcode {
+            OPCODE_COMMAND => return self.command(base, request, replies),
             OPCODE_TRANSACTION => self.transaction(base, request, reply)?,
             OPCODE_WATCH => self.watch(base, request, reply)?,
             OPCODE_RELEASE => {
@@ -668,7 +641,7 @@ impl RedisExecutor {
         let mut keys = Vec::new();
         self.change(base, &request.header, reply, |Calls { apply, .. }, _, reply| {
             let database = apply.database;
-            let epoch = apply.state.databases.get(apply.database).epoch;
+            let epoch = apply.state.databases.get(database).epoch;
             for key in request.args.from(2) {
                 let found = apply.find(key)?;
                 let key = key.to_vec();
@@ -857,22 +830,21 @@ fn execute_declared(
     }
 }
 
-/// Returns the data keys that the commands and transactions among `requests` name.
-fn declared_heads(requests: &[Vec<u8>], databases: &Databases) -> Vec<Vec<u8>> {
+/// Returns the data keys that the requests of a proposal name, from the position `first` on.
+fn declared_heads(work: Work<'_>, first: usize, databases: &Databases) -> Vec<Vec<u8>> {
     let mut spans = Vec::new();
-    let heads_of = |request: &Vec<u8>| {
-        let Entry { header, command, .. } = Entry::decode(Index(0), request).ok()?;
-        let opcode = request::decode(command, &mut spans).ok()?.opcode;
-        let epoch = *databases.epochs().get(usize::from(header.database))?;
+    let heads_of = |position| {
+        let request = Request::decode(work, position, Protocol::Resp2, &mut spans)?;
+        let epoch = databases.get(request.header.database.into()).epoch;
 
         let mut heads = Vec::new();
-        for args in protocol::commands(opcode, Args::new(command, &spans)) {
+        for args in protocol::commands(request.envelope.opcode, request.args) {
             let keys = table::find(args.get(0)?)?.key_positions(args);
             heads.extend(keys.map(|at| key::data_key(epoch, args.at(at))));
         }
         Some(heads)
     };
-    requests.iter().filter_map(heads_of).flatten().collect()
+    (first..work.requests.len()).filter_map(heads_of).flatten().collect()
 }
 
 /// Appends the words in which the encodings of two states differ.
@@ -922,8 +894,7 @@ impl Executor for RedisExecutor {
         let Some(miss) = miss else { return Ok(progress) };
 
         // The later commands of a pipeline would otherwise stop it again, one after another.
-        let heads =
-            declared_heads(&work.requests[progress.executed..], &self.draft.state.databases);
+        let heads = declared_heads(work, progress.executed, &self.draft.state.databases);
         let load = move |db: &Db| {
             // The request reports an error when it runs again and waits for the disk itself.
             let _ = miss.load();
@@ -1028,10 +999,9 @@ impl Executor for RedisExecutor {
                 Change::Slots(&shard.encode_slots()).push(entry);
                 ended.shard = Some(shard.clone());
             }
-            state
-                .usage
-                .take_changed()
-                .for_each(|(slot, usage)| Change::Usage(slot, usage).push(entry));
+            for (slot, usage) in state.usage.take_changed() {
+                Change::Usage(slot, usage).push(entry);
+            }
         }
         effects.drain_into(entry, state);
         true

@@ -5,14 +5,15 @@ use std::sync::Arc;
 
 use strandline_engine::{Error, KeyspaceId, Pair, Range, Read, Value};
 use strandline_replication::cluster::SlotSet;
+use strandline_replication::group::{Executor, ReplyBuffer, Work};
 
 use super::RedisExecutor;
-use super::expiry::{discard_unfinished, in_slices};
+use super::expiry::{delete_heads, discard_unfinished, in_slices};
 use super::machine::Shared;
 use crate::commands::functions::Catalog;
 use crate::encoding::head::Head;
 use crate::encoding::number::{ordered, split_ordered};
-use crate::encoding::{DATA, ELEMENTS, key};
+use crate::encoding::{ELEMENTS, key};
 use crate::error::{Result, malformed};
 use crate::resp::{Args, Reply};
 use crate::slots::rows::Row;
@@ -90,10 +91,8 @@ fn present(ledger: &Ledger) -> SlotSet {
 
 /// Adds the keys of slots that have arrived to the database, and removes those that have left.
 fn transfer_counts(state: &mut State, before: &Ownership, after: &Ownership) {
-    let before = before.held();
-    let after = after.held();
-    let gained = state.usage.sum(&after.difference(&before));
-    let lost = state.usage.sum(&before.difference(&after));
+    let gained = state.usage.sum(&after.held().difference(&before.held()));
+    let lost = state.usage.sum(&before.held().difference(&after.held()));
     let database = state.databases.get_mut(0);
     database.keys = database.keys + gained.keys - lost.keys;
     database.expires = database.expires + gained.expires - lost.expires;
@@ -163,31 +162,15 @@ fn clear_slot(
 
     if resume.is_none_or(|at| !at.is_element) {
         let heads = resumed(false, key::head_range(epoch, slot..=slot));
-        if let Some(key) = clear_heads(apply, heads, slice)? {
+        let delete = |apply: &mut Apply<'_>, key: &[u8], head: &Head| {
+            apply.write_hidden_head(key, Some(head), None)
+        };
+        if let Some(key) = delete_heads(apply, heads, slice, delete)? {
             return Ok(Some(Clearing { epoch, slot, is_element: false, key }));
         }
     }
     let next = clear_elements(apply, resumed(true, key::element_range(slot..=slot)), slice)?;
     Ok(next.map(|key| Clearing { epoch, slot, is_element: true, key }))
-}
-
-/// Deletes the heads in a range. Returns the key at which the next slice must continue.
-fn clear_heads(apply: &mut Apply<'_>, range: Range, slice: &mut Slice) -> Result<Option<Vec<u8>>> {
-    let mut rows = Vec::new();
-    let mut next = None;
-    for row in apply.changes.range(DATA, range) {
-        let (key, value) = row?;
-        if !slice.takes(2 * key.len() + value.len()) {
-            next = Some(key);
-            break;
-        }
-        rows.push((key, value));
-    }
-
-    for (key, value) in rows {
-        apply.write_hidden_head(&key, Some(&Head::decode(value)?), None)?;
-    }
-    Ok(next)
 }
 
 /// Deletes the collections in a range. Returns the key at which the next slice must continue.
@@ -223,7 +206,14 @@ pub fn run_without_rows(
     time_ms: u64,
     entry: &mut Vec<u8>,
 ) -> Result<(), Error> {
-    RedisExecutor::run_alone(shared, &NoRows, step.encode(time_ms), entry).map(drop)
+    let counters = shared.published.counters();
+    let mut executor = RedisExecutor::new(shared);
+    executor.begin(&NoRows, counters, 1, time_ms)?;
+
+    let work = Work { requests: &[step.encode(time_ms)], origin: None, time_ms, must_wait: true };
+    executor.work([&NoRows; 2], work, ReplyBuffer { bytes: &mut Vec::new(), format: 0 })?;
+    executor.end_round(entry);
+    Ok(())
 }
 
 /// Fails every read.

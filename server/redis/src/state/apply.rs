@@ -231,7 +231,7 @@ impl<'a> Apply<'a> {
     /// Notes that the request may add data, or aborts it if the disk is full.
     pub(crate) fn grow(&mut self) -> Result<(), CommandError> {
         if self.is_disk_full {
-            return Err(CommandError::Aborted(crate::error::DISK_FULL.into()));
+            return refuse(CommandError::Aborted(crate::error::DISK_FULL.into()));
         }
         self.effects.has_growth = true;
         Ok(())
@@ -291,10 +291,9 @@ impl<'a> Apply<'a> {
 
         self.slot.set(reader.slot());
         self.lookups = reader.lookups;
-        self.expired
-            .borrow_mut()
-            .extend(reader.expired.take().into_iter().map(|key| (self.database, key)));
-        self.long_strings.extend(reader.long_string.take().map(|key| (self.database, key)));
+        let in_database = |key| (self.database, key);
+        self.expired.get_mut().extend(reader.expired.take().into_iter().map(in_database));
+        self.long_strings.extend(reader.long_string.take().map(in_database));
         result
     }
 
@@ -561,10 +560,8 @@ impl<'a> Apply<'a> {
 
     /// Deletes a key of an abandoned epoch. It is in no count, and no reader can reach it.
     pub(crate) fn delete_flushed(&mut self, data_key: &[u8], head: &Head) -> Result {
-        self.delete_row(DATA, data_key)?;
-        if let Some(sweep_ms) = head.sweep_ms() {
-            self.delete_row(EXPIRY, &key::expiry_key(sweep_ms, data_key))?;
-        }
+        self.write_hidden_head(data_key, Some(head), None)?;
+
         // The collection of a slot that has left is alive in another group and may return.
         let epoch = key::epoch_of(data_key);
         let slot = key::slot_in(data_key);
@@ -581,8 +578,8 @@ impl<'a> Apply<'a> {
         self.write_hidden_head(data_key, old.as_ref(), head)
     }
 
-    /// Replaces a head of a slot that the group does not hold, with its expiry row. The key is not
-    /// in the counts of the database, and the caller deals with the elements.
+    /// Replaces a head that no client can reach, with its expiry row. The key is not in the counts
+    /// of the database, and the caller deals with the elements.
     pub(crate) fn write_hidden_head(
         &mut self,
         data_key: &[u8],

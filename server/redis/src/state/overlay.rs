@@ -26,7 +26,7 @@ const KEPT_ROWS_MAX: usize = 2048;
 /// row.
 pub(crate) const ROW_OVERHEAD: usize = 16;
 
-/// The most such ranges that are remembered.
+/// The most ranges without a live row that are remembered.
 const DEAD_RUNS_MAX: usize = 64;
 
 /// A deleted range of the rows of one collection. `end` is not part of it.
