@@ -154,14 +154,6 @@ pub enum Failure {
 }
 
 /// The error for a request whose slot is not open in this group. The request was not executed.
-///
-/// ```
-/// use strandline_redis::slots::Closed;
-///
-/// let closed = Closed { slot: 7, is_sealed: true };
-/// assert_eq!(Closed::parse(format!("-{closed}\r\n").as_bytes()), Some(closed));
-/// assert_eq!(Closed::parse(b"+OK\r\n"), None);
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Closed {
     /// The slot of the request.
@@ -169,17 +161,6 @@ pub struct Closed {
     /// Whether the slot is being handed over, so that the request should be repeated shortly.
     /// Otherwise it belongs to another group or to none.
     pub is_sealed: bool,
-}
-
-impl Closed {
-    /// Recognises this error at the start of the reply to a log entry. Do not pass the reply of a
-    /// script, which can return any text after it has written.
-    pub fn parse(reply: &[u8]) -> Option<Closed> {
-        let sealed = reply.strip_prefix(b"-TRYAGAIN slot ");
-        let rest = sealed.or_else(|| reply.strip_prefix(b"-NOTOWNED slot "))?;
-        let slot = str::from_utf8(rest.split(|byte| *byte == b' ').next()?).ok()?.parse().ok()?;
-        Some(Closed { slot, is_sealed: sealed.is_some() })
-    }
 }
 
 impl fmt::Display for Closed {

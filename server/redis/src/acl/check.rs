@@ -6,38 +6,10 @@ use crate::error::CommandError;
 use crate::resp::Args;
 
 /// Subcommands that every client library uses, although their command is administrative.
-const ORDINARY_SUBCOMMANDS: [(&str, &[&str]); 3] = [
-    (
-        "cluster",
-        &[
-            "countkeysinslot",
-            "getkeysinslot",
-            "help",
-            "info",
-            "keyslot",
-            "myid",
-            "nodes",
-            "shards",
-            "slots",
-        ],
-    ),
-    ("acl", &["cat", "genpass", "help", "whoami"]),
-    (
-        "client",
-        &[
-            "caching",
-            "getname",
-            "getredir",
-            "help",
-            "id",
-            "info",
-            "reply",
-            "setinfo",
-            "setname",
-            "tracking",
-            "trackinginfo",
-        ],
-    ),
+const ORDINARY_SUBCOMMANDS: [(&str, &str); 3] = [
+    ("acl", "cat genpass help whoami"),
+    ("client", "caching getname getredir help id info reply setinfo setname tracking trackinginfo"),
+    ("cluster", "countkeysinslot getkeysinslot help info keyslot myid nodes shards slots"),
 ];
 
 /// Writes that do not return or copy stored data, so that write access to their keys is enough.
@@ -208,28 +180,21 @@ impl User {
 
     /// Returns whether this user has read access to a key.
     pub fn may_read_key(&self, key: &[u8]) -> bool {
-        self.keys
-            .iter()
-            .any(|rule| rule.read && pattern_matches(rule.pattern.as_bytes(), key, false))
+        let mut readable = self.keys.iter().filter(|grant| grant.read);
+        readable.any(|grant| pattern_matches(grant.pattern.as_bytes(), key, false))
     }
 
     /// Returns whether this user may use a channel. A pattern of `PSUBSCRIBE` must equal one of the
     /// user's patterns, because matching one pattern against another could widen the access.
     pub fn may_use_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
-        [self]
-            .into_iter()
-            .chain(&self.selectors)
-            .any(|selector| selector.has_channel(channel, is_pattern))
+        [self].into_iter().chain(&self.selectors).any(|set| set.has_channel(channel, is_pattern))
     }
 
     fn has_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
-        self.channels.iter().any(|grant| {
-            if is_pattern {
-                grant == "*" || grant.as_bytes() == channel
-            } else {
-                grant == "*" || pattern_matches(grant.as_bytes(), channel, false)
-            }
-        })
+        let covers = |grant: &[u8]| {
+            if is_pattern { grant == channel } else { pattern_matches(grant, channel, false) }
+        };
+        self.channels.iter().any(|grant| grant == "*" || covers(grant.as_bytes()))
     }
 }
 
@@ -253,7 +218,7 @@ fn is_in_category(command: &Command, subcommand: Option<&[u8]>, category: &str) 
     let container = ORDINARY_SUBCOMMANDS.iter().find(|(name, _)| *name == command.name);
     match (container, subcommand) {
         (Some((_, ordinary)), Some(subcommand)) if matches!(category, "admin" | "dangerous") => {
-            !ordinary.iter().any(|name| name.as_bytes().eq_ignore_ascii_case(subcommand))
+            !ordinary.split(' ').any(|name| name.as_bytes().eq_ignore_ascii_case(subcommand))
         }
         _ => command.is_in_category(category),
     }

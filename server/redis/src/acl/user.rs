@@ -48,7 +48,7 @@ pub enum RuleError {
 
 impl From<RuleError> for CommandError {
     fn from(error: RuleError) -> Self {
-        CommandError::Other(format!("ERR {error}").into())
+        format!("ERR {error}").into()
     }
 }
 
@@ -96,10 +96,8 @@ pub fn normalize_rule(rule: &[u8]) -> Result<String, RuleError> {
                 [b'(' | b'>' | b'<', ..] | [.., b')'] => Err(invalid("(...)", "Syntax error")),
                 word => normalize_rule(word),
             };
-            return Ok(format!(
-                "({})",
-                words.map(permission).collect::<Result<Vec<_>, _>>()?.join(" ")
-            ));
+            let rules: Vec<_> = words.map(permission).collect::<Result<_, _>>()?;
+            return Ok(format!("({})", rules.join(" ")));
         }
         [b'(', ..] => return Err(invalid("(...", "Unmatched parenthesis in acl selector")),
         _ => {}
@@ -301,13 +299,11 @@ impl User {
                 let mut selector = Self::new("", 0);
                 for rule in rest.strip_suffix(')').ok_or(SYNTAX)?.split_whitespace() {
                     let lower = rule.to_ascii_lowercase();
+                    let resets = ["nocommands", "resetkeys", "resetchannels", "resetdbs"];
                     let is_permission = rule.starts_with(['+', '-', '~', '%', '&'])
                         || lower.starts_with("all")
                         || lower.starts_with("db=")
-                        || matches!(
-                            &lower[..],
-                            "nocommands" | "resetkeys" | "resetchannels" | "resetdbs"
-                        );
+                        || resets.contains(&&lower[..]);
                     is_permission.then(|| selector.apply(rule).ok()).flatten().ok_or(SYNTAX)?;
                 }
                 self.selectors.push(selector);
@@ -366,11 +362,9 @@ impl User {
     fn permissions(&self) -> String {
         let mut rules = vec![self.key_rules()];
         rules.extend((self.channels != ["*"]).then(|| "resetchannels".into()));
-        rules.extend([
-            self.channel_rules(),
-            self.database_rule().unwrap_or_default(),
-            self.command_rules(),
-        ]);
+        rules.push(self.channel_rules());
+        rules.extend(self.database_rule());
+        rules.push(self.command_rules());
         rules.retain(|rule| !rule.is_empty());
         rules.join(" ")
     }
@@ -397,20 +391,15 @@ impl User {
     /// Returns the rule for databases, such as `db=1,2`, unless the user may access all.
     pub fn database_rule(&self) -> Option<String> {
         let numbers: Vec<_> = self.databases.as_ref()?.iter().map(usize::to_string).collect();
-        Some(if numbers.is_empty() {
-            "resetdbs".into()
-        } else {
-            format!("db={}", numbers.join(","))
-        })
+        let list = numbers.join(",");
+        Some(if list.is_empty() { "resetdbs".into() } else { format!("db={list}") })
     }
 
     /// Returns the channel rules, such as `&news.*`.
     pub fn channel_rules(&self) -> String {
         self.channels.iter().map(|pattern| format!("&{pattern}")).collect::<Vec<_>>().join(" ")
     }
-}
 
-impl User {
     /// Returns one line from which `from_description` rebuilds the user.
     pub fn description(&self) -> String {
         format!("{} {} {self}", self.created(), self.name())

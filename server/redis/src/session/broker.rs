@@ -40,8 +40,7 @@ pub fn check_channel(name: &[u8]) -> Result<(), CommandError> {
     if name.len() <= CHANNEL_LEN_MAX {
         return Ok(());
     }
-    let text = format!("ERR a channel name is over the limit of {CHANNEL_LEN_MAX} bytes");
-    refuse(text)
+    refuse(format!("ERR a channel name is over the limit of {CHANNEL_LEN_MAX} bytes"))
 }
 
 /// Returns the most bytes that a name and its count take when [`Counts`] are sent to another node.
@@ -518,8 +517,7 @@ impl Subscriber {
             check_channel(name)?;
             len += name.len() + OVERHEAD;
         }
-        refuse_if(len > SUBSCRIPTIONS_LEN_MAX, "ERR this connection has too many subscriptions")?;
-        Ok(())
+        refuse_if(len > SUBSCRIPTIONS_LEN_MAX, "ERR this connection has too many subscriptions")
     }
 
     /// Adds a subscription, unless it exists.

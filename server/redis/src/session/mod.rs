@@ -6,7 +6,6 @@
 
 mod broker;
 pub mod events;
-mod notifications;
 mod owned;
 mod relay;
 #[cfg(test)]
@@ -18,7 +17,7 @@ pub use broker::{
     Broker, CHANNEL_LEN_MAX, Counts, Message, Outlet, ReplicaFeed, Subscriber, Topic,
     check_channel, listed_len,
 };
-pub use notifications::NotifyFlags;
+pub use events::NotifyFlags;
 pub use owned::OwnedArgs;
 pub use relay::{Relay, Relays};
 pub(crate) use tracking::key_changes;

@@ -151,10 +151,8 @@ impl Table {
         else {
             return;
         };
-        let key = self
-            .readers
-            .get_key_value(key)
-            .map_or_else(|| key.into(), |(shared, _)| shared.clone());
+        let known = self.readers.get_key_value(key);
+        let key = known.map_or_else(|| key.into(), |(shared, _)| shared.clone());
         (self.items, self.len) = (self.items + 1, self.len + key.len() + OVERHEAD);
         member.keys.insert(key.clone());
         self.readers.entry(key).or_default().push(token);
@@ -178,30 +176,6 @@ impl Table {
         }
     }
 
-    fn report(&mut self, changes: &[KeyChange<'_>]) {
-        let is_told = |writer, token, member: &Member| writer != Some(token) || !member.ignores_own;
-
-        // A reader that ignores its own write stays in the table, because the same pipeline may have
-        // read the key again.
-        for (key, writer) in changes {
-            self.invalidate(key, |token, member| is_told(*writer, token, member));
-        }
-        for (prefix, tokens) in &self.listeners {
-            let matching: Vec<_> =
-                changes.iter().filter(|(key, _)| key.starts_with(prefix)).collect();
-            for token in tokens.iter().take_while(|_| !matching.is_empty()) {
-                let member = &self.members[token];
-                let told = matching.iter().filter(|(_, writer)| is_told(*writer, *token, member));
-                let keys: BTreeSet<&[u8]> = told.map(|(key, _)| *key).collect();
-                if !keys.is_empty() {
-                    member
-                        .inbox
-                        .push(Invalidation::Keys(keys.into_iter().map(Key::from).collect()));
-                }
-            }
-        }
-    }
-
     fn evict(&mut self, keys_max: usize) {
         let len_max = self.len_max.unwrap_or(TABLE_LEN_MAX);
         while self.len > len_max || keys_max > 0 && self.readers.len() > keys_max {
@@ -211,21 +185,6 @@ impl Table {
             self.invalidate(&key, |_, _| true);
             self.evicted = key;
         }
-    }
-
-    fn leave(&mut self, token: u64) {
-        for key in self.members.remove(&token).into_iter().flat_map(|member| member.keys) {
-            (self.items, self.len) = (self.items - 1, self.len - key.len() - OVERHEAD);
-            let tokens = self.readers.get_mut(&key).expect("the key of a member has readers");
-            tokens.retain(|other| *other != token);
-            if tokens.is_empty() {
-                self.readers.remove(&key);
-            }
-        }
-        self.listeners.retain(|_, tokens| {
-            tokens.retain(|other| *other != token);
-            !tokens.is_empty()
-        });
     }
 }
 
@@ -259,7 +218,19 @@ impl Tracking {
 
     /// Removes a client with its keys and prefixes.
     pub fn leave(&self, token: u64) {
-        lock(&self.0).leave(token);
+        let table = &mut *lock(&self.0);
+        for key in table.members.remove(&token).into_iter().flat_map(|member| member.keys) {
+            (table.items, table.len) = (table.items - 1, table.len - key.len() - OVERHEAD);
+            let tokens = table.readers.get_mut(&key).expect("the key of a member has readers");
+            tokens.retain(|other| *other != token);
+            if tokens.is_empty() {
+                table.readers.remove(&key);
+            }
+        }
+        table.listeners.retain(|_, tokens| {
+            tokens.retain(|other| *other != token);
+            !tokens.is_empty()
+        });
     }
 
     /// Enters keys that a client is about to read, and evicts as [`limit`](Self::limit) does.
@@ -303,7 +274,27 @@ impl Tracking {
 
     /// Invalidates keys whose changes have become visible.
     pub(crate) fn report(&self, changes: &[KeyChange<'_>]) {
-        lock(&self.0).report(changes);
+        let table = &mut *lock(&self.0);
+        let is_told = |writer, token, member: &Member| writer != Some(token) || !member.ignores_own;
+
+        // A reader that ignores its own write stays in the table, because the same pipeline may
+        // have read the key again.
+        for (key, writer) in changes {
+            table.invalidate(key, |token, member| is_told(*writer, token, member));
+        }
+        for (prefix, tokens) in &table.listeners {
+            let matching: Vec<_> =
+                changes.iter().filter(|(key, _)| key.starts_with(prefix)).collect();
+            for token in tokens.iter().take_while(|_| !matching.is_empty()) {
+                let member = &table.members[token];
+                let told = matching.iter().filter(|(_, writer)| is_told(*writer, *token, member));
+                let keys: BTreeSet<&[u8]> = told.map(|(key, _)| *key).collect();
+                if !keys.is_empty() {
+                    let keys = keys.into_iter().map(Key::from).collect();
+                    member.inbox.push(Invalidation::Keys(keys));
+                }
+            }
+        }
     }
 
     /// Tells all clients to empty their caches.
@@ -320,10 +311,8 @@ impl Tracking {
     /// Returns the sizes of the table.
     pub fn counts(&self) -> TrackingCounts {
         let Table { members, readers, listeners, items, .. } = &*lock(&self.0);
-        let clients = members.len();
-        let keys = readers.len();
         let prefixes = listeners.len();
-        TrackingCounts { clients, keys, items: *items, prefixes }
+        TrackingCounts { clients: members.len(), keys: readers.len(), items: *items, prefixes }
     }
 }
 

@@ -188,8 +188,7 @@ impl Ledger {
             _ if !slots.is_subset(&self.open) => Answer::Busy,
             _ => {
                 let slots = slots.clone();
-                let stage = Stage::Copying;
-                self.outgoing = Some(Outgoing { id, slots, mover, stage });
+                self.outgoing = Some(Outgoing { id, slots, mover, stage: Stage::Copying });
                 Answer::Done
             }
         }
@@ -238,8 +237,7 @@ impl Ledger {
                 return Answer::Busy;
             }
             let slots = slots.clone();
-            let stage = Stage::Copying;
-            self.incoming.insert(source, Incoming { id, slots, pieces: 0, stage });
+            self.incoming.insert(source, Incoming { id, slots, pieces: 0, stage: Stage::Copying });
         }
         self.count_piece(piece);
         self.target_answer(piece)

@@ -3,7 +3,7 @@
 use strandline_engine::GroupId;
 use strandline_replication::cluster::SlotSet;
 
-use crate::error::{Closed, CommandError};
+use crate::error::{Closed, CommandError, refuse_if};
 
 /// The slots of one group of a sharded database.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,9 +38,7 @@ impl Ownership {
     /// Admits a key of `slot` to a request. `used` is the slot of the request's earlier keys.
     pub(crate) fn admit(&self, slot: u16, used: &mut Option<u16>) -> Result<(), CommandError> {
         // This comes first, because a redirection to the owner of a second slot would never end.
-        if used.is_some_and(|used| used != slot) {
-            return Err(CommandError::CrossSlot);
-        }
+        refuse_if(used.is_some_and(|used| used != slot), CommandError::CrossSlot)?;
         self.check(slot)?;
         *used = Some(slot);
         Ok(())

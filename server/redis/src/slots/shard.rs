@@ -30,9 +30,8 @@ pub(crate) struct Clearing {
 impl Shard {
     /// Returns the state of a new group, or `None` if its database is not sharded.
     pub(crate) fn new(slots: &SharedSlots) -> Option<Shard> {
-        let ledger = Ledger::default();
-        let ownership = Arc::new(ledger.ownership(slots.ownership()?.group));
-        Some(Shard { ledger: Arc::new(ledger), ownership, clearing: None })
+        let ownership = Arc::new(Ledger::default().ownership(slots.ownership()?.group));
+        Some(Shard { ledger: Arc::default(), ownership, clearing: None })
     }
 
     /// Whether a write to `slot` must be passed to the mover.

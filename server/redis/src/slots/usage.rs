@@ -103,10 +103,8 @@ impl UsageTable {
 
     /// Returns those of `slots` that have keys.
     pub(crate) fn within(&self, slots: &SlotSet) -> impl Iterator<Item = (u16, Usage)> {
-        slots
-            .ranges()
-            .flat_map(|range| self.slots.range(range))
-            .map(|(slot, usage)| (*slot, *usage))
+        let rows = slots.ranges().flat_map(|range| self.slots.range(range));
+        rows.map(|(slot, usage)| (*slot, *usage))
     }
 
     pub(crate) fn sum(&self, slots: &SlotSet) -> Usage {
