@@ -42,3 +42,4 @@ pub mod proxy;
 pub mod replicaof;
 pub mod runtime;
 mod sentinel;
+mod sync;

@@ -14,8 +14,9 @@ use strandline_node::clock::Randomness;
 use strandline_node::{GroupId, NodeId, service};
 
 use super::{Message, back_up, candidates, configured_url, groups, open_archiver, schedule};
-use crate::backup::state::{Backups, JobState, Summary, Task, TaskState, lock};
+use crate::backup::state::{Backups, JobState, Summary, Task, TaskState};
 use crate::config::backup_url;
+use crate::sync::lock;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A task is cancelled and forgotten when its job has not polled it for this long.

@@ -26,8 +26,9 @@ use strandline_node::backup::{self, Archive, Archiver, Created, Error, Progress,
 use strandline_node::{GroupId, Node, NodeId, clock, service};
 use strandline_replication::cluster::Health;
 
-use crate::backup::state::{Backups, Reporters, SharedArchiver, Status, lock};
+use crate::backup::state::{Backups, Reporters, SharedArchiver, Status};
 use crate::core::events::Event;
+use crate::sync::lock;
 use job::Poll;
 
 pub(crate) use schedule::{review, stop};

@@ -19,9 +19,10 @@ use super::{
     announce, back_up, candidates, check_complete, configured_url, groups, have_others_caught_up,
     open_archiver, prune, publish, publish_status, rivalry,
 };
-use crate::backup::state::{Age, Backups, Reporters, SharedArchiver, Status, Worker, lock};
+use crate::backup::state::{Age, Backups, Reporters, SharedArchiver, Status, Worker};
 use crate::core::Store;
 use crate::core::events::Event;
+use crate::sync::lock;
 
 /// How often a worker checks whether anything is due, and retries after a failure.
 const TICK: Duration = Duration::from_secs(1);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -12,6 +12,7 @@ use strandline_node::backup::{Archiver, Progress};
 use strandline_node::{GroupId, NodeId};
 
 use crate::core::{Core, Store};
+use crate::sync::lock;
 
 /// The state of a server's backups.
 #[derive(Debug)]
@@ -270,10 +271,6 @@ impl Drop for Worker {
     fn drop(&mut self) {
         self.progress.cancel();
     }
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

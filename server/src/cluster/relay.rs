@@ -12,7 +12,7 @@
 //! See `docs/format/joining.md` for the encoding.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use strandline_node::clock::Randomness;
@@ -20,6 +20,7 @@ use strandline_node::{Index, Node, NodeId, service};
 use strandline_redis::session::{Outlet, Topic};
 
 use crate::core::{Core, Store};
+use crate::sync::lock;
 
 /// The group, the index and the number of a message within its entry. The group is 0 for a message
 /// that no group has executed.
@@ -44,7 +45,7 @@ fn send(core: &Core, message: &[u8], includes_own: bool) {
     let Some((node, map)) = core.node().and_then(|node| Some((node, node.map()?))) else { return };
 
     // The lock keeps the messages in the order of their numbers.
-    let mut counts = core.relayed.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut counts = lock(&core.relayed);
     for peer in map.nodes.keys().filter(|peer| includes_own || **peer != node.id()) {
         let count = counts.entry(*peer).or_insert_with(|| [Randomness::new().draw(), 0]);
         count[1] += 1;
@@ -63,7 +64,7 @@ async fn repeat_counts(core: Weak<Core>, node: Node) {
     loop {
         tokio::time::sleep(COUNT_INTERVAL).await;
         let Some(core) = core.upgrade() else { return };
-        let counts = core.relayed.lock().unwrap_or_else(PoisonError::into_inner);
+        let counts = lock(&core.relayed);
         counts.iter().for_each(|(peer, count)| notify(&node, *peer, *count, &[]));
     }
 }
@@ -76,7 +77,7 @@ pub(crate) fn listen(core: &Arc<Core>, node: &Node) {
     let receiver = Mutex::new(Receiver::default());
     node.serve(service::PUBSUB, move |from, bytes| {
         if let Some(core) = core.upgrade() {
-            receiver.lock().unwrap_or_else(PoisonError::into_inner).receive(&core, from, &bytes);
+            lock(&receiver).receive(&core, from, &bytes);
         }
         std::future::ready(Ok(Vec::new()))
     });

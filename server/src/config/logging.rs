@@ -12,7 +12,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use tracing_subscriber::filter::LevelFilter;
@@ -20,6 +20,7 @@ use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::{Registry, fmt, reload};
 
 use crate::config::{Config, LogFormat, LogLevel};
+use crate::sync::lock;
 
 /// A thread waits this long for its message to be written, so that a crash rarely loses one.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(50);
@@ -41,8 +42,7 @@ static OUTPUT: OnceLock<Arc<Output>> = OnceLock::new();
 /// Fails if the log file cannot be opened or a subscriber is already installed.
 pub fn init(config: &Config) -> io::Result<()> {
     if let Some(path) = &config.logfile {
-        *FILE.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some((path.into(), open(path)?.into()));
+        *lock(&FILE) = Some((path.into(), open(path)?.into()));
     }
 
     let writer = Arc::new(Output::start(write)?);
@@ -73,7 +73,7 @@ pub fn set_level(config: &Config) {
 ///
 /// Fails if the file cannot be opened. The old file then stays in use.
 pub fn reopen() -> io::Result<()> {
-    if let Some((path, file)) = &mut *FILE.lock().unwrap_or_else(PoisonError::into_inner) {
+    if let Some((path, file)) = &mut *lock(&FILE) {
         *file = open(path)?.into();
     }
     Ok(())
@@ -104,8 +104,7 @@ fn level(config: &Config) -> LevelFilter {
 /// Writes to the log file, or to standard error if there is none.
 fn write(message: &[u8]) {
     // The thread that handles signals needs the lock, so it is not held during a write.
-    let file =
-        FILE.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(_, file)| file.clone());
+    let file = lock(&FILE).as_ref().map(|(_, file)| file.clone());
 
     // There is nowhere to report a failure, such as a full disk.
     let _ = match file {

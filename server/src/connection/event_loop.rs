@@ -20,7 +20,7 @@ use std::collections::HashMap;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -33,6 +33,7 @@ use crate::connection::mailbox::Mailbox;
 use crate::connection::{Connection, Server};
 use crate::core::client::Client;
 use crate::net::socket::Accepted;
+use crate::sync::lock;
 
 /// A busy thread flushes its appends after this many turns. A turn handles a few dozen requests.
 const TURNS_MAX: u32 = 4;
@@ -53,7 +54,7 @@ pub struct Inbox {
 impl Inbox {
     /// Hands a new connection to the thread.
     pub fn connect(&self, stream: Accepted, client: Arc<Client>) {
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner).push((stream, client));
+        lock(&self.connections).push((stream, client));
         self.mailbox.notify.notify_one();
     }
 }
@@ -255,10 +256,7 @@ impl EventLoop {
                 }
             }
         }
-        let connections = {
-            let mut waiting = self.inbox.connections.lock().unwrap_or_else(PoisonError::into_inner);
-            std::mem::take(&mut *waiting)
-        };
+        let connections = std::mem::take(&mut *lock(&self.inbox.connections));
         for (stream, client) in connections {
             self.begin(stream, client);
         }

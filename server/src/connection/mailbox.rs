@@ -1,10 +1,12 @@
 //! Carries the completions of writes from the group to an event loop.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use strandline_node::{Completion, CompletionSink};
 use tokio::sync::Notify;
+
+use crate::sync::lock;
 
 /// The completions that wait for one event loop. One wake-up serves all of them.
 #[derive(Debug, Default)]
@@ -37,24 +39,20 @@ impl Mailbox {
 
     /// Suppresses wake-ups until the next call of [`take`](Self::take).
     pub fn stay_awake(&self) {
-        self.lock().is_awake = true;
+        lock(&self.queue).is_awake = true;
     }
 
     /// Moves all completions to `into`.
     pub fn take(&self, into: &mut Vec<Completion>) {
-        let mut queue = self.lock();
+        let mut queue = lock(&self.queue);
         queue.is_awake = false;
         into.append(&mut queue.completions);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl CompletionSink for Mailbox {
     fn push(&self, completion: Completion) -> bool {
-        let mut queue = self.lock();
+        let mut queue = lock(&self.queue);
         queue.completions.push(completion);
         !queue.is_awake && queue.completions.len() == 1
     }

@@ -15,7 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use strandline_node::clock;
 use strandline_redis::acl::{self, DEFAULT_USER, Denied, SharedUsers, User, UserTable};
@@ -26,6 +26,7 @@ use strandline_redis::resp::Args;
 
 use super::client::{Client, Clients};
 use crate::config::{Config, ConfigError};
+use crate::sync::lock;
 
 /// The number of bytes of a key, channel or user name that the ACL log keeps.
 const LOGGED_LEN_MAX: usize = 256;
@@ -143,13 +144,13 @@ impl Users {
 
     /// Returns whether the replicated users may be missing or out of date.
     pub(crate) fn is_catching_up(&self) -> bool {
-        self.local().knowledge() != Knowledge::Current
+        lock(&self.local).knowledge() != Knowledge::Current
     }
 
     /// Records that the group of `machine` has confirmed a read. That ends the catch-up if it is
     /// the machine with the users.
     pub(crate) fn note_confirmed(&self, machine: &Arc<Shared>) {
-        let mut local = self.local();
+        let mut local = lock(&self.local);
         let has_users = local.machine.as_ref().is_some_and(|own| Arc::ptr_eq(own, machine));
         if has_users && local.knowledge() == Knowledge::Old {
             local.is_machine_current = true;
@@ -158,13 +159,13 @@ impl Users {
     }
 
     fn table(&self) -> UserTable {
-        self.local().table()
+        lock(&self.local).table()
     }
 
     /// Takes the `encoded` users of a `version` of the cluster map. `is_copy` says whether that map
     /// gives this node a replica with the original.
     pub(crate) fn follow_map(&self, version: u64, encoded: &[u8], is_copy: bool) {
-        let mut local = self.local();
+        let mut local = lock(&self.local);
         match &mut local.map {
             Some(known) if version <= known.version => return,
             Some(known) if known.encoded == encoded && known.is_copy == is_copy => {
@@ -191,12 +192,8 @@ impl Users {
         parts.map_or((name, None), |(user, database)| (user, Some(database)))
     }
 
-    fn local(&self) -> MutexGuard<'_, Local> {
-        self.local.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn change_local(&self, change: impl FnOnce(&mut Local)) {
-        change(&mut self.local());
+        change(&mut lock(&self.local));
         self.version.fetch_add(1, Ordering::Release);
     }
 
@@ -231,7 +228,7 @@ impl Users {
 
     /// Returns the user with this name.
     pub(crate) fn get(&self, name: &str) -> Option<Arc<User>> {
-        let from_file = self.local().file.get(name).cloned();
+        let from_file = lock(&self.local).file.get(name).cloned();
         let stored = from_file.or_else(|| self.table().get(name).cloned());
         if name != DEFAULT_USER || self.overrides_requirepass() {
             return stored;
@@ -245,14 +242,14 @@ impl Users {
 
     /// Returns all users, sorted by name.
     pub(crate) fn all(&self) -> Vec<Arc<User>> {
-        let mut names: BTreeSet<String> = self.local().file.keys().cloned().collect();
+        let mut names: BTreeSet<String> = lock(&self.local).file.keys().cloned().collect();
         names.extend(self.table().names().chain([DEFAULT_USER]).map(str::to_owned));
         names.iter().filter_map(|name| self.get(name)).collect()
     }
 
     /// Returns whether `aclfile` defines this user.
     pub(crate) fn is_from_file(&self, name: &str) -> bool {
-        self.local().file.contains_key(name)
+        lock(&self.local).file.contains_key(name)
     }
 
     /// Returns whether a cluster node should apply all committed entries before it runs this
@@ -275,7 +272,7 @@ impl Users {
 
     /// Returns the rule that adds the password in `requirepass`, if that is set.
     pub(crate) fn requirepass_rule(&self) -> Option<String> {
-        self.local().password_rule.clone()
+        lock(&self.local).password_rule.clone()
     }
 
     /// Returns whether `ACL SETUSER` has set the passwords of `default`, which disables
@@ -327,12 +324,12 @@ impl Users {
 
     /// Returns the ACL log, newest entry first.
     pub(crate) fn log(&self) -> MutexGuard<'_, VecDeque<Denial>> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.log)
     }
 
     pub(crate) fn record(&self, reason: &'static str, object: &[u8], user: &[u8], client: &Client) {
         let [object, user] = [object, user].map(|bytes| &bytes[..bytes.len().min(LOGGED_LEN_MAX)]);
-        let len_max = self.local().log_len_max;
+        let len_max = lock(&self.local).log_len_max;
         let client = client.line(None);
         let mut log = self.log();
         let same = |old: &Denial| (old.reason, &*old.object, &*old.user) == (reason, object, user);
@@ -445,7 +442,7 @@ impl Login {
         }
 
         // This comes before the lookup, so the user is at least as current as it says.
-        let local = users.local();
+        let local = lock(&users.local);
         let was_verified = self.is_verified && previous >= local.joined_version;
         self.knowledge = local.knowledge();
         drop(local);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use strandline_node::clock;
 use strandline_redis::acl::{DEFAULT_USER, User};
@@ -11,6 +11,7 @@ use strandline_redis::session::{Inbox, Waiter};
 use tokio::task::AbortHandle;
 
 use crate::net::socket::Address;
+use crate::sync::lock;
 
 /// The names that a client has set for itself.
 #[derive(Clone, Debug, Default)]
@@ -268,11 +269,6 @@ impl Clients {
     pub fn all(&self) -> Vec<Arc<Client>> {
         lock(&self.by_id).values().cloned().collect()
     }
-}
-
-/// Ignores poisoning, because no panic can leave the guarded data inconsistent.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The options of `CLIENT TRACKING ON`, other than the prefixes.

@@ -21,7 +21,7 @@ pub use stores::{Store, Stores};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, Weak};
+use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockReadGuard, Weak};
 use std::time::{Duration, Instant};
 
 use strandline_node::clock::{self, Randomness};
@@ -44,6 +44,7 @@ use crate::core::shutdown::Shutdown;
 use crate::core::stats::{SlowCommand, SlowLog, Stats};
 use crate::core::stores::Role;
 use crate::net::addresses::{allows_open_access, is_reachable};
+use crate::sync::{lock, read, write};
 
 /// The bytes that one permit of [`Core::in_flight`] represents.
 pub const PERMIT_LEN: usize = 1024;
@@ -289,7 +290,7 @@ impl Core {
     /// Returns the current cluster map together with the leaders of the groups.
     pub fn routing(&self) -> Arc<Routing> {
         let parts = self.node().and_then(|node| Some((node.map()?, node.liveness())));
-        let mut routing = self.routing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut routing = lock(&self.routing);
         if let Some((map, liveness)) =
             parts.filter(|(map, liveness)| !routing.is_from(map, liveness))
         {
@@ -349,7 +350,7 @@ impl Core {
         if database == DEFAULT_DATABASE {
             return self.broker.clone();
         }
-        let mut brokers = self.brokers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut brokers = lock(&self.brokers);
         brokers.retain(|_, broker| broker.strong_count() > 0);
         brokers.get(database).and_then(Weak::upgrade).unwrap_or_else(|| {
             let broker = Arc::<Broker>::default();
@@ -362,7 +363,7 @@ impl Core {
 
     /// Returns the subscriptions in each database that this node uses.
     pub(crate) fn brokers(&self) -> Vec<(String, Arc<Broker>)> {
-        let named = self.brokers.lock().unwrap_or_else(PoisonError::into_inner);
+        let named = lock(&self.brokers);
         let named =
             named.iter().filter_map(|(name, broker)| Some((name.clone(), broker.upgrade()?)));
         named.chain([(DEFAULT_DATABASE.to_owned(), self.broker.clone())]).collect()
@@ -370,7 +371,7 @@ impl Core {
 
     /// Returns the current `client-output-buffer-limit`.
     pub(crate) fn output_limits(&self) -> OutputLimits {
-        *self.live.output_limits.read().unwrap_or_else(PoisonError::into_inner)
+        *read(&self.live.output_limits)
     }
 
     fn limit_queues(&self, broker: &Broker) {
@@ -420,7 +421,7 @@ impl Core {
 
     /// Returns the current settings. `CONFIG SET` waits for the guard, so do not keep it.
     pub fn config(&self) -> RwLockReadGuard<'_, Config> {
-        self.config.read().unwrap_or_else(PoisonError::into_inner)
+        read(&self.config)
     }
 
     /// Applies all changes of a `CONFIG SET`, or none. `accept` gets the current and the new
@@ -430,7 +431,7 @@ impl Core {
         changes: &[(String, String)],
         accept: impl FnOnce(&Config, &Config) -> Result<(), ConfigError>,
     ) -> Result<(), ConfigError> {
-        let mut current = self.config.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = write(&self.config);
         let changed = current.with_changes(changes)?;
         if changes.iter().any(|(name, _)| name.eq_ignore_ascii_case("requirepass")) {
             self.check_requirepass(&changed)?;
@@ -457,8 +458,7 @@ impl Core {
         live.tracked_keys_max.store(config.tracking_table_max_keys, Ordering::Relaxed);
         live.splits_mset.store(config.forward_split_mset, Ordering::Relaxed);
         live.stale_read_max_us.store(config.stale_read_max_ms * 1000, Ordering::Relaxed);
-        *live.output_limits.write().unwrap_or_else(PoisonError::into_inner) =
-            config.client_output_buffer_limit;
+        *write(&live.output_limits) = config.client_output_buffer_limit;
 
         self.client_memory.set_budget(config.bytes_of(config.maxmemory_clients));
         self.brokers().iter().for_each(|(_, broker)| self.limit_queues(broker));
@@ -588,11 +588,11 @@ impl Core {
 
     /// Records the listening addresses.
     pub fn set_addresses(&self, addresses: Vec<SocketAddr>) {
-        *self.addresses.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
+        *lock(&self.addresses) = addresses;
     }
 
     /// Returns the listening addresses.
     pub fn addresses(&self) -> Vec<SocketAddr> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.addresses).clone()
     }
 }

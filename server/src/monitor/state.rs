@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
@@ -16,6 +16,7 @@ use crate::core::Core;
 use crate::core::events::Mode;
 use crate::proxy::Breakers;
 use crate::replicaof::Replicaof;
+use crate::sync::lock;
 
 /// A connection thread that has not run for this long is stuck.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
@@ -63,7 +64,7 @@ impl Monitor {
     }
 
     pub(crate) fn observed(&self) -> MutexGuard<'_, Observed> {
-        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.observed)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use strandline_node::breaker::CircuitBreaker;
@@ -10,6 +10,7 @@ use strandline_node::clock;
 
 use crate::core::Core;
 use crate::net::socket::Stream;
+use crate::sync::lock;
 
 /// The time between two attempts to connect to a node that keeps failing.
 const BREAKER_COOLDOWN: Duration = Duration::from_millis(100);
@@ -24,18 +25,18 @@ pub struct Breakers(Mutex<Failing>);
 
 impl Breakers {
     pub(crate) fn allows(&self, address: &str, is_tls: bool) -> bool {
-        let mut failing = self.failing();
+        let mut failing = lock(&self.0);
         let breaker = failing.get_mut(&(address.to_owned(), is_tls));
         breaker.is_none_or(|breaker| breaker.check(clock::steady_us()).is_ok())
     }
 
     /// Returns whether the last attempt to connect has failed.
     pub(crate) fn has_failed(&self, address: &str, is_tls: bool) -> bool {
-        self.failing().contains_key(&(address.to_owned(), is_tls))
+        lock(&self.0).contains_key(&(address.to_owned(), is_tls))
     }
 
     pub(crate) fn record(&self, address: &str, is_tls: bool, has_succeeded: bool) {
-        let mut failing = self.failing();
+        let mut failing = lock(&self.0);
         let port = (address.to_owned(), is_tls);
         if has_succeeded {
             failing.remove(&port);
@@ -44,10 +45,6 @@ impl Breakers {
             let breaker = breaker.or_insert_with(|| CircuitBreaker::new(BREAKER_COOLDOWN));
             breaker.record(false, clock::steady_us());
         }
-    }
-
-    fn failing(&self) -> MutexGuard<'_, Failing> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

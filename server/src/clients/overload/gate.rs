@@ -12,6 +12,7 @@ use std::time::Duration;
 use super::Overload;
 use super::rate_limit::Limit;
 use super::shedder::{OVERLOAD_FACTOR, Round, STANDING_US};
+use crate::sync::lock;
 
 /// The longest that a rate limit delays a command. Beyond that, the command is rejected.
 const DELAY_MAX_US: u64 = 50_000;
@@ -202,7 +203,7 @@ impl Gate {
             != (version, user, named_database, database)
         {
             let name = named_database.map_or_else(|| database.to_string(), str::to_owned);
-            let limits = self.overload.limits().limits.find(user, &name);
+            let limits = lock(&self.overload.limits).limits.find(user, &name);
             let user = user.to_owned();
             let named_database = named_database.map(str::to_owned);
             self.cached = CachedLimits { version, user, named_database, database, limits };

@@ -18,12 +18,13 @@ mod shedder;
 #[cfg(test)]
 mod tests;
 
+use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::config::{Config, Rates};
 use crate::core::stats::histogram::AtomicHistogram;
+use crate::sync::lock;
 use shedder::{Round, Shedder};
 
 pub use gate::{Account, Gate, Verdict};
@@ -92,7 +93,7 @@ impl Overload {
     pub fn configure(&self, config: &Config) {
         self.target_us.store(config.admission_target_ms * 1000, Relaxed);
         let settings = [config.user_rate_limits.clone(), config.database_rate_limits.clone()];
-        let mut current = self.limits();
+        let mut current = lock(&self.limits);
         // A change of another setting must not refill the buckets.
         if current.settings != settings {
             let limits = RateLimits::new(&config.user_rate_limits, &config.database_rate_limits);
@@ -125,7 +126,7 @@ impl Overload {
 
     fn advance(&self, now_us: u64, round: Option<Round>) {
         let target_us = self.round_target_us();
-        let mut shedder = self.shedder.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shedder = lock(&self.shedder);
         if let Some(round) = round {
             shedder.observe(round, target_us);
         }
@@ -133,9 +134,5 @@ impl Overload {
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "0 to RANKS")]
         let shed_from = shedder.share().map(|share| (share * f64::from(RANKS)) as u32);
         self.shed_from.store(shed_from.unwrap_or(u32::MAX), Relaxed);
-    }
-
-    fn limits(&self) -> MutexGuard<'_, ConfiguredLimits> {
-        self.limits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -5,9 +5,10 @@
 //! still served, and a reply can be charged after its size is known.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use crate::config::Rates;
+use crate::sync::lock;
 
 /// An idle client may send this much of its rate at once.
 const BURST_US: u64 = 100_000;
@@ -43,18 +44,14 @@ impl Limit {
 
     /// Returns how long the next command has to wait, in microseconds.
     pub(super) fn wait_us(&self, now_us: u64) -> u64 {
-        let [commands, bytes] = *self.lock();
+        let [commands, bytes] = *lock(&self.0);
         commands.wait_us(now_us).max(bytes.wait_us(now_us))
     }
 
     pub(super) fn spend(&self, commands: u64, bytes: usize, now_us: u64) {
-        let mut buckets = self.lock();
+        let mut buckets = lock(&self.0);
         buckets[0].spend(commands, now_us);
         buckets[1].spend(u64::try_from(bytes).unwrap_or(u64::MAX), now_us);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, [Bucket; 2]> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use strandline_node::clock::Randomness;
@@ -22,6 +22,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::core::Core;
+use crate::sync::lock;
 
 /// A poll is answered after this long even if nothing has changed.
 const POLL_WAIT: Duration = Duration::from_millis(500);
@@ -43,11 +44,6 @@ pub(crate) struct Feeds {
     database: String,
     /// Whether all of them have been opened at least once.
     are_open: AtomicBool,
-}
-
-/// Ignores poisoning, because no panic can leave the guarded data inconsistent.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the feeds of a database, which run until the last reference is dropped. A server that

@@ -1,11 +1,12 @@
 //! The way of a server into its cluster.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use strandline_node::Joining;
 
 use super::membership_file::{Membership, MembershipFile};
+use crate::sync::lock;
 
 /// The state with which a server founds or joins a cluster.
 #[derive(Debug)]
@@ -41,14 +42,14 @@ impl Forming {
     /// Returns a copy of the saved state, unless the node has the setting `join`.
     pub(crate) fn get(&self) -> Option<Membership> {
         let (_, membership) = self.saved.as_ref()?;
-        Some(membership.lock().unwrap_or_else(PoisonError::into_inner).clone())
+        Some(lock(membership).clone())
     }
 
     /// Replaces the saved state durably. The caller holds [`turn`](Self::turn).
     pub(crate) fn set(&self, changed: Membership) -> Result<(), String> {
         let (file, membership) = self.saved.as_ref().expect("the caller has read the state");
         file.save(&changed).map_err(|error| format!("cannot save the change: {error}"))?;
-        *membership.lock().unwrap_or_else(PoisonError::into_inner) = changed;
+        *lock(membership) = changed;
         Ok(())
     }
 }

@@ -6,9 +6,10 @@ pub(crate) mod membership_file;
 mod moves;
 
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::core::Core;
+use crate::sync::lock;
 
 pub(crate) use forming::Forming;
 pub(crate) use hints::Hints;
@@ -45,6 +46,6 @@ impl ClusterState {
 
     /// Locks the state of the `CLUSTER` command.
     pub(crate) fn hints(&self) -> MutexGuard<'_, Hints> {
-        self.hints.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.hints)
     }
 }

@@ -11,11 +11,13 @@
 mod event;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use serde::{Deserialize, Serialize};
 use strandline_node::clock::{self, Randomness};
 use tokio::sync::broadcast;
+
+use crate::sync::lock;
 
 pub use event::{Event, Mode, Severity};
 
@@ -113,12 +115,12 @@ impl Default for Events {
 impl Events {
     /// Logs an event and sends it to the subscribers, unless it begins a condition that is open.
     pub fn emit(&self, event: Event) {
-        self.publish(self.lock(), event);
+        self.publish(lock(&self.state), event);
     }
 
     /// Like [`emit`](Self::emit), but also drops the ending of a condition that is not open.
     pub fn emit_change(&self, event: Event) {
-        let state = self.lock();
+        let state = lock(&self.state);
         let is_open = |name: String| state.conditions.get(&name).is_some_and(Record::begins);
         if event.severity() > Severity::Info || event.condition().is_none_or(is_open) {
             self.publish(state, event);
@@ -155,34 +157,30 @@ impl Events {
 
     /// Adds the events of other nodes to the history. Known events are ignored.
     pub fn merge(&self, records: impl IntoIterator<Item = Record>) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         records.into_iter().for_each(|record| state.insert(record));
     }
 
     /// Returns everything that another node should [merge](Self::merge).
     pub fn known(&self) -> Vec<Record> {
-        let state = self.lock();
+        let state = lock(&self.state);
         let older = state.conditions.values().filter(|record| !state.recent.contains(record));
         older.chain(&state.recent).cloned().collect()
     }
 
     /// Returns the history, newest first.
     pub fn recent(&self) -> Vec<Record> {
-        self.lock().recent.iter().rev().cloned().collect()
+        lock(&self.state).recent.iter().rev().cloned().collect()
     }
 
     /// Returns the events that began the open conditions.
     pub fn open(&self) -> Vec<Record> {
-        self.lock().conditions.values().filter(|record| record.begins()).cloned().collect()
+        lock(&self.state).conditions.values().filter(|record| record.begins()).cloned().collect()
     }
 
     /// Sets the id of this node, which later events carry.
     pub fn set_reporter(&self, node: u64) {
-        self.lock().reporter = node;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, EventLog> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state).reporter = node;
     }
 }
 

@@ -10,7 +10,7 @@
 //! Nothing here is durable or decides where data is. See `docs/format/peer-protocol.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -26,6 +26,7 @@ use tokio::time::{sleep, timeout};
 use crate::config::split_address;
 use crate::core::Core;
 use crate::core::stats::figures::{self, Figures};
+use crate::sync::lock;
 
 /// A long poll is answered after this time at the latest, well within the limit of a request.
 const POLL_MAX: Duration = Duration::from_secs(5);
@@ -91,13 +92,13 @@ impl Peers {
 
     /// Returns whether [`address`](Self::address) knows the ports of a node.
     pub(crate) fn knows(&self, node: NodeId) -> bool {
-        self.ports().contains_key(&node)
+        lock(&self.ports).contains_key(&node)
     }
 
     /// Returns the address of a node for a client that uses TLS or does not. An `announced` port on
     /// which the node does not listen is translated by the network, and is left as it is.
     pub(crate) fn address(&self, node: NodeId, announced: &str, is_tls: bool) -> String {
-        let Ports { plain, tls } = self.ports().get(&node).copied().unwrap_or_default();
+        let Ports { plain, tls } = lock(&self.ports).get(&node).copied().unwrap_or_default();
         let (other, wanted) = if is_tls { (plain, tls) } else { (tls, plain) };
         let fits_other = split_address(announced).is_some_and(|(_, port)| port == other);
         match announced.rsplit_once(':') {
@@ -116,10 +117,6 @@ impl Peers {
         });
         found.map(|(id, _)| *id)
     }
-
-    fn ports(&self) -> MutexGuard<'_, BTreeMap<NodeId, Ports>> {
-        self.ports.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 fn own_ports(core: &Core) -> Ports {
@@ -129,7 +126,7 @@ fn own_ports(core: &Core) -> Ports {
 
 /// Starts to answer the other nodes, and to follow them.
 pub(crate) fn attach(core: &Arc<Core>, node: &Node) {
-    core.peers.ports().insert(node.id(), own_ports(core));
+    lock(&core.peers.ports).insert(node.id(), own_ports(core));
 
     let weak = Arc::downgrade(core);
     node.serve(service::CLIENTS, move |_, request| answer(weak.clone(), request));
@@ -228,7 +225,7 @@ async fn follow(core: Weak<Core>, node: Node, peer: NodeId) {
 
         let mut pause = Duration::ZERO;
         let subscriptions = if let Some(update) = update {
-            core.peers.ports().insert(peer, update.ports);
+            lock(&core.peers.ports).insert(peer, update.ports);
             known = update.version;
             update.subscriptions
         } else {

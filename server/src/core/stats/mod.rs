@@ -7,7 +7,7 @@ pub mod latency;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use strandline_redis::commands::table::{COMMANDS, own_name};
@@ -15,6 +15,7 @@ use strandline_redis::state::reader::Lookups;
 
 use self::latency::{Histogram, Spikes};
 use crate::config::{self, backup_url};
+use crate::sync::lock;
 
 /// The most error codes that are counted separately, as in Redis. Scripts can invent any number.
 const ERROR_CODES_MAX: usize = 128;
@@ -160,7 +161,7 @@ impl Stats {
 
     /// Locks the numbers of error replies by their code.
     pub fn error_codes(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
-        self.error_codes.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.error_codes)
     }
 
     /// Returns the total number of commands called.
@@ -179,12 +180,12 @@ impl Stats {
 
     /// Locks the history of commands that exceeded `latency-monitor-threshold`.
     pub fn spikes(&self) -> MutexGuard<'_, Spikes> {
-        self.spikes.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.spikes)
     }
 
     /// Locks the slow log.
     pub fn slow(&self) -> MutexGuard<'_, SlowLog> {
-        self.slow.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.slow)
     }
 }
 

@@ -4,10 +4,12 @@ mod role;
 mod store;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, RwLock};
 
 use strandline_engine::View;
 use strandline_node::GroupId;
+
+use crate::sync::{read, write};
 
 pub(crate) use role::Role;
 pub use role::admission_flags;
@@ -22,28 +24,28 @@ pub struct Stores {
 impl Stores {
     /// Returns the store of a group.
     pub fn get(&self, id: GroupId) -> Option<Arc<Store>> {
-        self.read().get(&id).cloned()
+        read(&self.all).get(&id).cloned()
     }
 
     /// Returns all stores, in the order of their group ids.
     pub fn all(&self) -> Vec<Arc<Store>> {
-        self.read().values().cloned().collect()
+        read(&self.all).values().cloned().collect()
     }
 
     /// Adds the store of a replica that has been opened.
     pub fn insert(&self, store: Arc<Store>) {
-        self.all.write().unwrap_or_else(PoisonError::into_inner).insert(store.id(), store);
+        write(&self.all).insert(store.id(), store);
     }
 
     /// Removes the store of a replica that is about to be closed.
     pub fn remove(&self, id: GroupId) {
-        self.all.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        write(&self.all).remove(&id);
     }
 
     /// Passes the submitted proposals of every store on to its log.
     pub fn flush(&self) {
         // A flush may execute requests, which must not happen under the lock.
-        let stores = self.read();
+        let stores = read(&self.all);
         let unflushed = stores.values().filter(|store| store.group().has_unflushed());
         let unflushed: Vec<_> = unflushed.cloned().collect();
         drop(stores);
@@ -54,11 +56,7 @@ impl Stores {
     /// Delivers the finished writes of a log that the connection threads drive. Returns whether they
     /// must then [`flush`](Self::flush).
     pub(crate) fn poll_completions(&self) -> bool {
-        self.read().values().any(|store| store.group().poll_completions())
-    }
-
-    fn read(&self) -> RwLockReadGuard<'_, BTreeMap<GroupId, Arc<Store>>> {
-        self.all.read().unwrap_or_else(PoisonError::into_inner)
+        read(&self.all).values().any(|store| store.group().poll_completions())
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use strandline_disk::{Disk, SyncMethod};
@@ -15,6 +15,7 @@ use strandline_redis::executor::machine::Shared;
 use strandline_redis::request::{self, Envelope};
 
 use super::{Role, admission_flags};
+use crate::sync::lock;
 
 /// How long housekeeping waits for one of its entries before it attends to its other duties.
 const HOUSEKEEPING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -162,25 +163,24 @@ impl Store {
 
     /// Returns the backlogs of deletion that are not empty, and when they were measured.
     pub fn deletions(&self) -> (Vec<Deletion>, Instant) {
-        self.deletions.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.deletions).clone()
     }
 
     /// Replaces the backlogs of deletion with a new measurement.
     pub fn set_deletions(&self, deletions: Vec<Deletion>) {
-        *self.deletions.lock().unwrap_or_else(PoisonError::into_inner) =
-            (deletions, Instant::now());
+        *lock(&self.deletions) = (deletions, Instant::now());
     }
 
     /// Registers an export, until it drops the time of its last progress.
     pub(crate) fn watch_export(&self, progressed_us: &Arc<AtomicU64>) {
-        let mut exports = self.exports.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut exports = lock(&self.exports);
         exports.retain(|export| export.strong_count() > 0);
         exports.push(Arc::downgrade(progressed_us));
     }
 
     /// Returns the time since which some running export has made no progress, on the steady clock.
     pub(crate) fn exports_progressed_us(&self) -> Option<u64> {
-        let exports = self.exports.lock().unwrap_or_else(PoisonError::into_inner);
+        let exports = lock(&self.exports);
         exports.iter().filter_map(Weak::upgrade).map(|time| time.load(Ordering::Relaxed)).min()
     }
 

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Extension;
@@ -21,6 +21,7 @@ use strandline_redis::session::OwnedArgs;
 use super::Site;
 use crate::core::auth::Users;
 use crate::net::addresses::allows_open_access;
+use crate::sync::lock;
 
 /// Each failed login counts against its address for this long, after the earlier ones.
 const PENALTY: Duration = Duration::from_secs(1);
@@ -77,7 +78,7 @@ pub(super) async fn require(
     let is_allowed = if is_open || !site.is_public && names_this_machine(headers) {
         Some(true)
     } else if headers.contains_key(AUTHORIZATION) {
-        let mut penalties = site.penalties.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut penalties = lock(&site.penalties);
         penalties.attempt(remote, Instant::now(), || has_login(&monitor.core.users, headers))
     } else {
         Some(false)

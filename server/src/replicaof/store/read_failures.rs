@@ -5,11 +5,12 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use strandline_engine::Error;
 
 use crate::config::quoted;
+use crate::sync::lock;
 
 /// The most files reported. `strandline verify` lists all corrupt files.
 const FILES_MAX: usize = 16;
@@ -42,7 +43,7 @@ impl ReadFailures {
             ) => path.clone(),
             _ => PathBuf::new(),
         };
-        let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reported = lock(&self.reported);
         reported.len() < FILES_MAX && reported.insert(path)
     }
 }

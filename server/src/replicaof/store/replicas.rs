@@ -4,11 +4,13 @@
 //! in it for a while, and the log is retained for it during that time.
 
 use std::collections::VecDeque;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use strandline_engine::{Db, Index};
+
+use crate::sync::lock;
 
 /// The most replicas that are remembered. A new one displaces the one that has been disconnected
 /// longest.
@@ -112,14 +114,9 @@ pub struct Replicas {
 }
 
 impl Replicas {
-    fn lock(&self) -> MutexGuard<'_, Vec<ReplicaInfo>> {
-        // A panic cannot leave the list inconsistent.
-        self.list.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns all remembered replicas, in the order in which they first connected.
     pub fn all(&self) -> Vec<ReplicaInfo> {
-        self.lock().clone()
+        lock(&self.list).clone()
     }
 
     /// Registers a replica that has the log up to `durable`. `last` is this node's durable index.
@@ -140,10 +137,10 @@ impl Replicas {
                 && replica.is_responsive(Instant::now(), RESPONSIVE_WITHIN)
         };
         let is_same = |replica: &&ReplicaInfo| replica.node == node;
-        let full_sync = self.lock().iter().find(is_same).and_then(|replica| replica.full_sync);
+        let full_sync = lock(&self.list).iter().find(is_same).and_then(|replica| replica.full_sync);
         let full_sync = full_sync.map(|sync| FullSync { goal: sync.goal.min(last), ..sync });
 
-        if let Some(other) = self.lock().iter().find(is_other)
+        if let Some(other) = lock(&self.list).iter().find(is_other)
             && !self.has_warned.swap(true, Ordering::Relaxed)
         {
             tracing::warn!(
@@ -187,7 +184,7 @@ impl Replicas {
 
     /// Records that `len` more bytes of its checkpoint have been sent to a replica.
     pub fn count_sent(&self, node: u128, len: u64) {
-        let mut list = self.lock();
+        let mut list = lock(&self.list);
         let replica = list.iter_mut().find(|replica| replica.node == node);
         if let Some(sync) = replica.and_then(|replica| replica.full_sync.as_mut()) {
             sync.sent += len;
@@ -195,7 +192,7 @@ impl Replicas {
     }
 
     fn put(&self, replica: ReplicaInfo) {
-        let mut list = self.lock();
+        let mut list = lock(&self.list);
         match list.iter_mut().find(|other| other.node == replica.node) {
             Some(other) => *other = replica,
             None => {
@@ -211,7 +208,7 @@ impl Replicas {
 
     /// Records an acknowledgement. Returns false if a newer connection has superseded this one.
     pub fn heard(&self, connection: u64, durable: Index) -> bool {
-        let mut list = self.lock();
+        let mut list = lock(&self.list);
         let Some(replica) = list.iter_mut().find(|replica| replica.connection == Some(connection))
         else {
             return false;
@@ -223,7 +220,7 @@ impl Replicas {
 
     /// Marks a replica as disconnected.
     pub fn end(&self, connection: u64) {
-        let mut list = self.lock();
+        let mut list = lock(&self.list);
         for replica in list.iter_mut().filter(|replica| replica.connection == Some(connection)) {
             replica.connection = None;
         }
@@ -231,7 +228,7 @@ impl Replicas {
 
     /// Records that a replica no longer follows this node. Its log stays, in case it returns.
     pub fn leave(&self, node: u128) {
-        let mut list = self.lock();
+        let mut list = lock(&self.list);
         list.iter_mut()
             .filter(|replica| replica.node == node)
             .for_each(|replica| replica.has_left = true);
@@ -256,7 +253,7 @@ impl Replicas {
     /// Ends the full syncs of the replicas that have caught up and need no `flushed` entry. Returns
     /// the replica that is furthest behind among those that are still in one.
     pub(super) fn oldest_in_full_sync(&self, flushed: Index) -> Option<ReplicaInfo> {
-        let mut list = self.lock();
+        let mut list = lock(&self.list);
         for replica in list.iter_mut() {
             replica.full_sync.take_if(|sync| replica.durable >= sync.goal.max(flushed));
         }
@@ -267,24 +264,25 @@ impl Replicas {
 
     /// Forgets the disconnected replicas.
     pub fn forget_absent(&self) {
-        self.lock().retain(ReplicaInfo::is_online);
+        lock(&self.list).retain(ReplicaInfo::is_online);
     }
 
     /// Counts the connected replicas that have the log on disk up to `index`.
     pub fn having(&self, index: Index) -> usize {
-        self.lock().iter().filter(|replica| replica.is_online() && replica.durable >= index).count()
+        let list = lock(&self.list);
+        list.iter().filter(|replica| replica.is_online() && replica.durable >= index).count()
     }
 
     /// Counts the connected replicas that have acknowledged within `lag_max`.
     pub fn responsive(&self, lag_max: Duration) -> usize {
         let now = Instant::now();
-        self.lock().iter().filter(|replica| replica.is_responsive(now, lag_max)).count()
+        lock(&self.list).iter().filter(|replica| replica.is_responsive(now, lag_max)).count()
     }
 
     /// Returns the responsive replica with the least lag. Being connected is not enough, because a
     /// connection outlives a power failure for a while.
     pub fn nearest(&self) -> Option<ReplicaInfo> {
-        let list = self.lock();
+        let list = lock(&self.list);
         let now = Instant::now();
         let there = list.iter().filter(|replica| replica.is_responsive(now, RESPONSIVE_WITHIN));
         there.max_by_key(|replica| replica.durable).cloned()
@@ -293,7 +291,7 @@ impl Replicas {
     /// Records the end of the log, and forgets the samples that all replicas have passed.
     pub fn sample(&self, end: LogEnd) {
         let needed = self.needed().unwrap_or(Index(u64::MAX));
-        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples = lock(&self.samples);
         if samples.back().is_none_or(|newest| newest.last < end.last) {
             samples.push_back(end);
         }
@@ -309,7 +307,7 @@ impl Replicas {
     /// Estimates the lag of a replica that has the log up to `durable`, given its present `end`.
     pub fn lag(&self, durable: Index, end: LogEnd) -> Lag {
         let entries = end.last.0.saturating_sub(durable.0);
-        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples = lock(&self.samples);
         let lacked = samples.partition_point(|sample| sample.last <= durable);
         let Some(base) = samples.get(lacked.saturating_sub(1)).filter(|_| entries > 0) else {
             return Lag { entries, ..Lag::default() };
@@ -323,7 +321,7 @@ impl Replicas {
 
     /// Returns the first entry that some replica lacks, or `None` if there are no replicas.
     pub fn needed(&self) -> Option<Index> {
-        self.lock().iter().map(|replica| Index(replica.durable.0 + 1)).min()
+        lock(&self.list).iter().map(|replica| Index(replica.durable.0 + 1)).min()
     }
 }
 
@@ -427,9 +425,9 @@ mod tests {
         let node = |replicas: &Replicas| replicas.nearest().map(|replica| replica.node);
         assert_eq!(node(&replicas), Some(100));
         let long_ago = Instant::now().checked_sub(2 * RESPONSIVE_WITHIN).unwrap();
-        replicas.lock()[0].heard = long_ago;
+        lock(&replicas.list)[0].heard = long_ago;
         assert_eq!(node(&replicas), Some(200));
-        replicas.lock()[1].heard = long_ago;
+        lock(&replicas.list)[1].heard = long_ago;
         assert_eq!(node(&replicas), None);
     }
 
@@ -454,7 +452,7 @@ mod tests {
             replicas.expected().iter().map(|replica| (replica.node, replica.is_alive())).collect()
         };
         begin(&replicas, 1, 100, 5);
-        replicas.lock()[0].heard = Instant::now().checked_sub(2 * SILENCE_MAX).unwrap();
+        lock(&replicas.list)[0].heard = Instant::now().checked_sub(2 * SILENCE_MAX).unwrap();
         assert_eq!(expected(), [(100, false)]);
 
         begin(&replicas, 2, 200, 5);

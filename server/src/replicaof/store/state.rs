@@ -19,6 +19,7 @@ use super::state_file::{Content, StateFile};
 use super::timeline::{Timeline, TimelineHistory};
 use crate::config::Target;
 use crate::core::stores::admission_flags;
+use crate::sync::lock;
 
 mod begin;
 
@@ -113,14 +114,9 @@ impl ReplicationState {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        // A panic cannot leave this state inconsistent.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes the lock under which the follower and housekeeping append.
     pub fn appending(&self) -> MutexGuard<'_, ()> {
-        self.appending.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.appending)
     }
 
     /// Returns the current [`admission_flags`](mod@admission_flags).
@@ -139,33 +135,33 @@ impl ReplicationState {
 
     /// Returns the primary that this node follows, or `None` if it is a primary.
     pub fn follows(&self) -> Option<Target> {
-        self.lock().follows().cloned()
+        lock(&self.inner).follows().cloned()
     }
 
     /// Returns this node's id.
     pub fn node(&self) -> u128 {
-        self.lock().file.get().node
+        lock(&self.inner).file.get().node
     }
 
     /// Returns the last password that was given for a primary.
     pub fn password(&self) -> String {
-        self.lock().file.get().password.clone()
+        lock(&self.inner).file.get().password.clone()
     }
 
     /// Returns the timeline history of the log.
     pub fn history(&self) -> Arc<TimelineHistory> {
-        self.lock().history.clone()
+        lock(&self.inner).history.clone()
     }
 
     /// Returns the state of the connection to the primary.
     pub fn link(&self) -> LinkState {
-        self.lock().link.clone()
+        lock(&self.inner).link.clone()
     }
 
     /// Returns this node's `run_id` and those of the servers above it, as far as they are known,
     /// separated by commas.
     pub fn path(&self, run_id: &str) -> String {
-        let inner = self.lock();
+        let inner = lock(&self.inner);
         let above = inner.path.iter().map(String::as_str);
         std::iter::once(run_id).chain(above).take(PATH_LEN_MAX).collect::<Vec<_>>().join(",")
     }
@@ -173,7 +169,7 @@ impl ReplicationState {
     /// Records the run ids of the primary and of the servers above it, if the assignment is
     /// current.
     pub fn set_path(&self, epoch: u64, path: Vec<String>) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         if inner.is_current(epoch) {
             inner.path = path;
         }
@@ -210,7 +206,7 @@ impl ReplicationState {
     ) -> Result<()> {
         self.save_deferred()?;
         let _appending = self.appending();
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         inner.check()?;
         let mut content = inner.file.get().clone();
         if !password.is_empty() {
@@ -231,7 +227,7 @@ impl ReplicationState {
 
     /// Whether the file is known to match the state in memory.
     pub fn is_saved(&self) -> bool {
-        self.lock().file.is_saved()
+        lock(&self.inner).file.is_saved()
     }
 
     /// Restores the file from memory if it is missing or corrupt. Returns whether it did.
@@ -240,7 +236,7 @@ impl ReplicationState {
     ///
     /// If the disk fails.
     pub fn scrub(&self) -> Result<bool> {
-        let file = &mut self.lock().file;
+        let file = &mut lock(&self.inner).file;
         if !file.is_saved() || !file.is_damaged() {
             return Ok(false);
         }
@@ -254,7 +250,7 @@ impl ReplicationState {
     ///
     /// If the disk fails.
     pub fn settle(&self) -> Result<()> {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         if inner.file.is_saved() {
             return Ok(());
         }
@@ -269,7 +265,7 @@ impl ReplicationState {
     ///
     /// If the state file cannot be saved. This node then remains a replica.
     pub fn stay(&self) -> Result<()> {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         let content = Content { follows: None, hands_over: false, ..inner.file.get().clone() };
         inner.save(content)?;
         inner.end_epoch("this node is a primary");
@@ -287,7 +283,7 @@ impl ReplicationState {
         self.save_deferred()?;
         let _appending = self.appending();
         let last = last()?;
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         inner.check()?;
         let mut content = Content { follows: None, hands_over: false, ..inner.file.get().clone() };
         content.history.keep_until(last);
@@ -305,7 +301,7 @@ impl ReplicationState {
     ///
     /// If the state file cannot be saved.
     pub fn set_password(&self, password: &str) -> Result<()> {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         if inner.file.get().follows.is_none() || inner.file.get().password == password {
             return Ok(());
         }
@@ -318,7 +314,7 @@ impl ReplicationState {
     /// Blocks the follower thread until there is a primary to follow. Returns `None` when the node
     /// stops.
     pub fn wait_for_assignment(&self) -> Option<Assignment> {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         loop {
             if inner.is_stopping || inner.is_staged() {
                 return None;
@@ -338,7 +334,7 @@ impl ReplicationState {
 
     /// Sleeps for `time`, or until the assignment changes.
     pub fn pause(&self, epoch: u64, time: Duration) {
-        let inner = self.lock();
+        let inner = lock(&self.inner);
         if inner.is_current(epoch) {
             let _ = self.changed.wait_timeout(inner, time);
         }
@@ -346,12 +342,12 @@ impl ReplicationState {
 
     /// Whether the assignment with this epoch is still current.
     pub fn is_current(&self, epoch: u64) -> bool {
-        self.lock().is_current(epoch)
+        lock(&self.inner).is_current(epoch)
     }
 
     /// Records the follower's connection. Returns false if the assignment has ended.
     pub fn connected(&self, epoch: u64, stream: TcpStream, path: &[String]) -> bool {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         if !inner.is_current(epoch) {
             return false;
         }
@@ -362,7 +358,7 @@ impl ReplicationState {
 
     /// Updates the state of the connection, if the assignment is current.
     pub fn set_link(&self, epoch: u64, link: LinkState) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         if inner.epoch == epoch {
             inner.link = link;
         }
@@ -370,7 +366,7 @@ impl ReplicationState {
 
     /// Records a frame from the primary, whose log is durable up to `durable`.
     pub fn heard(&self, epoch: u64, durable: Index) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         let known = match inner.link {
             LinkState::Up { durable, .. } => durable,
             _ => Index(0),
@@ -384,7 +380,7 @@ impl ReplicationState {
     /// Records that the connection is down. Returns whether the reason is new, and so worth
     /// logging.
     pub fn set_down(&self, epoch: u64, reason: &str, is_refused: bool) -> bool {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         if !inner.is_current(epoch) {
             return false;
         }
@@ -405,7 +401,7 @@ impl ReplicationState {
     ///
     /// If the state file cannot be saved.
     pub fn begin_timeline(&self, timeline: Timeline) -> Result<()> {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         let mut content = Content { hands_over: false, ..inner.file.get().clone() };
         content.history.begin(timeline);
         inner.save(content)
@@ -422,7 +418,7 @@ impl ReplicationState {
     ///
     /// If the state file cannot be saved.
     pub fn confirm_prefix(&self, epoch: u64, last: Index) -> Result<bool> {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         let Some(content) = inner.content(epoch) else { return Ok(false) };
         let history = content.history.until(last);
         inner.save(Content { history, ..content })?;
@@ -438,7 +434,7 @@ impl ReplicationState {
     /// If the state file cannot be saved.
     pub fn stage(&self, epoch: u64, index: Index, history: TimelineHistory) -> Result<bool> {
         let _appending = self.appending();
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         let Some(content) = inner.content(epoch) else { return Ok(false) };
         let content = Content { copy: Some(index), history, hands_over: false, ..content };
         // The history in memory is kept, because this node streams its old log to its own replicas
@@ -450,7 +446,7 @@ impl ReplicationState {
 
     /// Stops the follower thread.
     pub fn stop(&self) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         inner.is_stopping = true;
         inner.end_epoch("this node is stopping");
         self.changed.notify_all();

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use strandline_engine::{Index, Result};
 
 use super::{Content, ReplicationState, Target, admission_flags, random_id};
+use crate::sync::lock;
 
 /// How long a restarted primary waits for one of its replicas before it deletes expired keys.
 const REPLICA_WAIT: Duration = Duration::from_secs(30);
@@ -21,7 +22,7 @@ impl ReplicationState {
     ///
     /// If the state file cannot be saved.
     pub fn begin(&self, last: Index, setting: &str, password: &str) -> Result<()> {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         let mut content = inner.file.get().clone();
         if content.setting != setting && !setting.is_empty() {
             (content.follows, content.hands_over) = (Target::parse(setting), false);
@@ -59,7 +60,7 @@ impl ReplicationState {
     /// Whether this primary has just restarted, and none of its former replicas has returned. One
     /// of them may have been promoted meanwhile.
     pub fn awaits_replica(&self) -> bool {
-        self.lock().awaits_replica_until.is_some_and(|until| Instant::now() < until)
+        lock(&self.inner).awaits_replica_until.is_some_and(|until| Instant::now() < until)
     }
 
     /// Records that a replica follows this node. Only the first call ever waits for the disk.
@@ -68,7 +69,7 @@ impl ReplicationState {
     ///
     /// If the state file cannot be saved.
     pub fn note_replica(&self) -> Result<()> {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         inner.awaits_replica_until = None;
         if inner.file.get().had_replica || inner.is_staged() {
             return Ok(());
@@ -87,7 +88,7 @@ impl ReplicationState {
         if self.admission_flags() & admission_flags::NO_TIMELINE == 0 {
             return Ok(());
         }
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         if let Some(content) = inner.unsaved.clone() {
             inner.save(content)?;
             inner.unsaved = None;
