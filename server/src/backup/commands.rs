@@ -4,14 +4,12 @@ use std::sync::Arc;
 
 use strandline_redis::commands::numbers;
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
-use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
 
 use crate::backup::state::Backups;
 use crate::backup::{self, job};
-use crate::clients::Next;
-
-type Result<T = Next> = std::result::Result<T, Failure>;
+use crate::clients::{Next, Result, error};
 
 /// A script that trusted a reply without a target would copy a file that was never written.
 const NO_TARGET: CommandError = CommandError::other(
@@ -21,8 +19,7 @@ const NO_TARGET: CommandError = CommandError::other(
 
 fn start(backups: &Arc<Backups>, url: Option<String>) -> Result<u64> {
     let url = url.or_else(|| backup::configured_url(backups)).ok_or(NO_TARGET)?;
-    let refused = |reason| CommandError::Other(format!("ERR {reason}").into()).into();
-    job::start(backups, url).map_err(refused)
+    job::start(backups, url).map_err(error)
 }
 
 /// `BGSAVE [SCHEDULE]`: starts a backup to the configured target.
@@ -36,7 +33,7 @@ pub(crate) fn bgsave(backups: &Arc<Backups>, args: Args<'_>, reply: &mut Reply<'
 }
 
 /// `LASTSAVE`: the Unix time of the newest backup, or 0 if none is known.
-pub(crate) fn lastsave(backups: &Arc<Backups>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(crate) fn lastsave(backups: &Backups, reply: &mut Reply<'_>) -> Result {
     let last_backup_ms = backup::status(backups).map_or(0, |status| status.last_backup_ms);
     reply.integer((last_backup_ms / 1000).cast_signed());
     Ok(Next::Continue)

@@ -51,8 +51,15 @@ pub(crate) struct ClientState {
 }
 
 impl ClientState {
+    /// Returns whether the client sees a Redis Cluster, and not what looks like a single server.
     pub(crate) fn shows_shards(&self) -> bool {
         self.route.is_sharded() && self.proxy.is_none()
+    }
+
+    /// Returns whether the client is between `MULTI` and `EXEC`, here or in its proxy.
+    pub(crate) fn is_in_transaction(&self) -> bool {
+        self.session.in_transaction()
+            || self.proxy.as_ref().is_some_and(|proxy| proxy.in_transaction())
     }
 
     /// Returns whether the reply to the current request must be dropped.
@@ -94,14 +101,9 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Returns whether the client sees a Redis Cluster, and not what looks like a single server.
-    pub(crate) fn shows_shards(&self) -> bool {
-        self.state.shows_shards()
-    }
-
     /// Returns whether the client sees a single server that consists of several nodes.
     pub(crate) fn covers_all_nodes(&self) -> bool {
-        !self.shows_shards() && self.core.routing().has_several_nodes()
+        !self.state.shows_shards() && self.core.routing().has_several_nodes()
     }
 
     /// Switches the connection to the named database.
@@ -163,16 +165,10 @@ pub(crate) struct Audience<'a> {
 
 impl<'a> Audience<'a> {
     pub(crate) fn of(connection: &'a Context<'_>) -> Self {
-        let core = connection.core;
-        let route = &connection.state.route;
-        let is_forwarded = connection.state.proxy.is_some();
-        Self {
-            core,
-            database: route.database(),
-            is_tls: route.is_tls(),
-            is_forwarded,
-            others: None,
-        }
+        let ClientState { route, proxy, .. } = &*connection.state;
+        let database = route.database();
+        let is_forwarded = proxy.is_some();
+        Self { core: connection.core, database, is_tls: route.is_tls(), is_forwarded, others: None }
     }
 
     pub(crate) fn sees_shards(&self) -> bool {

@@ -13,4 +13,4 @@ pub mod session;
 pub(crate) mod takeover;
 
 pub(crate) use context::{Audience, ClientState, Context, ReplyMode};
-pub(crate) use next::{Next, Wait};
+pub(crate) use next::{Next, Result, Wait, coded_error, error};

@@ -3,12 +3,27 @@
 //! A handler never waits. If its reply depends on another node or on the disk, it returns a future
 //! with [`Next::reply_later`]. The other variants are for work that needs the connection itself.
 
+use std::borrow::Cow;
 use std::pin::Pin;
 
+use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::Reply;
 use strandline_redis::session::OwnedArgs;
 
 use crate::clients::takeover::Takeover;
+
+/// The result of a handler, or of a part of one.
+pub(crate) type Result<T = Next, E = Failure> = std::result::Result<T, E>;
+
+/// Returns an error reply with the general code `ERR`.
+pub(crate) fn error(reason: impl std::fmt::Display) -> Failure {
+    coded_error(format!("ERR {reason}"))
+}
+
+/// Returns an error reply whose text starts with its code.
+pub(crate) fn coded_error(text: impl Into<Cow<'static, str>>) -> Failure {
+    CommandError::Other(text.into()).into()
+}
 
 /// Writes the reply of a command that has waited.
 pub(crate) type Answer = Box<dyn FnOnce(&mut Reply<'_>)>;

@@ -59,9 +59,7 @@ pub(super) fn admit(
     }
 
     // In a transaction, invalid arguments are an error of the command and do not abort the others.
-    let is_queued = state.session.in_transaction()
-        || state.proxy.as_ref().is_some_and(|proxy| proxy.in_transaction());
-    if is_queued { Ok(()) } else { check(args) }
+    if state.is_in_transaction() { Ok(()) } else { check(args) }
 }
 
 /// The reply to a write on a replica.
@@ -78,15 +76,10 @@ pub(crate) fn refused_now(command: &Command, flags: u8) -> Option<&'static str> 
 /// Returns the error reply if the node currently accepts no writes, or no reads.
 pub(crate) fn refused(is_write: bool, flags: u8) -> Option<&'static str> {
     let stale = "MASTERDOWN Link with MASTER is down and replica-serve-stale-data is set to 'no'.";
-    if is_write {
-        write_refused(flags)
-    } else {
-        (flags & admission_flags::STALE != 0).then_some(stale)
+    if !is_write {
+        return (flags & admission_flags::STALE != 0).then_some(stale);
     }
-}
 
-/// Returns the error reply if the node currently accepts no writes.
-pub(crate) fn write_refused(flags: u8) -> Option<&'static str> {
     let reasons = [
         (admission_flags::READ_ONLY, READ_ONLY),
         (admission_flags::NO_TIMELINE, DISK_FULL),
@@ -126,6 +119,7 @@ pub(super) fn unknown_command(args: Args<'_>) -> String {
     if let Some(hint) = setting_hint(args.at(0)) {
         return hint;
     }
+
     const LEN_MAX: usize = 128;
     let shown = |bytes: &[u8], len_max: usize| {
         String::from_utf8_lossy(&bytes[..bytes.len().min(len_max)]).into_owned()

@@ -112,7 +112,7 @@ impl Connection {
             Err(Miss { text, .. }) => {
                 // A redirected `EXEC` ends its transaction, and the client needs the plain error.
                 if command.has(Trait::Commits) {
-                    self.state.session.discard(&self.client);
+                    self.state.session.end_transaction(&self.client);
                 }
                 // This is a subscription, and the clients of the proxy cannot follow.
                 let is_stranded = self.state.proxy.is_some() && text.starts_with("MOVED");

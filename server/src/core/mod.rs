@@ -408,11 +408,6 @@ impl Core {
         assert!(self.node.set(node).is_ok(), "a server joins only one cluster");
     }
 
-    /// Returns whether the data is a copy of that of another server, as opposed to a group's.
-    pub(crate) fn is_copy(&self) -> bool {
-        self.role.is_copy()
-    }
-
     /// Returns the commands that the role of the node currently forbids; see
     /// [`admission_flags`](crate::core::stores::admission_flags).
     pub fn admission_flags(&self) -> u8 {

@@ -1,13 +1,11 @@
 //! `SYNC`, `PSYNC` and `REPLCONF`, with which a receiver asks for an export.
 
-use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
 use strandline_replication::cluster::{SLOT_COUNT, SlotSet};
 
 use super::Export;
-use crate::clients::{Context, Next};
-
-type Result = std::result::Result<Next, Failure>;
+use crate::clients::{Context, Next, Result, error};
 
 /// `SYNC` and `PSYNC id offset [SLOTS first last ...]`. Both always start with a snapshot. The id
 /// of an export is `after:` followed by the positions of its copy.
@@ -35,11 +33,9 @@ pub(crate) fn replconf(_: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_
         return Err(CommandError::Syntax.into());
     }
     let known = ["capa", "ip-address", "listening-port", "rdb-only", "version"];
-    if let Some(at) =
-        (1..args.len()).step_by(2).find(|at| !known.iter().any(|option| args.is(*at, option)))
-    {
-        let text = format!("ERR Unrecognized REPLCONF option: {}", args.at(at).escape_ascii());
-        return Err(CommandError::Other(text.into()).into());
+    let is_known = |at: &usize| known.iter().any(|option| args.is(*at, option));
+    if let Some(at) = (1..args.len()).step_by(2).find(|at| !is_known(at)) {
+        return Err(error(format!("Unrecognized REPLCONF option: {}", args.at(at).escape_ascii())));
     }
     reply.ok();
     Ok(Next::Continue)

@@ -10,14 +10,13 @@ use std::sync::atomic::Ordering;
 use strandline_node::{NodeId, clock};
 use strandline_redis::commands::table::COMMANDS;
 use strandline_redis::encoding::databases::DATABASE_COUNT;
-use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::Topic;
 use strandline_wal::Space;
 
 use crate::backup::state::Backups;
 use crate::clients::commands::connection::REDIS_VERSION;
-use crate::clients::{Audience, Context, Next};
+use crate::clients::{Audience, Context, Next, Result};
 use crate::cluster::roles;
 use crate::core::routing::peers;
 use crate::core::stats::figures::{self, CLIENTS, COUNTERS, MEMORY};
@@ -60,41 +59,36 @@ const SECTIONS_OF_ALL_NODES: [&str; 5] = ["clients", "memory", "stats", "command
 /// `INFO [section ...]`
 pub(crate) fn info(
     monitor: &Monitor,
-    connection: &mut Context<'_>,
+    context: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
-) -> Result<Next, Failure> {
+) -> Result {
     let covers_all_nodes = |section: &&str| is_asked(args, section, true);
-    if connection.state.proxy.is_some() && SECTIONS_OF_ALL_NODES.iter().any(covers_all_nodes) {
+    if context.state.proxy.is_some() && SECTIONS_OF_ALL_NODES.iter().any(covers_all_nodes) {
         return Ok(Next::Cluster(strandline_redis::session::OwnedArgs::new(args.from(0))));
     }
-    reply.verbatim(&info_text(monitor, Audience::of(connection), args, None));
+    reply.verbatim(&info_text(monitor, Audience::of(context), args, None));
     Ok(Next::Continue)
 }
 
 /// `INFO` on `forward-port`, where the figures of the other nodes are added to those of this one.
 pub(crate) async fn info_of_all_nodes(
     monitor: &Monitor,
-    connection: &Context<'_>,
+    context: &Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) {
-    let database = connection.state.route.database();
-    let (keys, others) = peers::totals(connection.core, database).await;
+    let database = context.state.route.database();
+    let (keys, others) = peers::totals(context.core, database).await;
 
-    let audience = Audience { others: Some(&others), ..Audience::of(connection) };
+    let audience = Audience { others: Some(&others), ..Audience::of(context) };
     reply.verbatim(&info_text(monitor, audience, args, Some(&keys)));
 }
 
 /// `STATUS`: asks the other nodes for their state, and replies with that of the cluster as JSON.
-pub(crate) fn status(
-    monitor: &Arc<Monitor>,
-    connection: &mut Context<'_>,
-    _: Args<'_>,
-    _: &mut Reply<'_>,
-) -> Result<Next, Failure> {
+pub(crate) fn status(monitor: &Arc<Monitor>, context: &Context<'_>) -> Next {
     let monitor = monitor.clone();
-    let is_tls = connection.state.route.is_tls();
+    let is_tls = context.state.route.is_tls();
 
     let json = async move {
         let mut status = Snapshot::gather(&monitor).await;
@@ -103,7 +97,7 @@ pub(crate) fn status(
         }
         Ok(status.json())
     };
-    Ok(Next::reply_later(json, |reply, json| reply.bulk(json.as_bytes())))
+    Next::reply_later(json, |reply, json| reply.bulk(json.as_bytes()))
 }
 
 fn is_asked(args: Args<'_>, section: &str, is_default: bool) -> bool {

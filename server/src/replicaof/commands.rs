@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_engine::Index;
-use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
 
 use super::Replicaof;
-use crate::clients::{Context, Next};
+use crate::clients::{Context, Next, Result, error};
 use crate::config::{Config, Target, is_in_host};
 use crate::replicaof::frame;
 use crate::replicaof::role_change::RoleChange;
@@ -18,47 +18,48 @@ use crate::replicaof::store::link_state::LinkState;
 use crate::replicaof::store::replicas::{Lag, LogEnd, ReplicaInfo};
 use crate::replicaof::stream::{ReplicaStream, Request};
 
-type Result<T = Next> = std::result::Result<T, Failure>;
-
 fn text(args: Args<'_>, at: usize) -> String {
     String::from_utf8_lossy(args.get(at).unwrap_or_default()).into_owned()
 }
 
+/// Parses the host at `at` and the port after it.
+fn target(args: Args<'_>, at: usize) -> Result<Target> {
+    let words = format!("{} {}", text(args, at), text(args, at + 1));
+    Target::parse(&words).ok_or_else(|| error("Invalid master port"))
+}
+
 /// Parses `REPLICAOF NO ONE` or `REPLICAOF host port [DISCARD]`.
-pub(crate) fn parse_role_change(args: Args<'_>) -> std::result::Result<RoleChange, CommandError> {
+pub(crate) fn parse_role_change(args: Args<'_>) -> Result<RoleChange> {
     if args.is(1, "no") && args.is(2, "one") && args.len() == 3 {
         return Ok(RoleChange::Lead);
     }
     if args.len() > 4 || args.len() == 4 && !args.is(3, "discard") {
-        return Err(CommandError::Syntax);
+        return Err(CommandError::Syntax.into());
     }
-    let target = Target::parse(&format!("{} {}", text(args, 1), text(args, 2)));
-    let target = target.ok_or(CommandError::other("ERR Invalid master port"))?;
-    Ok(RoleChange::Follow { target, may_discard: args.len() == 4 })
+    Ok(RoleChange::Follow { target: target(args, 1)?, may_discard: args.len() == 4 })
 }
 
 /// `FOLLOW HELLO | FROM | COPY | LEAVE`, which a replica sends to its primary. See
 /// `docs/format/replication-stream.md`.
 pub(crate) fn follow(
     feature: &Replicaof,
-    connection: &mut Context<'_>,
+    context: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
-    let core = connection.core;
+    let core = context.core;
     let Some(store) = feature.store() else {
-        return Err(CommandError::other(
-            "ERR a cluster node cannot have REPLICAOF replicas; add a node to the cluster \
+        return Err(error(
+            "a cluster node cannot have REPLICAOF replicas; add a node to the cluster \
              instead",
-        )
-        .into());
+        ));
     };
     let version = text(args, 2);
     if version != frame::VERSION.to_string() {
         let known = frame::VERSION;
-        let text =
-            format!("ERR version {version} of FOLLOW is not supported; this server uses {known}");
-        return Err(CommandError::Other(text.into()).into());
+        return Err(error(format!(
+            "version {version} of FOLLOW is not supported; this server uses {known}"
+        )));
     }
 
     if args.is(1, "hello") && args.len() == 4 {
@@ -107,19 +108,14 @@ pub(crate) fn follow(
         return Ok(Next::Continue);
     }
 
-    Err(CommandError::other(
-        "ERR FOLLOW is an internal command; run REPLICAOF host port on the replica",
-    )
-    .into())
+    Err(error("FOLLOW is an internal command; run REPLICAOF host port on the replica"))
 }
 
 /// The default timeout of `FAILOVER`.
 const CATCH_UP_MAX: Duration = Duration::from_secs(10);
 
 /// Parses `FAILOVER [TO host port] [TIMEOUT ms]`.
-pub(crate) fn failover(
-    args: Args<'_>,
-) -> std::result::Result<(Option<Target>, Duration), CommandError> {
+pub(crate) fn failover(args: Args<'_>) -> Result<(Option<Target>, Duration)> {
     let mut to = None;
     let mut timeout = CATCH_UP_MAX;
     let mut at = 1;
@@ -127,25 +123,22 @@ pub(crate) fn failover(
     while at < args.len() {
         match args.len() - at {
             3.. if args.is(at, "to") => {
-                let words = format!("{} {}", text(args, at + 1), text(args, at + 2));
-                to = Some(
-                    Target::parse(&words).ok_or(CommandError::other("ERR Invalid master port"))?,
-                );
+                to = Some(target(args, at + 1)?);
                 at += 3;
             }
             2.. if args.is(at, "timeout") => {
                 let ms = text(args, at + 1).parse().ok().filter(|ms| *ms > 0);
-                let ms =
-                    ms.ok_or(CommandError::other("ERR FAILOVER timeout must be greater than 0"))?;
+                let ms = ms.ok_or_else(|| error("FAILOVER timeout must be greater than 0"))?;
                 timeout = Duration::from_millis(ms);
                 at += 2;
             }
             _ if args.is(at, "force") => {
-                let text = "ERR FAILOVER FORCE is not supported, because it could lose acknowledged writes. On \
-                            the replica, run REPLICAOF NO ONE";
-                return Err(CommandError::other(text));
+                return Err(error(
+                    "FAILOVER FORCE is not supported, because it could lose acknowledged writes. \
+                     On the replica, run REPLICAOF NO ONE",
+                ));
             }
-            _ => return Err(CommandError::Syntax),
+            _ => return Err(CommandError::Syntax.into()),
         }
     }
 

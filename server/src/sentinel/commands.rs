@@ -3,12 +3,13 @@
 use std::fmt::Write;
 
 use strandline_node::NodeId;
-use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::commands::object::help;
+use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
 use strandline_replication::cluster::Health;
 
 use super::{Master, View, fail_over};
-use crate::clients::{Audience, Context, Next};
+use crate::clients::{Audience, Context, Next, Result, coded_error, error};
 use crate::core::Core;
 
 /// The commands that a connection on `sentinel-port` may use.
@@ -46,29 +47,22 @@ const DOWN_AFTER_MS: u64 = 600;
 
 type Fields = Vec<(&'static str, String)>;
 
-fn error(text: impl Into<String>) -> Failure {
-    CommandError::Other(text.into().into()).into()
-}
-
 /// `SENTINEL subcommand [name]`
-pub(crate) fn sentinel(
-    connection: &mut Context<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<Next, Failure> {
+pub(crate) fn sentinel(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let subcommand =
         String::from_utf8_lossy(&args.at(1)[..args.at(1).len().min(128)]).to_lowercase();
     if subcommand == "help" {
-        reply.array(HELP.len());
-        HELP.iter().for_each(|line| reply.simple(line));
+        help(reply, &HELP);
         return Ok(Next::Continue);
     }
-    let view = View::of(connection.core, connection.state.route.is_tls()).ok_or_else(|| {
-        error("ERR this node is not part of a running cluster; see 'strandline cluster init'")
+    let view = View::of(context.core, context.state.route.is_tls()).ok_or_else(|| {
+        error("this node is not part of a running cluster; see 'strandline cluster init'")
     })?;
 
     let master = view.masters.iter().find(|master| args.get(2) == Some(master.name.as_bytes()));
-    let named = || master.ok_or_else(|| error("ERR No such master with that name"));
+    let describes =
+        |line: &&str| line.split([' ', ':']).next().is_some_and(|name| args.is(1, name));
+    let named = || master.ok_or_else(|| error("No such master with that name"));
     match (subcommand.as_str(), args.len()) {
         ("myid", 2) => reply.bulk(view.entry(view.own).name.as_bytes()),
         ("masters", 2) => list(reply, view.masters.iter().map(|master| view.master(master))),
@@ -83,43 +77,31 @@ pub(crate) fn sentinel(
         }
         ("get-master-addr-by-name", 3) => match master.and_then(|master| master.leader) {
             Some(leader) => {
+                let (host, port) = view.address(leader);
                 reply.array(2);
-                <[_; 2]>::from(view.address(leader))
-                    .iter()
-                    .for_each(|part| reply.bulk(part.as_bytes()));
+                reply.bulk(host.as_bytes());
+                reply.bulk(port.as_bytes());
             }
             None => reply.null_array(),
         },
-        ("ckquorum", 3) => reply.simple(&view.check_quorum(named()?).map_err(error)?),
+        ("ckquorum", 3) => reply.simple(&view.check_quorum(named()?).map_err(coded_error)?),
         ("failover", 3) => {
-            let Master { group, leader, .. } = named()?;
-            let leader = leader.ok_or_else(|| error("INPROG an election is in progress"))?;
-            let core = connection.core.clone();
-            let group = *group;
+            let Master { group, leader, .. } = *named()?;
+            let leader = leader.ok_or_else(|| coded_error("INPROG an election is in progress"))?;
+            let core = context.core.clone();
             return Ok(Next::ok_later(async move { fail_over(&core, group, leader).await }));
         }
-        (
-            "myid"
-            | "masters"
-            | "master"
-            | "replicas"
-            | "slaves"
-            | "sentinels"
-            | "ckquorum"
-            | "get-master-addr-by-name"
-            | "failover",
-            _,
-        ) => return Err(CommandError::Arity(format!("sentinel|{subcommand}")).into()),
+        _ if subcommand == "slaves" || HELP[1..].iter().any(describes) => {
+            return Err(CommandError::Arity(format!("sentinel|{subcommand}")).into());
+        }
         ("monitor" | "remove" | "reset" | "set" | "config" | "flushconfig", _) => {
             return Err(error(
-                "ERR the nodes watch each other without being configured; change the members with \
+                "the nodes watch each other without being configured; change the members with \
                  the setting join and 'strandline cluster remove'",
             ));
         }
         _ => {
-            return Err(error(format!(
-                "ERR unknown subcommand '{subcommand}'. Try SENTINEL HELP."
-            )));
+            return Err(error(format!("unknown subcommand '{subcommand}'. Try SENTINEL HELP.")));
         }
     }
     Ok(Next::Continue)

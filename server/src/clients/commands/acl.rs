@@ -4,14 +4,12 @@ use strandline_node::clock;
 use strandline_redis::acl::{self, DEFAULT_USER, Denied, User};
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
 use strandline_redis::commands::{CATEGORIES, numbers, table};
-use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
 
-use crate::clients::{Context, Next};
+use crate::clients::{Context, Next, Result, error};
 use crate::core::Core;
 use crate::core::auth::{self, Users};
-
-type Result<T = Next> = std::result::Result<T, CommandError>;
 
 /// The maximum total size of the arguments of `SETUSER` and `DELUSER`, in bytes.
 const CHANGE_LEN_MAX: usize = 256 << 10;
@@ -43,12 +41,9 @@ const HELP: &[&str] = &[
 ];
 
 /// `ACL subcommand ...`
-pub(crate) fn acl(
-    context: &mut Context<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> std::result::Result<Next, Failure> {
+pub(crate) fn acl(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let users = &context.core.users;
+    let user = context.state.login.user();
     let subcommand = String::from_utf8_lossy(args.at(1)).to_ascii_lowercase();
 
     match (subcommand.as_str(), args.len()) {
@@ -57,17 +52,13 @@ pub(crate) fn acl(
         {
             return Err(CommandError::CommandTooLarge.into());
         }
-        ("setuser", 3..) => return Ok(set_user(users, args)?),
-        ("deluser", 3..) => return Ok(delete_users(users, args)?),
+        ("setuser", 3..) => return set_user(users, args),
+        ("deluser", 3..) => return delete_users(users, args),
         ("getuser", 3) => match users.get(&String::from_utf8_lossy(args.at(2))) {
             Some(user) => describe(&user, reply),
             None => reply.null(),
         },
-        ("whoami", 2) => {
-            reply.bulk(
-                context.state.login.user().map_or(DEFAULT_USER, |user| user.name()).as_bytes(),
-            );
-        }
+        ("whoami", 2) => reply.bulk(user.map_or(DEFAULT_USER, |user| user.name()).as_bytes()),
         ("users", 2) => strings(reply, users.all().iter().map(|user| user.name())),
         ("list", 2) => {
             strings(reply, users.all().iter().map(|user| format!("user {} {user}", user.name())));
@@ -76,7 +67,7 @@ pub(crate) fn acl(
         ("cat", 3) => {
             let category = String::from_utf8_lossy(args.at(2)).to_ascii_lowercase();
             if !CATEGORIES.contains(&category.as_str()) {
-                return Err(error(format!("Unknown category '{category}'")).into());
+                return Err(error(format!("Unknown category '{category}'")));
             }
             strings(reply, acl::commands_in_category(&category).iter());
         }
@@ -90,7 +81,7 @@ pub(crate) fn acl(
         ("save", 2) => {
             let text =
                 "the ACL file is never written: ACL SETUSER is already durable and replicated";
-            return Err(error(text).into());
+            return Err(error(text));
         }
         ("help", 2) => help(reply, HELP),
         (
@@ -104,10 +95,6 @@ pub(crate) fn acl(
     Ok(Next::Continue)
 }
 
-fn error(text: impl std::fmt::Display) -> CommandError {
-    CommandError::Other(format!("ERR {text}").into())
-}
-
 fn strings(reply: &mut Reply<'_>, items: impl ExactSizeIterator<Item = impl AsRef<str>>) {
     reply.array(items.len());
     items.for_each(|item| reply.bulk(item.as_ref().as_bytes()));
@@ -115,7 +102,7 @@ fn strings(reply: &mut Reply<'_>, items: impl ExactSizeIterator<Item = impl AsRe
 
 /// Validates the name of a user that a command is about to change.
 fn changeable<'a>(users: &Users, name: &'a [u8]) -> Result<&'a str> {
-    let name = acl::normalize_name(name)?;
+    let name = acl::normalize_name(name).map_err(error)?;
     if users.is_from_file(name) {
         return Err(error(format!(
             "user '{name}' is defined in aclfile or the settings: edit it, and run ACL LOAD or restart"
@@ -126,7 +113,7 @@ fn changeable<'a>(users: &Users, name: &'a [u8]) -> Result<&'a str> {
 
 fn set_user(users: &Users, args: Args<'_>) -> Result {
     let name = changeable(users, args.at(2))?;
-    let mut rules = acl::normalize_rules(args.from(3))?;
+    let mut rules = acl::normalize_rules(args.from(3)).map_err(error)?;
     if let Some(requirepass) = users.requirepass_rule().filter(|_| name == DEFAULT_USER) {
         if rules.iter().any(|rule| rule.eq_ignore_ascii_case("nopass")) {
             return Err(error("requirepass would still apply: clear that setting first"));

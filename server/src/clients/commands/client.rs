@@ -5,32 +5,39 @@ use std::sync::atomic::Ordering;
 
 use strandline_redis::commands::numbers;
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
-use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::Interrupt;
 
 use crate::clients::session::feeds::FeedRegistry;
 use crate::clients::session::tracking;
-use crate::clients::{Context, Next, ReplyMode};
+use crate::clients::{Context, Next, ReplyMode, Result, error};
 use crate::core::client::{Client, redirection};
 use crate::net::socket::Address;
 
-type Result<T = Next> = std::result::Result<T, Failure>;
-
 /// Validates a client name, which must not contain spaces, newlines or special characters.
-pub(crate) fn checked_name(name: &[u8]) -> std::result::Result<String, CommandError> {
-    match std::str::from_utf8(name) {
-        Ok(name) if name.bytes().all(|byte| byte.is_ascii_graphic()) => Ok(name.to_owned()),
-        _ => Err(CommandError::other(
-            "ERR Client names cannot contain spaces, newlines or special characters.",
-        )),
+pub(crate) fn checked_name(name: &[u8]) -> Result<String> {
+    printable(name, "Client names")
+}
+
+/// Returns `value` as text, unless it would break a line of `CLIENT LIST`.
+fn printable(value: &[u8], subject: &str) -> Result<String> {
+    if !value.iter().all(u8::is_ascii_graphic) {
+        let reason = "cannot contain spaces, newlines or special characters.";
+        return Err(error(format!("{subject} {reason}")));
     }
+    Ok(String::from_utf8_lossy(value).into_owned())
+}
+
+/// Parses an integer that is not negative.
+fn unsigned(argument: &[u8]) -> Option<u64> {
+    u64::try_from(numbers::integer(argument).ok()?).ok()
 }
 
 /// `CLIENT subcommand ...`
 pub(crate) fn client(
     feeds: &FeedRegistry,
-    connection: &mut Context<'_>,
+    context: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
@@ -38,42 +45,39 @@ pub(crate) fn client(
     let count = args.len();
 
     match (subcommand.as_str(), count) {
-        ("id", 2) => reply.integer(i64::try_from(connection.client.id).unwrap_or(i64::MAX)),
-        ("info", 2) => reply.verbatim(&format!("{}\n", connection.client.line(Some(args)))),
+        ("id", 2) => reply.unsigned(context.client.id),
+        ("info", 2) => reply.verbatim(&format!("{}\n", context.client.line(Some(args)))),
         // An id names a client of this node, so only the other forms ask the other nodes.
-        ("list", _) if connection.covers_all_nodes() && (count == 2 || args.is(2, "type")) => {
+        ("list", _) if context.covers_all_nodes() && (count == 2 || args.is(2, "type")) => {
             return Ok(Next::Cluster(strandline_redis::session::OwnedArgs::new(args.from(0))));
         }
-        ("list", _) => list(connection, args, &[], reply)?,
+        ("list", _) => list(context, args, &[], reply)?,
         ("setname", 3) => {
-            connection.client.identity().name = checked_name(args.at(2))?;
+            context.client.identity().name = checked_name(args.at(2))?;
             reply.ok();
         }
-        ("getname", 2) => match &*connection.client.identity().name {
+        ("getname", 2) => match &*context.client.identity().name {
             "" => reply.null(),
             name => reply.bulk(name.as_bytes()),
         },
-        ("setinfo", 4) => set_info(connection, args, reply)?,
-        ("kill", 3..) => return kill(connection, args, reply),
-        ("pause", 3 | 4) => return pause(connection, args),
+        ("setinfo", 4) => set_info(context.client, args).map(|()| reply.ok())?,
+        ("kill", 3..) => return kill(context, args, reply),
+        ("pause", 3 | 4) => return pause(context, args),
         ("unpause", 2) => {
-            connection.core.pause.set(0, false);
+            context.core.pause.set(0, false);
             return Ok(Next::Pause(0));
         }
         ("no-evict", 3) => {
-            connection.client.no_evict.store(on_or_off(args.at(2))?, Ordering::Relaxed);
+            context.client.no_evict.store(on_or_off(args.at(2))?, Ordering::Relaxed);
             reply.ok();
         }
-        ("no-touch", 3) => {
-            on_or_off(args.at(2))?;
-            reply.ok();
-        }
-        ("reply", 3) => set_reply_mode(connection, args, reply)?,
-        ("unblock", 3 | 4) => reply.integer(i64::from(unblock(connection, args)?)),
-        ("tracking", 3..) => return tracking::tracking(feeds, connection, args, reply),
-        ("caching", 3) => tracking::caching(connection, args).map(|()| reply.ok())?,
-        ("trackinginfo", 2) => tracking::describe(connection, reply),
-        ("getredir", 2) => reply.integer(redirection(connection.client.activity().tracking)),
+        ("no-touch", 3) => on_or_off(args.at(2)).map(|_| reply.ok())?,
+        ("reply", 3) => set_reply_mode(context, args).map(|()| reply.ok())?,
+        ("unblock", 3 | 4) => reply.integer(i64::from(unblock(context, args)?)),
+        ("tracking", 3..) => return tracking::tracking(feeds, context, args, reply),
+        ("caching", 3) => tracking::caching(context, args).map(|()| reply.ok())?,
+        ("trackinginfo", 2) => tracking::describe(context, reply),
+        ("getredir", 2) => reply.integer(redirection(context.client.activity().tracking)),
         ("help", 2) => help(reply, HELP),
         (
             "id" | "info" | "setname" | "getname" | "setinfo" | "kill" | "pause" | "unpause"
@@ -121,7 +125,7 @@ const HELP: &[&str] = &[
     "    Print this help.",
 ];
 
-fn on_or_off(argument: &[u8]) -> std::result::Result<bool, CommandError> {
+fn on_or_off(argument: &[u8]) -> Result<bool, CommandError> {
     match argument.to_ascii_lowercase().as_slice() {
         b"on" => Ok(true),
         b"off" => Ok(false),
@@ -130,17 +134,16 @@ fn on_or_off(argument: &[u8]) -> std::result::Result<bool, CommandError> {
 }
 
 /// `CLIENT UNBLOCK id [TIMEOUT | ERROR]`. Returns whether the client was blocked.
-fn unblock(connection: &Context<'_>, args: Args<'_>) -> Result<bool> {
+fn unblock(context: &Context<'_>, args: Args<'_>) -> Result<bool> {
     let interrupt = match args.len() {
         4 if args.is(3, "error") => Interrupt::Error,
         4 if !args.is(3, "timeout") => {
-            let text = "ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR";
-            return Err(CommandError::other(text).into());
+            return Err(error("CLIENT UNBLOCK reason should be TIMEOUT or ERROR"));
         }
         _ => Interrupt::Timeout,
     };
     let id = u64::try_from(numbers::integer(args.at(2))?).ok();
-    let client = id.and_then(|id| connection.core.clients.get(id));
+    let client = id.and_then(|id| context.core.clients.get(id));
     let waiter = client.and_then(|client| client.activity().waiter.clone());
     Ok(waiter.is_some_and(|waiter| waiter.interrupt(interrupt)))
 }
@@ -149,46 +152,36 @@ fn unblock(connection: &Context<'_>, args: Args<'_>) -> Result<bool> {
 type TypeFilter = fn(&Client) -> bool;
 
 /// Parses the argument of `TYPE`.
-fn parse_type(argument: &[u8]) -> std::result::Result<TypeFilter, CommandError> {
+fn parse_type(argument: &[u8]) -> Result<TypeFilter> {
     match argument.to_ascii_lowercase().as_slice() {
         b"normal" => Ok(|client| !client.activity().is_subscribed()),
         b"pubsub" => Ok(|client| client.activity().is_subscribed()),
         b"master" | b"replica" | b"slave" => Ok(|_| false),
-        _ => {
-            let name = String::from_utf8_lossy(argument);
-            Err(CommandError::Other(format!("ERR Unknown client type '{name}'").into()))
-        }
+        _ => Err(error(format!("Unknown client type '{}'", String::from_utf8_lossy(argument)))),
     }
 }
 
 /// `CLIENT LIST`. `others` has the lines of other nodes, each with whether it is a subscriber's.
 pub(crate) fn list(
-    connection: &Context<'_>,
+    context: &Context<'_>,
     args: Args<'_>,
     others: &[(String, bool)],
     reply: &mut Reply<'_>,
 ) -> Result<()> {
-    let mut clients = connection.core.clients.all();
+    let mut clients = context.core.clients.all();
     if args.len() == 4 && args.is(2, "type") {
         let has_type = parse_type(args.at(3))?;
         clients.retain(|client| has_type(client));
     } else if args.len() > 3 && args.is(2, "id") {
-        let ids: std::result::Result<Vec<u64>, CommandError> = args
-            .from(3)
-            .map(|id| {
-                let id = numbers::integer(id).ok().and_then(|id| u64::try_from(id).ok());
-                id.ok_or(CommandError::other("ERR Invalid client ID"))
-            })
-            .collect();
-        let ids = ids?;
+        let ids: Option<Vec<u64>> = args.from(3).map(unsigned).collect();
+        let ids = ids.ok_or_else(|| error("Invalid client ID"))?;
         clients.retain(|client| ids.contains(&client.id));
     } else if args.len() != 2 {
         return Err(CommandError::Syntax.into());
     }
 
-    let line = |client: &Arc<Client>| {
-        client.line((client.id == connection.client.id).then_some(args)) + "\n"
-    };
+    let line =
+        |client: &Arc<Client>| client.line((client.id == context.client.id).then_some(args)) + "\n";
     let others = others.iter().filter(|(_, is_subscribed)| {
         args.len() == 2 || args.is(3, if *is_subscribed { "pubsub" } else { "normal" })
     });
@@ -199,86 +192,60 @@ pub(crate) fn list(
     Ok(())
 }
 
-fn set_info(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
-    let value = std::str::from_utf8(args.at(3)).ok();
-    let value = value.filter(|value| value.bytes().all(|byte| byte.is_ascii_graphic()));
-    let is_name = args.is(2, "lib-name");
-    if !is_name && !args.is(2, "lib-ver") {
-        let option = String::from_utf8_lossy(args.at(2));
-        return Err(
-            CommandError::Other(format!("ERR Unrecognized option '{option}'").into()).into()
-        );
-    }
-    let Some(value) = value else {
-        let text = "cannot contain spaces, newlines or special characters.";
-        let option = if is_name { "lib-name" } else { "lib-ver" };
-        return Err(CommandError::Other(format!("ERR {option} {text}").into()).into());
-    };
-    let mut identity = connection.client.identity();
-    if is_name {
-        identity.library = value.to_owned();
+fn set_info(client: &Client, args: Args<'_>) -> Result<()> {
+    if args.is(2, "lib-name") {
+        client.identity().library = printable(args.at(3), "lib-name")?;
+    } else if args.is(2, "lib-ver") {
+        client.identity().library_version = printable(args.at(3), "lib-ver")?;
     } else {
-        identity.library_version = value.to_owned();
+        let option = String::from_utf8_lossy(args.at(2));
+        return Err(error(format!("Unrecognized option '{option}'")));
     }
-    reply.ok();
     Ok(())
 }
 
 /// Selects the clients that `CLIENT KILL` disconnects.
+#[derive(Default)]
 struct Filter {
     id: Option<u64>,
     address: Option<String>,
     local_address: Option<String>,
     user: Option<String>,
-    has_type: TypeFilter,
+    has_type: Option<TypeFilter>,
     skips_me: bool,
     /// Selects the clients that have been connected for at least this many seconds.
     age_s: u64,
 }
 
 impl Filter {
-    fn parse(args: Args<'_>) -> std::result::Result<Self, CommandError> {
-        let mut filter = Self {
-            id: None,
-            address: None,
-            local_address: None,
-            user: None,
-            has_type: |_| true,
-            skips_me: true,
-            age_s: 0,
-        };
+    fn parse(args: Args<'_>) -> Result<Self> {
         if args.len() % 2 == 1 {
-            return Err(CommandError::Syntax);
+            return Err(CommandError::Syntax.into());
         }
 
+        let mut filter = Self { skips_me: true, ..Self::default() };
         for at in (2..args.len()).step_by(2) {
             let value = args.at(at + 1);
             let text = String::from_utf8_lossy(value).into_owned();
-            if args.is(at, "id") {
-                let id = numbers::integer(value).ok().and_then(|id| u64::try_from(id).ok());
-                let refusal = CommandError::other("ERR client-id should be greater than 0");
-                filter.id = Some(id.filter(|id| *id > 0).ok_or(refusal)?);
-            } else if args.is(at, "addr") {
-                filter.address = Some(text);
-            } else if args.is(at, "laddr") {
-                filter.local_address = Some(text);
-            } else if args.is(at, "type") {
-                filter.has_type = parse_type(value)?;
-            } else if args.is(at, "user") {
-                filter.user = Some(text);
-            } else if args.is(at, "maxage") {
-                let not_integer =
-                    CommandError::other("ERR maxage is not an integer or out of range");
-                numbers::integer(value).map_err(|_| not_integer)?;
-                filter.age_s = numbers::at_least(value, 1, "ERR maxage should be greater than 0")?;
-            } else if args.is(at, "skipme") {
-                filter.skips_me = match text.to_ascii_lowercase().as_str() {
-                    "yes" => true,
-                    "no" => false,
-                    _ => return Err(CommandError::Syntax),
-                };
-            } else {
-                return Err(CommandError::Syntax);
+            match args.at(at).to_ascii_lowercase().as_slice() {
+                b"id" => {
+                    let id = unsigned(value).filter(|id| *id > 0);
+                    filter.id =
+                        Some(id.ok_or_else(|| error("client-id should be greater than 0"))?);
+                }
+                b"addr" => filter.address = Some(text),
+                b"laddr" => filter.local_address = Some(text),
+                b"type" => filter.has_type = Some(parse_type(value)?),
+                b"user" => filter.user = Some(text),
+                b"maxage" => {
+                    let not_integer = |_| error("maxage is not an integer or out of range");
+                    numbers::integer(value).map_err(not_integer)?;
+                    filter.age_s =
+                        numbers::at_least(value, 1, "ERR maxage should be greater than 0")?;
+                }
+                b"skipme" if args.is(at + 1, "yes") => filter.skips_me = true,
+                b"skipme" if args.is(at + 1, "no") => filter.skips_me = false,
+                _ => return Err(CommandError::Syntax.into()),
             }
         }
         Ok(filter)
@@ -288,7 +255,7 @@ impl Filter {
         let same = |wanted: &Option<String>, address: &Address| {
             wanted.as_ref().is_none_or(|wanted| *wanted == address.to_string())
         };
-        (self.has_type)(client)
+        self.has_type.is_none_or(|has_type| has_type(client))
             && self.id.is_none_or(|id| id == client.id)
             && same(&self.address, &client.address)
             && same(&self.local_address, &client.local_address)
@@ -299,35 +266,26 @@ impl Filter {
     }
 }
 
-fn kill(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let own_id = connection.client.id;
+fn kill(context: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let own_id = context.client.id;
     let is_old_form = args.len() == 3;
     let filter = if is_old_form {
         let address = Some(String::from_utf8_lossy(args.at(2)).into_owned());
-        Filter {
-            id: None,
-            address,
-            local_address: None,
-            user: None,
-            has_type: |_| true,
-            skips_me: false,
-            age_s: 0,
-        }
+        Filter { address, ..Filter::default() }
     } else {
         Filter::parse(args)?
     };
 
-    if let Some(user) =
-        filter.user.as_ref().filter(|user| connection.core.users.get(user).is_none())
+    if let Some(user) = &filter.user
+        && context.core.users.get(user).is_none()
     {
-        return Err(CommandError::Other(format!("ERR No such user '{user}'").into()).into());
+        return Err(error(format!("No such user '{user}'")));
     }
 
-    let all = connection.core.clients.all();
-    let meant: Vec<Arc<Client>> =
-        all.into_iter().filter(|client| filter.means(client, own_id)).collect();
+    let mut meant = context.core.clients.all();
+    meant.retain(|client| filter.means(client, own_id));
     if is_old_form && meant.is_empty() {
-        return Err(CommandError::other("ERR No such client").into());
+        return Err(error("No such client"));
     }
 
     for client in meant.iter().filter(|client| client.id != own_id) {
@@ -343,34 +301,25 @@ fn kill(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
     Ok(if is_own { Next::Close } else { Next::Continue })
 }
 
-fn pause(connection: &Context<'_>, args: Args<'_>) -> Result<Next> {
-    let timeout = numbers::integer(args.at(2)).ok().and_then(|ms| u64::try_from(ms).ok());
-    let timeout =
-        timeout.ok_or(CommandError::other("ERR timeout is not an integer or out of range"))?;
-    let all = match args.get(3) {
-        None => true,
-        Some(_) if args.is(3, "all") => true,
-        Some(_) if args.is(3, "write") => false,
-        Some(_) => {
-            return Err(CommandError::other("ERR CLIENT PAUSE mode must be WRITE or ALL").into());
-        }
-    };
-    connection.core.pause.set(timeout, all);
+fn pause(context: &Context<'_>, args: Args<'_>) -> Result {
+    let timeout = unsigned(args.at(2));
+    let timeout = timeout.ok_or_else(|| error("timeout is not an integer or out of range"))?;
+    let all = args.len() == 3 || args.is(3, "all");
+    if !all && !args.is(3, "write") {
+        return Err(error("CLIENT PAUSE mode must be WRITE or ALL"));
+    }
+
+    context.core.pause.set(timeout, all);
     Ok(Next::Pause(timeout))
 }
 
-fn set_reply_mode(
-    connection: &mut Context<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<()> {
-    connection.state.reply_mode = match args.at(2).to_ascii_lowercase().as_slice() {
+fn set_reply_mode(context: &mut Context<'_>, args: Args<'_>) -> Result<()> {
+    context.state.reply_mode = match args.at(2).to_ascii_lowercase().as_slice() {
         b"on" => ReplyMode::On,
         b"off" => ReplyMode::Off,
-        b"skip" if connection.state.reply_mode == ReplyMode::Off => ReplyMode::Off,
+        b"skip" if context.state.reply_mode == ReplyMode::Off => ReplyMode::Off,
         b"skip" => ReplyMode::SkipNext,
         _ => return Err(CommandError::Syntax.into()),
     };
-    reply.ok();
     Ok(())
 }

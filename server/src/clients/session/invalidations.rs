@@ -65,11 +65,6 @@ impl ClientState {
         self.session.report(client);
     }
 
-    fn is_in_transaction(&self) -> bool {
-        self.session.in_transaction()
-            || self.proxy.as_ref().is_some_and(|proxy| proxy.in_transaction())
-    }
-
     /// Enters the keys that a request will read. This is repeated for every attempt. Returns
     /// whether the request needs a new view: an older one could miss a change that was reported
     /// before the keys were entered.
@@ -170,9 +165,8 @@ impl ClientState {
         let mut own = client.inbox.take_own();
         let redirected = client.inbox.take_redirected();
         let is_listening = self.is_listening();
-        let protocol = self.protocol;
-        let reply = &mut Reply::new(output, protocol);
-        let is_resp3 = protocol == Protocol::Resp3;
+        let is_resp3 = self.protocol == Protocol::Resp3;
+        let reply = &mut Reply::new(output, self.protocol);
         if is_resp3 || is_listening {
             redirected.iter().for_each(|message| write_invalidation(reply, message));
         }

@@ -71,7 +71,7 @@ impl Session {
         let mut activity = client.activity();
         activity.queued = self.queue.as_ref().map(transaction::Queue::len);
         activity.is_monitor = self.is_monitor;
-        activity.tracking = self.tracker.as_ref().map(|tracker| tracker.options());
+        activity.tracking = self.tracker.as_ref().map(|tracker| tracker.options);
         activity.subscriptions = Topic::ALL
             .map(|topic| self.subscriber.as_ref().map_or(0, |one| one.names(topic).len()));
     }

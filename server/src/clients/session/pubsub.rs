@@ -3,12 +3,11 @@
 use std::task::Poll;
 
 use strandline_redis::commands::{describe_subscribers, table};
-use strandline_redis::error::{CommandError, Result};
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::{Subscriber, Topic, listed_len};
 
 use super::Session;
-use crate::clients::{Context, Next};
+use crate::clients::{Context, Next, Result, coded_error, error};
 
 /// The reply to a client of the proxy whose node does not get the messages of its channels.
 pub(crate) const NO_MESSAGES: &str =
@@ -22,15 +21,15 @@ const EVENT_PREFIXES: [&[u8]; 3] = [b"__keyspace", b"__keyevent", b"__key*"];
 
 impl Context<'_> {
     /// Refuses subscriptions that would miss messages, or that the other nodes could not count.
-    fn check_subscriptions(&self, topic: Topic, args: Args<'_>) -> Result {
+    fn check_subscriptions(&self, topic: Topic, args: Args<'_>) -> Result<()> {
         let route = &self.state.route;
         if self.state.proxy.is_some() {
             let is_event = |name: &[u8]| EVENT_PREFIXES.iter().any(|start| name.starts_with(start));
             if route.is_sharded() && topic != Topic::Shard && args.from(1).any(is_event) {
-                return Err(CommandError::other(NO_EVENTS).into());
+                return Err(coded_error(NO_EVENTS));
             }
             if !route.is_sharded() && route.get().is_none_or(|store| !store.has_data()) {
-                return Err(CommandError::other(NO_MESSAGES).into());
+                return Err(coded_error(NO_MESSAGES));
             }
         }
 
@@ -39,8 +38,8 @@ impl Context<'_> {
         let all = self.core.brokers();
         let lengths = all.iter().map(|(_, one)| one.names_len()).chain(new.map(listed_len));
         if lengths.sum::<usize>() > self.core.config().channel_names_len_max() {
-            let text = "ERR the clients of this node subscribe to too many different channels";
-            return Err(CommandError::other(text).into());
+            let reason = "the clients of this node subscribe to too many different channels";
+            return Err(error(reason));
         }
         Ok(())
     }
@@ -75,7 +74,7 @@ pub(crate) fn subscribe(
     context: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
-) -> Result<Next> {
+) -> Result {
     let (topic, command) = topic_of(args);
     context.check_subscriptions(topic, args)?;
 
@@ -94,7 +93,7 @@ pub(crate) fn unsubscribe(
     context: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
-) -> Result<Next> {
+) -> Result {
     let (topic, command) = topic_of(args);
     let subscriber = context.subscriber();
     let names: Vec<Vec<u8>> = match args.len() {
@@ -119,21 +118,13 @@ pub(crate) fn unsubscribe(
 }
 
 /// `PUBSUB subcommand ...`, which covers all nodes unless the client sees a Redis Cluster.
-pub(crate) fn pubsub(
-    context: &mut Context<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<Next> {
+pub(crate) fn pubsub(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let broker = context.state.route.broker(context.core);
     describe_subscribers(broker, context.covers_all_nodes(), args, reply).map(|()| Next::Continue)
 }
 
 /// `MONITOR`
-pub(crate) fn monitor(
-    context: &mut Context<'_>,
-    _: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<Next> {
+pub(crate) fn monitor(context: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
     context.subscriber().set_monitor(true);
     context.state.session.is_monitor = true;
     context.state.session.report(context.client);

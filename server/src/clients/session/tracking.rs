@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use strandline_node::clock::Randomness;
 use strandline_redis::commands::numbers;
-use strandline_redis::error::{CommandError, Result};
+use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply, parse_unsigned};
 use strandline_redis::session::{Broker, Inbox};
 
 use crate::clients::session::feeds::{self, FeedRegistry, Feeds};
-use crate::clients::{Context, Next};
+use crate::clients::{Context, Next, Result, coded_error, error};
 use crate::core::client::{TrackingOptions, redirection};
 use crate::core::routing::NO_REPLICA;
 
@@ -49,10 +49,6 @@ impl Tracker {
         !is_broadcast && is_opt_in == self.has_exception
     }
 
-    pub(crate) fn options(&self) -> TrackingOptions {
-        self.options
-    }
-
     /// Returns the bytes of the prefixes, of which the table has a copy, and of the queued keys.
     pub(crate) fn held_len(&self) -> usize {
         2 * self.prefixes_len + self.queued_len.min(QUEUED_LEN_MAX)
@@ -65,17 +61,13 @@ impl Drop for Tracker {
     }
 }
 
-fn error(text: impl std::fmt::Display) -> CommandError {
-    CommandError::Other(format!("ERR {text}").into())
-}
-
 /// `CLIENT TRACKING ON|OFF [REDIRECT id] [PREFIX prefix ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`
 pub(crate) fn tracking(
     registry: &FeedRegistry,
     context: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
-) -> Result<Next> {
+) -> Result {
     if args.is(2, "as") && args.len() == 4 {
         let token = parse_unsigned(args.at(3)).ok_or(CommandError::Syntax)?;
         context.state.session.proxied_token = token;
@@ -103,7 +95,7 @@ pub(crate) fn tracking(
     let feeds =
         needs_feeds.then(|| feeds::subscribe(core, registry, state.route.database())).flatten();
     if needs_feeds && feeds.is_none() && state.route.get().is_none_or(|store| store.is_sharded()) {
-        return Err(CommandError::other(NO_REPLICA).into());
+        return Err(coded_error(NO_REPLICA));
     }
 
     let is_new = state.session.tracker.is_none();
@@ -122,12 +114,8 @@ pub(crate) fn tracking(
         })
     });
     tracker.options = options;
-    tracker.broker.tracking().join(
-        tracker.token,
-        &context.client.inbox,
-        options.ignores_own,
-        &prefixes,
-    );
+    let table = tracker.broker.tracking();
+    table.join(tracker.token, &context.client.inbox, options.ignores_own, &prefixes);
     tracker.prefixes_len += prefixes.iter().map(Vec::len).sum::<usize>();
     tracker.prefixes.extend(prefixes);
     let token = (options.ignores_own || !options.is_broadcast).then_some(tracker.token);
@@ -153,10 +141,7 @@ fn start(feeds: Option<Arc<Feeds>>, inbox: Arc<Inbox>) -> Next {
     })
 }
 
-fn parse(
-    context: &Context<'_>,
-    args: Args<'_>,
-) -> Result<(TrackingOptions, Vec<Vec<u8>>), CommandError> {
+fn parse(context: &Context<'_>, args: Args<'_>) -> Result<(TrackingOptions, Vec<Vec<u8>>)> {
     let mut options = TrackingOptions::default();
     let mut prefixes = Vec::new();
     let mut words = args.from(3);
@@ -177,7 +162,7 @@ fn parse(
                 let missing = || error("The client ID you want redirect to does not exist");
                 options.redirect = Some(id.ok_or_else(missing)?);
             }
-            _ => return Err(CommandError::Syntax),
+            _ => return Err(CommandError::Syntax.into()),
         }
     }
     Ok((options, prefixes))
@@ -188,11 +173,11 @@ fn check(
     options: TrackingOptions,
     mut prefixes: Vec<Vec<u8>>,
     current: Option<&Tracker>,
-) -> Result<Vec<Vec<u8>>, CommandError> {
+) -> Result<Vec<Vec<u8>>> {
     const SWITCH: &str = "before disabling tracking for this client, and then re-enabling it with \
                           a different mode.";
     let TrackingOptions { is_broadcast, is_opt_in, is_opt_out, .. } = options;
-    let before = current.map_or(options, Tracker::options);
+    let before = current.map_or(options, |tracker| tracker.options);
     if !is_broadcast && !prefixes.is_empty() {
         return Err(error("PREFIX option requires BCAST mode to be enabled"));
     } else if before.is_broadcast != is_broadcast {
@@ -232,7 +217,7 @@ fn check(
 }
 
 /// `CLIENT CACHING YES|NO`
-pub(crate) fn caching(context: &mut Context<'_>, args: Args<'_>) -> Result {
+pub(crate) fn caching(context: &mut Context<'_>, args: Args<'_>) -> Result<()> {
     let tracker = context.state.session.tracker.as_mut().ok_or(CommandError::other(
         "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or \
          OPTOUT mode enabled",
@@ -246,7 +231,7 @@ pub(crate) fn caching(context: &mut Context<'_>, args: Args<'_>) -> Result {
     };
     if !is_valid {
         let rule = format!("is only valid when tracking is enabled in {mode} mode.");
-        return Err(error(format_args!("CLIENT CACHING {word} {rule}")).into());
+        return Err(error(format_args!("CLIENT CACHING {word} {rule}")));
     }
     tracker.has_exception = true;
     Ok(())
@@ -255,7 +240,7 @@ pub(crate) fn caching(context: &mut Context<'_>, args: Args<'_>) -> Result {
 /// `CLIENT TRACKINGINFO`
 pub(crate) fn describe(context: &Context<'_>, reply: &mut Reply<'_>) {
     let tracker = context.state.session.tracker.as_deref();
-    let options = tracker.map(Tracker::options).unwrap_or_default();
+    let options = tracker.map(|tracker| tracker.options).unwrap_or_default();
     let has_exception = tracker.is_some_and(|tracker| tracker.has_exception);
     let flags = [
         (true, if tracker.is_some() { "on" } else { "off" }),
@@ -275,7 +260,7 @@ pub(crate) fn describe(context: &Context<'_>, reply: &mut Reply<'_>) {
     reply.set(flags.clone().count());
     flags.for_each(|(_, name)| reply.bulk(name.as_bytes()));
     reply.bulk(b"redirect");
-    reply.integer(redirection(tracker.map(Tracker::options)));
+    reply.integer(redirection(tracker.map(|tracker| tracker.options)));
     reply.bulk(b"prefixes");
     reply.array(prefixes.clone().count());
     prefixes.for_each(|prefix| reply.bulk(prefix));

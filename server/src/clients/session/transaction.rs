@@ -3,12 +3,11 @@
 use std::sync::Arc;
 
 use strandline_redis::commands::{Command, Trait, numbers, table};
-use strandline_redis::error::{CommandError, Result};
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::OwnedArgs;
 
 use super::{Claim, Session};
-use crate::clients::{Context, Next};
+use crate::clients::{Context, Next, Result, coded_error, error};
 use crate::core::CommandId;
 use crate::core::client::Client;
 use crate::core::routing::{CROSS_SLOT, Miss, slot_of_command};
@@ -93,9 +92,8 @@ impl Session {
         }
         let watched = self.watches.slot.map(Ok);
         let queued = queue
-            .commands
-            .iter()
-            .filter_map(|(id, args)| slot_of_command(id.command(), args.args()).transpose());
+            .commands()
+            .filter_map(|(command, args)| slot_of_command(command, args).transpose());
         queued.chain(watched).try_fold(None, |first, slot| match (first, slot?) {
             (Some(first), slot) if first != slot => Err(Miss::permanent(CROSS_SLOT)),
             (_, slot) => Ok(Some(slot)),
@@ -123,11 +121,6 @@ impl Session {
         })
     }
 
-    /// Ends the transaction and the watches.
-    pub(crate) fn discard(&mut self, client: &Client) {
-        self.end_transaction(client);
-    }
-
     /// Returns whether `command` is an `EXEC` that would write.
     pub(crate) fn commits_writes(&self, command: &Command) -> bool {
         self.queue.as_ref().is_some_and(|queue| queue.has_writes && command.has(Trait::Commits))
@@ -150,6 +143,7 @@ impl Session {
         Some(format!("{DISCARDED}: {}", text.strip_prefix("ERR ").unwrap_or(text)))
     }
 
+    /// Ends the transaction and the watches, and returns them.
     pub(crate) fn end_transaction(&mut self, client: &Client) -> (Queue, Watches) {
         let ended = (self.queue.take().unwrap_or_default(), std::mem::take(&mut self.watches));
         self.report(client);
@@ -158,10 +152,10 @@ impl Session {
 }
 
 /// `MULTI`
-pub(crate) fn multi(context: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result<Next> {
+pub(crate) fn multi(context: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let session = &mut context.state.session;
     if session.in_transaction() {
-        return Err(CommandError::other("ERR MULTI calls can not be nested").into());
+        return Err(error("MULTI calls can not be nested"));
     }
     session.queue = Some(Queue::default());
     session.report(context.client);
@@ -170,13 +164,9 @@ pub(crate) fn multi(context: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_
 }
 
 /// `DISCARD`
-pub(crate) fn discard(
-    context: &mut Context<'_>,
-    _: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<Next> {
+pub(crate) fn discard(context: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
     if !context.state.session.in_transaction() {
-        return Err(CommandError::other("ERR DISCARD without MULTI").into());
+        return Err(error("DISCARD without MULTI"));
     }
     context.state.session.end_transaction(context.client);
     reply.ok();
@@ -184,31 +174,23 @@ pub(crate) fn discard(
 }
 
 /// `EXEC`
-pub(crate) fn exec(context: &mut Context<'_>, _: Args<'_>, _: &mut Reply<'_>) -> Result<Next> {
+pub(crate) fn exec(context: &mut Context<'_>, _: Args<'_>, _: &mut Reply<'_>) -> Result {
     let text = match &context.state.session.queue {
         Some(queue) if !queue.is_aborted => return Ok(Next::Exec),
         Some(_) => "EXECABORT Transaction discarded because of previous errors.",
-        None => return Err(CommandError::other("ERR EXEC without MULTI").into()),
+        None => return Err(error("EXEC without MULTI")),
     };
     context.state.session.end_transaction(context.client);
-    Err(CommandError::other(text).into())
+    Err(coded_error(text))
 }
 
 /// `WATCH` after `MULTI`. Any other goes to the executor.
-pub(crate) fn watch_in_transaction(
-    _: &mut Context<'_>,
-    _: Args<'_>,
-    _: &mut Reply<'_>,
-) -> Result<Next> {
-    Err(CommandError::other("ERR WATCH inside MULTI is not allowed").into())
+pub(crate) fn nested_watch(_: &mut Context<'_>, _: Args<'_>, _: &mut Reply<'_>) -> Result {
+    Err(error("WATCH inside MULTI is not allowed"))
 }
 
 /// `UNWATCH`
-pub(crate) fn unwatch(
-    context: &mut Context<'_>,
-    _: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<Next> {
+pub(crate) fn unwatch(context: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
     context.state.session.watches = Watches::default();
     reply.ok();
     Ok(Next::Continue)

@@ -11,7 +11,7 @@ use strandline_replication::cluster::{
     ClusterMap, DEFAULT_DATABASE, GroupPlan, MapChange, RoleChange, SLOT_COUNT, SlotSet,
 };
 
-use super::{Result, change_map, error, member, named_node, slot, text, unmatched};
+use super::{Result, change_map, coded_error, error, member, named_node, slot, text, unmatched};
 use crate::clients::Context;
 use crate::cluster::state::membership_file::Membership;
 use crate::cluster::state::{ClusterState, Forming};
@@ -110,7 +110,7 @@ fn claim(forming: &Forming, saved: Membership, slots: SlotSet) -> Result {
     }
 
     forming.set(saved).map_err(error)?;
-    Err(CommandError::other("TRYAGAIN this node is just joining a cluster").into())
+    Err(coded_error("TRYAGAIN this node is just joining a cluster"))
 }
 
 /// Runs `work` on a thread that may block, and then waits until the server uses its node. The work
@@ -291,10 +291,9 @@ async fn fail_over(core: &Core) -> Result {
     if settle(core, DEFAULT_DATABASE).await {
         Ok(())
     } else {
-        Err(CommandError::other(
+        Err(coded_error(
             "TRYAGAIN the roles are swapped, but this node has not caught up and taken over yet",
-        )
-        .into())
+        ))
     }
 }
 
@@ -340,11 +339,10 @@ async fn forget(cluster: &ClusterState, args: Args<'_>) -> Result {
     if wait_until(&cluster.core, FORGET_MAX, is_gone).await {
         Ok(())
     } else {
-        Err(CommandError::other(
+        Err(coded_error(
             "TRYAGAIN the node's replicas are still being rebuilt elsewhere; it is removed when \
              that is done, which `strandline cluster status` shows",
-        )
-        .into())
+        ))
     }
 }
 

@@ -6,12 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use strandline_node::NodeId;
-use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply, parse_integer};
 use strandline_redis::state::reader::{Reader, Source, keys_in_slot};
 use strandline_replication::cluster::{Health, NodeEntry, SLOT_COUNT, SlotSet};
 
-use super::{Result, error, member, slot};
+use super::{Result, coded_error, error, member, slot};
 use crate::clients::Context;
 use crate::cluster::state::ClusterState;
 use crate::config::split_address;
@@ -272,7 +271,7 @@ async fn store_of(context: &Context<'_>, slot: u16) -> Result<Option<Arc<Store>>
     let Some(store) = stores.find(holds) else { return Ok(None) };
     match tokio::time::timeout(context.core.write_timeout(), store.group().confirm_read()).await {
         Ok(Ok(())) => Ok(Some(store)),
-        _ => Err(CommandError::other("CLUSTERDOWN the group of the slot has no majority").into()),
+        _ => Err(coded_error("CLUSTERDOWN the group of the slot has no majority")),
     }
 }
 

@@ -22,11 +22,11 @@ use strandline_node::{Node, NodeId};
 use strandline_redis::acl::UserTable;
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
 use strandline_redis::encoding::slot::slot_of;
-use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Protocol, Reply, parse_integer};
 use strandline_replication::cluster::{ChangeError, ClusterMap, MapChange, SLOT_COUNT};
 
-use crate::clients::Context;
+use crate::clients::{Context, coded_error, error};
 use crate::cluster::state::ClusterState;
 use crate::cluster::users::take_users;
 use crate::core::Core;
@@ -36,10 +36,6 @@ type Result<T = ()> = std::result::Result<T, Failure>;
 /// Clients recognize the start of this text.
 const DISABLED: &str = "ERR This instance has cluster support disabled: there are no hash slots; \
      for the nodes' roles see INFO replication or `strandline cluster status`";
-
-fn error(reason: impl std::fmt::Display) -> Failure {
-    CommandError::Other(format!("ERR {reason}").into()).into()
-}
 
 fn text(args: Args<'_>, at: usize) -> String {
     let argument = args.at(at);
@@ -75,12 +71,13 @@ async fn change_map(node: &Node, change: MapChange) -> Result<Arc<ClusterMap>> {
 
 /// Returns the reply for a change of the map that has failed.
 fn map_failure(failure: strandline_node::Error) -> Failure {
-    let text = match failure {
-        strandline_node::Error::Map(ChangeError::Refused(reason)) => format!("ERR {reason}"),
-        strandline_node::Error::Map(ChangeError::Unknown) => format!("UNKNOWN {failure}"),
-        _ => format!("CLUSTERDOWN {failure}"),
-    };
-    CommandError::Other(text.into()).into()
+    match failure {
+        strandline_node::Error::Map(ChangeError::Refused(reason)) => error(reason),
+        strandline_node::Error::Map(ChangeError::Unknown) => {
+            coded_error(format!("UNKNOWN {failure}"))
+        }
+        _ => coded_error(format!("CLUSTERDOWN {failure}")),
+    }
 }
 
 /// Applies an entry of `ACL` to the users in the cluster map, and returns its reply.
@@ -112,13 +109,12 @@ pub(crate) async fn execute(
         }
         "member" => return transfer::execute(&cluster.core, args, reply).await,
         "database" => return database::execute(context, args, reply).await,
-
         _ => {}
     }
 
     // A client that probes the forward port with `CLUSTER` must not switch to cluster mode.
-    if !context.shows_shards() {
-        return Err(CommandError::other(DISABLED).into());
+    if !context.state.shows_shards() {
+        return Err(coded_error(DISABLED));
     }
     let subcommand = text(args, 1).to_ascii_lowercase();
     match (subcommand.as_str(), args.len()) {

@@ -6,11 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_node::AdminCommand;
-use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
 
 use super::change::wait_until;
-use super::{Result, error, member, text};
+use super::{Result, coded_error, error, member, text};
 use crate::core::{Core, Store};
 
 /// Raft abandons a transfer after an election timeout, so it is requested several times.
@@ -65,5 +64,5 @@ pub(super) async fn execute(core: &Core, args: Args<'_>, reply: &mut Reply<'_>) 
         }
         return Ok(());
     }
-    Err(CommandError::other(NOT_TRANSFERRED).into())
+    Err(coded_error(NOT_TRANSFERRED))
 }

@@ -22,21 +22,18 @@ use std::fmt::Write;
 
 use strandline_node::cluster::{ChangeError, MapChange};
 use strandline_node::{Node, NodeId, NodeInfo, NodeList, TICK};
-use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
 use strandline_replication::{MemberRole, PeerStatus, Role, Status};
 
-use crate::clients::{Context, Next};
+use crate::clients::{Context, Next, Result, coded_error, error};
 use crate::cluster::roles::peer_state;
 
 /// `MEMBER`
-pub(crate) fn member(
-    connection: &mut Context<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<Next, Failure> {
+pub(crate) fn member(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let core = context.core;
     if (args.is(1, "move") || args.is(1, "cancel"))
-        && let Some(node) = connection.core.node()
+        && let Some(node) = core.node()
     {
         return Ok(propose(node, crate::cluster::moves::command::parse(args)?));
     }
@@ -44,26 +41,23 @@ pub(crate) fn member(
         return Ok(Next::Cluster(strandline_redis::session::OwnedArgs::new(args.from(0))));
     }
 
-    if let Some(absence) =
-        connection.core.absence().filter(|_| connection.core.routing().map().is_none())
-    {
-        return Err(CommandError::Other(format!("CLUSTERDOWN {absence}").into()).into());
+    if let Some(absence) = core.absence().filter(|_| core.routing().map().is_none()) {
+        return Err(coded_error(format!("CLUSTERDOWN {absence}")));
     }
 
+    let standalone = || error("this node is standalone: it has no cluster");
     if args.is(1, "recover") {
-        return super::member::recover::recover(connection.core.node(), args);
-    }
-    if args.is(1, "mode") {
-        return super::member::mode::mode(connection.core.node(), args, reply);
+        let lost = recover::parse(args)?;
+        return Ok(recover::recover(core.node().ok_or_else(standalone)?.clone(), lost));
     }
 
-    let standalone = || CommandError::other("ERR this node is standalone: it has no cluster");
-    let node = connection.core.node().ok_or_else(standalone)?;
+    let node = core.node().ok_or_else(standalone)?;
+    if args.is(1, "mode") {
+        return mode::mode(node, args, reply);
+    }
     if args.is(1, "list") && args.len() == 2 {
-        let cluster = connection.state.route.require()?.group().status().cluster;
-        let cluster = cluster.ok_or_else(standalone)?;
-        let core = connection.core;
-        let route = &connection.state.route;
+        let route = &context.state.route;
+        let cluster = route.require()?.group().status().cluster.ok_or_else(standalone)?;
         let fit = |node: &NodeInfo| route.address(core, node.id, &node.address);
         let lines = lines(&cluster.nodes, &cluster.replica, fit);
         reply.array(lines.len());
@@ -79,34 +73,31 @@ pub(crate) fn member(
         3 if args.is(1, "keep") => MapChange::KeepMember(id(args.at(2))?),
         4 | 6 if args.is(1, "set") => parse_balancing(args)?,
         _ => {
-            let text = "ERR MEMBER LIST | INIT | REMOVE ID [FORCE] | KEEP ID | PROGRESS ID | TRANSFER [HOST:PORT] | MODE | SET";
-            return Err(CommandError::other(text).into());
+            let reason = "MEMBER LIST | INIT | REMOVE ID [FORCE] | KEEP ID | PROGRESS ID | TRANSFER [HOST:PORT] | MODE | SET";
+            return Err(error(reason));
         }
     };
     Ok(propose(node, change))
 }
 
-fn parse_balancing(args: Args<'_>) -> Result<MapChange, CommandError> {
+fn parse_balancing(args: Args<'_>) -> Result<MapChange> {
     let mut groups_per_node = None;
     let mut rebuild_after_ms = None;
     for at in (2..args.len()).step_by(2) {
         if args.is(at, "groups-per-node") {
-            groups_per_node = Some(super::member::mode::value(args, at)?);
+            groups_per_node = Some(mode::value(args, at)?);
         } else if args.is(at, "rebuild-after-ms") {
-            rebuild_after_ms = Some(super::member::mode::value(args, at)?);
+            rebuild_after_ms = Some(mode::value(args, at)?);
         } else {
-            return Err(CommandError::Syntax);
+            return Err(CommandError::Syntax.into());
         }
     }
     Ok(MapChange::SetBalancing { groups_per_node, rebuild_after_ms })
 }
 
-pub(crate) fn id(argument: &[u8]) -> Result<NodeId, CommandError> {
+fn id(argument: &[u8]) -> Result<NodeId> {
     let id = std::str::from_utf8(argument).ok().and_then(|text| text.parse().ok());
-    match id {
-        Some(id) if id > 0 => Ok(NodeId(id)),
-        _ => Err(CommandError::other("ERR a node id must be 1 or more")),
-    }
+    id.filter(|id| *id > 0).map(NodeId).ok_or_else(|| error("a node id must be 1 or more"))
 }
 
 /// Returns one `name=value,...` line for each member and each other known node. `fit` returns the

@@ -12,17 +12,12 @@ use std::str::FromStr;
 
 use strandline_node::cluster::{GroupPlan, MapChange};
 use strandline_node::{GroupId, Hop, Mode, ModeChange, ModeStatus, Node, NodeId};
-use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
 
-use crate::clients::Next;
+use crate::clients::{Next, Result, error};
 
-pub(crate) fn mode(
-    node: Option<&Node>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<Next, Failure> {
-    let node = node.ok_or(CommandError::other("ERR this node is standalone: it has no cluster"))?;
+pub(crate) fn mode(node: &Node, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     if args.len() > 2 {
         return Ok(super::propose(node, MapChange::SetMode(parse_change(args)?)));
     }
@@ -32,35 +27,25 @@ pub(crate) fn mode(
     Ok(Next::Continue)
 }
 
-fn parse_change(args: Args<'_>) -> Result<ModeChange, CommandError> {
+fn parse_change(args: Args<'_>) -> Result<ModeChange> {
     let mut change = ModeChange::default();
     for at in (2..args.len()).step_by(2) {
-        if at + 1 >= args.len() {
-            return Err(CommandError::Syntax);
-        }
-
-        if args.is(at, "route") {
-            change.route = Some(value(args, at)?);
-        } else if args.is(at, "commit") {
-            change.commit = Some(value(args, at)?);
-        } else if args.is(at, "min-in-sync") {
-            change.min_in_sync = Some(value(args, at)?);
-        } else if args.is(at, "database") {
-            change.database = Some(value(args, at)?);
-        } else {
-            return Err(CommandError::Syntax);
+        match args.at(at).to_ascii_lowercase().as_slice() {
+            _ if at + 1 == args.len() => return Err(CommandError::Syntax.into()),
+            b"route" => change.route = Some(value(args, at)?),
+            b"commit" => change.commit = Some(value(args, at)?),
+            b"min-in-sync" => change.min_in_sync = Some(value(args, at)?),
+            b"database" => change.database = Some(value(args, at)?),
+            _ => return Err(CommandError::Syntax.into()),
         }
     }
     Ok(change)
 }
 
 /// Parses the value of the option at `at`.
-pub(crate) fn value<T: FromStr<Err: Display>>(
-    args: Args<'_>,
-    at: usize,
-) -> Result<T, CommandError> {
+pub(crate) fn value<T: FromStr<Err: Display>>(args: Args<'_>, at: usize) -> Result<T> {
     let [name, text] = [at, at + 1].map(|at| String::from_utf8_lossy(args.at(at)));
-    text.parse().map_err(|error| CommandError::Other(format!("ERR invalid {name}: {error}").into()))
+    text.parse().map_err(|reason| error(format!("invalid {name}: {reason}")))
 }
 
 fn line(group: GroupId, plan: &GroupPlan) -> String {

@@ -10,33 +10,29 @@ use std::collections::BTreeSet;
 use serde_json::json;
 use strandline_node::cluster::{GroupRecovery, RecoveryPlan};
 use strandline_node::{Node, NodeId};
-use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::Args;
 
 use super::id;
-use crate::clients::Next;
+use crate::clients::{Next, Result, error};
 
-/// Plans a recovery from a lost majority, and carries it out if the lost nodes are given.
-pub(crate) fn recover(node: Option<&Node>, args: Args<'_>) -> Result<Next, Failure> {
-    let lost = if args.len() == 2 {
-        None
-    } else if args.is(2, "confirm") {
-        Some((3..args.len()).map(|at| id(args.at(at))).collect::<Result<_, _>>()?)
-    } else {
-        return Err(CommandError::other("ERR MEMBER RECOVER [CONFIRM [ID ...]]").into());
-    };
-
-    Ok(Next::reply_later(run(node.cloned(), lost), |reply, json| reply.bulk(json.as_bytes())))
+/// Returns the nodes that are confirmed as lost, if the command has `CONFIRM`.
+pub(super) fn parse(args: Args<'_>) -> Result<Option<BTreeSet<NodeId>>> {
+    if args.len() > 2 && !args.is(2, "confirm") {
+        return Err(error("MEMBER RECOVER [CONFIRM [ID ...]]"));
+    }
+    (args.len() > 2).then(|| args.from(3).map(id).collect()).transpose()
 }
 
-/// Plans a recovery, and carries it out if `lost` confirms it. Returns the plan or an error reply.
-async fn run(node: Option<Node>, lost: Option<BTreeSet<NodeId>>) -> Result<String, String> {
-    let node = node.ok_or("ERR this node is standalone: it has no cluster")?;
-    let plan = match lost {
-        Some(lost) => node.recover(&lost).await,
-        None => node.plan_recovery().await,
+/// Plans a recovery from a lost majority, and carries it out if the `lost` nodes are given.
+pub(super) fn recover(node: Node, lost: Option<BTreeSet<NodeId>>) -> Next {
+    let json = async move {
+        let plan = match lost {
+            Some(lost) => node.recover(&lost).await,
+            None => node.plan_recovery().await,
+        };
+        plan.map(|plan| describe(&plan).to_string()).map_err(|error| format!("ERR {error}"))
     };
-    plan.map(|plan| describe(&plan).to_string()).map_err(|error| format!("ERR {error}"))
+    Next::reply_later(json, |reply, json| reply.bulk(json.as_bytes()))
 }
 
 fn describe(plan: &RecoveryPlan) -> serde_json::Value {

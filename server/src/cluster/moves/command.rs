@@ -6,19 +6,19 @@
 //! ```
 
 use strandline_node::GroupId;
-use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, parse_unsigned};
 use strandline_replication::cluster::{MapChange, SLOT_COUNT, SlotSet};
 
+use crate::clients::{Result, error};
+
 /// Returns the change that `MEMBER MOVE` or `MEMBER CANCEL` asks for.
-pub(crate) fn parse(args: Args<'_>) -> Result<MapChange, CommandError> {
-    let usage = || CommandError::other("ERR MEMBER MOVE SLOTS FROM-GROUP TO-GROUP | CANCEL ID");
+pub(crate) fn parse(args: Args<'_>) -> Result<MapChange> {
+    let usage = || error("MEMBER MOVE SLOTS FROM-GROUP TO-GROUP | CANCEL ID");
     let number = |at| parse_unsigned(args.at(at)).ok_or_else(usage);
     match args.len() {
         3 if args.is(1, "cancel") => Ok(MapChange::CancelMove(number(2)?)),
         5 if args.is(1, "move") => {
-            let slots = parse_slots(&String::from_utf8_lossy(args.at(2)));
-            let slots = slots.map_err(|text| CommandError::Other(format!("ERR {text}").into()))?;
+            let slots = parse_slots(&String::from_utf8_lossy(args.at(2))).map_err(error)?;
             Ok(MapChange::StartMove { slots, from: GroupId(number(3)?), to: GroupId(number(4)?) })
         }
         _ => Err(usage()),

@@ -9,35 +9,28 @@ use std::time::Duration;
 use strandline_node::cluster::Health;
 use strandline_node::{AdminCommand, ClusterStatus, Node, NodeId, NodeInfo, NodeList};
 use strandline_redis::commands::numbers;
-use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_replication::{PeerState, PeerStatus, RecoveryStatus, Role, Status};
 
-use crate::clients::{Audience, Context, Next, Wait};
+use crate::clients::{Audience, Context, Next, Result, Wait, error};
 use crate::config::Target;
 use crate::core::Core;
 use crate::replicaof::Replicaof;
 use crate::replicaof::commands as replicaof;
 use crate::replicaof::role_change::{self, RoleChange};
 
-type Result = std::result::Result<Next, Failure>;
-
 /// The reply of `ROLE` for a master without replicas.
 const LONE_MASTER: &[u8] = b"*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n";
 
 /// `ROLE`
-pub(crate) fn role(
-    feature: &Replicaof,
-    connection: &mut Context<'_>,
-    _: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result {
-    if connection.state.is_sentinel {
-        crate::sentinel::role(connection.core, reply);
+pub(crate) fn role(feature: &Replicaof, context: &Context<'_>, reply: &mut Reply<'_>) -> Result {
+    if context.state.is_sentinel {
+        crate::sentinel::role(context.core, reply);
         return Ok(Next::Continue);
     }
-    if connection.state.proxy.is_some() {
+    if context.state.proxy.is_some() {
         reply.raw(LONE_MASTER);
         return Ok(Next::Continue);
     }
@@ -45,13 +38,13 @@ pub(crate) fn role(
         return replicaof::role(store, reply);
     }
 
-    let status = connection.state.route.get().map(|store| store.group().status());
+    let status = context.state.route.get().map(|store| store.group().status());
     let Some((applied, cluster)) =
         status.and_then(|status| Some((status.applied, status.cluster?)))
     else {
         // A sharded node without data is a master without slots. Any other node is waiting for its
         // replica, and must not attract the clients that look for the leader.
-        reply.raw(if connection.state.route.is_sharded() {
+        reply.raw(if context.state.route.is_sharded() {
             LONE_MASTER
         } else {
             b"*5\r\n$5\r\nslave\r\n$0\r\n\r\n:0\r\n$7\r\nconnect\r\n:0\r\n"
@@ -61,7 +54,7 @@ pub(crate) fn role(
     let applied = integer_of(applied.0);
     if cluster.replica.role != Role::Leader {
         let leader = leader(&cluster);
-        let (host, port) = leader.map_or(("", 0), |node| endpoint(Audience::of(connection), node));
+        let (host, port) = leader.map_or(("", 0), |node| endpoint(Audience::of(context), node));
         reply.array(5);
         reply.bulk(b"slave");
         reply.bulk(host.as_bytes());
@@ -76,7 +69,7 @@ pub(crate) fn role(
     let replicas = data(&cluster.nodes, &cluster.replica);
     reply.array(replicas.len());
     for (node, peer) in replicas {
-        let (host, port) = endpoint(Audience::of(connection), node);
+        let (host, port) = endpoint(Audience::of(context), node);
         reply.array(3);
         reply.bulk(host.as_bytes());
         reply.bulk(port.to_string().as_bytes());
@@ -92,22 +85,22 @@ fn leader(cluster: &ClusterStatus) -> Option<&NodeInfo> {
 /// `REPLICAOF NO ONE | host port`. In a cluster, elections decide the roles.
 pub(crate) fn replicaof(
     feature: &Replicaof,
-    connection: &mut Context<'_>,
+    context: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
     let change = replicaof::parse_role_change(args)?;
-    if connection.state.route.is_sharded() {
-        return Err(CommandError::other("ERR REPLICAOF not allowed in cluster mode.").into());
+    if context.state.route.is_sharded() {
+        return Err(error("REPLICAOF not allowed in cluster mode."));
     }
-    let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
-        return Ok(change_role(feature, connection, change));
+    let Some(cluster) = context.state.route.require()?.group().status().cluster else {
+        return Ok(change_role(feature, context, change));
     };
 
     let leader = leader(&cluster);
     let nodes = &cluster.nodes;
     let own = cluster.nodes.own;
-    let refusal = |text: String| Err(CommandError::Other(text.into()).into());
+    let refusal = |reason: String| Err(error(reason));
     let leads = leader.map_or("no node is known to lead".to_owned(), |node| {
         format!("node {} at {} leads", node.id, node.address)
     });
@@ -118,30 +111,30 @@ pub(crate) fn replicaof(
             return Ok(Next::Continue);
         }
         return refusal(format!(
-            "ERR the cluster elects its leader automatically: {leads}; to make this node the \
+            "the cluster elects its leader automatically: {leads}; to make this node the \
              leader, type FAILOVER TO {} there",
             nodes.get(own).map_or(String::new(), |node| node.address.replace(':', " "))
         ));
     };
 
     let Some(asked) = nodes.all().find(|node| is_at(node, &target)) else {
-        return refusal(format!("ERR {target} is not a node of this cluster, and {leads}"));
+        return refusal(format!("{target} is not a node of this cluster, and {leads}"));
     };
     match leader {
         _ if asked.is_witness => {
-            refusal(format!("ERR node {} is a witness and cannot take over: {leads}", asked.id))
+            refusal(format!("node {} is a witness and cannot take over: {leads}", asked.id))
         }
-        _ if asked.id == own => refusal("ERR this node cannot follow itself".into()),
+        _ if asked.id == own => refusal("this node cannot follow itself".into()),
         Some(leader) if leader.id == asked.id => {
             reply.simple("OK Already connected to specified master");
             Ok(Next::Continue)
         }
         // The caller wants the target to lead. A leadership transfer does that safely.
         Some(leader) if leader.id == own => {
-            Ok(leadership::transfer(connection, AdminCommand::Transfer(asked.id)))
+            Ok(leadership::transfer(context, AdminCommand::Transfer(asked.id)))
         }
         _ => refusal(format!(
-            "ERR the cluster elects its leader: {leads}; to change that, type FAILOVER TO {} on \
+            "the cluster elects its leader: {leads}; to change that, type FAILOVER TO {} on \
              the leader",
             asked.address.replace(':', " ")
         )),
@@ -149,8 +142,8 @@ pub(crate) fn replicaof(
 }
 
 /// Changes the role of a standalone server, and replies with the result.
-fn change_role(feature: &Replicaof, connection: &Context<'_>, change: RoleChange) -> Next {
-    let core = connection.core.clone();
+fn change_role(feature: &Replicaof, context: &Context<'_>, change: RoleChange) -> Next {
+    let core = context.core.clone();
     let store = feature.store().cloned().ok_or("ERR a cluster elects its leaders");
     let changed = async move { role_change::change_role(&core, store?, change).await };
     Next::reply_later(changed, |reply, text| reply.simple(&text))
@@ -171,99 +164,64 @@ fn is_at(node: &NodeInfo, target: &Target) -> bool {
 /// `FAILOVER [TO host port] [TIMEOUT ms] | ABORT`: transfers leadership without losing a write.
 pub(crate) fn failover(
     feature: &Replicaof,
-    connection: &mut Context<'_>,
+    context: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
-    if connection.state.route.is_sharded() {
-        let text = "ERR FAILOVER not allowed in cluster mode. Use CLUSTER FAILOVER instead.";
-        return Err(CommandError::other(text).into());
+    if context.state.route.is_sharded() {
+        let reason = "FAILOVER not allowed in cluster mode. Use CLUSTER FAILOVER instead.";
+        return Err(error(reason));
     }
 
     if args.len() == 2 && args.is(1, "abort") {
         let catching_up = feature.store().map(|store| &store.replication().catching_up);
         if !catching_up.is_some_and(|catching_up| catching_up.swap(false, Ordering::AcqRel)) {
-            return Err(CommandError::other("ERR No failover in progress.").into());
+            return Err(error("No failover in progress."));
         }
         reply.ok();
         return Ok(Next::Continue);
     }
 
     let (to, timeout) = replicaof::failover(args)?;
-    let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
-        return Ok(change_role(
-            feature,
-            connection,
-            RoleChange::TransferLeadership { to, timeout },
-        ));
+    let Some(cluster) = context.state.route.require()?.group().status().cluster else {
+        let change = RoleChange::TransferLeadership { to, timeout };
+        return Ok(change_role(feature, context, change));
     };
 
-    let Some(to) = to else { return Ok(leadership::transfer(connection, AdminCommand::StepDown)) };
+    let Some(to) = to else { return Ok(leadership::transfer(context, AdminCommand::StepDown)) };
     let is_target = |node: &NodeInfo| {
-        let address = connection.state.route.address(connection.core, node.id, &node.address);
+        let address = context.state.route.address(context.core, node.id, &node.address);
         is_at(node, &to) || is_at(&NodeInfo { address, ..node.clone() }, &to)
     };
     let node = cluster.nodes.all().find(|node| is_target(node) && !node.is_witness);
     let node =
         node.ok_or(CommandError::other("ERR FAILOVER target HOST and PORT is not a replica."))?;
-    Ok(leadership::transfer(connection, AdminCommand::Transfer(node.id)))
-}
-
-/// `READONLY`: allows reads from this node's local state if it is at most `stale-read-max-ms` old.
-/// It has no effect on a standalone server.
-pub(crate) fn readonly(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    connection.state.reads_stale = true;
-    reply.ok();
-    Ok(Next::Continue)
-}
-
-/// `READWRITE`: makes reads linearizable again.
-pub(crate) fn readwrite(
-    connection: &mut Context<'_>,
-    _: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result {
-    connection.state.reads_stale = false;
-    reply.ok();
-    Ok(Next::Continue)
+    Ok(leadership::transfer(context, AdminCommand::Transfer(node.id)))
 }
 
 /// Parses `WAIT replicas timeout`, which counts the replicas that have a client's acknowledged
 /// writes, or `WAITAOF local replicas timeout`, which also reports on the leader's disk.
-pub(crate) fn parse_wait(core: &Core, args: Args<'_>) -> std::result::Result<Wait, CommandError> {
+pub(crate) fn parse_wait(core: &Core, args: Args<'_>) -> Result<Wait> {
     let local = match (args.len() == 4).then(|| numbers::integer(args.at(1))).transpose()? {
         None => None,
         Some(local @ 0..=1) => Some(local == 1),
-        Some(_) => {
-            return Err(CommandError::other("ERR value is out of range, must be between 0 and 1"));
-        }
+        Some(_) => return Err(error("value is out of range, must be between 0 and 1")),
     };
     let replicas = usize::try_from(numbers::integer(args.at(args.len() - 2))?).unwrap_or(0);
-    let timeout_ms = timeout(args.at(args.len() - 1))?;
+    let timeout = numbers::integer(args.at(args.len() - 1));
+    let timeout = timeout.map_err(|_| error("timeout is not an integer or out of range"))?;
+    let timeout_ms = u64::try_from(timeout).map_err(|_| error("timeout is negative"))?;
 
-    refuse_on_replica(core, if local.is_some() { "WAITAOF" } else { "WAIT" })?;
-    Ok(Wait { replicas, local, timeout_ms })
-}
-
-/// A replica accepts no writes, so there is nothing to wait for.
-fn refuse_on_replica(core: &Core, name: &str) -> std::result::Result<(), CommandError> {
-    if !core.is_copy() {
-        return Ok(());
+    // A replica accepts no writes, so there is nothing to wait for.
+    if core.role.is_copy() {
+        let name = if local.is_some() { "WAITAOF" } else { "WAIT" };
+        return Err(error(format!(
+            "{name} cannot be used with replica instances. Please also note that since Redis 4.0 \
+             if a replica is configured to be writable (which is not the default) writes to \
+             replicas are just local and are not propagated."
+        )));
     }
-    Err(CommandError::Other(
-        format!(
-            "ERR {name} cannot be used with replica instances. Please also note that since Redis 4.0 if a \
-             replica is configured to be writable (which is not the default) writes to replicas are just \
-             local and are not propagated."
-        )
-        .into(),
-    ))
-}
-
-fn timeout(argument: &[u8]) -> std::result::Result<u64, CommandError> {
-    let timeout = numbers::integer(argument)
-        .map_err(|_| CommandError::other("ERR timeout is not an integer or out of range"))?;
-    u64::try_from(timeout).map_err(|_| CommandError::other("ERR timeout is negative"))
+    Ok(Wait { replicas, local, timeout_ms })
 }
 
 fn integer_of(number: u64) -> i64 {

@@ -2,12 +2,10 @@
 
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
 use strandline_redis::commands::{Command, numbered, pattern, table};
-use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
 
-use crate::clients::{Context, Next};
-
-type Result<T = Next> = std::result::Result<T, Failure>;
+use crate::clients::{Context, Next, Result, error};
 
 /// `COMMAND [COUNT | INFO | DOCS | GETKEYS | GETKEYSANDFLAGS | LIST | HELP]`
 pub(super) fn command(_: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
@@ -16,10 +14,7 @@ pub(super) fn command(_: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>
 
 /// Executes `COMMAND` for a client or a script.
 pub(crate) fn describe_commands(args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
-    let Some(subcommand) = args.get(1) else {
-        info(args, reply);
-        return Ok(());
-    };
+    let subcommand = args.get(1).unwrap_or(b"info");
 
     match (subcommand.to_ascii_lowercase().as_slice(), args.len()) {
         (b"count", 2) => reply.count(enabled().count()),
@@ -123,12 +118,11 @@ fn get_keys(args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
         .ok_or(CommandError::other("ERR Invalid command specified"))?;
     let count = args.len() - 2;
     if !command.takes(count) {
-        let text = "ERR Invalid number of arguments specified for command";
-        return Err(CommandError::other(text).into());
+        return Err(error("Invalid number of arguments specified for command"));
     }
     let places: Vec<usize> = command.key_positions(args.rest(2)).collect();
     if places.is_empty() && !command.flags.contains(&"no_mandatory_keys") {
-        return Err(CommandError::other("ERR The command has no key arguments").into());
+        return Err(error("The command has no key arguments"));
     }
 
     reply.array(places.len());
@@ -198,22 +192,23 @@ fn key_flags(command: &Command, args: Args<'_>, index: usize) -> &'static str {
 }
 
 fn list(args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
-    let is_wanted: Box<dyn Fn(&Command) -> bool> = match args.len() {
-        2 => Box::new(|_| true),
-        5 if args.is(2, "filterby") && args.is(3, "pattern") => {
-            let wanted = args.at(4).to_vec();
-            Box::new(move |command| pattern::matches(&wanted, command.name.as_bytes(), true))
-        }
-        5 if args.is(2, "filterby") && args.is(3, "module") => Box::new(|_| false),
-        5 if args.is(2, "filterby") && args.is(3, "aclcat") => {
-            let wanted = String::from_utf8_lossy(args.at(4)).to_lowercase();
-            Box::new(move |command| command.categories().any(|category| category == wanted))
-        }
+    let filter = match args.len() {
+        2 => None,
+        5 if args.is(2, "filterby") => Some(args.at(3).to_ascii_lowercase()),
         _ => return Err(CommandError::Syntax.into()),
     };
-    let names: Vec<&str> =
-        enabled().filter(|command| is_wanted(command)).map(|command| command.name).collect();
-    reply.array(names.len());
-    names.iter().for_each(|name| reply.bulk(name.as_bytes()));
+
+    let mut commands: Vec<_> = enabled().collect();
+    match filter.as_deref() {
+        None => {}
+        Some(b"pattern") => {
+            commands.retain(|one| pattern::matches(args.at(4), one.name.as_bytes(), true))
+        }
+        Some(b"aclcat") => commands.retain(|one| one.categories().any(|name| args.is(4, name))),
+        Some(b"module") => commands.clear(),
+        Some(_) => return Err(CommandError::Syntax.into()),
+    }
+    reply.array(commands.len());
+    commands.iter().for_each(|command| reply.bulk(command.name.as_bytes()));
     Ok(())
 }

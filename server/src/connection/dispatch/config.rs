@@ -2,14 +2,12 @@
 
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
 use strandline_redis::commands::pattern;
-use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Reply};
 
-use crate::clients::Next;
+use crate::clients::{Next, Result, error};
 use crate::config::{ConfigError, Origin};
 use crate::connection::Server;
-
-type Result<T = Next> = std::result::Result<T, Failure>;
 
 /// `CONFIG GET | SET | RESETSTAT | REWRITE | HELP`
 pub(super) fn config(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
@@ -17,17 +15,16 @@ pub(super) fn config(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> 
 
     match (subcommand.as_slice(), args.len()) {
         (b"get", 3..) => get(server, args, reply),
-        (b"set", 4..) if args.len().is_multiple_of(2) => set(server, args, reply)?,
+        (b"set", 4..) if args.len().is_multiple_of(2) => set(server, args).map(|()| reply.ok())?,
         (b"resetstat", 2) => {
             server.stats.reset();
             reply.ok();
         }
         (b"rewrite", 2) => {
-            return Err(CommandError::other(
-                "ERR The server does not change its configuration file: edit the file and validate \
+            return Err(error(
+                "The server does not change its configuration file: edit the file and validate \
                  it with `strandline config check`",
-            )
-            .into());
+            ));
         }
         (b"help", 2) => help(
             reply,
@@ -82,7 +79,7 @@ fn get(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) {
     }
 }
 
-fn set(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
+fn set(server: &Server, args: Args<'_>) -> Result<()> {
     let text = |at| String::from_utf8_lossy(args.at(at)).into_owned();
     if let Some(at) = (2..args.len()).find(|at| std::str::from_utf8(args.at(*at)).is_err()) {
         // A lossy conversion would silently change a password.
@@ -95,23 +92,17 @@ fn set(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
             return Err(failed(name, "duplicate parameter"));
         }
     }
-    match server.change_config(&changes) {
-        Ok(()) => {
-            reply.ok();
-            Ok(())
+
+    server.change_config(&changes).map_err(|refusal| match refusal {
+        ConfigError::Unknown { name, origin: Origin::Command } => {
+            error(format!("Unknown option or number of arguments for CONFIG SET - '{name}'"))
         }
-        Err(ConfigError::Unknown { name, origin: Origin::Command }) => {
-            let text =
-                format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'");
-            Err(CommandError::Other(text.into()).into())
-        }
-        Err(ConfigError::Invalid { name, expected, .. }) => Err(failed(name, &expected)),
-        Err(ConfigError::Fixed { name }) => Err(failed(name, "can't set immutable config")),
-        Err(error) => Err(CommandError::Other(format!("ERR {error}").into()).into()),
-    }
+        ConfigError::Invalid { name, expected, .. } => failed(name, &expected),
+        ConfigError::Fixed { name } => failed(name, "can't set immutable config"),
+        refusal => error(refusal),
+    })
 }
 
 fn failed(name: &str, reason: &str) -> Failure {
-    let text = format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}");
-    CommandError::Other(text.into()).into()
+    error(format!("CONFIG SET failed (possibly related to argument '{name}') - {reason}"))
 }

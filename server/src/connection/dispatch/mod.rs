@@ -11,13 +11,12 @@ mod server;
 use std::sync::LazyLock;
 
 use strandline_redis::commands::table::{self, COMMANDS};
-use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::OwnedArgs;
 
 use crate::clients::commands::{acl, client, connection};
 use crate::clients::session::{pubsub, transaction};
-use crate::clients::{Context, Next};
+use crate::clients::{Context, Next, Result};
 use crate::cluster::{member, roles};
 use crate::connection::Server;
 use crate::core::CommandId;
@@ -28,11 +27,10 @@ use crate::{backup, export, replicaof};
 pub(crate) use self::command::describe_commands;
 
 /// Executes a command that needs only the core and the client's state.
-type PlainHandler = fn(&mut Context<'_>, Args<'_>, &mut Reply<'_>) -> Result<Next, Failure>;
+type PlainHandler = fn(&mut Context<'_>, Args<'_>, &mut Reply<'_>) -> Result;
 
 /// Passes the state of a feature to one of its commands.
-type FeatureHandler =
-    fn(&Server, &mut Context<'_>, Args<'_>, &mut Reply<'_>) -> Result<Next, Failure>;
+type FeatureHandler = fn(&Server, &mut Context<'_>, Args<'_>, &mut Reply<'_>) -> Result;
 
 #[derive(Clone, Copy)]
 enum Handler {
@@ -51,7 +49,7 @@ pub(crate) fn execute(
     context: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
-) -> Result<Next, Failure> {
+) -> Result {
     static HANDLERS: LazyLock<Vec<Option<Handler>>> =
         LazyLock::new(|| COMMANDS.iter().map(|command| by_name(command.name)).collect());
 
@@ -67,7 +65,7 @@ pub(crate) async fn execute_waiting(
     context: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+) -> Result<()> {
     match table::own_name(args.at(0)) {
         "client" => client::list(context, args, &peers::clients(server).await, reply),
         "info" => {
@@ -94,14 +92,13 @@ fn plain_handler(name: &str) -> Option<PlainHandler> {
         "multi" => transaction::multi,
         "exec" => transaction::exec,
         "discard" => transaction::discard,
-        "watch" => transaction::watch_in_transaction,
+        "watch" => transaction::nested_watch,
         "unwatch" => transaction::unwatch,
         "subscribe" | "psubscribe" | "ssubscribe" => pubsub::subscribe,
         "unsubscribe" | "punsubscribe" | "sunsubscribe" => pubsub::unsubscribe,
         "pubsub" => pubsub::pubsub,
         "monitor" => pubsub::monitor,
-        "readonly" => roles::readonly,
-        "readwrite" => roles::readwrite,
+        "readonly" | "readwrite" => connection::set_read_mode,
         "asking" => connection::asking,
         "proxied" => connection::proxied,
         "cluster" | "database" => |_, args, _| Ok(Next::Cluster(OwnedArgs::new(args.from(0)))),
@@ -121,7 +118,7 @@ fn plain_handler(name: &str) -> Option<PlainHandler> {
         "replconf" => export::commands::replconf,
         "member" => member::member,
         "wait" | "waitaof" => {
-            |context, args, _| Ok(Next::Replicas(roles::parse_wait(context.core, args)?))
+            |context, args, _| roles::parse_wait(context.core, args).map(Next::Replicas)
         }
         "script" => {
             |context, args, reply| context.core.scripts.manage(args, reply).map(|()| Next::Continue)
@@ -139,17 +136,11 @@ fn feature_handler(name: &str) -> Option<FeatureHandler> {
         "config" => |server, _, args, reply| config::config(server, args, reply),
         "debug" => |server, context, args, reply| server::debug(server, context, args, reply),
         "info" => |server, context, args, reply| info::info(&server.monitor, context, args, reply),
-        "status" => {
-            |server, context, args, reply| info::status(&server.monitor, context, args, reply)
-        }
+        "status" => |server, context, _, _| Ok(info::status(&server.monitor, context)),
         "bgsave" => |server, _, args, reply| backup::commands::bgsave(&server.backups, args, reply),
-        "lastsave" => {
-            |server, _, args, reply| backup::commands::lastsave(&server.backups, args, reply)
-        }
+        "lastsave" => |server, _, _, reply| backup::commands::lastsave(&server.backups, reply),
         "backup" => |server, _, args, reply| backup::commands::backup(&server.backups, args, reply),
-        "role" => {
-            |server, context, args, reply| roles::role(&server.replicaof, context, args, reply)
-        }
+        "role" => |server, context, _, reply| roles::role(&server.replicaof, context, reply),
         "replicaof" | "slaveof" => {
             |server, context, args, reply| roles::replicaof(&server.replicaof, context, args, reply)
         }

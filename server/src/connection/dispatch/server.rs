@@ -6,18 +6,17 @@ use strandline_node::clock;
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
 use strandline_redis::commands::table::COMMANDS;
 use strandline_redis::commands::{functions, numbers};
-use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::OwnedArgs;
 
 use crate::clients::commands::connection::REDIS_VERSION;
-use crate::clients::{Context, Next};
+use crate::clients::{Context, Next, Result, error};
 use crate::config::DebugAccess;
 use crate::connection::Server;
-use crate::core::{Core, Store};
+use crate::core::Store;
+use crate::core::stats::Stats;
 use crate::net::is_public;
-
-type Result<T = Next> = std::result::Result<T, Failure>;
 
 /// The longest `DEBUG SLEEP`, in seconds.
 const SLEEP_MAX_S: f64 = 3600.0;
@@ -32,12 +31,8 @@ pub(super) fn time(_: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> R
 }
 
 /// `SLOWLOG GET | LEN | RESET | HELP`
-pub(super) fn slowlog(
-    connection: &mut Context<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result {
-    let mut slow = connection.core.stats.slow();
+pub(super) fn slowlog(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let mut slow = context.core.stats.slow();
     match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
         (b"len", 2) => reply.count(slow.entries().len()),
         (b"reset", 2) => {
@@ -47,8 +42,7 @@ pub(super) fn slowlog(
         (b"get", 2 | 3) => {
             let count = args.get(2).map(numbers::integer).transpose()?.unwrap_or(10);
             if count < -1 {
-                let text = "ERR count should be greater than or equal to -1";
-                return Err(CommandError::other(text).into());
+                return Err(error("count should be greater than or equal to -1"));
             }
 
             let count = usize::try_from(count).unwrap_or(usize::MAX).min(slow.entries().len());
@@ -56,7 +50,7 @@ pub(super) fn slowlog(
             for command in slow.entries().take(count) {
                 reply.array(6);
                 for number in [command.id, command.time_s, command.microseconds] {
-                    reply.integer(i64::try_from(number).unwrap_or(i64::MAX));
+                    reply.unsigned(number);
                 }
                 reply.array(command.arguments.len());
                 command.arguments.iter().for_each(|argument| reply.bulk(argument));
@@ -73,12 +67,8 @@ pub(super) fn slowlog(
 }
 
 /// `LATENCY`. Its only events are `command` and `fast-command`.
-pub(super) fn latency(
-    connection: &mut Context<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result {
-    let stats = &connection.core.stats;
+pub(super) fn latency(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let stats = &context.core.stats;
     let is_named = |name: &str| args.len() == 2 || (2..args.len()).any(|at| args.is(at, name));
 
     match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
@@ -89,9 +79,9 @@ pub(super) fn latency(
                 let (time_s, duration_ms) = history.samples.back().copied().unwrap_or_default();
                 reply.array(4);
                 reply.bulk(event.as_bytes());
-                [time_s, duration_ms, history.longest_ms]
-                    .into_iter()
-                    .for_each(|number| reply.unsigned(number));
+                for number in [time_s, duration_ms, history.longest_ms] {
+                    reply.unsigned(number);
+                }
             }
         }
         (b"history", 3) => {
@@ -111,20 +101,11 @@ pub(super) fn latency(
             spikes.retain(|event, _| !is_named(event));
             reply.count(before - spikes.len());
         }
-        (b"histogram", _) => {
-            let commands =
-                COMMANDS.iter().zip(&stats.commands).filter(|(command, _)| is_named(command.name));
-            let histograms =
-                commands.map(|(command, stats)| (command.name, stats.histogram.cumulative()));
-            write_histograms(
-                reply,
-                &histograms.filter(|(_, buckets)| !buckets.is_empty()).collect::<Vec<_>>(),
-            );
-        }
+        (b"histogram", _) => write_histograms(stats, is_named, reply),
         (b"doctor", 2) => reply
             .verbatim("There is no analysis; see LATENCY LATEST, LATENCY HISTOGRAM and SLOWLOG."),
         (b"graph", _) => {
-            return Err(CommandError::other("ERR there are no graphs: use LATENCY HISTORY").into());
+            return Err(error("there are no graphs: use LATENCY HISTORY"));
         }
         (b"help", 2) => help(
             reply,
@@ -147,7 +128,11 @@ pub(super) fn latency(
 }
 
 /// Writes the name of each command with its upper bounds and cumulative counts.
-fn write_histograms(reply: &mut Reply<'_>, histograms: &[(&str, Vec<(u64, u64)>)]) {
+fn write_histograms(stats: &Stats, is_named: impl Fn(&str) -> bool, reply: &mut Reply<'_>) {
+    let named = COMMANDS.iter().zip(&stats.commands).filter(|(command, _)| is_named(command.name));
+    let histograms = named.map(|(command, stats)| (command.name, stats.histogram.cumulative()));
+    let histograms: Vec<_> = histograms.filter(|(_, buckets)| !buckets.is_empty()).collect();
+
     reply.map(histograms.len());
     for (name, buckets) in histograms {
         reply.bulk(name.as_bytes());
@@ -157,8 +142,8 @@ fn write_histograms(reply: &mut Reply<'_>, histograms: &[(&str, Vec<(u64, u64)>)
         reply.bulk(b"histogram_usec");
         reply.map(buckets.len());
         for (bound_us, total) in buckets {
-            reply.unsigned(*bound_us);
-            reply.unsigned(*total);
+            reply.unsigned(bound_us);
+            reply.unsigned(total);
         }
     }
 }
@@ -166,20 +151,18 @@ fn write_histograms(reply: &mut Reply<'_>, histograms: &[(&str, Vec<(u64, u64)>)
 /// `DEBUG`: the subcommands that tests and tools use.
 pub(super) fn debug(
     server: &Server,
-    connection: &mut Context<'_>,
+    context: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
-    let is_allowed = match connection.core.config().enable_debug_command {
+    let is_allowed = match context.core.config().enable_debug_command {
         // The address of a proxy says nothing about its client.
-        DebugAccess::Local => {
-            !connection.state.is_proxied && !is_public(connection.client.address.ip())
-        }
+        DebugAccess::Local => !context.state.is_proxied && !is_public(context.client.address.ip()),
         access => access == DebugAccess::All,
     };
     if !is_allowed {
-        let text = "ERR DEBUG command not allowed. See the setting enable-debug-command.";
-        return Err(CommandError::other(text).into());
+        let reason = "DEBUG command not allowed. See the setting enable-debug-command.";
+        return Err(error(reason));
     }
 
     match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
@@ -188,30 +171,23 @@ pub(super) fn debug(
             let seconds: f64 = seconds.ok_or(CommandError::NotFloat)?;
             let slept = Duration::try_from_secs_f64(seconds.clamp(0.0, SLEEP_MAX_S));
             reply.ok();
-            let ms = slept.map_or(0, |slept| u64::try_from(slept.as_millis()).unwrap_or(0));
             let sleep = async move {
-                tokio::time::sleep(Duration::from_millis(ms)).await;
+                tokio::time::sleep(slept.unwrap_or_default()).await;
                 Ok(())
             };
             return Ok(Next::reply_later(sleep, |_, ()| {}));
         }
         (b"digest", 2) => {
-            let digest = connection.state.route.require()?.db().digest()?;
+            let digest = context.state.route.require()?.db().digest()?;
             reply.simple(&format!("{digest:040x}"));
         }
         (b"set-active-expire", 3) => {
-            let change = (
-                "active-expire".to_owned(),
-                if args.at(2) == b"0" { "no" } else { "yes" }.to_owned(),
-            );
-            server.change_config(&[change]).map_err(|error| {
-                Failure::from(CommandError::Other(format!("ERR {error}").into()))
-            })?;
+            let value = if args.at(2) == b"0" { "no" } else { "yes" };
+            server.change_config(&[("active-expire".into(), value.into())]).map_err(error)?;
             reply.ok();
         }
         (b"reload" | b"loadaof", _) => {
-            let text = "ERR there is no dump to reload: restart the server to test recovery";
-            return Err(CommandError::other(text).into());
+            return Err(error("there is no dump to reload: restart the server to test recovery"));
         }
         // This only tunes an encoding of Redis.
         (b"quicklist-packed-threshold", _) => reply.ok(),
@@ -258,7 +234,7 @@ fn protocol(args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
 pub(super) fn shutdown(_: &mut Context<'_>, args: Args<'_>, _: &mut Reply<'_>) -> Result {
     let words = ["nosave", "save", "now", "force"];
     if args.is(1, "abort") {
-        return Err(CommandError::other("ERR No shutdown in progress.").into());
+        return Err(error("No shutdown in progress."));
     }
     if (1..args.len()).any(|at| !words.iter().any(|word| args.is(at, word))) {
         return Err(CommandError::Syntax.into());
@@ -270,19 +246,16 @@ pub(super) fn shutdown(_: &mut Context<'_>, args: Args<'_>, _: &mut Reply<'_>) -
 pub(super) fn save(context: &mut Context<'_>, _: Args<'_>, _: &mut Reply<'_>) -> Result {
     let core = context.core.clone();
     Ok(Next::ok_later(async move {
-        wait_for_disk(&core).await.map_err(|why| format!("ERR not everything is on disk: {why}"))
+        for store in core.stores() {
+            let synced = wait_for_disk(&store, core.write_timeout()).await;
+            synced.map_err(|why| format!("ERR not everything is on disk: {why}"))?;
+        }
+        Ok(())
     }))
 }
 
-/// Waits, up to the write timeout, until everything applied so far is on disk.
-async fn wait_for_disk(core: &Core) -> std::result::Result<(), String> {
-    for store in core.stores() {
-        wait_for_store(&store, core.write_timeout()).await?;
-    }
-    Ok(())
-}
-
-async fn wait_for_store(store: &Store, timeout: Duration) -> std::result::Result<(), String> {
+/// Waits until everything that has been applied so far is on disk.
+async fn wait_for_disk(store: &Store, timeout: Duration) -> Result<(), String> {
     let wanted = store.db().applied();
     let deadline = Instant::now() + timeout;
     store.group().drive();
@@ -301,12 +274,11 @@ async fn wait_for_store(store: &Store, timeout: Duration) -> std::result::Result
 /// `BGREWRITEAOF` is refused, because a backup script that trusted it would copy a file that was
 /// never written.
 pub(super) fn no_dump(_: &mut Context<'_>, _: Args<'_>, _: &mut Reply<'_>) -> Result {
-    Err(CommandError::other(
-        "ERR this server writes no RDB or AOF file, because its data directory is always up to \
+    Err(error(
+        "this server writes no RDB or AOF file, because its data directory is always up to \
          date. To wait until writes are on disk, use SAVE or WAITAOF; to back up, use BGSAVE \
          or `strandline backup create`; to load the data of Redis, use `strandline import`",
-    )
-    .into())
+    ))
 }
 
 /// `LOLWUT`
@@ -323,7 +295,7 @@ pub(super) fn module(_: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>)
         (b"help", 2) => help(reply, &["MODULE <subcommand>", "LIST"]),
         (b"list" | b"help", _) => return Err(subcommand_arity(args).into()),
         (b"load" | b"loadex" | b"unload", _) => {
-            return Err(CommandError::other("ERR this server cannot load Redis modules").into());
+            return Err(error("this server cannot load Redis modules"));
         }
         _ => return Err(unknown_subcommand(args).into()),
     }
