@@ -35,7 +35,7 @@ pub mod core;
 pub mod error;
 mod export;
 #[cfg(test)]
-mod golden;
+mod fixture;
 pub mod monitor;
 pub mod net;
 pub mod proxy;

@@ -308,7 +308,7 @@ fn record(
 mod tests {
     use super::*;
     use crate::backup::state::TaskState;
-    use crate::golden::assert_json;
+    use crate::fixture::assert_json;
 
     #[test]
     fn a_target_must_have_a_recent_backup_of_every_group() {

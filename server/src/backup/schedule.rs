@@ -398,12 +398,7 @@ mod tests {
 
     #[test]
     fn an_archive_is_stalled_unless_it_makes_progress() {
-        let backups = Backups::new(Arc::new(crate::core::Core::new(
-            Arc::new(crate::cluster::elected::Elected),
-            None,
-            None,
-            Default::default(),
-        )));
+        let backups = Backups::new(crate::fixture::core(""));
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let stalled = |seconds| is_stalled(&backups, GroupId::FIRST, start, at(seconds));

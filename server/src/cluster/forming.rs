@@ -165,7 +165,6 @@ fn peer_listen(config: &Config, announced: &str) -> Result<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Origin;
 
     #[test]
     fn a_node_finds_itself_by_its_port_and_host() {
@@ -182,10 +181,7 @@ mod tests {
             ("port=1,cluster-announce-port=7001", "127.0.0.1:17001"),
             ("port=7001,cluster-port=9001", "list it as 127.0.0.1:7001@9001"),
         ] {
-            let mut config = Config::default();
-            for (name, value) in settings.split(',').filter_map(|pair| pair.split_once('=')) {
-                config.set(name, value, Origin::Command).unwrap();
-            }
+            let config = crate::fixture::config(settings);
             let endpoints = net::addresses::endpoints(&config).unwrap();
             let bound: Vec<_> = endpoints.iter().map(|endpoint| endpoint.address).collect();
 

@@ -125,28 +125,21 @@ impl Need {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::config::Origin;
+    use crate::fixture::config;
 
     #[test]
     fn a_setting_is_refused_where_it_does_not_apply() {
-        let deployments = [("port", "1"), ("join", "a:1"), ("cluster-enabled", "yes")];
+        let deployments = ["port=1", "join=a:1", "cluster-enabled=yes"];
         for (setting, expected) in [
-            (("replicaof", "a 1"), [true, false, false]),
-            (("tls-replication", "yes"), [true, false, false]),
-            (("replica-announce-port", "1"), [true, false, false]),
-            (("route", "chain"), [false, true, true]),
-            (("witness", "yes"), [false, true, true]),
-            (("cluster-port", "1"), [false, true, true]),
+            ("replicaof=a 1", [true, false, false]),
+            ("tls-replication=yes", [true, false, false]),
+            ("replica-announce-port=1", [true, false, false]),
+            ("route=chain", [false, true, true]),
+            ("witness=yes", [false, true, true]),
+            ("cluster-port=1", [false, true, true]),
         ] {
-            let accepted = deployments.map(|deployment| {
-                let mut config = Config::default();
-                for (name, value) in [deployment, setting] {
-                    config.set(name, value, Origin::Command).unwrap();
-                }
-                config.validate().is_ok()
-            });
-            assert_eq!(accepted, expected, "{setting:?}");
+            let is_valid = |base| config(&format!("{base},{setting}")).validate().is_ok();
+            assert_eq!(deployments.map(is_valid), expected, "{setting}");
         }
     }
 
@@ -160,11 +153,7 @@ mod tests {
             ("durability=memory,masterauth=a,zone=a,cluster-enabled=yes", "durability masterauth"),
             ("backup-every=1h,unixsocketperm=770", "unixsocketperm backup-every"),
         ] {
-            let mut config = Config::default();
-            for (name, value) in settings.split(',').filter_map(|pair| pair.split_once('=')) {
-                config.set(name, value, Origin::Command).unwrap();
-            }
-            let unused: Vec<_> = config.unused().map(|(name, _)| name).collect();
+            let unused: Vec<_> = config(settings).unused().map(|(name, _)| name).collect();
             assert_eq!(unused.join(" "), expected, "{settings}");
         }
     }

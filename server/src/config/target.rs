@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// The address at which a primary serves clients.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Target {
     /// A host name or an IP address.
     pub host: String,

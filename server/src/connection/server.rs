@@ -95,22 +95,16 @@ impl Server {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use strandline_disk::SimulatedDisk;
-    use strandline_engine::DbOptions;
 
     use super::*;
     use crate::config::{Config, Target};
-    use crate::replicaof::store::StandaloneStore;
 
     /// The client must not get `OK` while the replica keeps using the old password.
     #[test]
     fn masterauth_is_refused_if_it_cannot_be_saved() {
         let disk = SimulatedDisk::new(1);
-        let store =
-            StandaloneStore::open_on(disk.clone(), Path::new("/node"), DbOptions::default())
-                .unwrap();
+        let store = crate::fixture::standalone_store(disk.clone());
         let core =
             Core::new(store.role().clone(), Some(store.store().clone()), None, Config::default());
         let server = Server::new(core, Replicaof::of(store), None);

@@ -144,15 +144,7 @@ pub(crate) fn is_reachable(config: &Config, address: SocketAddr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Origin;
-
-    fn config(settings: &str) -> Config {
-        let mut config = Config::default();
-        for (name, value) in settings.split(',').filter_map(|pair| pair.split_once('=')) {
-            config.set(name, value, Origin::Command).unwrap();
-        }
-        config
-    }
+    use crate::fixture::config;
 
     #[test]
     fn bind_accepts_the_forms_of_redis() {

@@ -16,7 +16,7 @@ use crate::replicaof::role_change::RoleChange;
 use crate::replicaof::store::StandaloneStore;
 use crate::replicaof::store::link_state::LinkState;
 use crate::replicaof::store::replicas::{Lag, LogEnd, ReplicaInfo};
-use crate::replicaof::stream::{ReplicaStream, Request};
+use crate::replicaof::stream::{ReplicaStream, Request, Subscription};
 
 fn text(args: Args<'_>, at: usize) -> String {
     String::from_utf8_lossy(args.get(at).unwrap_or_default()).into_owned()
@@ -71,10 +71,8 @@ pub(crate) fn follow(
         // to it.
         let known = last.max(Index(1));
         let history = store.replication().history().until(known).to_text();
-        reply.bulk(
-            format!("path:{path}\r\nfirst:{first}\r\nlast:{last}\r\nhistory:{history}\r\n")
-                .as_bytes(),
-        );
+        let text = format!("path:{path}\r\nfirst:{first}\r\nlast:{last}\r\nhistory:{history}\r\n");
+        reply.bulk(text.as_bytes());
         return Ok(Next::Continue);
     }
 
@@ -88,27 +86,19 @@ pub(crate) fn follow(
         let from = text(args, 5).parse().ok().map(Index);
         let timeline = u128::from_str_radix(&text(args, 6), 16).ok();
         if let (Some(node), Some(port), Some(from), Some(timeline)) = (node, port, from, timeline) {
-            return Ok(stream(Request::Entries { node, host, port, from, timeline }));
+            return Ok(stream(Request::Entries(Subscription { node, host, port, from, timeline })));
         }
     }
 
-    if args.is(1, "copy")
-        && args.len() == 4
-        && let Some(node) = node
-    {
-        return Ok(stream(Request::FullSync { node }));
+    match node.filter(|_| args.len() == 4) {
+        Some(node) if args.is(1, "copy") => Ok(stream(Request::FullSync(node))),
+        Some(node) if args.is(1, "leave") => {
+            store.replicas().leave(node);
+            reply.ok();
+            Ok(Next::Continue)
+        }
+        _ => Err(error("FOLLOW is an internal command; run REPLICAOF host port on the replica")),
     }
-
-    if args.is(1, "leave")
-        && args.len() == 4
-        && let Some(node) = node
-    {
-        store.replicas().leave(node);
-        reply.ok();
-        return Ok(Next::Continue);
-    }
-
-    Err(error("FOLLOW is an internal command; run REPLICAOF host port on the replica"))
 }
 
 /// The default timeout of `FAILOVER`.
@@ -145,49 +135,73 @@ pub(crate) fn failover(args: Args<'_>) -> Result<(Option<Target>, Duration)> {
     Ok((to, timeout))
 }
 
-/// `ROLE`
-pub(crate) fn role(store: &StandaloneStore, reply: &mut Reply<'_>) -> Result {
-    let replication = store.replication();
-    let applied = integer(store.db().applied().0);
-    let Some(target) = replication.follows() else {
-        let replicas = online(store);
-        reply.array(3);
-        reply.bulk(b"master");
-        reply.integer(applied);
-        reply.array(replicas.len());
-        for replica in replicas {
-            reply.array(3);
-            reply.bulk(replica.host.as_bytes());
-            reply.bulk(replica.port.to_string().as_bytes());
-            reply.bulk(replica.durable.to_string().as_bytes());
+/// The reply to `ROLE`.
+pub(crate) enum RoleReply {
+    /// The server's offset, and the address and the offset of each replica.
+    Master(Index, Vec<(Target, Index)>),
+    /// The address of the master, the state of the link, and the server's offset.
+    Replica(Target, &'static str, Index),
+}
+
+impl RoleReply {
+    /// Describes a standalone server.
+    pub(crate) fn of(store: &StandaloneStore) -> Self {
+        let applied = store.db().applied();
+        let Some(primary) = store.replication().follows() else {
+            let replicas =
+                store.replicas().online().into_iter().map(|one| (one.address(), one.durable));
+            return Self::Master(applied, replicas.collect());
+        };
+
+        let link = match store.replication().link() {
+            LinkState::Down { .. } => "connect",
+            LinkState::Syncing(..) => "sync",
+            LinkState::Up { .. } => "connected",
+        };
+        Self::Replica(primary, link, applied)
+    }
+
+    pub(crate) fn write(&self, reply: &mut Reply<'_>) {
+        match self {
+            Self::Master(offset, replicas) => {
+                reply.array(3);
+                reply.bulk(b"master");
+                reply.unsigned(offset.0);
+                reply.array(replicas.len());
+                for (Target { host, port }, offset) in replicas {
+                    reply.array(3);
+                    reply.bulk(host.as_bytes());
+                    reply.bulk(port.to_string().as_bytes());
+                    reply.bulk(offset.to_string().as_bytes());
+                }
+            }
+            Self::Replica(Target { host, port }, link, offset) => {
+                reply.array(5);
+                reply.bulk(b"slave");
+                reply.bulk(host.as_bytes());
+                reply.count((*port).into());
+                reply.bulk(link.as_bytes());
+                reply.unsigned(offset.0);
+            }
         }
-        return Ok(Next::Continue);
-    };
-    reply.array(5);
-    reply.bulk(b"slave");
-    reply.bulk(target.host.as_bytes());
-    reply.integer(i64::from(target.port));
-    reply.bulk(match replication.link() {
-        LinkState::Down { .. } => b"connect",
-        LinkState::Syncing(..) => b"sync",
-        LinkState::Up { .. } => b"connected",
-    });
-    reply.integer(applied);
-    Ok(Next::Continue)
+    }
 }
 
-fn online(store: &StandaloneStore) -> Vec<ReplicaInfo> {
-    let mut replicas = store.replicas().all();
-    replicas.retain(ReplicaInfo::is_online);
-    replicas
+/// Writes the fields of `INFO` that every replica has.
+pub(crate) fn write_replica_fields(applied: Index, out: &mut String) -> std::fmt::Result {
+    write!(out, "slave_read_repl_offset:{applied}\r\nslave_repl_offset:{applied}\r\n")?;
+    write!(out, "slave_priority:100\r\nslave_read_only:1\r\nreplica_announced:1\r\n")
 }
 
-fn integer(number: u64) -> i64 {
-    i64::try_from(number).unwrap_or(i64::MAX)
-}
-
-fn seconds(time: Duration) -> u64 {
-    time.as_secs()
+/// Writes whether a full sync or a snapshot is being received, with its bytes so far and its size.
+pub(crate) fn write_sync_fields(
+    progress: Option<(u64, u64)>,
+    out: &mut String,
+) -> std::fmt::Result {
+    write!(out, "master_sync_in_progress:{}\r\n", u8::from(progress.is_some()))?;
+    let Some((received, len)) = progress else { return Ok(()) };
+    write!(out, "master_sync_total_bytes:{len}\r\nmaster_sync_read_bytes:{received}\r\n")?;
+    write!(out, "master_sync_left_bytes:{}\r\n", len.saturating_sub(received))
 }
 
 /// Writes the `replication` section of `INFO`.
@@ -202,12 +216,11 @@ pub(crate) fn info(store: &StandaloneStore, config: &Config, out: &mut String) -
             write!(out, "master_host:{}\r\nmaster_port:{}\r\n", target.host, target.port)?;
             write!(out, "upstream:{target}\r\n")?;
             write_link(&replication.link(), applied, out)?;
-            write!(out, "slave_read_repl_offset:{applied}\r\nslave_repl_offset:{applied}\r\n")?;
-            write!(out, "slave_priority:100\r\nslave_read_only:1\r\nreplica_announced:1\r\n")?;
+            write_replica_fields(applied, out)?;
         }
     }
 
-    let replicas = online(store);
+    let replicas = store.replicas().online();
     write!(out, "connected_slaves:{}\r\n", replicas.len())?;
     if config.min_replicas_to_write > 0 {
         let responsive =
@@ -220,21 +233,16 @@ pub(crate) fn info(store: &StandaloneStore, config: &Config, out: &mut String) -
 
     let end = LogEnd::of(store.db());
     for (number, replica) in replicas.iter().enumerate() {
-        let host = &replica.host;
-        let port = replica.port;
-        let durable = replica.durable;
-        let lag = seconds(replica.heard.elapsed());
-        let Lag { entries, bytes, time } = store.replicas().lag(durable, end);
+        let ReplicaInfo { host, port, durable, heard, .. } = replica;
+        let lag = heard.elapsed().as_secs();
+        let Lag { entries, bytes, time } = store.replicas().lag(*durable, end);
         write!(out, "slave{number}:ip={host},port={port},state=online,offset={durable},")?;
         write!(out, "lag={lag},lag_entries={entries},lag_bytes={bytes},")?;
         write!(out, "lag_ms={}\r\n", time.as_millis())?;
     }
 
-    let state = if replication.catching_up.load(Ordering::Relaxed) {
-        "waiting-for-sync"
-    } else {
-        "no-failover"
-    };
+    let is_waiting = replication.catching_up.load(Ordering::Relaxed);
+    let state = if is_waiting { "waiting-for-sync" } else { "no-failover" };
     write!(out, "master_failover_state:{state}\r\n")?;
 
     let history = replication.history();
@@ -251,12 +259,9 @@ pub(crate) fn info(store: &StandaloneStore, config: &Config, out: &mut String) -
     }
 
     write!(out, "repl_backlog_active:1\r\nrepl_backlog_size:{}\r\n", config.retention_bytes_max)?;
-    write!(out, "repl_backlog_first_byte_offset:{}\r\n", store.db().log().first())?;
-    write!(
-        out,
-        "repl_backlog_histlen:{}\r\n",
-        (last.0 + 1).saturating_sub(store.db().log().first().0)
-    )?;
+    let first = store.db().log().first();
+    write!(out, "repl_backlog_first_byte_offset:{first}\r\n")?;
+    write!(out, "repl_backlog_histlen:{}\r\n", (last.0 + 1).saturating_sub(first.0))?;
 
     write!(out, "node:{:032x}\r\n", replication.node())?;
     write!(out, "durable:{}\r\nlast:{last}\r\n", store.db().durable())
@@ -266,20 +271,18 @@ fn write_link(link: &LinkState, applied: Index, out: &mut String) -> std::fmt::R
     match link {
         LinkState::Up { heard, durable } => {
             write!(out, "master_link_status:up\r\n")?;
-            write!(out, "master_last_io_seconds_ago:{}\r\n", seconds(heard.elapsed()))?;
-            write!(out, "master_sync_in_progress:0\r\n")?;
+            write!(out, "master_last_io_seconds_ago:{}\r\n", heard.elapsed().as_secs())?;
+            write_sync_fields(None, out)?;
             write!(out, "lag_entries:{}\r\n", durable.0.saturating_sub(applied.0))
         }
         LinkState::Syncing(received, len) => {
             write!(out, "master_link_status:down\r\nmaster_last_io_seconds_ago:0\r\n")?;
-            write!(out, "master_sync_in_progress:1\r\nmaster_sync_total_bytes:{len}\r\n")?;
-            write!(out, "master_sync_read_bytes:{received}\r\n")?;
-            write!(out, "master_sync_left_bytes:{}\r\n", len.saturating_sub(*received))
+            write_sync_fields(Some((*received, *len)), out)
         }
         LinkState::Down { since, reason, is_refused } => {
             write!(out, "master_link_status:down\r\nmaster_last_io_seconds_ago:-1\r\n")?;
-            write!(out, "master_sync_in_progress:0\r\n")?;
-            write!(out, "master_link_down_since_seconds:{}\r\n", seconds(since.elapsed()))?;
+            write_sync_fields(None, out)?;
+            write!(out, "master_link_down_since_seconds:{}\r\n", since.elapsed().as_secs())?;
             write!(out, "master_link_refused:{}\r\n", u8::from(*is_refused))?;
             write!(out, "master_link_error:{}\r\n", reason.replace(['\r', '\n'], " "))
         }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::store::StandaloneStore;
 use super::store::link_state::LinkState;
-use crate::config::{ConfigError, Target};
+use crate::config::{ConfigError, Origin, Target};
 use crate::core::Core;
 use crate::core::stats::Stats;
 
@@ -54,8 +54,16 @@ impl Replicaof {
         }
     }
 
+    /// Saves the password of the primary. A replica uses the saved one, so a change of `masterauth`
+    /// fails if this does.
     pub(crate) fn save_masterauth(&self, password: &str) -> Result<(), ConfigError> {
-        self.store().map_or(Ok(()), |store| store.save_masterauth(password))
+        let Some(store) = self.store() else { return Ok(()) };
+        store.replication().set_password(password).map_err(|error| ConfigError::Invalid {
+            name: "masterauth",
+            value: String::new(),
+            expected: format!("it cannot be saved: {error}; nothing has changed"),
+            origin: Origin::Command,
+        })
     }
 
     /// Returns the received and the total bytes of a full sync that is in progress.

@@ -10,21 +10,22 @@
 //! The thread reconnects after any failure, at first quickly and then once a second. A full sync is
 //! expensive, so a failed one is retried with a longer backoff.
 
+use std::convert::Infallible;
+use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
-use strandline_engine::{Durability, Entry, EntryKind, Error, Index};
-use strandline_redis::encoding::databases::DATABASE_COUNT;
+use strandline_engine::{Durability, Entry, EntryKind, Error, Index, group_dir};
 use strandline_replication::group::ROUND;
 
 use super::frame::{self, Frame};
 use super::upstream::{self, Hello, Upstream};
 use crate::config::Target;
-use crate::core::{Core, Store};
-use crate::replicaof::store::StandaloneStore;
+use crate::core::Core;
 use crate::replicaof::store::full_sync::{self, Incoming};
 use crate::replicaof::store::link_state::LinkState;
 use crate::replicaof::store::state::Assignment;
 use crate::replicaof::store::timeline::{Relation, TimelineHistory};
+use crate::replicaof::store::{ReplicationState, StandaloneStore};
 
 /// The first pause before reconnecting. It is short so that a restarted primary is found quickly.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -79,12 +80,6 @@ pub enum FollowError {
     Diverged(String),
 }
 
-/// Returns whether any database has a key.
-pub fn has_keys(store: &Store) -> bool {
-    let directory = &store.redis().directory;
-    (0..DATABASE_COUNT).any(|number| directory.get(number).keys > 0)
-}
-
 /// The error message for an attempt to follow one of this node's own replicas.
 pub fn follows_here(target: &Target) -> String {
     format!(
@@ -131,7 +126,7 @@ pub fn plan(
     match replication.history().relation(last, &hello.history, hello.last) {
         Relation::Prefix if last.0 + 1 >= hello.first.0 => Ok(Plan::Entries(Index(last.0 + 1))),
         Relation::Prefix => Ok(Plan::FullSync { last }),
-        Relation::Diverged { .. } if may_discard || !has_keys(store) => Ok(Plan::Discard),
+        Relation::Diverged { .. } if may_discard || store.key_count() == 0 => Ok(Plan::Discard),
         Relation::Diverged { common } => {
             Err(FollowError::Diverged(refusal(target, common, last, hello)))
         }
@@ -191,10 +186,7 @@ pub fn run(core: &Core, store: &StandaloneStore) {
             (epoch, pause) = (assignment.epoch, Duration::ZERO);
         }
         let began = Instant::now();
-        let ended = match follow(core, store, &assignment) {
-            Ok(never) => match never {},
-            Err(ended) => ended,
-        };
+        let Err(ended) = Attempt { core, store, replication, assignment: &assignment }.follow();
         if matches!(ended, Ended::Changed) {
             continue;
         }
@@ -209,81 +201,6 @@ pub fn run(core: &Core, store: &StandaloneStore) {
     }
 }
 
-/// Following never succeeds; it only ends with a reason.
-enum Never {}
-
-fn follow(core: &Core, store: &StandaloneStore, assignment: &Assignment) -> Result<Never, Ended> {
-    let replication = store.replication();
-    let db = store.db();
-    let config = core.config().clone();
-    let mut upstream = Upstream::connect(&config, &assignment.target, &assignment.password)?;
-    let mut hello = upstream.hello(&core.run_id)?;
-    if assignment.hands_over && can_take_over(store, &core.run_id, &hello) {
-        complete_failover(store, assignment, &mut upstream)?;
-        hello = upstream.hello(&core.run_id)?;
-    }
-
-    let handle = upstream.handle().map_err(upstream::Error::Lost)?;
-    if !replication.connected(assignment.epoch, handle, &hello.path) {
-        return Err(Ended::Changed);
-    }
-
-    // Only durable entries are compared and acknowledged.
-    let last = Index(db.log().last().0);
-    store.group().wait_durable(last)?;
-    {
-        let _appending = replication.appending();
-        if !replication.is_current(assignment.epoch) {
-            return Err(Ended::Changed);
-        }
-        store.redis().drop_waiting_broadcasts();
-    }
-
-    let has = |discard_for| hello.history.list().iter().any(|timeline| timeline.id == discard_for);
-    let plan = plan(
-        store,
-        &core.run_id,
-        &assignment.target,
-        &hello,
-        assignment.discard_for.is_some_and(has),
-    );
-    let plan = plan.map_err(|(FollowError::Circle(text) | FollowError::Diverged(text))| {
-        Ended::Refused(text)
-    })?;
-    if plan != Plan::Discard && !replication.confirm_prefix(assignment.epoch, last)? {
-        return Err(Ended::Changed);
-    }
-
-    match plan {
-        Plan::Entries(from) => take_entries(core, store, assignment, &mut upstream, &hello, from),
-        Plan::FullSync { last } => full_sync_with(core, store, assignment, &mut upstream, last),
-        Plan::Discard => {
-            if has_keys(store) {
-                tracing::warn!(primary = %assignment.target, "discarding this node's data, as requested");
-            }
-            full_sync_with(core, store, assignment, &mut upstream, Index(0))
-        }
-    }
-}
-
-/// Promotes the replica that `FAILOVER` had chosen when a crash or a lost request interrupted it.
-/// Both nodes would otherwise follow each other for ever.
-fn complete_failover(
-    store: &StandaloneStore,
-    assignment: &Assignment,
-    upstream: &mut Upstream,
-) -> Result<(), Ended> {
-    // Another role change could make this node a primary again, and then there would be two.
-    let _one = store.replication().role_changes.blocking_lock();
-    if !store.replication().is_current(assignment.epoch) {
-        return Err(Ended::Changed);
-    }
-
-    upstream.ask(&["REPLICAOF", "NO", "ONE"])?;
-    tracing::info!(primary = %assignment.target, "completed an interrupted failover");
-    Ok(())
-}
-
 /// Returns the port at which the primary reaches this node after `FAILOVER`.
 fn announced_port(core: &Core) -> u16 {
     let first = core.addresses().first().map_or(0, |address| address.port());
@@ -295,224 +212,258 @@ fn announced_port(core: &Core) -> u16 {
     }
 }
 
-fn take_entries(
-    core: &Core,
-    store: &StandaloneStore,
-    assignment: &Assignment,
-    upstream: &mut Upstream,
-    hello: &Hello,
-    from: Index,
-) -> Result<Never, Ended> {
-    let replication = store.replication();
-    let before = Index(from.0 - 1);
-    let timeline = replication.history().at(before).map_or(0, |timeline| timeline.id);
-    let node = replication.node();
-    let port = announced_port(core);
-    let host = core.config().replica_announce_ip.clone().unwrap_or_default();
-    let request = [
-        "FOLLOW",
-        "FROM",
-        &frame::VERSION.to_string(),
-        &format!("{node:032x}"),
-        &port.to_string(),
-        &from.to_string(),
-        &format!("{timeline:032x}"),
-        &host,
-    ];
-    upstream.ask(&request[..request.len() - usize::from(host.is_empty())])?;
-
-    tracing::info!(primary = %assignment.target, %from, "following");
-    replication.heard(assignment.epoch, hello.last);
-    store.refresh_admission(core);
-
-    let mut ended = None;
-    let result = upstream.take_frames(|answer, frame, more| {
-        match take_frame(store, &core.run_id, assignment, answer, frame, more) {
-            Ok(()) => Ok(None),
-            Err(Ended::Link(error)) => Err(error),
-            Err(other) => {
-                ended = Some(other);
-                Ok(Some(()))
-            }
-        }
-    });
-
-    // Make the appended entries durable even though they can no longer be acknowledged.
-    store.group().drive();
-    match (ended, result) {
-        (Some(ended), _) => Err(ended),
-        (None, Err(error)) if replication.is_current(assignment.epoch) => Err(error.into()),
-        (None, _) => Err(Ended::Changed),
-    }
+fn malformed(reason: &'static str) -> Ended {
+    upstream::Error::Malformed(reason).into()
 }
 
-fn take_frame(
-    store: &StandaloneStore,
-    run_id: &str,
-    assignment: &Assignment,
-    answer: &mut Vec<u8>,
-    frame: Frame<'_>,
-    more: bool,
-) -> Result<(), Ended> {
-    let replication = store.replication();
-    let db = store.db();
-    let malformed = |reason| Ended::Link(upstream::Error::Malformed(reason));
+/// One connection to the primary of an assignment. It never succeeds; it only ends with a reason.
+struct Attempt<'a> {
+    core: &'a Core,
+    store: &'a StandaloneStore,
+    replication: &'a ReplicationState,
+    assignment: &'a Assignment,
+}
 
-    match frame {
-        Frame::Heartbeat { durable } => replication.heard(assignment.epoch, durable),
-        Frame::Timeline(timeline) => {
-            let _appending = replication.appending();
-            if !replication.is_current(assignment.epoch) {
-                return Err(Ended::Changed);
-            }
-            if timeline.first.0 != db.log().last().0 + 1 {
-                return Err(malformed("a timeline that does not start at the next index"));
-            }
-            replication.begin_timeline(timeline)?;
+impl Attempt<'_> {
+    fn follow(&self) -> Result<Infallible, Ended> {
+        let Attempt { core, store, replication, assignment } = *self;
+        let config = core.config().clone();
+        let mut upstream = Upstream::connect(&config, &assignment.target, &assignment.password)?;
+        let mut hello = upstream.hello(&core.run_id)?;
+        if assignment.hands_over && can_take_over(store, &core.run_id, &hello) {
+            self.complete_failover(&mut upstream)?;
+            hello = upstream.hello(&core.run_id)?;
         }
-        Frame::Entries { first, payloads } => {
-            for (payload, at) in payloads.iter().zip(first.0..) {
-                let entry = Entry::decode(Index(at), payload)?;
-                let known = [EntryKind::NOOP, EntryKind::BATCH, EntryKind::KEYSPACE, ROUND];
-                if !known.contains(&entry.header.kind) {
-                    return Err(malformed("an entry of a kind that only a cluster has"));
+
+        let handle = upstream.handle().map_err(upstream::Error::Lost)?;
+        if !replication.connected(assignment.epoch, handle, &hello.path) {
+            return Err(Ended::Changed);
+        }
+
+        // Only durable entries are compared and acknowledged.
+        let last = self.sync()?;
+        let appending = self.appending()?;
+        store.redis().drop_waiting_broadcasts();
+        drop(appending);
+
+        let has = |id| hello.history.list().iter().any(|timeline| timeline.id == id);
+        let may_discard = assignment.discard_for.is_some_and(has);
+        let plan = plan(store, &core.run_id, &assignment.target, &hello, may_discard);
+        let plan = plan.map_err(|(FollowError::Circle(text) | FollowError::Diverged(text))| {
+            Ended::Refused(text)
+        })?;
+        if plan != Plan::Discard && !replication.confirm_prefix(assignment.epoch, last)? {
+            return Err(Ended::Changed);
+        }
+
+        match plan {
+            Plan::Entries(from) => self.take_entries(&mut upstream, &hello, from),
+            Plan::FullSync { last } => self.full_sync(&mut upstream, last),
+            Plan::Discard => {
+                if store.key_count() > 0 {
+                    tracing::warn!(primary = %assignment.target, "discarding this node's data, as requested");
                 }
+                self.full_sync(&mut upstream, Index(0))
             }
-
-            let _appending = replication.appending();
-            if !replication.is_current(assignment.epoch) {
-                return Err(Ended::Changed);
-            }
-            if first.0 != db.log().last().0 + 1 {
-                return Err(malformed("entries out of order"));
-            }
-            let last = db.append_from_primary(&payloads, Durability::Disk)?;
-            let count = u64::try_from(payloads.len()).unwrap_or(u64::MAX);
-            assert_eq!(last.0 + 1, first.0 + count, "only this thread appends on a replica");
-            store.group().drive();
-            replication.heard(assignment.epoch, last);
         }
-        Frame::Broadcast(bytes) => {
-            // A promotion drops the waiting broadcasts under this lock, and none may come after.
-            let _appending = replication.appending();
-            if !replication.is_current(assignment.epoch) {
-                return Err(Ended::Changed);
-            }
-            store.redis().receive_broadcast(bytes);
-        }
-        Frame::Path(path) => {
-            let path: Vec<String> = path.split(',').map(str::to_owned).collect();
-            let refusal = cycle(&path, run_id, &assignment.target);
-            replication.set_path(assignment.epoch, path);
-            refusal.map_or(Ok(()), |text| Err(Ended::Refused(text)))?;
-        }
-        _ => return Err(malformed("an unexpected frame")),
     }
 
-    if !more {
-        let last = Index(db.log().last().0);
-        store.group().wait_durable(last)?;
-        Frame::Durable(last).encode(answer);
+    fn check_current(&self) -> Result<(), Ended> {
+        self.replication.is_current(self.assignment.epoch).then_some(()).ok_or(Ended::Changed)
     }
-    Ok(())
-}
 
-fn full_sync_with(
-    core: &Core,
-    store: &StandaloneStore,
-    assignment: &Assignment,
-    upstream: &mut Upstream,
-    last: Index,
-) -> Result<Never, Ended> {
-    // A failed save may have left the state file pointing to an earlier checkpoint. Rewrite the
-    // file before that checkpoint is deleted.
-    store.replication().settle()?;
-    let (disk, dir) = store.location();
-    let discard = || full_sync::discard(&**disk, &strandline_engine::group_dir(dir));
-    let received = receive_checkpoint(store, assignment, upstream, last);
-    let (index, history) = received.inspect_err(|_| discard())?;
-    // A failed save may still have reached the disk, so the files are kept unless it certainly has
-    // not.
-    let staged = store.replication().stage(assignment.epoch, index, history).inspect_err(|_| {
-        if store.replication().is_saved() {
+    /// Takes the lock for appending. The assignment is current for as long as that is held.
+    fn appending(&self) -> Result<MutexGuard<'_, ()>, Ended> {
+        let guard = self.replication.appending();
+        self.check_current().map(|()| guard)
+    }
+
+    /// Makes the whole log durable, and returns its last index.
+    fn sync(&self) -> Result<Index, Ended> {
+        let last = Index(self.store.db().log().last().0);
+        self.store.group().wait_durable(last)?;
+        Ok(last)
+    }
+
+    /// Promotes the replica that `FAILOVER` had chosen when a crash or a lost request interrupted
+    /// it. Both nodes would otherwise follow each other for ever.
+    fn complete_failover(&self, upstream: &mut Upstream) -> Result<(), Ended> {
+        // Another role change could make this node a primary again, and then there would be two.
+        let _one = self.replication.role_changes.blocking_lock();
+        self.check_current()?;
+
+        upstream.ask(&["REPLICAOF", "NO", "ONE"])?;
+        tracing::info!(primary = %self.assignment.target, "completed an interrupted failover");
+        Ok(())
+    }
+
+    fn take_entries(
+        &self,
+        upstream: &mut Upstream,
+        hello: &Hello,
+        from: Index,
+    ) -> Result<Infallible, Ended> {
+        let Attempt { core, store, replication, assignment } = *self;
+        let before = Index(from.0 - 1);
+        let timeline = replication.history().at(before).map_or(0, |timeline| timeline.id);
+        let host = core.config().replica_announce_ip.clone().unwrap_or_default();
+        let request = [
+            "FOLLOW",
+            "FROM",
+            &frame::VERSION.to_string(),
+            &format!("{:032x}", replication.node()),
+            &announced_port(core).to_string(),
+            &from.to_string(),
+            &format!("{timeline:032x}"),
+            &host,
+        ];
+        upstream.ask(&request[..request.len() - usize::from(host.is_empty())])?;
+
+        tracing::info!(primary = %assignment.target, %from, "following");
+        replication.heard(assignment.epoch, hello.last);
+        store.refresh_admission(core);
+        let Err(ended) = self.take_frames(upstream);
+
+        // Make the appended entries durable even though they can no longer be acknowledged.
+        store.group().drive();
+        if matches!(ended, Ended::Link(_)) {
+            self.check_current()?;
+        }
+        Err(ended)
+    }
+
+    fn take_frames(&self, upstream: &mut Upstream) -> Result<Infallible, Ended> {
+        loop {
+            let (frame, has_more) = upstream.next_frame()?;
+            self.take_frame(frame)?;
+            if !has_more {
+                upstream.acknowledge(self.sync()?)?;
+            }
+        }
+    }
+
+    fn take_frame(&self, frame: Frame<'_>) -> Result<(), Ended> {
+        let Attempt { core, store, replication, assignment } = *self;
+        let db = store.db();
+
+        match frame {
+            Frame::Heartbeat { durable } => replication.heard(assignment.epoch, durable),
+            Frame::Timeline(timeline) => {
+                let _appending = self.appending()?;
+                if timeline.first.0 != db.log().last().0 + 1 {
+                    return Err(malformed("a timeline that does not start at the next index"));
+                }
+                replication.begin_timeline(timeline)?;
+            }
+            Frame::Entries { first, payloads } => {
+                for (payload, at) in payloads.iter().zip(first.0..) {
+                    let entry = Entry::decode(Index(at), payload)?;
+                    let known = [EntryKind::NOOP, EntryKind::BATCH, EntryKind::KEYSPACE, ROUND];
+                    if !known.contains(&entry.header.kind) {
+                        return Err(malformed("an entry of a kind that only a cluster has"));
+                    }
+                }
+
+                let _appending = self.appending()?;
+                if first.0 != db.log().last().0 + 1 {
+                    return Err(malformed("entries out of order"));
+                }
+                let last = db.append_from_primary(&payloads, Durability::Disk)?;
+                let count = u64::try_from(payloads.len()).unwrap_or(u64::MAX);
+                assert_eq!(last.0 + 1, first.0 + count, "only this thread appends on a replica");
+                store.group().drive();
+                replication.heard(assignment.epoch, last);
+            }
+            Frame::Broadcast(bytes) => {
+                // A promotion drops the waiting broadcasts under this lock, and none may come
+                // after.
+                let _appending = self.appending()?;
+                store.redis().receive_broadcast(bytes);
+            }
+            Frame::Path(path) => {
+                let path: Vec<String> = path.split(',').map(str::to_owned).collect();
+                let refusal = cycle(&path, &core.run_id, &assignment.target);
+                replication.set_path(assignment.epoch, path);
+                refusal.map_or(Ok(()), |text| Err(Ended::Refused(text)))?;
+            }
+            _ => return Err(malformed("an unexpected frame")),
+        }
+        Ok(())
+    }
+
+    fn full_sync(&self, upstream: &mut Upstream, last: Index) -> Result<Infallible, Ended> {
+        // A failed save may have left the state file pointing to an earlier checkpoint. Rewrite the
+        // file before that checkpoint is deleted.
+        self.replication.settle()?;
+        let (disk, dir) = self.store.location();
+        let discard = || full_sync::discard(&**disk, &group_dir(dir));
+        let (index, history) =
+            self.receive_checkpoint(upstream, last).inspect_err(|_| discard())?;
+
+        // A failed save may still have reached the disk, so the files are kept unless it certainly
+        // has not.
+        let staged = self.replication.stage(self.assignment.epoch, index, history);
+        if staged.is_err() && self.replication.is_saved() {
             discard();
         }
-    });
-    if staged? {
-        tracing::info!(%index, "the full sync is complete; reopening the store");
-        core.shutdown.ask_restart();
-    } else {
-        discard();
-    }
-    Err(Ended::Changed)
-}
-
-/// Receives and verifies a checkpoint beside this node's own state.
-fn receive_checkpoint(
-    store: &StandaloneStore,
-    assignment: &Assignment,
-    upstream: &mut Upstream,
-    last: Index,
-) -> Result<(Index, TimelineHistory), Ended> {
-    let replication = store.replication();
-    let db = store.db();
-    let (disk, dir) = store.location();
-    let node = format!("{:032x}", replication.node());
-    upstream.ask(&["FOLLOW", "COPY", &frame::VERSION.to_string(), &node])?;
-    tracing::info!(primary = %assignment.target, "starting a full sync");
-    replication.set_link(assignment.epoch, LinkState::Syncing(0, 0));
-
-    let mut incoming: Option<Incoming> = None;
-    let mut failed = None;
-    let result = upstream.take_frames(|_, frame, _| {
-        let done = match (frame, &mut incoming) {
-            (Frame::FullSync { index, history, files }, None) => {
-                let group_dir = strandline_engine::group_dir(dir);
-                Incoming::begin(disk.clone(), &group_dir, index, history, files)
-                    .map(|begun| incoming = Some(begun))
-                    .map(|()| false)
-            }
-            (Frame::Part { file, offset, bytes }, Some(incoming)) => {
-                let written = incoming.write(file, offset, bytes);
-                let link = LinkState::Syncing(incoming.received, incoming.len());
-                replication.set_link(assignment.epoch, link);
-                written.map(|()| false)
-            }
-            (Frame::FullSyncEnd, Some(_)) => Ok(true),
-            (Frame::Heartbeat { .. }, _) => Ok(false),
-            _ => {
-                return Err(upstream::Error::Malformed("an unexpected frame during a full sync"));
-            }
-        };
-        match done {
-            Ok(is_done) => Ok(is_done.then_some(())),
-            Err(error) => {
-                failed = Some(error);
-                Ok(Some(()))
-            }
+        if staged? {
+            tracing::info!(%index, "the full sync is complete; reopening the store");
+            self.core.shutdown.ask_restart();
+        } else {
+            discard();
         }
-    });
+        Err(Ended::Changed)
+    }
 
-    if !replication.is_current(assignment.epoch) {
-        return Err(Ended::Changed);
-    }
-    result?;
-    if let Some(error) = failed {
-        return Err(full_sync_failed(&assignment.target, error));
-    }
-    let Some(incoming) = incoming else {
-        return Err(upstream::Error::Malformed("the end of a full sync that never started").into());
-    };
+    /// Receives and verifies a checkpoint beside this node's own state.
+    fn receive_checkpoint(
+        &self,
+        upstream: &mut Upstream,
+        last: Index,
+    ) -> Result<(Index, TimelineHistory), Ended> {
+        let Assignment { epoch, target, .. } = self.assignment;
+        let node = format!("{:032x}", self.replication.node());
+        upstream.ask(&["FOLLOW", "COPY", &frame::VERSION.to_string(), &node])?;
+        tracing::info!(primary = %target, "starting a full sync");
+        self.replication.set_link(*epoch, LinkState::Syncing(0, 0));
 
-    let finished = incoming.finish(db, || replication.is_current(assignment.epoch));
-    if !replication.is_current(assignment.epoch) {
-        return Err(Ended::Changed);
+        // The end of the assignment interrupts both steps, and is then the reason to report.
+        let incoming = self.receive_files(upstream);
+        self.check_current()?;
+        let finished = incoming?.finish(self.store.db(), || self.check_current().is_ok());
+        self.check_current()?;
+
+        let (index, history) = finished.map_err(|error| full_sync_failed(target, error))?;
+        if last > Index(0) && index <= last {
+            return Err(malformed("a checkpoint older than this node's log"));
+        }
+        Ok((index, history))
     }
-    let (index, history) = finished.map_err(|error| full_sync_failed(&assignment.target, error))?;
-    if last > Index(0) && index <= last {
-        return Err(upstream::Error::Malformed("a checkpoint older than this node's log").into());
+
+    fn receive_files(&self, upstream: &mut Upstream) -> Result<Incoming, Ended> {
+        let (disk, dir) = self.store.location();
+        let failed = |error| full_sync_failed(&self.assignment.target, error);
+
+        let mut incoming: Option<Incoming> = None;
+        loop {
+            incoming = match (upstream.next_frame()?.0, incoming) {
+                (Frame::FullSync { index, history, files }, None) => {
+                    let begun =
+                        Incoming::begin(disk.clone(), &group_dir(dir), index, history, files);
+                    Some(begun.map_err(failed)?)
+                }
+                (Frame::Part { file, offset, bytes }, Some(mut incoming)) => {
+                    let written = incoming.write(file, offset, bytes);
+                    let link = LinkState::Syncing(incoming.received, incoming.len);
+                    self.replication.set_link(self.assignment.epoch, link);
+                    written.map(|()| Some(incoming)).map_err(failed)?
+                }
+                (Frame::FullSyncEnd, Some(incoming)) => return Ok(incoming),
+                (Frame::Heartbeat { .. }, incoming) => incoming,
+                _ => return Err(malformed("an unexpected frame during a full sync")),
+            };
+        }
     }
-    Ok((index, history))
 }
 
 #[cfg(test)]

@@ -102,8 +102,7 @@ fn begin(out: &mut Vec<u8>, kind: u8) -> usize {
 fn finish(out: &mut [u8], start: usize) {
     let len = out.len() - start - HEADER_LEN;
     assert!(len <= BODY_LEN_MAX, "the callers bound the body");
-    let len = u32::try_from(len).expect("the limit fits 32 bits");
-    out[start..start + 4].copy_from_slice(&len.to_le_bytes());
+    out[start..start + 4].copy_from_slice(&half_word(len));
     let crc = checksum(&out[start..]);
     out[start + 8..start + HEADER_LEN].copy_from_slice(&crc.to_le_bytes());
 }
@@ -116,9 +115,20 @@ fn checksum(frame: &[u8]) -> u32 {
     hasher.finalize()
 }
 
+/// Appends a frame whose body consists of `parts`.
+fn append(out: &mut Vec<u8>, kind: u8, parts: &[&[u8]]) {
+    let start = begin(out, kind);
+    parts.iter().for_each(|part| out.extend_from_slice(part));
+    finish(out, start);
+}
+
+/// Encodes a length, or the position of a file.
+fn half_word(number: usize) -> [u8; 4] {
+    u32::try_from(number).expect("frames and files are bounded").to_le_bytes()
+}
+
 fn put(out: &mut Vec<u8>, bytes: &[u8]) {
-    let len = u32::try_from(bytes.len()).expect("it is in a bounded frame");
-    out.extend_from_slice(&len.to_le_bytes());
+    out.extend_from_slice(&half_word(bytes.len()));
     out.extend_from_slice(bytes);
 }
 
@@ -139,20 +149,13 @@ pub fn encode_entries<'a>(
 impl Frame<'_> {
     /// Appends the encoded frame to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let start = match self {
-            Frame::Heartbeat { durable } => {
-                let start = begin(out, HEARTBEAT);
-                out.extend_from_slice(&durable.0.to_le_bytes());
-                start
-            }
-            Frame::Timeline(timeline) => {
-                let start = begin(out, TIMELINE);
-                out.extend_from_slice(&timeline.id.to_le_bytes());
-                out.extend_from_slice(&timeline.first.0.to_le_bytes());
-                start
+        match self {
+            Frame::Heartbeat { durable } => append(out, HEARTBEAT, &[&durable.0.to_le_bytes()]),
+            Frame::Timeline(Timeline { id, first }) => {
+                append(out, TIMELINE, &[&id.to_le_bytes(), &first.0.to_le_bytes()]);
             }
             Frame::Entries { first, payloads } => {
-                return encode_entries(out, *first, payloads.iter().copied());
+                encode_entries(out, *first, payloads.iter().copied());
             }
             Frame::FullSync { index, history, files } => {
                 let start = begin(out, FULL_SYNC);
@@ -163,35 +166,16 @@ impl Frame<'_> {
                     out.extend_from_slice(&file.checksum.to_le_bytes());
                     put(out, file.name.as_bytes());
                 }
-                start
+                finish(out, start);
             }
             Frame::Part { file, offset, bytes } => {
-                let start = begin(out, PART);
-                let file = u32::try_from(*file).expect("files are bounded");
-                out.extend_from_slice(&file.to_le_bytes());
-                out.extend_from_slice(&offset.to_le_bytes());
-                out.extend_from_slice(bytes);
-                start
+                append(out, PART, &[&half_word(*file), &offset.to_le_bytes(), bytes]);
             }
-            Frame::FullSyncEnd => begin(out, FULL_SYNC_END),
-            Frame::Broadcast(bytes) => {
-                let start = begin(out, BROADCAST);
-                out.extend_from_slice(bytes);
-                start
-            }
-            Frame::Path(path) => {
-                let start = begin(out, PATH);
-                put(out, path.as_bytes());
-                start
-            }
-            Frame::Durable(index) => {
-                let start = begin(out, DURABLE);
-                out.extend_from_slice(&index.0.to_le_bytes());
-                start
-            }
-        };
-
-        finish(out, start);
+            Frame::FullSyncEnd => append(out, FULL_SYNC_END, &[]),
+            Frame::Broadcast(bytes) => append(out, BROADCAST, &[bytes]),
+            Frame::Path(path) => append(out, PATH, &[&half_word(path.len()), path.as_bytes()]),
+            Frame::Durable(index) => append(out, DURABLE, &[&index.0.to_le_bytes()]),
+        }
     }
 }
 
@@ -214,7 +198,7 @@ pub fn decode(frame: &[u8]) -> Result<Frame<'_>, Reason> {
     let decoded = match header[4] {
         HEARTBEAT => Frame::Heartbeat { durable: index(&mut rest)? },
         TIMELINE => {
-            let id = u128::from(word(&mut rest)?) | u128::from(word(&mut rest)?) << 64;
+            let id = u128::from_le_bytes(fixed(&mut rest)?);
             Frame::Timeline(Timeline { id, first: index(&mut rest)? })
         }
         ENTRIES => {
@@ -232,8 +216,8 @@ pub fn decode(frame: &[u8]) -> Result<Frame<'_>, Reason> {
                 TimelineHistory::from_text(history).ok_or("an invalid timeline history")?;
             let mut files = Vec::new();
             while !rest.is_empty() {
-                let len = word(&mut rest)?;
-                let checksum = half_word(&mut rest)?;
+                let len = u64::from_le_bytes(fixed(&mut rest)?);
+                let checksum = u32::from_le_bytes(fixed(&mut rest)?);
                 files.push(FileOffer { name: text(&mut rest)?.to_owned(), len, checksum });
             }
             if files.len() > FILES_MAX {
@@ -242,8 +226,8 @@ pub fn decode(frame: &[u8]) -> Result<Frame<'_>, Reason> {
             Frame::FullSync { index, history, files }
         }
         PART => {
-            let file = usize::try_from(half_word(&mut rest)?).map_err(|_| SHORT)?;
-            let offset = word(&mut rest)?;
+            let file = size(&mut rest)?;
+            let offset = u64::from_le_bytes(fixed(&mut rest)?);
             Frame::Part { file, offset, bytes: std::mem::take(&mut rest) }
         }
         FULL_SYNC_END => Frame::FullSyncEnd,
@@ -258,28 +242,21 @@ pub fn decode(frame: &[u8]) -> Result<Frame<'_>, Reason> {
 
 const SHORT: Reason = "a frame with a truncated body";
 
-fn word(rest: &mut &[u8]) -> Result<u64, Reason> {
-    let (word, after) = rest.split_first_chunk::<8>().ok_or(SHORT)?;
-    *rest = after;
-    Ok(u64::from_le_bytes(*word))
+fn fixed<const LEN: usize>(rest: &mut &[u8]) -> Result<[u8; LEN], Reason> {
+    rest.split_off(..LEN).and_then(|bytes| bytes.try_into().ok()).ok_or(SHORT)
 }
 
-fn half_word(rest: &mut &[u8]) -> Result<u32, Reason> {
-    let (bytes, after) = rest.split_first_chunk().ok_or(SHORT)?;
-    *rest = after;
-    Ok(u32::from_le_bytes(*bytes))
+fn size(rest: &mut &[u8]) -> Result<usize, Reason> {
+    usize::try_from(u32::from_le_bytes(fixed(rest)?)).map_err(|_| SHORT)
 }
 
 fn index(rest: &mut &[u8]) -> Result<Index, Reason> {
-    word(rest).map(Index)
+    fixed(rest).map(u64::from_le_bytes).map(Index)
 }
 
 fn bytes<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], Reason> {
-    let (len, after) = rest.split_first_chunk::<4>().ok_or(SHORT)?;
-    let len = usize::try_from(u32::from_le_bytes(*len)).map_err(|_| SHORT)?;
-    let (bytes, after) = after.split_at_checked(len).ok_or(SHORT)?;
-    *rest = after;
-    Ok(bytes)
+    let len = size(rest)?;
+    rest.split_off(..len).ok_or(SHORT)
 }
 
 fn text<'a>(rest: &mut &'a [u8]) -> Result<&'a str, Reason> {

@@ -115,8 +115,8 @@ async fn lead(core: &Core, store: &Arc<StandaloneStore>) -> Result<String, Strin
         store.refresh_admission(core);
         return Ok("OK".into());
     }
-    let on = store.clone();
-    let led = blocking(move || {
+
+    let led = blocking_on(store, |on| {
         on.replication().lead(|| {
             let last = Index(on.db().log().last().0);
             on.group().wait_durable(last)?;
@@ -202,18 +202,17 @@ async fn block_writes_and_follow(
 ) -> Result<(), String> {
     block_writes(core, store).await?;
 
-    let on = store.clone();
     let run_id = core.run_id.clone();
     let target = target.clone();
     let hello = hello.cloned();
     let password = password.to_owned();
 
-    blocking(move || {
+    blocking_on(store, move |on| {
         let timeline = |hello: &Hello| hello.history.at(hello.last).or(hello.history.newest());
         let discard_for =
             hello.as_ref().and_then(timeline).filter(|_| may_discard).map(|one| one.id);
         if let Some(hello) = hello {
-            let plan = follower::plan(&on, &run_id, &target, &hello, discard_for.is_some());
+            let plan = follower::plan(on, &run_id, &target, &hello, discard_for.is_some());
             plan.map_err(|refusal| match refusal {
                 FollowError::Circle(text) => format!("ERR {text}"),
                 FollowError::Diverged(text) => format!("DIVERGED {text}"),
@@ -240,8 +239,7 @@ async fn block_writes(core: &Core, store: &Arc<StandaloneStore>) -> Result<(), S
         |_| "ERR writes are still waiting for the disk: nothing has changed; try again",
     )?);
     // Taking the append lock waits for a running housekeeping append. Later ones see the flag.
-    let on = store.clone();
-    blocking(move || drop(on.replication().appending())).await
+    blocking_on(store, |on| drop(on.replication().appending())).await
 }
 
 /// Performs a planned failover. Writes are refused until the replica has caught up. The replica is
@@ -259,7 +257,6 @@ async fn transfer_leadership(
     }
     let (node, target) = choose(store, to).await?;
 
-    let on = store.clone();
     let password = replica_password(&core.config());
     let next = target.clone();
     replication.catching_up.store(true, Ordering::Release);
@@ -271,31 +268,28 @@ async fn transfer_leadership(
         // This node records its demotion first, so that no failure or crash can leave two
         // primaries. If the promotion is interrupted, the follower thread completes it.
         Ok(()) => {
-            let kept = blocking(move || on.replication().hand_over(next, &password)).await?;
-            kept.map_err(|error| error.to_string())
+            let kept = blocking_on(store, move |on| on.replication().hand_over(next, &password));
+            kept.await?.map_err(|error| error.to_string())
         }
         Err(text) => Err(text),
     };
 
+    let unchanged =
+        |text| format!("ERR {text}: nothing has changed, and this node is still the primary");
     if let Err(text) = kept {
         replication.set(admission_flags::READ_ONLY, false);
         store.refresh_admission(core);
-        return Err(format!("ERR {text}: nothing has changed, and this node is still the primary"));
+        return Err(unchanged(text));
     }
 
     if let Err(text) = promote(core, store, target.clone()).await {
-        let on = store.clone();
-        let stayed = blocking(move || on.replication().stay()).await?;
+        let stayed = blocking_on(store, |on| on.replication().stay()).await?;
         store.refresh_admission(core);
         return Err(match stayed {
-            Ok(()) => {
-                format!("ERR {text}: nothing has changed, and this node is still the primary")
-            }
-            Err(error) => {
-                format!(
-                    "ERR {text}, and {error}: there is no primary until you run REPLICAOF NO ONE here"
-                )
-            }
+            Ok(()) => unchanged(text),
+            Err(error) => format!(
+                "ERR {text}, and {error}: there is no primary until you run REPLICAOF NO ONE here"
+            ),
         });
     }
 
@@ -313,17 +307,14 @@ fn replica_password(config: &Config) -> String {
 
 /// Returns the node id and client address of the replica to promote.
 async fn choose(store: &StandaloneStore, to: Option<Target>) -> Result<(u128, Target), String> {
-    let target = |replica: &ReplicaInfo| Target { host: replica.host.clone(), port: replica.port };
-    let Some(to) = to else {
-        let nearest = store.replicas().nearest();
-        return nearest
-            .map(|replica| (replica.node, target(&replica)))
-            .ok_or_else(|| "ERR FAILOVER requires connected replicas.".to_owned());
+    let replica = match to {
+        None => store.replicas().nearest().ok_or("ERR FAILOVER requires connected replicas.")?,
+        Some(to) => {
+            let found = replica_at(store, to).await?;
+            found.ok_or("ERR FAILOVER target HOST and PORT is not a replica.")?
+        }
     };
-    replica_at(store, to)
-        .await?
-        .map(|replica| (replica.node, target(&replica)))
-        .ok_or_else(|| "ERR FAILOVER target HOST and PORT is not a replica.".to_owned())
+    Ok((replica.node, replica.address()))
 }
 
 /// Finds the connected replica whose client address is `target`.
@@ -331,8 +322,7 @@ async fn replica_at(
     store: &StandaloneStore,
     target: Target,
 ) -> Result<Option<ReplicaInfo>, String> {
-    let mut replicas = store.replicas().all();
-    replicas.retain(ReplicaInfo::is_online);
+    let replicas = store.replicas().online();
     blocking(move || {
         let named = (target.host.as_str(), target.port).to_socket_addrs();
         let mut named: Vec<String> =
@@ -360,8 +350,7 @@ async fn catch_up(
 
     loop {
         let last = Index(store.db().log().last().0);
-        let replicas = store.replicas().all();
-        let replica = replicas.iter().find(|replica| replica.node == node && replica.is_online());
+        let replica = store.replicas().online().into_iter().find(|replica| replica.node == node);
         let replica = replica.ok_or_else(|| format!("the replica at {target} has disconnected"))?;
         if replica.durable >= last {
             return Ok(());
@@ -384,14 +373,13 @@ async fn catch_up(
 async fn promote(core: &Core, store: &Arc<StandaloneStore>, target: Target) -> Result<(), String> {
     let config = core.config().clone();
     let run_id = core.run_id.clone();
-    let store = store.clone();
     let password = replica_password(&config);
-    blocking(move || {
+    blocking_on(store, move |store| {
         let mut replica =
             Upstream::connect(&config, &target, &password).map_err(|error| error.to_string())?;
         // The address may lead to a different node than the one that caught up.
         let found = replica.hello(&run_id).map_err(|error| error.to_string())?;
-        if !follower::can_take_over(&store, &run_id, &found) {
+        if !follower::can_take_over(store, &run_id, &found) {
             return Err(format!(
                 "the node at {target} does not follow this one, or lacks some of its entries"
             ));
@@ -403,6 +391,15 @@ async fn promote(core: &Core, store: &Arc<StandaloneStore>, target: Target) -> R
         }
     })
     .await?
+}
+
+/// Like [`blocking`], for work that needs the store.
+async fn blocking_on<T: Send + 'static>(
+    store: &Arc<StandaloneStore>,
+    work: impl FnOnce(&StandaloneStore) -> T + Send + 'static,
+) -> Result<T, String> {
+    let store = store.clone();
+    blocking(move || work(&store)).await
 }
 
 /// The reply when a role change has panicked.

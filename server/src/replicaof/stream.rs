@@ -11,14 +11,14 @@ use std::time::Duration;
 use strandline_engine::{Checkpoint, Db, Index};
 use strandline_node::clock;
 use strandline_redis::session::ReplicaFeed;
-use strandline_replication::FileOffer;
 use strandline_wal::Lsn;
 use tokio::io::AsyncReadExt;
 
 use crate::clients::takeover::{Ended, Socket, Streaming, Takeover, write_all};
+use crate::core::Core;
 use crate::replicaof::frame::{self, Frame};
-use crate::replicaof::store::StandaloneStore;
 use crate::replicaof::store::replicas::Replicas;
+use crate::replicaof::store::{StandaloneStore, full_sync};
 
 /// The longest interval between frames.
 const HEARTBEAT: Duration = Duration::from_secs(1);
@@ -44,23 +44,23 @@ impl Drop for Registration<'_> {
 /// A replica's request for a stream.
 pub(crate) enum Request {
     /// Asks for the entries from an index on.
-    Entries {
-        /// The replica's node id.
-        node: u128,
-        /// Its `replica-announce-ip`, if that is set.
-        host: Option<String>,
-        /// Its port for clients.
-        port: u16,
-        /// The first entry that it lacks.
-        from: Index,
-        /// The timeline of the preceding entry.
-        timeline: u128,
-    },
-    /// Asks for a checkpoint.
-    FullSync {
-        /// The replica's node id.
-        node: u128,
-    },
+    Entries(Subscription),
+    /// Asks for a checkpoint, for the replica with this node id.
+    FullSync(u128),
+}
+
+/// A replica and the end of its log.
+pub(crate) struct Subscription {
+    /// The replica's node id.
+    pub(crate) node: u128,
+    /// Its `replica-announce-ip`, if that is set.
+    pub(crate) host: Option<String>,
+    /// Its port for clients.
+    pub(crate) port: u16,
+    /// The first entry that it lacks.
+    pub(crate) from: Index,
+    /// The timeline of the preceding entry.
+    pub(crate) timeline: u128,
 }
 
 /// A stream that a replica has asked for.
@@ -72,127 +72,110 @@ pub(crate) struct ReplicaStream {
 impl Takeover for ReplicaStream {
     fn run(self: Box<Self>, socket: Socket<'_>) -> Streaming<'_> {
         Box::pin(async move {
-            let mut sender = Sender { socket, store: &self.store };
             match self.request {
-                Request::Entries { node, host, port, from, timeline } => {
-                    sender.stream_entries(node, host, port, from, timeline).await
+                Request::Entries(subscription) => {
+                    stream_entries(socket, &self.store, subscription).await
                 }
-                Request::FullSync { node } => sender.stream_checkpoint(node).await,
+                Request::FullSync(node) => stream_checkpoint(socket, &self.store, node).await,
             }
         })
     }
 }
 
-/// Sends the data of a store to one replica.
-struct Sender<'a, 'b> {
-    socket: Socket<'a>,
-    store: &'b StandaloneStore,
+async fn stream_entries(
+    mut socket: Socket<'_>,
+    store: &StandaloneStore,
+    subscription: Subscription,
+) -> Result<(), Ended> {
+    let Subscription { node, host, port, from, timeline } = subscription;
+    let Socket { core, client, .. } = socket;
+    let before = Index(from.0.saturating_sub(1));
+    let known = store.replication().history().at(before).map_or(0, |one| one.id);
+    let is_ours = from.0 > 0 && before <= store.db().durable();
+    if !is_ours || before > Index(0) && known != timeline {
+        core.stats.refused_syncs.fetch_add(1, Ordering::Relaxed);
+        let text = "ERR the log has changed meanwhile: ask again";
+        return Ok(socket.reply(|reply| reply.error(text)).await?);
+    }
+    if let Err(error) = store.replication().note_replica() {
+        tracing::debug!(%error, "cannot save the replication state");
+    }
+
+    let feed = ReplicaFeed::new(store.redis().broker.clone(), client.id);
+    core.stats.partial_syncs.fetch_add(1, Ordering::Relaxed);
+    socket.reply(|reply| reply.simple("STREAM")).await?;
+    let replicas = store.replicas();
+    let host = host.unwrap_or_else(|| client.address.ip().to_canonical().to_string());
+    replicas.begin(client.id, node, host, port, before, store.db().durable());
+    let _registration = Registration(replicas, client.id);
+    store.refresh_admission(core);
+    tracing::info!(client = %client.address, port, %from, "streaming to a replica");
+
+    let heard = |durable| {
+        client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
+        replicas.heard(client.id, durable)
+    };
+    let (input, output) = tokio::io::split(&mut *socket.stream);
+    tokio::select! {
+        ended = send_entries(core, store, output, from, &feed) => ended,
+        ended = receive(input, heard) => ended,
+    }
 }
 
-impl Sender<'_, '_> {
-    async fn stream_entries(
-        &mut self,
-        node: u128,
-        host: Option<String>,
-        port: u16,
-        from: Index,
-        timeline: u128,
-    ) -> Result<(), Ended> {
-        let store = self.store;
-        let before = Index(from.0.saturating_sub(1));
-        let known = store.replication().history().at(before).map_or(0, |one| one.id);
-        let is_ours = from.0 > 0 && before <= store.db().durable();
-        if !is_ours || before > Index(0) && known != timeline {
-            self.socket.core.stats.refused_syncs.fetch_add(1, Ordering::Relaxed);
-            let text = "ERR the log has changed meanwhile: ask again";
-            self.socket.reply(|reply| reply.error(text)).await?;
-            return Ok(());
-        }
-        if let Err(error) = store.replication().note_replica() {
-            tracing::debug!(%error, "cannot save the replication state");
-        }
-
-        let feed = ReplicaFeed::new(store.redis().broker.clone(), self.socket.client.id);
-        self.socket.core.stats.partial_syncs.fetch_add(1, Ordering::Relaxed);
-        self.socket.reply(|reply| reply.simple("STREAM")).await?;
-        let replicas = store.replicas();
-        let host =
-            host.unwrap_or_else(|| self.socket.client.address.ip().to_canonical().to_string());
-        replicas.begin(self.socket.client.id, node, host, port, before, store.db().durable());
-        let _registration = Registration(replicas, self.socket.client.id);
-        store.refresh_admission(self.socket.core);
-        tracing::info!(client = %self.socket.client.address, port, %from, "streaming to a replica");
-        let client = self.socket.client;
-        let heard = |durable| {
-            client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
-            replicas.heard(client.id, durable)
-        };
-        let run_id = &self.socket.core.run_id;
-        let stalled = self.socket.core.stall_timeout();
-        let (input, output) = tokio::io::split(&mut *self.socket.stream);
-        tokio::select! {
-            ended = send_entries(store, run_id, output, from, &feed, stalled) => ended,
-            ended = receive(input, heard) => ended,
-        }
+async fn stream_checkpoint(
+    mut socket: Socket<'_>,
+    store: &StandaloneStore,
+    node: u128,
+) -> Result<(), Ended> {
+    let Socket { core, client, .. } = socket;
+    core.stats.full_syncs.fetch_add(1, Ordering::Relaxed);
+    socket.reply(|reply| reply.simple("FULLSYNC")).await?;
+    let db = store.db().clone();
+    // Flush first, so that the checkpoint is recent and the replica has less log to fetch
+    // afterwards. If the disk is full, the older checkpoint will do.
+    let mut flushing = tokio::task::spawn_blocking(move || db.flush());
+    while tokio::time::timeout(HEARTBEAT, &mut flushing).await.is_err() {
+        let mut beat = Vec::new();
+        Frame::Heartbeat { durable: store.db().durable() }.encode(&mut beat);
+        socket.send(&beat).await?;
     }
 
-    async fn stream_checkpoint(&mut self, node: u128) -> Result<(), Ended> {
-        let store = self.store;
-        self.socket.core.stats.full_syncs.fetch_add(1, Ordering::Relaxed);
-        self.socket.reply(|reply| reply.simple("FULLSYNC")).await?;
-        let db = store.db().clone();
-        // Flush first, so that the checkpoint is recent and the replica has less log to fetch
-        // afterwards. If the disk is full, the older checkpoint will do.
-        let mut flushing = tokio::task::spawn_blocking(move || db.flush());
-        while tokio::time::timeout(HEARTBEAT, &mut flushing).await.is_err() {
-            let mut beat = Vec::new();
-            Frame::Heartbeat { durable: store.db().durable() }.encode(&mut beat);
-            self.socket.send(&beat).await?;
-        }
-        let checkpoint = checkpoint_for(store, node);
-        let index = checkpoint.index();
-        let history = store.replication().history().until(index);
-        // If nothing has been flushed, everything is still in the log.
-        let files = if index > Index(0) { checkpoint.files() } else { Vec::new() };
-        let lens: Vec<u64> = files.iter().map(|file| file.len).collect();
-        let named = |file: strandline_engine::CheckpointFile| FileOffer {
-            name: file.name,
-            len: file.len,
-            checksum: file.checksum,
-        };
-        let files = files.into_iter().map(named).collect();
-        let mut bytes = Vec::new();
-        Frame::FullSync { index, history, files }.encode(&mut bytes);
-        tracing::info!(client = %self.socket.client.address, %index, "starting a full sync");
+    let checkpoint = checkpoint_for(store, node);
+    let index = checkpoint.index();
+    let history = store.replication().history().until(index);
+    let files = full_sync::offers(&checkpoint);
+    let lens: Vec<u64> = files.iter().map(|file| file.len).collect();
+    let mut bytes = Vec::new();
+    Frame::FullSync { index, history, files }.encode(&mut bytes);
+    tracing::info!(client = %client.address, %index, "starting a full sync");
 
-        let mut pacer = store.db().pacer().urgent();
-        for (file, len) in lens.into_iter().enumerate() {
-            let mut offset = 0;
-            while offset < len {
-                if let Some(pause) = pacer.pause() {
-                    tokio::time::sleep(pause).await;
-                }
-                let wanted = usize::try_from(len - offset).unwrap_or(usize::MAX).min(PART_LEN);
-                let part = pacer.run(wanted, || checkpoint.read(file, offset, wanted))?;
-                let part = part.ok_or("a checkpoint file is shorter than announced")?;
-                Frame::Part { file, offset, bytes: &part }.encode(&mut bytes);
-                offset += u64::try_from(part.len())?;
-                store.replicas().count_sent(node, u64::try_from(part.len())?);
-                if bytes.len() >= PART_LEN {
-                    self.socket.send(&bytes).await?;
-                    bytes.clear();
-                    self.socket.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
-                    // Let the other connections of this thread run.
-                    tokio::task::yield_now().await;
-                }
+    let mut pacer = store.db().pacer().urgent();
+    for (file, len) in lens.into_iter().enumerate() {
+        let mut offset = 0;
+        while offset < len {
+            if let Some(pause) = pacer.pause() {
+                tokio::time::sleep(pause).await;
+            }
+            let wanted = usize::try_from(len - offset).unwrap_or(usize::MAX).min(PART_LEN);
+            let part = pacer.run(wanted, || checkpoint.read(file, offset, wanted))?;
+            let part = part.ok_or("a checkpoint file is shorter than announced")?;
+            Frame::Part { file, offset, bytes: &part }.encode(&mut bytes);
+            offset += u64::try_from(part.len())?;
+            store.replicas().count_sent(node, u64::try_from(part.len())?);
+            if bytes.len() >= PART_LEN {
+                socket.send(&bytes).await?;
+                bytes.clear();
+                client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
+                // Let the other connections of this thread run.
+                tokio::task::yield_now().await;
             }
         }
-        Frame::FullSyncEnd.encode(&mut bytes);
-        self.socket.send(&bytes).await?;
-        // The replica closes the connection once it has everything.
-        while self.socket.stream.read(&mut [0; 64]).await? > 0 {}
-        Ok(())
     }
+    Frame::FullSyncEnd.encode(&mut bytes);
+    socket.send(&bytes).await?;
+    // The replica closes the connection once it has everything.
+    while socket.stream.read(&mut [0; 64]).await? > 0 {}
+    Ok(())
 }
 
 /// Pins a checkpoint, and retains the log after it for `node`, which will ask for that next.
@@ -213,13 +196,13 @@ fn checkpoint_for(store: &StandaloneStore, node: u128) -> Checkpoint {
 
 /// Sends entries as they become durable, and the broadcasts between them.
 async fn send_entries(
+    core: &Core,
     store: &StandaloneStore,
-    run_id: &str,
     mut output: impl tokio::io::AsyncWrite + Unpin,
     from: Index,
     feed: &ReplicaFeed,
-    stalled: Duration,
 ) -> Result<(), Ended> {
+    let stalled = core.stall_timeout();
     let db = store.db();
     let mut reader = db.log().reader(Lsn(from.0));
     let mut bytes = Vec::new();
@@ -233,7 +216,7 @@ async fn send_entries(
 
         // A server above may have restarted or changed its role. The replica needs to know that to
         // recognize a cycle.
-        let path = store.replication().path(run_id);
+        let path = store.replication().path(&core.run_id);
         if path != sent_path {
             Frame::Path(&path).encode(&mut bytes);
             sent_path = path;
@@ -337,24 +320,20 @@ async fn receive(
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use strandline_disk::SimulatedDisk;
-    use strandline_engine::{Batch, DbOptions, Durability, KeyspaceId};
+    use strandline_engine::{Durability, KeyspaceId};
 
     use super::*;
+    use crate::fixture;
 
     /// With `appendfsync everysec`, a durable write used to be sent up to a second late, and `WAIT`
     /// timed out.
     #[test]
     fn entries_acknowledged_from_memory_are_polled_until_durable() {
-        let disk = SimulatedDisk::new(1);
-        let store =
-            StandaloneStore::open_on(disk, Path::new("/node"), DbOptions::default()).unwrap();
+        let store = fixture::standalone_store(SimulatedDisk::new(1));
         let db = store.db();
         assert_eq!(pause(db), HEARTBEAT);
-        let mut batch = Batch::new();
-        batch.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
+        let batch = fixture::put(KeyspaceId::DEFAULT, b"key", b"value");
         let index = db.write(&batch, Durability::Memory).unwrap();
         assert_eq!(pause(db), POLL_INTERVAL);
         store.group().wait_durable(index).unwrap();

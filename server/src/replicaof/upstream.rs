@@ -74,7 +74,11 @@ pub struct Hello {
 
 /// A blocking connection to a primary.
 #[derive(Debug)]
-pub struct Upstream(Connection);
+pub struct Upstream {
+    connection: Connection,
+    /// The length of the last frame, which is consumed when the next one is wanted.
+    frame_len: usize,
+}
 
 impl Upstream {
     /// Connects as `tls-replication` says, and logs in as `masteruser` if there is such a user or
@@ -97,7 +101,7 @@ impl Upstream {
         };
 
         match Connection::connect(&target.to_string(), &options) {
-            Ok(connection) => Ok(Self(connection)),
+            Ok(connection) => Ok(Self { connection, frame_len: 0 }),
             Err(ConnectError::Io(error)) => Err(unreachable(error)),
             Err(ConnectError::Login(text)) if text.starts_with("WRONGPASS") => {
                 Err(Error::Password(text))
@@ -112,7 +116,7 @@ impl Upstream {
     ///
     /// If the process has run out of file descriptors.
     pub fn handle(&self) -> io::Result<TcpStream> {
-        self.0.socket().try_clone()
+        self.connection.socket().try_clone()
     }
 
     /// Asks the primary for its position and history.
@@ -155,7 +159,7 @@ impl Upstream {
     /// [`Error::Refused`] for an error reply, or a connection error.
     pub fn ask(&mut self, words: &[&str]) -> Result<String, Error> {
         let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
-        match self.0.ask(&words) {
+        match self.connection.ask(&words) {
             Ok(Reply::Status(text)) => Ok(text),
             Ok(Reply::Bulk(bytes)) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
             Ok(Reply::Error(text)) => Err(Error::Refused(text)),
@@ -167,35 +171,31 @@ impl Upstream {
         }
     }
 
-    /// Passes each frame to `take`, with a buffer for an answer, and a flag that says whether
-    /// another complete frame is already buffered. Ends when `take` returns a value.
+    /// Waits for the next frame. Also returns whether another complete one is already buffered.
     ///
     /// # Errors
     ///
-    /// If the connection fails or is silent, a frame is corrupt, or `take` fails.
-    pub fn take_frames<T>(
-        &mut self,
-        mut take: impl FnMut(&mut Vec<u8>, Frame<'_>, bool) -> Result<Option<T>, Error>,
-    ) -> Result<T, Error> {
-        let mut answer = Vec::new();
-        loop {
-            let Some(len) = whole_frame(self.0.received())? else {
+    /// If the connection fails or is silent, or the frame is corrupt.
+    pub fn next_frame(&mut self) -> Result<(Frame<'_>, bool), Error> {
+        self.connection.consume(std::mem::take(&mut self.frame_len));
+        self.frame_len = loop {
+            match whole_frame(self.connection.received())? {
+                Some(len) => break len,
                 // A large frame may take long, so only silence counts as a timeout.
-                self.0.fill().map_err(Error::Lost)?;
-                continue;
-            };
-            let (bytes, rest) = self.0.received().split_at(len);
-            let done = take(&mut answer, frame::decode(bytes)?, whole_frame(rest)?.is_some())?;
-            self.0.consume(len);
+                None => self.connection.fill().map_err(Error::Lost)?,
+            }
+        };
 
-            if !answer.is_empty() {
-                self.0.queue_bytes(&std::mem::take(&mut answer));
-                self.0.send().map_err(Error::Lost)?;
-            }
-            if let Some(done) = done {
-                return Ok(done);
-            }
-        }
+        let (bytes, rest) = self.connection.received().split_at(self.frame_len);
+        Ok((frame::decode(bytes)?, whole_frame(rest)?.is_some()))
+    }
+
+    /// Tells the primary that this node's log is durable up to `last`.
+    pub(super) fn acknowledge(&mut self, last: Index) -> Result<(), Error> {
+        let mut bytes = Vec::new();
+        Frame::Durable(last).encode(&mut bytes);
+        self.connection.queue_bytes(&bytes);
+        self.connection.send().map_err(Error::Lost)
     }
 }
 

@@ -321,23 +321,18 @@ impl Rate {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use strandline_disk::SimulatedDisk;
-    use strandline_engine::{Batch, DbOptions, Durability, Range, Read};
+    use strandline_engine::{Batch, Durability, Range, Read};
+    use strandline_redis::encoding::head::{Kind, header};
+    use strandline_redis::encoding::{DATA, key};
+    use strandline_redis::state::budget::SLICE_KEYS_MAX;
 
     use super::*;
-    use strandline_redis::encoding::DATA;
-    use strandline_redis::encoding::head::{Kind, header};
-    use strandline_redis::encoding::key;
-    use strandline_redis::state::budget::SLICE_KEYS_MAX;
 
     /// A long deletion must not starve the thread's other duties.
     #[test]
     fn each_housekeeping_step_deletes_one_slice() {
-        let disk = SimulatedDisk::new(1);
-        let store =
-            StandaloneStore::open_on(disk, Path::new("/node"), DbOptions::default()).unwrap();
+        let store = crate::fixture::standalone_store(SimulatedDisk::new(1));
         let mut batch = Batch::new();
         let count = 2 * SLICE_KEYS_MAX + 10;
         for number in 0..count {

@@ -323,14 +323,13 @@ impl Drop for Gate {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Config, Origin};
+    use crate::fixture::config;
 
     const APP: Account<'_> = Account { user: "app", named_database: None, database: 0 };
 
     fn gates(count: u64, user_limits: &str) -> Vec<Gate> {
-        let (overload, mut config) = (Arc::new(Overload::default()), Config::default());
-        config.set("user-rate-limits", user_limits, Origin::Command).unwrap();
-        overload.configure(&config);
+        let overload = Arc::new(Overload::default());
+        overload.configure(&config(&format!("user-rate-limits={user_limits}")));
         (0..count).map(|client| Gate::new(overload.clone(), client)).collect()
     }
 

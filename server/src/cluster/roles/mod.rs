@@ -7,75 +7,59 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_node::cluster::Health;
-use strandline_node::{AdminCommand, ClusterStatus, Node, NodeId, NodeInfo, NodeList};
+use strandline_node::{AdminCommand, ClusterStatus, Index, Node, NodeId, NodeInfo};
 use strandline_redis::commands::numbers;
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
 use strandline_replication::cluster::DEFAULT_DATABASE;
-use strandline_replication::{PeerState, PeerStatus, RecoveryStatus, Role, Status};
+use strandline_replication::{PeerState, PeerStatus, RecoveryStatus, Role};
 
 use crate::clients::{Audience, Context, Next, Result, Wait, error};
 use crate::config::Target;
 use crate::core::Core;
 use crate::replicaof::Replicaof;
-use crate::replicaof::commands as replicaof;
+use crate::replicaof::commands::{self as replicaof, RoleReply};
 use crate::replicaof::role_change::{self, RoleChange};
-
-/// The reply of `ROLE` for a master without replicas.
-const LONE_MASTER: &[u8] = b"*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n";
 
 /// `ROLE`
 pub(crate) fn role(feature: &Replicaof, context: &Context<'_>, reply: &mut Reply<'_>) -> Result {
     if context.state.is_sentinel {
         crate::sentinel::role(context.core, reply);
-        return Ok(Next::Continue);
+    } else {
+        own_role(feature, context).write(reply);
     }
+    Ok(Next::Continue)
+}
+
+fn own_role(feature: &Replicaof, context: &Context<'_>) -> RoleReply {
+    let lone_master = RoleReply::Master(Index(0), Vec::new());
     if context.state.proxy.is_some() {
-        reply.raw(LONE_MASTER);
-        return Ok(Next::Continue);
+        return lone_master;
     }
     if let Some(store) = feature.store() {
-        return replicaof::role(store, reply);
+        return RoleReply::of(store);
     }
 
-    let status = context.state.route.get().map(|store| store.group().status());
+    let route = &context.state.route;
+    let status = route.get().map(|store| store.group().status());
     let Some((applied, cluster)) =
         status.and_then(|status| Some((status.applied, status.cluster?)))
     else {
         // A sharded node without data is a master without slots. Any other node is waiting for its
         // replica, and must not attract the clients that look for the leader.
-        reply.raw(if context.state.route.is_sharded() {
-            LONE_MASTER
-        } else {
-            b"*5\r\n$5\r\nslave\r\n$0\r\n\r\n:0\r\n$7\r\nconnect\r\n:0\r\n"
-        });
-        return Ok(Next::Continue);
+        let waiting = RoleReply::Replica(Target::default(), "connect", Index(0));
+        return if route.is_sharded() { lone_master } else { waiting };
     };
-    let applied = integer_of(applied.0);
-    if cluster.replica.role != Role::Leader {
-        let leader = leader(&cluster);
-        let (host, port) = leader.map_or(("", 0), |node| endpoint(Audience::of(context), node));
-        reply.array(5);
-        reply.bulk(b"slave");
-        reply.bulk(host.as_bytes());
-        reply.integer(i64::from(port));
-        reply.bulk(if leader.is_some() { b"connected" } else { b"connect" });
-        reply.integer(applied);
-        return Ok(Next::Continue);
+
+    let address = |node| endpoint(Audience::of(context), node);
+    if cluster.replica.role == Role::Leader {
+        let replicas = data(&cluster).map(|(node, peer)| (address(node), peer.matched));
+        return RoleReply::Master(applied, replicas.collect());
     }
-    reply.array(3);
-    reply.bulk(b"master");
-    reply.integer(applied);
-    let replicas = data(&cluster.nodes, &cluster.replica);
-    reply.array(replicas.len());
-    for (node, peer) in replicas {
-        let (host, port) = endpoint(Audience::of(context), node);
-        reply.array(3);
-        reply.bulk(host.as_bytes());
-        reply.bulk(port.to_string().as_bytes());
-        reply.bulk(peer.matched.to_string().as_bytes());
+    match leader(&cluster) {
+        Some(leader) => RoleReply::Replica(address(leader), "connected", applied),
+        None => RoleReply::Replica(Target::default(), "connect", applied),
     }
-    Ok(Next::Continue)
 }
 
 fn leader(cluster: &ClusterStatus) -> Option<&NodeInfo> {
@@ -224,26 +208,23 @@ pub(crate) fn parse_wait(core: &Core, args: Args<'_>) -> Result<Wait> {
     Ok(Wait { replicas, local, timeout_ms })
 }
 
-fn integer_of(number: u64) -> i64 {
-    i64::try_from(number).unwrap_or(i64::MAX)
-}
-
 fn host_and_port(node: &NodeInfo) -> (&str, u16) {
     let (host, port) = node.address.rsplit_once(':').unwrap_or((&node.address, ""));
     (host, port.parse().unwrap_or(0))
 }
 
 /// Returns the host and the port at which this client reaches a node.
-fn endpoint<'a>(audience: Audience<'_>, node: &'a NodeInfo) -> (&'a str, u16) {
+fn endpoint(audience: Audience<'_>, node: &NodeInfo) -> Target {
     let address = audience.core.peers.address(node.id, &node.address, audience.is_tls);
-    (host_and_port(node).0, crate::config::split_address(&address).map_or(0, |(_, port)| port))
+    let port = crate::config::split_address(&address).map_or(0, |(_, port)| port);
+    Target { host: host_and_port(node).0.to_owned(), port }
 }
 
 /// Returns the followers that hold data, with the leader's view of each.
-fn data<'a>(nodes: &'a NodeList, status: &Status) -> Vec<(&'a NodeInfo, PeerStatus)> {
-    let peers = status.peers.iter();
-    let known = peers.filter_map(|peer| Some((nodes.get(NodeId::hosting(peer.id))?, peer.clone())));
-    known.filter(|(node, _)| !node.is_witness).collect()
+fn data(cluster: &ClusterStatus) -> impl Iterator<Item = (&NodeInfo, &PeerStatus)> {
+    let peers = cluster.replica.peers.iter();
+    let known = peers.filter_map(|peer| Some((cluster.nodes.get(NodeId::hosting(peer.id))?, peer)));
+    known.filter(|(node, _)| !node.is_witness)
 }
 
 /// Writes the replication section of `INFO`.
@@ -311,30 +292,25 @@ fn group_info(feature: &Replicaof, audience: Audience<'_>, out: &mut String) -> 
         write!(out, "role:master\r\n")?;
     } else {
         let leader = leader(&cluster);
-        let (host, port) = leader.map_or(("", 0), |node| endpoint(audience, node));
+        let Target { host, port } = leader.map(|node| endpoint(audience, node)).unwrap_or_default();
         // A follower forgets a leader that has been silent for an election timeout.
         let (link, silent_s) = if leader.is_some() { ("up", 0) } else { ("down", -1) };
         write!(out, "role:slave\r\nmaster_host:{host}\r\nmaster_port:{port}\r\n")?;
         write!(out, "master_link_status:{link}\r\nmaster_last_io_seconds_ago:{silent_s}\r\n")?;
-        write!(out, "master_sync_in_progress:{}\r\n", u8::from(status.receiving.is_some()))?;
-        if let Some(transfer) = status.receiving {
-            let received = transfer.bytes;
-            let all = transfer.bytes_total;
-            write!(out, "master_sync_total_bytes:{all}\r\n")?;
-            write!(out, "master_sync_read_bytes:{received}\r\n")?;
-            write!(out, "master_sync_left_bytes:{}\r\n", all.saturating_sub(received))?;
-        }
+        replicaof::write_sync_fields(
+            status.receiving.map(|one| (one.bytes, one.bytes_total)),
+            out,
+        )?;
         write!(out, "master_sync_lacks_room:{}\r\n", u8::from(status.lacks_room))?;
         let is_unusable = status.unusable_snapshot.is_some();
         write!(out, "master_sync_unusable:{}\r\n", u8::from(is_unusable))?;
-        write!(out, "slave_read_repl_offset:{applied}\r\n")?;
-        write!(out, "slave_repl_offset:{applied}\r\nslave_priority:100\r\n")?;
-        write!(out, "slave_read_only:1\r\nreplica_announced:1\r\n")?;
+        replicaof::write_replica_fields(applied, out)?;
     }
-    let replicas = data(&cluster.nodes, status);
-    write!(out, "connected_slaves:{}\r\n", replicas.iter().filter(|(_, p)| p.is_active).count())?;
-    for (number, (node, peer)) in replicas.iter().enumerate() {
-        let (host, port) = endpoint(audience, node);
+
+    let connected = data(&cluster).filter(|(_, peer)| peer.is_active).count();
+    write!(out, "connected_slaves:{connected}\r\n")?;
+    for (number, (node, peer)) in data(&cluster).enumerate() {
+        let Target { host, port } = endpoint(audience, node);
         let state = match peer_state(peer) {
             "snapshot" => "send_bulk",
             state => state,
@@ -343,10 +319,8 @@ fn group_info(feature: &Replicaof, audience: Audience<'_>, out: &mut String) -> 
         write!(out, "slave{number}:ip={host},port={port},state={state},offset={},", peer.matched)?;
         write!(out, "lag={lag_s},lag_entries={},lag_bytes={},", peer.lag_entries, peer.lag_bytes)?;
         write!(out, "lag_ms={}", peer.lag_ticks * (1000 / TICKS_PER_SECOND))?;
-        if let Some(transfer) = peer.sending {
-            let sent = transfer.bytes;
-            let all = transfer.bytes_total;
-            write!(out, ",snapshot_sent={sent},snapshot_bytes={all}")?;
+        if let Some(sent) = peer.sending {
+            write!(out, ",snapshot_sent={},snapshot_bytes={}", sent.bytes, sent.bytes_total)?;
         }
         write!(out, "\r\n")?;
     }
@@ -361,12 +335,8 @@ fn group_info(feature: &Replicaof, audience: Audience<'_>, out: &mut String) -> 
     write!(out, "term:{}\r\ncommitted:{}\r\n", status.term, status.committed)?;
     write!(out, "min_match_index:{}\r\napplied:{applied}\r\n", status.min_match_index)?;
     write!(out, "durable:{}\r\nlast:{}\r\n", status.durable, status.last)?;
-    write!(
-        out,
-        "first:{}\r\nrecovery_status:{}\r\n",
-        status.first,
-        recovery_status(status.recovery_status)
-    )?;
+    let recovery = recovery_status(status.recovery_status);
+    write!(out, "first:{}\r\nrecovery_status:{recovery}\r\n", status.first)?;
     write!(out, "state_corruption:{}\r\n", status.state_corruption.as_deref().unwrap_or("none"))?;
     write!(out, "states_replaced:{}\r\n", status.states_replaced)?;
     let age_us_max = core.live.stale_read_max_us.load(Ordering::Relaxed);

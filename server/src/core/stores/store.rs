@@ -255,7 +255,7 @@ mod tests {
 
     use strandline_disk::{SimulatedDisk, replace_file};
     use strandline_engine::{
-        Batch, Changes, DbOptions, Durability, Entry, InstallProgress, KeyspaceId, Result,
+        Changes, DbOptions, Durability, Entry, InstallProgress, KeyspaceId, Result,
     };
     use strandline_redis::executor::RedisExecutor;
     use strandline_replication::group::{Executor, Machine, ReplyBuffer};
@@ -289,8 +289,7 @@ mod tests {
             let role = Arc::new(crate::cluster::elected::Elected);
             Store::new(group.unwrap(), Arc::default(), String::new(), role, disk, dir.into())
         });
-        let mut batch = Batch::new();
-        batch.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
+        let batch = crate::fixture::put(KeyspaceId::DEFAULT, b"key", b"value");
         source.db().write(&batch, Durability::Disk).unwrap();
         source.db().flush().unwrap();
 

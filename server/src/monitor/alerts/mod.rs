@@ -172,7 +172,6 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::config::Origin;
     use crate::core::events::{Event, Events};
 
     fn script_channel(dir: &Path, body: &str) -> Channel {
@@ -183,8 +182,7 @@ mod tests {
         let mut writer = std::process::Command::new("sh");
         writer.args(["-c", "printf %s \"$1\" >\"$0\""]).arg(&path).arg(text).status().unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o700)).unwrap();
-        let mut config = Config::default();
-        config.set("notify-script", path.to_str().unwrap(), Origin::Command).unwrap();
+        let config = crate::fixture::config(&format!("notify-script={}", path.display()));
         Channel::all(&config).unwrap().remove(0)
     }
 

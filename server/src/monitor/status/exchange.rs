@@ -116,7 +116,7 @@ fn encode(request: &Request) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::golden::assert_json;
+    use crate::fixture::assert_json;
 
     #[test]
     fn the_golden_messages_are_read_and_written() {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use strandline_disk::Disk;
 use strandline_engine::{
-    CheckpointInstall, Db, Error, Index, InstallProgress, Result, log_dir, state_dir,
+    Checkpoint, CheckpointInstall, Db, Error, Index, InstallProgress, Result, log_dir, state_dir,
 };
 use strandline_replication::{FileOffer, Staging, Wrote};
 
@@ -29,12 +29,20 @@ pub struct Incoming {
     staging: Staging,
     dir: PathBuf,
     /// The last entry that the checkpoint contains.
-    pub index: Index,
+    index: Index,
     /// The timelines up to that entry.
-    pub history: TimelineHistory,
-    len: u64,
+    history: TimelineHistory,
+    /// The total size of the files in bytes.
+    pub len: u64,
     /// The bytes received so far.
     pub received: u64,
+}
+
+/// Lists the files that a primary sends for a checkpoint. If nothing has been flushed, there are
+/// none, because everything is still in the log.
+pub(crate) fn offers(checkpoint: &Checkpoint) -> Vec<FileOffer> {
+    let files = checkpoint.files().into_iter().filter(|_| checkpoint.index() > Index(0));
+    files.map(|one| FileOffer { name: one.name, len: one.len, checksum: one.checksum }).collect()
 }
 
 /// Returns whether `name` is valid at this position of a checkpoint. This keeps the primary from
@@ -92,16 +100,6 @@ impl Incoming {
         Ok(Self { staging, dir, index, history, len, received: 0 })
     }
 
-    /// The total size of the files in bytes.
-    pub fn len(&self) -> u64 {
-        self.len
-    }
-
-    /// Whether the checkpoint is empty, because the primary has flushed nothing.
-    pub fn is_empty(&self) -> bool {
-        self.index == Index(0)
-    }
-
     /// Writes the next part. Files arrive one after another, each from its start.
     ///
     /// # Errors
@@ -138,7 +136,7 @@ impl Incoming {
             return Err(malformed("it is incomplete"));
         }
         self.staging.seal()?;
-        if !self.is_empty() {
+        if self.index > Index(0) {
             // Dropping the prepared installation removes the links that it has made.
             if prepare_install(db, &self.dir, is_wanted)?.index() != self.index {
                 return Err(malformed("its manifest has a different index"));
@@ -215,51 +213,38 @@ pub fn install_staged(file: &mut StateFile, db: &Db) -> Result<()> {
 mod tests {
     use strandline_disk::SimulatedDisk;
     use strandline_disk::simulated::{Fault, Survival};
-    use strandline_engine::{
-        Batch, Changes, DbOptions, Durability, Entry, KeyspaceId, StateMachine, group_dir,
-    };
+    use strandline_engine::{Durability, KeyspaceId, group_dir};
 
     use super::*;
+    use crate::fixture::{self, dir};
     use crate::replicaof::store::timeline::Timeline;
-
-    const DIR: &str = "/node";
-
-    /// The engine applies batches itself.
-    struct NoCommands;
-
-    impl StateMachine for NoCommands {
-        fn apply(&mut self, _: &Entry<'_>, _: &mut Changes<'_>) -> Result<()> {
-            panic!("there are only batches")
-        }
-    }
-
-    fn open_db(disk: &Arc<SimulatedDisk>) -> Result<Db> {
-        let mut options = DbOptions { background: false, ..DbOptions::default() };
-        options.wal.segment_size = 256 << 10;
-        options.wal.group_size_max = 16 << 10;
-        Db::open_with(disk.clone(), Path::new(DIR), options, Box::new(NoCommands))
-    }
 
     /// Opens a store in the same steps as the server.
     fn open(disk: &Arc<SimulatedDisk>) -> Result<(Db, StateFile)> {
-        let mut file = StateFile::open(disk.clone(), Path::new(DIR), 7)?;
-        remove_replaced_store(&file, Path::new(DIR))?;
-        let db = open_db(disk)?;
+        let mut file = fixture::state_file(disk.clone())?;
+        remove_replaced_store(&file, dir())?;
+        let db = fixture::engine(disk.clone())?;
         install_staged(&mut file, &db)?;
         Ok((db, file))
     }
 
     fn put(db: &Db, name: &str, count: usize) {
         for number in 0..count {
-            let mut batch = Batch::new();
             let key = format!("{name} {number}");
-            batch.put(KeyspaceId::DEFAULT, key.as_bytes(), &[b'v'; 100]).unwrap();
+            let batch = fixture::put(KeyspaceId::DEFAULT, key.as_bytes(), &[b'v'; 100]);
             db.write(&batch, Durability::Disk).unwrap();
         }
     }
 
     fn history() -> TimelineHistory {
         TimelineHistory::from_list(vec![Timeline { id: 9, first: Index(1) }]).unwrap()
+    }
+
+    /// Begins a checkpoint whose files have these names and sizes, and the checksum of `12345`.
+    fn begin(disk: &Arc<SimulatedDisk>, index: u64, files: &[(&str, u64)]) -> Result<Incoming> {
+        let checksum = crc32fast::hash(b"12345");
+        let files = files.iter().map(|&(name, len)| FileOffer { name: name.into(), len, checksum });
+        Incoming::begin(disk.clone(), &group_dir(dir()), Index(index), history(), files.collect())
     }
 
     /// Returns the disk of a replica that has staged a checkpoint shorter than its own log.
@@ -270,28 +255,21 @@ mod tests {
         db.flush()?;
         put(&db, "own, in the log", 9);
         let checkpoint = source.checkpoint();
-        let files = checkpoint.files();
-        let named = files.iter().map(|file| FileOffer {
-            name: file.name.clone(),
-            len: file.len,
-            checksum: file.checksum,
-        });
-        let group = group_dir(Path::new(DIR));
-        let index = checkpoint.index();
-        let mut incoming =
-            Incoming::begin(disk.clone(), &group, index, history(), named.collect())?;
+        let files = offers(&checkpoint);
+        let mut incoming = Incoming::begin(
+            disk.clone(),
+            &group_dir(dir()),
+            checkpoint.index(),
+            history(),
+            files.clone(),
+        )?;
         for (place, file) in files.iter().enumerate() {
-            let mut offset = 0;
-            while offset < file.len {
+            for offset in (0..file.len).step_by(1000) {
                 let len = usize::try_from((file.len - offset).min(1000)).unwrap();
-                incoming.write(
-                    place,
-                    offset,
-                    &checkpoint.read(place, offset, len).unwrap().unwrap(),
-                )?;
-                offset += 1000;
+                incoming.write(place, offset, &checkpoint.read(place, offset, len)?.unwrap())?;
             }
         }
+
         let (index, history) = incoming.finish(&db, || true)?;
         let content = Content { copy: Some(index), history, ..file.get().clone() };
         file.save(content)?;
@@ -300,7 +278,7 @@ mod tests {
     }
 
     fn source() -> Db {
-        let db = open_db(&SimulatedDisk::new(1)).unwrap();
+        let db = fixture::engine(SimulatedDisk::new(1)).unwrap();
         put(&db, "first", 30);
         db.flush().unwrap();
         put(&db, "second", 30);
@@ -332,7 +310,7 @@ mod tests {
                 let (db, file) = open(&disk).unwrap();
                 assert_eq!(db.digest().unwrap(), wanted, "{fault:?} at {at}");
                 assert_eq!((db.applied(), file.get().copy), (Index(60), None));
-                let left = disk.list(&group_dir(Path::new(DIR)).join(INCOMING_DIR)).unwrap();
+                let left = disk.list(&group_dir(dir()).join(INCOMING_DIR)).unwrap();
                 assert!(left.is_empty(), "{fault:?} at {at} leaves {left:?}");
                 assert_eq!(file.get().history, history());
                 put(&db, "after", 1);
@@ -364,25 +342,14 @@ mod tests {
         let disk = SimulatedDisk::new(5);
         disk.set_capacity(Some(1 << 20));
         let files = [("manifest", 5), ("0000000000000001.table", 2 << 20)];
-        let files = files.map(|(name, len)| FileOffer { name: name.into(), len, checksum: 0 });
-        let group = group_dir(Path::new(DIR));
-        let begun = Incoming::begin(disk.clone(), &group, Index(5), history(), files.to_vec());
-        assert!(begun.unwrap_err().is_full());
+        assert!(begin(&disk, 5, &files).unwrap_err().is_full());
     }
 
     #[test]
     fn invalid_checkpoints_are_refused() {
         let disk = SimulatedDisk::new(4);
         let (db, _) = open(&disk).unwrap();
-        let begin = |index, files: &[(&str, u64)]| {
-            let files = files.iter().map(|(name, len)| FileOffer {
-                name: (*name).into(),
-                len: *len,
-                checksum: crc32fast::hash(b"12345"),
-            });
-            let group = group_dir(Path::new(DIR));
-            Incoming::begin(disk.clone(), &group, Index(index), history(), files.collect())
-        };
+        let begin = |index, files: &[(&str, u64)]| begin(&disk, index, files);
         let table = "0000000000000001.table";
         for (index, files) in [
             (5, &[][..]),

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use strandline_engine::{Db, Index};
 
+use crate::config::Target;
 use crate::sync::lock;
 
 /// The most replicas that are remembered. A new one displaces the one that has been disconnected
@@ -85,6 +86,18 @@ pub struct ReplicaInfo {
 }
 
 impl ReplicaInfo {
+    /// Describes a replica that is not connected, and whose address is not known.
+    fn new(node: u128, durable: Index, full_sync: Option<FullSync>) -> Self {
+        let heard = Instant::now();
+        let host = String::new();
+        Self { node, host, port: 0, durable, heard, full_sync, connection: None, has_left: false }
+    }
+
+    /// Returns the address at which it serves clients.
+    pub fn address(&self) -> Target {
+        Target { host: self.host.clone(), port: self.port }
+    }
+
     /// Whether it is connected.
     pub fn is_online(&self) -> bool {
         self.connection.is_some()
@@ -117,6 +130,11 @@ impl Replicas {
     /// Returns all remembered replicas, in the order in which they first connected.
     pub fn all(&self) -> Vec<ReplicaInfo> {
         lock(&self.list).clone()
+    }
+
+    /// Returns the connected replicas.
+    pub fn online(&self) -> Vec<ReplicaInfo> {
+        lock(&self.list).iter().filter(|replica| replica.is_online()).cloned().collect()
     }
 
     /// Registers a replica that has the log up to `durable`. `last` is this node's durable index.
@@ -153,33 +171,18 @@ impl Replicas {
 
         let connection = Some(connection);
         self.put(ReplicaInfo {
-            node,
             host,
             port,
-            durable,
-            heard: Instant::now(),
-            full_sync,
             connection,
-            has_left: false,
+            ..ReplicaInfo::new(node, durable, full_sync)
         });
     }
 
     /// Registers a replica that is receiving a checkpoint of `len` bytes at index `durable`. It
     /// counts as disconnected until it asks for the following entries.
     pub fn expect(&self, node: u128, durable: Index, len: u64) {
-        let host = String::new();
-        let port = 0;
-        let full_sync = Some(FullSync { len, sent: 0, goal: Index(u64::MAX) });
-        self.put(ReplicaInfo {
-            node,
-            host,
-            port,
-            durable,
-            heard: Instant::now(),
-            full_sync,
-            connection: None,
-            has_left: false,
-        });
+        let full_sync = FullSync { len, sent: 0, goal: Index(u64::MAX) };
+        self.put(ReplicaInfo::new(node, durable, Some(full_sync)));
     }
 
     /// Records that `len` more bytes of its checkpoint have been sent to a replica.
@@ -228,10 +231,9 @@ impl Replicas {
 
     /// Records that a replica no longer follows this node. Its log stays, in case it returns.
     pub fn leave(&self, node: u128) {
-        let mut list = lock(&self.list);
-        list.iter_mut()
-            .filter(|replica| replica.node == node)
-            .for_each(|replica| replica.has_left = true);
+        for replica in lock(&self.list).iter_mut().filter(|replica| replica.node == node) {
+            replica.has_left = true;
+        }
     }
 
     /// Returns the replicas that are alive or should be. One that came back with an empty disk has

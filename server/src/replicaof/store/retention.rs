@@ -119,36 +119,25 @@ impl Retention {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-    use std::sync::Arc;
-
     use strandline_disk::SimulatedDisk;
-    use strandline_engine::{Batch, Db, DbOptions, Durability, Result};
+    use strandline_engine::{Db, Durability, Result};
     use strandline_redis::encoding::{DATA, key};
 
     use super::*;
+    use crate::fixture::{put, standalone_store};
 
     const VALUE_LEN: u64 = 10 << 10;
 
-    fn open(disk: &Arc<SimulatedDisk>) -> StandaloneStore {
-        let mut options = DbOptions::default();
-        options.wal.segment_size = 256 << 10;
-        options.wal.group_size_max = 16 << 10;
-        StandaloneStore::open_on(disk.clone(), Path::new("/node"), options).unwrap()
-    }
-
     fn write(db: &Db) -> Result<Index> {
-        let mut batch = Batch::new();
         let data_key = [&key::epoch_prefix(0)[..], b"hash, slot: key"].concat();
-        batch.put(DATA, &data_key, &[0; VALUE_LEN as usize]).unwrap();
-        db.write(&batch, Durability::Disk)
+        db.write(&put(DATA, &data_key, &[0; VALUE_LEN as usize]), Durability::Disk)
     }
 
     /// Regression: the log after the checkpoint was trimmed, and the replica needed one full sync
     /// after another.
     #[test]
     fn writers_that_outrun_a_full_sync_are_slowed_until_the_replica_has_caught_up() {
-        let store = open(&SimulatedDisk::new(1));
+        let store = standalone_store(SimulatedDisk::new(1));
         let db = store.db();
         let replicas = store.replicas();
         let mut retention = Retention::default();
@@ -183,7 +172,7 @@ mod tests {
 
     #[test]
     fn writers_do_not_wait_for_a_replica_that_has_stalled() {
-        let store = open(&SimulatedDisk::new(1));
+        let store = standalone_store(SimulatedDisk::new(1));
         let replicas = store.replicas();
         let mut retention = Retention::default();
         replicas.expect(1, Index(0), 1);
@@ -211,7 +200,7 @@ mod tests {
     #[test]
     fn full_disk_releases_the_log_of_disconnected_replicas() {
         let disk = SimulatedDisk::new(2);
-        let store = open(&disk);
+        let store = standalone_store(disk.clone());
         let (db, replicas) = (store.db(), store.replicas());
         replicas.expect(1, Index(1), 0);
         let mut retention = Retention::default();

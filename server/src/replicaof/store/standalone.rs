@@ -17,7 +17,6 @@ use super::read_failures::ReadFailures;
 use super::replicas::Replicas;
 use super::state_file::StateFile;
 use super::{ReplicationState, full_sync, ownership, state};
-use crate::config::{ConfigError, Origin};
 use crate::core::stores::{Role, admission_flags};
 use crate::core::{Core, Store};
 
@@ -26,8 +25,7 @@ use crate::core::{Core, Store};
 #[derive(Debug)]
 pub struct StandaloneStore {
     store: Arc<Store>,
-    replication: Arc<ReplicationState>,
-    replicas: Arc<Replicas>,
+    state: Arc<PrimaryOrReplica>,
 }
 
 impl Deref for StandaloneStore {
@@ -71,16 +69,15 @@ impl StandaloneStore {
             file.must_exist()?;
         }
 
-        let replication = Arc::new(ReplicationState::new(file));
-        let replicas = Arc::<Replicas>::default();
-        let role = Arc::new(PrimaryOrReplica {
-            replication: replication.clone(),
-            replicas: replicas.clone(),
+        let state = Arc::new(PrimaryOrReplica {
+            replication: ReplicationState::new(file),
+            replicas: Replicas::default(),
             read_failures: ReadFailures::default(),
             dir: dir.into(),
         });
+        let role = state.clone();
         let store = Store::new(group, redis, DEFAULT_DATABASE.to_owned(), role, disk, dir.into());
-        Ok(Self { store: Arc::new(store), replication, replicas })
+        Ok(Self { store: Arc::new(store), state })
     }
 
     /// The store itself.
@@ -90,12 +87,12 @@ impl StandaloneStore {
 
     /// The primary that this node follows, if any, and the commands that it refuses as a result.
     pub fn replication(&self) -> &ReplicationState {
-        &self.replication
+        &self.state.replication
     }
 
     /// The `REPLICAOF` replicas of this node.
     pub fn replicas(&self) -> &Replicas {
-        &self.replicas
+        &self.state.replicas
     }
 
     /// Recomputes which commands are refused because of the replication state. It is called after
@@ -104,14 +101,13 @@ impl StandaloneStore {
         let replication = self.replication();
         // The disk may still be full.
         let _ = replication.save_deferred();
-        let (wanted, lag_s, serves_stale) = {
-            let config = core.config();
-            (
-                config.min_replicas_to_write,
-                config.min_replicas_max_lag,
-                config.replica_serve_stale_data,
-            )
-        };
+
+        let config = core.config();
+        let wanted = config.min_replicas_to_write;
+        let lag_s = config.min_replicas_max_lag;
+        let serves_stale = config.replica_serve_stale_data;
+        drop(config);
+
         let is_replica = replication.admission_flags() & admission_flags::READ_ONLY != 0;
         let replicas = self.replicas();
         let is_alone = !is_replica
@@ -125,24 +121,13 @@ impl StandaloneStore {
             && !matches!(replication.link(), LinkState::Up { .. });
         replication.set(admission_flags::STALE, is_stale);
     }
-
-    /// Saves the password of the primary. A replica uses the saved one, so a change of `masterauth`
-    /// fails if this does.
-    pub(crate) fn save_masterauth(&self, password: &str) -> std::result::Result<(), ConfigError> {
-        self.replication.set_password(password).map_err(|error| ConfigError::Invalid {
-            name: "masterauth",
-            value: String::new(),
-            expected: format!("it cannot be saved: {error}; nothing has changed"),
-            origin: Origin::Command,
-        })
-    }
 }
 
 /// Tells the store what `REPLICAOF` lets it do.
 #[derive(Debug)]
 struct PrimaryOrReplica {
-    replication: Arc<ReplicationState>,
-    replicas: Arc<Replicas>,
+    replication: ReplicationState,
+    replicas: Replicas,
     read_failures: ReadFailures,
     dir: PathBuf,
 }

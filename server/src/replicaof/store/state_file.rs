@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use strandline_disk::{Disk, OpenMode, replace_file};
-use strandline_engine::{Index, group_dir};
+use strandline_engine::{Error, Index, group_dir};
 
 use super::timeline::{TIMELINES_MAX, Timeline, TimelineHistory};
 use crate::config::{Target, quoted};
@@ -57,9 +57,6 @@ pub struct Content {
     pub history: TimelineHistory,
 }
 
-/// Why the file cannot be read or saved.
-pub type Refused = strandline_engine::Error;
-
 /// The state file and its current content.
 #[derive(Debug)]
 pub struct StateFile {
@@ -77,7 +74,7 @@ pub struct StateFile {
 /// # Errors
 ///
 /// If the file is corrupt, has a newer format, or cannot be read.
-pub fn read(disk: &dyn Disk, path: &Path) -> Result<Content, Refused> {
+pub fn read(disk: &dyn Disk, path: &Path) -> Result<Content, Error> {
     let file = disk.open(path, OpenMode::Read)?;
     let len = file.len()?.min(FILE_LEN_MAX);
     let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
@@ -98,7 +95,7 @@ pub fn remedy(path: &Path) -> String {
     )
 }
 
-fn refused(path: &Path, offset: usize, reason: &str) -> Refused {
+fn refused(path: &Path, offset: usize, reason: &str) -> Error {
     // A user who inspects some other file must not be advised to overwrite it.
     let advice = if path.ends_with(group_dir(Path::new("")).join(STATE_FILE)) {
         remedy(path)
@@ -107,7 +104,7 @@ fn refused(path: &Path, offset: usize, reason: &str) -> Refused {
             .into()
     };
     let reason = format!("{}: {reason}; {advice}", path.display());
-    Refused::Malformed { what: "replication state file", offset, reason }
+    Error::Malformed { what: "replication state file", offset, reason }
 }
 
 /// Describes the state file at `path`, without showing the password.
@@ -115,7 +112,7 @@ fn refused(path: &Path, offset: usize, reason: &str) -> Refused {
 /// # Errors
 ///
 /// As for [`read`].
-pub fn inspect(disk: &dyn Disk, path: &Path) -> Result<String, Refused> {
+pub fn inspect(disk: &dyn Disk, path: &Path) -> Result<String, Error> {
     let content = read(disk, path)?;
     let mut text = format!("node         {:032x}\n", content.node);
     let follows = content.follows.map_or("nobody".to_owned(), |target| target.to_string());
@@ -138,7 +135,7 @@ impl StateFile {
     /// # Errors
     ///
     /// If the file is corrupt, has a newer format, or cannot be read.
-    pub fn open(disk: Arc<dyn Disk>, dir: &Path, node: u128) -> Result<Self, Refused> {
+    pub fn open(disk: Arc<dyn Disk>, dir: &Path, node: u128) -> Result<Self, Error> {
         let dir = group_dir(dir);
         disk.create_dir_all(&dir)?;
         let path = dir.join(STATE_FILE);
@@ -158,7 +155,7 @@ impl StateFile {
     /// # Errors
     ///
     /// If it is missing, because a replica would otherwise start as a primary.
-    pub fn must_exist(&self) -> Result<(), Refused> {
+    pub fn must_exist(&self) -> Result<(), Error> {
         if self.is_there { Ok(()) } else { Err(refused(&self.path, 0, "there is no such file")) }
     }
 
@@ -182,17 +179,12 @@ impl StateFile {
         self.path.parent().expect("it was made by joining a name to a directory")
     }
 
-    /// Whether the file on disk matches the content in memory.
-    fn is_there(&self) -> bool {
-        read(&*self.disk, &self.path).is_ok_and(|found| found == self.content)
-    }
-
     /// Returns whether the file is missing or corrupt, although it was saved.
     pub fn is_damaged(&self) -> bool {
         match read(&*self.disk, &self.path) {
             Ok(found) => found != self.content,
             // Other errors, such as a lack of descriptors, say nothing about the file.
-            Err(Refused::Wal(error)) => error.is_not_found() || error.is_unreadable(),
+            Err(Error::Wal(error)) => error.is_not_found() || error.is_unreadable(),
             Err(_) => true,
         }
     }
@@ -203,16 +195,19 @@ impl StateFile {
     ///
     /// If the disk fails. The content in memory is then unchanged, and the file has either the old
     /// or the new content.
-    pub fn save(&mut self, content: Content) -> Result<(), Refused> {
+    pub fn save(&mut self, content: Content) -> Result<(), Error> {
         if content.password.len() > TEXT_LEN_MAX {
             // The decoder would reject the file.
             let reason = format!("a password has at most {TEXT_LEN_MAX} bytes");
-            return Err(Refused::Malformed { what: "password", offset: 0, reason });
+            return Err(Error::Malformed { what: "password", offset: 0, reason });
         }
         self.save_failed = true;
         if let Err(error) = replace_file(&*self.disk, &self.path, &encode(&content)) {
             // On a full disk the old file has usually survived.
-            let is_old = || self.disk.sync_dir(self.dir()).is_ok() && self.is_there();
+            let is_old = || {
+                self.disk.sync_dir(self.dir()).is_ok()
+                    && read(&*self.disk, &self.path).is_ok_and(|found| found == self.content)
+            };
             self.save_failed = !(error.is_full() && is_old());
             return Err(error.into());
         }
@@ -254,10 +249,8 @@ fn encode(content: &Content) -> Vec<u8> {
 /// Decodes the file, or returns the offset and description of the problem.
 fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
     let Some(header) = bytes.first_chunk::<HEADER_LEN>() else {
-        return Err((
-            bytes.len(),
-            format!("{} bytes are too few for the header of {HEADER_LEN}", bytes.len()),
-        ));
+        let len = bytes.len();
+        return Err((len, format!("{len} bytes are too few for the header of {HEADER_LEN}")));
     };
     if header[0..4] != MAGIC {
         return Err((0, "magic bytes are wrong".into()));
@@ -268,18 +261,15 @@ fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
     let found = crc32fast::hash(&zeroed);
     let expected = number(&header[8..12]);
     if u64::from(found) != expected {
-        return Err((
-            8,
-            format!("the stored checksum is {expected:08x}, but the content has {found:08x}"),
-        ));
+        let reason =
+            format!("the stored checksum is {expected:08x}, but the content has {found:08x}");
+        return Err((8, reason));
     }
 
     let version = u16::from_le_bytes([header[4], header[5]]);
     if version != VERSION {
-        return Err((
-            4,
-            format!("format version {version} is not the supported version {VERSION}"),
-        ));
+        let reason = format!("format version {version} is not the supported version {VERSION}");
+        return Err((4, reason));
     }
     let flags = header[6];
     let is_reserved = header[7] == 0 && header[14..16] == [0, 0];
@@ -355,8 +345,7 @@ mod tests {
     use strandline_disk::simulated::{Fault, Survival};
 
     use super::*;
-
-    const DIR: &str = "/node";
+    use crate::fixture::{dir, state_file};
 
     fn content(timelines: u64) -> Content {
         let list = (1..=timelines)
@@ -378,7 +367,7 @@ mod tests {
     fn a_power_failure_leaves_the_old_or_the_new_content() {
         let count = {
             let disk = SimulatedDisk::new(1);
-            let mut file = StateFile::open(disk.clone(), Path::new(DIR), 7).unwrap();
+            let mut file = state_file(disk.clone()).unwrap();
             assert_eq!(file.get(), &Content { node: 7, ..Content::default() });
             file.save(content(1)).unwrap();
             file.save(content(2)).unwrap();
@@ -388,7 +377,7 @@ mod tests {
             let disk = SimulatedDisk::new(at);
             disk.fail_at(at, Fault::PowerCut);
             let mut saved = 0;
-            if let Ok(mut file) = StateFile::open(disk.clone(), Path::new(DIR), 7) {
+            if let Ok(mut file) = state_file(disk.clone()) {
                 while saved < 2 && file.save(content(saved + 1)).is_ok() {
                     saved += 1;
                 }
@@ -397,7 +386,7 @@ mod tests {
             if disk.restart().is_none() {
                 disk.power_cut();
             }
-            let found = StateFile::open(disk.clone(), Path::new(DIR), 7).unwrap();
+            let found = state_file(disk.clone()).unwrap();
             let timelines = u64::try_from(found.get().history.list().len()).unwrap();
             assert!(timelines == saved || timelines == saved + 1, "{at}: {timelines}");
             if timelines > 0 {
@@ -409,8 +398,7 @@ mod tests {
     /// Content that was read after a process crash must survive a later power failure.
     #[test]
     fn content_that_was_read_survives_a_power_failure() {
-        let open =
-            |disk: &Arc<SimulatedDisk>| StateFile::open(disk.clone(), Path::new(DIR), 7).unwrap();
+        let open = |disk: &Arc<SimulatedDisk>| state_file(disk.clone()).unwrap();
         let count = {
             let disk = SimulatedDisk::new(1);
             open(&disk).save(content(1)).unwrap();
@@ -420,8 +408,7 @@ mod tests {
             let disk = SimulatedDisk::new(at);
             disk.set_survival(Survival::NOTHING);
             disk.fail_at(at, Fault::Kill);
-            let _ = StateFile::open(disk.clone(), Path::new(DIR), 7)
-                .and_then(|mut file| file.save(content(1)));
+            let _ = state_file(disk.clone()).and_then(|mut file| file.save(content(1)));
             disk.restart();
             let read = open(&disk).get().clone();
             disk.power_cut();
@@ -443,16 +430,14 @@ mod tests {
         // The golden file sets a flag that `encode` never writes, so the flags and checksum differ.
         let written = encode(&content(2));
         assert_eq!((&written[..6], &written[12..]), (&bytes[..6], &bytes[12..]));
-        assert_eq!(
-            (written[6], bytes[6]),
-            (FOLLOWS | HAS_FULL_SYNC, FOLLOWS | UNUSED | HAS_FULL_SYNC)
-        );
+        assert_eq!(written[6], FOLLOWS | HAS_FULL_SYNC);
+        assert_eq!(bytes[6], FOLLOWS | UNUSED | HAS_FULL_SYNC);
     }
 
     #[test]
     fn inspect_shows_everything_except_the_password() {
         let disk = SimulatedDisk::new(1);
-        let mut file = StateFile::open(disk.clone(), Path::new(DIR), 7).unwrap();
+        let mut file = state_file(disk.clone()).unwrap();
         file.save(content(1)).unwrap();
         let path = file.dir().join(STATE_FILE);
         let text = inspect(&*disk, &path).unwrap();
@@ -464,21 +449,19 @@ mod tests {
         // This advice used to be given for any file, and following it destroyed a log segment.
         let other = Path::new("/node/groups/1/log/1.segment");
         let refused = super::refused(other, 0, "magic bytes are wrong").to_string();
-        assert!(
-            refused.contains("not a replication state file") && !refused.contains("echo"),
-            "{refused}"
-        );
+        assert!(refused.contains("not a replication state file"), "{refused}");
+        assert!(!refused.contains("echo"), "{refused}");
     }
 
     /// A replica that had lost the file used to start as a primary and accept writes.
     #[test]
     fn a_lost_file_must_be_recreated_by_the_operator() {
         let disk = SimulatedDisk::new(1);
-        let path = group_dir(Path::new(DIR)).join(STATE_FILE);
-        let new = StateFile::open(disk.clone(), Path::new(DIR), 7).unwrap();
+        let path = group_dir(dir()).join(STATE_FILE);
+        let new = state_file(disk.clone()).unwrap();
         assert!(new.must_exist().unwrap_err().to_string().contains("echo primary"));
         replace_file(&*disk, &path, b"primary\n").unwrap();
-        let named = StateFile::open(disk, Path::new(DIR), 7).unwrap();
+        let named = state_file(disk).unwrap();
         named.must_exist().unwrap();
         assert_eq!((named.get().node, &named.get().follows), (7, &None));
     }

@@ -5,33 +5,20 @@
 //! and diverged logs must be equal up to the reported index. The test moves the entries itself, by
 //! the rules of the replication stream.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use strandline_disk::SimulatedDisk;
 use strandline_disk::simulated::{Random, Survival};
-use strandline_engine::{
-    Batch, Changes, Db, DbOptions, Durability, Entry, Index, KeyspaceId, Result, StateMachine,
-};
+use strandline_engine::{Db, Durability, Index, KeyspaceId};
 use strandline_wal::Lsn;
 
 use super::state::ReplicationState;
-use super::state_file::StateFile;
 use super::timeline::{Relation, Timeline};
 use crate::config::Target;
+use crate::fixture;
 
-const DIR: &str = "/node";
 const NODES: usize = 3;
 const STEPS: usize = 60;
-
-/// The engine applies batches itself.
-struct NoCommands;
-
-impl StateMachine for NoCommands {
-    fn apply(&mut self, _: &Entry<'_>, _: &mut Changes<'_>) -> Result<()> {
-        panic!("there are only batches")
-    }
-}
 
 /// A running node.
 struct Node {
@@ -43,12 +30,8 @@ struct Node {
 impl Node {
     fn open(disk: Arc<SimulatedDisk>) -> Self {
         let process = disk.mount();
-        let mut options = DbOptions { background: false, ..DbOptions::default() };
-        options.wal.segment_size = 256 << 10;
-        options.wal.group_size_max = 16 << 10;
-        let file = StateFile::open(process.clone(), Path::new(DIR), 7).unwrap();
-        let db = Db::open_with(process, Path::new(DIR), options, Box::new(NoCommands)).unwrap();
-        let replication = ReplicationState::new(file);
+        let replication = ReplicationState::new(fixture::state_file(process.clone()).unwrap());
+        let db = fixture::engine(process).unwrap();
         replication.begin(Index(db.log().last().0), "", "").unwrap();
         Self { disk, db, replication }
     }
@@ -62,8 +45,7 @@ impl Node {
     }
 
     fn write(&self, number: u64, is_waited_for: bool) {
-        let mut batch = Batch::new();
-        batch.put(KeyspaceId::DEFAULT, &number.to_le_bytes(), b"value").unwrap();
+        let batch = fixture::put(KeyspaceId::DEFAULT, &number.to_le_bytes(), b"value");
         let index = self.db.append(&[batch.as_entry()], Durability::Disk).unwrap();
         if is_waited_for {
             self.db.wait(index).unwrap();

@@ -11,8 +11,6 @@
 //! promoted earlier   | 7f.. from 1   | 99.. from 90     | last 130             diverged after 89
 //! ```
 
-use std::fmt::Write;
-
 use strandline_engine::Index;
 
 /// The most timelines in a history. Older ones are forgotten, and a log that ends in one of those
@@ -131,13 +129,8 @@ impl TimelineHistory {
 
     /// Formats the timelines as `id:first`, in hexadecimal and decimal, separated by commas.
     pub fn to_text(&self) -> String {
-        let mut text = String::new();
-        for (place, one) in self.list.iter().enumerate() {
-            let comma = if place > 0 { "," } else { "" };
-            // Writing to a string cannot fail.
-            let _ = write!(text, "{comma}{:032x}:{}", one.id, one.first);
-        }
-        text
+        let parts = self.list.iter().map(|one| format!("{:032x}:{}", one.id, one.first));
+        parts.collect::<Vec<_>>().join(",")
     }
 
     /// Parses the output of [`to_text`](TimelineHistory::to_text).

@@ -8,8 +8,7 @@ use strandline_disk::SimulatedDisk;
 use super::*;
 
 fn open(disk: &Arc<SimulatedDisk>, last: u64, setting: &str) -> ReplicationState {
-    let file = StateFile::open(disk.clone(), Path::new("/node"), 7).unwrap();
-    let replication = ReplicationState::new(file);
+    let replication = ReplicationState::new(crate::fixture::state_file(disk.clone()).unwrap());
     replication.begin(Index(last), setting, "").unwrap();
     replication
 }
@@ -48,11 +47,8 @@ fn the_last_command_applies_until_the_setting_changes() {
     assert_eq!(replication.wait_for_assignment().unwrap().discard_for, Some(7));
     let replication = open(&disk, 5, "b 2");
     let assignment = replication.wait_for_assignment().unwrap();
-    assert_eq!(
-        (assignment.target, assignment.discard_for),
-        (target("c 3"), None),
-        "the permission to discard ends with the process"
-    );
+    assert_eq!(assignment.target, target("c 3"));
+    assert_eq!(assignment.discard_for, None, "the permission to discard ends with the process");
     assert_eq!(assignment.password, "tide");
 }
 
@@ -83,10 +79,8 @@ fn a_failover_demotes_the_primary_before_promoting_the_replica() {
     disk.set_full(false);
     replication.hand_over(target("b 2"), "").unwrap();
     let again = open(&disk.fork(2), 0, "");
-    assert_eq!(
-        (again.follows(), again.admission_flags()),
-        (Some(target("b 2")), admission_flags::READ_ONLY)
-    );
+    assert_eq!(again.follows(), Some(target("b 2")));
+    assert_eq!(again.admission_flags(), admission_flags::READ_ONLY);
     assert!(again.wait_for_assignment().unwrap().hands_over);
     // An entry of the new primary shows that it was promoted.
     let timeline = Timeline { id: 9, first: Index(1) };
