@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use strandline_node::{Completion, clock};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
-use tokio::task::{AbortHandle, LocalSet};
+use tokio::task::LocalSet;
 
 use crate::connection::mailbox::Mailbox;
 use crate::connection::{Connection, Server};
@@ -131,7 +131,7 @@ impl Slot {
 /// Flushes the log if a connection has appended to it.
 fn flush_if_requested(server: &Server, mailbox: &Mailbox) {
     if mailbox.take_flush_request() {
-        server.flush_stores();
+        server.stores.flush();
     }
 }
 
@@ -139,7 +139,6 @@ fn flush_if_requested(server: &Server, mailbox: &Mailbox) {
 struct Task {
     slot: Rc<Slot>,
     client: Arc<Client>,
-    abort: Option<AbortHandle>,
 }
 
 /// The state of one connection thread.
@@ -246,16 +245,14 @@ impl EventLoop {
     fn take_inbox(self: &Rc<Self>) {
         let mut runs = Vec::new();
         self.inbox.mailbox.take(&mut runs);
-        {
-            let connections = self.connections.borrow();
-            for run in runs {
-                let cost = usize::try_from(run.tag.cost).expect("u32 fits");
-                self.server.in_flight.add_permits(cost);
-                if let Some(task) = connections.get(&run.tag.client) {
-                    task.slot.deliver(run);
-                }
+        for run in runs {
+            let cost = usize::try_from(run.tag.cost).expect("u32 fits");
+            self.server.in_flight.add_permits(cost);
+            if let Some(task) = self.connections.borrow().get(&run.tag.client) {
+                task.slot.deliver(run);
             }
         }
+
         let connections = std::mem::take(&mut *lock(&self.inbox.connections));
         for (stream, client) in connections {
             self.begin(stream, client);
@@ -264,7 +261,7 @@ impl EventLoop {
 
     fn begin(self: &Rc<Self>, stream: Accepted, client: Arc<Client>) {
         let slot = Rc::new(Slot::default());
-        let task = Task { slot: slot.clone(), client: client.clone(), abort: None };
+        let task = Task { slot: slot.clone(), client: client.clone() };
         self.connections.borrow_mut().insert(client.id, task);
         let registration = Registration { event_loop: self.clone(), id: client.id };
 
@@ -288,9 +285,6 @@ impl EventLoop {
         });
 
         client.set_abort(handle.abort_handle());
-        if let Some(task) = self.connections.borrow_mut().get_mut(&client.id) {
-            task.abort = Some(handle.abort_handle());
-        }
     }
 
     /// Closes connections that have been idle for longer than the `timeout` setting.
@@ -319,8 +313,8 @@ impl EventLoop {
             let is_late = Instant::now() > deadline;
             for task in self.connections.borrow().values() {
                 task.slot.dismiss();
-                if is_late && let Some(abort) = &task.abort {
-                    abort.abort();
+                if is_late {
+                    task.client.kill();
                 }
             }
             if self.connections.borrow().is_empty() {

@@ -56,11 +56,11 @@ impl Listener {
     }
 }
 
-/// Checks the settings for client connections without binding anything.
-pub(crate) fn check(config: &Config) -> Result<()> {
+/// Checks the settings for client connections without binding anything. Returns their TLS.
+pub(crate) fn check(config: &Config) -> Result<Option<ClientTls>> {
     config.validate()?;
     check_protection(config)?;
-    ClientTls::load(config).map(drop)
+    ClientTls::load(config)
 }
 
 /// Fails if clients on other machines could connect without any credentials.
@@ -79,9 +79,7 @@ fn check_protection(config: &Config) -> Result<()> {
 
 /// Binds every configured socket: plain TCP first, then TLS, then the Unix socket.
 pub(crate) fn listen(config: &Config) -> Result<Vec<Listener>> {
-    config.validate()?;
-    check_protection(config)?;
-    let tls = ClientTls::load(config)?;
+    let tls = check(config)?;
 
     // The port that `port 0` has found on one host can be in use on the next.
     let mut bound = listen_on_tcp(config, tls.as_ref());
@@ -215,17 +213,13 @@ impl Acceptor {
 /// # Errors
 ///
 /// Fails if the socket cannot be registered with the runtime.
-pub async fn accept(
-    core: Arc<Core>,
-    listener: Listener,
-    threads: Vec<Arc<Inbox>>,
-) -> io::Result<()> {
+pub async fn accept(core: &Core, listener: Listener, threads: Vec<Arc<Inbox>>) -> io::Result<()> {
     let acceptor = Acceptor::new(listener)?;
     let mut threads = threads.iter().cycle();
 
     loop {
         let accepted = tokio::select! {
-            accepted = acceptor.accept(&core) => accepted,
+            accepted = acceptor.accept(core) => accepted,
             () = core.shutdown.asked() => return Ok(()),
         };
         let (socket, remote, local) = match accepted {

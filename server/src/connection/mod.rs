@@ -60,7 +60,7 @@ use crate::core::scripts::NO_SCRIPT;
 use crate::core::stores::admission_flags::READ_ONLY;
 use crate::core::{CommandId, audit};
 use crate::net::socket;
-use crate::proxy::OpenPipe;
+use crate::proxy::{OpenPipe, encode_error};
 use batch::{Batch, Role};
 use io::yield_to_others;
 use parts::{Input, LastWrites, Proposer, ReadOutcome, ReadState};
@@ -191,12 +191,10 @@ impl Connection {
         state.proxy = is_on(server.config().forward_port).then(Box::default);
         state.is_sentinel = is_on(server.config().sentinel_port);
 
-        let in_flight = server.in_flight.clone();
-        let permits = server.permits();
         let mailbox = inbox.mailbox.clone();
         Self {
             gate: Gate::new(server.overload.clone(), client.id),
-            proposer: Proposer::new(in_flight, permits, mailbox, slot.clone(), client.id),
+            proposer: Proposer::new(server.core.clone(), mailbox, slot.clone(), client.id),
             server,
             client,
             slot,
@@ -320,11 +318,8 @@ impl Connection {
         }
         self.forget_state();
         self.state.route.end();
-        self.input.end_pipeline(
-            requests,
-            self.state.login.is_authenticated(),
-            self.gate.read_len(),
-        );
+        let may_grow = self.state.login.is_authenticated();
+        self.input.end_pipeline(requests, may_grow, self.gate.read_len());
         stays_open
     }
 
@@ -418,10 +413,8 @@ impl Connection {
             Next::Cluster(args) => everywhere::manage_cluster(self, args.args()).await,
             Next::Everywhere(args) => everywhere::execute_everywhere(self, args.args()).await,
             Next::Pause(timeout_ms) => {
-                let is_complete = everywhere::complete_pause(self, timeout_ms).await;
-                let result =
-                    is_complete.then_some(()).ok_or_else(|| everywhere::PAUSE_INCOMPLETE.into());
-                self.answer(result, |reply, ()| reply.ok());
+                let reply = everywhere::complete_pause(self, timeout_ms).await;
+                self.output.extend_from_slice(&reply);
             }
             Next::Replicas(wait) => {
                 let counted = if self.state.is_proxied {
@@ -429,7 +422,7 @@ impl Connection {
                 } else {
                     copies::count_copies(self, wait, &self.last_writes).await
                 };
-                self.answer(counted, |reply, bytes| reply.raw(&bytes));
+                self.output.extend(counted.unwrap_or_else(|text| encode_error(&text)));
             }
             Next::Propose { opcode, arguments } => {
                 users::change_users(self, opcode, &arguments).await
@@ -589,9 +582,8 @@ impl Connection {
         let login = &self.state.login;
         let permitted = admission::admit(command, args, &self.state).and_then(|()| {
             let deny = |denied| login.deny(denied, &self.server.users, &self.client);
-            login
-                .check(command, args, self.state.session.database(self.state.database))
-                .map_err(deny)
+            let database = self.state.session.database(self.state.database);
+            login.check(command, args, database).map_err(deny)
         });
         if let Err(refusal) = permitted {
             return Err(self.reject(id, &refusal.to_string()));
@@ -741,11 +733,10 @@ impl Connection {
         let mode = self.state.reply_mode;
         let started = Instant::now();
         let args = self.input.args();
-        let server = &self.server;
         let state = &mut self.state;
         let mut reply = Reply::new(&mut self.output, state.protocol);
-        let mut context = Context { core: &server.core, client: &self.client, state };
-        let done = dispatch::execute(server, id, &mut context, args, &mut reply);
+        let mut context = Context { core: &self.server.core, client: &self.client, state };
+        let done = dispatch::execute(&self.server, id, &mut context, args, &mut reply);
 
         // Like messages, the confirmations of subscriptions ignore `CLIENT REPLY`.
         let is_push =
@@ -868,7 +859,7 @@ impl Connection {
         (before, started): (usize, Instant),
         lookups: Lookups,
     ) -> Option<T> {
-        let done = done.map_err(|failure| session::into_error(&self.server, failure));
+        let done = done.map_err(|failure| self.server.error_of(failure));
         let elapsed = started.elapsed();
         let args = self.input.args();
         let error = done.as_ref().err();
@@ -919,13 +910,5 @@ impl Connection {
 
     fn answer_error(&mut self, text: &str) {
         Reply::new(&mut self.output, self.state.protocol).error(text);
-    }
-
-    /// Replies with the value in `result`, or with its error.
-    fn answer<T>(&mut self, result: Result<T, String>, write: impl FnOnce(&mut Reply<'_>, T)) {
-        match result {
-            Ok(value) => write(&mut Reply::new(&mut self.output, self.state.protocol), value),
-            Err(text) => self.answer_error(&text),
-        }
     }
 }

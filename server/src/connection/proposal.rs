@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use strandline_engine::{EntryHeader, EntryKind};
 use strandline_node::{Completion, Failure, Refusal};
-use strandline_redis::commands::{BlockingRequest, Command, Handler};
+use strandline_redis::commands::{BlockingRequest, Command, Handler, table};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::executor::{OPCODE_COMMAND, Stop};
 use strandline_redis::request::Envelope;
@@ -21,6 +21,7 @@ use super::session::forwarding;
 use super::{Connection, OUTPUT_LEN_MAX, Step};
 use crate::core::routing::{UNKNOWN, refusal_text};
 use crate::core::scripts::NO_SCRIPT;
+use crate::proxy::encode_error;
 
 /// How often a batch is proposed again after its whole round was refused for lack of disk space. A
 /// round that is simply too large for the remaining space would be refused for ever.
@@ -34,11 +35,8 @@ const PAUSED_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns an `EVALSHA` or `EVALSHA_RO` with the `source` of its script in place of the digest.
 pub(super) fn with_source(args: Args<'_>, source: &[u8]) -> OwnedArgs {
-    let name: &[u8] = if strandline_redis::commands::table::own_name(args.at(0)) == "evalsha" {
-        b"eval"
-    } else {
-        b"eval_ro"
-    };
+    let is_read_only = table::own_name(args.at(0)) != "evalsha";
+    let name: &[u8] = if is_read_only { b"eval_ro" } else { b"eval" };
     OwnedArgs::new([name, source].into_iter().chain(args.from(2)))
 }
 
@@ -48,14 +46,12 @@ impl Connection {
         let is_muted = self.state.take_muting();
         let seed = self.randomness.draw();
         let args = self.input.args();
-        let role = match (
-            BlockingRequest::parse(command, args),
-            self.state.local_receivers(&self.server, command, args),
-        ) {
-            (Some(BlockingRequest { timeout_ms, .. }), _) => {
+        let receivers = self.state.local_receivers(&self.server, command, args);
+        let role = match BlockingRequest::parse(command, args) {
+            Some(BlockingRequest { timeout_ms, .. }) => {
                 Role::Blocking { timeout_ms, deadline: None }
             }
-            (_, Some(receivers)) => Role::Publish(Some(receivers)),
+            _ if receivers.is_some() => Role::Publish(receivers),
             _ if command.runs_script() => Role::Script,
             _ if matches!(command.handler, Handler::Read(_)) => Role::Read,
             _ => Role::Write,
@@ -188,13 +184,10 @@ impl Connection {
             }
             Stop::NoScript => {
                 let command = self.batch.first_command();
-                match self.server.scripts.source(command.args().at(1)) {
-                    Some(source) => {
-                        self.batch
-                            .replace_first_command(with_source(command.args(), &source).args());
-                    }
-                    None => self.fail_first(NO_SCRIPT),
-                }
+                let Some(source) = self.server.scripts.source(command.args().at(1)) else {
+                    return self.fail_first(NO_SCRIPT);
+                };
+                self.batch.replace_first_command(with_source(command.args(), &source).args());
             }
             Stop::LargeRead => self.read_first().await,
             Stop::Paused => self.wait_for_leaders_pause().await,
@@ -222,8 +215,7 @@ impl Connection {
             self.state.session.break_watch(claim.ticket());
         }
         self.server.stats.count_error(text);
-        let reply = self.encode_reply(|reply| reply.error(text));
-        self.batch.answer(1, &reply, &mut self.output);
+        self.batch.answer(1, &encode_error(text), &mut self.output);
     }
 
     /// Answers the first request, which may or may not have been executed.
@@ -234,9 +226,7 @@ impl Connection {
 
     /// Executes the first request, which is a read, on the committed state.
     async fn read_first(&mut self) {
-        if !self.is_readable()
-            && let Err(text) = self.confirm_read().await
-        {
+        if let Err(text) = self.make_readable().await {
             return self.fail_first(&text);
         }
         let command = self.batch.first_command();

@@ -283,6 +283,11 @@ impl Connection {
         result
     }
 
+    /// Like [`confirm_read`](Self::confirm_read), unless a read needs no confirmation.
+    pub(super) async fn make_readable(&self) -> Result<(), String> {
+        if self.is_readable() { Ok(()) } else { self.confirm_read().await }
+    }
+
     /// Whether a read needs no confirmation. After `READONLY`, a state of bounded age is enough.
     pub(super) fn is_readable(&self) -> bool {
         // A value that is older than a watch would defeat it.

@@ -27,6 +27,7 @@ use std::time::{Duration, Instant};
 use strandline_node::clock::{self, Randomness};
 use strandline_node::{GroupId, Joining, Node, NodeId};
 use strandline_redis::commands::table::COMMANDS;
+use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
 use strandline_redis::session::Broker;
 use strandline_replication::cluster::DEFAULT_DATABASE;
@@ -176,9 +177,9 @@ pub struct Core {
     /// The state of `CLIENT PAUSE`.
     pub pause: Pause,
     /// Limits the bytes of uncompleted writes, in units of [`PERMIT_LEN`].
-    pub in_flight: Arc<Semaphore>,
+    pub in_flight: Semaphore,
     /// The total number of permits.
-    permits: usize,
+    pub(crate) permits: u32,
     /// Signals all threads to stop.
     pub shutdown: Shutdown,
     /// When the server started.
@@ -230,8 +231,8 @@ impl Core {
             stats: Stats::default(),
             events: Events::default(),
             pause: Pause::default(),
-            in_flight: Arc::new(Semaphore::new(permits)),
-            permits,
+            in_flight: Semaphore::new(permits),
+            permits: u32::try_from(permits).unwrap_or(u32::MAX),
             shutdown: Shutdown::default(),
             started: Instant::now(),
             run_id: digits[..40].to_owned(),
@@ -378,11 +379,6 @@ impl Core {
         let OutputLimits { pubsub, replica, .. } = self.output_limits();
         let len_max = |hard| if hard == 0 { usize::MAX } else { hard };
         broker.limit_queues(len_max(pubsub.hard), len_max(replica.hard));
-    }
-
-    /// Passes the submitted proposals of every store on to its log.
-    pub fn flush_stores(&self) {
-        self.stores.flush();
     }
 
     /// Returns the cluster node, or `None` if this server is not a member of a cluster.
@@ -544,15 +540,15 @@ impl Core {
         self.stats.slow().push(command, self.live.slow_len_max.load(Ordering::Relaxed));
     }
 
-    /// Logs a read error and returns the error reply for it.
-    pub fn read_failed(&self, error: &strandline_engine::Error) -> String {
-        self.role.report_read_failure(error);
-        format!("ERR the store cannot be read: {error}")
-    }
-
-    /// Returns the total number of in-flight permits.
-    pub fn permits(&self) -> usize {
-        self.permits
+    /// Returns the error that the client gets for a failed command. A read error is logged too.
+    pub(crate) fn error_of(&self, failure: Failure) -> CommandError {
+        match failure {
+            Failure::Refused(error) => error,
+            Failure::Store(error) => {
+                self.role.report_read_failure(&error);
+                CommandError::Other(format!("ERR the store cannot be read: {error}").into())
+            }
+        }
     }
 
     /// Returns the time after which a write's outcome is reported as unknown.

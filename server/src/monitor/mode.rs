@@ -25,7 +25,8 @@ pub(super) fn current(monitor: &Monitor, snapshot: &Snapshot) -> (Mode, &'static
     let lacks_leader =
         own.replicas.iter().any(|replica| replica.leader.is_none() && replica.committed > 0);
     let lacks_primary = own.primary.as_ref().is_some_and(|link| link.state == "offline");
-    let is_congested = monitor.core.in_flight.available_permits() < monitor.core.permits() / 8;
+    let is_congested =
+        monitor.core.in_flight.available_permits() < monitor.core.permits as usize / 8;
 
     let causes = [
         (

@@ -17,8 +17,7 @@ use strandline_redis::resp::Protocol;
 use strandline_replication::cluster::{DEFAULT_DATABASE, Health};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::OK;
-use super::plan::error;
+use super::resp::{OK, encode_error};
 use super::upstream::Upstream;
 use crate::core::Core;
 use crate::core::routing::{Miss, Routing, UNKNOWN};
@@ -66,14 +65,14 @@ impl Cluster<'_> {
     /// Returns the outcome of a request for a slot whose leader is not known.
     fn without_leader(&self, routing: &Routing) -> Outcome {
         if let Some(miss) = Miss::of_excluded_node(self.core) {
-            return Outcome::Final(error(&miss.text));
+            return Outcome::Final(encode_error(&miss.text));
         }
 
         let name = self.database;
         if name != DEFAULT_DATABASE && routing.database(name).is_none() {
-            return Outcome::Final(error(&format!("ERR database {name} has been dropped")));
+            return Outcome::Final(encode_error(&format!("ERR database {name} has been dropped")));
         }
-        Outcome::Refused(error(NO_LEADER))
+        Outcome::Refused(encode_error(NO_LEADER))
     }
 
     fn node_at(&self, address: &str) -> Option<NodeId> {
@@ -114,7 +113,7 @@ impl Cluster<'_> {
 }
 
 /// One or more commands that go to the leader of a slot together.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Request {
     pub(super) slot: u16,
     pub(super) bytes: Vec<u8>,
@@ -132,16 +131,7 @@ pub(super) struct Request {
 
 impl Request {
     pub(super) fn write(slot: u16, bytes: Vec<u8>) -> Self {
-        Self {
-            slot,
-            bytes,
-            reply_count: 1,
-            is_read: false,
-            is_blocking: false,
-            is_script: false,
-            is_watch: false,
-            waits_for_new_entries: false,
-        }
+        Self { slot, bytes, reply_count: 1, ..Self::default() }
     }
 
     pub(super) fn of(command: &Command, slot: u16, bytes: Vec<u8>) -> Self {
@@ -187,7 +177,7 @@ impl Outcome {
     fn into_reply(self) -> Vec<u8> {
         match self {
             Self::Final(reply) | Self::Refused(reply) => reply,
-            Self::Moved(_) | Self::Dismissed => error(REROUTED),
+            Self::Moved(_) | Self::Dismissed => encode_error(REROUTED),
         }
     }
 }
@@ -350,11 +340,9 @@ impl Forwarder {
             });
             let began = Instant::now();
             let attempted = self.attempt(cluster, batches.collect()).await.into_iter().flatten();
-            by_address
-                .values()
-                .flatten()
-                .zip(attempted)
-                .for_each(|(at, outcome)| outcomes[*at] = outcome);
+            for (at, outcome) in by_address.values().flatten().zip(attempted) {
+                outcomes[*at] = outcome;
+            }
 
             // The time for which a node has kept a command blocked is not time spent on retries.
             let was_evicted = |at: &usize| {
@@ -452,26 +440,17 @@ impl Forwarder {
         let recall = async {
             if is_blocking { core.shutdown.leaving().await } else { std::future::pending().await }
         };
-        let result = upstream
-            .exchange(
-                &bytes,
-                counts,
-                &mut replies,
-                core.client_memory.share_for_gathering(),
-                gives_up,
-                recall,
-            )
-            .await;
+        let result = upstream.exchange(core, &bytes, counts, &mut replies, gives_up, recall).await;
 
         let mut replies = replies.into_iter();
         let outcome = |request: &&Request| match (replies.next(), &result) {
             (Some(replies), _) => request.judge(replies),
             (None, _) if upstream.is_dismissed() => Outcome::Dismissed,
             (None, Err(cause)) if request.is_read && cause.kind() == ErrorKind::OutOfMemory => {
-                Outcome::Final(error(NO_MEMORY))
+                Outcome::Final(encode_error(NO_MEMORY))
             }
             (None, Err(cause)) if request.is_read => unreachable_node(address, cause),
-            (None, _) => Outcome::Final(error(UNKNOWN)),
+            (None, _) => Outcome::Final(encode_error(UNKNOWN)),
         };
         let outcomes: Vec<Outcome> = requests.iter().map(outcome).collect();
 
@@ -499,17 +478,9 @@ impl Forwarder {
             let mut upstream = Upstream::new(stream?);
             let bytes = self.handshake.concat();
             let counts = self.handshake.iter().map(|_| 1);
-            upstream
-                .exchange(
-                    &bytes,
-                    counts,
-                    &mut replies,
-                    core.client_memory.share_for_gathering(),
-                    |_| false,
-                    std::future::pending(),
-                )
-                .await
-                .map(|()| upstream)
+            let recall = std::future::pending();
+            upstream.exchange(core, &bytes, counts, &mut replies, |_| false, recall).await?;
+            io::Result::Ok(upstream)
         };
 
         let connected = timeout(core.write_timeout(), connecting).await;
@@ -526,7 +497,7 @@ impl Forwarder {
 
 fn unreachable_node(address: &str, cause: &dyn std::fmt::Display) -> Outcome {
     let text = format!("CLUSTERDOWN no answer from {address}: {cause}; nothing was written");
-    Outcome::Refused(error(&text))
+    Outcome::Refused(encode_error(&text))
 }
 
 #[cfg(test)]
@@ -534,11 +505,7 @@ mod tests {
     use super::*;
 
     /// Each word is a request: its slot, `r` for a read or `w` for a write, and `!` if it was moved.
-    fn repeated(pipeline: &str) -> Vec<usize> {
-        repeated_in(pipeline, true)
-    }
-
-    fn repeated_in(pipeline: &str, is_sharded: bool) -> Vec<usize> {
+    fn repeated(pipeline: &str, is_sharded: bool) -> Vec<usize> {
         let words: Vec<&str> = pipeline.split(' ').collect();
         let request = |word: &&str| Request {
             is_read: word.contains('r'),
@@ -556,17 +523,17 @@ mod tests {
 
     #[test]
     fn repeating_never_reorders_the_requests_of_a_slot() {
-        assert_eq!(repeated("1w 1w! 2w 1w!"), [1, 3]);
-        assert_eq!(repeated("1w! 1r 2r"), [0, 1], "the read must see the write");
-        assert_eq!(repeated("1w! 1r! 1w 1w!"), [3], "the first two were overtaken");
-        assert_eq!(repeated_in("1w! 2w 1w! 2r", false), [2, 3], "a request can span slots");
+        assert_eq!(repeated("1w 1w! 2w 1w!", true), [1, 3]);
+        assert_eq!(repeated("1w! 1r 2r", true), [0, 1], "the read must see the write");
+        assert_eq!(repeated("1w! 1r! 1w 1w!", true), [3], "the first two were overtaken");
+        assert_eq!(repeated("1w! 2w 1w! 2r", false), [2, 3], "a request can span slots");
     }
 
     #[test]
     fn only_errors_that_prove_that_nothing_ran_lead_to_a_retry() {
         let (write, refusal) = (Request::write(1, Vec::new()), b"-TRYAGAIN later\r\n".to_vec());
         assert_eq!(write.judge(refusal.clone()), Outcome::Refused(refusal.clone()));
-        assert_eq!(write.judge(error(UNKNOWN)), Outcome::Final(error(UNKNOWN)));
+        assert_eq!(write.judge(encode_error(UNKNOWN)), Outcome::Final(encode_error(UNKNOWN)));
         let script = Request { is_script: true, ..Request::write(1, Vec::new()) };
         assert_eq!(script.judge(refusal.clone()), Outcome::Final(refusal));
         let transaction = Request { reply_count: 3, ..write };

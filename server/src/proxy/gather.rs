@@ -10,15 +10,14 @@ use std::time::{Duration, Instant};
 use strandline_client::split_array;
 use strandline_node::clock::Randomness;
 use strandline_redis::commands::{Command, functions, table};
-use strandline_redis::encoding::key::{CURSOR_MAX, cursor_of_slot, slot_of_cursor};
-use strandline_redis::encoding::slot::slot_of;
-use strandline_redis::resp::{Args, Protocol, Reply, parse_integer};
+use strandline_redis::encoding::key::{CURSOR_MAX, slot_of_cursor};
+use strandline_redis::resp::{Args, parse_integer};
 use strandline_replication::cluster::SlotSet;
 
-use super::OK;
 use super::forward::{Cluster, Forwarder, Request};
-use super::plan::{encode, error, integer};
-use crate::core::routing::functions::combine;
+use super::resp::{
+    OK, array, bulk, combine_function_replies, encode, encode_error, integer, scan_page, sum,
+};
 
 /// The number of times that moving slots may force a command to start again.
 const RESTARTS_MAX: usize = 100;
@@ -84,7 +83,7 @@ impl Gather {
         let mut visitor = Visitor { forwarder, cluster, args, is_read: !is_write, countdown };
         let result = match self {
             Self::Scan => visitor.scan().await,
-            Self::Functions if is_write => visitor.visit_all().await.map(combine),
+            Self::Functions if is_write => visitor.visit_all().await.map(combine_function_replies),
             Self::Functions if functions::needs_executor(args) => {
                 visitor.visit(0).await.map(|(reply, _)| reply)
             }
@@ -96,10 +95,7 @@ impl Gather {
 
     fn combine(self, replies: &[Vec<u8>]) -> Vec<u8> {
         match self {
-            Self::Size => {
-                let sum: i64 = replies.iter().filter_map(|reply| integer(reply)).sum();
-                format!(":{sum}\r\n").into_bytes()
-            }
+            Self::Size => sum(replies),
             Self::Keys => {
                 array(replies.iter().flat_map(|reply| split_array(reply).unwrap_or_default()))
             }
@@ -214,7 +210,7 @@ impl Visitor<'_> {
                 let is_partial = !self.is_read && !covered.is_empty();
                 let name = table::own_name(self.args.at(0));
                 let change = if name == "function" { "changed" } else { "flushed" };
-                let partial = || error(&format!("UNKNOWN only some shards were {change}"));
+                let partial = || encode_error(&format!("UNKNOWN only some shards were {change}"));
                 if is_partial { partial() } else { refusal }
             })?;
             // A slot that is visited twice would change a sum or a list, but not the lowest count.
@@ -222,7 +218,7 @@ impl Visitor<'_> {
                 (replies, covered, restarts) = (Vec::new(), SlotSet::default(), restarts + 1);
             }
             if restarts > RESTARTS_MAX {
-                return Err(error(UNSETTLED));
+                return Err(encode_error(UNSETTLED));
             }
             replies.push(reply);
             covered = covered.union(&slots);
@@ -238,17 +234,7 @@ impl Visitor<'_> {
         let (reply, slots) = self.visit(slot).await?;
         let last =
             slots.ranges().find(|range| range.contains(&slot)).map_or(slot, |range| *range.end());
-        let Some([next, keys]) =
-            split_array(&reply).and_then(|parts| <[_; 2]>::try_from(parts).ok())
-        else {
-            return Ok(reply);
-        };
-        let range_end = cursor_of_slot(last + 1);
-        let next = bulk(next).and_then(number).filter(|next| (1..range_end).contains(next));
-        let next = (next.unwrap_or(range_end) % (CURSOR_MAX + 1)).to_string();
-        let keys = split_array(keys).unwrap_or_default().into_iter();
-        let keys = array(keys.filter(|key| bulk(key).is_some_and(|key| slot_of(key) <= last)));
-        Ok([format!("*2\r\n${}\r\n{next}\r\n", next.len()).into_bytes(), keys].concat())
+        Ok(scan_page(&reply, last + 1).unwrap_or(reply))
     }
 
     async fn broadcast(&mut self) -> Result<Vec<u8>> {
@@ -280,7 +266,7 @@ impl Visitor<'_> {
         } else {
             replies.into_iter().reduce(|left, right| lowest(&left, &right))
         };
-        chosen.ok_or_else(|| error("CLUSTERDOWN no group of the database has a leader"))
+        chosen.ok_or_else(|| encode_error("CLUSTERDOWN no group of the database has a leader"))
     }
 }
 
@@ -302,22 +288,6 @@ fn reported_slots(reply: &[u8]) -> Option<SlotSet> {
 
 fn number(text: &[u8]) -> Option<u64> {
     str::from_utf8(text).ok()?.parse().ok()
-}
-
-/// Returns the content of a bulk string.
-pub(super) fn bulk(reply: &[u8]) -> Option<&[u8]> {
-    let start = reply.strip_prefix(b"$")?.iter().position(|byte| *byte == b'\n')? + 2;
-    reply.get(start..)?.strip_suffix(b"\r\n")
-}
-
-/// Encodes an array of encoded elements.
-fn array<'a>(elements: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
-    let elements = elements.collect::<Vec<_>>();
-    let mut bytes = Vec::new();
-    let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
-    reply.array(elements.len());
-    elements.into_iter().for_each(|element| reply.raw(element));
-    bytes
 }
 
 #[cfg(test)]

@@ -21,15 +21,12 @@ mod breakers;
 mod forward;
 mod gather;
 mod plan;
+mod resp;
 mod upstream;
-
-pub use breakers::Breakers;
-pub(crate) use breakers::dial;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use strandline_client::split_array;
 use strandline_redis::commands::{Command, Handler, Trait};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::resp::{Args, Protocol, Reply};
@@ -37,9 +34,15 @@ use strandline_redis::resp::{Args, Protocol, Reply};
 use crate::core::routing::CROSS_SLOT;
 use forward::{Forwarder, Request};
 use gather::Gather;
-use plan::{Plan, encode, error, exec_reply, slot_of_command};
+use plan::{Plan, exec_reply, slot_of_command};
+use resp::encode;
 
+pub use breakers::Breakers;
+pub(crate) use breakers::dial;
 pub use forward::{Cluster, OpenPipe};
+pub(crate) use resp::{
+    OK, combine_function_replies, encode_error, last_entry_id, last_entry_request, scan_page,
+};
 pub use upstream::{FAREWELL, RECALL};
 
 /// A batch is forwarded when it reaches this many commands or [`BATCH_LEN_MAX`] bytes.
@@ -52,7 +55,6 @@ const REPLIES_LEN_TARGET: usize = 1 << 20;
 /// The most commands in a client's first batch.
 const FIRST_BATCH_COMMANDS_MAX: usize = 16;
 
-const OK: &[u8] = b"+OK\r\n";
 const ABORTED: &str = "EXECABORT Transaction discarded because of previous errors.";
 
 /// A transaction that has not been forwarded yet.
@@ -215,15 +217,17 @@ impl Proxy {
                 self.transaction = Some(Transaction::default());
                 Plan::Reply(OK.to_vec())
             }
-            ("exec", None) => Plan::Reply(error("ERR EXEC without MULTI")),
-            ("discard", None) => Plan::Reply(error("ERR DISCARD without MULTI")),
-            ("exec", Some(Transaction { has_failed: true, .. })) => Plan::Unwatch(error(ABORTED)),
+            ("exec", None) => Plan::Reply(encode_error("ERR EXEC without MULTI")),
+            ("discard", None) => Plan::Reply(encode_error("ERR DISCARD without MULTI")),
+            ("exec", Some(Transaction { has_failed: true, .. })) => {
+                Plan::Unwatch(encode_error(ABORTED))
+            }
             // A node would answer `MOVED` for the slot that it does not lead, and so would the
             // next.
             ("exec", Some(transaction))
                 if transaction.slots.union(&self.watched).count() > 1 && cluster.is_sharded() =>
             {
-                Plan::Unwatch(error(CROSS_SLOT))
+                Plan::Unwatch(encode_error(CROSS_SLOT))
             }
             ("exec", Some(transaction)) => Plan::Exec(transaction.into_request()),
             ("discard", Some(_)) | ("unwatch", None) => Plan::Unwatch(OK.to_vec()),
@@ -293,13 +297,9 @@ impl Proxy {
         let mut words: Vec<Vec<u8>> = args.from(0).map(<[u8]>::to_vec).collect();
         for (key_at, id_at) in keys.clone().zip(keys.end..).filter(|(_, at)| args.at(*at) == b"$") {
             let key = args.at(key_at);
-            let last = read(key, encode([&b"xrevrange"[..], key, b"+", b"-", b"count", b"1"]));
+            let last = read(key, encode(last_entry_request(key)));
             let reply = self.forwarder.execute(cluster, &[&last]).await.pop()?;
-            let id = match split_array(&reply)?.first() {
-                Some(entry) => gather::bulk(split_array(entry)?.first()?)?,
-                None => b"0-0",
-            };
-            words[id_at] = id.to_vec();
+            words[id_at] = last_entry_id(&reply)?.to_vec();
         }
 
         let bytes = encode(words.iter().map(Vec::as_slice));
@@ -335,19 +335,12 @@ impl Proxy {
 
 /// Returns whether a command can hand a job to a waiting client, or a message to a subscriber.
 fn may_notify(command: &Command) -> bool {
-    const PUSHES: [&str; 10] = [
-        "lpush",
-        "rpush",
-        "lpushx",
-        "rpushx",
-        "linsert",
-        "lmove",
-        "rpoplpush",
-        "xadd",
-        "zadd",
-        "zincrby",
-    ];
-    PUSHES.contains(&command.name) || command.has(Trait::Publishes) || command.runs_script()
+    let adds_to_list = matches!(
+        command.name,
+        "lpush" | "rpush" | "lpushx" | "rpushx" | "linsert" | "lmove" | "rpoplpush"
+    );
+    let adds_job = adds_to_list || matches!(command.name, "xadd" | "zadd" | "zincrby");
+    adds_job || command.has(Trait::Publishes) || command.runs_script()
 }
 
 impl Transaction {
@@ -357,8 +350,8 @@ impl Transaction {
             !matches!(Gather::of(command), None | Some(Gather::Broadcast | Gather::Wait));
         let bytes = encode(args.from(0));
         let refusal = match command.name {
-            "multi" => return error("ERR MULTI calls can not be nested"),
-            "watch" => return error("ERR WATCH inside MULTI is not allowed"),
+            "multi" => return encode_error("ERR MULTI calls can not be nested"),
+            "watch" => return encode_error("ERR WATCH inside MULTI is not allowed"),
             // It would change only one of the connections that stand for the client.
             "select" => "ERR SELECT is not allowed inside a transaction on the forward port",
             _ if !command.fits_transaction(args) => "ERR Command not allowed inside a transaction",
@@ -378,7 +371,7 @@ impl Transaction {
             }
         };
         self.has_failed = true;
-        error(refusal)
+        encode_error(refusal)
     }
 
     fn into_request(self) -> Request {

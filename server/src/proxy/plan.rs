@@ -7,11 +7,12 @@ use std::sync::atomic::Ordering;
 use strandline_client::{split_array, split_replies};
 use strandline_redis::commands::{BlockingRequest, Command, Trait};
 use strandline_redis::encoding::slot::slot_of;
-use strandline_redis::resp::{Args, Protocol, Reply, parse_integer};
+use strandline_redis::resp::Args;
 use strandline_redis::session::OwnedArgs;
 
 use super::forward::{Cluster, Request};
 use super::gather::Gather;
+use super::resp::{OK, array, encode, encode_error, sum};
 use crate::core::routing::CROSS_SLOT;
 
 const NOT_SPLIT: &str = "CROSSSLOT the keys of MSET are in different slots, so it cannot be atomic; \
@@ -81,9 +82,11 @@ impl Plan {
         let splits_mset = || cluster.core.live.splits_mset.load(Ordering::Relaxed);
 
         match merge.filter(|_| spans_slots()) {
-            Some(Merge::Ok) if !splits_mset() => Self::Reply(error(NOT_SPLIT)),
+            Some(Merge::Ok) if !splits_mset() => Self::Reply(encode_error(NOT_SPLIT)),
             Some(merge) => Self::split(merge, command, args),
-            None if command.has(Trait::Watches) && spans_slots() => Self::Reply(error(CROSS_SLOT)),
+            None if command.has(Trait::Watches) && spans_slots() => {
+                Self::Reply(encode_error(CROSS_SLOT))
+            }
             None => {
                 let mut request = Request::of(command, slot, encode(args.from(0)));
                 let blocking = BlockingRequest::parse(command, args);
@@ -146,18 +149,13 @@ impl Plan {
             Self::Single(_) => replies.next().expect("every request has a reply"),
             Self::Split { merge, requests, positions } => {
                 let parts: Vec<Vec<u8>> = replies.take(requests.len()).collect();
-                let mut errors = parts.iter().filter(|part| part.starts_with(b"-")).peekable();
-                match errors.peek().copied() {
-                    None => merge.combine(&parts, positions),
-                    Some(first) if requests[0].is_read => first.clone(),
-                    // Any other error would tell the client that nothing was written.
-                    Some(first)
-                        if errors.filter(|other| *other == first).count() == parts.len() =>
-                    {
-                        first.clone()
-                    }
-                    Some(_) => error(PARTLY_EXECUTED),
-                }
+                let Some(first) = parts.iter().find(|part| part.starts_with(b"-")) else {
+                    return merge.combine(&parts, positions);
+                };
+
+                // Any other error would tell the client that nothing was written.
+                let is_partial = !requests[0].is_read && parts.iter().any(|part| part != first);
+                if is_partial { encode_error(PARTLY_EXECUTED) } else { first.clone() }
             }
             _ => unreachable!("the other plans run alone"),
         }
@@ -166,19 +164,15 @@ impl Plan {
 
 impl Merge {
     fn combine(self, parts: &[Vec<u8>], positions: &[Vec<usize>]) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
         match self {
-            Self::Ok => reply.ok(),
-            Self::Sum => reply.integer(parts.iter().filter_map(|part| integer(part)).sum()),
+            Self::Ok => OK.to_vec(),
+            Self::Sum => sum(parts),
             Self::Values => {
                 let values = parts.iter().flat_map(|part| split_array(part).unwrap_or_default());
                 let ordered: BTreeMap<_, _> = positions.iter().flatten().zip(values).collect();
-                reply.array(ordered.len());
-                ordered.into_values().for_each(|value| reply.raw(value));
+                array(ordered.into_values())
             }
         }
-        bytes
     }
 }
 
@@ -195,28 +189,6 @@ pub(super) fn slot_of_command(command: &Command, args: Args<'_>) -> Option<u16> 
     let first =
         command.key_positions(args).next().or(command.has(Trait::ShardChannels).then_some(1));
     first.map(|at| slot_of(args.at(at)))
-}
-
-/// Encodes a request.
-pub(super) fn encode<'a>(words: impl IntoIterator<Item = &'a [u8], IntoIter: Clone>) -> Vec<u8> {
-    let words = words.into_iter();
-    let mut bytes = Vec::new();
-    let mut request = Reply::new(&mut bytes, Protocol::Resp2);
-    request.array(words.clone().count());
-    words.for_each(|word| request.bulk(word));
-    bytes
-}
-
-/// Encodes an error reply.
-pub(super) fn error(text: &str) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    Reply::new(&mut bytes, Protocol::Resp2).error(text);
-    bytes
-}
-
-/// Decodes an integer reply.
-pub(super) fn integer(reply: &[u8]) -> Option<i64> {
-    parse_integer(reply.strip_prefix(b":")?.trim_ascii_end())
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use strandline_client::Scanner;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
-use crate::core::memory::MemoryShare;
+use crate::core::Core;
 use crate::net::socket::Stream;
 
 /// The most bytes of replies that one exchange may buffer. The largest single reply has 256 MiB.
@@ -56,19 +56,20 @@ impl Upstream {
     ///
     /// # Errors
     ///
-    /// If the connection fails, the replies outgrow `share`, or `gives_up` returns true for the
-    /// time since the last byte. The replies so far are valid, but the connection must not be used
-    /// again.
+    /// If the connection fails, the replies outgrow their budget, or `gives_up` returns true for
+    /// the time since the last byte. The replies so far are valid, but the connection must not be
+    /// used again.
     pub(super) async fn exchange(
         &mut self,
+        core: &Core,
         requests: &[u8],
         counts: impl Iterator<Item = usize>,
         replies: &mut Vec<Vec<u8>>,
-        mut share: MemoryShare,
         gives_up: impl Fn(Duration) -> bool,
         recall: impl Future<Output = ()>,
     ) -> io::Result<()> {
         let (mut reader, mut writer) = tokio::io::split(&mut self.stream);
+        let mut share = core.client_memory.share_for_gathering();
         let input = &mut self.input;
         let mut end = 0;
         let send = async {

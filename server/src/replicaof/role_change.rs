@@ -231,8 +231,7 @@ async fn block_writes(core: &Core, store: &Arc<StandaloneStore>) -> Result<(), S
         return Ok(());
     }
     replication.set(admission_flags::READ_ONLY, true);
-    let all = u32::try_from(core.permits()).unwrap_or(u32::MAX);
-    let quiet = core.in_flight.acquire_many(all);
+    let quiet = core.in_flight.acquire_many(core.permits);
     let quiet = tokio::time::timeout(core.write_timeout(), quiet).await;
     // The permits are released at once. A write that gets them next sees the flag.
     drop(quiet.map_err(

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use strandline_engine::{Db, Index, Result};
 use strandline_node::clock;
 use strandline_redis::executor::expiry::{ActiveExpiry, Due};
+use strandline_replication::{MemberRole, PeerStatus};
 use strandline_wal::Space;
 
 use crate::connection::Server;
@@ -25,7 +26,6 @@ use crate::core::stores::Deletion;
 use crate::replicaof::store::StandaloneStore;
 use crate::replicaof::store::retention::Retention;
 use crate::runtime::caches::{self, CacheWatch};
-use crate::runtime::watch::Watch;
 
 /// The interval between checks. Expired keys are hidden at once; deleting them only frees space.
 const PERIOD: Duration = Duration::from_millis(100);
@@ -96,6 +96,22 @@ fn log_space_change(space: Space, before: &mut Space) {
     }
 }
 
+/// Warns once about a node that lags by more than the `kept_max` bytes that a witness retains.
+fn log_witness_lag(peers: &[PeerStatus], kept_max: u64, has_warned: &mut bool) {
+    let has_witness = peers.iter().any(|peer| peer.role == MemberRole::Witness);
+    let lags = |peer: &&PeerStatus| peer.role == MemberRole::Voter && peer.lag_bytes > kept_max;
+    let lagging = peers.iter().find(lags).filter(|_| has_witness);
+
+    if let Some(peer) = lagging.filter(|_| !*has_warned) {
+        tracing::warn!(
+            node = %peer.id,
+            "this node lags by more log than a witness retains (retention-bytes-max): until it \
+             catches up, the oldest of those entries are only on the leader's disk"
+        );
+    }
+    *has_warned = lagging.is_some();
+}
+
 /// Runs until shutdown is requested.
 pub fn run(server: &Arc<Server>) {
     let mut all: Vec<Duties> = Vec::new();
@@ -122,7 +138,8 @@ struct Duties {
     cleanup: Cleanup,
     /// The term of the group at the last round.
     term: u64,
-    watch: Watch,
+    /// Whether a node lags by more log than a witness retains.
+    is_witness_short: bool,
     caches: CacheWatch,
     writes: Writes,
     space: Space,
@@ -143,7 +160,7 @@ impl Duties {
             store,
             cleanup: Cleanup::default(),
             term: 0,
-            watch: Watch::default(),
+            is_witness_short: false,
             caches: CacheWatch::default(),
             writes: Writes { applied: Index(0), since: now, flushed: Index(0), log_bytes: 0 },
             space: Space::default(),
@@ -183,7 +200,7 @@ impl Duties {
 
         let store = &*self.store;
         if let Some(cluster) = store.group().status().cluster {
-            self.watch.check(&cluster, kept_max);
+            log_witness_lag(&cluster.replica.peers, kept_max, &mut self.is_witness_short);
         }
         let db = store.db();
         let log = db.log().stats();
@@ -211,7 +228,10 @@ impl Duties {
 
         // The replication offset must stand still during `CLIENT PAUSE`.
         if server.is_paused(true) {
-            if let Err(error) = self.cleanup.only_measure(store, expires) {
+            // Without measurements, the monitor would take this thread for hung.
+            if self.cleanup.is_measurement_due()
+                && let Err(error) = self.cleanup.search(store, expires)
+            {
                 tracing::debug!(%error, "the backlogs were not measured");
             }
             return PERIOD;
@@ -253,14 +273,6 @@ impl Cleanup {
             due.request.as_ref().is_some_and(|request| store.propose_housekeeping(request))
         });
         Ok(executed.map(|due| due.slices).max())
-    }
-
-    /// Deletes nothing. Without measurements, the monitor would take this thread for hung.
-    fn only_measure(&mut self, store: &Store, expires: bool) -> Result<()> {
-        if self.is_measurement_due() {
-            self.search(store, expires)?;
-        }
-        Ok(())
     }
 
     fn is_measurement_due(&self) -> bool {

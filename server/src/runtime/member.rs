@@ -175,10 +175,8 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
         let store = Store::new(group.clone(), redis, database, role, disk.clone(), dir);
         let store = Arc::new(store);
         if is_sharded {
-            store
-                .redis()
-                .outlet
-                .get_or_init(|| relay::outlet(Arc::downgrade(&server.core), &store));
+            let outlet = &store.redis().outlet;
+            outlet.get_or_init(|| relay::outlet(Arc::downgrade(&server.core), &store));
         }
         server.add_store(store);
     };

@@ -5,4 +5,3 @@ pub(crate) mod host;
 pub mod housekeeping;
 pub(crate) mod member;
 pub mod start;
-pub mod watch;

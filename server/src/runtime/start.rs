@@ -33,14 +33,8 @@ use crate::{monitor, net};
 #[derive(Debug)]
 pub struct RunningServer {
     server: Arc<Server>,
-    /// The threads that serve clients. They exit at shutdown.
-    serving: Vec<JoinHandle<std::io::Result<()>>>,
-    /// The housekeeping thread. It exits at shutdown.
-    housekeeping: Option<JoinHandle<()>>,
-    /// The thread that follows a primary after `REPLICAOF`.
-    follower: Option<JoinHandle<()>>,
-    /// The thread that waits until the server has a cluster.
-    forming: Option<JoinHandle<Result<()>>>,
+    /// The threads, which exit at shutdown.
+    threads: Vec<JoinHandle<Result<()>>>,
     /// The listening sockets, kept for a restart.
     listeners: Vec<Listener>,
 }
@@ -103,9 +97,8 @@ fn check_directory(config: &Config) -> Result<bool> {
     }
     if layout.is_some() && (config.witness || config.proxy_only) {
         let name = if config.witness { "witness" } else { "proxy-only" };
-        return Err(config
-            .invalid(name, "such a node holds no data, but its directory does")
-            .into());
+        let reason = "such a node holds no data, but its directory does";
+        return Err(config.invalid(name, reason).into());
     }
     if !is_standalone {
         return Ok(false);
@@ -226,18 +219,11 @@ fn serve(
 
     server.replicaof.refresh_admission(&server.core);
     server.set_addresses(addresses_of(&listeners));
-    let mut node = RunningServer {
-        server,
-        serving: Vec::new(),
-        housekeeping: None,
-        follower: None,
-        forming: None,
-        listeners: Vec::new(),
-    };
+    let mut node = RunningServer { server, threads: Vec::new(), listeners: Vec::new() };
     let spawned = prepare(&node.server)
         .and_then(|()| Ok(node.server.users.load_file(&node.server.config())?))
         .and_then(|()| monitor::Setup::new(&node.server.config()))
-        .and_then(|monitor| node.spawn(listeners, threads, monitor).map_err(Error::System));
+        .and_then(|monitor| node.spawn_all(listeners, threads, monitor).map_err(Error::System));
     if let Err(error) = spawned {
         node.server.shutdown.ask();
         // Report the first error.
@@ -250,51 +236,59 @@ fn serve(
 impl RunningServer {
     fn spawn(
         &mut self,
+        name: &str,
+        work: impl FnOnce(Arc<Server>) -> Result<()> + Send + 'static,
+    ) -> std::io::Result<()> {
+        let server = self.server.clone();
+        let thread = std::thread::Builder::new().name(name.into()).spawn(move || work(server))?;
+        self.threads.push(thread);
+        Ok(())
+    }
+
+    fn spawn_all(
+        &mut self,
         listeners: Vec<Listener>,
         threads: usize,
         monitor: monitor::Setup,
     ) -> std::io::Result<()> {
-        let thread = std::thread::Builder::new().name("monitor".into());
-        self.serving.push(thread.spawn(monitor.attach(self.server.monitor.clone()))?);
+        let monitor = monitor.attach(self.server.monitor.clone());
+        self.spawn("monitor", |_| monitor().map_err(Error::System))?;
 
-        if let Some(store) = self.server.replicaof.store() {
+        let standalone = self.server.replicaof.store().cloned();
+        if let Some(store) = &standalone {
             super::host::attach(&self.server, store.redis(), store.database());
         }
 
         let inboxes: Vec<Arc<Inbox>> = (0..threads).map(|_| Arc::default()).collect();
-        for (number, inbox) in inboxes.iter().enumerate() {
-            let server = self.server.clone();
-            let inbox = inbox.clone();
-            let polled = server.replicaof.store().filter(|_| number == 0);
+        for (number, inbox) in inboxes.iter().cloned().enumerate() {
+            let polled = standalone.as_ref().filter(|_| number == 0);
             let completion_fd = polled.map_or(Ok(None), |store| store.group().completion_fd())?;
-            let thread = std::thread::Builder::new().name(format!("connections-{number}"));
-            self.serving.push(thread.spawn(move || EventLoop::run(server, inbox, completion_fd))?);
+            let run = |server| EventLoop::run(server, inbox, completion_fd).map_err(Error::System);
+            self.spawn(&format!("connections-{number}"), run)?;
         }
 
         for listener in listeners {
             self.listeners.push(listener.try_clone()?);
-            let server = self.server.clone();
             let inboxes = inboxes.clone();
-            let thread = std::thread::Builder::new().name("listener".into());
-            self.serving.push(thread.spawn(move || {
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-                runtime.block_on(listener::accept(server.core.clone(), listener, inboxes))
-            })?);
+            self.spawn("listener", move |server| {
+                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+                let accepting = listener::accept(&server, listener, inboxes);
+                runtime.and_then(|runtime| runtime.block_on(accepting)).map_err(Error::System)
+            })?;
         }
 
-        let server = self.server.clone();
-        let thread = std::thread::Builder::new().name("housekeeping".into());
-        self.housekeeping = Some(thread.spawn(move || housekeeping::run(&server))?);
-
-        let server = self.server.clone();
-        if let Some(store) = server.replicaof.store().cloned() {
-            let thread = std::thread::Builder::new().name("follower".into());
-            self.follower = Some(thread.spawn(move || follower::run(&server, &store))?);
-        } else if server.node().is_none() {
-            let thread = std::thread::Builder::new().name("forming".into());
-            self.forming = Some(thread.spawn(move || member::attach_when_joined(&server))?);
+        self.spawn("housekeeping", |server| {
+            housekeeping::run(&server);
+            Ok(())
+        })?;
+        match standalone {
+            Some(store) => self.spawn("follower", move |server| {
+                follower::run(&server, &store);
+                Ok(())
+            }),
+            None if self.server.node().is_some() => Ok(()),
+            None => self.spawn("forming", |server| member::attach_when_joined(&server)),
         }
-        Ok(())
     }
 
     /// Returns the shared server state.
@@ -338,23 +332,10 @@ impl RunningServer {
         }
         self.listeners.clear();
 
-        let joined = self.forming.map(JoinHandle::join);
-        let mut first_error = joined.and_then(|joined| {
-            joined.unwrap_or_else(|_| Err(Error::Panicked("forming".into()))).err()
-        });
-        for thread in self.serving {
+        let mut joined = Ok(());
+        for thread in self.threads {
             let name = thread.thread().name().unwrap_or("?").to_owned();
-            match thread.join() {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => first_error = first_error.or(Some(Error::System(error))),
-                Err(_) => first_error = first_error.or(Some(Error::Panicked(name))),
-            }
-        }
-        if self.follower.is_some_and(|thread| thread.join().is_err()) {
-            first_error = first_error.or(Some(Error::Panicked("follower".into())));
-        }
-        if self.housekeeping.is_some_and(|thread| thread.join().is_err()) {
-            first_error = first_error.or(Some(Error::Panicked("housekeeping".into())));
+            joined = joined.and(thread.join().unwrap_or(Err(Error::Panicked(name))));
         }
 
         crate::backup::stop(&self.server.backups);
@@ -367,9 +348,6 @@ impl RunningServer {
         }
 
         let closed: strandline_node::Result<()> = closed.into_iter().collect();
-        match (first_error, closed) {
-            (Some(error), _) => Err(error),
-            (None, closed) => Ok(closed?),
-        }
+        joined.and(closed.map_err(Error::from))
     }
 }

@@ -375,10 +375,7 @@ async fn reset(cluster: &ClusterState, is_hard: bool) -> Result {
             ));
         }
         // A write that was acknowledged after the check below would be erased.
-        let all = cluster
-            .core
-            .in_flight
-            .acquire_many(u32::try_from(cluster.core.permits()).unwrap_or(u32::MAX));
+        let all = cluster.core.in_flight.acquire_many(cluster.core.permits);
         let all = tokio::time::timeout(SETTLE_MAX, all).await.ok().and_then(|all| all.ok());
         all_permits = Some(all.ok_or_else(|| error("writes are in progress; try again"))?);
         for store in cluster.core.stores() {

@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use strandline_node::{Completion, Failure, GroupHandle, LogId, Refusal, Tag, Waiter};
 use strandline_redis::resp::Protocol;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::connection::batch::Batch;
 use crate::connection::event_loop::Slot;
 use crate::connection::mailbox::Mailbox;
-use crate::core::PERMIT_LEN;
+use crate::core::{Core, PERMIT_LEN};
 
 /// The timeout is split into this many waits, and at least [`WAIT_PARTS_MIN`] of them must pass. A
 /// busy thread thus gets enough turns to flush and apply the batch before it times out.
@@ -28,25 +27,17 @@ fn failed(failure: Failure) -> Completion {
 
 /// The path of a connection's batches to the executor, and of their completions back.
 pub(in crate::connection) struct Proposer {
+    core: Arc<Core>,
     mailbox: Arc<Mailbox>,
     slot: Rc<Slot>,
     client: u64,
     /// The number of the last batch.
     batch_number: u64,
-    in_flight: Arc<Semaphore>,
-    /// The total number of permits in `in_flight`.
-    permits: usize,
 }
 
 impl Proposer {
-    pub(crate) fn new(
-        in_flight: Arc<Semaphore>,
-        permits: usize,
-        mailbox: Arc<Mailbox>,
-        slot: Rc<Slot>,
-        client: u64,
-    ) -> Self {
-        Self { mailbox, slot, client, batch_number: 0, in_flight, permits }
+    pub(crate) fn new(core: Arc<Core>, mailbox: Arc<Mailbox>, slot: Rc<Slot>, client: u64) -> Self {
+        Self { core, mailbox, slot, client, batch_number: 0 }
     }
 
     /// Proposes `batch` once, and waits until `timeout` after `began` for its outcome.
@@ -60,8 +51,8 @@ impl Proposer {
     ) -> Completion {
         let len: usize = batch.requests().iter().map(|request| request.len()).sum();
         // A batch larger than the in-flight limit takes all permits.
-        let cost = len.div_ceil(PERMIT_LEN).min(self.permits);
-        let cost = u32::try_from(cost).unwrap_or(u32::MAX);
+        let cost =
+            u32::try_from(len.div_ceil(PERMIT_LEN)).unwrap_or(u32::MAX).min(self.core.permits);
         // Waiting for permits may use half the timeout. A write that gets none is safely refused.
         if !self.acquire_permits(cost, began + timeout / 2).await {
             return failed(Failure::Refused(Refusal::Overloaded));
@@ -119,7 +110,7 @@ impl Proposer {
     /// writes keep their permits until they complete, so a hung disk cannot cause unbounded
     /// buffering.
     async fn acquire_permits(&self, cost: u32, deadline: Instant) -> bool {
-        let in_flight = &self.in_flight;
+        let in_flight = &self.core.in_flight;
         let permits = match in_flight.try_acquire_many(cost) {
             Ok(permits) => Ok(permits),
             Err(_) => match tokio::time::timeout_at(deadline, in_flight.acquire_many(cost)).await {

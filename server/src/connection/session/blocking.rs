@@ -10,9 +10,9 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use strandline_client::split_array;
 use strandline_node::{Failure, LogId};
 use strandline_redis::commands::{BlockingRequest, table};
+use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::session::{Delivery, Interrupt, OwnedArgs, Ticket};
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -25,7 +25,7 @@ use crate::connection::routing::moving_text;
 use crate::connection::{Connection, admission};
 use crate::core::CommandId;
 use crate::core::stores::admission_flags;
-use crate::proxy::RECALL;
+use crate::proxy::{RECALL, encode_error, last_entry_id, last_entry_request};
 
 /// The interval at which a blocked client checks its permissions and the role of the node.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -195,9 +195,8 @@ fn reason_to_end(
         return Some(End::Error(admission::NO_AUTH.into()));
     }
     if let Err(denied) = login.check(table::find(args.at(0))?, args, connection.state.database) {
-        return Some(End::Error(
-            login.deny(denied, &connection.server.users, &connection.client).to_string(),
-        ));
+        let error = login.deny(denied, &connection.server.users, &connection.client);
+        return Some(End::Error(error.to_string()));
     }
     match ticket.interrupt() {
         Some(Interrupt::Error) => Some(End::Error(UNBLOCKED.into())),
@@ -275,8 +274,7 @@ pub(in crate::connection) async fn read_blocking(
     };
     connection.client.activity().waiter = None;
     connection.forget_state();
-    let outcome =
-        outcome.unwrap_or_else(|text| Some(connection.encode_reply(|reply| reply.error(&text))));
+    let outcome = outcome.unwrap_or_else(|text| Some(encode_error(&text)));
     outcome.map(|bytes| connection.respond(|reply| reply.raw(&bytes))).is_some()
 }
 
@@ -287,27 +285,20 @@ async fn resolve_last_ids(
     mut words: Vec<Vec<u8>>,
     request: &BlockingRequest,
 ) -> Result<OwnedArgs, String> {
-    if !connection.is_readable() {
-        connection.confirm_read().await?;
-    }
+    connection.make_readable().await?;
     for (key_at, id_at) in request.keys.clone().zip(request.keys.end..) {
         if words[id_at] != b"$" {
             continue;
         }
-        let last = OwnedArgs::new([&b"xrevrange"[..], &words[key_at], b"+", b"-", b"count", b"1"]);
+        let last = OwnedArgs::new(last_entry_request(&words[key_at]));
         let reads =
             connection.read_together(&[(connection.state.database, last.args())], false).await;
         if let Some(closed) = reads.closed {
             return Err(moving_text(closed.slot));
         }
 
-        let reply = reads.replies;
-        let Some(entries) = split_array(&reply) else {
-            return Err(String::from_utf8_lossy(reply[1..].trim_ascii_end()).into_owned());
-        };
-        let id = entries.first().and_then(|entry| split_array(entry)?.first().copied());
-        let id = id.and_then(|bulk| bulk.split(|byte| *byte == b'\n').nth(1));
-        words[id_at] = id.map_or(&b"0-0"[..], <[u8]>::trim_ascii_end).to_vec();
+        let refusal = || String::from_utf8_lossy(reads.replies[1..].trim_ascii_end()).into_owned();
+        words[id_at] = last_entry_id(&reads.replies).ok_or_else(refusal)?.to_vec();
     }
     Ok(OwnedArgs::new(words.iter().map(Vec::as_slice)))
 }
@@ -332,18 +323,15 @@ async fn await_entries(
         if let Some(End::Leave) = end {
             connection.leave().await;
         }
-        if connection.state.route.store().group().is_closed()
-            && !connection.state.route.is_sharded()
-        {
+        let route = &connection.state.route;
+        if route.store().group().is_closed() && !route.is_sharded() {
             return Err(CLOSED.into());
         }
 
         let Reads { replies: reply, closed, .. } =
             connection.read_together(&[(connection.state.database, command.args())], false).await;
-        let slot =
-            || strandline_redis::encoding::slot::slot_of(command.args().at(request.keys.start));
         if connection.state.route.store().group().is_closed() || closed.is_some() {
-            connection.wait_for_slot(slot()).await?;
+            connection.wait_for_slot(slot_of(command.args().at(request.keys.start))).await?;
             continue;
         }
         connection.state.route.stop_waiting();

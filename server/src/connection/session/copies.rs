@@ -60,12 +60,8 @@ pub(in crate::connection) async fn count_copies_for_proxy(
         return Err(ONLY_ONE_SHARD.into());
     }
 
-    let store = connection
-        .state
-        .route
-        .find(&connection.server, 0, Need::Replica)
-        .map_err(|miss| miss.text)?;
-    connection.enter(store, None);
+    let found = connection.state.route.find(&connection.server, 0, Need::Replica);
+    connection.enter(found.map_err(|miss| miss.text)?, None);
     connection.confirm_read().await?;
     count_copies(connection, wait, &LastWrites::default()).await
 }

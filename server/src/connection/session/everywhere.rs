@@ -2,10 +2,8 @@
 
 use std::sync::Arc;
 
-use strandline_client::split_array;
 use strandline_redis::commands::{Command, Handler, functions, table};
 use strandline_redis::encoding::key;
-use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::CommandError;
 use strandline_redis::executor::OPCODE_COMMAND;
 use strandline_redis::resp::{Args, Reply, parse_unsigned};
@@ -14,19 +12,20 @@ use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 use strandline_replication::cluster::SlotSet;
 
 use super::functions::manage_functions;
-use super::{copies, error_text};
+use super::{copies, encode_failure};
 use crate::clients::Context;
 use crate::cluster::relay;
 use crate::cluster::roles::parse_wait;
 use crate::connection::admission::READ_ONLY;
 use crate::connection::parts::LastWrites;
 use crate::connection::routing::{WAIT_SLICE, moving_text, spans_slots};
-use crate::connection::{Connection, dispatch};
+use crate::connection::{Connection, admission, dispatch};
 use crate::core::routing::{Need, peers};
 use crate::core::{Store, audit};
+use crate::proxy::{OK, encode_error, scan_page};
 
 /// The reply to `CLIENT PAUSE` or `CLIENT UNPAUSE` if it may not be in effect everywhere.
-pub(in crate::connection) const PAUSE_INCOMPLETE: &str =
+const PAUSE_INCOMPLETE: &str =
     "UNKNOWN a node or a leader has not confirmed the change of the pause; repeat the command";
 
 /// Returns whether a command counts copies, which `INSLOT` does for one group.
@@ -36,17 +35,8 @@ fn is_wait(command: &Command) -> bool {
 
 /// Returns the slots of a store, if they include `slot` and none is being handed over.
 fn settled_slots(store: &Store, slot: u16) -> Option<Arc<Ownership>> {
-    store
-        .redis()
-        .slots
-        .ownership()
-        .filter(|slots| slots.sealed.is_empty() && slots.open.contains(slot))
-}
-
-/// Returns the contents of a bulk string.
-fn contents(bulk: &[u8]) -> &[u8] {
-    let start = bulk.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-    bulk.get(start..bulk.len().saturating_sub(2)).unwrap_or_default()
+    let slots = store.redis().slots.ownership();
+    slots.filter(|slots| slots.sealed.is_empty() && slots.open.contains(slot))
 }
 
 /// Executes `CLUSTER` or `DATABASE`.
@@ -56,10 +46,10 @@ pub(in crate::connection) async fn manage_cluster(connection: &mut Connection, a
     let server = &connection.server;
     let mut context =
         Context { core: &server.core, client: &connection.client, state: &mut connection.state };
-    match dispatch::execute_waiting(server, &mut context, args, &mut reply).await {
-        Ok(()) => connection.output.extend_from_slice(&bytes),
-        Err(failure) => connection.answer_error(&error_text(&connection.server, failure)),
+    if let Err(failure) = dispatch::execute_waiting(server, &mut context, args, &mut reply).await {
+        bytes = encode_failure(server, failure);
     }
+    connection.output.extend_from_slice(&bytes);
     connection.state.route.begin(&connection.server);
 }
 
@@ -71,10 +61,9 @@ pub(in crate::connection) async fn execute_everywhere(connection: &mut Connectio
     let stores = connection.server.serving(database);
     let result = match (command.name, command.handler) {
         ("publish", _) => {
-            let count = relay::publish(&connection.server, database, args.at(1), args.at(2));
-            Ok(connection.encode_reply(|reply| {
-                reply.count(count + connection.state.remote_receivers(&connection.server, args))
-            }))
+            let own = relay::publish(&connection.server, database, args.at(1), args.at(2));
+            let count = own + connection.state.remote_receivers(&connection.server, args);
+            Ok(connection.encode_reply(|reply| reply.count(count)))
         }
         (_, Handler::Write { .. }) => flush_stores(connection, stores, args).await,
         ("function", _) => Ok(manage_functions(connection, stores, args).await),
@@ -89,14 +78,14 @@ pub(in crate::connection) async fn execute_everywhere(connection: &mut Connectio
 /// `INSLOT slot command [argument ...]`: executes a command without keys in the group that owns
 /// `slot`. The reply has the ranges of slots that the command covered, and then its own reply.
 async fn execute_in_slot(connection: &mut Connection, args: Args<'_>) -> Result<Vec<u8>, Vec<u8>> {
-    let (command, slot, store) = check_in_slot(connection, args)
-        .map_err(|text| connection.encode_reply(|reply| reply.error(&text)))?;
+    let (command, slot, store) =
+        check_in_slot(connection, args).map_err(|text| encode_error(&text))?;
     if is_wait(command) {
         let counted = wait_in_slot(connection, slot, store, args.rest(2)).await;
-        return counted.map_err(|text| connection.encode_reply(|reply| reply.error(&text)));
+        return counted.map_err(|text| encode_error(&text));
     }
 
-    let moving = connection.encode_reply(|reply| reply.error(&moving_text(slot)));
+    let moving = encode_error(&moving_text(slot));
     let Some(before) = settled_slots(&store, slot) else { return Err(moving) };
 
     // Anyone can send `INSLOT`, so its command is logged only after it has passed the checks.
@@ -167,13 +156,11 @@ fn check_in_slot(
     let (command, slot) = command.zip(slot).ok_or(
         "ERR INSLOT needs a sharded database, a slot, and a command such as SCAN that has no keys",
     )?;
-    crate::connection::admission::admit(command, inner, &connection.state)
-        .map_err(|error| error.to_string())?;
-    connection
-        .state
-        .login
-        .check(command, inner, connection.state.database)
-        .map_err(|denied| CommandError::from(denied).to_string())?;
+
+    admission::admit(command, inner, &connection.state).map_err(|error| error.to_string())?;
+    let permitted = connection.state.login.check(command, inner, connection.state.database);
+    permitted.map_err(|denied| CommandError::from(denied).to_string())?;
+
     let writes = command.is_write() || command.changes_functions(inner);
     let need = if writes { Need::Write } else { Need::Leader };
     Ok((command, slot, route.find(&connection.server, slot, need).map_err(|miss| miss.text)?))
@@ -186,10 +173,7 @@ async fn read_store(
     args: Args<'_>,
 ) -> Result<Vec<u8>, Vec<u8>> {
     connection.enter(store, None);
-    if !connection.is_readable() {
-        let confirmed = connection.confirm_read().await;
-        confirmed.map_err(|text| connection.encode_reply(|reply| reply.error(&text)))?;
-    }
+    connection.make_readable().await.map_err(|text| encode_error(&text))?;
     let reads = connection.read_together(&[(0, args)], false).await;
     let mut reply = reads.replies;
     if reads.needs_upkeep && connection.may_do_upkeep() {
@@ -261,23 +245,8 @@ async fn scan_stores(
     };
 
     let page = read_store(connection, store, args).await?;
-    let Some(end) = ahead.iter().map(|(slot, _)| *slot).find(|slot| *slot > first) else {
-        return Ok(page);
-    };
-
-    let parts = split_array(&page).expect("the reply of SCAN is an array");
-    let next = parse_unsigned(contents(parts[0]));
-    let limit = key::cursor_of_slot(end);
-    let next = next.filter(|next| (1..limit).contains(next)).unwrap_or(limit);
-    let mut keys = split_array(parts[1]).expect("the keys are an array");
-    keys.retain(|key| slot_of(contents(key)) < end);
-
-    Ok(connection.encode_reply(|reply| {
-        reply.array(2);
-        reply.bulk(next.to_string().as_bytes());
-        reply.array(keys.len());
-        keys.iter().for_each(|key| reply.raw(key));
-    }))
+    let end = ahead.iter().map(|(slot, _)| *slot).find(|slot| *slot > first);
+    Ok(end.and_then(|end| scan_page(&page, end)).unwrap_or(page))
 }
 
 /// `FLUSHDB` and `FLUSHALL`, in one store after another.
@@ -287,7 +256,7 @@ async fn flush_stores(
     args: Args<'_>,
 ) -> Result<Vec<u8>, Vec<u8>> {
     if stores.iter().any(|store| !store.is_leader()) {
-        return Err(connection.encode_reply(|reply| reply.error(READ_ONLY)));
+        return Err(encode_error(READ_ONLY));
     }
     for store in stores {
         let reply = execute_unsealed(connection, store, args).await;
@@ -295,7 +264,7 @@ async fn flush_stores(
             return Err(reply);
         }
     }
-    Ok(connection.encode_reply(|reply| reply.ok()))
+    Ok(OK.to_vec())
 }
 
 /// Executes a command that concerns a whole group, which refuses it while it hands over a slot.
@@ -315,19 +284,20 @@ pub(super) async fn execute_unsealed(
     }
 }
 
-/// Passes this node's pause on, and waits for the writes in progress. Returns whether that has
-/// succeeded. As in Redis Cluster, the client port of a sharded database pauses only its node.
+/// Passes this node's pause on, waits for the writes in progress, and returns the reply. As in
+/// Redis Cluster, the client port of a sharded database pauses only its node.
 pub(in crate::connection) async fn complete_pause(
     connection: &Connection,
     timeout_ms: u64,
-) -> bool {
+) -> Vec<u8> {
     let route = &connection.state.route;
-    if route.is_sharded() && connection.state.proxy.is_none() {
-        return timeout_ms == 0 || peers::finish_writes(&connection.server).await.is_some();
-    }
-
-    // A follower's replication offset stands still only when it has applied those writes.
-    let must_catch_up = timeout_ms > 0 && route.is_direct() && route.store().has_data();
-    peers::pause_others(&connection.server, timeout_ms).await
-        && (!must_catch_up || connection.confirm_read().await.is_ok())
+    let is_complete = if connection.state.shows_shards() {
+        timeout_ms == 0 || peers::finish_writes(&connection.server).await.is_some()
+    } else {
+        // A follower's replication offset stands still only when it has applied those writes.
+        let must_catch_up = timeout_ms > 0 && route.is_direct() && route.store().has_data();
+        peers::pause_others(&connection.server, timeout_ms).await
+            && (!must_catch_up || connection.confirm_read().await.is_ok())
+    };
+    if is_complete { OK.to_vec() } else { encode_error(PAUSE_INCOMPLETE) }
 }

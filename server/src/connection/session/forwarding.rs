@@ -211,17 +211,13 @@ async fn await_close(connection: &Connection, linger: Option<Duration>) {
 }
 
 fn cluster(connection: &Connection) -> Cluster<'_> {
-    let number = connection.state.database;
-    let protocol = connection.state.protocol;
-    let database = connection.state.route.database();
-    let is_tls = connection.state.route.is_tls();
     Cluster {
         core: &connection.server,
         breakers: &connection.server.breakers,
         open_pipe: &*connection.open_pipe,
-        database,
-        number,
-        protocol,
-        is_tls,
+        database: connection.state.route.database(),
+        number: connection.state.database,
+        protocol: connection.state.protocol,
+        is_tls: connection.state.route.is_tls(),
     }
 }

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use strandline_redis::commands::functions;
 use strandline_redis::resp::Args;
 
-use super::{error_text, everywhere};
+use super::{encode_failure, everywhere};
 use crate::connection::Connection;
 use crate::connection::admission::READ_ONLY;
 use crate::core::Store;
 use crate::core::routing::NO_REPLICA;
-use crate::core::routing::functions::combine;
+use crate::proxy::{combine_function_replies, encode_error};
 
 const NO_SLOTS: &str =
     "ERR this node has no slots; it will receive the libraries together with its first slots";
@@ -35,7 +35,7 @@ pub(super) async fn manage_functions(
         route.check_all(&connection.server, is_change).err().map(|miss| miss.text)
     };
     if let Some(text) = refusal {
-        return connection.encode_reply(|reply| reply.error(&text));
+        return encode_error(&text);
     }
     if stores.is_empty() {
         return manage_without_slots(connection, args);
@@ -48,14 +48,14 @@ pub(super) async fn manage_functions(
     for store in stores {
         replies.push(everywhere::execute_unsealed(connection, store, args).await);
     }
-    combine(replies)
+    combine_function_replies(replies)
 }
 
 fn manage_without_slots(connection: &Connection, args: Args<'_>) -> Vec<u8> {
     connection.encode_reply(|reply| {
         if !functions::is_change(args) {
             functions::inspect(None, args, reply)
-                .unwrap_or_else(|failure| reply.error(&error_text(&connection.server, failure)))
+                .unwrap_or_else(|failure| reply.raw(&encode_failure(&connection.server, failure)))
         } else if args.is(1, "flush") || args.is(1, "restore") {
             // `redis-cli --cluster add-node` restores the libraries of the cluster on a new node.
             reply.ok()

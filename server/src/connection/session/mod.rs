@@ -30,7 +30,8 @@ use tokio::sync::oneshot;
 use super::Connection;
 use crate::connection::Server;
 use crate::core::stores::with_view;
-use crate::core::{CommandId, Store};
+use crate::core::{CommandId, Core, Store};
+use crate::proxy::encode_error;
 
 /// The result of a [`ReadJob`].
 #[derive(Debug, Default)]
@@ -108,20 +109,14 @@ impl ReadJob {
                 let started = Instant::now();
                 let error = match reader.execute(handler, args, &mut reply) {
                     Err(Failure::Store(Error::NotInMemory(_))) => return None,
-                    result => result.err().map(|failure| into_error(&self.server, failure)),
+                    result => result.err().map(|failure| self.server.error_of(failure)),
                 };
                 let sender = Sender::Client(self.client);
                 let error = error.as_ref();
                 let elapsed = started.elapsed();
                 let lookups = reader.lookups;
-                self.server.record(&Executed {
-                    place: id.index(),
-                    args,
-                    sender,
-                    elapsed,
-                    lookups,
-                    error,
-                });
+                let place = id.index();
+                self.server.record(&Executed { place, args, sender, elapsed, lookups, error });
                 if let Some(error) = error {
                     reply.error(&error.to_string());
                 }
@@ -135,15 +130,7 @@ impl ReadJob {
     }
 }
 
-/// Returns the error that the client gets for a failed command.
-pub(super) fn into_error(server: &Server, failure: Failure) -> CommandError {
-    match failure {
-        Failure::Refused(error) => error,
-        Failure::Store(error) => CommandError::Other(server.read_failed(&error).into()),
-    }
-}
-
-/// Returns the error reply for a failed command.
-fn error_text(server: &Server, failure: Failure) -> String {
-    into_error(server, failure).to_string()
+/// Returns the encoded reply to a failed command.
+fn encode_failure(core: &Core, failure: Failure) -> Vec<u8> {
+    encode_error(&core.error_of(failure).to_string())
 }

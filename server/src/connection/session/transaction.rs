@@ -17,7 +17,7 @@ use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::OwnedArgs;
 use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 
-use super::{copies, error_text, into_error};
+use super::{copies, encode_failure};
 use crate::clients::commands::connection::named_database;
 use crate::clients::session::Claim;
 use crate::clients::session::transaction::{DISCARDED, Queue, Watches, selected_by};
@@ -29,6 +29,7 @@ use crate::connection::{Connection, Step, admission, dispatch};
 use crate::core::CommandId;
 use crate::core::routing::NO_REPLICA;
 use crate::core::scripts::NO_SCRIPT;
+use crate::proxy::encode_error;
 
 /// The maximum size of the watched keys of one connection in bytes.
 const WATCHES_LEN_MAX: usize = 8 << 20;
@@ -37,9 +38,14 @@ const WATCH_OVERHEAD: usize = 64;
 /// The maximum size of the queued commands in bytes.
 const QUEUE_LEN_MAX: usize = 40 << 20;
 
+/// Returns whether the store answers a command of a transaction, and not the connection.
+fn needs_store(command: &Command) -> bool {
+    command.has_data() || command.is_scripting()
+}
+
 /// Returns whether the executor's reply to a merged transaction has an element for a command.
 fn is_in_request(command: &Command) -> bool {
-    command.has_data() || command.is_scripting() || command.has(Trait::Selects)
+    needs_store(command) || command.has(Trait::Selects)
 }
 
 /// The way in which the executor's reply to a transaction reaches the client.
@@ -91,9 +97,8 @@ pub(in crate::connection) fn collect_watch(connection: &mut Connection) -> Step 
     let store = connection.state.route.store();
     let size: usize = args.from(1).map(|key| key.len() + WATCH_OVERHEAD).sum();
     if watches.size + size > WATCHES_LEN_MAX {
-        return connection.refuse(&format!(
-            "ERR the watched keys are over the limit of {WATCHES_LEN_MAX} bytes"
-        ));
+        let text = format!("ERR the watched keys are over the limit of {WATCHES_LEN_MAX} bytes");
+        return connection.refuse(&text);
     }
     watches.size += size;
     let first = *watches.slot.get_or_insert(header.slot);
@@ -131,7 +136,7 @@ pub(in crate::connection) fn collect_exec(connection: &mut Connection) -> Step {
 fn check_transaction(connection: &Connection, queue: &Queue, watches: &Watches) -> Option<Vec<u8>> {
     let error = |text: &str| {
         connection.server.stats.count_error(text);
-        Some(connection.encode_reply(|reply| reply.error(text)))
+        Some(encode_error(text))
     };
     // Permissions and the role of the node may have changed since the commands were queued.
     let flags = connection.server.admission_flags();
@@ -148,9 +153,7 @@ fn check_transaction(connection: &Connection, queue: &Queue, watches: &Watches) 
         }
     }
 
-    if !queue.commands().any(|(command, _)| command.has_data() || command.is_scripting())
-        && watches.is_empty()
-    {
+    if !queue.commands().any(|(command, _)| needs_store(command)) && watches.is_empty() {
         return None;
     }
     let Some(store) = connection.state.route.get() else { return error(NO_REPLICA) };
@@ -167,11 +170,10 @@ fn push_transaction(
 ) {
     let is_whole = delivery != Delivery::Merged;
     let receivers = queue.commands().enumerate().filter(|_| is_whole);
-    let receivers = receivers
-        .filter_map(|(at, (command, args))| {
-            Some((at, connection.state.local_receivers(&connection.server, command, args)?))
-        })
-        .collect();
+    let receivers = receivers.filter_map(|(at, (command, args))| {
+        Some((at, connection.state.local_receivers(&connection.server, command, args)?))
+    });
+    let receivers = receivers.collect();
 
     // The script cache belongs to this node, so it is consulted here and in order.
     let commands = queue.commands().filter(|(command, _)| is_whole || is_in_request(command));
@@ -206,17 +208,16 @@ fn resolve_script(
 ) -> Option<Result<OwnedArgs, Vec<u8>>> {
     let scripts = &connection.server.scripts;
     if command.names_script() {
-        let missing = || connection.encode_reply(|reply| reply.error(NO_SCRIPT));
-        return Some(
-            scripts.source(args.at(1)).map(|source| with_source(args, &source)).ok_or_else(missing),
-        );
+        let resolved = scripts.source(args.at(1)).map(|source| with_source(args, &source));
+        return Some(resolved.ok_or_else(|| encode_error(NO_SCRIPT)));
     }
     if command.carries_script() {
         scripts.remember(args.at(1));
     } else if command.has(Trait::ManagesScripts) {
         return Some(Err(connection.encode_reply(|reply| {
             let managed = scripts.manage(args, reply);
-            managed.unwrap_or_else(|failure| reply.error(&error_text(&connection.server, failure)));
+            managed
+                .unwrap_or_else(|failure| reply.raw(&encode_failure(&connection.server, failure)));
         })));
     }
     None
@@ -269,10 +270,8 @@ async fn read_transaction(
     if commands.is_empty() {
         return Some(connection.encode_reply(|reply| reply.array(0)));
     }
-    if !connection.is_readable()
-        && let Err(text) = connection.confirm_read().await
-    {
-        return Some(connection.encode_reply(|reply| reply.error(&text)));
+    if let Err(text) = connection.make_readable().await {
+        return Some(encode_error(&text));
     }
 
     let reads = connection.read_together(&commands, true).await;
@@ -281,9 +280,7 @@ async fn read_transaction(
     if (reads.needs_upkeep || reads.closed.is_some()) && connection.may_do_upkeep() {
         return None;
     }
-    Some(reads.closed.map_or(reads.replies, |closed| {
-        connection.encode_reply(|reply| reply.error(&moving_text(closed.slot)))
-    }))
+    Some(reads.closed.map_or(reads.replies, |closed| encode_error(&moving_text(closed.slot))))
 }
 
 /// Writes the reply of `EXEC`, running each server command when its position is reached.
@@ -302,7 +299,7 @@ async fn merge_replies(
         connection.show_to_monitors(args.args());
 
         let command = id.command();
-        if command.has_data() || command.is_scripting() {
+        if needs_store(command) {
             let reply = data_replies.next().expect("each has a reply");
             let receivers =
                 connection.state.local_receivers(&connection.server, command, args.args());
@@ -345,7 +342,7 @@ fn run_server_command(connection: &mut Connection, id: CommandId, args: Args<'_>
         Context { core: &server.core, client: &connection.client, state: &mut connection.state };
     let started = Instant::now();
     let done = dispatch::execute(server, id, &mut context, args, &mut reply);
-    let done = done.map_err(|failure| into_error(server, failure));
+    let done = done.map_err(|failure| server.error_of(failure));
 
     let sender = Sender::Client(connection.client.id);
     let elapsed = started.elapsed();

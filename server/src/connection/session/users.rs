@@ -3,7 +3,7 @@
 use strandline_redis::session::OwnedArgs;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
-use super::error_text;
+use super::encode_failure;
 use crate::cluster::commands;
 use crate::connection::Connection;
 use crate::core::routing::NO_REPLICA;
@@ -14,28 +14,21 @@ pub(in crate::connection) async fn change_users(
     opcode: u16,
     arguments: &[String],
 ) {
+    let arguments: Vec<_> = arguments.iter().map(String::as_bytes).collect();
     if connection.server.is_sharded(DEFAULT_DATABASE) {
-        let args = OwnedArgs::new(
-            [""].into_iter()
-                .chain(arguments.iter().map(|argument| &argument[..]))
-                .map(str::as_bytes),
-        );
-        return match commands::change_users(&connection.server, opcode, args.args()).await {
-            Ok(reply) => {
-                if !reply.starts_with(b"-") {
-                    connection.state.login.mark_verified();
-                }
-                connection.output.extend_from_slice(&reply);
-            }
-            Err(failure) => connection.answer_error(&error_text(&connection.server, failure)),
-        };
+        let args = OwnedArgs::new([&b""[..]].into_iter().chain(arguments));
+        let changed = commands::change_users(&connection.server, opcode, args.args()).await;
+        let reply = changed.unwrap_or_else(|failure| encode_failure(&connection.server, failure));
+        if !reply.starts_with(b"-") {
+            connection.state.login.mark_verified();
+        }
+        return connection.output.extend_from_slice(&reply);
     }
 
     let Some(store) = connection.server.main_store() else {
         return connection.answer_error(NO_REPLICA);
     };
     connection.enter(store, None);
-    let arguments: Vec<_> = arguments.iter().map(String::as_bytes).collect();
     let (reply, _) = connection.execute_built(opcode, &arguments).await;
     connection.output.extend_from_slice(&reply);
 

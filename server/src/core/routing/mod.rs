@@ -16,7 +16,6 @@
 use strandline_node::Refusal;
 use strandline_redis::error::{DISK_FULL, THROTTLED};
 
-pub(crate) mod functions;
 pub(crate) mod peers;
 mod route;
 mod table;

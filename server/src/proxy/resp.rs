@@ -1,0 +1,100 @@
+//! Builds and takes apart encoded requests and replies.
+//!
+//! The proxy merges the replies of several nodes with these functions, and a node those of its
+//! groups.
+
+use strandline_client::split_array;
+use strandline_redis::commands::functions::LIBRARY_NOT_FOUND;
+use strandline_redis::encoding::key::{CURSOR_MAX, cursor_of_slot};
+use strandline_redis::encoding::slot::slot_of;
+use strandline_redis::resp::{Protocol, Reply, parse_integer, parse_unsigned};
+
+pub(crate) const OK: &[u8] = b"+OK\r\n";
+
+/// Encodes a value that is the same in both protocols.
+pub(super) fn written(write: impl FnOnce(&mut Reply<'_>)) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    write(&mut Reply::new(&mut bytes, Protocol::Resp2));
+    bytes
+}
+
+/// Encodes a request.
+pub(super) fn encode<'a>(words: impl IntoIterator<Item = &'a [u8], IntoIter: Clone>) -> Vec<u8> {
+    let words = words.into_iter();
+    written(|request| {
+        request.array(words.clone().count());
+        words.for_each(|word| request.bulk(word));
+    })
+}
+
+/// Encodes an error reply.
+pub(crate) fn encode_error(text: &str) -> Vec<u8> {
+    written(|reply| reply.error(text))
+}
+
+/// Encodes an array of encoded elements.
+pub(super) fn array<'a>(elements: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
+    let elements = Vec::from_iter(elements);
+    written(|reply| {
+        reply.array(elements.len());
+        elements.into_iter().for_each(|element| reply.raw(element));
+    })
+}
+
+/// Decodes an integer reply.
+pub(super) fn integer(reply: &[u8]) -> Option<i64> {
+    parse_integer(reply.strip_prefix(b":")?.trim_ascii_end())
+}
+
+/// Adds up integer replies.
+pub(super) fn sum(replies: &[Vec<u8>]) -> Vec<u8> {
+    written(|reply| reply.integer(replies.iter().filter_map(|one| integer(one)).sum()))
+}
+
+/// Returns the content of a bulk string.
+pub(super) fn bulk(reply: &[u8]) -> Option<&[u8]> {
+    let start = reply.strip_prefix(b"$")?.iter().position(|byte| *byte == b'\n')? + 2;
+    reply.get(start..)?.strip_suffix(b"\r\n")
+}
+
+/// Cuts a page of `SCAN` off before the slot `end`, where the next page then begins. Returns `None`
+/// for any other reply.
+pub(crate) fn scan_page(reply: &[u8], end: u16) -> Option<Vec<u8>> {
+    let [next, keys] = <[_; 2]>::try_from(split_array(reply)?).ok()?;
+    let limit = cursor_of_slot(end);
+    let next = bulk(next).and_then(parse_unsigned).filter(|next| (1..limit).contains(next));
+    let next = next.unwrap_or(limit) % (CURSOR_MAX + 1);
+
+    let mut keys = split_array(keys).unwrap_or_default();
+    keys.retain(|key| bulk(key).is_some_and(|key| slot_of(key) < end));
+    Some(written(|reply| {
+        reply.array(2);
+        reply.bulk(next.to_string().as_bytes());
+        reply.raw(&array(keys));
+    }))
+}
+
+/// Returns the command that reads the last entry of a stream.
+pub(crate) fn last_entry_request(key: &[u8]) -> [&[u8]; 6] {
+    [b"xrevrange", key, b"+", b"-", b"count", b"1"]
+}
+
+/// Returns the id in the reply to a [`last_entry_request`], unless that is an error.
+pub(crate) fn last_entry_id(reply: &[u8]) -> Option<&[u8]> {
+    match split_array(reply)?.first() {
+        Some(entry) => bulk(split_array(entry)?.first()?),
+        None => Some(b"0-0"),
+    }
+}
+
+/// Returns the reply to a change of `FUNCTION` that several groups have answered, which is the
+/// first error if there is one. A deletion also succeeds if an earlier attempt has already reached
+/// some groups.
+pub(crate) fn combine_function_replies(replies: Vec<Vec<u8>>) -> Vec<u8> {
+    let rank = |reply: &Vec<u8>| match reply.strip_prefix(b"-") {
+        Some(text) if text.starts_with(LIBRARY_NOT_FOUND.as_bytes()) => 2,
+        Some(_) => 0,
+        None => 1,
+    };
+    replies.into_iter().min_by_key(rank).expect("at least one group has answered")
+}
