@@ -154,10 +154,8 @@ fn place(backups: &Backups, group: GroupId, url: &str) -> Result<Option<NodeId>,
     let first = *candidates.first().ok_or(format!("all nodes of group {group} are down"))?;
     let is_scheduled = configured_url(backups).as_deref() == Some(url);
     let reporters = lock(&backups.reporters);
-    let first = reporters
-        .get(&group)
-        .and_then(|reporters| reporters.latest_among(&candidates))
-        .unwrap_or(first);
+    let latest = reporters.get(&group).and_then(|reporters| reporters.latest_among(&candidates));
+    let first = latest.unwrap_or(first);
     let is_own = first == node.id() || !is_scheduled && candidates.contains(&node.id());
     Ok((!is_own).then_some(first))
 }

@@ -108,11 +108,8 @@ fn candidates(node: &Node, group: GroupId) -> Vec<NodeId> {
     // archive nothing until it is rebuilt, and its log then cannot continue the archive.
     let mut copies: Vec<_> = copies.collect();
     copies.sort_by_key(|copy| copy.replica.generation());
-    copies
-        .into_iter()
-        .map(|copy| copy.node())
-        .filter(|id| liveness.health(*id) != Health::Down)
-        .collect()
+    let nodes = copies.into_iter().map(|copy| copy.node());
+    nodes.filter(|id| liveness.health(*id) != Health::Down).collect()
 }
 
 /// Returns the archiver in `slot`, after opening it if there is none.

@@ -19,6 +19,7 @@ use strandline_node::backup::{
     Archive, Backup, DatabaseLayout, Error, Layout, Point, Progress, Restored, Result, replaying,
 };
 use strandline_redis::executor::machine::{RedisMachine, Shared};
+use strandline_redis::executor::run_without_rows;
 use strandline_redis::feed::{Feed, FeedError};
 use strandline_redis::slots::{Ownership, Step};
 use strandline_replication::cluster::{NODE_REPLICAS_MAX, SlotSet};
@@ -76,12 +77,7 @@ pub fn run(
         let time_ms = groups.iter().map(|group| group.time_ms).max().unwrap_or(0);
         let step = Step::Restart(database.groups[&group.0].clone());
         let mut entry = round_entry(time_ms);
-        strandline_redis::executor::run_without_rows(
-            &step,
-            states[&group.0].clone(),
-            time_ms,
-            &mut entry,
-        )?;
+        run_without_rows(&step, states[&group.0].clone(), time_ms, &mut entry)?;
         let options = DbOptions { group, ..DbOptions::default() };
         restore.append(options, machine(group, true).0, &entry)?;
     }
@@ -214,8 +210,6 @@ fn settle(
 
 #[cfg(test)]
 mod tests {
-    use strandline_node::backup::DatabaseLayout;
-
     use super::*;
 
     #[test]
@@ -228,14 +222,9 @@ mod tests {
             let databases = [("default".to_owned(), database)].into();
             let mut layout = Layout { cluster: None, databases, last_group: 2, users: Vec::new() };
             let owner = |id, open, sealed| {
-                (
-                    id,
-                    Arc::new(Ownership {
-                        group: GroupId(id),
-                        open: set(open),
-                        sealed: set(sealed),
-                    }),
-                )
+                let ownership =
+                    Ownership { group: GroupId(id), open: set(open), sealed: set(sealed) };
+                (id, Arc::new(ownership))
             };
             let owners = [owner(1, source[0], source[1]), owner(2, target, &[])].into();
             settle(&mut layout, &owners).map(|()| layout.databases["default"].groups[&1].clone())

@@ -60,7 +60,7 @@ impl Backups {
 
     /// Whether `BGSAVE` or `BACKUP CREATE` is running on this node.
     pub fn is_job_running(&self) -> bool {
-        self.jobs.is_running()
+        lock(&self.jobs.jobs).iter().any(|(_, job)| !job.is_finished)
     }
 
     /// Discards the status, because `backup-to` has changed.
@@ -235,10 +235,6 @@ pub(crate) struct Task {
 }
 
 impl Jobs {
-    pub(crate) fn is_running(&self) -> bool {
-        lock(&self.jobs).iter().any(|(_, job)| !job.is_finished)
-    }
-
     pub(crate) fn cancel(&self) {
         lock(&self.tasks).values().for_each(|task| task.progress.cancel());
     }

@@ -9,6 +9,7 @@ use strandline_redis::resp::Protocol;
 use super::session::Session;
 use crate::core::client::Client;
 use crate::core::routing::Route;
+use crate::core::routing::peers::KeyCounts;
 use crate::core::stats::figures::Figures;
 use crate::core::{Core, auth};
 use crate::proxy::Proxy;
@@ -161,14 +162,20 @@ pub(crate) struct Audience<'a> {
     pub(crate) is_forwarded: bool,
     /// The sums of the other nodes' figures, if they are to be added to those of this node.
     pub(crate) others: Option<&'a Figures>,
+    /// The numbers of keys in the whole database, if they are to replace those of this node.
+    pub(crate) keys: Option<&'a KeyCounts>,
 }
 
 impl<'a> Audience<'a> {
-    pub(crate) fn of(connection: &'a Context<'_>) -> Self {
-        let ClientState { route, proxy, .. } = &*connection.state;
-        let database = route.database();
-        let is_forwarded = proxy.is_some();
-        Self { core: connection.core, database, is_tls: route.is_tls(), is_forwarded, others: None }
+    /// Describes a script, or a client of the ordinary port without TLS.
+    pub(crate) fn plain(core: &'a Core, database: &'a str) -> Self {
+        Self { core, database, is_tls: false, is_forwarded: false, others: None, keys: None }
+    }
+
+    pub(crate) fn of(context: &'a Context<'_>) -> Self {
+        let ClientState { route, proxy, .. } = &*context.state;
+        let plain = Self::plain(context.core, route.database());
+        Self { is_tls: route.is_tls(), is_forwarded: proxy.is_some(), ..plain }
     }
 
     pub(crate) fn sees_shards(&self) -> bool {

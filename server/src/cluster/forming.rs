@@ -5,13 +5,13 @@
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 
-use strandline_node::NodeOptions;
+use strandline_node::{Mode, NodeOptions};
 use strandline_replication::cluster::joining::ClusterSettings;
 use strandline_replication::cluster::nodes::{Listed, PEER_PORT_OFFSET};
 use strandline_replication::cluster::{Balancing, NodeEntry};
 
 use super::credentials;
-use crate::config::{Config, split_address};
+use crate::config::{Config, Target, split_address};
 use crate::error::Result;
 use crate::net::{self, is_public};
 
@@ -42,7 +42,7 @@ pub(crate) fn options(config: &Config, bound: &[SocketAddr], name: String) -> Re
     let settings = ClusterSettings {
         is_sharded: config.cluster_enabled,
         copies: config.cluster_copies,
-        mode: config.mode(),
+        mode: Mode { route: config.route, commit: config.commit, min_in_sync: config.min_in_sync },
         balancing,
     };
 
@@ -88,9 +88,8 @@ fn is_own_host(config: &Config, host: &str, bound: &[SocketAddr]) -> Option<bool
     if let Some(announced) = &config.cluster_announce_ip {
         let resolves_to =
             |ip: IpAddr| resolve().is_some_and(|mut all| all.any(|other| other == ip));
-        return Some(
-            announced.eq_ignore_ascii_case(host) || announced.parse().is_ok_and(resolves_to),
-        );
+        let is_same = announced.eq_ignore_ascii_case(host);
+        return Some(is_same || announced.parse().is_ok_and(resolves_to));
     }
 
     // Several nodes on one machine can have the same port, each on an address of its own.
@@ -128,7 +127,6 @@ fn unlisted(config: &Config, bound: &[SocketAddr]) -> Result<(Listed, bool)> {
         None if ip.is_unspecified() => "127.0.0.1".to_owned(),
         None => ip.to_string(),
     };
-    let host = if host.contains(':') { format!("[{host}]") } else { host };
 
     let given = |port: u16| Some(port).filter(|port| *port != 0);
     let port = given(config.cluster_announce_port).unwrap_or(first.port());
@@ -136,8 +134,8 @@ fn unlisted(config: &Config, bound: &[SocketAddr]) -> Result<(Listed, bool)> {
         .or(config.peer_listen.as_deref().and_then(split_address).map(|(_, port)| port))
         .map_or_else(|| own_peer_port(config, first.port()), Ok)?;
 
-    let own =
-        Listed { address: format!("{host}:{port}"), peer_address: format!("{host}:{peer_port}") };
+    let address = |port| Target { host: host.clone(), port }.to_string();
+    let own = Listed { address: address(port), peer_address: address(peer_port) };
     Ok((own, config.cluster_announce_ip.is_none() && ip.is_unspecified()))
 }
 

@@ -46,10 +46,8 @@ async fn await_catch_up(cluster: Weak<ClusterState>, node: Node) {
 
         // The map may have changed while the node was down.
         if are_current && node.map().is_some_and(|newest| newest.version == map.version) {
-            cluster
-                .upgrade()
-                .inspect(|cluster| cluster.has_caught_up.store(true, Ordering::Relaxed));
-            return;
+            let Some(cluster) = cluster.upgrade() else { return };
+            return cluster.has_caught_up.store(true, Ordering::Relaxed);
         }
     }
 }

@@ -8,7 +8,6 @@ pub(crate) mod forming;
 pub(crate) mod lifecycle;
 pub(crate) mod member;
 pub mod moves;
-pub(crate) mod planner;
 pub(crate) mod relay;
 pub(crate) mod roles;
 pub mod state;

@@ -30,15 +30,10 @@ fn user_store(core: &Core) -> Option<Arc<Store>> {
     core.main_store().filter(|_| !core.is_sharded(DEFAULT_DATABASE))
 }
 
-/// Returns whether the store has now applied every change that was committed before the call.
-async fn confirm(store: &Store) -> bool {
-    matches!(tokio::time::timeout(CONFIRM_MAX, store.group().confirm_read()).await, Ok(Ok(())))
-}
-
 /// Ends the catch-up of this node's users if its replica of the first group is current.
 pub(crate) async fn catch_up(core: &Core) {
     if let Some(store) = user_store(core)
-        && confirm(&store).await
+        && store.catch_up(CONFIRM_MAX).await
     {
         core.users.note_confirmed(store.redis());
     }
@@ -55,5 +50,5 @@ pub(crate) async fn users_for_map(core: &Core, map: &ClusterMap) -> Option<MapCh
     change()?;
 
     // A new leader may not have applied the latest changes yet, and a deposed one never will.
-    confirm(&store).await.then(change).flatten()
+    store.catch_up(CONFIRM_MAX).await.then(change).flatten()
 }

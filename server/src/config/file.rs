@@ -95,11 +95,9 @@ fn parse_toml(path: &Path, text: &str) -> Result<Vec<Assignment>> {
         if !matches!(name.as_str(), "include" | "user" | "rename-command") {
             values = vec![values.join(" ")];
         }
-        assignments.extend(values.into_iter().map(|value| Assignment {
-            name: name.clone(),
-            value,
-            line,
-        }));
+        for value in values {
+            assignments.push(Assignment { name: name.clone(), value, line });
+        }
     }
 
     assignments.sort_by_key(|assignment| assignment.line);
@@ -197,45 +195,36 @@ fn line_of(text: &str, offset: usize) -> usize {
 mod tests {
     use super::*;
 
-    fn parsed(text: &str) -> Vec<(String, String, usize)> {
-        let assignments = parse(Path::new("f"), text);
-        assignments
-            .into_iter()
-            .map(Result::unwrap)
-            .map(|found| (found.name, found.value, found.line))
-            .collect()
-    }
-
-    fn owned(list: &[(&str, &str, usize)]) -> Vec<(String, String, usize)> {
-        list.iter().map(|(name, value, line)| ((*name).into(), (*value).into(), *line)).collect()
-    }
-
     #[test]
-    fn toml_is_recognized() {
-        let found =
-            parsed("# text\nport = 1\nio_threads = 2\nbind = [\"a\", \"b\"]\ninsecure = true");
-        let expected =
-            [("port", "1", 2), ("io-threads", "2", 3), ("bind", "a b", 4), ("insecure", "yes", 5)];
-        assert_eq!(found, owned(&expected));
-        assert_eq!(parsed(""), []);
-    }
-
-    #[test]
-    fn redis_conf_is_recognized() {
-        let found = parsed("# text\nport 1\nrequirepass \"a=\\\"b\"\n\nsave 900 1\nsave 300 10\n");
-        let expected = [("port", "1", 2), ("requirepass", "a=\"b", 3), ("save", "900 1 300 10", 5)];
-        assert_eq!(found, owned(&expected));
-        assert!(parse(Path::new("f"), "requirepass \"a")[0].is_err());
-    }
-
-    #[test]
-    fn comment_after_a_redis_conf_value_is_refused() {
-        for line in ["dir data # the data", "requirepass \"a\" #old"] {
-            let error = parse(Path::new("f"), line).remove(0).unwrap_err();
-            assert!(error.to_string().contains("a line of its own"), "{error}");
+    fn both_syntaxes_are_recognized() {
+        for (text, expected) in [
+            ("", ""),
+            (
+                "# text\nport = 1\nio_threads = 2\nbind = [\"a\", \"b\"]\ninsecure = true",
+                "2 port=1, 3 io-threads=2, 4 bind=a b, 5 insecure=yes",
+            ),
+            (
+                "# text\nport 1\nrequirepass \"a=\\\"b\"\n\nsave 900 1\nsave 300 10\n",
+                "2 port=1, 3 requirepass=a=\"b, 5 save=900 1 300 10",
+            ),
+            ("requirepass #a#\nmasterauth \"a # b\"", "1 requirepass=#a#, 2 masterauth=a # b"),
+        ] {
+            let show = |Assignment { name, value, line }| format!("{line} {name}={value}");
+            let found = parse(Path::new("f"), text).into_iter().map(Result::unwrap).map(show);
+            assert_eq!(found.collect::<Vec<_>>().join(", "), expected, "{text}");
         }
-        let found = parsed("requirepass #a#\nmasterauth \"a # b\"");
-        assert_eq!(found, owned(&[("requirepass", "#a#", 1), ("masterauth", "a # b", 2)]));
+    }
+
+    #[test]
+    fn open_quote_and_comment_after_a_redis_conf_value_are_refused() {
+        for (line, expected) in [
+            ("requirepass \"a", "unbalanced quotes"),
+            ("dir data # the data", "a line of its own"),
+            ("requirepass \"a\" #old", "a line of its own"),
+        ] {
+            let error = parse(Path::new("f"), line).remove(0).unwrap_err();
+            assert!(error.to_string().contains(expected), "{line}: {error}");
+        }
     }
 
     #[test]

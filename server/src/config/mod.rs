@@ -13,7 +13,6 @@ mod deployment;
 mod file;
 pub mod logging;
 mod output_limits;
-mod rate_limits;
 mod settings;
 mod shell;
 mod target;
@@ -308,7 +307,7 @@ impl Config {
             origin: origin.clone(),
         };
 
-        let value = setting.kind.normalize(value).map_err(invalid)?;
+        let mut value = setting.kind.normalize(value).map_err(invalid)?;
         if setting.effect == Effect::Unsupported && !value.eq_ignore_ascii_case(setting.default) {
             return Err(invalid(format!("not supported. {}", setting.help)));
         }
@@ -323,25 +322,18 @@ impl Config {
             ("rename-command", text) => return self.definitions.add_rename(text).map_err(invalid),
             ("client-output-buffer-limit", text) => {
                 let expected = "it must be normal, replica or pubsub, two sizes and seconds";
-                let limits = self
-                    .client_output_buffer_limit
-                    .with(text)
-                    .ok_or_else(|| invalid(expected.into()))?;
-                self.store(setting, limits.to_string(), origin);
-                return Ok(());
+                let limits = self.client_output_buffer_limit.with(text);
+                value = limits.ok_or_else(|| invalid(expected.into()))?.to_string();
             }
             ("proto-max-bulk-len", text) => {
                 let len = text.parse().ok().filter(|len| *len >= BULK_LEN_MIN);
                 let len: usize = len.ok_or_else(|| invalid("it must be at least 1mb".into()))?;
                 // Existing files have Redis's 512 MiB. `CONFIG GET` shows the limit that applies.
-                self.store(setting, len.min(VALUE_LEN_MAX).to_string(), origin);
-                return Ok(());
+                value = len.min(VALUE_LEN_MAX).to_string();
             }
             ("tls-protocols", text) => {
                 let expected = "it must be versions of TLS, and include TLSv1.2 or TLSv1.3";
-                let offered = offered_tls_versions(text).ok_or_else(|| invalid(expected.into()))?;
-                self.store(setting, offered, origin);
-                return Ok(());
+                value = offered_tls_versions(text).ok_or_else(|| invalid(expected.into()))?;
             }
             ("replica-announce-ip", host) if host.len() > 253 || !host.chars().all(is_in_host) => {
                 return Err(invalid("it must be a host name or an IP address".into()));
@@ -360,13 +352,9 @@ impl Config {
             _ => {}
         }
 
-        self.store(setting, value, origin);
-        Ok(())
-    }
-
-    fn store(&mut self, setting: &Setting, text: String, origin: Origin) {
-        self.texts.insert(setting.name, (text, origin));
+        self.texts.insert(setting.name, (value, origin));
         self.values = Values::parse(|name| &self.texts[name].0);
+        Ok(())
     }
 
     fn include(&mut self, path: &Path) -> Result<()> {
@@ -415,9 +403,8 @@ impl Config {
         }
 
         if self.witness && self.proxy_only {
-            return Err(
-                self.invalid("proxy-only", "a proxy has no replicas, so it cannot be a witness")
-            );
+            let reason = "a proxy has no replicas, so it cannot be a witness";
+            return Err(self.invalid("proxy-only", reason));
         }
         if is_changed("cluster-other-secret-file") && !is_changed("cluster-secret-file") {
             return Err(self.invalid("cluster-other-secret-file", "set cluster-secret-file too"));
@@ -488,15 +475,6 @@ impl Config {
             Share::Percent(percent) => self.memory_budget() / 100 * percent,
         };
         usize::try_from(bytes).unwrap_or(usize::MAX)
-    }
-
-    /// The replication mode with which a new cluster starts.
-    pub fn mode(&self) -> strandline_node::Mode {
-        strandline_node::Mode {
-            route: self.route,
-            commit: self.commit,
-            min_in_sync: self.min_in_sync,
-        }
     }
 
     /// Returns the paths from which Redis would load its data with these settings.

@@ -9,7 +9,7 @@ use strandline_engine::Durability;
 use strandline_node::{CommitRule, Route};
 use strandline_redis::session::NotifyFlags;
 
-use super::{OutputLimits, rate_limits, value};
+use super::{OutputLimits, value};
 
 /// The type of a field of [`Values`](super::Values).
 pub(super) trait FromText: Sized {
@@ -36,7 +36,7 @@ from_text! {
     Duration => value::parse_interval;
     NotifyFlags => NotifyFlags::parse;
     OutputLimits => |text| OutputLimits::default().with(text);
-    Rates => rate_limits::parse;
+    Rates => value::parse_rates;
     Permissions => |text| u32::from_str_radix(text, 8).ok().map(Permissions);
     Durability => |text| Some(if text == "memory" { Durability::Memory } else { Durability::Disk });
     Share => |text| match text.strip_suffix('%') {

@@ -51,9 +51,8 @@ impl Definitions {
             return Ok(());
         }
         if new_name.is_some() && matches!(command.name, "select" | "multi" | "exec") {
-            return Err(
-                "this command cannot be renamed, because nodes send it to each other".into()
-            );
+            let reason = "this command cannot be renamed, because nodes send it to each other";
+            return Err(reason.into());
         }
 
         let conflicts =

@@ -2,7 +2,7 @@
 
 use strandline_redis::session::NotifyFlags;
 
-use super::{Target, backup_url, rate_limits};
+use super::{Rates, Target, backup_url};
 
 /// The values that a setting accepts.
 #[derive(Clone, Copy, Debug)]
@@ -69,11 +69,9 @@ impl Kind {
                 .ok_or_else(|| "argument must be a time such as 90s, 15m, 6h or 1d".into()),
             Kind::BackupUrl if value.is_empty() => Ok(String::new()),
             Kind::BackupUrl => backup_url::check(value).map(|()| value.to_owned()),
-            Kind::RateLimits => {
-                rate_limits::parse(value).map(|_| value.to_owned()).ok_or_else(|| {
-                    "expected NAME=COMMANDS[/BYTES] once for each name, as in 'app=1000/5mb'".into()
-                })
-            }
+            Kind::RateLimits => parse_rates(value).map(|_| value.to_owned()).ok_or_else(|| {
+                "expected NAME=COMMANDS[/BYTES] once for each name, as in 'app=1000/5mb'".into()
+            }),
             Kind::Mode => match u32::from_str_radix(value, 8) {
                 Ok(mode @ ..=0o777) => Ok(format!("{mode:o}")),
                 _ => Err("argument must be octal permission bits, such as 770".into()),
@@ -120,6 +118,20 @@ pub(super) fn parse_interval(value: &str) -> Option<std::time::Duration> {
     (1..=366 * 24 * 3600).contains(&interval.as_secs()).then_some(interval)
 }
 
+/// Returns `None` unless each entry is `NAME=COMMANDS[/BYTES]` with a name of its own.
+pub(super) fn parse_rates(text: &str) -> Option<Rates> {
+    let mut limits = Rates::new();
+    for entry in text.split_whitespace() {
+        let (name, rates) = entry.rsplit_once('=').filter(|(name, _)| !name.is_empty())?;
+        let (commands, bytes) = rates.split_once('/').unwrap_or((rates, "0"));
+        let rates = [commands.parse().ok()?, parse_bytes(bytes)?.unsigned_abs()];
+        if limits.insert(name.to_owned(), rates).is_some() {
+            return None;
+        }
+    }
+    Some(limits)
+}
+
 pub(super) fn parse_bytes(value: &str) -> Option<i64> {
     let value = value.to_ascii_lowercase();
     let digits = value.trim_end_matches(|character: char| character.is_ascii_alphabetic());
@@ -147,6 +159,14 @@ mod tests {
         assert_eq!(normal("100%"), Some("100%".into()));
         for value in ["101%", "200%", "%", "-1%", "x"] {
             assert_eq!(normal(value), None, "{value}");
+        }
+    }
+
+    #[test]
+    fn malformed_rate_limits_are_refused() {
+        assert_eq!(parse_rates("app=1000/5mb 0=0/1k a=b=7").unwrap().len(), 3);
+        for text in ["app", "=5", "app=", "app=x", "app=1/", "app=-1", "app=1/2/3", "a=1 a=2"] {
+            assert!(parse_rates(text).is_none(), "{text}");
         }
     }
 

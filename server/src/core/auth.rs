@@ -335,8 +335,7 @@ impl Users {
         let same = |old: &Denial| (old.reason, &*old.object, &*old.user) == (reason, object, user);
         let earlier = log.iter().position(same).and_then(|index| log.remove(index));
         let count = earlier.map_or(1, |earlier| earlier.count + 1);
-        let object = object.to_vec();
-        let user = user.to_vec();
+        let [object, user] = [object, user].map(<[u8]>::to_vec);
         let time_ms = clock::now_ms();
         log.push_front(Denial { count, reason, object, user, client, time_ms });
         log.truncate(len_max);

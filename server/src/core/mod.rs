@@ -228,7 +228,7 @@ impl Core {
             clients: Clients::default(),
             client_memory: Arc::default(),
             peers: Peers::default(),
-            stats: Stats::default(),
+            stats: Stats::new(),
             events: Events::default(),
             pause: Pause::default(),
             in_flight: Semaphore::new(permits),
@@ -510,11 +510,8 @@ impl Core {
         if (1..=microseconds / 1000).contains(&self.live.spike_ms.load(Ordering::Relaxed)) {
             let event =
                 if COMMANDS[place].flags.contains(&"fast") { "fast-command" } else { "command" };
-            self.stats
-                .spikes()
-                .entry(event)
-                .or_default()
-                .record(clock::now_ms() / 1000, microseconds / 1000);
+            let mut spikes = self.stats.spikes();
+            spikes.entry(event).or_default().record(clock::now_ms() / 1000, microseconds / 1000);
         }
         let slower_than_us = self.live.slower_than_us.load(Ordering::Relaxed);
         if !u64::try_from(slower_than_us).is_ok_and(|limit| microseconds >= limit)
@@ -526,14 +523,13 @@ impl Core {
             Sender::Client(id) | Sender::Waiter(Some(id)) => self.clients.get(id),
             Sender::Peer | Sender::Script | Sender::Waiter(None) => None,
         };
+        let address = client.as_ref().map(|client| client.address.to_string());
         let command = SlowCommand {
             id: 0,
             time_s: clock::now_ms() / 1000,
             microseconds,
             arguments: SlowLog::keep(args.from(0)),
-            address: client
-                .as_ref()
-                .map_or_else(|| "?:0".into(), |client| client.address.to_string()),
+            address: address.unwrap_or_else(|| "?:0".into()),
             name: client.map(|client| client.identity().name.clone()).unwrap_or_default(),
         };
         self.stats.slow_commands.fetch_add(1, Ordering::Relaxed);

@@ -10,7 +10,8 @@ use crate::clients::{Context, Next, Result, error};
 /// `SYNC` and `PSYNC id offset [SLOTS first last ...]`. Both always start with a snapshot. The id
 /// of an export is `after:` followed by the positions of its copy.
 pub(crate) fn sync(_: &mut Context<'_>, args: Args<'_>, _: &mut Reply<'_>) -> Result {
-    let slot = |at| text(args, at).parse().ok().filter(|slot: &u16| *slot < SLOT_COUNT);
+    let number = |at| str::from_utf8(args.get(at)?).ok()?.parse::<u16>().ok();
+    let slot = |at| number(at).filter(|slot| *slot < SLOT_COUNT);
     let range = |at| Some(slot(at)?..=slot(at + 1)?).filter(|range| !range.is_empty());
     let slots = match args.len() {
         ..=3 => None,
@@ -39,8 +40,4 @@ pub(crate) fn replconf(_: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_
     }
     reply.ok();
     Ok(Next::Continue)
-}
-
-fn text(args: Args<'_>, at: usize) -> String {
-    String::from_utf8_lossy(args.get(at).unwrap_or_default()).into_owned()
 }

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use strandline_node::clock;
 use strandline_redis::feed::{Feed, FeedError, write_command};
-use strandline_redis::resp::{Limits, Parsed, Parser, parse_unsigned};
+use strandline_redis::resp::{Args, Limits, Parsed, Parser, parse_unsigned};
 use strandline_replication::cluster::SlotSet;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{Semaphore, mpsc};
@@ -50,6 +50,8 @@ const APPLIED_WITHIN: Duration = Duration::from_secs(3);
 /// The bytes that are handed from the reading thread to the connection at a time.
 const PIECE_LEN: usize = 256 << 10;
 
+const UNCONFIRMED: &str = "TRYAGAIN this node cannot confirm that its data is up to date";
+
 const PING: &[u8] = b"*1\r\n$4\r\nPING\r\n";
 const ACK: &[u8] = b"*3\r\n$8\r\nREPLCONF\r\n$3\r\nACK\r\n$1\r\n0\r\n";
 
@@ -71,13 +73,30 @@ impl Write for Pieces {
 /// The requests of the receiver.
 #[derive(Default)]
 struct Requests {
-    bytes: Vec<u8>,
     has_acknowledged: bool,
     /// The offset that it has applied and the time of that report, once it is above 0.
     applied: Option<(u64, Instant)>,
     wants_acknowledgement: bool,
     /// The databases and names of the keys that it needs whole.
     missing: Vec<(usize, Vec<u8>)>,
+}
+
+impl Requests {
+    fn note(&mut self, args: Args<'_>) {
+        let number = args.get(2).and_then(parse_unsigned);
+        self.has_acknowledged |= args.is(1, "ack");
+        self.wants_acknowledgement |= args.is(1, "getack");
+
+        match number {
+            Some(offset) if args.is(1, "ack") && offset > self.applied.map_or(0, |last| last.0) => {
+                self.applied = Some((offset, Instant::now()));
+            }
+            Some(database) if args.is(1, "resend") && args.len() == 4 => {
+                self.missing.push((database as usize, args.at(3).to_vec()));
+            }
+            _ => {}
+        }
+    }
 }
 
 /// The feed of one group.
@@ -138,14 +157,13 @@ impl Exporter<'_> {
     /// Streams the keys of `slots`, or of an unsharded database, until the connection ends.
     async fn stream_rdb(&mut self, export: Export) -> Result<(), Ended> {
         let Export { is_psync, slots, copied } = export;
-        let opened = match STREAMS.try_acquire() {
-            Ok(permit) => {
-                self.open_sources(slots, copied.as_deref()).await.map(|opened| (permit, opened))
-            }
+        let permit = STREAMS.try_acquire();
+        let opened = match permit {
+            Ok(_) => self.open_sources(slots, copied.as_deref()).await,
             Err(_) => Err("TRYAGAIN too many exports are running on this node".to_owned()),
         };
-        let (_permit, sources) = match opened {
-            Ok(opened) => opened,
+        let sources = match opened {
+            Ok(sources) => sources,
             Err(text) => return Ok(self.socket.reply(|reply| reply.error(&text)).await?),
         };
 
@@ -204,11 +222,8 @@ impl Exporter<'_> {
             self.catch_up(&store).await?;
 
             // Including `slot` makes the feed fail if that has just left.
-            let open = store
-                .redis()
-                .slots
-                .ownership()
-                .map_or_else(SlotSet::all, |owned| owned.open.clone());
+            let ownership = store.redis().slots.ownership();
+            let open = ownership.map_or_else(SlotSet::all, |owned| owned.open.clone());
             let slots = left.intersection(&open).union(&SlotSet::range(slot..=slot));
             left = left.difference(&slots);
             sources.push(self.open_source(store, slots, copied).await?);
@@ -254,19 +269,16 @@ impl Exporter<'_> {
 
     /// Waits until `store` has every write that has been acknowledged. An error is the reply.
     async fn catch_up(&self, store: &Store) -> Result<(), String> {
-        match tokio::time::timeout(self.socket.core.write_timeout(), store.group().confirm_read())
-            .await
-        {
-            Ok(Ok(())) => Ok(()),
-            _ => Err("TRYAGAIN this node cannot confirm that its data is up to date".into()),
-        }
+        let is_current = store.catch_up(self.socket.core.write_timeout()).await;
+        is_current.then_some(()).ok_or_else(|| UNCONFIRMED.into())
     }
 
     async fn stream_changes(&mut self, mut sources: Vec<Source>) -> Result<(), Ended> {
+        let mut input = Vec::new();
         let mut requests = Requests::default();
         let mut pause = PAUSE_MIN;
         let mut pinged = Instant::now();
-        while self.receive_for(pause, &mut requests).await? {
+        while self.receive_for(pause, &mut input, &mut requests).await? {
             let missing = std::mem::take(&mut requests.missing);
             // A receiver finds the marker only at the end of what it has received.
             if !requests.has_acknowledged {
@@ -274,9 +286,8 @@ impl Exporter<'_> {
             }
             let must_acknowledge = std::mem::take(&mut requests.wants_acknowledgement);
             if must_acknowledge {
-                let stores: Vec<_> = sources.iter().map(|source| source.store.clone()).collect();
-                for store in stores {
-                    self.catch_up(&store).await?;
+                for source in &sources {
+                    self.catch_up(&source.store).await?;
                 }
             }
 
@@ -284,9 +295,9 @@ impl Exporter<'_> {
             let now_ms = sources[0].store.now_ms();
             let changes = move |sources: &mut [Source], out: &mut dyn Write| {
                 for source in sources {
-                    missing
-                        .iter()
-                        .try_for_each(|(number, key)| source.feed.resend(*number, key))?;
+                    for (number, key) in &missing {
+                        source.feed.resend(*number, key)?;
+                    }
                     source.write_changes(now_ms, out)?;
                 }
                 Ok(())
@@ -307,12 +318,12 @@ impl Exporter<'_> {
     async fn receive_for(
         &mut self,
         time: Duration,
+        bytes: &mut Vec<u8>,
         requests: &mut Requests,
     ) -> Result<bool, Ended> {
         let end = tokio::time::Instant::now() + time;
         while tokio::time::Instant::now() < end
-            && let Ok(read) =
-                tokio::time::timeout_at(end, self.socket.stream.read_buf(&mut requests.bytes)).await
+            && let Ok(read) = tokio::time::timeout_at(end, self.socket.stream.read_buf(bytes)).await
         {
             if !read.is_ok_and(|len| len > 0) {
                 return Ok(false);
@@ -324,30 +335,16 @@ impl Exporter<'_> {
 
             loop {
                 let mut parser = Parser::new();
-                let parsed = parser.parse(&requests.bytes, &Limits::AFTER_AUTH);
+                let parsed = parser.parse(bytes, &Limits::AFTER_AUTH);
                 let len = match parsed.map_err(|error| error.to_string())? {
                     Parsed::Incomplete => break,
                     Parsed::Nothing(len) => len,
                     Parsed::Request(len) => {
-                        let args = parser.args(&requests.bytes);
-                        requests.has_acknowledged |= args.is(1, "ack");
-                        if args.is(1, "ack")
-                            && let Some(offset) = args.get(2).and_then(parse_unsigned)
-                            && offset > requests.applied.map_or(0, |(before, _)| before)
-                        {
-                            requests.applied = Some((offset, Instant::now()));
-                        }
-                        requests.wants_acknowledgement |= args.is(1, "getack");
-                        if args.len() == 4
-                            && args.is(1, "resend")
-                            && let Some(database) = parse_unsigned(args.at(2))
-                        {
-                            requests.missing.push((database as usize, args.at(3).to_vec()));
-                        }
+                        requests.note(parser.args(bytes));
                         len
                     }
                 };
-                requests.bytes.drain(..len);
+                bytes.drain(..len);
             }
         }
 

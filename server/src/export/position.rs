@@ -34,7 +34,7 @@ pub(crate) struct Position {
 impl Position {
     /// Returns the position of a committed entry. Without `time_ms`, this reads the log.
     pub(crate) fn of(store: &Store, (index, time_ms): (Index, Option<u64>)) -> Position {
-        let origin = store.origin_of(index);
+        let origin = store.role().origin_of(store, index);
         let time_ms = time_ms.or_else(|| logged_time_ms(store, index));
         Position { group: store.id(), index, time_ms, origin: origin.unwrap_or_default() }
     }

@@ -23,34 +23,26 @@ use crate::core::stats::figures::{self, CLIENTS, COUNTERS, MEMORY};
 use crate::core::{Core, Store};
 use crate::monitor::state::Monitor;
 use crate::monitor::status::Snapshot;
-use Section::{Keyspace, OfClient, OfFeatures, OfServer};
 
 /// Writes one section.
-enum Section {
-    OfServer(fn(&Core, &mut String) -> std::fmt::Result),
-    /// This depends on the port or the database of the connection.
-    OfClient(fn(Audience<'_>, &mut String) -> std::fmt::Result),
-    /// This also describes features of the server.
-    OfFeatures(fn(&Monitor, Audience<'_>, &mut String) -> std::fmt::Result),
-    Keyspace,
-}
+type Section = fn(&Monitor, Audience<'_>, &mut String) -> std::fmt::Result;
 
 /// The sections in output order. The flag marks the sections shown by default.
 const SECTIONS: &[(&str, bool, Section)] = &[
-    ("server", true, OfClient(server)),
-    ("clients", true, OfClient(clients)),
-    ("memory", true, OfClient(memory)),
-    ("persistence", true, OfFeatures(persistence)),
-    ("stats", true, OfFeatures(stats)),
-    ("replication", true, OfFeatures(replication)),
-    ("cpu", true, OfServer(cpu)),
-    ("modules", true, OfServer(modules)),
-    ("commandstats", false, OfClient(commandstats)),
-    ("errorstats", true, OfServer(errorstats)),
-    ("strandline", true, OfFeatures(strandline)),
-    ("cluster", true, OfClient(cluster)),
-    ("sentinel", false, OfClient(crate::sentinel::info)),
-    ("keyspace", true, Keyspace),
+    ("Server", true, server),
+    ("Clients", true, clients),
+    ("Memory", true, memory),
+    ("Persistence", true, persistence),
+    ("Stats", true, stats),
+    ("Replication", true, |monitor, audience, out| roles::info(&monitor.replicaof, audience, out)),
+    ("CPU", true, cpu),
+    ("Modules", true, |_, _, _| Ok(())),
+    ("Commandstats", false, commandstats),
+    ("Errorstats", true, errorstats),
+    ("Strandline", true, strandline),
+    ("Cluster", true, cluster),
+    ("Sentinel", false, |_, audience, out| crate::sentinel::info(audience, out)),
+    ("Keyspace", true, keyspace),
 ];
 
 /// The sections for which the forward port asks the other nodes.
@@ -67,7 +59,7 @@ pub(crate) fn info(
     if context.state.proxy.is_some() && SECTIONS_OF_ALL_NODES.iter().any(covers_all_nodes) {
         return Ok(Next::Cluster(strandline_redis::session::OwnedArgs::new(args.from(0))));
     }
-    reply.verbatim(&info_text(monitor, Audience::of(context), args, None));
+    reply.verbatim(&info_text(monitor, Audience::of(context), args));
     Ok(Next::Continue)
 }
 
@@ -81,8 +73,8 @@ pub(crate) async fn info_of_all_nodes(
     let database = context.state.route.database();
     let (keys, others) = peers::totals(context.core, database).await;
 
-    let audience = Audience { others: Some(&others), ..Audience::of(context) };
-    reply.verbatim(&info_text(monitor, audience, args, Some(&keys)));
+    let audience = Audience { others: Some(&others), keys: Some(&keys), ..Audience::of(context) };
+    reply.verbatim(&info_text(monitor, audience, args));
 }
 
 /// `STATUS`: asks the other nodes for their state, and replies with that of the cluster as JSON.
@@ -106,35 +98,18 @@ fn is_asked(args: Args<'_>, section: &str, is_default: bool) -> bool {
     asked("all") || asked("everything") || asked(section) || defaults && is_default
 }
 
-/// Returns the reply to `INFO`. `keys` replaces this node's numbers by those of the whole database.
-pub(crate) fn info_text(
-    monitor: &Monitor,
-    audience: Audience<'_>,
-    args: Args<'_>,
-    keys: Option<&[(u64, u64)]>,
-) -> String {
-    let mut text = String::new();
-    for (name, is_default, section) in SECTIONS {
-        if is_asked(args, name, *is_default) {
-            if !text.is_empty() {
-                text.push_str("\r\n");
-            }
-            let title = name[..1].to_uppercase() + &name[1..];
-            let title = if *name == "cpu" { "CPU" } else { &title };
-            // Writing to a string cannot fail.
-            let _ = write!(text, "# {title}\r\n");
-            let _ = match section {
-                OfServer(write) => write(audience.core, &mut text),
-                OfClient(write) => write(audience, &mut text),
-                OfFeatures(write) => write(monitor, audience, &mut text),
-                Keyspace => keyspace(audience, keys, &mut text),
-            };
-        }
-    }
-    text
+/// Returns the reply to `INFO`.
+pub(crate) fn info_text(monitor: &Monitor, audience: Audience<'_>, args: Args<'_>) -> String {
+    let asked = SECTIONS.iter().filter(|(title, is_default, _)| is_asked(args, title, *is_default));
+    let sections = asked.map(|(title, _, write)| {
+        let mut text = format!("# {title}\r\n");
+        write(monitor, audience, &mut text).expect("writing to a string cannot fail");
+        text
+    });
+    sections.collect::<Vec<_>>().join("\r\n")
 }
 
-fn server(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+fn server(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     let core = audience.core;
     let uptime_s = core.started.elapsed().as_secs();
     let port = if audience.is_forwarded {
@@ -157,7 +132,7 @@ fn server(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     write!(out, "io_threads_active:1\r\n")
 }
 
-fn clients(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+fn clients(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     for (name, value) in figures::added_up(CLIENTS, audience.core, audience.others) {
         write!(out, "{name}:{value}\r\n")?;
     }
@@ -166,7 +141,7 @@ fn clients(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     write!(out, "client_recent_max_output_buffer:{}\r\n", unsent.max().unwrap_or(0))
 }
 
-fn memory(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+fn memory(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     write!(out, "number_of_cached_scripts:{}\r\n", audience.core.scripts.cached_count())?;
     for (name, bytes) in figures::added_up(MEMORY, audience.core, audience.others) {
         write!(out, "{name}:{bytes}\r\n{name}_human:{}M\r\n", bytes >> 20)?;
@@ -212,11 +187,8 @@ fn backups(backups: &Backups, out: &mut String) -> std::fmt::Result {
         status.unwrap_or_default();
     let result = if error.is_some() { "err" } else { "ok" };
     let error = error.unwrap_or_default().replace(['\r', '\n'], " ");
-    write!(
-        out,
-        "backup_archived_time:{}\r\nbackup_last_error:{error}\r\n",
-        last_archive_ms / 1000
-    )?;
+    write!(out, "backup_archived_time:{}\r\n", last_archive_ms / 1000)?;
+    write!(out, "backup_last_error:{error}\r\n")?;
     write!(out, "rdb_bgsave_in_progress:{}\r\n", u8::from(backups.is_job_running()))?;
     write!(out, "rdb_last_save_time:{}\r\n", last_backup_ms / 1000)?;
     write!(out, "rdb_last_bgsave_status:{result}\r\n")
@@ -226,19 +198,13 @@ fn backups(backups: &Backups, out: &mut String) -> std::fmt::Result {
 fn log(log: &strandline_wal::Stats, out: &mut String) -> std::fmt::Result {
     let sync_method = log.sync_method.map_or("none", strandline_disk::SyncMethod::name);
     let space = if log.space == Space::Full { "full" } else { "ok" };
-    write!(
-        out,
-        "wal_sync_method:{sync_method}\r\nlog_space:{space}\r\nlog_preallocated_segments:{}\r\n",
-        log.preallocated_segments
-    )?;
+    write!(out, "wal_sync_method:{sync_method}\r\nlog_space:{space}\r\n")?;
+    write!(out, "log_preallocated_segments:{}\r\n", log.preallocated_segments)?;
     write!(out, "log_segments:{}\r\nlog_depth:{}\r\n", log.segments_in_use, log.depth)?;
     write!(out, "log_depth_max_seen:{}\r\nlog_pending:{}\r\n", log.depth_max, log.pending_bytes)?;
     write!(out, "log_syncs:{}\r\nlog_groups:{}\r\n", log.syncs, log.groups)?;
-    write!(
-        out,
-        "log_groups_idle:{}\r\nlog_groups_size:{}\r\n",
-        log.submitted_idle, log.submitted_size
-    )?;
+    write!(out, "log_groups_idle:{}\r\n", log.submitted_idle)?;
+    write!(out, "log_groups_size:{}\r\n", log.submitted_size)?;
     write!(out, "log_groups_age:{}\r\nlog_rewrites:{}\r\n", log.submitted_age, log.rewrites)?;
     write!(out, "log_payload:{}\r\nlog_written:{}\r\n", log.payload_bytes, log.device_bytes)?;
     for (name, values) in [("sync_us", &log.sync_micros), ("group_bytes", &log.group_bytes)] {
@@ -257,11 +223,8 @@ fn stats(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fm
     }
     write!(out, "evicted_keys:0\r\n")?;
     let tracked = core.broker.tracking().counts();
-    write!(
-        out,
-        "tracking_total_keys:{}\r\ntracking_total_items:{}\r\n",
-        tracked.keys, tracked.items
-    )?;
+    write!(out, "tracking_total_keys:{}\r\n", tracked.keys)?;
+    write!(out, "tracking_total_items:{}\r\n", tracked.items)?;
     write!(out, "tracking_total_prefixes:{}\r\n", tracked.prefixes)?;
     monitor.replicaof.write_stats(&core.stats, out)?;
     let [channels, patterns, shards] = Topic::ALL.map(|topic| core.broker.name_count(topic));
@@ -269,12 +232,8 @@ fn stats(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fm
     write!(out, "pubsubshard_channels:{shards}\r\nlatest_fork_usec:0\r\n")
 }
 
-fn replication(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
-    roles::info(&monitor.replicaof, audience, out)
-}
-
 /// Writes the user and system CPU time in seconds.
-fn cpu(_: &Core, out: &mut String) -> std::fmt::Result {
+fn cpu(_: &Monitor, _: Audience<'_>, out: &mut String) -> std::fmt::Result {
     /// The unit of CPU times in `/proc`.
     const TICKS_PER_SECOND: u32 = 100;
     let text = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
@@ -287,11 +246,7 @@ fn cpu(_: &Core, out: &mut String) -> std::fmt::Result {
     write!(out, "used_cpu_sys_children:0.000000\r\nused_cpu_user_children:0.000000\r\n")
 }
 
-fn modules(_: &Core, _: &mut String) -> std::fmt::Result {
-    Ok(())
-}
-
-fn commandstats(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+fn commandstats(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     for (command, stats) in COMMANDS.iter().zip(&audience.core.stats.commands) {
         let [calls, nanoseconds, rejected, failed] =
             figures::of_command(command.name, stats, audience.others);
@@ -312,8 +267,8 @@ fn commandstats(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     Ok(())
 }
 
-fn errorstats(core: &Core, out: &mut String) -> std::fmt::Result {
-    let codes = core.stats.error_codes();
+fn errorstats(monitor: &Monitor, _: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    let codes = monitor.core.stats.error_codes();
     codes.iter().try_for_each(|(code, count)| write!(out, "errorstat_{code}:count={count}\r\n"))
 }
 
@@ -338,12 +293,8 @@ fn strandline(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> st
     let is_full = all.iter().any(|(_, wal)| wal.space == Space::Full);
 
     write!(out, "durability:{:?}\r\n", store.group().durability())?;
-    write!(
-        out,
-        "applied_index:{}\r\ndurable_index:{}\r\n",
-        store.db().applied(),
-        store.db().durable()
-    )?;
+    write!(out, "applied_index:{}\r\n", store.db().applied())?;
+    write!(out, "durable_index:{}\r\n", store.db().durable())?;
     let values = engine.values;
     write!(out, "stored_bytes:{stored_bytes}\r\n")?;
     write!(out, "value_files:{}\r\nvalue_file_bytes:{}\r\n", values.files, values.bytes)?;
@@ -355,20 +306,16 @@ fn strandline(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> st
     write!(out, "log_full:{}\r\nstopped:{stopped}\r\n", u8::from(is_full))
 }
 
-fn cluster(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+fn cluster(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     write!(out, "cluster_enabled:{}\r\n", u8::from(audience.sees_shards()))
 }
 
-fn keyspace(
-    audience: Audience<'_>,
-    whole: Option<&[(u64, u64)]>,
-    out: &mut String,
-) -> std::fmt::Result {
+fn keyspace(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     let stores = audience.core.serving(audience.database);
     for number in 0..DATABASE_COUNT {
         let parts = stores.iter().map(|store| store.redis().directory.get(number));
         let own = parts.fold((0, 0), |sum, part| (sum.0 + part.keys, sum.1 + part.expires));
-        let (keys, expires) = whole.map_or(own, |whole| whole[number]);
+        let (keys, expires) = audience.keys.map_or(own, |whole| whole[number]);
         if keys > 0 {
             write!(out, "db{number}:keys={keys},expires={expires},avg_ttl=0\r\n")?;
         }

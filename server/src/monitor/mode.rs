@@ -25,15 +25,12 @@ pub(super) fn current(monitor: &Monitor, snapshot: &Snapshot) -> (Mode, &'static
     let lacks_leader =
         own.replicas.iter().any(|replica| replica.leader.is_none() && replica.committed > 0);
     let lacks_primary = own.primary.as_ref().is_some_and(|link| link.state == "offline");
+    let is_shedding = monitor.overload.is_shedding();
     let is_congested =
         monitor.core.in_flight.available_permits() < monitor.core.permits as usize / 8;
 
     let causes = [
-        (
-            monitor.overload.is_shedding(),
-            Mode::Shedding,
-            "requests arrive faster than it can serve",
-        ),
+        (is_shedding, Mode::Shedding, "requests arrive faster than it can serve"),
         (is_draining, Mode::Draining, "its replicas are moving to other nodes"),
         (has_stopped, Mode::ReadOnly, "a storage error has stopped the log"),
         (is_full, Mode::ReadOnly, "the disk is full"),

@@ -119,11 +119,8 @@ impl Watcher {
 
     fn new_terms(&mut self, snapshot: &Snapshot) -> Vec<Event> {
         let node = snapshot.node_id;
-        let led = snapshot
-            .own()
-            .replicas
-            .iter()
-            .filter(|replica| replica.leader == Some(node) && replica.term > 0);
+        let replicas = snapshot.own().replicas.iter();
+        let led = replicas.filter(|replica| replica.leader == Some(node) && replica.term > 0);
         led.filter(|replica| self.terms.insert(replica.group, replica.term) != Some(replica.term))
             .map(|replica| Event::LeaderChanged { group: replica.group, node, term: replica.term })
             .collect()

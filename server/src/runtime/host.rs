@@ -85,15 +85,7 @@ impl Host for ServerHost {
         }
 
         let server = self.server.upgrade().ok_or(CommandError::other(SHUTTING_DOWN))?;
-
-        let audience = Audience {
-            core: &server,
-            database: &self.database,
-            is_tls: false,
-            is_forwarded: false,
-            others: None,
-        };
-        reply.verbatim(&info_text(&server.monitor, audience, args, None));
+        reply.verbatim(&info_text(&server.monitor, Audience::plain(&server, &self.database), args));
         Ok(())
     }
 

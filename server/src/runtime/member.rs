@@ -94,7 +94,7 @@ fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     crate::core::routing::peers::attach(&server.core, &node);
     crate::sentinel::attach(&server.core, &node);
     crate::cluster::moves::start(&server.cluster, &node);
-    crate::cluster::planner::start(&server.core)?;
+    crate::cluster::moves::start_planner(&server.core, &node)?;
     Ok(())
 }
 

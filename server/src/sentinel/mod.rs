@@ -81,14 +81,10 @@ impl View {
             };
 
             let (leader, term) = leader_of(node, &liveness, *group);
-            let placed = plan
-                .replicas
-                .iter()
-                .map(|placement| (NodeId::hosting(placement.replica), placement.is_witness));
-            let data_nodes = placed.clone().filter(|(_, is_witness)| !is_witness);
-            let data_nodes: Vec<_> = data_nodes.map(|(node, _)| node).collect();
+            let voters = plan.replicas.iter().map(|one| one.node()).collect();
+            let with_data = plan.replicas.iter().filter(|one| !one.is_witness);
+            let data_nodes: Vec<_> = with_data.map(|one| one.node()).collect();
             let leader = leader.filter(|leader| data_nodes.contains(leader));
-            let voters = placed.map(|(node, _)| node).collect();
             Master { name, group: *group, leader, term, data_nodes, voters }
         });
         let masters = masters.collect();

@@ -4,11 +4,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use strandline_engine::{EntryHeader, EntryKind};
-use strandline_redis::executor::OPCODE_RELEASE;
-use strandline_redis::request::{self, Envelope};
 
-use crate::core::Store;
+use crate::core::stores::{Store, release_request};
 
 /// How often and at what interval the end of a claim is proposed while the group refuses it.
 const RELEASE_ATTEMPTS_MAX: u32 = 6_000;
@@ -35,15 +32,6 @@ impl Claim {
         self.store.as_ptr() == Arc::as_ptr(store)
     }
 
-    /// Returns the request that ends it.
-    pub(crate) fn release_request(&self) -> Vec<u8> {
-        let envelope = Envelope { ticket: self.ticket, ..Envelope::internal(OPCODE_RELEASE) };
-        let header = EntryHeader::of_kind(EntryKind::COMMAND);
-        let mut bytes = Vec::new();
-        request::encode(&mut bytes, &header, envelope, std::iter::empty());
-        bytes
-    }
-
     /// Records that the executor no longer has it.
     pub(crate) fn forget(&self) {
         self.is_forgotten.store(true, Ordering::Relaxed);
@@ -56,7 +44,7 @@ impl Drop for Claim {
             return;
         }
         let store = self.store.clone();
-        let request = self.release_request();
+        let request = release_request(self.ticket);
         let propose = move || {
             let store = store.upgrade().filter(|store| !store.group().is_closed())?;
             Some(store.group().propose(&request))

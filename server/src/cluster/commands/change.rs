@@ -15,6 +15,7 @@ use super::{Result, change_map, coded_error, error, member, named_node, slot, te
 use crate::clients::Context;
 use crate::cluster::state::membership_file::Membership;
 use crate::cluster::state::{ClusterState, Forming};
+use crate::config::Target;
 use crate::core::{Core, Store};
 
 /// How long a command waits for the groups to follow a change that is already in the map.
@@ -192,19 +193,13 @@ async fn meet(cluster: &ClusterState, args: Args<'_>) -> Result {
     let peer_port = if args.len() == 5 { Some(port(4, "bus")?) } else { default };
     let peer_port = peer_port.ok_or_else(|| error("give the node's peer port after its port"))?;
 
-    let host = text(args, 2);
-    let address = if host.contains(':') {
-        format!("[{host}]:{peer_port}")
-    } else {
-        format!("{host}:{peer_port}")
-    };
+    let address = Target { host: text(args, 2), port: peer_port }.to_string();
     let name = join_by(cluster, move |joining| joining.meet(&address)).await?;
 
     let knows = || cluster.core.routing().map().is_some_and(|map| map.node_named(&name).is_some());
     if !wait_until(&cluster.core, SETTLE_MAX, knows).await {
-        return Err(error(
-            "the node has joined, but this one has not received the new cluster map",
-        ));
+        let reason = "the node has joined, but this one has not received the new cluster map";
+        return Err(error(reason));
     }
     settle(&cluster.core, DEFAULT_DATABASE).await;
     Ok(())
@@ -242,10 +237,8 @@ async fn add_slots(cluster: &ClusterState, context: &Context<'_>, slots: SlotSet
         }
     } else {
         let (node, map) = member(&cluster.core)?;
-        refuse_busy(
-            &slots,
-            &map.databases.get(database).map(|entry| entry.slots.assigned()).unwrap_or_default(),
-        )?;
+        let assigned = map.databases.get(database).map(|entry| entry.slots.assigned());
+        refuse_busy(&slots, &assigned.unwrap_or_default())?;
         give_slots(node, database, node.id(), slots).await?;
     }
     settle(&cluster.core, database).await;
@@ -303,10 +296,8 @@ async fn forget(cluster: &ClusterState, args: Args<'_>) -> Result {
         Ok(id) => id,
         Err(unknown) => {
             let is_forgotten = || cluster.hints().forgotten.contains(&text(args, 2));
-            return wait_until(&cluster.core, LAG_MAX, is_forgotten)
-                .await
-                .then_some(())
-                .ok_or(unknown);
+            let is_forgotten = wait_until(&cluster.core, LAG_MAX, is_forgotten).await;
+            return is_forgotten.then_some(()).ok_or(unknown);
         }
     };
 
@@ -319,11 +310,11 @@ async fn forget(cluster: &ClusterState, args: Args<'_>) -> Result {
         |plan: &GroupPlan| plan.replicas.iter().any(|one| one.node() != id && !one.is_witness);
     for (group, _) in map.placements_on(id) {
         let plan = &map.groups[&group];
-        if !others(plan) && !map.databases[&plan.database].slots.slots_of(group).is_empty() {
+        let database = &plan.database;
+        let slots = map.databases[database].slots.slots_of(group);
+        if !others(plan) && !slots.is_empty() {
             return Err(error(format!(
-                "the node holds the last copy of slots {} of database {}; move them first",
-                map.databases[&plan.database].slots.slots_of(group),
-                plan.database
+                "the node holds the last copy of slots {slots} of database {database}; move them first"
             )));
         }
     }
@@ -370,25 +361,22 @@ async fn reset(cluster: &ClusterState, is_hard: bool) -> Result {
     if is_member && !has_left() {
         let (_, map) = member(&cluster.core)?;
         if map.nodes.len() > 1 {
-            return Err(error(
-                "this node is still a member; send CLUSTER FORGET to another node first",
-            ));
+            let reason = "this node is still a member; send CLUSTER FORGET to another node first";
+            return Err(error(reason));
         }
         // A write that was acknowledged after the check below would be erased.
         let all = cluster.core.in_flight.acquire_many(cluster.core.permits);
         let all = tokio::time::timeout(SETTLE_MAX, all).await.ok().and_then(|all| all.ok());
         all_permits = Some(all.ok_or_else(|| error("writes are in progress; try again"))?);
         for store in cluster.core.stores() {
-            let confirmed = tokio::time::timeout(SETTLE_MAX, store.group().confirm_read()).await;
-            if !matches!(confirmed, Ok(Ok(()))) || store.key_count() > 0 {
-                return Err(error(
-                    "CLUSTER RESET can't be called with master nodes containing keys",
-                ));
+            if !store.catch_up(SETTLE_MAX).await || store.key_count() > 0 {
+                let reason = "CLUSTER RESET can't be called with master nodes containing keys";
+                return Err(error(reason));
             }
         }
     }
-    let mut fresh = Membership::new();
-    fresh.is_resetting = is_member;
+
+    let mut fresh = Membership { is_resetting: is_member, ..Membership::new() };
     if !is_hard {
         fresh.name = saved.name;
     }

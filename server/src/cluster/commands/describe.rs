@@ -1,7 +1,6 @@
 //! The subcommands of `CLUSTER` that describe the nodes, the slots and their keys.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -199,10 +198,8 @@ impl Topology {
             bounds.for_each(|slot| reply.count(slot.into()));
             reply.bulk(b"nodes");
             reply.array(1 + self.replicas_of(master).count());
-            [master]
-                .into_iter()
-                .chain(self.replicas_of(master))
-                .for_each(|node| node.fields(reply));
+            master.fields(reply);
+            self.replicas_of(master).for_each(|node| node.fields(reply));
         }
     }
 }
@@ -227,15 +224,11 @@ impl Shown {
         let master = self.master.as_deref().unwrap_or("-");
         let (_, peer_port) = split_address(&self.entry.peer_address).unwrap_or_default();
         let link = if self.health == Health::Up { "connected" } else { "disconnected" };
-        let name = &self.entry.name;
+        let Shown { entry: NodeEntry { name, .. }, epoch, slots, .. } = self;
         let flags = flags.join(",");
-        let epoch = self.epoch;
-        let mut line =
-            format!("{name} {host}:{port}@{peer_port} {flags} {master} 0 0 {epoch} {link}");
-        if !self.slots.is_empty() {
-            write!(line, " {}", self.slots.to_string().replace(',', " ")).expect("it is a string");
-        }
-        line
+        let slots =
+            if slots.is_empty() { String::new() } else { format!(" {slots}").replace(',', " ") };
+        format!("{name} {host}:{port}@{peer_port} {flags} {master} 0 0 {epoch} {link}{slots}")
     }
 
     /// Writes the node's part of `CLUSTER SHARDS`.
@@ -269,10 +262,10 @@ async fn store_of(context: &Context<'_>, slot: u16) -> Result<Option<Arc<Store>>
     };
     let mut stores = context.core.serving(context.state.route.database()).into_iter();
     let Some(store) = stores.find(holds) else { return Ok(None) };
-    match tokio::time::timeout(context.core.write_timeout(), store.group().confirm_read()).await {
-        Ok(Ok(())) => Ok(Some(store)),
-        _ => Err(coded_error("CLUSTERDOWN the group of the slot has no majority")),
+    if !store.catch_up(context.core.write_timeout()).await {
+        return Err(coded_error("CLUSTERDOWN the group of the slot has no majority"));
     }
+    Ok(Some(store))
 }
 
 /// `CLUSTER COUNTKEYSINSLOT slot`

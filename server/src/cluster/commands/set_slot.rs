@@ -53,9 +53,8 @@ pub(super) async fn execute(cluster: &ClusterState, database: &str, args: Args<'
             clear_hints();
         }
         _ => {
-            return Err(error(
-                "Invalid CLUSTER SETSLOT action or number of arguments. Try CLUSTER HELP",
-            ));
+            let reason = "Invalid CLUSTER SETSLOT action or number of arguments. Try CLUSTER HELP";
+            return Err(error(reason));
         }
     }
     Ok(())
@@ -116,9 +115,8 @@ impl Assignment<'_> {
             |map: &ClusterMap| !is_overcommitted(&self.cluster.core, map, self.database, self.slot);
         let map = await_map(node, has_room).await?;
         if !self.is_assigned(&map) {
-            return Err(error(
-                "the move was cancelled or overtaken by another; repeat the command",
-            ));
+            let reason = "the move was cancelled or overtaken by another; repeat the command";
+            return Err(error(reason));
         }
         if self.promised_group(&map).is_some() {
             self.cluster.hints().promised_at = Some(Instant::now());
@@ -164,7 +162,7 @@ impl Assignment<'_> {
         }
         let group = map.own_group(database, to);
         let group = group.ok_or_else(|| error("the target has no group; try again"))?;
-        move_slots(&cluster.core, database, self.slots(), group).await.map_err(error)
+        move_slots(node, database, self.slots(), group).await.map_err(error)
     }
 
     /// Whether the slot is promised to the node, or is there and not promised to another.

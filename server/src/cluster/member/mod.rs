@@ -24,10 +24,10 @@ use strandline_node::cluster::{ChangeError, MapChange};
 use strandline_node::{Node, NodeId, NodeInfo, NodeList, TICK};
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
-use strandline_replication::{MemberRole, PeerStatus, Role, Status};
+use strandline_replication::{PeerStatus, Role, Status, Transfer};
 
 use crate::clients::{Context, Next, Result, coded_error, error};
-use crate::cluster::roles::peer_state;
+use crate::cluster::roles::{peer_state, recovery_status, role_name};
 
 /// `MEMBER`
 pub(crate) fn member(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
@@ -127,10 +127,8 @@ fn line(
     let peer_address = node.map_or("", |node| node.peer_address.as_str());
     let mut outgoing = status.membership.outgoing.iter();
     let is_leaving = outgoing.any(|replica| NodeId::hosting(*replica) == id);
-    let role = match status.membership.on_node(id).map(|member| member.role) {
-        Some(MemberRole::Voter) => "voter",
-        Some(MemberRole::Learner) => "learner",
-        Some(MemberRole::Witness) => "witness",
+    let role = match status.membership.on_node(id) {
+        Some(member) => role_name(member.role),
         None if is_leaving => "leaving",
         None => "none",
     };
@@ -148,26 +146,17 @@ fn line(
         let _ = write!(line, ",state={},matched={}", peer_state(peer), peer.matched);
         let _ = write!(line, ",lag_entries={},lag_bytes={}", peer.lag_entries, peer.lag_bytes);
         let _ = write!(line, ",lag_ms={lag_ms},state_corrupt={}", u8::from(peer.is_corrupt));
-        if let Some(transfer) = peer.sending {
-            let sent = transfer.bytes;
-            let all = transfer.bytes_total;
-            let _ = write!(line, ",snapshot_sent={sent},snapshot_bytes={all}");
+        if let Some(Transfer { bytes, bytes_total, .. }) = peer.sending {
+            let _ = write!(line, ",snapshot_sent={bytes},snapshot_bytes={bytes_total}");
         }
     }
 
     if id == NodeId::hosting(status.id) {
-        let _ = write!(
-            line,
-            ",recovery_status={}",
-            super::roles::recovery_status(status.recovery_status)
-        );
+        let _ = write!(line, ",recovery_status={}", recovery_status(status.recovery_status));
         let _ = write!(line, ",state_corrupt={}", u8::from(status.state_corruption.is_some()));
-        if let Some(transfer) = status.receiving {
-            let received = transfer.bytes;
-            let all = transfer.bytes_total;
-            let reused = transfer.bytes_reused;
-            let _ = write!(line, ",snapshot_received={received},snapshot_bytes={all}");
-            let _ = write!(line, ",snapshot_reused={reused}");
+        if let Some(Transfer { bytes, bytes_total, bytes_reused, .. }) = status.receiving {
+            let _ = write!(line, ",snapshot_received={bytes},snapshot_bytes={bytes_total}");
+            let _ = write!(line, ",snapshot_reused={bytes_reused}");
         }
     }
     line

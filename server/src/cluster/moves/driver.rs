@@ -31,8 +31,7 @@ pub(crate) fn start(cluster: &Arc<ClusterState>, node: &Node) {
 }
 
 fn is_responsible(store: &Store) -> bool {
-    let group = store.group();
-    store.redis().slots.ownership().is_some() && !group.is_closed() && group.status().is_leader
+    store.is_sharded() && !store.group().is_closed() && store.is_leader()
 }
 
 async fn supervise(weak: Weak<ClusterState>, mut leaders: watch::Receiver<Arc<Liveness>>) {
@@ -68,7 +67,7 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
         });
         let Ok((returned, action)) = stepped.await else { break };
         manager = returned;
-        weak.upgrade().inspect(|cluster| cluster.moves.report(store.id(), manager.progress()));
+        weak.upgrade().inspect(|cluster| cluster.report_move(store.id(), manager.progress()));
 
         match action {
             Ok(Action::Propose(group, entry)) => {
@@ -92,7 +91,7 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
         }
     }
 
-    weak.upgrade().inspect(|cluster| cluster.moves.report(store.id(), None));
+    weak.upgrade().inspect(|cluster| cluster.report_move(store.id(), None));
 }
 
 /// Records the end of a move in the map. Returns the intent of that move, if this has succeeded.

@@ -7,6 +7,8 @@
 pub(crate) mod command;
 mod driver;
 
+use std::sync::Arc;
+
 use strandline_node::{GroupId, Node};
 use strandline_replication::cluster::{
     ClusterMap, Database, MapChange, MoveIntent, SlotMove, SlotSet,
@@ -28,12 +30,11 @@ const PROMISED_BYTES_MAX: u64 = 4 << 20;
 ///
 /// The reason, without an error code, if the move could not be started or was cancelled.
 pub(crate) async fn move_slots(
-    core: &Core,
+    node: &Node,
     database: &str,
     slots: SlotSet,
     to: GroupId,
 ) -> Result<(), String> {
-    let node = node_of(core)?;
     let ids = start_moves(node, database, &slots, to).await?;
     let mut maps = node.watch_map();
     loop {
@@ -48,6 +49,18 @@ pub(crate) async fn move_slots(
         }
         maps.changed().await.map_err(|_| "the node is shutting down")?;
     }
+}
+
+/// Makes a node take part in automatic repair and balancing. Its planner gets the server's zone and
+/// the sizes of its slots.
+pub(crate) fn start_planner(core: &Arc<Core>, node: &Node) -> strandline_node::Result<()> {
+    let zone = core.config().zone.clone();
+    let core = Arc::downgrade(core);
+    node.start_planner(zone, move |group| {
+        let store = core.upgrade().and_then(|core| core.store(group));
+        let usages = store.map(|store| store.redis().slots.usages()).unwrap_or_default();
+        usages.into_iter().map(|(slot, usage)| (slot, usage.bytes)).collect()
+    })
 }
 
 /// Returns the promised moves of a database.
@@ -97,10 +110,6 @@ async fn start_moves(
 }
 
 const NO_MAP: &str = "this node has not received the cluster map yet";
-
-fn node_of(core: &Core) -> Result<&Node, String> {
-    core.node().ok_or_else(|| "this node is not part of a cluster".to_owned())
-}
 
 fn database_in<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Database, String> {
     map.databases.get(name).ok_or_else(|| format!("database {name} does not exist"))

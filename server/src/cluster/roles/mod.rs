@@ -12,7 +12,7 @@ use strandline_redis::commands::numbers;
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
 use strandline_replication::cluster::DEFAULT_DATABASE;
-use strandline_replication::{PeerState, PeerStatus, RecoveryStatus, Role};
+use strandline_replication::{MemberRole, PeerState, PeerStatus, RecoveryStatus, Role};
 
 use crate::clients::{Audience, Context, Next, Result, Wait, error};
 use crate::config::Target;
@@ -346,6 +346,15 @@ fn group_info(feature: &Replicaof, audience: Audience<'_>, out: &mut String) -> 
     write!(out, "stale_read_max_ms:{}\r\nstaleness_ms:{age_ms}\r\n", age_us_max / 1000)?;
     write!(out, "stale_reads:{}\r\nlease:{}\r\n", cluster.stale_reads, u8::from(status.has_lease))?;
     write!(out, "lease_reads:{}\r\n", status.lease_reads)
+}
+
+/// Returns a member's role in one word.
+pub(crate) fn role_name(role: MemberRole) -> &'static str {
+    match role {
+        MemberRole::Voter => "voter",
+        MemberRole::Learner => "learner",
+        MemberRole::Witness => "witness",
+    }
 }
 
 /// Returns a replica's recovery status in one word.

@@ -10,11 +10,11 @@ use strandline_disk::{Disk, RealDisk, SyncMethod, replace_file};
 use strandline_node::GroupId;
 use strandline_replication::cluster::{MAP_FILE, SlotSet};
 
+use crate::replicaof::store::state::random_id;
+
 /// The name of the file in the node's directory.
 pub(crate) const MEMBERSHIP_FILE: &str = "membership.json";
 const VERSION: u32 = 2;
-/// The number of random bytes in the name of a node.
-const NAME_LEN: usize = 20;
 
 /// The contents of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ pub(crate) struct Membership {
 impl Membership {
     /// Creates the state of a new node.
     pub(crate) fn new() -> Self {
-        let name = random_hex(NAME_LEN);
+        let name = format!("{:032x}{:08x}", random_id(), random_id() as u32);
         let slots = SlotSet::default();
         Self { version: VERSION, name, slots, epoch: 0, is_resetting: false }
     }
@@ -100,14 +100,6 @@ fn decode(bytes: &[u8]) -> io::Result<Membership> {
 fn unless_missing(result: io::Result<()>) -> io::Result<()> {
     result
         .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
-}
-
-/// Returns `len` unpredictable bytes in hexadecimal.
-fn random_hex(len: usize) -> String {
-    let mut bytes = vec![0; len];
-    rustix::rand::getrandom(&mut bytes[..], rustix::rand::GetRandomFlags::empty())
-        .expect("a short request for random bytes does not fail");
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

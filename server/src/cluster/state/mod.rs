@@ -3,17 +3,19 @@
 mod forming;
 mod hints;
 pub(crate) mod membership_file;
-mod moves;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
+
+use strandline_node::GroupId;
+use strandline_redis::moves::Progress;
 
 use crate::core::Core;
 use crate::sync::lock;
 
 pub(crate) use forming::Forming;
 pub(crate) use hints::Hints;
-pub use moves::Moves;
 
 /// A server's state as a node of a cluster, apart from the map. A standalone server leaves it
 /// empty.
@@ -22,8 +24,8 @@ pub struct ClusterState {
     pub(crate) core: Arc<Core>,
     forming: Option<Forming>,
     hints: Mutex<Hints>,
-    /// The slot moves that this node is carrying out.
-    pub(crate) moves: Moves,
+    /// The id and the progress of each slot move that this node is carrying out, by its source.
+    moves: Mutex<BTreeMap<GroupId, (u64, Progress)>>,
     /// Whether the node's replicas have caught up since it started.
     pub(crate) has_caught_up: AtomicBool,
 }
@@ -34,7 +36,7 @@ impl ClusterState {
             core,
             forming,
             hints: Mutex::default(),
-            moves: Moves::default(),
+            moves: Mutex::default(),
             has_caught_up: AtomicBool::new(false),
         }
     }
@@ -42,6 +44,18 @@ impl ClusterState {
     /// Returns the state with which a server founds or joins its cluster, unless it is standalone.
     pub(crate) fn forming(&self) -> Option<&Forming> {
         self.forming.as_ref()
+    }
+
+    /// Returns the progress of each slot move, by its id.
+    pub(crate) fn move_progress(&self) -> BTreeMap<u64, Progress> {
+        lock(&self.moves).values().copied().collect()
+    }
+
+    pub(crate) fn report_move(&self, source: GroupId, progress: Option<(u64, Progress)>) {
+        match progress {
+            Some(progress) => lock(&self.moves).insert(source, progress),
+            None => lock(&self.moves).remove(&source),
+        };
     }
 
     /// Locks the state of the `CLUSTER` command.

@@ -79,7 +79,7 @@ async fn copies(writes: &[(Arc<Store>, LogId)]) -> Option<Copies> {
     let mut fewest = Copies { on_leader: true, replicas: usize::MAX };
     for (store, write) in writes {
         let copies = store.group().copies(*write).await?;
-        let replicas = copies.replicas + store.outside_copies(write.index);
+        let replicas = copies.replicas + store.role().copies_of(write.index);
         fewest.on_leader &= copies.on_leader;
         fewest.replicas = fewest.replicas.min(replicas);
     }

@@ -24,7 +24,7 @@ use crate::connection::proposal::ELECTION_PAUSE;
 use crate::connection::routing::moving_text;
 use crate::connection::{Connection, admission};
 use crate::core::CommandId;
-use crate::core::stores::admission_flags;
+use crate::core::stores::{admission_flags, release_request};
 use crate::proxy::{RECALL, encode_error, last_entry_id, last_entry_request};
 
 /// The interval at which a blocked client checks its permissions and the role of the node.
@@ -232,7 +232,7 @@ fn reason_to_withdraw(connection: &Connection, wait: &Wait, term: u64) -> Option
 /// Removes a wait from the executor. Returns true if the reply has arrived or never will.
 async fn withdraw(connection: &Connection, wait: &Wait) -> bool {
     let store = connection.state.route.store();
-    let request = wait.claim.release_request();
+    let request = release_request(wait.claim.ticket());
     let group = store.group();
     let is_stopping = connection.server.shutdown.is_asked();
     let patience = if is_stopping { LAST_WITHDRAWAL_MAX } else { connection.server.job_timeout() };

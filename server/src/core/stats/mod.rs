@@ -4,7 +4,6 @@ pub(crate) mod figures;
 pub mod histogram;
 pub mod latency;
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
@@ -47,7 +46,7 @@ impl CommandStats {
 }
 
 /// Counters since the start, or since `CONFIG RESETSTAT`.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Stats {
     /// Accepted connections.
     pub connections: AtomicU64,
@@ -88,33 +87,13 @@ pub struct Stats {
     spikes: Mutex<Spikes>,
 }
 
-impl Default for Stats {
-    fn default() -> Self {
-        Self {
-            connections: AtomicU64::new(0),
-            rejected_connections: AtomicU64::new(0),
-            evicted_clients: AtomicU64::new(0),
-            slow_commands: AtomicU64::new(0),
-            calls_per_second: AtomicU64::new(0),
-            hits: AtomicU64::new(0),
-            misses: AtomicU64::new(0),
-            input_bytes: AtomicU64::new(0),
-            output_bytes: AtomicU64::new(0),
-            expired_keys: AtomicU64::new(0),
-            full_syncs: AtomicU64::new(0),
-            partial_syncs: AtomicU64::new(0),
-            refused_syncs: AtomicU64::new(0),
-            errors: AtomicU64::new(0),
-            error_codes: Mutex::default(),
-            unknown_outcomes: AtomicU64::new(0),
-            commands: COMMANDS.iter().map(|_| CommandStats::default()).collect(),
-            slow: Mutex::default(),
-            spikes: Mutex::default(),
-        }
-    }
-}
-
 impl Stats {
+    /// Creates the counters, including those of each command.
+    pub(crate) fn new() -> Self {
+        let commands = COMMANDS.iter().map(|_| CommandStats::default()).collect();
+        Self { commands, ..Self::default() }
+    }
+
     /// Sets all counters to zero.
     pub fn reset(&self) {
         let counters = [
@@ -249,38 +228,25 @@ impl SlowLog {
         };
 
         let takes_url = matches!(name, "backup" | "config");
-        let kept: Vec<Cow<'_, [u8]>> = (all.into_iter().enumerate())
-            .map(|(at, word)| {
-                if at >= shown {
-                    Cow::Borrowed(&b"(redacted)"[..])
-                } else if takes_url {
-                    backup_url::redact(word)
-                } else {
-                    Cow::Borrowed(word)
-                }
-            })
-            .collect();
-        Self::shorten(kept.iter().map(|word| &word[..]))
-    }
-
-    /// Truncates the argument list and each argument.
-    pub fn shorten<'a>(arguments: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
-        let count = arguments.len();
+        let count = all.len();
         let kept = if count > SLOW_ARGUMENTS_MAX { SLOW_ARGUMENTS_MAX - 1 } else { count };
-        let mut short: Vec<Vec<u8>> = arguments
-            .take(kept)
-            .map(|argument| {
-                let rest = argument.len().saturating_sub(SLOW_ARGUMENT_LEN_MAX);
-                let mut bytes = argument[..argument.len() - rest].to_vec();
-                if rest > 0 {
-                    bytes.extend_from_slice(format!("... ({rest} more bytes)").as_bytes());
-                }
-                bytes
-            })
-            .collect();
-        if kept < count {
-            short.push(format!("... ({} more arguments)", count - kept).into_bytes());
+
+        let words = all.into_iter().take(kept).enumerate().map(|(at, word)| match word {
+            _ if at >= shown => b"(redacted)".to_vec(),
+            word if takes_url => shorten(&backup_url::redact(word)),
+            word => shorten(word),
+        });
+        let rest = (kept < count).then(|| format!("... ({} more arguments)", count - kept));
+        words.chain(rest.map(String::into_bytes)).collect()
+    }
+}
+
+/// Truncates one argument of a slow command.
+fn shorten(argument: &[u8]) -> Vec<u8> {
+    match argument.split_at_checked(SLOW_ARGUMENT_LEN_MAX) {
+        None | Some((_, [])) => argument.to_vec(),
+        Some((start, rest)) => {
+            [start, format!("... ({} more bytes)", rest.len()).as_bytes()].concat()
         }
-        short
     }
 }

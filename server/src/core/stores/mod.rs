@@ -13,6 +13,7 @@ use crate::sync::{read, write};
 
 pub(crate) use role::Role;
 pub use role::admission_flags;
+pub(crate) use store::release_request;
 pub use store::{Deletion, Store};
 
 /// One store for each group of which this node has a replica. A cluster node may have none.

@@ -35,10 +35,11 @@ pub(crate) trait Role: Debug + Send + Sync {
     /// Returns whether the store is a copy of that of another server.
     fn is_copy(&self) -> bool;
 
-    /// Returns the number of other servers that have made the entry at `index` durable.
+    /// Returns the number of servers outside the group that have made the entry at `index` durable.
     fn copies_of(&self, index: Index) -> usize;
 
-    /// Names the history to which the entry of `store` at `index` belongs.
+    /// Names the history to which the entry of `store` at `index` belongs: its timeline, or else
+    /// the cluster.
     fn origin_of(&self, store: &Store, index: Index) -> Option<String>;
 
     /// Returns whether other nodes may write to the backup archive of a store.

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use strandline_disk::{Disk, SyncMethod};
-use strandline_engine::{Db, EntryHeader, EntryKind, Index, View};
+use strandline_engine::{Db, EntryHeader, EntryKind, View};
 use strandline_node::{GroupHandle, GroupId, MemberRole};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::executor::OPCODE_RELEASE;
@@ -29,6 +29,15 @@ pub struct Deletion {
     pub size: u64,
     /// How long its oldest part has waited.
     pub age: Duration,
+}
+
+/// Returns the request that ends the wait or the watch with this ticket in the executor.
+pub(crate) fn release_request(ticket: u64) -> Vec<u8> {
+    let envelope = Envelope { ticket, ..Envelope::internal(OPCODE_RELEASE) };
+    let header = EntryHeader::of_kind(EntryKind::COMMAND);
+    let mut bytes = Vec::new();
+    request::encode(&mut bytes, &header, envelope, std::iter::empty());
+    bytes
 }
 
 /// The store of a standalone server, or a cluster node's replica of one group.
@@ -189,16 +198,6 @@ impl Store {
         &self.role
     }
 
-    /// Counts the copies of the entry at `index` on servers that are not members of the group.
-    pub(crate) fn outside_copies(&self, index: Index) -> usize {
-        self.role.copies_of(index)
-    }
-
-    /// Names the history to which the entry at `index` belongs: its timeline, or else the cluster.
-    pub(crate) fn origin_of(&self, index: Index) -> Option<String> {
-        self.role.origin_of(self, index)
-    }
-
     /// Whether this node leads the group and follows no other server.
     pub fn is_primary(&self) -> bool {
         self.role.admission_flags() & admission_flags::READ_ONLY == 0 && self.is_leader()
@@ -209,19 +208,17 @@ impl Store {
         self.role.may_clean_up(self)
     }
 
+    /// Waits until this replica has applied every write that has been acknowledged. Returns false
+    /// if that is not confirmed within `timeout`.
+    pub(crate) async fn catch_up(&self, timeout: Duration) -> bool {
+        matches!(tokio::time::timeout(timeout, self.group.confirm_read()).await, Ok(Ok(())))
+    }
+
     /// Waits until the requests that have reached the executor are complete. Returns false if that
     /// cannot be confirmed.
     pub async fn finish_writes(&self) -> bool {
         // Replies are released in order, and no wait has the ticket 0, so this changes nothing.
-        let header = EntryHeader::of_kind(EntryKind::COMMAND);
-        let mut bytes = Vec::new();
-        request::encode(
-            &mut bytes,
-            &header,
-            Envelope::internal(OPCODE_RELEASE),
-            std::iter::empty(),
-        );
-        self.group.propose(&bytes).outcome().await.is_ok()
+        self.group.propose(&release_request(0)).outcome().await.is_ok()
     }
 
     /// Proposes a housekeeping request and waits for it. Returns false if it was not executed, or

@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use strandline_node::{Node, NodeId, service};
-use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use super::NodeReport;
 use super::view::View;
@@ -85,23 +86,12 @@ pub(in crate::monitor) fn announce(monitor: &Monitor, record: Record) {
 
 /// Sends a request to every other node that is up, and returns the replies that arrive in time.
 async fn ask_all<T: DeserializeOwned>(monitor: &Monitor, request: &Request) -> BTreeMap<u64, T> {
-    let mut replies = BTreeMap::new();
-    let mut pending = JoinSet::new();
-    let Some(node) = monitor.core.node() else { return replies };
-    for peer in peers(node) {
-        let node = node.clone();
-        let request = encode(request);
-        pending.spawn(async move { (peer, node.request(peer, service::STATUS, request).await) });
-    }
-    let deadline = tokio::time::Instant::now() + ANSWER_MAX;
-    while let Ok(Some(outcome)) = tokio::time::timeout_at(deadline, pending.join_next()).await {
-        if let Ok((peer, Ok(bytes))) = outcome
-            && let Ok(reply) = serde_json::from_slice(&bytes)
-        {
-            replies.insert(peer.0, reply);
-        }
-    }
-    replies
+    let Some(node) = monitor.core.node() else { return BTreeMap::new() };
+    let replies = peers(node).into_iter().map(|peer| async move {
+        let reply = timeout(ANSWER_MAX, node.request(peer, service::STATUS, encode(request)));
+        Some((peer.0, serde_json::from_slice(&reply.await.ok()?.ok()?).ok()?))
+    });
+    join_all(replies).await.into_iter().flatten().collect()
 }
 
 fn peers(node: &Node) -> Vec<NodeId> {

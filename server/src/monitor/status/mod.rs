@@ -19,9 +19,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use strandline_node::{GroupId, NodeId, clock};
 use strandline_redis::moves::Progress;
-use strandline_replication::cluster::{
-    ClusterMap, CommitRule, GroupPlan, MoveIntent, Route, SlotSet,
-};
+use strandline_replication::cluster::{CommitRule, GroupPlan, MoveIntent, Route, SlotSet};
 
 use crate::core::events::{Event, Record};
 use crate::monitor::state::Monitor;
@@ -313,14 +311,13 @@ impl GroupStatus {
 
     /// Returns the number of replicas that have been filled and vote.
     pub fn copies(&self) -> usize {
-        self.members
-            .iter()
-            .filter(|member| member.role != "learner" && member.state != "missing")
-            .count()
+        let is_copy = |member: &&Member| member.role != "learner" && member.state != "missing";
+        self.members.iter().filter(is_copy).count()
     }
 
     fn of(id: GroupId, view: &View, reports: &BTreeMap<u64, NodeReport>) -> GroupStatus {
         let plan = &view.map.groups[&id];
+        let database = view.map.databases.get(&plan.database);
         let replicas =
             || reports.iter().filter_map(|(node, report)| Some((*node, report.replica(id.0)?)));
 
@@ -354,13 +351,9 @@ impl GroupStatus {
             is_commit_pending: plan.commit_changed_in.is_some(),
             is_changing_members: replicas().any(|(_, replica)| replica.is_changing_members),
             leadership,
-            slots: owned_slots(&view.map, id, plan),
+            slots: database.filter(|one| one.is_sharded).map(|one| ranges(&one.slots.slots_of(id))),
             keys: leader.map(|(_, replica)| replica.keys),
-            copies_wanted: view
-                .map
-                .databases
-                .get(&plan.database)
-                .map_or(0, |one| one.copies.into()),
+            copies_wanted: database.map_or(0, |database| database.copies.into()),
             members,
         }
     }
@@ -421,11 +414,6 @@ fn mark_learners(members: &mut [Member], replicas: &BTreeMap<u64, &ReplicaReport
     }
 }
 
-fn owned_slots(map: &ClusterMap, id: GroupId, plan: &GroupPlan) -> Option<Vec<[u16; 2]>> {
-    let database = map.databases.get(&plan.database).filter(|database| database.is_sharded)?;
-    Some(ranges(&database.slots.slots_of(id)))
-}
-
 fn ranges(slots: &SlotSet) -> Vec<[u16; 2]> {
     slots.ranges().map(|range| [*range.start(), *range.end()]).collect()
 }
@@ -433,6 +421,7 @@ fn ranges(slots: &SlotSet) -> Vec<[u16; 2]> {
 #[cfg(test)]
 mod tests {
     use strandline_node::NodeList;
+    use strandline_replication::cluster::ClusterMap;
 
     use super::*;
 

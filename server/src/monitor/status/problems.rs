@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use serde::Serialize;
 use strandline_replication::cluster::SLOT_COUNT;
 
-use super::{Member, NodeReport, NodeStatus, Snapshot};
+use super::{Backlog, Member, NodeReport, NodeStatus, Snapshot};
 use crate::core::events::{Event, Mode, Record, Severity};
 use crate::monitor::state::Monitor;
 
@@ -69,9 +69,7 @@ pub(in crate::monitor) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Pr
             let wanted = status.copies_wanted;
             events.push(Event::CopiesMissing { group, copies, wanted });
         }
-        for member in &status.members {
-            let node = member.node;
-            let lag_bytes = member.lag_bytes;
+        for member @ &Member { node, lag_bytes, .. } in &status.members {
             // A learner is expected to be behind, and a dead node has its own event.
             let is_expected =
                 member.role == "learner" || snapshot.node(node).is_none_or(|node| !node.is_up);
@@ -81,11 +79,10 @@ pub(in crate::monitor) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Pr
         }
     }
     // Only the node that takes the backups observes these.
-    events.extend(
-        open.into_iter().map(|record| record.event).filter(|event| {
-            matches!(event, Event::BackupFailed { .. } | Event::BackupOverdue { .. })
-        }),
-    );
+    let is_backup =
+        |event: &Event| matches!(event, Event::BackupFailed { .. } | Event::BackupOverdue { .. });
+    events.extend(open.into_iter().map(|record| record.event).filter(is_backup));
+
     events.sort_by_key(|event| std::cmp::Reverse(event.severity()));
     events.into_iter().map(Problem::from).collect()
 }
@@ -108,26 +105,19 @@ fn of_node(node: u64, report: &NodeReport, now_ms: u64, events: &mut Vec<Event>)
 
     for replica in &report.replicas {
         let group = replica.group;
+        let failure = replica.failure.clone();
         let corruption = replica.corruption.clone();
-        events.extend(replica.failure.clone().map(|reason| Event::StorageFailed {
-            group,
-            node,
-            reason,
-        }));
+        events.extend(failure.map(|reason| Event::StorageFailed { group, node, reason }));
         events.extend(corruption.map(|reason| Event::CorruptionFound { group, node, reason }));
     }
 
-    for backlog in report.backlogs.iter().filter(|backlog| backlog.is_stalled) {
-        let group = backlog.group;
-        let backlog = backlog.name.clone();
-        events.push(Event::BacklogStalled { group, node, backlog });
+    for Backlog { group, name, .. } in report.backlogs.iter().filter(|one| one.is_stalled) {
+        events.push(Event::BacklogStalled { group: *group, node, backlog: name.clone() });
     }
 
     if report.mode == Mode::Shedding {
-        let mode = report.mode;
-        let previous = Mode::Normal;
         let cause = report.mode_cause.clone();
-        events.push(Event::ModeChanged { node, mode, previous, cause });
+        events.push(Event::ModeChanged { node, mode: report.mode, previous: Mode::Normal, cause });
     }
 
     for certificate in &report.certificates {
@@ -210,9 +200,8 @@ fn transition(snapshot: &Snapshot) -> Option<String> {
     for group in &snapshot.groups {
         let is_away =
             |member: &&Member| member.state != "online" || member.is_in_sync == Some(false);
-        if let Some(member) = group.members.iter().find(is_away) {
+        if let Some(Member { node, .. }) = group.members.iter().find(is_away) {
             let group = group.id;
-            let node = member.node;
             return Some(format!("The leader of group {group} has not confirmed node {node}."));
         }
     }
@@ -243,19 +232,14 @@ impl Snapshot {
         let is_behind =
             self.cluster_id.is_some() && !monitor.cluster.has_caught_up.load(Ordering::Relaxed);
         let is_leaving = own.mode == Mode::Draining || monitor.core.shutdown.is_leaving();
+        let is_outside = is_leaving || self.absence.is_some();
 
         [
             ("storage", fails(is_broken, "a replica on this node has stopped or is corrupt")),
             ("leader", fails(!has_leader, "this node knows no leader")),
             ("data", fails(is_copying, "this node is copying its data or has lost its primary")),
             ("start", fails(is_behind, "this node has not caught up since it started")),
-            (
-                "membership",
-                fails(
-                    is_leaving || self.absence.is_some(),
-                    "this node is not a member, or is leaving",
-                ),
-            ),
+            ("membership", fails(is_outside, "this node is not a member, or is leaving")),
         ]
     }
 }

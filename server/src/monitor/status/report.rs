@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
-use strandline_node::{MemberRole, NodeId, PeerStatus, Status, TICK};
-use strandline_redis::encoding::databases::DATABASE_COUNT;
+use strandline_node::{NodeId, PeerStatus, Status, TICK};
 use strandline_redis::moves::Progress;
 use strandline_replication::{Participation, RecoveryStatus};
 use strandline_wal::Space;
 
-use crate::cluster::roles::peer_state;
+use crate::cluster::roles::{peer_state, role_name};
 use crate::core::Store;
 use crate::core::events::Mode;
 use crate::monitor::history::Sample;
@@ -156,7 +155,7 @@ impl NodeReport {
         };
         drop(observed);
 
-        report.moves = monitor.cluster.moves.progress();
+        report.moves = monitor.cluster.move_progress();
         report.clients = monitor.core.clients.count();
         report.memory_bytes = crate::core::stats::figures::resident_bytes();
         report.slow_commands = monitor.core.stats.slow_commands.load(Ordering::Relaxed);
@@ -185,14 +184,13 @@ impl ReplicaReport {
         let (engine, log) = store.db().stats();
         let finding = store.db().findings().first().map(ToString::to_string);
         let corruption = engine.compaction_error.clone().or(finding);
-        let directory = &store.redis().directory;
 
         let mut report = ReplicaReport {
             group: store.id().0,
             leader: status.leader.map(|node| node.0).or(status.is_leader.then_some(0)),
             committed: status.durable.0,
             applied: status.applied.0,
-            keys: (0..DATABASE_COUNT).map(|number| directory.get(number).keys).sum(),
+            keys: store.key_count(),
             stored_bytes: engine.stored_bytes() + log.live_bytes,
             is_disk_full: log.space == Space::Full,
             failure: store.group().failure().map(str::to_owned),
@@ -247,15 +245,10 @@ impl ReplicaReport {
 
 impl Member {
     fn of(peer: &PeerStatus, leader: u64) -> Member {
-        let role = match peer.role {
-            MemberRole::Voter => "voter",
-            MemberRole::Learner => "learner",
-            MemberRole::Witness => "witness",
-        };
         Member {
             node: NodeId::hosting(peer.id).0,
             replica: peer.id.0,
-            role: role.into(),
+            role: role_name(peer.role).into(),
             state: peer_state(peer).into(),
             matched: peer.matched.0,
             lag_entries: peer.lag_entries,
