@@ -9,6 +9,10 @@
 //! A sender numbers its messages for each node, and repeats the last number regularly. A node that
 //! finds a gap disconnects its subscribers, so that they know that they have missed something.
 //!
+//! A leader can be replaced before it has sent the messages of a committed entry. The numbers do
+//! not show that, so its successor announces the position of the last message that it has skipped
+//! as a follower. A node that has not reached this position disconnects its subscribers too.
+//!
 //! See `docs/format/joining.md` for the encoding.
 
 use std::collections::BTreeMap;
@@ -16,9 +20,10 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use strandline_node::clock::Randomness;
-use strandline_node::{Index, Node, NodeId, service};
+use strandline_node::{GroupId, Index, Node, NodeId, service};
 use strandline_redis::session::{Outlet, Topic};
 
+use super::state::ClusterState;
 use crate::core::{Core, Store};
 use crate::sync::lock;
 
@@ -36,20 +41,44 @@ const COUNT_INTERVAL: Duration = Duration::from_millis(200);
 type Count = [u64; 2];
 
 /// Sends a message to the subscribers on all nodes. Returns the number of those on this node.
-pub(crate) fn publish(core: &Core, database: &str, channel: &[u8], payload: &[u8]) -> usize {
-    send(core, &encode([0; 3], [database.as_bytes(), channel, payload]), false);
-    core.broker_of(database).publish(Topic::Channel, channel, payload)
+pub(crate) fn publish(
+    cluster: &ClusterState,
+    database: &str,
+    channel: &[u8],
+    payload: &[u8],
+) -> usize {
+    if let Some(node) = cluster.core.node() {
+        let message = encode([0; 3], [database.as_bytes(), channel, payload]);
+        lock(&cluster.relay).send(node, &message, false);
+    }
+    cluster.core.broker_of(database).publish(Topic::Channel, channel, payload)
 }
 
-fn send(core: &Core, message: &[u8], includes_own: bool) {
-    let Some((node, map)) = core.node().and_then(|node| Some((node, node.map()?))) else { return };
+/// The sending side of a node. Its lock keeps the messages in the order of their numbers.
+#[derive(Debug, Default)]
+pub(super) struct Sender {
+    counts: BTreeMap<NodeId, Count>,
+    /// The last logged message of each group that this node has left to another leader.
+    skipped: BTreeMap<GroupId, Position>,
+}
 
-    // The lock keeps the messages in the order of their numbers.
-    let mut counts = lock(&core.relayed);
-    for peer in map.nodes.keys().filter(|peer| includes_own || **peer != node.id()) {
-        let count = counts.entry(*peer).or_insert_with(|| [Randomness::new().draw(), 0]);
-        count[1] += 1;
-        notify(node, *peer, *count, message);
+impl Sender {
+    fn send(&mut self, node: &Node, message: &[u8], includes_own: bool) {
+        let Some(map) = node.map() else { return };
+
+        for peer in map.nodes.keys().filter(|peer| includes_own || **peer != node.id()) {
+            let count = self.counts.entry(*peer).or_insert_with(|| [Randomness::new().draw(), 0]);
+            count[1] += 1;
+            notify(node, *peer, *count, message);
+        }
+    }
+
+    /// Tells all nodes how far the earlier leaders of a group, which this node now leads, should
+    /// have got. It must precede this node's own messages, whose positions would hide a loss.
+    fn announce_skipped(&mut self, node: &Node, group: GroupId) {
+        if let Some(position) = self.skipped.remove(&group) {
+            self.send(node, &encode_announcement(position), true);
+        }
     }
 }
 
@@ -59,21 +88,26 @@ fn notify(node: &Node, peer: NodeId, count: Count, message: &[u8]) {
     node.notify(peer, service::PUBSUB, [header.as_flattened(), message].concat());
 }
 
-/// Reveals the loss of this node's last messages, which no later one would.
-async fn repeat_counts(core: Weak<Core>, node: Node) {
+/// Reveals the losses that no later message would: of this node's last messages, and of the last
+/// messages of the leaders that it has replaced.
+async fn reveal_losses(cluster: Weak<ClusterState>, node: Node) {
     loop {
         tokio::time::sleep(COUNT_INTERVAL).await;
-        let Some(core) = core.upgrade() else { return };
-        let counts = lock(&core.relayed);
-        counts.iter().for_each(|(peer, count)| notify(&node, *peer, *count, &[]));
+        let Some(cluster) = cluster.upgrade() else { return };
+        let mut led = cluster.core.stores();
+        led.retain(|store| store.is_leader());
+
+        let mut sender = lock(&cluster.relay);
+        led.iter().for_each(|store| sender.announce_skipped(&node, store.id()));
+        sender.counts.iter().for_each(|(peer, count)| notify(&node, *peer, *count, &[]));
     }
 }
 
 /// Starts to deliver the messages that arrive from other nodes.
-pub(crate) fn listen(core: &Arc<Core>, node: &Node) {
-    let core = Arc::downgrade(core);
-    node.spawn(repeat_counts(core.clone(), node.clone()));
+pub(crate) fn listen(cluster: &Arc<ClusterState>, node: &Node) {
+    node.spawn(reveal_losses(Arc::downgrade(cluster), node.clone()));
 
+    let core = Arc::downgrade(&cluster.core);
     let receiver = Mutex::new(Receiver::default());
     node.serve(service::PUBSUB, move |from, bytes| {
         if let Some(core) = core.upgrade() {
@@ -98,13 +132,18 @@ impl Receiver {
 
         let last = self.counts.insert(from, [run, count]).filter(|last| last[0] == run);
         let expected = last.map_or(0, |last| last[1]).saturating_add((!message.is_empty()).into());
+
+        // An announced message is new only to a node that has missed it.
+        let is_behind =
+            decode_announcement(message).is_some_and(|position| is_new(&mut self.newest, position));
+
         let message = decode(message);
         let is_in_order = message.is_none_or(|(position, ..)| is_new(&mut self.newest, position));
 
         // A late message that is not logged has no second sender, so to drop it is to lose it.
         let is_dropped =
             !is_in_order && message.is_some_and(|(position, ..)| position[2] == AFTER_ENTRY);
-        if count != expected || is_dropped {
+        if count != expected || is_behind || is_dropped {
             // The database of a lost message is not known.
             let sharded = core.brokers().into_iter().filter(|(name, _)| core.is_sharded(name));
             sharded.for_each(|(_, broker)| broker.cut_off());
@@ -125,25 +164,48 @@ fn is_new(newest: &mut BTreeMap<u64, Position>, position: Position) -> bool {
 }
 
 /// Returns the outlet through which a replica of a sharded database publishes.
-pub(crate) fn outlet(core: Weak<Core>, store: &Arc<Store>) -> Outlet {
+pub(crate) fn outlet(cluster: &Arc<ClusterState>, store: &Arc<Store>) -> Outlet {
     let group = store.id();
     let database = store.database().to_owned();
     let store = Arc::downgrade(store);
+
     let replica = store.clone();
+    let publisher = Arc::downgrade(cluster);
     let publish = move |index: Index, number: u64, channel: &[u8], payload: &[u8]| {
-        if let Some(core) = core.upgrade() {
-            let parts = [database.as_bytes(), channel, payload];
-            let position = match replica.upgrade().filter(|_| index == Index(0)) {
-                Some(store) => [group.0, store.group().committed_in_log().0, AFTER_ENTRY],
-                None => [group.0, index.0, number],
-            };
-            send(&core, &encode(position, parts), true);
+        let Some(cluster) = publisher.upgrade() else { return };
+        let Some(node) = cluster.core.node() else { return };
+        let position = match replica.upgrade().filter(|_| index == Index(0)) {
+            Some(store) => [group.0, store.group().committed_in_log().0, AFTER_ENTRY],
+            None => [group.0, index.0, number],
+        };
+        let message = encode(position, [database.as_bytes(), channel, payload]);
+
+        let mut sender = lock(&cluster.relay);
+        sender.announce_skipped(node, group);
+        sender.send(node, &message, true);
+    };
+
+    let cluster = Arc::downgrade(cluster);
+    let skip = move |index: Index, number: u64| {
+        if let Some(cluster) = cluster.upgrade() {
+            lock(&cluster.relay).skipped.insert(group, [group.0, index.0, number]);
         }
     };
+
     Outlet {
         is_leader: Box::new(move || store.upgrade().is_some_and(|store| store.is_leader())),
         publish: Box::new(publish),
+        skip: Box::new(skip),
     }
+}
+
+fn encode_announcement(position: Position) -> Vec<u8> {
+    position.map(u64::to_le_bytes).concat()
+}
+
+fn decode_announcement(message: &[u8]) -> Option<Position> {
+    let (&[group, index, number], []) = message.as_chunks() else { return None };
+    Some([group, index, number].map(u64::from_le_bytes))
 }
 
 fn encode(position: Position, [database, channel, payload]: [&[u8]; 3]) -> Vec<u8> {
@@ -167,7 +229,49 @@ fn decode(mut message: &[u8]) -> Option<(Position, &str, &[u8], &[u8])> {
 
 #[cfg(test)]
 mod tests {
+    use strandline_redis::session::Subscriber;
+
     use super::*;
+    use crate::fixture;
+
+    /// Returns whether a subscriber is cut off after its node has got these notifications, each
+    /// with the number of its sender. None is lost on the way.
+    fn is_cut_off_after(notifications: &[(u64, Vec<u8>)]) -> bool {
+        let core = fixture::core("cluster-enabled=yes");
+        let mut subscriber = Subscriber::new(core.broker.clone(), 1);
+        subscriber.subscribe(Topic::Channel, b"quiet");
+
+        let mut receiver = Receiver::default();
+        let mut counts = BTreeMap::new();
+        for (from, message) in notifications {
+            let count = counts.entry(from).or_insert(0);
+            *count += 1;
+            let header = [7, *count].map(u64::to_le_bytes);
+            receiver.receive(&core, NodeId(*from), &[header.as_flattened(), message].concat());
+        }
+        subscriber.is_cut_off()
+    }
+
+    #[test]
+    fn a_new_leader_cuts_off_only_the_subscribers_that_its_predecessor_has_left_out() {
+        let cases: [(&[Position], bool); 7] = [
+            (&[[1, 5, 0], [1, 5, 1]], false),
+            (&[[1, 5, 0], [1, 5, 1], [1, 5, AFTER_ENTRY]], false),
+            (&[[1, 5, 0], [1, 5, 1], [1, 6, 0]], false),
+            (&[[1, 5, 0]], true),
+            (&[[1, 4, AFTER_ENTRY]], true),
+            (&[[2, 9, 0]], true),
+            (&[], true),
+        ];
+        let message = |position| encode(position, [b"default", b"news", b""]);
+
+        for (sent, is_cut_off) in cases {
+            let mut notifications: Vec<_> = sent.iter().map(|sent| (1, message(*sent))).collect();
+            notifications.push((2, encode_announcement([1, 5, 1])));
+            notifications.push((2, message([1, 7, 0])));
+            assert_eq!(is_cut_off_after(&notifications), is_cut_off, "after {sent:?}");
+        }
+    }
 
     #[test]
     fn a_message_round_trips_and_a_truncated_one_is_ignored() {
@@ -196,5 +300,6 @@ mod tests {
         let numbers = [1_u64, 2, 3, 2, 4].map(u64::to_le_bytes).concat();
         let message = encode([1, 2, 3], [b"db", b"news", b"!"]);
         assert_eq!(message, [&numbers[..], b"dbnews!"].concat());
+        assert_eq!(encode_announcement([1, 2, 3]), numbers[..24]);
     }
 }

@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockReadGuard, Weak};
 use std::time::{Duration, Instant};
 
 use strandline_node::clock::{self, Randomness};
-use strandline_node::{GroupId, Joining, Node, NodeId};
+use strandline_node::{GroupId, Joining, Node};
 use strandline_redis::commands::table::COMMANDS;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
@@ -154,8 +154,6 @@ pub struct Core {
     pub broker: Arc<Broker>,
     /// The subscriptions in each of the other databases.
     brokers: Mutex<BTreeMap<String, Weak<Broker>>>,
-    /// For each node, a random id and the count of the messages of sharded databases sent to it.
-    pub(crate) relayed: Mutex<BTreeMap<NodeId, [u64; 2]>>,
     /// The current settings.
     config: RwLock<Config>,
     /// The frequently read settings.
@@ -213,7 +211,6 @@ impl Core {
         let core = Self {
             broker: redis.as_ref().map(|redis| redis.broker.clone()).unwrap_or_default(),
             brokers: Mutex::default(),
-            relayed: Mutex::default(),
             users: Users::new(redis),
             stores,
             role,

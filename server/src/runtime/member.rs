@@ -88,7 +88,7 @@ fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     }
     node.map().inspect(|map| take_users(server, &node, map));
     node.spawn(follow_map(Arc::downgrade(server), node.clone()));
-    relay::listen(&server.core, &node);
+    relay::listen(&server.cluster, &node);
     crate::cluster::lifecycle::watch(&server.cluster, &node);
     crate::clients::session::feeds::serve(&server.core, &node);
     crate::core::routing::peers::attach(&server.core, &node);
@@ -176,7 +176,7 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
         let store = Arc::new(store);
         if is_sharded {
             let outlet = &store.redis().outlet;
-            outlet.get_or_init(|| relay::outlet(Arc::downgrade(&server.core), &store));
+            outlet.get_or_init(|| relay::outlet(&server.cluster, &store));
         }
         server.add_store(store);
     };

@@ -405,6 +405,8 @@ pub struct Outlet {
     pub is_leader: Box<dyn Fn() -> bool + Send + Sync>,
     /// Sends a message to all nodes.
     pub publish: Box<Publish>,
+    /// Notes the index and the number of a logged message that this replica leaves to the leader.
+    pub skip: Box<dyn Fn(Index, u64) + Send + Sync>,
 }
 
 /// Takes an entry's index, the number of the message in that entry, its channel and its payload. The
@@ -425,6 +427,8 @@ impl Outlet {
                     broker.publish(*topic, channel, payload);
                 } else if is_leader {
                     (self.publish)(*index, number, channel, payload);
+                } else if *index != Index(0) {
+                    (self.skip)(*index, number);
                 }
             }
         }

@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-
 use crate::core::stores::{Store, release_request};
 
 /// How often and at what interval the end of a claim is proposed while the group refuses it.

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use strandline_node::GroupId;
 use strandline_redis::moves::Progress;
 
+use super::relay::Sender;
 use crate::core::Core;
 use crate::sync::lock;
 
@@ -26,6 +27,8 @@ pub struct ClusterState {
     hints: Mutex<Hints>,
     /// The id and the progress of each slot move that this node is carrying out, by its source.
     moves: Mutex<BTreeMap<GroupId, (u64, Progress)>>,
+    /// The messages of sharded databases that this node has sent or skipped.
+    pub(super) relay: Mutex<Sender>,
     /// Whether the node's replicas have caught up since it started.
     pub(crate) has_caught_up: AtomicBool,
 }
@@ -37,6 +40,7 @@ impl ClusterState {
             forming,
             hints: Mutex::default(),
             moves: Mutex::default(),
+            relay: Mutex::default(),
             has_caught_up: AtomicBool::new(false),
         }
     }

@@ -61,7 +61,7 @@ pub(in crate::connection) async fn execute_everywhere(connection: &mut Connectio
     let stores = connection.server.serving(database);
     let result = match (command.name, command.handler) {
         ("publish", _) => {
-            let own = relay::publish(&connection.server, database, args.at(1), args.at(2));
+            let own = relay::publish(&connection.server.cluster, database, args.at(1), args.at(2));
             let count = own + connection.state.remote_receivers(&connection.server, args);
             Ok(connection.encode_reply(|reply| reply.count(count)))
         }
