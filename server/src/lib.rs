@@ -35,10 +35,11 @@ pub mod core;
 pub mod error;
 mod export;
 #[cfg(test)]
-mod golden;
+mod fixture;
 pub mod monitor;
 pub mod net;
 pub mod proxy;
 pub mod replicaof;
 pub mod runtime;
 mod sentinel;
+mod sync;

@@ -26,8 +26,9 @@ use strandline_node::backup::{self, Archive, Archiver, Created, Error, Progress,
 use strandline_node::{GroupId, Node, NodeId, clock, service};
 use strandline_replication::cluster::Health;
 
-use crate::backup::state::{Backups, Reporters, SharedArchiver, Status, lock};
+use crate::backup::state::{Backups, Reporters, SharedArchiver, Status};
 use crate::core::events::Event;
+use crate::sync::lock;
 use job::Poll;
 
 pub(crate) use schedule::{review, stop};
@@ -107,11 +108,8 @@ fn candidates(node: &Node, group: GroupId) -> Vec<NodeId> {
     // archive nothing until it is rebuilt, and its log then cannot continue the archive.
     let mut copies: Vec<_> = copies.collect();
     copies.sort_by_key(|copy| copy.replica.generation());
-    copies
-        .into_iter()
-        .map(|copy| copy.node())
-        .filter(|id| liveness.health(*id) != Health::Down)
-        .collect()
+    let nodes = copies.into_iter().map(|copy| copy.node());
+    nodes.filter(|id| liveness.health(*id) != Health::Down).collect()
 }
 
 /// Returns the archiver in `slot`, after opening it if there is none.
@@ -307,7 +305,7 @@ fn record(
 mod tests {
     use super::*;
     use crate::backup::state::TaskState;
-    use crate::golden::assert_json;
+    use crate::fixture::assert_json;
 
     #[test]
     fn a_target_must_have_a_recent_backup_of_every_group() {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -12,6 +12,7 @@ use strandline_node::backup::{Archiver, Progress};
 use strandline_node::{GroupId, NodeId};
 
 use crate::core::{Core, Store};
+use crate::sync::lock;
 
 /// The state of a server's backups.
 #[derive(Debug)]
@@ -59,7 +60,7 @@ impl Backups {
 
     /// Whether `BGSAVE` or `BACKUP CREATE` is running on this node.
     pub fn is_job_running(&self) -> bool {
-        self.jobs.is_running()
+        lock(&self.jobs.jobs).iter().any(|(_, job)| !job.is_finished)
     }
 
     /// Discards the status, because `backup-to` has changed.
@@ -234,10 +235,6 @@ pub(crate) struct Task {
 }
 
 impl Jobs {
-    pub(crate) fn is_running(&self) -> bool {
-        lock(&self.jobs).iter().any(|(_, job)| !job.is_finished)
-    }
-
     pub(crate) fn cancel(&self) {
         lock(&self.tasks).values().for_each(|task| task.progress.cancel());
     }
@@ -270,10 +267,6 @@ impl Drop for Worker {
     fn drop(&mut self) {
         self.progress.cancel();
     }
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use strandline_redis::resp::Protocol;
 use super::session::Session;
 use crate::core::client::Client;
 use crate::core::routing::Route;
+use crate::core::routing::peers::KeyCounts;
 use crate::core::stats::figures::Figures;
 use crate::core::{Core, auth};
 use crate::proxy::Proxy;
@@ -51,8 +52,15 @@ pub(crate) struct ClientState {
 }
 
 impl ClientState {
+    /// Returns whether the client sees a Redis Cluster, and not what looks like a single server.
     pub(crate) fn shows_shards(&self) -> bool {
         self.route.is_sharded() && self.proxy.is_none()
+    }
+
+    /// Returns whether the client is between `MULTI` and `EXEC`, here or in its proxy.
+    pub(crate) fn is_in_transaction(&self) -> bool {
+        self.session.in_transaction()
+            || self.proxy.as_ref().is_some_and(|proxy| proxy.in_transaction())
     }
 
     /// Returns whether the reply to the current request must be dropped.
@@ -94,14 +102,9 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Returns whether the client sees a Redis Cluster, and not what looks like a single server.
-    pub(crate) fn shows_shards(&self) -> bool {
-        self.state.shows_shards()
-    }
-
     /// Returns whether the client sees a single server that consists of several nodes.
     pub(crate) fn covers_all_nodes(&self) -> bool {
-        !self.shows_shards() && self.core.routing().has_several_nodes()
+        !self.state.shows_shards() && self.core.routing().has_several_nodes()
     }
 
     /// Switches the connection to the named database.
@@ -159,20 +162,20 @@ pub(crate) struct Audience<'a> {
     pub(crate) is_forwarded: bool,
     /// The sums of the other nodes' figures, if they are to be added to those of this node.
     pub(crate) others: Option<&'a Figures>,
+    /// The numbers of keys in the whole database, if they are to replace those of this node.
+    pub(crate) keys: Option<&'a KeyCounts>,
 }
 
 impl<'a> Audience<'a> {
-    pub(crate) fn of(connection: &'a Context<'_>) -> Self {
-        let core = connection.core;
-        let route = &connection.state.route;
-        let is_forwarded = connection.state.proxy.is_some();
-        Self {
-            core,
-            database: route.database(),
-            is_tls: route.is_tls(),
-            is_forwarded,
-            others: None,
-        }
+    /// Describes a script, or a client of the ordinary port without TLS.
+    pub(crate) fn plain(core: &'a Core, database: &'a str) -> Self {
+        Self { core, database, is_tls: false, is_forwarded: false, others: None, keys: None }
+    }
+
+    pub(crate) fn of(context: &'a Context<'_>) -> Self {
+        let ClientState { route, proxy, .. } = &*context.state;
+        let plain = Self::plain(context.core, route.database());
+        Self { is_tls: route.is_tls(), is_forwarded: proxy.is_some(), ..plain }
     }
 
     pub(crate) fn sees_shards(&self) -> bool {

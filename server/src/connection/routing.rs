@@ -112,7 +112,7 @@ impl Connection {
             Err(Miss { text, .. }) => {
                 // A redirected `EXEC` ends its transaction, and the client needs the plain error.
                 if command.has(Trait::Commits) {
-                    self.state.session.discard(&self.client);
+                    self.state.session.end_transaction(&self.client);
                 }
                 // This is a subscription, and the clients of the proxy cannot follow.
                 let is_stranded = self.state.proxy.is_some() && text.starts_with("MOVED");
@@ -281,6 +281,11 @@ impl Connection {
             self.server.users.note_confirmed(store.redis());
         }
         result
+    }
+
+    /// Like [`confirm_read`](Self::confirm_read), unless a read needs no confirmation.
+    pub(super) async fn make_readable(&self) -> Result<(), String> {
+        if self.is_readable() { Ok(()) } else { self.confirm_read().await }
     }
 
     /// Whether a read needs no confirmation. After `READONLY`, a state of bounded age is enough.

@@ -21,12 +21,13 @@ pub use stores::{Store, Stores};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, Weak};
+use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockReadGuard, Weak};
 use std::time::{Duration, Instant};
 
 use strandline_node::clock::{self, Randomness};
-use strandline_node::{GroupId, Joining, Node, NodeId};
+use strandline_node::{GroupId, Joining, Node};
 use strandline_redis::commands::table::COMMANDS;
+use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
 use strandline_redis::session::Broker;
 use strandline_replication::cluster::DEFAULT_DATABASE;
@@ -44,6 +45,7 @@ use crate::core::shutdown::Shutdown;
 use crate::core::stats::{SlowCommand, SlowLog, Stats};
 use crate::core::stores::Role;
 use crate::net::addresses::{allows_open_access, is_reachable};
+use crate::sync::{lock, read, write};
 
 /// The bytes that one permit of [`Core::in_flight`] represents.
 pub const PERMIT_LEN: usize = 1024;
@@ -152,8 +154,6 @@ pub struct Core {
     pub broker: Arc<Broker>,
     /// The subscriptions in each of the other databases.
     brokers: Mutex<BTreeMap<String, Weak<Broker>>>,
-    /// For each node, a random id and the count of the messages of sharded databases sent to it.
-    pub(crate) relayed: Mutex<BTreeMap<NodeId, [u64; 2]>>,
     /// The current settings.
     config: RwLock<Config>,
     /// The frequently read settings.
@@ -175,9 +175,9 @@ pub struct Core {
     /// The state of `CLIENT PAUSE`.
     pub pause: Pause,
     /// Limits the bytes of uncompleted writes, in units of [`PERMIT_LEN`].
-    pub in_flight: Arc<Semaphore>,
+    pub in_flight: Semaphore,
     /// The total number of permits.
-    permits: usize,
+    pub(crate) permits: u32,
     /// Signals all threads to stop.
     pub shutdown: Shutdown,
     /// When the server started.
@@ -211,7 +211,6 @@ impl Core {
         let core = Self {
             broker: redis.as_ref().map(|redis| redis.broker.clone()).unwrap_or_default(),
             brokers: Mutex::default(),
-            relayed: Mutex::default(),
             users: Users::new(redis),
             stores,
             role,
@@ -226,11 +225,11 @@ impl Core {
             clients: Clients::default(),
             client_memory: Arc::default(),
             peers: Peers::default(),
-            stats: Stats::default(),
+            stats: Stats::new(),
             events: Events::default(),
             pause: Pause::default(),
-            in_flight: Arc::new(Semaphore::new(permits)),
-            permits,
+            in_flight: Semaphore::new(permits),
+            permits: u32::try_from(permits).unwrap_or(u32::MAX),
             shutdown: Shutdown::default(),
             started: Instant::now(),
             run_id: digits[..40].to_owned(),
@@ -289,7 +288,7 @@ impl Core {
     /// Returns the current cluster map together with the leaders of the groups.
     pub fn routing(&self) -> Arc<Routing> {
         let parts = self.node().and_then(|node| Some((node.map()?, node.liveness())));
-        let mut routing = self.routing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut routing = lock(&self.routing);
         if let Some((map, liveness)) =
             parts.filter(|(map, liveness)| !routing.is_from(map, liveness))
         {
@@ -349,7 +348,7 @@ impl Core {
         if database == DEFAULT_DATABASE {
             return self.broker.clone();
         }
-        let mut brokers = self.brokers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut brokers = lock(&self.brokers);
         brokers.retain(|_, broker| broker.strong_count() > 0);
         brokers.get(database).and_then(Weak::upgrade).unwrap_or_else(|| {
             let broker = Arc::<Broker>::default();
@@ -362,7 +361,7 @@ impl Core {
 
     /// Returns the subscriptions in each database that this node uses.
     pub(crate) fn brokers(&self) -> Vec<(String, Arc<Broker>)> {
-        let named = self.brokers.lock().unwrap_or_else(PoisonError::into_inner);
+        let named = lock(&self.brokers);
         let named =
             named.iter().filter_map(|(name, broker)| Some((name.clone(), broker.upgrade()?)));
         named.chain([(DEFAULT_DATABASE.to_owned(), self.broker.clone())]).collect()
@@ -370,18 +369,13 @@ impl Core {
 
     /// Returns the current `client-output-buffer-limit`.
     pub(crate) fn output_limits(&self) -> OutputLimits {
-        *self.live.output_limits.read().unwrap_or_else(PoisonError::into_inner)
+        *read(&self.live.output_limits)
     }
 
     fn limit_queues(&self, broker: &Broker) {
         let OutputLimits { pubsub, replica, .. } = self.output_limits();
         let len_max = |hard| if hard == 0 { usize::MAX } else { hard };
         broker.limit_queues(len_max(pubsub.hard), len_max(replica.hard));
-    }
-
-    /// Passes the submitted proposals of every store on to its log.
-    pub fn flush_stores(&self) {
-        self.stores.flush();
     }
 
     /// Returns the cluster node, or `None` if this server is not a member of a cluster.
@@ -407,11 +401,6 @@ impl Core {
         assert!(self.node.set(node).is_ok(), "a server joins only one cluster");
     }
 
-    /// Returns whether the data is a copy of that of another server, as opposed to a group's.
-    pub(crate) fn is_copy(&self) -> bool {
-        self.role.is_copy()
-    }
-
     /// Returns the commands that the role of the node currently forbids; see
     /// [`admission_flags`](crate::core::stores::admission_flags).
     pub fn admission_flags(&self) -> u8 {
@@ -420,7 +409,7 @@ impl Core {
 
     /// Returns the current settings. `CONFIG SET` waits for the guard, so do not keep it.
     pub fn config(&self) -> RwLockReadGuard<'_, Config> {
-        self.config.read().unwrap_or_else(PoisonError::into_inner)
+        read(&self.config)
     }
 
     /// Applies all changes of a `CONFIG SET`, or none. `accept` gets the current and the new
@@ -430,7 +419,7 @@ impl Core {
         changes: &[(String, String)],
         accept: impl FnOnce(&Config, &Config) -> Result<(), ConfigError>,
     ) -> Result<(), ConfigError> {
-        let mut current = self.config.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = write(&self.config);
         let changed = current.with_changes(changes)?;
         if changes.iter().any(|(name, _)| name.eq_ignore_ascii_case("requirepass")) {
             self.check_requirepass(&changed)?;
@@ -457,8 +446,7 @@ impl Core {
         live.tracked_keys_max.store(config.tracking_table_max_keys, Ordering::Relaxed);
         live.splits_mset.store(config.forward_split_mset, Ordering::Relaxed);
         live.stale_read_max_us.store(config.stale_read_max_ms * 1000, Ordering::Relaxed);
-        *live.output_limits.write().unwrap_or_else(PoisonError::into_inner) =
-            config.client_output_buffer_limit;
+        *write(&live.output_limits) = config.client_output_buffer_limit;
 
         self.client_memory.set_budget(config.bytes_of(config.maxmemory_clients));
         self.brokers().iter().for_each(|(_, broker)| self.limit_queues(broker));
@@ -519,11 +507,8 @@ impl Core {
         if (1..=microseconds / 1000).contains(&self.live.spike_ms.load(Ordering::Relaxed)) {
             let event =
                 if COMMANDS[place].flags.contains(&"fast") { "fast-command" } else { "command" };
-            self.stats
-                .spikes()
-                .entry(event)
-                .or_default()
-                .record(clock::now_ms() / 1000, microseconds / 1000);
+            let mut spikes = self.stats.spikes();
+            spikes.entry(event).or_default().record(clock::now_ms() / 1000, microseconds / 1000);
         }
         let slower_than_us = self.live.slower_than_us.load(Ordering::Relaxed);
         if !u64::try_from(slower_than_us).is_ok_and(|limit| microseconds >= limit)
@@ -535,29 +520,28 @@ impl Core {
             Sender::Client(id) | Sender::Waiter(Some(id)) => self.clients.get(id),
             Sender::Peer | Sender::Script | Sender::Waiter(None) => None,
         };
+        let address = client.as_ref().map(|client| client.address.to_string());
         let command = SlowCommand {
             id: 0,
             time_s: clock::now_ms() / 1000,
             microseconds,
             arguments: SlowLog::keep(args.from(0)),
-            address: client
-                .as_ref()
-                .map_or_else(|| "?:0".into(), |client| client.address.to_string()),
+            address: address.unwrap_or_else(|| "?:0".into()),
             name: client.map(|client| client.identity().name.clone()).unwrap_or_default(),
         };
         self.stats.slow_commands.fetch_add(1, Ordering::Relaxed);
         self.stats.slow().push(command, self.live.slow_len_max.load(Ordering::Relaxed));
     }
 
-    /// Logs a read error and returns the error reply for it.
-    pub fn read_failed(&self, error: &strandline_engine::Error) -> String {
-        self.role.report_read_failure(error);
-        format!("ERR the store cannot be read: {error}")
-    }
-
-    /// Returns the total number of in-flight permits.
-    pub fn permits(&self) -> usize {
-        self.permits
+    /// Returns the error that the client gets for a failed command. A read error is logged too.
+    pub(crate) fn error_of(&self, failure: Failure) -> CommandError {
+        match failure {
+            Failure::Refused(error) => error,
+            Failure::Store(error) => {
+                self.role.report_read_failure(&error);
+                CommandError::Other(format!("ERR the store cannot be read: {error}").into())
+            }
+        }
     }
 
     /// Returns the time after which a write's outcome is reported as unknown.
@@ -588,11 +572,11 @@ impl Core {
 
     /// Records the listening addresses.
     pub fn set_addresses(&self, addresses: Vec<SocketAddr>) {
-        *self.addresses.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
+        *lock(&self.addresses) = addresses;
     }
 
     /// Returns the listening addresses.
     pub fn addresses(&self) -> Vec<SocketAddr> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.addresses).clone()
     }
 }

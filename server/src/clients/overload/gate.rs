@@ -12,6 +12,7 @@ use std::time::Duration;
 use super::Overload;
 use super::rate_limit::Limit;
 use super::shedder::{OVERLOAD_FACTOR, Round, STANDING_US};
+use crate::sync::lock;
 
 /// The longest that a rate limit delays a command. Beyond that, the command is rejected.
 const DELAY_MAX_US: u64 = 50_000;
@@ -202,7 +203,7 @@ impl Gate {
             != (version, user, named_database, database)
         {
             let name = named_database.map_or_else(|| database.to_string(), str::to_owned);
-            let limits = self.overload.limits().limits.find(user, &name);
+            let limits = lock(&self.overload.limits).limits.find(user, &name);
             let user = user.to_owned();
             let named_database = named_database.map(str::to_owned);
             self.cached = CachedLimits { version, user, named_database, database, limits };
@@ -322,14 +323,13 @@ impl Drop for Gate {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Config, Origin};
+    use crate::fixture::config;
 
     const APP: Account<'_> = Account { user: "app", named_database: None, database: 0 };
 
     fn gates(count: u64, user_limits: &str) -> Vec<Gate> {
-        let (overload, mut config) = (Arc::new(Overload::default()), Config::default());
-        config.set("user-rate-limits", user_limits, Origin::Command).unwrap();
-        overload.configure(&config);
+        let overload = Arc::new(Overload::default());
+        overload.configure(&config(&format!("user-rate-limits={user_limits}")));
         (0..count).map(|client| Gate::new(overload.clone(), client)).collect()
     }
 

@@ -3,16 +3,20 @@
 mod forming;
 mod hints;
 pub(crate) mod membership_file;
-mod moves;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use strandline_node::GroupId;
+use strandline_redis::moves::Progress;
+
+use super::relay::Sender;
 use crate::core::Core;
+use crate::sync::lock;
 
 pub(crate) use forming::Forming;
 pub(crate) use hints::Hints;
-pub use moves::Moves;
 
 /// A server's state as a node of a cluster, apart from the map. A standalone server leaves it
 /// empty.
@@ -21,8 +25,10 @@ pub struct ClusterState {
     pub(crate) core: Arc<Core>,
     forming: Option<Forming>,
     hints: Mutex<Hints>,
-    /// The slot moves that this node is carrying out.
-    pub(crate) moves: Moves,
+    /// The id and the progress of each slot move that this node is carrying out, by its source.
+    moves: Mutex<BTreeMap<GroupId, (u64, Progress)>>,
+    /// The messages of sharded databases that this node has sent or skipped.
+    pub(super) relay: Mutex<Sender>,
     /// Whether the node's replicas have caught up since it started.
     pub(crate) has_caught_up: AtomicBool,
 }
@@ -33,7 +39,8 @@ impl ClusterState {
             core,
             forming,
             hints: Mutex::default(),
-            moves: Moves::default(),
+            moves: Mutex::default(),
+            relay: Mutex::default(),
             has_caught_up: AtomicBool::new(false),
         }
     }
@@ -43,8 +50,20 @@ impl ClusterState {
         self.forming.as_ref()
     }
 
+    /// Returns the progress of each slot move, by its id.
+    pub(crate) fn move_progress(&self) -> BTreeMap<u64, Progress> {
+        lock(&self.moves).values().copied().collect()
+    }
+
+    pub(crate) fn report_move(&self, source: GroupId, progress: Option<(u64, Progress)>) {
+        match progress {
+            Some(progress) => lock(&self.moves).insert(source, progress),
+            None => lock(&self.moves).remove(&source),
+        };
+    }
+
     /// Locks the state of the `CLUSTER` command.
     pub(crate) fn hints(&self) -> MutexGuard<'_, Hints> {
-        self.hints.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.hints)
     }
 }
