@@ -69,8 +69,7 @@ pub const CURSOR_MAX: u64 = (1 << 53) - 1;
 pub fn write_data_key(into: &mut Vec<u8>, epoch: u32, user_key: &[u8]) {
     into.clear();
     into.reserve(PREFIX_LEN + user_key.len());
-    let epoch_and_slot = u64::from(epoch) << 16 | u64::from(slot_of(user_key));
-    into.extend_from_slice(&ordered(epoch_and_slot)[8 - SLOT_END..]);
+    into.extend_from_slice(&slot_prefix(epoch, slot_of(user_key)));
     into.extend_from_slice(&ordered(hash_of(user_key)));
     into.extend_from_slice(user_key);
 }
@@ -89,10 +88,7 @@ pub fn expiry_key(expire_ms: u64, data_key: &[u8]) -> Vec<u8> {
 
 /// Returns the key of a row of the collection `id`.
 pub fn element_key(id: u64, row_key: &[u8]) -> Vec<u8> {
-    let mut key = Vec::with_capacity(ID_LEN + row_key.len());
-    key.extend_from_slice(&ordered(id));
-    key.extend_from_slice(row_key);
-    key
+    [&ordered(id), row_key].concat()
 }
 
 /// Calls `action` with an [`element_key`], and allocates nothing if that is short.
@@ -145,7 +141,7 @@ pub fn slot_of_id(id: u64) -> u16 {
 
 /// Returns the slot in a data key.
 pub fn slot_in(data_key: &[u8]) -> u16 {
-    read_number(&data_key[EPOCH_LEN..SLOT_END]) as u16
+    u16::from_le_bytes([data_key[EPOCH_LEN + 1], data_key[EPOCH_LEN]])
 }
 
 /// Returns the slot of a head or an element row, and `None` for any other row.
@@ -159,11 +155,7 @@ pub fn slot_of_row(keyspace: KeyspaceId, key: &[u8]) -> Option<u16> {
 
 /// Returns the range of the heads of `slots` in an epoch.
 pub fn head_range(epoch: u32, slots: RangeInclusive<u16>) -> Range {
-    let start_of = |slot: u16| {
-        let mut key = epoch_prefix(epoch);
-        push_number(&mut key, slot.into(), 2);
-        key
-    };
+    let start_of = |slot| slot_prefix(epoch, slot);
     Range::half_open(&start_of(*slots.start()), Some(&start_of(slots.end() + 1)))
 }
 
@@ -187,8 +179,12 @@ pub fn epoch_of(data_key: &[u8]) -> u32 {
 
 /// Returns the prefix of all data keys of an epoch.
 pub fn epoch_prefix(epoch: u32) -> Vec<u8> {
-    let mut prefix = Vec::with_capacity(EPOCH_LEN);
-    push_number(&mut prefix, epoch.into(), EPOCH_LEN);
+    slot_prefix(epoch, 0)[..EPOCH_LEN].to_vec()
+}
+
+/// Returns the prefix of the data keys of one slot.
+fn slot_prefix(epoch: u32, slot: u16) -> [u8; SLOT_END] {
+    let [_, _, prefix @ ..] = ordered(u64::from(epoch) << 16 | u64::from(slot));
     prefix
 }
 
@@ -209,23 +205,13 @@ pub fn cursor_of(data_key: &[u8]) -> u64 {
 
 /// Returns the smallest possible data key at or after `cursor` in an epoch.
 pub fn cursor_start(epoch: u32, cursor: u64) -> Vec<u8> {
-    let mut key = epoch_prefix(epoch);
-    push_number(&mut key, cursor >> CURSOR_HASH_BITS, 2);
-    push_number(&mut key, cursor << CURSOR_HASH_SHIFT, 8);
-    key
+    let prefix = slot_prefix(epoch, slot_of_cursor(cursor));
+    [&prefix[..], &ordered(cursor << CURSOR_HASH_SHIFT)].concat()
 }
 
 /// Returns SipHash-1-3 of `bytes` with a zero key.
 pub fn hash_of(bytes: &[u8]) -> u64 {
     SipHasher13::new().hash(bytes)
-}
-
-fn push_number(into: &mut Vec<u8>, number: u64, len: usize) {
-    into.extend_from_slice(&ordered(number)[8 - len..]);
-}
-
-fn read_number(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
 #[cfg(test)]

@@ -30,13 +30,11 @@ impl Float {
 
     /// Parses a number. Returns `None` for NaN and for text with spaces.
     pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
-        if bytes.is_empty() || bytes.len() > TEXT_LEN_MAX {
-            return None;
-        }
-        if let Some(decimal) = parse_decimal(bytes) {
+        let text = str::from_utf8(bytes).ok().filter(|text| text.len() <= TEXT_LEN_MAX)?;
+        if let Some(decimal) = parse_decimal(text) {
             return Some(Float::Decimal(decimal));
         }
-        let double: f64 = std::str::from_utf8(bytes).ok()?.parse().ok()?;
+        let double: f64 = text.parse().ok()?;
         (!double.is_nan()).then_some(Float::Double(double))
     }
 
@@ -61,33 +59,18 @@ impl Float {
 
 /// Parses text such as `-12.5e3` into units of the last decimal place. Returns `None` if it is
 /// malformed or too large.
-fn parse_decimal(bytes: &[u8]) -> Option<i128> {
-    let (is_negative, bytes) = match bytes {
-        [b'-', rest @ ..] => (true, rest),
-        [b'+', rest @ ..] => (false, rest),
-        rest => (false, rest),
-    };
-    let (digits, exponent) = match bytes.iter().position(|byte| matches!(byte, b'e' | b'E')) {
-        Some(at) => {
-            let exponent: i32 = std::str::from_utf8(&bytes[at + 1..]).ok()?.parse().ok()?;
-            (&bytes[..at], exponent)
-        }
-        None => (bytes, 0),
-    };
-    let (whole, fraction) = match digits.iter().position(|byte| *byte == b'.') {
-        Some(at) => (&digits[..at], &digits[at + 1..]),
-        None => (digits, &[][..]),
-    };
+fn parse_decimal(text: &str) -> Option<i128> {
+    let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
+    let (digits, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
+    let exponent: i32 = exponent.parse().ok()?;
+    let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
     if whole.is_empty() && fraction.is_empty() {
         return None;
     }
 
     let mut mantissa: i128 = 0;
-    for digit in whole.iter().chain(fraction) {
-        if !digit.is_ascii_digit() {
-            return None;
-        }
-        mantissa = mantissa.checked_mul(10)?.checked_add(i128::from(digit - b'0'))?;
+    for digit in whole.chars().chain(fraction.chars()) {
+        mantissa = mantissa.checked_mul(10)?.checked_add(digit.to_digit(10)?.into())?;
     }
 
     let scale = i64::from(DECIMALS) + i64::from(exponent) - i64::try_from(fraction.len()).ok()?;
@@ -107,7 +90,7 @@ fn parse_decimal(bytes: &[u8]) -> Option<i128> {
     if units >= WHOLE_MAX.checked_mul(ONE / 10)? {
         return None;
     }
-    Some(if is_negative { -units } else { units })
+    Some(if text.starts_with('-') { -units } else { units })
 }
 
 impl fmt::Display for Float {

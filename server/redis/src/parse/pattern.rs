@@ -4,83 +4,55 @@
 ///
 /// The algorithm backtracks only to the last star, so its cost is at most the product of the two
 /// lengths.
-pub fn matches(pattern: &[u8], text: &[u8], ignores_case: bool) -> bool {
-    let mut at = 0;
-    let mut text_at = 0;
-    // The pattern offset after the last star, and the text offset up to which that star matches.
-    let mut star: Option<(usize, usize)> = None;
-    while text_at < text.len() || at < pattern.len() {
-        if pattern.get(at) == Some(&b'*') {
-            star = Some((at + 1, text_at));
-            at += 1;
-            continue;
-        }
-        if let (Some(_), Some(byte)) = (pattern.get(at), text.get(text_at))
-            && let (true, len) = match_one(&pattern[at..], *byte, ignores_case)
+pub fn matches(mut pattern: &[u8], mut text: &[u8], ignores_case: bool) -> bool {
+    let fold = |byte: u8| if ignores_case { byte.to_ascii_lowercase() } else { byte };
+    // The pattern after the last star, and the text after the part that this star matches.
+    let mut star = None;
+    while !text.is_empty() || !pattern.is_empty() {
+        if let [b'*', rest @ ..] = pattern {
+            pattern = rest;
+            star = Some((pattern, text));
+        } else if let Some(byte) = text.first()
+            && let (true, rest) = match_one(pattern, fold(*byte), fold)
         {
-            at += len;
-            text_at += 1;
-            continue;
-        }
-        match star {
-            Some((after, taken)) if taken < text.len() => {
-                star = Some((after, taken + 1));
-                at = after;
-                text_at = taken + 1;
-            }
-            _ => return false,
+            pattern = rest;
+            text = &text[1..];
+        } else if let Some((after, [_, rest @ ..])) = star {
+            pattern = after;
+            text = rest;
+            star = Some((pattern, text));
+        } else {
+            return false;
         }
     }
     true
 }
 
-/// Matches the first element of `pattern` against one byte. Returns the result and the length of
-/// the element.
-fn match_one(pattern: &[u8], byte: u8, ignores_case: bool) -> (bool, usize) {
-    let same =
-        |one: u8, other: u8| one == other || ignores_case && one.eq_ignore_ascii_case(&other);
-    match pattern {
-        [b'?', ..] => (true, 1),
-        [b'[', ..] => match_class(pattern, byte, ignores_case),
-        [b'\\', escaped, ..] => (same(*escaped, byte), 2),
-        [literal, ..] => (same(*literal, byte), 1),
-        [] => (false, 0),
-    }
-}
-
-/// Matches a class such as `[^a-z\]]`. An unterminated class extends to the end of the pattern.
-fn match_class(pattern: &[u8], byte: u8, ignores_case: bool) -> (bool, usize) {
-    let fold = |byte: u8| if ignores_case { byte.to_ascii_lowercase() } else { byte };
-    let byte = fold(byte);
-
-    let mut at = 1;
-    let negated = pattern.get(at) == Some(&b'^');
-    at += usize::from(negated);
-
-    let mut found = false;
-    loop {
-        match pattern[at..] {
-            [] => break,
-            [b']', ..] => {
-                at += 1;
-                break;
-            }
-            [b'\\', escaped, ..] => {
-                found |= fold(escaped) == byte;
-                at += 2;
-            }
-            [low, b'-', high, ..] => {
-                let range = fold(low.min(high))..=fold(low.max(high));
-                found |= range.contains(&byte);
-                at += 3;
-            }
-            [single, ..] => {
-                found |= fold(single) == byte;
-                at += 1;
-            }
+/// Matches the first element of `pattern` against a byte that has passed through `fold`. Returns
+/// the result and the rest of the pattern.
+fn match_one(pattern: &[u8], byte: u8, fold: impl Fn(u8) -> u8) -> (bool, &[u8]) {
+    let (is_negated, mut class) = match pattern {
+        [] => return (false, pattern),
+        [b'?', rest @ ..] => return (true, rest),
+        [b'[', b'^', class @ ..] => (true, class),
+        [b'[', class @ ..] => (false, class),
+        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => {
+            return (fold(*literal) == byte, rest);
         }
+    };
+
+    // An unterminated class extends to the end of the pattern.
+    let mut is_found = false;
+    loop {
+        let (low, high, rest) = match class {
+            [b']', rest @ ..] | rest @ [] => return (is_found != is_negated, rest),
+            [b'\\', escaped, rest @ ..] => (escaped, escaped, rest),
+            [low, b'-', high, rest @ ..] => (low.min(high), low.max(high), rest),
+            [single, rest @ ..] => (single, single, rest),
+        };
+        is_found |= (fold(*low)..=fold(*high)).contains(&byte);
+        class = rest;
     }
-    (found != negated, at)
 }
 
 #[cfg(test)]

@@ -8,76 +8,54 @@ use super::Span;
 
 /// Splits `line` into words, and appends their contents to `bytes` and their positions to `spans`.
 /// Returns `None` if a quote is not closed, or is closed in the middle of a word.
-pub(super) fn split(line: &[u8], bytes: &mut Vec<u8>, spans: &mut Vec<Span>) -> Option<()> {
-    let mut at = 0;
-    loop {
-        at += line[at..].iter().take_while(|byte| is_space(**byte)).count();
-        if at == line.len() {
-            return Some(());
-        }
+pub(super) fn split(mut line: &[u8], bytes: &mut Vec<u8>, spans: &mut Vec<Span>) -> Option<()> {
+    while let Some(at) = line.iter().position(|byte| !is_space(*byte)) {
         let start = bytes.len();
-        at = take_word(line, at, bytes)?;
+        line = take_word(&line[at..], bytes)?;
         spans.push(Span { start, end: bytes.len() });
     }
+    Some(())
 }
 
-/// Appends the word that starts at `at` to `bytes`, and returns the offset of its end.
-fn take_word(line: &[u8], mut at: usize, bytes: &mut Vec<u8>) -> Option<usize> {
-    while let Some(&byte) = line.get(at) {
+/// Appends the word at the start of `rest` to `bytes`, and returns the rest of the line.
+fn take_word<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]> {
+    while let Some(&byte) = rest.split_off_first() {
         match byte {
             b'"' | b'\'' => {
-                let end = take_quoted(line, at + 1, byte, bytes)?;
-                return match line.get(end) {
-                    Some(next) if !is_space(*next) => None,
-                    _ => Some(end),
-                };
+                let rest = take_quoted(rest, byte, bytes)?;
+                return rest.first().is_none_or(|next| is_space(*next)).then_some(rest);
             }
             // Redis also ends a word at a zero byte.
-            0 => return Some(at + 1),
-            byte if is_space(byte) => return Some(at),
-            byte => bytes.push(byte),
+            _ if byte == 0 || is_space(byte) => break,
+            _ => bytes.push(byte),
         }
-        at += 1;
     }
-    Some(at)
+    Some(rest)
 }
 
-/// Appends the quoted text that starts at `at`, and returns the offset after the closing quote.
-fn take_quoted(line: &[u8], mut at: usize, quote: u8, bytes: &mut Vec<u8>) -> Option<usize> {
+/// Appends the quoted text at the start of `rest`, and returns the line after the closing quote.
+fn take_quoted<'a>(mut rest: &'a [u8], quote: u8, bytes: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
-        let byte = *line.get(at)?;
-        at += 1;
-        if byte == quote {
-            return Some(at);
-        }
-        if byte != b'\\' {
-            bytes.push(byte);
-            continue;
-        }
-
-        if quote == b'\'' {
-            if line.get(at) == Some(&b'\'') {
-                bytes.push(b'\'');
-                at += 1;
-            } else {
-                bytes.push(b'\\');
-            }
-            continue;
-        }
-
-        let (unescaped, len) = unescape(&line[at..])?;
-        bytes.push(unescaped);
-        at += len;
+        let (byte, len) = match rest {
+            [] => return None,
+            [first, after @ ..] if *first == quote => return Some(after),
+            [b'\\', escape @ ..] if quote == b'"' => unescape(escape)?,
+            [b'\\', b'\'', ..] => (b'\'', 2),
+            [byte, ..] => (*byte, 1),
+        };
+        bytes.push(byte);
+        rest = &rest[len..];
     }
 }
 
-/// Decodes the escape that follows a backslash in double quotes. Returns the byte and the length of
-/// the escape.
+/// Decodes the escape that follows a backslash in double quotes. Returns the byte, and the length
+/// of the escape with its backslash.
 fn unescape(rest: &[u8]) -> Option<(u8, usize)> {
+    let hex = |digit: &u8| char::from(*digit).to_digit(16);
     if let [b'x', high, low, ..] = rest
-        && let (Some(high), Some(low)) = (hex(*high), hex(*low))
+        && let (Some(high), Some(low)) = (hex(high), hex(low))
     {
-        return Some((high << 4 | low, 3));
+        return Some(((high << 4 | low) as u8, 4));
     }
     let byte = match rest.first()? {
         b'n' => b'\n',
@@ -87,12 +65,7 @@ fn unescape(rest: &[u8]) -> Option<(u8, usize)> {
         b'a' => 7,
         other => *other,
     };
-    Some((byte, 1))
-}
-
-fn hex(digit: u8) -> Option<u8> {
-    let value = char::from(digit).to_digit(16)?;
-    u8::try_from(value).ok()
+    Some((byte, 2))
 }
 
 fn is_space(byte: u8) -> bool {

@@ -158,9 +158,7 @@ impl<'a> Reply<'a> {
     /// Writes an error. The text starts with the error code, and line breaks in it become spaces.
     pub fn error(&mut self, text: &str) {
         self.out.push(b'-');
-        self.out.extend(
-            text.bytes().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }),
-        );
+        self.out.extend(text.bytes().map(on_one_line));
         self.line_end();
     }
 
@@ -200,18 +198,12 @@ impl<'a> Reply<'a> {
 
     /// Writes a null in place of a string.
     pub fn null(&mut self) {
-        match self.protocol {
-            Protocol::Resp2 => self.out.extend_from_slice(b"$-1\r\n"),
-            Protocol::Resp3 => self.out.extend_from_slice(b"_\r\n"),
-        }
+        self.raw(if self.protocol == Protocol::Resp2 { b"$-1\r\n" } else { b"_\r\n" });
     }
 
     /// Writes a null in place of an array.
     pub fn null_array(&mut self) {
-        match self.protocol {
-            Protocol::Resp2 => self.out.extend_from_slice(b"*-1\r\n"),
-            Protocol::Resp3 => self.out.extend_from_slice(b"_\r\n"),
-        }
+        self.raw(if self.protocol == Protocol::Resp2 { b"*-1\r\n" } else { b"_\r\n" });
     }
 
     /// Appends a complete reply that was encoded in RESP2. A top-level null is converted to the
@@ -240,6 +232,12 @@ impl<'a> Reply<'a> {
             Protocol::Resp2 => self.length(b'*', len * 2),
             Protocol::Resp3 => self.length(b'%', len),
         }
+    }
+
+    /// Writes a key of a map. The caller must then write its value.
+    pub fn field(&mut self, name: &str) -> &mut Self {
+        self.bulk(name.as_bytes());
+        self
     }
 
     /// Writes a floating-point number in its shortest form.
@@ -293,6 +291,11 @@ impl<'a> Reply<'a> {
     fn line_end(&mut self) {
         self.out.extend_from_slice(b"\r\n");
     }
+}
+
+/// Turns a line break into a space, because an error reply is one line.
+pub(super) fn on_one_line(byte: u8) -> u8 {
+    if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }
 }
 
 /// Encodes an array of bulk strings, such as a request.

@@ -8,6 +8,7 @@
 //! Nested arrays and types other than bulk strings are rejected, because no client sends them.
 
 use super::limits::LINE_LEN_MAX;
+use super::reply::on_one_line;
 use super::{Args, Limits, Span, inline};
 
 /// The capacity for argument spans that is kept between requests.
@@ -34,7 +35,7 @@ pub enum ProtocolError {
     #[error("invalid bulk length")]
     BulkLength,
     /// An argument does not begin with `$`.
-    #[error("expected '$', got '{}'", on_one_line(*.0))]
+    #[error("expected '$', got '{}'", char::from(on_one_line(*.0)))]
     ExpectedBulk(u8),
     /// An argument is not followed by CRLF.
     #[error("expected CRLF after a bulk string")]
@@ -73,11 +74,6 @@ pub enum ProtocolError {
     },
 }
 
-/// Returns a byte as a character that does not break the line of an error reply.
-fn on_one_line(byte: u8) -> char {
-    if matches!(byte, b'\r' | b'\n') { ' ' } else { char::from(byte) }
-}
-
 /// The default limit of Redis for a bulk string. A longer one gets the error message of Redis, and
 /// a shorter one that is over our limit gets a message that names the limit.
 const REDIS_BULK_LEN_MAX: usize = 512 << 20;
@@ -105,11 +101,7 @@ impl Parser {
 
     /// Returns the arguments of the request that was just parsed from the start of `buffer`.
     pub fn args<'a>(&'a self, buffer: &'a [u8]) -> Args<'a> {
-        if self.inline.is_empty() {
-            Args::new(buffer, &self.spans)
-        } else {
-            Args::new(&self.inline, &self.spans)
-        }
+        Args::new(if self.inline.is_empty() { buffer } else { &self.inline }, &self.spans)
     }
 
     /// Discards the current request, whether it is complete or not.
@@ -256,9 +248,8 @@ fn take_line(
     // A header has only a few digits, so a simple loop is faster than a vectorized search.
     match rest.iter().take(LINE_LEN_MAX + 1).position(|byte| *byte == b'\r') {
         Some(cr) if rest.len() > cr + 1 => Ok(Some(from + cr)),
-        Some(_) => Ok(None),
         None if rest.len() > LINE_LEN_MAX => Err(too_big),
-        None => Ok(None),
+        _ => Ok(None),
     }
 }
 
@@ -360,7 +351,11 @@ mod tests {
 
     #[test]
     fn protocol_errors_have_the_messages_of_redis() {
-        let cases: [(&[u8], &str); 12] = [
+        let endless = |start: &[u8]| [start, &vec![0; LINE_LEN_MAX + 2]].concat();
+        let cases: [(&[u8], &str); 15] = [
+            (&endless(b"\0"), "too big inline request"),
+            (&endless(b"*"), "too big mbulk count string"),
+            (&endless(b"*1\r\n$"), "too big bulk count string"),
             (b"*3000000000\r\n", "invalid multibulk length"),
             (b"*x\r\n", "invalid multibulk length"),
             (b"*1048577\r\n", "invalid multibulk length"),
@@ -391,22 +386,6 @@ mod tests {
         let error = requests(b"*1\r\n$16385\r\n", &[], &strict).unwrap_err();
         assert_eq!(error, ProtocolError::UnauthenticatedBulkLength);
         assert!(requests(b"*10\r\n$16384\r\n", &[], &strict).is_ok());
-    }
-
-    #[test]
-    fn unterminated_headers_are_rejected() {
-        let endless = |start: u8, second: u8| -> Vec<u8> {
-            let mut bytes = vec![0; LINE_LEN_MAX + 3];
-            (bytes[0], bytes[1]) = (start, second);
-            bytes
-        };
-        let limits = &Limits::AFTER_AUTH;
-        let refused = |bytes: &[u8]| requests(bytes, &[], limits).unwrap_err();
-        assert_eq!(refused(&endless(0, 0)), ProtocolError::InlineTooBig);
-        assert_eq!(refused(&endless(b'*', 0)), ProtocolError::MultibulkHeaderTooBig);
-        let mut bulk = b"*1\r\n".to_vec();
-        bulk.extend(endless(b'$', 0));
-        assert_eq!(refused(&bulk), ProtocolError::BulkHeaderTooBig);
     }
 
     #[test]
