@@ -10,7 +10,7 @@
 //! A time outside a listpack is a Unix time in milliseconds, in 8 little-endian bytes.
 
 use super::input::{Input, push_len, push_string};
-use super::listpack::Listpack;
+use super::packed::Packed;
 use super::value::{EXPIRING_HASH, PACKED_EXPIRING_HASH, VALKEY_EXPIRING_HASH, Visit};
 use super::{Element, MALFORMED, VALKEY_VERSION, Value, seal};
 use crate::encoding::head::FIELD_EXPIRE_MS_MAX;
@@ -69,59 +69,50 @@ impl Value<'_> {
             Ok(())
         })?;
 
-        let mut encoder = Encoder::new(family, len, earliest_ms);
+        let mut out = Vec::new();
+        let layout = Layout::begin(&mut out, family, len, earliest_ms);
         self.decode(|element| -> Result<(), CommandError> {
             if let Element::HashField(field, value, expire_ms) = element {
-                encoder.push(field, value, expire_ms.map(&change));
+                layout.push(&mut out, field, value, expire_ms.map(&change));
             }
             Ok(())
         })?;
-        Ok(encoder.finish())
+        Ok(seal(out, layout.version()))
     }
 }
 
-/// Builds the payload of a hash with expiring fields.
-pub(crate) struct Encoder {
+/// The way in which the fields of a hash are written with their expiry times.
+#[derive(Clone, Copy)]
+pub(crate) struct Layout {
     family: Family,
     earliest_ms: u64,
-    out: Vec<u8>,
 }
 
-impl Encoder {
+impl Layout {
     /// Starts a hash of `len` fields, of which none expires before `earliest_ms`.
-    pub(crate) fn new(family: Family, len: u64, earliest_ms: u64) -> Self {
-        let mut out = match family {
-            Family::Redis => [&[EXPIRING_HASH][..], &earliest_ms.to_le_bytes()].concat(),
-            Family::Valkey => vec![VALKEY_EXPIRING_HASH],
-        };
-        push_len(&mut out, len);
-        Self { family, earliest_ms, out }
+    pub(crate) fn begin(out: &mut Vec<u8>, family: Family, len: u64, earliest_ms: u64) -> Self {
+        match family {
+            Family::Redis => out.extend([EXPIRING_HASH].iter().chain(&earliest_ms.to_le_bytes())),
+            Family::Valkey => out.push(VALKEY_EXPIRING_HASH),
+        }
+        push_len(out, len);
+        Self { family, earliest_ms }
     }
 
-    pub(crate) fn push(&mut self, field: &[u8], value: &[u8], expire_ms: Option<u64>) {
+    pub(crate) fn push(self, out: &mut Vec<u8>, field: &[u8], value: &[u8], time_ms: Option<u64>) {
         if self.family == Family::Redis {
-            push_len(&mut self.out, expire_ms.map_or(0, |time_ms| time_ms - self.earliest_ms + 1));
+            push_len(out, time_ms.map_or(0, |time_ms| time_ms - self.earliest_ms + 1));
         }
-        push_string(&mut self.out, field);
-        push_string(&mut self.out, value);
+        push_string(out, field);
+        push_string(out, value);
         if self.family == Family::Valkey {
-            self.out.extend(expire_ms.unwrap_or(u64::MAX).to_le_bytes());
+            out.extend(time_ms.unwrap_or(u64::MAX).to_le_bytes());
         }
     }
 
-    /// The bytes so far. The caller may remove them.
-    pub(crate) fn bytes(&mut self) -> &mut Vec<u8> {
-        &mut self.out
-    }
-
-    /// Returns the bytes that have not been removed, and the version of the payload.
-    pub(crate) fn into_parts(self) -> (Vec<u8>, u16) {
-        (self.out, if self.family == Family::Redis { REDIS_VERSION } else { VALKEY_VERSION })
-    }
-
-    fn finish(self) -> Vec<u8> {
-        let (bytes, version) = self.into_parts();
-        seal(bytes, version)
+    /// Returns the version of the payload.
+    pub(crate) fn version(self) -> u16 {
+        if self.family == Family::Redis { REDIS_VERSION } else { VALKEY_VERSION }
     }
 }
 
@@ -158,7 +149,7 @@ pub(super) fn decode<E: From<CommandError>>(
     }
 
     let bytes = input.string()?;
-    let mut triples = Listpack::open(&bytes)?;
+    let mut triples = Packed::listpack(&bytes)?;
     while !triples.is_empty() {
         let field = triples.string()?;
         let value = triples.string()?;

@@ -12,12 +12,10 @@
 
 use std::borrow::Cow;
 
-use super::{MALFORMED, decimal, require};
+use super::{MALFORMED, Result, decimal, require};
 use crate::encoding::number::ordered;
-use crate::error::{CommandError, check_size};
+use crate::error::check_size;
 use crate::state::budget::ENTRY_WRITE_LEN_MAX;
-
-type Result<T> = std::result::Result<T, CommandError>;
 
 pub(crate) fn push_len(out: &mut Vec<u8>, number: u64) {
     let (tag, len) = match number {

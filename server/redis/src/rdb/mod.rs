@@ -11,8 +11,7 @@ pub mod aof;
 mod file;
 pub(crate) mod hash;
 pub(crate) mod input;
-mod legacy;
-pub(crate) mod listpack;
+pub(crate) mod packed;
 pub(crate) mod stream;
 mod unsupported;
 pub(crate) mod value;
@@ -29,6 +28,8 @@ pub use value::{Element, Value};
 pub use writer::{Format, Writer};
 
 use crate::error::CommandError;
+
+type Result<T = (), E = CommandError> = std::result::Result<T, E>;
 
 /// The newest version of Redis that can be read.
 const VERSION_MAX: u16 = 14;

@@ -12,9 +12,9 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use super::input::Input;
-use super::listpack::Listpack;
+use super::packed::Packed;
 use super::value::{Element, STREAM_1, STREAM_3, STREAM_4, STREAM_5, Visit};
-use super::{MALFORMED, Unsupported, require};
+use super::{MALFORMED, Result, Unsupported, require};
 use crate::error::CommandError;
 use crate::state::budget::Budget;
 use crate::types::StreamId;
@@ -25,20 +25,13 @@ pub(crate) const SAME_FIELDS: i64 = 2;
 /// Stands for an unknown number of entries that a group has read.
 pub(crate) const UNKNOWN: u64 = u64::MAX;
 
-fn read_id(input: &mut Input<'_>) -> Result<StreamId, CommandError> {
+fn read_id(input: &mut Input<'_>) -> Result<StreamId> {
     Ok(StreamId { ms: input.number()?, seq: input.number()? })
 }
 
 /// Decodes an ID of 16 big-endian bytes.
-fn raw_id(bytes: &[u8]) -> Result<StreamId, CommandError> {
+fn raw_id(bytes: &[u8]) -> Result<StreamId> {
     StreamId::from_key(bytes).filter(|_| bytes.len() == 16).ok_or(MALFORMED)
-}
-
-/// The number of entries decoded so far, and the last ID.
-#[derive(Default)]
-struct Seen {
-    len: u64,
-    last_id: StreamId,
 }
 
 pub(super) fn decode<E: From<CommandError>>(
@@ -46,14 +39,15 @@ pub(super) fn decode<E: From<CommandError>>(
     input: &mut Input<'_>,
     visit: Visit<'_, E>,
 ) -> Result<Option<Unsupported>, E> {
-    let mut seen = Seen::default();
+    let mut len = 0;
+    let mut top_id = StreamId::MIN;
     for _ in 0..input.number()? {
-        let base = raw_id(&input.string()?)?;
-        decode_block(base, Listpack::open(&input.string()?)?, &mut seen, visit)?;
+        len += decode_block(input, &mut top_id, visit)?;
     }
-    let len = input.number()?;
+    let stated_len = input.number()?;
     let last_id = read_id(input)?;
-    require(len == seen.len && last_id >= seen.last_id)?;
+    require(stated_len == len && last_id >= top_id)?;
+
     let has_counters = type_byte != STREAM_1;
     let mut max_deleted_id = StreamId::default();
     let mut entries_added = len;
@@ -82,7 +76,7 @@ pub(super) fn decode<E: From<CommandError>>(
 
 /// Skips the state of `XADD IDMP`: two limits, the recent message ids of each producer, and two
 /// counters. That option is refused here, so no command can depend on it.
-fn skip_producers(input: &mut Input<'_>) -> Result<(), CommandError> {
+fn skip_producers(input: &mut Input<'_>) -> Result {
     _ = (input.number()?, input.number()?);
     for _ in 0..input.number()? {
         input.string()?;
@@ -94,19 +88,22 @@ fn skip_producers(input: &mut Input<'_>) -> Result<(), CommandError> {
     Ok(())
 }
 
+/// Decodes a block whose IDs must exceed `top_id`, and raises that. Returns the number of entries.
 fn decode_block<E: From<CommandError>>(
-    base: StreamId,
-    mut block: Listpack<'_>,
-    seen: &mut Seen,
+    input: &mut Input<'_>,
+    top_id: &mut StreamId,
     visit: Visit<'_, E>,
-) -> Result<(), E> {
+) -> Result<u64, E> {
+    let base = raw_id(&input.string()?)?;
+    let bytes = input.string()?;
+    let mut block = Packed::listpack(&bytes)?;
     let live = block.integer()?;
     let _deleted = block.integer()?;
     let field_count = block.integer()?;
     let fields = read_strings(&mut block, field_count)?;
     require(block.integer()? == 0)?;
 
-    let len_before = seen.len;
+    let mut len = 0;
     while !block.is_empty() {
         let flags = block.integer()?;
         let ms = base.ms.wrapping_add_signed(block.integer()?);
@@ -120,8 +117,9 @@ fn decode_block<E: From<CommandError>>(
             continue;
         }
 
-        require(id > seen.last_id && count > 0)?;
-        *seen = Seen { len: seen.len + 1, last_id: id };
+        require(id > *top_id && count > 0)?;
+        *top_id = id;
+        len += 1;
         let strings: Vec<&[u8]> = if has_same_fields {
             fields.iter().zip(&strings).flat_map(|(a, b)| [&**a, &**b]).collect()
         } else {
@@ -130,13 +128,11 @@ fn decode_block<E: From<CommandError>>(
         visit(Element::StreamEntry(id, &strings))?;
     }
 
-    Ok(require(u64::try_from(live) == Ok(seen.len - len_before))?)
+    require(u64::try_from(live) == Ok(len))?;
+    Ok(len)
 }
 
-fn read_strings<'a>(
-    block: &mut Listpack<'a>,
-    count: i64,
-) -> Result<Vec<Cow<'a, [u8]>>, CommandError> {
+fn read_strings<'a>(block: &mut Packed<'a>, count: i64) -> Result<Vec<Cow<'a, [u8]>>> {
     /// A generous estimate of the memory that a decoded string takes, besides the payload.
     const STRING_OVERHEAD: usize = 96;
     let budget = Budget::default();

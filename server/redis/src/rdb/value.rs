@@ -1,13 +1,9 @@
 //! Decodes a value in any encoding into its elements.
 
-use std::borrow::Cow;
-
 use super::input::Input;
-use super::listpack::Listpack;
+use super::packed::{self, Packed};
 use super::unsupported::{self, Unsupported};
-use super::{
-    MALFORMED, VALKEY_VERSION, VERSION_MAX, decimal, hash, legacy, require, seal, stream, unseal,
-};
+use super::{MALFORMED, VALKEY_VERSION, VERSION_MAX, decimal, hash, require, seal, stream, unseal};
 use crate::encoding::head::Kind;
 use crate::error::CommandError;
 use crate::parse::numbers;
@@ -178,53 +174,42 @@ pub(super) fn read<E: From<CommandError>>(
     input: &mut Input<'_>,
     visit: Visit<'_, E>,
 ) -> Result<Option<Unsupported>, E> {
-    match type_byte {
-        MODULE => Ok(Some(Unsupported::Module(unsupported::skip_module(input)?))),
-        ARRAY => Ok(unsupported::skip_array(input).map(|()| Some(Unsupported::Array))?),
-        _ if hash::has_times(type_byte) => hash::decode(type_byte, input, visit).map(|()| None),
-        _ => match kind_of(type_byte)? {
-            Kind::Stream => stream::decode(type_byte, input, visit),
-            kind => decode_simple(type_byte, kind, input, visit).map(|()| None),
-        },
-    }
-}
+    let kind = match type_byte {
+        MODULE => return Ok(Some(Unsupported::Module(unsupported::skip_module(input)?))),
+        ARRAY => return Ok(unsupported::skip_array(input).map(|()| Some(Unsupported::Array))?),
+        _ => kind_of(type_byte)?,
+    };
 
-/// Decodes a type whose values are all supported.
-fn decode_simple<E: From<CommandError>>(
-    type_byte: u8,
-    kind: Kind,
-    input: &mut Input<'_>,
-    visit: Visit<'_, E>,
-) -> Result<(), E> {
     match type_byte {
-        STRING => visit(Element::String(&input.string()?)),
-        LIST | SET | HASH | TEXT_SORTED_SET | SORTED_SET => decode_plain(type_byte, input, visit),
+        _ if kind == Kind::Stream => return stream::decode(type_byte, input, visit),
+        _ if hash::has_times(type_byte) => hash::decode(type_byte, input, visit)?,
+        STRING => visit(Element::String(&input.string()?))?,
+        LIST | SET | HASH | TEXT_SORTED_SET | SORTED_SET => decode_plain(type_byte, input, visit)?,
         ZIPLIST_LIST | ZIPLIST_HASH | ZIPLIST_SORTED_SET => {
-            decode_ziplist(kind, &input.string()?, visit)
+            decode_packed(kind, Packed::ziplist(&input.string()?)?, visit)?;
         }
         PACKED_SET | PACKED_HASH | PACKED_SORTED_SET => {
-            decode_listpack(kind, &input.string()?, visit)
+            decode_packed(kind, Packed::listpack(&input.string()?)?, visit)?;
         }
-        ZIPLIST_QUICKLIST => {
-            (0..input.number()?).try_for_each(|_| decode_ziplist(kind, &input.string()?, visit))
-        }
+        ZIPLIST_QUICKLIST => (0..input.number()?)
+            .try_for_each(|_| decode_packed(kind, Packed::ziplist(&input.string()?)?, visit))?,
         QUICKLIST => (0..input.number()?).try_for_each(|_| match input.number()? {
             PLAIN_NODE => visit(Element::ListElement(&input.string()?)),
-            PACKED_NODE => decode_listpack(kind, &input.string()?, visit),
+            PACKED_NODE => decode_packed(kind, Packed::listpack(&input.string()?)?, visit),
             _ => Err(MALFORMED.into()),
-        }),
-        INTEGER_SET => decode_integer_set(&input.string()?, visit),
+        })?,
+        INTEGER_SET => decode_integer_set(&input.string()?, visit)?,
         ZIPMAP_HASH => {
             let bytes = input.string()?;
-            let mut pairs = legacy::zipmap(&bytes)?;
+            let mut pairs = packed::zipmap(&bytes)?;
             while !pairs.is_empty() {
-                let (field, value) = legacy::zipmap_pair(&mut pairs)?;
+                let (field, value) = packed::zipmap_pair(&mut pairs)?;
                 visit(Element::HashField(field, value, None))?;
             }
-            Ok(())
         }
-        _ => Err(MALFORMED.into()),
+        _ => return Err(MALFORMED.into()),
     }
+    Ok(None)
 }
 
 /// Decodes a count and that many elements.
@@ -261,37 +246,19 @@ fn scored(name: &[u8], score: f64) -> Result<Element<'_>, CommandError> {
     require(!score.is_nan()).map(|()| Element::SortedSetMember(name, score))
 }
 
-fn decode_listpack<E: From<CommandError>>(
-    kind: Kind,
-    bytes: &[u8],
-    visit: Visit<'_, E>,
-) -> Result<(), E> {
-    let mut strings = Listpack::open(bytes)?;
-    decode_strings(kind, || (!strings.is_empty()).then(|| strings.string()), visit)
-}
-
-fn decode_ziplist<E: From<CommandError>>(
-    kind: Kind,
-    bytes: &[u8],
-    visit: Visit<'_, E>,
-) -> Result<(), E> {
-    let mut input = legacy::ziplist(bytes)?;
-    decode_strings(kind, || (!input.is_empty()).then(|| legacy::ziplist_element(&mut input)), visit)
-}
-
 /// Decodes the strings of a compact encoding, in which a hash or a sorted set has two per element.
-fn decode_strings<'a, E: From<CommandError>>(
+fn decode_packed<E: From<CommandError>>(
     kind: Kind,
-    mut next: impl FnMut() -> Option<Result<Cow<'a, [u8]>, CommandError>>,
+    mut strings: Packed<'_>,
     visit: Visit<'_, E>,
 ) -> Result<(), E> {
-    while let Some(name) = next().transpose()? {
-        let mut second = || next().unwrap_or(Err(MALFORMED));
+    while !strings.is_empty() {
+        let name = strings.string()?;
         match kind {
             Kind::List => visit(Element::ListElement(&name)),
             Kind::Set => visit(Element::SetMember(&name)),
-            Kind::Hash => visit(Element::HashField(&name, &second()?, None)),
-            _ => visit(scored(&name, numbers::double(&second()?).map_err(|_| MALFORMED)?)?),
+            Kind::Hash => visit(Element::HashField(&name, &strings.string()?, None)),
+            _ => visit(scored(&name, numbers::double(&strings.string()?).map_err(|_| MALFORMED)?)?),
         }?;
     }
     Ok(())

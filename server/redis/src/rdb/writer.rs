@@ -1,6 +1,5 @@
 //! Writes an RDB file.
 
-use std::fmt;
 use std::io::{self, Write};
 
 use crc::Digest;
@@ -25,12 +24,6 @@ pub struct Writer<'a> {
     checksum: Digest<'static, u64>,
     database: Option<u64>,
     family: Family,
-}
-
-impl fmt::Debug for Writer<'_> {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("Writer").finish_non_exhaustive()
-    }
 }
 
 impl<'a> Writer<'a> {

@@ -90,21 +90,11 @@ impl Dictionary {
         Item::decode(row).ok_or_else(|| self.rows.corrupt())
     }
 
-    /// Returns the items at a range of positions.
-    pub fn range<'a>(
-        &'a self,
-        store: &'a dyn Store,
-        positions: std::ops::Range<u64>,
-    ) -> impl Iterator<Item = Result<Item>> + 'a {
-        let end = position_key(positions.end);
-        let range = Range::half_open(&position_key(positions.start), Some(&end));
-        let rows = self.rows.range(store, range);
-        rows.map(|row| Item::decode(row?.1).ok_or_else(|| self.rows.corrupt()))
-    }
-
     /// Returns all items.
     pub fn iter<'a>(&'a self, store: &'a dyn Store) -> impl Iterator<Item = Result<Item>> + 'a {
-        self.range(store, 0..self.len())
+        let range = Range::half_open(&position_key(0), Some(&position_key(self.len())));
+        let rows = self.rows.range(store, range);
+        rows.map(|row| Item::decode(row?.1).ok_or_else(|| self.rows.corrupt()))
     }
 
     /// Inserts or replaces an item, and returns whether it is new.

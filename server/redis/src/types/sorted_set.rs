@@ -113,19 +113,7 @@ impl SortedSet {
         Ok(self.tree.search(store, &tree_key(score, name))?.1)
     }
 
-    /// Adds a member or changes its score, and returns the previous score. `score` must not be NaN.
-    pub fn insert(
-        &mut self,
-        apply: &mut Apply<'_>,
-        name: &[u8],
-        score: f64,
-    ) -> Result<Option<f64>> {
-        let before = self.score(apply, name)?;
-        self.update(apply, name, before, score)?;
-        Ok(before)
-    }
-
-    /// Like [`insert`](Self::insert), for a caller that knows the previous score.
+    /// Adds a member, or changes its score from `before`. `score` must not be NaN.
     pub fn update(
         &mut self,
         apply: &mut Apply<'_>,

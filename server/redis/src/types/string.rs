@@ -103,12 +103,19 @@ impl<'a> ByteString<'a> {
         check_size(range.len(), READ_REPLY_LEN_MAX, "bytes in one reply")?;
         store.budget().count_bytes(range.len())?;
 
-        let mut bytes = vec![0; range.len()];
-        self.visit(store, range.clone(), |at, part| {
-            bytes[at - range.start..][..part.len()].copy_from_slice(part);
-            ControlFlow::Continue(())
-        })?;
+        let mut bytes = Vec::new();
+        self.append_to(store, range, &mut bytes)?;
         Ok(bytes.into())
+    }
+
+    /// Appends a range of bytes to `out`. They do not count against the budget.
+    pub fn append_to(&self, store: &dyn Store, range: Range<usize>, out: &mut Vec<u8>) -> Result {
+        let start = out.len();
+        out.resize(start + range.len(), 0);
+        self.visit(store, range.clone(), |at, part| {
+            out[start + at - range.start..][..part.len()].copy_from_slice(part);
+            ControlFlow::Continue(())
+        })
     }
 
     /// Like [`read`](Self::read), for a read command on `key`. If that loads far more than it needs,

@@ -7,28 +7,29 @@
 //! ```
 //!
 //! `DUMP` writes the plain, uncompressed encoding of each type. Only a hash with expiring fields
-//! needs Redis 7.4. `RESTORE` reads all encodings that [`crate::rdb`] knows.
-//! It never trusts a length in the payload, and it writes elements as it decodes them,
-//! so the budget of the log entry bounds its work and an error rolls everything back.
+//! needs Redis 7.4. Streams have the format that `rdb::stream` describes.
 
-mod stream;
+mod restore;
 
-use std::ops::ControlFlow;
+use strandline_engine::Direction::Forward;
 
 use crate::commands::prelude::*;
-use crate::encoding::head::PAYLOAD_LEN_MAX;
 use crate::error::Failure;
-use crate::rdb::input::{Input, push_len, push_string};
-use crate::rdb::value::{self, HASH, LIST, SET, SORTED_SET, STREAM_2, STRING};
-use crate::rdb::{self, Element, Family, require};
+use crate::rdb::hash::Layout;
+use crate::rdb::input::{push_len, push_string};
+use crate::rdb::packed::Builder;
+use crate::rdb::stream::{SAME_FIELDS, UNKNOWN};
+use crate::rdb::value::{HASH, LIST, SET, SORTED_SET, STREAM_2, STRING};
+use crate::rdb::{self, Family};
 use crate::state::budget::Budget;
 use crate::types::{
-    ByteString, Collection, Dictionary, End, Hash, List, SortedSet, Stream, Unmetered,
+    ByteString, Collection, Dictionary, End, Group, Hash, List, SortedSet, Stream, StreamEntry,
+    StreamId, Unmetered,
 };
 
 pub(crate) const COMMANDS: &[Command] = commands! {
     "dump" 2 READ ONE "generic" Read(dump);
-    "restore" -4 WRITE ONE "generic" write(restore);
+    "restore" -4 WRITE ONE "generic" write(restore::restore);
 };
 
 /// The version of the payloads that are written, which is that of Redis 7.0.
@@ -36,6 +37,9 @@ const VERSION: u16 = 10;
 
 /// An encoder hands over its bytes when it has about this many.
 const PIECE_LEN: usize = 1 << 20;
+
+/// The number of entries in each block of a stream, as in Redis by default.
+const BLOCK_LEN: u64 = 100;
 
 /// Takes the bytes that have been encoded so far, or leaves them in place.
 pub(crate) type Spill<'a, E> = &'a mut dyn FnMut(&mut Vec<u8>) -> Result<(), E>;
@@ -47,21 +51,20 @@ fn dump(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resul
         return Ok(());
     };
 
+    let hash = (head.kind() == Kind::Hash).then(|| Hash::read(reader, args.at(1), Some(&head)));
     let keep: Spill<'_, Failure> = &mut |_| Ok(());
-    let (bytes, version) = match head.kind() {
-        Kind::Hash => {
-            let hash = Hash::read(reader, args.at(1), Some(&head))?;
-            encode_hash(reader, &hash, keep)?
-        }
+    let mut encoder = Encoder { store: reader, out: Vec::new(), version: VERSION, spill: keep };
+    match hash {
+        Some(hash) => encoder.hash(&hash?)?,
         // This refuses a string that is longer than a reply may be.
-        Kind::String | Kind::ChunkedString => {
-            let mut out = vec![STRING];
-            push_string(&mut out, &ByteString::load(reader, Some(&head))?.unwrap_or_default());
-            (out, VERSION)
+        None if head.kind().is_string() => {
+            let string = ByteString::load(reader, Some(&head))?.unwrap_or_default();
+            encoder.out.push(STRING);
+            push_string(&mut encoder.out, &string);
         }
-        _ => (encode(reader, &head, keep)?, VERSION),
-    };
-    reply.bulk(&rdb::seal(bytes, version));
+        None => encoder.value(&head, reader.now_ms)?,
+    }
+    reply.bulk(&rdb::seal(encoder.out, encoder.version));
     Ok(())
 }
 
@@ -90,12 +93,9 @@ pub(crate) fn export<E: From<Failure>>(
 ) -> Result<(Vec<u8>, u16), E> {
     let store = Unmetered(&Standalone::new(view));
     let spill: Spill<'_, E> = &mut |out| if out.len() < PIECE_LEN { Ok(()) } else { spill(out) };
-    if head.kind() != Kind::Hash {
-        return Ok((encode(&store, head, spill)?, VERSION));
-    }
-
-    let hash = Hash::open(&store, Collection::open(Some(head), Kind::Hash)?, now_ms)?;
-    encode_hash(&store, &hash, spill)
+    let mut encoder = Encoder { store: &store, out: Vec::new(), version: VERSION, spill };
+    encoder.value(head, now_ms)?;
+    Ok((encoder.out, encoder.version))
 }
 
 /// A view that belongs to no command.
@@ -117,214 +117,176 @@ impl Store for Standalone<'_> {
     }
 }
 
-fn encode_hash<E: From<Failure>>(
-    store: &dyn Store,
-    hash: &Hash,
-    spill: Spill<'_, E>,
-) -> Result<(Vec<u8>, u16), E> {
-    if let Some(earliest_ms) = hash.first_expiry_ms() {
-        let mut encoder = rdb::hash::Encoder::new(Family::Redis, hash.len(), earliest_ms);
-        for item in hash.iter(store) {
-            let item = item?;
-            encoder.push(item.name(), item.value(), hash.expire_ms(store, item.name())?);
-            spill(encoder.bytes())?;
-        }
-        return Ok(encoder.into_parts());
-    }
-
-    let mut out = vec![HASH];
-    push_len(&mut out, hash.len());
-    for item in hash.iter(store) {
-        let item = item?;
-        push_string(&mut out, item.name());
-        push_string(&mut out, item.value());
-        spill(&mut out)?;
-    }
-    Ok((out, VERSION))
+/// Encodes the type byte and the value of one key.
+struct Encoder<'a, E> {
+    store: &'a dyn Store,
+    /// The bytes that `spill` has not taken.
+    out: Vec<u8>,
+    version: u16,
+    spill: Spill<'a, E>,
 }
 
-/// Encodes the type byte and the value, and returns the bytes that `spill` has not taken.
-fn encode<E: From<Failure>>(
-    store: &dyn Store,
-    head: &Head,
-    spill: Spill<'_, E>,
-) -> Result<Vec<u8>, E> {
-    let mut out = Vec::new();
-    let mut begin = |type_byte| -> Result<Collection> {
+impl<E: From<Failure>> Encoder<'_, E> {
+    fn spill(&mut self) -> Result<(), E> {
+        (self.spill)(&mut self.out)
+    }
+
+    fn begin(&mut self, type_byte: u8, len: u64) {
+        self.out.push(type_byte);
+        push_len(&mut self.out, len);
+    }
+
+    fn value(&mut self, head: &Head, now_ms: u64) -> Result<(), E> {
+        if head.kind().is_string() {
+            return self.string(&ByteString::open(Some(head))?);
+        }
+
         let rows = Collection::open(Some(head), head.kind())?;
-        out.push(type_byte);
-        push_len(&mut out, rows.len);
-        Ok(rows)
-    };
-
-    match head.kind() {
-        Kind::String | Kind::ChunkedString => {
-            encode_string(store, &ByteString::open(Some(head))?, &mut out, spill)?;
-        }
-        Kind::List => {
-            for element in List::open(begin(LIST)?)?.iter(store, End::Left) {
-                push_string(&mut out, &element?.1);
-                spill(&mut out)?;
+        match head.kind() {
+            Kind::Hash => self.hash(&Hash::open(self.store, rows, now_ms)?)?,
+            Kind::List => {
+                self.begin(LIST, rows.len);
+                for element in List::open(rows)?.iter(self.store, End::Left) {
+                    push_string(&mut self.out, &element?.1);
+                    self.spill()?;
+                }
             }
-        }
-        Kind::Set => {
-            for item in Dictionary::from(begin(SET)?).iter(store) {
-                push_string(&mut out, item?.name());
-                spill(&mut out)?;
+            Kind::Set => {
+                self.begin(SET, rows.len);
+                for item in Dictionary::from(rows).iter(self.store) {
+                    push_string(&mut self.out, item?.name());
+                    self.spill()?;
+                }
             }
-        }
-        Kind::Hash => unreachable!("the version of a hash's payload depends on its fields"),
-        Kind::SortedSet => {
-            for member in SortedSet::from(begin(SORTED_SET)?).iter(store) {
-                let member = member?;
-                push_string(&mut out, &member.name);
-                out.extend(member.score.to_le_bytes());
-                spill(&mut out)?;
+            Kind::SortedSet => {
+                self.begin(SORTED_SET, rows.len);
+                for member in SortedSet::from(rows).iter(self.store) {
+                    let member = member?;
+                    push_string(&mut self.out, &member.name);
+                    self.out.extend(member.score.to_le_bytes());
+                    self.spill()?;
+                }
             }
-        }
-        Kind::Stream => {
-            out.push(STREAM_2);
-            let rows = Collection::open(Some(head), Kind::Stream)?;
-            stream::encode(store, &Stream::open(rows)?, &mut out, spill)?;
-        }
-    }
-    Ok(out)
-}
-
-fn encode_string<E: From<Failure>>(
-    store: &dyn Store,
-    string: &ByteString<'_>,
-    out: &mut Vec<u8>,
-    spill: Spill<'_, E>,
-) -> Result<(), E> {
-    out.push(STRING);
-    push_len(out, string.len() as u64);
-
-    for first in (0..string.len()).step_by(PIECE_LEN) {
-        let start = out.len();
-        let end = string.len().min(first + PIECE_LEN);
-        out.resize(start + end - first, 0);
-        string.visit(store, first..end, |at, part| {
-            out[start + at - first..][..part.len()].copy_from_slice(part);
-            ControlFlow::Continue(())
-        })?;
-        spill(out)?;
-    }
-    Ok(())
-}
-
-/// Parses the options of `RESTORE`, and returns `REPLACE` and `ABSTTL`. `IDLETIME` and `FREQ` only
-/// guide eviction, and keys are never evicted.
-fn parse_options(args: Args<'_>) -> Result<(bool, bool), CommandError> {
-    let mut replaces = false;
-    let mut is_absolute = false;
-    let mut rest = args.rest(4);
-    let mut hint = None;
-    while !rest.is_empty() {
-        if rest.take("replace") {
-            replaces = true;
-        } else if rest.take("absttl") {
-            is_absolute = true;
-        } else {
-            // The two hints exclude each other.
-            let name = *hint.get_or_insert(if rest.is(0, "freq") { "freq" } else { "idletime" });
-            match (name, numbers::integer(rest.take_value(name).ok_or(Syntax)?)?) {
-                ("idletime", 0..) | ("freq", 0..=255) => {}
-                ("idletime", _) => return refuse("ERR Invalid IDLETIME value, must be >= 0"),
-                _ => return refuse("ERR Invalid FREQ value, must be >= 0 and <= 255"),
-            }
-        }
-    }
-    Ok((replaces, is_absolute))
-}
-
-/// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`
-fn restore(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let (replaces, is_absolute) = parse_options(args)?;
-    let key = apply.find(args.at(1))?;
-    refuse_if(key.live().is_some() && !replaces, "BUSYKEY Target key name already exists.")?;
-
-    let mut expire_ms = match numbers::integer(args.at(2))? {
-        ..0 => return refuse("ERR Invalid TTL value, must be >= 0"),
-        0 => None,
-        time if is_absolute => Some(time.unsigned_abs()),
-        ttl => {
-            let time = ttl.checked_add_unsigned(apply.time_ms);
-            Some(time.ok_or(CommandError::InvalidExpire("restore"))?.unsigned_abs())
-        }
-    };
-
-    let mut input = Input::for_entry(rdb::unseal(args.at(3)).ok_or(rdb::DAMAGED)?);
-    match input.array()? {
-        [STRING] => match input.string()? {
-            bytes if bytes.len() <= PAYLOAD_LEN_MAX => apply.put(&key, &bytes, expire_ms)?,
-            // A compressed payload can hold more than fits into a head.
-            bytes => {
-                let mut string = ByteString::default();
-                string.write(apply, 0, &bytes)?;
-                string.save(apply, &key, expire_ms)?;
-            }
-        },
-        [type_byte] => {
-            let rows = restore_collection(apply, type_byte, &mut input)?;
-            if rows.len == 0 && rows.kind() == Kind::Hash {
-                // All fields have expired, and so has the key.
-                expire_ms = Some(apply.time_ms);
-            }
-            apply.put_collection(&key, &rows, expire_ms)?;
-        }
-    }
-    require(input.is_empty())?;
-
-    if expire_ms.is_none_or(|expire_ms| expire_ms > apply.time_ms) {
-        apply.notify(EventClass::Generic, "restore", &key);
-    } else if key.live().is_some() {
-        apply.notify(EventClass::Generic, "del", &key);
-    }
-    reply.ok();
-    Ok(())
-}
-
-fn restore_collection(
-    apply: &mut Apply<'_>,
-    type_byte: u8,
-    input: &mut Input<'_>,
-) -> Result<Collection> {
-    let kind = value::kind_of(type_byte)?;
-    if kind == Kind::Stream {
-        return stream::restore(apply, type_byte, input);
-    }
-
-    // Only the one that matches `kind` gets any elements.
-    let mut list = List::default();
-    let mut set = Dictionary::from(Collection::new(Kind::Set));
-    let mut sorted_set = SortedSet::default();
-    let mut hash = Hash::open(apply, Collection::new(Kind::Hash), apply.time_ms)?;
-    let mut has_elements = false;
-    value::decode(type_byte, input, &mut |element| -> Result {
-        has_elements = true;
-        match element {
-            Element::ListElement(element) => list.push(apply, End::Right, element)?,
-            Element::SetMember(member) => require(set.insert(apply, member, &[])?)?,
-            Element::SortedSetMember(name, score) => {
-                require(sorted_set.insert(apply, name, score)?.is_none())?;
-            }
-            // A field that has expired is left out.
-            Element::HashField(_, _, Some(expire_ms)) if expire_ms <= apply.time_ms => {}
-            Element::HashField(field, value, expire_ms) => {
-                require(hash.insert(apply, field, value)?)?;
-                expire_ms.map_or(Ok(()), |expire_ms| hash.expire(apply, field, expire_ms))?;
-            }
-            _ => unreachable!("strings and streams are restored elsewhere"),
+            _ => self.stream(&Stream::open(rows)?)?,
         }
         Ok(())
-    })?;
-
-    require(has_elements)?;
-    match kind {
-        Kind::List => list.finish(apply),
-        Kind::SortedSet => sorted_set.finish(apply),
-        Kind::Hash => hash.finish(apply),
-        _ => Ok(set.rows),
     }
+
+    fn string(&mut self, string: &ByteString<'_>) -> Result<(), E> {
+        self.begin(STRING, string.len() as u64);
+        for first in (0..string.len()).step_by(PIECE_LEN) {
+            string.append_to(
+                self.store,
+                first..string.len().min(first + PIECE_LEN),
+                &mut self.out,
+            )?;
+            self.spill()?;
+        }
+        Ok(())
+    }
+
+    fn hash(&mut self, hash: &Hash) -> Result<(), E> {
+        let begin = |first_ms| Layout::begin(&mut self.out, Family::Redis, hash.len(), first_ms);
+        let layout = hash.first_expiry_ms().map(begin);
+        match layout {
+            Some(layout) => self.version = layout.version(),
+            None => self.begin(HASH, hash.len()),
+        }
+
+        for item in hash.iter(self.store) {
+            let item = item?;
+            if let Some(layout) = layout {
+                let expire_ms = hash.expire_ms(self.store, item.name())?;
+                layout.push(&mut self.out, item.name(), item.value(), expire_ms);
+            } else {
+                push_string(&mut self.out, item.name());
+                push_string(&mut self.out, item.value());
+            }
+            self.spill()?;
+        }
+        Ok(())
+    }
+
+    fn stream(&mut self, stream: &Stream) -> Result<(), E> {
+        let mut entries = stream.range(self.store, StreamId::ALL, Forward);
+        let block_count = stream.len().div_ceil(BLOCK_LEN);
+        self.begin(STREAM_2, block_count);
+        for _ in 0..block_count {
+            let block: Vec<_> = entries.by_ref().take(BLOCK_LEN as usize).collect::<Result<_>>()?;
+            encode_block(&block, &mut self.out);
+            self.spill()?;
+        }
+
+        push_len(&mut self.out, stream.len());
+        for id in [stream.last_id, stream.first_id(), stream.max_deleted_id] {
+            push_id(&mut self.out, id);
+        }
+        push_len(&mut self.out, stream.entries_added);
+        let groups = stream.groups(self.store)?;
+        push_len(&mut self.out, groups.len() as u64);
+        groups.iter().try_for_each(|group| self.group(stream, group))
+    }
+
+    fn group(&mut self, stream: &Stream, group: &Group) -> Result<(), E> {
+        let Self { store, out, spill, .. } = self;
+        let store = *store;
+        push_string(out, &group.name);
+        push_id(out, group.last_delivered);
+        push_len(out, group.entries_read.unwrap_or(UNKNOWN));
+
+        push_len(out, stream.pending_count(store, group, None)?);
+        for pending in stream.pending_range(store, group, None, StreamId::ALL)? {
+            let pending = pending?;
+            out.extend(pending.id.key(&[]));
+            out.extend(pending.delivered_ms.to_le_bytes());
+            push_len(out, pending.deliveries);
+            spill(out)?;
+        }
+
+        let consumers = stream.consumers(store, group)?;
+        push_len(out, consumers.len() as u64);
+        for consumer in &consumers {
+            push_string(out, &consumer.name);
+            out.extend(consumer.seen_ms.to_le_bytes());
+            push_len(out, stream.pending_count(store, group, Some(consumer))?);
+            for pending in stream.pending_range(store, group, Some(consumer), StreamId::ALL)? {
+                out.extend(pending?.id.key(&[]));
+                spill(out)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn push_id(out: &mut Vec<u8>, id: StreamId) {
+    push_len(out, id.ms);
+    push_len(out, id.seq);
+}
+
+fn encode_block(entries: &[StreamEntry], out: &mut Vec<u8>) {
+    let Some(first) = entries.first() else { return };
+    let fields = || first.strings().step_by(2);
+    let mut block = Builder::default();
+    for number in [entries.len(), 0, fields().count()] {
+        block.integer(number as i64);
+    }
+    fields().for_each(|field| block.string(field));
+    block.integer(0);
+    for entry in entries {
+        let has_same_fields = entry.strings().step_by(2).eq(fields());
+        let count = entry.strings().count() as i64 / 2;
+        block.integer(if has_same_fields { SAME_FIELDS } else { 0 });
+        block.integer(entry.id.ms.wrapping_sub(first.id.ms).cast_signed());
+        block.integer(entry.id.seq.wrapping_sub(first.id.seq).cast_signed());
+        if has_same_fields {
+            entry.strings().skip(1).step_by(2).for_each(|value| block.string(value));
+            block.integer(count + 3);
+        } else {
+            block.integer(count);
+            entry.strings().for_each(|string| block.string(string));
+            block.integer(2 * count + 4);
+        }
+    }
+    push_string(out, &first.id.key(&[]));
+    push_string(out, &block.finish());
 }
