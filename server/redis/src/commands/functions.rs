@@ -161,11 +161,9 @@ pub fn inspect(rows: Option<&dyn Read>, args: Args<'_>, reply: &mut Reply<'_>) -
     if args.is(1, "list") {
         return list(libraries, code_of, args, reply);
     }
-    match (args.is(1, "dump"), args.len()) {
-        (true, 2) => {}
-        (true, _) => return refuse(subcommand_arity(args)),
-        (false, _) => return refuse(unknown_subcommand(args)),
-    }
+    refuse_if(!args.is(1, "dump"), unknown_subcommand(args))?;
+    refuse_if(args.len() != 2, subcommand_arity(args))?;
+
     let codes: Vec<_> = libraries.keys().map(|name| code_of(name)).collect::<Result<_>>()?;
     reply.bulk(&payload(&codes));
     Ok(())
@@ -210,21 +208,18 @@ fn list(
     reply.array(libraries.len());
     for ((name, functions), code) in libraries.iter().zip(codes) {
         reply.map(3 + usize::from(has_code));
-        for word in ["library_name", name, "engine", "LUA", "functions"] {
-            reply.bulk(word.as_bytes());
-        }
-        reply.array(functions.len());
+        reply.field("library_name").bulk(name.as_bytes());
+        reply.field("engine").bulk(b"LUA");
+        reply.field("functions").array(functions.len());
         for Function { name, description, flags, .. } in functions {
             reply.map(3);
-            ["name", name, "description"].iter().for_each(|word| reply.bulk(word.as_bytes()));
-            reply.bulk_or_null(description.as_deref());
-            reply.bulk(b"flags");
-            reply.set(flags.len());
+            reply.field("name").bulk(name.as_bytes());
+            reply.field("description").bulk_or_null(description.as_deref());
+            reply.field("flags").set(flags.len());
             flags.iter().for_each(|flag| reply.simple(flag));
         }
         if let Some(code) = code {
-            reply.bulk(b"library_code");
-            reply.bulk(&code);
+            reply.field("library_code").bulk(&code);
         }
     }
     Ok(())

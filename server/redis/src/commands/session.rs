@@ -146,9 +146,7 @@ pub(crate) fn execute_in_entry(
             reply.array(2);
             (0..2).for_each(|_| reply.integer(0));
         }
-        (name, _) => {
-            return refuse(format!("ERR '{name}' cannot be executed as part of a write"));
-        }
+        (name, _) => return refuse(format!("ERR '{name}' cannot be executed as part of a write")),
     }
 
     Ok(())

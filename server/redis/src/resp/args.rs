@@ -84,6 +84,15 @@ impl<'a> Args<'a> {
         choices.into_iter().find(|(word, _)| self.is(at, word)).map(|(_, value)| value)
     }
 
+    /// Removes arguments from the start while they are among `words`, and returns which were there.
+    pub fn take_flags<const N: usize>(&mut self, words: [&str; N]) -> [bool; N] {
+        let mut found = [false; N];
+        while let Some(at) = words.iter().position(|word| self.take(word)) {
+            found[at] = true;
+        }
+        found
+    }
+
     /// Removes the first argument if it is the option `word`, and returns whether it was.
     pub fn take(&mut self, word: &str) -> bool {
         self.take_values::<0>(word).is_some()

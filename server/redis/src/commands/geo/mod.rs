@@ -3,7 +3,7 @@
 mod point;
 mod search;
 
-use super::collections::sorted_set;
+use super::collections::sorted_set::{self, AddOptions};
 use super::table::row::ONE;
 use crate::commands::prelude::*;
 use point::Point;
@@ -26,10 +26,9 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "georadiusbymember" -5 WRITE BY_MEMBER_KEYS "geo" write(with!(find_and_store, ByMember));
 };
 
-/// Parses the first two arguments as a longitude and a latitude.
-fn parse_point(args: Args<'_>) -> Result<Point, CommandError> {
-    let longitude = numbers::double(args.at(0))?;
-    let latitude = numbers::double(args.at(1))?;
+fn parse_point(longitude: &[u8], latitude: &[u8]) -> Result<Point, CommandError> {
+    let longitude = numbers::double(longitude)?;
+    let latitude = numbers::double(latitude)?;
     let point = Point { longitude, latitude };
     if !point.is_valid() {
         return refuse(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}"));
@@ -61,25 +60,15 @@ fn write_distance(reply: &mut Reply<'_>, distance: f64) {
 
 /// `GEOADD key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]`
 fn geoadd(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let is_option = |at: &usize| ["nx", "xx", "ch"].iter().any(|word| args.is(*at, word));
-    let start = 2 + (2..).take_while(is_option).count();
-    let [nx, xx, ch] = ["nx", "xx", "ch"].map(|word| (2..start).any(|at| args.is(at, word)));
-    refuse_if(start == args.len() || !(args.len() - start).is_multiple_of(3) || nx && xx, Syntax)?;
-    let points = (start..args.len()).step_by(3).map(|at| parse_point(args.rest(at)));
+    let mut rest = args.rest(2);
+    let [nx, xx, ch] = rest.take_flags(["nx", "xx", "ch"]);
+    refuse_if(rest.is_empty() || !rest.len().is_multiple_of(3) || nx && xx, Syntax)?;
+    let points = (0..rest.len()).step_by(3).map(|at| parse_point(rest.at(at), rest.at(at + 1)));
     let points = points.collect::<Result<Vec<_>, _>>()?;
-    let (key, mut set) = sorted_set::open(apply, args.at(1))?;
-    let len = set.len();
-    let mut changed = 0;
-    for (point, name) in points.into_iter().zip(args.from(start + 2).step_by(3)) {
-        let before = set.score(apply, name)?;
-        let score = point.score();
-        if before.map_or(!xx, |before| !nx && before != score) {
-            set.update(apply, name, before, score)?;
-            changed += 1;
-        }
-    }
-    reply.unsigned(if ch { changed } else { set.len() - len });
-    if changed == 0 { Ok(()) } else { sorted_set::save(apply, &key, set, "zadd") }
+
+    let options = AddOptions { nx, xx, ch, gt: false, lt: false, incr: false };
+    let members = rest.from(2).step_by(3).zip(points.into_iter().map(Point::score));
+    sorted_set::add_members(apply, args.at(1), &options, members, reply)
 }
 
 /// Returns the positions of members of the index that argument 1 names.

@@ -60,19 +60,19 @@ fn parse_length(bytes: &[u8], name: &str) -> Result<f64> {
 }
 
 /// Parses `radius unit`.
-fn parse_circle(args: Args<'_>) -> Result<(Shape, f64)> {
-    let radius = parse_length(args.at(0), "radius")?;
+fn parse_circle(radius: &[u8], unit: &[u8]) -> Result<(Shape, f64)> {
+    let radius = parse_length(radius, "radius")?;
     refuse_if(radius < 0.0, "ERR radius cannot be negative")?;
-    let unit = parse_unit(args.at(1))?;
+    let unit = parse_unit(unit)?;
     Ok((Shape::Circle { radius: radius * unit }, unit))
 }
 
 /// Parses `width height unit`.
-fn parse_rectangle(args: Args<'_>) -> Result<(Shape, f64)> {
-    let width = parse_length(args.at(0), "width")?;
-    let height = parse_length(args.at(1), "height")?;
+fn parse_rectangle([width, height, unit]: [&[u8]; 3]) -> Result<(Shape, f64)> {
+    let width = parse_length(width, "width")?;
+    let height = parse_length(height, "height")?;
     refuse_if(width < 0.0 || height < 0.0, "ERR height or width cannot be negative")?;
-    let unit = parse_unit(args.at(2))?;
+    let unit = parse_unit(unit)?;
     Ok((Shape::Rectangle { width: width * unit, height: height * unit }, unit))
 }
 
@@ -95,13 +95,14 @@ impl<'a> Query<'a> {
         let mut query = Self::default();
         let mut rest = match form {
             Form::Radius => {
-                query.centre = Some(parse_point(args.rest(2))?);
-                query.area = Some(parse_circle(args.rest(4))?);
+                query.centre = Some(parse_point(args.at(2), args.at(3))?);
+                query.area = Some(parse_circle(args.at(4), args.at(5))?);
                 args.rest(6)
             }
             Form::ByMember => {
                 query.centre = locate(store, set, args.at(2))?;
-                query.area = query.centre.map(|_| parse_circle(args.rest(3))).transpose()?;
+                query.area =
+                    query.centre.map(|_| parse_circle(args.at(3), args.at(4))).transpose()?;
                 args.rest(5)
             }
             Form::Search => args.rest(2),
@@ -112,77 +113,59 @@ impl<'a> Query<'a> {
         };
 
         while !rest.is_empty() {
-            let values = match query.parse_common_option(rest)? {
-                Some(values) => values,
-                None if matches!(form, Form::Search | Form::SearchStore) => {
-                    query.parse_search_option(store, set, rest)?
-                }
-                None if may_store && (rest.is(0, "store") || rest.is(0, "storedist")) => {
-                    query.destination = Some(rest.get(1).ok_or(Syntax)?);
-                    query.stores_distance = rest.is(0, "storedist");
-                    1
-                }
-                None => return refuse(Syntax),
-            };
-            rest = rest.rest(1 + values);
+            if rest.take("withdist") {
+                query.with_distance = true;
+            } else if rest.take("withhash") {
+                query.with_hash = true;
+            } else if rest.take("withcoord") {
+                query.with_position = true;
+            } else if rest.take("any") {
+                query.takes_any = true;
+            } else if rest.take("asc") {
+                query.order = Some(Forward);
+            } else if rest.take("desc") {
+                query.order = Some(Backward);
+            } else if let Some(value) = rest.take_value("count") {
+                let count = numbers::integer(value)?;
+                refuse_if(count <= 0, "ERR COUNT must be > 0")?;
+                query.count = Some(usize::try_from(count).unwrap_or(usize::MAX));
+            } else if matches!(form, Form::Search | Form::SearchStore) {
+                query.take_search_option(store, set, &mut rest)?;
+            } else {
+                query.stores_distance = rest.is(0, "storedist");
+                let name = rest.take_value("store").or_else(|| rest.take_value("storedist"));
+                query.destination = Some(name.filter(|_| may_store).ok_or(Syntax)?);
+            }
         }
 
         query.validate(form)?;
         Ok(query)
     }
 
-    /// Parses the first option if all forms have it, and returns its number of values.
-    fn parse_common_option(&mut self, args: Args<'_>) -> Result<Option<usize>> {
-        match &args.at(0).to_ascii_lowercase()[..] {
-            b"withdist" => self.with_distance = true,
-            b"withhash" => self.with_hash = true,
-            b"withcoord" => self.with_position = true,
-            b"any" => self.takes_any = true,
-            b"asc" => self.order = Some(Forward),
-            b"desc" => self.order = Some(Backward),
-            b"count" if args.len() > 1 => {
-                let count = numbers::integer(args.at(1))?;
-                refuse_if(count <= 0, "ERR COUNT must be > 0")?;
-                self.count = Some(usize::try_from(count).unwrap_or(usize::MAX));
-                return Ok(Some(1));
-            }
-            _ => return Ok(None),
-        }
-        Ok(Some(0))
-    }
-
-    /// Parses the first option as one of `GEOSEARCH`, and returns its number of values.
-    fn parse_search_option(
+    /// Removes the first option, which must be one that only `GEOSEARCH` has.
+    fn take_search_option(
         &mut self,
         store: &dyn Store,
         set: &SortedSet,
-        args: Args<'_>,
-    ) -> Result<usize> {
+        args: &mut Args<'_>,
+    ) -> Result {
         let is_circle = self.area.map(|(shape, _)| matches!(shape, Shape::Circle { .. }));
-
-        match (&args.at(0).to_ascii_lowercase()[..], args.len() - 1) {
-            (b"storedist", _) if self.destination.is_some() => {
-                self.stores_distance = true;
-                Ok(0)
-            }
-            (b"frommember", 1..) if !self.from_position => {
-                (self.centre, self.from_member) = (locate(store, set, args.at(1))?, true);
-                Ok(1)
-            }
-            (b"fromlonlat", 2..) if !self.from_member => {
-                (self.centre, self.from_position) = (Some(parse_point(args.rest(1))?), true);
-                Ok(2)
-            }
-            (b"byradius", 2..) if is_circle != Some(false) => {
-                self.area = Some(parse_circle(args.rest(1))?);
-                Ok(2)
-            }
-            (b"bybox", 3..) if is_circle != Some(true) => {
-                self.area = Some(parse_rectangle(args.rest(1))?);
-                Ok(3)
-            }
-            _ => refuse(Syntax),
+        if self.destination.is_some() && args.take("storedist") {
+            self.stores_distance = true;
+        } else if let Some(name) = args.take_value("frommember") {
+            refuse_if(self.from_position, Syntax)?;
+            (self.centre, self.from_member) = (locate(store, set, name)?, true);
+        } else if let Some([longitude, latitude]) = args.take_values("fromlonlat") {
+            refuse_if(self.from_member, Syntax)?;
+            (self.centre, self.from_position) = (Some(parse_point(longitude, latitude)?), true);
+        } else if let Some([radius, unit]) = args.take_values("byradius") {
+            refuse_if(is_circle == Some(false), Syntax)?;
+            self.area = Some(parse_circle(radius, unit)?);
+        } else {
+            let values = args.take_values("bybox").filter(|_| is_circle != Some(true));
+            self.area = Some(parse_rectangle(values.ok_or(Syntax)?)?);
         }
+        Ok(())
     }
 
     fn validate(&self, form: Form) -> Result {

@@ -59,49 +59,36 @@ impl Expiry {
     }
 }
 
-/// The options `NX`, `XX`, `GT` and `LT` of the `EXPIRE` family.
-#[derive(Clone, Copy, Debug, Default)]
-struct Conditions {
-    nx: bool,
-    xx: bool,
-    gt: bool,
-    lt: bool,
+/// The options of the `EXPIRE` and `HEXPIRE` families.
+pub(crate) const CONDITIONS: [&str; 4] = ["nx", "xx", "gt", "lt"];
+
+/// Returns which of the [`CONDITIONS`] follow the time.
+fn parse_conditions(args: Args<'_>) -> Result<[bool; 4], CommandError> {
+    let mut rest = args.rest(3);
+    let [nx, xx, gt, lt] = rest.take_flags(CONDITIONS);
+    if let Some(word) = rest.get(0) {
+        refuse(format!("ERR Unsupported option {}", String::from_utf8_lossy(word)))
+    } else if nx && (xx || gt || lt) {
+        refuse("ERR NX and XX, GT or LT options at the same time are not compatible")
+    } else if gt && lt {
+        refuse("ERR GT and LT options at the same time are not compatible")
+    } else {
+        Ok([nx, xx, gt, lt])
+    }
 }
 
-impl Conditions {
-    fn parse(args: Args<'_>) -> Result<Self, CommandError> {
-        let mut conditions = Self::default();
-        for at in 3..args.len() {
-            let Self { nx, xx, gt, lt } = &mut conditions;
-            let Some(flag) = args.choice(at, [("nx", nx), ("xx", xx), ("gt", gt), ("lt", lt)])
-            else {
-                let word = String::from_utf8_lossy(args.at(at));
-                return refuse(format!("ERR Unsupported option {word}"));
-            };
-            *flag = true;
-        }
-        if conditions.nx && (conditions.xx || conditions.gt || conditions.lt) {
-            return refuse("ERR NX and XX, GT or LT options at the same time are not compatible");
-        }
-        if conditions.gt && conditions.lt {
-            return refuse("ERR GT and LT options at the same time are not compatible");
-        }
-        Ok(conditions)
-    }
-
-    /// Returns whether the options allow the change. A missing expiry time counts as infinitely
-    /// late.
-    fn allow(self, before: Option<u64>, after: u64) -> bool {
-        !(self.nx && before.is_some()
-            || self.xx && before.is_none()
-            || self.gt && before.is_none_or(|before| after <= before)
-            || self.lt && before.is_some_and(|before| after >= before))
-    }
+/// Returns whether the [`CONDITIONS`] that were given allow the change. A missing expiry time
+/// counts as infinitely late.
+pub(crate) fn allows([nx, xx, gt, lt]: [bool; 4], before: Option<u64>, after: u64) -> bool {
+    !(nx && before.is_some()
+        || xx && before.is_none()
+        || gt && before.is_none_or(|before| after <= before)
+        || lt && before.is_some_and(|before| after >= before))
 }
 
 /// Rejects conflicting options and times that are not integers.
 pub(super) fn check_expire(args: Args<'_>) -> Result<(), CommandError> {
-    Conditions::parse(args)?;
+    parse_conditions(args)?;
     numbers::integer(args.at(2)).map(drop)
 }
 
@@ -113,10 +100,10 @@ pub(super) fn expire(
     form: TimeForm,
     name: &'static str,
 ) -> Result {
-    let conditions = Conditions::parse(args)?;
+    let conditions = parse_conditions(args)?;
     let expire_ms = form.parse_any(args.at(2), name)?.at_ms(apply.time_ms)?;
     let key = apply.find(args.at(1))?;
-    let is_allowed = key.live().is_some() && conditions.allow(key.expire_ms(), expire_ms);
+    let is_allowed = key.live().is_some() && allows(conditions, key.expire_ms(), expire_ms);
     reply.integer(is_allowed.into());
     if is_allowed { set_expiry(apply, &key, Some(expire_ms)) } else { Ok(()) }
 }
@@ -137,11 +124,8 @@ pub(crate) fn set_expiry(apply: &mut Apply<'_>, key: &KeyState, expire_ms: Optio
 pub(super) fn persist(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let key = apply.find(args.at(1))?;
     let expires = key.expire_ms().is_some();
-    if expires {
-        set_expiry(apply, &key, None)?;
-    }
-    reply.integer(i64::from(expires));
-    Ok(())
+    reply.integer(expires.into());
+    if expires { set_expiry(apply, &key, None) } else { Ok(()) }
 }
 
 /// `TTL`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME key`. The reply is the rounded expiry time, -1 if

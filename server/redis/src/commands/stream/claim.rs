@@ -1,11 +1,11 @@
 //! `XCLAIM` and `XAUTOCLAIM`, which transfer pending entries to another consumer.
 
 use super::{
-    after, note_attempt, open, parse_id, parse_range, quoted, require_group, save, touch_consumer,
-    write_entry, write_id,
+    Recipient, after, open, parse_id, parse_range, quoted, require_group, save, write_entry,
+    write_id,
 };
 use crate::commands::prelude::*;
-use crate::types::{Consumer, Group, Pending, Stream, StreamEntry, StreamId};
+use crate::types::{Consumer, Pending, StreamEntry, StreamId};
 
 /// `XAUTOCLAIM` examines this many pending entries for each one that it may claim.
 const ATTEMPTS_PER_CLAIM: u64 = 10;
@@ -26,10 +26,7 @@ struct Options {
 
 /// A claim in progress.
 struct Claim<'a> {
-    key: KeyState,
-    stream: Stream,
-    group: Group,
-    consumer_name: &'a [u8],
+    to: Recipient<'a>,
     /// The consumer, once it has got an entry.
     consumer: Option<Consumer>,
     claimed: Vec<StreamEntry>,
@@ -42,15 +39,13 @@ impl<'a> Claim<'a> {
     fn begin(apply: &Apply<'_>, args: Args<'a>) -> Result<Self> {
         let (key, stream) = open(apply, args.at(1))?;
         let group = require_group(apply, &stream, args)?;
-        let consumer_name = args.at(3);
-        let claimed = Vec::new();
-        let deleted = Vec::new();
-        Ok(Self { key, stream, group, consumer_name, consumer: None, claimed, deleted })
+        let to = Recipient { key, stream, group, name: args.at(3) };
+        Ok(Self { to, consumer: None, claimed: Vec::new(), deleted: Vec::new() })
     }
 
     /// Claims one entry if the options allow it.
     fn attempt(&mut self, apply: &mut Apply<'_>, id: StreamId, options: &Options) -> Result {
-        let Self { key, stream, group, .. } = self;
+        let Recipient { stream, group, .. } = &mut self.to;
         let Some(entry) = stream.get(apply, id)? else {
             if stream.remove_pending(apply, group, id)? {
                 self.deleted.push(id);
@@ -65,7 +60,7 @@ impl<'a> Claim<'a> {
         };
         let consumer = match self.consumer.take() {
             Some(consumer) => consumer,
-            None => touch_consumer(apply, key, stream, group, self.consumer_name, true)?,
+            None => self.to.touch(apply, true)?,
         };
         let deliveries = deliveries.saturating_add((!options.just_id).into());
         let pending = Pending::new(
@@ -75,7 +70,7 @@ impl<'a> Claim<'a> {
             options.deliveries.unwrap_or(deliveries),
         );
         self.claimed.push(entry);
-        stream.put_pending(apply, group, &pending)
+        self.to.stream.put_pending(apply, &self.to.group, &pending)
     }
 
     fn handled(&self) -> u64 {
@@ -83,13 +78,10 @@ impl<'a> Claim<'a> {
     }
 
     /// Saves the stream if the claim, or else the caller, has changed it.
-    fn finish(mut self, apply: &mut Apply<'_>, mut is_changed: bool) -> Result {
-        if self.consumer.is_none() {
-            let Self { key, stream, group, consumer_name, .. } = &mut self;
-            is_changed |= note_attempt(apply, key, stream, group, consumer_name)?;
-        }
-        if is_changed || self.handled() > 0 {
-            save(apply, &self.key, self.stream, None)?;
+    fn finish(mut self, apply: &mut Apply<'_>, is_changed: bool) -> Result {
+        let is_noted = self.consumer.is_none() && self.to.note_attempt(apply)?;
+        if is_changed || is_noted || self.handled() > 0 {
+            save(apply, &self.to.key, self.to.stream, None)?;
         }
         Ok(())
     }
@@ -141,10 +133,10 @@ pub(super) fn xclaim(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_
         }
     }
 
-    let advances = last_id > claim.group.last_delivered;
+    let advances = last_id > claim.to.group.last_delivered;
     if advances {
-        claim.group.last_delivered = last_id;
-        claim.stream.put_group(apply, &claim.group)?;
+        claim.to.group.last_delivered = last_id;
+        claim.to.stream.put_group(apply, &claim.to.group)?;
     }
 
     ids.into_iter().try_for_each(|id| claim.attempt(apply, id, &options))?;
@@ -171,7 +163,7 @@ pub(super) fn xautoclaim(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Repl
     let mut claim = Claim::begin(apply, args)?;
     let mut attempts = count * ATTEMPTS_PER_CLAIM;
     let cursor = loop {
-        let next = claim.stream.pending_range(apply, &claim.group, None, ids)?.next();
+        let next = claim.to.stream.pending_range(apply, &claim.to.group, None, ids)?.next();
         let Some(Pending { id, .. }) = next.transpose()? else { break StreamId::MIN };
         if attempts == 0 || claim.handled() == count {
             break id;

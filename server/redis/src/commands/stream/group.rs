@@ -1,8 +1,6 @@
 //! `XGROUP` and `XACK`.
 
-use super::{
-    no_group, open, parse_bound, parse_id, save, subcommand, subcommand_syntax, touch_consumer,
-};
+use super::{no_group, open, parse_bound, parse_id, save, subcommand, subcommand_syntax};
 use crate::commands::object;
 use crate::commands::prelude::*;
 
@@ -73,13 +71,13 @@ pub(super) fn xgroup(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_
             refuse_if(group.is_some(), "BUSYGROUP Consumer Group name already exists")?;
             stream.create_group(apply, args.at(3), id, entries_read)?;
             reply.ok();
-            Some("xgroup-create")
+            "xgroup-create"
         }
         ("destroy", group) => {
             reply.integer(group.is_some().into());
             let Some(group) = group else { return Ok(()) };
             stream.remove_group(apply, &group)?;
-            Some("xgroup-destroy")
+            "xgroup-destroy"
         }
         (_, None) if name != "create" => return refuse(no_group(args)),
         ("setid", Some(mut group)) if args.len() <= 7 => {
@@ -88,7 +86,7 @@ pub(super) fn xgroup(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_
             group.entries_read = entries_read;
             stream.put_group(apply, &group)?;
             reply.ok();
-            Some("xgroup-setid")
+            "xgroup-setid"
         }
         ("createconsumer", Some(group)) => {
             let is_new = stream.consumer(apply, &group, args.at(4))?.is_none();
@@ -96,8 +94,8 @@ pub(super) fn xgroup(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_
             if !is_new {
                 return Ok(());
             }
-            touch_consumer(apply, &key, &mut stream, &group, args.at(4), false)?;
-            None
+            stream.touch_consumer(apply, &group, args.at(4), apply.time_ms, None)?;
+            "xgroup-createconsumer"
         }
         ("delconsumer", Some(group)) => {
             let Some(consumer) = stream.consumer(apply, &group, args.at(4))? else {
@@ -105,12 +103,12 @@ pub(super) fn xgroup(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_
                 return Ok(());
             };
             reply.count(stream.remove_consumer(apply, &group, &consumer)?);
-            Some("xgroup-delconsumer")
+            "xgroup-delconsumer"
         }
         _ => return refuse(subcommand_syntax("XGROUP", args)),
     };
 
-    save(apply, &key, stream, event)
+    save(apply, &key, stream, Some(event))
 }
 
 /// `XACK key group id [id ...]`

@@ -93,12 +93,6 @@ fn pending_summary(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
     Ok(())
 }
 
-/// Writes the key of a map, and returns the reply for its value.
-fn field<'r, 'a>(reply: &'r mut Reply<'a>, name: &str) -> &'r mut Reply<'a> {
-    reply.bulk(name.as_bytes());
-    reply
-}
-
 /// `XINFO STREAM key [FULL [COUNT count]]`, `XINFO GROUPS key`, `XINFO CONSUMERS key group`
 pub(super) fn xinfo(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let name = subcommand("XINFO", args, &SUBCOMMANDS)?;
@@ -138,10 +132,10 @@ impl Info<'_, '_> {
         reply.array(groups.len());
         for group in &groups {
             reply.map(6);
-            field(reply, "name").bulk(&group.name);
-            field(reply, "consumers").unsigned(self.stream.consumer_count(self.reader, group)?);
+            reply.field("name").bulk(&group.name);
+            reply.field("consumers").unsigned(self.stream.consumer_count(self.reader, group)?);
             let pending = self.stream.pending_count(self.reader, group, None)?;
-            field(reply, "pending").unsigned(pending);
+            reply.field("pending").unsigned(pending);
             self.position(reply, group);
         }
         Ok(())
@@ -153,23 +147,23 @@ impl Info<'_, '_> {
         for consumer in &consumers {
             let pending = self.stream.pending_count(self.reader, group, Some(consumer))?;
             reply.map(4);
-            field(reply, "name").bulk(&consumer.name);
-            field(reply, "pending").unsigned(pending);
-            field(reply, "idle").unsigned(self.reader.now_ms.saturating_sub(consumer.seen_ms));
+            reply.field("name").bulk(&consumer.name);
+            reply.field("pending").unsigned(pending);
+            reply.field("idle").unsigned(self.reader.now_ms.saturating_sub(consumer.seen_ms));
             let inactive_ms = consumer.active_ms.map(|ms| self.reader.now_ms.saturating_sub(ms));
-            field(reply, "inactive").integer(inactive_ms.map_or(-1, u64::cast_signed));
+            reply.field("inactive").integer(inactive_ms.map_or(-1, u64::cast_signed));
         }
         Ok(())
     }
 
     /// Writes the three fields that describe how far a group has read.
     fn position(&self, reply: &mut Reply<'_>, group: &Group) {
-        write_id(field(reply, "last-delivered-id"), group.last_delivered);
+        write_id(reply.field("last-delivered-id"), group.last_delivered);
         let entries_read = group.entries_read.map(u64::cast_signed);
         for (name, value) in [("entries-read", entries_read), ("lag", self.stream.lag(group))] {
             match value {
-                Some(value) => field(reply, name).integer(value),
-                None => field(reply, name).null(),
+                Some(value) => reply.field(name).integer(value),
+                None => reply.field(name).null(),
             }
         }
     }
@@ -177,24 +171,24 @@ impl Info<'_, '_> {
     /// Writes the seven fields with which both forms of `XINFO STREAM` start.
     fn header(&self, reply: &mut Reply<'_>) {
         let stream = self.stream;
-        field(reply, "length").unsigned(stream.len());
+        reply.field("length").unsigned(stream.len());
         // There is no radix tree, but clients expect these fields. Each entry is one row.
-        field(reply, "radix-tree-keys").unsigned(stream.len());
-        field(reply, "radix-tree-nodes").unsigned(stream.len() + 1);
-        write_id(field(reply, "last-generated-id"), stream.last_id);
-        write_id(field(reply, "max-deleted-entry-id"), stream.max_deleted_id);
-        field(reply, "entries-added").unsigned(stream.entries_added);
-        write_id(field(reply, "recorded-first-entry-id"), stream.first_id());
+        reply.field("radix-tree-keys").unsigned(stream.len());
+        reply.field("radix-tree-nodes").unsigned(stream.len() + 1);
+        write_id(reply.field("last-generated-id"), stream.last_id);
+        write_id(reply.field("max-deleted-entry-id"), stream.max_deleted_id);
+        reply.field("entries-added").unsigned(stream.entries_added);
+        write_id(reply.field("recorded-first-entry-id"), stream.first_id());
     }
 
     fn summary(&self, reply: &mut Reply<'_>) -> Result {
         reply.map(10);
         self.header(reply);
-        field(reply, "groups").unsigned(self.stream.group_count(self.reader)?);
+        reply.field("groups").unsigned(self.stream.group_count(self.reader)?);
         for (name, direction) in [("first-entry", Forward), ("last-entry", Backward)] {
             match self.stream.end(self.reader, direction)? {
-                Some(entry) => write_entry(field(reply, name), &entry),
-                None => field(reply, name).null(),
+                Some(entry) => write_entry(reply.field(name), &entry),
+                None => reply.field(name).null(),
             }
         }
         Ok(())
@@ -204,22 +198,21 @@ impl Info<'_, '_> {
         reply.map(9);
         self.header(reply);
         let entries = collect(self.stream.range(self.reader, StreamId::ALL, Forward), count)?;
-        write_entries(field(reply, "entries"), &entries);
+        write_entries(reply.field("entries"), &entries);
         let groups = self.stream.groups(self.reader)?;
-        field(reply, "groups").array(groups.len());
+        reply.field("groups").array(groups.len());
         for group in &groups {
             reply.map(7);
-            field(reply, "name").bulk(&group.name);
+            reply.field("name").bulk(&group.name);
             self.position(reply, group);
             self.pending(reply, group, None, count)?;
             let consumers = self.stream.consumers(self.reader, group)?;
-            field(reply, "consumers").array(consumers.len());
+            reply.field("consumers").array(consumers.len());
             for consumer in &consumers {
                 reply.map(5);
-                field(reply, "name").bulk(&consumer.name);
-                field(reply, "seen-time").unsigned(consumer.seen_ms);
-                field(reply, "active-time")
-                    .integer(consumer.active_ms.map_or(-1, u64::cast_signed));
+                reply.field("name").bulk(&consumer.name);
+                reply.field("seen-time").unsigned(consumer.seen_ms);
+                reply.field("active-time").integer(consumer.active_ms.map_or(-1, u64::cast_signed));
                 self.pending(reply, group, Some(consumer), count)?;
             }
         }
@@ -235,9 +228,9 @@ impl Info<'_, '_> {
         count: usize,
     ) -> Result {
         let Self { reader, stream } = *self;
-        field(reply, "pel-count").unsigned(stream.pending_count(reader, group, consumer)?);
+        reply.field("pel-count").unsigned(stream.pending_count(reader, group, consumer)?);
         let list = collect(stream.pending_range(reader, group, consumer, StreamId::ALL)?, count)?;
-        field(reply, "pending").array(list.len());
+        reply.field("pending").array(list.len());
         for pending in list {
             reply.array(if consumer.is_some() { 3 } else { 4 });
             write_id(reply, pending.id);

@@ -71,38 +71,36 @@ fn save(
     Ok(())
 }
 
-/// Marks a consumer as seen now, and also as active if it gets entries. Creates it if necessary.
-fn touch_consumer(
-    apply: &mut Apply<'_>,
-    key: &KeyState,
-    stream: &mut Stream,
-    group: &Group,
-    name: &[u8],
-    is_active: bool,
-) -> Result<Consumer> {
-    let active_ms = is_active.then_some(apply.time_ms);
-    let (consumer, is_new) = stream.touch_consumer(apply, group, name, apply.time_ms, active_ms)?;
-    if is_new {
-        apply.notify(EventClass::Stream, "xgroup-createconsumer", key);
-    }
-    Ok(consumer)
+/// The consumer that a command names, with its group and its stream. It may not exist yet.
+struct Recipient<'a> {
+    key: KeyState,
+    stream: Stream,
+    group: Group,
+    name: &'a [u8],
 }
 
-/// Marks a consumer that has got nothing as seen, and returns whether that changed the stream.
-fn note_attempt(
-    apply: &mut Apply<'_>,
-    key: &KeyState,
-    stream: &mut Stream,
-    group: &Group,
-    name: &[u8],
-) -> Result<bool> {
-    /// Every change needs a sync, so a consumer that polls is recorded only this often.
-    const RESOLUTION_MS: u64 = 1000;
-    let known = stream.consumer(apply, group, name)?;
-    if known.is_some_and(|known| apply.time_ms.abs_diff(known.seen_ms) < RESOLUTION_MS) {
-        return Ok(false);
+impl Recipient<'_> {
+    /// Marks the consumer as seen now, and as active if it gets entries. Creates it if necessary.
+    fn touch(&mut self, apply: &mut Apply<'_>, is_active: bool) -> Result<Consumer> {
+        let active_ms = is_active.then_some(apply.time_ms);
+        let (consumer, is_new) =
+            self.stream.touch_consumer(apply, &self.group, self.name, apply.time_ms, active_ms)?;
+        if is_new {
+            apply.notify(EventClass::Stream, "xgroup-createconsumer", &self.key);
+        }
+        Ok(consumer)
     }
-    touch_consumer(apply, key, stream, group, name, false).map(|_| true)
+
+    /// Marks a consumer that has got nothing as seen, and returns whether that changed the stream.
+    fn note_attempt(&mut self, apply: &mut Apply<'_>) -> Result<bool> {
+        /// Every change needs a sync, so a consumer that polls is recorded only this often.
+        const RESOLUTION_MS: u64 = 1000;
+        let known = self.stream.consumer(apply, &self.group, self.name)?;
+        if known.is_some_and(|known| apply.time_ms.abs_diff(known.seen_ms) < RESOLUTION_MS) {
+            return Ok(false);
+        }
+        self.touch(apply, false).map(|_| true)
+    }
 }
 
 /// Returns the group of a command that starts with `name key group`.

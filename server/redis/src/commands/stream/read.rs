@@ -3,12 +3,12 @@
 use strandline_engine::Direction::{Backward, Forward};
 
 use super::{
-    after, collect, find, no_key_or_group, note_attempt, open, parse_count, parse_id, save,
-    touch_consumer, write_entries, write_entry, write_id,
+    Recipient, after, collect, find, no_key_or_group, open, parse_count, parse_id, save,
+    write_entries, write_entry, write_id,
 };
 use crate::commands::prelude::*;
 use crate::resp::Protocol;
-use crate::types::{Consumer, Group, Pending, Stream, StreamEntry, StreamId};
+use crate::types::{Pending, StreamEntry, StreamId};
 
 /// Returns the positions of the keys, which are the first half of the arguments after `STREAMS`.
 pub(super) fn key_positions(args: Args<'_>) -> Vec<usize> {
@@ -75,12 +75,6 @@ impl<'a> Request<'a> {
         let streams = rest.from(0).zip(rest.from(rest.len() / 2)).collect();
         let count = if count == 0 { usize::MAX } else { count };
         Ok(Self { count, group, consumer, no_ack, streams })
-    }
-
-    fn open_group(&self, apply: &Apply<'_>, stream: &Stream, key: &[u8]) -> Result<Group> {
-        let suffix = " in XREADGROUP with GROUP option";
-        let group = stream.group(apply, self.group)?;
-        Ok(group.ok_or_else(|| no_key_or_group(key, self.group, suffix))?)
     }
 }
 
@@ -152,70 +146,75 @@ pub(super) fn xreadgroup(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Repl
     let request = Request::parse(args, true)?;
     let mut found = Vec::new();
     for &(name, id) in &request.streams {
-        let (key, mut stream) = open(apply, name)?;
-        let mut group = request.open_group(apply, &stream, name)?;
-        let id = match id {
-            b">" => Ok(StreamId::MAX),
-            [sign @ (b'$' | b'+')] => Err(meaningless_id(char::from(*sign))),
-            id => parse_id(id),
-        }?;
-
-        let mut entries = Vec::new();
-        if id == StreamId::MAX {
-            let unread = stream.range(apply, after(group.last_delivered), Forward);
-            entries = collect(unread, request.count)?;
-            if entries.is_empty() {
-                if note_attempt(apply, &key, &mut stream, &group, request.consumer)? {
-                    save(apply, &key, stream, None)?;
-                }
-                continue;
-            }
-        }
-
-        let is_active = !entries.is_empty() && !request.no_ack;
-        let consumer =
-            touch_consumer(apply, &key, &mut stream, &group, request.consumer, is_active)?;
-        let deliveries = if entries.is_empty() {
-            redeliver(apply, &mut stream, &group, &consumer, id, request.count)?
-        } else {
-            for entry in &entries {
-                stream.advance(&mut group, entry.id);
-                if !request.no_ack {
-                    let pending = Pending::new(entry.id, &consumer, apply.time_ms, 1);
-                    stream.put_pending(apply, &group, &pending)?;
-                }
-            }
-            stream.put_group(apply, &group)?;
-            entries.into_iter().map(|entry| (entry.id, Some(entry))).collect()
+        let (key, stream) = open(apply, name)?;
+        let Some(group) = stream.group(apply, request.group)? else {
+            let suffix = " in XREADGROUP with GROUP option";
+            return refuse(no_key_or_group(name, request.group, suffix));
         };
-        save(apply, &key, stream, None)?;
-        found.push((name, deliveries));
+        let id = match id {
+            b">" => StreamId::MAX,
+            [sign @ (b'$' | b'+')] => return refuse(meaningless_id(char::from(*sign))),
+            id => parse_id(id)?,
+        };
+
+        let mut to = Recipient { key, stream, group, name: request.consumer };
+        if id != StreamId::MAX {
+            found.push((name, redeliver(apply, &mut to, id, request.count)?));
+        } else if let Some(deliveries) = deliver(apply, &mut to, &request)? {
+            found.push((name, deliveries));
+        } else if !to.note_attempt(apply)? {
+            continue;
+        }
+        save(apply, &to.key, to.stream, None)?;
     }
 
     write_streams(reply, &found, write_deliveries);
     Ok(())
 }
 
-fn meaningless_id(sign: char) -> CommandError {
-    let text = format!(
+fn meaningless_id(sign: char) -> String {
+    format!(
         "ERR The {sign} ID is meaningless in the context of XREADGROUP: you want to read the \
          history of this consumer by specifying a proper ID, or use the > ID to get new messages. \
          The {sign} ID would just return an empty result set."
-    );
-    text.into()
+    )
+}
+
+/// Delivers entries that the group has not read yet, if there are any.
+fn deliver(
+    apply: &mut Apply<'_>,
+    to: &mut Recipient<'_>,
+    request: &Request<'_>,
+) -> Result<Option<Vec<Delivery>>> {
+    let unread = to.stream.range(apply, after(to.group.last_delivered), Forward);
+    let entries = collect(unread, request.count)?;
+    if entries.is_empty() {
+        return Ok(None);
+    }
+
+    let consumer = to.touch(apply, !request.no_ack)?;
+    for entry in &entries {
+        to.stream.advance(&mut to.group, entry.id);
+        if !request.no_ack {
+            let pending = Pending::new(entry.id, &consumer, apply.time_ms, 1);
+            to.stream.put_pending(apply, &to.group, &pending)?;
+        }
+    }
+    to.stream.put_group(apply, &to.group)?;
+    Ok(Some(entries.into_iter().map(|entry| (entry.id, Some(entry))).collect()))
 }
 
 /// Delivers up to `count` of a consumer's pending entries after `id` again.
 fn redeliver(
     apply: &mut Apply<'_>,
-    stream: &mut Stream,
-    group: &Group,
-    consumer: &Consumer,
+    to: &mut Recipient<'_>,
     id: StreamId,
     count: usize,
 ) -> Result<Vec<Delivery>> {
+    let consumer = to.touch(apply, false)?;
+    let Recipient { stream, group, .. } = to;
     let mut deliveries = Vec::new();
-    let history = collect(stream.pending_range(apply, group, Some(consumer), after(id))?, count)?;
+    let history = collect(stream.pending_range(apply, group, Some(&consumer), after(id))?, count)?;
     for mut pending in history {
         let entry = stream.get(apply, pending.id)?;
         if entry.is_some() {

@@ -21,21 +21,13 @@ fn load<'a>(apply: &Apply<'_>, key: &'a KeyState) -> Result<Option<Cow<'a, [u8]>
     }
 }
 
-pub(super) fn check_incrby(args: Args<'_>) -> Result<(), CommandError> {
-    integer(args.at(2)).map(drop)
-}
-
 /// `INCRBY key increment`
 pub(super) fn incrby(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     add(apply, args, reply, integer(args.at(2))?)
 }
 
-fn parse_decrement(args: Args<'_>) -> Result<i64, CommandError> {
+pub(super) fn parse_decrement(args: Args<'_>) -> Result<i64, CommandError> {
     integer(args.at(2))?.checked_neg().ok_or(CommandError::other("ERR decrement would overflow"))
-}
-
-pub(super) fn check_decrby(args: Args<'_>) -> Result<(), CommandError> {
-    parse_decrement(args).map(drop)
 }
 
 /// `DECRBY key decrement`

@@ -369,9 +369,7 @@ fn pfdebug(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
     let subcommand = String::from_utf8_lossy(&args.at(1)[..args.at(1).len().min(128)]);
     match subcommand.to_lowercase().as_str() {
         "encoding" => reply.simple(if sketch.is_dense { "dense" } else { "sparse" }),
-        "decode" if sketch.is_dense => {
-            return refuse("ERR HLL encoding is not sparse");
-        }
+        "decode" if sketch.is_dense => return refuse("ERR HLL encoding is not sparse"),
         "decode" => reply.bulk(describe_runs(&bytes[HEADER_LEN..]).as_bytes()),
         name @ ("getreg" | "todense") => {
             if name == "todense" {
@@ -384,9 +382,7 @@ fn pfdebug(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
                 apply.put(&key, &sketch.encode(), key.expire_ms())?;
             }
         }
-        _ => {
-            return refuse(format!("ERR Unknown PFDEBUG subcommand '{subcommand}'"));
-        }
+        _ => return refuse(format!("ERR Unknown PFDEBUG subcommand '{subcommand}'")),
     }
     Ok(())
 }

@@ -113,8 +113,7 @@ pub(super) fn lcs(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>
         let long: Vec<_> =
             matches.iter().filter(|found| found.2 >= options.match_len_min).collect();
         reply.map(2);
-        reply.bulk(b"matches");
-        reply.array(long.len());
+        reply.field("matches").array(long.len());
         for (i, j, len) in long {
             reply.array(if options.with_match_len { 3 } else { 2 });
             for start in [i, j] {
@@ -126,8 +125,7 @@ pub(super) fn lcs(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>
                 reply.count(*len);
             }
         }
-        reply.bulk(b"len");
-        reply.count(common.len());
+        reply.field("len").count(common.len());
     } else {
         reply.bulk(&common);
     }

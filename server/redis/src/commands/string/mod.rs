@@ -31,7 +31,7 @@ pub(crate) const COMMANDS: &[Command] = commands! {
         with!(set::setex, PX, "psetex")), Brief;
     "getset" 3 WRITE_FAST ONE "string" write(set::getset);
     "getdel" 2 REMOVE_FAST ONE "string" write(set::getdel);
-    "getex" -2 WRITE_FAST ONE "string" checked(set::check_getex, set::getex);
+    "getex" -2 WRITE_FAST ONE "string" checked(|args| set::parse_getex(args).map(drop), set::getex);
     "mset" -3 WRITE PAIRS "string" checked(|args| check_pairs(args, "mset"), mset), Brief;
     "msetnx" -3 WRITE PAIRS "string" checked(|args| check_pairs(args, "msetnx"), msetnx);
     "msetex" -4 WRITE COUNTED_PAIRS "string" checked(set::check_msetex, set::msetex);
@@ -42,8 +42,10 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "setrange" 4 WRITE ONE "string" checked(|args| parse_setrange(args).map(drop), setrange);
     "incr" 2 WRITE_FAST ONE "string" write(with!(counter::add, 1));
     "decr" 2 WRITE_FAST ONE "string" write(with!(counter::add, -1));
-    "incrby" 3 WRITE_FAST ONE "string" checked(counter::check_incrby, counter::incrby);
-    "decrby" 3 WRITE_FAST ONE "string" checked(counter::check_decrby, counter::decrby);
+    "incrby" 3 WRITE_FAST ONE "string"
+        checked(|args| numbers::integer(args.at(2)).map(drop), counter::incrby);
+    "decrby" 3 WRITE_FAST ONE "string"
+        checked(|args| counter::parse_decrement(args).map(drop), counter::decrby);
     "incrbyfloat" 3 WRITE_FAST ONE "string" write(counter::incrbyfloat);
 };
 
@@ -84,18 +86,11 @@ fn getrange(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
 /// Converts inclusive offsets, of which negative ones count from the end, to a half-open range. As
 /// in Redis, an end before the start of the string selects the first byte.
 fn inclusive_range(len: usize, start: i64, end: i64) -> std::ops::Range<usize> {
-    let signed_len = i64::try_from(len).expect("a length in memory is below 2^63");
     if start < 0 && end < 0 && start > end {
         return 0..0;
     }
-    let resolve = |at: i64| if at < 0 { signed_len.saturating_add(at).max(0) } else { at };
-    let start = resolve(start);
-    let end = resolve(end).min(signed_len - 1);
-    if start > end || len == 0 {
-        return 0..0;
-    }
-    let unsigned = |at: i64| usize::try_from(at).expect("the offset was clamped");
-    unsigned(start)..unsigned(end) + 1
+    let indexes = numbers::index_range(len as u64, start, end.max(-(len as i64)));
+    indexes.start as usize..indexes.end as usize
 }
 
 /// Rejects `MSET` and `MSETNX` if the last key has no value.

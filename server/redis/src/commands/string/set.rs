@@ -175,11 +175,8 @@ fn replace(apply: &mut Apply<'_>, key: &KeyState, string: &[u8], expire_ms: Opti
 pub(super) fn setnx(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let key = apply.find(args.at(1))?;
     let is_absent = key.live().is_none();
-    if is_absent {
-        replace(apply, &key, args.at(2), None)?;
-    }
-    reply.integer(i64::from(is_absent));
-    Ok(())
+    reply.integer(is_absent.into());
+    if is_absent { replace(apply, &key, args.at(2), None) } else { Ok(()) }
 }
 
 /// `SETEX key seconds value` and `PSETEX key milliseconds value`
@@ -212,17 +209,13 @@ pub(super) fn getdel(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_
 }
 
 /// Returns the new expiry time in the arguments of `GETEX`, if they have one.
-fn parse_getex(args: Args<'_>) -> Result<Option<(TimeForm, &[u8])>, CommandError> {
+pub(super) fn parse_getex(args: Args<'_>) -> Result<Option<(TimeForm, &[u8])>, CommandError> {
     match args.len() {
         2 => Ok(None),
         3 if args.is(2, "persist") => Ok(None),
         4 => find_expiry(args, 2).map(Some),
         _ => refuse(Syntax),
     }
-}
-
-pub(super) fn check_getex(args: Args<'_>) -> Result<(), CommandError> {
-    parse_getex(args).map(drop)
 }
 
 /// `GETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST]`

@@ -4,7 +4,7 @@
 //! `HSETEX` check the type of the key before their arguments.
 
 use super::{open, read};
-use crate::commands::keys::expire::TimeForm;
+use crate::commands::keys::expire::{CONDITIONS, TimeForm, allows};
 use crate::commands::prelude::*;
 use crate::encoding::head::FIELD_EXPIRE_MS_MAX;
 use crate::types::Item;
@@ -112,31 +112,26 @@ pub(super) fn hgetdel(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'
     if is_changed { hash.save(apply, &key, &["hdel"]) } else { Ok(()) }
 }
 
-/// Parses the arguments after the time of `HEXPIRE`, and returns the condition and the fields.
-fn parse_hexpire(args: Args<'_>) -> Result<(Option<&'static str>, Args<'_>)> {
-    let mut condition = None;
-    let mut has_conflict = false;
-    let mut fields = None;
-    let mut at = 3;
-    while at < args.len() {
-        if let Some(word) = ["nx", "xx", "gt", "lt"].into_iter().find(|word| args.is(at, word)) {
-            has_conflict |= *condition.get_or_insert(word) != word;
-        } else if !args.is(at, "fields") {
-            return refuse(unknown_argument(args.at(at)));
-        } else if fields.is_some() {
-            return refuse(FIELDS_TWICE);
-        } else if at + 2 >= args.len() {
-            return refuse("ERR FIELDS requires at least numfields and one field argument");
-        } else {
-            let bad_count = "ERR Parameter `numFields` should be greater than 0";
-            at += 1 + fields.insert(counted(args.rest(at + 1), 1, bad_count)?).len();
-        }
-        at += 1;
+/// Parses the arguments after the time of `HEXPIRE`, and returns the conditions and the fields.
+fn parse_hexpire(args: Args<'_>) -> Result<([bool; 4], Args<'_>)> {
+    let mut rest = args.rest(3);
+    let leading = rest.take_flags(CONDITIONS);
+    refuse_if(rest.is_empty(), FIELDS_MISSING)?;
+    if !rest.take("fields") {
+        return refuse(unknown_argument(rest.at(0)));
     }
+    refuse_if(rest.len() < 2, "ERR FIELDS requires at least numfields and one field argument")?;
+    let fields = counted(rest, 1, "ERR Parameter `numFields` should be greater than 0")?;
 
-    let fields = fields.ok_or(FIELDS_MISSING)?;
-    refuse_if(has_conflict, "ERR Multiple condition flags specified")?;
-    Ok((condition, fields))
+    rest = rest.rest(1 + fields.len());
+    let trailing = rest.take_flags(CONDITIONS);
+    if let Some(word) = rest.get(0) {
+        return refuse(if rest.is(0, "fields") { FIELDS_TWICE } else { unknown_argument(word) });
+    }
+    let conditions: [bool; 4] = std::array::from_fn(|at| leading[at] || trailing[at]);
+    let count = conditions.iter().filter(|is_given| **is_given).count();
+    refuse_if(count > 1, "ERR Multiple condition flags specified")?;
+    Ok((conditions, fields))
 }
 
 /// Returns the event for setting an expiry time.
@@ -155,23 +150,14 @@ pub(super) fn hexpire(
 ) -> Result {
     let (key, mut hash) = open(apply, args)?;
     let after = parse_time(form, args.at(2), apply.time_ms, name)?;
-    let (condition, fields) = parse_hexpire(args)?;
+    let (conditions, fields) = parse_hexpire(args)?;
 
     let mut is_changed = false;
     reply.array(fields.len());
     for field in fields.from(0) {
         if !hash.contains(apply, field)? {
             reply.integer(NO_FIELD);
-            continue;
-        }
-        // A missing expiry time counts as infinitely late.
-        let is_allowed = match (condition, hash.expire_ms(apply, field)?) {
-            (Some("nx"), Some(_)) | (Some("xx" | "gt"), None) => false,
-            (Some("gt"), Some(before)) => after > before,
-            (Some("lt"), Some(before)) => after < before,
-            _ => true,
-        };
-        if is_allowed {
+        } else if allows(conditions, hash.expire_ms(apply, field)?, after) {
             hash.expire(apply, field, after)?;
             is_changed = true;
             reply.integer(if after <= apply.time_ms { DELETED } else { CHANGED });

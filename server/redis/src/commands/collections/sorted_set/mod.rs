@@ -61,12 +61,7 @@ pub(crate) fn open(apply: &Apply<'_>, name: &[u8]) -> Result<(KeyState, SortedSe
     Ok((key, set))
 }
 
-pub(crate) fn save(
-    apply: &mut Apply<'_>,
-    key: &KeyState,
-    set: SortedSet,
-    event: &'static str,
-) -> Result {
+fn save(apply: &mut Apply<'_>, key: &KeyState, set: SortedSet, event: &'static str) -> Result {
     let rows = set.finish(apply)?;
     apply.save(key, &rows, event)
 }
@@ -212,32 +207,24 @@ fn zscan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
     write_page(reply, next.into(), &pairs.flatten().collect::<Vec<_>>())
 }
 
-/// The options of `ZADD`.
-#[derive(Default)]
-struct AddOptions {
-    nx: bool,
-    xx: bool,
-    gt: bool,
-    lt: bool,
+/// The options of `ZADD` and `GEOADD`.
+pub(crate) struct AddOptions {
+    pub(crate) nx: bool,
+    pub(crate) xx: bool,
+    pub(crate) gt: bool,
+    pub(crate) lt: bool,
     /// Count changed members in the reply, and not only new ones.
-    ch: bool,
-    incr: bool,
+    pub(crate) ch: bool,
+    pub(crate) incr: bool,
 }
 
 impl AddOptions {
     /// Parses the options, and returns them with the scores and members that follow.
     fn parse(args: Args<'_>, incr: bool) -> Result<(Self, Args<'_>), CommandError> {
-        let mut options = Self { incr, ..Self::default() };
         let mut rest = args.rest(2);
-        loop {
-            let Self { nx, xx, gt, lt, ch, incr } = &mut options;
-            let flags =
-                [("nx", nx), ("xx", xx), ("gt", gt), ("lt", lt), ("ch", ch), ("incr", incr)];
-            let Some(flag) = rest.choice(0, flags) else { break };
-            *flag = true;
-            rest = rest.rest(1);
-        }
-        let Self { nx, xx, gt, lt, incr, .. } = options;
+        let [nx, xx, gt, lt, ch, has_incr] =
+            rest.take_flags(["nx", "xx", "gt", "lt", "ch", "incr"]);
+        let incr = incr || has_incr;
         let error = if rest.is_empty() || rest.len() % 2 == 1 {
             "ERR syntax error"
         } else if nx && xx {
@@ -247,7 +234,7 @@ impl AddOptions {
         } else if incr && rest.len() > 2 {
             "ERR INCR option supports a single increment-element pair"
         } else {
-            return Ok((options, rest));
+            return Ok((Self { nx, xx, gt, lt, ch, incr }, rest));
         };
         refuse(error)
     }
@@ -266,11 +253,22 @@ impl AddOptions {
 fn add(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>, incr: bool) -> Result {
     let (options, pairs) = AddOptions::parse(args, incr)?;
     let scores = pairs.from(0).step_by(2).map(numbers::double).collect::<Result<Vec<_>, _>>()?;
-    let (key, mut set) = open(apply, args.at(1))?;
+    add_members(apply, args.at(1), &options, pairs.from(1).step_by(2).zip(scores), reply)
+}
+
+/// Adds members to the sorted set under `key`, or changes their scores.
+pub(crate) fn add_members<'a>(
+    apply: &mut Apply<'_>,
+    key: &[u8],
+    options: &AddOptions,
+    members: impl Iterator<Item = (&'a [u8], f64)>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    let (key, mut set) = open(apply, key)?;
     let len = set.len();
     let mut changed = 0;
     let mut after = None;
-    for (score, name) in scores.into_iter().zip(pairs.from(1).step_by(2)) {
+    for (name, score) in members {
         let before = set.score(apply, name)?;
         after = options.new_score(before, score)?;
         if let Some(score) = after.filter(|score| Some(*score) != before) {
