@@ -21,8 +21,6 @@ pub(crate) struct Converter {
     verbatim_string: LuaString,
     map: LuaString,
     set: LuaString,
-    /// Whether the script has called `redis.setresp(3)`, so that it can return booleans.
-    has_booleans: bool,
     run: Rc<Run>,
 }
 
@@ -36,20 +34,17 @@ impl Converter {
             map: lua.create_string("map")?,
             set: lua.create_string("set")?,
             big_number: lua.create_string("big_number")?,
-            has_booleans: false,
             run,
         })
     }
 
     /// Writes the value that a script returned. After an error, `reply` may hold a part of it.
     pub(crate) fn write_reply(
-        &mut self,
+        &self,
         value: &Value,
-        uses_resp3: bool,
         host: &mut dyn Host,
         reply: &mut Reply<'_>,
     ) -> Result<()> {
-        self.has_booleans = uses_resp3;
         reply.set_limit(OUTPUT_LEN_MAX);
         self.write_value(value, host, reply, 0)
     }
@@ -68,7 +63,8 @@ impl Converter {
             Value::String(text) => reply.bulk(&text.as_bytes()),
             Value::Integer(number) => reply.integer(*number),
             Value::Number(number) => reply.integer(*number as i64),
-            Value::Boolean(flag) if self.has_booleans => reply.boolean(*flag),
+            // A script can return booleans once it has called `redis.setresp(3)`.
+            Value::Boolean(flag) if self.run.uses_resp3.get() => reply.boolean(*flag),
             Value::Boolean(true) => reply.integer(1),
             Value::Table(_) if depth == DEPTH_MAX => reply.error("ERR reached lua stack limit"),
             Value::Table(table) => self.write_table(table, host, reply, depth + 1)?,

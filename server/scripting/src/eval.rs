@@ -273,28 +273,23 @@ impl Scripts {
     fn write_stats(&self, rows: Option<&dyn Read>, reply: &mut Reply<'_>) -> Result {
         let libraries = rows.map(functions::libraries).transpose()?.unwrap_or_default();
         reply.map(2);
-        reply.bulk(b"running_script");
+        reply.field("running_script");
         match lock(&self.running).values().find_map(|one| Some((one.call.as_ref()?, one.began))) {
             Some((call, began)) => {
                 let call = call.args();
                 reply.map(3);
-                [&b"name"[..], call.at(1), b"command"].iter().for_each(|word| reply.bulk(word));
-                reply.array(call.len());
+                reply.field("name").bulk(call.at(1));
+                reply.field("command").array(call.len());
                 call.from(0).for_each(|word| reply.bulk(word));
-                reply.bulk(b"duration_ms");
-                reply.integer(began.elapsed().as_millis().try_into().unwrap_or(i64::MAX));
+                reply.field("duration_ms").unsigned(began.elapsed().as_millis() as u64);
             }
             None => reply.null(),
         }
 
-        reply.bulk(b"engines");
-        reply.map(1);
-        reply.bulk(b"LUA");
-        reply.map(2);
-        reply.bulk(b"libraries_count");
-        reply.count(libraries.len());
-        reply.bulk(b"functions_count");
-        reply.count(libraries.values().map(Vec::len).sum());
+        reply.field("engines").map(1);
+        reply.field("LUA").map(2);
+        reply.field("libraries_count").count(libraries.len());
+        reply.field("functions_count").count(libraries.values().map(Vec::len).sum());
         Ok(())
     }
 
@@ -328,7 +323,7 @@ impl Scripts {
             ("kill", 2) => self.kill().map(|()| reply.ok())?,
             ("help", 2) => help(reply, &SCRIPT_HELP),
             ("load" | "exists" | "kill" | "help", _) => {
-                return Err(CommandError::Arity(format!("script|{name}")).into());
+                return refuse(CommandError::Arity(format!("script|{name}")));
             }
             ("debug", _) => return refuse("ERR the Lua debugger is not supported"),
             _ => return refuse(format!("ERR unknown subcommand '{name}'. Try SCRIPT HELP.")),
@@ -358,7 +353,7 @@ impl<'a> Running<'a> {
     fn new(scripts: &'a Scripts, switch: KillSwitch, call: Option<OwnedArgs>) -> Result<Self> {
         let mut running = lock(&scripts.running);
         if scripts.is_closed.load(Ordering::Relaxed) {
-            return Err(CommandError::Aborted(Cause::Shutdown.text()).into());
+            return Err(CommandError::Aborted(Cause::Shutdown.to_string()).into());
         }
         let progress = Progress { switch, began: Instant::now(), call };
         running.insert(std::thread::current().id(), progress);

@@ -274,7 +274,7 @@ impl Interpreter {
         reply: &mut Reply<'_>,
     ) -> Result<(), Error> {
         self.run.start(self.instructions_max);
-        self.json_settings.reset();
+        self.json_settings.set(Default::default());
 
         let results =
             stack::call_script(&self.lua, functions, lists, &self.run, host, &mut self.buffers);
@@ -282,7 +282,7 @@ impl Interpreter {
         let outcome = match results {
             Ok((true, value)) => self
                 .converter
-                .write_reply(&value, self.run.uses_resp3.get(), host, reply)
+                .write_reply(&value, host, reply)
                 .map_err(|error| Error::Aborted(format!("ERR {}", message(&error)))),
             Ok((false, problem)) => {
                 must_stop(&self.run, &problem);

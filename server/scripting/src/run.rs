@@ -16,31 +16,19 @@ pub(crate) const TIME_MAX: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, Default)]
 pub struct KillSwitch(Arc<AtomicU8>);
 
-/// The reason why another thread stops a script. The switch holds its number, or 0.
-#[derive(Clone, Copy, Debug)]
+/// The reason why another thread stops a script. It is displayed as the error reply. The switch
+/// holds its number, or 0.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
 pub(crate) enum Cause {
+    #[error("ERR Script killed by user with SCRIPT KILL...")]
     Killed = 1,
+    #[error(
+        "ERR the script exceeded the limit of {} seconds; nothing was written",
+        TIME_MAX.as_secs()
+    )]
     TooSlow,
+    #[error("ERR the script was stopped because its node is shutting down; nothing was written")]
     Shutdown,
-}
-
-impl Cause {
-    const ALL: [Self; 3] = [Self::Killed, Self::TooSlow, Self::Shutdown];
-
-    /// Returns the error reply.
-    pub(crate) fn text(self) -> String {
-        match self {
-            Self::Killed => "ERR Script killed by user with SCRIPT KILL...".into(),
-            Self::TooSlow => format!(
-                "ERR the script exceeded the limit of {} seconds; nothing was written",
-                TIME_MAX.as_secs()
-            ),
-            Self::Shutdown => {
-                "ERR the script was stopped because its node is shutting down; nothing was written"
-                    .into()
-            }
-        }
-    }
 }
 
 impl KillSwitch {
@@ -55,7 +43,7 @@ impl KillSwitch {
 
     fn cause(&self) -> Option<Cause> {
         let number = self.0.load(Ordering::Relaxed).checked_sub(1)?;
-        Some(Cause::ALL[usize::from(number)])
+        Some([Cause::Killed, Cause::TooSlow, Cause::Shutdown][usize::from(number)])
     }
 }
 
@@ -93,7 +81,7 @@ impl Run {
     /// Counts instructions, or steps of a native function that take about as long.
     pub(crate) fn spend(&self, instructions: u64) -> Result<(), Stop> {
         if let Some(cause) = self.kill_switch.cause() {
-            return Err(self.abort(cause.text()));
+            return Err(self.abort(cause.to_string()));
         }
         let Some(left) = self.instructions_left.get().checked_sub(instructions) else {
             return Err(self.abort(format!(

@@ -19,7 +19,7 @@ const DEPTH_MAX: usize = 256;
 const ARRAY_MARK: &str = "__is_cjson_array";
 
 #[derive(Clone, Copy, Debug)]
-struct Settings {
+pub(crate) struct Settings {
     encode_max_depth: usize,
     decode_max_depth: usize,
     /// The number of significant digits.
@@ -53,14 +53,7 @@ impl Default for Settings {
 }
 
 /// The settings that a script has chosen. Unlike in Redis, they end with its run.
-#[derive(Debug, Default)]
-pub(crate) struct JsonSettings(Cell<Settings>);
-
-impl JsonSettings {
-    pub(crate) fn reset(&self) {
-        self.0.take();
-    }
-}
+pub(crate) type JsonSettings = Cell<Settings>;
 
 pub(super) fn load(lua: &Lua, run: &Rc<Run>, settings: &Rc<JsonSettings>) -> Result<Table> {
     let format: Function = lua.globals().get::<Table>("string")?.get("format")?;
@@ -68,7 +61,7 @@ pub(super) fn load(lua: &Lua, run: &Rc<Run>, settings: &Rc<JsonSettings>) -> Res
     let run = run.clone();
     let encode = lua.create_function(move |lua, value: Value| {
         let mut encoder =
-            Encoder { lua, run: &run, format: &format, settings: shared.0.get(), out: Vec::new() };
+            Encoder { lua, run: &run, format: &format, settings: shared.get(), out: Vec::new() };
         encoder.value(&value, 0)?;
         lua.create_string(encoder.out)
     })?;
@@ -76,7 +69,7 @@ pub(super) fn load(lua: &Lua, run: &Rc<Run>, settings: &Rc<JsonSettings>) -> Res
     let shared = settings.clone();
     let decode = lua.create_function(move |lua, text: LuaString| {
         let text = text.as_bytes();
-        let mut decoder = Decoder { lua, settings: shared.0.get(), text: &text, at: 0 };
+        let mut decoder = Decoder { lua, settings: shared.get(), text: &text, at: 0 };
         let value = decoder.value(0)?;
         if decoder.peek().is_some() { Err(decoder.expected("the end")) } else { Ok(value) }
     })?;
@@ -136,10 +129,10 @@ fn add_settings(lua: &Lua, cjson: &Table, settings: &Rc<JsonSettings>) -> Result
 }
 
 fn update<T: Copy>(shared: &JsonSettings, field: fn(&mut Settings) -> &mut T, new: Option<T>) -> T {
-    let mut settings = shared.0.get();
+    let mut settings = shared.get();
     let value = new.unwrap_or(*field(&mut settings));
     *field(&mut settings) = value;
-    shared.0.set(settings);
+    shared.set(settings);
     value
 }
 
@@ -349,11 +342,8 @@ impl Decoder<'_> {
     /// Reads what comes before a value in an array or object, and returns the value's key.
     fn key(&mut self, is_object: bool, position: usize) -> Result<Value> {
         if position > 1 && !self.accept(b',') {
-            return Err(self.expected(if is_object {
-                "comma or object end"
-            } else {
-                "comma or array end"
-            }));
+            let wanted = if is_object { "comma or object end" } else { "comma or array end" };
+            return Err(self.expected(wanted));
         }
         if !is_object {
             return Ok(Value::Number(position as f64));
