@@ -2,6 +2,7 @@
 
 pub mod device;
 pub mod probe;
+pub(crate) mod process;
 pub mod rounds;
 pub(crate) mod synced;
 pub mod tally;

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use strandline_disk::RealDisk;
 use strandline_wal::{Options, Wal};
 
-use crate::peers::servers::process::Process;
+use crate::measure::process::Process;
 use crate::random::Random;
 use crate::workloads::raft_engine::{Indexed, config};
 

@@ -16,8 +16,9 @@ use tokio::net::TcpStream;
 
 use super::etcd::Etcd;
 use super::floor::Floor;
-use super::process::{Process, free_addresses};
+use super::process::free_addresses;
 use super::redis::peer_command;
+use crate::measure::process::Process;
 use crate::measure::tally::Tally;
 use crate::peers::{Peer, strandline};
 use crate::workloads::network::{self, Client};

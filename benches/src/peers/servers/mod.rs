@@ -4,7 +4,7 @@
 pub mod cluster;
 mod etcd;
 mod floor;
-pub(crate) mod process;
+mod process;
 pub mod redis;
 
 use std::path::PathBuf;

@@ -1,15 +1,15 @@
 //! Runs servers as child processes, which are killed when their handles are dropped.
 
-use std::fs::File;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use tempfile::TempDir;
 
+use crate::measure::process::Process;
 use crate::workloads::store_dir;
 
 /// The time allowed for a server to answer its first PING.
@@ -17,23 +17,6 @@ const READY_WITHIN: Duration = Duration::from_secs(60);
 const PING_INTERVAL: Duration = Duration::from_millis(20);
 /// The number of characters of output shown if a server fails to start.
 const OUTPUT_SHOWN: usize = 500;
-
-/// A child process that is killed when this value is dropped.
-#[derive(Debug)]
-pub(crate) struct Process(pub(crate) Child);
-
-impl Process {
-    /// Starts `command` with its output redirected to the file `log`.
-    pub(super) fn start(mut command: Command, log: &Path) -> Result<Process> {
-        let output = File::create(log)?;
-        let errors = output.try_clone()?;
-        command.stdin(Stdio::null()).stdout(output).stderr(errors);
-        command
-            .spawn()
-            .map(Process)
-            .with_context(|| format!("cannot start {}", command.get_program().display()))
-    }
-}
 
 /// A running server that speaks the Redis protocol.
 #[derive(Debug)]
@@ -85,14 +68,6 @@ impl Server {
     /// Returns the server's directory.
     pub(super) fn dir(&self) -> &Path {
         self.dir.path()
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // Both calls fail only if the process has already exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 
