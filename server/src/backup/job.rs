@@ -14,8 +14,9 @@ use strandline_node::clock::Randomness;
 use strandline_node::{GroupId, NodeId, service};
 
 use super::{Message, back_up, candidates, configured_url, groups, open_archiver, schedule};
-use crate::backup::state::{Backups, JobState, Summary, Task, TaskState, lock};
+use crate::backup::state::{Backups, JobState, Summary, Task, TaskState};
 use crate::config::backup_url;
+use crate::sync::lock;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A task is cancelled and forgotten when its job has not polled it for this long.
@@ -153,10 +154,8 @@ fn place(backups: &Backups, group: GroupId, url: &str) -> Result<Option<NodeId>,
     let first = *candidates.first().ok_or(format!("all nodes of group {group} are down"))?;
     let is_scheduled = configured_url(backups).as_deref() == Some(url);
     let reporters = lock(&backups.reporters);
-    let first = reporters
-        .get(&group)
-        .and_then(|reporters| reporters.latest_among(&candidates))
-        .unwrap_or(first);
+    let latest = reporters.get(&group).and_then(|reporters| reporters.latest_among(&candidates));
+    let first = latest.unwrap_or(first);
     let is_own = first == node.id() || !is_scheduled && candidates.contains(&node.id());
     Ok((!is_own).then_some(first))
 }

@@ -19,9 +19,10 @@ use super::{
     announce, back_up, candidates, check_complete, configured_url, groups, have_others_caught_up,
     open_archiver, prune, publish, publish_status, rivalry,
 };
-use crate::backup::state::{Age, Backups, Reporters, SharedArchiver, Status, Worker, lock};
+use crate::backup::state::{Age, Backups, Reporters, SharedArchiver, Status, Worker};
 use crate::core::Store;
 use crate::core::events::Event;
+use crate::sync::lock;
 
 /// How often a worker checks whether anything is due, and retries after a failure.
 const TICK: Duration = Duration::from_secs(1);
@@ -397,12 +398,7 @@ mod tests {
 
     #[test]
     fn an_archive_is_stalled_unless_it_makes_progress() {
-        let backups = Backups::new(Arc::new(crate::core::Core::new(
-            Arc::new(crate::cluster::elected::Elected),
-            None,
-            None,
-            Default::default(),
-        )));
+        let backups = Backups::new(crate::fixture::core(""));
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let stalled = |seconds| is_stalled(&backups, GroupId::FIRST, start, at(seconds));

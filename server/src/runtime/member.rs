@@ -88,13 +88,13 @@ fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     }
     node.map().inspect(|map| take_users(server, &node, map));
     node.spawn(follow_map(Arc::downgrade(server), node.clone()));
-    relay::listen(&server.core, &node);
+    relay::listen(&server.cluster, &node);
     crate::cluster::lifecycle::watch(&server.cluster, &node);
     crate::clients::session::feeds::serve(&server.core, &node);
     crate::core::routing::peers::attach(&server.core, &node);
     crate::sentinel::attach(&server.core, &node);
     crate::cluster::moves::start(&server.cluster, &node);
-    crate::cluster::planner::start(&server.core)?;
+    crate::cluster::moves::start_planner(&server.core, &node)?;
     Ok(())
 }
 
@@ -175,10 +175,8 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
         let store = Store::new(group.clone(), redis, database, role, disk.clone(), dir);
         let store = Arc::new(store);
         if is_sharded {
-            store
-                .redis()
-                .outlet
-                .get_or_init(|| relay::outlet(Arc::downgrade(&server.core), &store));
+            let outlet = &store.redis().outlet;
+            outlet.get_or_init(|| relay::outlet(&server.cluster, &store));
         }
         server.add_store(store);
     };

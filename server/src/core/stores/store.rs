@@ -2,11 +2,11 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use strandline_disk::{Disk, SyncMethod};
-use strandline_engine::{Db, EntryHeader, EntryKind, Index, View};
+use strandline_engine::{Db, EntryHeader, EntryKind, View};
 use strandline_node::{GroupHandle, GroupId, MemberRole};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::executor::OPCODE_RELEASE;
@@ -15,6 +15,7 @@ use strandline_redis::executor::machine::Shared;
 use strandline_redis::request::{self, Envelope};
 
 use super::{Role, admission_flags};
+use crate::sync::lock;
 
 /// How long housekeeping waits for one of its entries before it attends to its other duties.
 const HOUSEKEEPING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,6 +29,15 @@ pub struct Deletion {
     pub size: u64,
     /// How long its oldest part has waited.
     pub age: Duration,
+}
+
+/// Returns the request that ends the wait or the watch with this ticket in the executor.
+pub(crate) fn release_request(ticket: u64) -> Vec<u8> {
+    let envelope = Envelope { ticket, ..Envelope::internal(OPCODE_RELEASE) };
+    let header = EntryHeader::of_kind(EntryKind::COMMAND);
+    let mut bytes = Vec::new();
+    request::encode(&mut bytes, &header, envelope, std::iter::empty());
+    bytes
 }
 
 /// The store of a standalone server, or a cluster node's replica of one group.
@@ -162,41 +172,30 @@ impl Store {
 
     /// Returns the backlogs of deletion that are not empty, and when they were measured.
     pub fn deletions(&self) -> (Vec<Deletion>, Instant) {
-        self.deletions.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.deletions).clone()
     }
 
     /// Replaces the backlogs of deletion with a new measurement.
     pub fn set_deletions(&self, deletions: Vec<Deletion>) {
-        *self.deletions.lock().unwrap_or_else(PoisonError::into_inner) =
-            (deletions, Instant::now());
+        *lock(&self.deletions) = (deletions, Instant::now());
     }
 
     /// Registers an export, until it drops the time of its last progress.
     pub(crate) fn watch_export(&self, progressed_us: &Arc<AtomicU64>) {
-        let mut exports = self.exports.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut exports = lock(&self.exports);
         exports.retain(|export| export.strong_count() > 0);
         exports.push(Arc::downgrade(progressed_us));
     }
 
     /// Returns the time since which some running export has made no progress, on the steady clock.
     pub(crate) fn exports_progressed_us(&self) -> Option<u64> {
-        let exports = self.exports.lock().unwrap_or_else(PoisonError::into_inner);
+        let exports = lock(&self.exports);
         exports.iter().filter_map(Weak::upgrade).map(|time| time.load(Ordering::Relaxed)).min()
     }
 
     /// The role of the server.
     pub(crate) fn role(&self) -> &Arc<dyn Role> {
         &self.role
-    }
-
-    /// Counts the copies of the entry at `index` on servers that are not members of the group.
-    pub(crate) fn outside_copies(&self, index: Index) -> usize {
-        self.role.copies_of(index)
-    }
-
-    /// Names the history to which the entry at `index` belongs: its timeline, or else the cluster.
-    pub(crate) fn origin_of(&self, index: Index) -> Option<String> {
-        self.role.origin_of(self, index)
     }
 
     /// Whether this node leads the group and follows no other server.
@@ -209,19 +208,17 @@ impl Store {
         self.role.may_clean_up(self)
     }
 
+    /// Waits until this replica has applied every write that has been acknowledged. Returns false
+    /// if that is not confirmed within `timeout`.
+    pub(crate) async fn catch_up(&self, timeout: Duration) -> bool {
+        matches!(tokio::time::timeout(timeout, self.group.confirm_read()).await, Ok(Ok(())))
+    }
+
     /// Waits until the requests that have reached the executor are complete. Returns false if that
     /// cannot be confirmed.
     pub async fn finish_writes(&self) -> bool {
         // Replies are released in order, and no wait has the ticket 0, so this changes nothing.
-        let header = EntryHeader::of_kind(EntryKind::COMMAND);
-        let mut bytes = Vec::new();
-        request::encode(
-            &mut bytes,
-            &header,
-            Envelope::internal(OPCODE_RELEASE),
-            std::iter::empty(),
-        );
-        self.group.propose(&bytes).outcome().await.is_ok()
+        self.group.propose(&release_request(0)).outcome().await.is_ok()
     }
 
     /// Proposes a housekeeping request and waits for it. Returns false if it was not executed, or
@@ -255,7 +252,7 @@ mod tests {
 
     use strandline_disk::{SimulatedDisk, replace_file};
     use strandline_engine::{
-        Batch, Changes, DbOptions, Durability, Entry, InstallProgress, KeyspaceId, Result,
+        Changes, DbOptions, Durability, Entry, InstallProgress, KeyspaceId, Result,
     };
     use strandline_redis::executor::RedisExecutor;
     use strandline_replication::group::{Executor, Machine, ReplyBuffer};
@@ -289,8 +286,7 @@ mod tests {
             let role = Arc::new(crate::cluster::elected::Elected);
             Store::new(group.unwrap(), Arc::default(), String::new(), role, disk, dir.into())
         });
-        let mut batch = Batch::new();
-        batch.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
+        let batch = crate::fixture::put(KeyspaceId::DEFAULT, b"key", b"value");
         source.db().write(&batch, Durability::Disk).unwrap();
         source.db().flush().unwrap();
 
