@@ -11,7 +11,8 @@
 //!
 //! A leader can be replaced before it has sent the messages of a committed entry. The numbers do
 //! not show that, so its successor announces the position of the last message that it has skipped
-//! as a follower. A node that has not reached this position disconnects its subscribers too.
+//! as a follower. A node that has not reached this position disconnects its subscribers too, unless
+//! it has started after that message. None of its subscribers can have missed it then.
 //!
 //! See `docs/format/joining.md` for the encoding.
 
@@ -19,7 +20,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use strandline_node::clock::Randomness;
+use strandline_node::clock::{self, Randomness};
 use strandline_node::{GroupId, Index, Node, NodeId, service};
 use strandline_redis::session::{Outlet, Topic};
 
@@ -58,8 +59,9 @@ pub(crate) fn publish(
 #[derive(Debug, Default)]
 pub(super) struct Sender {
     counts: BTreeMap<NodeId, Count>,
-    /// The last logged message of each group that this node has left to another leader.
-    skipped: BTreeMap<GroupId, Position>,
+    /// The last logged message of each group that this node has left to another leader, and when
+    /// that was, in microseconds of the steady clock.
+    skipped: BTreeMap<GroupId, (Position, u64)>,
 }
 
 impl Sender {
@@ -76,8 +78,9 @@ impl Sender {
     /// Tells all nodes how far the earlier leaders of a group, which this node now leads, should
     /// have got. It must precede this node's own messages, whose positions would hide a loss.
     fn announce_skipped(&mut self, node: &Node, group: GroupId) {
-        if let Some(position) = self.skipped.remove(&group) {
-            self.send(node, &encode_announcement(position), true);
+        if let Some((position, skipped_us)) = self.skipped.remove(&group) {
+            let age_us = clock::steady_us().saturating_sub(skipped_us);
+            self.send(node, &encode_announcement(position, age_us), true);
         }
     }
 }
@@ -133,9 +136,11 @@ impl Receiver {
         let last = self.counts.insert(from, [run, count]).filter(|last| last[0] == run);
         let expected = last.map_or(0, |last| last[1]).saturating_add((!message.is_empty()).into());
 
-        // An announced message is new only to a node that has missed it.
-        let is_behind =
-            decode_announcement(message).is_some_and(|position| is_new(&mut self.newest, position));
+        // An announced message is new to a node that has missed it, and to one that has started
+        // since. The delay of the announcement only makes the message seem younger.
+        let is_behind = decode_announcement(message).is_some_and(|(position, age)| {
+            is_new(&mut self.newest, position) && age <= core.started.elapsed()
+        });
 
         let message = decode(message);
         let is_in_order = message.is_none_or(|(position, ..)| is_new(&mut self.newest, position));
@@ -188,7 +193,8 @@ pub(crate) fn outlet(cluster: &Arc<ClusterState>, store: &Arc<Store>) -> Outlet 
     let cluster = Arc::downgrade(cluster);
     let skip = move |index: Index, number: u64| {
         if let Some(cluster) = cluster.upgrade() {
-            lock(&cluster.relay).skipped.insert(group, [group.0, index.0, number]);
+            let skipped = ([group.0, index.0, number], clock::steady_us());
+            lock(&cluster.relay).skipped.insert(group, skipped);
         }
     };
 
@@ -199,13 +205,14 @@ pub(crate) fn outlet(cluster: &Arc<ClusterState>, store: &Arc<Store>) -> Outlet 
     }
 }
 
-fn encode_announcement(position: Position) -> Vec<u8> {
-    position.map(u64::to_le_bytes).concat()
+fn encode_announcement([group, index, number]: Position, age_us: u64) -> Vec<u8> {
+    [group, index, number, age_us].map(u64::to_le_bytes).concat()
 }
 
-fn decode_announcement(message: &[u8]) -> Option<Position> {
-    let (&[group, index, number], []) = message.as_chunks() else { return None };
-    Some([group, index, number].map(u64::from_le_bytes))
+fn decode_announcement(message: &[u8]) -> Option<(Position, Duration)> {
+    let (&[group, index, number, age_us], []) = message.as_chunks() else { return None };
+    let age = Duration::from_micros(u64::from_le_bytes(age_us));
+    Some(([group, index, number].map(u64::from_le_bytes), age))
 }
 
 fn encode(position: Position, [database, channel, payload]: [&[u8]; 3]) -> Vec<u8> {
@@ -267,10 +274,15 @@ mod tests {
 
         for (sent, is_cut_off) in cases {
             let mut notifications: Vec<_> = sent.iter().map(|sent| (1, message(*sent))).collect();
-            notifications.push((2, encode_announcement([1, 5, 1])));
+            notifications.push((2, encode_announcement([1, 5, 1], 0)));
             notifications.push((2, message([1, 7, 0])));
             assert_eq!(is_cut_off_after(&notifications), is_cut_off, "after {sent:?}");
         }
+    }
+
+    #[test]
+    fn a_node_keeps_its_subscribers_if_the_announced_message_is_older_than_its_start() {
+        assert!(!is_cut_off_after(&[(2, encode_announcement([1, 5, 1], u64::MAX))]));
     }
 
     #[test]
@@ -300,6 +312,6 @@ mod tests {
         let numbers = [1_u64, 2, 3, 2, 4].map(u64::to_le_bytes).concat();
         let message = encode([1, 2, 3], [b"db", b"news", b"!"]);
         assert_eq!(message, [&numbers[..], b"dbnews!"].concat());
-        assert_eq!(encode_announcement([1, 2, 3]), numbers[..24]);
+        assert_eq!(encode_announcement([1, 2, 3], 2), numbers[..32]);
     }
 }
