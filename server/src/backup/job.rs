@@ -42,7 +42,7 @@ pub(super) struct Poll {
 /// Starts backing up all groups to `url`, and returns the id of the job.
 pub(crate) fn start(backups: &Arc<Backups>, url: String) -> Result<u64, String> {
     backup_url::check(&url)?;
-    let mut jobs = lock(&backups.jobs.jobs);
+    let mut jobs = lock(&backups.jobs);
     if jobs.iter().any(|(_, job)| !job.is_finished) {
         return Err("Background save already in progress".into());
     }
@@ -51,7 +51,7 @@ pub(crate) fn start(backups: &Arc<Backups>, url: String) -> Result<u64, String> 
     let thread = std::thread::Builder::new().name("backup-job".into()).spawn(move || {
         let error = run(&backups, id, &url).err();
         error.iter().for_each(|error| tracing::warn!(url, error, "a requested backup has failed"));
-        backups.jobs.update(id, |job| (job.is_finished, job.error) = (true, error));
+        update(&backups, id, |job| (job.is_finished, job.error) = (true, error));
     });
     thread.map_err(|error| format!("cannot start a thread: {error}"))?;
     if jobs.len() == JOBS_MAX {
@@ -63,8 +63,14 @@ pub(crate) fn start(backups: &Arc<Backups>, url: String) -> Result<u64, String> 
 
 /// Returns the state of one of the latest jobs.
 pub(crate) fn state(backups: &Backups, id: u64) -> Option<JobState> {
-    let jobs = lock(&backups.jobs.jobs);
+    let jobs = lock(&backups.jobs);
     jobs.iter().find(|(known, _)| *known == id).map(|(_, job)| job.clone())
+}
+
+fn update(backups: &Backups, id: u64, change: impl FnOnce(&mut JobState)) {
+    if let Some((_, job)) = lock(&backups.jobs).iter_mut().find(|(known, _)| *known == id) {
+        change(job);
+    }
 }
 
 fn run(backups: &Arc<Backups>, job: u64, url: &str) -> Result<(), String> {
@@ -121,10 +127,9 @@ fn run_tasks(
                 None => poll(backups, &request)?,
                 Some((node, peer)) => {
                     let sent = node.request(peer, service::BACKUP, Message::Poll(request).encode());
-                    let reply =
-                        runtime.block_on(sent).map_err(|error| format!("node {peer}: {error}"))?;
-                    serde_json::from_slice(&reply)
-                        .map_err(|error| format!("node {peer}: {error}"))?
+                    let failed = |error: &dyn std::fmt::Display| format!("node {peer}: {error}");
+                    let reply = runtime.block_on(sent).map_err(|error| failed(&error))?;
+                    serde_json::from_slice(&reply).map_err(|error| failed(&error))?
                 }
             };
             states.push(state);
@@ -136,7 +141,7 @@ fn run_tasks(
 
         may_finish = states.iter().all(|state| state.backup.is_some());
         let is_finished = states.iter().all(|state| state.is_finished);
-        backups.jobs.update(job, |job| job.groups = states);
+        update(backups, job, |job| job.groups = states);
         if is_finished {
             return Ok(());
         }
@@ -162,7 +167,7 @@ fn place(backups: &Backups, group: GroupId, url: &str) -> Result<Option<NodeId>,
 
 /// Returns the state of a task, after starting it if this is the first poll.
 pub(super) fn poll(backups: &Arc<Backups>, poll: &Poll) -> Result<TaskState, String> {
-    let mut tasks = lock(&backups.jobs.tasks);
+    let mut tasks = lock(&backups.tasks);
     tasks.retain(|_, task| {
         let is_abandoned = lock(&task.polled).0.elapsed() > ABANDONED_AFTER;
         if is_abandoned {
@@ -195,9 +200,7 @@ impl Task {
             let error = running.run(&backups, group, url).err().map(|error| error.to_string());
             if error.is_some() {
                 // Scripts that use `BGSAVE` look for the failure in `INFO`.
-                let status =
-                    crate::backup::state::Status { error: error.clone(), ..Default::default() };
-                super::publish_status(&backups, group, url, status);
+                super::publish_error(&backups, group, url, error.clone());
             }
             let mut state = lock(&running.state);
             (state.is_finished, state.error) = (true, error);

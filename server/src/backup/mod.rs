@@ -242,7 +242,15 @@ fn publish(backups: &Backups, archiver: &Archiver, url: &str, error: Option<Stri
 
 /// Tells all nodes that a backup is running.
 fn announce(backups: &Backups, group: GroupId, url: &str) {
-    let error = lock(&backups.groups).get(&group).and_then(|status| status.error.clone());
+    publish_error(backups, group, url, known_error(backups, group));
+}
+
+fn known_error(backups: &Backups, group: GroupId) -> Option<String> {
+    lock(&backups.groups).get(&group)?.error.clone()
+}
+
+/// Tells all nodes whether the last attempt has failed, and nothing about its progress.
+fn publish_error(backups: &Backups, group: GroupId, url: &str, error: Option<String>) {
     publish_status(backups, group, url, Status { error, ..Status::default() });
 }
 
@@ -252,10 +260,8 @@ fn publish_status(backups: &Backups, group: GroupId, url: &str, status: Status) 
     let merged = record(backups, backups.core.node().map(Node::id), group, url, status);
     let status = Status { last_archive_ms, ..merged };
 
-    let Some((node, map)) = backups.core.node().and_then(|node| node.map().map(|map| (node, map)))
-    else {
-        return;
-    };
+    let Some(node) = backups.core.node() else { return };
+    let Some(map) = node.map() else { return };
     let message = Message::Status { group: group.0, url: url.into(), status }.encode();
     for peer in map.nodes.keys().filter(|peer| **peer != node.id()) {
         node.notify(*peer, service::BACKUP, message.clone());
@@ -286,11 +292,8 @@ fn record(
     // A time from a clock that was ahead must not hide the later reports.
     let limit_ms = clock::now_ms() + SKEW_MAX_MS;
     let merge = |known_ms: u64, reported_ms: u64| {
-        if known_ms > limit_ms && reported_ms != 0 {
-            reported_ms
-        } else {
-            known_ms.max(reported_ms)
-        }
+        let replaces = known_ms > limit_ms && reported_ms != 0;
+        if replaces { reported_ms } else { known_ms.max(reported_ms) }
     };
 
     let mut groups = lock(&backups.groups);

@@ -17,9 +17,9 @@ use strandline_node::{GroupId, clock};
 
 use super::{
     announce, back_up, candidates, check_complete, configured_url, groups, have_others_caught_up,
-    open_archiver, prune, publish, publish_status, rivalry,
+    known_error, open_archiver, prune, publish, publish_error, rivalry,
 };
-use crate::backup::state::{Age, Backups, Reporters, SharedArchiver, Status, Worker};
+use crate::backup::state::{Age, Backups, Reporters, SharedArchiver, Worker};
 use crate::core::Store;
 use crate::core::events::Event;
 use crate::sync::lock;
@@ -132,7 +132,7 @@ fn announce_backup(backups: &Backups, group: GroupId, worker: &mut Worker) {
 
 /// Stops all workers and jobs. A worker that hangs on its target is left behind.
 pub(crate) fn stop(backups: &Backups) {
-    backups.jobs.cancel();
+    lock(&backups.tasks).values().for_each(|task| task.progress.cancel());
     let workers = std::mem::take(&mut *lock(&backups.workers)).into_values();
     let threads: Vec<_> = workers.filter_map(|mut worker| worker.thread.take()).collect();
     let started = Instant::now();
@@ -188,9 +188,8 @@ fn is_stalled(backups: &Backups, group: GroupId, started: Instant, now: Instant)
 fn check_stalled(backups: &Backups, group: GroupId, worker: &mut Worker) {
     let is_stalled = is_stalled(backups, group, worker.started, Instant::now());
     if is_stalled && !worker.is_stalled {
-        let known = lock(&backups.groups).get(&group).and_then(|status| status.error.clone());
-        let error = known.or_else(|| Some(STALLED.into()));
-        publish_status(backups, group, &worker.url, Status { error, ..Status::default() });
+        let error = known_error(backups, group).unwrap_or_else(|| STALLED.into());
+        publish_error(backups, group, &worker.url, Some(error));
     }
     if is_stalled {
         backups.core.events.emit(Event::BackupFailed { group: group.0, reason: STALLED.into() });
@@ -373,21 +372,15 @@ impl Schedule {
         let is_stalled = is_stalled(&self.backups, self.group, self.started, Instant::now());
         let error = error.or_else(|| is_stalled.then(|| STALLED.into()));
 
-        match &error {
-            Some(reason) => {
-                self.backups.core.events.emit(Event::BackupFailed { group, reason: reason.clone() })
-            }
-            None if self.ends_failure(is_first) => {
-                self.backups.core.events.emit(Event::BackupResumed { group })
-            }
+        let events = &self.backups.core.events;
+        match error.clone() {
+            Some(reason) => events.emit(Event::BackupFailed { group, reason }),
+            None if self.ends_failure(is_first) => events.emit(Event::BackupResumed { group }),
             None => {}
         }
         match &*lock(&self.shared.archiver) {
             Some(archiver) => publish(&self.backups, archiver, &self.url, error),
-            None => {
-                let status = Status { error, ..Status::default() };
-                publish_status(&self.backups, self.group, &self.url, status);
-            }
+            None => publish_error(&self.backups, self.group, &self.url, error),
         }
     }
 }

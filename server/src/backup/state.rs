@@ -27,7 +27,10 @@ pub struct Backups {
     pub(crate) archived: Mutex<BTreeMap<GroupId, Instant>>,
     /// The reason why the target cannot be restored, if this node does not see all groups in it.
     pub(crate) incomplete: Mutex<Option<String>>,
-    pub(crate) jobs: Jobs,
+    /// The latest jobs, each with its id.
+    pub(crate) jobs: Mutex<VecDeque<(u64, JobState)>>,
+    /// The tasks of any node's jobs, by job and group.
+    pub(crate) tasks: Mutex<BTreeMap<(u64, u64), Arc<Task>>>,
 }
 
 /// The state of the backups in the configured target. Times are Unix times in milliseconds, and 0
@@ -54,13 +57,14 @@ impl Backups {
             reporters: Mutex::default(),
             archived: Mutex::default(),
             incomplete: Mutex::default(),
-            jobs: Jobs::default(),
+            jobs: Mutex::default(),
+            tasks: Mutex::default(),
         }
     }
 
     /// Whether `BGSAVE` or `BACKUP CREATE` is running on this node.
     pub fn is_job_running(&self) -> bool {
-        lock(&self.jobs.jobs).iter().any(|(_, job)| !job.is_finished)
+        lock(&self.jobs).iter().any(|(_, job)| !job.is_finished)
     }
 
     /// Discards the status, because `backup-to` has changed.
@@ -176,13 +180,6 @@ pub(crate) struct SharedArchiver {
     pub(crate) has_spare_backup: AtomicBool,
 }
 
-#[derive(Debug, Default)]
-pub(crate) struct Jobs {
-    pub(crate) jobs: Mutex<VecDeque<(u64, JobState)>>,
-    /// By job and group.
-    pub(crate) tasks: Mutex<BTreeMap<(u64, u64), Arc<Task>>>,
-}
-
 /// The reply to `BACKUP STATUS`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct JobState {
@@ -232,18 +229,6 @@ pub(crate) struct Task {
     pub(crate) state: Mutex<TaskState>,
     /// The time of the last poll, and whether it allowed the task to finish.
     pub(crate) polled: Mutex<(Instant, bool)>,
-}
-
-impl Jobs {
-    pub(crate) fn cancel(&self) {
-        lock(&self.tasks).values().for_each(|task| task.progress.cancel());
-    }
-
-    pub(crate) fn update(&self, id: u64, change: impl FnOnce(&mut JobState)) {
-        if let Some((_, job)) = lock(&self.jobs).iter_mut().find(|(known, _)| *known == id) {
-            change(job);
-        }
-    }
 }
 
 /// The thread that backs up one group. Dropping this makes it archive the log once more and end.

@@ -21,7 +21,10 @@ pub(crate) fn add(mut options: NodeOptions, config: &Config) -> Result<NodeOptio
 
     match tls_files(config)? {
         #[cfg(feature = "tls")]
-        Some(files) => Ok(options.tls(load_tls(files)?)),
+        Some([certificate, key, authority]) => {
+            let tls = strandline_node::Tls::load(certificate, key, authority);
+            Ok(options.tls(tls.map_err(|error| Error::Tls(error.to_string()))?))
+        }
         _ => Ok(options),
     }
 }
@@ -46,10 +49,4 @@ fn tls_files(config: &Config) -> Result<Option<[&Path; 3]>> {
         return Err(Error::Tls(reason.into()));
     }
     Ok(Some([certificate, key, authority]))
-}
-
-#[cfg(feature = "tls")]
-fn load_tls([certificate, key, authority]: [&Path; 3]) -> Result<strandline_node::Tls> {
-    let tls = strandline_node::Tls::load(certificate, key, authority);
-    tls.map_err(|error| Error::Tls(error.to_string()))
 }

@@ -273,25 +273,7 @@ impl Connection {
     pub(super) fn take_invalidations(&mut self) {
         self.state.take_invalidations(&self.server, &self.client, &mut self.output);
     }
-}
 
-/// Lets the thread's other ready connections run first.
-///
-/// Replies of many connections then leave together, so a client that waits on several of them is
-/// woken once. Waking it per reply would cost this thread more than executing a cached read.
-pub(super) async fn yield_to_others() {
-    let mut has_waited = false;
-    std::future::poll_fn(|context| {
-        if std::mem::replace(&mut has_waited, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
-}
-
-impl Connection {
     /// Returns the bytes that the client's earlier requests still hold.
     fn held_len(&self) -> usize {
         let forwarded = self.state.proxy.as_ref().map_or(0, |proxy| proxy.transaction_len());
@@ -368,4 +350,20 @@ impl Connection {
         let len = u64::try_from(len).unwrap_or(u64::MAX);
         self.server.stats.input_bytes.fetch_add(len, Ordering::Relaxed);
     }
+}
+
+/// Lets the thread's other ready connections run first.
+///
+/// Replies of many connections then leave together, so a client that waits on several of them is
+/// woken once. Waking it per reply would cost this thread more than executing a cached read.
+pub(super) async fn yield_to_others() {
+    let mut has_waited = false;
+    std::future::poll_fn(|context| {
+        if std::mem::replace(&mut has_waited, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }

@@ -316,11 +316,8 @@ impl Core {
             let waited = self.joining.as_ref()?.wait(Duration::ZERO);
             let why =
                 waited.map_or_else(|error| error.to_string(), |_| "this node is starting".into());
-            return Some(if self.has_join_list {
-                Absence::Joining(why)
-            } else {
-                Absence::Unformed(why)
-            });
+            let absence = if self.has_join_list { Absence::Joining } else { Absence::Unformed };
+            return Some(absence(why));
         };
 
         if let Some(cause) = node.fenced() {

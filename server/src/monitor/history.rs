@@ -7,8 +7,7 @@ use serde::{Deserialize, Serialize};
 use strandline_node::clock;
 
 use crate::clients::overload::Overload;
-use crate::core::Stores;
-use crate::core::stats::Stats;
+use crate::core::Core;
 use crate::core::stats::histogram::Histogram;
 
 const SAMPLES_MAX: usize = 300;
@@ -72,17 +71,17 @@ pub(crate) struct Totals {
 }
 
 impl Totals {
-    pub(crate) fn of(stats: &Stats, overload: &Overload, stores: &Stores) -> Totals {
+    pub(crate) fn of(core: &Core, overload: &Overload) -> Totals {
         let counters = &overload.counters;
         let mut totals = Totals {
             time_s: clock::now_ms() / 1000,
             steady_ms: clock::steady_us() / 1000,
-            commands: stats.calls(),
+            commands: core.stats.calls(),
             throttled: counters.limited.load(Relaxed) + counters.shed.load(Relaxed),
             latency: overload.latency.load(),
             ..Totals::default()
         };
-        for store in stores.all() {
+        for store in core.stores() {
             let log = store.db().log();
             let durable = store.db().durable().0;
             totals.syncs.add(&log.stats().sync_micros);

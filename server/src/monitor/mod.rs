@@ -22,6 +22,7 @@ mod watcher;
 
 use std::net::TcpListener;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_node::clock;
@@ -144,11 +145,13 @@ async fn watch(monitor: &Arc<Monitor>) {
             let backlogs = backlogs.read(monitor);
             monitor.observed().backlogs = backlogs;
         }
-        let totals = Totals::of(&monitor.core.stats, &monitor.overload, &monitor.core.stores);
+        let totals = Totals::of(&monitor.core, &monitor.overload);
         monitor.observed().history.record(totals);
 
         let snapshot = Snapshot::local(monitor);
-        monitor.overload.tick(clock::steady_us(), snapshot.own().activity.sync_p50_us);
+        let activity = snapshot.own().activity;
+        monitor.core.stats.calls_per_second.store(activity.commands_per_s, Ordering::Relaxed);
+        monitor.overload.tick(clock::steady_us(), activity.sync_p50_us);
         report_mode(monitor, &snapshot, &mut debounce);
         let due = watcher.tick(&snapshot, &monitor.core.events.open());
         // Before reporting, and when nodes come into reach, learn what the others have reported.

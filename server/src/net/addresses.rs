@@ -57,9 +57,8 @@ pub(crate) fn endpoints(config: &Config) -> Result<Vec<Endpoint>> {
     let others = [("forward-port", config.forward_port), ("sentinel-port", config.sentinel_port)];
     for (name, port) in others.into_iter().filter(|(_, port)| *port != 0) {
         if !has_plain && tls == 0 && name == "forward-port" {
-            return Err(
-                config.invalid(name, "the proxy needs the nodes' ports; set port or tls-port")
-            );
+            let reason = "the proxy needs the nodes' ports; set port or tls-port";
+            return Err(config.invalid(name, reason));
         }
         // These ports accept the kinds of connection that the client ports accept.
         ports.push((port, !config.is_tls_only(), tls != 0));
@@ -97,9 +96,8 @@ pub fn peer_address(config: &Config, advertised: &str) -> Result<SocketAddr> {
     }
 
     let Some((host, port)) = split_address(advertised) else {
-        return Err(
-            config.invalid("cluster-announce-ip", "it must be a host name or an IP address")
-        );
+        let reason = "it must be a host name or an IP address";
+        return Err(config.invalid("cluster-announce-ip", reason));
     };
     let localhost = IpAddr::from(Ipv4Addr::LOCALHOST);
     let own = host.parse().ok().or(host.eq_ignore_ascii_case("localhost").then_some(localhost));

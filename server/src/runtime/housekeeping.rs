@@ -21,7 +21,6 @@ use strandline_wal::Space;
 
 use crate::connection::Server;
 use crate::core::Store;
-use crate::core::stats::Stats;
 use crate::core::stores::Deletion;
 use crate::replicaof::store::StandaloneStore;
 use crate::replicaof::store::retention::Retention;
@@ -115,14 +114,13 @@ fn log_witness_lag(peers: &[PeerStatus], kept_max: u64, has_warned: &mut bool) {
 /// Runs until shutdown is requested.
 pub fn run(server: &Arc<Server>) {
     let mut all: Vec<Duties> = Vec::new();
-    let mut rate = Rate { since: Instant::now(), calls: 0 };
     let mut rest = PERIOD;
     while !server.shutdown.is_asked() {
         std::thread::sleep(rest);
         server.replicaof.refresh_admission(&server.core);
         crate::backup::review(&server.backups);
         caches::limit_tables(server);
-        rate.check(&server.stats);
+
         let mut known = std::mem::take(&mut all);
         for store in server.stores() {
             let position = known.iter().position(|duties| Arc::ptr_eq(&duties.store, &store));
@@ -307,27 +305,6 @@ impl Cleanup {
     fn newly_swept(&mut self, store: &Store) -> u64 {
         let swept = store.redis().swept.load(Ordering::Relaxed);
         swept - std::mem::replace(&mut self.swept, swept)
-    }
-}
-
-/// Measures commands per second.
-struct Rate {
-    since: Instant,
-    /// The total calls at the last measurement.
-    calls: u64,
-}
-
-impl Rate {
-    fn check(&mut self, stats: &Stats) {
-        let elapsed = self.since.elapsed();
-        if elapsed < Duration::from_secs(1) {
-            return;
-        }
-        let calls = stats.calls();
-        let lately = u128::from(calls.saturating_sub(self.calls)) * 1000 / elapsed.as_millis();
-        let rate = u64::try_from(lately).unwrap_or(u64::MAX);
-        stats.calls_per_second.store(rate, Ordering::Relaxed);
-        *self = Self { since: Instant::now(), calls };
     }
 }
 

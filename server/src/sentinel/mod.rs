@@ -73,11 +73,9 @@ impl View {
             map.databases.get(&plan.database).is_some_and(|database| !database.is_sharded)
         });
         let masters = unsharded.map(|(group, plan)| {
-            let is_default = plan.database == DEFAULT_DATABASE;
-            let name = if is_default {
-                core.config().sentinel_name.clone()
-            } else {
-                plan.database.clone()
+            let name = match plan.database.as_str() {
+                DEFAULT_DATABASE => core.config().sentinel_name.clone(),
+                name => name.to_owned(),
             };
 
             let (leader, term) = leader_of(node, &liveness, *group);

@@ -281,13 +281,9 @@ async fn fail_over(core: &Core) -> Result {
     let primary = map.nodes.get(&node.id()).and_then(|own| own.replicates);
     let primary = primary.ok_or_else(|| error("You should send CLUSTER FAILOVER to a replica"))?;
     change_map(node, MapChange::Role(RoleChange::Failover { node: node.id(), primary })).await?;
-    if settle(core, DEFAULT_DATABASE).await {
-        Ok(())
-    } else {
-        Err(coded_error(
-            "TRYAGAIN the roles are swapped, but this node has not caught up and taken over yet",
-        ))
-    }
+
+    let late = "TRYAGAIN the roles are swapped, but this node has not caught up and taken over yet";
+    if settle(core, DEFAULT_DATABASE).await { Ok(()) } else { Err(coded_error(late)) }
 }
 
 /// Removes a node from the whole cluster. `redis-cli` sends this to every other node in turn.

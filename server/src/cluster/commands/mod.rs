@@ -116,22 +116,22 @@ pub(crate) async fn execute(
     if !context.state.shows_shards() {
         return Err(coded_error(DISABLED));
     }
+
+    let topology = || describe::Topology::of(cluster, context);
     let subcommand = text(args, 1).to_ascii_lowercase();
     match (subcommand.as_str(), args.len()) {
         ("help", 2) => help(reply, HELP),
         ("keyslot", 3) => reply.count(slot_of(args.at(2)).into()),
-        ("myid", 2) => describe::Topology::of(cluster, context)?.my_id(reply),
-        ("info", 2) => describe::Topology::of(cluster, context)?.info(reply),
+        ("myid", 2) => topology()?.my_id(reply),
+        ("info", 2) => topology()?.info(reply),
         ("nodes", 2) => {
             set_slot::await_promised(cluster, context.state.route.database()).await;
-            describe::Topology::of(cluster, context)?.nodes(reply);
+            topology()?.nodes(reply);
         }
-        ("slots", 2) => describe::Topology::of(cluster, context)?.slots(reply),
-        ("shards", 2) => describe::Topology::of(cluster, context)?.shards(reply),
-        ("bumpepoch", 2) => describe::Topology::of(cluster, context)?.epoch(reply),
-        ("replicas" | "slaves", 3) => {
-            describe::Topology::of(cluster, context)?.replicas(&text(args, 2), reply)?;
-        }
+        ("slots", 2) => topology()?.slots(reply),
+        ("shards", 2) => topology()?.shards(reply),
+        ("bumpepoch", 2) => topology()?.epoch(reply),
+        ("replicas" | "slaves", 3) => topology()?.replicas(&text(args, 2), reply)?,
         ("countkeysinslot", 3) => describe::count_keys(context, slot(args.at(2))?, reply).await?,
         ("getkeysinslot", 4) => describe::keys(cluster, context, args, reply).await?,
         ("links", 2) => {

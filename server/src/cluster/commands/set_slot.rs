@@ -93,9 +93,7 @@ impl Assignment<'_> {
         let (node, map) = member(&self.cluster.core)?;
         if !self.is_assigned(&map) {
             let entry = map.nodes.get(&self.to);
-            if entry.is_some_and(|entry| {
-                entry.is_witness || entry.is_proxy || entry.replicates.is_some()
-            }) {
+            if entry.is_some_and(|to| to.is_witness || to.is_proxy || to.replicates.is_some()) {
                 return Err(error("Target node is not a master"));
             }
 

@@ -32,9 +32,9 @@ pub(super) fn time(_: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> R
 
 /// `SLOWLOG GET | LEN | RESET | HELP`
 pub(super) fn slowlog(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let mut slow = context.core.stats.slow();
+    let slow = &mut context.core.stats.slow().entries;
     match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
-        (b"len", 2) => reply.count(slow.entries().len()),
+        (b"len", 2) => reply.count(slow.len()),
         (b"reset", 2) => {
             slow.clear();
             reply.ok();
@@ -45,9 +45,9 @@ pub(super) fn slowlog(context: &mut Context<'_>, args: Args<'_>, reply: &mut Rep
                 return Err(error("count should be greater than or equal to -1"));
             }
 
-            let count = usize::try_from(count).unwrap_or(usize::MAX).min(slow.entries().len());
+            let count = usize::try_from(count).unwrap_or(usize::MAX).min(slow.len());
             reply.array(count);
-            for command in slow.entries().take(count) {
+            for command in slow.iter().take(count) {
                 reply.array(6);
                 for number in [command.id, command.time_s, command.microseconds] {
                     reply.unsigned(number);

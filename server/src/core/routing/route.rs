@@ -320,9 +320,7 @@ impl Route {
                 Err(Miss::permanent(DEMOTED))
             }
             Some(store) => Ok(store),
-            None => {
-                Err(Miss::of_excluded_node(core).unwrap_or_else(|| Miss::permanent(NO_REPLICA)))
-            }
+            None => Err(Miss::of_excluded_node(core).unwrap_or(Miss::permanent(NO_REPLICA))),
         }
     }
 

@@ -83,7 +83,7 @@ pub struct Stats {
     /// Counters per command, in command table order.
     pub commands: Vec<CommandStats>,
     /// The slow log.
-    pub slow: Mutex<SlowLog>,
+    slow: Mutex<SlowLog>,
     spikes: Mutex<Spikes>,
 }
 
@@ -188,7 +188,7 @@ pub struct SlowCommand {
 /// The slow commands, newest first.
 #[derive(Debug, Default)]
 pub struct SlowLog {
-    entries: VecDeque<SlowCommand>,
+    pub(crate) entries: VecDeque<SlowCommand>,
     next_id: u64,
 }
 
@@ -203,16 +203,6 @@ impl SlowLog {
         self.next_id += 1;
         self.entries.push_front(command);
         self.entries.truncate(len_max);
-    }
-
-    /// Iterates over the entries, newest first.
-    pub fn entries(&self) -> impl ExactSizeIterator<Item = &SlowCommand> {
-        self.entries.iter()
-    }
-
-    /// Removes all entries.
-    pub fn clear(&mut self) {
-        self.entries.clear();
     }
 
     /// Prepares arguments for the slow log: truncates them and redacts passwords.

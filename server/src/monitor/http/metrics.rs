@@ -239,9 +239,10 @@ impl Metrics {
 
     fn add_storage(&mut self, store: &Store) {
         let (engine, log) = store.db().stats();
-let mut syncs = Histogram::default();
         let (hits, misses) = store.redis().cache.hits_and_misses();
+        let mut syncs = Histogram::default();
         syncs.add(&log.sync_micros);
+
         self.with(&[("group", &store.id().0)]);
         self.add("wal_sync_duration_seconds", Value::Durations(syncs.into()),
             "Duration of a durable write to the log.");
