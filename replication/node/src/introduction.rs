@@ -99,7 +99,7 @@ impl Caller {
         within: Duration,
         standing: impl FnOnce() -> Standing,
     ) -> Result<Answer, Error> {
-        if !self.may_reach(address) {
+        if !self.security.allows(address) {
             return Err(Error::Unauthenticated);
         }
 
@@ -132,12 +132,6 @@ impl Caller {
 
     fn password_for(&self, call: &Call) -> Option<&Secret> {
         self.password.as_ref().filter(|_| matches!(call.purpose, Purpose::Join | Purpose::Meet))
-    }
-
-    /// Without a credential, a node talks only to its own machine.
-    fn may_reach(&self, address: &str) -> bool {
-        let other = NodeEntry { peer_address: address.to_owned(), ..NodeEntry::default() };
-        self.security.is_authenticated() || other.info(NodeId(0)).is_loopback()
     }
 }
 

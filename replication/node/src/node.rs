@@ -28,7 +28,6 @@ use strandline_replication::{Options, ReplicaId, SetAside};
 use tokio::sync::{oneshot, watch};
 
 use crate::clock::Randomness;
-use crate::group::Site;
 use crate::group::network::Network;
 use crate::group::network::services::{RequestError, service};
 use crate::introduction::Caller;
@@ -124,7 +123,7 @@ impl Node {
         let weak = node.downgrade();
         node.serve(service::RECOVERY, move |_, _| recover::serve(weak.clone()));
 
-        let calls = node.inner.network.calls().clone();
+        let calls = node.inner.network.calls.clone();
         let _ = pollster::block_on(node.run(async move { calls.fence_if_cloned().await }));
         Ok(node)
     }
@@ -152,18 +151,18 @@ impl Node {
     /// Returns why this node has stopped serving, if it has found evidence that its directory must
     /// not be used. Its groups are then closed, and it does not open again.
     pub fn fenced(&self) -> Option<&str> {
-        self.inner.network.control().fenced()
+        self.inner.network.control.fenced()
     }
 
     /// The newest cluster map that this node knows, or `None` if the node is [fenced](Self::fenced).
     pub fn map(&self) -> Option<Arc<ClusterMap>> {
-        self.inner.network.control().map()
+        self.inner.network.control.map()
     }
 
     /// Returns a receiver that is notified whenever [`map`](Node::map) changes. It can skip
     /// versions.
     pub fn watch_map(&self) -> watch::Receiver<Option<Arc<ClusterMap>>> {
-        self.inner.network.control().watch_map()
+        self.inner.network.control.watch_map()
     }
 
     /// Changes the cluster map, and returns a version that contains the change. Any node can do
@@ -187,7 +186,7 @@ impl Node {
     /// [`Error::Map`], after at most 10 s. The change can still take effect only after
     /// [`ChangeError::Unknown`](crate::cluster::ChangeError::Unknown).
     pub async fn change_map(&self, change: MapChange) -> Result<Arc<ClusterMap>> {
-        Ok(self.inner.network.control().change(change).await?)
+        Ok(self.inner.network.control.change(change).await?)
     }
 
     /// Changes the route, the commit rule or the minimum of replicas in sync, and blocks until the
@@ -213,17 +212,17 @@ impl Node {
 
     /// This node's view of which nodes are alive, and of which node leads each group.
     pub fn liveness(&self) -> Arc<Liveness> {
-        self.inner.network.control().liveness()
+        self.inner.network.control.liveness()
     }
 
     /// Returns a receiver that is notified whenever [`liveness`](Node::liveness) changes.
     pub fn watch_liveness(&self) -> watch::Receiver<Arc<Liveness>> {
-        self.inner.network.control().watch_liveness()
+        self.inner.network.control.watch_liveness()
     }
 
     /// The counts of the heartbeat datagrams that were sent, accepted and rejected.
     pub fn datagram_stats(&self) -> DatagramStats {
-        self.inner.network.peers().datagram_stats()
+        self.inner.network.peers.datagram_stats()
     }
 
     /// Opens or creates the cluster's first group. All nodes must run the same machine. If
@@ -343,13 +342,7 @@ impl Node {
         group: GroupId,
         entry: &[u8],
     ) -> std::result::Result<Vec<u8>, Failure> {
-        let map = self.map();
-        let plan = map.as_ref().and_then(|map| map.groups.get(&group));
-        let placements = plan.iter().flat_map(|plan| &plan.replicas);
-        let mut candidates: Vec<NodeId> = placements.map(|placement| placement.node()).collect();
-        let preferred = plan.and_then(|plan| plan.preferred_leader);
-        candidates.sort_by_key(|node| Some(*node) != preferred);
-        proposals::propose(self, group, entry, candidates).await
+        proposals::propose(self, group, entry).await
     }
 
     /// Handles the [requests](Node::request) and [notifications](Node::notify) for a [`service`],
@@ -378,7 +371,7 @@ impl Node {
     ) where
         F: Future<Output = std::result::Result<Vec<u8>, String>> + Send + 'static,
     {
-        let services = self.inner.network.services();
+        let services = &self.inner.network.services;
         services.serve(service, Arc::new(move |from, body| Box::pin(handler(from, body))));
     }
 
@@ -394,19 +387,19 @@ impl Node {
         service: u8,
         body: Vec<u8>,
     ) -> std::result::Result<Vec<u8>, RequestError> {
-        self.inner.network.services().request(peer, service, body).await
+        self.inner.network.services.request(peer, service, body).await
     }
 
     /// Like [`request`](Node::request), without a response and without waiting. Notifications
     /// arrive in order, but any may be lost. Returns false if this one certainly is.
     pub fn notify(&self, peer: NodeId, service: u8, body: Vec<u8>) -> bool {
-        self.inner.network.services().notify(peer, service, body)
+        self.inner.network.services.notify(peer, service, body)
     }
 
     /// Runs a task on the Tokio runtime of the node's `services` thread. The task must not block,
     /// and is cancelled when the node is closed.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.inner.network.services().spawn(task);
+        self.inner.network.services.spawn(task);
     }
 
     /// [Spawns](Self::spawn) a task, and returns its result, which fails if the node is closed first.
@@ -478,7 +471,7 @@ impl Node {
         purpose: Purpose,
         within: std::time::Duration,
     ) -> Option<link::Result<Answer>> {
-        let calls = self.inner.network.calls().clone();
+        let calls = self.inner.network.calls.clone();
         let address = address.to_owned();
         let answer = self.run(async move { calls.call(&address, purpose, within).await });
         pollster::block_on(answer).ok()
@@ -511,13 +504,13 @@ impl Node {
     }
 
     fn open_group(&self, options: &GroupOptions, machine: Box<dyn Machine>) -> Result<GroupHandle> {
-        let Inner { dir, network, .. } = &*self.inner;
+        let Inner { dir, network, groups, .. } = &*self.inner;
         let id = options.db.group;
         let mut storage = lock(&self.inner.storage);
         if self.hosted(id).is_some() {
             return Err(Error::InvalidInput(format!("group {id} is already open on this node")));
         }
-        if network.routes().count() >= NODE_REPLICAS_MAX {
+        if network.routes.count() >= NODE_REPLICAS_MAX {
             let reason = format!("a node is limited to {NODE_REPLICAS_MAX} open groups");
             return Err(Error::InvalidInput(reason));
         }
@@ -549,19 +542,12 @@ impl Node {
         }
 
         // The replica must not vote or answer before it is known to have all that it has promised.
-        network.calls().positions().note_opened(id, &replica.replica().status());
-        network.calls().fence_if_rolled_back();
+        network.calls.positions.note_opened(id, &replica.replica().status());
+        network.calls.fence_if_rolled_back();
         self.current_map()?;
 
-        let site = Site {
-            group: id,
-            network: network.clone(),
-            retention_bytes_max: options.retention_bytes_max,
-        };
-        let group = GroupHandle::start_replicated(replica, site, options)?;
-        self.inner
-            .groups
-            .send_modify(|groups| drop(Arc::make_mut(groups).insert(id, group.clone())));
+        let group = GroupHandle::start_replicated(replica, network.clone(), options)?;
+        groups.send_modify(|groups| drop(Arc::make_mut(groups).insert(id, group.clone())));
         Ok(group)
     }
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 use strandline_engine::DbOptions;
 use strandline_replication::cluster::joining::ClusterSettings;
 use strandline_replication::cluster::{NodeEntry, SlotSet};
-use strandline_replication::group::NodeId;
 use strandline_replication::group::nodes::Listed;
 use strandline_replication::{LeaseOptions, Options};
 
@@ -116,12 +115,8 @@ impl NodeOptions {
             security.secret = Some(Secret::load(path)?);
         }
 
-        let is_loopback = |address: &String| {
-            let node = NodeEntry { peer_address: address.clone(), ..NodeEntry::default() };
-            node.info(NodeId(0)).is_loopback()
-        };
         let mut addresses = self.join.iter().chain([&self.entry.peer_address]).chain(&self.listen);
-        if addresses.all(is_loopback) || security.is_authenticated() {
+        if addresses.all(|address| security.allows(address)) {
             Ok(security)
         } else {
             Err(Error::Unauthenticated)

@@ -14,7 +14,7 @@ use strandline_replication::group::{
 };
 use tokio::sync::oneshot;
 
-use super::{Replicated, not_in_cluster};
+use super::not_in_cluster;
 use crate::sync::{lock, until};
 use crate::{ClusterStatus, Error, GroupHandle, Result};
 
@@ -95,7 +95,7 @@ impl GroupHandle {
             refusal,
             Refusal::NoLeader | Refusal::NoQuorum | Refusal::LeaderUnreachable(_)
         );
-        let fault = self.replicated().and_then(Replicated::peer_fault);
+        let fault = self.replicated().and_then(|replicated| replicated.peers.fault());
         fault.filter(|_| lacks_leader).unwrap_or_else(|| refusal.into())
     }
 
@@ -109,7 +109,7 @@ impl GroupHandle {
     /// majority or its last spare copy. With [`ChangeError::Unknown`], the request timeout has passed,
     /// but the cluster may still finish the work; call again to keep waiting.
     pub fn remove_node(&self, id: NodeId, is_forced: bool) -> Result<()> {
-        let control = self.replicated().ok_or_else(not_in_cluster)?.control();
+        let control = &self.replicated().ok_or_else(not_in_cluster)?.control;
         block_on(control.change(MapChange::LeaveGroup { group: self.id(), node: id, is_forced }))?;
         self.wait_until(|_| control.map().is_some_and(|map| !map.hosts(self.id(), id)))?;
         self.wait_until(|status| {

@@ -60,14 +60,6 @@ const TRANSFER_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 /// its blocked clients. That takes one round trip after the node has received the map.
 const REMOVAL_GRACE_TICKS: u64 = 150;
 
-/// The place of a replicated group within its node.
-pub(crate) struct Site {
-    pub(crate) group: GroupId,
-    pub(crate) network: Arc<Network>,
-    /// The log that all replicas of the node may retain together.
-    pub(crate) retention_bytes_max: u64,
-}
-
 /// The position and length of an append.
 type AppendId = (Index, Term, usize);
 
@@ -79,7 +71,10 @@ pub(super) struct Helpers {
 
 pub(super) struct Driver {
     replica: GroupMember,
-    site: Site,
+    group: GroupId,
+    network: Arc<Network>,
+    /// The log that all replicas of the node may retain together.
+    retention_bytes_max: u64,
     /// Sends on the group's stripe.
     peers: Peers,
     mailbox: Arc<Mailbox>,
@@ -138,7 +133,7 @@ impl Driver {
     /// Returns the driver, and a channel that disconnects when it has ended.
     pub(super) fn new(
         mut replica: GroupMember,
-        site: Site,
+        network: Arc<Network>,
         mailbox: Arc<Mailbox>,
         requests: Receiver<Request>,
         tasks: Sender<ApplyTask>,
@@ -158,8 +153,10 @@ impl Driver {
         let (alive, ended) = crossbeam::channel::bounded(0);
         let driver = Self {
             replica,
-            peers: site.network.peers().on_stripe(Stripe::of(site.group)),
-            site,
+            group: options.db.group,
+            peers: network.peers.on_stripe(Stripe::of(options.db.group)),
+            network,
+            retention_bytes_max: options.retention_bytes_max,
             mailbox,
             requests,
             tasks,
@@ -225,7 +222,7 @@ impl Driver {
         self.round(self.requests.try_recv().ok());
 
         self.is_corked = false;
-        self.site.network.flush_after_idle_rounds();
+        self.network.flush_after_idle_rounds();
 
         if !self.is_idle() {
             self.mailbox.runner.wake();
@@ -388,8 +385,8 @@ impl Driver {
         if age_us_max > 0 {
             self.step(Input::Replica(Event::KeepFresh { age_us_max }));
         }
-        let replicas = self.site.network.routes().count().max(1) as u64;
-        self.replica.set_retention_bytes_max(self.site.retention_bytes_max / replicas);
+        let replicas = self.network.routes.count().max(1) as u64;
+        self.replica.set_retention_bytes_max(self.retention_bytes_max / replicas);
         self.step(Input::Tick);
         self.copies.retain(|_, responder| !responder.is_closed());
         let status = self.replica.replica().status();
@@ -488,9 +485,8 @@ impl Driver {
 
     /// Whether this node sends its own heartbeats to any other member. They use the first stripe.
     fn is_heard(&self, status: &Status) -> bool {
-        let network = &self.site.network;
         let mut nodes = status.peers.iter().map(|peer| NodeId::hosting(peer.id));
-        !network.control().is_stuck() && nodes.any(|node| network.peers().is_connected(node))
+        !self.network.control.is_stuck() && nodes.any(|node| self.network.peers.is_connected(node))
     }
 
     /// Finds out whether this replica is next to be removed, and whether its node leaves with it.
@@ -498,7 +494,7 @@ impl Driver {
         let Some(map) = self.replica.map() else { return };
         let own = self.replica.nodes().own;
         let votes = |id| status.membership.get(id).is_some_and(|member| member.role.votes());
-        let is_next = map.groups.get(&self.site.group).is_some_and(|plan| {
+        let is_next = map.groups.get(&self.group).is_some_and(|plan| {
             plan.placement_on(own).is_none()
                 && (plan.replicas.iter().all(|placement| votes(placement.replica))
                     || status.membership.voters().len() > plan.replicas.len())
@@ -620,7 +616,7 @@ impl Driver {
                     let has_panicked = matches!(cause, Err(StorageError::ApplyPanicked { .. }));
                     self.mailbox.has_panicked.store(has_panicked, Ordering::Release);
                     self.mailbox.has_stopped.store(true, Ordering::Release);
-                    tracing::error!(%error, group = self.site.group.0, "the replica has stopped and must be reopened");
+                    tracing::error!(%error, group = self.group.0, "the replica has stopped and must be reopened");
                     stopped_by = Some(error);
                 }
             }
@@ -674,7 +670,7 @@ impl Driver {
     fn perform_effects(&mut self) {
         let mut effects = std::mem::take(&mut self.effects);
         for change in effects.map_changes.drain(..) {
-            self.site.network.control().step(ControlInput::Suggest(change));
+            self.network.control.step(ControlInput::Suggest(change));
         }
 
         if let Some(task) = effects.apply.take() {
@@ -703,7 +699,7 @@ impl Driver {
         for outcome in effects.outcomes.drain(..) {
             if let Outcome::RoleChanged { role, term, leader } = outcome {
                 self.heartbeats = Heartbeats::default();
-                let group = self.site.group.0;
+                let group = self.group.0;
                 let leader = leader.map(|id| NodeId::hosting(id).0);
                 // One line for each election is enough. The other replicas would add several each.
                 if role == Role::Leader {
@@ -758,7 +754,7 @@ impl Driver {
             return None;
         }
 
-        let bytes = message.encode(self.site.group);
+        let bytes = message.encode(self.group);
         self.heartbeats.observe(to, message, &bytes);
         let len = u64::try_from(bytes.len()).expect("a length fits 64 bits");
         let kind = match message {
@@ -784,7 +780,7 @@ impl Driver {
 
     /// Tells all nodes, through the heartbeats, in which term this replica leads, if it does.
     fn announce_leadership(&self, term: Option<Term>) {
-        self.site.network.control().step(ControlInput::Leading(self.site.group, term));
+        self.network.control.step(ControlInput::Leading(self.group, term));
     }
 
     /// Transfers leadership, so that the cluster need not wait for an election timeout.

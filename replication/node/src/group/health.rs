@@ -45,18 +45,18 @@ struct Positions {
     successor: u64,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Health {
     disk_stall_max: Duration,
     memory_free_min: u64,
     /// The durable index, and the last time that it moved or nothing was waiting.
-    durable: (u64, Instant),
+    durable: Option<(u64, Instant)>,
     /// The first check of those in a row that found the node's heartbeats stopped.
     unheard_since: Option<Instant>,
     /// Whether a proposal was refused for lack of space since the last check.
     was_disk_full: bool,
     memory_checked: Option<Instant>,
-    has_memory: bool,
+    is_low_on_memory: bool,
     last_transfer: Option<Instant>,
     /// The conditions that have been logged and still hold.
     logged_corruption: bool,
@@ -67,20 +67,8 @@ pub(super) struct Health {
 
 impl Health {
     pub(super) fn new(options: &GroupOptions) -> Health {
-        Health {
-            disk_stall_max: options.disk_stall_max,
-            memory_free_min: options.memory_free_min,
-            durable: (0, Instant::now()),
-            unheard_since: None,
-            was_disk_full: false,
-            memory_checked: None,
-            has_memory: true,
-            last_transfer: None,
-            logged_corruption: false,
-            logged_no_room: false,
-            logged_unusable: false,
-            logged_fence: false,
-        }
+        let GroupOptions { disk_stall_max, memory_free_min, .. } = *options;
+        Health { disk_stall_max, memory_free_min, ..Health::default() }
     }
 
     pub(super) fn report_disk_full(&mut self) {
@@ -165,26 +153,23 @@ impl Health {
         free_memory: impl FnOnce() -> Option<u64>,
     ) -> Option<Problem> {
         let Positions { durable, last, successor } = positions;
-        if durable != self.durable.0 || last <= durable {
-            self.durable = (durable, now);
-        }
+        let stuck = self.durable.filter(|(known, _)| *known == durable && last > durable);
+        let (_, moved_at) = *self.durable.insert(stuck.unwrap_or((durable, now)));
 
         let is_due = |at: Instant| now.duration_since(at) >= MEMORY_CHECK_INTERVAL;
         if self.memory_free_min > 0 && self.memory_checked.is_none_or(is_due) {
             self.memory_checked = Some(now);
-            self.has_memory = free_memory().is_none_or(|free| free >= self.memory_free_min);
+            self.is_low_on_memory = free_memory().is_some_and(|free| free < self.memory_free_min);
         }
 
         let is_full =
             std::mem::take(&mut self.was_disk_full) || log.is_full || log.space == Space::Full;
-        let waited = now.duration_since(self.durable.1);
+        let waited = now.duration_since(moved_at);
         let is_long = |time: Duration| !self.disk_stall_max.is_zero() && time > self.disk_stall_max;
+        let unheard = now.duration_since(self.unheard_since.unwrap_or(now));
         if is_long(waited) {
             (successor > durable).then_some(Problem::DiskStalled)
-        } else if self
-            .unheard_since
-            .is_some_and(|since| is_long(now.duration_since(since) / UNHEARD_STALLS))
-        {
+        } else if is_long(unheard / UNHEARD_STALLS) {
             Some(Problem::Unheard)
         } else if is_full {
             Some(Problem::DiskFull)
@@ -192,7 +177,7 @@ impl Health {
             // The log notices a failing disk while it preallocates, even if nothing is written.
             Some(Problem::DiskFailing)
         } else {
-            (!self.has_memory).then_some(Problem::LowMemory)
+            self.is_low_on_memory.then_some(Problem::LowMemory)
         }
     }
 
@@ -230,13 +215,10 @@ mod tests {
             (30, 6, 6, 6, None),
             (31, 6, 7, 7, None),
         ] {
-            let (at, positions) =
-                (now + SECOND / 10 * tenths, Positions { durable, last, successor });
-            assert_eq!(
-                health.check(at, positions, &Stats::default(), || PLENTY),
-                expected,
-                "{tenths}"
-            );
+            let at = now + SECOND / 10 * tenths;
+            let positions = Positions { durable, last, successor };
+            let problem = health.check(at, positions, &Stats::default(), || PLENTY);
+            assert_eq!(problem, expected, "{tenths}");
         }
     }
 

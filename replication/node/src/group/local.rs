@@ -21,7 +21,7 @@ use strandline_replication::group::{
     Accepted, Execution, Failure, LogId, Proposal, Refusal, Round, Shared, Waiter, keyspace_entries,
 };
 
-use super::executor::{ExecutorThread, run_round};
+use super::worker::{ExecutorThread, run_round};
 use crate::sync::{join, lock};
 
 /// With this many entries in flight, waking the helper costs about a hundredth of applying them.

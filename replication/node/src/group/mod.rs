@@ -11,7 +11,6 @@
 mod broadcasts;
 pub(crate) mod client;
 mod driver;
-mod executor;
 mod forwards;
 mod health;
 mod heartbeats;
@@ -25,10 +24,11 @@ mod worker;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_disk::Disk;
-use strandline_engine::{Checkpoint, Db, DbOptions, Durability, Index};
+use strandline_engine::{Db, DbOptions, Durability, Index};
 use strandline_replication::group::{
     AdminCommand, Copies, GroupId, GroupMachine, GroupMember, LogId, Machine, NodeId, NodeList,
     Refusal, Shared, Waiter,
@@ -38,11 +38,13 @@ use strandline_wal::Tail;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
+use crate::sync::lock;
 use crate::{GroupOptions, Result, clock};
 use local::Local;
+use network::Network;
+use network::mailbox::Request;
 use replicated::Replicated;
 
-pub(crate) use driver::Site;
 pub use driver::TICK;
 
 /// A handle to a group. Clones refer to the same group and can be used from any thread.
@@ -135,7 +137,7 @@ impl GroupHandle {
 
     pub(crate) fn start_replicated(
         replica: GroupMember,
-        site: Site,
+        network: Arc<Network>,
         options: &GroupOptions,
     ) -> Result<GroupHandle> {
         let db = replica.replica().db().clone();
@@ -145,8 +147,9 @@ impl GroupHandle {
         // The timer cannot represent a deadline centuries away.
         let request_timeout = options.request_timeout.min(Duration::from_secs(365 * 24 * 3600));
         let applied_at_open = db.applied();
-        let id = site.group;
-        let kind = Kind::Replicated(Replicated::start(replica, site, options, progress.clone())?);
+        let id = options.db.group;
+        let kind =
+            Kind::Replicated(Replicated::start(replica, network, options, progress.clone())?);
         let inner = Inner { id, db, shared, progress, applied_at_open, request_timeout, kind };
         Ok(GroupHandle { inner: Arc::new(inner) })
     }
@@ -335,17 +338,12 @@ impl GroupHandle {
     /// The replication mode, this node's upstream and downstream, and the lag on each hop. Returns
     /// `None` if the group is not replicated.
     pub fn mode_status(&self) -> Option<crate::ModeStatus> {
-        self.replicated().map(Replicated::mode_status)
+        Some(lock(&self.replicated()?.mailbox.mode).clone())
     }
 
     /// The storage error that has stopped writes on this node, if any.
     pub fn failure(&self) -> Option<&str> {
         self.inner.shared.failure()
-    }
-
-    /// Pins the files of the most recently flushed state, so that they can be copied.
-    pub fn checkpoint(&self) -> Checkpoint {
-        self.inner.db.checkpoint()
     }
 
     /// The storage engine, for reads and statistics. Reads through it may be stale.
@@ -369,14 +367,14 @@ impl GroupHandle {
     /// it gets a later one. The hook must not block, and only the first one is kept.
     pub fn on_missed_broadcast(&self, hook: impl Fn() + Send + Sync + 'static) {
         if let Some(replicated) = self.replicated() {
-            replicated.on_missed_broadcast(Box::new(hook));
+            let _ = replicated.mailbox.on_missed_broadcast.set(Box::new(hook));
         }
     }
 
     /// Makes this replica pass on the leadership whenever it has it, until it is closed.
     pub(crate) fn resign(&self) {
         if let Some(replicated) = self.replicated() {
-            replicated.resign();
+            replicated.mailbox.send(Request::Resign);
         }
     }
 
@@ -405,7 +403,7 @@ impl GroupHandle {
     /// Whether this replica is a follower that is about to be removed. It gets entries for about
     /// another second, in which its node should finish the requests that depend on it.
     pub fn is_leaving(&self) -> bool {
-        self.replicated().is_some_and(Replicated::is_leaving)
+        self.replicated().is_some_and(|replica| replica.mailbox.is_leaving.load(Ordering::Relaxed))
     }
 
     /// Whether the cluster map no longer lists this replica. It then serves no more requests.
@@ -416,12 +414,12 @@ impl GroupHandle {
 
     /// Returns why this replica's node has stopped serving, if it is [fenced](crate::Node::fenced).
     pub fn fenced(&self) -> Option<&str> {
-        self.replicated()?.fenced()
+        self.replicated()?.control.fenced()
     }
 
     /// Whether this replica votes without holding data.
     pub fn is_witness(&self) -> bool {
-        self.replicated().is_some_and(Replicated::is_witness)
+        self.replicated().is_some_and(|replicated| replicated.is_witness)
     }
 
     fn local(&self) -> Option<&Local> {

@@ -13,22 +13,20 @@ use futures_timer::Delay;
 use strandline_engine::Db;
 use strandline_replication::ApplyTask;
 use strandline_replication::group::{
-    AdminCommand, Copies, Execution, Failure, GroupMember, Input, LogId, ModeStatus, Proposal,
-    Refusal, Round, Waiter,
+    AdminCommand, Copies, Execution, Failure, GroupMember, Input, LogId, Proposal, Refusal, Round,
+    Waiter,
 };
 use tokio::sync::{Notify, oneshot};
 
 use super::ClusterStatus;
-use super::driver::{Driver, Helpers, Site};
-use super::executor::{ExecutorThread, run_round};
+use super::driver::{Driver, Helpers};
 use super::runner::Runner;
-use super::worker::{LINGER, Worker};
+use super::worker::{ExecutorThread, LINGER, Worker, run_round};
 use crate::group::network::Network;
 use crate::group::network::control::Control;
-use crate::group::network::mailbox::{Hook, Mailbox, OWN_CLOCK, Query, Request};
+use crate::group::network::mailbox::{Mailbox, OWN_CLOCK, Query, Request};
 use crate::sync::{lock, until};
 use crate::transport::Peers;
-use crate::transport::peers::PeerFault;
 use crate::{Error, GroupOptions, Result, clock};
 
 /// Two threads write the log, so that one group of records fills while another is being synced.
@@ -48,13 +46,13 @@ thread_local! {
 
 pub(super) struct Replicated {
     db: Db,
-    mailbox: Arc<Mailbox>,
+    pub(super) mailbox: Arc<Mailbox>,
     execution: Option<Arc<Execution>>,
-    peers: Peers,
-    control: Arc<Control>,
+    pub(super) peers: Peers,
+    pub(super) control: Arc<Control>,
     /// Proposals that were submitted since the last flush.
     proposals: Mutex<Vec<Proposal>>,
-    is_witness: bool,
+    pub(super) is_witness: bool,
     election_timeout: Duration,
     stale_reads: AtomicU64,
     is_closed: AtomicBool,
@@ -73,7 +71,7 @@ struct Running {
 impl Replicated {
     pub(super) fn start(
         replica: GroupMember,
-        site: Site,
+        network: Arc<Network>,
         options: &GroupOptions,
         progress: Arc<Notify>,
     ) -> Result<Self> {
@@ -110,21 +108,33 @@ impl Replicated {
         let (tasks, queue) = channel::bounded(1);
         let helpers = Arc::new(start_helpers(&db, &mailbox, queue)?);
         let execution = replica.execution().cloned();
-        let start = |execution| start_executor(execution, &db, &mailbox);
-        let executor = execution.clone().map(start).transpose()?;
+        let start_executor = |execution: Arc<Execution>| {
+            let mailbox = mailbox.clone();
+            let source = execution.clone();
+            ExecutorThread::start(execution, db.clone(), move |round| {
+                emit(&mailbox, &source, round)
+            })
+        };
+        let executor = execution.clone().map(start_executor).transpose()?;
 
-        let network = site.network.clone();
-        network.routes().attach(site.group, mailbox.clone());
-        let (driver, driver_ended) =
-            Driver::new(replica, site, mailbox.clone(), received, tasks, helpers.clone(), options);
+        network.routes.attach(options.db.group, mailbox.clone());
+        let (driver, driver_ended) = Driver::new(
+            replica,
+            network.clone(),
+            mailbox.clone(),
+            received,
+            tasks,
+            helpers.clone(),
+            options,
+        );
         mailbox.runner.start(driver);
 
         Ok(Self {
             db,
             mailbox,
             execution,
-            peers: network.peers().clone(),
-            control: network.control().clone(),
+            peers: network.peers.clone(),
+            control: network.control.clone(),
             proposals: Mutex::default(),
             is_witness: nodes.own().is_witness,
             election_timeout: options.election_timeout,
@@ -155,7 +165,7 @@ impl Replicated {
     /// The lock keeps each client's proposals in order, until they are queued or have their turn.
     fn send_proposals(&self, mut proposals: MutexGuard<'_, Vec<Proposal>>, may_step: bool) {
         // A fenced node closes its groups on another thread, and must accept nothing meanwhile.
-        if self.is_closed() || self.fenced().is_some() {
+        if self.is_closed() || self.control.fenced().is_some() {
             proposals
                 .drain(..)
                 .for_each(|late| late.waiter.fail(Failure::Refused(Refusal::Closed)));
@@ -181,7 +191,7 @@ impl Replicated {
         if self.is_witness {
             return Err(Refusal::Witness);
         }
-        if self.fenced().is_some() {
+        if self.control.fenced().is_some() {
             return Err(Refusal::Closed);
         }
 
@@ -217,7 +227,7 @@ impl Replicated {
     }
 
     pub(super) fn staleness(&self, max_age: Duration) -> Option<Duration> {
-        if self.is_witness || max_age.is_zero() || self.fenced().is_some() {
+        if self.is_witness || max_age.is_zero() || self.control.fenced().is_some() {
             return None;
         }
         let max_age_us = u64::try_from(max_age.as_micros()).unwrap_or(u64::MAX);
@@ -245,44 +255,8 @@ impl Replicated {
         }
     }
 
-    pub(super) fn mode_status(&self) -> ModeStatus {
-        lock(&self.mailbox.mode).clone()
-    }
-
-    /// A misconfiguration that keeps this node from connecting to a peer, if there is one.
-    pub(super) fn peer_fault(&self) -> Option<Error> {
-        self.peers.fault().map(|(peer, fault)| match fault {
-            PeerFault::WrongSecret => Error::WrongSecret { peer },
-            PeerFault::Mismatch(reason) => Error::WrongPeer { peer, reason },
-        })
-    }
-
-    pub(super) fn fenced(&self) -> Option<&str> {
-        self.control.fenced()
-    }
-
-    pub(super) fn control(&self) -> &Control {
-        &self.control
-    }
-
-    pub(super) fn is_witness(&self) -> bool {
-        self.is_witness
-    }
-
-    pub(super) fn is_leaving(&self) -> bool {
-        self.mailbox.is_leaving.load(Ordering::Relaxed)
-    }
-
     pub(super) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Acquire)
-    }
-
-    pub(super) fn on_missed_broadcast(&self, hook: Hook) {
-        let _ = self.mailbox.on_missed_broadcast.set(hook);
-    }
-
-    pub(super) fn resign(&self) {
-        self.mailbox.send(Request::Resign);
     }
 
     pub(super) fn begin_close(&self) {
@@ -304,7 +278,7 @@ impl Replicated {
         let _ = driver_ended.recv();
         let mut results = vec![self.mailbox.runner.stop(), helpers.apply.stop()];
         results.extend(executor.as_ref().map(ExecutorThread::close));
-        network.routes().detach(&self.mailbox);
+        network.routes.detach(&self.mailbox);
         drop(network);
 
         results.push(self.db.close().map_err(Error::from));
@@ -333,16 +307,6 @@ fn start_helpers(db: &Db, mailbox: &Arc<Mailbox>, tasks: Receiver<ApplyTask>) ->
         }
     })?;
     Ok(Helpers { commit, apply })
-}
-
-fn start_executor(
-    execution: Arc<Execution>,
-    db: &Db,
-    mailbox: &Arc<Mailbox>,
-) -> Result<ExecutorThread> {
-    let mailbox = mailbox.clone();
-    let source = execution.clone();
-    ExecutorThread::start(execution, db.clone(), move |round| emit(&mailbox, &source, round))
 }
 
 /// Passes a round of the executor to the replica.

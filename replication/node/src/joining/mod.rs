@@ -9,6 +9,7 @@
 mod directory;
 mod waiting;
 
+use std::convert::Infallible;
 use std::net::{IpAddr, TcpListener};
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -266,7 +267,7 @@ fn invite(node: &Node, address: &str) -> std::result::Result<String, Setback> {
 /// Answers calls on this thread until the node has `decided` on its first map, or is stopped.
 fn wait_for_outcome(
     decided: impl Future<Output = Outcome>,
-    answering: impl Future<Output = std::io::Error>,
+    answering: impl Future<Output = std::io::Result<Infallible>>,
     stopped: oneshot::Receiver<()>,
 ) -> Result<Outcome> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -274,7 +275,7 @@ fn wait_for_outcome(
     let outcome = runtime.block_on(async {
         tokio::select! {
             outcome = decided => Ok(outcome),
-            error = answering => Err(Error::System(error)),
+            Err(error) = answering => Err(Error::System(error)),
             _ = stopped => Err(crate::Refusal::Closed.into()),
         }
     });

@@ -54,13 +54,6 @@ pub struct Hosted {
 
 type OnChange = Box<dyn FnMut(Option<&GroupHandle>) + Send>;
 
-impl Hosted {
-    /// Wraps a machine whose owner need not be told when its group opens and closes.
-    pub fn new(machine: impl Machine + 'static) -> Hosted {
-        Hosted { machine: Box::new(machine), on_change: Box::new(|_| {}) }
-    }
-}
-
 pub(super) type Factory = Box<dyn Fn(GroupId, &ClusterMap) -> Hosted + Send>;
 
 /// The `host` thread, and a channel that stops it when dropped.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_timer::Delay;
 use strandline_replication::cluster::{ChangeError, ClusterMap, DatabaseChange, MapChange};
-use strandline_replication::group::{GroupId, NodeId};
+use strandline_replication::group::GroupId;
 
 use super::Node;
 use crate::sync::until;
@@ -20,21 +20,19 @@ pub(super) async fn find_or_create(node: &Node, name: &str, timeout: Duration) -
     let mut deadline = Delay::new(timeout.min(Duration::from_secs(365 * 24 * 3600)));
     loop {
         let map = node.current_map()?;
-        let change = match find(&map, name, node.id())? {
-            Some((group, true)) => return Ok(group),
-            Some((group, false)) => MapChange::JoinGroup(group, node.id()),
+        if map.databases.get(name).is_some_and(|database| database.is_sharded) {
+            return Err(Error::InvalidInput(format!(
+                "{name} is a sharded database, not one group"
+            )));
+        }
+
+        let change = match map.groups_of(name).next() {
+            Some((group, _)) if map.hosts(group, node.id()) => return Ok(group),
+            Some((group, _)) => MapChange::JoinGroup(group, node.id()),
             None => create(&map, name),
         };
         until(&mut deadline, node.change_map(change)).await.ok_or(ChangeError::Unknown)??;
     }
-}
-
-/// The group called `name`, and whether `node` hosts it.
-fn find(map: &ClusterMap, name: &str, node: NodeId) -> Result<Option<(GroupId, bool)>> {
-    if map.databases.get(name).is_some_and(|database| database.is_sharded) {
-        return Err(Error::InvalidInput(format!("{name} is a sharded database, not one group")));
-    }
-    Ok(map.groups_of(name).next().map(|(group, _)| (group, map.hosts(group, node))))
 }
 
 fn create(map: &ClusterMap, name: &str) -> MapChange {

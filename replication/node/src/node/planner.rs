@@ -69,7 +69,7 @@ pub(super) fn start(
         let encoded = postcard::to_stdvec(&Statistics { zone: zone.clone(), groups });
         std::future::ready(encoded.map_err(|error| error.to_string()))
     });
-    node.spawn(Driver { down_since: BTreeMap::new() }.run(node.downgrade()));
+    node.spawn(run(node.downgrade()));
 }
 
 pub(super) async fn describe(node: &Node, subject: NodeId) -> Option<String> {
@@ -95,58 +95,49 @@ fn report(
     })
 }
 
-struct Driver {
-    /// When this node first saw each node that is down.
-    down_since: BTreeMap<NodeId, Instant>,
+async fn run(node: Weak<Inner>) {
+    // The time at which this node first saw each node that is down.
+    let mut down_since: BTreeMap<NodeId, Instant> = BTreeMap::new();
+    let mut version = 0;
+    let mut changed = Instant::now();
+    let mut planned = Instant::now();
+    loop {
+        sleep(BUSY_INTERVAL).await;
+        let Some(node) = Node::upgrade(&node) else { return };
+        let (Some(map), liveness) = (node.map(), node.liveness()) else { continue };
+
+        down_since.retain(|node, _| liveness.health(*node) == Health::Down);
+        for (node, _) in liveness.nodes.iter().filter(|(_, health)| **health == Health::Down) {
+            down_since.entry(*node).or_insert_with(Instant::now);
+        }
+        if std::mem::replace(&mut version, map.version) != map.version {
+            changed = Instant::now();
+        }
+
+        let is_due = changed.elapsed() < IDLE_AFTER || planned.elapsed() >= IDLE_INTERVAL;
+        if is_due && planning_node(&map, &liveness) == Some(node.id()) {
+            planned = Instant::now();
+            let mut seen = observe(&node, &liveness).await;
+            let patience = Duration::from_millis(map.balancing.rebuild_after_ms);
+            let is_lost = |since: &Instant| !patience.is_zero() && since.elapsed() >= patience;
+            let lost = down_since.iter().filter(|(_, since)| is_lost(since));
+            seen.lost.extend(lost.map(|(id, _)| *id));
+            apply_steps(&node, &seen).await;
+        }
+    }
 }
 
-impl Driver {
-    async fn run(mut self, node: Weak<Inner>) {
-        let mut version = 0;
-        let mut changed = Instant::now();
-        let mut planned = Instant::now();
-        loop {
-            sleep(BUSY_INTERVAL).await;
-            let Some(node) = Node::upgrade(&node) else { return };
-            let (Some(map), liveness) = (node.map(), node.liveness()) else { continue };
-            self.note_health(&liveness);
-            if std::mem::replace(&mut version, map.version) != map.version {
-                changed = Instant::now();
-            }
-            let is_due = changed.elapsed() < IDLE_AFTER || planned.elapsed() >= IDLE_INTERVAL;
-            if is_due && planning_node(&map, &liveness) == Some(node.id()) {
-                planned = Instant::now();
-                self.round(&node, &liveness, map.balancing.rebuild_after_ms).await;
-            }
-        }
-    }
+async fn apply_steps(node: &Node, seen: &Observations) {
+    for _ in 0..ROUND_STEPS_MAX {
+        let Some(map) = node.map() else { return };
+        let groups_per_node = map.balancing.groups_per_node.into();
+        let Some(step) = next_step(&map, seen, groups_per_node) else { return };
 
-    fn note_health(&mut self, liveness: &Liveness) {
-        self.down_since.retain(|node, _| liveness.health(*node) == Health::Down);
-        for (node, _) in liveness.nodes.iter().filter(|(_, health)| **health == Health::Down) {
-            self.down_since.entry(*node).or_insert_with(Instant::now);
-        }
-    }
-
-    async fn round(&self, node: &Node, liveness: &Liveness, rebuild_after_ms: u64) {
-        let mut seen = observe(node, liveness).await;
-        let is_lost = |since: &Instant| {
-            rebuild_after_ms > 0 && since.elapsed() >= Duration::from_millis(rebuild_after_ms)
-        };
-        seen.lost
-            .extend(self.down_since.iter().filter(|(_, since)| is_lost(since)).map(|(id, _)| *id));
-        for _ in 0..ROUND_STEPS_MAX {
-            let Some(map) = node.map() else { return };
-            let Some(step) = next_step(&map, &seen, map.balancing.groups_per_node.into()) else {
-                return;
-            };
-            tracing::info!(version = map.version, "the planner proposes to {step}");
-            if let Err(error) =
-                node.change_map(MapChange::Planned { version: map.version, step }).await
-            {
-                tracing::warn!(%error, "the planner cannot change the cluster map");
-                return sleep(IDLE_INTERVAL).await;
-            }
+        tracing::info!(version = map.version, "the planner proposes to {step}");
+        let change = MapChange::Planned { version: map.version, step };
+        if let Err(error) = node.change_map(change).await {
+            tracing::warn!(%error, "the planner cannot change the cluster map");
+            return sleep(IDLE_INTERVAL).await;
         }
     }
 }

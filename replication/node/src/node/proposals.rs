@@ -20,13 +20,15 @@ const OUTCOME_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_sub(Duration::from_
 
 type Outcome = Result<Vec<u8>, Failure>;
 
-/// Offers the entry to the local replica, and then to `candidates`, until one does not refuse it.
-pub(super) async fn propose(
-    node: &Node,
-    group: GroupId,
-    entry: &[u8],
-    candidates: Vec<NodeId>,
-) -> Outcome {
+/// Offers the entry to the local replica, and then to the others, until one does not refuse it.
+pub(super) async fn propose(node: &Node, group: GroupId, entry: &[u8]) -> Outcome {
+    let map = node.map();
+    let plan = map.as_ref().and_then(|map| map.groups.get(&group));
+    let placements = plan.iter().flat_map(|plan| &plan.replicas);
+    let mut candidates: Vec<NodeId> = placements.map(|placement| placement.node()).collect();
+    let preferred = plan.and_then(|plan| plan.preferred_leader);
+    candidates.sort_by_key(|node| Some(*node) != preferred);
+
     let mut outcome = propose_locally(node.hosted(group), entry).await;
     for peer in candidates.into_iter().filter(|peer| *peer != node.id()) {
         if !matches!(&outcome, Err(Failure::Refused(refusal)) if is_local(refusal)) {

@@ -44,7 +44,7 @@ pub(super) async fn serve(node: Weak<Inner>) -> std::result::Result<Vec<u8>, Str
         Survivor::of(*id, &status.replica, status.nodes.own().is_witness)
     });
     let report = NodeReport {
-        directory: node.inner.network.control().directory(),
+        directory: node.inner.network.control.directory(),
         map_version: node.map().map_or(0, |map| map.version),
         replicas: replicas.collect(),
     };
@@ -104,7 +104,7 @@ impl Node {
         if plan.forces_map {
             let forced = plan.forced_map(&map, clock::now_ms());
             let forced = forced.map_err(|error| Error::Map(error.into()))?;
-            self.inner.network.control().force(forced).await?;
+            self.inner.network.control.force(forced).await?;
         } else {
             for change in plan.changes() {
                 self.change_map(change).await?;

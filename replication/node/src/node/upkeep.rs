@@ -65,7 +65,7 @@ pub(super) fn start(node: &Node) -> Upkeep {
 
 fn receive_positions(node: &Node, peer: NodeId, report: &[u8]) -> Option<()> {
     let (run, reached): (u64, Vec<Position>) = postcard::from_bytes(report).ok()?;
-    node.inner.network.calls().positions().record(peer, run, &reached, &*node.map()?);
+    node.inner.network.calls.positions.record(peer, run, &reached, &*node.map()?);
     Some(())
 }
 
@@ -91,9 +91,9 @@ fn report_once(node: &Node, known: Option<&[Position]>) -> Option<Vec<Position>>
     announce_addresses(node, &map);
 
     let positions = positions(node, &map);
-    let calls = node.inner.network.calls();
-    if known != Some(&positions) && calls.positions().may_report() {
-        let run = calls.caller().run();
+    let calls = &node.inner.network.calls;
+    if known != Some(&positions) && calls.positions.may_report() {
+        let run = calls.caller.run();
         let body = postcard::to_stdvec(&(run, &positions)).expect("a vector can grow");
         for peer in map.nodes.keys().filter(|peer| **peer != node.id()) {
             node.notify(*peer, service::POSITIONS, body.clone());
@@ -103,19 +103,19 @@ fn report_once(node: &Node, known: Option<&[Position]>) -> Option<Vec<Position>>
 }
 
 fn announce_addresses(node: &Node, map: &ClusterMap) {
-    let own = node.inner.network.calls().caller().entry().info(node.id());
+    let own = node.inner.network.calls.caller.entry().info(node.id());
     if map.nodes.get(&own.id).is_some_and(|known| known.info(own.id) != own) {
         let change = MapChange::MoveNode {
             id: own.id,
             address: own.address,
             peer_address: own.peer_address,
         };
-        node.inner.network.control().step(ControlInput::Suggest(change));
+        node.inner.network.control.step(ControlInput::Suggest(change));
     }
 }
 
 fn positions(node: &Node, map: &ClusterMap) -> Vec<Position> {
-    let directory = node.inner.network.control().directory();
+    let directory = node.inner.network.control.directory();
     let groups = node.groups();
     let logs = groups.iter().filter_map(|(id, group)| {
         let status = group.status().cluster.filter(|status| !status.has_stopped)?;
@@ -137,10 +137,10 @@ fn close_groups(node: Node) {
 }
 
 async fn save_positions(access: Access) {
-    while let Some(calls) = access.with(|node| Some(node.inner.network.calls().clone())) {
-        if calls.positions().is_unsaved() {
+    while let Some(calls) = access.with(|node| Some(node.inner.network.calls.clone())) {
+        if calls.positions.is_unsaved() {
             // The disk may hang. The task cannot fail, except by being cancelled at shutdown.
-            let _ = tokio::task::spawn_blocking(move || calls.positions().save()).await;
+            let _ = tokio::task::spawn_blocking(move || calls.positions.save()).await;
         }
         sleep(REPORT_INTERVAL).await;
     }
@@ -149,13 +149,13 @@ async fn save_positions(access: Access) {
 /// Finds members that have moved to a listed address, and clusters that were founded beside this one.
 async fn call_listed_nodes(access: Access) {
     while let Some((map, calls)) =
-        access.with(|node| Some((node.map()?, node.inner.network.calls().clone())))
+        access.with(|node| Some((node.map()?, node.inner.network.calls.clone())))
     {
         let mut looks = JoinSet::new();
-        let own = calls.caller().entry().peer_address;
+        let own = calls.caller.entry().peer_address;
         let is_peer =
             |address: &String| map.nodes.values().any(|node| node.peer_address == *address);
-        for address in calls.caller().join().iter().filter(|one| **one != own && !is_peer(one)) {
+        for address in calls.caller.join().iter().filter(|one| **one != own && !is_peer(one)) {
             let calls = calls.clone();
             let address = address.clone();
             // Nothing may listen there any more, which is no fault.

@@ -13,9 +13,8 @@ use strandline_replication::group::{NodeId, NodeInfo};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::Security;
-use super::Stripe;
-use super::link::{Error, Identity, Link};
+use super::link::{Error, Identity, Link, io_error};
+use super::{Security, Stripe};
 
 /// The timeout for connecting. It allows for several lost packets.
 const CONNECT_MAX: Duration = Duration::from_secs(3);
@@ -42,13 +41,11 @@ pub trait Greeter: Send + Sync {
 pub(super) async fn connect(address: &str) -> Result<(TcpStream, SocketAddr), Error> {
     let operation = Error::CONNECT;
     let stream = timeout(CONNECT_MAX, TcpStream::connect(address)).await;
-    let stream = stream
-        .map_err(|_| Error::Timeout { operation })?
-        .map_err(|source| Error::Io { operation, source })?;
+    let stream = stream.map_err(|_| Error::Timeout { operation })?.map_err(io_error(operation))?;
 
     // Without this option, large values on slow links can still delay heartbeats.
     let _ = SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_LEN_MAX);
-    let resolved = stream.peer_addr().map_err(|source| Error::Io { operation, source })?;
+    let resolved = stream.peer_addr().map_err(io_error(operation))?;
     Ok((stream, resolved))
 }
 
@@ -84,7 +81,5 @@ pub(super) async fn serve(
 }
 
 pub(super) fn local_ip(stream: &TcpStream) -> Result<IpAddr, Error> {
-    let operation = "set up the connection";
-    let local = stream.local_addr().map_err(|source| Error::Io { operation, source })?;
-    Ok(local.ip().to_canonical())
+    Ok(stream.local_addr().map_err(io_error("set up the connection"))?.ip().to_canonical())
 }

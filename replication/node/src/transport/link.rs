@@ -25,6 +25,7 @@ mod writer;
 
 use std::convert::Infallible;
 use std::io;
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use strandline_replication::group::NodeId;
@@ -122,23 +123,24 @@ impl Link {
     ) -> Result<Link> {
         let mut stream = set_up(stream, Role::Acceptor, identity).await?;
         let dialer: [u8; HELLO_LEN] = read(&mut stream, "read a hello").await?;
-        let mut is_call = false;
-        let mut stripe = Stripe::ONLY;
-        let checked = Hello::decode(&dialer, Role::Dialer).and_then(|hello| {
-            is_call = hello.cluster == NO_CLUSTER;
-            stripe = hello.stripe;
-            *caller = identity.nodes().get(hello.from).map(|node| node.id);
-            identity.check_dialer(&hello)?;
-            stream.check_certificate()?;
-            Ok(hello.from)
-        });
-        let checked = match checked {
+        let hello = match Hello::decode(&dialer, Role::Dialer) {
             // A caller that does not speak this protocol gets no answer.
             Err(error @ (Error::Magic { .. } | Error::Hello { .. })) => return Err(error),
-            checked => checked,
+            hello => hello,
         };
+
+        let is_call = hello.as_ref().is_ok_and(|hello| hello.cluster == NO_CLUSTER);
+        let checked = hello.and_then(|hello| {
+            *caller = identity.nodes().get(hello.from).map(|node| node.id);
+            identity.check_dialer(&hello)?;
+            if stream.is_from_node() == Some(false) {
+                return Err(Error::Certificate);
+            }
+            Ok(hello)
+        });
         let status = checked.as_ref().err().map_or(HelloStatus::Accepted, HelloStatus::of);
-        let called_by = checked.as_ref().ok().copied().or(*caller).unwrap_or_default();
+        let called_by =
+            checked.as_ref().ok().map(|hello| hello.from).or(*caller).unwrap_or_default();
         let mut hello = identity.hello(Role::Acceptor, called_by, status, nonce()?);
         if is_call {
             hello.cluster = NO_CLUSTER;
@@ -146,7 +148,8 @@ impl Link {
         }
         let acceptor = hello.encode();
         write(&mut stream, &acceptor, "send a hello").await?;
-        let peer = checked?;
+        let Hello { from: peer, stripe, .. } = checked?;
+
         let transcript = Transcript { dialer, acceptor };
         let proof: [u8; PROOF_LEN] = read(&mut stream, "read a proof").await?;
 
@@ -179,7 +182,7 @@ impl Link {
         };
         let datagram_key = transcript.datagram_key(secret);
         // TLS authenticates the data itself.
-        let secret = secret.filter(|_| matches!(stream, Stream::Plain(_)));
+        let secret = secret.filter(|_| stream.is_from_node().is_none());
         let sealer = Sealer::new(transcript.key(secret, role));
         let opener = Opener::new(transcript.key(secret, other));
         let stripe = Stripe::ONLY;
@@ -189,7 +192,12 @@ impl Link {
     /// Makes the calling thread's runtime wait for this connection, instead of the one that has
     /// performed the handshake.
     pub(crate) fn move_to_this_thread(&mut self) -> Result<()> {
-        self.stream.register_here().map_err(io_error("move the connection to its thread"))
+        // TLS does not give its socket back, so a duplicate takes the socket's place.
+        let socket = self.stream.tcp();
+        let moved =
+            socket.as_fd().try_clone_to_owned().and_then(|fd| TcpStream::from_std(fd.into()));
+        *socket = moved.map_err(io_error("move the connection to its thread"))?;
+        Ok(())
     }
 
     /// Sends the request or the response of a call.
@@ -297,7 +305,7 @@ async fn receive(
 
 async fn set_up(socket: TcpStream, role: Role, identity: &Identity) -> Result<Stream> {
     socket.set_nodelay(true).map_err(io_error("set up the connection"))?;
-    in_time(HANDSHAKE_MAX, "negotiate TLS", Stream::new(socket, role, &identity.security)).await
+    in_time(HANDSHAKE_MAX, "negotiate TLS", stream::wrap(socket, role, &identity.security)).await
 }
 
 async fn write(stream: &mut Stream, bytes: &[u8], operation: &'static str) -> Result<()> {
@@ -329,19 +337,18 @@ async fn in_time<T>(
     }
 }
 
-fn io_error(operation: &'static str) -> impl FnOnce(io::Error) -> Error {
+pub(super) fn io_error(operation: &'static str) -> impl FnOnce(io::Error) -> Error {
     move |source| Error::Io { operation, source }
 }
 
 /// Returns cryptographically random bytes.
 fn nonce() -> Result<[u8; NONCE_LEN]> {
-    let operation = "draw random bytes";
     let mut nonce = [0; NONCE_LEN];
-    let filled = rustix::rand::getrandom(&mut nonce, rustix::rand::GetRandomFlags::empty());
-    match filled.map_err(io::Error::from) {
+    let error = match rustix::rand::getrandom(&mut nonce, rustix::rand::GetRandomFlags::empty()) {
         // A request this small is never answered in part.
-        Ok(NONCE_LEN) => Ok(nonce),
-        Ok(_) => Err(Error::Io { operation, source: io::ErrorKind::UnexpectedEof.into() }),
-        Err(source) => Err(Error::Io { operation, source }),
-    }
+        Ok(NONCE_LEN) => return Ok(nonce),
+        Ok(_) => io::ErrorKind::UnexpectedEof.into(),
+        Err(error) => error.into(),
+    };
+    Err(io_error("draw random bytes")(error))
 }

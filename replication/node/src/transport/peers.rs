@@ -11,8 +11,8 @@
 //! its old one. All of this holds for each stripe separately.
 //!
 //! A queued frame arrives at most once and in the order of its stripe, except that
-//! [urgent](super::FrameKind::Urgent) frames may overtake others. When a connection breaks, its queued frames
-//! are dropped and its last sent frames may be lost.
+//! [urgent](super::FrameKind::Urgent) frames may overtake others. When a connection breaks, its
+//! queued frames are dropped and its last sent frames may be lost.
 //!
 //! The node's [`Greeter`] approves each link before it is dialed, and answers the peers' calls.
 //! [`Peers::update`] changes the set of peers. The same port number also serves
@@ -30,7 +30,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam::sync::ShardedLock;
-use strandline_replication::group::{GroupId, NodeId};
+use strandline_replication::cluster::NodeEntry;
+use strandline_replication::group::{GroupId, NodeId, NodeInfo, NodeList};
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
@@ -45,11 +46,9 @@ use crate::clock::Randomness;
 use crate::sync::lock;
 use accept::Incoming;
 pub(crate) use accept::answer_calls;
-pub(crate) use failures::PeerFault;
 use failures::{FailureLog, Subject};
 pub(super) use outgoing::Outgoing;
 pub use outgoing::QUEUE_BYTES_MAX;
-use strandline_replication::group::nodes::{NodeInfo, NodeList};
 
 /// The first pause before redialing. It is short so that a restarted node is reached quickly.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -81,6 +80,13 @@ impl Security {
             return true;
         }
         self.secret.is_some()
+    }
+
+    /// Whether a node may use this `HOST:PORT`. Without a credential, it talks only to its own
+    /// machine.
+    pub(crate) fn allows(&self, address: &str) -> bool {
+        let node = NodeEntry { peer_address: address.to_owned(), ..NodeEntry::default() };
+        self.is_authenticated() || node.info(NodeId(0)).is_loopback()
     }
 }
 
@@ -283,10 +289,9 @@ impl Peers {
         self.with_queue(to, |outgoing| outgoing.is_sending(end))
     }
 
-    /// A peer that rejects this node's connections because their settings differ, if there is one.
-    pub(crate) fn fault(&self) -> Option<(NodeId, PeerFault)> {
-        let queues = self.shared.queues();
-        queues.keys().find_map(|(peer, _)| Some((*peer, self.shared.failures.fault(*peer)?)))
+    /// A misconfiguration that keeps this node from connecting to a peer, if there is one.
+    pub(crate) fn fault(&self) -> Option<crate::Error> {
+        self.shared.queues().keys().find_map(|(peer, _)| self.shared.failures.fault(*peer))
     }
 
     /// Adopts a new list of nodes. Connects to new and moved nodes, and disconnects from removed ones.
@@ -297,11 +302,10 @@ impl Peers {
     fn replace_queues(&self, stripes: &BTreeSet<Stripe>, nodes: Arc<NodeList>) {
         let before = self.shared.queues();
         let old = self.shared.identity.nodes();
-        let is_authenticated = self.shared.identity.security.is_authenticated();
-        let may_connect = |node: &&NodeInfo| is_authenticated || node.is_loopback();
+        let security = &self.shared.identity.security;
 
         let mut queues = Queues::new();
-        for node in nodes.others().filter(may_connect) {
+        for node in nodes.others().filter(|node| security.allows(&node.peer_address)) {
             let is_same = old.get(node.id).is_some_and(|old| old.peer_address == node.peer_address);
             for route in stripes.iter().map(|stripe| (node.id, *stripe)) {
                 let kept = before.get(&route).filter(|_| is_same).cloned();
@@ -343,11 +347,9 @@ async fn run(shared: &Arc<Transport>, listener: std::net::TcpListener) -> io::Re
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok((stream, remote)) => {
-                    let number = incoming.number();
-                    let task = accept::answer(shared.clone(), incoming.clone(), number, stream);
-                    incoming.admit(number, remote.ip(), tasks.spawn(task));
-                }
+                Ok((stream, remote)) => incoming.admit(remote.ip(), |number| {
+                    tasks.spawn(accept::answer(shared.clone(), incoming.clone(), number, stream))
+                }),
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a peer connection");
                     sleep(EXHAUSTED_PAUSE).await;
@@ -419,7 +421,6 @@ async fn keep_connected(
     outgoing: Arc<Outgoing>,
 ) {
     let subject = Subject::To(node.id, stripe);
-    let mut randomness = Randomness::new();
     let mut pause = PAUSE_MIN;
     loop {
         let reached = shared.reached.notified();
@@ -455,7 +456,7 @@ async fn keep_connected(
         }
 
         tokio::select! {
-            () = sleep(jittered(pause, &mut randomness)) => {}
+            () = sleep(jittered(pause)) => {}
             () = reached, if !stripe.is_first() => {}
         }
         pause = (2 * pause).min(PAUSE_MAX);
@@ -478,7 +479,7 @@ async fn connect(
 }
 
 /// Returns between half and all of `pause`, so that nodes do not redial in step.
-fn jittered(pause: Duration, randomness: &mut Randomness) -> Duration {
-    let share = u32::try_from(randomness.draw() % 512).expect("it is below 512");
+fn jittered(pause: Duration) -> Duration {
+    let share = u32::try_from(Randomness::new().draw() % 512).expect("it is below 512");
     pause * (512 + share) / 1024
 }

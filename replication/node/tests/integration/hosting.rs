@@ -5,13 +5,17 @@ use std::sync::{Arc, Mutex};
 
 use pollster::block_on;
 use strandline_node::cluster::{DatabaseChange, MapChange};
-use strandline_node::{GroupHandle, GroupId, Hosted, Node, NodeId, StorageError};
+use strandline_node::{GroupHandle, GroupId, Hosted, Machine, Node, NodeId, StorageError};
 
 use crate::cluster::{Cluster, Counter, Stub, Writes, get, wait_for, wait_until};
 
+fn hosted(machine: impl Machine + 'static) -> Hosted {
+    Hosted { machine: Box::new(machine), on_change: Box::new(|_| {}) }
+}
+
 /// Makes a node host the groups of the map and take part in repairs.
 fn host(cluster: &Cluster, node: Node) -> Node {
-    node.host_groups(cluster.options.clone(), |_, _| Hosted::new(Counter)).unwrap();
+    node.host_groups(cluster.options.clone(), |_, _| hosted(Counter)).unwrap();
     node.start_planner(String::new(), |_| Vec::new()).unwrap();
     node
 }
@@ -82,7 +86,7 @@ fn a_failed_replica_is_reopened_alone_unless_it_has_panicked() {
         let is_first = !log.contains(&id);
         log.push(id);
         let failing = Stub { keyspaces: Vec::new(), apply: fail };
-        if is_first { Hosted::new(failing) } else { Hosted::new(Counter) }
+        if is_first { hosted(failing) } else { hosted(Counter) }
     };
     node.host_groups(cluster.options.clone(), factory).unwrap();
     let [panics, fails] = ["panics", "fails"].map(|name| create_database(&node, name, 1));

@@ -36,9 +36,9 @@ const FORMER_ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Calls {
     own: NodeId,
-    caller: Arc<Caller>,
+    pub(crate) caller: Arc<Caller>,
     control: Arc<Control>,
-    positions: Positions,
+    pub(crate) positions: Positions,
     processes: Mutex<Processes>,
     /// The time since which each peer has been calling this node a duplicate.
     duplicate_since_us: Mutex<BTreeMap<NodeId, u64>>,
@@ -66,14 +66,6 @@ impl Calls {
             processes: Mutex::default(),
             duplicate_since_us: Mutex::default(),
         }
-    }
-
-    pub(crate) fn caller(&self) -> &Caller {
-        &self.caller
-    }
-
-    pub(crate) fn positions(&self) -> &Positions {
-        &self.positions
     }
 
     /// Records a heartbeat or another sign that the process of `peer` is running.

@@ -47,9 +47,6 @@ pub(crate) enum Query {
     Admin(AdminCommand, Responder),
 }
 
-/// A function of the program that the replica calls.
-pub(crate) type Hook = Box<dyn Fn() + Send + Sync>;
-
 /// The state shared between the replica's thread and all others.
 pub(crate) struct Mailbox {
     pub(crate) requests: Sender<Request>,
@@ -66,7 +63,7 @@ pub(crate) struct Mailbox {
     /// See [`GroupHandle::progress`](crate::GroupHandle::progress).
     pub(crate) progress: Arc<Notify>,
     /// See [`GroupHandle::on_missed_broadcast`](crate::GroupHandle::on_missed_broadcast).
-    pub(crate) on_missed_broadcast: OnceLock<Hook>,
+    pub(crate) on_missed_broadcast: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// See [`GroupMember::fresh_us`]. It is 0 if unknown.
     pub(crate) fresh_us: AtomicU64,
     /// The staleness bound that a reader has asked for since the last tick, or 0.
@@ -86,7 +83,7 @@ impl Mailbox {
     }
 
     /// Like [`send`](Self::send), but returns a request that can no longer be delivered.
-    pub(crate) fn try_send(&self, request: Request) -> Option<Request> {
+    fn try_send(&self, request: Request) -> Option<Request> {
         let is_routine = matches!(&request, Request::Step(input) | Request::Received(input, _) if is_routine(input));
         if let Err(SendError(unsent)) = self.requests.send(request) {
             return Some(unsent);

@@ -59,11 +59,11 @@ thread_local! {
 /// A node's connections to its peers. The node and each open group hold a reference, and the
 /// threads stop when the last one is dropped.
 pub(crate) struct Network {
-    peers: Peers,
-    routes: Arc<Routes>,
-    services: Services,
-    control: Arc<Control>,
-    calls: Arc<Calls>,
+    pub(crate) peers: Peers,
+    pub(crate) routes: Arc<Routes>,
+    pub(crate) services: Services,
+    pub(crate) control: Arc<Control>,
+    pub(crate) calls: Arc<Calls>,
     /// Sends the frames that idle replicas have corked.
     flusher: Job,
     links: Mutex<Option<JoinHandle<io::Result<()>>>>,
@@ -113,29 +113,9 @@ impl Network {
         Ok(network)
     }
 
-    pub(crate) fn control(&self) -> &Arc<Control> {
-        &self.control
-    }
-
-    pub(crate) fn calls(&self) -> &Arc<Calls> {
-        &self.calls
-    }
-
-    pub(crate) fn peers(&self) -> &Peers {
-        &self.peers
-    }
-
     /// Sends the corked frames after the other idle replicas that are due have had their turn.
     pub(crate) fn flush_after_idle_rounds(&self) {
         self.flusher.wake();
-    }
-
-    pub(crate) fn routes(&self) -> &Routes {
-        &self.routes
-    }
-
-    pub(crate) fn services(&self) -> &Services {
-        &self.services
     }
 
     /// Sends the queued frames, closes all connections and releases the port.
@@ -230,8 +210,7 @@ impl Dispatcher {
                     self.calls.hear(peer);
                     self.control.step(ControlInput::Received(peer, frame.body));
                 }
-                FrameKind::Request => _ = self.exchange.receive_request(peer, frame.body),
-                FrameKind::Response => self.exchange.receive_response(peer, frame.body),
+                FrameKind::Request | FrameKind::Response => _ = self.exchange.receive(peer, frame),
             },
             PeerEvent::Datagram(payload) => {
                 self.calls.hear(peer);

@@ -108,8 +108,6 @@ pub(crate) type Handling = Pin<Box<dyn Future<Output = Result<Vec<u8>, String>> 
 
 pub(crate) type Handler = Arc<dyn Fn(NodeId, Vec<u8>) -> Handling + Send + Sync>;
 
-type Handlers = Mutex<BTreeMap<u8, Handler>>;
-
 /// A request that has arrived.
 #[derive(Debug)]
 pub(crate) struct Received {
@@ -148,17 +146,21 @@ impl Exchange {
         (Arc::new(exchange), queue)
     }
 
-    /// Queues a request for the services thread. Returns false if it is dropped.
-    pub(crate) fn receive_request(&self, from: NodeId, frame: Vec<u8>) -> bool {
-        let Some((body, number, service)) = decode(frame) else { return false };
+    /// Takes a request or a response. Returns false if it is malformed or finds no room.
+    pub(crate) fn receive(&self, from: NodeId, frame: Frame) -> bool {
+        let Some((body, number, code)) = decode(frame.body) else { return false };
+        if frame.kind == FrameKind::Response {
+            self.answer_caller(from, body, number, code);
+            return true;
+        }
+
         let cost = u32::try_from(body.len() + REQUEST_COST).unwrap_or(u32::MAX);
         let permit = self.serving_bytes.clone().try_acquire_many_owned(cost).ok();
         let body = permit.map(|permit| (body, permit));
-        self.received.try_send(Received { from, number, service, body }).is_ok()
+        self.received.try_send(Received { from, number, service: code, body }).is_ok()
     }
 
-    pub(crate) fn receive_response(&self, from: NodeId, frame: Vec<u8>) {
-        let Some((body, number, status)) = decode(frame) else { return };
+    fn answer_caller(&self, from: NodeId, body: Vec<u8>, number: u64, status: u8) {
         let Some(caller) = lock(&self.pending).callers.remove(&(from, number)) else { return };
         // The caller may have timed out.
         let _ = caller.send(match status {
@@ -200,42 +202,48 @@ impl Drop for Call<'_> {
     }
 }
 
-/// Sends requests and responses to a peer, or passes them directly to this node.
-#[derive(Clone)]
-struct Sender {
+/// The state that the callers share with the services thread.
+struct Endpoint {
     own: NodeId,
     peers: Peers,
     exchange: Arc<Exchange>,
+    handlers: Mutex<BTreeMap<u8, Handler>>,
 }
 
-impl Sender {
-    fn request(&self, to: NodeId, body: Vec<u8>, number: u64, service: u8) -> bool {
-        let frame = encode(body, number, service);
-        if to == self.own {
-            self.exchange.receive_request(to, frame)
-        } else {
-            self.peers.send(to, Frame::new(FrameKind::Request, frame))
-        }
+impl Endpoint {
+    /// Sends a request or response to a peer, or passes it directly to this node.
+    fn send(&self, to: NodeId, kind: FrameKind, body: Vec<u8>, number: u64, code: u8) -> bool {
+        let frame = Frame::new(kind, encode(body, number, code));
+        if to == self.own { self.exchange.receive(to, frame) } else { self.peers.send(to, frame) }
     }
 
-    fn respond(&self, to: NodeId, body: Vec<u8>, number: u64, status: u8) {
-        if number == NOTIFICATION {
-            return;
-        }
-        let frame = encode(body, number, status);
-        if to == self.own {
-            self.exchange.receive_response(to, frame);
-        } else {
-            // The caller of a lost response times out.
-            let _ = self.peers.send(to, Frame::new(FrameKind::Response, frame));
-        }
+    /// Calls the handler of a request, and responds when its future has finished.
+    fn serve(self: Arc<Self>, Received { from, number, service, body }: Received) {
+        let handler = lock(&self.handlers).get(&service).cloned();
+        let respond = move |body, status| {
+            if number != NOTIFICATION {
+                // The caller of a lost response times out.
+                let _ = self.send(from, FrameKind::Response, body, number, status);
+            }
+        };
+        let Some((body, permit)) = body else { return respond(Vec::new(), OVERLOADED) };
+        let Some(handler) = handler else { return respond(Vec::new(), NO_SERVICE) };
+
+        let handling = handler(from, body);
+        tokio::spawn(async move {
+            match tokio::time::timeout(REQUEST_TIMEOUT, handling).await {
+                Ok(Ok(body)) if body.len() <= REQUEST_LEN_MAX => respond(body, DONE),
+                Ok(Err(reason)) => respond(reason.into_bytes(), FAILED),
+                Ok(Ok(_)) | Err(_) => respond(Vec::new(), UNKNOWN),
+            }
+            drop(permit);
+        });
     }
 }
 
 /// The handlers of a node and the thread on which they run.
 pub(crate) struct Services {
-    sender: Sender,
-    handlers: Arc<Handlers>,
+    endpoint: Arc<Endpoint>,
     runtime: tokio::runtime::Handle,
     /// `None` once it has been stopped.
     thread: Mutex<Option<RuntimeThread>>,
@@ -248,23 +256,19 @@ impl Services {
         exchange: Arc<Exchange>,
         mut queue: mpsc::Receiver<Received>,
     ) -> io::Result<Services> {
-        let sender = Sender { own, peers, exchange };
-        let handlers = Arc::<Handlers>::default();
-
-        let responder = sender.clone();
-        let registered = handlers.clone();
+        let endpoint = Arc::new(Endpoint { own, peers, exchange, handlers: Mutex::default() });
+        let serving = endpoint.clone();
         let thread = RuntimeThread::start("services", async move {
             while let Some(received) = queue.recv().await {
-                serve(received, &registered, &responder);
+                serving.clone().serve(received);
             }
         })?;
-        let runtime = thread.runtime.clone();
-        Ok(Services { sender, handlers, runtime, thread: Mutex::new(Some(thread)) })
+        Ok(Services { endpoint, runtime: thread.runtime.clone(), thread: Mutex::new(Some(thread)) })
     }
 
     pub(crate) fn serve(&self, service: u8, handler: Handler) {
         // The old handler is dropped outside the lock, because it may own a handle of the node.
-        let old = lock(&self.handlers).insert(service, handler);
+        let old = lock(&self.endpoint.handlers).insert(service, handler);
         drop(old);
     }
 
@@ -277,8 +281,8 @@ impl Services {
             return Err(RequestError::TooLarge(body.len()));
         }
         let (caller, response) = oneshot::channel();
-        let call = self.sender.exchange.register(peer, caller).ok_or(RequestError::Overloaded)?;
-        if !self.sender.request(peer, body, call.number, service) {
+        let call = self.endpoint.exchange.register(peer, caller).ok_or(RequestError::Overloaded)?;
+        if !self.endpoint.send(peer, FrameKind::Request, body, call.number, service) {
             return Err(RequestError::Unreachable(peer));
         }
         let response = until(&mut Delay::new(REQUEST_TIMEOUT), response).await;
@@ -286,40 +290,19 @@ impl Services {
     }
 
     pub(crate) fn notify(&self, peer: NodeId, service: u8, body: Vec<u8>) -> bool {
-        body.len() <= REQUEST_LEN_MAX && self.sender.request(peer, body, NOTIFICATION, service)
+        body.len() <= REQUEST_LEN_MAX
+            && self.endpoint.send(peer, FrameKind::Request, body, NOTIFICATION, service)
     }
 
     /// Cancels all tasks and drops the handlers, which may own handles of the node.
     pub(crate) fn stop(&self) -> crate::Result<()> {
         let Some(thread) = lock(&self.thread).take() else { return Ok(()) };
         let joined = thread.stop();
-        let handlers = std::mem::take(&mut *lock(&self.handlers));
+        let handlers = std::mem::take(&mut *lock(&self.endpoint.handlers));
         drop(handlers);
-        lock(&self.sender.exchange.pending).callers.clear();
+        lock(&self.endpoint.exchange.pending).callers.clear();
         joined
     }
-}
-
-/// Calls the handler of a request, and responds when its future has finished.
-fn serve(received: Received, handlers: &Handlers, sender: &Sender) {
-    let Received { from, number, service, body } = received;
-    let Some((body, permit)) = body else {
-        return sender.respond(from, Vec::new(), number, OVERLOADED);
-    };
-    let Some(handler) = lock(handlers).get(&service).cloned() else {
-        return sender.respond(from, Vec::new(), number, NO_SERVICE);
-    };
-    let handling = handler(from, body);
-    let sender = sender.clone();
-    tokio::spawn(async move {
-        let (body, status) = match tokio::time::timeout(REQUEST_TIMEOUT, handling).await {
-            Ok(Ok(body)) if body.len() <= REQUEST_LEN_MAX => (body, DONE),
-            Ok(Err(reason)) => (reason.into_bytes(), FAILED),
-            Ok(Ok(_)) | Err(_) => (Vec::new(), UNKNOWN),
-        };
-        sender.respond(from, body, number, status);
-        drop(permit);
-    });
 }
 
 /// The fields follow the body, so that neither side has to move a long body.
@@ -354,7 +337,8 @@ mod tests {
         let room = u32::try_from(SERVING_BYTES_MAX - REQUEST_COST).unwrap();
         let _taken = exchange.serving_bytes.clone().try_acquire_many_owned(room).unwrap();
         let received: [_; 2] = std::array::from_fn(|_| {
-            assert!(exchange.receive_request(NodeId(2), encode(Vec::new(), 1, 1)));
+            let request = Frame::new(FrameKind::Request, encode(Vec::new(), 1, 1));
+            assert!(exchange.receive(NodeId(2), request));
             queue.try_recv().unwrap()
         });
         assert_eq!(received.map(|received| received.body.is_some()), [true, false]);

@@ -109,32 +109,12 @@ impl Frame {
     }
 }
 
-/// Computes the tags for one direction of a connection.
-struct Tags {
+/// Encodes the frames of one direction of a connection.
+pub(crate) struct Sealer {
     /// A keyed HMAC without input, or `None` without a secret.
     mac: Option<Hmac<Sha256>>,
     /// The number of the next frame.
     number: u64,
-}
-
-impl Tags {
-    fn new(key: Option<[u8; secret::MAC_LEN]>) -> Tags {
-        Tags { mac: key.map(|key| secret::mac(&key)), number: 0 }
-    }
-
-    /// Returns the HMAC of the next frame.
-    fn next(&mut self, header: &[u8], body: &[u8]) -> Option<Hmac<Sha256>> {
-        let number = self.number;
-        // This cannot overflow in practice.
-        self.number += 1;
-        let mac = self.mac.clone()?;
-        Some(mac.chain_update(number.to_le_bytes()).chain_update(header).chain_update(body))
-    }
-}
-
-/// Encodes frames.
-pub(crate) struct Sealer {
-    tags: Tags,
 }
 
 /// The header and tag that enclose a body.
@@ -158,7 +138,7 @@ impl Sealed {
 impl Sealer {
     /// Creates an encoder with the key of its direction.
     pub(crate) fn new(key: Option<[u8; secret::MAC_LEN]>) -> Sealer {
-        Sealer { tags: Tags::new(key) }
+        Sealer { mac: key.map(|key| secret::mac(&key)), number: 0 }
     }
 
     /// Seals the next frame. `rest` is the part of its body that has not been sent in pieces. A
@@ -184,14 +164,24 @@ impl Sealer {
         header[..KIND].copy_from_slice(&len.to_le_bytes());
         header[KIND] = kind;
 
-        let mac = self.tags.next(&header, body).map(|mac| mac.finalize().into_bytes());
+        let mac = self.next_mac(&header, body).map(|mac| mac.finalize().into_bytes());
         Sealed { header, tag: mac.map(|mac| std::array::from_fn(|at| mac[at])) }
+    }
+
+    /// Returns the HMAC of the next frame.
+    fn next_mac(&mut self, header: &[u8], body: &[u8]) -> Option<Hmac<Sha256>> {
+        let number = self.number;
+        // This cannot overflow in practice.
+        self.number += 1;
+        let mac = self.mac.clone()?;
+        Some(mac.chain_update(number.to_le_bytes()).chain_update(header).chain_update(body))
     }
 }
 
 /// Decodes frames.
 pub(crate) struct Opener {
-    tags: Tags,
+    /// Follows the peer's encoder, to compute the tags that it must have sent.
+    sender: Sealer,
     /// The pieces received for the next frame.
     pieces: Vec<u8>,
 }
@@ -208,7 +198,7 @@ pub(crate) struct Opened {
 impl Opener {
     /// Creates a decoder with the key of its direction.
     pub(crate) fn new(key: Option<[u8; secret::MAC_LEN]>) -> Opener {
-        Opener { tags: Tags::new(key), pieces: Vec::new() }
+        Opener { sender: Sealer::new(key), pieces: Vec::new() }
     }
 
     /// Decodes the frame at the start of `bytes`, if it is complete.
@@ -222,7 +212,7 @@ impl Opener {
             return Ok(None);
         };
 
-        let number = self.tags.number;
+        let number = self.sender.number;
         let refused = |reason| Err(Error::Frame { number, reason });
         let kind = FrameKind::decode(header[KIND]);
         let (len_max, follows_pieces) = match (kind, header[KIND]) {
@@ -242,13 +232,13 @@ impl Opener {
             return refused("it is too long");
         }
 
-        let tag_len = if self.tags.mac.is_some() { TAG_LEN } else { 0 };
+        let tag_len = if self.sender.mac.is_some() { TAG_LEN } else { 0 };
         let len = HEADER_LEN + body_len + tag_len;
         let Some(whole) = bytes.get(..len) else {
             return Ok(None);
         };
         let (body, tag) = whole[HEADER_LEN..].split_at(body_len);
-        if let Some(mac) = self.tags.next(header, body) {
+        if let Some(mac) = self.sender.next_mac(header, body) {
             mac.verify_truncated_left(tag).map_err(|_| Error::Altered { number })?;
         }
 

@@ -17,7 +17,8 @@ use std::sync::{Arc, Mutex};
 
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
-use strandline_replication::group::{ClusterId, NodeId, NodeInfo, NodeList};
+use strandline_replication::cluster::NodeEntry;
+use strandline_replication::group::{ClusterId, NodeId, NodeList};
 
 use super::error::{Error, Result};
 use crate::sync::lock;
@@ -221,12 +222,7 @@ impl Identity {
 
     /// The identity with which a node makes and answers calls.
     pub(crate) fn without_cluster(own: NodeId, security: Security) -> Identity {
-        let own = NodeInfo {
-            id: own,
-            address: String::new(),
-            peer_address: String::new(),
-            is_witness: false,
-        };
+        let own = NodeEntry::default().info(own);
         Identity::new(&NodeList::alone(ClusterId(NO_CLUSTER), own), security)
     }
 

@@ -45,7 +45,7 @@ async fn dial_to<T>(acceptor: impl AsyncFnOnce(Stream) -> T) -> (Result<Link>, T
     let one = identity(1, Some(SECRET));
     let (dialled, accepted) = pair().await;
     let dial = Link::dial(dialled, &one, NodeId(2), Stripe::ONLY);
-    tokio::join!(dial, acceptor(Stream::Plain(accepted)))
+    tokio::join!(dial, acceptor(Box::new(accepted)))
 }
 
 /// Sends raw bytes to an acceptor, and returns its error and its response.
@@ -276,7 +276,7 @@ mod with_tls {
     async fn both_ends_learn_the_peers_id() {
         let [dialled, accepted] = handshake(&valid(1), 2, &valid(2)).await.map(Result::unwrap);
         assert_eq!([dialled.peer, accepted.peer], [NodeId(2), NodeId(1)]);
-        assert!(matches!(accepted.stream, Stream::Tls(_)));
+        assert_eq!(accepted.stream.is_from_node(), Some(true));
     }
 
     #[tokio::test]

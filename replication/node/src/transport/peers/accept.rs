@@ -3,8 +3,8 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use strandline_replication::group::NodeId;
@@ -23,14 +23,11 @@ pub(super) const UNAUTHENTICATED_MAX: usize = 64;
 
 /// The accepted connections.
 #[derive(Debug, Default)]
-pub(super) struct Incoming {
-    /// The next connection number.
-    count: AtomicU64,
-    calls: Mutex<Calls>,
-}
+pub(super) struct Incoming(Mutex<Calls>);
 
 #[derive(Debug, Default)]
 struct Calls {
+    last_number: u64,
     /// By connection number, so the first is the oldest, with the remote address.
     unauthenticated: BTreeMap<u64, (IpAddr, AbortHandle)>,
     /// By peer and stripe, with the connection number.
@@ -46,29 +43,26 @@ impl Calls {
         }
 
         let pending = self.unauthenticated.iter();
-        let evicted =
-            pending.map(|(number, (address, _))| (Reverse(counts[address]), *number)).min();
-        if let Some((_, task)) =
-            evicted.and_then(|(_, number)| self.unauthenticated.remove(&number))
-        {
+        let ranked = pending.map(|(number, (address, _))| (Reverse(counts[address]), *number));
+        let evicted = ranked.min().and_then(|(_, number)| self.unauthenticated.remove(&number));
+        if let Some((_, task)) = evicted {
             task.abort();
         }
     }
 }
 
 impl Incoming {
-    /// Returns a new connection number.
-    pub(super) fn number(&self) -> u64 {
-        self.count.fetch_add(1, Ordering::Relaxed)
-    }
-
-    /// Registers a connection that has not authenticated yet.
-    pub(super) fn admit(&self, number: u64, address: IpAddr, task: AbortHandle) {
-        let mut calls = lock(&self.calls);
+    /// Registers a connection that has not authenticated yet. `start` gets its number, and spawns
+    /// its task.
+    pub(super) fn admit(&self, address: IpAddr, start: impl FnOnce(u64) -> AbortHandle) {
+        let mut calls = lock(&self.0);
         if calls.unauthenticated.len() >= UNAUTHENTICATED_MAX {
             calls.evict();
         }
-        calls.unauthenticated.insert(number, (address, task));
+
+        calls.last_number += 1;
+        let number = calls.last_number;
+        calls.unauthenticated.insert(number, (address, start(number)));
     }
 
     /// Records that a connection has authenticated, and calls `start` to receive on it. The older
@@ -80,7 +74,7 @@ impl Incoming {
         route: Route,
         start: impl FnOnce() -> JoinHandle<T>,
     ) -> JoinHandle<T> {
-        let mut calls = lock(&self.calls);
+        let mut calls = lock(&self.0);
         // An evicted connection's task was aborted, so it cannot get here.
         calls.unauthenticated.remove(&number).expect("every caller is admitted first");
         if let Some((_, older)) = calls.authenticated.remove(&route) {
@@ -94,7 +88,7 @@ impl Incoming {
 
     /// Closes the connections from nodes that have been removed.
     pub(super) fn dismiss(&self, is_gone: impl Fn(NodeId) -> bool) {
-        lock(&self.calls).authenticated.retain(|(peer, _), (_, task)| {
+        lock(&self.0).authenticated.retain(|(peer, _), (_, task)| {
             let is_kept = !is_gone(*peer);
             if !is_kept {
                 task.abort();
@@ -105,7 +99,7 @@ impl Incoming {
 
     /// Forgets a connection that has ended.
     fn forget(&self, number: u64) {
-        let mut calls = lock(&self.calls);
+        let mut calls = lock(&self.0);
         calls.unauthenticated.remove(&number);
         calls.authenticated.retain(|_, (other, _)| *other != number);
     }
@@ -186,12 +180,9 @@ pub(crate) async fn answer_calls(
     listener: std::net::TcpListener,
     security: Security,
     greeter: Arc<dyn Greeter>,
-) -> std::io::Error {
-    let listener = listener.set_nonblocking(true).and_then(|()| TcpListener::from_std(listener));
-    let listener = match listener {
-        Ok(listener) => listener,
-        Err(error) => return error,
-    };
+) -> std::io::Result<Infallible> {
+    listener.set_nonblocking(true)?;
+    let listener = TcpListener::from_std(listener)?;
 
     let identity = Identity::without_cluster(NodeId(0), security);
     let state = Arc::new((identity, Incoming::default(), FailureLog::default()));
@@ -201,17 +192,16 @@ pub(crate) async fn answer_calls(
             continue;
         };
 
-        let number = state.1.number();
         let shared = state.clone();
         let greeter = greeter.clone();
-        let task = tokio::spawn(async move {
+        let answer = move |number| async move {
             let (identity, incoming, failures) = &*shared;
             if let Err(error) = accept_link(stream, identity, greeter, &mut None).await {
                 failures.report(Subject::From(None), &error);
             }
             incoming.forget(number);
-        });
-        state.1.admit(number, remote.ip(), task.abort_handle());
+        };
+        state.1.admit(remote.ip(), |number| tokio::spawn(answer(number)).abort_handle());
     }
 }
 
@@ -222,10 +212,9 @@ mod tests {
 
     /// Registers a connection whose task runs until it is aborted.
     fn connect_from(incoming: &Incoming, host: u8) -> (u64, JoinHandle<()>) {
-        let number = incoming.number();
         let task = tokio::spawn(std::future::pending());
-        incoming.admit(number, IpAddr::from([10, 0, 0, host]), task.abort_handle());
-        (number, task)
+        incoming.admit(IpAddr::from([10, 0, 0, host]), |_| task.abort_handle());
+        (lock(&incoming.0).last_number, task)
     }
 
     fn connect(incoming: &Incoming) -> (u64, JoinHandle<()>) {
@@ -244,7 +233,7 @@ mod tests {
         let mut calls: Vec<_> = (0..=UNAUTHENTICATED_MAX).map(|_| connect(&incoming)).collect();
         let (_, first) = calls.remove(0);
         assert!(first.await.unwrap_err().is_cancelled());
-        assert_eq!(lock(&incoming.calls).unauthenticated.len(), UNAUTHENTICATED_MAX);
+        assert_eq!(lock(&incoming.0).unauthenticated.len(), UNAUTHENTICATED_MAX);
         // Authenticated and closed connections no longer count towards the limit.
         drop(prove(&incoming, calls[0].0, 1, 0));
         incoming.forget(calls[1].0);
@@ -258,8 +247,8 @@ mod tests {
         let incoming = Incoming::default();
         let (number, _) = connect_from(&incoming, 2);
         (0..2 * UNAUTHENTICATED_MAX).for_each(|_| drop(connect(&incoming)));
-        assert_eq!(lock(&incoming.calls).unauthenticated.len(), UNAUTHENTICATED_MAX);
-        assert!(lock(&incoming.calls).unauthenticated.contains_key(&number));
+        assert_eq!(lock(&incoming.0).unauthenticated.len(), UNAUTHENTICATED_MAX);
+        assert!(lock(&incoming.0).unauthenticated.contains_key(&number));
     }
 
     #[tokio::test]
@@ -272,7 +261,7 @@ mod tests {
         assert!(older_task.await.unwrap_err().is_cancelled());
         // Cleaning up the older connection must not remove the newer one.
         incoming.forget(older);
-        assert_eq!(lock(&incoming.calls).authenticated.len(), 2);
+        assert_eq!(lock(&incoming.0).authenticated.len(), 2);
         assert!(!newer_task.is_finished() && !other_task.is_finished());
     }
 }

@@ -22,7 +22,7 @@ pub(super) enum Subject {
 
 /// A difference in settings that makes a peer reject this node.
 #[derive(Clone, Debug)]
-pub(crate) enum PeerFault {
+enum PeerFault {
     WrongSecret,
     /// The message says what differs.
     Mismatch(String),
@@ -88,8 +88,11 @@ impl FailureLog {
         }
     }
 
-    pub(super) fn fault(&self, peer: NodeId) -> Option<PeerFault> {
-        lock(&self.faults).get(&peer).cloned()
+    pub(super) fn fault(&self, peer: NodeId) -> Option<crate::Error> {
+        Some(match lock(&self.faults).get(&peer)?.clone() {
+            PeerFault::WrongSecret => crate::Error::WrongSecret { peer },
+            PeerFault::Mismatch(reason) => crate::Error::WrongPeer { peer, reason },
+        })
     }
 }
 

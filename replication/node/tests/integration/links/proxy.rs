@@ -70,30 +70,15 @@ fn pass_on(
         let is_victim = frame[HEADER_LEN..].starts_with(b"victim");
         let done = if is_victim { tampering.lock().unwrap().take() } else { None };
         match done {
-            None => node.write_all(&frame)?,
-            Some(Tampering::Drop) => {}
-            Some(Tampering::Repeat) => {
-                node.write_all(&frame)?;
-                node.write_all(&frame)?;
-            }
-            Some(Tampering::Alter) => {
-                frame[HEADER_LEN + 3] ^= 16;
-                node.write_all(&frame)?;
-            }
-            Some(Tampering::Relabel) => {
-                frame[4] = 2;
-                node.write_all(&frame)?;
-            }
-            Some(Tampering::Swap) => {
-                let next = read_frame(dialer)?;
-                node.write_all(&next)?;
-                node.write_all(&frame)?;
-            }
-            Some(Tampering::Cut) => {
-                node.write_all(&frame[..frame.len() / 2])?;
-                return Ok(());
-            }
+            None => {}
+            Some(Tampering::Drop) => frame.clear(),
+            Some(Tampering::Repeat) => frame.extend_from_within(..),
+            Some(Tampering::Alter) => frame[HEADER_LEN + 3] ^= 16,
+            Some(Tampering::Relabel) => frame[4] = 2,
+            Some(Tampering::Swap) => node.write_all(&read_frame(dialer)?)?,
+            Some(Tampering::Cut) => return node.write_all(&frame[..frame.len() / 2]),
         }
+        node.write_all(&frame)?;
     }
 }
 

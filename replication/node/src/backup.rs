@@ -1,16 +1,29 @@
-//! A [`GroupHandle`] as the source of backups.
+//! Backups of a group, and the parts of a restore that concern the cluster.
+//!
+//! Any node with a copy of the data can take the backups. Prefer the same one each time, because
+//! the tables differ between replicas and another node may have to upload all of its own.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_timer::Delay;
-use strandline_backup::{Archiver, Error, Result, Source, Target, standalone_name};
-use strandline_disk::{RealDisk, SyncMethod};
-use strandline_engine::{Db, Index};
+use pollster::block_on;
+use strandline_backup::{RESTORED_FILE, Source, standalone_name};
+use strandline_disk::{RealDisk, SyncMethod, replace_file};
+use strandline_engine::{Db, Index, StateMachine};
+use strandline_replication::group::GroupMachine;
 
-use crate::node::layout::Layout;
 use crate::sync::until;
-use crate::{GroupHandle, Node};
+use crate::{GroupHandle, Machine, Node};
+
+pub use strandline_backup::{
+    Archive, Archiver, Backup, Catalog, Created, Error, Point, Progress, Pruned, Restored, Result,
+    Target, Verified,
+};
+
+#[doc(hidden)]
+pub use crate::node::layout::{DatabaseLayout, Layout};
 
 /// How long a node waits for the leader to confirm that its state is current.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -18,12 +31,34 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// Leaves the directory `dir` of the standalone store `db` as a restore would, ready to found a
+/// cluster. The caller closes the store. Until the cluster is founded, it can be opened as before.
+///
+/// # Errors
+///
+/// If the disk fails.
+pub fn prepare_founder(db: &Db, dir: &Path) -> strandline_engine::Result<()> {
+    // A group is founded from tables alone, because these entries have no terms.
+    db.flush()?;
+    db.reset_log(Index(db.applied().0 + 1))?;
+
+    let disk = RealDisk::open(dir, Some(SyncMethod::PortableFsync))?;
+    Ok(replace_file(&disk, &dir.join(RESTORED_FILE), &Layout::standalone().encode())?)
+}
+
+/// Wraps a machine so that it can replay a group's entries outside of any group.
+#[doc(hidden)]
+pub fn replaying(machine: Box<dyn Machine>) -> Box<dyn StateMachine> {
+    Box::new(GroupMachine::new(machine, Arc::default()))
+}
+
 /// Returns an archiver for a group of `node`, or for the local group in `dir` if there is no node.
 ///
 /// # Errors
 ///
 /// [`Error::Unavailable`] on a witness or a fenced node, or if the name of a local store cannot be
 /// saved.
+#[doc(hidden)]
 pub fn archiver(
     node: Option<&Node>,
     group: &GroupHandle,
@@ -75,8 +110,7 @@ impl Source for GroupSource {
 
         let mut deadline = Delay::new(CONFIRM_TIMEOUT);
         let mut reason = "no leader answers".into();
-        while let Some(answer) = pollster::block_on(until(&mut deadline, self.group.confirm_read()))
-        {
+        while let Some(answer) = block_on(until(&mut deadline, self.group.confirm_read())) {
             match answer {
                 Ok(()) => return Ok(()),
                 Err(refusal) if refusal.is_transient() && !has_given_up() => {
@@ -84,7 +118,7 @@ impl Source for GroupSource {
                 }
                 Err(refusal) => return Err(refusal.to_string()),
             }
-            if pollster::block_on(until(&mut deadline, Delay::new(10 * POLL_INTERVAL))).is_none() {
+            if block_on(until(&mut deadline, Delay::new(10 * POLL_INTERVAL))).is_none() {
                 break;
             }
         }
