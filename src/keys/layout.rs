@@ -72,21 +72,17 @@ pub(crate) struct Layout {
 
 impl Layout {
     pub(crate) fn new<K, V>(name: &str, expires: bool) -> Self {
-        Self::with_types::<K, V>(name, expires, None)
-    }
-
-    pub(crate) fn of_load<K, V>(name: &str, token: u64) -> Self {
-        Self::with_types::<K, V>(name, false, Some(token))
-    }
-
-    fn with_types<K, V>(name: &str, expires: bool, load: Option<u64>) -> Self {
         let mut types = [type_name::<K>(), type_name::<V>()].map(without_paths).join(", ");
 
         // The choice must not depend on the other attributes, which a later caller does not know.
         if types != UNTYPED && name.len() + FLAGS_LEN_MAX + types.len() > KEYSPACE_NAME_LEN_MAX {
             types = format!("{:08x}", crc32fast::hash(types.as_bytes()));
         }
-        Self { name: name.into(), types, expires, load }
+        Self { name: name.into(), types, expires, load: None }
+    }
+
+    pub(crate) fn of_load<K, V>(name: &str, token: u64) -> Self {
+        Self { load: Some(token), ..Self::new::<K, V>(name, false) }
     }
 
     /// Decodes a name from the engine's catalogue.
