@@ -458,8 +458,8 @@ impl Db {
         let path = path.as_ref();
         let engine = self.store().current()?;
         let mut wal = strandline_wal::Options::default();
-        let disk: Arc<dyn Disk> = match self.store().simulated_disk() {
-            _ if self.store().is_read_only() => read_only::copying_disk(path)?,
+        let is_writer = !self.store().is_read_only();
+        let disk: Arc<dyn Disk> = match self.store().simulated_disk().filter(|_| is_writer) {
             Some(disk) => {
                 wal.new_log_id = crate::testing::log_id(path);
                 Arc::clone(disk)
@@ -467,7 +467,10 @@ impl Db {
             // The destination may be another file system, and plain fsync works on all of them.
             None => Arc::new(RealDisk::open(path, Some(SyncMethod::PortableFsync))?),
         };
-        let index = engine.checkpoint_to(Arc::clone(&disk), path, wal)?;
+
+        // A table that a reader has flushed exists only in memory, so a hard link would get the
+        // writer's table of the same name.
+        let index = engine.checkpoint_to(Arc::clone(&disk), path, wal, is_writer)?;
 
         // Without the state of replication, the copy is an ordinary store.
         if !engine.machine_state().is_empty() {

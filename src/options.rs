@@ -197,7 +197,7 @@ impl Options {
 
         let options = self.with_new_log_id();
         if self.is_read_only {
-            let disk = Arc::new(crate::read_only::real_disk(path.as_ref())?);
+            let disk = Arc::new(RealDisk::open(path.as_ref(), Some(SyncMethod::PortableFsync))?);
             return Ok(Db::of(crate::read_only::open(disk, path.as_ref(), &options)?.into()));
         }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use strandline_disk::{
-    Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, RealDisk, Submitted, WriteQueue,
+    Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, Submitted, WriteQueue,
     descriptors_max, io_error,
 };
 use strandline_wal::Result as DiskResult;
@@ -161,56 +161,6 @@ impl Disk for CopyOnWrite {
 struct NoLock;
 
 impl Lock for NoLock {}
-
-/// A real disk that refuses hard links.
-#[derive(Debug)]
-pub(super) struct WithoutLinks(pub RealDisk);
-
-impl Disk for WithoutLinks {
-    fn link(&self, _: &Path, to: &Path) -> DiskResult<()> {
-        Err(io_error("link", to, 0, ErrorKind::Unsupported.into()))
-    }
-
-    fn create_dir_all(&self, dir: &Path) -> DiskResult<()> {
-        self.0.create_dir_all(dir)
-    }
-
-    fn list(&self, dir: &Path) -> DiskResult<Vec<String>> {
-        self.0.list(dir)
-    }
-
-    fn open(&self, path: &Path, mode: OpenMode) -> DiskResult<Arc<dyn File>> {
-        self.0.open(path, mode)
-    }
-
-    fn exists(&self, path: &Path) -> DiskResult<bool> {
-        self.0.exists(path)
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> DiskResult<()> {
-        self.0.rename(from, to)
-    }
-
-    fn remove(&self, path: &Path) -> DiskResult<()> {
-        self.0.remove(path)
-    }
-
-    fn sync_dir(&self, dir: &Path) -> DiskResult<()> {
-        self.0.sync_dir(dir)
-    }
-
-    fn lock(&self, path: &Path) -> DiskResult<Box<dyn Lock>> {
-        self.0.lock(path)
-    }
-
-    fn write_queue(&self) -> DiskResult<Box<dyn WriteQueue>> {
-        self.0.write_queue()
-    }
-
-    fn profile(&self) -> Profile {
-        self.0.profile()
-    }
-}
 
 /// A file whose changes are in memory.
 #[derive(Debug)]

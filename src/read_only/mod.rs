@@ -15,14 +15,14 @@ mod replica;
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_disk::{Disk, RealDisk, SyncMethod, io_error};
+use strandline_disk::{Disk, io_error};
 use strandline_engine as engine;
 
 use crate::commit::journal::{self, PageCache};
 use crate::commit::writer::Log;
 use crate::store::{Store, recover_local};
 use crate::{Error, Options, Result};
-use disk::{CopyOnWrite, WithoutLinks};
+use disk::CopyOnWrite;
 
 /// The most attempts to recover, and how often the same error must recur to count as real.
 const ATTEMPTS_MAX: usize = 100;
@@ -42,16 +42,6 @@ pub(crate) fn open(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Resul
     }
 
     Store::new(recover(&disk, path, &options)?, Log::ReadOnly, disk, path, &options)
-}
-
-/// Returns the disk for a checkpoint. A table that a reader has flushed exists only in memory, so a
-/// hard link would get the writer's table of the same name.
-pub(crate) fn copying_disk(path: &Path) -> Result<Arc<dyn Disk>> {
-    Ok(Arc::new(WithoutLinks(real_disk(path)?)))
-}
-
-pub(crate) fn real_disk(path: &Path) -> Result<RealDisk> {
-    Ok(RealDisk::open(path, Some(SyncMethod::PortableFsync))?)
 }
 
 /// Returns an engine with every write that was acknowledged before the call.

@@ -93,7 +93,7 @@ fn an_interrupted_checkpoint_is_refused_unless_it_is_complete_or_has_left_nothin
     for operation in 1.. {
         let disk = SimulatedDisk::new(operation);
         disk.fail_at(operation, Fault::PowerCut);
-        let is_complete = source.checkpoint_to(disk.mount(), dir, Default::default()).is_ok();
+        let is_complete = source.checkpoint_to(disk.mount(), dir, Default::default(), true).is_ok();
         let was_cut = disk.restart().is_some();
         disk.clear_faults();
 

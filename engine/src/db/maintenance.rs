@@ -16,7 +16,7 @@ impl Db {
     /// Flushes the store and writes a copy of it to `dir` on `disk`, with a new, empty WAL that is
     /// created with `wal_options`. Returns the index of the last entry in the copy.
     ///
-    /// Tables are hard-linked if possible and copied otherwise. Until the copy is complete, it is
+    /// With `may_link`, tables are hard-linked where possible. Until the copy is complete, it is
     /// marked like an unfinished restore, and [is refused](Db::refuse_incomplete_restore).
     ///
     /// # Errors
@@ -27,6 +27,7 @@ impl Db {
         disk: Arc<dyn Disk>,
         dir: &Path,
         wal_options: strandline_wal::Options,
+        may_link: bool,
     ) -> Result<Index> {
         if disk.exists(dir)? && !disk.list(dir)?.is_empty() {
             let reason = format!("the checkpoint directory {} is not empty", dir.display());
@@ -39,7 +40,7 @@ impl Db {
 
         self.flush()?;
         let checkpoint = self.checkpoint();
-        checkpoint.write_state(&*disk, &state_dir(dir))?;
+        checkpoint.write_state(&*disk, &state_dir(dir), may_link)?;
         let wal_options = strandline_wal::Options { background: false, ..wal_options };
         let (wal, _) = Wal::open(Arc::clone(&disk), &log_dir(dir), wal_options)?;
         wal.reset(Lsn(checkpoint.index().0 + 1))?;

@@ -126,12 +126,12 @@ impl Checkpoint {
     }
 
     /// Durably writes the checkpoint to the empty directory `dir`, in the layout of an engine.
-    pub(crate) fn write_state(&self, disk: &dyn Disk, dir: &Path) -> Result<()> {
+    pub(crate) fn write_state(&self, disk: &dyn Disk, dir: &Path, may_link: bool) -> Result<()> {
         disk.create_dir_all(dir)?;
         for table in &self.tables {
             let path = dir.join(file_name(table.meta().id));
             // Linking fails across file systems, and on those without hard links.
-            if disk.link(table.path(), &path).is_err() {
+            if !may_link || disk.link(table.path(), &path).is_err() {
                 copy_table(table, disk, &path)?;
             }
         }

@@ -160,7 +160,7 @@ pub(crate) fn run(seed: u64, kind: &str) -> Outcome {
     has_failed |= read(&store.db, &store.pairs)?;
 
     let other = SimulatedDisk::new(seed);
-    if store.db.checkpoint_to(other.clone(), Path::new(DIR), options.wal.clone()).is_ok()
+    if store.db.checkpoint_to(other.clone(), Path::new(DIR), options.wal.clone(), true).is_ok()
         && open(&other).map_or(Ok(true), |copy| read(&copy, &store.pairs))?
     {
         return Err("a copy that succeeded is corrupt".into());
