@@ -22,6 +22,7 @@ fn left_behind(seed: u64, count: u32) -> (Cluster, u64, u64) {
     fill(&mut cluster, leader, count);
     cluster.isolate(away);
     while cluster.status(leader).first.0 <= cluster.status(away).last.0 + 1 {
+        assert!(cluster.token < u64::from(count) + 400, "the log is not trimmed");
         fill(&mut cluster, leader, 10);
     }
     cluster.heal();
