@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 /// The result of an operation on a replica.
-pub type Result<T> = std::result::Result<T, Error>;
+pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// An error of a replica. Only [`Error::Message`] leaves an open replica running.
 #[derive(Debug, thiserror::Error)]

@@ -70,7 +70,8 @@ use serde::{Deserialize, Serialize};
 
 pub use consensus::CommitGate;
 pub use driver_interface::applier::{Applied, ApplyTask};
-pub use driver_interface::event::{Event, Outcome, Output, RejectReason};
+pub use driver_interface::event::{Event, Outcome, Output};
+pub use driver_interface::refusal::Refusal;
 pub use driver_interface::status::{Participation, PeerState, PeerStatus, Role, Status, Transfer};
 pub use error::{Error, Result};
 pub use group::{Request, SESSION_WINDOW, SESSIONS_MAX};

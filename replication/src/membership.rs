@@ -120,21 +120,16 @@ pub(crate) enum MembershipEntry {
 const INITIAL: u8 = 0xf0;
 const FORCED: u8 = 0xf1;
 
-/// Encodes the command of a [`MembershipEntry::Initial`].
-pub(crate) fn encode_initial_members(members: &[Member]) -> Vec<u8> {
-    encode_members(INITIAL, members)
-}
-
-/// Encodes the command of a [`MembershipEntry::Forced`].
-pub(crate) fn encode_forced_members(members: &[Member]) -> Vec<u8> {
-    encode_members(FORCED, members)
-}
-
-fn encode_members(tag: u8, members: &[Member]) -> Vec<u8> {
-    let changes: Vec<_> = members.iter().copied().map(MembershipChange::Set).collect();
-    let mut bytes = vec![tag];
-    bytes.extend_from_slice(&encode_changes(&changes));
-    bytes
+impl MembershipEntry {
+    /// Encodes the command of the entry.
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let (tag, members) = match self {
+            Self::Change(changes) => return encode_changes(changes.iter().copied()),
+            Self::Initial(members) => (INITIAL, members),
+            Self::Forced(members) => (FORCED, members),
+        };
+        [vec![tag], encode_changes(members.iter().copied().map(MembershipChange::Set))].concat()
+    }
 }
 
 /// Decodes the command of a membership entry.
@@ -160,13 +155,12 @@ fn malformed(offset: usize, reason: String) -> Error {
     Error::Message { offset, reason }
 }
 
-/// Encodes the command of a [`MembershipEntry::Change`].
-pub(crate) fn encode_changes(changes: &[MembershipChange]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(changes.len() * CHANGE_LEN);
+fn encode_changes(changes: impl Iterator<Item = MembershipChange>) -> Vec<u8> {
+    let mut bytes = Vec::new();
     for change in changes {
         let (tag, role, id) = match change {
             MembershipChange::Set(member) => (SET, member.role.tag(), member.id),
-            MembershipChange::Remove(id) => (REMOVE, 0, *id),
+            MembershipChange::Remove(id) => (REMOVE, 0, id),
         };
         bytes.extend_from_slice(&[tag, role]);
         bytes.extend_from_slice(&id.0.to_le_bytes());
@@ -174,7 +168,7 @@ pub(crate) fn encode_changes(changes: &[MembershipChange]) -> Vec<u8> {
     bytes
 }
 
-pub(crate) fn decode_changes(command: &[u8]) -> Result<Vec<MembershipChange>> {
+fn decode_changes(command: &[u8]) -> Result<Vec<MembershipChange>> {
     let (chunks, rest) = command.as_chunks::<CHANGE_LEN>();
     if !rest.is_empty() || chunks.len() > CHANGES_MAX {
         let reason = format!("list of membership changes has invalid length {}", command.len());
@@ -334,12 +328,12 @@ mod tests {
             MembershipChange::Set(Member { id: ReplicaId(4), role: MemberRole::Witness }),
             MembershipChange::Remove(ReplicaId(1)),
         ];
-        let bytes = encode_changes(&changes);
+        let bytes = encode_changes(changes.iter().copied());
         assert_eq!(decode_changes(&bytes).unwrap(), changes);
         assert_eq!(decode_changes(&[]).unwrap(), []);
         assert!(decode_changes(&bytes[..bytes.len() - 1]).is_err());
-        let found = decode_entry(&encode_initial_members(&[voter(1), voter(2)])).unwrap();
-        assert_eq!(found, MembershipEntry::Initial(vec![voter(1), voter(2)]));
+        let initial = MembershipEntry::Initial(vec![voter(1), voter(2)]);
+        assert_eq!(decode_entry(&initial.encode()).unwrap(), initial);
         assert_eq!(decode_entry(&[]).unwrap(), MembershipEntry::Change(vec![]));
         let mut membership = Membership::new(&[voter(2), voter(1)]);
         membership.apply(&changes);

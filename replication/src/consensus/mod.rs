@@ -5,7 +5,7 @@
 //! back at once and reported by its number when it is durable (see [`Pipeline`]).
 //!
 //! raft-rs panics on input that breaks its invariants, so messages from peers are checked by
-//! [`validate`](crate::message::validate) first.
+//! [`validate`] first.
 //!
 //! The `data` of a raft-rs entry is the whole payload of a log record, with two exceptions. Entries
 //! that raft-rs generates, to start a term or end a joint membership, are empty. A proposed
@@ -25,8 +25,8 @@ mod commit_gate;
 mod members;
 mod peers;
 mod pipeline;
-mod recovery;
 mod store;
+pub(crate) mod validate;
 mod wire;
 
 use std::cell::Cell;
@@ -116,10 +116,6 @@ fn timeout_jitter(seed: u64, term: u64, role: StateRole) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-fn to_usize(ticks: u32) -> usize {
-    usize::try_from(ticks).expect("a tick count fits a usize")
-}
-
 fn raft_error(error: &raft::Error) -> Error {
     Error::Stopped { reason: format!("Raft rejected an operation that must succeed: {error}") }
 }
@@ -133,12 +129,12 @@ impl Consensus {
         membership: &Membership,
     ) -> Result<Self> {
         let applied = log.db().applied().0;
-        let in_flight_max = to_usize(options.in_flight_messages_max);
+        let in_flight_max = options.in_flight_messages_max as usize;
         let config = Config {
             id: options.id.0,
-            election_tick: to_usize(options.election_ticks),
-            max_election_tick: to_usize(options.election_ticks) << (DOUBLINGS_MAX + 1),
-            heartbeat_tick: to_usize(options.heartbeat_ticks),
+            election_tick: options.election_ticks as usize,
+            max_election_tick: (options.election_ticks as usize) << (DOUBLINGS_MAX + 1),
+            heartbeat_tick: options.heartbeat_ticks as usize,
             applied,
             max_size_per_msg: u64::from(options.message_len_max),
             // `update_peers` raises this for peers that keep up.
@@ -333,11 +329,6 @@ impl Consensus {
         self.reset_election_timeout();
     }
 
-    pub(crate) fn report_unreachable(&mut self, id: ReplicaId) {
-        self.node.report_unreachable(id.0);
-        self.reset_election_timeout();
-    }
-
     /// Lets this replica vote at once and campaign soon, because the leader seems to be gone.
     /// Replicas campaign in the order of their ids, to avoid split votes. If a majority still hears
     /// the leader, the pre-vote fails and nothing changes.
@@ -362,6 +353,14 @@ impl Consensus {
         let term = self.node.raft.term;
         self.node.raft.become_follower(term, leader.0);
         self.reset_election_timeout();
+    }
+
+    /// Becomes a follower in `term`, if that is higher than the current term.
+    pub(crate) fn raise_term(&mut self, term: Term) {
+        if self.node.raft.term < term.0 {
+            self.node.raft.become_follower(term.0, 0);
+            self.reset_election_timeout();
+        }
     }
 
     /// Requests a read index, which a later [`Ready`] delivers with the same context.

@@ -55,6 +55,17 @@ impl Consensus {
             })
     }
 
+    /// Forgets the match index of a peer whose log now ends at `last` and may differ anywhere.
+    /// raft-rs itself assumes that disks lose nothing.
+    pub(crate) fn reset_progress(&mut self, id: ReplicaId, last: u64) {
+        let next = last.min(self.log().last()) + 1;
+        if let Some(progress) = self.node.raft.mut_prs().get_mut(id.0) {
+            progress.matched = 0;
+            progress.become_probe();
+            progress.next_idx = next;
+        }
+    }
+
     /// Records which peers are active and adjusts their windows. Called before each tick.
     pub(super) fn update_peers(&mut self) {
         let in_memory = self.log().first_in_memory();

@@ -56,11 +56,6 @@ impl ApplyTask {
         self.unapplied_len
     }
 
-    /// The last entry that this task applies.
-    pub fn last(&self) -> Index {
-        self.last
-    }
-
     /// Runs the state machine. Pass the result to the replica in
     /// [`Event::Applied`](crate::Event::Applied).
     ///

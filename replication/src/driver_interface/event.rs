@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::{Applied, ApplyTask, Envelope, Index, MembershipChange, ReplicaId, Role, Term};
+use crate::{
+    Applied, ApplyTask, Envelope, Index, MembershipChange, Refusal, ReplicaId, Role, Term,
+};
 
 /// An input to a replica.
 #[derive(Debug)]
@@ -33,8 +35,6 @@ pub enum Event {
     LogMoved,
     /// The task from [`Output::apply`] has run.
     Applied(Applied),
-    /// A message to this peer could not be sent.
-    Unreachable(ReplicaId),
     /// This peer has closed its connection, so its process has probably exited. If it is the
     /// leader, an election starts without waiting for the full timeout.
     Lost(ReplicaId),
@@ -69,14 +69,6 @@ pub struct Output {
     pub apply: Option<ApplyTask>,
 }
 
-impl Output {
-    /// Removes the messages and outcomes, keeping their memory. An apply task is not removed.
-    pub fn clear(&mut self) {
-        self.messages.clear();
-        self.outcomes.clear();
-    }
-}
-
 /// The result of a request, or a change in the replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
@@ -97,7 +89,7 @@ pub enum Outcome {
         /// The token of the request.
         token: u64,
         /// The reason for the rejection.
-        reason: RejectReason,
+        reason: Refusal,
     },
     /// Reading the store now gives a linearizable result.
     Readable {
@@ -119,30 +111,4 @@ pub enum Outcome {
     Committed(Index),
     /// All entries up to this index are durable on every voter. Only a leader reports this.
     MinMatchIndex(Index),
-}
-
-/// The reason why a request was rejected.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum RejectReason {
-    /// This replica is not the leader, or is giving up leadership.
-    NotLeader {
-        /// The leader, if known.
-        leader: Option<ReplicaId>,
-    },
-    /// The replica is applying backpressure, or a membership change is in progress.
-    Overloaded,
-    /// The disk is full.
-    Full,
-    /// An error has stopped this replica.
-    Stopped,
-    /// The state is corrupt and has not been replaced yet.
-    Corrupt,
-    /// No leader could confirm the read.
-    NoQuorum,
-    /// The request is invalid, so retrying it will not help.
-    Invalid {
-        /// A description of the fault.
-        reason: String,
-    },
 }

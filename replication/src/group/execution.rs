@@ -365,10 +365,8 @@ impl Pipeline {
             return Released::new();
         };
         self.note_dropped(open.first_serial);
-        vec![(
-            open.answers,
-            Err(Failure::Refused(self.refusal.clone().unwrap_or(Refusal::Overwritten))),
-        )]
+        let refusal = self.refusal.clone().unwrap_or(Refusal::Overwritten);
+        vec![(open.answers, Err(Failure::Refused(refusal)))]
     }
 
     /// Removes the settled rounds at the front.
@@ -760,14 +758,8 @@ impl Execution {
             let last = LogId { index: Index(0), term: pipeline.term.unwrap_or(0) };
             early.push((std::mem::take(&mut answers), Ok(last)));
         }
-        pipeline.held.push_back(Held {
-            serial,
-            first_serial,
-            has_entry,
-            outcome: None,
-            answers,
-            len,
-        });
+        let held = Held { serial, first_serial, has_entry, outcome: None, answers, len };
+        pipeline.held.push_back(held);
         drop(pipeline);
         complete(early);
 

@@ -181,7 +181,7 @@ impl PeerMessage {
             }
             Self::Mode(message) => message.encode(&mut out),
             Self::Forward { id, term, format, entries } => {
-                begin(FORWARD, &[*id, *term, word(entries.len())]);
+                begin(FORWARD, &[*id, *term, entries.len() as u64]);
                 out.reserve(1 + entries.iter().map(|entry| 4 + entry.len()).sum::<usize>());
                 out.push(*format);
                 entries.iter().for_each(|entry| put_slice(&mut out, entry));
@@ -192,7 +192,7 @@ impl PeerMessage {
                 put_slice(&mut out, replies);
             }
             Self::ForwardQuery { term, anchor, ids } => {
-                begin(FORWARD_QUERY, &[&[*term, *anchor, word(ids.len())], &ids[..]].concat());
+                begin(FORWARD_QUERY, &[&[*term, *anchor, ids.len() as u64], &ids[..]].concat());
             }
             Self::BroadcastCount { term, count } => begin(BROADCAST_COUNT, &[*term, *count]),
             Self::Time(wall_ms) => begin(TIME, &[*wall_ms]),
@@ -205,7 +205,7 @@ impl PeerMessage {
                 begin(WAIT_REQUEST, &[*id, entry.index.0, entry.term]);
             }
             Self::WaitReply { id, copies } => {
-                begin(WAIT_REPLY, &[*id, word(copies.map_or(0, |copies| copies.replicas))]);
+                begin(WAIT_REPLY, &[*id, copies.map_or(0, |copies| copies.replicas as u64)]);
                 out.push(copies.map_or(0, |copies| 1 + u8::from(copies.on_leader)));
             }
         }
@@ -241,10 +241,6 @@ impl PeerMessage {
         };
         Ok((group, message))
     }
-}
-
-pub(super) fn word(len: usize) -> u64 {
-    u64::try_from(len).expect("a length fits 64 bits")
 }
 
 /// Reads the length of a list (8), which must be in `allowed`.

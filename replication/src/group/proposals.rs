@@ -143,8 +143,8 @@ pub(super) struct Forwarded {
     /// Whether this replica will see the entries if they are committed. A witness does not, and a
     /// snapshot can skip them.
     pub(super) is_traceable: bool,
-    /// A copy of the entries for [`canary::FORWARD_RESENT`]. Otherwise empty.
-    pub(super) canary_entries: Vec<Vec<u8>>,
+    /// A copy of the entries for [`canary::FORWARD_RESENT`].
+    pub(super) canary_entries: Option<Vec<Vec<u8>>>,
 }
 
 /// The proposals that the proposing thread passes to the applying thread.
@@ -420,7 +420,7 @@ mod tests {
                 term,
                 deadline_us: 0,
                 is_traceable: true,
-                canary_entries: Vec::new(),
+                canary_entries: None,
             };
             self.matcher.registry.with_forwarded(|all| all.insert(id, sent));
         }

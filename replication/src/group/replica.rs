@@ -109,7 +109,7 @@ pub struct Effects {
     /// Committed entries to apply, on any thread.
     pub apply: Option<ApplyTask>,
     /// The results of reads and operator commands, by token.
-    pub results: Vec<(u64, std::result::Result<(), Refusal>)>,
+    pub results: Vec<(u64, Result<(), Refusal>)>,
     /// The results of [`Input::Wait`], by token. `None` means that no leader can tell at present.
     pub copies: Vec<(u64, Option<Copies>)>,
     /// The replica's other outcomes, such as role changes, for logging and checking.
@@ -279,16 +279,13 @@ impl GroupMember {
                     sent.waiter.fail(Failure::Refused(Refusal::LeaderUnreachable(sent.leader)));
                 }
             }
-            Input::Disconnected(peer) => {
+            Input::Disconnected(peer) | Input::Interrupted(peer) => {
                 self.forget_clients(peer);
                 self.hurry_forwarded(|leader| leader == peer);
-                if let Some(leader) = self.replica.leader().filter(|_| self.leader == Some(peer)) {
+                let is_gone = matches!(input, Input::Disconnected(_)) && self.leader == Some(peer);
+                if let Some(leader) = self.replica.leader().filter(|_| is_gone) {
                     self.step_replica(Event::Lost(leader), effects);
                 }
-            }
-            Input::Interrupted(peer) => {
-                self.forget_clients(peer);
-                self.hurry_forwarded(|leader| leader == peer);
             }
             Input::Applied(applied) => self.step_replica(Event::Applied(applied), effects),
             Input::Replica(event) => self.step_replica(event, effects),
@@ -370,11 +367,6 @@ impl GroupMember {
     /// The newest known cluster map.
     pub fn map(&self) -> Option<&Arc<ClusterMap>> {
         self.map.as_ref()
-    }
-
-    /// The nodes that this node's failure detector suspects.
-    pub fn suspected(&self) -> &BTreeSet<NodeId> {
-        &self.suspected
     }
 
     /// The replication mode, this node's place on the route, and the lag on each hop.
@@ -523,8 +515,15 @@ impl GroupMember {
         }
     }
 
-    fn confirm_round(&self, token: u64, result: std::result::Result<(), Refusal>) {
-        self.execution().inspect(|execution| execution.confirm(token & !ROUND_TOKEN, result));
+    /// Passes the result of a read or of a membership change to the part that asked for it.
+    fn finish_request(&mut self, token: u64, result: Result<(), Refusal>, effects: &mut Effects) {
+        if PlanFollower::owns(token) {
+            self.follower.finish(token, result.is_ok());
+        } else if token & ROUND_TOKEN != 0 {
+            self.execution().inspect(|execution| execution.confirm(token & !ROUND_TOKEN, result));
+        } else {
+            effects.results.push((token, result));
+        }
     }
 
     fn tick(&mut self, effects: &mut Effects) {
@@ -543,23 +542,24 @@ impl GroupMember {
         }
 
         if self.is_leader() && self.clock.lead(steady_us) {
-            let members = self.replica.status().peers.into_iter();
-            let times = members.map(|peer| (NodeId::hosting(peer.id), PeerMessage::Time(wall_ms)));
-            effects.messages.extend(times);
+            self.send_to_peers(&PeerMessage::Time(wall_ms), effects);
         }
 
-        self.execution()
-            .inspect(|execution| execution.set_quorum_full(self.replica.is_quorum_full()));
-        if self.execution().is_some_and(|execution| execution.check_busy(steady_us)) {
-            let members = self.replica.status().peers.into_iter();
-            effects
-                .messages
-                .extend(members.map(|peer| (NodeId::hosting(peer.id), PeerMessage::Busy)));
+        if let Some(execution) = self.execution() {
+            execution.set_quorum_full(self.replica.is_quorum_full());
+            if execution.check_busy(steady_us) {
+                self.send_to_peers(&PeerMessage::Busy, effects);
+            }
         }
 
         if self.follower.tick() {
             self.follow_map(effects);
         }
+    }
+
+    fn send_to_peers(&self, message: &PeerMessage, effects: &mut Effects) {
+        let peers = self.replica.status().peers.into_iter();
+        effects.messages.extend(peers.map(|peer| (NodeId::hosting(peer.id), message.clone())));
     }
 
     /// Moves this replica's identity, and on the leader the membership, toward the map.
@@ -586,24 +586,11 @@ impl GroupMember {
 
         for outcome in output.outcomes.drain(..) {
             match outcome {
-                Outcome::Readable { token, .. }
-                | Outcome::Accepted { token, .. }
-                | Outcome::Refused { token, .. }
-                    if PlanFollower::owns(token) =>
-                {
-                    self.follower.finish(token, !matches!(outcome, Outcome::Refused { .. }));
-                }
-                Outcome::Readable { token, .. } if token & ROUND_TOKEN != 0 => {
-                    self.confirm_round(token, Ok(()));
-                }
-                Outcome::Refused { token, reason } if token & ROUND_TOKEN != 0 => {
-                    self.confirm_round(token, Err(reason.into()));
-                }
                 Outcome::Readable { token, .. } | Outcome::Accepted { token, .. } => {
-                    effects.results.push((token, Ok(())));
+                    self.finish_request(token, Ok(()), effects);
                 }
                 Outcome::Refused { token, reason } => {
-                    effects.results.push((token, Err(reason.into())));
+                    self.finish_request(token, Err(reason), effects)
                 }
                 Outcome::RoleChanged { role, term, leader } => {
                     (self.role, self.term) = (role, term.0);
@@ -649,7 +636,7 @@ impl GroupMember {
             }
             PeerMessage::Raft(envelope) => {
                 let reason = format!("node {from} sent a message as replica {}", envelope.from);
-                self.note(Err(Error::Message { offset: 0, reason }));
+                self.note(Err(Error::invalid_message(reason)));
             }
             PeerMessage::Forward { id, term, format, entries } => {
                 let tag = Tag { client: from.0, sequence: id, cost: 0 };
@@ -712,7 +699,7 @@ impl GroupMember {
                 self.offer(std::mem::take(&mut offer), effects);
             }
             offer.len += len;
-            offer.waiters.push((count(&entries), waiter));
+            offer.waiters.push((entries.len() as u64, waiter));
             offer.entries.extend(entries);
         }
         self.offer(offer, effects);
@@ -776,7 +763,7 @@ impl GroupMember {
     }
 
     /// Proposes the machine's missing keyspaces, once per term and before any command.
-    fn prepare(&mut self, effects: &mut Effects) -> std::result::Result<(), Refusal> {
+    fn prepare(&mut self, effects: &mut Effects) -> Result<(), Refusal> {
         if self.prepared_term != self.term {
             let entries = keyspace_entries(self.replica.db(), &self.keyspaces)
                 .map_err(|error| Refusal::Invalid(error.to_string()))?;
@@ -819,20 +806,16 @@ impl GroupMember {
 
     /// Appends all entries or none, and returns the position of the first. They cannot be committed
     /// before the replica's next step.
-    fn append(
-        &mut self,
-        entries: Vec<Vec<u8>>,
-        effects: &mut Effects,
-    ) -> std::result::Result<LogId, Refusal> {
-        let mut output = Output::default();
-        let result = self.replica.offer(0, entries, &mut output);
-        self.note(result);
-        let refusal = match output.outcomes.pop() {
-            Some(Outcome::Accepted { first, term, .. }) => {
-                return Ok(LogId { index: first, term: term.0 });
+    fn append(&mut self, entries: Vec<Vec<u8>>, effects: &mut Effects) -> Result<LogId, Refusal> {
+        let refusal = match self.replica.offer(entries) {
+            Ok(Ok(first)) => return Ok(first),
+            // Any node accepts writes, so the client should retry here.
+            Ok(Err(Refusal::NotLeader(leader))) => Refusal::LeaderUnreachable(leader),
+            Ok(Err(refusal)) => refusal,
+            Err(error) => {
+                self.note(Err(error));
+                Refusal::Stopped
             }
-            Some(Outcome::Refused { reason, .. }) => Refusal::from(reason),
-            _ => Refusal::Stopped,
         };
         effects.is_disk_full |= refusal == Refusal::DiskFull;
         Err(refusal)
@@ -850,16 +833,12 @@ impl GroupMember {
         let format = waiter.format;
         let sent = Forwarded {
             waiter,
-            count: count(&entries),
+            count: entries.len() as u64,
             leader,
             term,
             deadline_us: self.now.steady_us + FORWARD_TIMEOUT_US,
             is_traceable: !self.nodes.own().is_witness,
-            canary_entries: if canary::is_on(canary::FORWARD_RESENT) {
-                entries.clone()
-            } else {
-                Vec::new()
-            },
+            canary_entries: canary::is_on(canary::FORWARD_RESENT).then(|| entries.clone()),
         };
         self.shared.registry.with_forwarded(|all| all.insert(id, sent));
         effects.messages.push((leader, PeerMessage::Forward { id, term, format, entries }));
@@ -883,7 +862,8 @@ impl GroupMember {
     /// A deliberate bug: proposes again what an earlier leader may already have appended.
     fn resend_forwarded(&mut self, leader: NodeId) {
         for sent in self.shared.registry.take_forwarded(|sent| sent.leader != leader) {
-            let proposal = Proposal { entries: sent.canary_entries, waiter: sent.waiter };
+            let entries = sent.canary_entries.unwrap_or_default();
+            let proposal = Proposal { entries, waiter: sent.waiter };
             self.held.push(Queued { proposal, term: None });
         }
     }
@@ -933,7 +913,7 @@ impl GroupMember {
         token: u64,
         command: &AdminCommand,
         effects: &mut Effects,
-    ) -> std::result::Result<(), Refusal> {
+    ) -> Result<(), Refusal> {
         if !self.is_leader() {
             return Err(self.leader.map_or(Refusal::NoLeader, Refusal::NotLeader));
         }
@@ -962,10 +942,6 @@ impl std::fmt::Debug for GroupMember {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("GroupReplica").field("replica", &self.replica).finish_non_exhaustive()
     }
-}
-
-fn count(entries: &[Vec<u8>]) -> u64 {
-    u64::try_from(entries.len()).expect("a length fits 64 bits")
 }
 
 /// The SplitMix64 output function, which maps distinct inputs to distinct, random-looking values.

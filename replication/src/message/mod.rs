@@ -3,7 +3,6 @@
 pub(crate) mod batching;
 pub(crate) mod codec;
 pub(crate) mod fields;
-pub(crate) mod validate;
 
 use bytes::Bytes;
 

@@ -15,9 +15,10 @@ use strandline_engine::Index;
 
 use self::lease::Lease;
 use self::rounds::{RoundStart, Rounds};
+use crate::ids::NodeId;
 use crate::message::{Body, Message};
 use crate::replica_core::Core;
-use crate::{Options, Outcome, Output, RejectReason, ReplicaId, Result, Term};
+use crate::{Options, Outcome, Output, Refusal, ReplicaId, Result, Term};
 
 /// Further reads are rejected while this many are waiting.
 const READS_MAX: usize = 1 << 16;
@@ -38,7 +39,7 @@ pub(crate) struct Reads {
     asked_leader: Option<ReplicaId>,
 }
 
-fn reject(tokens: Vec<u64>, reason: &RejectReason, output: &mut Output) {
+fn reject(tokens: Vec<u64>, reason: &Refusal, output: &mut Output) {
     let rejected = |token| Outcome::Refused { token, reason: reason.clone() };
     output.outcomes.extend(tokens.into_iter().map(rejected));
 }
@@ -65,13 +66,13 @@ impl Reads {
     /// Queues a linearizable read for the next round, or rejects it.
     pub(crate) fn submit(&mut self, core: &Core, token: u64, output: &mut Output) {
         let reason = if core.options.is_witness {
-            RejectReason::Invalid { reason: "a witness has no state to read".into() }
+            Refusal::Invalid("a witness has no state to read".into())
         } else if core.applier.is_corrupt() {
-            RejectReason::Corrupt
+            Refusal::Corrupt
         } else if core.consensus.leader().is_none() {
-            RejectReason::NotLeader { leader: None }
+            Refusal::NoLeader
         } else if self.rounds.count() >= READS_MAX {
-            RejectReason::Overloaded
+            Refusal::Overloaded
         } else {
             return self.rounds.push(token);
         };
@@ -153,11 +154,11 @@ impl Reads {
     /// entries that never arrive, for example on a removed replica.
     pub(crate) fn expire(&mut self, core: &Core, output: &mut Output) {
         if core.consensus.leader().is_none() && core.is_leaderless_for(LEADERLESS_TIMEOUTS) {
-            self.reject_all(&RejectReason::NoQuorum, output);
+            self.reject_all(&Refusal::NoQuorum, output);
         }
     }
 
-    pub(crate) fn reject_all(&mut self, reason: &RejectReason, output: &mut Output) {
+    pub(crate) fn reject_all(&mut self, reason: &Refusal, output: &mut Output) {
         reject(self.rounds.take_all(), reason, output);
     }
 
@@ -165,10 +166,8 @@ impl Reads {
     pub(crate) fn report(&mut self, core: &Core, output: &mut Output) {
         let leader = core.consensus.leader();
         if std::mem::replace(&mut self.asked_leader, leader) != leader {
-            let reason = match leader {
-                Some(_) => RejectReason::NotLeader { leader },
-                None => RejectReason::NoQuorum,
-            };
+            let leader = leader.map(NodeId::hosting);
+            let reason = leader.map_or(Refusal::NoQuorum, Refusal::LeaderUnreachable);
             reject(self.rounds.take_unconfirmed(), &reason, output);
         }
         let applied = core.applier.applied();

@@ -151,7 +151,9 @@ impl StateRepair {
         output: &mut Output,
     ) -> Option<Resign> {
         if !core.applier.is_corrupt() {
-            self.scrub(core);
+            if self.urgent_passes > 0 && core.db().scrub_tables(URGENT_SCRUB_LEN) {
+                self.urgent_passes -= 1;
+            }
             return None;
         }
         let ticks = self.corrupt_ticks;
@@ -170,12 +172,6 @@ impl StateRepair {
             core.send(leader, SnapshotBody::Wanted { index: core.applier.applied() }, output);
         }
         None
-    }
-
-    fn scrub(&mut self, core: &Core) {
-        if self.urgent_passes > 0 && core.db().scrub_tables(URGENT_SCRUB_LEN) {
-            self.urgent_passes -= 1;
-        }
     }
 }
 

@@ -24,11 +24,11 @@
 //! 2. Append the entry. After a crash this is repeated, which does no harm.
 //! 3. Save that the entry is committed, and clear the flag.
 
-use strandline_engine::{EntryKind, Index};
+use strandline_engine::Index;
 
-use super::proposal::new_entry;
+use super::proposal::membership_entry;
 use super::reconfigure::reset_members;
-use crate::membership::encode_forced_members;
+use crate::membership::MembershipEntry;
 use crate::recovery::Next;
 use crate::replica_core::Core;
 use crate::storage::log::Appended;
@@ -83,9 +83,8 @@ impl Identity {
             return Ok(Next::Continue);
         }
         if !self.has_appended_seed_entry {
-            let command =
-                encode_forced_members(&[Member { id: state.id, role: MemberRole::Voter }]);
-            let entry = new_entry(core, EntryKind::MEMBERSHIP, &command);
+            let members = vec![Member { id: state.id, role: MemberRole::Voter }];
+            let entry = membership_entry(core, &MembershipEntry::Forced(members));
             self.has_appended_seed_entry =
                 core.consensus.log_mut().append(&[entry])? == Appended::Done;
             return Ok(Next::Continue);

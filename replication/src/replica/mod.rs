@@ -29,8 +29,8 @@ use self::identity::{Assignment, Identity};
 use self::lag::LagLimit;
 use self::monitor::Monitor;
 use self::space::FullDisks;
+use crate::consensus::validate::validate;
 use crate::consensus::{Progress, Ready};
-use crate::message::validate::{Recipient, validate};
 use crate::message::{Body, Message, READ_CONTEXT_LEN, SnapshotBody, batching};
 use crate::read::Reads;
 use crate::recovery::log::LogRepair;
@@ -44,7 +44,7 @@ use crate::snapshot::retention::Retention;
 use crate::snapshot::send::{ChunkRequest, Sender};
 use crate::{
     Envelope, Error, Event, HardState, Member, MemberRole, Options, Outcome, Output, Participation,
-    PeerStatus, RecoveryStatus, RejectReason, ReplicaId, Result, SetAside, Status, Term,
+    PeerStatus, RecoveryStatus, Refusal, ReplicaId, Result, SetAside, Status, Term,
 };
 
 /// One replica of a store. See the [crate documentation](crate) for how to drive it.
@@ -131,7 +131,7 @@ impl RaftReplica {
             | Event::Read { token }
             | Event::ChangeMembership { token, .. } = event
             {
-                output.outcomes.push(Outcome::Refused { token, reason: RejectReason::Stopped });
+                output.outcomes.push(Outcome::Refused { token, reason: Refusal::Stopped });
             }
             return Err(Error::Stopped { reason: reason.clone() });
         }
@@ -171,12 +171,11 @@ impl RaftReplica {
     /// # Errors
     ///
     /// Fails if the log cannot be written, which stops the replica.
-    pub fn offer(&mut self, token: u64, entries: Vec<Vec<u8>>, output: &mut Output) -> Result<()> {
+    pub(crate) fn offer(&mut self, entries: Vec<Vec<u8>>) -> Result<proposal::Placed> {
         if self.failure.is_some() {
-            output.outcomes.push(Outcome::Refused { token, reason: RejectReason::Stopped });
-            return Ok(());
+            return Ok(Err(Refusal::Stopped));
         }
-        proposal::propose(&mut self.core, &self.lag_limit, &self.full_disks, token, entries, output)
+        proposal::propose(&mut self.core, &self.lag_limit, &self.full_disks, entries)
             .inspect_err(|error| self.failure = Some(error.to_string()))
     }
 
@@ -292,24 +291,19 @@ impl RaftReplica {
         self.core.consensus.has_committed_in_term()
     }
 
-    /// Whether this replica is the leader and holds a lease.
-    pub fn has_lease(&self) -> bool {
-        self.reads.lease.is_held(&self.core)
-    }
-
     /// The number of reads that this replica has confirmed by a lease, including followers' reads.
     pub fn lease_reads(&self) -> u64 {
         self.reads.lease.reads()
     }
 
     /// Whether the log holds a membership change that is not yet applied. Until it is, proposals
-    /// are rejected as [`Overloaded`](RejectReason::Overloaded).
+    /// are rejected as [`Overloaded`](Refusal::Overloaded).
     pub fn is_changing(&self) -> bool {
         self.core.log().has_unapplied_change()
     }
 
     /// Whether writers must wait so that a peer can catch up after a snapshot. Until a later tick
-    /// ends that, [`Event::Propose`] is rejected as [`Overloaded`](RejectReason::Overloaded).
+    /// ends that, [`Event::Propose`] is rejected as [`Overloaded`](Refusal::Overloaded).
     pub fn is_throttling(&self) -> bool {
         self.retention.is_throttling(&self.core)
     }
@@ -384,7 +378,7 @@ impl RaftReplica {
             is_changing: self.is_changing()
                 || membership.is_joint()
                 || !applier.former().members.is_empty(),
-            has_lease: self.has_lease(),
+            has_lease: self.reads.lease.is_held(&self.core),
             lease_reads: self.lease_reads(),
             receiving: self.receiver.progress(),
             lacks_room: self.receiver.lacks_room(),
@@ -411,20 +405,23 @@ impl RaftReplica {
         match event {
             Event::Tick if !is_active => {
                 core.applier.tick();
-                self.reads.reject_all(&RejectReason::NoQuorum, output);
+                self.reads.reject_all(&Refusal::NoQuorum, output);
                 self.advance_identity()?;
             }
             Event::Received(_) | Event::Campaign if !is_active => {}
             Event::Tick => self.tick(output)?,
             Event::Received(envelope) => self.receive(envelope, output)?,
             Event::Propose { token, .. } if self.retention.is_throttling(core) => {
-                output.outcomes.push(Outcome::Refused { token, reason: RejectReason::Overloaded });
+                output.outcomes.push(Outcome::Refused { token, reason: Refusal::Overloaded });
             }
             Event::Propose { token, entries } => {
-                proposal::propose(core, &self.lag_limit, &self.full_disks, token, entries, output)?;
+                let count = entries.len() as u64;
+                let placed = proposal::propose(core, &self.lag_limit, &self.full_disks, entries)?;
+                output.outcomes.push(proposal::outcome(token, count, placed));
             }
             Event::ChangeMembership { token, changes } => {
-                proposal::change_membership(core, &self.lag_limit, token, &changes, output)?;
+                let placed = proposal::change_membership(core, &self.lag_limit, &changes)?;
+                output.outcomes.push(proposal::outcome(token, 1, placed));
             }
             Event::Read { token } => self.reads.submit(core, token, output),
             Event::KeepFresh { age_us_max } => self.reads.keep_fresh(age_us_max),
@@ -438,16 +435,13 @@ impl RaftReplica {
                     core.consensus.campaign();
                 }
             }
-            Event::Unreachable(id) if !core.pipeline.is_stalled() => {
-                core.consensus.report_unreachable(id)
-            }
             Event::Lost(id)
                 if !core.pipeline.is_stalled() && core.consensus.leader() == Some(id) =>
             {
                 core.consensus.suspect_leader();
             }
             // Every step checks the durable index.
-            Event::LogMoved | Event::Unreachable(_) | Event::Lost(_) => {}
+            Event::LogMoved | Event::Lost(_) => {}
         }
 
         Ok(())
@@ -589,7 +583,7 @@ impl RaftReplica {
     fn detect_state_corruption(&mut self, output: &mut Output) {
         if self.state_repair.detect(&mut self.core) {
             self.sender.clear();
-            self.reads.reject_all(&RejectReason::Corrupt, output);
+            self.reads.reject_all(&Refusal::Corrupt, output);
         }
     }
 
@@ -632,16 +626,8 @@ impl RaftReplica {
             return Ok(());
         }
 
-        let recipient = Recipient {
-            id: core.id(),
-            cluster: core.options.cluster,
-            term: core.consensus.term(),
-            leader: core.consensus.leader(),
-            is_leader: core.consensus.is_leader(),
-            last: Index(core.log().last()),
-        };
-        if let Err(error) = validate(&envelope, &recipient) {
-            let is_own = (envelope.cluster, envelope.to) == (recipient.cluster, recipient.id);
+        if let Err(error) = validate(&envelope, &core.consensus, core.options.cluster) {
+            let is_own = (envelope.cluster, envelope.to) == (core.options.cluster, core.id());
             if is_own && matches!(envelope.message.body, Body::Heartbeat { .. }) {
                 // The leader overestimates this log. A probe tells it where the log ends.
                 self.rejoin.probe(core, envelope.from, output);

@@ -10,65 +10,68 @@ use strandline_engine::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind, Index};
 use super::lag::LagLimit;
 use super::reconfigure;
 use super::space::FullDisks;
-use crate::membership::{encode_changes, encode_initial_members};
+use crate::ids::{LogId, NodeId};
+use crate::membership::MembershipEntry;
 use crate::replica_core::Core;
 use crate::storage::log::Appended;
-use crate::{MembershipChange, Outcome, Output, RejectReason, Result};
+use crate::{MembershipChange, Outcome, Refusal, Result, Term};
+
+/// The position of a proposal's first entry, or the reason why nothing was appended.
+pub(crate) type Placed = Result<LogId, Refusal>;
+
+/// Describes the result of proposing `count` entries.
+pub(super) fn outcome(token: u64, count: u64, placed: Placed) -> Outcome {
+    match placed {
+        Ok(first) => Outcome::Accepted { token, first: first.index, count, term: Term(first.term) },
+        Err(reason) => Outcome::Refused { token, reason },
+    }
+}
 
 /// Handles [`Event::Propose`](crate::Event::Propose).
 pub(super) fn propose(
     core: &mut Core,
     lag_limit: &LagLimit,
     full_disks: &FullDisks,
-    token: u64,
     mut entries: Vec<Vec<u8>>,
-    output: &mut Output,
-) -> Result<()> {
+) -> Result<Placed> {
     let len_max = core.options.db.wal.payload_len_max();
-    let invalid = || validate(&entries, len_max).err();
-    let rejection = check_capacity(core, lag_limit)
-        .or_else(|| invalid().map(|reason| RejectReason::Invalid { reason }))
-        .or_else(|| lacks_space(core, full_disks, &entries).then_some(RejectReason::Full));
-    if let Some(reason) = rejection {
-        output.outcomes.push(Outcome::Refused { token, reason });
-        return Ok(());
+    let refusal = check_capacity(core, lag_limit)
+        .or_else(|| validate(&entries, len_max).err().map(Refusal::Invalid))
+        .or_else(|| lacks_space(core, full_disks, &entries).then_some(Refusal::DiskFull));
+    if let Some(refusal) = refusal {
+        return Ok(Err(refusal));
     }
+
     for entry in &mut entries {
         EntryHeader::stamp_term(entry, core.consensus.term().0)?;
     }
     let payloads: Vec<Bytes> = entries.into_iter().map(Bytes::from).collect();
-    output.outcomes.push(append(core, token, &payloads, None)?);
-    Ok(())
+    append(core, &payloads, None)
 }
 
 /// Handles [`Event::ChangeMembership`](crate::Event::ChangeMembership).
 pub(super) fn change_membership(
     core: &mut Core,
     lag_limit: &LagLimit,
-    token: u64,
     changes: &[MembershipChange],
-    output: &mut Output,
-) -> Result<()> {
-    let outcome =
-        match check_capacity(core, lag_limit).or_else(|| reconfigure::check(core, changes)) {
-            Some(reason) => Outcome::Refused { token, reason },
-            None => {
-                let entry = new_entry(core, EntryKind::MEMBERSHIP, &encode_changes(changes));
-                append(core, token, &[entry], Some(changes))?
-            }
-        };
-    output.outcomes.push(outcome);
-    Ok(())
+) -> Result<Placed> {
+    let refusal = check_capacity(core, lag_limit).or_else(|| reconfigure::check(core, changes));
+    if let Some(refusal) = refusal {
+        return Ok(Err(refusal));
+    }
+    let entry = membership_entry(core, &MembershipEntry::Change(changes.to_vec()));
+    append(core, &[entry], Some(changes))
 }
 
 /// Why no proposal can be accepted now, if none can.
-fn check_capacity(core: &Core, lag_limit: &LagLimit) -> Option<RejectReason> {
+fn check_capacity(core: &Core, lag_limit: &LagLimit) -> Option<Refusal> {
     let consensus = &core.consensus;
     if !consensus.is_leader() {
-        return Some(RejectReason::NotLeader { leader: consensus.leader() });
+        let leader = consensus.leader().map(NodeId::hosting);
+        return Some(leader.map_or(Refusal::NoLeader, Refusal::NotLeader));
     }
     if consensus.is_transferring() || core.lacks_state() {
-        return Some(RejectReason::NotLeader { leader: None });
+        return Some(Refusal::NoLeader);
     }
     // Entries after an unapplied change would be committed by the old voters, and might be on
     // no quorum of the new ones. One lost disk could then elect a leader without them.
@@ -77,26 +80,21 @@ fn check_capacity(core: &Core, lag_limit: &LagLimit) -> Option<RejectReason> {
         || core.db().stalled()
         || core.log().bytes_after(core.applier.applied().0) >= core.options.uncommitted_len_max
         || lag_limit.is_exceeded(consensus, core.options.lag_bytes_max);
-    is_overloaded.then_some(RejectReason::Overloaded)
+    is_overloaded.then_some(Refusal::Overloaded)
 }
 
 /// Appends payloads that already carry the current term, and passes them to Raft.
 fn append(
     core: &mut Core,
-    token: u64,
     payloads: &[Bytes],
     changes: Option<&[MembershipChange]>,
-) -> Result<Outcome> {
-    let first = core.log().last() + 1;
+) -> Result<Placed> {
+    let first = LogId { index: Index(core.log().last() + 1), term: core.consensus.term().0 };
     match core.consensus.log_mut().append(payloads)? {
-        Appended::Done => core.consensus.propose(payloads, changes)?,
-        Appended::Wait => {
-            return Ok(Outcome::Refused { token, reason: RejectReason::Overloaded });
-        }
-        Appended::Full => return Ok(Outcome::Refused { token, reason: RejectReason::Full }),
+        Appended::Done => core.consensus.propose(payloads, changes).map(|()| Ok(first)),
+        Appended::Wait => Ok(Err(Refusal::Overloaded)),
+        Appended::Full => Ok(Err(Refusal::DiskFull)),
     }
-    let count = u64::try_from(payloads.len()).expect("a length fits 64 bits");
-    Ok(Outcome::Accepted { token, first: Index(first), count, term: core.consensus.term() })
 }
 
 /// Whether the entries may add data although the leader's disk, or a quorum's, is full.
@@ -116,28 +114,26 @@ pub(super) fn propose_internal(core: &mut Core) -> Result<bool> {
     let applier = &core.applier;
     let log = core.log();
     let entry = if !applier.has_initial_members() && !log.has_membership_entries() {
-        let members = encode_initial_members(&applier.membership().members);
-        new_entry(core, EntryKind::MEMBERSHIP, &members)
+        membership_entry(core, &MembershipEntry::Initial(applier.membership().members.clone()))
     } else if applier.applied().0 == log.last() && !applier.former().members.is_empty() {
         new_entry(core, EntryKind::NOOP, &[])
     } else {
         return Ok(false);
     };
-    let entries = [entry];
-    if core.consensus.log_mut().append(&entries)? != Appended::Done {
-        return Ok(false);
-    }
-    core.consensus.propose(&entries, None)?;
-    Ok(true)
+    Ok(append(core, &[entry], None)?.is_ok())
 }
 
-pub(super) fn new_entry(core: &Core, kind: EntryKind, command: &[u8]) -> Bytes {
+pub(super) fn membership_entry(core: &Core, entry: &MembershipEntry) -> Bytes {
+    new_entry(core, EntryKind::MEMBERSHIP, &entry.encode())
+}
+
+fn new_entry(core: &Core, kind: EntryKind, command: &[u8]) -> Bytes {
     let header = EntryHeader { term: core.consensus.term().0, ..EntryHeader::of_kind(kind) };
     Bytes::from([&header.encode()[..], command].concat())
 }
 
 /// Checks that a caller may propose these entries. `len_max` is the log's limit for one payload.
-fn validate(entries: &[Vec<u8>], len_max: usize) -> std::result::Result<(), String> {
+fn validate(entries: &[Vec<u8>], len_max: usize) -> Result<(), String> {
     if entries.is_empty() {
         return Err("a proposal needs at least one entry".into());
     }

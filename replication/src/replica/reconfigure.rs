@@ -8,19 +8,19 @@ use strandline_engine::Index;
 use crate::driver_interface::applier::TaskResult;
 use crate::membership::MembershipEntry;
 use crate::replica_core::Core;
-use crate::{HardState, Member, MembershipChange, RejectReason, ReplicaId, Result, Term};
+use crate::{HardState, Member, MembershipChange, Refusal, ReplicaId, Result, Term};
 
 /// Why this leader cannot propose `changes` now, if it cannot.
-pub(super) fn check(core: &Core, changes: &[MembershipChange]) -> Option<RejectReason> {
+pub(super) fn check(core: &Core, changes: &[MembershipChange]) -> Option<Refusal> {
     let membership = core.applier.membership();
     // Each change builds on the one before it, and the first builds on the initial members.
     if !core.applier.has_initial_members()
         || membership.is_joint()
         || core.consensus.has_pending_change()
     {
-        return Some(RejectReason::Overloaded);
+        return Some(Refusal::Overloaded);
     }
-    membership.check_changes(changes).map(|reason| RejectReason::Invalid { reason })
+    membership.check_changes(changes).map(Refusal::Invalid)
 }
 
 /// Saves the index of the newest committed change, before any message reveals that it is committed

@@ -96,15 +96,8 @@ impl Replicated {
             0 => (Membership::default(), rest),
             _ => Membership::decode(rest)?,
         };
-        let replicated = Replicated {
-            terms,
-            membership,
-            former,
-            has_initial_members: flags & HAS_INITIAL_MEMBERS != 0,
-            applied_changes: Vec::new(),
-            has_retired_former: false,
-        };
-        Ok((replicated, rest))
+        let has_initial_members = flags & HAS_INITIAL_MEMBERS != 0;
+        Ok((Self { terms, membership, former, has_initial_members, ..Self::default() }, rest))
     }
 
     fn change_membership(&mut self, entry: MembershipEntry) {

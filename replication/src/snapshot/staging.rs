@@ -79,10 +79,6 @@ pub enum Wrote {
     Mismatch,
 }
 
-fn to_u64(len: usize) -> u64 {
-    u64::try_from(len).expect("a length fits 64 bits")
-}
-
 impl Staging {
     /// Prepares `dir` for the offered files, of which the first is the manifest. `state` maps
     /// content names to files that this node already has; those are linked and need not be sent.
@@ -189,8 +185,8 @@ impl Staging {
     pub fn transfer(&self) -> Transfer {
         let len = |file: &Staged| file.offer.len;
         Transfer {
-            files: to_u64(self.files.iter().filter(|file| file.is_complete).count()),
-            files_total: to_u64(self.files.len()),
+            files: self.files.iter().filter(|file| file.is_complete).count() as u64,
+            files_total: self.files.len() as u64,
             bytes: self.files.iter().map(|file| file.here).sum(),
             bytes_total: self.files.iter().map(len).sum(),
             bytes_reused: self.reused,
@@ -245,7 +241,7 @@ impl Staging {
 
         part.write_at(bytes, file.here)?;
         file.checksum.update(bytes);
-        file.here += to_u64(bytes.len());
+        file.here += bytes.len() as u64;
         assert!(file.here <= file.offer.len, "no more is written than was offered");
 
         if file.here < file.offer.len {
@@ -281,7 +277,7 @@ impl Staging {
         file.noted = file.here;
         let (progress, len) = &mut self.progress;
         progress.write_at(line.as_bytes(), *len)?;
-        *len += to_u64(line.len());
+        *len += line.len() as u64;
         progress.sync()
     }
 
@@ -342,7 +338,7 @@ impl Staged {
                 Ok(count) => count,
             };
             hasher.update(&buffer[..count]);
-            at += to_u64(count);
+            at += count as u64;
         }
         if at == len && hasher.clone().finalize() == checksum {
             (self.here, self.noted, self.checksum) = (len, len, hasher);
@@ -373,7 +369,7 @@ fn begin_progress(disk: &dyn Disk, dir: &Path, files: &[Staged]) -> Result<(Arc<
     let text: String = grown.map(progress_line).collect();
     let path = dir.join(PROGRESS_FILE);
     replace_file(disk, &path, text.as_bytes())?;
-    Ok((disk.open(&path, OpenMode::Write)?, to_u64(text.len())))
+    Ok((disk.open(&path, OpenMode::Write)?, text.len() as u64))
 }
 
 /// Returns each partial file's recorded length and checksum. Torn lines are ignored.

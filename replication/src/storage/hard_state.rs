@@ -157,7 +157,7 @@ fn encode(state: &HardState, sequence: u64) -> Vec<u8> {
 }
 
 /// Decodes a slot into its state and sequence number, or describes why it is invalid.
-fn decode(bytes: &[u8]) -> std::result::Result<(HardState, u64), String> {
+fn decode(bytes: &[u8]) -> Result<(HardState, u64), String> {
     let Some(bytes) = bytes.first_chunk::<LEN>() else {
         return Err(format!("slot has {} bytes, expected {LEN}", bytes.len()));
     };
@@ -196,7 +196,7 @@ fn decode(bytes: &[u8]) -> std::result::Result<(HardState, u64), String> {
 }
 
 /// The result of decoding each slot.
-type Slots = [std::result::Result<(HardState, u64), String>; 2];
+type Slots = [Result<(HardState, u64), String>; 2];
 
 /// Reads the slots separately. An unreadable slot is treated like a corrupt one.
 fn read_slots(file: &dyn File) -> Result<Slots> {

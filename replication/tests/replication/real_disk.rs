@@ -81,7 +81,7 @@ fn run(
                 return end;
             }
         };
-        output.clear();
+        output.outcomes.clear();
         replica.step(event, &mut output).unwrap();
         for envelope in output.messages.drain(..) {
             let to = usize::try_from(envelope.to.0 - 1).unwrap();

@@ -180,9 +180,8 @@ impl PlanFollower {
         }
 
         if self.leadership.term != status.term {
-            let term = status.term;
-            let since = self.ticks;
-            self.leadership = Leadership { term, since, ..Leadership::default() };
+            self.leadership =
+                Leadership { term: status.term, since: self.ticks, ..Leadership::default() };
         }
 
         let plan = &map.groups[&self.group];

@@ -162,12 +162,11 @@ impl Chain {
 
 /// The last entry of an append that follows `previous`.
 fn end_of(previous: Index, previous_term: Term, entries: &[bytes::Bytes]) -> LogId {
-    let count = u64::try_from(entries.len()).expect("a length fits 64 bits");
     let term_of = |entry: &bytes::Bytes| {
         Entry::decode(Index(0), entry).expect("the leader's log has valid entries").header.term
     };
     LogId {
-        index: Index(previous.0 + count),
+        index: Index(previous.0 + entries.len() as u64),
         term: entries.last().map_or(previous_term.0, term_of),
     }
 }

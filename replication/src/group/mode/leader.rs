@@ -5,11 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use strandline_disk::canary;
 
 use super::chain::{Chain, Member};
-use super::progress::Progress;
 use super::{Candidate, Hop, InSyncTracker, LeaderView, Timing};
 use crate::cluster::{GroupPlan, InSyncChange, Route};
 use crate::group::{LogId, NodeId};
-use crate::{MemberRole, PeerState, PeerStatus, ReplicaId, Status, Term};
+use crate::{Index, MemberRole, PeerState, PeerStatus, ReplicaId, Status, Term};
 
 /// A member leaves the in-sync set after this many election timeouts without progress. The chain
 /// is re-linked sooner, so the members behind a failed one are moving again by then.
@@ -17,9 +16,9 @@ const REMOVAL_TIMEOUTS: u64 = 4;
 
 /// A member's latest report.
 #[derive(Debug)]
-struct Report {
-    map_version: u64,
-    suspected: Vec<NodeId>,
+pub(super) struct Report {
+    pub(super) map_version: u64,
+    pub(super) suspected: Vec<NodeId>,
 }
 
 /// The facts from which a leader decides.
@@ -32,26 +31,22 @@ pub(super) struct Facts<'a> {
     pub(super) timing: Timing,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Leader {
     term: Term,
+    /// The last index when the term began. Lag is measured only from then on.
+    start: Index,
     ticks: u64,
     pub(super) chain: Chain,
     pub(super) in_sync: InSyncTracker,
-    progress: Progress,
-    reports: BTreeMap<NodeId, Report>,
+    /// Each member's match index, and the consecutive ticks on which it was stalled.
+    progress: BTreeMap<ReplicaId, (Index, u64)>,
+    pub(super) reports: BTreeMap<NodeId, Report>,
 }
 
 impl Leader {
     pub(super) fn new(status: &Status) -> Self {
-        Self {
-            term: status.term,
-            ticks: 0,
-            chain: Chain::default(),
-            in_sync: InSyncTracker::default(),
-            progress: Progress::new(status.last),
-            reports: BTreeMap::new(),
-        }
+        Self { term: status.term, start: status.last, ..Self::default() }
     }
 
     pub(super) fn term(&self) -> Term {
@@ -60,16 +55,20 @@ impl Leader {
 
     pub(super) fn tick(&mut self, status: &Status) {
         self.ticks += 1;
-        self.progress.tick(status);
+        self.progress.retain(|id, _| status.peers.iter().any(|peer| peer.id == *id));
+        for peer in &status.peers {
+            let (matched, stalled_ticks) = self.progress.entry(peer.id).or_default();
+            // A member also answers heartbeats while its disk hangs, so that is not progress.
+            let is_moving = peer.matched > *matched || peer.matched >= status.last;
+            *stalled_ticks = if is_moving && peer.is_active { 0 } else { *stalled_ticks + 1 };
+            *matched = peer.matched;
+        }
     }
 
-    pub(super) fn receive_report(
-        &mut self,
-        from: NodeId,
-        map_version: u64,
-        suspected: Vec<NodeId>,
-    ) {
-        self.reports.insert(from, Report { map_version, suspected });
+    /// The consecutive ticks on which the member was silent, or lacked entries and acknowledged
+    /// none.
+    fn stalled_ticks(&self, id: ReplicaId) -> u64 {
+        self.progress.get(&id).map_or(0, |(_, ticks)| *ticks)
     }
 
     /// Re-links the chain. Under the route `star` it has no members.
@@ -97,7 +96,7 @@ impl Leader {
         let end = LogId { index: status.last, term: status.last_term.0 };
         let member = |peer: &PeerStatus| Member {
             id: peer.id,
-            stalled_ticks: self.progress.stalled_ticks(peer.id),
+            stalled_ticks: self.stalled_ticks(peer.id),
             is_caught_up: self.is_caught_up(peer, facts),
             complete_at: (peer.matched == status.last).then_some(end),
         };
@@ -118,9 +117,9 @@ impl Leader {
             |id| status.membership.get(id).is_some_and(|member| member.role == MemberRole::Voter);
         let is_healthy = |peer: &&PeerStatus| {
             is_data_voter(peer.id)
-                && plan.replicas.iter().any(|placement| placement.replica == peer.id)
+                && plan.wants(peer.id)
                 && !suspected.contains(&NodeId::hosting(peer.id))
-                && self.progress.stalled_ticks(peer.id) <= REMOVAL_TIMEOUTS * timing.election_ticks
+                && self.stalled_ticks(peer.id) <= REMOVAL_TIMEOUTS * timing.election_ticks
         };
         let candidate = |peer: &PeerStatus| Candidate {
             id: peer.id,
@@ -150,8 +149,13 @@ impl Leader {
             || canary::is_on(canary::COMMIT_RULE_NOT_CONFIRMED)
     }
 
+    /// Whether the member receives new entries as they are appended, and lags by at most an
+    /// election timeout.
     fn is_caught_up(&self, peer: &PeerStatus, facts: Facts<'_>) -> bool {
-        self.progress.is_caught_up(peer, facts.timing.election_ticks)
+        peer.state == PeerState::Replicating
+            && peer.is_active
+            && peer.matched >= self.start
+            && peer.lag_ticks <= facts.timing.election_ticks
     }
 
     /// The hop into each member, with the chain first.

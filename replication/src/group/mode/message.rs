@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 use super::Hop;
-use crate::group::message::{take_count, word};
+use crate::group::message::take_count;
 use crate::group::{NodeId, PeerMessage};
 use crate::message::fields::{Reader, put_slice, put_words};
 use crate::{Body, Envelope, ReplicaId, Result, Term};
@@ -80,13 +80,13 @@ impl ModeMessage {
         match self {
             Self::Relay { append, rest } => {
                 out.push(RELAY);
-                put_words(out, [word(rest.len())]);
+                put_words(out, [rest.len() as u64]);
                 put_words(out, rest.iter().map(|id| id.0));
                 crate::encode(append, out);
             }
             Self::Acks(acks) => {
                 out.push(ACKS);
-                put_words(out, [word(acks.len())]);
+                put_words(out, [acks.len() as u64]);
                 let mut encoded = Vec::new();
                 for RelayedAck { envelope, hops } in acks {
                     encoded.clear();
@@ -97,14 +97,14 @@ impl ModeMessage {
             }
             Self::Layout { term, hops } => {
                 out.push(LAYOUT);
-                put_words(out, [term.0, word(hops.len())]);
+                put_words(out, [term.0, hops.len() as u64]);
                 for Hop { from, to, lag_entries, lag_bytes, lag_ms } in hops {
                     put_words(out, [from.0, to.0, *lag_entries, *lag_bytes, *lag_ms]);
                 }
             }
             Self::Report { term, map_version, suspected } => {
                 out.push(REPORT);
-                put_words(out, [term.0, *map_version, word(suspected.len())]);
+                put_words(out, [term.0, *map_version, suspected.len() as u64]);
                 put_words(out, suspected.iter().map(|id| id.0));
             }
         }
@@ -135,7 +135,7 @@ impl ModeMessage {
 }
 
 fn list<'a, T>(input: &mut Reader<'a>, item: fn(&mut Reader<'a>) -> Result<T>) -> Result<Vec<T>> {
-    (0..take_count(input, 0..=word(LIST_LEN_MAX))?).map(|_| item(input)).collect()
+    (0..take_count(input, 0..=LIST_LEN_MAX as u64)?).map(|_| item(input)).collect()
 }
 
 fn ack(input: &mut Reader<'_>) -> Result<RelayedAck> {

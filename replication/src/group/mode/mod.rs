@@ -22,14 +22,13 @@ mod chain;
 mod in_sync;
 mod leader;
 pub(super) mod message;
-mod progress;
 mod relay;
 mod status;
 
 use std::collections::BTreeSet;
 
 pub use self::in_sync::{Candidate, InSyncTracker, LeaderView};
-use self::leader::{Facts, Leader, other_nodes};
+use self::leader::{Facts, Leader, Report, other_nodes};
 pub use self::message::{ModeMessage, RelayedAck};
 use self::relay::Relay;
 pub use self::status::{Hop, ModeStatus};
@@ -112,9 +111,7 @@ impl ModeLayer {
     /// Measures the members' progress, and reviews the chain and the in-sync set.
     pub(super) fn tick(&mut self, replica: &mut RaftReplica, effects: &mut Effects) {
         self.ticks += 1;
-        if self.leader.is_some() {
-            self.review_as_leader(replica, true, effects);
-        }
+        self.review_as_leader(replica, true, effects);
     }
 
     /// Reacts to a new map.
@@ -230,7 +227,7 @@ impl ModeLayer {
             ModeMessage::Report { term, map_version, suspected } => {
                 // A member that is in a later term may already have led it without the map.
                 if let Some(leader) = self.leader.as_mut().filter(|leader| leader.term() == term) {
-                    leader.receive_report(from, map_version, suspected);
+                    leader.reports.insert(from, Report { map_version, suspected });
                 }
             }
         }
@@ -262,7 +259,7 @@ impl ModeLayer {
     }
 
     pub(super) fn status(&self, replica: &RaftReplica) -> ModeStatus {
-        let own = NodeId::hosting(replica.hard_state().id);
+        let own = NodeId::hosting(replica.id());
         let hops = match &self.leader {
             Some(leader) => leader.hops(&replica.status(), self.timing),
             None => self.hops.clone(),

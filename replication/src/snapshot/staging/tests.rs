@@ -28,7 +28,7 @@ fn offers(contents: &[Vec<u8>]) -> Vec<FileOffer> {
     let names = ["manifest", "1-a.table", "2-b.table"];
     let offer = |(name, bytes): (&str, &Vec<u8>)| FileOffer {
         name: name.into(),
-        len: to_u64(bytes.len()),
+        len: bytes.len() as u64,
         checksum: crc32fast::hash(bytes),
     };
     names.into_iter().zip(contents).map(offer).collect()
@@ -74,7 +74,7 @@ fn check(disk: &Arc<SimulatedDisk>, contents: &[Vec<u8>], what: &str) {
 #[test]
 fn any_fault_loses_at_most_one_progress_interval() {
     let contents = contents();
-    let total: u64 = contents.iter().map(|bytes| to_u64(bytes.len())).sum();
+    let total: u64 = contents.iter().map(|bytes| bytes.len() as u64).sum();
     let operations = {
         let disk = SimulatedDisk::new(1);
         fetch(&disk, &contents, &mut 0).unwrap();

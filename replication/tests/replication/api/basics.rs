@@ -1,6 +1,7 @@
 //! Elections, proposals and reads under crashes and partitions.
 
-use strandline_replication::{Body, Envelope, Event, RejectReason, ReplicaId, Role, VoteKind};
+use strandline_replication::group::NodeId;
+use strandline_replication::{Body, Envelope, Event, Refusal, ReplicaId, Role, VoteKind};
 
 use crate::common;
 use crate::common::Cluster;
@@ -10,8 +11,7 @@ fn a_follower_refuses_proposals_and_names_the_leader() {
     let mut cluster = Cluster::new(3, 2);
     let (leader, follower) = cluster.elect_with_follower();
     let token = cluster.propose(follower, &[b"a"]);
-    let leader = Some(ReplicaId(leader));
-    assert_eq!(cluster.refusal(follower, token), Some(RejectReason::NotLeader { leader }));
+    assert_eq!(cluster.refusal(follower, token), Some(Refusal::NotLeader(NodeId(leader))));
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn a_disk_that_fails_stops_the_replica_and_not_the_group() {
     cluster.write_rounds(leader, 10, &[]);
     assert!(cluster.nodes[&leader].stopped.is_some());
     let token = cluster.propose(leader, &[b"x"]);
-    assert_eq!(cluster.refusal(leader, token), Some(RejectReason::Stopped));
+    assert_eq!(cluster.refusal(leader, token), Some(Refusal::Stopped));
     cluster.until("another leader", |cluster| {
         cluster.others(leader).iter().any(|id| cluster.status(*id).role == Role::Leader)
     });

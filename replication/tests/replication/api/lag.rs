@@ -1,6 +1,6 @@
 //! Log retention and backpressure for replicas that lag.
 
-use strandline_replication::{PeerStatus, RejectReason};
+use strandline_replication::{PeerStatus, Refusal};
 
 use crate::common::Cluster;
 
@@ -28,7 +28,7 @@ fn flood(cluster: &mut Cluster, leader: u64, id: u64, rounds: u32) -> (u32, u64)
             let token = cluster.propose(leader, &[&cluster.token.to_le_bytes(), &[3; 1000]]);
             match cluster.refusal(leader, token) {
                 None => {}
-                Some(RejectReason::Overloaded) => refused += 1,
+                Some(Refusal::Overloaded) => refused += 1,
                 Some(other) => panic!("{other:?}"),
             }
         }

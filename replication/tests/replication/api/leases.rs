@@ -15,12 +15,12 @@ fn with_lease(seed: u64) -> (Cluster, u64, Vec<u64>) {
     let leader = cluster.elect();
     cluster.propose(leader, &[b"a"]);
     cluster.rounds(30);
-    assert!(!cluster.replica(leader).has_lease(), "no read has started a round");
+    assert!(!cluster.status(leader).has_lease, "no read has started a round");
     let token = cluster.read(leader);
     assert!(!cluster.is_readable(leader, token), "the first read needs a round");
     cluster.rounds(3);
     assert!(cluster.is_readable(leader, token));
-    assert!(cluster.replica(leader).has_lease());
+    assert!(cluster.status(leader).has_lease);
     let others = cluster.others(leader);
     (cluster, leader, others)
 }
@@ -61,7 +61,7 @@ fn no_leader_is_elected_during_a_lease() {
             }
             cluster.round();
             let leads = |id: &u64| cluster.status(*id).role == Role::Leader;
-            let has_lease = cluster.replica(leader).has_lease();
+            let has_lease = cluster.status(leader).has_lease;
             assert!(!has_lease || !others.iter().any(leads), "seed {seed}");
         }
         cluster.await_successor(leader);
@@ -79,14 +79,14 @@ fn a_restarted_follower_honours_the_lease() {
         cluster.rounds(25);
         let token = cluster.read(leader);
         cluster.rounds(3);
-        assert!(cluster.is_readable(leader, token) && cluster.replica(leader).has_lease());
+        assert!(cluster.is_readable(leader, token) && cluster.status(leader).has_lease);
         cluster.heal();
         cluster.isolate(leader);
         cluster.reopen(restarted, false);
         for _ in 0..30 {
             cluster.step(candidate, Event::Campaign);
             cluster.round();
-            let has_lease = cluster.replica(leader).has_lease();
+            let has_lease = cluster.status(leader).has_lease;
             let is_elected = cluster.status(candidate).role == Role::Leader;
             assert!(!has_lease || !is_elected, "seed {seed}");
         }
@@ -100,7 +100,7 @@ fn a_transfer_ends_the_lease() {
     let (mut cluster, leader, others) = with_lease(30);
     cluster.isolate(leader);
     cluster.step(leader, Event::Transfer { to: ReplicaId(others[0]) });
-    assert!(!cluster.replica(leader).has_lease());
+    assert!(!cluster.status(leader).has_lease);
     cluster.heal();
     cluster.rounds(40);
     for _ in 0..5 {
@@ -108,6 +108,6 @@ fn a_transfer_ends_the_lease() {
         cluster.rounds(4);
         let leads = cluster.status(leader).role == Role::Leader;
         assert!(!leads || cluster.is_readable(leader, token), "a quorum is asked");
-        assert!(!cluster.replica(leader).has_lease());
+        assert!(!cluster.status(leader).has_lease);
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use strandline_engine::{Batch, KeyspaceId};
-use strandline_replication::{Event, RejectReason};
+use strandline_replication::{Event, Refusal};
 
 use super::Cluster;
 
@@ -58,7 +58,7 @@ fn write(cluster: &mut Cluster, batch: &Batch) -> bool {
         cluster.step(leader, Event::Propose { token, entries: vec![batch.as_entry().to_vec()] });
 
         match cluster.refusal(leader, token) {
-            Some(RejectReason::Full) => return false,
+            Some(Refusal::DiskFull) => return false,
             Some(_) => round(cluster),
             None => {
                 let is_committed = (0..200).any(|_| {

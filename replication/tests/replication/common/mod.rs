@@ -23,7 +23,7 @@ use strandline_disk::simulated::Random;
 use strandline_disk::{Disk, SimulatedDisk};
 use strandline_engine::Index;
 use strandline_replication::{
-    ApplyTask, Body, Envelope, Error, Event, Options, Outcome, Output, RaftReplica, RejectReason,
+    ApplyTask, Body, Envelope, Error, Event, Options, Outcome, Output, RaftReplica, Refusal,
     ReplicaId, Role, decode, encode,
 };
 
@@ -406,7 +406,7 @@ impl Cluster {
         token
     }
 
-    pub fn refusal(&self, id: u64, token: u64) -> Option<RejectReason> {
+    pub fn refusal(&self, id: u64, token: u64) -> Option<Refusal> {
         self.nodes[&id].outcomes.iter().find_map(|outcome| match outcome {
             Outcome::Refused { token: refused, reason } if *refused == token => {
                 Some(reason.clone())

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use strandline_disk::Disk as _;
-use strandline_replication::{Event, RejectReason};
+use strandline_replication::{Event, Refusal};
 
 use crate::common;
 use crate::common::corrupt_state::{
@@ -40,7 +40,7 @@ fn corruption_in_any_state_file_is_repaired() {
                 count += 1;
                 read_all(&cluster, id);
                 let token = cluster.read(id);
-                assert_eq!(cluster.refusal(id, token), Some(RejectReason::Corrupt), "{context}");
+                assert_eq!(cluster.refusal(id, token), Some(Refusal::Corrupt), "{context}");
             }
             cluster.until(&context, |cluster| !is_corrupt(cluster, id));
             assert!(cluster.replica(id).hard_state().term >= hard.term);

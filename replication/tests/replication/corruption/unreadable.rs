@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use strandline_disk::Disk as _;
-use strandline_replication::{Event, RejectReason, ReplicaId};
+use strandline_replication::{Event, Refusal};
 
 use crate::common::Cluster;
 use crate::common::corrupt_state::{
@@ -62,7 +62,7 @@ fn any_unreadable_state_file_is_replaced() {
             if is_corrupt(&cluster, id) {
                 read_all(&cluster, id);
                 let token = cluster.read(id);
-                assert_eq!(cluster.refusal(id, token), Some(RejectReason::Corrupt), "{context}");
+                assert_eq!(cluster.refusal(id, token), Some(Refusal::Corrupt), "{context}");
             }
             cluster.until(&context, |cluster| replaced(cluster, id) > before);
             count += 1;
@@ -184,7 +184,6 @@ fn an_unreadable_checkpoint_is_replaced_by_a_newer_one() {
     while cluster.status(leader).first.0 <= last.0 + 1 {
         write(&mut cluster, 1);
     }
-    cluster.step(leader, Event::Unreachable(ReplicaId(away)));
     cluster.heal();
     cluster.until("the transfer has started", |cluster| cluster.status(away).receiving.is_some());
     cluster.isolate(away);

@@ -1,6 +1,6 @@
 //! Installing snapshots on replicas that cannot catch up from the log.
 
-use strandline_replication::{Body, Event, ReplicaId, SnapshotBody};
+use strandline_replication::{Body, Event, SnapshotBody};
 
 use crate::common;
 use crate::common::Cluster;
@@ -78,7 +78,6 @@ fn a_snapshot_is_installed_while_log_writes_hang() {
         while cluster.status(leader).first <= before.committed {
             fill(&mut cluster, leader, 1);
         }
-        cluster.step(leader, Event::Unreachable(ReplicaId(away)));
         cluster.heal();
         cluster.until("the snapshot is installed", |cluster| {
             cluster.status(away).applied > before.applied

@@ -5,9 +5,9 @@
 
 use strandline_engine::{ENTRY_HEADER_LEN, Entry, Index};
 
+use super::Consensus;
 use crate::message::{Body, Envelope, READ_CONTEXT_LEN};
-
-use crate::{Error, ReplicaId, Result, Term};
+use crate::{Error, Result, SnapshotBody, Term};
 
 /// The limit on terms and indexes. It leaves room to increment them without overflow.
 const NUMBER_MAX: u64 = 1 << 62;
@@ -16,34 +16,25 @@ const CONTEXT_LEN_MAX: usize = 64;
 /// The longest quiet period that a heartbeat may request.
 const QUIET_TICKS_MAX: u32 = 1 << 20;
 
-/// The state of the receiving replica, against which a message is checked.
-pub(crate) struct Recipient {
-    pub(crate) id: ReplicaId,
-    pub(crate) cluster: u64,
-    pub(crate) term: Term,
-    pub(crate) leader: Option<ReplicaId>,
-    pub(crate) is_leader: bool,
-    pub(crate) last: Index,
-}
-
 fn invalid<T>(reason: String) -> Result<T> {
     Err(Error::invalid_message(reason))
 }
 
-/// Checks a message.
+/// Checks a message to `recipient`, which belongs to `own_cluster`.
 ///
 /// # Errors
 ///
 /// Returns [`Error::Message`] with the reason if the message is invalid.
-pub(crate) fn validate(envelope: &Envelope, recipient: &Recipient) -> Result<()> {
+pub(crate) fn validate(envelope: &Envelope, recipient: &Consensus, own_cluster: u64) -> Result<()> {
     let Envelope { from, to, cluster, message } = envelope;
-    if *cluster != recipient.cluster || *to != recipient.id {
+    let own = recipient.id;
+    if *cluster != own_cluster || to.0 != own {
         return invalid(format!(
-            "addressed to replica {to} of cluster {cluster}, but this is replica {} of cluster {}",
-            recipient.id, recipient.cluster
+            "addressed to replica {to} of cluster {cluster}, but this is replica {own} of cluster \
+             {own_cluster}"
         ));
     }
-    if *from == recipient.id || from.0 == 0 {
+    if from.0 == own || from.0 == 0 {
         return invalid(format!("invalid sender {from}"));
     }
 
@@ -56,11 +47,13 @@ pub(crate) fn validate(envelope: &Envelope, recipient: &Recipient) -> Result<()>
     if term.0 == 0 && !may_have_none {
         return invalid("term 0 is invalid for this kind of message".into());
     }
-    if numbers(&message.body).into_iter().any(|number| number > NUMBER_MAX) {
+    if exceeds_number_max(&message.body) {
         return invalid("an index or term exceeds the limit".into());
     }
 
-    let is_current = term == recipient.term;
+    let is_current = term == recipient.term();
+    let leads_term = is_current && recipient.is_leader();
+    let end = Index(recipient.log().last());
     match &message.body {
         Body::Append { previous, previous_term, entries, .. } => {
             check_leader(envelope, recipient)?;
@@ -72,97 +65,81 @@ pub(crate) fn validate(envelope: &Envelope, recipient: &Recipient) -> Result<()>
         Body::Heartbeat { committed, context, .. } => {
             check_leader(envelope, recipient)?;
             check_context(context)?;
-            if *committed > recipient.last && term >= recipient.term {
-                invalid(format!(
-                    "replica {from} commits entry {committed}, but this log ends at {}",
-                    recipient.last
-                ))
-            } else {
-                Ok(())
+            if *committed <= end || term < recipient.term() {
+                return Ok(());
             }
+            invalid(format!("replica {from} commits entry {committed}, but this log ends at {end}"))
         }
-        Body::Appended { last, .. }
-            if is_current && recipient.is_leader && *last > recipient.last =>
+
+        Body::Appended { last: index, .. } | Body::AppendRefused { previous: index, .. }
+            if leads_term && *index > end =>
         {
-            invalid(format!("entry {last} was never sent: the log ends at {}", recipient.last))
+            invalid(format!("entry {index} was never sent: the log ends at {end}"))
         }
-        Body::AppendRefused { previous, .. }
-            if is_current && recipient.is_leader && *previous > recipient.last =>
-        {
-            invalid(format!("entry {previous} was never sent: the log ends at {}", recipient.last))
+        Body::TimeoutNow if is_current && recipient.leader() != Some(*from) => {
+            invalid(format!("replica {from} transfers leadership but is not the leader"))
         }
-        Body::TimeoutNow => {
-            if is_current && recipient.leader != Some(*from) {
-                invalid(format!("replica {from} transfers leadership but is not the leader"))
-            } else {
-                Ok(())
-            }
-        }
-        Body::HeartbeatAnswer { context, .. } => check_context(context),
+
         Body::ReadRequest { context } if context.len() > READ_CONTEXT_LEN => {
             invalid(format!("a read context of {} bytes is too long", context.len()))
         }
-        Body::ReadAnswer { context, index } => {
+        Body::ReadAnswer { context, index } if leads_term && *index > end => {
             check_context(context)?;
-            if is_current && *index > recipient.last && recipient.is_leader {
-                invalid("a leader received a read index beyond its log".into())
-            } else {
-                Ok(())
-            }
+            invalid("a leader received a read index beyond its log".into())
+        }
+        Body::ReadAnswer { context, .. } | Body::HeartbeatAnswer { context, .. } => {
+            check_context(context)
         }
         _ => Ok(()),
     }
 }
 
-/// The indexes and terms in a message.
-fn numbers(body: &Body) -> Vec<u64> {
-    match body {
+/// Whether an index or a term in the message exceeds [`NUMBER_MAX`].
+fn exceeds_number_max(body: &Body) -> bool {
+    let numbers: &[u64] = match body {
         Body::Append { previous, previous_term, committed, .. } => {
-            vec![previous.0, previous_term.0, committed.0]
+            &[previous.0, previous_term.0, committed.0]
         }
-        Body::Appended { last, committed } => vec![last.0, committed.0],
+        Body::Appended { last, committed } => &[last.0, committed.0],
         Body::AppendRefused { previous, hint, hint_term, committed } => {
-            vec![previous.0, hint.0, hint_term.0, committed.0]
-        }
-        Body::Heartbeat { committed, .. } | Body::HeartbeatAnswer { committed, .. } => {
-            vec![committed.0]
+            &[previous.0, hint.0, hint_term.0, committed.0]
         }
         Body::VoteRequest { last, last_term, committed, committed_term, .. } => {
-            vec![last.0, last_term.0, committed.0, committed_term.0]
+            &[last.0, last_term.0, committed.0, committed_term.0]
         }
-        Body::VoteAnswer { committed, committed_term, .. } => vec![committed.0, committed_term.0],
-        Body::ReadAnswer { index, .. } => vec![index.0],
-        Body::Probe { last, .. } | Body::ProbeAnswer { last, .. } => vec![last.0],
+        Body::VoteAnswer { committed, committed_term, .. } => &[committed.0, committed_term.0],
         Body::RepairRequest { first, end, before_term, end_term, .. } => {
-            vec![first.0, end.0, before_term.0, end_term.0]
+            &[first.0, end.0, before_term.0, end_term.0]
         }
-        Body::Repair { first, .. } => vec![first.0],
-        Body::Snapshot(crate::SnapshotBody::Wanted { index }) => vec![index.0],
+        Body::Heartbeat { committed: index, .. }
+        | Body::HeartbeatAnswer { committed: index, .. }
+        | Body::ReadAnswer { index, .. }
+        | Body::Probe { last: index, .. }
+        | Body::ProbeAnswer { last: index, .. }
+        | Body::Repair { first: index, .. }
+        | Body::Snapshot(SnapshotBody::Wanted { index }) => &[index.0],
         Body::TimeoutNow | Body::ReadRequest { .. } | Body::DiskFull { .. } | Body::Snapshot(_) => {
-            Vec::new()
+            &[]
         }
-    }
+    };
+    numbers.iter().any(|number| *number > NUMBER_MAX)
 }
 
 /// Checks that the sender does not claim a term that has another leader.
-fn check_leader(envelope: &Envelope, recipient: &Recipient) -> Result<()> {
-    if envelope.message.term != recipient.term {
-        return Ok(());
-    }
-    match recipient.leader {
-        Some(leader) if leader != envelope.from => invalid(format!(
-            "replica {} claims to lead term {}, whose leader is replica {leader}",
-            envelope.from, recipient.term
+fn check_leader(Envelope { from, message, .. }: &Envelope, recipient: &Consensus) -> Result<()> {
+    let term = recipient.term();
+    match recipient.leader() {
+        Some(leader) if message.term == term && leader != *from => invalid(format!(
+            "replica {from} claims to lead term {term}, whose leader is replica {leader}"
         )),
         _ => Ok(()),
     }
 }
 
 fn check_context(context: &[u8]) -> Result<()> {
-    if context.len() > CONTEXT_LEN_MAX {
-        invalid(format!("a context of {} bytes is too long", context.len()))
-    } else {
-        Ok(())
+    match context.len() {
+        ..=CONTEXT_LEN_MAX => Ok(()),
+        len => invalid(format!("a context of {len} bytes is too long")),
     }
 }
 

@@ -1,7 +1,6 @@
-//! The reasons for which a group refuses a request.
+//! The reasons for which a replica or a group refuses a request.
 
-use super::NodeId;
-use crate::RejectReason;
+use crate::ids::NodeId;
 
 /// Why a request was not executed. A refused request has had no effect and never will.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -95,22 +94,5 @@ impl Refusal {
                 | Self::Corrupt
                 | Self::NotReady(_)
         )
-    }
-}
-
-impl From<RejectReason> for Refusal {
-    fn from(reason: RejectReason) -> Self {
-        match reason {
-            RejectReason::NotLeader { leader: None } => Self::NoLeader,
-            RejectReason::NotLeader { leader: Some(leader) } => {
-                Self::LeaderUnreachable(NodeId::hosting(leader))
-            }
-            RejectReason::NoQuorum => Self::NoQuorum,
-            RejectReason::Overloaded => Self::Overloaded,
-            RejectReason::Full => Self::DiskFull,
-            RejectReason::Corrupt => Self::Corrupt,
-            RejectReason::Stopped => Self::Stopped,
-            RejectReason::Invalid { reason } => Self::Invalid(reason),
-        }
     }
 }
