@@ -311,12 +311,8 @@ fn check_distinct<'a>(addresses: impl Iterator<Item = &'a String>) -> Result<(),
 
 /// Checks the form of one `HOST:PORT`.
 pub(super) fn check_address(text: &str) -> Result<(), Error> {
-    let syntax = "HOST:PORT";
-    parse_address(text).map(drop).map_err(|reason| Error::Node {
-        text: text.into(),
-        reason,
-        syntax,
-    })
+    let error = |reason| Error::Node { text: text.into(), reason, syntax: "HOST:PORT" };
+    parse_address(text).map(drop).map_err(error)
 }
 
 /// Parses one node with its id, or describes the problem.

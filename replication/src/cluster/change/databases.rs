@@ -86,12 +86,9 @@ pub(super) fn edit(map: &mut ClusterMap, change: &DatabaseChange) -> Result<(), 
 
 fn set_nodes(map: &mut ClusterMap, name: &str, nodes: &BTreeSet<NodeId>) -> Result<(), MapError> {
     if name == DEFAULT_DATABASE {
-        let reason = "the default database is on all nodes; add or remove nodes instead";
-        return invalid(reason);
+        return invalid("the default database is on all nodes; add or remove nodes instead");
     }
-    if let Some(unknown) = nodes.iter().find(|id| !map.nodes.contains_key(id)) {
-        return Err(MapError::UnknownNode(*unknown));
-    }
+    nodes.iter().try_for_each(|id| map.node_mut(*id).map(drop))?;
     database_mut(map, name)?.nodes.clone_from(nodes);
 
     let database = &map.databases[name];
@@ -167,9 +164,7 @@ fn create(
     if map.databases.len() >= DATABASES_MAX {
         return invalid(format!("a cluster is limited to {DATABASES_MAX} databases"));
     }
-    if let Some(unknown) = database.nodes.iter().find(|id| !map.nodes.contains_key(id)) {
-        return Err(MapError::UnknownNode(*unknown));
-    }
+    database.nodes.iter().try_for_each(|id| map.node_mut(*id).map(drop))?;
 
     let available: Vec<NodeId> =
         map.nodes_for(&database).filter(|id| !avoid.contains(id)).collect();
@@ -256,10 +251,11 @@ pub(super) fn new_group(
     };
     let mut plan = GroupPlan::new(chosen.iter().map(placement).collect());
     (plan.database, plan.preferred_leader) = (name.to_owned(), Some(leader));
-    let plan = plan.with_mode(map.mode_of(name));
+    let mode = map.groups_of(name).next().map_or(map.default_mode, |(_, sibling)| sibling.mode());
 
-    let id = map.new_group_id();
-    map.groups.insert(id, plan);
+    map.last_group += 1;
+    let id = GroupId(map.last_group);
+    map.groups.insert(id, plan.with_mode(mode));
     id
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{MapError, RoleChange, databases, invalid, nodes, replicas, roles, slots};
 use crate::cluster::planner::Step;
 use crate::cluster::{
-    ClusterMap, CommitRule, DEFAULT_DATABASE, GroupPlan, NODE_REPLICAS_MAX, Placement,
+    ClusterMap, CommitRule, DEFAULT_DATABASE, GroupPlan, MoveIntent, NODE_REPLICAS_MAX, Placement,
 };
 use crate::ids::{GroupId, NodeId};
 
@@ -64,19 +64,18 @@ fn check_can_leave(
     };
     let needed = plan.replicas.iter().filter(is_needed).count();
 
-    let reason = if running == 0 && plan.replicas.len() == 1 {
-        format!(
+    if running == 0 && plan.replicas.len() == 1 {
+        return invalid(format!(
             "node {node} holds the last copy of the slots of group {group} and is down; start it"
-        )
-    } else if 2 * running <= needed {
-        format!(
+        ));
+    }
+    if 2 * running <= needed {
+        return invalid(format!(
             "group {group} has no running majority, so its data cannot leave node {node}; start \
              its nodes, or see `strandline cluster recover`"
-        )
-    } else {
-        return check_min_in_sync(node, group, plan, homes);
-    };
-    invalid(reason)
+        ));
+    }
+    check_min_in_sync(node, group, plan, homes)
 }
 
 /// Checks that a group still accepts writes with the `copies` that are left without `node`.
@@ -105,8 +104,7 @@ pub(super) fn set_balancing(
     balancing.rebuild_after_ms = rebuild_after_ms.unwrap_or(balancing.rebuild_after_ms);
 
     if !(1..=NODE_REPLICAS_MAX).contains(&balancing.groups_per_node.into()) {
-        let reason = format!("groups-per-node must be from 1 to {NODE_REPLICAS_MAX}");
-        return invalid(reason);
+        return invalid(format!("groups-per-node must be from 1 to {NODE_REPLICAS_MAX}"));
     }
     Ok(())
 }
@@ -125,6 +123,7 @@ pub(super) fn perform(map: &mut ClusterMap, step: &Step) -> Result<(), MapError>
             let slots = map.databases[&plan.database].slots.slots_of(*group);
             assert!(slots.is_empty(), "only an empty group is deleted");
         }
+
         Step::PreferLeader(group, node) => {
             replicas::add(map, *group, *node)?;
             map.plan_mut(*group)?.preferred_leader = Some(*node);
@@ -136,7 +135,9 @@ pub(super) fn perform(map: &mut ClusterMap, step: &Step) -> Result<(), MapError>
             add.map_or(Ok(()), |node| replicas::add(map, *group, node))?;
             remove.map_or(Ok(()), |node| replicas::remove(map, *group, node))?;
         }
-        Step::MoveSlots { slots, from, to } => slots::start(map, slots, *from, *to)?,
+        Step::MoveSlots { slots, from, to } => {
+            slots::start(map, slots, *from, *to, MoveIntent::Once)?;
+        }
     }
     Ok(())
 }

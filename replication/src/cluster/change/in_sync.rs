@@ -117,12 +117,6 @@ impl GroupPlan {
 }
 
 impl ClusterMap {
-    /// The mode for a new group of `database`: that of its other groups, or else the default.
-    pub fn mode_of(&self, database: &str) -> Mode {
-        let sibling = self.groups_of(database).next().map(|(_, plan)| plan);
-        sibling.map_or(self.default_mode, GroupPlan::mode)
-    }
-
     /// Sets the mode of a cluster that is being founded, for its present and future groups.
     pub fn with_mode(self, mode: Mode) -> ClusterMap {
         let groups = self.groups.into_iter().map(|(id, plan)| (id, plan.with_mode(mode))).collect();

@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 
 use self::in_sync::{InSyncChange, ModeChange};
 use super::planner::Step;
-use super::{ClusterMap, DirectoryId, MAP_LEN_MAX, NodeEntry, Placement, SlotSet};
+use super::{ClusterMap, DirectoryId, MAP_LEN_MAX, MoveIntent, NodeEntry, Placement, SlotSet};
 use crate::ReplicaId;
 use crate::cluster::nodes::NodeInfo;
 use crate::ids::{GroupId, LogId, NodeId};
@@ -319,8 +319,12 @@ impl ClusterMap {
                 self.plan_mut(*group).map(|plan| plan.set_in_sync(change))
             }
 
-            MapChange::StartMove { slots, from, to } => slots::start(self, slots, *from, *to),
-            MapChange::PromiseMove { slots, from, to } => slots::promise(self, slots, *from, *to),
+            MapChange::StartMove { slots, from, to } => {
+                slots::start(self, slots, *from, *to, MoveIntent::Once)
+            }
+            MapChange::PromiseMove { slots, from, to } => {
+                slots::start(self, slots, *from, *to, MoveIntent::Promised)
+            }
             MapChange::CancelMove(id) => {
                 slots::cancel(self, *id);
                 Ok(())

@@ -26,7 +26,9 @@ pub(super) fn add(map: &mut ClusterMap, group: GroupId, node: NodeId) -> Result<
 pub(super) fn remove(map: &mut ClusterMap, group: GroupId, node: NodeId) -> Result<(), MapError> {
     let plan = map.plan_mut(group)?;
     if let Some(placement) = plan.placement_on(node).copied() {
-        plan.retire(placement.replica);
+        plan.replicas.retain(|other| other.replica != placement.replica);
+        plan.leaving.insert(placement.replica, Leaving::Removed);
+        plan.preferred_leader.take_if(|leader| *leader == node);
     }
     if plan.replicas.iter().all(|placement| placement.is_witness) {
         return invalid(format!(

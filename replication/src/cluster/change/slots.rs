@@ -11,37 +11,25 @@ use crate::ids::GroupId;
 /// The most moves that one database can have in the map.
 const MOVES_MAX: usize = 1024;
 
+/// Queues a move with the intent `Once` or `Promised`, unless the map already has it.
 pub(super) fn start(
     map: &mut ClusterMap,
     slots: &SlotSet,
     from: GroupId,
     to: GroupId,
+    intent: MoveIntent,
 ) -> Result<(), MapError> {
-    let order =
-        SlotMove { id: map.version, slots: slots.clone(), from, to, intent: MoveIntent::Once };
-    let database = database_of(map, &order)?;
-
-    let is_same = |other: &SlotMove| (&other.slots, other.from, other.to) == (slots, from, to);
-    if database.moves.iter().any(is_same) || !is_needed(database, &order)? {
-        return Ok(());
-    }
-    enqueue(database, order)
-}
-
-pub(super) fn promise(
-    map: &mut ClusterMap,
-    slots: &SlotSet,
-    from: GroupId,
-    to: GroupId,
-) -> Result<(), MapError> {
-    let intent = MoveIntent::Promised;
     let order = SlotMove { id: map.version, slots: slots.clone(), from, to, intent };
     let database = database_of(map, &order)?;
-    database.is_balanced = false;
+    let is_promise = intent == MoveIntent::Promised;
+    database.is_balanced &= !is_promise;
 
     let is_alike = |other: &SlotMove| (other.from, other.to, other.intent) == (from, to, intent);
-    let is_promised = |other: &SlotMove| is_alike(other) && slots.is_subset(&other.slots);
-    if database.moves.iter().any(is_promised) || !is_needed(database, &order)? {
+    let is_repeated = |other: &SlotMove| match intent {
+        MoveIntent::Promised => is_alike(other) && slots.is_subset(&other.slots),
+        _ => (&other.slots, other.from, other.to) == (slots, from, to),
+    };
+    if database.moves.iter().any(is_repeated) || !is_needed(database, &order)? {
         return Ok(());
     }
 
@@ -49,11 +37,17 @@ pub(super) fn promise(
     // that is not first now has not been first in any version, so no mover has begun it.
     let begun = usize::from(!canary::is_on(canary::RUNNING_MOVE_EXTENDED));
     let mut waiting = database.moves.iter_mut().filter(|other| other.from == from).skip(begun);
-    if let Some(batch) = waiting.find(|other| is_alike(other)) {
+    if let Some(batch) = waiting.find(|other| is_promise && is_alike(other)) {
         batch.slots = batch.slots.union(slots);
         return Ok(());
     }
-    enqueue(database, order)
+
+    if database.moves.len() >= MOVES_MAX {
+        return invalid(format!("the database already has {MOVES_MAX} moves; wait for them"));
+    }
+    debug_assert!(database.moves.iter().all(|other| other.id <= order.id), "moves are in order");
+    database.moves.push(order);
+    Ok(())
 }
 
 /// Returns the sharded database that has both groups of `order`.
@@ -91,16 +85,6 @@ fn is_needed(database: &Database, order: &SlotMove) -> Result<bool, MapError> {
         return invalid(format!("slots {foreign} do not belong to group {from}"));
     }
     Ok(true)
-}
-
-fn enqueue(database: &mut Database, order: SlotMove) -> Result<(), MapError> {
-    if database.moves.len() >= MOVES_MAX {
-        return invalid(format!("the database already has {MOVES_MAX} moves; wait for them"));
-    }
-
-    debug_assert!(database.moves.iter().all(|other| other.id <= order.id), "moves are in order");
-    database.moves.push(order);
-    Ok(())
 }
 
 pub(super) fn cancel(map: &mut ClusterMap, id: u64) {

@@ -35,7 +35,8 @@ pub(super) enum Progress {
 }
 
 impl Attempt {
-    pub(super) fn new(ballot: Ballot, acceptors: BTreeSet<NodeId>, quorum: usize) -> Attempt {
+    pub(super) fn new(ballot: Ballot, acceptors: BTreeSet<NodeId>) -> Attempt {
+        let quorum = acceptors.len() / 2 + 1;
         let phase = Phase::Prepare(Proposer::new(ballot, quorum));
         Attempt { phase, acceptors, quorum, answers: BTreeSet::new() }
     }

@@ -117,7 +117,7 @@ pub struct ControlEffects {
     pub datagrams: Vec<(NodeId, Vec<u8>)>,
     /// The outcomes of [`ControlInput::Change`], by token: a map that contains the change, or why
     /// there is none.
-    pub results: Vec<(u64, std::result::Result<Arc<ClusterMap>, ChangeError>)>,
+    pub results: Vec<(u64, Result<Arc<ClusterMap>, ChangeError>)>,
     /// Whether a peer has sent a map from a separate recovery that prevails. The node must be fenced.
     pub is_superseded: bool,
 }
@@ -412,16 +412,15 @@ impl Controller {
         &mut self,
         mut map: Value,
         effects: &mut ControlEffects,
-    ) -> std::result::Result<Arc<ClusterMap>, ChangeError> {
+    ) -> Result<Arc<ClusterMap>, ChangeError> {
         let own = self.own;
         let directory = self.directory();
         if !map.nodes.contains_key(&own) {
             return Err(MapError::UnknownNode(own).into());
         }
         if map.version < self.version() {
-            return Err(
-                MapError::Invalid("the cluster map has just changed; try again".into()).into()
-            );
+            let reason = "the cluster map has just changed; try again";
+            return Err(MapError::Invalid(reason.into()).into());
         }
         for (id, node) in &mut map.nodes {
             node.directory = (*id == own).then_some(directory);
@@ -525,9 +524,7 @@ impl Controller {
         self.round = seen.max(self.losses.into()).saturating_add(1);
         self.attempt_serial = self.queue.last_serial();
         let ballot = Ballot { round: self.round, node: self.own, nonce: self.nonce };
-        let acceptors = self.acceptors();
-        let quorum = acceptors.len() / 2 + 1;
-        Attempt::new(ballot, acceptors, quorum)
+        Attempt::new(ballot, self.acceptors())
     }
 
     fn on_reply(
@@ -538,7 +535,13 @@ impl Controller {
     ) -> Result<()> {
         let Some(attempt) = self.attempt.take() else { return Ok(()) };
 
-        match attempt.on_reply(from, reply, || self.own_value(effects)) {
+        let own_value = || {
+            let Self { queue, map, detector, attempt_serial, .. } = self;
+            queue
+                .next_version(map, *attempt_serial, detector.suspected(), &mut effects.results)
+                .map(Box::new)
+        };
+        match attempt.on_reply(from, reply, own_value) {
             Progress::Waiting(attempt) => self.attempt = Some(attempt),
             Progress::Proposed(attempt) => {
                 (self.attempt, self.due.paxos) = (Some(attempt), self.now_us);
@@ -563,18 +566,6 @@ impl Controller {
         }
 
         Ok(())
-    }
-
-    /// The value to propose when phase 1 has found none.
-    fn own_value(&mut self, effects: &mut ControlEffects) -> Option<Value> {
-        let suspected = self.detector.suspected();
-        let next = self.queue.next_version(
-            &self.map,
-            self.attempt_serial,
-            suspected,
-            &mut effects.results,
-        );
-        next.map(Box::new)
     }
 
     fn back_off(&mut self) {

@@ -48,14 +48,6 @@ struct Waiting {
     has_unseen_outcome: bool,
 }
 
-impl Waiting {
-    fn finish(&self, result: Result<&Arc<ClusterMap>, ChangeError>, results: &mut Results) {
-        let may_be_made = self.has_unseen_outcome || !self.proposed.is_empty();
-        let result = result.map_err(|error| if may_be_made { ChangeError::Unknown } else { error });
-        results.extend(self.token.map(|token| (token, result.cloned())));
-    }
-}
-
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     waiting: VecDeque<Waiting>,
@@ -142,8 +134,9 @@ impl Queue {
     }
 
     fn finish_first(&mut self, result: Result<&Arc<ClusterMap>, ChangeError>, out: &mut Results) {
-        if let Some(first) = self.waiting.pop_front() {
-            first.finish(result, out);
-        }
+        let Some(first) = self.waiting.pop_front() else { return };
+        let may_be_made = first.has_unseen_outcome || !first.proposed.is_empty();
+        let result = result.map_err(|error| if may_be_made { ChangeError::Unknown } else { error });
+        out.extend(first.token.map(|token| (token, result.cloned())));
     }
 }

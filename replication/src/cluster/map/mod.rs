@@ -268,7 +268,7 @@ impl ClusterMap {
             ..Database::default()
         };
         let plan = GroupPlan { initial_slots: SlotSet::all(), ..GroupPlan::new(replicas) };
-        let entry = |node: &NodeInfo| (node.id, NodeEntry::new(nodes.cluster, node));
+        let entry = |node: &NodeInfo| NodeEntry::unnamed(node).named(nodes.cluster, node.id);
 
         ClusterMap {
             cluster: nodes.cluster,
@@ -277,7 +277,7 @@ impl ClusterMap {
             recoveries_ms: Vec::new(),
             acceptors: BTreeMap::new(),
             moved: BTreeSet::new(),
-            nodes: nodes.all().map(entry).collect(),
+            nodes: nodes.all().map(|node| (node.id, entry(node))).collect(),
             databases: BTreeMap::from([(DEFAULT_DATABASE.to_owned(), database)]),
             groups: BTreeMap::from([(GroupId::FIRST, plan)]),
             users: Vec::new(),
@@ -345,24 +345,13 @@ impl ClusterMap {
     }
 
     /// Allocates a replica id on `node` that no group has ever used.
-    pub fn new_replica_id(&mut self, node: NodeId) -> ReplicaId {
+    pub(super) fn new_replica_id(&mut self, node: NodeId) -> ReplicaId {
         self.last_generation += 1;
         ReplicaId::new(node, self.last_generation)
-    }
-
-    /// Allocates a group id that has never been used.
-    pub fn new_group_id(&mut self) -> GroupId {
-        self.last_group += 1;
-        GroupId(self.last_group)
     }
 }
 
 impl NodeEntry {
-    /// Creates the entry of a node, with a name that derives from the cluster and the node's id.
-    pub fn new(cluster: ClusterId, node: &NodeInfo) -> NodeEntry {
-        Self::unnamed(node).named(cluster, node.id)
-    }
-
     pub(super) fn unnamed(node: &NodeInfo) -> NodeEntry {
         let NodeInfo { address, peer_address, is_witness, .. } = node.clone();
         NodeEntry { address, peer_address, is_witness, ..NodeEntry::default() }
@@ -388,11 +377,10 @@ impl NodeEntry {
     ///
     /// The [error](super::nodes::Error) says what is wrong with them.
     pub fn check_addresses(&self) -> Result<(), super::nodes::Error> {
-        let mut given = [&self.address, &self.peer_address].into_iter();
-        if self.address.is_empty() {
-            given.next();
+        if !self.address.is_empty() {
+            super::nodes::check_address(&self.address)?;
         }
-        given.try_for_each(|address| super::nodes::check_address(address))
+        super::nodes::check_address(&self.peer_address)
     }
 
     /// Returns the entry in the form of a list of nodes.
@@ -428,15 +416,6 @@ impl GroupPlan {
     /// Whether `replica` has a placement or is leaving. Any other replica is fenced.
     pub fn lists(&self, replica: ReplicaId) -> bool {
         self.wants(replica) || self.leaving.contains_key(&replica)
-    }
-
-    /// Removes the placement of `replica`, if it has one, and marks the replica as leaving.
-    pub fn retire(&mut self, replica: ReplicaId) {
-        if self.wants(replica) {
-            self.replicas.retain(|placement| placement.replica != replica);
-            self.leaving.insert(replica, Leaving::Removed);
-            self.preferred_leader.take_if(|node| *node == NodeId::hosting(replica));
-        }
     }
 }
 

@@ -196,11 +196,8 @@ impl<'a> Placer<'a> {
         }
         // A node gets a new replica only after its earlier one has left.
         let new = self.best_addition(&others, plan.preferred_leader)?;
-        (self.may_receive(new) && !map.hosts(group, new)).then_some(Step::ChangeReplicas {
-            group,
-            add: Some(new),
-            remove: old,
-        })
+        let step = Step::ChangeReplicas { group, add: Some(new), remove: old };
+        (self.may_receive(new) && !map.hosts(group, new)).then_some(step)
     }
 
     /// Removes a draining node from the group of an ordinary cluster, without a replacement.

@@ -48,11 +48,8 @@ pub(super) fn balance(scope: &Scope<'_>) -> Option<Step> {
         let is_last = weights.of_group(from) <= deficit + least;
         let amount = if is_last { deficit + least } else { deficit.max(least) };
         let slots = weights.choose(from, amount, u64::MAX)?;
-        return (is_lightest || deficit > tolerance / 2).then_some(Step::MoveSlots {
-            slots,
-            from,
-            to,
-        });
+        let step = Step::MoveSlots { slots, from, to };
+        return (is_lightest || deficit > tolerance / 2).then_some(step);
     }
 
     // While some groups are busy, a move between two others may have to be undone later, unless one
