@@ -113,7 +113,9 @@ mod tests {
         disk.power_cut();
 
         let wal = open();
-        let records = wal.reader(Lsn(10)).next_records().unwrap().unwrap();
-        assert_eq!(records.iter().next().unwrap().unwrap().1.payload, [9; 40_000]);
+        let mut reader = wal.reader(wal.first());
+        let groups: Vec<_> = std::iter::from_fn(|| reader.next_records().unwrap()).collect();
+        let (lsn, record) = groups.last().unwrap().iter().last().unwrap().unwrap();
+        assert_eq!((lsn, record.payload), (Lsn(10), &[9; 40_000][..]));
     }
 }
