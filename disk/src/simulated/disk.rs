@@ -10,7 +10,7 @@ use super::fault::Operation;
 use super::file::{SimulatedFile, SimulatedLock};
 use super::names::FileId;
 use super::queue::SimulatedQueue;
-use super::state::{DiskState, lock_state};
+use super::state::{Call, DiskState, lock_state};
 use crate::{Disk, File, Lock, OpenMode, Profile, SyncMethod, Volume, WriteQueue, io_error};
 use crate::{Error, Result, canary};
 
@@ -21,6 +21,10 @@ const EVENT_TIME: Duration = Duration::from_micros(40);
 pub(super) const DEPTH_MAX: usize = 8;
 
 impl SimulatedDisk {
+    fn call<'a>(&self, operation: Operation, path: &'a Path) -> Call<'a> {
+        Call { generation: self.generation, operation, path, offset: 0 }
+    }
+
     /// Numbers and performs an operation. If a fault is injected, the operation fails, and it takes
     /// effect only if the fault is a crash that happens after the operation was issued.
     fn operate<T>(
@@ -29,15 +33,16 @@ impl SimulatedDisk {
         path: &Path,
         perform: impl FnOnce(&mut DiskState) -> io::Result<T>,
     ) -> Result<T> {
+        let call = self.call(operation, path);
         let mut state = lock_state(&self.state);
-        let Some(fault) = state.begin(self.generation, operation, path, 0, &[])? else {
-            return perform(&mut state).map_err(|error| io_error(operation.name(), path, 0, error));
+        let Some(fault) = state.begin(call, &[])? else {
+            return perform(&mut state).map_err(|error| call.error(error));
         };
         if state.is_issued(fault) {
             // The result does not matter, because the caller only sees the crash.
             let _ = perform(&mut state);
         }
-        Err(state.fail(fault, operation, path, 0))
+        Err(state.fail(fault, call))
     }
 }
 
@@ -75,19 +80,17 @@ fn lock_file(state: &mut DiskState, path: &Path) -> io::Result<Option<(FileId, u
 
 impl Disk for SimulatedDisk {
     fn create_dir_all(&self, dir: &Path) -> Result<()> {
-        let operation = Operation::CreateDirectory;
+        let call = self.call(Operation::CreateDirectory, dir);
         let mut state = lock_state(&self.state);
-        let fault = state.begin(self.generation, operation, dir, 0, &[])?;
-        if let Some(fault) = fault {
+        if let Some(fault) = state.begin(call, &[])? {
             if state.is_issued(fault) {
                 // The directories were created, but the crash came before they were synced.
                 let _ = state.names.create_directories(dir, false);
             }
-            return Err(state.fail(fault, operation, dir, 0));
+            return Err(state.fail(fault, call));
         }
         let durably = !state.lying;
-        let created = state.names.create_directories(dir, durably);
-        created.map_err(|error| io_error(operation.name(), dir, 0, error))
+        state.names.create_directories(dir, durably).map_err(|error| call.error(error))
     }
 
     fn list(&self, dir: &Path) -> Result<Vec<String>> {
@@ -134,13 +137,12 @@ impl Disk for SimulatedDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> Result<()> {
-        let operation = Operation::SyncDirectory;
+        let call = self.call(Operation::SyncDirectory, dir);
         let mut state = lock_state(&self.state);
-        if let Some(fault) = state.begin(self.generation, operation, dir, 0, &[])? {
-            return Err(state.fail(fault, operation, dir, 0));
+        if let Some(fault) = state.begin(call, &[])? {
+            return Err(state.fail(fault, call));
         }
-        let directory = state.names.directory(dir);
-        let directory = directory.map_err(|error| io_error(operation.name(), dir, 0, error))?;
+        let directory = state.names.directory(dir).map_err(|error| call.error(error))?;
         if !state.lying {
             state.names.sync(directory);
             state.collect_all();

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 
 use super::fault::{self, Operation};
 use super::names::FileId;
-use super::state::{DiskState, Shared, bounded, lock_state, to_u64};
-use crate::{Error, Result};
-use crate::{File, Lock, OpenMode, io_error};
+use super::state::{Call, DiskState, Shared, bounded, lock_state, to_u64};
+use crate::{File, Lock, OpenMode, Result, io_error};
 
 /// An open file. It counts as a user, which keeps an unlinked file alive, and stops working after a
 /// crash.
+#[derive(Debug)]
 pub(super) struct SimulatedFile {
     /// The state of the disk.
     pub(super) state: Shared,
@@ -24,93 +24,78 @@ pub(super) struct SimulatedFile {
 }
 
 impl SimulatedFile {
-    /// Rejects a durable write that a real disk would reject.
-    pub(super) fn check_log(&self, state: &DiskState, offset: u64, len: usize) -> Result<()> {
-        if !self.is_log() {
-            return Err(Error::InvalidOption {
-                reason: format!("{} was not opened for durable writes", self.path.display()),
-            });
-        }
-        self.check_aligned(state, Operation::DurableWrite, offset, len)
+    pub(super) fn call(&self, operation: Operation, offset: u64) -> Call<'_> {
+        Call { generation: Some(self.generation), operation, path: &self.path, offset }
     }
 
-    fn is_log(&self) -> bool {
+    pub(super) fn is_log(&self) -> bool {
         matches!(self.mode, OpenMode::Log | OpenMode::CreateLog)
     }
 
-    fn check_aligned(
+    /// Rejects a write of `len` bytes that a real disk would reject. Returns its offset.
+    pub(super) fn check_write(
         &self,
         state: &DiskState,
-        operation: Operation,
         offset: u64,
         len: usize,
-    ) -> Result<()> {
-        let alignment = state.alignment;
-        if offset.is_multiple_of(to_u64(alignment)) && len.is_multiple_of(alignment) {
-            return Ok(());
-        }
-        let reason = format!("{len} bytes at {offset} are not aligned to {alignment} bytes");
-        let source = io::Error::new(io::ErrorKind::InvalidInput, reason);
-        Err(self.error(operation, offset, source))
-    }
-
-    fn check_writable(&self, operation: Operation, offset: u64) -> Result<()> {
+    ) -> io::Result<usize> {
         if matches!(self.mode, OpenMode::Read | OpenMode::Immutable) {
-            let source = io::ErrorKind::PermissionDenied.into();
-            return Err(self.error(operation, offset, source));
+            return Err(io::ErrorKind::PermissionDenied.into());
         }
-        Ok(())
-    }
 
-    fn error(&self, operation: Operation, offset: u64, source: io::Error) -> Error {
-        io_error(operation.name(), &self.path, offset, source)
+        let alignment = if self.is_log() { state.alignment } else { 1 };
+        if !offset.is_multiple_of(to_u64(alignment)) || !len.is_multiple_of(alignment) {
+            let reason = format!("{len} bytes at {offset} are not aligned to {alignment} bytes");
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
+        }
+        bounded(offset, len)
     }
 }
 
 impl File for SimulatedFile {
     fn read_at(&self, into: &mut [u8], offset: u64) -> Result<usize> {
-        let operation = Operation::Read;
+        let call = self.call(Operation::Read, offset);
         let mut state = lock_state(&self.state);
-        let fault = state.begin(Some(self.generation), operation, &self.path, offset, &[])?;
-        if let Some(fault) = fault {
-            return Err(state.fail(fault, operation, &self.path, offset));
+        if let Some(fault) = state.begin(call, &[])? {
+            return Err(state.fail(fault, call));
         }
+
         // An offset that is too large for any file is simply past the end of this one.
         let Ok(start) = usize::try_from(offset) else { return Ok(0) };
         let readable = state.check_readable(self.file, start..start.saturating_add(into.len()));
         let read = readable.and_then(|()| state.content(self.file).cache().read(into, start));
-        if let Ok(count) = read {
-            state.counters.bytes_read += to_u64(count);
-        }
-        read.map_err(|bad| self.error(operation, to_u64(bad), fault::unreadable()))
+        state.counters.bytes_read += to_u64(read.unwrap_or(0));
+        read.map_err(|bad| self.call(Operation::Read, to_u64(bad)).error(fault::unreadable()))
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<()> {
-        let operation = Operation::Write;
-        self.check_writable(operation, offset)?;
+        let call = self.call(Operation::Write, offset);
         let mut state = lock_state(&self.state);
-        if self.is_log() {
-            self.check_aligned(&state, operation, offset, bytes.len())?;
-        }
-        let start = bounded(offset, bytes.len());
-        let start = start.map_err(|error| self.error(operation, offset, error))?;
-        let fault = state.begin(Some(self.generation), operation, &self.path, offset, bytes)?;
-        let written = state.write(self.file, start, bytes, fault);
-        match fault {
-            Some(fault) => Err(state.fail(fault, operation, &self.path, offset)),
-            None => written.map_err(|error| self.error(operation, offset, error)),
-        }
+        let start =
+            self.check_write(&state, offset, bytes.len()).map_err(|error| call.error(error))?;
+        let Some(fault) = state.begin(call, bytes)? else {
+            return state.write(self.file, start, bytes).map_err(|error| call.error(error));
+        };
+
+        let count = state.stored_prefix(fault, bytes.len());
+        state.content(self.file).write(start, &bytes[..count]);
+        Err(state.fail(fault, call))
     }
 
     fn sync(&self) -> Result<()> {
-        let operation = Operation::Sync;
-        let mut state = lock_state(&self.state);
-        let fault = state.begin(Some(self.generation), operation, &self.path, 0, &[])?;
-        let synced = state.sync(self.file, fault);
+        let call = self.call(Operation::Sync, 0);
+        let state = &mut *lock_state(&self.state);
+        let fault = state.begin(call, &[])?;
+
+        let content = state.files.get_mut(&self.file).expect("an open file has content");
         match fault {
-            Some(fault) => Err(state.fail(fault, operation, &self.path, 0)),
-            None => synced.map_err(|error| self.error(operation, 0, error)),
+            None if !state.lying => content.sync(),
+            Some(fault) if !fault.is_crash() => {
+                content.sync_failed(&state.survival, &mut state.random)
+            }
+            _ => {}
         }
+        fault.map_or(Ok(()), |fault| Err(state.fail(fault, call)))
     }
 
     fn len(&self) -> Result<u64> {
@@ -122,20 +107,19 @@ impl File for SimulatedFile {
     }
 
     fn allocate(&self, len: u64) -> Result<()> {
-        let operation = Operation::Allocate;
-        self.check_writable(operation, 0)?;
+        let call = self.call(Operation::Allocate, 0);
         let mut state = lock_state(&self.state);
-        let end = bounded(len, 0).map_err(|error| self.error(operation, 0, error))?;
-        let fault = state.begin(Some(self.generation), operation, &self.path, len, &[])?;
-        let Some(fault) = fault else {
-            let allocated = state.allocate(self.file, end);
-            return allocated.map_err(|error| self.error(operation, 0, error));
+        let end = self.check_write(&state, 0, 0).and_then(|_| bounded(len, 0));
+        let end = end.map_err(|error| call.error(error))?;
+        let Some(fault) = state.begin(Call { offset: len, ..call }, &[])? else {
+            return state.allocate(self.file, end).map_err(|error| call.error(error));
         };
+
         if state.is_issued(fault) {
             // The result does not matter, because the caller only sees the crash.
             let _ = state.allocate(self.file, end);
         }
-        Err(state.fail(fault, operation, &self.path, 0))
+        Err(state.fail(fault, call))
     }
 }
 
@@ -148,16 +132,8 @@ impl Drop for SimulatedFile {
     }
 }
 
-impl std::fmt::Debug for SimulatedFile {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("SimulatedFile")
-            .field("path", &self.path)
-            .field("mode", &self.mode)
-            .finish_non_exhaustive()
-    }
-}
-
 /// The guard of a file that is in the set of held locks.
+#[derive(Debug)]
 pub(super) struct SimulatedLock {
     /// The state of the disk.
     pub(super) state: Shared,
@@ -175,11 +151,5 @@ impl Drop for SimulatedLock {
             state.locks.remove(&self.file);
             state.release(self.file);
         }
-    }
-}
-
-impl std::fmt::Debug for SimulatedLock {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("SimulatedLock").field("file", &self.file).finish_non_exhaustive()
     }
 }

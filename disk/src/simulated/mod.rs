@@ -83,7 +83,6 @@
 //! ```
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -107,11 +106,12 @@ pub use queue::InFlight;
 pub use random::{PER_MILLE, Random};
 
 use super::ALIGNMENT_MAX;
-use image::SECTOR;
+use image::{Image, SECTOR};
 use names::FileId;
 use state::{DiskState, Shared, lock_state, to_u64};
 
 /// An in-memory disk for crash testing. The [module documentation](self) describes its model.
+#[derive(Debug)]
 pub struct SimulatedDisk {
     /// The state shared by all handles.
     state: Shared,
@@ -332,7 +332,7 @@ impl SimulatedDisk {
 
     /// Completes the write with this ID. Returns false if there is no such write.
     pub fn complete_id(&self, id: u64) -> bool {
-        lock_state(&self.state).complete_first(|flight| flight.id == id).is_some()
+        lock_state(&self.state).complete_id(id).is_some()
     }
 }
 
@@ -344,15 +344,7 @@ impl SimulatedDisk {
     ///
     /// Panics if the file does not exist.
     pub fn make_unreadable(&self, path: &Path, offset: u64) {
-        let offset = usize::try_from(offset).expect("an offset in a simulated file");
-        let mut state = lock_state(&self.state);
-        state.record_event("unreadable", to_u64(offset));
-        let file = visible_file(&state, path);
-        state
-            .content(file)
-            .images_mut()
-            .into_iter()
-            .for_each(|image| image.make_unreadable(offset));
+        self.damage("unreadable", path, offset, Image::make_unreadable);
     }
 
     /// Makes the next `count` reads of the sector at this offset fail with `EIO`.
@@ -374,11 +366,7 @@ impl SimulatedDisk {
     ///
     /// Panics if the file does not exist.
     pub fn flip_bit(&self, path: &Path, bit: u64) {
-        let bit = usize::try_from(bit).expect("a bit of a simulated file");
-        let mut state = lock_state(&self.state);
-        state.record_event("flip", to_u64(bit));
-        let file = visible_file(&state, path);
-        state.content(file).images_mut().into_iter().for_each(|image| image.flip(bit));
+        self.damage("flip", path, bit, Image::flip);
     }
 
     /// Overwrites bytes without extending the file.
@@ -387,12 +375,16 @@ impl SimulatedDisk {
     ///
     /// Panics if the file does not exist.
     pub fn corrupt(&self, path: &Path, offset: u64, bytes: &[u8]) {
-        let offset = usize::try_from(offset).expect("an offset in a simulated file");
+        self.damage("corrupt", path, offset, |image, offset| image.write_within(offset, bytes));
+    }
+
+    /// Calls `act` with the position `at`, for both the cache and the durable image of a file.
+    fn damage(&self, event: &str, path: &Path, at: u64, act: impl Fn(&mut Image, usize)) {
         let mut state = lock_state(&self.state);
-        state.record_event("corrupt", to_u64(offset));
+        state.record_event(event, at);
         let file = visible_file(&state, path);
-        let images = state.content(file).images_mut();
-        images.into_iter().for_each(|image| image.write_within(offset, bytes));
+        let at = usize::try_from(at).expect("a position in a simulated file");
+        state.content(file).images_mut().into_iter().for_each(|image| act(image, at));
     }
 
     /// Removes a file durably, as file system corruption or an operator's mistake would.
@@ -456,18 +448,6 @@ impl SimulatedDisk {
             }
         });
         reports.collect()
-    }
-}
-
-impl fmt::Debug for SimulatedDisk {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let state = lock_state(&self.state);
-        out.debug_struct("SimulatedDisk")
-            .field("generation", &state.generation)
-            .field("down", &state.down)
-            .field("files", &state.files.len())
-            .field("counters", &state.counters)
-            .finish_non_exhaustive()
     }
 }
 

@@ -8,7 +8,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::image::SECTOR;
+use super::image::{SECTOR, sectors_of};
 
 /// The unit of sharing. It is only one sector, because most log blocks hold a few records followed
 /// by zeros.
@@ -116,12 +116,9 @@ impl Pages {
 /// Iterates over the pages that `range` overlaps, yielding each index and the range within the
 /// page.
 fn pages_of(range: Range<usize>) -> impl Iterator<Item = (usize, Range<usize>)> {
-    let first = range.start / PAGE;
-    let end = range.end.div_ceil(PAGE);
-    let pages = if range.is_empty() { 0..0 } else { first..end };
-    pages.map(move |index| {
-        let start = index * PAGE;
-        (index, range.start.max(start) - start..range.end.min(start + PAGE) - start)
+    sectors_of(range).map(|piece| {
+        let within = piece.start % PAGE;
+        (piece.start / PAGE, within..within + piece.len())
     })
 }
 

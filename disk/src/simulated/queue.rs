@@ -9,7 +9,7 @@ use super::disk::DEPTH_MAX;
 use super::fault::{self, Fault, Operation};
 use super::file::SimulatedFile;
 use super::names::FileId;
-use super::state::{DiskState, Shared, bounded, lock_state, to_u64};
+use super::state::{Call, DiskState, Shared, lock_state, to_u64};
 use crate::{Buffer, Completion, DurableWrite, Submitted, WriteQueue, io_error};
 use crate::{Error, Result};
 
@@ -55,14 +55,16 @@ impl Clone for Queue {
 }
 
 impl DiskState {
-    fn queue(&mut self, number: u64) -> &mut Queue {
-        self.queues.get_mut(&number).expect("queues are never removed")
+    /// Returns each write in flight, with the number of its queue and its position there.
+    fn flights(&self) -> impl Iterator<Item = (usize, usize, &PendingWrite)> {
+        self.queues.iter().enumerate().flat_map(|(number, queue)| {
+            queue.flights.iter().enumerate().map(move |(at, flight)| (number, at, flight))
+        })
     }
 
     /// Returns the writes in flight, queue by queue and in submission order.
     pub(super) fn in_flight(&self) -> Vec<InFlight> {
-        let flights = self.queues.values().flat_map(|queue| &queue.flights);
-        let seen = flights.map(|flight| InFlight {
+        let seen = self.flights().map(|(.., flight)| InFlight {
             id: flight.id,
             path: flight.path.clone(),
             offset: to_u64(flight.offset),
@@ -73,24 +75,19 @@ impl DiskState {
 
     /// Returns the IDs of the writes in flight.
     pub(super) fn in_flight_ids(&self) -> Vec<u64> {
-        self.queues.values().flat_map(|queue| &queue.flights).map(|flight| flight.id).collect()
+        self.flights().map(|(.., flight)| flight.id).collect()
     }
 
-    /// Completes the first write for which `chosen` returns true.
-    pub(super) fn complete_first(&mut self, chosen: impl Fn(&PendingWrite) -> bool) -> Option<u64> {
-        let found = self.queues.iter().find_map(|(queue, inside)| {
-            inside.flights.iter().position(&chosen).map(|position| (*queue, position))
-        });
-        found.map(|(queue, position)| self.complete_at(queue, position))
+    /// Completes the first write with this ID.
+    pub(super) fn complete_id(&mut self, id: u64) -> Option<u64> {
+        let (queue, position, _) = self.flights().find(|(.., flight)| flight.id == id)?;
+        Some(self.complete_at(queue, position))
     }
 
     /// Completes a random write, from queue `only` if given and otherwise from any queue.
-    pub(super) fn complete_random(&mut self, only: Option<u64>) -> Option<u64> {
-        let queues = self.queues.iter();
-        let chosen = queues.filter(|(queue, _)| only.is_none_or(|only| only == **queue));
-        let entries: Vec<(u64, usize)> = chosen
-            .flat_map(|(queue, inside)| (0..inside.flights.len()).map(|index| (*queue, index)))
-            .collect();
+    pub(super) fn complete_random(&mut self, only: Option<usize>) -> Option<u64> {
+        let chosen = self.flights().filter(|(queue, ..)| only.is_none_or(|only| only == *queue));
+        let entries: Vec<_> = chosen.map(|(queue, position, _)| (queue, position)).collect();
         if entries.is_empty() {
             return None;
         }
@@ -98,11 +95,11 @@ impl DiskState {
         Some(self.complete_at(queue, position))
     }
 
-    fn complete_at(&mut self, queue: u64, position: usize) -> u64 {
-        let flight = self.queue(queue).flights.remove(position);
+    fn complete_at(&mut self, queue: usize, position: usize) -> u64 {
+        let flight = self.queues[queue].flights.remove(position);
         self.record_event("complete", flight.id);
         let result = self.perform_and_release(&flight);
-        self.queue(queue).ended.push(Completion { id: flight.id, result });
+        self.queues[queue].ended.push(Completion { id: flight.id, result });
         flight.id
     }
 
@@ -115,9 +112,8 @@ impl DiskState {
     /// Fails all writes in flight because of a crash. After a power cut, each becomes an unsynced
     /// write. After a kill, each is dropped, or becomes an unsynced write now or later.
     pub(super) fn fail_pending_writes(&mut self, crash: Fault) {
-        let queues: Vec<u64> = self.queues.keys().copied().collect();
-        for queue in queues {
-            for flight in std::mem::take(&mut self.queue(queue).flights) {
+        for queue in 0..self.queues.len() {
+            for flight in std::mem::take(&mut self.queues[queue].flights) {
                 if self.is_issued(crash) {
                     if crash == Fault::Kill && self.orphan_timing.chance(500) {
                         self.orphaned_writes.push(flight.clone())
@@ -126,7 +122,7 @@ impl DiskState {
                     }
                 }
                 let result = Err(flight_error(&flight, fault::down()));
-                self.queue(queue).ended.push(Completion { id: flight.id, result });
+                self.queues[queue].ended.push(Completion { id: flight.id, result });
             }
         }
     }
@@ -150,51 +146,50 @@ fn flight_error(flight: &PendingWrite, error: io::Error) -> Error {
 }
 
 /// The write queue of one log on a simulated disk.
+#[derive(Debug)]
 pub(super) struct SimulatedQueue {
     /// The state of the disk.
     state: Shared,
     /// The simulated process that created the queue.
     generation: u64,
-    /// The key of this queue in [`DiskState::queues`].
-    number: u64,
+    /// The index of this queue in [`DiskState::queues`].
+    number: usize,
 }
 
 impl SimulatedQueue {
     /// Creates a queue for the current process.
     pub(super) fn new(shared: &Shared) -> Self {
         let mut state = lock_state(shared);
-        let number = to_u64(state.queues.len());
-        state.queues.insert(number, Queue::default());
+        let number = state.queues.len();
+        state.queues.push(Queue::default());
         SimulatedQueue { state: Arc::clone(shared), generation: state.generation, number }
     }
 
     fn start(&self, state: &mut DiskState, write: &DurableWrite) -> Result<Submitted> {
         let file: &dyn std::any::Any = &*write.file;
-        let file = file
-            .downcast_ref::<SimulatedFile>()
-            .filter(|file| Arc::ptr_eq(&file.state, &self.state))
-            .ok_or_else(|| Error::InvalidOption {
-                reason: format!(
-                    "cannot write to {:?}: the file belongs to another disk",
-                    write.file
-                ),
-            })?;
-        file.check_log(state, write.offset, write.bytes.len())?;
+        let file = file.downcast_ref::<SimulatedFile>();
+        let Some(file) = file.filter(|file| Arc::ptr_eq(&file.state, &self.state)) else {
+            let reason =
+                format!("cannot write to {:?}: the file belongs to another disk", write.file);
+            return Err(Error::InvalidOption { reason });
+        };
+        if !file.is_log() {
+            let reason = format!("{} was not opened for durable writes", file.path.display());
+            return Err(Error::InvalidOption { reason });
+        }
 
-        let operation = Operation::DurableWrite;
-        let path = &file.path;
-        state
-            .check_alive(Some(file.generation))
-            .map_err(|error| io_error(operation.name(), path, write.offset, error))?;
-        let offset = bounded(write.offset, write.bytes.len())
-            .map_err(|error| io_error(operation.name(), path, write.offset, error))?;
-
+        // Both the file and the queue must belong to the current process.
+        let call = file.call(Operation::DurableWrite, write.offset);
+        let offset = file.check_write(state, write.offset, write.bytes.len());
+        let offset = offset.map_err(|error| call.error(error))?;
+        state.check_alive(call.generation).map_err(|error| call.error(error))?;
         let fault =
-            state.begin(Some(self.generation), operation, path, write.offset, &write.bytes)?;
+            state.begin(Call { generation: Some(self.generation), ..call }, &write.bytes)?;
+
         let flight = PendingWrite {
             id: write.id,
             file: file.file,
-            path: path.clone(),
+            path: file.path.clone(),
             offset,
             bytes: Arc::clone(&write.bytes),
             fault,
@@ -206,11 +201,11 @@ impl SimulatedQueue {
             if state.is_issued(crash) {
                 state.content(flight.file).write(offset, &write.bytes);
             }
-            return Err(state.fail(crash, operation, path, write.offset));
+            return Err(state.fail(crash, call));
         }
 
         if state.stepped {
-            state.queue(self.number).flights.push(flight);
+            state.queues[self.number].flights.push(flight);
             return Ok(Submitted::Queued);
         }
         Ok(Submitted::Done(state.perform_and_release(&flight)))
@@ -225,24 +220,18 @@ impl WriteQueue for SimulatedQueue {
 
     fn complete(&self) -> Vec<Completion> {
         let mut state = lock_state(&self.state);
-        if state.queue(self.number).ended.is_empty() {
+        if state.queues[self.number].ended.is_empty() {
             state.complete_random(Some(self.number));
         }
-        std::mem::take(&mut state.queue(self.number).ended)
+        std::mem::take(&mut state.queues[self.number].ended)
     }
 
     fn poll(&self) -> Vec<Completion> {
         let mut state = lock_state(&self.state);
-        std::mem::take(&mut state.queue(self.number).ended)
+        std::mem::take(&mut state.queues[self.number].ended)
     }
 
     fn concurrency(&self) -> Option<usize> {
         Some(DEPTH_MAX)
-    }
-}
-
-impl std::fmt::Debug for SimulatedQueue {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("SimulatedQueue").field("number", &self.number).finish_non_exhaustive()
     }
 }

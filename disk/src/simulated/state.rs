@@ -38,6 +38,22 @@ pub(super) fn lock_state(shared: &Shared) -> MutexGuard<'_, DiskState> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// One call of an operation.
+#[derive(Clone, Copy)]
+pub(super) struct Call<'a> {
+    /// The process that the handle belongs to, or `None` if the handle survives crashes.
+    pub(super) generation: Option<u64>,
+    pub(super) operation: Operation,
+    pub(super) path: &'a Path,
+    pub(super) offset: u64,
+}
+
+impl Call<'_> {
+    pub(super) fn error(self, source: io::Error) -> Error {
+        io_error(self.operation.name(), self.path, self.offset, source)
+    }
+}
+
 /// The files, fault settings and counters of a simulated disk.
 #[derive(Clone)]
 pub(super) struct DiskState {
@@ -68,8 +84,8 @@ pub(super) struct DiskState {
     pub(super) failure_burst: (u64, u64),
     /// The files that are locked.
     pub(super) locks: BTreeSet<FileId>,
-    /// The write queues by number.
-    pub(super) queues: BTreeMap<u64, Queue>,
+    /// The write queues, in the order of their creation.
+    pub(super) queues: Vec<Queue>,
     /// Whether durable writes stay in flight until they are completed explicitly.
     pub(super) stepped: bool,
     /// Whether files are prevented from growing at all.
@@ -112,7 +128,7 @@ impl DiskState {
             plan: BTreeMap::new(),
             failure_burst: (0, 0),
             locks: BTreeSet::new(),
-            queues: BTreeMap::new(),
+            queues: Vec::new(),
             stepped: false,
             full: false,
             capacity: None,
@@ -128,16 +144,9 @@ impl DiskState {
     }
 
     /// Numbers an operation and returns the fault to inject into it, if any.
-    pub(super) fn begin(
-        &mut self,
-        generation: Option<u64>,
-        operation: Operation,
-        path: &Path,
-        offset: u64,
-        bytes: &[u8],
-    ) -> Result<Option<Fault>> {
-        self.check_alive(generation)
-            .map_err(|error| io_error(operation.name(), path, offset, error))?;
+    pub(super) fn begin(&mut self, call: Call<'_>, bytes: &[u8]) -> Result<Option<Fault>> {
+        let Call { generation, operation, path, offset } = call;
+        self.check_alive(generation).map_err(|error| call.error(error))?;
         self.apply_orphaned_writes(false);
         operation.count(&mut self.counters);
         self.names.operation = self.counters.operations;
@@ -182,18 +191,12 @@ impl DiskState {
     }
 
     /// Returns the error for an injected fault, and takes the disk down if the fault is a crash.
-    pub(super) fn fail(
-        &mut self,
-        fault: Fault,
-        operation: Operation,
-        path: &Path,
-        offset: u64,
-    ) -> Error {
+    pub(super) fn fail(&mut self, fault: Fault, call: Call<'_>) -> Error {
         if fault.is_crash() {
             self.fail_pending_writes(fault);
             self.down = Some(fault);
         }
-        io_error(operation.name(), path, offset, fault.error())
+        call.error(fault.error())
     }
 
     /// Ends the current process, applies the effects of the crash and starts the next process.
@@ -282,47 +285,20 @@ impl DiskState {
         self.content(file).cache().unreadable_in(range).map_or(Ok(()), Err)
     }
 
-    /// Performs a buffered write, or the part of it that the fault and the free space allow.
-    pub(super) fn write(
-        &mut self,
-        file: FileId,
-        offset: usize,
-        bytes: &[u8],
-        fault: Option<Fault>,
-    ) -> io::Result<()> {
-        let Some(fault) = fault else {
-            let end = self.growth_limit(file, offset + bytes.len());
-            let count = end.saturating_sub(offset);
-            self.content(file).write(offset, &bytes[..count]);
-            return if count < bytes.len() { Err(fault::no_space()) } else { Ok(()) };
-        };
-        let count = match fault {
-            Fault::PowerCut => bytes.len(),
-            Fault::Kill if self.random.chance(500) => bytes.len(),
-            Fault::ShortWrite => self.random.index(bytes.len().max(1)),
-            Fault::Kill | Fault::Eio | Fault::Enospc => self.random.index(bytes.len() + 1),
-        };
+    /// Performs a buffered write, or the part of it that the free space allows.
+    pub(super) fn write(&mut self, file: FileId, offset: usize, bytes: &[u8]) -> io::Result<()> {
+        let count = self.growth_limit(file, offset + bytes.len()).saturating_sub(offset);
         self.content(file).write(offset, &bytes[..count]);
-        Err(fault.error())
+        if count < bytes.len() { Err(fault::no_space()) } else { Ok(()) }
     }
 
-    /// Syncs a file.
-    pub(super) fn sync(&mut self, file: FileId, fault: Option<Fault>) -> io::Result<()> {
-        let lying = self.lying;
-        let survival = self.survival;
+    /// Decides how many of the `len` bytes of a buffered write are stored despite this fault.
+    pub(super) fn stored_prefix(&mut self, fault: Fault, len: usize) -> usize {
         match fault {
-            None if lying => Ok(()),
-            None => {
-                self.content(file).sync();
-                Ok(())
-            }
-            Some(fault) => {
-                if !fault.is_crash() {
-                    let content = self.files.get_mut(&file).expect("an open file has content");
-                    content.sync_failed(&survival, &mut self.random);
-                }
-                Err(fault.error())
-            }
+            Fault::PowerCut => len,
+            Fault::Kill if self.random.chance(500) => len,
+            Fault::ShortWrite => self.random.index(len.max(1)),
+            Fault::Kill | Fault::Eio | Fault::Enospc => self.random.index(len + 1),
         }
     }
 
@@ -337,8 +313,7 @@ impl DiskState {
 
     /// Completes a durable write.
     pub(super) fn perform(&mut self, flight: &PendingWrite) -> io::Result<()> {
-        let file = flight.file;
-        let offset = flight.offset;
+        let PendingWrite { file, offset, .. } = *flight;
         let bytes = flight.bytes.as_slice();
         let whole_sectors = bytes.len() / SECTOR;
 
@@ -349,8 +324,7 @@ impl DiskState {
             }
             Some(Fault::Eio) => {
                 let content = self.files.get_mut(&file).expect("a write in flight has a file");
-                let survival = self.survival;
-                content.write_durably_failed(offset, bytes, &survival, &mut self.random);
+                content.write_durably_failed(offset, bytes, &self.survival, &mut self.random);
                 return Err(Fault::Eio.error());
             }
             Some(fault) => (self.random.index(whole_sectors.max(1)) * SECTOR, fault.error()),
@@ -417,14 +391,21 @@ impl DiskState {
     }
 }
 
+impl std::fmt::Debug for DiskState {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("DiskState")
+            .field("generation", &self.generation)
+            .field("down", &self.down)
+            .field("files", &self.files.len())
+            .field("counters", &self.counters)
+            .finish_non_exhaustive()
+    }
+}
+
 /// Converts `offset`, after checking that the access ends within [`FILE_LEN_MAX`].
 pub(super) fn bounded(offset: u64, len: usize) -> io::Result<usize> {
-    let offset = usize::try_from(offset).ok();
-    let end = offset.and_then(|offset| offset.checked_add(len));
-    match (offset, end) {
-        (Some(offset), Some(end)) if end <= FILE_LEN_MAX => Ok(offset),
-        _ => Err(io::ErrorKind::FileTooLarge.into()),
-    }
+    let fits = |offset: &usize| offset.saturating_add(len) <= FILE_LEN_MAX;
+    usize::try_from(offset).ok().filter(fits).ok_or_else(|| io::ErrorKind::FileTooLarge.into())
 }
 
 pub(super) fn to_u64(len: usize) -> u64 {
