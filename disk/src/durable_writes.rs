@@ -12,7 +12,7 @@
 //! every completion is assumed to belong to it.
 
 use super::parallel_map;
-use super::{DurableWrite, Submitted, WriteQueue};
+use super::{Completion, DurableWrite, Submitted, WriteQueue};
 use crate::Result;
 
 /// Performs one durable write and returns its result.
@@ -38,33 +38,24 @@ pub fn write_all(
     depth: usize,
 ) -> Result<()> {
     (0..).zip(&mut writes).for_each(|(id, write)| write.id = id);
-    let mut first_failed: Option<(u64, Result<()>)> = None;
-    let mut ended = |id, result: Result<()>| {
-        if result.is_err() && first_failed.as_ref().is_none_or(|(first, _)| id < *first) {
-            first_failed = Some((id, result));
-        }
-    };
-
+    let count = writes.len();
     let submitted = match queue.concurrency() {
         None => parallel_map(&writes, depth, |write| queue.submit(write.clone())),
         Some(_) => queue.submit_all(writes),
     };
-    let mut queued = 0;
+
+    let mut ended = Vec::new();
     for (id, submitted) in (0..).zip(submitted) {
-        match submitted {
-            Submitted::Done(result) => ended(id, result),
-            Submitted::Queued => queued += 1,
+        if let Submitted::Done(result) = submitted {
+            ended.push(Completion { id, result });
         }
     }
-
-    while queued > 0 {
-        for completion in queue.complete() {
-            queued -= 1;
-            ended(completion.id, completion.result);
-        }
+    while ended.len() < count {
+        ended.extend(queue.complete());
     }
 
-    first_failed.map_or(Ok(()), |(_, result)| result)
+    ended.sort_unstable_by_key(|completion| completion.id);
+    ended.into_iter().try_for_each(|completion| completion.result)
 }
 
 #[cfg(test)]
@@ -74,7 +65,7 @@ mod tests {
 
     use super::*;
     use crate::simulated::{Fault, SimulatedDisk, Survival};
-    use crate::{ALIGNMENT_MAX, Buffer, Completion, Disk, OpenMode};
+    use crate::{ALIGNMENT_MAX, Buffer, Disk, OpenMode};
 
     const BLOCK: u64 = 4096;
 

@@ -58,7 +58,6 @@ pub mod pool;
 mod read;
 pub mod real;
 pub mod reserve;
-mod retry;
 pub mod simulated;
 
 pub use atomic_file::replace_file;
@@ -67,12 +66,11 @@ pub use buffer::Buffer;
 pub use durable_writes::{write_all, write_now};
 pub use error::{Error, Result};
 pub use parallel::parallel_map;
-pub use read::{ReadRequest, read_together};
+pub use read::{ReadRequest, read_together, twice};
 pub use real::RealDisk;
 pub use real::immutable::descriptors_max;
 pub use real::probe::{ProbeReport, ProbeResult, SyncMethodReport, probe};
 pub use real::sync_method::WriterThreads;
-pub use retry::twice;
 pub use simulated::SimulatedDisk;
 
 /// The mode in which a file is opened.
@@ -245,7 +243,11 @@ pub trait WriteQueue: Send + Sync + fmt::Debug {
     }
     /// Blocks until at least one queued write has completed, and returns all completions. Returns
     /// an empty list immediately if no write is queued. Only one thread may wait at a time.
-    fn complete(&self) -> Vec<Completion>;
+    ///
+    /// The default suits queues that perform every write in the calling thread.
+    fn complete(&self) -> Vec<Completion> {
+        Vec::new()
+    }
     /// Returns the available completions without blocking. The default suits queues that perform
     /// every write in the calling thread.
     fn poll(&self) -> Vec<Completion> {

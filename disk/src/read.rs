@@ -1,7 +1,8 @@
-//! Reads into new buffers: one range, or several at the same time.
+//! Reads that are retried once before the data is treated as lost: one range, or several at the
+//! same time.
 
+use super::File;
 use super::real::immutable::read_concurrently;
-use super::{File, twice};
 use crate::Result;
 
 /// A range of a file to read.
@@ -51,4 +52,22 @@ pub fn read_together(reads: &[ReadRequest<'_>]) -> Vec<Result<Vec<u8>>> {
         .zip(reads)
         .map(|(bytes, read)| bytes.map_or_else(|| read.read(), Ok))
         .collect()
+}
+
+/// Calls `read`, and calls it again if the data was [unreadable](crate::Error::is_unreadable).
+///
+/// The device and the kernel have already retried for seconds, so more attempts would not help. The
+/// one retry covers a path to the device that was briefly lost, for example during a controller
+/// reset. Treating that as corruption could discard a whole database. Opening an existing file
+/// counts as a read. Writes and syncs are never retried, because their effect after a failure is
+/// unknown.
+///
+/// # Errors
+///
+/// Returns the error of the second attempt, or any other error of the first.
+pub fn twice<T>(mut read: impl FnMut() -> Result<T>) -> Result<T> {
+    match read() {
+        Err(error) if error.is_unreadable() => read(),
+        other => other,
+    }
 }

@@ -41,40 +41,24 @@ pub(super) fn open_log_files() -> usize {
     LOG_FILES.load(Ordering::Relaxed)
 }
 
-/// The system call that syncs a file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SyncCall {
-    /// `fdatasync`, which syncs the data and the metadata needed to read it, such as the length.
-    Fdatasync,
-    /// `fsync`, which also syncs all other metadata. Apple systems use `F_FULLFSYNC` instead.
-    Fsync,
-}
-
 /// How a disk opens its files. This depends on the sync method and the file system.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Access {
-    /// Whether log files are opened with `O_DIRECT`.
-    pub(crate) direct: bool,
+    /// Decides whether log files are opened with `O_DIRECT`, and how files are synced.
+    pub(crate) sync_method: SyncMethod,
     /// The alignment of direct I/O in bytes: a power of two no larger than [`ALIGNMENT_MAX`].
     pub(crate) alignment: usize,
-    /// The system call made by [`File::sync`].
-    pub(crate) sync: SyncCall,
 }
 
 impl Access {
     /// Returns the settings for a sync method. `alignment` only matters for direct I/O.
     pub(crate) fn of(sync_method: SyncMethod, alignment: usize) -> Self {
-        let direct = sync_method.is_direct();
         // Buffered I/O needs no alignment, but aligning to a sector keeps one write from tearing
         // another.
-        let alignment = if direct { alignment } else { SECTOR };
+        let alignment = if sync_method.is_direct() { alignment } else { SECTOR };
         assert!(alignment.is_power_of_two(), "an alignment is a power of two");
         assert!(alignment <= ALIGNMENT_MAX, "blocks of the log are aligned for every disk");
-        let sync = match sync_method {
-            SyncMethod::PortableFsync => SyncCall::Fsync,
-            _ => SyncCall::Fdatasync,
-        };
-        Self { direct, alignment, sync }
+        Self { sync_method, alignment }
     }
 }
 
@@ -91,10 +75,7 @@ pub(crate) struct RealFile {
     log: bool,
     /// Whether the file was opened with `O_DIRECT`.
     direct: bool,
-    /// See [`Access::alignment`].
-    alignment: usize,
-    /// See [`Access::sync`].
-    sync: SyncCall,
+    access: Access,
     /// Present if the file must keep its path while it receives durable writes.
     path_check: Option<PathCheck>,
 }
@@ -112,7 +93,7 @@ impl RealFile {
     /// Opens or creates a file. A new file is accessible only to its owner.
     pub(crate) fn open(path: &Path, mode: OpenMode, access: Access) -> Result<Self> {
         let log = matches!(mode, OpenMode::Log | OpenMode::CreateLog);
-        let direct = log && access.direct;
+        let direct = log && access.sync_method.is_direct();
         let mut options = fs::OpenOptions::new();
         options.read(true).write(mode != OpenMode::Read);
         let create = matches!(mode, OpenMode::Create | OpenMode::CreateLog);
@@ -136,14 +117,13 @@ impl RealFile {
         let metadata = file.metadata().map_err(|error| io_error("stat", path, 0, error))?;
         let path = path.to_path_buf();
         let identity = Identity::of(&metadata);
-        let Access { alignment, sync, .. } = access;
         // A new file is written under a temporary name and then renamed, so it is not checked.
         let path_check = (mode == OpenMode::Log).then(|| PathCheck::new(&path, identity));
         let file = Arc::new(file);
         let is_marked = AtomicBool::new(false);
 
         LOG_FILES.fetch_add(usize::from(log), Ordering::Relaxed);
-        Ok(Self { file, is_marked, path, log, direct, alignment, sync, path_check })
+        Ok(Self { file, is_marked, path, log, direct, access, path_check })
     }
 
     /// Returns the file of a durable write, after checking the write's alignment.
@@ -196,23 +176,22 @@ impl RealFile {
     }
 
     /// See [`Access::alignment`].
-    #[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
     pub(crate) fn alignment(&self) -> usize {
-        self.alignment
+        self.access.alignment
     }
 
     /// Writes without syncing. The caller must have checked the alignment, including that of
     /// `bytes`.
     pub(crate) fn write_aligned(&self, bytes: &[u8], offset: u64) -> Result<()> {
-        let alignment = if self.direct { self.alignment } else { 1 };
+        let alignment = if self.direct { self.alignment() } else { 1 };
         write_fully(&self.path, bytes, offset, alignment, |rest, position| {
             self.file.write_at(rest, position)
         })
     }
 
     fn check_aligned(&self, offset: u64, len: usize) -> Result<()> {
-        let alignment = u64::try_from(self.alignment).expect("an alignment fits a u64");
-        if offset.is_multiple_of(alignment) && len.is_multiple_of(self.alignment) {
+        let alignment = u64::try_from(self.alignment()).expect("an alignment fits a u64");
+        if offset.is_multiple_of(alignment) && len.is_multiple_of(self.alignment()) {
             return Ok(());
         }
         let reason = format!("{len} bytes at {offset} are not aligned to {alignment} bytes");
@@ -221,25 +200,25 @@ impl RealFile {
     }
 
     fn memory_is_aligned(&self, bytes: &[u8]) -> bool {
-        bytes.as_ptr().addr().is_multiple_of(self.alignment)
+        bytes.as_ptr().addr().is_multiple_of(self.alignment())
     }
 
-    /// Reads like [`read_buffered`], but uses only aligned memory and offsets.
+    /// Reads like [`read_fully`], but uses only aligned memory and offsets.
     fn read_direct(&self, into: &mut [u8], offset: u64) -> io::Result<usize> {
         if self.memory_is_aligned(into) && self.check_aligned(offset, into.len()).is_ok() {
-            return self.read_pieces(into, offset);
+            return read_fully(&self.file, into, offset, self.alignment());
         }
-        let alignment = u64::try_from(self.alignment).expect("an alignment fits a u64");
+        let alignment = u64::try_from(self.alignment()).expect("an alignment fits a u64");
         let mut done = 0;
         let mut bounce = Buffer::with_capacity(0);
         while done < into.len() {
             let position = position_after(offset, done)?;
             // The number of unwanted bytes at the start of the first aligned block.
             let skip = usize::try_from(position % alignment).expect("less than an alignment");
-            let wanted = (skip + (into.len() - done)).next_multiple_of(self.alignment);
+            let wanted = (skip + (into.len() - done)).next_multiple_of(self.alignment());
             bounce.resize(wanted.min(BOUNCE_MAX));
             let start = position - position % alignment;
-            let held = self.read_pieces(bounce.as_mut_slice(), start)?;
+            let held = read_fully(&self.file, bounce.as_mut_slice(), start, self.alignment())?;
             let fresh = bounce.get(skip..held).unwrap_or_default();
             let count = fresh.len().min(into.len() - done);
             into[done..done + count].copy_from_slice(&fresh[..count]);
@@ -250,49 +229,36 @@ impl RealFile {
         }
         Ok(done)
     }
-
-    /// Reads into aligned memory from an aligned offset. The count is short only at the end of the
-    /// file.
-    fn read_pieces(&self, into: &mut [u8], offset: u64) -> io::Result<usize> {
-        let mut done = 0;
-        while done < into.len() {
-            let position = position_after(offset, done)?;
-            let count = match self.file.read_at(&mut into[done..], position) {
-                Ok(0) => break,
-                Ok(count) => count,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Err(error) => return Err(error),
-            };
-            let whole = count - count % self.alignment;
-            if whole == count {
-                done += count;
-                continue;
-            }
-            // A partial block means either the end of the file or a short read.
-            if position_after(position, count)? >= self.file.metadata()?.len() {
-                return Ok(done + count);
-            }
-            if whole == 0 {
-                let reason = format!("a direct read stopped after {count} bytes");
-                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, reason));
-            }
-            done += whole;
-        }
-        Ok(done)
-    }
 }
 
-/// Reads until `into` is full or the file ends.
-pub(super) fn read_buffered(file: &fs::File, into: &mut [u8], offset: u64) -> io::Result<usize> {
+/// Reads until `into` is full or the file ends. `alignment` is 1 for a buffered file. For a direct
+/// one, the memory and the offset must be aligned.
+pub(super) fn read_fully(
+    file: &fs::File,
+    into: &mut [u8],
+    offset: u64,
+    alignment: usize,
+) -> io::Result<usize> {
     let mut done = 0;
     while done < into.len() {
         let position = position_after(offset, done)?;
-        match file.read_at(&mut into[done..], position) {
+        let count = match file.read_at(&mut into[done..], position) {
             Ok(0) => break,
-            Ok(count) => done += count,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Ok(count) => count,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => return Err(error),
+        };
+
+        // A partial block means either the end of the file or a short read.
+        let whole = count - count % alignment;
+        if whole < count && position_after(position, count)? >= file.metadata()?.len() {
+            return Ok(done + count);
         }
+        if whole == 0 {
+            let reason = format!("a direct read stopped after {count} bytes");
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, reason));
+        }
+        done += whole;
     }
     Ok(done)
 }
@@ -314,7 +280,7 @@ impl File for RealFile {
         let read = if self.direct {
             self.read_direct(into, offset)
         } else {
-            read_buffered(&self.file, into, offset)
+            read_fully(&self.file, into, offset, 1)
         };
         read.map_err(|error| io_error("read", &self.path, offset, error))
     }
@@ -339,9 +305,10 @@ impl File for RealFile {
     }
 
     fn sync(&self) -> Result<()> {
-        let (operation, result) = match self.sync {
-            SyncCall::Fdatasync => ("fdatasync", platform::fdatasync(&self.file)),
-            SyncCall::Fsync => ("fsync", platform::fsync(&self.file)),
+        // `fdatasync` covers the data and the metadata needed to read it, such as the length.
+        let (operation, result) = match self.access.sync_method {
+            SyncMethod::PortableFsync => ("fsync", platform::fsync(&self.file)),
+            _ => ("fdatasync", platform::fdatasync(&self.file)),
         };
         result.map_err(|error| io_error(operation, &self.path, 0, error.into()))
     }

@@ -65,9 +65,7 @@ pub struct RealDisk {
     dir: PathBuf,
     /// Resolves paths.
     root: Arc<Root>,
-    /// How durable writes are made.
-    sync_method: SyncMethod,
-    /// How files are opened.
+    /// How files are opened and durable writes are made.
     access: Access,
     /// The reason for choosing this sync method.
     why: String,
@@ -106,12 +104,10 @@ impl RealDisk {
                 (report.chosen, report.direct_alignment.unwrap_or(SECTOR), report.why)
             }
         };
-        let access = Access::of(sync_method, alignment);
         Ok(RealDisk {
             dir: dir.to_path_buf(),
             root: Arc::new(Root::new(dir)),
-            sync_method,
-            access,
+            access: Access::of(sync_method, alignment),
             why,
             is_probed: wanted.is_none(),
             io_budget: IoBudget::of_device(dir),
@@ -178,11 +174,11 @@ impl Disk for RealDisk {
     }
 
     fn write_queue(&self) -> Result<Box<dyn WriteQueue>> {
-        sync_method::write_queue(self.sync_method, &self.dir)
+        sync_method::write_queue(self.access.sync_method, &self.dir)
     }
 
     fn event_queue(&self) -> Result<Box<dyn WriteQueue>> {
-        sync_method::event_queue(self.sync_method, self.is_probed, &self.dir)
+        sync_method::event_queue(self.access.sync_method, self.is_probed, &self.dir)
     }
 
     fn io_budget(&self) -> Option<&Arc<IoBudget>> {
@@ -200,8 +196,8 @@ impl Disk for RealDisk {
     }
 
     fn profile(&self) -> Profile {
-        let depth_max = sync_method::depth_max(self.sync_method);
-        Profile { sync_method: self.sync_method, alignment: self.access.alignment, depth_max }
+        let Access { sync_method, alignment } = self.access;
+        Profile { sync_method, alignment, depth_max: sync_method::depth_max(sync_method) }
     }
 
     fn readers_max(&self) -> usize {

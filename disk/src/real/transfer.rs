@@ -11,7 +11,7 @@
 use std::io;
 use std::path::Path;
 
-use crate::{Error, Result, io_error};
+use crate::{Result, io_error};
 
 /// The most bytes passed to one system call. Linux accepts slightly less than 2 GiB, and a power of
 /// two keeps the remainder aligned.
@@ -67,19 +67,16 @@ pub(crate) fn write_fully(
     Ok(())
 }
 
-/// Returns `offset + count`, or an [`Error::Io`] of kind `FileTooLarge` on overflow.
+/// Returns `offset + count`, or an I/O error of kind `FileTooLarge` on overflow.
 pub(crate) fn offset_after(path: &Path, offset: u64, count: usize) -> Result<u64> {
-    u64::try_from(count).ok().and_then(|count| offset.checked_add(count)).ok_or_else(|| Error::Io {
-        operation: "write",
-        path: path.to_path_buf(),
-        offset,
-        source: io::ErrorKind::FileTooLarge.into(),
-    })
+    let after = u64::try_from(count).ok().and_then(|count| offset.checked_add(count));
+    after.ok_or_else(|| io_error("write", path, offset, io::ErrorKind::FileTooLarge.into()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Error;
 
     /// Writes to an in-memory file whose calls follow `script`. `Ok(n)` writes at most `n` bytes.
     fn write_with(

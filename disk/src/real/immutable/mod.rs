@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 
 use rustix::process::{Resource, getrlimit};
 
-use super::file::read_buffered;
+use super::file::read_fully;
 use super::root::{Identity, Root};
 use crate::{Error, File, ReadRequest, Result, io_error, platform};
 
@@ -137,7 +137,7 @@ fn open_for_random_reads(path: &Path) -> Result<(Arc<fs::File>, Identity)> {
 
 impl File for ImmutableFile {
     fn read_at(&self, into: &mut [u8], offset: u64) -> Result<usize> {
-        read_buffered(&*self.file()?, into, offset)
+        read_fully(&*self.file()?, into, offset, 1)
             .map_err(|error| io_error("read", &self.path, offset, error))
     }
 

@@ -5,7 +5,7 @@
 
 use std::fmt;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use crate::{Result, SyncMethod, io_error, platform};
 
@@ -81,19 +81,15 @@ pub(crate) fn device_of(dir: &Path) -> Option<Device> {
 
 /// Reads the cache settings of a disk from its directory in `/sys`.
 fn describe(node: &Path) -> Device {
-    let setting = |name: &str| fs::read_to_string(node.join("queue").join(name)).ok();
-    let volatile_cache = setting("write_cache").and_then(|text| match text.trim() {
-        "write back" => Some(true),
-        "write through" => Some(false),
-        _ => None,
-    });
-    let fua = setting("fua").and_then(|text| match text.trim() {
-        "0" => Some(false),
-        "1" => Some(true),
-        _ => None,
-    });
-    let name: PathBuf = node.file_name().map(PathBuf::from).unwrap_or_default();
-    Device { name: name.display().to_string(), volatile_cache, fua }
+    let flag = |name: &str, yes: &str, no: &str| {
+        let text = fs::read_to_string(node.join("queue").join(name)).ok()?;
+        [yes, no].contains(&text.trim()).then(|| text.trim() == yes)
+    };
+    Device {
+        name: node.file_name().unwrap_or_default().to_string_lossy().into_owned(),
+        volatile_cache: flag("write_cache", "write back", "write through"),
+        fua: flag("fua", "1", "0"),
+    }
 }
 
 /// Describes the file system that holds `dir`.

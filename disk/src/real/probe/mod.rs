@@ -137,7 +137,7 @@ pub(crate) fn check(dir: &Path, sync_method: SyncMethod) -> Result<usize> {
         Err(error) if error.is_full() => return Ok(crate::ALIGNMENT_MAX),
         Err(error) => return Err(error),
     };
-    measure(dir, &file, sync_method, ONCE).map_err(refuse)?;
+    file.measure(dir, sync_method, ONCE).map_err(refuse)?;
     Ok(file.direct_alignment().unwrap_or(self::trial::SECTOR))
 }
 
@@ -163,7 +163,8 @@ fn examine(dir: &Path, effort: Effort, all: bool) -> Result<ProbeReport> {
             }
             Some(file) => match file_system.objection(sync_method) {
                 Some(reason) => ProbeResult::Refused { reason },
-                None => measure(dir, file, sync_method, effort)
+                None => file
+                    .measure(dir, sync_method, effort)
                     .map_or_else(|reason| ProbeResult::Refused { reason }, ProbeResult::Works),
             },
         };
@@ -172,7 +173,7 @@ fn examine(dir: &Path, effort: Effort, all: bool) -> Result<ProbeReport> {
 
     let io_uring_refused =
         write_queue(SyncMethod::IoUring, dir).err().map(|error| error.to_string());
-    let direct_alignment = file.and_then(|file| file.direct_alignment().ok());
+    let direct_alignment = file.and_then(|file| file.direct_alignment());
     let (chosen, why) = choose(&sync_methods, device.as_ref(), &file_system).ok_or_else(|| {
         let refusals =
             sync_methods.iter().map(SyncMethodReport::to_string).collect::<Vec<_>>().join("; ");
@@ -189,17 +190,6 @@ fn examine(dir: &Path, effort: Effort, all: bool) -> Result<ProbeReport> {
         chosen,
         why,
     })
-}
-
-/// Measures a sync method. The error explains why it does not work.
-fn measure(
-    dir: &Path,
-    file: &TrialFile,
-    sync_method: SyncMethod,
-    effort: Effort,
-) -> std::result::Result<Timing, String> {
-    let queue = write_queue(sync_method, dir).map_err(|error| error.to_string())?;
-    file.measure(sync_method, &*queue, effort)
 }
 
 /// Applies the rules in the module documentation. Returns `None` if no method works.

@@ -10,7 +10,8 @@ use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
 use crate::platform::{DirectAlignment, direct_alignment};
-use crate::real::file::{Access, RealFile, SyncCall};
+use crate::real::file::{Access, RealFile};
+use crate::real::sync_method::write_queue;
 use crate::{
     ALIGNMENT_MAX, Buffer, DurableWrite, Error, File, OpenMode, Result, Submitted, SyncMethod,
     WriteQueue, io_error, write_now,
@@ -54,11 +55,16 @@ pub struct Timing {
 /// The number of writes in flight while throughput is measured.
 pub const TOGETHER: usize = 4;
 
+/// A result whose error explains why a sync method does not work.
+type Tried<T> = std::result::Result<T, String>;
+
+/// The file, opened with `O_DIRECT` for this alignment.
+type DirectFile = (Arc<dyn File>, usize);
+
 /// The unlinked trial file, opened both buffered and direct.
 pub(crate) struct TrialFile {
     buffered: Arc<dyn File>,
-    /// The `O_DIRECT` handle and its alignment, or the reason why direct I/O does not work.
-    direct: std::result::Result<(Arc<dyn File>, usize), String>,
+    direct: Tried<DirectFile>,
 }
 
 impl TrialFile {
@@ -75,29 +81,26 @@ impl TrialFile {
         Ok(Self { buffered: Arc::new(file), direct })
     }
 
-    /// Returns the alignment of direct I/O, or the reason why it does not work.
-    pub(crate) fn direct_alignment(&self) -> std::result::Result<usize, &str> {
-        self.direct.as_ref().map(|(_, alignment)| *alignment).map_err(String::as_str)
+    /// Returns the alignment of direct I/O, if that works.
+    pub(crate) fn direct_alignment(&self) -> Option<usize> {
+        self.direct.as_ref().ok().map(|(_, alignment)| *alignment)
     }
 
-    /// Measures a sync method through its queue. The error explains why it does not work.
-    pub(crate) fn measure(
-        &self,
-        sync_method: SyncMethod,
-        queue: &dyn WriteQueue,
-        effort: Effort,
-    ) -> std::result::Result<Timing, String> {
-        let file = if sync_method.is_direct() { &self.direct.as_ref()?.0 } else { &self.buffered };
+    /// Measures a sync method through its queue. `dir` is used in error messages.
+    pub(crate) fn measure(&self, dir: &Path, method: SyncMethod, effort: Effort) -> Tried<Timing> {
+        let queue = &*write_queue(method, dir).map_err(|error| error.to_string())?;
+        let file = if method.is_direct() { &self.direct.as_ref()?.0 } else { &self.buffered };
         let mut micros =
             sequential_latencies(file, queue, effort).map_err(|error| error.to_string())?;
         micros.sort_unstable();
         let at = |share: usize| micros[(micros.len() * share / 100).min(micros.len() - 1)];
-        let allows_concurrency = matches!(sync_method, SyncMethod::IoUring | SyncMethod::Pwritev2);
+
         let mut per_second = None;
-        for _ in 0..if allows_concurrency { effort.rounds } else { 0 } {
-            let measured = match sync_method {
+        for _ in 0..effort.rounds {
+            let measured = match method {
                 SyncMethod::IoUring => ring_throughput(file, queue, effort),
-                _ => thread_throughput(file, queue, effort),
+                SyncMethod::Pwritev2 => thread_throughput(file, queue, effort),
+                _ => break,
             };
             per_second = per_second.max(Some(measured.map_err(|error| error.to_string())?));
         }
@@ -109,7 +112,7 @@ impl TrialFile {
 /// Creates a file with an unused name.
 fn create_unused(dir: &Path) -> Result<(PathBuf, RealFile)> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
-    let access = Access { direct: false, alignment: SECTOR, sync: SyncCall::Fdatasync };
+    let access = Access::of(SyncMethod::BufferedFdatasync, SECTOR);
     let process = std::process::id();
     let mut attempts = 0;
     loop {
@@ -127,10 +130,8 @@ fn create_unused(dir: &Path) -> Result<(PathBuf, RealFile)> {
     }
 }
 
-type Candidates = Vec<(Arc<dyn File>, usize)>;
-
 /// Opens the file with `O_DIRECT`, once for each candidate alignment.
-fn open_direct(path: &Path, file: &RealFile) -> std::result::Result<Candidates, String> {
+fn open_direct(path: &Path, file: &RealFile) -> Tried<Vec<DirectFile>> {
     let alignments = match direct_alignment(file) {
         DirectAlignment::Bytes(bytes) => vec![bytes.max(SECTOR)],
         DirectAlignment::Unknown => vec![SECTOR, ALIGNMENT_MAX],
@@ -142,7 +143,7 @@ fn open_direct(path: &Path, file: &RealFile) -> std::result::Result<Candidates, 
         if !alignment.is_power_of_two() || alignment > ALIGNMENT_MAX {
             return Err(format!("direct I/O here needs an alignment of {alignment} bytes"));
         }
-        let access = Access { direct: true, alignment, sync: SyncCall::Fdatasync };
+        let access = Access::of(SyncMethod::DirectFdatasync, alignment);
         let file =
             RealFile::open(path, OpenMode::Log, access).map_err(|error| error.to_string())?;
         Ok((Arc::new(file.without_path_check()) as Arc<dyn File>, alignment))
@@ -151,9 +152,7 @@ fn open_direct(path: &Path, file: &RealFile) -> std::result::Result<Candidates, 
 }
 
 /// Returns the first candidate with which both a write and a read succeed.
-fn first_that_writes(
-    candidates: Candidates,
-) -> std::result::Result<(Arc<dyn File>, usize), String> {
+fn first_that_writes(candidates: Vec<DirectFile>) -> Tried<DirectFile> {
     let mut reason = String::new();
     for (file, alignment) in candidates {
         // Use an address and an offset that have exactly this alignment and no more.

@@ -11,7 +11,7 @@
 use std::sync::{Mutex, PoisonError};
 
 use crate::real::file::RealFile;
-use crate::{Completion, DurableWrite, File, Result, Submitted, WriteQueue};
+use crate::{DurableWrite, File, Result, Submitted, WriteQueue};
 
 /// The maximum number of writes in flight. The module documentation explains why it is 1.
 pub(crate) const DEPTH_MAX: usize = 1;
@@ -37,9 +37,5 @@ impl SyncQueue {
 impl WriteQueue for SyncQueue {
     fn submit(&self, write: DurableWrite) -> Submitted {
         Submitted::Done(self.write_durably(&write))
-    }
-
-    fn complete(&self) -> Vec<Completion> {
-        Vec::new()
     }
 }

@@ -14,7 +14,7 @@ use rustix::io::{ReadWriteFlags, pwritev2};
 
 use crate::real::file::RealFile;
 use crate::real::transfer::write_fully;
-use crate::{Completion, DurableWrite, Result, Submitted, WriteQueue};
+use crate::{DurableWrite, Result, Submitted, WriteQueue};
 
 /// The maximum number of writes in flight. Measurements showed gains up to a depth of 8.
 pub(crate) const DEPTH_MAX: usize = 8;
@@ -26,10 +26,6 @@ pub(crate) struct Pwritev2Queue;
 impl WriteQueue for Pwritev2Queue {
     fn submit(&self, write: DurableWrite) -> Submitted {
         Submitted::Done(write_durably(&write))
-    }
-
-    fn complete(&self) -> Vec<Completion> {
-        Vec::new()
     }
 }
 

@@ -28,9 +28,9 @@ impl PendingWrite {
     /// Builds a write of 8192 bytes at offset 4096, to a file with an alignment of 512.
     #[cfg(test)]
     pub(crate) fn of_8192_bytes(dir: &Path) -> PendingWrite {
-        use crate::real::file::{Access, SyncCall};
-        use crate::{Buffer, OpenMode};
-        let access = Access { direct: false, alignment: 512, sync: SyncCall::Fdatasync };
+        use crate::real::file::Access;
+        use crate::{Buffer, OpenMode, SyncMethod};
+        let access = Access::of(SyncMethod::BufferedFdatasync, 512);
         let file = RealFile::open(&dir.join("log"), OpenMode::CreateLog, access).unwrap();
         let bytes = Buffer::zeroed(8192).into();
         let write = DurableWrite { id: 3, file: std::sync::Arc::new(file), offset: 4096, bytes };
@@ -48,7 +48,7 @@ impl PendingWrite {
                 self.attempts += 1;
                 return None;
             }
-            return Some(Err(self.failed(error)));
+            return Some(Err(self.failed_at("write", error)));
         };
         let file = match RealFile::of(&self.write) {
             Ok(file) => file,
@@ -56,15 +56,11 @@ impl PendingWrite {
         };
         let advance = aligned_progress(moved, wanted, file.alignment());
         if advance == 0 && wanted > 0 {
-            return Some(Err(self.failed(no_progress(moved, wanted))));
+            return Some(Err(self.failed_at("write", no_progress(moved, wanted))));
         }
         self.done += advance;
         self.attempts = 0;
         (self.done == self.write.bytes.len()).then_some(Ok(()))
-    }
-
-    fn failed(&self, error: io::Error) -> Error {
-        self.failed_at("write", error)
     }
 
     pub(crate) fn failed_at(&self, operation: &'static str, error: io::Error) -> Error {
