@@ -11,12 +11,17 @@
 //! the form, the reserved bytes and the payload, in that order. For a large payload in the log, it
 //! covers a [table of checksums](super::parts) instead of the payload. See `docs/format/log.md`.
 
+use crc32fast::Hasher;
 use strandline_disk::canary;
 
+use crate::format::frame::u32_at;
 use crate::format::parts::{self, PART_LEN};
 
 /// The size of a record header, in bytes.
 pub const RECORD_HEADER_LEN: usize = 12;
+
+/// An encoded record header.
+type Header = [u8; RECORD_HEADER_LEN];
 
 /// The offset of the form byte. Two reserved zero bytes follow it.
 pub(crate) const FORM_AT: usize = 9;
@@ -109,22 +114,12 @@ pub(crate) fn len(payload_len: usize) -> usize {
 ///
 /// If `payload` is longer than [`PAYLOAD_LEN_MAX`].
 pub fn encode_header(kind: Kind, payload: &[u8]) -> [u8; RECORD_HEADER_LEN] {
-    let mut crc = crc32fast::Hasher::new();
-    let header = start_header(kind, WHOLE, payload.len(), &mut crc);
-    crc.update(payload);
-    finish_header(header, crc)
+    encode(kind, WHOLE, payload.len(), |crc| crc.update(payload))
 }
 
-/// Like [`encode_header`], for a payload whose checksum is already known.
-pub(crate) fn encode_header_before(
-    kind: Kind,
-    payload_len: usize,
-    payload_crc: &crc32fast::Hasher,
-) -> [u8; RECORD_HEADER_LEN] {
-    let mut crc = crc32fast::Hasher::new();
-    let header = start_header(kind, WHOLE, payload_len, &mut crc);
-    crc.combine(payload_crc);
-    finish_header(header, crc)
+/// Like [`encode_header`], for a payload of `len` bytes whose checksum is already known.
+pub(crate) fn encode_header_before(kind: Kind, len: usize, payload_crc: &Hasher) -> Header {
+    encode(kind, WHOLE, len, |crc| crc.combine(payload_crc))
 }
 
 /// Encodes the header and the checksum table for a payload of more than [`PART_LEN`] bytes.
@@ -138,39 +133,22 @@ pub fn encode_in_parts(kind: Kind, payload: &[u8]) -> ([u8; RECORD_HEADER_LEN], 
 }
 
 /// Encodes the header for a payload in parts whose table is already known.
-pub(crate) fn encode_header_with(
-    kind: Kind,
-    payload_len: usize,
-    table: &[u8],
-) -> [u8; RECORD_HEADER_LEN] {
+pub(crate) fn encode_header_with(kind: Kind, payload_len: usize, table: &[u8]) -> Header {
     assert!(payload_len > PART_LEN, "shorter payloads have no table");
-    let mut crc = crc32fast::Hasher::new();
-    let header = start_header(kind, IN_PARTS, payload_len, &mut crc);
-    crc.update(table);
-    finish_header(header, crc)
+    encode(kind, IN_PARTS, payload_len, |crc| crc.update(table))
 }
 
-fn start_header(
-    kind: Kind,
-    form: u8,
-    payload_len: usize,
-    crc: &mut crc32fast::Hasher,
-) -> [u8; RECORD_HEADER_LEN] {
+/// Encodes a header. `cover` adds the payload or its table to the checksum.
+fn encode(kind: Kind, form: u8, payload_len: usize, cover: impl FnOnce(&mut Hasher)) -> Header {
     assert!(payload_len <= PAYLOAD_LEN_MAX, "a record's payload is bounded");
     let length = u32::try_from(payload_len).expect("bounded just above");
     let mut header = [0; RECORD_HEADER_LEN];
     header[0..4].copy_from_slice(&length.to_le_bytes());
     header[8] = kind.0;
     header[FORM_AT] = form;
-    update_with_header(crc, &header);
-    header
-}
 
-fn finish_header(
-    mut header: [u8; RECORD_HEADER_LEN],
-    crc: crc32fast::Hasher,
-) -> [u8; RECORD_HEADER_LEN] {
-    header[4..8].copy_from_slice(&crc.finalize().to_le_bytes());
+    let crc = checksum(&header, cover);
+    header[4..8].copy_from_slice(&crc.to_le_bytes());
     header
 }
 
@@ -202,7 +180,7 @@ impl<'a> Framing<'a> {
         let Some((header, rest)) = bytes.split_first_chunk::<RECORD_HEADER_LEN>() else {
             return Err(DecodeError::Short { needed: RECORD_HEADER_LEN, found: bytes.len() });
         };
-        let length = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
+        let length = u32_at(header, 0);
         let payload_len = usize::try_from(length).unwrap_or(usize::MAX);
         if payload_len > PAYLOAD_LEN_MAX {
             return Err(DecodeError::Length(length));
@@ -221,8 +199,8 @@ impl<'a> Framing<'a> {
         }
 
         let (payload, table) = body.split_at(payload_len);
-        let expected = u32::from_le_bytes([header[4], header[5], header[6], header[7]]);
-        let found = checksum(header, if is_in_parts { table } else { payload });
+        let expected = u32_at(header, 4);
+        let found = checksum(header, |crc| crc.update(if is_in_parts { table } else { payload }));
         if expected != found && !canary::is_on(canary::CHECKSUM_NOT_VERIFIED) {
             return Err(DecodeError::Checksum { expected, found });
         }
@@ -235,17 +213,13 @@ impl<'a> Framing<'a> {
     }
 }
 
-fn checksum(header: &[u8; RECORD_HEADER_LEN], covered: &[u8]) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
-    update_with_header(&mut hasher, header);
-    hasher.update(covered);
-    hasher.finalize()
-}
-
-/// Hashes the header without its checksum field.
-fn update_with_header(hasher: &mut crc32fast::Hasher, header: &[u8; RECORD_HEADER_LEN]) {
+/// Hashes the header without its checksum field, and then whatever `cover` adds.
+fn checksum(header: &Header, cover: impl FnOnce(&mut Hasher)) -> u32 {
+    let mut hasher = Hasher::new();
     hasher.update(&header[0..4]);
     hasher.update(&header[8..12]);
+    cover(&mut hasher);
+    hasher.finalize()
 }
 
 #[cfg(test)]
