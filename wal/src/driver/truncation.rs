@@ -48,15 +48,9 @@ impl Shared {
                     continue;
                 }
 
+                // A first attempt has already dropped the records.
                 preallocated.map_err(|error| {
-                    if attempts > 0 {
-                        // The first attempt has already dropped the records.
-                        failed()
-                    } else if error.is_full() {
-                        Error::Full { path: self.dir.clone() }
-                    } else {
-                        error
-                    }
+                    if attempts > 0 { failed() } else { self.space_error(error) }
                 })?;
                 continue;
             };

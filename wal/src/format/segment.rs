@@ -234,6 +234,12 @@ impl Segment {
         Ok(Self { id, path, file, len })
     }
 
+    /// Opens a file of any name, only for reading. It gets the id 0.
+    pub(crate) fn open_for_reading(disk: &dyn Disk, path: &Path) -> Result<Self> {
+        let file = disk.open(path, OpenMode::Read)?;
+        Ok(Self { id: SegmentId(0), path: path.to_path_buf(), len: file.len()?, file })
+    }
+
     /// The offset at which the space for groups ends.
     pub(crate) fn groups_end(&self) -> u64 {
         groups_end(self.len)

@@ -2,4 +2,3 @@
 
 pub(crate) mod read_ahead;
 pub(crate) mod reader;
-pub(crate) mod sealed_segment;

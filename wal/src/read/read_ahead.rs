@@ -15,7 +15,6 @@ use strandline_disk::{File, twice};
 use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
 use crate::format::group;
 use crate::format::segment::{Segment, SegmentHeader};
-use crate::read::reader::corrupt;
 use crate::{Lsn, Result};
 
 /// The size of the first read, in bytes. It is small, so that reading one record stays cheap.
@@ -45,36 +44,39 @@ pub(crate) struct ReadAhead {
 }
 
 impl ReadAhead {
-    /// Returns the group at `offset`, which holds or precedes the LSN `next`. It is taken from
-    /// `ahead` if possible, and otherwise `ahead` is refilled. The log is durable up to `durable`.
+    /// Advances `offset` to the first group that ends after the LSN `next`, and returns that group.
+    /// Groups are taken from `ahead` if possible, and otherwise `ahead` is refilled. The log is
+    /// durable up to `durable`.
     ///
     /// # Errors
     ///
-    /// If the group is corrupt or unreadable.
-    pub(crate) fn load(
+    /// If that group or one before it is corrupt or unreadable.
+    pub(crate) fn find(
         ahead: &mut Option<ReadAhead>,
         segment: &Segment,
         header: &SegmentHeader,
-        offset: u64,
+        offset: &mut u64,
         next: Lsn,
         durable: Lsn,
     ) -> Result<LoadedGroup> {
-        let buffered = |ahead: &Option<ReadAhead>| {
+        let buffered = |ahead: &Option<ReadAhead>, offset| {
             let ahead = ahead.as_ref()?;
             let (header, body) = ahead.group(header, offset, next)?;
             Some(LoadedGroup { header, bytes: Arc::clone(&ahead.bytes), body })
         };
-        if let Some(group) = buffered(ahead) {
-            return Ok(group);
-        }
 
-        *ahead = ReadAhead::read(ahead.take(), &*segment.file, header, offset, durable);
-        if let Some(group) = buffered(ahead) {
-            return Ok(group);
+        loop {
+            let group = buffered(ahead, *offset).or_else(|| {
+                *ahead = ReadAhead::read(ahead.take(), &*segment.file, header, *offset, durable);
+                buffered(ahead, *offset)
+            });
+            // Otherwise it is larger than the buffer or corrupt. A separate read shows which.
+            let group = group.map_or_else(|| twice(|| load_alone(segment, header, *offset)), Ok)?;
+            if group.header.end() > next {
+                return Ok(group);
+            }
+            *offset += group.header.len_on_disk();
         }
-
-        // The group is larger than the buffer or corrupt. A separate read shows which.
-        twice(|| load_alone(segment, header, offset))
     }
 
     /// Reads a range that starts at `offset` and is longer than the previous one. Returns `None` on
@@ -121,20 +123,24 @@ impl ReadAhead {
 
 /// Reads exactly the group at `offset`.
 fn load_alone(segment: &Segment, header: &SegmentHeader, offset: u64) -> Result<LoadedGroup> {
-    let Segment { file, path, .. } = segment;
+    let file = &segment.file;
+    let corrupt = |found: &dyn std::fmt::Display| {
+        segment.corruption(offset, "a group that was durable".into(), found.to_string())
+    };
+
     let mut bytes = [0; GROUP_HEADER_LEN];
     file.read_at(&mut bytes, offset)?;
     let group = GroupHeader::decode(&bytes, header.log_id, header.sequence, offset)
-        .map_err(|error| corrupt(path, offset, &error))?;
+        .map_err(|error| corrupt(&error))?;
     if u64::from(group.body_len) > header.len {
-        return Err(corrupt(path, offset, &"a body longer than the segment"));
+        return Err(corrupt(&"a body longer than the segment"));
     }
 
     let mut body = vec![0; usize::try_from(group.body_len).unwrap_or(usize::MAX)];
     let header_len = u64::try_from(GROUP_HEADER_LEN).expect("a small constant");
     let count = file.read_at(&mut body, offset + header_len)?;
     body.truncate(count);
-    group::check_body(&group, &body).map_err(|error| corrupt(path, offset, &error))?;
+    group::check_body(&group, &body).map_err(|error| corrupt(&error))?;
 
     Ok(LoadedGroup { header: group, body: 0..body.len(), bytes: Arc::new(body) })
 }

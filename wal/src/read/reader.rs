@@ -13,9 +13,7 @@ use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
 use crate::format::group;
 use crate::format::record::{DecodeError, Record};
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
-use crate::read::read_ahead::{LoadedGroup, ReadAhead};
-use crate::read::sealed_segment::SealedSegment;
-use crate::recovery::scan::read_unchained_group;
+use crate::read::read_ahead::ReadAhead;
 use crate::recovery::walk::{Step, Walk};
 use crate::recovery::window::Window;
 use crate::segments::LiveSegment;
@@ -30,16 +28,19 @@ pub struct Reader {
     shared: Arc<Shared>,
     next: Lsn,
     /// The sealed segment being read.
-    sealed: Option<SealedSegment>,
+    sealed: Option<Cursor>,
     /// Data read ahead from the active segment.
     ahead: Option<ReadAhead>,
 }
+
+/// The memory that holds a group.
+type Owner = Arc<dyn AsRef<[u8]> + Send + Sync>;
 
 /// Consecutive records in memory that the process owns. They never change, whatever happens to the
 /// log or its files.
 #[derive(Clone)]
 pub struct Records {
-    owner: Arc<dyn AsRef<[u8]> + Send + Sync>,
+    owner: Owner,
     body: Range<usize>,
     /// The LSN of the first record in the body.
     body_first: Lsn,
@@ -52,6 +53,12 @@ pub struct Records {
 }
 
 impl Records {
+    /// The records from `next` on of the group whose body is this range of `owner`.
+    fn new(owner: Owner, body: Range<usize>, group: &GroupHeader, next: Lsn) -> Self {
+        let GroupHeader { first: body_first, count: body_count, .. } = *group;
+        Self { owner, body, body_first, body_count, first: next.max(body_first), end: group.end() }
+    }
+
     /// Iterates over the records and their LSNs.
     ///
     /// # Errors
@@ -61,11 +68,9 @@ impl Records {
     pub fn iter(
         &self,
     ) -> impl Iterator<Item = std::result::Result<(Lsn, Record<'_>), DecodeError>> {
-        let bytes = &(*self.owner).as_ref()[self.body.clone()];
-        let first = self.first;
-        let end = self.end;
-        group::records(bytes, self.body_first, self.body_count).filter(move |record| match record {
-            Ok((lsn, _)) => *lsn >= first && *lsn < end,
+        let records = group::records(self.as_ref(), self.body_first, self.body_count);
+        records.filter(move |record| match record {
+            Ok((lsn, _)) => (self.first..self.end).contains(lsn),
             Err(_) => true,
         })
     }
@@ -136,21 +141,23 @@ impl Reader {
             self.ahead = None;
         }
 
-        let records = match source {
+        let next = self.next;
+        let mut records = match source {
             Source::Recent(group) => {
-                let len = group.body().len();
-                let body = GROUP_HEADER_LEN..GROUP_HEADER_LEN + len;
-                self.records(group.bytes, body, &group.header)
+                let body = GROUP_HEADER_LEN..GROUP_HEADER_LEN + group.body().len();
+                Records::new(group.bytes, body, &group.header, next)
             }
             Source::Sealed(in_use) => {
                 self.read_sealed(in_use).map_err(|error| self.closed_or(error))?
             }
-            Source::Active { segment, header, offset } => {
-                self.walk_active(&segment, &header, offset, durable)?
+            Source::Active { segment, header, mut offset } => {
+                let group =
+                    ReadAhead::find(&mut self.ahead, &segment, &header, &mut offset, next, durable);
+                let group = group.map_err(|error| self.trimmed_or(error))?;
+                Records::new(group.bytes, group.body, &group.header, next)
             }
         };
 
-        let mut records = records;
         if records.first > self.next && !canary::is_on(canary::POSITION_NOT_COVERED) {
             return Err(Error::Corruption {
                 path: self.shared.dir.clone(),
@@ -172,82 +179,46 @@ impl Reader {
         if let Some(group) = core.recent_group(self.next) {
             return Ok(Source::Recent(group.clone()));
         }
-        if core.segments().active().header.first <= self.next {
+
+        let active = core.segments().active();
+        if active.header.first <= self.next {
+            let offset = active.offset_of(self.next);
             return Ok(Source::Active {
-                segment: core.segments().active().segment.clone(),
-                header: core.segments().active().header,
-                offset: core.segments().active().offset_of(self.next),
+                segment: active.segment.clone(),
+                header: active.header,
+                offset,
             });
         }
-        let at =
-            core.segments().sealed().partition_point(|in_use| in_use.header.first <= self.next);
-        match at.checked_sub(1).and_then(|at| core.segments().sealed().get(at)) {
-            Some(in_use) => Ok(Source::Sealed(in_use.clone())),
-            None => Err(core.out_of_range(self.next)),
-        }
-    }
 
-    /// Finds the next records in the active segment, starting with the group at `offset`.
-    fn walk_active(
-        &mut self,
-        segment: &Segment,
-        header: &SegmentHeader,
-        mut offset: u64,
-        durable: Lsn,
-    ) -> Result<Records> {
-        loop {
-            let group =
-                ReadAhead::load(&mut self.ahead, segment, header, offset, self.next, durable);
-            let group = group.map_err(|error| self.trimmed_or(error))?;
-            if group.header.end() > self.next {
-                return Ok(self.decoded(&group));
-            }
-            offset += group.header.len_on_disk();
-        }
+        let sealed = core.segments().sealed();
+        let after = sealed.partition_point(|in_use| in_use.header.first <= self.next);
+        let at = after.checked_sub(1).ok_or_else(|| core.out_of_range(self.next))?;
+        Ok(Source::Sealed(sealed[at].clone()))
     }
 
     /// Reads the next records from a sealed segment, and skips corruption that lies before them.
     fn read_sealed(&mut self, in_use: Arc<LiveSegment>) -> Result<Records> {
-        let found = self.read_from_cursor(in_use.clone());
-        let is_corruption =
-            |error: &Error| matches!(error, Error::Corruption { .. } | Error::Io { .. });
-        if found.as_ref().map_or_else(is_corruption, |records| records.first > self.next)
-            && !self.shared.scrub_state().is_lost(self.next)
-            && let Some(cursor) = self.sealed.as_mut().filter(|cursor| cursor.is_of(&in_use))
-            && let Some(offset) = find_after_corruption(&in_use, self.next)
-        {
-            cursor.seek(offset);
-            return self.walk_sealed();
-        }
-        found
-    }
-
-    /// Reads the next records, starting at the cursor or at the nearest index entry.
-    fn read_from_cursor(&mut self, in_use: Arc<LiveSegment>) -> Result<Records> {
-        let indexed = in_use.offset_of(self.next);
-        let was_entered = self.sealed.as_ref().is_some_and(|cursor| cursor.is_of(&in_use));
+        let next = self.next;
+        let was_entered = self.sealed.as_ref().is_some_and(|at| Arc::ptr_eq(&at.in_use, &in_use));
         if !was_entered {
             if self.is_closed() {
                 return Err(Error::Closed);
             }
-            let mut cursor = SealedSegment::new(in_use);
-            cursor.seek(indexed);
-            self.sealed = Some(cursor);
+            self.sealed = Some(Cursor { offset: in_use.offset_of(next), in_use, ahead: None });
         }
-        let found = self.walk_sealed();
-        if found.as_ref().is_ok_and(|records| records.first <= self.next) {
-            return found;
-        }
-        // The index comes from a footer and is only advisory. If it led nowhere, start at the first
-        // group. If the cursor ran into corruption, which may be only a marker, try the index
-        // entry.
+
         let cursor = self.sealed.as_mut().expect("it was set above");
-        let other = if was_entered { indexed.max(cursor.offset()) } else { GROUPS_START };
-        if other == cursor.offset() {
-            return found;
+        let found = cursor.read_or_seek(next, was_entered);
+        let is_corruption =
+            |error: &Error| matches!(error, Error::Corruption { .. } | Error::Io { .. });
+        if found.as_ref().map_or_else(is_corruption, |records| records.first > next)
+            && !self.shared.scrub_state().is_lost(next)
+            && let Some(offset) = find_after_corruption(&cursor.in_use, next)
+        {
+            cursor.offset = offset;
+            return cursor.read(next);
         }
-        cursor.seek(other);
-        self.walk_sealed().or_else(|error| if was_entered { found } else { Err(error) })
+        found
     }
 
     fn is_closed(&self) -> bool {
@@ -260,55 +231,6 @@ impl Reader {
         if self.is_closed() { Error::Closed } else { error }
     }
 
-    /// Reads the next records from the cursor of the sealed segment.
-    fn walk_sealed(&mut self) -> Result<Records> {
-        let mut cursor = self.sealed.take().expect("the reader is in a sealed segment");
-        let records = self.walk(&mut cursor);
-        self.sealed = Some(cursor);
-        records
-    }
-
-    fn walk(&self, cursor: &mut SealedSegment) -> Result<Records> {
-        let loaded = cursor.group_containing(self.next)?;
-        let group = &loaded.header;
-        let in_use = cursor.in_use().clone();
-        let path = &in_use.segment.path;
-        let mut records = self.decoded(&loaded);
-        cursor.seek(group.offset + group.len_on_disk());
-        records.end = records.end.min(in_use.end.unwrap_or(records.end));
-        if records.end <= self.next {
-            return Err(Error::Corruption {
-                path: path.clone(),
-                offset: group.offset,
-                expected: format!("a group with position {}", self.next),
-                found: format!("one that ends before position {}", group.end()),
-            });
-        }
-        Ok(records)
-    }
-
-    /// Wraps a group body from disk as records.
-    fn decoded(&self, group: &LoadedGroup) -> Records {
-        let LoadedGroup { header, bytes, body } = group;
-        self.records(Arc::<Vec<u8>>::clone(bytes), body.clone(), header)
-    }
-
-    fn records(
-        &self,
-        owner: Arc<dyn AsRef<[u8]> + Send + Sync>,
-        body: Range<usize>,
-        header: &GroupHeader,
-    ) -> Records {
-        Records {
-            owner,
-            body,
-            body_first: header.first,
-            body_count: header.count,
-            first: self.next.max(header.first),
-            end: header.end(),
-        }
-    }
-
     /// Replaces `error` if the segment was trimmed while it was being read, which is not
     /// corruption.
     fn trimmed_or(&self, error: Error) -> Error {
@@ -317,39 +239,77 @@ impl Reader {
     }
 }
 
+/// A position in a sealed segment.
+struct Cursor {
+    /// Keeps the file from being recycled.
+    in_use: Arc<LiveSegment>,
+    ahead: Option<ReadAhead>,
+    /// The offset of the next group.
+    offset: u64,
+}
+
+impl Cursor {
+    /// Reads the records from `next` to the end of their group, and moves past that group.
+    fn read(&mut self, next: Lsn) -> Result<Records> {
+        let LiveSegment { segment, header, end, .. } = &*self.in_use;
+        // Every group of a sealed segment is durable.
+        let loaded =
+            ReadAhead::find(&mut self.ahead, segment, header, &mut self.offset, next, Lsn::MAX)?;
+        let group = loaded.header;
+        self.offset = group.offset + group.len_on_disk();
+
+        let mut records = Records::new(loaded.bytes, loaded.body, &group, next);
+        records.end = records.end.min(end.unwrap_or(records.end));
+        if records.end <= next {
+            let expected = format!("a group with position {next}");
+            let found = format!("one that ends before position {}", group.end());
+            return Err(segment.corruption(group.offset, expected, found));
+        }
+        Ok(records)
+    }
+
+    /// Like [`read`](Self::read), but tries a second place if that does not find `next`. Unless it
+    /// `was_entered` by an earlier read, the cursor starts at the nearest index entry.
+    fn read_or_seek(&mut self, next: Lsn, was_entered: bool) -> Result<Records> {
+        let found = self.read(next);
+        if found.as_ref().is_ok_and(|records| records.first <= next) {
+            return found;
+        }
+
+        // The index comes from a footer and is only advisory. If it led nowhere, start at the first
+        // group. If the cursor ran into corruption, which may be only a marker, try the index
+        // entry.
+        let indexed = self.in_use.offset_of(next);
+        let other = if was_entered { indexed.max(self.offset) } else { GROUPS_START };
+        if other == self.offset {
+            return found;
+        }
+        self.offset = other;
+        self.read(next).or_else(|error| if was_entered { found } else { Err(error) })
+    }
+}
+
 /// The offset of the valid group that contains `lsn`, if corruption separates it from the nearest
 /// index entry.
 fn find_after_corruption(in_use: &LiveSegment, lsn: Lsn) -> Option<u64> {
-    let segment = &in_use.segment;
-    let header = &in_use.header;
     let mut window = Window::of_len(RESYNC_READ_LEN);
+    let mut groups = window.groups(&in_use.segment, &in_use.header);
     let offset = in_use.offset_of(lsn);
     // A valid group provides its own LSN and chain. Otherwise the walk resumes at the next valid
     // one.
-    let group = read_unchained_group(segment, header, offset, &mut window).ok();
-    let mut walk = match group {
-        Some(group) => Walk { offset, next: group.first, chain: group.chain },
-        None => Walk { offset, ..Walk::new(header) },
+    let mut walk = match groups.read_unchained(offset) {
+        Ok(group) => Walk { offset, next: group.first, chain: group.chain },
+        Err(_) => Walk { offset, ..Walk::new(&in_use.header) },
     };
     let end = in_use.end.unwrap_or(Lsn::MAX);
     let mut is_after_gap = false;
     while walk.next <= lsn {
         let offset = walk.offset;
-        match walk.step(segment, header, end, &mut window)? {
+        match walk.step(&mut groups, end)? {
             Step::Group(group) if group.end() > lsn => return is_after_gap.then_some(offset),
             Step::Group(_) => {}
             Step::Gap(_) => is_after_gap = true,
         }
     }
     None
-}
-
-/// The error for invalid data where a durable group should be.
-pub(crate) fn corrupt(path: &std::path::Path, offset: u64, found: &dyn std::fmt::Display) -> Error {
-    Error::Corruption {
-        path: path.to_path_buf(),
-        offset,
-        expected: "a group that was durable".into(),
-        found: found.to_string(),
-    }
 }

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use strandline_disk::{ALIGNMENT_MAX, Disk, parallel_map};
 
-use crate::format::frame::{BLOCK_LEN, GROUP_HEADER_LEN, GroupHeader};
+use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
 use crate::format::segment::{
     FOOTER_LEN, GROUPS_START, HEADER_LEN, Segment, SegmentHeader, SegmentId,
 };
@@ -33,6 +33,9 @@ const _: () = assert!(
     GROUPS_START == 4096 && ALIGNMENT_MAX == 4096,
     "the first group follows the header block"
 );
+
+/// The newest header and its file, if any segment is in use.
+type Newest = Option<(SegmentId, SegmentHeader)>;
 
 /// The segment files in a directory.
 pub(crate) struct Discovery {
@@ -93,19 +96,20 @@ pub(crate) fn discover(disk: &dyn Disk, dir: &Path) -> Result<Discovery> {
     let newest = in_use.last().map(|(segment, header)| (segment.id, *header));
     for segment in free.iter().chain(in_use.iter().map(|(segment, _)| segment)) {
         if let Some(Some(group)) = fronts.get(&segment.id) {
-            check_block(segment, GROUPS_START, group, newest, &mut None)?;
+            check_block(segment, GROUPS_START, group, newest)?;
             continue;
         }
         // The first read did not include the group header. Read only one block, so that the cost of
         // recovery depends on the number of segments and not on their size.
         let mut window = Window::of_len(ALIGNMENT_MAX);
         let group = window.bytes(segment, GROUPS_START, GROUP_HEADER_LEN);
-        check_block(segment, GROUPS_START, group, newest, &mut None)?;
+        check_block(segment, GROUPS_START, group, newest)?;
         bytes_read += window.bytes_read;
     }
 
-    for (segment, mut error) in corrupt {
-        bytes_read += check_headerless(&segment, newest, &mut error)?;
+    for (segment, error) in corrupt {
+        // The decoding error of the header, if there is one, describes the fault better.
+        bytes_read += check_headerless(&segment, newest).map_err(|lost| error.unwrap_or(lost))?;
         free.push(segment);
     }
 
@@ -141,17 +145,10 @@ pub(crate) fn duplicate_header(segment: &Segment, header: &SegmentHeader) -> Err
 ///
 /// If it contains a group that is newer than all headers, its header was lost. Every block is
 /// checked, because the same fault may have destroyed the first groups too.
-fn check_headerless(
-    segment: &Segment,
-    newest: Option<(SegmentId, SegmentHeader)>,
-    error: &mut Option<Error>,
-) -> Result<u64> {
+fn check_headerless(segment: &Segment, newest: Newest) -> Result<u64> {
     let mut window = Window::new();
-    let mut offset = 0;
-    while offset < segment.len {
-        let bytes = window.bytes(segment, offset, GROUP_HEADER_LEN);
-        check_block(segment, offset, bytes, newest, error)?;
-        offset += BLOCK_LEN;
+    for offset in (0..segment.len).step_by(ALIGNMENT_MAX) {
+        check_block(segment, offset, window.bytes(segment, offset, GROUP_HEADER_LEN), newest)?;
     }
     Ok(window.bytes_read)
 }
@@ -159,15 +156,8 @@ fn check_headerless(
 /// Fails if the block proves that a segment header was lost.
 ///
 /// Groups are written only after their segment's header is durable. A group must therefore not be
-/// newer than the newest header, nor belong to that header while being in another file. `error` is
-/// the decoding error of this file's header, if any, and is preferred as the result.
-fn check_block(
-    segment: &Segment,
-    offset: u64,
-    bytes: &[u8],
-    newest: Option<(SegmentId, SegmentHeader)>,
-    error: &mut Option<Error>,
-) -> Result<()> {
+/// newer than the newest header, nor belong to that header while being in another file.
+fn check_block(segment: &Segment, offset: u64, bytes: &[u8], newest: Newest) -> Result<()> {
     let Some(bytes) = bytes.first_chunk() else { return Ok(()) };
     let sequence = crate::format::frame::u64_at(bytes, 8);
     let is_needed = match newest {
@@ -182,10 +172,7 @@ fn check_block(
         None => GroupHeader::is_likely(bytes, offset),
     };
 
-    if !is_needed {
-        return Ok(());
-    }
-    Err(error.take().unwrap_or_else(|| lost_header(segment, sequence)))
+    if is_needed { Err(lost_header(segment, sequence)) } else { Ok(()) }
 }
 
 /// The error for a file whose groups have this sequence number, but whose header does not.

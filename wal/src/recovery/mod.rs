@@ -50,7 +50,7 @@ use strandline_disk::{Disk, DurableWrite, WriteQueue, canary, write_now};
 use self::discovery::{Discovery, arrange, discover};
 use self::scan::{Scan, scan, scan_over_corruption};
 use self::tail_rewrite::TailRewrite;
-use self::window::Window;
+use self::window::{Groups, Window};
 use crate::format::segment::{
     GROUPS_START, Segment, SegmentHeader, SegmentId, is_temporary, unfinished,
 };
@@ -141,12 +141,11 @@ pub(crate) fn recover(
         return create(disk, queue, dir, options, &found.free);
     };
     let mut window = Window::of_len(SCAN_LEN);
-    let scan = scan(&active, &header, None, &mut window);
-    let (mut scan, is_corrupt) = accept(scan, (&active, &header), options, &mut window)?;
+    let (mut scan, is_corrupt) = scan_newest(&mut window.groups(&active, &header), options)?;
     let (sealed, free) = arrange(disk, &mut found, header)?;
     let is_suspect = scan.has_residue;
     let tail = if is_suspect {
-        Tail::Suspect { path: active.path.clone(), offset: scan.end_offset, first: scan.next }
+        Tail::Suspect { path: active.path.clone(), offset: scan.end.offset, first: scan.end.next }
     } else {
         Tail::Clean
     };
@@ -172,7 +171,7 @@ pub(crate) fn recover(
         segment_size,
         next_offset: rewrite.next_offset,
         chain: rewrite.chain,
-        last: Lsn(scan.next.0 - 1),
+        last: Lsn(scan.end.next.0 - 1),
         recorded: rewrite.recorded,
         fence: Fence { is_needed: scan.has_residue, is_deferred, is_unreadable },
     };
@@ -186,22 +185,18 @@ pub(crate) fn recover(
     Ok((recovered, recovery))
 }
 
-/// Decides whether the log may open with this scan. Returns the final scan, and whether it skipped
-/// corruption.
-fn accept(
-    scan: Scan,
-    (active, header): (&Segment, &SegmentHeader),
-    options: &Options,
-    window: &mut Window,
-) -> Result<(Scan, bool)> {
+/// Scans the newest segment and decides whether the log may open. Returns the final scan, and
+/// whether it skipped corruption.
+fn scan_newest(groups: &mut Groups<'_>, options: &Options) -> Result<(Scan, bool)> {
+    let active = groups.segment;
     let supported = |scan: Scan| scan.unsupported(&active.path).map_or(Ok(scan), Err);
-    let mut scan = supported(scan)?;
+    let mut scan = supported(scan(groups, None))?;
     let corruption = scan.corruption(active);
     let corruption = corruption.filter(|_| !canary::is_on(canary::CORRUPTION_TAKEN_FOR_TORN_TAIL));
     let is_corrupt = corruption.is_some();
     if let Some(error) = corruption {
         let rest = options.allow_corrupt_tail.then_some(scan);
-        let rest = rest.and_then(|scan| scan_over_corruption(scan, active, header, window));
+        let rest = rest.and_then(|scan| scan_over_corruption(scan, groups));
         scan = supported(rest.ok_or(error)?)?;
     }
     scan.missing_successor(active).map_or(Ok((scan, is_corrupt)), Err)

@@ -9,10 +9,9 @@ use crate::format::footer::Footer;
 use crate::format::frame::{
     BLOCK_LEN, FLAG_CLOSED, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader,
 };
-use crate::format::group;
 use crate::format::segment::{Segment, SegmentHeader};
 use crate::recovery::walk::{Step, Walk};
-use crate::recovery::window::Window;
+use crate::recovery::window::Groups;
 use crate::{Error, Lsn};
 
 /// The result of scanning one segment.
@@ -20,23 +19,19 @@ use crate::{Error, Lsn};
 pub(crate) struct Scan {
     /// The first LSN and the offset of each group with records.
     pub offsets: Vec<(Lsn, u64)>,
-    /// The LSN after the last valid record.
-    pub next: Lsn,
-    /// The offset after the last valid group.
-    pub end_offset: u64,
-    /// The hash chain at that offset.
-    pub chain: u64,
+    /// The position after the last valid group.
+    pub end: Walk,
     /// The highest LSN that a group proves durable.
     pub recorded: Lsn,
     /// The offset of the first group that nothing proves durable.
     pub unproven_offset: u64,
-    /// The bytes from there to `end_offset`, if they are few and were all readable.
+    /// The bytes from there to `end`, if they are few and were all readable.
     pub unproven: Option<Buffer>,
     /// Whether the last group is the marker of a clean close.
     pub closed: bool,
-    /// The reason why there is no valid group at `end_offset`. `None` at the end of the segment.
+    /// The reason why there is no valid group at `end`. `None` at the end of the segment.
     pub error: Option<GroupDecodeError>,
-    /// Whether data from this use of the file exists at or after `end_offset`.
+    /// Whether data from this use of the file exists at or after `end`.
     pub has_residue: bool,
     /// A later group or a footer that proves the missing records durable: its offset and its
     /// durable LSN.
@@ -56,7 +51,7 @@ impl Scan {
     /// The error if the scan found an intact group in an unsupported format. Such data must not be
     /// treated as torn, fenced or recycled.
     pub(crate) fn unsupported(&self, path: &Path) -> Option<Error> {
-        let end = self.error.as_ref().map(|error| (self.end_offset, error));
+        let end = self.error.as_ref().map(|error| (self.end.offset, error));
         let behind = self.unknown.as_ref().map(|(offset, error)| (*offset, error));
         end.into_iter().chain(behind).find_map(|(at, error)| error.unsupported(path, at))
     }
@@ -67,7 +62,7 @@ impl Scan {
         let expected = format!(
             "the group of position {}: the data at offset {offset} proves that all records up to \
              position {proven} were durable",
-            self.next
+            self.end.next
         );
         Some(self.missing_group(segment, expected))
     }
@@ -76,7 +71,7 @@ impl Scan {
     pub(crate) fn missing_group(&self, segment: &Segment, expected: String) -> Error {
         let found =
             self.error.as_ref().map_or("the end of the segment".into(), ToString::to_string);
-        segment.corruption(self.end_offset, expected, found)
+        segment.corruption(self.end.offset, expected, found)
     }
 
     /// The error if this is the newest existing segment although its footer shows that it had a
@@ -93,60 +88,53 @@ impl Scan {
     /// file, so the missing part may have held durable records.
     pub(crate) fn ends_at_truncation(&self, segment: &Segment, header: &SegmentHeader) -> bool {
         let is_cut = segment.len < header.len;
-        is_cut && (self.has_residue || self.end_offset + BLOCK_LEN > segment.groups_end())
+        is_cut && (self.has_residue || self.end.offset + BLOCK_LEN > segment.groups_end())
     }
 }
 
 /// Scans a segment from its first group, up to the LSN `end` if that is known.
-pub(crate) fn scan(
-    segment: &Segment,
-    header: &SegmentHeader,
-    end: Option<Lsn>,
-    window: &mut Window,
-) -> Scan {
-    let mut scan = Scan::begin(Walk::new(header));
-    scan.follow(segment, header, end, window);
+pub(crate) fn scan(groups: &mut Groups<'_>, end: Option<Lsn>) -> Scan {
+    let mut scan = Scan::begin(Walk::new(groups.header));
+    scan.follow(groups, end);
     if end.is_none() {
-        scan.scan_after_end(segment, header, window);
+        scan.scan_after_end(groups);
     }
     scan
 }
 
 /// Continues a scan of the newest segment past every corrupt range. Returns `None` if the valid
 /// groups do not extend to the last durable record.
-pub(crate) fn scan_over_corruption(
-    mut scan: Scan,
-    segment: &Segment,
-    header: &SegmentHeader,
-    window: &mut Window,
-) -> Option<Scan> {
+pub(crate) fn scan_over_corruption(mut scan: Scan, groups: &mut Groups<'_>) -> Option<Scan> {
     while let Some((_, proven)) = scan.evidence {
-        let mut walk = Walk { offset: scan.end_offset, next: scan.next, chain: scan.chain };
-        if let Step::Gap(gap) = walk.step(segment, header, Lsn::MAX, window)? {
+        let mut walk = scan.end;
+        if let Step::Gap(gap) = walk.step(groups, Lsn::MAX)? {
             gap.chain_after?;
         }
         let mut rest = Scan::begin(walk);
         (rest.offsets, rest.recorded) = (scan.offsets, scan.recorded.max(proven));
         (rest.misdirected, rest.is_rest) = (scan.misdirected, true);
         // Only unreadable blocks after the last corrupt range make the tail uncertain.
-        window.forget();
-        rest.follow(segment, header, None, window);
-        rest.scan_after_end(segment, header, window);
+        groups.window.forget();
+        rest.follow(groups, None);
+        rest.scan_after_end(groups);
         scan = rest;
     }
     // The corruption may have been caused by a misdirected write of the last group, whose own place
     // then looks unwritten.
-    scan.has_residue |= scan.misdirected > scan.next;
-    (scan.next > scan.recorded).then_some(scan)
+    scan.has_residue |= scan.misdirected > scan.end.next;
+    (scan.end.next > scan.recorded).then_some(scan)
 }
 
 impl Scan {
     /// Searches the rest of the segment and its footer for proof of later records or a later
     /// segment.
-    fn scan_after_end(&mut self, segment: &Segment, header: &SegmentHeader, window: &mut Window) {
-        scan_remainder(segment, header, self, window);
-        let footer = window.current_footer(segment, header);
-        if let Some(footer) = footer.as_ref().filter(|footer| footer.end > self.next) {
+    fn scan_after_end(&mut self, groups: &mut Groups<'_>) {
+        scan_remainder(self, groups);
+
+        let Groups { segment, header, window } = groups;
+        let footer = Footer::decode(window.bytes(segment, segment.groups_end(), ALIGNMENT_MAX));
+        let footer = footer.filter(|footer| footer.matches_header(header));
+        if let Some(footer) = footer.as_ref().filter(|footer| footer.end > self.end.next) {
             self.evidence.get_or_insert((segment.groups_end(), Lsn(footer.end.0 - 1)));
         }
         self.continued = footer.filter(|footer| !footer.is_closing).map(|footer| footer.end);
@@ -154,113 +142,60 @@ impl Scan {
 
     /// Starts a scan at `at`.
     fn begin(at: Walk) -> Self {
-        let Walk { offset, next, chain } = at;
-        Self { next, end_offset: offset, chain, unproven_offset: offset, ..Self::default() }
+        Self { end: at, unproven_offset: at.offset, ..Self::default() }
     }
 
     /// Reads consecutive valid groups, up to the LSN `end` if that is known.
-    fn follow(
-        &mut self,
-        segment: &Segment,
-        header: &SegmentHeader,
-        end: Option<Lsn>,
-        window: &mut Window,
-    ) {
+    fn follow(&mut self, groups: &mut Groups<'_>, end: Option<Lsn>) {
         // The groups that nothing proves durable yet.
-        let mut groups = VecDeque::new();
-        while self.end_offset + BLOCK_LEN <= segment.groups_end()
-            && end.is_none_or(|end| self.next < end)
-        {
-            let at = Walk { offset: self.end_offset, next: self.next, chain: self.chain };
-            match read_group(segment, header, &at, window) {
-                Ok(group) => {
-                    if group.count > 0 {
-                        self.offsets.push((self.next, self.end_offset));
-                    }
-                    groups.push_back((group, self.end_offset));
-                    self.recorded = self.recorded.max(group.durable);
-                    let is_proven =
-                        |one: &&(GroupHeader, u64)| one.0.end().0 <= self.recorded.0 + 1;
-                    while let Some((group, offset)) = groups.front().filter(is_proven).copied() {
-                        groups.pop_front();
-                        // A marker has no LSN of its own. It is proved durable by the next group
-                        // with records.
-                        if group.count > 0 {
-                            self.unproven_offset = offset + group.len_on_disk();
-                        }
-                    }
-                    window.keep_back_to(self.unproven_offset);
-                    self.closed = group.flags & FLAG_CLOSED != 0;
-                    self.chain = group.chain_after();
-                    self.end_offset += group.len_on_disk();
-                    self.next = group.end();
-                }
+        let mut unproven = VecDeque::new();
+        while groups.has_block(self.end.offset) && end.is_none_or(|end| self.end.next < end) {
+            let at = self.end;
+            let group = match self.end.read(groups) {
+                Ok(group) => group,
                 Err(error) => {
                     self.error = Some(error);
                     break;
                 }
+            };
+            if group.count > 0 {
+                self.offsets.push((at.next, at.offset));
             }
+            self.closed = group.flags & FLAG_CLOSED != 0;
+            self.recorded = self.recorded.max(group.durable);
+
+            unproven.push_back((group, at.offset));
+            let is_proven = |one: &&(GroupHeader, u64)| one.0.end().0 <= self.recorded.0 + 1;
+            while let Some((group, offset)) = unproven.front().filter(is_proven).copied() {
+                unproven.pop_front();
+                // A marker has no LSN of its own. It is proved durable by the next group with
+                // records.
+                if group.count > 0 {
+                    self.unproven_offset = offset + group.len_on_disk();
+                }
+            }
+            groups.window.keep_back_to(self.unproven_offset);
         }
 
         if end.is_none() {
-            self.unproven = window.held(segment, self.unproven_offset..self.end_offset);
+            self.unproven =
+                groups.window.held(groups.segment, self.unproven_offset..self.end.offset);
         }
     }
 }
 
-/// Reads and validates the group that must follow at `at`.
-pub(crate) fn read_group(
-    segment: &Segment,
-    header: &SegmentHeader,
-    at: &Walk,
-    window: &mut Window,
-) -> std::result::Result<GroupHeader, GroupDecodeError> {
-    let bytes = window.bytes(segment, at.offset, GROUP_HEADER_LEN);
-    let group = GroupHeader::decode(bytes, header.log_id, header.sequence, at.offset)?;
-    group.check_sequence(at.next, at.chain)?;
-    read_body(segment, at.offset, group, window)
-}
-
-/// Reads and validates the group at `offset`, without checking that it follows its predecessor.
-pub(crate) fn read_unchained_group(
-    segment: &Segment,
-    header: &SegmentHeader,
-    offset: u64,
-    window: &mut Window,
-) -> std::result::Result<GroupHeader, GroupDecodeError> {
-    let bytes = window.bytes(segment, offset, GROUP_HEADER_LEN);
-    let group = GroupHeader::decode(bytes, header.log_id, header.sequence, offset)?;
-    read_body(segment, offset, group, window)
-}
-
-fn read_body(
-    segment: &Segment,
-    offset: u64,
-    group: GroupHeader,
-    window: &mut Window,
-) -> std::result::Result<GroupHeader, GroupDecodeError> {
-    if group.len_on_disk() > segment.groups_end().saturating_sub(offset) {
-        return Err(GroupDecodeError::Length(group.body_len));
-    }
-    let body_len = usize::try_from(group.body_len).expect("it fits into a segment");
-    let bytes = window.bytes(segment, offset, GROUP_HEADER_LEN + body_len);
-    let body = bytes.get(GROUP_HEADER_LEN..).unwrap_or(&[]);
-    group::check_body(&group, body)?;
-    group::check_records(body, group.count)?;
-    Ok(group)
-}
-
 /// Searches from the last valid group to the end of the file for data from this use of the file.
-fn scan_remainder(segment: &Segment, header: &SegmentHeader, scan: &mut Scan, window: &mut Window) {
+fn scan_remainder(scan: &mut Scan, groups: &mut Groups<'_>) {
+    let Groups { segment, header, window } = groups;
     scan.has_residue = match &scan.error {
         None | Some(GroupDecodeError::Stale(_)) => false,
         Some(GroupDecodeError::NotAGroup) => {
             // A header was here if its sequence number and offset survive. An unreadable block may
             // hide one.
-            let bytes = window.bytes(segment, scan.end_offset, GROUP_HEADER_LEN);
+            let bytes = window.bytes(segment, scan.end.offset, GROUP_HEADER_LEN);
             let mut place = [0; 16];
             place[..8].copy_from_slice(&header.sequence.to_le_bytes());
-            place[8..].copy_from_slice(&scan.end_offset.to_le_bytes());
+            place[8..].copy_from_slice(&scan.end.offset.to_le_bytes());
             let is_headed = bytes.get(8..24) == Some(&place);
             let is_ones = bytes.iter().all(|byte| *byte == u8::MAX);
             // A block of ones that was readable is only old data.
@@ -268,22 +203,22 @@ fn scan_remainder(segment: &Segment, header: &SegmentHeader, scan: &mut Scan, wi
             // A footer or the segment header at this offset is a misdirected write, which may have
             // destroyed a group.
             was_headed || {
-                let block = window.bytes(segment, scan.end_offset, ALIGNMENT_MAX);
+                let block = window.bytes(segment, scan.end.offset, ALIGNMENT_MAX);
                 let found = SegmentHeader::decode(block, &segment.path).ok().flatten();
                 Footer::decode(block).is_some_and(|footer| footer.matches_header(header))
-                    || found.is_some_and(|found| found == *header)
+                    || found.is_some_and(|found| found == **header)
             }
         }
         Some(_) => true,
     };
 
-    let mut offset = scan.end_offset;
+    let mut offset = scan.end.offset;
     while offset + BLOCK_LEN <= segment.len && !(scan.is_rest && scan.evidence.is_some()) {
         let bytes = window.bytes(segment, offset, GROUP_HEADER_LEN);
         match GroupHeader::decode(bytes, header.log_id, header.sequence, offset) {
             Ok(group) => {
                 scan.has_residue = true;
-                if offset > scan.end_offset && group.durable >= scan.next {
+                if offset > scan.end.offset && group.durable >= scan.end.next {
                     scan.evidence.get_or_insert((offset, group.durable));
                 }
             }
@@ -297,7 +232,7 @@ fn scan_remainder(segment: &Segment, header: &SegmentHeader, scan: &mut Scan, wi
                 let misdirected = GroupHeader::decode_anywhere(bytes, header.log_id);
                 scan.misdirected =
                     scan.misdirected.max(misdirected.map_or(Lsn(0), |group| group.end()));
-                scan.has_residue |= scan.misdirected > scan.next;
+                scan.has_residue |= scan.misdirected > scan.end.next;
             }
             Err(_) => {}
         }
@@ -310,6 +245,7 @@ mod tests {
     use super::*;
     use crate::format::record::{Kind, encode_header};
     use crate::format::segment::{GROUPS_START, SegmentId};
+    use crate::recovery::window::Window;
     use strandline_disk::{Disk, OpenMode, SimulatedDisk};
 
     /// Regression: extra bytes after a group's last record passed recovery and then failed when
@@ -337,8 +273,8 @@ mod tests {
             file.write_at(&header.encode(), 0).unwrap();
             file.write_at(&[&group.encode(7)[..], &body].concat(), GROUPS_START).unwrap();
             let segment = Segment::open(&*disk, Path::new(""), id).unwrap();
-            let scan = scan(&segment, &header, None, &mut Window::new());
-            assert_eq!(scan.next, Lsn(1 + count));
+            let scan = scan(&mut Window::new().groups(&segment, &header), None);
+            assert_eq!(scan.end.next, Lsn(1 + count));
             assert_eq!(
                 scan.error.is_some_and(|error| error != GroupDecodeError::NotAGroup),
                 count == 0

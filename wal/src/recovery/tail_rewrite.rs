@@ -69,8 +69,8 @@ impl TailRewrite {
     /// The state if nothing is rewritten.
     pub(crate) fn none(scan: &Scan) -> Self {
         Self {
-            next_offset: scan.end_offset,
-            chain: scan.chain,
+            next_offset: scan.end.offset,
+            chain: scan.end.chain,
             recorded: scan.recorded,
             bytes_rewritten: 0,
             bytes_read: 0,
@@ -136,8 +136,8 @@ pub(crate) fn write(
     batch.send()?;
 
     let mut offset = scan.unproven_offset;
-    while offset < scan.end_offset {
-        let len = SLICE_LEN.min(scan.end_offset - offset);
+    while offset < scan.end.offset {
+        let len = SLICE_LEN.min(scan.end.offset - offset);
         let bytes = match &scan.unproven {
             Some(unproven) => slice(unproven, offset - scan.unproven_offset, len),
             None => {
@@ -150,7 +150,7 @@ pub(crate) fn write(
     }
     // The marker of a clean close was the last write of its process, so no hidden write follows it.
     let markers = if scan.closed { 1 } else { 2 };
-    let markers_end = (scan.end_offset + markers * BLOCK_LEN).min(active.groups_end());
+    let markers_end = (scan.end.offset + markers * BLOCK_LEN).min(active.groups_end());
 
     // These must follow the newest header, which determines which segments are free.
     for in_use in sealed.iter().take(REUSED_EARLY_MAX) {
@@ -166,12 +166,12 @@ pub(crate) fn write(
     // A suspect tail or a full segment needs no marker. The next segment's header fences any hidden
     // write.
     while !scan.has_residue && rewrite.next_offset + BLOCK_LEN <= markers_end {
-        let last = Lsn(scan.next.0 - 1);
+        let last = Lsn(scan.end.next.0 - 1);
         let sequence = header.sequence;
         let offset = rewrite.next_offset;
         let place =
             GroupLocation { flags: 0, sequence, offset, durable: last, chain: rewrite.chain };
-        let marker = PendingGroup::new(Buffer::with_capacity(4096), scan.next, false);
+        let marker = PendingGroup::new(Buffer::with_capacity(4096), scan.end.next, false);
         let marker = marker.seal(header.log_id, place);
         let file = active.file.clone();
         let bytes = marker.bytes.clone();

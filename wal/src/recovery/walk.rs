@@ -3,16 +3,13 @@
 //! Recovery stops at the first invalid group. Scrubbing and repair need to know everything that is
 //! wrong, so the walk reports the range between two valid groups as a [`Gap`] and continues.
 
-use std::path::Path;
-
-use crate::format::frame::{BLOCK_LEN, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader};
+use crate::format::frame::{BLOCK_LEN, GroupDecodeError, GroupHeader};
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
-use crate::recovery::scan::{read_group, read_unchained_group};
-use crate::recovery::window::Window;
+use crate::recovery::window::Groups;
 use crate::{Error, Lsn};
 
 /// A position in a segment.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Walk {
     /// The offset of the next group, in bytes.
     pub offset: u64,
@@ -42,6 +39,8 @@ pub(crate) struct Gap {
     pub end: Lsn,
     /// The header of the group, if only its body is corrupt.
     pub group: Option<GroupHeader>,
+    /// The hash chain before the gap.
+    pub chain: u64,
     /// The hash chain after the gap, if it is known.
     pub chain_after: Option<u64>,
     /// The reason why the first block is not a valid group.
@@ -50,15 +49,13 @@ pub(crate) struct Gap {
 
 impl Gap {
     /// Converts the gap into an error that names all missing LSNs.
-    pub(crate) fn error(&self, path: &Path) -> Error {
+    pub(crate) fn error(&self, segment: &Segment) -> Error {
         let expected = match self.end.0 - self.first.0 {
             0 => format!("a marker before position {}", self.first),
             1 => format!("the group of position {}", self.first),
             _ => format!("the groups of positions {} to {}", self.first, self.end.0 - 1),
         };
-        let path = path.to_path_buf();
-        let offset = self.offset;
-        Error::Corruption { path, offset, expected, found: self.error.to_string() }
+        segment.corruption(self.offset, expected, self.error.to_string())
     }
 }
 
@@ -68,60 +65,40 @@ impl Walk {
         Self { offset: GROUPS_START, next: header.first, chain: header.chain }
     }
 
+    /// Validates the group that must follow here, and advances over it.
+    pub(crate) fn read(
+        &mut self,
+        groups: &mut Groups<'_>,
+    ) -> Result<GroupHeader, GroupDecodeError> {
+        let group = groups.read_header(self.offset)?;
+        group.check_sequence(self.next, self.chain)?;
+        groups.read_body(self.offset, group).inspect(|group| self.pass(group))
+    }
+
     /// Advances over one group or one corrupt range. Returns `None` at the LSN `end`. All records
     /// before `end` must have been durable.
-    pub(crate) fn step(
-        &mut self,
-        segment: &Segment,
-        header: &SegmentHeader,
-        end: Lsn,
-        window: &mut Window,
-    ) -> Option<Step> {
+    pub(crate) fn step(&mut self, groups: &mut Groups<'_>, end: Lsn) -> Option<Step> {
         if self.next >= end {
             return None;
         }
-        let error = if self.offset + BLOCK_LEN <= segment.groups_end() {
-            match read_group(segment, header, self, window) {
-                Ok(group) => {
-                    self.pass(&group);
-                    return Some(Step::Group(group));
-                }
-                Err(error) => error,
-            }
-        } else {
-            GroupDecodeError::NotAGroup
-        };
-        let gap = self.gap(segment, header, end, window, error);
-        Some(Step::Gap(gap))
+        let has_block = groups.has_block(self.offset);
+        let read = if has_block { self.read(groups) } else { Err(GroupDecodeError::NotAGroup) };
+        Some(read.map_or_else(|error| Step::Gap(self.gap(groups, end, error)), Step::Group))
     }
 
     fn pass(&mut self, group: &GroupHeader) {
-        self.offset = group.offset + group.len_on_disk();
+        self.offset += group.len_on_disk();
         self.next = group.end();
         self.chain = group.chain_after();
     }
 
     /// Skips the corruption at the current offset.
-    fn gap(
-        &mut self,
-        segment: &Segment,
-        header: &SegmentHeader,
-        end: Lsn,
-        window: &mut Window,
-        error: GroupDecodeError,
-    ) -> Gap {
-        let before = *self;
-        let mut gap = Gap {
-            offset: before.offset,
-            first: before.next,
-            end,
-            group: None,
-            chain_after: None,
-            error,
-        };
+    fn gap(&mut self, groups: &mut Groups<'_>, end: Lsn, error: GroupDecodeError) -> Gap {
+        let Walk { offset, next: first, chain } = *self;
+        let mut gap = Gap { offset, first, end, group: None, chain, chain_after: None, error };
 
         // An intact header says how long the corrupt body is.
-        if let Some(group) = self.intact_header(segment, header, window) {
+        if let Some(group) = self.intact_header(groups) {
             self.pass(&group);
             gap.end = self.next.min(end);
             gap.chain_after = Some(self.chain);
@@ -129,11 +106,10 @@ impl Walk {
             return gap;
         }
 
-        let mut offset = before.offset + BLOCK_LEN;
-        while offset + BLOCK_LEN <= segment.groups_end() {
-            if let Ok(group) = read_unchained_group(segment, header, offset, window)
-                && group.first >= before.next
-                && group.first < end
+        let mut offset = offset + BLOCK_LEN;
+        while groups.has_block(offset) {
+            if let Ok(group) = groups.read_unchained(offset)
+                && (first..end).contains(&group.first)
             {
                 *self = Self { offset, next: group.first, chain: group.chain };
                 gap.end = group.first;
@@ -143,21 +119,15 @@ impl Walk {
             offset += BLOCK_LEN;
         }
 
-        *self = Self { offset: segment.len, next: end, chain: before.chain };
+        *self = Self { offset: groups.segment.len, next: end, chain };
         gap
     }
 
     /// The group header at the current offset, if it is intact and follows its predecessor.
-    fn intact_header(
-        &self,
-        segment: &Segment,
-        header: &SegmentHeader,
-        window: &mut Window,
-    ) -> Option<GroupHeader> {
-        let bytes = window.bytes(segment, self.offset, GROUP_HEADER_LEN);
-        let group = GroupHeader::decode(bytes, header.log_id, header.sequence, self.offset).ok()?;
+    fn intact_header(&self, groups: &mut Groups<'_>) -> Option<GroupHeader> {
+        let group = groups.read_header(self.offset).ok()?;
         group.check_sequence(self.next, self.chain).ok()?;
-        let room = segment.groups_end().saturating_sub(self.offset);
+        let room = groups.segment.groups_end().saturating_sub(self.offset);
         (group.len_on_disk() <= room).then_some(group)
     }
 }

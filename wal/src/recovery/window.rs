@@ -1,11 +1,11 @@
-//! A read-ahead buffer for scanning a segment sequentially.
+//! A read-ahead buffer for scanning a segment sequentially, and a reader of groups on top of it.
 
 use std::ops::Range;
 
-use strandline_disk::{ALIGNMENT_MAX, Buffer};
+use strandline_disk::Buffer;
 
-use crate::format::footer::Footer;
-use crate::format::frame::BLOCK_LEN;
+use crate::format::frame::{BLOCK_LEN, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader};
+use crate::format::group;
 use crate::format::segment::{Segment, SegmentHeader};
 
 /// The default size of a read, in bytes. It is large enough that the pause between reads is
@@ -65,14 +65,13 @@ impl Window {
         &self.bytes[from.min(to)..to]
     }
 
-    /// The footer that was written during the current use of the file, if any.
-    pub(crate) fn current_footer(
-        &mut self,
-        segment: &Segment,
-        header: &SegmentHeader,
-    ) -> Option<Footer> {
-        let footer = Footer::decode(self.bytes(segment, segment.groups_end(), ALIGNMENT_MAX));
-        footer.filter(|footer| footer.matches_header(header))
+    /// Reads the groups that were written to `segment` under `header`.
+    pub(crate) fn groups<'a>(
+        &'a mut self,
+        segment: &'a Segment,
+        header: &'a SegmentHeader,
+    ) -> Groups<'a> {
+        Groups { segment, header, window: self }
     }
 
     /// Discards the buffered data and resets the count of unreadable blocks.
@@ -119,15 +118,53 @@ impl Window {
 
     /// Moves the buffered data from `offset` on to the front, and returns its length.
     fn keep_from(&mut self, segment: &Segment, offset: u64) -> usize {
-        let from = if self.of == Some(segment.id) {
-            offset.checked_sub(self.start).and_then(|from| usize::try_from(from).ok())
-        } else {
-            None
-        };
+        let from = offset.checked_sub(self.start).and_then(|from| usize::try_from(from).ok());
         let len = self.bytes.len();
-        let Some(from) = from.filter(|from| *from < len) else { return 0 };
+        let is_held = |from: &usize| self.of == Some(segment.id) && *from < len;
+        let Some(from) = from.filter(is_held) else { return 0 };
         self.bytes.as_mut_slice().copy_within(from.., 0);
         len - from
+    }
+}
+
+/// The groups of one use of a segment file, read through a window.
+pub(crate) struct Groups<'a> {
+    pub segment: &'a Segment,
+    pub header: &'a SegmentHeader,
+    pub window: &'a mut Window,
+}
+
+type Decoded = Result<GroupHeader, GroupDecodeError>;
+
+impl Groups<'_> {
+    /// Whether the space for groups has a block at `offset`.
+    pub(crate) fn has_block(&self, offset: u64) -> bool {
+        offset + BLOCK_LEN <= self.segment.groups_end()
+    }
+
+    /// Reads and validates only the header of the group at `offset`.
+    pub(crate) fn read_header(&mut self, offset: u64) -> Decoded {
+        let bytes = self.window.bytes(self.segment, offset, GROUP_HEADER_LEN);
+        GroupHeader::decode(bytes, self.header.log_id, self.header.sequence, offset)
+    }
+
+    /// Reads and validates the group at `offset`, without checking that it follows its predecessor.
+    pub(crate) fn read_unchained(&mut self, offset: u64) -> Decoded {
+        self.read_header(offset).and_then(|group| self.read_body(offset, group))
+    }
+
+    /// Validates the body of `group`, whose header is at `offset`.
+    pub(crate) fn read_body(&mut self, offset: u64, group: GroupHeader) -> Decoded {
+        if group.len_on_disk() > self.segment.groups_end().saturating_sub(offset) {
+            return Err(GroupDecodeError::Length(group.body_len));
+        }
+
+        let body_len = usize::try_from(group.body_len).expect("it fits into a segment");
+        let bytes = self.window.bytes(self.segment, offset, GROUP_HEADER_LEN + body_len);
+        let body = bytes.get(GROUP_HEADER_LEN..).unwrap_or(&[]);
+        group::check_body(&group, body)?;
+        group::check_records(body, group.count)?;
+        Ok(group)
     }
 }
 

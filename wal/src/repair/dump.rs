@@ -2,15 +2,15 @@
 
 use std::path::Path;
 
-use strandline_disk::{Disk, OpenMode};
+use strandline_disk::Disk;
 
 use crate::Result;
 use crate::format::footer::Footer;
 use crate::format::frame::{
     BLOCK_LEN, FLAG_CLOSED, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader, u32_at, u64_at,
 };
-use crate::format::segment::{GROUPS_START, Segment, SegmentHeader, SegmentId};
-use crate::recovery::scan::{read_unchained_group, scan};
+use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
+use crate::recovery::scan::scan;
 use crate::recovery::window::Window;
 
 /// Describes the segment file at `path`: its header, each group, and whatever follows the groups.
@@ -20,19 +20,14 @@ use crate::recovery::window::Window;
 ///
 /// If the file cannot be opened.
 pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
-    let file = disk.open(path, OpenMode::Read)?;
-    let len = file.len()?;
-    let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-    let id = SegmentId::from_file_name(name).unwrap_or(SegmentId(0));
-    let segment = Segment { id, path: path.to_path_buf(), file, len };
-
+    let segment = Segment::open_for_reading(disk, path)?;
     let mut text = String::new();
     let mut line = |line: String| {
         text.push_str(&line);
         text.push('\n');
     };
 
-    line(format!("segment {} ({len} bytes)", path.display()));
+    line(format!("segment {} ({} bytes)", path.display(), segment.len));
     let header = match segment.read_header() {
         Ok(Some(header)) => header,
         Ok(None) => {
@@ -62,13 +57,12 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
     }
 
     let mut window = Window::new();
-    let found = scan(&segment, &header, None, &mut window);
+    let mut groups = window.groups(&segment, &header);
+    let found = scan(&mut groups, None);
     let mut offset = GROUPS_START;
-    while offset < found.end_offset {
-        let bytes = window.bytes(&segment, offset, GROUP_HEADER_LEN);
-        let Ok(group) = GroupHeader::decode(bytes, header.log_id, header.sequence, offset) else {
-            break;
-        };
+    while offset < found.end.offset
+        && let Ok(group) = groups.read_header(offset)
+    {
         line(describe(&group));
         offset += group.len_on_disk();
     }
@@ -77,16 +71,16 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
         (_, Some((at, proven))) => line(format!(
             "{}: CORRUPT: expected position {}; the data at {at} proves that all records up to \
              {proven} were durable",
-            found.end_offset, found.next
+            found.end.offset, found.end.next
         )),
-        (Some(error), None) => line(format!("{}: the groups end: {error}", found.end_offset)),
-        (None, None) => line(format!("{}: the segment is full", found.end_offset)),
+        (Some(error), None) => line(format!("{}: the groups end: {error}", found.end.offset)),
+        (None, None) => line(format!("{}: the segment is full", found.end.offset)),
     }
 
     // List any valid groups after the end as well.
-    let mut offset = found.end_offset + BLOCK_LEN;
-    while found.error.is_some() && offset + BLOCK_LEN <= segment.groups_end() {
-        match read_unchained_group(&segment, &header, offset, &mut window) {
+    let mut offset = found.end.offset + BLOCK_LEN;
+    while found.error.is_some() && groups.has_block(offset) {
+        match groups.read_unchained(offset) {
             Ok(group) => {
                 line(describe(&group));
                 offset += group.len_on_disk();

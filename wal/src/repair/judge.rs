@@ -53,20 +53,15 @@ pub(super) fn verify_group(
     Ok(())
 }
 
-/// Returns whether the supplied records are proved identical to those in `gap`. `chain` is the hash
-/// chain before the gap.
+/// Returns whether the supplied records are proved identical to those in `gap`.
 ///
 /// # Errors
 ///
 /// [`Error::Mismatch`] if they are proved to be different.
-pub(super) fn verify_gap(
-    gap: &Gap,
-    chain: u64,
-    supplied: &Supplied<'_>,
-    in_use: &LiveSegment,
-) -> Result<bool> {
-    let place = GroupLocation { flags: 0, sequence: 0, offset: gap.offset, durable: Lsn(0), chain };
-    let built = supplied.group((gap.first, gap.end), in_use.header.log_id, place).header;
+pub(super) fn verify_gap(gap: &Gap, supplied: &Supplied<'_>, log_id: u64) -> Result<bool> {
+    let Gap { offset, chain, .. } = *gap;
+    let place = GroupLocation { flags: 0, sequence: 0, offset, durable: Lsn(0), chain };
+    let built = supplied.group(gap.first, gap.end, log_id, place).header;
     let Some(group) = &gap.group else {
         // The chain can confirm a single group, possibly with a marker before or after it.
         let marker = |chain| GroupHeader { first: gap.end, count: 0, body_crc: 0, chain, ..built };

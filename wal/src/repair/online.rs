@@ -8,10 +8,10 @@
 //! Nothing is overwritten. A new file is written beside the old one, synced and renamed over it, so
 //! a crash leaves one or the other. Existing readers finish with the old file.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
-use strandline_disk::{Buffer, Disk, OpenMode};
+use strandline_disk::{Buffer, Disk};
 
 use super::judge::{verify_gap, verify_group};
 use crate::driver::Shared;
@@ -62,23 +62,12 @@ impl Supplied<'_> {
         &self.records[usize::try_from(lsn.0 - self.first.0).expect("they are in memory")]
     }
 
-    /// The records `first..end` with their on-disk framing.
-    fn framed(&self, first: Lsn, end: Lsn) -> Vec<FramedRecord<'_>> {
-        let from = usize::try_from(first.0 - self.first.0).expect("they are in memory");
-        let to = usize::try_from(end.0 - self.first.0).expect("they are in memory");
-        let records = self.records[from..to].iter();
-        records.map(|record| FramedRecord::new(record.kind, record.payload)).collect()
-    }
-
     /// Builds a group from the records `first..end`.
-    pub(super) fn group(
-        &self,
-        (first, end): (Lsn, Lsn),
-        log_id: u64,
-        place: GroupLocation,
-    ) -> Group {
+    pub(super) fn group(&self, first: Lsn, end: Lsn, log_id: u64, place: GroupLocation) -> Group {
         let mut pending = PendingGroup::new(Buffer::with_capacity(1 << 16), first, false);
-        self.framed(first, end).iter().for_each(|record| pending.push(record));
+        for record in (first.0..end.0).map(|lsn| self.record(Lsn(lsn))) {
+            pending.push(&FramedRecord::new(record.kind, record.payload));
+        }
         pending.seal(log_id, place)
     }
 }
@@ -102,9 +91,8 @@ pub(crate) fn repair(shared: &Shared, first: Lsn, records: &[Record<'_>]) -> Res
                 last: active.0 - 1,
             });
         }
-        let touches = |in_use: &&Arc<LiveSegment>| {
-            let end = in_use.sealed_end();
-            in_use.header.first <= supplied.end() && end >= first
+        let touches = |live: &&Arc<LiveSegment>| {
+            live.header.first <= supplied.end() && live.sealed_end() >= first
         };
         state.core.segments().sealed().iter().filter(touches).cloned().collect()
     };
@@ -176,9 +164,7 @@ fn write_replacement(
     let header = in_use.header;
     let old = &in_use.segment;
     let log_id = header.log_id;
-    let created = shared.disk.open(path, OpenMode::CreateLog);
-    let new = created
-        .and_then(|file| create::fill(file, path, old.id, old.len, log_id))
+    let new = create::fill(&*shared.disk, path, old.id, old.len, log_id)
         .map_err(|error| shared.space_error(error))?;
 
     let mut window = Window::new();
@@ -192,8 +178,7 @@ fn write_replacement(
             Piece::New { first, end } => {
                 let sequence = header.sequence;
                 let place = GroupLocation { flags: 0, sequence, offset, durable: Lsn(0), chain };
-                let range = (*first, *end);
-                let group = supplied.group(range, log_id, place);
+                let group = supplied.group(*first, *end, log_id, place);
                 (group.header, group.bytes.to_vec())
             }
         };
@@ -235,9 +220,8 @@ fn plan(
     // A file that was deleted can still be read, because it is open.
     let mut is_corrupt = is_missing;
     let mut left = None;
-    let mut chain = header.chain;
 
-    while let Some(step) = walk.step(segment, header, end, &mut window) {
+    while let Some(step) = walk.step(&mut window.groups(segment, header), end) {
         match step {
             Step::Group(group) => {
                 verify_group(&group, supplied, in_use, &mut window)?;
@@ -256,10 +240,9 @@ fn plan(
                     // None of these records were supplied. That is an error only if the segment
                     // must be rewritten.
                     left = left.or(Some(error));
-                    chain = walk.chain;
                     continue;
                 }
-                let proven = verify_gap(&gap, chain, supplied, in_use)?;
+                let proven = verify_gap(&gap, supplied, header.log_id)?;
                 is_corrupt = true;
                 done.places += 1;
                 done.records += behind.0 - first.0;
@@ -269,7 +252,6 @@ fn plan(
                 }
             }
         }
-        chain = walk.chain;
     }
 
     match (is_corrupt, left) {
@@ -308,10 +290,6 @@ pub(crate) fn relocate(
     Ok((moved, bytes))
 }
 
-fn replacement_of(path: &Path) -> PathBuf {
-    path.with_extension(REPLACEMENT)
-}
-
 /// Lets `write` create a durable file under a temporary name, and renames it to `name`. The caller
 /// syncs the directory.
 ///
@@ -322,7 +300,7 @@ pub(crate) fn write_and_rename<T>(
     name: &Path,
     write: impl FnOnce(&Path) -> Result<T>,
 ) -> Result<T> {
-    let path = replacement_of(name);
+    let path = name.with_extension(REPLACEMENT);
     match disk.remove(&path) {
         Err(error) if !error.is_not_found() => return Err(error),
         _ => {}
@@ -350,11 +328,7 @@ mod tests {
         let state = wal.shared.lock();
         let active = state.core.segments().active();
         let (segment, header) = (&active.segment, &active.header);
-        let Some(Step::Group(group)) =
-            Walk::new(header).step(segment, header, lsn.next(), &mut Window::new())
-        else {
-            panic!("the group is valid")
-        };
+        let group = Walk::new(header).read(&mut Window::new().groups(segment, header)).unwrap();
         let copy = || relocate(segment, group, header.log_id, 8192, 5, &mut Window::new());
         assert_eq!(copy().unwrap().0.offset, 8192);
         disk.make_unreadable(&segment.path, GROUPS_START + 4096);

@@ -89,9 +89,10 @@ pub(crate) fn scrub(shared: &Shared, bytes: u64) -> Result<Scrub> {
 
         // A window from an earlier step could hold blocks that have been written since.
         let mut window = Window::of_len(usize::try_from(slice).expect("a slice is small"));
+        let mut groups = window.groups(&segment, &header);
         while done.bytes < bytes.max(1) {
             let from = walk.offset;
-            let Some(step) = walk.step(&segment, &header, end, &mut window) else { break };
+            let Some(step) = walk.step(&mut groups, end) else { break };
             if let Step::Gap(gap) = step {
                 let path = segment.path.clone();
                 let found = gap.error.to_string();

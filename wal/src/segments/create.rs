@@ -5,7 +5,6 @@
 //! from the commit path. This is also the only place where the log can find the disk full.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use strandline_disk::{Buffer, Disk, File, OpenMode, SyncMethod, canary, io_error};
 
@@ -80,14 +79,15 @@ pub(crate) fn create_segment(
     created
 }
 
-/// Turns the new file at `path` into a free segment. The caller makes its name durable.
+/// Creates a free segment at `path`. The caller makes its name durable.
 pub(crate) fn fill(
-    file: Arc<dyn File>,
+    disk: &dyn Disk,
     path: &Path,
     id: SegmentId,
     len: u64,
     log_id: u64,
 ) -> Result<Segment> {
+    let file = disk.open(path, OpenMode::CreateLog)?;
     write_free_segment(&*file, len, log_id, false, &mut unthrottled)?;
     Ok(Segment { id, path: path.to_path_buf(), file, len })
 }

@@ -8,7 +8,7 @@ use super::Check;
 use crate::format::frame::{BLOCK_LEN, GROUP_HEADER_LEN, GroupHeader};
 use crate::format::segment::{GROUPS_START, SEGMENT_LEN_MIN, Segment, SegmentHeader, SegmentId};
 use crate::recovery::discovery::{duplicate_header, lost_header};
-use crate::recovery::scan::{read_group, scan};
+use crate::recovery::scan::scan;
 use crate::recovery::walk::Walk;
 use crate::recovery::window::Window;
 use crate::{Error, Lsn, Result};
@@ -89,7 +89,7 @@ impl Files {
             }
 
             let mut matches = |at: &(Segment, SegmentHeader, bool)| {
-                read_group(&at.0, &at.1, &Walk::new(&at.1), window).is_ok()
+                Walk::new(&at.1).read(&mut window.groups(&at.0, &at.1)).is_ok()
             };
             let first = matches(one);
             let second = matches(other);
@@ -213,8 +213,8 @@ impl Files {
         let before = self.headed.iter().rev();
         let mut before = before.filter(|one| one.1.sequence < sequence && one.1.first < first);
         let proven = before.find(|(segment, header, _)| {
-            let scan = scan(segment, header, Some(first), window);
-            scan.next >= first && scan.chain == chain
+            let end = scan(&mut window.groups(segment, header), Some(first)).end;
+            end.next >= first && end.chain == chain
         });
         let previous = proven.map_or(0, |(_, one, _)| one.sequence);
         let log_id = newest.log_id;
@@ -234,12 +234,8 @@ pub(super) fn find_group_headers(
     log_id: u64,
     window: &mut Window,
 ) -> Vec<GroupHeader> {
-    let mut groups = Vec::new();
-    let mut offset = 0;
-    while offset < segment.len {
-        let bytes = window.bytes(segment, offset, GROUP_HEADER_LEN);
-        groups.extend(GroupHeader::decode_anywhere(bytes, log_id));
-        offset += BLOCK_LEN;
-    }
-    groups
+    let blocks = (0..segment.len).step_by(ALIGNMENT_MAX);
+    let decode =
+        |at| GroupHeader::decode_anywhere(window.bytes(segment, at, GROUP_HEADER_LEN), log_id);
+    blocks.filter_map(decode).collect()
 }

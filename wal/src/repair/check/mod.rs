@@ -64,14 +64,12 @@ pub(crate) struct Check {
 }
 
 /// One segment of the log.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Part {
     pub segment: Segment,
     pub header: SegmentHeader,
     /// The LSN after its last record. In the newest segment, the LSN after the last valid record.
     pub end: Lsn,
-    /// The offset after the last valid group of the newest segment, in bytes. 0 for other segments.
-    pub end_offset: u64,
     /// The hash chain after its last group.
     pub chain: u64,
     /// Whether the file must be rewritten because its header or length is wrong, or blocks are
@@ -201,7 +199,6 @@ impl Check {
                 segment: segment.clone(),
                 header: *header,
                 end: end.unwrap_or(Lsn(0)),
-                end_offset: 0,
                 chain: header.chain,
                 needs_rewrite: is_cut || *was_rebuilt,
                 is_continued,
@@ -235,21 +232,21 @@ impl Check {
             self.walk_sealed(at, window)?;
         }
 
-        let segment = self.parts[newest].segment.clone();
-        let header = self.parts[newest].header;
-        let found = scan(&segment, &header, None, window);
+        let Part { segment, header, .. } = self.parts[newest].clone();
+        let found = scan(&mut window.groups(&segment, &header), None);
         if let Some(error) = found.unsupported(&segment.path) {
             return Err(error);
         }
 
         self.groups += found.offsets.len();
         let part = &mut self.parts[newest];
-        (part.end, part.end_offset, part.chain) = (found.next, found.end_offset, found.chain);
-        self.seen = self.seen.max(found.next);
+        part.end = found.end.next;
+        part.chain = found.end.chain;
+        self.seen = self.seen.max(found.end.next);
 
         let newer = self.unplaced.iter().find(|(number, _)| *number > header.sequence);
         let newer = newer.map(|(_, newer)| {
-            let next = found.next;
+            let next = found.end.next;
             let newer = newer.path.display();
             let expected =
                 format!("the group of position {next}, because the log continues in {newer}");
@@ -263,11 +260,11 @@ impl Check {
 
         if found.has_residue && found.evidence.is_none() && newer.is_none() && !is_cut_off {
             let path = segment.path.clone();
-            let offset = found.end_offset;
-            self.tail = Tail::Suspect { path, offset, first: found.next };
+            let offset = found.end.offset;
+            self.tail = Tail::Suspect { path, offset, first: found.end.next };
         }
         if let Some((offset, proven)) = found.evidence {
-            self.walk_after_corruption(offset, proven, window);
+            self.walk_after_corruption(found.end, offset, proven, window);
         }
 
         if newer.is_some() || is_cut_off {
@@ -284,37 +281,36 @@ impl Check {
         Ok(())
     }
 
-    /// Continues in the newest segment after its first corruption. The group or footer at
-    /// `offset` proves that all records up to `proven` were durable.
-    fn walk_after_corruption(&mut self, offset: u64, proven: Lsn, window: &mut Window) {
+    /// Continues in the newest segment from its first corruption, which is at `walk`. The group or
+    /// footer at `offset` proves that all records up to `proven` were durable.
+    fn walk_after_corruption(
+        &mut self,
+        mut walk: Walk,
+        offset: u64,
+        mut proven: Lsn,
+        window: &mut Window,
+    ) {
         let newest = self.parts.len() - 1;
-        let Part { segment, header, end, end_offset, chain, .. } = &self.parts[newest];
-        let segment = segment.clone();
-        let header = *header;
-        let mut walk = Walk { offset: *end_offset, next: *end, chain: *chain };
+        let Part { segment, header, .. } = self.parts[newest].clone();
 
         let behind = find_group_headers(&segment, header.log_id, window).into_iter();
         let behind = behind.filter(|group| group.sequence == header.sequence);
         let ends = behind.filter(|group| group.offset >= walk.offset).map(|group| group.end());
         let end = ends.max().unwrap_or(walk.next).max(proven.next());
 
-        let mut recorded = Vec::new();
-        loop {
-            let before = walk;
-            match walk.step(&segment, &header, end, window) {
-                None => break,
-                Some(Step::Group(group)) => {
-                    recorded.push(group.durable);
+        while let Some(step) = walk.step(&mut window.groups(&segment, &header), end) {
+            match step {
+                Step::Group(group) => {
+                    proven = proven.max(group.durable);
                     self.count(&group);
                 }
-                Some(Step::Gap(gap)) => {
-                    self.corruptions.push(gap.error(&segment.path));
-                    self.holes.push(Hole::new(newest, gap.first, gap.end, before.chain));
+                Step::Gap(gap) => {
+                    self.corruptions.push(gap.error(&segment));
+                    self.holes.push(Hole::new(newest, gap.first, gap.end, gap.chain));
                 }
             }
         }
 
-        let proven = recorded.into_iter().max().unwrap_or(proven).max(proven);
         for hole in self.holes.iter_mut().filter(|hole| hole.part == newest) {
             hole.is_certain = hole.first <= proven;
         }
@@ -326,7 +322,8 @@ impl Check {
         }
 
         let part = &mut self.parts[newest];
-        (part.end, part.end_offset, part.chain) = (walk.next, walk.offset, walk.chain);
+        part.end = walk.next;
+        part.chain = walk.chain;
         self.seen = self.seen.max(end);
     }
 
@@ -335,11 +332,7 @@ impl Check {
     }
 
     fn walk_sealed(&mut self, at: usize, window: &mut Window) -> Result<()> {
-        let Part { segment, header, end, .. } = &self.parts[at];
-        let segment = segment.clone();
-        let header = *header;
-        let end = *end;
-        let is_followed = self.parts[at].is_continued;
+        let Part { segment, header, end, is_continued, .. } = self.parts[at].clone();
         let mut walk = Walk::new(&header);
         let mut is_whole = true;
         let unreadable = window.unreadable;
@@ -350,24 +343,22 @@ impl Check {
         let mut index = footer.iter().flat_map(|footer| &footer.index);
         let mut place = index.next();
 
-        loop {
-            let before = walk;
-            match walk.step(&segment, &header, end, window) {
-                None => break,
-                Some(Step::Group(group)) => {
+        while let Some(step) = walk.step(&mut window.groups(&segment, &header), end) {
+            match step {
+                Step::Group(group) => {
                     self.count(&group);
                     if place == Some(&(group.first, group.offset)) && group.count > 0 {
                         place = index.next();
                     }
                 }
-                Some(Step::Gap(gap)) => {
+                Step::Gap(gap) => {
                     if let Some(error) = gap.error.unsupported(&segment.path, gap.offset) {
                         return Err(error);
                     }
-                    let is_blocking = gap.end == end && !is_followed;
+                    let is_blocking = gap.end == end && !is_continued;
                     is_whole &= gap.end < end;
-                    self.corruptions.push(gap.error(&segment.path));
-                    let hole = Hole::new(at, gap.first, gap.end, before.chain);
+                    self.corruptions.push(gap.error(&segment));
+                    let hole = Hole::new(at, gap.first, gap.end, gap.chain);
                     self.holes.push(Hole { is_blocking, ..hole });
                 }
             }
@@ -386,7 +377,7 @@ impl Check {
 
         self.seen = self.seen.max(end);
         // This segment ends exactly where the next begins, so only the next header's link is wrong.
-        if !is_followed && is_whole {
+        if !is_continued && is_whole {
             let next = &mut self.parts[at + 1];
             next.header.previous = header.sequence;
             next.needs_rewrite = true;

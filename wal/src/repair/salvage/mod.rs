@@ -21,7 +21,7 @@ mod rewrite;
 
 use std::path::{Path, PathBuf};
 
-use strandline_disk::{Disk, OpenMode};
+use strandline_disk::Disk;
 
 use crate::format::segment::{Segment, SegmentHeader, SegmentId};
 use crate::recovery::Tail;
@@ -223,14 +223,9 @@ impl Salvage {
             } else {
                 part.header
             };
-            self.steps.rewrites.push(Rewrite {
-                segment: part.segment.clone(),
-                header,
-                old: part.header,
-                end: extent.end.min(part.end),
-                is_repacked,
-                holes: found.holes_of(at).map(|hole| (hole.first, hole.end)).collect(),
-            });
+            let end = extent.end.min(part.end);
+            let rewrite = Rewrite { header, end, is_repacked, ..Rewrite::in_place(found, at) };
+            self.steps.rewrites.push(rewrite);
             self.keep_copy(&part.segment);
             if part.needs_rewrite || has_marker {
                 self.restored.push(part.segment.path.clone());
@@ -249,15 +244,7 @@ impl Salvage {
         // Recovery reads the header of every file, so an unreadable one is restored all the same.
         // This goes first, because the cut may take its hash chain from the last rewrite.
         if part.needs_rewrite && matches!(part.segment.read_header(), Err(Error::Io { .. })) {
-            let rewrite = Rewrite {
-                segment: part.segment.clone(),
-                header: part.header,
-                old: part.header,
-                end: part.end,
-                is_repacked: false,
-                holes: found.holes_of(at).map(|hole| (hole.first, hole.end)).collect(),
-            };
-            self.steps.rewrites.insert(0, rewrite);
+            self.steps.rewrites.insert(0, Rewrite::in_place(found, at));
         }
     }
 
@@ -319,8 +306,7 @@ impl Salvage {
 /// Creates the segment `id` with this header. The log continues in it once it has its final name.
 fn begin_segment(disk: &dyn Disk, dir: &Path, id: SegmentId, header: &SegmentHeader) -> Result<()> {
     write_and_rename(disk, &dir.join(id.file_name()), |path| {
-        let file = disk.open(path, OpenMode::CreateLog)?;
-        let segment = create::fill(file, path, id, header.len, header.log_id)?;
+        let segment = create::fill(disk, path, id, header.len, header.log_id)?;
         segment.file.write_at(&header.encode(), 0)?;
         segment.file.sync()
     })?;

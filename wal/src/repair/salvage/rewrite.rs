@@ -1,19 +1,21 @@
 //! Rewrites and copies segment files during a salvage.
 
+use std::ops::Range;
 use std::path::Path;
 
-use strandline_disk::{Disk, OpenMode};
+use strandline_disk::{Disk, File, OpenMode};
 
 use crate::format::frame::BLOCK_LEN;
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
 use crate::recovery::walk::{Gap, Step, Walk};
 use crate::recovery::window::Window;
+use crate::repair::check::Check;
 use crate::repair::online::{relocate, write_and_rename};
 use crate::segments::create;
 use crate::{Lsn, Result};
 
 /// The size of one copy operation, in bytes.
-const SLICE_LEN: u64 = 1 << 20;
+const SLICE_LEN: usize = 1 << 20;
 
 /// A segment that gets a new header or its full length, or loses a corrupt marker.
 #[derive(Debug)]
@@ -33,6 +35,19 @@ pub(super) struct Rewrite {
 }
 
 impl Rewrite {
+    /// Plans to restore the header and the length of a part, and to leave every block in its place.
+    pub(super) fn in_place(found: &Check, at: usize) -> Self {
+        let part = &found.parts[at];
+        Self {
+            segment: part.segment.clone(),
+            header: part.header,
+            old: part.header,
+            end: part.end,
+            is_repacked: false,
+            holes: found.holes_of(at).map(|hole| (hole.first, hole.end)).collect(),
+        }
+    }
+
     /// Durably replaces the file. If the groups are repacked, returns the hash chain after the last
     /// one.
     pub(super) fn perform(&self, disk: &dyn Disk, dir: &Path) -> Result<u64> {
@@ -44,15 +59,14 @@ impl Rewrite {
     fn write(&self, disk: &dyn Disk, path: &Path) -> Result<u64> {
         let old = &self.segment;
         let header = &self.header;
-        let file = disk.open(path, OpenMode::CreateLog)?;
-        let new = create::fill(file, path, old.id, header.len, header.log_id)?;
+        let new = create::fill(disk, path, old.id, header.len, header.log_id)?;
 
         let mut window = Window::new();
         let mut chain = header.chain;
         if self.is_repacked {
             let mut offset = GROUPS_START;
             let mut walk = Walk::new(&self.old);
-            while let Some(step) = walk.step(old, &self.old, self.end, &mut window) {
+            while let Some(step) = walk.step(&mut window.groups(old, &self.old), self.end) {
                 let group = match step {
                     Step::Group(group) => group,
                     Step::Gap(gap) => {
@@ -70,21 +84,15 @@ impl Rewrite {
                 offset += group.len_on_disk();
             }
         } else {
-            let mut offset = GROUPS_START;
             // Copy whole blocks only, because the file may have been cut off anywhere.
-            while offset + BLOCK_LEN <= old.len.min(new.len) {
-                let left = (old.len.min(new.len) - offset) / BLOCK_LEN * BLOCK_LEN;
-                let len = usize::try_from(left.min(SLICE_LEN)).expect("a slice is small");
-                new.file.write_at(window.bytes(old, offset, len), offset)?;
-                offset += left.min(SLICE_LEN);
-            }
+            let end = old.len.min(new.len) / BLOCK_LEN * BLOCK_LEN;
+            copy_range(old, GROUPS_START..end, &*new.file)?;
 
             // Verify the copy at the old length. The zeros that replace a cut-off part would look
             // like a new hole.
             let copy = Segment { len: old.len.min(new.len), ..new.clone() };
             let mut walk = Walk::new(&self.old);
-            let mut window = Window::new();
-            while let Some(step) = walk.step(&copy, &self.old, self.end, &mut window) {
+            while let Some(step) = walk.step(&mut window.groups(&copy, &self.old), self.end) {
                 if let Step::Gap(gap) = step {
                     self.check_known(&gap)?;
                 }
@@ -112,20 +120,20 @@ impl Rewrite {
 
 /// Durably copies a file. Unreadable blocks are filled with ones in the copy.
 pub(super) fn copy(disk: &dyn Disk, dir: &Path, from: &Path, to: &Path) -> Result<()> {
-    let source = disk.open(from, OpenMode::Read)?;
-    let len = source.len()?;
-    let segment = Segment { id: crate::SegmentId(0), path: from.to_path_buf(), file: source, len };
+    let source = Segment::open_for_reading(disk, from)?;
     write_and_rename(disk, to, |path| {
         let target = disk.open(path, OpenMode::Create)?;
-        let mut window = Window::new();
-        let mut offset = 0;
-        while offset < len {
-            let slice = SLICE_LEN.min(len - offset);
-            let wanted = usize::try_from(slice).expect("a slice is small");
-            target.write_at(window.bytes(&segment, offset, wanted), offset)?;
-            offset += slice;
-        }
+        copy_range(&source, 0..source.len, &*target)?;
         target.sync()
     })?;
     disk.sync_dir(dir)
+}
+
+/// Copies bytes to the same offsets in `target`.
+fn copy_range(source: &Segment, range: Range<u64>, target: &dyn File) -> Result<()> {
+    let mut window = Window::new();
+    range.clone().step_by(SLICE_LEN).try_for_each(|offset| {
+        let len = usize::try_from(range.end - offset).unwrap_or(SLICE_LEN).min(SLICE_LEN);
+        target.write_at(window.bytes(source, offset, len), offset)
+    })
 }
