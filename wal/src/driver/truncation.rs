@@ -48,15 +48,9 @@ impl Shared {
                     continue;
                 }
 
+                // A first attempt has already dropped the records.
                 preallocated.map_err(|error| {
-                    if attempts > 0 {
-                        // The first attempt has already dropped the records.
-                        failed()
-                    } else if error.is_full() {
-                        Error::Full { path: self.dir.clone() }
-                    } else {
-                        error
-                    }
+                    if attempts > 0 { failed() } else { self.space_error(error) }
                 })?;
                 continue;
             };
@@ -113,7 +107,9 @@ mod tests {
         disk.power_cut();
 
         let wal = open();
-        let records = wal.reader(Lsn(10)).next_records().unwrap().unwrap();
-        assert_eq!(records.iter().next().unwrap().unwrap().1.payload, [9; 40_000]);
+        let mut reader = wal.reader(wal.first());
+        let groups: Vec<_> = std::iter::from_fn(|| reader.next_records().unwrap()).collect();
+        let (lsn, record) = groups.last().unwrap().iter().last().unwrap().unwrap();
+        assert_eq!((lsn, record.payload), (Lsn(10), &[9; 40_000][..]));
     }
 }
