@@ -25,13 +25,19 @@ fn value(db: &Db) -> Vec<u8> {
     db.get(KEYSPACE, b"key").unwrap().unwrap().to_vec()
 }
 
-/// Prepares to install the checkpoint of a replica that has flushed each of `values` by itself.
-fn checkpoint_of(values: &[&[u8]], db: &Db) -> CheckpointInstall {
-    let source = Setup::replica().open();
+/// Returns a replica that has flushed each of `values` by itself.
+fn flushed_each(setup: Setup, values: &[&[u8]]) -> Db {
+    let db = setup.open();
     for value in values {
-        commit(&source, append(&source, &[value]).0);
-        source.flush().unwrap();
+        commit(&db, append(&db, &[value]).0);
+        db.flush().unwrap();
     }
+    db
+}
+
+/// Prepares to install the checkpoint of such a replica.
+fn checkpoint_of(values: &[&[u8]], db: &Db) -> CheckpointInstall {
+    let source = flushed_each(Setup::replica(), values);
     prepare_install(&db.inner.engine, &source.checkpoint()).unwrap()
 }
 
@@ -204,16 +210,21 @@ fn lasting_flush_failure_is_reported() {
 /// compaction thread.
 #[test]
 fn store_stalled_by_a_checkpoint_resumes() {
-    let setup = Setup::replica().with(|options| {
-        options.background = true;
-        options.engine.level_0_trigger = 1;
-        options.engine.level_0_max = 3;
-    });
-    let db = setup.open();
+    let setup = |background| {
+        Setup::replica().with(|options| {
+            options.background = background;
+            options.engine.level_0_trigger = 1;
+            options.engine.level_0_max = 3;
+        })
+    };
+    let source = flushed_each(setup(false), &[b"1", b"2", b"3"]);
+    assert!(source.stalled(), "its checkpoint fills level 0");
+
+    let db = setup(true).open();
     // Let the background threads go to sleep.
     std::thread::sleep(Duration::from_millis(20));
 
-    db.install(&checkpoint_of(&[b"1", b"2", b"3"], &db)).unwrap();
+    db.install(&prepare_install(&db.inner.engine, &source.checkpoint()).unwrap()).unwrap();
     append(&db, &[b"next"]);
     wait_until(|| commit(&db, 4) == 4);
 }
