@@ -73,26 +73,15 @@ impl Options {
     ///
     /// [`Error::InvalidOption`] naming the first invalid setting.
     pub fn validate(&self) -> Result<()> {
-        let memtable_size = u64::try_from(self.memtable_size).unwrap_or(u64::MAX);
+        let is_size = |size: u64| (1..=SIZE_MAX).contains(&size);
+        let has_headroom = self.level_0_max > 2 * self.level_0_trigger;
         let checks = [
-            (
-                memtable_size > 0 && memtable_size <= SIZE_MAX,
-                "memtable_size must be 1 byte to 2 GiB",
-            ),
-            (
-                self.table_size > 0 && self.table_size <= SIZE_MAX,
-                "table_size must be 1 byte to 2 GiB",
-            ),
+            (is_size(self.memtable_size as u64), "memtable_size must be 1 byte to 2 GiB"),
+            (is_size(self.table_size), "table_size must be 1 byte to 2 GiB"),
             (self.sealed_max >= 1, "sealed_max must be at least 1"),
-            (
-                self.block_size >= 64 && self.block_size <= 1 << 20,
-                "block_size must be 64 B to 1 MiB",
-            ),
+            ((64..=1 << 20).contains(&self.block_size), "block_size must be 64 B to 1 MiB"),
             (self.level_0_trigger >= 1, "level_0_trigger must be at least 1"),
-            (
-                self.level_0_max > 2 * self.level_0_trigger,
-                "level_0_max must exceed twice level_0_trigger",
-            ),
+            (has_headroom, "level_0_max must exceed twice level_0_trigger"),
             (self.level_1_size > 0, "level_1_size must be at least 1 byte"),
             ((1..100).contains(&self.garbage_percent_max), "garbage_percent_max must be 1 to 99"),
         ];

@@ -37,8 +37,8 @@ pub(crate) struct Backlog {
 
 /// Returns the pressure for a backlog, from 0 to [`PRESSURE_MAX`].
 pub(crate) fn pressure(backlog: &Backlog, memtable_size: usize, options: &Options) -> u32 {
-    let memtable_size = to_u64(memtable_size);
-    let sealed_max = to_u64(options.sealed_max);
+    let memtable_size = memtable_size as u64;
+    let sealed_max = options.sealed_max as u64;
     let of_memory = ramp(
         backlog.memtable_bytes,
         memtable_size.saturating_mul(2),
@@ -46,11 +46,11 @@ pub(crate) fn pressure(backlog: &Backlog, memtable_size: usize, options: &Option
     );
     // Frequent checkpoints can leave many small sealed memtables, so their number is limited too.
     let of_sealed =
-        if to_u64(backlog.sealed) > 2 * sealed_max { u64::from(PRESSURE_MAX) } else { 0 };
+        if backlog.sealed as u64 > 2 * sealed_max { u64::from(PRESSURE_MAX) } else { 0 };
     let of_level_0 = ramp(
-        to_u64(backlog.level_0),
-        to_u64(2 * options.level_0_trigger),
-        to_u64(options.level_0_max),
+        backlog.level_0 as u64,
+        2 * options.level_0_trigger as u64,
+        options.level_0_max as u64,
     );
     let of_tombstones = ramp(backlog.range_tombstones_percent, TOMBSTONES_FROM, TOMBSTONES_TO);
     let of_debt = ramp(backlog.debt, DEBT_FROM, DEBT_TO).max(of_tombstones).min(DEBT_PRESSURE_MAX);
@@ -64,14 +64,10 @@ pub(crate) fn pressure(backlog: &Backlog, memtable_size: usize, options: &Option
 pub(crate) fn of_garbage(values: Usage, memtable_size: usize, options: &Options) -> u32 {
     let percent = u64::from(options.garbage_percent_max);
     let allowed = values.live().saturating_mul(percent) / (100 - percent);
-    let peak = (allowed + allowed / 2).saturating_add(to_u64(memtable_size));
+    let peak = (allowed + allowed / 2).saturating_add(memtable_size as u64);
 
     let pressure = ramp(values.garbage, allowed, peak).min(DEBT_PRESSURE_MAX);
     u32::try_from(pressure).expect("a ramp ends at 1000")
-}
-
-fn to_u64(number: usize) -> u64 {
-    u64::try_from(number).unwrap_or(u64::MAX)
 }
 
 /// Returns 0 up to `from`, [`PRESSURE_MAX`] from `to` on, and a linear ramp in between.

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::manifest::version::{Version, table_for};
+use crate::manifest::version::Version;
 use crate::table::pointer::{value_len, weight};
 use crate::table::{ReadMode, Table, TableId};
 use crate::types::cursor::Cursor;
@@ -104,12 +104,9 @@ fn older_version(
     key: &[u8],
 ) -> Result<Option<Found>> {
     if level == 0 {
-        return version.get(
-            key,
-            Index(table.meta().index_min.0.saturating_sub(1)),
-            ReadMode::Cached,
-        );
+        let before = Index(table.meta().index_min.0.saturating_sub(1));
+        return version.get(key, before, ReadMode::Cached);
     }
-    let below = version.levels[level + 1..].iter().filter_map(|level| table_for(level, key));
+    let below = version.sorted_tables_for(key, level + 1);
     below.map(|table| table.get(key, Index(u64::MAX))).find_map(Result::transpose).transpose()
 }

@@ -1,17 +1,16 @@
 //! Flushes: writing a sealed memtable to a level 0 table, and its large values to a value file.
 //!
-//! A flush runs in slices and drops the same obsolete cells as a compaction. Between slices it
-//! keeps only its position, so it does not borrow the memtable. The memtable stays readable until
-//! the table is installed.
+//! A flush runs in slices and drops the same obsolete cells as a compaction. The memtable stays
+//! readable until the table is installed.
 
 use std::sync::Arc;
 
 use crate::compaction::CELL_COST;
-use crate::compaction::output::{OlderTables, OutputWriter, Retention, Storage};
+use crate::compaction::output::{OutputWriter, Retention, Storage};
 use crate::manifest::VALUES;
 use crate::manifest::edit::Edit;
 use crate::manifest::version::Version;
-use crate::memtable::Memtable;
+use crate::memtable::{Memtable, MemtableCursor};
 use crate::table::pointer;
 use crate::types::cursor::Cursor;
 use crate::types::key::{Cell, CellKind};
@@ -36,9 +35,9 @@ pub(crate) struct Sealed {
 /// A running flush.
 pub(crate) struct Flush {
     /// The memtable being flushed.
-    sealed: Arc<Sealed>,
-    /// The position of the last cell processed.
-    reached: Option<(Vec<u8>, Index)>,
+    pub sealed: Arc<Sealed>,
+    /// The next cell to process.
+    cursor: MemtableCursor,
     retention: Retention,
     large_value_len_min: usize,
     table: OutputWriter,
@@ -52,22 +51,18 @@ impl Flush {
         version: &Version,
         storage: Storage,
         options: &Options,
-    ) -> Flush {
-        let older = OlderTables::than_memtables(version);
-        Flush {
-            reached: None,
+    ) -> Result<Flush> {
+        let mut cursor = sealed.memtable.cursor(sealed.last);
+        cursor.first()?;
+        Ok(Flush {
+            cursor,
             large_value_len_min: options.large_value_len_min,
-            retention: Retention::new(sealed.range_tombstones.clone(), older),
+            retention: Retention::new(sealed.range_tombstones.clone(), version, &[], 0),
             sealed,
             // Level 0 is ordered by index range, so a flush must produce a single table.
             table: OutputWriter::of_one_table(storage.clone()),
             values: OutputWriter::of_values(storage),
-        }
-    }
-
-    /// Returns the memtable being flushed.
-    pub(crate) fn sealed(&self) -> &Arc<Sealed> {
-        &self.sealed
+        })
     }
 
     /// Processes about `budget` bytes and returns whether the end was reached.
@@ -76,19 +71,9 @@ impl Flush {
     ///
     /// If the disk fails. The flush must then be abandoned.
     pub(crate) fn step(&mut self, budget: usize) -> Result<bool> {
-        let mut cursor = self.sealed.memtable.cursor(self.sealed.last);
-        match &self.reached {
-            Some((key, index)) => {
-                cursor.seek(key, *index)?;
-                if cursor.cell().is_some_and(|cell| (cell.key, cell.index) == (key, *index)) {
-                    cursor.next()?;
-                }
-            }
-            None => cursor.first()?,
-        }
-
         let mut spent = 0;
-        while let Some(cell) = cursor.cell() {
+        while spent < budget {
+            let Some(cell) = self.cursor.cell() else { return Ok(true) };
             if self.retention.keeps(&cell) {
                 if cell.kind == CellKind::Put && cell.value.len() >= self.large_value_len_min {
                     self.values.add(cell)?;
@@ -100,13 +85,9 @@ impl Flush {
             }
 
             spent += cell.key.len() + cell.value.len() + CELL_COST;
-            if spent >= budget {
-                self.reached = Some((cell.key.to_vec(), cell.index));
-                return Ok(false);
-            }
-            cursor.next()?;
+            self.cursor.next()?;
         }
-        Ok(true)
+        Ok(false)
     }
 
     /// Makes the output durable and returns the edit that adds it. There are no files if every cell

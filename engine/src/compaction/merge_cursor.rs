@@ -94,10 +94,8 @@ impl MergeCursor {
             Direction::Forward => child.next(),
             Direction::Backward => child.prev(),
         };
-        if let Err(error) = moved {
-            self.heap.clear();
-            return Err(error);
-        }
+        moved.inspect_err(|_| self.heap.clear())?;
+
         if self.children[top].cell().is_none() {
             self.heap.swap_remove(0);
         }
@@ -146,19 +144,17 @@ impl Cursor for MergeCursor {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
-    use crate::memtable::{Memtable, Scratch};
+    use crate::memtable::Memtable;
     use crate::testing::{batch, key, walk};
 
     #[test]
     fn merge_matches_a_single_cursor_in_both_directions() {
-        let [whole, parts @ ..] = [(); 4].map(|()| Arc::new(Memtable::new()));
+        let [whole, parts @ ..] = [(); 4].map(|()| Memtable::new(None));
         for index in 1..=60 {
             let batch = batch(&key(index * 7 % 20), &index.to_le_bytes());
             for memtable in [&whole, &parts[index as usize % 3]] {
-                memtable.insert(Index(index), batch.ops(), &mut Scratch::default());
+                memtable.insert(Index(index), batch.ops(), &mut Vec::new());
             }
         }
 

@@ -40,7 +40,7 @@ pub(crate) mod purge;
 pub(crate) mod rewrite;
 pub(crate) mod scheduler;
 
-use output::{Grandparents, OlderTables, OutputWriter, Retention, Storage};
+use output::{Grandparents, OutputWriter, Retention, Storage};
 use picker::{Inputs, OVERLAP_TABLES_MAX};
 
 /// A running compaction.
@@ -48,9 +48,9 @@ pub(crate) struct Compaction {
     /// The input tables and the output level.
     inputs: Inputs,
     /// The total size of the inputs, in bytes.
-    input_bytes: u64,
+    pub input_bytes: u64,
     /// The index up to which the compaction knows all range deletions.
-    purged: Index,
+    pub purged: Index,
     cursor: MergeCursor,
     /// Whether the cursor has been positioned.
     is_started: bool,
@@ -95,60 +95,39 @@ impl Compaction {
         storage: Storage,
         table_size: u64,
     ) -> Compaction {
-        let mut cursors: Vec<Box<dyn Cursor + Send>> = Vec::new();
-        let mut input_bytes = 0;
-        for position in 0..=VALUES {
-            let is_input =
-                |table: &&Arc<Table>| inputs.tables.contains(&(position, table.meta().id));
-            let level = version.tables_of(usize::from(position));
-            let tables: Vec<Arc<Table>> = level.filter(is_input).map(Arc::clone).collect();
-            input_bytes += tables.iter().map(|table| table.meta().size).sum::<u64>();
-            let purging = |tables| {
-                Box::new(LevelCursor::purging(Arc::new(tables), version.range_tombstones.clone()))
-            };
-            if position == VALUES {
-                for table in tables {
-                    cursors.push(Box::new(table.cursor(ReadMode::Uncached)));
-                }
-            } else if position == 0 {
-                for table in tables {
-                    cursors.push(purging(vec![table]));
-                }
-            } else if !tables.is_empty() {
-                cursors.push(purging(tables));
-            }
-        }
+        let is_input =
+            |table: &&Arc<Table>| inputs.tables.iter().any(|(_, id)| *id == table.meta().id);
+        let tombstones = &version.range_tombstones;
+        let input_bytes = version.tables().filter(is_input).map(|table| table.meta().size).sum();
 
-        let visible = |older| {
-            let retention = Retention::new(version.range_tombstones.clone(), older);
+        // The tables of level 0 may overlap, so each is a sorted run of its own. So are value files.
+        let single = version.levels[0].iter().filter(is_input).map(|table| vec![Arc::clone(table)]);
+        let sorted = version.levels[1..].iter();
+        let sorted = sorted.map(|level| level.iter().filter(is_input).cloned().collect());
+        let runs = single.chain(sorted).filter(|run| !run.is_empty());
+        let runs = runs.map(|run| Box::new(LevelCursor::purging(run, tombstones.clone())) as _);
+        let values = version.values.tables().filter(is_input);
+        let values = values.map(|file| Box::new(file.cursor(ReadMode::Uncached)) as _);
+        let cursor = MergeCursor::new(runs.chain(values).collect());
+
+        let keep = if inputs.to == VALUES {
+            Keep::PointedAt(Arc::clone(version))
+        } else {
+            let retention = Retention::new(tombstones.clone(), version, &inputs.tables, inputs.to);
             Keep::Visible(retention, GarbageMeter::new(version.values.clone()))
         };
-        let (keep, sink) = match inputs.to {
-            VALUES => (Keep::PointedAt(Arc::clone(version)), OutputWriter::of_values(storage)),
+        let sink = match inputs.to {
+            VALUES => OutputWriter::of_values(storage),
             // Level 0 is ordered by index range, so the output must be a single table.
-            0 => (
-                visible(OlderTables::than_level_0(version, &inputs.tables)),
-                OutputWriter::of_one_table(storage),
-            ),
+            0 => OutputWriter::of_one_table(storage),
             to => {
-                let below =
-                    Grandparents::new(version, to, table_size.saturating_mul(OVERLAP_TABLES_MAX));
-                (
-                    visible(OlderTables::below(version, to)),
-                    OutputWriter::new(storage, table_size, below),
-                )
+                let passed_max = table_size.saturating_mul(OVERLAP_TABLES_MAX);
+                OutputWriter::new(storage, table_size, Grandparents::new(version, to, passed_max))
             }
         };
-        let cursor = MergeCursor::new(cursors);
-        Compaction {
-            inputs,
-            input_bytes,
-            purged: version.flushed,
-            cursor,
-            is_started: false,
-            keep,
-            sink,
-        }
+
+        let purged = version.flushed;
+        Compaction { inputs, input_bytes, purged, cursor, is_started: false, keep, sink }
     }
 
     /// Merges about `budget` bytes and returns whether the end was reached.
@@ -220,16 +199,6 @@ impl Compaction {
     /// Iterates over the input tables.
     pub(crate) fn inputs(&self) -> impl Iterator<Item = TableId> {
         self.inputs.tables.iter().map(|(_, id)| *id)
-    }
-
-    /// Returns the index up to which the compaction knows all range deletions.
-    pub(crate) fn purged(&self) -> Index {
-        self.purged
-    }
-
-    /// Returns the total size of the inputs, in bytes.
-    pub(crate) fn input_bytes(&self) -> u64 {
-        self.input_bytes
     }
 }
 

@@ -11,7 +11,6 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use strandline_disk::{Disk, canary};
 
-use crate::manifest::LEVELS;
 use crate::manifest::version::{Level, Version, table_for};
 use crate::table::pointer::weight;
 use crate::table::{self, Table, TableId, TableMeta, TableOptions, TableWriter, Written};
@@ -19,62 +18,36 @@ use crate::types::key::{Cell, CellKind, KEYSPACE_LEN};
 use crate::types::range_tombstones::RangeTombstones;
 use crate::{Error, Result};
 
-/// The tables outside a merge that may hold older versions of its keys.
-pub(crate) struct OlderTables {
-    /// Level 0 tables, in any order.
-    single: Vec<Arc<Table>>,
-    /// Sorted levels.
-    levels: Vec<Level>,
-}
-
-impl OlderTables {
-    /// Returns all tables of the version, which are older than any memtable.
-    pub(crate) fn than_memtables(version: &Version) -> OlderTables {
-        OlderTables { single: version.levels[0].to_vec(), levels: Self::levels_from(version, 1) }
-    }
-
-    /// Returns the levels below `level`.
-    pub(crate) fn below(version: &Version, level: u8) -> OlderTables {
-        OlderTables {
-            single: Vec::new(),
-            levels: Self::levels_from(version, usize::from(level) + 1),
-        }
-    }
-
-    /// Returns the tables that may be older than these level 0 inputs.
-    pub(crate) fn than_level_0(version: &Version, inputs: &[(u8, TableId)]) -> OlderTables {
-        let is_input = |table: &Arc<Table>| inputs.iter().any(|(_, id)| *id == table.meta().id);
-        // This may include newer tables, which at worst keeps a tombstone longer.
-        let single = version.levels[0].iter().filter(|table| !is_input(table)).cloned().collect();
-        OlderTables { single, levels: Self::levels_from(version, 1) }
-    }
-
-    fn levels_from(version: &Version, first: usize) -> Vec<Level> {
-        let levels = version.levels[first.min(LEVELS)..].iter();
-        levels.filter(|level| !level.is_empty()).cloned().collect()
-    }
-
-    fn may_hold(&self, key: &[u8]) -> bool {
-        let hash = table::hash(key);
-        self.single.iter().any(|table| table.may_hold(key, hash))
-            || self
-                .levels
-                .iter()
-                .any(|level| table_for(level, key).is_some_and(|table| table.may_hold(key, hash)))
-    }
-}
-
 /// Decides which cells to keep. It must see the cells in sort order.
+#[derive(Default)]
 pub(crate) struct Retention {
     range_tombstones: RangeTombstones,
-    older: OlderTables,
+    /// The tables outside the merge that may hold older versions of its keys, in sorted runs.
+    older: Vec<Level>,
     /// The key of the previous cell.
     key: Vec<u8>,
 }
 
 impl Retention {
-    pub(crate) fn new(range_tombstones: RangeTombstones, older: OlderTables) -> Self {
-        Self { range_tombstones, older, key: Vec::new() }
+    /// Creates the rule for a job that writes to level `to` of `version`. A flush has no `inputs`.
+    pub(crate) fn new(
+        range_tombstones: RangeTombstones,
+        version: &Version,
+        inputs: &[(u8, TableId)],
+        to: u8,
+    ) -> Self {
+        // These may include newer tables, which at worst keeps a tombstone longer.
+        let is_beside = |table: &&Arc<Table>| to == 0 && !inputs.contains(&(0, table.meta().id));
+        let beside = version.levels[0].iter().filter(is_beside);
+        let beside = beside.map(|table| Arc::new(vec![Arc::clone(table)]));
+        let below = version.levels[usize::from(to) + 1..].iter().cloned();
+        Self { range_tombstones, older: beside.chain(below).collect(), key: Vec::new() }
+    }
+
+    fn may_have_older_version(&self, key: &[u8]) -> bool {
+        let hash = table::hash(key);
+        let mut tables = self.older.iter().filter_map(|run| table_for(run, key));
+        tables.any(|table| table.may_hold(key, hash))
     }
 
     /// Returns whether to keep the next cell.
@@ -93,7 +66,7 @@ impl Retention {
             let is_unlucky = cell.key[KEYSPACE_LEN..].last().is_some_and(|byte| byte % 16 == 0);
             return !is_unlucky && cell.kind != CellKind::Delete;
         }
-        cell.kind != CellKind::Delete || self.older.may_hold(cell.key)
+        cell.kind != CellKind::Delete || self.may_have_older_version(cell.key)
     }
 }
 
@@ -126,9 +99,22 @@ impl Storage {
         if *is_closed { Err(Error::Closed) } else { Ok(is_closed) }
     }
 
-    pub(crate) fn create(&self) -> Result<TableWriter> {
-        let id = TableId(self.next_table.fetch_add(1, Ordering::Relaxed));
-        TableWriter::create(&self.disk, &self.dir, id, &self.options)
+    /// Assigns the number of a new table.
+    pub(crate) fn next_id(&self) -> TableId {
+        TableId(self.next_table.fetch_add(1, Ordering::Relaxed))
+    }
+
+    /// Returns the path of a table file.
+    pub(crate) fn path(&self, id: TableId) -> PathBuf {
+        self.dir.join(table::file_name(id))
+    }
+
+    pub(crate) fn remove(&self, id: TableId) -> Result<()> {
+        Ok(self.disk.remove(&self.path(id))?)
+    }
+
+    fn create(&self) -> Result<TableWriter> {
+        TableWriter::create(&self.disk, &self.dir, self.next_id(), &self.options)
     }
 }
 
@@ -260,10 +246,7 @@ impl OutputWriter {
     /// Removes the output. Files that cannot be removed now are removed at the next opening.
     pub(crate) fn abandon(self) {
         drop(self.writer);
-        for table in self.finished {
-            let path = self.storage.dir.join(crate::table::file_name(table.id));
-            let _ = self.storage.disk.remove(&path);
-        }
+        self.finished.iter().for_each(|table| _ = self.storage.remove(table.id));
     }
 }
 
@@ -302,11 +285,9 @@ mod tests {
     fn only_the_newest_version_that_no_tombstone_hides_is_kept() {
         use CellKind::{Delete, Put};
 
-        let mut tombstones = RangeTombstones::default();
+        let mut retention = Retention::default();
         let range = FullRange::new(KeyspaceId(1), &Range::all());
-        tombstones.set(RangeTombstone { range, index: Index(7) });
-        let older = OlderTables { single: Vec::new(), levels: Vec::new() };
-        let mut retention = Retention::new(tombstones, older);
+        retention.range_tombstones.set(RangeTombstone { range, index: Index(7) });
 
         for (keyspace, key, index, kind, is_kept) in [
             (0, b"a", 5, Put, true),

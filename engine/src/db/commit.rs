@@ -15,6 +15,7 @@
 //! The hook cannot sync the WAL, so it cannot flush early entries. While the memtables are far over
 //! their limit, it therefore holds them back until they are durable.
 
+use std::cell::OnceCell;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -426,10 +427,8 @@ impl Applier {
 
     fn next_early(&self, applied: Index) -> Option<(Index, Vec<u8>)> {
         let mut early = self.early.lock().unwrap_or_else(PoisonError::into_inner);
-        match early.front() {
-            Some((index, _)) if index.0 <= applied.0 + 1 => early.pop_front(),
-            _ => None,
-        }
+        let (index, _) = early.front()?;
+        if index.0 <= applied.0 + 1 { early.pop_front() } else { None }
     }
 
     /// Applies one entry unless it is already applied. Returns whether a memtable was sealed.
@@ -447,7 +446,7 @@ impl Applier {
             EntryKind::BATCH => self.batch.load(entry.command)?,
             EntryKind::KEYSPACE => apply_keyspace_entry(engine, index, entry.command)?,
             _ => {
-                let base = AtApplied::new(engine);
+                let base = AtApplied { engine, view: OnceCell::new() };
                 let mut changes = Changes::new(&base, &mut self.batch);
                 catch_panic(index, || self.machine.apply(&entry, &mut changes))??;
 
@@ -540,13 +539,7 @@ pub(crate) fn panicked() -> Error {
 struct AtApplied<'a> {
     engine: &'a Engine,
     /// Created by the first range read.
-    view: std::cell::OnceCell<View>,
-}
-
-impl<'a> AtApplied<'a> {
-    fn new(engine: &'a Engine) -> Self {
-        Self { engine, view: std::cell::OnceCell::new() }
-    }
+    view: OnceCell<View>,
 }
 
 impl Read for AtApplied<'_> {

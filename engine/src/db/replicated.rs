@@ -206,7 +206,7 @@ impl Db {
 
     /// Returns the corruption that caused the state to be rebuilt from the WAL on opening, if any.
     pub fn rebuilt(&self) -> Option<&strandline_wal::Error> {
-        self.inner.engine.rebuilt()
+        self.inner.engine.rebuilt.get()
     }
 
     /// Stops the store because of an unrecoverable error.

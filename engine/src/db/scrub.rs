@@ -43,13 +43,9 @@ impl Db {
     pub fn findings(&self) -> Vec<strandline_wal::Error> {
         let in_log = self.inner.wal.corruptions().into_iter().map(|corruption| {
             let expected = format!("the log entries from {} on", corruption.first);
-            let offset = usize::try_from(corruption.offset).unwrap_or(usize::MAX);
-            crate::manifest::replay::corruption(
-                &corruption.path,
-                offset,
-                expected,
-                corruption.found,
-            )
+            let path = corruption.path;
+            let offset = corruption.offset;
+            strandline_wal::Error::Corruption { path, offset, expected, found: corruption.found }
         });
 
         let in_manifest = self.inner.background.scrubber.manifest_finding();

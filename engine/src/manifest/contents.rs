@@ -36,7 +36,7 @@ impl Contents {
     /// Returns the contents of an empty manifest.
     pub(crate) fn new() -> Self {
         Self {
-            levels: std::array::from_fn(|_| BTreeMap::new()),
+            levels: Default::default(),
             usage: BTreeMap::new(),
             range_tombstones: RangeTombstones::default(),
             flushed: Index(0),
@@ -188,15 +188,9 @@ impl Contents {
 
     /// Returns edits that build these contents from an empty manifest.
     pub(crate) fn as_edits(&self) -> Vec<Edit> {
-        let first = Edit {
-            next_table: self.next_table,
-            flushed: Some(Flushed {
-                index: self.flushed,
-                machine_state: self.machine_state.clone(),
-            }),
-            ..Edit::default()
-        };
-        let mut edits = vec![first];
+        let next_table = self.next_table;
+        let flushed = Flushed { index: self.flushed, machine_state: self.machine_state.clone() };
+        let mut edits = vec![Edit { next_table, flushed: Some(flushed), ..Edit::default() }];
 
         for keyspaces in self.keyspaces.changed_since(&Keyspaces::new()).chunks(ITEMS_PER_EDIT) {
             edits.push(Edit { keyspaces: keyspaces.to_vec(), ..Edit::default() });
@@ -209,7 +203,6 @@ impl Contents {
 
         let tables: Vec<_> = self.tables().map(|(level, table)| (level, table.clone())).collect();
         for added in tables.chunks(ITEMS_PER_EDIT) {
-            let next_table = self.next_table;
             let usage = added.iter().filter_map(|(_, table)| self.usage_of(table.id)).collect();
             edits.push(Edit { next_table, added: added.to_vec(), usage, ..Edit::default() });
         }

@@ -85,17 +85,8 @@ pub(crate) struct Record {
     pub position: RecordPosition,
     /// The last record known to be durable when this one was written.
     pub durable: u64,
-    /// The record's content: an edit, or a marker that only records `durable`.
-    pub body: RecordBody,
-}
-
-/// The contents of a manifest record.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum RecordBody {
-    /// States that the preceding records were durable when it was written.
-    Marker,
-    /// Changes the set of files.
-    Edit(Edit),
+    /// The edit, or `None` for a marker, which only records `durable`.
+    pub edit: Option<Edit>,
 }
 
 /// Encodes a marker.
@@ -105,21 +96,25 @@ pub(crate) fn encode_marker(position: RecordPosition, durable: u64) -> Vec<u8> {
 
 fn prefix(position: RecordPosition, durable: u64, flags: u8) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(256);
-    bytes.extend_from_slice(&position.number.to_le_bytes());
-    bytes.extend_from_slice(&position.sequence.to_le_bytes());
-    bytes.extend_from_slice(&durable.to_le_bytes());
+    put_u64s(&mut bytes, &[position.number, position.sequence, durable]);
     bytes.push(flags);
     bytes.resize(PREFIX_LEN, 0);
     bytes
 }
 
-fn put_u64(bytes: &mut Vec<u8>, number: u64) {
-    bytes.extend_from_slice(&number.to_le_bytes());
+fn put_u64s(bytes: &mut Vec<u8>, numbers: &[u64]) {
+    bytes.extend(numbers.iter().flat_map(|number| number.to_le_bytes()));
 }
 
 fn put_count(bytes: &mut Vec<u8>, count: usize) {
     let count = u32::try_from(count).expect("counts and lengths of an edit are far below 2^32");
     bytes.extend_from_slice(&count.to_le_bytes());
+}
+
+/// Writes the lengths of two keys, and then the keys.
+fn put_bounds(bytes: &mut Vec<u8>, keys: [&[u8]; 2]) {
+    keys.iter().for_each(|key| put_count(bytes, key.len()));
+    keys.iter().for_each(|key| bytes.extend_from_slice(key));
 }
 
 impl Edit {
@@ -156,60 +151,42 @@ impl Edit {
             None => (Index(0), &[][..]),
         };
 
-        put_u64(&mut bytes, self.next_table);
-        put_u64(&mut bytes, index.0);
-        put_count(&mut bytes, state.len());
-        put_count(&mut bytes, self.keyspaces.len());
-        put_count(&mut bytes, self.added.len());
-        put_count(&mut bytes, self.removed.len());
+        put_u64s(&mut bytes, &[self.next_table, index.0]);
+        for count in [state.len(), self.keyspaces.len(), self.added.len(), self.removed.len()] {
+            put_count(&mut bytes, count);
+        }
         bytes.extend_from_slice(state);
 
         for keyspace in &self.keyspaces {
             bytes.extend_from_slice(&keyspace.id.0.to_le_bytes());
             put_count(&mut bytes, keyspace.name.len());
-            put_u64(&mut bytes, keyspace.created.0);
-            put_u64(&mut bytes, keyspace.dropped.map_or(0, |index| index.0));
+            put_u64s(&mut bytes, &[keyspace.created.0, keyspace.dropped.unwrap_or_default().0]);
             bytes.extend_from_slice(keyspace.name.as_bytes());
         }
 
         for (level, table) in &self.added {
-            put_u64(&mut bytes, table.id.0);
-            put_u64(&mut bytes, table.written_as.0);
+            put_u64s(&mut bytes, &[table.id.0, table.written_as.0]);
             bytes.extend_from_slice(&u32::from(*level).to_le_bytes());
             bytes.extend_from_slice(&table.checksum.to_le_bytes());
-            put_u64(&mut bytes, table.size);
-            put_u64(&mut bytes, table.cells);
-            put_u64(&mut bytes, table.tombstones);
-            put_u64(&mut bytes, table.index_min.0);
-            put_u64(&mut bytes, table.index_max.0);
-            put_u64(&mut bytes, table.purged.0);
-            put_u64(&mut bytes, table.digest);
-            put_u64(&mut bytes, table.pointed);
-            put_count(&mut bytes, table.smallest.len());
-            put_count(&mut bytes, table.largest.len());
-            bytes.extend_from_slice(&table.smallest);
-            bytes.extend_from_slice(&table.largest);
+            put_u64s(&mut bytes, &[table.size, table.cells, table.tombstones]);
+            put_u64s(&mut bytes, &[table.index_min.0, table.index_max.0, table.purged.0]);
+            put_u64s(&mut bytes, &[table.digest, table.pointed]);
+            put_bounds(&mut bytes, [&table.smallest, &table.largest]);
         }
 
         for (level, id) in &self.removed {
-            put_u64(&mut bytes, id.0);
-            put_u64(&mut bytes, u64::from(*level));
+            put_u64s(&mut bytes, &[id.0, u64::from(*level)]);
         }
 
         put_count(&mut bytes, self.usage.len());
         for (id, usage) in &self.usage {
-            for number in [id.0, usage.bytes, usage.garbage] {
-                put_u64(&mut bytes, number);
-            }
+            put_u64s(&mut bytes, &[id.0, usage.bytes, usage.garbage]);
         }
 
         put_count(&mut bytes, self.range_tombstones.len());
         for RangeTombstone { range, index } in &self.range_tombstones {
-            put_u64(&mut bytes, index.0);
-            put_count(&mut bytes, range.start.len());
-            put_count(&mut bytes, range.end.len());
-            bytes.extend_from_slice(&range.start);
-            bytes.extend_from_slice(&range.end);
+            put_u64s(&mut bytes, &[index.0]);
+            put_bounds(&mut bytes, [&range.start, &range.end]);
         }
 
         bytes
@@ -236,15 +213,15 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Record, String> {
     if input.take(7)?.iter().any(|byte| *byte != 0) {
         return Err("a reserved byte that is not zero".into());
     }
-    let body = match flags {
-        FLAG_MARKER => RecordBody::Marker,
-        0 | FLAG_FLUSHED => RecordBody::Edit(decode_edit(&mut input, flags)?),
+    let edit = match flags {
+        FLAG_MARKER => None,
+        0 | FLAG_FLUSHED => Some(decode_edit(&mut input, flags)?),
         _ => return Err(format!("unknown flags {flags:#04x}")),
     };
     if input.offset != payload.len() {
         return Err(format!("{} bytes after the end", payload.len() - input.offset));
     }
-    Ok(Record { position, durable, body })
+    Ok(Record { position, durable, edit })
 }
 
 fn decode_edit(input: &mut Input<'_>, flags: u8) -> Result<Edit, String> {
@@ -257,48 +234,42 @@ fn decode_edit(input: &mut Input<'_>, flags: u8) -> Result<Edit, String> {
     if !is_flushed && (index.0 != 0 || state_len != 0) {
         return Err("a flushed index without its flag".into());
     }
-    let mut edit = Edit { next_table, ..Edit::default() };
-    edit.flushed = is_flushed.then_some(Flushed { index, machine_state });
-    for _ in 0..keyspaces {
-        edit.keyspaces.push(decode_keyspace(input)?);
-    }
-    for _ in 0..added {
-        edit.added.push(decode_table(input)?);
-    }
-    for _ in 0..removed {
-        let id = TableId(input.u64()?);
-        edit.removed.push((level(input.u64()?)?, id));
-    }
-    edit.usage = decode_usage(input)?;
-    for _ in 0..input.u32()? {
-        edit.range_tombstones.push(decode_range_tombstone(input)?);
-    }
-    Ok(edit)
+
+    Ok(Edit {
+        next_table,
+        flushed: is_flushed.then_some(Flushed { index, machine_state }),
+        keyspaces: input.list(keyspaces, decode_keyspace)?,
+        added: input.list(added, decode_table)?,
+        removed: input.list(removed, decode_removal)?,
+        usage: input.u32().and_then(|count| input.list(count, decode_usage))?,
+        range_tombstones: input
+            .u32()
+            .and_then(|count| input.list(count, decode_range_tombstone))?,
+    })
+}
+
+fn decode_removal(input: &mut Input<'_>) -> Result<(u8, TableId), String> {
+    let id = TableId(input.u64()?);
+    Ok((level(input.u64()?)?, id))
 }
 
 fn decode_range_tombstone(input: &mut Input<'_>) -> Result<RangeTombstone, String> {
     let index = Index(input.u64()?);
     // A bound may be the successor of the longest key.
-    let [start_len, end_len] = [input.len(FULL_KEY_LEN_MAX + 1)?, input.len(FULL_KEY_LEN_MAX + 1)?];
-    let [start, end] = [input.take(start_len)?.to_vec(), input.take(end_len)?.to_vec()];
-
-    if start >= end || start_len.min(end_len) < KEYSPACE_LEN {
+    let [start, end] = input.bounds(FULL_KEY_LEN_MAX + 1)?;
+    if start >= end || start.len().min(end.len()) < KEYSPACE_LEN {
         return Err("a range tombstone with bounds that are too short or in the wrong order".into());
     }
     Ok(RangeTombstone { range: FullRange { start, end }, index })
 }
 
-fn decode_usage(input: &mut Input<'_>) -> Result<Vec<(TableId, Usage)>, String> {
-    let mut all = Vec::new();
-    for _ in 0..input.u32()? {
-        let id = TableId(input.u64()?);
-        let usage = Usage { bytes: input.u64()?, garbage: input.u64()? };
-        if usage.garbage > usage.bytes || usage.bytes > USAGE_BYTES_MAX {
-            return Err(format!("value file {id} with impossible usage totals {usage:?}"));
-        }
-        all.push((id, usage));
+fn decode_usage(input: &mut Input<'_>) -> Result<(TableId, Usage), String> {
+    let id = TableId(input.u64()?);
+    let usage = Usage { bytes: input.u64()?, garbage: input.u64()? };
+    if usage.garbage > usage.bytes || usage.bytes > USAGE_BYTES_MAX {
+        return Err(format!("value file {id} with impossible usage totals {usage:?}"));
     }
-    Ok(all)
+    Ok((id, usage))
 }
 
 fn decode_keyspace(input: &mut Input<'_>) -> Result<Keyspace, String> {
@@ -315,40 +286,30 @@ fn decode_table(input: &mut Input<'_>) -> Result<(u8, TableMeta), String> {
     let id = TableId(input.u64()?);
     let written_as = TableId(input.u64()?);
     let level = level(u64::from(input.u32()?))?;
-    let checksum = input.u32()?;
-    let [size, cells, tombstones] = [input.u64()?, input.u64()?, input.u64()?];
-    let [index_min, index_max] = [Index(input.u64()?), Index(input.u64()?)];
-    let purged = Index(input.u64()?);
-    let digest = input.u64()?;
-    let pointed = input.u64()?;
-
-    let smallest_len = input.len(FULL_KEY_LEN_MAX)?;
-    let largest_len = input.len(FULL_KEY_LEN_MAX)?;
-    let smallest = input.take(smallest_len)?.to_vec();
-    let largest = input.take(largest_len)?.to_vec();
-
-    if smallest > largest || index_min > index_max || index_max > purged {
-        return Err(format!("table {} with bounds in the wrong order", id.0));
-    }
-    if smallest.len() < KEYSPACE_LEN || largest.len() < KEYSPACE_LEN {
-        return Err(format!("table {} with a key that is too short", id.0));
-    }
-
-    let table = TableMeta {
+    let mut table = TableMeta {
         id,
         written_as,
-        size,
-        checksum,
-        digest,
-        smallest,
-        largest,
-        index_min,
-        index_max,
-        cells,
-        tombstones,
-        pointed,
-        purged,
+        checksum: input.u32()?,
+        size: input.u64()?,
+        cells: input.u64()?,
+        tombstones: input.u64()?,
+        index_min: Index(input.u64()?),
+        index_max: Index(input.u64()?),
+        purged: Index(input.u64()?),
+        digest: input.u64()?,
+        pointed: input.u64()?,
+        ..TableMeta::default()
     };
+    [table.smallest, table.largest] = input.bounds(FULL_KEY_LEN_MAX)?;
+
+    if table.smallest > table.largest
+        || ![table.index_min, table.index_max, table.purged].is_sorted()
+    {
+        return Err(format!("table {id} with bounds in the wrong order"));
+    }
+    if table.smallest.len().min(table.largest.len()) < KEYSPACE_LEN {
+        return Err(format!("table {id} with a key that is too short"));
+    }
     Ok((level, table))
 }
 
@@ -362,11 +323,9 @@ impl<'a> Input<'a> {
     fn take(&mut self, len: usize) -> Result<&'a [u8], String> {
         let rest = &self.bytes[self.offset..];
         let Some(taken) = rest.get(..len) else {
-            let Input { offset, .. } = self;
-            return Err(format!(
-                "only {} bytes at offset {offset} for a field of {len}",
-                rest.len()
-            ));
+            let offset = self.offset;
+            let left = rest.len();
+            return Err(format!("only {left} bytes at offset {offset} for a field of {len}"));
         };
         self.offset += len;
         Ok(taken)
@@ -378,6 +337,20 @@ impl<'a> Input<'a> {
 
     fn u64(&mut self) -> Result<u64, String> {
         Ok(Bytes(self.take(8)?).u64(0))
+    }
+
+    fn list<T>(
+        &mut self,
+        count: u32,
+        item: fn(&mut Self) -> Result<T, String>,
+    ) -> Result<Vec<T>, String> {
+        (0..count).map(|_| item(self)).collect()
+    }
+
+    /// Reads the lengths of two keys, and then the keys.
+    fn bounds(&mut self, len_max: usize) -> Result<[Vec<u8>; 2], String> {
+        let [first, second] = [self.len(len_max)?, self.len(len_max)?];
+        Ok([self.take(first)?.to_vec(), self.take(second)?.to_vec()])
     }
 
     fn len(&mut self, len_max: usize) -> Result<usize, String> {
@@ -457,13 +430,13 @@ pub(crate) mod tests {
         let position = RecordPosition { number: 3, sequence: 17 };
         for edit in [sample(), value_file(9, 3, 20), Edit::default()] {
             let bytes = edit.encode(position, 12);
-            let body = RecordBody::Edit(edit);
-            assert_eq!(decode(&bytes).unwrap(), Record { position, durable: 12, body });
+            let edit = Some(edit);
+            assert_eq!(decode(&bytes).unwrap(), Record { position, durable: 12, edit });
             for end in 0..bytes.len() {
                 assert!(decode(&bytes[..end]).is_err(), "cut at {end}");
             }
         }
-        let record = Record { position, durable: 16, body: RecordBody::Marker };
+        let record = Record { position, durable: 16, edit: None };
         assert_eq!(decode(&encode_marker(position, 16)).unwrap(), record);
     }
 

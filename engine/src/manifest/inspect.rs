@@ -1,14 +1,16 @@
 //! Prints a manifest as text, including the readable parts of a corrupt one.
 
-use std::fmt::Write;
 use std::path::Path;
 
 use strandline_disk::Disk;
 
-use super::edit::{Edit, Record, RecordBody, RecordPosition};
+use super::edit::{Edit, Record, RecordPosition};
 use super::replay::{HEADER_LEN, Header, proof_of_durability, record_at};
 use super::{VALUES, read_file};
-use crate::Result;
+use crate::table::TableMeta;
+use crate::types::keyspace::Keyspace;
+use crate::value::garbage::Usage;
+use crate::{KeyspaceId, Result};
 
 /// Describes the manifest at `path`, record by record. Corrupt records are reported and skipped.
 ///
@@ -16,47 +18,35 @@ use crate::Result;
 ///
 /// Only if the file cannot be read at all.
 pub fn inspect_manifest(disk: &dyn Disk, path: &Path) -> Result<String> {
-    let bytes = read_file(disk, path)?;
-    Ok(describe(path, &bytes))
+    Ok(describe(path, &read_file(disk, path)?))
 }
 
 /// Describes the bytes of a manifest.
 pub(super) fn describe(path: &Path, bytes: &[u8]) -> String {
     let mut out = String::new();
+    let mut line = |offset: usize, text: String| out += &format!("{offset:08x}  {text}\n");
+
     let header = Header::decode(path, bytes);
-    line(
-        &mut out,
-        0,
-        match &header {
-            Ok(header) => format!(
-                "manifest {}, format version {}, {} base records from sequence {}",
-                header.number, header.version, header.base_records, header.first_sequence
-            ),
-            Err(error) => format!("header: {error}"),
-        },
-    );
+    let title = match &header {
+        Ok(header) => format!(
+            "manifest {}, format version {}, {} base records from sequence {}",
+            header.number, header.version, header.base_records, header.first_sequence
+        ),
+        Err(error) => format!("header: {error}"),
+    };
+    line(0, title);
 
     // Without a valid header, the position of the first record cannot be checked.
-    let mut expected = header
-        .as_ref()
-        .ok()
-        .map(|header| RecordPosition { number: header.number, sequence: header.first_sequence });
+    let mut expected = header.ok().map(Header::first_position);
     let mut offset = HEADER_LEN;
     while offset < bytes.len() {
         match record_at(bytes, offset) {
-            Ok((Record { position, durable, body }, taken)) => {
+            Ok((Record { position, durable, edit }, taken)) => {
                 let is_misplaced = expected.is_some_and(|expected| expected != position);
                 let note = if is_misplaced { " (does not belong here)" } else { "" };
-                let what = match &body {
-                    RecordBody::Marker => "marker".to_owned(),
-                    RecordBody::Edit(edit) => describe_edit(edit),
-                };
+                let what = edit.as_ref().map_or("marker".into(), describe_edit);
                 let RecordPosition { number, sequence } = position;
-                line(
-                    &mut out,
-                    offset,
-                    format!("{number}/{sequence}{note}, durable {durable}: {what}"),
-                );
+                line(offset, format!("{number}/{sequence}{note}, durable {durable}: {what}"));
                 expected = Some(RecordPosition { number, sequence: sequence + 1 });
                 offset += taken;
             }
@@ -66,72 +56,48 @@ pub(super) fn describe(path: &Path, bytes: &[u8]) -> String {
                     expected.and_then(|position| proof_of_durability(bytes, offset + 1, position));
                 let diagnosis = if proof.is_some() { "corrupt" } else { "torn tail, or corrupt" };
                 let end = next.unwrap_or(bytes.len());
-                line(&mut out, offset, format!("{diagnosis}, {} bytes: {reason}", end - offset));
+                line(offset, format!("{diagnosis}, {} bytes: {reason}", end - offset));
                 offset = end;
             }
         }
     }
 
-    line(&mut out, bytes.len(), "end".into());
+    line(bytes.len(), "end".into());
     out
-}
-
-fn line(out: &mut String, offset: usize, text: String) {
-    writeln!(out, "{offset:08x}  {text}").expect("writing to a string cannot fail");
 }
 
 fn describe_edit(edit: &Edit) -> String {
     let mut out = format!("edit, next table {}", edit.next_table);
-    let mut item = |text: String| {
-        write!(out, "\n            {text}").expect("writing to a string cannot fail");
-    };
+    let mut item = |text: String| out += &format!("\n            {text}");
 
     if let Some(flushed) = &edit.flushed {
         let len = flushed.machine_state.len();
         item(format!("flushed up to {}, machine state of {len} bytes", flushed.index));
     }
-    for keyspace in &edit.keyspaces {
-        let dropped = match keyspace.dropped {
-            Some(index) => format!(", dropped at {index}"),
-            None => String::new(),
-        };
-        let name = keyspace.name.escape_debug();
-        item(format!(
-            "keyspace {} \"{name}\" created at {}{dropped}",
-            keyspace.id.0, keyspace.created
-        ));
+    for Keyspace { id: KeyspaceId(id), name, created, dropped } in &edit.keyspaces {
+        let name = name.escape_debug();
+        let dropped = dropped.map_or(String::new(), |index| format!(", dropped at {index}"));
+        item(format!("keyspace {id} \"{name}\" created at {created}{dropped}"));
     }
 
     for (level, id) in &edit.removed {
         item(format!("remove table {} from {}", id.0, level_name(*level)));
     }
     for (level, table) in &edit.added {
+        let TableMeta { id, written_as, size, checksum, cells, tombstones, .. } = table;
+        let TableMeta { index_min, index_max, digest, pointed, purged, .. } = table;
+        let level = level_name(*level);
+        let [smallest, largest] = [key(&table.smallest), key(&table.largest)];
         item(format!(
-            "add table {}, written as {}, to {}: {} bytes, crc32 {:08x}, {} cells, \
-             {} tombstones, indexes {}..={}, keys {} ..= {}",
-            table.id.0,
-            table.written_as.0,
-            level_name(*level),
-            table.size,
-            table.checksum,
-            table.cells,
-            table.tombstones,
-            table.index_min,
-            table.index_max,
-            key(&table.smallest),
-            key(&table.largest)
+            "add table {id}, written as {written_as}, to {level}: {size} bytes, crc32 \
+             {checksum:08x}, {cells} cells, {tombstones} tombstones, indexes \
+             {index_min}..={index_max}, keys {smallest} ..= {largest}"
         ));
-        item(format!(
-            "  digest {:016x}, points at {} bytes, purged up to {}",
-            table.digest, table.pointed, table.purged
-        ));
+        item(format!("  digest {digest:016x}, points at {pointed} bytes, purged up to {purged}"));
     }
 
-    for (id, usage) in &edit.usage {
-        item(format!(
-            "value file {id} holds {} bytes, {} of them garbage",
-            usage.bytes, usage.garbage
-        ));
+    for (id, Usage { bytes, garbage }) in &edit.usage {
+        item(format!("value file {id} holds {bytes} bytes, {garbage} of them garbage"));
     }
 
     for tombstone in &edit.range_tombstones {

@@ -25,8 +25,8 @@ pub(crate) struct LevelCursor {
 impl LevelCursor {
     /// Creates an invalid cursor over `tables` for a compaction. It does not fill the block cache,
     /// and may omit cells that `tombstones` hide.
-    pub(crate) fn purging(tables: Arc<Vec<Arc<Table>>>, tombstones: RangeTombstones) -> Self {
-        Self { purged: Some(tombstones), ..Self::new(tables, ReadMode::Uncached) }
+    pub(crate) fn purging(tables: Vec<Arc<Table>>, tombstones: RangeTombstones) -> Self {
+        Self { purged: Some(tombstones), ..Self::new(Arc::new(tables), ReadMode::Uncached) }
     }
 
     /// Creates an invalid cursor over `tables`.
@@ -60,26 +60,25 @@ impl LevelCursor {
         Ok(())
     }
 
-    /// Continues in the next table if a forward move left the current one.
-    fn settle_forward(&mut self) -> Result<()> {
+    /// Continues in the adjacent table if a move in `direction` has left the current one.
+    fn settle(&mut self, direction: Direction) -> Result<()> {
         while let Some((position, cursor)) = &self.current
             && cursor.cell().is_none()
         {
-            let next = *position + 1;
-            self.enter(Some(next), Cursor::first)?;
+            match direction {
+                Direction::Forward => self.enter(Some(*position + 1), Cursor::first)?,
+                Direction::Backward => self.enter(position.checked_sub(1), TableCursor::last)?,
+            }
         }
         Ok(())
     }
 
-    /// Continues in the previous table if a backward move left the current one.
-    fn settle_backward(&mut self) -> Result<()> {
-        while let Some((position, cursor)) = &self.current
-            && cursor.cell().is_none()
-        {
-            let before = position.checked_sub(1);
-            self.enter(before, TableCursor::last)?;
-        }
-        Ok(())
+    #[inline]
+    fn step(&mut self, direction: Direction) -> Result<()> {
+        let Some((_, cursor)) = &mut self.current else { return Ok(()) };
+        let moved = if direction == Direction::Forward { cursor.next() } else { cursor.prev() };
+        moved.inspect_err(|_| self.current = None)?;
+        self.settle(direction)
     }
 }
 
@@ -87,36 +86,26 @@ impl Cursor for LevelCursor {
     fn seek(&mut self, key: &[u8], index: Index) -> Result<()> {
         let position = self.tables.partition_point(|table| table.meta().largest.as_slice() < key);
         self.enter(Some(position), |cursor| cursor.seek(key, index))?;
-        self.settle_forward()
+        self.settle(Direction::Forward)
     }
 
     fn seek_before(&mut self, key: &[u8], index: Index) -> Result<()> {
         let behind = self.tables.partition_point(|table| table.meta().smallest.as_slice() <= key);
         self.enter(behind.checked_sub(1), |cursor| cursor.seek_before(key, index))?;
-        self.settle_backward()
+        self.settle(Direction::Backward)
     }
 
     fn first(&mut self) -> Result<()> {
         self.enter(Some(0), Cursor::first)?;
-        self.settle_forward()
+        self.settle(Direction::Forward)
     }
 
     fn next(&mut self) -> Result<()> {
-        let Some((_, cursor)) = &mut self.current else { return Ok(()) };
-        if let Err(error) = cursor.next() {
-            self.current = None;
-            return Err(error);
-        }
-        self.settle_forward()
+        self.step(Direction::Forward)
     }
 
     fn prev(&mut self) -> Result<()> {
-        let Some((_, cursor)) = &mut self.current else { return Ok(()) };
-        if let Err(error) = cursor.prev() {
-            self.current = None;
-            return Err(error);
-        }
-        self.settle_backward()
+        self.step(Direction::Backward)
     }
 
     fn cell(&self) -> Option<Cell<'_>> {

@@ -119,12 +119,12 @@ impl Manifest {
     pub(crate) fn open(disk: &Arc<dyn Disk>, dir: &Path, names: &[String]) -> Result<Manifest> {
         let mut manifest = Manifest::detached(disk, dir, names, Contents::new());
         manifest.is_without_tables = false;
-        if !names.iter().any(|name| name == CURRENT) {
+        if names.iter().any(|name| name == CURRENT) {
+            manifest.read()?;
+        } else {
             manifest.check_never_used(names)?;
             manifest.begin()?;
-            return Ok(manifest);
         }
-        manifest.read()?;
         Ok(manifest)
     }
 
@@ -178,14 +178,10 @@ impl Manifest {
 
     fn read(&mut self) -> Result<()> {
         let (replayed, len) = replay_current(&*self.disk, &self.dir)?;
-        self.number = replayed.number;
-        self.next_number = self.next_number.max(self.number + 1);
-        self.next_sequence = replayed.next_sequence;
         // The file stays in use only if it holds just its base, which is durable.
-        self.durable = replayed.next_sequence - 1;
+        self.start_at(replayed.number, len, replayed.next_sequence);
+        self.next_number = self.next_number.max(self.number + 1);
         self.contents = replayed.contents;
-        self.offset = to_u64(len);
-        self.base_len = self.offset;
 
         if !replayed.was_appended_to && replayed.torn_at.is_none() {
             // Opening writes nothing, so it is retried like a read.
@@ -257,28 +253,19 @@ impl Manifest {
             let mut contents = self.contents.clone();
             contents.apply(edit).expect("it was checked just above");
             let before = std::mem::replace(&mut self.contents, contents);
-            return match self.begin() {
-                Ok(()) => {
-                    self.is_without_tables = false;
-                    Ok(())
-                }
-                Err(error) => {
-                    self.contents = before;
-                    Err(error)
-                }
-            };
+            self.begin().inspect_err(|_| self.contents = before)?;
+            self.is_without_tables = false;
+            return Ok(());
         }
 
         let is_long = self.offset > 2 * self.base_len + APPENDED_LEN_MAX;
-        if is_long || !matches!(self.health, Health::Ready) {
+        if is_long || !self.is_confirmed() {
             self.begin()?;
         }
 
         let payload = edit.encode(self.position(), self.durable);
-        if let Err(error) = self.write(&payload).and_then(|file| Ok(file.sync()?)) {
-            self.fail(&error);
-            return Err(error);
-        }
+        let synced = self.write(&payload).and_then(|file| Ok(file.sync()?));
+        synced.inspect_err(|error| self.fail(error))?;
         self.durable = self.next_sequence;
         self.next_sequence += 1;
         self.contents.apply(edit).expect("checked before it was written");
@@ -303,7 +290,7 @@ impl Manifest {
         let mut bytes = encode_header(Kind::EDIT, payload).to_vec();
         bytes.extend_from_slice(payload);
         file.write_at(&bytes, self.offset)?;
-        self.offset += to_u64(bytes.len());
+        self.offset += bytes.len() as u64;
         Ok(file)
     }
 
@@ -322,41 +309,40 @@ impl Manifest {
         self.health = Health::Retired;
         let number = self.next_number;
         self.next_number += 1;
-        let begun = self.write_base(number);
-        match begun {
-            Ok((file, offset, next_sequence)) => {
-                // If removal fails, the next opening removes the file as an orphan.
-                if self.number != 0 {
-                    let _ = self.disk.remove(&self.path());
-                }
-                self.file = Some(file);
-                self.number = number;
-                self.offset = offset;
-                self.base_len = offset;
-                self.next_sequence = next_sequence;
-                self.durable = next_sequence - 1;
-                self.health = Health::Ready;
-                Ok(())
-            }
-            Err(error) => {
-                self.fail(&error);
-                Err(error)
-            }
+
+        let (bytes, next_sequence) = encode_base(&self.contents, number, self.next_sequence);
+        let file = self.write_base(number, &bytes).inspect_err(|error| self.fail(error))?;
+        // If removal fails, the next opening removes the file as an orphan.
+        if self.number != 0 {
+            let _ = self.disk.remove(&self.path());
         }
+
+        self.file = Some(file);
+        self.start_at(number, bytes.len(), next_sequence);
+        self.health = Health::Ready;
+        Ok(())
     }
 
-    fn write_base(&self, number: u64) -> Result<(Arc<dyn File>, u64, u64)> {
-        let (bytes, next_sequence) = encode_base(&self.contents, number, self.next_sequence);
+    /// Continues after the `len` bytes of manifest `number`, which count as its durable base.
+    fn start_at(&mut self, number: u64, len: usize, next_sequence: u64) {
+        self.number = number;
+        self.offset = len as u64;
+        self.base_len = self.offset;
+        self.next_sequence = next_sequence;
+        self.durable = next_sequence - 1;
+    }
+
+    fn write_base(&self, number: u64, bytes: &[u8]) -> Result<Arc<dyn File>> {
         let path = self.dir.join(manifest_name(number));
         let file = self.disk.open(&path, OpenMode::Create)?;
-        file.write_at(&bytes, 0)?;
+        file.write_at(bytes, 0)?;
         file.sync()?;
         if !canary::is_on(canary::NO_DIRECTORY_SYNC_AFTER_CREATE) {
             self.disk.sync_dir(&self.dir)?;
         }
         let current = encode_current(number);
         replace_file(&*self.disk, &self.dir.join(CURRENT), current.as_bytes())?;
-        Ok((file, to_u64(bytes.len()), next_sequence))
+        Ok(file)
     }
 }
 
@@ -367,7 +353,7 @@ pub(crate) fn encode_base(contents: &Contents, number: u64, first_sequence: u64)
     let base_records = u32::try_from(edits.len()).expect("a base has few records");
     let header = Header { version: FORMAT_VERSION, base_records, number, first_sequence };
     let mut bytes = header.encode().to_vec();
-    let mut position = RecordPosition { number, sequence: first_sequence };
+    let mut position = header.first_position();
     for edit in &edits {
         let payload = edit.encode(position, 0);
         bytes.extend_from_slice(&encode_header(Kind::EDIT, &payload));
@@ -379,10 +365,6 @@ pub(crate) fn encode_base(contents: &Contents, number: u64, first_sequence: u64)
 
 const _: () =
     assert!(HEADER_LEN > 0 && VALUES as usize == LEVELS, "value files come after the last level");
-
-fn to_u64(len: usize) -> u64 {
-    u64::try_from(len).expect("lengths fit 64 bits")
-}
 
 /// Encodes `CURRENT`: one human-readable line with a checksum.
 pub(crate) fn encode_current(number: u64) -> String {
@@ -420,12 +402,9 @@ pub(crate) fn replay_current(disk: &dyn Disk, dir: &Path) -> Result<(Replayed, u
 
     let replayed = replay(&path, &bytes)?;
     if replayed.number != number {
-        return Err(strandline_wal::Error::Foreign {
-            path,
-            expected: format!("manifest {number}"),
-            found: format!("manifest {}", replayed.number),
-        }
-        .into());
+        let [expected, found] =
+            [number, replayed.number].map(|number| format!("manifest {number}"));
+        return Err(strandline_wal::Error::Foreign { path, expected, found }.into());
     }
     Ok((replayed, bytes.len()))
 }
@@ -439,7 +418,7 @@ pub(crate) fn read_file(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>> {
     let mut bytes = vec![0; len];
     let mut filled = 0;
     while filled < len {
-        match twice(|| file.read_at(&mut bytes[filled..], to_u64(filled)))? {
+        match twice(|| file.read_at(&mut bytes[filled..], filled as u64))? {
             0 => break,
             count => filled += count,
         }

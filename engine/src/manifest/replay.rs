@@ -21,7 +21,7 @@ use strandline_disk::canary;
 use strandline_wal::record::{self, Kind, RECORD_HEADER_LEN};
 
 use super::contents::Contents;
-use super::edit::{Record, RecordBody, RecordPosition, decode};
+use super::edit::{Record, RecordPosition, decode};
 use crate::types::bytes::Bytes;
 
 /// The first bytes of a manifest.
@@ -50,6 +50,11 @@ pub(crate) struct Header {
 }
 
 impl Header {
+    /// Returns the position of the first record.
+    pub(crate) fn first_position(self) -> RecordPosition {
+        RecordPosition { number: self.number, sequence: self.first_sequence }
+    }
+
     /// Encodes the header.
     pub(crate) fn encode(&self) -> [u8; HEADER_LEN] {
         let mut bytes = [0; HEADER_LEN];
@@ -120,7 +125,7 @@ pub(crate) fn corruption(
     expected: String,
     found: String,
 ) -> strandline_wal::Error {
-    let offset = u64::try_from(offset).unwrap_or(u64::MAX);
+    let offset = offset as u64;
     strandline_wal::Error::Corruption { path: path.to_path_buf(), offset, expected, found }
 }
 
@@ -148,7 +153,7 @@ pub(crate) fn replay(path: &Path, bytes: &[u8]) -> strandline_wal::Result<Replay
     let header = Header::decode(path, bytes)?;
 
     let mut contents = Contents::new();
-    let mut position = RecordPosition { number: header.number, sequence: header.first_sequence };
+    let mut position = header.first_position();
     let mut offset = HEADER_LEN;
     let mut records = 0_u32;
     let mut torn_at = None;
@@ -156,7 +161,7 @@ pub(crate) fn replay(path: &Path, bytes: &[u8]) -> strandline_wal::Result<Replay
     while offset < bytes.len() {
         match record_at(bytes, offset).and_then(|decoded| check_position(decoded, position)) {
             Ok((record, taken)) => {
-                if let RecordBody::Edit(edit) = record.body {
+                if let Some(edit) = record.edit {
                     contents.apply(&edit).map_err(|reason| {
                         corruption(path, offset, "a consistent edit".into(), reason)
                     })?;

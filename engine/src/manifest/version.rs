@@ -15,13 +15,12 @@ use std::sync::Arc;
 
 use strandline_disk::canary;
 
+use super::LEVELS;
 use super::contents::Contents;
 use super::edit::Edit;
-use super::{LEVELS, VALUES};
 use crate::manifest::level_cursor::LevelCursor;
 use crate::table::pointer::value_len;
 use crate::table::{ReadMode, Table, TableId, TableMeta};
-use crate::types::cursor::Cursor;
 use crate::types::key::{CellKind, Found, FullRange};
 use crate::types::keyspace::Keyspaces;
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
@@ -61,71 +60,36 @@ impl Version {
         contents: &Contents,
         mut open: impl FnMut(&TableMeta) -> Result<Arc<Table>>,
     ) -> Result<Version> {
-        let mut levels: [Vec<Arc<Table>>; LEVELS + 1] = std::array::from_fn(|_| Vec::new());
+        let mut all: [Vec<Arc<Table>>; LEVELS + 1] = Default::default();
         for (level, table) in contents.tables() {
-            levels[usize::from(level)].push(open(table)?);
+            all[usize::from(level)].push(open(table)?);
         }
-        Ok(Self::of_levels(levels, contents, Arc::new(contents.keyspaces.clone()), 0))
+
+        let [mut levels @ .., values] = all;
+        levels[0].sort_by_key(|table| std::cmp::Reverse(table.meta().index_max));
+        for tables in &mut levels[1..] {
+            tables.sort_by(|a, b| a.meta().smallest.cmp(&b.meta().smallest));
+            let are_apart = tables.is_sorted_by(|a, b| a.meta().largest < b.meta().smallest);
+            assert!(are_apart, "tables of a level do not overlap");
+        }
+
+        Ok(Version {
+            bytes: levels.each_ref().map(|level| level.iter().map(|table| table.meta().size).sum()),
+            levels: levels.map(Arc::new),
+            values: ValueFiles::new(values, &contents.usage),
+            range_tombstones: contents.range_tombstones.clone(),
+            flushed: contents.flushed,
+            keyspaces: Arc::new(contents.keyspaces.clone()),
+            number: 0,
+        })
     }
 
-    fn of_levels(
-        [levels @ .., values]: [Vec<Arc<Table>>; LEVELS + 1],
-        contents: &Contents,
-        keyspaces: Arc<Keyspaces>,
-        number: u64,
-    ) -> Version {
-        let mut position = 0;
-        let levels = levels.map(|mut tables| {
-            if position == 0 {
-                tables.sort_by_key(|table| std::cmp::Reverse(table.meta().index_max));
-            } else {
-                tables.sort_by(|a, b| a.meta().smallest.cmp(&b.meta().smallest));
-                for pair in tables.windows(2) {
-                    assert!(
-                        pair[0].meta().largest < pair[1].meta().smallest,
-                        "tables of a level do not overlap"
-                    );
-                }
-            }
-            position += 1;
-            Arc::new(tables)
-        });
-
-        let bytes = std::array::from_fn(|position: usize| {
-            let level: &Level = &levels[position];
-            level.iter().map(|table| table.meta().size).sum()
-        });
-        let values = ValueFiles::new(values, &contents.usage);
-        let range_tombstones = contents.range_tombstones.clone();
-        let flushed = contents.flushed;
-        Version { levels, values, range_tombstones, flushed, keyspaces, bytes, number }
-    }
-
-    /// Builds the next version. `opened` are the edit's new tables, and `contents` already include
-    /// the edit.
-    pub(crate) fn after(&self, edit: &Edit, opened: &[Arc<Table>], contents: &Contents) -> Version {
-        let mut known: BTreeMap<TableId, &Arc<Table>> =
-            opened.iter().map(|table| (table.meta().id, table)).collect();
-        for (level, id) in &edit.removed {
-            let table = self.tables_of(usize::from(*level)).find(|table| table.meta().id == *id);
-            known.insert(*id, table.expect("an edit removes tables that are there"));
-        }
-        let levels = std::array::from_fn(|position| {
-            let is_here = |level: u8| usize::from(level) == position;
-            let is_removed = |table: &Arc<Table>| {
-                edit.removed.iter().any(|(level, id)| is_here(*level) && *id == table.meta().id)
-            };
-            let kept = self.tables_of(position).filter(|table| !is_removed(table));
-            let added = edit.added.iter().filter(|(level, _)| is_here(*level));
-            let added = added.map(|(_, table)| known[&table.id]);
-            kept.chain(added).map(Arc::clone).collect()
-        });
-        let keyspaces = if edit.keyspaces.is_empty() {
-            Arc::clone(&self.keyspaces)
-        } else {
-            Arc::new(contents.keyspaces.clone())
-        };
-        Self::of_levels(levels, contents, keyspaces, self.number + 1)
+    /// Builds the next version. `contents` include an edit whose new tables are `opened`.
+    pub(crate) fn after(&self, opened: &[Arc<Table>], contents: &Contents) -> Version {
+        let known: BTreeMap<TableId, &Arc<Table>> =
+            self.tables().chain(opened).map(|table| (table.meta().id, table)).collect();
+        let next = Version::open(contents, |meta| Ok(Arc::clone(known[&meta.id])));
+        Version { number: self.number + 1, ..next.expect("every table is open already") }
     }
 
     /// Extends `edit` so that it forgets the range tombstones that hide nothing after it.
@@ -134,7 +98,15 @@ impl Version {
             return;
         }
 
-        let shape = self.shape_after(&edit.removed, &edit.added);
+        // The tables of each level after the edit, ordered by key.
+        let removed: BTreeSet<TableId> = edit.removed.iter().map(|(_, id)| *id).collect();
+        let mut shape = self.shape();
+        for (level, tables) in (0..).zip(&mut shape) {
+            tables.retain(|table| !removed.contains(&table.id));
+            tables.extend(edit.added.iter().filter(|(to, _)| *to == level).map(|(_, table)| table));
+            tables.sort_by(|a, b| a.smallest.cmp(&b.smallest));
+        }
+
         let is_needed = |RangeTombstone { range, index }: &RangeTombstone| {
             let sorted =
                 shape[1..].iter().flat_map(|level| overlapping(level, &range.start, &range.end));
@@ -160,22 +132,6 @@ impl Version {
         }
     }
 
-    /// Returns the tables of each level after an edit, ordered by key.
-    fn shape_after<'a>(
-        &'a self,
-        removed: &[(u8, TableId)],
-        added: &'a [(u8, TableMeta)],
-    ) -> Shape<'a> {
-        let removed: BTreeSet<TableId> = removed.iter().map(|(_, id)| *id).collect();
-        let mut shape = self.shape();
-        for (level, tables) in (0..).zip(&mut shape) {
-            tables.retain(|table| !removed.contains(&table.id));
-            tables.extend(added.iter().filter(|(to, _)| *to == level).map(|(_, table)| table));
-            tables.sort_by(|a, b| a.smallest.cmp(&b.smallest));
-        }
-        shape
-    }
-
     /// Returns the newest cell of `full_key` at or below `at`.
     ///
     /// # Errors
@@ -183,41 +139,30 @@ impl Version {
     /// If a table is corrupt or cannot be read.
     pub(crate) fn get(&self, full_key: &[u8], at: Index, mode: ReadMode) -> Result<Option<Found>> {
         let hash = crate::table::hash(full_key);
-        for table in self.levels[0].iter() {
-            if table.meta().index_min <= at
-                && let Some(found) = table.get_hashed(full_key, hash, at, mode)?
-            {
-                return Ok(Some(found));
-            }
-        }
-        for level in &self.levels[1..] {
-            if let Some(table) = table_for(level, full_key)
-                && let Some(found) = table.get_hashed(full_key, hash, at, mode)?
-            {
+        let unsorted = self.levels[0].iter().filter(|table| table.meta().index_min <= at);
+        for table in unsorted.chain(self.sorted_tables_for(full_key, 1)) {
+            if let Some(found) = table.get_hashed(full_key, hash, at, mode)? {
                 return Ok(Some(found));
             }
         }
         Ok(None)
     }
 
-    /// Returns cursors that together cover all cells.
-    pub(crate) fn cursors(&self, mode: ReadMode) -> Vec<Box<dyn Cursor + Send>> {
-        let mut cursors: Vec<Box<dyn Cursor + Send>> = Vec::new();
-        for table in self.levels[0].iter() {
-            // Only a level's cursor can skip deleted ranges.
-            cursors.push(Box::new(LevelCursor::new(Arc::new(vec![Arc::clone(table)]), mode)));
-        }
-        for level in self.levels[1..].iter().filter(|level| !level.is_empty()) {
-            cursors.push(Box::new(LevelCursor::new(Arc::clone(level), mode)));
-        }
-        cursors
+    /// Iterates over the tables whose key ranges contain `full_key`, from sorted level `first` down.
+    pub(crate) fn sorted_tables_for(
+        &self,
+        full_key: &[u8],
+        first: usize,
+    ) -> impl Iterator<Item = &Arc<Table>> {
+        self.levels[first..].iter().filter_map(|level| table_for(level, full_key))
     }
 
-    /// Iterates over the tables of a level, or over the value files for [`VALUES`].
-    pub(crate) fn tables_of(&self, level: usize) -> impl Iterator<Item = &Arc<Table>> {
-        let values = (level == usize::from(VALUES)).then(|| self.values.tables());
-        let tables = self.levels.get(level).map(|level| level.iter());
-        tables.into_iter().flatten().chain(values.into_iter().flatten())
+    /// Iterates over cursors that together cover all cells.
+    pub(crate) fn cursors(&self, mode: ReadMode) -> impl Iterator<Item = LevelCursor> {
+        // Only a level's cursor can skip deleted ranges.
+        let single = self.levels[0].iter().map(|table| Arc::new(vec![Arc::clone(table)]));
+        let sorted = self.levels[1..].iter().filter(|level| !level.is_empty()).cloned();
+        single.chain(sorted).map(move |tables| LevelCursor::new(tables, mode))
     }
 
     /// Iterates over all tables and value files.
@@ -227,9 +172,7 @@ impl Version {
 
     /// Returns the metadata of the tables of each level, in order.
     pub(crate) fn shape(&self) -> Shape<'_> {
-        std::array::from_fn(|position| {
-            self.levels[position].iter().map(|table| table.meta()).collect()
-        })
+        self.levels.each_ref().map(|level| level.iter().map(|table| table.meta()).collect())
     }
 
     /// Reads the value behind `pointer`, the cell of `full_key` at `index`.
@@ -269,8 +212,7 @@ impl Version {
     /// If a table is corrupt or cannot be read.
     pub(crate) fn pointing_at(&self, full_key: &[u8], index: Index) -> Result<Option<&Arc<Table>>> {
         let hash = crate::table::hash(full_key);
-        let sorted = self.levels[1..].iter().filter_map(|level| table_for(level, full_key));
-        for table in self.levels[0].iter().chain(sorted) {
+        for table in self.levels[0].iter().chain(self.sorted_tables_for(full_key, 1)) {
             if (table.meta().index_min..=table.meta().index_max).contains(&index)
                 && let Some(found) = table.get_hashed(full_key, hash, index, ReadMode::Cached)?
                 && (found.index, found.kind) == (index, CellKind::Pointer)

@@ -13,7 +13,7 @@
 use std::cmp::Ordering as Order;
 use std::sync::Arc;
 
-use crate::types::key::{CellKind, compare};
+use crate::types::key::{Cell, CellKind, common_prefix_len, compare, padded};
 use crate::{Index, Value};
 
 /// A leaf is split at this many cells. Larger leaves shrink the directory but make inserts slower.
@@ -88,13 +88,13 @@ impl Cells {
     }
 
     /// Returns the full key of a cell.
-    pub(super) fn key(&self, number: usize) -> &[u8] {
+    fn key(&self, number: usize) -> &[u8] {
         let cell = &self.list[number];
         self.bytes_of(to_usize(cell.start), cell.key_len)
     }
 
     /// Borrows the value of a cell.
-    pub(super) fn payload(&self, number: usize) -> &[u8] {
+    fn payload(&self, number: usize) -> &[u8] {
         let cell = &self.list[number];
         match &cell.chunk {
             Some(chunk) => &chunk[usize::from(cell.chunk_offset)..][..to_usize(cell.value_len)],
@@ -112,9 +112,11 @@ impl Cells {
         }
     }
 
-    /// Returns the index and type of a cell.
-    pub(super) fn index_and_kind(&self, number: usize) -> (Index, CellKind) {
-        (self.list[number].index, self.list[number].kind)
+    /// Borrows a cell.
+    #[inline]
+    pub(super) fn cell(&self, number: usize) -> Cell<'_> {
+        let MemCell { index, kind, .. } = self.list[number];
+        Cell { key: self.key(number), index, kind, value: self.payload(number) }
     }
 
     /// Returns the key of the last cell, if that cell shadows all older versions for a reader at
@@ -186,13 +188,7 @@ type Prefix = u128;
 
 #[inline]
 fn prefix_of(key: &[u8], shared_len: usize) -> Prefix {
-    let key = key.get(shared_len..).unwrap_or_default();
-    let bytes = key.first_chunk().copied().unwrap_or_else(|| {
-        let mut padded = [0; size_of::<Prefix>()];
-        padded[..key.len()].copy_from_slice(key);
-        padded
-    });
-    Prefix::from_le_bytes(bytes).swap_bytes()
+    Prefix::from_le_bytes(padded(key, shared_len)).swap_bytes()
 }
 
 /// A position to search for.
@@ -411,7 +407,7 @@ impl Leaf {
 
     /// Records that every key that belongs in this leaf is within `lower..=upper`.
     pub(super) fn narrow(&mut self, lower: &[u8], upper: &[u8]) {
-        let shared_len = lower.iter().zip(upper).take_while(|(a, b)| a == b).count();
+        let shared_len = common_prefix_len(lower, upper);
         assert!(shared_len >= self.shared_len, "the range of a leaf never grows");
         if shared_len == self.shared_len {
             return;
@@ -455,9 +451,7 @@ impl Leaf {
         let share = self.cells.bytes.len() * (end - start) / self.len().max(1);
         part.cells.bytes.reserve_exact(share + share / 2);
         part.prefixes.extend_from_slice(&self.prefixes[start..end]);
-        part.order.extend(
-            (0..end - start).map(|number| u32::try_from(number).expect("a leaf is bounded")),
-        );
+        part.order.extend((0..).take(end - start));
         (start..end).for_each(|position| part.cells.copy_from(&self.cells, self.number(position)));
         part
     }

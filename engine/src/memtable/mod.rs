@@ -101,24 +101,16 @@ impl Directory {
 }
 
 impl Memtable {
-    /// Creates an empty memtable.
-    pub(crate) fn new() -> Self {
+    /// Creates an empty memtable that keeps its size added to `budget`, if there is one.
+    pub(crate) fn new(budget: Option<Arc<AtomicUsize>>) -> Arc<Self> {
         let leaves = vec![RwLock::new(Leaf::default())];
-        let directory = ShardedLock::new(Directory { bounds: Leaf::default(), leaves });
-        Self {
-            directory,
+        Arc::new(Self {
+            directory: ShardedLock::new(Directory { bounds: Leaf::default(), leaves }),
             size: AtomicUsize::new(0),
-            budget: None,
+            budget,
             samples: Mutex::default(),
             readers: Mutex::default(),
-        }
-    }
-
-    /// Creates an empty memtable that keeps its size added to `budget`.
-    pub(crate) fn charged_to(budget: Arc<AtomicUsize>) -> Self {
-        let mut memtable = Self::new();
-        memtable.budget = Some(budget);
-        memtable
+        })
     }
 
     /// Returns a copy of the samples of the writes so far.
@@ -152,13 +144,13 @@ impl Memtable {
     }
 
     /// Inserts the puts and deletes of one entry. The last write to a key wins. Only one thread may
-    /// insert at a time, and `index` must be above the index of every reader. `scratch` is a
+    /// insert at a time, and `index` must be above the index of every reader. `key` is a
     /// reusable buffer.
     pub(crate) fn insert<'b>(
         &self,
         index: Index,
         ops: impl Iterator<Item = Op<'b>>,
-        scratch: &mut Scratch,
+        key: &mut Vec<u8>,
     ) {
         let mut ops: Vec<_> =
             ops.filter(|op| !matches!(op.kind, OpKind::DeleteRange { .. })).collect();
@@ -174,7 +166,7 @@ impl Memtable {
             let (packed, chunk) = pack(&mut rest);
             let mut offset = 0;
             for op in packed {
-                write_full_key(&mut scratch.key, op.keyspace, op.key);
+                write_full_key(key, op.keyspace, op.key);
                 let kind = if op.kind == OpKind::Delete { CellKind::Delete } else { CellKind::Put };
                 let value = value_of(op);
                 let chunk = chunk.as_ref().filter(|_| chunked_len(op) > 0);
@@ -182,13 +174,13 @@ impl Memtable {
                     chunk.map(|chunk| (chunk, u16::try_from(offset).expect("a chunk is short")));
                 offset += chunked_len(op);
 
-                let cell = NewCell { key: &scratch.key, index, kind, value, chunk };
+                let cell = NewCell { key, index, kind, value, chunk };
                 previous_leaf = self.insert_cell(&cell, horizon, previous_leaf);
-                samples.add(&scratch.key, index, kind);
+                samples.add(key, index, kind);
 
                 // A leaf's buffer grows by half, so on average a quarter is unused. A write that
                 // replaces a cell counts too, because this size also bounds the log to replay.
-                let len = scratch.key.len() + value.len();
+                let len = key.len() + value.len();
                 size += len + len / 4 + CELL_OVERHEAD;
             }
         }
@@ -234,9 +226,8 @@ impl Memtable {
         let is_last = number + 1 == leaves.len();
         let leaf = leaves[number].get_mut().unwrap_or_else(PoisonError::into_inner);
         let mut upper = leaf.split(&search_key, is_last);
-        let goes_up = upper.get(0).is_none_or(|(key, index)| {
-            compare((key, index), (cell.key, cell.index)) != std::cmp::Ordering::Greater
-        });
+        let goes_up =
+            upper.get(0).is_none_or(|first| compare(first, (cell.key, cell.index)).is_le());
         let taken = if goes_up { upper.insert(cell, horizon) } else { leaf.insert(cell, horizon) };
         assert!(taken, "half a leaf has room");
         let (key, index) = upper.get(0).expect("a split leaves something on both sides");
@@ -276,11 +267,12 @@ impl Memtable {
                 }
                 let cells = leaf.cells();
                 let number = leaf.number(position);
-                if cells.key(number) != full_key {
-                    return None;
-                }
-                let (index, kind) = cells.index_and_kind(number);
-                return Some(Found { index, kind, value: cells.value(number) });
+                let Cell { key, index, kind, .. } = cells.cell(number);
+                return (key == full_key).then(|| Found {
+                    index,
+                    kind,
+                    value: cells.value(number),
+                });
             }
         }
         None
@@ -340,13 +332,6 @@ fn pack<'a, 'b>(ops: &mut &'a [Op<'b>]) -> (&'a [Op<'b>], Option<Chunk>) {
         Arc::new(chunk)
     });
     (packed, chunk)
-}
-
-/// Buffers that the applier reuses between batches.
-#[derive(Default)]
-pub(crate) struct Scratch {
-    /// A full key.
-    key: Vec<u8>,
 }
 
 // Offsets in a leaf have 32 bits, and one batch may overwrite the same cell many times.
@@ -488,13 +473,7 @@ impl Cursor for MemtableCursor {
     }
 
     fn cell(&self) -> Option<Cell<'_>> {
-        if self.at >= self.run.len() {
-            return None;
-        }
-        let (index, kind) = self.run.index_and_kind(self.at);
-        let key = self.run.key(self.at);
-        let value = self.run.payload(self.at);
-        Some(Cell { key, index, kind, value })
+        (self.at < self.run.len()).then(|| self.run.cell(self.at))
     }
 
     fn value(&self) -> Value {
@@ -517,11 +496,11 @@ mod tests {
     /// Returns a memtable in which entry `n` has put the `n`th key, with `n` as its value. Also
     /// returns those cells, oldest first.
     fn filled(keys: impl Iterator<Item = Vec<u8>>) -> (Arc<Memtable>, Vec<OwnedCell>) {
-        let memtable = Arc::new(Memtable::new());
+        let memtable = Memtable::new(None);
         let mut cells = Vec::new();
         for (index, key) in (1..).map(Index).zip(keys) {
             let value = index.0.to_le_bytes();
-            memtable.insert(index, batch(&key, &value).ops(), &mut Scratch::default());
+            memtable.insert(index, batch(&key, &value).ops(), &mut Vec::new());
             cells.push((full_key(KEYSPACE, &key), index, value.to_vec()));
         }
         (memtable, cells)
@@ -529,12 +508,12 @@ mod tests {
 
     #[test]
     fn a_reader_at_an_index_gets_the_last_write_of_that_index() {
-        let memtable = Memtable::new();
+        let memtable = Memtable::new(None);
         for index in 1..=3_u8 {
             let mut batch = batch(b"b", b"lost");
             batch.put(KEYSPACE, b"b", &[index]).unwrap();
             batch.delete(KEYSPACE, &[b'c', index]).unwrap();
-            memtable.insert(Index(index.into()), batch.ops(), &mut Scratch::default());
+            memtable.insert(Index(index.into()), batch.ops(), &mut Vec::new());
         }
 
         let key = full_key(KEYSPACE, b"b");
@@ -573,7 +552,7 @@ mod tests {
     #[test]
     fn a_hot_key_takes_few_cells_and_every_reader_keeps_its_version() {
         let mut random = Random::new(7);
-        let memtable = Memtable::new();
+        let memtable = Memtable::new(None);
         let mut generation = Generation::default();
         let mut readers = VecDeque::new();
         // Some of these values are in leaves, and some in chunks.
@@ -584,7 +563,7 @@ mod tests {
             for key in (0..8).rev() {
                 batch.put(KEYSPACE, &[key], &value_at(index)).unwrap();
             }
-            memtable.insert(Index(index), batch.ops(), &mut Scratch::default());
+            memtable.insert(Index(index), batch.ops(), &mut Vec::new());
 
             readers.push_back((index, generation.clone()));
             readers.retain(|(at, _)| at + random.below(8) >= index);

@@ -16,7 +16,7 @@ use strandline_disk::{Disk, OpenMode, canary, replace_file};
 
 use crate::manifest::contents::Contents;
 use crate::manifest::{CURRENT, encode_base, encode_current, manifest_name};
-use crate::table::{Table, TableId, TableMeta, file_name};
+use crate::table::{Table, TableId, file_name};
 use crate::tree::engine::LIST_LOCK;
 use crate::{Engine, Index, Result, Value};
 
@@ -77,16 +77,14 @@ impl Checkpoint {
 
     /// Lists the files, starting with the manifest.
     pub fn files(&self) -> Vec<CheckpointFile> {
-        let len = u64::try_from(self.manifest.len()).expect("lengths fit 64 bits");
+        let len = self.manifest.len() as u64;
         let checksum = crc32fast::hash(&self.manifest);
         let manifest = CheckpointFile { name: MANIFEST_NAME.into(), len, checksum };
-        let table = |table: &Arc<Table>| {
+        let tables = self.tables.iter().map(|table| {
             let meta = table.meta();
-            let name = meta.content_name();
-            let len = meta.size;
-            CheckpointFile { name, len, checksum: meta.checksum }
-        };
-        std::iter::once(manifest).chain(self.tables.iter().map(table)).collect()
+            CheckpointFile { name: meta.content_name(), len: meta.size, checksum: meta.checksum }
+        });
+        std::iter::once(manifest).chain(tables).collect()
     }
 
     /// Returns `len` verified bytes at `offset` of the file at position `file` in
@@ -135,7 +133,10 @@ impl Checkpoint {
                 copy_table(table, disk, &path)?;
             }
         }
-        write_file(disk, &dir.join(manifest_name(1)), &self.manifest)?;
+
+        let manifest = disk.open(&dir.join(manifest_name(1)), OpenMode::Create)?;
+        manifest.write_at(&self.manifest, 0)?;
+        manifest.sync()?;
         disk.sync_dir(dir)?;
         Ok(replace_file(disk, &dir.join(CURRENT), encode_current(1).as_bytes())?)
     }
@@ -154,12 +155,6 @@ fn copy_table(table: &Table, disk: &dyn Disk, path: &Path) -> Result<()> {
     Ok(file.sync()?)
 }
 
-fn write_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()> {
-    let file = disk.open(path, OpenMode::Create)?;
-    file.write_at(bytes, 0)?;
-    Ok(file.sync()?)
-}
-
 impl Engine {
     /// Returns a checkpoint of the flushed state.
     pub fn checkpoint(&self) -> Checkpoint {
@@ -174,12 +169,8 @@ impl Engine {
         let by_id: BTreeMap<TableId, &Arc<Table>> =
             version.tables().map(|table| (table.meta().id, table)).collect();
         // Keep the manifest's order, so that files and tables have the same positions.
-        let table = |(_, meta): (u8, &TableMeta)| {
-            let found = by_id.get(&meta.id).expect("a version has the tables of its manifest");
-            Arc::clone(found)
-        };
         Checkpoint {
-            tables: contents.tables().map(table).collect(),
+            tables: contents.tables().map(|(_, meta)| Arc::clone(by_id[&meta.id])).collect(),
             manifest: Arc::new(bytes),
             last_read: Mutex::default(),
             index: contents.flushed,
@@ -193,7 +184,7 @@ impl Engine {
             self.reusable_files.lock().expect(LIST_LOCK).iter().cloned().collect();
         let state = self.state();
         let tables = state.version.tables().map(|table| table.meta());
-        files.extend(tables.map(|meta| (meta.content_name(), self.table_path(meta.id))));
+        files.extend(tables.map(|meta| (meta.content_name(), self.storage.path(meta.id))));
         files
     }
 }

@@ -110,11 +110,6 @@ impl Engine {
         self.cache.corruption_log.find(in_use)
     }
 
-    /// Returns the corruption that caused the state to be rebuilt from the log, if any.
-    pub fn rebuilt(&self) -> Option<&Corruption> {
-        self.rebuilt.get()
-    }
-
     /// Returns whether the engine was opened without tables.
     pub(crate) fn is_without_tables(&self) -> bool {
         self.state().missing.is_some()

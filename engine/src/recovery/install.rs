@@ -18,8 +18,7 @@ use crate::manifest::contents::Contents;
 use crate::manifest::edit::{Edit, Flushed};
 use crate::manifest::replay::replay;
 use crate::recovery::checkpoint::MANIFEST_NAME;
-use crate::table::{TableId, TableMeta, file_name};
-use crate::tree::engine::new_memtable;
+use crate::table::{TableId, TableMeta};
 use crate::types::key::FullRange;
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::value::garbage::Usage;
@@ -52,9 +51,7 @@ impl Drop for CheckpointInstall {
         }
         // If the store is closed or removal fails, the next opening removes the files.
         let Ok(_guard) = self.storage.lock_for_changes() else { return };
-        for (_, table) in &self.linked {
-            let _ = self.storage.disk.remove(&self.storage.dir.join(file_name(table.id)));
-        }
+        self.linked.iter().for_each(|(_, table)| _ = self.storage.remove(table.id));
     }
 }
 
@@ -156,11 +153,9 @@ impl Engine {
         is_checked: bool,
     ) -> Result<Option<Error>> {
         let Some((level, meta)) = install.waiting.front() else { return Ok(None) };
-        let number = self.storage.next_table.fetch_add(1, Ordering::Relaxed);
-        let here = TableMeta { id: TableId(number), ..meta.clone() };
-        let level = *level;
-        let path = self.table_path(here.id);
-        self.storage.disk.link(&install.staging.join(name), &path)?;
+        let here = TableMeta { id: self.storage.next_id(), ..meta.clone() };
+        self.storage.disk.link(&install.staging.join(name), &self.storage.path(here.id))?;
+
         let found = if is_checked {
             // Open it anyway, so that the final installation does not fail on it.
             self.open_table(&here).map(drop)
@@ -168,12 +163,12 @@ impl Engine {
             self.open_table(&here).and_then(|table| table.verify_checksums())
         };
         if let Err(error) = found {
-            self.storage.disk.remove(&path)?;
+            self.storage.remove(here.id)?;
             return Ok(Some(error));
         }
         install.usage.extend(install.contents.usage.get(&meta.id).map(|usage| (here.id, *usage)));
+        install.linked.push((*level, here));
         install.waiting.pop_front();
-        install.linked.push((level, here));
         Ok(None)
     }
 
@@ -205,31 +200,27 @@ impl Engine {
             self.storage.disk.sync_dir(&self.storage.dir)?;
         }
 
-        let edit = {
-            let manifest = self.manifest();
-            let contents = manifest.contents();
-            Edit {
-                flushed: Some(Flushed {
-                    index,
-                    machine_state: install.contents.machine_state.clone(),
-                }),
-                keyspaces: install.contents.keyspaces.changed_since(&contents.keyspaces),
-                removed: contents.tables().map(|(level, table)| (level, table.id)).collect(),
-                added: install.linked.clone(),
-                usage: install.usage.clone(),
-                range_tombstones: std::iter::once(RangeTombstone::none_in(FullRange::everything()))
-                    .chain(install.contents.range_tombstones.iter().cloned())
-                    .collect(),
-                ..Edit::default()
-            }
+        let manifest = self.manifest();
+        let old = manifest.contents();
+        let new = &install.contents;
+        let cleared = std::iter::once(RangeTombstone::none_in(FullRange::everything()));
+        let edit = Edit {
+            flushed: Some(Flushed { index, machine_state: new.machine_state.clone() }),
+            keyspaces: new.keyspaces.changed_since(&old.keyspaces),
+            removed: old.tables().map(|(level, table)| (level, table.id)).collect(),
+            added: install.linked.clone(),
+            usage: install.usage.clone(),
+            range_tombstones: cleared.chain(new.range_tombstones.iter().cloned()).collect(),
+            ..Edit::default()
         };
+        drop(manifest);
 
         let tables = edit.tables();
         let _applier = self.applier.lock().expect("an earlier apply panicked");
         install.is_owned_by_engine.store(true, Ordering::Relaxed);
         self.install(edit, &tables, |state| {
             self.is_restoring.store(true, Ordering::Release);
-            state.active = new_memtable(self.share.as_ref());
+            state.active = self.new_memtable();
             state.range_tombstones = RangeTombstones::default();
             state.dead_ranges = Arc::default();
             state.sealed.clear();

@@ -7,7 +7,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::format::block::{Block, EncodedCell, Malformed};
+use super::format::block::{Block, EncodedCell};
 use super::load::ReadMode;
 use super::read_ahead::ReadAhead;
 use super::reader::Table;
@@ -96,8 +96,8 @@ impl TableCursor {
         }
         let bytes = self.load(number)?;
         self.key.clear();
-        let cell = step(bytes.as_slice(), 0, &mut self.key);
-        let cell = cell.map_err(|malformed| self.table.malformed(number, malformed))?;
+        let cell = Block::new(&bytes).and_then(|block| block.step(0, &mut self.key));
+        let cell = cell.map_err(|malformed| self.table.malformed(number, malformed))?.into();
         self.at = Some(Position { number, bytes, offset: 0, cell });
         Ok(())
     }
@@ -110,48 +110,18 @@ impl TableCursor {
     /// Moves to the last cell of block `number`.
     fn enter_last_of(&mut self, number: usize) -> Result<()> {
         self.at = None;
-        let bytes = self.load(number)?;
-        let malformed = |malformed| self.table.malformed(number, malformed);
-        let end = Block::new(bytes.as_slice()).map_err(malformed)?.cells_len();
-        self.enter_last_before(number, bytes, end)
+        self.enter_last_before(number, self.load(number)?, usize::MAX)
     }
 
-    /// Moves to the last cell that starts before `end`, which must be a cell boundary other than 0.
+    /// Moves to the last cell that starts before `end`, which must not be 0.
     fn enter_last_before(&mut self, number: usize, bytes: Arc<Vec<u8>>, end: usize) -> Result<()> {
-        let found = last_before(bytes.as_slice(), end, &mut self.key);
-        let (offset, cell) = found.map_err(|malformed| self.table.malformed(number, malformed))?;
+        let malformed = |malformed| self.table.malformed(number, malformed);
+        let block = Block::new(&bytes).map_err(malformed)?;
+        let found = block.last_before(end.min(block.cells_len()), &mut self.key);
+        let (offset, cell) = found.map_err(malformed)?;
+        let cell = cell.into();
         self.at = Some(Position { number, bytes, offset, cell });
         Ok(())
-    }
-}
-
-/// Decodes the cell at `offset`, and turns `key` from the previous key into this cell's key.
-fn step(
-    bytes: &[u8],
-    offset: usize,
-    key: &mut Vec<u8>,
-) -> std::result::Result<CellFields, Malformed> {
-    let cell = Block::new(bytes)?.cell_at(offset)?;
-    cell.extend_key(key)?;
-    Ok(cell.into())
-}
-
-/// Finds the last cell that starts before `end`, and stores its key in `key`.
-fn last_before(
-    bytes: &[u8],
-    end: usize,
-    key: &mut Vec<u8>,
-) -> std::result::Result<(usize, CellFields), Malformed> {
-    let block = Block::new(bytes)?;
-    let mut offset = block.restart_before(end);
-    key.clear();
-    loop {
-        let cell = block.cell_at(offset)?;
-        cell.extend_key(key)?;
-        if cell.value.end >= end {
-            return Ok((offset, cell.into()));
-        }
-        offset = cell.value.end;
     }
 }
 
@@ -189,11 +159,7 @@ impl Cursor for TableCursor {
         let offset = at.cell.value.end;
         let step = match Block::new(at.bytes.as_slice()) {
             Ok(block) if offset == block.cells_len() => return self.enter_first_of(number + 1),
-            Ok(block) => block.cell_at(offset).and_then(|cell| {
-                cell.extend_key(&mut self.key)?;
-                Ok(CellFields::from(cell))
-            }),
-            Err(malformed) => Err(malformed),
+            block => block.and_then(|block| block.step(offset, &mut self.key)).map(Into::into),
         };
         match step {
             Ok(cell) => {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use strandline_disk::Disk;
 
 use super::TableId;
-use super::format::block::Block;
+use super::format::block::{Block, EncodedCell, Malformed};
 use super::format::corruption::Corruption;
 use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, decode_header};
 use super::format::trailer::{self, Extent, TRAILER_LEN};
@@ -87,8 +87,7 @@ impl Dump<'_> {
             }
         }
 
-        let cells = self.cells;
-        let errors = self.errors;
+        let Dump { cells, errors, .. } = *self;
         if cells > CELLS_SHOWN_MAX {
             self.line(format_args!("the first {CELLS_SHOWN_MAX} cells are shown"));
         }
@@ -97,7 +96,7 @@ impl Dump<'_> {
 
     /// Prints the blocks of a table whose index is lost.
     fn found_by_checksum(&mut self) {
-        let mut offset = u64::try_from(HEADER_LEN).expect("a small constant");
+        let mut offset = HEADER_LEN as u64;
         while let Some(extent) = trailer::find(self.file, self.id, offset) {
             let is_block = trailer::check(self.file, 0, self.id, extent)
                 .and_then(|section| section.decode())
@@ -108,10 +107,7 @@ impl Dump<'_> {
                 let len = extent.len;
                 self.line(format_args!("{offset} section ({len} bytes): not a block"));
             }
-            match extent.end() {
-                Some(end) => offset = end,
-                None => break,
-            }
+            offset = extent.end().expect("the section is within the file");
         }
         self.line(format_args!("{offset} no further section is found by its checksum"));
     }
@@ -139,29 +135,21 @@ impl Dump<'_> {
         }
     }
 
-    fn block_cells(
-        &mut self,
-        decoded: &[u8],
-    ) -> std::result::Result<(), super::format::block::Malformed> {
+    fn block_cells(&mut self, decoded: &[u8]) -> std::result::Result<(), Malformed> {
         let block = Block::new(decoded)?;
         let mut offset = 0;
         let mut key = Vec::new();
         while offset < block.cells_len() {
-            let cell = block.cell_at(offset)?;
-            cell.extend_key(&mut key)?;
+            let EncodedCell { shared, index, kind, value, .. } = block.step(offset, &mut key)?;
+            let end = value.end;
             self.cells += 1;
             if self.cells <= CELLS_SHOWN_MAX {
-                let shared = cell.shared;
-                let index = cell.index;
-                let kind = cell.kind;
-                let value = &decoded[cell.value.clone()];
-                let key = shown(&key);
-                let value = shown(value);
+                let [key, value] = [shown(&key), shown(&decoded[value])];
                 self.line(format_args!(
                     "  +{offset:<4} {key} @{index} {kind:?} {value} (shares {shared})"
                 ));
             }
-            offset = cell.value.end;
+            offset = end;
         }
         Ok(())
     }
@@ -196,8 +184,7 @@ impl Dump<'_> {
             Some(filter) => format!("filter at {}", filter.offset),
             None => "no filter".into(),
         };
-        let id = footer.id;
-        let count = footer.block_count;
+        let Footer { id, block_count: count, .. } = footer;
         self.line(format_args!(
             "{offset} footer ({FOOTER_LEN} bytes): {filter}, block index at {index}, properties at \
              {properties}, table {id}, {count} blocks, format version 1, checksum ok, magic"

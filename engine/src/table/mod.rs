@@ -42,6 +42,7 @@ mod writer;
 mod tests;
 
 use crate::Index;
+use crate::types::key::CellKind;
 
 pub use cache::MemoryReservation;
 pub(crate) use cache::{BlockCache, SharedBlocks};
@@ -100,6 +101,22 @@ pub(crate) struct TableMeta {
 }
 
 impl TableMeta {
+    /// Describes table `id` before its first cell.
+    fn empty(id: TableId) -> Self {
+        Self { id, written_as: id, index_min: Index(u64::MAX), ..Self::default() }
+    }
+
+    /// Accounts for the next cell, except in `largest` and `pointed`.
+    fn count(&mut self, key: &[u8], index: Index, kind: CellKind) {
+        if self.cells == 0 {
+            self.smallest = key.to_vec();
+        }
+        self.index_min = self.index_min.min(index);
+        self.index_max = self.index_max.max(index);
+        self.cells += 1;
+        self.tombstones += u64::from(kind == CellKind::Delete);
+    }
+
     /// Returns a name derived from the file's contents, which is the same on every node.
     pub(crate) fn content_name(&self) -> String {
         let Self { written_as, checksum, size, digest, .. } = self;

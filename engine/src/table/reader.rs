@@ -3,7 +3,6 @@
 //! A lookup checks the table's key range and Bloom filter, finds the block in the index, and
 //! searches the block. See [`load`](super::load) for how bytes get from the file into memory.
 
-use std::cmp::Ordering::Less;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -13,19 +12,19 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use strandline_disk::{Disk, File, OpenMode, ReadRequest, canary, twice};
 
 use super::cursor::TableCursor;
-use super::format::block::{Block, Malformed, common_prefix_len};
+use super::format::block::{Block, Malformed};
 use super::format::corruption::Corruption;
 use super::format::filter::Filter;
 use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, decode_header};
 use super::format::index::{BlockEntry, BlockIndex};
-use super::format::properties;
 use super::format::trailer::{self, Compression, Extent};
+use super::format::{partition_point, properties};
 use super::load::{Miss, Part, ReadMode};
 use super::metadata::{Metadata, MetadataBytes};
 use super::read_ahead::ReadAhead;
 use super::{BlockCache, MemoryReservation, TableId, TableMeta, file_name};
 use crate::table::or_missing;
-use crate::types::key::{Found, compare};
+use crate::types::key::{Found, common_prefix_len, compare};
 use crate::types::range_tombstones::RangeTombstones;
 use crate::{Error, Index, Result, Value};
 
@@ -83,11 +82,8 @@ impl Table {
 
         let id = decode_header(&read(0..HEADER_LEN)?, &path)?;
         if id != meta.written_as {
-            return Err(Error::Wal(strandline_wal::Error::Foreign {
-                path,
-                expected: format!("table {}", meta.written_as),
-                found: format!("table {id}"),
-            }));
+            let [expected, found] = [meta.written_as, id].map(|id| format!("table {id}"));
+            return Err(strandline_wal::Error::Foreign { path, expected, found }.into());
         }
         let size = twice(|| file.len())?;
         if size != meta.size {
@@ -262,24 +258,16 @@ impl Table {
         }
 
         // The heads usually decide. Separators are compared only where the heads are equal.
-        let Range { start: mut low, end: mut high } = self.index.candidates(key);
         let pinned = self.metadata.pinned_from(self.index.entry_range(0).start);
-        while low < high {
-            let middle = low + (high - low) / 2;
-            let order = if let Some(section) = pinned {
-                compare(self.index.separator(section, middle), (key, index))
-            } else {
-                let entry = self.block_entry(middle, mode)?;
-                let separator = self.metadata_bytes(entry.separator_key, mode)?;
-                compare((&separator, entry.separator_index), (key, index))
-            };
-            if order == Less {
-                low = middle + 1;
-            } else {
-                high = middle;
+        let number = partition_point(self.index.candidates(key), |number| -> Result<bool> {
+            if let Some(section) = pinned {
+                return Ok(compare(self.index.separator(section, number), (key, index)).is_lt());
             }
-        }
-        Ok((low < self.block_count()).then_some(low))
+            let entry = self.block_entry(number, mode)?;
+            let separator = self.metadata_bytes(entry.separator_key, mode)?;
+            Ok(compare((&separator, entry.separator_index), (key, index)).is_lt())
+        })?;
+        Ok((number < self.block_count()).then_some(number))
     }
 
     /// Returns the verified, uncompressed bytes of a block. `read_ahead` follows the caller's own
@@ -537,16 +525,14 @@ impl Parts {
     ) -> std::result::Result<Self, Corruption> {
         let footer = Footer::decode(tail, start, id)?;
         let section = |extent| trailer::check(tail, start, id, extent)?.raw();
-        let size = u64::try_from(start + tail.len()).expect("a length fits 64 bits");
-        let filter = match footer.filter {
-            Some(extent) => Some(Filter::decode(section(extent)?, extent)?),
-            None => None,
-        };
+        let size = (start + tail.len()) as u64;
+        let filter =
+            footer.filter.map(|extent| Filter::decode(section(extent)?, extent)).transpose()?;
+
         let offset = footer.properties.offset;
         let meta = properties::decode(section(footer.properties)?, offset, id, size)?;
         let lead = &meta.smallest[..common_prefix_len(&meta.smallest, &meta.largest)];
-        let header_len = u64::try_from(HEADER_LEN).expect("a small constant");
-        let blocks = header_len..footer.blocks_end();
+        let blocks = HEADER_LEN as u64..footer.blocks_end();
         let index_section = section(footer.index)?;
         let index =
             BlockIndex::decode(index_section, footer.index, footer.block_count, lead, blocks)?;

@@ -5,17 +5,19 @@
 
 use std::ops::Range;
 
+use super::TableMeta;
 use super::digest::Digest;
-use super::format::block::{Block, EncodedCell};
+use super::format::block::Block;
 use super::format::corruption::Corruption;
-use super::format::filter;
+use super::format::filter::{self, Filter};
 use super::format::footer::{HEADER_LEN, encode_header};
+use super::format::partition_point;
 use super::format::trailer::Section;
 use super::load::ReadMode;
 use super::metadata::relative;
 use super::read_ahead::ReadAhead;
 use super::reader::{Parts, Table};
-use crate::types::key::{CellKind, compare};
+use crate::types::key::compare;
 use crate::{Index, Result};
 
 /// The metadata of a table, freshly read and decoded.
@@ -37,19 +39,6 @@ impl Tail {
     }
 }
 
-/// A summary of the cells seen so far.
-#[derive(Debug, Default)]
-struct Seen {
-    cells: u64,
-    tombstones: u64,
-    index_min: Option<Index>,
-    index_max: Option<Index>,
-    smallest: Vec<u8>,
-    /// The key of the last cell.
-    key: Vec<u8>,
-    index: Index,
-}
-
 impl Table {
     /// Verifies all checksums, the order of the cells, the block index, the properties and the
     /// filter. Returns the number of cells.
@@ -60,20 +49,14 @@ impl Table {
     pub(crate) fn verify(&self) -> Result<u64> {
         let tail = self.read_tail()?;
         let parts = &tail.parts;
-        let mut seen = Seen::default();
+        let mut seen = TableMeta { size: parts.meta.size, ..TableMeta::empty(parts.meta.id) };
+        let mut last_index = Index(0);
         self.check_sections(&tail, |number, section| {
-            self.verify_block(&tail, number, section, &mut seen)
+            self.verify_block(&tail, number, section, &mut seen, &mut last_index)
         })?;
 
         let meta = self.meta();
-        let is_consistent = seen.cells == meta.cells
-            && seen.tombstones == meta.tombstones
-            && seen.smallest == meta.smallest
-            && seen.key == meta.largest
-            && seen.index_min == Some(meta.index_min)
-            && seen.index_max == Some(meta.index_max)
-            && parts.matches(meta);
-        if !is_consistent {
+        if seen != parts.meta || !parts.matches(meta) {
             let offset = parts.footer.properties.offset;
             let found = format!("{:?} and {seen:?}", parts.meta);
             return Err(self.corrupt(Corruption::new(offset, format!("{meta:?}"), found)));
@@ -106,8 +89,11 @@ impl Table {
         assert!(range.start < range.end && range.end <= metadata.range().end, "within the file");
 
         // Find the sections, which tile the file: the header, the blocks, and the metadata pages.
+        let first = partition_point(0..self.block_count(), |number| -> Result<bool> {
+            Ok(self.block_entry(number, ReadMode::Cached)?.extent.with_trailer().end <= range.start)
+        })?;
         let mut blocks = Vec::new();
-        for number in self.first_block_after(range.start)?..self.block_count() {
+        for number in first..self.block_count() {
             let entry = self.block_entry(number, ReadMode::Cached)?;
             if entry.extent.with_trailer().start >= range.end {
                 break;
@@ -146,21 +132,6 @@ impl Table {
             self.check_page(page, stored(metadata.page_range(page)))?;
         }
         Ok((whole.start, bytes))
-    }
-
-    /// Returns the number of the first block that ends after `offset`.
-    fn first_block_after(&self, offset: usize) -> Result<usize> {
-        let mut low = 0;
-        let mut high = self.block_count();
-        while low < high {
-            let middle = low + (high - low) / 2;
-            if self.block_entry(middle, ReadMode::Cached)?.extent.with_trailer().end <= offset {
-                low = middle + 1;
-            } else {
-                high = middle;
-            }
-        }
-        Ok(low)
     }
 
     fn wrong_size(&self, size: u64) -> crate::Error {
@@ -212,12 +183,14 @@ impl Table {
         Ok(())
     }
 
+    /// Checks the cells of a block, and adds them to `seen`, which summarizes the earlier blocks.
     fn verify_block(
         &self,
         tail: &Tail,
         number: usize,
         section: Section<'_>,
-        seen: &mut Seen,
+        seen: &mut TableMeta,
+        last_index: &mut Index,
     ) -> Result<()> {
         let decoded = section.decode().map_err(|corruption| self.corrupt(corruption))?;
         let malformed = |malformed| self.malformed(number, malformed);
@@ -231,9 +204,8 @@ impl Table {
         let mut offset = 0;
         let mut key = Vec::new();
         while offset < block.cells_len() {
-            let cell = block.cell_at(offset).map_err(malformed)?;
-            cell.extend_key(&mut key).map_err(malformed)?;
-            if seen.cells > 0 && compare((&seen.key, seen.index), (&key, cell.index)).is_ge() {
+            let cell = block.step(offset, &mut key).map_err(malformed)?;
+            if seen.cells > 0 && compare((&seen.largest, *last_index), (&key, cell.index)).is_ge() {
                 return corruption("cells in ascending order".into());
             }
             if offset == 0
@@ -248,35 +220,20 @@ impl Table {
                 return corruption("every cell to be found by a seek".into());
             }
             let hash = filter::hash(&key);
-            if tail
-                .parts
-                .filter
-                .is_some_and(|filter| !filter.may_contain(tail.get(&filter.line(hash)), hash))
-            {
+            let passes = |filter: Filter| filter.may_contain(tail.get(&filter.line(hash)), hash);
+            if !tail.parts.filter.is_none_or(passes) {
                 return corruption(format!("the filter to contain the key {}", key.escape_ascii()));
             }
-            seen.add(&key, &cell);
+
+            seen.count(&key, cell.index, cell.kind);
+            seen.largest.clone_from(&key);
+            *last_index = cell.index;
             offset = cell.value.end;
         }
 
-        if compare((&seen.key, seen.index), tail.separator(number)).is_gt() {
+        if compare((&seen.largest, *last_index), tail.separator(number)).is_gt() {
             return corruption("a last cell at or before the separator".into());
         }
         Ok(())
-    }
-}
-
-impl Seen {
-    fn add(&mut self, key: &[u8], cell: &EncodedCell<'_>) {
-        if self.cells == 0 {
-            self.smallest = key.to_vec();
-        }
-        self.cells += 1;
-        self.tombstones += u64::from(cell.kind == CellKind::Delete);
-        self.index_min = Some(self.index_min.map_or(cell.index, |min| min.min(cell.index)));
-        self.index_max = Some(self.index_max.map_or(cell.index, |max| max.max(cell.index)));
-        self.key.clear();
-        self.key.extend_from_slice(key);
-        self.index = cell.index;
     }
 }

@@ -25,8 +25,8 @@ use super::format::properties;
 use super::format::trailer::{self, Compression, Extent};
 use super::{TableId, TableMeta, TableOptions, file_name};
 use crate::table::pointer;
-use crate::types::key::{Cell, CellKind, KEYSPACE_LEN, compare};
-use crate::{Index, KEY_LEN_MAX, Result, VALUE_LEN_MAX};
+use crate::types::key::{Cell, KEYSPACE_LEN, compare};
+use crate::{KEY_LEN_MAX, Result, VALUE_LEN_MAX};
 
 /// The number of bytes buffered before each write.
 const WRITE_LEN: usize = 256 << 10;
@@ -96,12 +96,7 @@ impl TableWriter {
             compress_table: CompressTable::default(),
             index: IndexBuilder::default(),
             filter: options.filters.then(FilterBuilder::default),
-            meta: TableMeta {
-                id,
-                written_as: id,
-                index_min: Index(u64::MAX),
-                ..TableMeta::default()
-            },
+            meta: TableMeta::empty(id),
             finished: false,
         })
     }
@@ -131,14 +126,9 @@ impl TableWriter {
         {
             filter.add(filter::hash(cell.key));
         }
-        if is_first {
-            self.meta.smallest = cell.key.to_vec();
-        }
+
         self.block.add(&cell);
-        self.meta.index_min = self.meta.index_min.min(cell.index);
-        self.meta.index_max = self.meta.index_max.max(cell.index);
-        self.meta.cells += 1;
-        self.meta.tombstones += u64::from(cell.kind == CellKind::Delete);
+        self.meta.count(cell.key, cell.index, cell.kind);
         self.meta.pointed += pointer::pointed(&cell);
         Ok(())
     }
@@ -147,7 +137,7 @@ impl TableWriter {
     pub(crate) fn size_estimate(&self) -> u64 {
         let filter = self.filter.as_ref().map_or(0, FilterBuilder::size_estimate);
         let rest = self.block.len() + self.index.len() + filter + FOOTER_LEN;
-        self.position() + u64::try_from(rest).expect("a length fits 64 bits")
+        self.position() + rest as u64
     }
 
     /// Estimates the table's [weight](TableMeta::weight) if it were finished now.
@@ -169,18 +159,14 @@ impl TableWriter {
         self.write_block(None)?;
         self.meta.digest = self.digest.finish();
         self.meta.largest = self.block.last().0.to_vec();
-        let filter = match self.filter.take() {
-            Some(filter) => {
-                let section = filter.encode(self.position());
-                Some(self.write_section(&section, Compression::None, section.len())?)
-            }
-            None => None,
-        };
-        let block_count = u64::try_from(self.index.count()).expect("a count fits 64 bits");
+
+        let filter = self.filter.take().map(|filter| filter.encode(self.position()));
+        let filter = filter.map(|section| self.write_plain(&section)).transpose()?;
+        let block_count = self.index.count() as u64;
         let section = std::mem::take(&mut self.index).encode();
-        let index = self.write_section(&section, Compression::None, section.len())?;
-        let section = properties::encode(&self.meta);
-        let properties = self.write_section(&section, Compression::None, section.len())?;
+        let index = self.write_plain(&section)?;
+        let properties = self.write_plain(&properties::encode(&self.meta))?;
+
         let footer = Footer { index, filter, properties, id: self.meta.id, block_count };
         self.pending.extend_from_slice(&footer.encode());
         self.meta.size = self.position();
@@ -195,31 +181,30 @@ impl TableWriter {
     fn write_block(&mut self, next: Option<&[u8]>) -> Result<()> {
         let mut encoded = std::mem::take(&mut self.encoded);
         self.block.finish(&mut encoded);
-        let written = self.write_encoded_block(&encoded);
-        self.encoded = encoded;
-        let (extent, compression) = written?;
+        let mut compressed = std::mem::take(&mut self.compressed);
+        let compressed_len = (self.options.compression == Compression::Lz4).then(|| {
+            compressed.resize(get_maximum_output_size(encoded.len()), 0);
+            compress_into_with_table(&encoded, &mut compressed, &mut self.compress_table)
+                .expect("the output has the largest size that can be needed")
+        });
+
+        // Saving less than an eighth is not worth the decompression and the cache space.
+        let (stored, compression) = match compressed_len {
+            Some(len) if len <= encoded.len() - encoded.len() / 8 => {
+                (&compressed[..len], Compression::Lz4)
+            }
+            _ => (&encoded[..], Compression::None),
+        };
+        let extent = self.write_section(stored, compression, encoded.len())?;
         self.index.add(extent, compression, self.block.last(), next);
+
+        self.encoded = encoded;
+        self.compressed = compressed;
         Ok(())
     }
 
-    fn write_encoded_block(&mut self, encoded: &[u8]) -> Result<(Extent, Compression)> {
-        if self.options.compression == Compression::Lz4 {
-            let mut compressed = std::mem::take(&mut self.compressed);
-            compressed.resize(get_maximum_output_size(encoded.len()), 0);
-            let table = &mut self.compress_table;
-            let len = compress_into_with_table(encoded, &mut compressed, table)
-                .expect("the output has the largest size that can be needed");
-            // Saving less than an eighth is not worth the decompression and the cache space.
-            let helps = len <= encoded.len() - encoded.len() / 8;
-            let written = helps
-                .then(|| self.write_section(&compressed[..len], Compression::Lz4, encoded.len()));
-            self.compressed = compressed;
-            if let Some(written) = written {
-                return Ok((written?, Compression::Lz4));
-            }
-        }
-        let extent = self.write_section(encoded, Compression::None, encoded.len())?;
-        Ok((extent, Compression::None))
+    fn write_plain(&mut self, section: &[u8]) -> Result<Extent> {
+        self.write_section(section, Compression::None, section.len())
     }
 
     fn write_section(
@@ -229,7 +214,6 @@ impl TableWriter {
         decoded_len: usize,
     ) -> Result<Extent> {
         let offset = self.position();
-        let len = u64::try_from(stored.len()).expect("a length fits 64 bits");
         let trailer = trailer::encode(self.meta.id, offset, stored, compression, decoded_len);
         // The digest is read after the last block, so later sections do not affect it.
         self.digest.add(&trailer);
@@ -238,7 +222,7 @@ impl TableWriter {
         if self.pending.len() >= WRITE_LEN {
             self.write_pending()?;
         }
-        Ok(Extent { offset, len })
+        Ok(Extent { offset, len: stored.len() as u64 })
     }
 
     fn write_pending(&mut self) -> Result<()> {
@@ -255,7 +239,7 @@ impl TableWriter {
 
     /// Returns the file offset of the next byte.
     fn position(&self) -> u64 {
-        self.written + u64::try_from(self.pending.len()).expect("a length fits 64 bits")
+        self.written + self.pending.len() as u64
     }
 }
 

@@ -34,7 +34,7 @@ use crate::manifest::Manifest;
 use crate::manifest::edit::{Edit, MACHINE_STATE_LEN_MAX};
 use crate::manifest::version::Version;
 use crate::memory::{MemoryBudget, MemtableShare};
-use crate::memtable::{Generation, Memtable, Scratch};
+use crate::memtable::{Generation, Memtable};
 use crate::table::{BlockCache, ReadMode, Table, TableId, TableMeta, TableOptions, or_missing};
 use crate::tree::scrub::Scrub;
 use crate::tree::view::State;
@@ -63,15 +63,15 @@ pub struct Engine {
     pub(crate) options: Options,
     pub(crate) cache: Arc<BlockCache>,
     /// This engine's part of the memory budget, if there is one.
-    pub(crate) share: Option<MemtableShare>,
+    share: Option<MemtableShare>,
     /// The current memtables and tables.
     state: ArcSwap<State>,
     /// Held while the state is replaced. Readers do not take it.
     replacing: Mutex<()>,
     /// The index of the last applied entry. Newer cells are invisible.
     pub(crate) applied: AtomicU64,
-    /// Held while an entry is applied. Holds buffers that are reused between entries.
-    pub(crate) applier: Mutex<Scratch>,
+    /// Held while an entry is applied. Holds a buffer that is reused between entries.
+    pub(crate) applier: Mutex<Vec<u8>>,
     manifest: Mutex<Manifest>,
     /// The flushed index that is known to be durable in the manifest.
     pub(crate) confirmed: AtomicU64,
@@ -154,7 +154,7 @@ impl Engine {
         let confirmed = if manifest.is_confirmed() { flushed } else { Index(0) };
         let share = options.memory_budget.as_ref().map(MemoryBudget::join);
         let state = State {
-            active: new_memtable(share.as_ref()),
+            active: Memtable::new(share.as_ref().map(MemtableShare::counter)),
             generation: Generation::default(),
             range_tombstones: RangeTombstones::default(),
             dead_ranges: Arc::default(),
@@ -181,7 +181,7 @@ impl Engine {
             state: ArcSwap::from_pointee(state),
             replacing: Mutex::default(),
             applied: AtomicU64::new(flushed.0),
-            applier: Mutex::new(Scratch::default()),
+            applier: Mutex::default(),
             counters: Mutex::new(Stats { manifest: manifest.number(), ..Stats::default() }),
             manifest: Mutex::new(manifest),
             confirmed: AtomicU64::new(confirmed.0),
@@ -268,7 +268,7 @@ impl Engine {
         self.insert(index, ops, &mut scratch);
     }
 
-    fn insert(&self, index: Index, ops: &Batch, scratch: &mut Scratch) {
+    fn insert(&self, index: Index, ops: &Batch, scratch: &mut Vec<u8>) {
         if ops.is_empty() {
             return;
         }
@@ -287,7 +287,7 @@ impl Engine {
         &self,
         index: Index,
         ops: impl Iterator<Item = Op<'b>> + Clone,
-        scratch: &mut Scratch,
+        scratch: &mut Vec<u8>,
     ) {
         // All cells of an entry have the same index, so a tombstone cannot hide those before it in
         // the batch. They are left out instead. To find them, positions stand in for indexes.
@@ -342,18 +342,15 @@ impl Engine {
     ///
     /// If `machine_state` is larger than 8 MiB.
     pub fn seal(&self, machine_state: Vec<u8>) {
-        assert!(
-            machine_state.len() <= MACHINE_STATE_LEN_MAX,
-            "the state machine's state exceeds its limit"
-        );
+        let fits = machine_state.len() <= MACHINE_STATE_LEN_MAX;
+        assert!(fits, "the state machine's state exceeds its limit");
         let _applier = self.applier.lock().expect("an earlier apply panicked");
         let last = self.applied();
         self.replace_state(|state| {
             let sealed_last = state.last_sealed();
             assert!(sealed_last <= last, "the applied index never decreases");
             if sealed_last < last {
-                let memtable =
-                    std::mem::replace(&mut state.active, new_memtable(self.share.as_ref()));
+                let memtable = std::mem::replace(&mut state.active, self.new_memtable());
                 let range_tombstones = std::mem::take(&mut state.range_tombstones);
                 let keyspaces = Arc::clone(&state.keyspaces);
                 let sealed = Sealed { memtable, range_tombstones, last, keyspaces, machine_state };
@@ -369,12 +366,9 @@ impl Engine {
         let memtable_size = self.memtable_size();
         // After the budget has shrunk, the active memtable may be far too large. Only the next
         // write seals it, so it must not stall that write.
-        let mut memtable_bytes = state.active.size().min(memtable_size);
-        for sealed in &state.sealed {
-            memtable_bytes += sealed.memtable.size();
-        }
+        let memtable_bytes = state.active.size().min(memtable_size) + state.sealed_size();
         let mut backlog = Backlog {
-            memtable_bytes: u64::try_from(memtable_bytes).unwrap_or(u64::MAX),
+            memtable_bytes: memtable_bytes as u64,
             sealed: state.sealed.len(),
             ..Backlog::default()
         };
@@ -520,20 +514,15 @@ impl Engine {
         self.manifest.lock().expect("the manifest lock is not poisoned")
     }
 
-    /// Returns the path of a table file.
-    pub(crate) fn table_path(&self, id: TableId) -> PathBuf {
-        self.storage.dir.join(crate::table::file_name(id))
-    }
-
     /// Opens a finished table.
     pub(crate) fn open_table(&self, meta: &TableMeta) -> Result<Arc<Table>> {
         open_table(&self.storage.disk, &self.storage.dir, meta, &self.cache)
     }
-}
 
-/// Creates a memtable that is charged to the memory budget, if there is one.
-pub(crate) fn new_memtable(share: Option<&MemtableShare>) -> Arc<Memtable> {
-    Arc::new(share.map_or_else(Memtable::new, |share| Memtable::charged_to(share.counter())))
+    /// Creates a memtable that is charged to the memory budget, if there is one.
+    pub(crate) fn new_memtable(&self) -> Arc<Memtable> {
+        Memtable::new(self.share.as_ref().map(MemtableShare::counter))
+    }
 }
 
 /// The `expect` message for the lock of the state.

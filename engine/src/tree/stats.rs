@@ -3,7 +3,6 @@
 use std::sync::MutexGuard;
 
 use super::engine::{ERROR_LOCK, Engine, LIST_LOCK};
-use crate::memtable::Memtable;
 use crate::stats::{LevelStats, Stats, ValueFileStats};
 
 impl Engine {
@@ -17,7 +16,6 @@ impl Engine {
         let state = self.state();
         let views = state.open_views.sum();
         let levels = state.version.levels.iter().zip(state.version.bytes);
-        let memory = |memtable: &Memtable| u64::try_from(memtable.size()).unwrap_or(u64::MAX);
         let files = state.version.values.all();
         let usage = state.version.values.usage();
 
@@ -31,10 +29,10 @@ impl Engine {
             levels: levels
                 .map(|(level, bytes)| LevelStats { tables: level.len(), bytes })
                 .collect(),
-            active_bytes: memory(&state.active),
+            active_bytes: state.active.size() as u64,
             sealed: state.sealed.len(),
-            sealed_bytes: state.sealed.iter().map(|sealed| memory(&sealed.memtable)).sum(),
-            block_cache_bytes: u64::try_from(self.cache.blocks.size()).unwrap_or(u64::MAX),
+            sealed_bytes: state.sealed_size() as u64,
+            block_cache_bytes: self.cache.blocks.size() as u64,
             range_tombstones: state.version.range_tombstones.len(),
             views,
             obsolete_tables,

@@ -133,6 +133,11 @@ impl State {
         self.sealed.first().map_or(self.version.flushed, |sealed| sealed.last)
     }
 
+    /// Returns the memory of the sealed memtables, in bytes.
+    pub(crate) fn sealed_size(&self) -> usize {
+        self.sealed.iter().map(|sealed| sealed.memtable.size()).sum()
+    }
+
     /// Fails if the engine was opened without tables.
     pub(crate) fn check(&self) -> Result<()> {
         match &self.missing {
@@ -149,7 +154,8 @@ impl State {
     /// Returns a cursor over all memtables and tables for a reader at `at`. It keeps them alive.
     pub(crate) fn cursor(&self, at: Index) -> MergeCursor {
         let in_memory = self.memtables().map(|memtable| Box::new(memtable.cursor(at)) as _);
-        MergeCursor::new(in_memory.chain(self.version.cursors(self.mode)).collect())
+        let in_tables = self.version.cursors(self.mode).map(|cursor| Box::new(cursor) as _);
+        MergeCursor::new(in_memory.chain(in_tables).collect())
     }
 }
 

@@ -148,8 +148,7 @@ impl Engine {
     /// Returns whether the sealed memtables hold more than twice the amount at which writes stall.
     /// This happens when entries write much more than their own size.
     pub(crate) fn is_overrun(&self) -> bool {
-        let state = self.state();
-        let sealed = state.sealed.iter().map(|sealed| sealed.memtable.size()).sum::<usize>();
+        let sealed = self.state().sealed_size();
         sealed > 2 * self.memtable_size().saturating_mul(self.options.sealed_max + 1)
     }
 
@@ -165,17 +164,15 @@ impl Engine {
         };
         self.manifest().check()?;
         let storage = self.storage.clone();
-        Ok(Some(Flush::new(Arc::clone(oldest), &state.version, storage, &self.options)))
+        Flush::new(Arc::clone(oldest), &state.version, storage, &self.options).map(Some)
     }
 
     fn install_flush(&self, flush: &Flush, added: Edit) -> Result<()> {
-        let sealed = flush.sealed();
+        let sealed = &flush.sealed;
         let tables = &added.tables();
+        let machine_state = sealed.machine_state.clone();
         let edit = Edit {
-            flushed: Some(Flushed {
-                index: sealed.last,
-                machine_state: sealed.machine_state.clone(),
-            }),
+            flushed: Some(Flushed { index: sealed.last, machine_state }),
             keyspaces: sealed.keyspaces.changed_since(&self.manifest().contents().keyspaces),
             ..added
         };
@@ -290,7 +287,7 @@ impl Engine {
         }
 
         let mut compacting = self.compacting();
-        compacting.corrupt.extend(corrupt.into_iter().map(|id| (id, job.purged())));
+        compacting.corrupt.extend(corrupt.into_iter().map(|id| (id, job.purged)));
         *self.compaction_corruption.write().expect(ERROR_LOCK) = Some(error.to_string());
     }
 
@@ -352,7 +349,8 @@ impl Engine {
         Ok(Worked::Done)
     }
 
-    /// Starts the most urgent task that does not overlap a running one, in an empty slot.
+    /// Starts the most urgent task that does not overlap a running one, in an empty slot. A task
+    /// that only edits the manifest is completed at once.
     fn start_next(
         &self,
         slot: usize,
@@ -398,30 +396,21 @@ impl Engine {
         }
         let Some(task) = task else { return Ok(Worked::Idle) };
 
-        let claim = Claim::of(&task, &version.shape());
-        *job = self.start(task, version)?;
-        if job.is_some() {
-            let earlier = compacting.claims.insert(slot, claim);
-            assert!(earlier.is_none(), "an empty slot has no claim");
-        }
-        Ok(Worked::Done)
-    }
-
-    /// Returns the job for a merge, or completes a task that only edits the manifest.
-    fn start(&self, task: Task, version: &Arc<Version>) -> Result<Option<Compaction>> {
         self.manifest().check()?;
+        let claim = Claim::of(&task, &version.shape());
         match task {
             Task::Remove(removed) => {
-                self.install(Edit { removed, ..Edit::default() }, &[], |_| ())?;
+                self.install(Edit { removed, ..Edit::default() }, &[], |_| ())?
             }
             Task::Move { from, table } => self.move_down(version, from, table)?,
             Task::Merge(inputs) => {
                 let storage = self.storage.clone();
-                let table_size = self.options.table_size;
-                return Ok(Some(Compaction::new(version, inputs, storage, table_size)));
+                *job = Some(Compaction::new(version, inputs, storage, self.options.table_size));
+                let earlier = compacting.claims.insert(slot, claim);
+                assert!(earlier.is_none(), "an empty slot has no claim");
             }
         }
-        Ok(None)
+        Ok(Worked::Done)
     }
 
     fn move_down(&self, version: &Version, from: u8, id: TableId) -> Result<()> {
@@ -445,7 +434,7 @@ impl Engine {
         } else {
             counters.compactions += 1;
         }
-        counters.compaction_read_bytes += job.input_bytes();
+        counters.compaction_read_bytes += job.input_bytes;
         counters.compaction_written_bytes += tables.iter().map(|table| table.size).sum::<u64>();
         Ok(())
     }
@@ -482,9 +471,7 @@ impl Engine {
             tables.iter().map(|table| self.open_table(table)).collect();
         let opened = opened.inspect_err(|_| {
             // No manifest names these tables yet.
-            for table in tables {
-                let _ = self.storage.disk.remove(&self.table_path(table.id));
-            }
+            tables.iter().for_each(|table| _ = self.storage.remove(table.id));
         })?;
 
         // Versions change only under the manifest's lock, so this one stays current.
@@ -498,7 +485,7 @@ impl Engine {
             return Err(error);
         }
 
-        let version = Arc::new(old.after(&edit, &opened, manifest.contents()));
+        let version = Arc::new(old.after(&opened, manifest.contents()));
         let kept: BTreeSet<TableId> = edit.added.iter().map(|(_, table)| table.id).collect();
         let gone: BTreeSet<TableId> = edit.removed.iter().map(|(_, id)| *id).collect();
         let is_gone = |table: &&Arc<Table>| {
@@ -520,7 +507,7 @@ impl Engine {
         for id in uncertain {
             // A retried checkpoint installation adds the same tables again.
             if !kept.contains(&id) {
-                let _ = self.storage.disk.remove(&self.table_path(id));
+                let _ = self.storage.remove(id);
             }
         }
         Ok(())
@@ -529,25 +516,24 @@ impl Engine {
     /// Removes obsolete tables that no reader uses. A file that cannot be removed is left for the
     /// next opening.
     fn remove_obsolete(&self) -> Worked {
+        let mut obsolete = self.obsolete.lock().expect(LIST_LOCK);
         let mut removed = Vec::new();
+        // No new reader can reach these tables: the current state does not have them, and every
+        // older state holds a reference.
+        while removed.len() < REMOVALS_PER_SLICE
+            && let Some(unread) = obsolete.iter().position(|table| Arc::strong_count(table) == 1)
         {
-            let mut obsolete = self.obsolete.lock().expect(LIST_LOCK);
-            // No new reader can reach these tables: the current state does not have them, and every
-            // older state holds a reference.
-            while removed.len() < REMOVALS_PER_SLICE
-                && let Some(unread) =
-                    obsolete.iter().position(|table| Arc::strong_count(table) == 1)
-            {
-                removed.push(obsolete.swap_remove(unread));
-            }
+            removed.push(obsolete.swap_remove(unread));
         }
+        drop(obsolete);
+
         if removed.is_empty() {
             return Worked::Idle;
         }
         for table in removed {
-            let path = self.table_path(table.meta().id);
+            let id = table.meta().id;
             drop(table);
-            if self.storage.disk.remove(&path).is_ok() {
+            if self.storage.remove(id).is_ok() {
                 self.counters().tables_removed += 1;
             }
         }

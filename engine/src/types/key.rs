@@ -57,6 +57,25 @@ pub(crate) fn compare(a: (&[u8], Index), b: (&[u8], Index)) -> std::cmp::Orderin
     a.0.cmp(b.0).then(b.1.cmp(&a.1))
 }
 
+/// Returns the length of the common prefix of two keys.
+pub(crate) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
+    let (a_words, _) = a.as_chunks::<8>();
+    let (b_words, _) = b.as_chunks::<8>();
+    let equal = 8 * a_words.iter().zip(b_words).take_while(|(a, b)| a == b).count();
+    equal + a[equal..].iter().zip(&b[equal..]).take_while(|(a, b)| a == b).count()
+}
+
+/// Returns the `N` bytes of `key` that follow its first `skipped`, padded with zeros.
+#[inline]
+pub(crate) fn padded<const N: usize>(key: &[u8], skipped: usize) -> [u8; N] {
+    let rest = key.get(skipped..).unwrap_or_default();
+    rest.first_chunk().copied().unwrap_or_else(|| {
+        let mut padded = [0; N];
+        padded[..rest.len()].copy_from_slice(rest);
+        padded
+    })
+}
+
 /// The result of a point lookup.
 #[derive(Clone, Debug)]
 pub(crate) struct Found {

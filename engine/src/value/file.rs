@@ -66,8 +66,11 @@ impl ValueFiles {
 
     /// Returns the total usage of those files that are among `inputs`.
     pub(crate) fn usage_of(&self, inputs: &[(u8, TableId)]) -> Usage {
-        let is_input = |file: &&ValueFile| inputs.iter().any(|(_, id)| *id == file.table.meta().id);
-        Usage::sum(self.files.iter().filter(is_input).map(|file| file.usage))
+        Usage::sum(self.among(inputs).map(|file| file.usage))
+    }
+
+    fn among(&self, inputs: &[(u8, TableId)]) -> impl Iterator<Item = &ValueFile> {
+        self.files.iter().filter(|file| inputs.iter().any(|(_, id)| *id == file.table.meta().id))
     }
 
     /// Checks that a rewrite of `inputs` wrote exactly their live bytes, within their index range.
@@ -81,19 +84,17 @@ impl ValueFiles {
         inputs: &[(u8, TableId)],
         written: Written<'_>,
     ) -> Result<()> {
-        let is_input = |file: &&ValueFile| inputs.iter().any(|(_, id)| *id == file.table.meta().id);
-        let inputs: Vec<_> = self.files.iter().filter(is_input).collect();
-        let (Some(first), Some(last)) = (inputs.first(), inputs.last()) else { return Ok(()) };
+        let files = || self.among(inputs);
+        let Some((first, last)) = files().next().zip(files().last()) else { return Ok(()) };
         let from = first.table.meta().index_min;
         let to = last.table.meta().index_max;
-        let live = Usage::sum(inputs.iter().map(|file| file.usage)).live();
+        let live = self.usage_of(inputs).live();
         let is_within = |table: &TableMeta| from <= table.index_min && table.index_max <= to;
         if written.bytes == live && written.tables.iter().all(is_within) {
             return Ok(());
         }
         let expected = format!("{live} bytes of live values from entries {from} to {to}");
-        Err(first
-            .table
-            .file_corruption(expected, format!("{} bytes, or different values", written.bytes)))
+        let found = format!("{} bytes, or different values", written.bytes);
+        Err(first.table.file_corruption(expected, found))
     }
 }

@@ -23,8 +23,9 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
+use super::partition_point;
 use crate::Index;
-use crate::types::key::{Cell, CellKind, compare};
+use crate::types::key::{Cell, CellKind, common_prefix_len, compare, padded};
 
 /// The number of cells between restart points. A smaller interval shortens scans, and costs eight
 /// bytes plus an uncompressed key per restart point. Readers do not depend on it.
@@ -109,7 +110,7 @@ impl BlockBuilder {
         let suffix = &cell.key[shared..];
         self.bytes.push(cell.kind as u8);
         for len in [shared, suffix.len(), cell.value.len()] {
-            push_varint(&mut self.bytes, u64::try_from(len).expect("a length fits 64 bits"));
+            push_varint(&mut self.bytes, len as u64);
         }
         push_varint(&mut self.bytes, cell.index.0);
         self.bytes.extend_from_slice(suffix);
@@ -160,17 +161,6 @@ impl EncodedCell<'_> {
     pub(in crate::table) fn is_of(&self, key: &[u8]) -> bool {
         key.get(self.shared..) == Some(self.suffix)
     }
-
-    /// Turns the previous key into this cell's key.
-    pub(in crate::table) fn extend_key(&self, key: &mut Vec<u8>) -> Result<(), Malformed> {
-        if self.shared > key.len() {
-            let offset = self.value.start;
-            return Err(Malformed { offset, expected: "a shared prefix within the previous key" });
-        }
-        key.truncate(self.shared);
-        key.extend_from_slice(self.suffix);
-        Ok(())
-    }
 }
 
 /// A block being read.
@@ -216,6 +206,23 @@ impl<'a> Block<'a> {
         decode_cell(self.cells, offset).ok_or(Malformed { offset, expected: "a cell" })
     }
 
+    /// Decodes the cell at `offset`, and turns `key` from the previous key into this cell's key.
+    #[inline]
+    pub(in crate::table) fn step(
+        &self,
+        offset: usize,
+        key: &mut Vec<u8>,
+    ) -> Result<EncodedCell<'a>, Malformed> {
+        let cell = self.cell_at(offset)?;
+        if cell.shared > key.len() {
+            let offset = cell.value.start;
+            return Err(Malformed { offset, expected: "a shared prefix within the previous key" });
+        }
+        key.truncate(cell.shared);
+        key.extend_from_slice(cell.suffix);
+        Ok(cell)
+    }
+
     fn restart_offset(&self, restart: usize) -> usize {
         // An offset that does not fit `usize` fails the bounds check like any other.
         usize::try_from(u32::from_le_bytes(self.restarts[restart])).unwrap_or(usize::MAX)
@@ -229,12 +236,25 @@ impl<'a> Block<'a> {
         }
     }
 
-    /// Returns the offset of the last restart point strictly before `offset`.
-    pub(in crate::table) fn restart_before(&self, offset: usize) -> usize {
+    /// Returns the last cell that starts before `end` with its offset, and stores its key in `key`.
+    pub(in crate::table) fn last_before(
+        &self,
+        end: usize,
+        key: &mut Vec<u8>,
+    ) -> Result<(usize, EncodedCell<'a>), Malformed> {
         let after = self.restarts.partition_point(|restart| {
-            usize::try_from(u32::from_le_bytes(*restart)).is_ok_and(|start| start < offset)
+            usize::try_from(u32::from_le_bytes(*restart)).is_ok_and(|start| start < end)
         });
-        after.checked_sub(1).map_or(0, |restart| self.restart_offset(restart))
+        let mut offset = after.checked_sub(1).map_or(0, |restart| self.restart_offset(restart));
+
+        key.clear();
+        loop {
+            let cell = self.step(offset, key)?;
+            if cell.value.end >= end {
+                return Ok((offset, cell));
+            }
+            offset = cell.value.end;
+        }
     }
 
     /// Returns the first cell at or after the position (`key`, `index`) with its offset, or `None`
@@ -291,19 +311,14 @@ impl<'a> Block<'a> {
     ) -> Result<Option<(usize, EncodedCell<'a>)>, Malformed> {
         let wanted = head(key, self.lead);
         let number = |head: &[u8; NUMBER_LEN]| u32::from_le_bytes(*head);
-        let mut low = self.heads.partition_point(|head| number(head) < wanted);
+        let first = self.heads.partition_point(|head| number(head) < wanted);
 
         // The heads usually decide. Keys are compared only where the heads are equal.
-        let equal = self.heads[low..].iter().take_while(|head| number(head) == wanted).count();
-        let mut high = low + equal;
-        while low < high {
-            let middle = low + (high - low) / 2;
-            let cell = self.restart_cell(middle)?;
-            match compare((cell.suffix, cell.index), (key, index)) {
-                Ordering::Less => low = middle + 1,
-                Ordering::Equal | Ordering::Greater => high = middle,
-            }
-        }
+        let equal = self.heads[first..].iter().take_while(|head| number(head) == wanted).count();
+        let low = partition_point(first..first + equal, |restart| {
+            let cell = self.restart_cell(restart)?;
+            Ok(compare((cell.suffix, cell.index), (key, index)).is_lt())
+        })?;
 
         let restart = low.saturating_sub(1);
         let cell = self.restart_cell(restart)?;
@@ -349,19 +364,7 @@ fn decode_cell(bytes: &[u8], offset: usize) -> Option<EncodedCell<'_>> {
 
 /// Returns four bytes of `key` after `lead`, as a number with the same order.
 fn head(key: &[u8], lead: usize) -> u32 {
-    let rest = key.get(lead..).unwrap_or(&[]);
-    let mut bytes = [0; NUMBER_LEN];
-    let len = rest.len().min(NUMBER_LEN);
-    bytes[..len].copy_from_slice(&rest[..len]);
-    u32::from_le_bytes(bytes).swap_bytes()
-}
-
-/// Returns the length of the common prefix of two keys.
-pub(in crate::table) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
-    let (a_words, _) = a.as_chunks::<8>();
-    let (b_words, _) = b.as_chunks::<8>();
-    let equal = 8 * a_words.iter().zip(b_words).take_while(|(a, b)| a == b).count();
-    equal + a[equal..].iter().zip(&b[equal..]).take_while(|(a, b)| a == b).count()
+    u32::from_le_bytes(padded(key, lead)).swap_bytes()
 }
 
 fn push_varint(bytes: &mut Vec<u8>, mut number: u64) {

@@ -79,9 +79,8 @@ pub(in crate::table) fn encode_header(id: TableId) -> [u8; HEADER_LEN] {
 pub(in crate::table) fn decode_header(file: &[u8], path: &Path) -> Result<TableId, crate::Error> {
     let Some(header) = file.first_chunk::<HEADER_LEN>() else {
         let found = format!("{} bytes", file.len());
-        return Err(
-            Corruption::new(0, format!("a table of at least {HEADER_LEN} bytes"), found).of(path)
-        );
+        let expected = format!("a table of at least {HEADER_LEN} bytes");
+        return Err(Corruption::new(0, expected, found).of(path));
     };
     if header[..VERSION_AT] != MAGIC {
         return Err(crate::Error::Wal(Error::Foreign {
@@ -102,16 +101,14 @@ pub(in crate::table) fn decode_header(file: &[u8], path: &Path) -> Result<TableI
         let known = FORMAT_VERSION;
         return Err(Error::FormatVersion { path: path.to_path_buf(), known, found: version }.into());
     }
-    let reserved = header[HEADER_RESERVED_AT..HEADER_ID_AT]
-        .iter()
-        .chain(&header[HEADER_PAD_AT..HEADER_CRC_AT]);
-    if version == 0 || reserved.copied().any(|byte| byte != 0) {
-        return Err(
-            Corruption::new(0, "format version 1 and reserved bytes of 0", "other values").of(path)
-        );
-    }
 
-    Ok(TableId(Bytes(header).u64(HEADER_ID_AT)))
+    // Re-encoding checks the format version and the reserved bytes.
+    let id = TableId(Bytes(header).u64(HEADER_ID_AT));
+    if encode_header(id) != *header {
+        let expected = "format version 1 and reserved bytes of 0";
+        return Err(Corruption::new(0, expected, "other values").of(path));
+    }
+    Ok(id)
 }
 
 /// The footer of a table.
@@ -163,7 +160,7 @@ impl Footer {
         let Some((body, footer)) = tail.split_last_chunk::<FOOTER_LEN>() else {
             return Err(Corruption::new(0, "a footer", format!("{} bytes", start + tail.len())));
         };
-        let offset = u64::try_from(start + body.len()).expect("a length fits 64 bits");
+        let offset = (start + body.len()) as u64;
         if footer[FOOTER_MAGIC_AT..] != FOOTER_MAGIC {
             let found = format!("{}", footer[FOOTER_MAGIC_AT..].escape_ascii());
             return Err(Corruption::new(offset, "the end of a table", found));
@@ -192,12 +189,8 @@ impl Footer {
             return Err(Corruption::new(offset, "a footer of format version 1", "something else"));
         }
         if decoded.id != id {
-            let expected = format!("a footer of table {}", id.0);
-            return Err(Corruption::new(
-                offset,
-                expected,
-                format!("the footer of table {}", decoded.id.0),
-            ));
+            let found = format!("the footer of table {}", decoded.id);
+            return Err(Corruption::new(offset, format!("a footer of table {id}"), found));
         }
 
         let filter_end = decoded.filter.map_or(Some(decoded.index.offset), Extent::end);

@@ -17,11 +17,11 @@
 
 use std::ops::Range;
 
-use super::block::common_prefix_len;
 use super::corruption::Corruption;
 use super::trailer::{Compression, Extent};
 use crate::Index;
 use crate::types::bytes::Bytes;
+use crate::types::key::{common_prefix_len, padded};
 
 /// The length of an entry.
 pub(in crate::table) const ENTRY_LEN: usize = 32;
@@ -62,12 +62,9 @@ impl IndexBuilder {
         last: (&[u8], Index),
         next: Option<&[u8]>,
     ) {
-        let separator = match next {
-            Some(next) => separator(last, next),
-            None => last,
-        };
+        let separator = next.map_or(last, |next| separator(last, next));
         self.keys.extend_from_slice(separator.0);
-        let key_end = u64::try_from(self.keys.len()).expect("a length fits 64 bits");
+        let key_end = self.keys.len() as u64;
         let stored_len = u32::try_from(extent.len).expect("a block is under 4 GiB");
         self.entries.extend_from_slice(&extent.offset.to_le_bytes());
         self.entries.extend_from_slice(&separator.1.0.to_le_bytes());
@@ -134,8 +131,7 @@ impl BlockIndex {
         blocks: Range<u64>,
     ) -> Result<Self, Corruption> {
         let corruption = |at: usize, expected: &'static str| {
-            let at = u64::try_from(at).expect("a length fits 64 bits");
-            Corruption::new(extent.offset + at, expected, "something else")
+            Corruption::new(extent.offset + at as u64, expected, "something else")
         };
         let keys_start = usize::try_from(count)
             .ok()
@@ -163,10 +159,8 @@ impl BlockIndex {
         }
 
         if block_offset != blocks.end {
-            return Err(corruption(
-                keys_start - ENTRY_LEN,
-                "a last block that ends where the data blocks end",
-            ));
+            let expected = "a last block that ends where the data blocks end";
+            return Err(corruption(keys_start - ENTRY_LEN, expected));
         }
         let keys_end = Bytes(section).u64(keys_start - ENTRY_LEN + KEY_END_AT);
         if usize::try_from(keys_end).ok() != Some(section.len() - keys_start) {
@@ -226,11 +220,7 @@ impl BlockIndex {
 
 /// Returns eight bytes of `key` after `lead`, as a number with the same order.
 fn head(key: &[u8], lead: usize) -> u64 {
-    let rest = key.get(lead..).unwrap_or(&[]);
-    let mut bytes = [0; 8];
-    let len = rest.len().min(bytes.len());
-    bytes[..len].copy_from_slice(&rest[..len]);
-    u64::from_le_bytes(bytes).swap_bytes()
+    u64::from_le_bytes(padded(key, lead)).swap_bytes()
 }
 
 /// Returns the range of an entry in a section at `start`. It includes the previous entry, whose key

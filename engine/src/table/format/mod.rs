@@ -9,3 +9,20 @@ pub(crate) mod index;
 pub(crate) mod pointer;
 pub(crate) mod properties;
 pub(crate) mod trailer;
+
+/// Like [`slice::partition_point`] over a range of numbers, for a predicate that can fail.
+#[inline]
+pub(super) fn partition_point<E>(
+    std::ops::Range { start: mut low, end: mut high }: std::ops::Range<usize>,
+    is_before: impl Fn(usize) -> Result<bool, E>,
+) -> Result<usize, E> {
+    while low < high {
+        let middle = low + (high - low) / 2;
+        if is_before(middle)? {
+            low = middle + 1;
+        } else {
+            high = middle;
+        }
+    }
+    Ok(low)
+}

@@ -213,7 +213,7 @@ fn first_flush_after_a_rebuild_removes_the_old_tables() {
     let old = tables(&disk);
     disk.corrupt(&Path::new(DIR).join("CURRENT"), 0, &[0xa5; 8]);
     let engine = open_replica(&disk, 1).unwrap();
-    assert!(engine.rebuilt().is_some());
+    assert!(engine.rebuilt.get().is_some());
     assert_eq!(tables(&disk), old, "no file is removed until the state is replaced");
 
     engine.create_keyspace(Index(1), "new").unwrap();

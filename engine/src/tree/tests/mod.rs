@@ -13,6 +13,7 @@ use crate::testing::{
     KEYSPACE, Pairs, batch, collect, key, prepare_install, restart, seeds, select, sweep_stride,
     switch_on_canary, tables,
 };
+use crate::types::cursor::Cursor;
 use crate::{
     Batch, Checkpoint, Direction, Engine, Error, Index, KeyspaceId, OpKind, Options, Range, Read,
     Result, View, Worked,

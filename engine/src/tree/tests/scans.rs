@@ -6,7 +6,6 @@ use std::ops::Bound;
 
 use super::*;
 use crate::tree::visible::Visible;
-use crate::types::cursor::Cursor;
 use crate::types::key::Cell;
 use crate::types::range_tombstones::RangeTombstone;
 use crate::{ScanItem, Value};
