@@ -112,6 +112,9 @@ impl Runner<'_> {
         let survival = self.machine.disk().survival();
         self.had_power_cut |= self.machine.crash(Fault::PowerCut, survival, self.tally);
         self.recover(&[])?;
+        if program.first_fault.is_some() {
+            self.machine.verify()?;
+        }
         if let Some(db) = self.db.clone() {
             let outcome = self.write_marker(&db);
             self.tolerate(outcome)?;

@@ -8,8 +8,9 @@ use strandline::testing::TestDisk;
 use strandline::{Db, Error, Options};
 use strandline_disk::simulated::{Fault, PER_MILLE, Survival};
 use strandline_disk::{ALIGNMENT_MAX, Disk, SimulatedDisk};
+use strandline_engine::{state_dir, verify_state};
 
-use crate::outcome::Tally;
+use crate::outcome::{Result, Tally, ensure};
 use crate::program::{Corruption, CorruptionKind, IDLE_TIME, Planned, Setup};
 
 /// The store's directory.
@@ -61,6 +62,14 @@ impl Machine {
     pub(crate) fn open_reader(&self) -> strandline::Result<Db> {
         TestDisk::new(Arc::clone(&self.disk))
             .open_with(STORE, &self.options.clone().read_only(true))
+    }
+
+    /// Checks the manifest, every table and every pointer, including the parts that no read needs.
+    pub(crate) fn verify(&self) -> Result {
+        let disk: Arc<dyn Disk> = self.disk.mount();
+        let report = verify_state(&disk, &state_dir(Path::new(STORE)));
+        let is_clean = report.as_ref().is_ok_and(|report| report.manifest && report.is_clean());
+        ensure(is_clean, || format!("the files do not verify: {report:?}"))
     }
 
     /// Returns the time by which keys expire.

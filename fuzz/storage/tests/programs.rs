@@ -43,8 +43,9 @@ fn the_store_survives_every_fault_at_every_operation() {
     let _turn = take_turn();
     let is_exhaustive = number("STRANDLINE_EXHAUSTIVE", 0) == 1;
     let stride = number("STRANDLINE_STRIDE", if is_exhaustive { 23 } else { 115 });
-    // These programs make 1,000 to 1,500 operations, and the cost is quadratic in that number.
-    for seed in [1, 3] {
+    // These programs make 1,000 to 2,000 operations, and the cost is quadratic in that number.
+    // The second fills the disk with files of the default size, and the third with tiny ones.
+    for seed in [1, 3, 10] {
         // The sweep ends when the program does before its fault.
         let is_reached = |after: &u64| {
             let program = |fault| Program::from_seed(seed).with_only_fault(*after, fault);
