@@ -100,7 +100,7 @@ impl Compaction {
         let tombstones = &version.range_tombstones;
         let input_bytes = version.tables().filter(is_input).map(|table| table.meta().size).sum();
 
-        // The tables of level 0 may overlap, so each is a sorted run of its own. So are value files.
+        // The tables of level 0 may overlap, so each is a sorted run of its own.
         let single = version.levels[0].iter().filter(is_input).map(|table| vec![Arc::clone(table)]);
         let sorted = version.levels[1..].iter();
         let sorted = sorted.map(|level| level.iter().filter(is_input).cloned().collect());

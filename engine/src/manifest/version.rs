@@ -148,7 +148,7 @@ impl Version {
         Ok(None)
     }
 
-    /// Iterates over the tables whose key ranges contain `full_key`, from sorted level `first` down.
+    /// Iterates over the tables that may hold `full_key`, from sorted level `first` down.
     pub(crate) fn sorted_tables_for(
         &self,
         full_key: &[u8],
