@@ -143,11 +143,13 @@ fn a_corrupt_head_does_not_hide_the_newest_log() {
     assert!(matches!(archive.prune(1, false, &Progress::default()), Err(Error::Corrupt { .. })));
 }
 
+type Hook<From, To> = Box<dyn Fn(&From) -> To + Send>;
+
 /// An embedded store whose clock, details and connection to its group the test controls.
 struct Controlled {
     store: Embedded,
-    clock: Box<dyn Fn(&Embedded) -> u64 + Send>,
-    details: Box<dyn Fn(&Db) -> Option<u64> + Send>,
+    clock: Hook<Embedded, u64>,
+    details: Hook<Db, Option<u64>>,
     is_cut_off: Arc<AtomicBool>,
 }
 
