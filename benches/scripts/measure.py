@@ -12,7 +12,6 @@ the median over --rounds interleaved rounds, followed by the lowest and the high
 
 import concurrent.futures
 import contextlib
-import json
 import os
 import shutil
 import statistics

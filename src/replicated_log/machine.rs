@@ -359,7 +359,8 @@ mod tests {
         }
     }
 
-    /// Regression: the whole attempt was sent again in a new session, so `second` was written twice.
+    /// Regression: the whole attempt was sent again in a new session, so `second` was written
+    /// twice.
     #[test]
     fn an_attempt_is_not_repeated_if_a_session_with_the_same_id_has_executed_part_of_it() {
         let open_session = |log: &Log, owner| {

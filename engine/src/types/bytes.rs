@@ -1,4 +1,4 @@
-//! The fixed fields of headers.
+//! Helpers for the fixed-width fields of headers.
 
 /// Reads little-endian numbers from a slice whose length was already checked.
 #[derive(Clone, Copy)]

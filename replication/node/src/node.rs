@@ -402,7 +402,8 @@ impl Node {
         self.inner.network.services.spawn(task);
     }
 
-    /// [Spawns](Self::spawn) a task, and returns its result, which fails if the node is closed first.
+    /// [Spawns](Self::spawn) a task, and returns its result, which fails if the node is closed
+    /// first.
     fn run<T: Send + 'static>(
         &self,
         task: impl Future<Output = T> + Send + 'static,

@@ -25,8 +25,8 @@ const QUIET_TICKS: u32 = 15;
 pub struct NodeOptions {
     /// The node's addresses, role and name. A witness votes without holding data.
     pub entry: NodeEntry,
-    /// Lets a node that listens on all addresses replace its loopback host by the one that its first
-    /// connection to another machine uses.
+    /// Lets a node that listens on all addresses replace its loopback host by the one that its
+    /// first connection to another machine uses.
     pub is_host_unknown: bool,
     /// The peer addresses of the listed nodes.
     pub join: Vec<String>,
@@ -34,14 +34,14 @@ pub struct NodeOptions {
     pub security: Security,
     /// The file from which the shared secret is loaded, in place of the one in `security`.
     pub secret_file: Option<PathBuf>,
-    /// Makes a node without a secret or TLS admit only nodes with the same password. Otherwise anyone
-    /// on its machine could read its data by starting a node that joins it.
+    /// Makes a node without a secret or TLS admit only nodes with the same password. Otherwise
+    /// anyone on its machine could read its data by starting a node that joins it.
     pub password: Option<Secret>,
     /// The `HOST:PORT` on which the node listens for peers in place of its address, for example
     /// inside a container.
     pub listen: Option<String>,
-    /// The settings of a new cluster. Give all founders the same ones. An existing cluster keeps its
-    /// own, whose mode [`Node::set_mode`](crate::Node::set_mode) changes.
+    /// The settings of a new cluster. Give all founders the same ones. An existing cluster keeps
+    /// its own, whose mode [`Node::set_mode`](crate::Node::set_mode) changes.
     pub settings: ClusterSettings,
     /// The slots that the node has [claimed](crate::Joining::claim_slots) in an earlier run.
     pub slots: SlotSet,

@@ -1,7 +1,7 @@
 //! Builds and takes apart encoded requests and replies.
 //!
-//! The proxy merges the replies of several nodes with these functions, and a node those of its
-//! groups.
+//! The proxy uses these functions to merge the replies of several nodes. A node uses them to merge
+//! the replies of its groups.
 
 use strandline_client::split_array;
 use strandline_redis::commands::functions::LIBRARY_NOT_FOUND;

@@ -23,7 +23,7 @@ import time
 from harness import PATIENT_FLAGS, CannotRun, Server, arguments, main, skip, wait_for
 from harness.disks import MKFS, Disk, make_mounts_private, run
 from harness.nodes import Cluster, Nodes
-from kill9 import Writer, check, settle_unknown
+from harness.writers import Writer, check, settle_unknown
 
 CONNECTIONS = 3
 PIPELINE = 16

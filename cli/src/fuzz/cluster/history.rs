@@ -60,7 +60,7 @@ pub(super) enum Action {
     Acquire { lock: u32, owner: Value, token: i64 },
     /// Ends the lease if `owner` still has it.
     Release { lock: u32, owner: Value },
-    /// Increments a counter with the numbered request of a session, which is the counter's only user.
+    /// Increments a counter with a numbered request. Only one session uses each counter.
     Count { counter: u32, request: i64, count: i64 },
     /// Replaces a record.
     Store { record: Record, version: Value },

@@ -7,7 +7,7 @@
 //! | Notation | Meaning |
 //! |---|---|
 //! | `ab+c*512+.*8` | the bytes `ab`, then 512 times `c`, then 8 zeros |
-//! | `seeds 200 50` | as the first line: run with 200 seeds, and require each result over 50 times |
+//! | `seeds 200 50` | as the first line: run 200 seeds, and require each result over 50 times |
 //! | `=> one \| other` | the results that the seeds lead to |
 //! | `given command => result` | skip the seeds with another result |
 

@@ -1,4 +1,4 @@
-//! The convenient methods of [`GroupHandle`]: single proposals, reads and administration.
+//! The blocking methods of [`GroupHandle`]: single proposals, reads and administration.
 //!
 //! A read or a command that the group refuses for a transient reason, such as an election, is
 //! retried until the request timeout. A proposal is never retried.
@@ -20,7 +20,8 @@ use crate::{ClusterStatus, Error, GroupHandle, Result};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// How long a change is given to take effect before it is checked or sent again. All are idempotent.
+/// How long a change is given to take effect before it is checked or sent again. All are
+/// idempotent.
 const REPEAT_INTERVAL: Duration = Duration::from_millis(50);
 
 impl GroupHandle {
@@ -105,9 +106,9 @@ impl GroupHandle {
     ///
     /// # Errors
     ///
-    /// [`Error::Map`]. Unless `is_forced`, the removal is refused if the group would lose its running
-    /// majority or its last spare copy. With [`ChangeError::Unknown`], the request timeout has passed,
-    /// but the cluster may still finish the work; call again to keep waiting.
+    /// [`Error::Map`]. Unless `is_forced`, the removal is refused if the group would lose its
+    /// running majority or its last spare copy. With [`ChangeError::Unknown`], the request timeout
+    /// has passed, but the cluster may still finish the work; call again to keep waiting.
     pub fn remove_node(&self, id: NodeId, is_forced: bool) -> Result<()> {
         let control = &self.replicated().ok_or_else(not_in_cluster)?.control;
         block_on(control.change(MapChange::LeaveGroup { group: self.id(), node: id, is_forced }))?;

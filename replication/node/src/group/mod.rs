@@ -6,7 +6,7 @@
 //! saves two thread switches per write.
 //!
 //! This module has the low-level interface, which never retries and suits an event loop. The
-//! `client` module builds `propose`, `catch_up` and the other convenient methods on it.
+//! `client` module builds `propose`, `catch_up` and the other blocking methods on it.
 
 mod broadcasts;
 pub(crate) mod client;

@@ -1,5 +1,4 @@
-//! The pieces of a group's work, which occupy threads of the process's pool only while they are
-//! needed.
+//! Runs a group's background jobs, which hold a thread of the process's pool only while they work.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;

@@ -150,8 +150,8 @@ impl Joining {
         self.caller.update(|entry| entry.name = name);
     }
 
-    /// Tells a node with an [unknown host](NodeOptions::is_host_unknown) at which of its addresses an
-    /// operator has reached it.
+    /// Tells a node with an [unknown host](NodeOptions::is_host_unknown) at which of its addresses
+    /// an operator has reached it.
     pub fn note_address(&self, local: IpAddr) {
         self.caller.learn_host(local.to_canonical());
     }

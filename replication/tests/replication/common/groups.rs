@@ -1,5 +1,5 @@
 //! Runs group members that follow a cluster map, with links that deliver in order. A change of the
-//! map takes effect at once, in place of Paxos, and reaches every connected node with its next tick.
+//! map takes effect at once, in place of Paxos, and reaches every connected node at its next tick.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;

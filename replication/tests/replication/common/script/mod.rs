@@ -11,9 +11,9 @@
 //! propose a late => Stopped
 //! ```
 //!
-//! Each line is a command, optionally with the output that it must have. `for` lines come first, and
-//! repeat the scenario with each value. This module has the commands that wait and check. Those that
-//! act are in [`replicas`] and [`groups`].
+//! Each line is a command, optionally with the output that it must have. `for` lines come first,
+//! and repeat the scenario with each value. This module has the commands that wait and check. Those
+//! that act are in [`replicas`] and [`groups`].
 //!
 //! A *condition* consists of clauses that are joined by `and`. A clause is `X`, `not X`, or a
 //! comparison such as `X >= Y`. An operand is a number, a name, or a [`property`] of running nodes,
