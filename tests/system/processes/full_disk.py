@@ -26,6 +26,8 @@ RESUMED_BATCHES = 8
 PRELOADED_BATCHES = 80
 # After these errors a command was not executed, or can be repeated without harm.
 RETRIED = ("TRYAGAIN", "CLUSTERDOWN", "THROTTLED", "READONLY", "UNKNOWN")
+# The reason that a leader logs when it transfers leadership.
+HANDOVER = b"its disk is full"
 
 
 @contextlib.contextmanager
@@ -71,10 +73,10 @@ class Run:
             wait_for_slots(self.servers)
         self.clients = {server.port: server.connect() for server in self.servers}
 
-    def leader_port(self):
-        """Returns the port of the leader of an unsharded cluster, or any port during an election."""
-        leaders = (port for port, client in self.clients.items() if b"role:master" in client.ask("INFO", "replication"))
-        return next(leaders, self.servers[0].port)
+    def leader(self):
+        """Returns the leader of an unsharded cluster, or None during an election."""
+        leads = lambda server: b"role:master" in self.clients[server.port].ask("INFO", "replication")
+        return next(filter(leads, self.servers), None)
 
     def ask_all(self, commands, port=None):
         """Sends commands for one slot. Follows redirections and outlasts elections."""
@@ -85,7 +87,7 @@ class Run:
             nonlocal port, left
             # The disks fill at different times. A follower that the others leave behind refuses reads.
             if not self.is_sharded:
-                port = self.leader_port()
+                port = (self.leader() or self.servers[0]).port
             for at, reply in zip(left, self.clients[port].ask_all([commands[at] for at in left])):
                 replies[at] = reply
                 if is_error(reply, "MOVED"):
@@ -215,9 +217,11 @@ def one_node_full(run):
 
 def leader_full(run):
     wait_for("data is loaded", lambda: run.write(PRELOADED_BATCHES))
-    leader = run.leader_port()
-    run.take_free_space([server for server in run.servers if server.port == leader])
-    wait_for("another node leads", lambda: run.write(RESUMED_BATCHES) and run.leader_port() != leader)
+    leader = wait_for("a node leads", run.leader)
+    handovers = leader.read_log().count(HANDOVER)
+    run.take_free_space([leader])
+    wait_for("another node leads", lambda: run.write(RESUMED_BATCHES) and run.leader() not in (None, leader))
+    assert leader.read_log().count(HANDOVER) > handovers, "the leader has not given its full disk as the reason"
     run.check()
     run.flush_all()
 

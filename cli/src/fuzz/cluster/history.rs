@@ -5,8 +5,10 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
+
+use crate::harness::lock;
 
 /// A number that is written only once in a run, so that a read shows which write it has seen.
 pub(super) type Value = u32;
@@ -61,7 +63,8 @@ pub(super) enum Action {
     /// Ends the lease if `owner` still has it.
     Release { lock: u32, owner: Value },
     /// Increments a counter with a numbered request. Only one session uses each counter.
-    Count { counter: u32, request: i64, count: i64 },
+    /// Request 0 opens that session instead.
+    Count { counter: u32, session: i64, request: i64, count: i64 },
     /// Replaces a record.
     Store { record: Record, version: Value },
     /// Reads a record, whose version is `None` if it does not exist.
@@ -172,7 +175,7 @@ impl Operation {
                 write!(out, "acquire lock {lock} for owner {owner} with token {token}")
             }
             Action::Release { lock, owner } => write!(out, "release lock {lock} of owner {owner}"),
-            Action::Count { counter, request, count } => {
+            Action::Count { counter, request, count, .. } => {
                 write!(out, "increment counter {counter} to {count} in request {request}")
             }
             Action::Store { record, version } => write!(out, "write version {version} of {record}"),
@@ -246,6 +249,6 @@ impl History {
 
     /// Returns the operations. Clients wait while the guard is held.
     pub(super) fn operations(&self) -> MutexGuard<'_, Vec<Operation>> {
-        self.operations.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.operations)
     }
 }

@@ -29,7 +29,7 @@ use crate::harness::{progress_bar, require_free_space};
 use crate::report::ReportFile;
 use check::Anomaly;
 use history::History;
-use load::{Load, SESSIONS};
+use load::Load;
 use nemesis::{Fault, Nemesis, Stalls, Step, Stop};
 use nodes::{Endpoints, Nodes, Sandbox, Topology, watch_usage};
 use report::Report;
@@ -154,7 +154,8 @@ fn run_with(args: &ClusterArgs, soak: Option<&SoakArgs>) -> Result<bool> {
     let page = args.common.report.as_deref().map(ReportFile::prepare).transpose()?;
     let parent = args.common.dir.clone().unwrap_or_else(std::env::temp_dir);
     // A membership change or a copy of a directory needs room for one more node.
-    let bytes = (args.topology.node_count() + 1) * NODE_BYTES;
+    let node_bytes = NODE_BYTES * if faults.contains(&Fault::Corrupt) { 2 } else { 1 };
+    let bytes = (args.topology.node_count() + 1) * node_bytes;
     require_free_space(&parent, soak.map_or(bytes, |soak| soak.space_needed(&faults)))?;
 
     let report = test(args, soak, faults, &Sandbox::create(&parent)?)?;
@@ -196,7 +197,8 @@ fn test(
         (None, Topology::Single) => (Pace::SINGLE, SINGLE_RECORDS),
         (None, _) => (Pace::BRISK, 0),
     };
-    let load = &Load::new(history, &endpoints, pace.pause_max_ms, records);
+    let load =
+        &Load::new(history, &endpoints, pace.pause_max_ms, records, args.topology.is_sharded());
     let mut nemesis = Nemesis {
         nodes,
         history,
@@ -273,11 +275,6 @@ fn attack(
         scope.spawn(|| stalls.watch(probe));
         for (role, random) in load.roles().map(|role| (role, random.split())) {
             scope.spawn(move || load.run(role, random));
-        }
-        // A session serves only one group, so it could not follow a slot that moves.
-        for counter in (0..SESSIONS).filter(|_| !nemesis.nodes.topology().is_sharded()) {
-            let random = Random::new(counter.into());
-            scope.spawn(move || load.run_session(counter, random));
         }
         match soak {
             Some(soak) => soak.attack(nemesis, until),

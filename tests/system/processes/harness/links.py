@@ -1,4 +1,4 @@
-"""The peer links of a cluster, which can be measured, slowed down, and cut one pair of nodes at a time.
+"""The peer links of a cluster, which can be measured, and cut one pair of nodes at a time.
 
 All nodes dial the same advertised address of a peer, so each node has one relay in front of it.
 The relay learns from the handshake which node is dialing.
@@ -10,13 +10,10 @@ import contextlib
 import select
 import socket
 import threading
-import time
 
 HELLO_LEN = 72
 DIALER = slice(24, 32)
 CHUNK = 1 << 16
-# The longest queueing delay in a slow link. Further data waits in the sender's socket.
-WAITS_MAX_S = 0.02
 
 
 class Links:
@@ -26,8 +23,6 @@ class Links:
         self.ports, self.advertised = ports, {}
         self.bytes_sent = collections.Counter()
         self.is_cut = set()
-        # The delay in seconds and the bytes per second of the connections to each node.
-        self.limits = dict.fromkeys(ports, (0.0, 0))
         self.connections = {}
         self.lock = threading.Lock()
 
@@ -42,14 +37,8 @@ class Links:
         """Drops all data between two nodes and keeps their connections open, like a pulled cable."""
         self.is_cut.add(frozenset((one, other)))
 
-    def slow(self, delay_s=0.0, bytes_per_s=0, to=None):
-        """Slows all connections, or only those to the nodes in `to`. Data keeps its order."""
-        for node in to or self.ports:
-            self.limits[node] = (delay_s, bytes_per_s)
-
     def heal(self):
         """Restores all links. Connections that have lost data are closed, so that both sides reconnect."""
-        self.slow()
         with self.lock:
             for ends in [ends for ends, pair in self.connections.items() if pair in self.is_cut]:
                 del self.connections[ends]
@@ -77,44 +66,27 @@ class Links:
             self.connections[ends] = pair
         # A socket that `heal` has closed causes the ValueError.
         with contextlib.suppress(OSError, ValueError):
-            self.copy({accepted: dialer, onward: node}, pair, node)
+            self.copy({accepted: dialer, onward: node}, pair)
 
         with self.lock:
             if pair not in self.is_cut:
                 self.connections.pop(ends, None)
                 close(*ends)
 
-    def copy(self, senders, pair, node):
-        """Copies in both directions until one side closes and its data has been delivered."""
-        ends, closed = tuple(senders), None
-        for end in ends:
+    def copy(self, senders, pair):
+        """Copies in both directions until one side closes."""
+        one, other = senders
+        for end in senders:
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        # For each direction, the queued chunks with their delivery times, and the time when it is idle.
-        waiting = {end: collections.deque() for end in ends}
-        free_at = dict.fromkeys(ends, 0.0)
 
-        while closed is None or waiting[closed]:
-            now = time.monotonic()
-            due = min((queue[0][0] for queue in waiting.values() if queue), default=now + 1)
-            ready = [end for end in ends if end is not closed and free_at[end] - now < WAITS_MAX_S]
-            readable, _, _ = select.select(ready, [], [], min(max(0.0, due - now), 1))
-
-            now, (delay_s, bytes_per_s) = time.monotonic(), self.limits[node]
-            for end in readable:
+        while True:
+            for end in select.select([one, other], [], [], 1)[0]:
                 if not (chunk := end.recv(CHUNK)):
-                    closed = end
-                elif pair not in self.is_cut:
-                    free_at[end] = max(now, free_at[end]) + (len(chunk) / bytes_per_s if bytes_per_s else 0)
-                    waiting[end].append((free_at[end] + delay_s, chunk))
+                    return
+                if pair not in self.is_cut:
+                    (other if end is one else one).sendall(chunk)
                 with self.lock:
                     self.bytes_sent[senders[end]] += len(chunk)
-
-            # When the link is restored, queued data is delivered at once.
-            is_slow = delay_s or bytes_per_s
-            for end, other in (ends, ends[::-1]):
-                while waiting[end] and (waiting[end][0][0] <= now or not is_slow):
-                    other.sendall(waiting[end].popleft()[1])
-                free_at[end] = free_at[end] if is_slow else now
 
 
 def spawn(function, *arguments):

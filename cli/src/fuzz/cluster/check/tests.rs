@@ -207,7 +207,7 @@ fn an_expiring_key_exists_for_its_time_to_live_and_no_longer() {
 
 #[test]
 fn a_session_counts_each_request_once() {
-    let counted = |count| [done(0, 1, Action::Count { counter: 0, request: 2, count })];
+    let counted = |count| [done(0, 1, Action::Count { counter: 0, session: 7, request: 2, count })];
     expect(&counted(1), &[LostWrite]);
     expect(&counted(2), &[]);
     expect(&counted(3), &[DuplicatedWrite]);

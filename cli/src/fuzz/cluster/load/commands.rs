@@ -106,27 +106,19 @@ pub(super) fn execute(to: &mut Connection, action: &mut Action, by_script: bool)
         Action::Release { lock, owner } => {
             granted(eval(to, RELEASE_SCRIPT, &[key_name(*lock, "owner")], &[owner.to_string()])?)?;
         }
-        Action::Count { .. } => unreachable!("it needs a session"),
+        Action::Count { session, request: 0, .. } => {
+            *session = integer(&ask(to, "STRANDLINE SESSION OPEN")?)?;
+        }
+        Action::Count { counter, session, request, count } => {
+            let increment = format!("INCR {}", key_name(*counter, "counter"));
+            let command = format!("STRANDLINE SESSION DO {session} {request} {increment}");
+            *count = integer(&ask(to, &command)?)?;
+        }
         Action::Store { record, version } => records::store(to, *record, *version)?,
         Action::Fetch { record, version } => *version = records::fetch(to, *record)?,
     }
 
     Ok(())
-}
-
-/// Increments a counter in `session`, which it opens if necessary, and returns the new value.
-pub(super) fn count(
-    to: &mut Connection,
-    session: &mut Option<i64>,
-    counter: u32,
-    request: i64,
-) -> Answer<i64> {
-    let id = match *session {
-        Some(id) => id,
-        None => *session.insert(integer(&ask(to, "STRANDLINE SESSION OPEN")?)?),
-    };
-    let key = key_name(counter, "counter");
-    integer(&ask(to, &format!("STRANDLINE SESSION DO {id} {request} INCR {key}"))?)
 }
 
 fn run_steps(to: &mut Connection, steps: &mut [Step], by_script: bool) -> Answer<()> {

@@ -7,6 +7,7 @@ mod client;
 mod commands;
 mod records;
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,7 @@ use strandline_disk::simulated::Random;
 use super::history::{Action, History, Outcome, Record, Step, Value};
 use super::nodes::Endpoints;
 use crate::error::Result;
-use crate::harness::interrupt;
+use crate::harness::{interrupt, lock};
 use client::Client;
 pub(super) use commands::key_name;
 pub(super) use records::{RECORD_LEN, TIME_TO_LIVE};
@@ -23,7 +24,7 @@ pub(super) use records::{RECORD_LEN, TIME_TO_LIVE};
 /// The number of hash tags, each of which is a slot.
 pub(super) const TAGS: u32 = 6;
 /// The number of clients that use a session.
-pub(super) const SESSIONS: u32 = 3;
+const SESSIONS: u32 = 3;
 /// How far an account may go below zero.
 pub(super) const OVERDRAFT_MAX: i64 = 100;
 /// The time after which a lock expires.
@@ -67,6 +68,8 @@ pub(super) enum Role {
     Updater,
     /// Writes and reads expiring keys.
     Cacher,
+    /// Increments this counter in a session, and repeats each request until it is acknowledged.
+    SessionUser(u32),
 }
 
 /// The role of each client.
@@ -95,6 +98,8 @@ pub(super) struct Load<'a> {
     last_value: AtomicU32,
     /// The number of appends so far to the lists of each hash tag.
     appends: [AtomicU32; TAGS as usize],
+    /// The next request of each session.
+    sessions: Vec<Mutex<Action>>,
     is_stopped: AtomicBool,
 }
 
@@ -104,7 +109,12 @@ impl<'a> Load<'a> {
         endpoints: &'a Endpoints,
         pause_max_ms: u64,
         records: u32,
+        is_sharded: bool,
     ) -> Self {
+        // A session serves only one group, so it could not follow a slot that moves.
+        let open = |counter| Action::Count { counter, session: 0, request: 0, count: 0 };
+        let sessions = (0..SESSIONS).filter(|_| !is_sharded).map(open).map(Mutex::new).collect();
+
         let (expiring_keys, last_value, appends, is_stopped) = Default::default();
         Load {
             history,
@@ -114,13 +124,18 @@ impl<'a> Load<'a> {
             expiring_keys,
             last_value,
             appends,
+            sessions,
             is_stopped,
         }
     }
 
     /// Returns the role of each client.
     pub(super) fn roles(&self) -> impl Iterator<Item = Role> {
-        ROLES.into_iter().chain(RECORD_ROLES.into_iter().filter(|_| self.records > 0))
+        let sessions = (0..).take(self.sessions.len()).map(Role::SessionUser);
+        ROLES
+            .into_iter()
+            .chain(RECORD_ROLES.into_iter().filter(|_| self.records > 0))
+            .chain(sessions)
     }
 
     /// Writes every record. Returns false if a write keeps failing for `patience`.
@@ -151,33 +166,6 @@ impl<'a> Load<'a> {
         }
     }
 
-    /// Runs a client that sends numbered requests in a session, and repeats each until it is
-    /// answered. Every request must be executed once, and every repetition get the first reply.
-    pub(super) fn run_session(&self, counter: u32, random: Random) {
-        let mut client = Client::new(self.endpoints, self.history, TIMEOUT, random);
-        let mut session = None;
-        for request in (1..).take_while(|_| !self.is_stopped.load(Ordering::Relaxed)) {
-            let index = self.history.begin(Action::Count { counter, request, count: 0 });
-            let mut count = 0;
-            let (node, outcome) = loop {
-                if self.is_stopped.load(Ordering::Relaxed) {
-                    return;
-                }
-                let send = |to: &mut _| {
-                    commands::count(to, &mut session, counter, request).map(|new| count = new)
-                };
-                match client.call(counter, send) {
-                    answer @ (_, Outcome::Done | Outcome::Unexpected(_)) => break answer,
-                    _ => client.forget_routes(),
-                }
-                std::thread::sleep(RETRY_PAUSE);
-            };
-
-            self.history.end(index, node, Action::Count { counter, request, count }, outcome);
-            std::thread::sleep(Duration::from_millis(self.pause_max_ms / 4));
-        }
-    }
-
     pub(super) fn stop(&self) {
         self.is_stopped.store(true, Ordering::Relaxed);
     }
@@ -197,6 +185,9 @@ impl<'a> Load<'a> {
         for queue in 0..=self.worker_queue() {
             actions.push(Action::Inspect { queue, taken: vec![], waiting: vec![] });
         }
+
+        // One more request shows the effect of a session's last one.
+        actions.extend(self.sessions.iter().map(|next| lock(next).clone()));
 
         let expiring = (0..self.expiring_keys.load(Ordering::Relaxed)).map(Record::Expiring);
         let records = expiring.chain((0..self.records).map(records::lasting));
@@ -258,6 +249,11 @@ impl<'a> Load<'a> {
 
         let result = (outcome == Outcome::Done).then(|| action.clone());
         self.history.end(index, node, action, outcome);
+
+        if let Some(Action::Count { counter, session, request, .. }) = result {
+            let next = Action::Count { counter, session, request: request + 1, count: 0 };
+            *lock(&self.sessions[counter as usize]) = next;
+        }
         result
     }
 
@@ -281,6 +277,7 @@ impl<'a> Load<'a> {
             Role::Dispatcher => Action::Push { queue: self.worker_queue(), job: self.next_value() },
             Role::Worker => Action::Pop { queue: self.worker_queue(), job: 0 },
             Role::LockUser => Action::Acquire { lock: number, owner: self.next_value(), token: 0 },
+            Role::SessionUser(counter) => lock(&self.sessions[counter as usize]).clone(),
             Role::Updater => {
                 let record = records::lasting(below(random, self.records));
                 if random.chance(250) {

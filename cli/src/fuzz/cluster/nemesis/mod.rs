@@ -109,8 +109,8 @@ impl Fault {
     /// Returns the flags that all nodes need in a run with this fault.
     pub(super) fn flags(self) -> &'static str {
         match self {
-            Fault::Distant => "--election-ms 1500",
-            Fault::LargeValues => "--write-timeout-ms 20000",
+            Fault::Distant => "--election-ms 1500 --write-timeout-ms 3000",
+            Fault::Lag | Fault::LargeValues => "--write-timeout-ms 20000",
             Fault::Corrupt => "--retention-bytes-max 16mb --scrub-rate 1gb",
             // strace does not see the writes that go through io_uring.
             Fault::DiskStall | Fault::DiskError => "--wal-sync-method pwritev2",

@@ -11,6 +11,7 @@ use super::{Fault, Nemesis, Step, Stop};
 use crate::error::Error;
 use crate::fuzz::cluster::check::Anomaly;
 use crate::fuzz::cluster::name;
+use crate::fuzz::cluster::nodes::Nodes;
 
 /// A stall of the machine can cause an election that spoils a scenario. A missing reaction is
 /// therefore reported only if it repeats. A wrong answer is reported at once.
@@ -24,9 +25,13 @@ impl Nemesis<'_> {
     pub(super) fn run_scenario(&mut self, fault: Fault) -> Step {
         for _ in 1..ATTEMPTS {
             match self.attempt(fault) {
-                Err(Stop::Found(Anomaly::NotHandled, _)) => self.repair(),
+                Err(Stop::Found(Anomaly::NotHandled, _)) => {}
                 result => return result,
             }
+
+            // A node that has lost its disk recovers only with a restart.
+            self.nodes.ids().into_iter().try_for_each(|id| self.nodes.kill(id))?;
+            self.repair();
             self.await_health()?;
         }
         self.attempt(fault)
@@ -47,7 +52,8 @@ impl Nemesis<'_> {
                 }
                 Fault::Lag => {
                     network.slow(&[follower], Duration::ZERO, 16 << 10);
-                    this.sleep(DURATION)?;
+                    // This is more than the sockets can hold, and deliver after the kill.
+                    this.write_values(leader, 16, 1 << 20)?;
                     this.nodes.kill(leader)?;
                     network.heal(true);
                     this.replace_leader(leader)?;
@@ -57,9 +63,11 @@ impl Nemesis<'_> {
                     this.sleep(DURATION)?;
                     this.nodes.kill(leader)?;
                     this.replace_leader(leader)?;
+                    this.wait(Anomaly::NotHandled, |nodes| nodes.check_health())?;
                 }
                 Fault::LargeValues => {
                     network.slow(&all, Duration::ZERO, 10 << 20);
+                    this.sleep(MOMENT)?;
                     this.write_without_election(leader)?;
                 }
                 Fault::Minority => this.leave_alone(leader, follower)?,
@@ -71,15 +79,12 @@ impl Nemesis<'_> {
                     this.replace_leader(leader)?;
                 }
                 Fault::Corrupt => this.corrupt_table(leader, follower)?,
-                Fault::DiskStall => this.disturb_syncs(leader, "delay_enter=3s")?,
+                Fault::DiskStall => this.disturb_syncs(leader, "delay_enter=3000000")?,
                 Fault::DiskError => {
                     this.disturb_syncs(leader, "error=EIO")?;
                     this.replace_leader(leader)?;
                 }
-                Fault::LowMemory => this.wait(Anomaly::NotHandled, |nodes| {
-                    let has_resigned = nodes.logged("low on memory").next().map(drop);
-                    has_resigned.ok_or("no leader has resigned for lack of memory".into())
-                })?,
+                Fault::LowMemory => this.await_log("low on memory")?,
                 _ => unreachable!("{fault:?} is not a scenario"),
             }
 
@@ -88,13 +93,22 @@ impl Nemesis<'_> {
         })
     }
 
-    /// Waits until a node other than `except` leads, and returns it.
+    /// Waits until a node logs one more line with these words.
+    fn await_log(&mut self, words: &str) -> Step {
+        let before = self.nodes.logged(words).count();
+        self.wait(Anomaly::NotHandled, |nodes| {
+            nodes.logged(words).nth(before).map(drop).ok_or(format!("no node logs `{words}`"))
+        })
+    }
+
+    /// Waits until a node other than `except` leads and commits, and returns it.
     fn await_leader(&mut self, except: Option<u64>) -> Step<u64> {
         let mut candidates = self.nodes.data_ids();
         candidates.retain(|id| Some(*id) != except);
         self.wait(Anomaly::NotHandled, |nodes| {
             let leads = |id: &u64| nodes.info(*id, "role").is_ok_and(|role| role == "master");
-            let leader = candidates.iter().copied().find(leads);
+            let commits = |id: &u64| nodes.ask(*id, "SET leads 1").is_ok_and(|reply| reply.is_ok());
+            let leader = candidates.iter().copied().filter(leads).find(commits);
             leader.ok_or_else(|| format!("none of the nodes {candidates:?} leads"))
         })
     }
@@ -146,25 +160,28 @@ impl Nemesis<'_> {
 
     /// Checks that the leader's indexes and `WAIT` show a follower's absence and its return.
     fn miss_follower(&mut self, leader: u64, follower: u64) -> Step {
-        let followers = self.nodes.ids().len() as i64 - 1;
+        let followers = self.nodes.data_ids().len() as i64 - 1;
         let mut connection = self.connect(leader)?;
         let mut copies_after = |timeout_ms| -> Step<Reply> {
             require(ask(&mut connection, "SET waited 1")?.is_ok(), "the leader refuses a write")?;
             ask(&mut connection, &format!("WAIT {followers} {timeout_ms}"))
         };
-        let index = |this: &Self, name| this.nodes.info(leader, name).ok()?.parse::<u64>().ok();
+        let index = |nodes: &Nodes<'_>, name| nodes.info(leader, name).ok()?.parse::<u64>().ok();
 
         self.nodes.kill(follower)?;
         self.sleep(MOMENT)?;
-        let matched = index(self, "min_match_index");
+        let matched = index(&self.nodes, "min_match_index");
         require(copies_after(1000)? == Reply::Integer(followers - 1), "WAIT miscounts a loss")?;
-        require(index(self, "min_match_index") == matched, "min_match_index has moved")?;
-        let committed = index(self, "committed");
+        require(index(&self.nodes, "min_match_index") == matched, "min_match_index has moved")?;
+        let committed = index(&self.nodes, "committed");
         require(committed > matched, "the commit index has not moved")?;
 
         self.nodes.start(follower)?;
         require(copies_after(10_000)? == Reply::Integer(followers), "WAIT misses a return")?;
-        require(index(self, "min_match_index") >= committed, "min_match_index stays behind")
+        self.wait(Anomaly::NotHandled, |nodes| {
+            let has_moved = index(nodes, "min_match_index") >= committed;
+            has_moved.then_some(()).ok_or("min_match_index stays behind".into())
+        })
     }
 
     /// Restarts a follower with a flipped bit. It must replace its state with the leader's.

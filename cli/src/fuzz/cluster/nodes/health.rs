@@ -141,7 +141,7 @@ impl Nodes<'_> {
             .ok_or_else(|| format!("node {id} answers STATUS with {reply:?}"))
     }
 
-    fn ask(&self, id: u64, command: &str) -> Result<Reply, String> {
+    pub(in crate::fuzz::cluster) fn ask(&self, id: u64, command: &str) -> Result<Reply, String> {
         self.ask_words(id, &command.split(' ').collect::<Vec<_>>())
     }
 

@@ -15,13 +15,14 @@ use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ExitStatus, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use rustix::process::Signal;
 use strandline_disk::simulated::Random;
 
 use crate::cluster::make_certificates;
 use crate::error::{Error, Result};
+use crate::harness::lock;
 use crate::harness::process::{self, ServerProcess};
 pub(super) use mistakes::CLONE;
 pub(super) use network::{Link, Network};
@@ -73,7 +74,7 @@ impl Endpoints {
 
     /// Returns the address for clients of a random node.
     pub(super) fn pick(&self, random: &mut Random) -> SocketAddr {
-        let listed = self.listed();
+        let listed = lock(&self.listed);
         self.address(listed[random.index(listed.len())], self.port)
     }
 
@@ -84,10 +85,6 @@ impl Endpoints {
     fn address(&self, id: u64, port: Port) -> SocketAddr {
         let id = u16::try_from(id).ok().filter(|id| *id < NODES_MAX).expect("ids are limited");
         (self.host, self.first_port + id * PORTS_PER_NODE + port as u16).into()
-    }
-
-    fn listed(&self) -> MutexGuard<'_, Vec<u64>> {
-        self.listed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -250,7 +247,7 @@ impl<'a> Nodes<'a> {
     pub(super) fn announce(&self, except: Option<u64>) {
         let mut ids = self.data_ids();
         ids.retain(|id| Some(*id) != except);
-        *self.endpoints.listed() = ids;
+        *lock(&self.endpoints.listed) = ids;
     }
 
     /// Starts `strandline cluster` with these arguments, connected to the node `through`.
@@ -274,10 +271,6 @@ impl<'a> Nodes<'a> {
         command.stdin(Stdio::null()).stdout(output).stderr(errors);
         let child = command.spawn().map_err(|source| Error::Spawn { program, source })?;
         Ok(Administration { child, output: path })
-    }
-
-    pub(super) fn topology(&self) -> Topology {
-        self.topology
     }
 
     pub(super) fn network(&self) -> &Network {
@@ -323,7 +316,10 @@ impl<'a> Nodes<'a> {
         let mut leaders = BTreeMap::<u64, BTreeSet<u64>>::new();
         for (node, line) in self.logged("new role") {
             let term = line.split(' ').find_map(|word| word.strip_prefix("term=")?.parse().ok());
-            leaders.entry(term.expect("an election logs its term")).or_default().insert(node);
+            // A kill or a full disk can cut a line short.
+            if let Some(term) = term.filter(|_| line.contains("group=")) {
+                leaders.entry(term).or_default().insert(node);
+            }
         }
         leaders
     }

@@ -15,6 +15,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use crate::harness::lock;
+
 const HELLO_LEN: usize = 72;
 const HELLO_SENDER_AT: usize = 24;
 const DATAGRAM_SENDER_AT: usize = 4;
@@ -139,7 +141,7 @@ impl Network {
     }
 
     fn state(&self) -> MutexGuard<'_, NetworkState> {
-        self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.0)
     }
 }
 
