@@ -8,8 +8,9 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`world`] | virtual time, the network and the choice of faults |
-//! | [`simulation`] | the simulation of one group: its nodes, clients, faults and checkers |
-//! | `driver` | the event loop and the replicas of the next three |
+//! | `driver` | the event loop, which starts, steps, connects and crashes replicas |
+//! | `redis` | the Redis server around a replica, with transactions, scripts and messages |
+//! | [`simulation`] | one group under all kinds of faults, with its clients and checkers |
 //! | [`sharded`] | several groups that move slots |
 //! | [`library`] | transactions in the library's replicated store |
 //! | [`forming`] | founding and joining a cluster |
@@ -28,7 +29,15 @@ mod driver;
 pub mod forming;
 pub mod hash;
 pub mod library;
+mod redis;
 pub mod runner;
 pub mod sharded;
 pub mod simulation;
 pub mod world;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Locks a mutex. A run has one thread, and ends at the first panic.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -29,7 +29,7 @@ pub(crate) fn run(only: &[u8], options: &Common) -> ExitCode {
         switch_on(canary.number);
         let result = search(canary, options.from.unwrap_or(1), options.threads);
         switch_on(0);
-        let checkers: Vec<&str> = canary.by.iter().map(|checker| checker.name()).collect();
+        let checkers: Vec<_> = canary.by.iter().map(ToString::to_string).collect();
         missed += u64::from(result.caught.is_none());
         if !options.json {
             print!("canary {:2} {}: ", canary.number, canary.name);

@@ -122,7 +122,7 @@ fn to_json(report: &Report, profile: &str, from: u64) -> Value {
         json!({
             "seed": failure.seed,
             "profile": failure.profile,
-            "checker": failure.violation.checker.name(),
+            "checker": failure.violation.checker.to_string(),
             "reason": failure.violation.reason,
             "command": failure.command(),
         })

@@ -1,81 +1,378 @@
-//! The driver of the profiles `sharded`, `library` and `forming`.
+//! The driver of every profile: the event loop, and the replicas on their nodes.
 //!
-//! A [`World`] has the virtual time, the network and the counters of a run. A [`Scenario`] adds
-//! its own state and events. If it runs replicas, [`replicas`] starts, steps and crashes them.
+//! A [`World`] has the virtual time, the network, the nodes and the counters of a run. It starts,
+//! steps, connects and crashes replicas of any state machine. A [`Scenario`] adds the state machine,
+//! the clients, the choice of faults and its own checks.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`node`] | a disk, a clock and the process of one replica |
+//! | [`options`] | the settings of a replica |
+//! | `replicas` | delivers inputs to replicas, and handles their effects |
+//! | `threads` | stands in for the threads that apply entries, execute requests and compact |
+//! | `lifecycle` | starts and crashes replicas, and judges their errors |
+//! | `election`, `promises` | the checks of Raft, which hold for every state machine |
 
-pub(crate) mod replicas;
+mod election;
+mod lifecycle;
+pub(crate) mod node;
+pub(crate) mod options;
+mod promises;
+mod replicas;
+mod threads;
 
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::Arc;
+
+use strandline_disk::Disk;
 use strandline_disk::simulated::Random;
-use strandline_replication::ReplicaId;
+use strandline_replication::group::{Completion, Effects, GroupId, Input, Machine, PeerMessage};
+use strandline_replication::{Options, ReplicaId};
 
+use self::election::Leaders;
+use self::node::{Node, Process};
+use self::promises::Promises;
 use crate::hash::Hash;
-use crate::simulation::RunResult;
+use crate::runner::RunResult;
 use crate::world::network::{LinkFaults, Network};
 use crate::world::stats::Stats;
-use crate::world::swarm::Swarm;
-use crate::world::time::{EventQueue, Time};
-use crate::world::violation::CheckResult;
+use crate::world::swarm::{FaultClass, Swarm};
+use crate::world::time::{EventQueue, SECOND, Time};
+use crate::world::violation::{CheckResult, Checker, Violation, ensure};
 
-/// The state of one kind of simulation.
-pub(crate) trait Scenario: Sized {
+/// A run with more events than this is a livelock. A typical run has 100 times fewer.
+const EVENTS_MAX: u64 = 10_000_000;
+
+/// The inbox length at which a busy process starts dropping peer messages.
+const INBOX_MAX: usize = 1000;
+
+/// The time in which the cluster must recover once the faults have ended. An election takes up to a
+/// second and a client retry up to two. A snapshot or a long log takes several more.
+pub(crate) const SETTLES_WITHIN: u64 = 60 * SECOND;
+
+/// Names a replica by its group and its host. If there is only one group, the host is enough.
+pub(crate) trait Address: Copy + Ord + Display {
+    fn new(group: GroupId, host: ReplicaId) -> Self;
+    fn group(self) -> GroupId;
+    fn host(self) -> ReplicaId;
+}
+
+impl Address for ReplicaId {
+    fn new(_: GroupId, host: ReplicaId) -> Self {
+        host
+    }
+
+    fn group(self) -> GroupId {
+        GroupId::FIRST
+    }
+
+    fn host(self) -> ReplicaId {
+        self
+    }
+}
+
+/// The state machine for a new process and the state beside it, or `None` if it cannot start yet.
+pub(crate) type Launch<P> = strandline_replication::Result<Option<(Box<dyn Machine>, P)>>;
+
+/// One kind of simulation. The methods with a default tell it what a replica does.
+pub(crate) trait Scenario: Default {
     type Event;
+    type Address: Address;
+    /// The state of a process beside its replica.
+    type Program;
 
     /// The name of the random stream.
     const NAME: &str;
 
-    fn new(swarm: &Swarm, random: &mut Random) -> Self;
-
-    /// Goes through the phases of a run, and checks its result.
+    /// Adds the nodes, goes through the phases of a run, and checks its result.
     fn run(world: &mut World<Self>) -> CheckResult;
 
     fn handle(world: &mut World<Self>, event: Self::Event) -> CheckResult;
+
+    /// Prepares a new process, before its replica is opened.
+    fn launch(
+        _: &mut World<Self>,
+        _: Self::Address,
+        _: &Arc<dyn Disk>,
+        _: &mut Options,
+    ) -> Launch<Self::Program> {
+        Ok(None)
+    }
+
+    /// The replica has been opened, and has had no input yet.
+    fn started(_: &mut World<Self>, _: Self::Address) -> CheckResult {
+        Ok(())
+    }
+
+    /// The replica has handled a tick.
+    fn ticked(_: &mut World<Self>, _: Self::Address) -> CheckResult {
+        Ok(())
+    }
+
+    /// The state machine may have applied entries. They count even if the process is about to crash.
+    fn applied(_: &mut World<Self>, _: Self::Address) -> CheckResult {
+        Ok(())
+    }
+
+    /// The process has survived that, and has completed these proposals.
+    fn completed(_: &mut World<Self>, _: Self::Address, _: Vec<Completion>) -> CheckResult {
+        Ok(())
+    }
+
+    /// A step has had these effects. Its messages have not been sent yet.
+    fn stepped(_: &mut World<Self>, _: Self::Address, _: &Effects) -> CheckResult {
+        Ok(())
+    }
+
+    /// The messages of that step have been sent.
+    fn sent(_: &mut World<Self>, _: Self::Address, _: Effects) -> CheckResult {
+        Ok(())
+    }
 }
+
+/// An event in virtual time. `A` is the address of a replica, and `E` an event of the scenario.
+pub(crate) enum DriverEvent<A, E> {
+    /// An event that is handled at once.
+    Scenario(E),
+    /// An event that waits while the process is busy.
+    Request { to: A, event: E },
+    /// The same, for an event that a peer has sent. A partition or a full inbox drops it.
+    Packet { from: ReplicaId, to: A, event: E },
+    /// A message arrives at a replica.
+    Message { from: ReplicaId, to: A, bytes: Vec<u8> },
+    /// An event of the process with this lifetime. It is dropped after a crash.
+    Process { id: A, lifetime: u64, event: ProcessEvent<E> },
+    /// A busy process takes the next event from its inbox.
+    Wake(A),
+    /// A host starts its replicas that are down.
+    Start(ReplicaId),
+    /// A host is killed or loses power.
+    Crash(ReplicaId),
+    /// A lost replica gets an empty disk.
+    ReplaceDisk(A),
+    /// One partition heals.
+    Heal(u64),
+}
+
+/// An event within one process.
+pub(crate) enum ProcessEvent<E> {
+    Scenario(E),
+    /// The timer ticks.
+    Tick,
+    /// The store does one step of background work.
+    Work,
+    /// This durable write completes.
+    WriteCompletes(u64),
+    /// A message leaves after the sync that it had to wait for.
+    MessageDeparts(ReplicaId, Box<PeerMessage>),
+    /// The transport reports that it could not send this forwarded proposal.
+    ForwardNotSent(u64),
+    /// The apply thread runs its task.
+    ApplyRuns,
+    /// The result of an apply task reaches the replica.
+    ApplyReports,
+}
+
+impl<A, E> From<E> for DriverEvent<A, E> {
+    fn from(event: E) -> Self {
+        DriverEvent::Scenario(event)
+    }
+}
+
+type Queued<S> = DriverEvent<<S as Scenario>::Address, <S as Scenario>::Event>;
 
 /// A run in progress.
 pub(crate) struct World<S: Scenario> {
     pub(crate) state: S,
     pub(crate) swarm: Swarm,
-    pub(crate) queue: EventQueue<S::Event>,
+    pub(crate) queue: EventQueue<Queued<S>>,
     pub(crate) network: Network,
+    pub(crate) nodes: BTreeMap<S::Address, Node<S>>,
+    /// True until the fault phase ends.
+    pub(crate) has_faults: bool,
+    /// The random stream of each enabled fault class.
+    pub(crate) streams: BTreeMap<FaultClass, Random>,
+    /// The random stream for everything else.
     pub(crate) random: Random,
     /// The last of the numbers that serve as tokens, ids and values.
     pub(crate) serial: u64,
     pub(crate) stats: Stats,
+    /// The hash of all events so far.
     pub(crate) hash: Hash,
+    leaders: BTreeMap<GroupId, Leaders>,
+    promises: BTreeMap<GroupId, Promises>,
     is_traced: bool,
 }
 
-/// Runs one seed.
+/// Runs one seed, and prints its events if `is_traced` is set.
 pub(crate) fn run<S: Scenario>(swarm: &Swarm, is_traced: bool) -> RunResult {
-    let mut random = swarm.stream(S::NAME);
     let mut world = World {
-        state: S::new(swarm, &mut random),
+        state: S::default(),
         swarm: swarm.clone(),
         queue: EventQueue::default(),
         network: Network::new(LinkFaults::NONE, swarm.stream("network")),
-        random,
+        nodes: BTreeMap::new(),
+        has_faults: true,
+        streams: swarm.classes().map(|class| (class, swarm.stream(class.name()))).collect(),
+        random: swarm.stream(S::NAME),
         serial: 0,
         stats: Stats { seeds: 1, ..Stats::default() },
         hash: Hash::default(),
+        leaders: BTreeMap::new(),
+        promises: BTreeMap::new(),
         is_traced,
     };
-
     let violation = S::run(&mut world).err();
+
     world.stats.simulated_us = world.queue.now().0;
     world.stats.messages = world.network.counters.sent;
     world.stats.partitions = world.network.counters.cuts;
-    RunResult { violation, stats: world.stats, hash: world.hash.get() }
+    let disks = world.nodes.values().map(|node| node.disk.event_hash());
+    let counts = world.stats.all().into_iter().map(|(_, count)| count);
+    let hash = disks.chain(counts).fold(world.hash, Hash::word);
+    RunResult { violation, stats: world.stats, hash: hash.get() }
 }
 
 impl<S: Scenario> World<S> {
-    pub(crate) fn run_until(&mut self, end: Time) -> CheckResult {
-        while self.queue.now() < end {
+    /// Handles events for as long as the condition holds.
+    pub(crate) fn run_while(&mut self, condition: impl Fn(&Self) -> bool) -> CheckResult {
+        while condition(self) {
             let event = self.queue.take_next().expect("a node runs, or a start or a fault is due");
             self.stats.events += 1;
+            ensure!(self.stats.events <= EVENTS_MAX, Liveness, "the run takes too many events");
             self.hash = self.hash.word(self.queue.now().0);
-            S::handle(self, event)?;
+            self.dispatch(event)?;
         }
         Ok(())
+    }
+
+    pub(crate) fn run_until(&mut self, end: Time) -> CheckResult {
+        self.run_while(|world| world.queue.now() < end)
+    }
+
+    /// Ends the faults, and runs until `unsettled` gives no further reason to wait.
+    pub(crate) fn settle(&mut self, unsettled: impl Fn(&Self) -> Option<String>) -> CheckResult {
+        self.end_faults();
+        // Short runs have short logs and timeouts.
+        let deadline = self.queue.now().after(SETTLES_WITHIN / 2);
+        loop {
+            self.run_until(self.queue.now().after(self.swarm.shape.tick))?;
+            let Some(reason) = unsettled(self) else { return Ok(()) };
+            if self.queue.now() > deadline {
+                return Err(Violation::new(Checker::Liveness, reason));
+            }
+        }
+    }
+
+    /// Handles an event, or leaves it in the inbox of a busy process.
+    fn dispatch(&mut self, event: Queued<S>) -> CheckResult {
+        let (id, sender) = match &event {
+            DriverEvent::Packet { from, to, .. } | DriverEvent::Message { from, to, .. } => {
+                (*to, Some(*from))
+            }
+            // These happen on other threads.
+            DriverEvent::Process {
+                event: ProcessEvent::MessageDeparts(..) | ProcessEvent::ApplyRuns,
+                ..
+            } => return self.perform(event),
+            DriverEvent::Request { to: id, .. } | DriverEvent::Process { id, .. } => (*id, None),
+            _ => return self.perform(event),
+        };
+        if sender.is_some_and(|from| self.network.is_cut(from, id.host())) {
+            return Ok(());
+        }
+
+        let is_blocked = self.nodes[&id].ready_at > self.queue.now();
+        let busy = self.process_mut(id).filter(|process| is_blocked || !process.inbox.is_empty());
+        let Some(process) = busy else { return self.perform(event) };
+        if process.inbox.len() < INBOX_MAX || sender.is_none() {
+            process.inbox.push_back(event);
+        }
+        self.wake_when_ready(id);
+        Ok(())
+    }
+
+    fn perform(&mut self, event: Queued<S>) -> CheckResult {
+        match event {
+            DriverEvent::Scenario(event)
+            | DriverEvent::Request { event, .. }
+            | DriverEvent::Packet { event, .. } => S::handle(self, event)?,
+            DriverEvent::Message { from, to, bytes } => self.receive_message(from, to, bytes)?,
+            DriverEvent::Process { id, lifetime, event } => {
+                if self.nodes[&id].lifetime == lifetime && self.nodes[&id].is_up() {
+                    self.perform_in_process(id, event)?;
+                }
+            }
+            DriverEvent::Wake(id) => self.on_wake(id)?,
+            DriverEvent::Start(host) => {
+                self.replicas_on(host).into_iter().try_for_each(|id| self.start_replica(id))?;
+            }
+            DriverEvent::Crash(host) => self.crash_host(host)?,
+            DriverEvent::ReplaceDisk(id) => self.restart_on_empty_disk(id),
+            DriverEvent::Heal(cut) => self.network.heal(cut),
+        }
+        Ok(())
+    }
+
+    fn perform_in_process(&mut self, id: S::Address, event: ProcessEvent<S::Event>) -> CheckResult {
+        match event {
+            ProcessEvent::Scenario(event) => S::handle(self, event),
+            ProcessEvent::Tick => self.on_tick(id),
+            ProcessEvent::Work => self.do_background_work(id),
+            ProcessEvent::WriteCompletes(write) => self.on_write_complete(id, write),
+            ProcessEvent::MessageDeparts(to, message) => self.send_message(id, to, &message),
+            ProcessEvent::ForwardNotSent(forward) => self.step(id, Input::NotSent(forward)),
+            ProcessEvent::ApplyRuns => self.run_apply(id),
+            ProcessEvent::ApplyReports => self.report_apply(id),
+        }
+    }
+
+    /// Schedules an event for the current process of a replica.
+    pub(crate) fn schedule_in(
+        &mut self,
+        id: S::Address,
+        delay: u64,
+        event: ProcessEvent<S::Event>,
+    ) {
+        let lifetime = self.nodes[&id].lifetime;
+        self.queue.after(delay, DriverEvent::Process { id, lifetime, event });
+    }
+
+    /// Schedules a busy or paused process to handle its inbox when it becomes ready.
+    fn wake_when_ready(&mut self, id: S::Address) {
+        let has_events = self.process(id).is_some_and(|process| !process.inbox.is_empty());
+        if has_events && !std::mem::replace(&mut self.node(id).has_wake, true) {
+            self.queue.at(self.nodes[&id].ready_at, DriverEvent::Wake(id));
+        }
+    }
+
+    /// Resumes a paused process early.
+    pub(crate) fn wake_at(&mut self, id: S::Address, at: Time) {
+        let node = self.node(id);
+        node.ready_at = at;
+        node.has_wake = false;
+        self.wake_when_ready(id);
+    }
+
+    fn on_wake(&mut self, id: S::Address) -> CheckResult {
+        self.node(id).has_wake = false;
+        if self.is_ready(id)
+            && let Some(event) = self.process_mut(id).and_then(|process| process.inbox.pop_front())
+        {
+            self.perform(event)?;
+            // The last event of a round may not have reached the replica.
+            if self.process(id).is_some_and(Process::must_flush) {
+                self.step(id, Input::Flush)?;
+            }
+        }
+        self.wake_when_ready(id);
+        Ok(())
+    }
+
+    /// Returns false while a process is busy or paused.
+    pub(crate) fn is_ready(&self, id: S::Address) -> bool {
+        self.nodes[&id].ready_at <= self.queue.now()
     }
 
     /// Sends a message that becomes `event` if it arrives.
@@ -86,9 +383,39 @@ impl<S: Scenario> World<S> {
         }
     }
 
-    pub(crate) fn repair_network(&mut self) {
-        self.network.link_faults = LinkFaults::NONE;
-        self.network.heal_all();
+    /// Returns a node, which must exist.
+    pub(crate) fn node(&mut self, id: S::Address) -> &mut Node<S> {
+        self.nodes.get_mut(&id).expect("nodes are never removed from the map")
+    }
+
+    /// Returns the process of a replica, if it is running.
+    pub(crate) fn process(&self, id: S::Address) -> Option<&Process<S>> {
+        self.nodes[&id].process.as_ref()
+    }
+
+    pub(crate) fn process_mut(&mut self, id: S::Address) -> Option<&mut Process<S>> {
+        self.node(id).process.as_mut()
+    }
+
+    pub(crate) fn ids(&self) -> Vec<S::Address> {
+        self.nodes.keys().copied().collect()
+    }
+
+    /// Returns the nodes whose process is running.
+    pub(crate) fn running(&self) -> Vec<S::Address> {
+        self.nodes.keys().copied().filter(|id| self.nodes[id].is_up()).collect()
+    }
+
+    fn replicas_on(&self, host: ReplicaId) -> Vec<S::Address> {
+        self.nodes.keys().copied().filter(|id| id.host() == host).collect()
+    }
+
+    pub(crate) fn replicas_of(&self, group: GroupId) -> Vec<S::Address> {
+        self.nodes.keys().copied().filter(|id| id.group() == group).collect()
+    }
+
+    pub(crate) fn stream(&mut self, class: FaultClass) -> &mut Random {
+        self.streams.get_mut(&class).expect("every enabled class has a random stream")
     }
 
     pub(crate) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
@@ -100,6 +427,7 @@ impl<S: Scenario> World<S> {
         self.serial
     }
 
+    /// Prints a line of the trace, if tracing is enabled.
     pub(crate) fn trace(&self, text: impl FnOnce() -> String) {
         if self.is_traced {
             println!("{} {}", self.queue.now(), text());

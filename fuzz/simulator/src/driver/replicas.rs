@@ -1,319 +1,220 @@
-//! Drives the replicas. Each has its own disk, and all replicas of a node crash together.
+//! Delivers ticks, messages and proposals to replicas, and handles their effects.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::path::Path;
-use std::sync::{Arc, Mutex};
+use strandline_replication::group::{Effects, Input, NodeId, PeerMessage, Proposal, Tag, Waiter};
+use strandline_replication::{Error, Outcome, RaftReplica, ReplicaId, Role};
 
-use strandline_disk::simulated::{Fault, SimulatedDisk};
-use strandline_engine::{Db, DbOptions, GroupId, Worked};
-use strandline_replication::group::{
-    Completion, Effects, GroupConfig, GroupMember, Input, Machine, NodeId, NodeList, Now,
-    PeerMessage, Proposal, Tag, Waiter,
-};
-use strandline_replication::{Error, Member, MemberRole, Options, ReplicaId};
-
-use super::{Scenario, World};
-use crate::simulation::cluster::executor::run_rounds;
-use crate::simulation::workload::machine::lock;
-use crate::world::network::{Delivery, LinkFaults};
+use super::node::host;
+use super::promises::Promise;
+use super::{Address, DriverEvent, ProcessEvent, Scenario, World};
+use crate::lock;
+use crate::world::network::Delivery;
 use crate::world::swarm::FaultClass;
-use crate::world::time::{Clock, MILLISECOND, Time};
-use crate::world::violation::{CheckResult, Checker, Violation};
+use crate::world::time::MILLISECOND;
+use crate::world::violation::CheckResult;
 
-pub(crate) const TICK: u64 = 20 * MILLISECOND;
-
-/// A group and the node of one of its replicas.
-pub(crate) type Place = (GroupId, ReplicaId);
-
-/// A scenario whose nodes run replicas of any state machine.
-pub(crate) trait Replicated: Scenario<Event: From<ReplicaEvent>> {
-    /// The state of a process beside its replica.
-    type Program;
-
-    const NODES: &[ReplicaId];
-    const FAULTS_END: Time;
-
-    fn replicas(&mut self) -> &mut BTreeMap<Place, Replica<Self::Program>>;
-
-    fn program(world: &mut World<Self>, place: Place) -> (Box<dyn Machine>, Self::Program);
-
-    /// Passes a tick to a running replica, and does what its program does at that time.
-    fn tick(world: &mut World<Self>, place: Place) -> CheckResult;
-
-    /// Takes the completed proposals of a step, and its reads with whether they were confirmed.
-    fn stepped(
-        world: &mut World<Self>,
-        place: Place,
-        completions: Vec<Completion>,
-        reads: Vec<(u64, bool)>,
-    ) -> CheckResult;
-}
-
-/// An event with a `life` belongs to that process of the replica, and is dropped after a crash.
-#[derive(Debug)]
-pub(crate) enum ReplicaEvent {
-    Tick { place: Place, life: u64 },
-    WriteCompletes { place: Place, life: u64, write: u64 },
-    Message { from: ReplicaId, to: Place, bytes: Vec<u8> },
-    Restart(ReplicaId),
-    Heal(u64),
-}
-
-pub(crate) struct Replica<P> {
-    pub(crate) process: Option<Process<P>>,
-    /// The number of processes that have been started.
-    pub(crate) life: u64,
-    /// The nodes of the group.
-    nodes: Vec<ReplicaId>,
-    disk: Arc<SimulatedDisk>,
-}
-
-/// The part of a replica that a crash destroys.
-pub(crate) struct Process<P> {
-    pub(crate) group: GroupMember,
-    pub(crate) program: P,
-    completions: Arc<Mutex<Vec<Completion>>>,
-    scheduled_writes: BTreeSet<u64>,
-}
-
-impl<P> Replica<P> {
-    pub(crate) fn new(nodes: Vec<ReplicaId>, seed: u64) -> Self {
-        let disk = SimulatedDisk::new(seed);
-        disk.set_stepped(true);
-        Replica { nodes, process: None, disk, life: 0 }
-    }
-}
-
-impl<P> Process<P> {
-    pub(crate) fn db(&self) -> &Db {
-        self.group.replica().db()
-    }
-}
-
-pub(crate) fn stopped(place: Place, error: impl std::fmt::Display) -> Violation {
-    let reason = format!("group {} has failed on node {}: {error}", place.0, place.1);
-    Violation::new(Checker::Opening, reason)
-}
-
-impl<S: Replicated> World<S> {
-    pub(crate) fn replica(&mut self, place: Place) -> &mut Replica<S::Program> {
-        self.state.replicas().get_mut(&place).expect("the place exists")
-    }
-
-    pub(crate) fn process(&mut self, place: Place) -> Option<&mut Process<S::Program>> {
-        self.state.replicas().get_mut(&place)?.process.as_mut()
-    }
-
-    /// Returns whether the process with this `life` still runs.
-    pub(crate) fn is_alive(&mut self, place: Place, life: u64) -> bool {
-        self.replica(place).life == life && self.process(place).is_some()
-    }
-
-    /// Reads the clocks, which are exact on all nodes.
-    pub(crate) fn now(&self) -> Now {
-        let (clock, time) = (Clock::new(1000), self.queue.now());
-        Now { steady_us: clock.steady_us(time), wall_ms: clock.wall_ms(time) }
-    }
-
-    pub(crate) fn has_faults(&self) -> bool {
-        self.queue.now() < S::FAULTS_END
-    }
-
-    pub(crate) fn link_faults(&self) -> LinkFaults {
-        LinkFaults {
-            loss: self.swarm.chance(FaultClass::Loss, 40),
-            duplicates: self.swarm.chance(FaultClass::Duplicates, 50),
-            delay_max: 500 + self.swarm.scaled(FaultClass::Delay, 0, 4 * MILLISECOND),
-            spikes: self.swarm.chance(FaultClass::Reordering, 30),
-            spike_max: 400 * MILLISECOND,
-            reorders: self.swarm.strength(FaultClass::Reordering).is_some(),
-            ..LinkFaults::NONE
+impl<S: Scenario> World<S> {
+    /// Delivers a timer tick and schedules the next one.
+    pub(super) fn on_tick(&mut self, id: S::Address) -> CheckResult {
+        let tick = self.nodes[&id].clock.duration(self.swarm.shape.tick);
+        self.schedule_in(id, tick, ProcessEvent::Tick);
+        self.node(id).scrub();
+        if self.nodes[&id].disk.is_down() {
+            return self.dies(id, "while scrubbing");
         }
+
+        self.step(id, Input::Tick)?;
+        S::ticked(self, id)
     }
 
-    pub(crate) fn drive(&mut self, event: ReplicaEvent) -> CheckResult {
-        match event {
-            ReplicaEvent::Tick { place, life } if self.is_alive(place, life) => {
-                let db = self.process(place).expect("it is alive").db();
-                while matches!(db.work().map_err(|error| stopped(place, error))?, Worked::Done) {}
-                self.queue.after(TICK, ReplicaEvent::Tick { place, life }.into());
-                S::tick(self, place)
-            }
-            ReplicaEvent::WriteCompletes { place, life, write } if self.is_alive(place, life) => {
-                self.replica(place).disk.complete_id(write);
-                self.step(place, Input::Flush)
-            }
-            ReplicaEvent::Message { from, to, bytes } if !self.network.is_cut(from, to.1) => {
-                let (_, message) =
-                    PeerMessage::decode(bytes).map_err(|error| stopped(to, error))?;
-                self.step(to, Input::Received(NodeId::hosting(from), message))
-            }
-            ReplicaEvent::Restart(node) => self.start_node(node),
-            ReplicaEvent::Heal(cut) => {
-                self.network.heal(cut);
-                Ok(())
-            }
-            _ => Ok(()),
+    /// Decodes a message and delivers it to the replica.
+    pub(super) fn receive_message(
+        &mut self,
+        from: ReplicaId,
+        to: S::Address,
+        bytes: Vec<u8>,
+    ) -> CheckResult {
+        if !self.nodes[&to].is_up() {
+            return Ok(());
         }
-    }
-
-    /// Opens the replicas that are not running.
-    pub(crate) fn start_all(&mut self) -> CheckResult {
-        S::NODES.iter().try_for_each(|node| self.start_node(*node))
-    }
-
-    fn start_node(&mut self, node: ReplicaId) -> CheckResult {
-        let replicas = self.state.replicas().iter();
-        let down = replicas.filter(|(place, replica)| place.1 == node && replica.process.is_none());
-        let places: Vec<Place> = down.map(|(place, _)| *place).collect();
-        places.into_iter().try_for_each(|place| self.open_replica(place))
-    }
-
-    fn open_replica(&mut self, place: Place) -> CheckResult {
-        self.trace(|| format!("{place:?} starts"));
-        let options = self.options(place);
-        let list: Vec<_> = S::NODES.iter().map(|id| format!("{0}=localhost:{0}", id.0)).collect();
-        let nodes = NodeList::parse_peers(place.1.0, &list.join(",")).expect("the list is valid");
-        let config = GroupConfig { nodes, tick_us: TICK };
-
-        self.replica(place).life += 1;
-        let (machine, program) = S::program(self, place);
-        let replica = self.replica(place);
-        let group =
-            GroupMember::open(replica.disk.mount(), Path::new("/r"), options, config, machine);
-        replica.process = Some(Process {
-            group: group.map_err(|error| stopped(place, error))?,
-            program,
-            completions: Arc::default(),
-            scheduled_writes: BTreeSet::new(),
-        });
-
-        let tick = ReplicaEvent::Tick { place, life: replica.life };
-        self.queue.after(self.random.below(TICK), tick.into());
-        self.step(place, Input::Flush)
-    }
-
-    /// Sizes are small, so that a short run flushes its memtables and sends snapshots.
-    fn options(&mut self, place: Place) -> Options {
-        let has_small_logs = self.swarm.strength(FaultClass::SmallLogs).is_some();
-        let wal = strandline_wal::Options {
-            segment_size: 64 << 10,
-            segment_size_min: 64 << 10,
-            preallocated_segments: 1,
-            group_size_max: 8 << 10,
-            background: false,
-            new_log_id: 1000 * place.0.0 + place.1.0,
-            ..strandline_wal::Options::default()
+        let message = match PeerMessage::decode(bytes) {
+            Ok((group, message)) if group == to.group() => message,
+            _ => return self.refuse_message(to, "it cannot be decoded"),
         };
-        let engine = strandline_engine::Options {
-            memtable_size: if has_small_logs { 16 << 10 } else { 128 << 10 },
-            block_cache_size: 1 << 20,
-            ..strandline_engine::Options::default()
-        };
-        let voter = |id: &ReplicaId| Member { id: *id, role: MemberRole::Voter };
-        Options {
-            id: place.1,
-            members: self.replica(place).nodes.iter().map(voter).collect(),
-            seed: self.random.next_u64(),
-            election_ticks: 6,
-            heartbeat_ticks: 2,
-            retention_bytes_max: if has_small_logs { 1 } else { 64 << 20 },
-            db: DbOptions {
-                group: place.0,
-                wal,
-                engine,
-                background: false,
-                ..DbOptions::default()
-            },
-            ..Options::default()
+
+        if let PeerMessage::Raft(envelope) = &message {
+            let promises = self.promises.entry(to.group()).or_default();
+            promises.on_receive(envelope, self.nodes[&to].lifetime);
         }
+        self.step(to, Input::Received(NodeId::hosting(from), message))
     }
 
-    /// Ends the processes of a node, which restarts soon afterwards.
-    pub(crate) fn crash_node(&mut self, node: ReplicaId, fault: Fault) -> CheckResult {
-        self.trace(|| format!("node {node} crashes: {fault:?}"));
-        let is_cut = fault == Fault::PowerCut;
-        *if is_cut { &mut self.stats.power_cuts } else { &mut self.stats.kills } += 1;
-
-        let mut peers = Vec::new();
-        for (place, replica) in self.state.replicas() {
-            if place.1 == node && replica.process.is_some() {
-                if is_cut {
-                    replica.disk.power_cut()
-                } else {
-                    replica.disk.kill()
-                }
-                replica.process = None;
-            }
-            // After a kill, the operating system closes the node's connections.
-            if !is_cut && replica.nodes.contains(&node) {
-                peers.push(*place);
-            }
-        }
-
-        self.queue.after(self.random.below(300 * MILLISECOND), ReplicaEvent::Restart(node).into());
-        let disconnected = || Input::Disconnected(NodeId::hosting(node));
-        peers.into_iter().try_for_each(|place| self.step(place, disconnected()))
-    }
-
-    /// Proposes entries to a running replica.
-    pub(crate) fn submit(&mut self, place: Place, tag: Tag, entries: Vec<Vec<u8>>) -> CheckResult {
-        let sink = self.process(place).expect("the replica runs").completions.clone();
-        let waiter = Waiter { tag, format: 0, replies: Vec::new(), sink };
-        self.step(place, Input::Propose(vec![Proposal { entries, waiter }]))
-    }
-
-    /// Gives one input to a replica, if it is running, ends the round, and handles all effects.
-    pub(crate) fn step(&mut self, place: Place, mut input: Input) -> CheckResult {
-        let now = self.now();
-        let Some(process) = self.process(place) else { return Ok(()) };
-        let (mut effects, mut rounds) = (Effects::default(), VecDeque::new());
-        loop {
-            let is_end = matches!(input, Input::Tick | Input::Flush);
-            match process.group.step(input, now, &mut effects) {
-                Ok(()) | Err(Error::Message { .. }) => {}
-                Err(error) => return Err(stopped(place, error)),
-            }
-            run_rounds(&process.group, now, &mut rounds);
-
-            let applied = effects.apply.take().map(|task| Input::Applied(task.run()));
-            input = match applied.or_else(|| rounds.pop_front().map(Input::Round)) {
-                Some(input) => input,
-                None if is_end => break,
-                None => Input::Flush,
-            };
-        }
-
-        let completions = std::mem::take(&mut *lock(&process.completions));
-        let reads = effects.results.iter().map(|(token, result)| (*token, result.is_ok()));
-        S::stepped(self, place, completions, reads.collect())?;
-        effects.messages.iter().for_each(|(to, message)| self.send(place, *to, message));
-        self.schedule_writes(place);
+    /// Counts a message that its receiver has rejected.
+    pub(crate) fn refuse_message(&mut self, id: S::Address, reason: &str) -> CheckResult {
+        self.trace(|| format!("{id} refuses a message: {reason}"));
+        self.stats.messages_refused += 1;
         Ok(())
     }
 
-    fn send(&mut self, (group, from): Place, to: NodeId, message: &PeerMessage) {
-        let (now, to, bytes) = (self.queue.now(), ReplicaId(to.0), message.encode(group));
+    /// Completes a durable write and notifies the replica.
+    pub(super) fn on_write_complete(&mut self, id: S::Address, write: u64) -> CheckResult {
+        self.process_mut(id).expect("the replica runs").scheduled.remove(&write);
+        self.nodes[&id].disk.complete_id(write);
+        if self.nodes[&id].disk.is_down() {
+            return self.dies(id, "in a durable write");
+        }
+        self.step(id, Input::Flush)
+    }
+
+    /// Proposes entries on a replica, which need not be the leader. `token` becomes the sequence
+    /// number in the tag of the completion.
+    pub(crate) fn submit(
+        &mut self,
+        id: S::Address,
+        token: u64,
+        entries: Vec<Vec<u8>>,
+    ) -> CheckResult {
+        let Some(process) = self.process(id) else { return Ok(()) };
+        let tag = Tag { sequence: token, ..Tag::default() };
+        let sink = process.completions.clone();
+        let waiter = Waiter { tag, format: 0, replies: Vec::new(), sink };
+        self.step(id, Input::Propose(vec![Proposal { entries, waiter }]))
+    }
+
+    /// Delivers one input to a replica, if it is running, and handles all of its effects.
+    pub(crate) fn step(&mut self, id: S::Address, input: Input) -> CheckResult {
+        let Some(by_lease) = self.nodes[&id].replica().map(RaftReplica::lease_reads) else {
+            return Ok(());
+        };
+        let now = self.queue.now();
+        let delays_apply = self.delays_apply();
+        let mut effects = Effects::default();
+
+        let node = self.node(id);
+        let syncs = node.syncs();
+        let stepped = node.step(input, now, delays_apply, &mut effects);
+        let syncs = node.syncs() - syncs;
+        let by_lease = node.replica().map_or(0, RaftReplica::lease_reads) - by_lease;
+        self.stats.lease_reads += by_lease;
+
+        S::applied(self, id)?;
+        if self.nodes[&id].disk.is_down() {
+            return self.dies(id, "in a step");
+        }
+        self.take_completions(id)?;
+        match stepped {
+            Err(Error::Message { reason, .. }) => self.refuse_message(id, &reason)?,
+            Err(error) => return self.stops(id, &error),
+            Ok(()) => {}
+        }
+
+        self.mark_busy(id, syncs);
+        if let Some(task) = effects.apply.take() {
+            self.queue_apply(id, task);
+        }
+        effects.outcomes.iter().try_for_each(|outcome| self.note_outcome(id, outcome))?;
+        S::stepped(self, id, &effects)?;
+
+        let blocked = if syncs > 0 { self.nodes[&id].ready_at.since(now) } else { 0 };
+        for (to, message) in effects.messages.drain(..) {
+            let to = ReplicaId::new(to, 0);
+            if blocked > 0 {
+                self.schedule_in(id, blocked, ProcessEvent::MessageDeparts(to, Box::new(message)));
+            } else {
+                self.send_message(id, to, &message)?;
+            }
+        }
+        self.schedule_writes(id);
+        S::sent(self, id, effects)?;
+        self.run_executor(id)
+    }
+
+    /// Passes the completed proposals of a running replica to the scenario.
+    pub(super) fn take_completions(&mut self, id: S::Address) -> CheckResult {
+        let process = self.process(id).expect("the replica runs");
+        let completions = std::mem::take(&mut *lock(&process.completions));
+        for done in &completions {
+            self.hash = self.hash.bytes(&done.replies);
+            self.trace(|| {
+                let proposal = format!("proposal {} at {:?}", done.tag.sequence, done.last);
+                format!("{id} completes {proposal} with failure {:?}", done.failure)
+            });
+        }
+        S::completed(self, id, completions)
+    }
+
+    /// Marks the process as busy for its processing time plus the time of its blocking syncs.
+    fn mark_busy(&mut self, id: S::Address, syncs: u64) {
+        let now = self.queue.now();
+        let slow = self.swarm.scaled(FaultClass::SlowSyncs, 500, 100 * MILLISECOND);
+        let blocked: u64 = (0..syncs).map(|_| 50 + self.random.below(slow + 100)).sum();
+        let node = self.node(id);
+        node.ready_at = node.ready_at.max(now).after(node.cost + blocked);
+    }
+
+    /// Sends a message and records the promise that it makes, if any.
+    pub(super) fn send_message(
+        &mut self,
+        id: S::Address,
+        to: ReplicaId,
+        message: &PeerMessage,
+    ) -> CheckResult {
+        let promises = self.promises.entry(id.group()).or_default();
+        for (sender, promise) in Promise::all_of(message) {
+            promises.on_send(sender, self.nodes[&id].lifetime, promise)?;
+        }
+
+        let from = id.host();
+        let peer = S::Address::new(id.group(), to);
+        let Some(receiver) = self.nodes.get(&peer) else { return Ok(()) };
+        if let PeerMessage::Forward { id: forward, .. } = message {
+            self.stats.forwards += 1;
+            // The transport may already know that it has no connection.
+            if (!receiver.is_up() || self.network.is_cut(from, to)) && self.random.chance(500) {
+                self.schedule_in(id, 1, ProcessEvent::ForwardNotSent(*forward));
+                return Ok(());
+            }
+        }
+
+        let bytes = message.encode(id.group());
+        self.hash = self.hash.bytes(&bytes);
         let deliveries = match message {
-            PeerMessage::Raft(_) => self.network.send(now, from, to, bytes),
-            _ => self.network.send_intact(now, from, to, bytes),
+            PeerMessage::Raft(_) => self.network.send(self.queue.now(), from, to, bytes),
+            _ => self.network.send_intact(self.queue.now(), from, to, bytes),
         };
         for Delivery { at, bytes } in deliveries {
-            self.queue.at(at, ReplicaEvent::Message { from, to: (group, to), bytes }.into());
+            self.queue.at(at, DriverEvent::Message { from, to: peer, bytes });
+        }
+        Ok(())
+    }
+
+    /// Schedules the completion of the durable writes that the node has submitted.
+    pub(super) fn schedule_writes(&mut self, id: S::Address) {
+        for (write, duration) in self.node(id).new_writes() {
+            self.schedule_in(id, duration, ProcessEvent::WriteCompletes(write));
         }
     }
 
-    fn schedule_writes(&mut self, place: Place) {
-        let Some(Replica { process: Some(process), disk, life, .. }) =
-            self.state.replicas().get_mut(&place)
-        else {
-            return;
-        };
-        for write in disk.in_flight_ids() {
-            if process.scheduled_writes.insert(write) {
-                let event = ReplicaEvent::WriteCompletes { place, life: *life, write };
-                self.queue.after(50 + self.random.below(MILLISECOND), event.into());
+    fn note_outcome(&mut self, id: S::Address, outcome: &Outcome) -> CheckResult {
+        self.hash = match outcome {
+            // These two are by far the most frequent, so avoid formatting them.
+            Outcome::Committed(index) => self.hash.word(1).word(index.0),
+            Outcome::MinMatchIndex(index) => self.hash.word(2).word(index.0),
+            _ => {
+                self.trace(|| format!("{id} {outcome:?}"));
+                self.hash.bytes(format!("{outcome:?}").as_bytes())
             }
+        };
+        let Outcome::RoleChanged { role, term, leader } = outcome else { return Ok(()) };
+
+        let process = self.process_mut(id).expect("the replica runs");
+        process.leader = leader.map(host);
+        let state = process.group.replica().hard_state();
+        self.promises.entry(id.group()).or_default().check_identity(&state)?;
+        if *role == Role::Leader {
+            let leaders = self.leaders.entry(id.group()).or_default();
+            leaders.elected(*term, id.host(), self.nodes[&id].lifetime)?;
+            self.stats.elections = self.leaders.values().map(|group| group.count() as u64).sum();
         }
+        Ok(())
     }
 }

@@ -13,7 +13,7 @@ use super::machine::LEADER_VALID;
 use super::{Host, LISTED, World};
 use crate::simulation::checkers::map::Maps;
 use crate::world::time::{MILLISECOND, SECOND, Time};
-use crate::world::violation::{CheckResult, Checker, Violation};
+use crate::world::violation::{CheckResult, ensure};
 
 /// On a healthy network, two clusters have heard of each other after this long.
 const HEARING_MAX: u64 = 5 * SECOND;
@@ -73,9 +73,8 @@ impl Audit {
 
         let writing = self.last_writes.iter().filter(|(_, time)| **time >= heard_from);
         let writing: Vec<_> = writing.map(|(cluster, _)| cluster.0).collect();
-        require(writing.len() < 2, Checker::Split, || {
-            format!("the clusters {writing:?} acknowledge writes although they reach each other")
-        })
+        ensure!(writing.len() < 2, Split, "the clusters {writing:?} write and reach each other");
+        Ok(())
     }
 }
 
@@ -96,19 +95,16 @@ impl World {
             let is_known =
                 trigger == Trigger::Round || replies.contains_key(&super::address(other));
             let is_excused = directory.is_fenced && trigger == Trigger::Init;
-            require(
-                !has_history || directory.since >= began || !is_known || is_excused,
-                Checker::Split,
-                || format!("host {host} founds a cluster although host {other} has data or a map"),
-            )?;
+            let is_right = !has_history || directory.since >= began || !is_known || is_excused;
+            ensure!(is_right, Split, "host {host} founds although host {other} has data or a map");
         }
         Ok(())
     }
 
     pub(super) fn check_admission(&self, host: Host) -> CheckResult {
-        require(!self.state.machines[&host].directory.has_data, Checker::Durability, || {
-            format!("host {host} joins a cluster, and so discards its data")
-        })
+        let has_data = self.state.machines[&host].directory.has_data;
+        ensure!(!has_data, Durability, "host {host} joins a cluster, and so discards its data");
+        Ok(())
     }
 
     /// Checks that the member on `from` is not behind what it has told the one on `to`.
@@ -122,17 +118,16 @@ impl World {
                 && told.directory == found.directory
                 && told.index > found.index
         });
-        require(!is_behind, Checker::Identity, || {
-            format!("host {from} links to host {to}, which has seen its directory further on")
-        })
+        ensure!(!is_behind, Identity, "host {to} links to {from}, which it has seen further on");
+        Ok(())
     }
 
     /// Checks that a link which a second process of its sender takes over has fallen silent.
     pub(super) fn check_displacement(&self, link: Link) -> CheckResult {
         let is_alive = link.heard.is_some_and(|at| self.queue.now().since(at) < 300 * MILLISECOND);
-        require(!is_alive, Checker::Identity, || {
-            format!("node {} accepts a second process of the running node {}", link.to, link.from)
-        })
+        let Link { from, to, .. } = link;
+        ensure!(!is_alive, Identity, "node {to} accepts a second process of the running {from}");
+        Ok(())
     }
 
     /// Checks that the member on `host` really is wrong.
@@ -153,12 +148,11 @@ impl World {
             Cause::Clone => member.has_twin,
             Cause::Replaced => self.state.audit.hosts[&(cluster, node)].len() > 1,
         };
-        require(is_justified, Checker::Fencing, || {
-            format!("the rightful node {node} of cluster {cluster} is fenced: {cause:?}")
-        })
+        ensure!(
+            is_justified,
+            Fencing,
+            "the rightful node {node} of {cluster} is fenced: {cause:?}"
+        );
+        Ok(())
     }
-}
-
-fn require(holds: bool, checker: Checker, reason: impl FnOnce() -> String) -> CheckResult {
-    if holds { Ok(()) } else { Err(Violation::new(checker, reason())) }
 }

@@ -30,7 +30,7 @@ impl World {
         let pause = 100 * MILLISECOND + self.random.below(300 * MILLISECOND);
         self.schedule(host, pause, ProcessEvent::Round);
 
-        match self.process(host).stage {
+        match self.process_on(host).stage {
             Stage::Waiting(_) => self.wait(host),
             Stage::Member(_) => {
                 self.dial(host);
@@ -51,7 +51,7 @@ impl World {
     fn wait(&mut self, host: Host) -> CheckResult {
         let now = self.queue.now();
         let own = self.introduce(host);
-        let earliest = self.process(host).started.after(FOUNDING_DELAY_US);
+        let earliest = self.process_on(host).started.after(FOUNDING_DELAY_US);
         let waiting = self.waiting(host).expect("the node waits");
         let began = std::mem::replace(&mut waiting.round, now);
         let replies = std::mem::take(&mut waiting.replies);
@@ -287,7 +287,7 @@ impl World {
 
         self.close_links(host)?;
         self.machine(host).directory.is_fenced = true;
-        self.process(host).stage = Stage::Fenced;
+        self.process_on(host).stage = Stage::Fenced;
         Ok(())
     }
 }

@@ -131,8 +131,8 @@ impl World {
         let found = self.state.links.iter().find(|(ends, link)| ends.0 == from && link.to == node);
         let Some((&(_, to), _)) = found else { return };
 
-        let event = ProcessEvent::Message { from, run: self.process(from).run, payload };
-        let run = self.process(to).run;
+        let event = ProcessEvent::Message { from, run: self.process_on(from).run, payload };
+        let run = self.process_on(to).run;
         self.transmit(from, to, Event::Process { host: to, run, event });
     }
 

@@ -185,7 +185,7 @@ impl World {
         let config = self.control_config();
         let directory = &self.state.machines[&host].directory;
         if directory.is_fenced {
-            self.process(host).stage = Stage::Fenced;
+            self.process_on(host).stage = Stage::Fenced;
             return Ok(());
         }
         let opened = Controller::open(directory.disk.mount(), Path::new(DIR), config);
@@ -228,9 +228,9 @@ impl World {
                 member.has_twin = true;
             }
         }
-        let run = self.process(host).run;
+        let run = self.process_on(host).run;
         self.machine(host).directory.starts.begin(run, member.at_start);
-        self.process(host).stage = Stage::Member(Box::new(member));
+        self.process_on(host).stage = Stage::Member(Box::new(member));
         Ok(())
     }
 

@@ -21,7 +21,6 @@ mod operator;
 
 use std::collections::BTreeMap;
 
-use strandline_disk::simulated::Random;
 use strandline_replication::ReplicaId;
 
 use self::audit::Audit;
@@ -29,7 +28,7 @@ use self::links::{Link, Payload};
 use self::machine::{Directory, Machine, Process};
 use crate::driver::Scenario;
 use crate::world::network::LinkFaults;
-use crate::world::swarm::{FaultClass, Swarm};
+use crate::world::swarm::FaultClass;
 use crate::world::time::{MILLISECOND, SECOND, Time};
 use crate::world::violation::{CheckResult, Checker, Violation};
 
@@ -65,7 +64,6 @@ pub(crate) enum Event {
     },
     Start(Host),
     Fault,
-    Heal(u64),
 }
 
 #[derive(Debug)]
@@ -85,6 +83,7 @@ pub(crate) enum ProcessEvent {
     },
 }
 
+#[derive(Default)]
 pub(crate) struct Forming {
     machines: BTreeMap<Host, Machine>,
     /// The open links, by their sender and receiver.
@@ -94,54 +93,63 @@ pub(crate) struct Forming {
 
 impl Scenario for Forming {
     type Event = Event;
+    type Address = Host;
+    type Program = ();
 
     const NAME: &str = "forming";
 
-    fn new(_: &Swarm, _: &mut Random) -> Self {
-        let machines = HOSTS.map(|host| (host, Machine::new(Directory::empty(host.0)))).into();
-        Forming { machines, links: BTreeMap::new(), audit: Audit::default() }
-    }
-
     fn run(world: &mut World) -> CheckResult {
-        world.run()
-    }
-
-    fn handle(world: &mut World, event: Event) -> CheckResult {
-        world.handle(event)
-    }
-}
-
-impl World {
-    fn run(&mut self) -> CheckResult {
+        world.state.machines =
+            HOSTS.map(|host| (host, Machine::new(Directory::empty(host.0)))).into();
         // The first directories have the numbers of their hosts as ids.
-        self.serial = UNLISTED.0;
-        self.network.link_faults = LinkFaults {
-            loss: self.swarm.chance(FaultClass::Loss, 200),
-            delay_max: 500 + self.swarm.scaled(FaultClass::Delay, 0, 30 * MILLISECOND),
-            spikes: self.swarm.chance(FaultClass::Delay, 50),
+        world.serial = UNLISTED.0;
+        world.network.link_faults = LinkFaults {
+            loss: world.swarm.chance(FaultClass::Loss, 200),
+            delay_max: 500 + world.swarm.scaled(FaultClass::Delay, 0, 30 * MILLISECOND),
+            spikes: world.swarm.chance(FaultClass::Delay, 50),
             spike_max: 600 * MILLISECOND,
             reorders: true,
             ..LinkFaults::NONE
         };
-        self.install();
-        self.run_until(FAULTS_END)?;
+        world.install();
+        world.run_until(FAULTS_END)?;
 
-        self.repair_network();
+        world.end_faults();
         for _ in 0..REPAIRS_MAX {
-            HOSTS.into_iter().try_for_each(|host| self.start(host))?;
-            self.state.audit.begin_calm(self.queue.now());
-            self.run_until(self.queue.now().after(REPAIR_INTERVAL))?;
+            HOSTS.into_iter().try_for_each(|host| world.start(host))?;
+            world.state.audit.begin_calm(world.queue.now());
+            world.run_until(world.queue.now().after(REPAIR_INTERVAL))?;
 
-            if self.is_one_cluster() {
+            if world.is_one_cluster() {
                 return Ok(());
             }
-            self.repair()?;
+            world.repair()?;
         }
 
-        let nodes = HOSTS.map(|host| self.state.machines[&host].describe()).join("; ");
+        let nodes = HOSTS.map(|host| world.state.machines[&host].describe()).join("; ");
         Err(Violation::new(Checker::Liveness, format!("the nodes are not one cluster: {nodes}")))
     }
 
+    fn handle(world: &mut World, event: Event) -> CheckResult {
+        match event {
+            Event::Process { host, run, event } if world.is_running(host, run) => match event {
+                ProcessEvent::Tick => world.tick(host),
+                ProcessEvent::Round => world.round(host),
+                ProcessEvent::Answer { call, from, bytes } => world.on_answer(call, from, &bytes),
+                ProcessEvent::Message { from, run, payload } => {
+                    world.on_message((from, run), host, payload)
+                }
+            },
+            Event::Process { .. } => Ok(()),
+            Event::Call { call, to, bytes } => world.on_call(call, to, &bytes),
+            Event::Start(host) => world.start(host),
+            Event::Fault if world.queue.now() < FAULTS_END => world.strike(),
+            Event::Fault => Ok(()),
+        }
+    }
+}
+
+impl World {
     /// Whether all machines run different members of one cluster, and all of them take writes.
     fn is_one_cluster(&self) -> bool {
         let serving = HOSTS.iter().filter_map(|host| self.place(*host));
@@ -152,28 +160,6 @@ impl World {
         places.len() == HOSTS.len() && places.iter().all(|one| one.cluster == places[0].cluster)
     }
 
-    fn handle(&mut self, event: Event) -> CheckResult {
-        match event {
-            Event::Process { host, run, event } if self.is_running(host, run) => match event {
-                ProcessEvent::Tick => self.tick(host),
-                ProcessEvent::Round => self.round(host),
-                ProcessEvent::Answer { call, from, bytes } => self.on_answer(call, from, &bytes),
-                ProcessEvent::Message { from, run, payload } => {
-                    self.on_message((from, run), host, payload)
-                }
-            },
-            Event::Process { .. } => Ok(()),
-            Event::Call { call, to, bytes } => self.on_call(call, to, &bytes),
-            Event::Start(host) => self.start(host),
-            Event::Fault if self.queue.now() < FAULTS_END => self.strike(),
-            Event::Fault => Ok(()),
-            Event::Heal(cut) => {
-                self.network.heal(cut);
-                Ok(())
-            }
-        }
-    }
-
     fn is_running(&self, host: Host, run: u64) -> bool {
         self.state.machines[&host].process.as_ref().is_some_and(|process| process.run == run)
     }
@@ -182,13 +168,13 @@ impl World {
         self.state.machines.get_mut(&host).expect("every host has a machine")
     }
 
-    fn process(&mut self, host: Host) -> &mut Process {
+    fn process_on(&mut self, host: Host) -> &mut Process {
         self.machine(host).process.as_mut().expect("the process runs")
     }
 
     /// Schedules an event for the current process of `host`.
     fn schedule(&mut self, host: Host, delay: u64, event: ProcessEvent) {
-        let run = self.process(host).run;
+        let run = self.process_on(host).run;
         self.queue.after(delay, Event::Process { host, run, event });
     }
 }

@@ -2,6 +2,7 @@
 
 use super::machine::{Directory, Member};
 use super::{Event, FAULTS_END, HOSTS, Host, LISTED, UNLISTED, World, address};
+use crate::driver::DriverEvent;
 use crate::world::network::Partition;
 use crate::world::swarm::FaultClass;
 use crate::world::time::{MILLISECOND, SECOND};
@@ -50,8 +51,8 @@ impl World {
 
     pub(super) fn strike(&mut self) -> CheckResult {
         self.queue.after(self.random.below(2 * SECOND), Event::Fault);
-        let host = LISTED[self.random.index(LISTED.len())];
-        let is_on = |class| self.swarm.strength(class).is_some();
+        let host = self.pick(&LISTED);
+        let is_on = |class| self.swarm.has(class);
         let [cuts, kills, mistakes] =
             [FaultClass::Partitions, FaultClass::Kills, FaultClass::Wipes].map(is_on);
 
@@ -59,7 +60,7 @@ impl World {
             0 if cuts => {
                 let shapes = [Partition::Split, Partition::Pair, Partition::OneWay];
                 let cut = self.network.cut(shapes[self.random.index(shapes.len())], &HOSTS, None);
-                self.queue.after(self.random.below(4 * SECOND), Event::Heal(cut));
+                self.queue.after(self.random.below(4 * SECOND), DriverEvent::Heal(cut));
             }
             1 if kills => {
                 self.stats.kills += 1;
@@ -67,7 +68,7 @@ impl World {
                 self.queue.after(self.random.below(3 * SECOND), Event::Start(host));
             }
             2 | 3 if mistakes => {
-                let mistake = MISTAKES[self.random.index(MISTAKES.len())];
+                let mistake = self.pick(&MISTAKES);
                 self.make(mistake, host)?;
             }
             _ => {
@@ -84,7 +85,7 @@ impl World {
         let others: Vec<Host> = HOSTS.into_iter().filter(|other| *other != host).collect();
         if matches!(mistake, Mistake::InitApart | Mistake::Abandon) {
             let cut = self.network.cut_between(&[host], &others);
-            self.queue.after(2 * SECOND + self.random.below(3 * SECOND), Event::Heal(cut));
+            self.queue.after(2 * SECOND + self.random.below(3 * SECOND), DriverEvent::Heal(cut));
         }
 
         match mistake {
@@ -99,7 +100,7 @@ impl World {
                 snapshot.map_or(Ok(()), |snapshot| self.restart_with_copy(host, snapshot))
             }
             Mistake::Clone => {
-                let replaced = others[self.random.index(others.len())];
+                let replaced = self.pick(&others);
                 let copy = self.state.machines[&host].copy();
                 copy.map_or(Ok(()), |copy| self.restart_with_copy(replaced, copy))
             }

@@ -13,8 +13,8 @@ use strandline_engine::{
 use strandline_replication::group::{Machine, ReplyBuffer};
 
 use crate::hash::Hash;
-use crate::simulation::workload::machine::lock;
-use crate::world::violation::{CheckResult, Checker, Violation};
+use crate::lock;
+use crate::world::violation::{CheckResult, Violation, ensure};
 
 pub(super) const ACCOUNT_PREFIX: &[u8] = b"account/";
 pub(super) const ACCOUNTS: [&[u8]; 4] = [b"account/a", b"account/b", b"account/c", b"account/d"];
@@ -60,14 +60,12 @@ pub(super) struct Audit {
 }
 
 impl Audit {
-    pub(super) fn acknowledge(&mut self, serial: u64, index: Index) {
+    pub(super) fn acknowledge(&mut self, serial: u64, index: Index) -> CheckResult {
         self.acknowledged.insert(serial, index);
-        let applied = self.applied.get(&serial).copied();
-        if applied != Some(index) {
-            let reason =
-                format!("write {serial} is acknowledged at {index}, but applied at {applied:?}");
-            self.report(Checker::ExactlyOnce, reason);
-        }
+        let applied = self.applied.get(&serial);
+        let is_there = applied == Some(&index);
+        ensure!(is_there, ExactlyOnce, "write {serial} is reported at {index}, not at {applied:?}");
+        Ok(())
     }
 
     pub(super) fn reject(&mut self, serial: u64) {
@@ -94,47 +92,39 @@ impl Audit {
             let receipt = view.get(KeyspaceId::DEFAULT, &receipt_key(serial));
             receipt.expect("the disks are intact").is_some()
         };
-        if let Some(serial) = self.acknowledged.keys().find(|serial| !is_present(**serial)) {
-            let reason = format!("the acknowledged write {serial} is missing");
-            return Err(Violation::new(Checker::Durability, reason));
+        for serial in self.acknowledged.keys() {
+            ensure!(is_present(*serial), Durability, "the acknowledged write {serial} is missing");
         }
-        if let Some(serial) = self.rejected.iter().find(|serial| is_present(**serial)) {
-            let reason = format!("the rejected write {serial} has taken effect");
-            return Err(Violation::new(Checker::Rejection, reason));
+        for serial in &self.rejected {
+            ensure!(
+                !is_present(*serial),
+                Rejection,
+                "the rejected write {serial} has taken effect"
+            );
         }
         Ok(())
     }
 
-    fn record_write(&mut self, entry: &Entry<'_>, serial: u64, previous: u64) {
+    fn record_write(&mut self, entry: &Entry<'_>, serial: u64, previous: u64) -> CheckResult {
         let index = entry.index;
         let first = *self.applied.entry(serial).or_insert(index);
-        if first != index {
-            let reason = format!("write {serial} is applied at {first} and at {index}");
-            self.report(Checker::ExactlyOnce, reason);
-        } else if serial < previous {
-            let reason = format!("write {serial} is applied after its client's write {previous}");
-            self.report(Checker::Linearizability, reason);
-        } else if self.deadlines.get(&serial).is_some_and(|end| *end <= entry.header.time_ms) {
-            let reason = format!("write {serial} is applied at {index}, after its deadline");
-            self.report(Checker::Transactions, reason);
-        }
+        ensure!(first == index, ExactlyOnce, "write {serial} is applied at {first} and at {index}");
+        ensure!(serial >= previous, Linearizability, "write {serial} is applied after {previous}");
+
+        let is_late = self.deadlines.get(&serial).is_some_and(|end| *end <= entry.header.time_ms);
+        ensure!(!is_late, Transactions, "write {serial} is applied at {index}, after its deadline");
+        Ok(())
     }
 
-    fn record_entry(&mut self, index: Index, balances: &[i64], reply: &[u8]) {
-        if balances.iter().sum::<i64>() != 0 {
-            let reason = format!("the balances {balances:?} at {index} do not add up to 0");
-            self.report(Checker::Transactions, reason);
-        }
+    fn record_entry(&mut self, index: Index, balances: &[i64], reply: &[u8]) -> CheckResult {
+        let is_even = balances.iter().sum::<i64>() == 0;
+        ensure!(is_even, Transactions, "the balances {balances:?} at {index} do not add up to 0");
 
         let add = |hash: Hash, balance: &i64| hash.bytes(&balance.to_le_bytes());
         let hash = balances.iter().fold(Hash::default().bytes(reply), add).get();
-        if *self.entries.entry(index).or_insert(hash) != hash {
-            self.report(Checker::Agreement, format!("two replicas differ at {index}"));
-        }
-    }
-
-    fn report(&mut self, checker: Checker, reason: String) {
-        self.violation.get_or_insert_with(|| Violation::new(checker, reason));
+        let first = *self.entries.entry(index).or_insert(hash);
+        ensure!(first == hash, Agreement, "two replicas differ at {index}");
+        Ok(())
     }
 }
 
@@ -168,16 +158,19 @@ impl Machine for AuditedMachine {
         let (before, start) = (last_writes(changes)?, bytes.len());
         self.applier.apply(entry, changes, ReplyBuffer { bytes, format })?;
 
+        let after = last_writes(changes)?;
+        let balances = ACCOUNTS.iter().map(|account| balance(changes, account));
+        let balances = balances.collect::<Result<Vec<_>>>()?;
+
         let mut audit = lock(&self.audit);
         audit.time_ms = audit.time_ms.max(entry.header.time_ms);
-        for (client, serial) in last_writes(changes)? {
-            let previous = before.get(&client).copied().unwrap_or(0);
-            if serial != previous {
-                audit.record_write(entry, serial, previous);
-            }
-        }
-        let balances = ACCOUNTS.iter().map(|account| balance(changes, account));
-        audit.record_entry(entry.index, &balances.collect::<Result<Vec<_>>>()?, &bytes[start..]);
+        let previous = |client: &Vec<u8>| before.get(client).copied().unwrap_or(0);
+        let checked = after
+            .iter()
+            .filter(|(client, serial)| previous(client) != **serial)
+            .try_for_each(|(client, serial)| audit.record_write(entry, *serial, previous(client)))
+            .and_then(|()| audit.record_entry(entry.index, &balances, &bytes[start..]));
+        audit.violation = audit.violation.take().or(checked.err());
         Ok(())
     }
 

@@ -15,9 +15,8 @@ use strandline_replication::ReplicaId;
 use strandline_replication::group::{Completion, Failure, Tag};
 
 use super::audit::{ACCOUNT_PREFIX, ACCOUNTS, balance, client_key, receipt_key};
-use super::{ClientEvent, GROUP, World};
-use crate::driver::replicas::stopped;
-use crate::simulation::workload::machine::lock;
+use super::{Event, World};
+use crate::lock;
 use crate::world::time::{MILLISECOND, Time};
 use crate::world::violation::{CheckResult, Checker, Violation};
 
@@ -69,12 +68,16 @@ impl World {
 
         let pause_max = if self.random.chance(300) { MILLISECOND } else { 40 * MILLISECOND };
         let pause = self.random.below(pause_max);
-        self.schedule(node, pause, ClientEvent::Act);
+        self.schedule(node, pause, Event::Act(node));
 
         let client = self.client(node);
         let room = client.session.room();
-        if !room.is_empty() && room.start == client.unfinished.len() && !client.has_settled {
-            self.make_requests(node).map_err(|error| stopped((GROUP, node), error))?;
+        let has_room = !room.is_empty() && room.start == client.unfinished.len();
+        if has_room
+            && !client.has_settled
+            && let Err(error) = self.make_requests(node)
+        {
+            return self.stops(node, &error.into());
         }
         self.propose(node);
         Ok(())
@@ -99,14 +102,14 @@ impl World {
         };
 
         // Some proposals are held up on their way, and arrive after later ones.
-        let is_late = self.has_faults() && self.random.chance(30);
+        let is_late = self.has_faults && self.random.chance(30);
         let delay = if is_late { self.random.below(3 * ATTEMPT_TIMEOUT) } else { 50 };
-        self.schedule(node, delay, ClientEvent::Propose { token, entries });
-        self.schedule(node, ATTEMPT_TIMEOUT, ClientEvent::TimeOut { token });
+        self.schedule(node, delay, Event::Propose { node, token, entries });
+        self.schedule(node, ATTEMPT_TIMEOUT, Event::TimeOut { node, token });
     }
 
     fn make_requests(&mut self, node: ReplicaId) -> engine::Result<()> {
-        let mut view = Snapshot::new(self.running(node).expect("the node runs").db().view());
+        let mut view = Snapshot::new(self.process(node).expect("the node runs").db().view());
         let id = self.client(node).id;
         for _ in 0..1 + self.random.below(3) {
             let request = self.choose(id, &mut view)?;
@@ -179,13 +182,12 @@ impl World {
 
     /// Ends an attempt, unless it has ended before.
     pub(super) fn complete(&mut self, node: ReplicaId, done: Completion) -> CheckResult {
-        self.hash = self.hash.bytes(&done.replies);
         let replies = self.client(node).session.finish_attempt(done);
         replies.iter().try_for_each(|reply| self.finish_request(node, reply))
     }
 
     fn finish_request(&mut self, node: ReplicaId, reply: &Reply) -> CheckResult {
-        let is_settling = !self.has_faults();
+        let is_settling = !self.has_faults;
         let client = self.client(node);
         let request = client.unfinished.pop_front().expect("each reply has a request");
         client.has_settled |= is_settling && request.is_transfer && reply.outcome == Outcome::Done;
@@ -194,7 +196,7 @@ impl World {
         match reply.outcome {
             Outcome::Done => {
                 self.stats.acknowledged += 1;
-                lock(&self.state.audit).acknowledge(request.serial, reply.index);
+                lock(&self.state.audit).acknowledge(request.serial, reply.index)?;
             }
             Outcome::Conflict if request.is_transfer => {
                 self.stats.refused += 1;

@@ -65,7 +65,7 @@ mod tests {
     fn unneeded_classes_are_disabled() {
         let swarm = Swarm::generate(1, profiles::named("storm").unwrap());
         let needs = |swarm: &Swarm| {
-            let has = |class| swarm.strength(class).is_some();
+            let has = |class| swarm.has(class);
             // The failure needs kills and one of two other classes.
             let fails = has(FaultClass::Kills) && (has(FaultClass::Loss) || has(FaultClass::Delay));
             fails.then(|| Violation::new(Checker::Durability, "lost"))

@@ -10,11 +10,26 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::simulation::{self, RunResult};
+use crate::driver;
+use crate::forming::Forming;
+use crate::library::Library;
+use crate::sharded::Sharded;
+use crate::simulation::OneGroup;
 use crate::world::profiles::{self, Profile};
 use crate::world::stats::Stats;
 use crate::world::swarm::Swarm;
 use crate::world::violation::{Checker, Violation};
+
+/// The result of one run.
+#[derive(Clone, Debug)]
+pub struct RunResult {
+    /// The violation that ended the run, if any.
+    pub violation: Option<Violation>,
+    /// The run's counters.
+    pub stats: Stats,
+    /// A hash of all events, used to check determinism.
+    pub hash: u64,
+}
 
 /// A seed that failed.
 #[derive(Clone, Debug)]
@@ -53,16 +68,10 @@ pub fn catch_panics() {
 /// Runs one simulation. A panic is reported as a violation of [`Checker::Panic`].
 pub fn run(swarm: &Swarm, is_traced: bool) -> RunResult {
     let ended = catch_unwind(AssertUnwindSafe(|| match swarm.profile {
-        crate::world::profiles::SHARDED => {
-            crate::driver::run::<crate::sharded::Sharded>(swarm, is_traced)
-        }
-        crate::world::profiles::LIBRARY => {
-            crate::driver::run::<crate::library::Library>(swarm, is_traced)
-        }
-        crate::world::profiles::FORMING => {
-            crate::driver::run::<crate::forming::Forming>(swarm, is_traced)
-        }
-        _ => simulation::run(swarm.clone(), is_traced),
+        profiles::SHARDED => driver::run::<Sharded>(swarm, is_traced),
+        profiles::LIBRARY => driver::run::<Library>(swarm, is_traced),
+        profiles::FORMING => driver::run::<Forming>(swarm, is_traced),
+        _ => driver::run::<OneGroup>(swarm, is_traced),
     }));
     ended.unwrap_or_else(|panic| {
         let kept = PANIC.with(|kept| std::mem::take(&mut *kept.borrow_mut()));

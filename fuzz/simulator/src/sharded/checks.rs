@@ -10,18 +10,16 @@ use strandline_redis::slots::{Stage, Usage};
 use strandline_replication::cluster::{DEFAULT_DATABASE, SlotSet};
 
 use super::clients::{BULK_KEY, REGISTERS, register_slot};
-use super::replicas::Process;
-use super::{GROUPS, Place, World};
-use crate::driver::replicas::stopped;
+use super::{GROUPS, Place, Process, World, unreadable};
 use crate::simulation::workload::history::{CallKind, CallResult};
-use crate::world::violation::{CheckResult, Checker, Violation};
+use crate::world::violation::{CheckResult, Checker, Violation, ensure};
 
 impl World {
     /// Checks that no slot is open in two groups, if the replica's slots have changed.
     pub(super) fn check_open_slots(&mut self, place: Place) -> CheckResult {
-        let Some(process) = self.process(place) else { return Ok(()) };
+        let Some(process) = self.process_mut(place) else { return Ok(()) };
         let moves = process.program.redis.directory.moves();
-        if std::mem::replace(&mut process.program.checked_moves, moves) == moves {
+        if std::mem::replace(&mut process.program.local.checked_moves, moves) == moves {
             return Ok(());
         }
         let (index, open) =
@@ -32,18 +30,14 @@ impl World {
         self.trace(|| format!("group {} has {open} open at index {index}", place.0));
         for (other, (_, slots)) in self.state.open.iter().filter(|(other, _)| **other != place.0) {
             let both = slots.intersection(&open);
-            if !both.is_empty() {
-                let reason = format!("slots {both} are open in groups {} and {other}", place.0);
-                return Err(Violation::new(Checker::Ownership, reason));
-            }
+            ensure!(both.is_empty(), Ownership, "slots {both} are open on {place} and in {other}");
         }
         self.state.open.insert(place.0, (index, open));
         Ok(())
     }
 
     fn processes_of(&self, group: GroupId) -> impl Iterator<Item = (Place, &Process)> {
-        let replicas = self.state.replicas.iter().filter(move |(place, _)| place.0 == group);
-        replicas.filter_map(|(place, replica)| Some((*place, replica.process.as_ref()?)))
+        self.replicas_of(group).into_iter().filter_map(|place| Some((place, self.process(place)?)))
     }
 
     /// Returns the first reason why the cluster has not come to rest.
@@ -51,13 +45,17 @@ impl World {
         if let Some(order) = self.newest_map().moves().next() {
             return Some(format!("a move does not end: {order:?}"));
         }
+        if self.running().len() < self.nodes.len() {
+            return Some("a replica does not start".into());
+        }
         if self.has_calls() {
             return Some("a call does not end".into());
         }
         for group in GROUPS {
             // A manager starts a tick after the election, when the leader has its first entry.
-            let leader =
-                self.processes_of(group).find(|(_, process)| process.program.manager.is_some());
+            let leader = self
+                .processes_of(group)
+                .find(|(_, process)| process.program.local.manager.is_some());
             let Some((_, leader)) = leader else {
                 return Some(format!("group {group} has no leader"));
             };
@@ -91,28 +89,25 @@ impl World {
         for group in GROUPS {
             let (slots, mut digests) = (table.slots_of(group), BTreeSet::new());
             for (place, process) in self.processes_of(group) {
-                let fault = find_fault(process, &slots).map_err(|error| stopped(place, error))?;
-                if let Some(fault) = fault {
-                    return Err(Violation::new(Checker::Ownership, format!("{place:?}: {fault}")));
+                let failed = |error| unreadable(place, error);
+                if let Some(fault) = find_fault(process, &slots).map_err(failed)? {
+                    return Err(Violation::new(Checker::Ownership, format!("{place}: {fault}")));
                 }
-                digests.insert(process.db().view().digest().map_err(|it| stopped(place, it))?);
+                digests.insert(process.db().view().digest().map_err(failed)?);
                 for key in (0..REGISTERS).filter(|key| slots.contains(register_slot(*key))) {
-                    values
-                        .push((key, process.read_register(key).map_err(|it| stopped(place, it))?));
+                    let value = process.read_register(key);
+                    values.push((key, value.map_err(|error| unreadable(place, error))?));
                 }
+
                 let bulk = process.read_number(&format!("hstrlen {BULK_KEY} 599")).ok();
-                if self.state.bulk_len.is_some() && bulk == Some(0) {
-                    return Err(Violation::new(
-                        Checker::Durability,
-                        "the large hash is incomplete",
-                    ));
-                }
+                let is_whole = self.state.bulk_len.is_none() || bulk != Some(0);
+                ensure!(is_whole, Durability, "the large hash is incomplete");
+                self.audit(place)?;
+                self.check_long_list(place)?;
             }
-            if digests.len() > 1 {
-                let reason = format!("the replicas of group {group} have different rows");
-                return Err(Violation::new(Checker::Agreement, reason));
-            }
+            ensure!(digests.len() <= 1, Agreement, "the replicas of group {group} have other rows");
         }
+
         for (key, value) in values {
             let call = self.state.history.begin(0, 0, CallKind::Read { key });
             self.state.history.end(call, CallResult::Found(value));

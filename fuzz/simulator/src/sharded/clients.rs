@@ -4,22 +4,17 @@
 //! head. Two registers share each slot. A compare-and-swap is a transaction that watches its key.
 
 use strandline_engine::GroupId;
-use strandline_redis::commands::{Handler, table};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::OPCODE_WATCH;
-use strandline_redis::resp::{Protocol, Reply};
-use strandline_redis::session::OwnedArgs;
-use strandline_redis::state::reader::{Reader, Source};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_replication::group::Input;
 
-use super::replicas::{Origin, Process, REFUSED};
-use super::{Event, Place, World};
-use crate::driver::replicas::stopped;
+use super::replicas::{Origin, REFUSED};
+use super::{Event, Place, Process, World, unreadable};
+use crate::redis::commands::Space;
 use crate::simulation::workload::history::{CallId, CallKind, CallResult};
 use crate::simulation::workload::operation::Action;
-use crate::simulation::workload::redis;
 use crate::world::time::MILLISECOND;
 use crate::world::violation::CheckResult;
 
@@ -59,10 +54,6 @@ pub(super) fn register_slot(key: u16) -> u16 {
     slot_of(register_name(key).as_bytes())
 }
 
-fn args(line: &str) -> OwnedArgs {
-    OwnedArgs::new(line.split(' ').map(str::as_bytes))
-}
-
 /// Returns the number that the last line of a reply is or starts with. A null is 0.
 fn last_number(reply: &[u8]) -> u64 {
     let text = String::from_utf8_lossy(reply);
@@ -80,16 +71,7 @@ impl Process {
     /// Executes a read command, and returns the number that its reply is or starts with. A null is
     /// 0.
     pub(super) fn read_number(&self, line: &str) -> Result<u64, Failure> {
-        let (args, mut bytes, mut scratch) = (args(line), Vec::new(), Vec::new());
-        let Some(Handler::Read(handler)) = table::find(args.args().at(0)).map(|row| row.handler)
-        else {
-            unreachable!("the line is a read command")
-        };
-        let source = Source::Newest { cache: &self.program.redis.cache, db: self.db() };
-        Reader::new(source, self.program.redis.directory.get(0), 0, 0, &mut scratch)
-            .owning(self.program.redis.slots.ownership())
-            .execute(handler, args.args(), &mut Reply::new(&mut bytes, Protocol::Resp2))?;
-        Ok(last_number(&bytes))
+        Ok(last_number(&self.read(None, 0, line)?))
     }
 
     pub(super) fn read_register(&self, key: u16) -> Result<u64, Failure> {
@@ -114,7 +96,7 @@ impl World {
         let fields: Vec<_> = (0..BULK_LEN).map(|number| format!("{number} x")).collect();
         let to = self.route(0, 0);
         let line = format!("hset {BULK_KEY} {}", fields.join(" "));
-        let entry = redis::line(0, 0, &line);
+        let entry = Space::PLAIN.line(0, &line);
         let origin = Origin::Client { client: BULK_CLIENT, token: 0 };
         self.queue.after(0, Event::Proposal { to, entry, origin });
     }
@@ -125,11 +107,23 @@ impl World {
         self.any_place(table.owner(register_slot(key)).expect("every slot has a group"))
     }
 
+    /// Sometimes pushes or takes a job, makes a transfer or publishes news. Each of these workloads
+    /// shares the slot of two registers, and only the executor checks that it is open.
+    pub(super) fn run_workloads(&mut self, client: usize) -> CheckResult {
+        let [jobs, bank, news] = [0, 2, 4].map(|key| self.route(client, key));
+        let mut requests = Vec::new();
+        self.add_job(jobs, &mut requests)?;
+        self.propose_unwatched(jobs, std::mem::take(&mut requests))?;
+
+        self.add_transfer(bank, &mut requests)?;
+        self.propose_unwatched(bank, requests)?;
+
+        self.check_long_list(news)?;
+        self.add_news(news)
+    }
+
     /// Begins a client's next call.
     pub(super) fn act(&mut self, client: usize) -> CheckResult {
-        if !self.has_faults() {
-            return Ok(());
-        }
         let (token, key) = (self.next_serial(), self.pick_register());
         let watch = self.state.clients[client].watch.take_if(|_| self.random.chance(300));
         let (kind, place) = match watch {
@@ -147,30 +141,30 @@ impl World {
         let call = self.state.history.begin(client as u64, token, kind);
         self.state.clients[client].call = Some((call, token));
         self.state.clients[client].group = Some(place.0);
-        self.trace(|| format!("client {client} sends {kind:?} to {place:?}"));
+        self.trace(|| format!("client {client} sends {kind:?} to {place}"));
         let origin = Origin::Client { client, token };
         self.queue.after(TIMEOUT, Event::Reply { origin, reply: None });
         // Like the server, the node turns away a request that its own state rules out.
         let slot = register_slot(kind.key());
-        let is_open = |it: &&mut Process| {
-            it.program.redis.slots.ownership().is_some_and(|it| it.open.contains(slot))
-        };
-        let Some(process) = self.process(place).filter(is_open) else {
+        let slots = self.process(place).and_then(|process| process.program.redis.slots.ownership());
+        if !slots.is_some_and(|slots| slots.open.contains(slot)) {
             self.end_call(client, token, CallResult::Rejected);
             return Ok(());
-        };
+        }
+
         match kind {
             CallKind::Write(action) => {
                 let entry = self.write_entry(action, watch);
-                self.propose(place, vec![entry], origin)
+                self.propose_for(origin, place, vec![entry])
             }
             _ if token.is_multiple_of(2) => {
                 let name = register_name(kind.key());
-                let watch = redis::request(0, OPCODE_WATCH, token, &[&[1], name.as_bytes()]);
-                self.propose(place, vec![watch, redis::line(0, 0, &read_line(kind.key()))], origin)
+                let watch = Space::PLAIN.request(OPCODE_WATCH, token, &[&[1], name.as_bytes()]);
+                let read = Space::PLAIN.line(0, &read_line(kind.key()));
+                self.propose_for(origin, place, vec![watch, read])
             }
             _ => {
-                process.program.reads.insert(token, client);
+                self.local(place).expect("the replica runs").reads.insert(token, client);
                 self.step(place, Input::Read { token })
             }
         }
@@ -189,7 +183,7 @@ impl World {
             (_, _, 0) => vec![delete, fill()],
             _ => vec![fill()],
         };
-        redis::transaction(0, watch.map_or(0, |watch| watch.ticket), &lines)
+        Space::PLAIN.transaction(watch.map_or(0, |watch| watch.ticket), &lines)
     }
 
     pub(super) fn finish_read(
@@ -198,22 +192,21 @@ impl World {
         token: u64,
         is_confirmed: bool,
     ) -> CheckResult {
-        let Some(client) = self.process(place).and_then(|it| it.program.reads.remove(&token))
-        else {
+        let Some(client) = self.local(place).and_then(|local| local.reads.remove(&token)) else {
             return Ok(());
         };
         let Some((call, _)) = self.state.clients[client].call.filter(|call| call.1 == token) else {
             return Ok(());
         };
         let key = self.state.history.call(call).kind.key();
-        let process = self.state.replicas[&place].process.as_ref().expect("it has just answered");
+        let process = self.process(place).expect("it has just answered");
         let result = match is_confirmed.then(|| process.read_register(key)) {
             Some(Ok(value)) => {
                 self.stats.reads += 1;
                 CallResult::Found(value)
             }
             None | Some(Err(Failure::Refused(CommandError::Closed(_)))) => CallResult::Rejected,
-            Some(Err(error)) => return Err(stopped(place, error)),
+            Some(Err(error)) => return Err(unreadable(place, error)),
         };
         self.end_call(client, token, result);
         Ok(())

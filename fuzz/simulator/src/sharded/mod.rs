@@ -3,11 +3,12 @@
 //! Three groups on four nodes run the real replicas, Redis machines and slot managers. Slots move
 //! all the time while clients use them, nodes crash, and the network fails. Crashes are aimed at
 //! the parties of a move. The cluster map is a single list of versions that each node learns late;
-//! the other profiles test how it is decided.
+//! the other profiles test how it is decided. The transactions, scripts, jobs and messages of
+//! the Redis workloads have their keys in the moving slots.
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `replicas` | the Redis machines, their proposals and their replies |
+//! | `replicas` | carries proposals and their replies |
 //! | `moves` | starts and cancels moves, and drives the slot managers |
 //! | `clients` | reads and writes registers through stale routing |
 //! | `messages` | writes through scripts, and checks the messages that they publish |
@@ -20,22 +21,24 @@ mod moves;
 mod replicas;
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 
-use strandline_disk::simulated::{Fault, Random};
+use strandline_disk::Disk;
 use strandline_engine::{GroupId, Index};
-use strandline_replication::ReplicaId;
 use strandline_replication::cluster::{ClusterMap, MapChange, SlotSet};
+use strandline_replication::group::{Completion, Effects};
+use strandline_replication::{Options, ReplicaId};
 
 use self::clients::Client;
 use self::messages::Scripts;
-use self::replicas::{Origin, Program};
-use crate::driver::Scenario;
-use crate::driver::replicas::{Place, Replica, ReplicaEvent, TICK};
+use self::replicas::{Local, Origin};
+use crate::driver::options::node_list;
+use crate::driver::{Address, Launch, Scenario};
+use crate::redis::{Server, Serving, Workloads};
 use crate::simulation::checkers::linearizability;
 use crate::simulation::workload::history::History;
-use crate::world::network::Partition;
-use crate::world::swarm::{FaultClass, Swarm};
+use crate::world::network::LinkFaults;
 use crate::world::time::{MILLISECOND, SECOND, Time};
 use crate::world::violation::{CheckResult, Checker, Violation};
 
@@ -43,14 +46,36 @@ const NODES: [ReplicaId; 4] = [ReplicaId(1), ReplicaId(2), ReplicaId(3), Replica
 const GROUPS: [GroupId; 3] = [GroupId(1), GroupId(2), GroupId(3)];
 /// The faults begin when the first leaders have been elected, and last until the second time.
 const FAULTS: (Time, Time) = (Time(300 * MILLISECOND), Time(1800 * MILLISECOND));
-/// All moves must have ended, and all leftovers must be deleted, this long after the faults.
-const SETTLING_MAX: u64 = 30 * SECOND;
 
 type World = crate::driver::World<Sharded>;
+type Process = crate::driver::node::Process<Sharded>;
+
+/// A group and the host of one of its replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Place(GroupId, ReplicaId);
+
+impl Address for Place {
+    fn new(group: GroupId, host: ReplicaId) -> Self {
+        Place(group, host)
+    }
+
+    fn group(self) -> GroupId {
+        self.0
+    }
+
+    fn host(self) -> ReplicaId {
+        self.1
+    }
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{} in group {}", self.1, self.0)
+    }
+}
 
 #[derive(Debug)]
 pub(crate) enum Event {
-    Replica(ReplicaEvent),
     Proposal {
         to: Place,
         entry: Vec<u8>,
@@ -71,17 +96,10 @@ pub(crate) enum Event {
     LearnMap(ReplicaId, Arc<ClusterMap>),
     Operator,
     Fault,
-    Crash(ReplicaId),
 }
 
-impl From<ReplicaEvent> for Event {
-    fn from(event: ReplicaEvent) -> Self {
-        Event::Replica(event)
-    }
-}
-
+#[derive(Default)]
 pub(crate) struct Sharded {
-    replicas: BTreeMap<Place, Replica<Program>>,
     /// All versions of the map, and the one that each node knows.
     maps: Vec<Arc<ClusterMap>>,
     known_maps: BTreeMap<ReplicaId, Arc<ClusterMap>>,
@@ -92,125 +110,130 @@ pub(crate) struct Sharded {
     clients: Vec<Client>,
     history: History,
     scripts: Scripts,
+    workloads: Workloads<Place>,
     /// The number of fields in the large hash, once it has been written.
     bulk_len: Option<usize>,
 }
 
 impl Scenario for Sharded {
     type Event = Event;
+    type Address = Place;
+    type Program = Server<Self>;
 
     const NAME: &str = "sharded";
 
-    fn new(swarm: &Swarm, random: &mut Random) -> Self {
-        let mut replicas = BTreeMap::new();
-        for (at, group) in GROUPS.into_iter().enumerate() {
-            // A group with one replica is cheap, and is unavailable whenever its node is down.
-            let count = if random.chance(600) { 3 } else { 1 };
-            let nodes: Vec<_> = NODES.into_iter().cycle().skip(at).take(count).collect();
-            for node in &nodes {
-                replicas.insert((group, *node), Replica::new(nodes.clone(), random.next_u64()));
-            }
-        }
-        let map = Arc::new(moves::first_map());
-        Sharded {
-            replicas,
-            known_maps: NODES.map(|node| (node, map.clone())).into(),
-            maps: vec![map],
-            promises: Vec::new(),
-            open: BTreeMap::new(),
-            clients: (0..swarm.shape.clients).map(|_| Client::default()).collect(),
-            history: History::default(),
-            scripts: Scripts::default(),
-            bulk_len: None,
-        }
-    }
-
     fn run(world: &mut World) -> CheckResult {
-        world.run()
+        world.found();
+        world.run_until(FAULTS.0)?;
+
+        world.write_bulk();
+        for client in 0..world.swarm.shape.clients {
+            world.queue.after(0, Event::ClientActs(client));
+        }
+        world.network.link_faults = LinkFaults::mild(&world.swarm);
+        world.queue.after(0, Event::Operator);
+        world.queue.after(100 * MILLISECOND, Event::Fault);
+        world.run_until(FAULTS.1)?;
+
+        world.settle(World::unsettled)?;
+        world.check_final_state()?;
+        world.state.scripts.check()?;
+        linearizability::check(&world.state.history, &mut world.stats)
     }
 
     fn handle(world: &mut World, event: Event) -> CheckResult {
-        world.handle(event)
+        match event {
+            Event::Proposal { to, entry, origin } => world.propose_for(origin, to, vec![entry])?,
+            Event::Manage { place, token } => world.manage(place, token)?,
+            Event::Reply { origin: Origin::Manager { place, token }, reply } => {
+                world.answer_manager(place, token, reply.as_deref())?;
+            }
+            Event::Reply { origin: Origin::Client { client, token }, reply } => {
+                world.answer_client(client, token, reply.as_deref());
+            }
+            Event::ChangeMap(change) => world.change_map(&change),
+            Event::LearnMap(node, map) => world.learn_map(node, map),
+            Event::ClientActs(_) | Event::Operator | Event::Fault if !world.has_faults => {}
+            Event::ClientActs(client) => {
+                world.run_workloads(client)?;
+                world.act(client)?;
+            }
+            Event::Operator => world.operate(),
+            Event::Fault => {
+                let node = world.pick(&NODES);
+                world.strike_at(node);
+                world.queue.after(world.random.below(SECOND), Event::Fault);
+            }
+        }
+        Ok(())
+    }
+
+    fn launch(
+        world: &mut World,
+        place: Place,
+        _: &Arc<dyn Disk>,
+        options: &mut Options,
+    ) -> Launch<Server<Self>> {
+        world.adapt_to_short_run(place, options);
+        Ok(Some(replicas::launch(place.0)))
+    }
+
+    fn ticked(world: &mut World, place: Place) -> CheckResult {
+        let is_leader = world.follow_leadership(place);
+        if is_leader { world.reclaim(place) } else { Ok(()) }
+    }
+
+    fn completed(world: &mut World, place: Place, all: Vec<Completion>) -> CheckResult {
+        world.count_snapshots(place);
+        world.check_open_slots(place)?;
+        world.listen(place)?;
+        world.serve_completions(place, all)
+    }
+
+    fn stepped(world: &mut World, place: Place, effects: &Effects) -> CheckResult {
+        let mut reads = effects.results.iter();
+        reads.try_for_each(|(token, result)| world.finish_read(place, *token, result.is_ok()))
+    }
+}
+
+impl Serving for Sharded {
+    type Purpose = Origin;
+    type Local = Local;
+
+    const IS_SHARDED: bool = true;
+
+    fn workloads(&mut self) -> &mut Workloads<Place> {
+        &mut self.workloads
+    }
+
+    fn answered(world: &mut World, place: Place, origin: Origin, done: Completion) -> CheckResult {
+        world.deliver_completion(place, origin, done);
+        Ok(())
     }
 }
 
 impl World {
-    fn run(&mut self) -> CheckResult {
-        self.start_all()?;
-        self.run_until(FAULTS.0)?;
-        self.write_bulk();
-        (0..self.state.clients.len())
-            .for_each(|client| self.queue.after(0, Event::ClientActs(client)));
-        self.network.link_faults = self.link_faults();
-        self.queue.after(0, Event::Operator);
-        self.queue.after(100 * MILLISECOND, Event::Fault);
-        self.run_until(FAULTS.1)?;
-
-        self.repair_network();
-        self.start_all()?;
-        while let Some(reason) = self.unsettled() {
-            if self.queue.now() > FAULTS.1.after(SETTLING_MAX) {
-                return Err(Violation::new(Checker::Liveness, reason));
-            }
-            self.run_until(self.queue.now().after(2 * TICK))?;
-        }
-        self.check_final_state()?;
-        self.state.scripts.check()?;
-        let checked = linearizability::check(&self.state.history)?;
-        self.stats.operations_checked += checked.operations;
-        self.stats.registers_checked += checked.registers;
-        self.stats.inconclusive += checked.inconclusive;
-        Ok(())
-    }
-
-    fn handle(&mut self, event: Event) -> CheckResult {
-        match event {
-            Event::Replica(event) => return self.drive(event),
-            Event::Proposal { to, entry, origin } => return self.propose(to, vec![entry], origin),
-            Event::Manage { place, token } => return self.manage(place, token),
-            Event::ClientActs(client) => return self.act(client),
-            Event::Reply { origin: Origin::Manager { place, token }, reply } => {
-                return self.answer_manager(place, token, reply.as_deref());
-            }
-            Event::Reply { origin: Origin::Client { client, token }, reply } => {
-                self.answer_client(client, token, reply.as_deref());
-            }
-            Event::Reply { origin: Origin::Housekeeping, .. } => {}
-            Event::ChangeMap(change) => self.change_map(&change),
-            Event::LearnMap(node, map) => self.learn_map(node, map),
-            Event::Operator | Event::Fault | Event::Crash(_) if !self.has_faults() => {}
-            Event::Operator => self.operate(),
-            Event::Fault => {
-                let (node, pause) = (self.pick(&NODES), self.random.below(SECOND));
-                self.strike(node);
-                self.queue.after(pause, Event::Fault);
-            }
-            Event::Crash(node) => {
-                let is_cut = self.swarm.strength(FaultClass::PowerCuts).is_some();
-                let fault =
-                    if is_cut { self.pick(&[Fault::PowerCut, Fault::Kill]) } else { Fault::Kill };
-                return self.crash_node(node, fault);
+    fn found(&mut self) {
+        for (at, group) in GROUPS.into_iter().enumerate() {
+            // A group with one replica is cheap, and is unavailable whenever its node is down.
+            let count = if self.random.chance(600) { 3 } else { 1 };
+            for node in NODES.into_iter().cycle().skip(at).take(count) {
+                self.add_node(Place(group, node), 0);
             }
         }
-        Ok(())
-    }
 
-    /// Crashes or isolates a node within the next few milliseconds.
-    fn strike(&mut self, node: ReplicaId) {
-        let is_on = |class| self.swarm.strength(class).is_some();
-        let (kills, cuts) = (is_on(FaultClass::Kills), is_on(FaultClass::Partitions));
-        if cuts && (!kills || self.random.chance(400)) {
-            let shapes = [Partition::Split, Partition::Pair, Partition::OneWay, Partition::Bridge];
-            let shape = self.pick(&shapes);
-            let cut = self.network.cut(shape, &NODES, Some(node));
-            self.trace(|| format!("a partition begins: {shape:?}"));
-            self.queue.after(self.random.below(400 * MILLISECOND), ReplicaEvent::Heal(cut).into());
-        } else if kills {
-            self.queue.after(self.random.below(3 * MILLISECOND), Event::Crash(node));
-        }
+        let map = ClusterMap::founding_sharded(&node_list(NODES[0], 3, &self.swarm), 3);
+        assert!(map.groups.keys().eq(&GROUPS));
+        self.state.maps.push(Arc::new(map));
+        self.state.known_maps = NODES.map(|node| (node, self.newest_map().clone())).into();
+        self.state.clients.resize_with(self.swarm.shape.clients, Client::default);
     }
 
     fn newest_map(&self) -> &Arc<ClusterMap> {
         self.state.maps.last().expect("there is a first version")
     }
+}
+
+fn unreadable(place: Place, error: impl fmt::Display) -> Violation {
+    Violation::new(Checker::Opening, format!("replica {place} cannot read its state: {error}"))
 }

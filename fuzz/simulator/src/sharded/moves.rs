@@ -3,14 +3,13 @@
 use std::sync::Arc;
 
 use strandline_redis::moves::{Action, SlotManager};
+use strandline_redis::slots::Answer;
 use strandline_replication::ReplicaId;
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange, SlotSet};
-use strandline_replication::group::NodeList;
 
 use super::clients::register_slot;
 use super::replicas::Origin;
-use super::{Event, GROUPS, NODES, Place, World};
-use crate::driver::replicas::stopped;
+use super::{Event, GROUPS, NODES, Place, Process, World};
 use crate::world::time::MILLISECOND;
 use crate::world::violation::CheckResult;
 
@@ -20,13 +19,6 @@ const REPLY_TIMEOUT: u64 = 150 * MILLISECOND;
 const STRIKE_CHANCE: u32 = 35;
 /// The probability, per thousand, that the operator's next move is a promised one.
 const PROMISE_CHANCE: u32 = 300;
-
-pub(super) fn first_map() -> ClusterMap {
-    let nodes = NodeList::parse_peers(1, "1=localhost:1,2=localhost:2,3=localhost:3");
-    let map = ClusterMap::founding_sharded(&nodes.expect("the list is valid"), 3);
-    assert!(map.groups.keys().eq(&GROUPS));
-    map
-}
 
 impl World {
     /// Starts or cancels a move. A move has the slots around a register, so that it also has empty
@@ -105,16 +97,19 @@ impl World {
     }
 
     /// Starts a manager on a replica that has become the leader, and drops that of a former one.
-    pub(super) fn follow_leadership(&mut self, place: Place) {
+    /// Returns whether it leads.
+    pub(super) fn follow_leadership(&mut self, place: Place) -> bool {
         let token = self.next_serial();
-        let Some(process) = self.process(place) else { return };
-        if !process.group.is_leader() {
-            process.program.manager = None;
-        } else if process.program.manager.is_none() {
-            let manager = SlotManager::new(place.0, process.program.redis.clone(), token);
-            process.program.manager = Some((manager, token));
+        let Some(Process { group, program, .. }) = self.process_mut(place) else { return false };
+        let is_leader = group.is_leader();
+        if !is_leader {
+            program.local.manager = None;
+        } else if program.local.manager.is_none() {
+            let manager = SlotManager::new(place.0, program.redis.clone(), token);
+            program.local.manager = Some((manager, token));
             self.queue.after(0, Event::Manage { place, token });
         }
+        is_leader
     }
 
     pub(super) fn answer_manager(
@@ -123,50 +118,44 @@ impl World {
         token: u64,
         reply: Option<&[u8]>,
     ) -> CheckResult {
-        let manager = self.process(place).and_then(|process| process.program.manager.as_mut());
+        let manager = self.local(place).and_then(|local| local.manager.as_mut());
         let Some((manager, _)) = manager.filter(|(_, awaited)| *awaited == token) else {
             return Ok(());
         };
         manager.answered(reply);
-        self.trace(|| {
-            format!("{place:?} gets {:?}", reply.map(strandline_redis::slots::Answer::decode))
-        });
+        self.trace(|| format!("{place} gets {:?}", reply.map(Answer::decode)));
         self.manage(place, token)
     }
 
     pub(super) fn manage(&mut self, place: Place, awaited: u64) -> CheckResult {
-        let (token, now_ms) = (self.next_serial(), self.now().wall_ms);
+        let token = self.next_serial();
+        let now_ms = self.nodes[&place].clock.wall_ms(self.queue.now());
         let map = self.state.known_maps[&place.1].clone();
-        let Some(process) = self.process(place) else { return Ok(()) };
-        let Some((manager, current)) =
-            process.program.manager.as_mut().filter(|it| it.1 == awaited)
-        else {
-            return Ok(());
-        };
+        let Some(Process { group, program, .. }) = self.process_mut(place) else { return Ok(()) };
+        let manager = program.local.manager.as_mut().filter(|(_, current)| *current == awaited);
+        let Some((manager, current)) = manager else { return Ok(()) };
         *current = token;
-        let action = manager.next(&map, process.group.replica().db(), now_ms, 1 << 20);
-        let pause = match action.map_err(|error| stopped(place, error))? {
-            Action::Propose(group, entry) => {
+
+        let pause = match manager.next(&map, group.replica().db(), now_ms, 1 << 20) {
+            Err(error) => return self.stops(place, &error.into()),
+            Ok(Action::Propose(group, entry)) => {
                 let (to, origin) = (self.any_place(group), Origin::Manager { place, token });
-                self.trace(|| format!("{place:?} proposes {} bytes to {to:?}", entry.len()));
-                self.send_event(
-                    place.1,
-                    to.1,
-                    Event::Proposal { to, entry: entry.to_vec(), origin },
-                );
+                self.trace(|| format!("{place} proposes {} bytes to {to}", entry.len()));
+                let proposal = Event::Proposal { to, entry: entry.to_vec(), origin };
+                self.send_event(place.1, to.1, proposal);
                 self.queue.after(REPLY_TIMEOUT, Event::Reply { origin, reply: None });
-                if self.has_faults() && map.version > 1 && self.random.chance(STRIKE_CHANCE) {
+                if self.has_faults && map.version > 1 && self.random.chance(STRIKE_CHANCE) {
                     let victim = self.pick(&[place.1, to.1]);
-                    self.strike(victim);
+                    self.strike_at(victim);
                 }
                 return Ok(());
             }
-            Action::ChangeMap(change) => {
+            Ok(Action::ChangeMap(change)) => {
                 self.queue.after(self.random.below(3 * MILLISECOND), Event::ChangeMap(change));
                 5 * MILLISECOND
             }
-            Action::Wait(ms) => ms * MILLISECOND,
-            Action::Idle => 10 * MILLISECOND,
+            Ok(Action::Wait(ms)) => ms * MILLISECOND,
+            Ok(Action::Idle) => 10 * MILLISECOND,
         };
         self.queue.after(pause, Event::Manage { place, token });
         Ok(())

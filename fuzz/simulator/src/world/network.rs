@@ -17,7 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use strandline_disk::simulated::Random;
 use strandline_replication::ReplicaId;
 
-use crate::world::time::Time;
+use crate::world::swarm::{FaultClass, Swarm};
+use crate::world::time::{MILLISECOND, Time};
 
 /// The behaviour of every link. Probabilities are per thousand, and times are in microseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,6 +53,19 @@ impl LinkFaults {
         spike_max: 0,
         reorders: false,
     };
+
+    /// Returns faults that are mild enough for a run of a few seconds to make progress.
+    pub fn mild(swarm: &Swarm) -> LinkFaults {
+        LinkFaults {
+            loss: swarm.chance(FaultClass::Loss, 40),
+            duplicates: swarm.chance(FaultClass::Duplicates, 50),
+            delay_max: 500 + swarm.scaled(FaultClass::Delay, 0, 4 * MILLISECOND),
+            spikes: swarm.chance(FaultClass::Reordering, 30),
+            spike_max: 400 * MILLISECOND,
+            reorders: swarm.has(FaultClass::Reordering),
+            ..LinkFaults::NONE
+        }
+    }
 }
 
 /// A message in flight.

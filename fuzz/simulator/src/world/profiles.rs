@@ -65,20 +65,29 @@ fn many_writes(shape: &mut Shape) {
     shape.think = shape.think.clamp(10_000, 30_000);
 }
 
-/// The name of the profile that runs the [`sharded`](crate::sharded) simulation.
+/// Runs for a few seconds on this many hosts, with quick elections and restarts.
+fn short_run(shape: &mut Shape, hosts: u64) {
+    shape.replicas = hosts;
+    shape.tick = 20_000;
+    shape.election_ticks = 6;
+    shape.heartbeat_ticks = 2;
+    shape.downtime = 300_000;
+    shape.outage = 300_000;
+    shape.memtable_size = 128 << 10;
+}
+
+/// The name of the profile that simulates a sharded database.
 pub const SHARDED: &str = "sharded";
 
-/// The name of the profile that runs the [`library`](crate::library) simulation.
+/// The name of the profile that simulates the library's replicated store.
 pub const LIBRARY: &str = "library";
 
-/// The name of the profile that runs the [`forming`](crate::forming) simulation.
+/// The name of the profile that simulates founding and joining.
 pub const FORMING: &str = "forming";
 
-/// The faults of the profiles `sharded` and `library`.
-const CRASHES_AND_LINKS: &[(Bias, &[FaultClass])] = &[
-    (On, &[Kills]),
-    (Free, &[Loss, Duplicates, Delay, Reordering, Partitions, PowerCuts, SmallLogs]),
-];
+/// The optional faults of the profiles `sharded` and `library`.
+const SHORT_RUN_FAULTS: &[FaultClass] =
+    &[Loss, Duplicates, Delay, Reordering, Partitions, PowerCuts, SmallLogs];
 
 /// All profiles.
 pub const ALL: &[Profile] = &[
@@ -101,8 +110,8 @@ pub const ALL: &[Profile] = &[
         name: SHARDED,
         about: "several groups move slots while nodes crash and the network fails",
         others: Off,
-        biases: CRASHES_AND_LINKS,
-        shape: unchanged,
+        biases: &[(On, &[Kills, Expiry]), (Strong, &[Transactions]), (Free, SHORT_RUN_FAULTS)],
+        shape: |shape| short_run(shape, 4),
     },
     Profile {
         name: FORMING,
@@ -115,8 +124,8 @@ pub const ALL: &[Profile] = &[
         name: LIBRARY,
         about: "the library's replicated store runs transactions while its leaders are killed",
         others: Off,
-        biases: CRASHES_AND_LINKS,
-        shape: unchanged,
+        biases: &[(On, &[Kills]), (Free, SHORT_RUN_FAULTS)],
+        shape: |shape| short_run(shape, 3),
     },
     Profile {
         name: "network",

@@ -89,6 +89,8 @@ stats! {
     transactions,
     /// Scripts in a sharded database whose message was delivered.
     scripts,
+    /// Deliveries of published messages that were checked against their node's state.
+    news,
     /// Slot moves that succeeded.
     slot_moves,
     /// Slot moves that were cancelled.

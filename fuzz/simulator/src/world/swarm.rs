@@ -183,6 +183,10 @@ pub struct Shape {
     pub sessions: u32,
     /// The length of the fault phase.
     pub fault_phase: u64,
+    /// The longest time for which a crashed node usually stays down.
+    pub downtime: u64,
+    /// The same for one crash in ten.
+    pub outage: u64,
     /// Size of a memtable in bytes.
     pub memtable_size: usize,
 }
@@ -226,6 +230,11 @@ impl Swarm {
         self.strengths.get(&class).map(|strength| u64::from(*strength))
     }
 
+    /// Returns true if the class is enabled.
+    pub fn has(&self, class: FaultClass) -> bool {
+        self.strengths.contains_key(&class)
+    }
+
     /// Maps the strength of a class onto `least..=most`. Returns 0 if the class is disabled.
     pub fn scaled(&self, class: FaultClass, least: u64, most: u64) -> u64 {
         assert!(least <= most, "the range is empty");
@@ -240,10 +249,9 @@ impl Swarm {
 
     /// Returns true if this replica is a witness, which votes but keeps no state.
     pub fn is_witness(&self, id: ReplicaId) -> bool {
-        let is_off = |class| self.strength(class).is_none();
-        let may_be = is_off(FaultClass::Membership) && is_off(FaultClass::SmallLogs);
+        let may_be = !self.has(FaultClass::Membership) && !self.has(FaultClass::SmallLogs);
         let is_odd = [3, 5].contains(&self.shape.replicas);
-        !is_off(FaultClass::Witnesses) && may_be && is_odd && id == ReplicaId(self.shape.replicas)
+        self.has(FaultClass::Witnesses) && may_be && is_odd && id == ReplicaId(self.shape.replicas)
     }
 
     /// Returns the spread of the clock rates, in parts per thousand.
@@ -268,11 +276,6 @@ impl Swarm {
     /// Returns the enabled classes.
     pub fn classes(&self) -> impl Iterator<Item = FaultClass> + '_ {
         self.strengths.keys().copied()
-    }
-
-    /// Returns the random stream of a fault class.
-    pub fn class_stream(&self, class: FaultClass) -> Random {
-        self.stream(class.name())
     }
 
     /// Returns an independent random stream for one named part of the run.
@@ -305,6 +308,8 @@ impl Shape {
             swaps: 100 * u32::try_from(random.below(5)).unwrap_or(0),
             sessions: 250 * u32::try_from(random.below(5)).unwrap_or(0),
             fault_phase: 4_000_000 + random.below(12_000_000),
+            downtime: 600_000,
+            outage: 8_000_000,
             memtable_size: memtables[random.index(memtables.len())],
         }
     }

@@ -71,18 +71,18 @@ impl<E> EventQueue<E> {
     }
 
     /// Schedules an event at `time`, or now if that time has passed.
-    pub fn at(&mut self, time: Time, event: E) {
+    pub fn at(&mut self, time: Time, event: impl Into<E>) {
         self.count += 1;
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);
             self.slots.len() - 1
         });
-        self.slots[slot] = Some(event);
+        self.slots[slot] = Some(event.into());
         self.order.push(Reverse((time.max(self.now), self.count, slot)));
     }
 
     /// Schedules an event `duration` microseconds from now.
-    pub fn after(&mut self, duration: u64, event: E) {
+    pub fn after(&mut self, duration: u64, event: impl Into<E>) {
         self.at(self.now.after(duration), event);
     }
 
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn events_run_by_time_and_then_in_scheduling_order() {
-        let mut queue = EventQueue::default();
+        let mut queue = EventQueue::<&str>::default();
         queue.after(20, "late");
         queue.after(10, "first");
         queue.after(10, "second");

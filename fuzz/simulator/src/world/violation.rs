@@ -51,39 +51,14 @@ pub enum Checker {
     Determinism,
 }
 
-impl Checker {
-    /// Returns the name used in reports.
-    pub fn name(self) -> &'static str {
-        match self {
-            Checker::Agreement => "agreement",
-            Checker::Election => "election",
-            Checker::Map => "map",
-            Checker::Suspicion => "suspicion",
-            Checker::Promises => "promises",
-            Checker::Linearizability => "linearizability",
-            Checker::Staleness => "staleness",
-            Checker::Durability => "durability",
-            Checker::Rejection => "rejection",
-            Checker::ExactlyOnce => "exactly-once",
-            Checker::Replies => "replies",
-            Checker::Transactions => "transactions",
-            Checker::Messages => "messages",
-            Checker::Ownership => "ownership",
-            Checker::InSync => "in-sync",
-            Checker::Liveness => "liveness",
-            Checker::Opening => "opening",
-            Checker::Identity => "identity",
-            Checker::Split => "split",
-            Checker::Fencing => "fencing",
-            Checker::Panic => "panic",
-            Checker::Determinism => "determinism",
-        }
-    }
-}
-
+/// Writes the name used in reports, such as `exactly-once`.
 impl fmt::Display for Checker {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(self.name())
+        for (at, letter) in format!("{self:?}").char_indices() {
+            let separator = if at > 0 && letter.is_uppercase() { "-" } else { "" };
+            write!(out, "{separator}{}", letter.to_lowercase())?;
+        }
+        Ok(())
     }
 }
 
@@ -111,3 +86,15 @@ impl fmt::Display for Violation {
 
 /// The result of a check.
 pub type CheckResult<T = ()> = std::result::Result<T, Violation>;
+
+/// Returns a violation of the named checker, with a formatted reason, unless the condition holds.
+macro_rules! ensure {
+    ($holds:expr, $checker:ident, $($reason:tt)+) => {{
+        let holds: bool = $holds;
+        if !holds {
+            let checker = $crate::world::violation::Checker::$checker;
+            return Err($crate::world::violation::Violation::new(checker, format!($($reason)+)));
+        }
+    }};
+}
+pub(crate) use ensure;

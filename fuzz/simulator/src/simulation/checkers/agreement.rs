@@ -7,37 +7,24 @@
 use std::collections::BTreeMap;
 
 use strandline_engine::Index;
+use strandline_replication::ReplicaId;
 
 use crate::hash::{self, Digest};
-use crate::simulation::workload::machine::{ApplyEvent, CommandRecord, Skipped, link};
+use crate::simulation::workload::machine::{ApplyEvent, CommandRecord, Execution, Skipped};
 use crate::simulation::workload::operation::{
     Action, Answer, Operation, read_register, register_key, register_value,
 };
-use crate::world::violation::{CheckResult, Checker, Violation};
-
-/// The command executed at one index.
-#[derive(Clone, Debug)]
-pub struct Executed {
-    /// The entry's term.
-    pub term: u64,
-    /// The command.
-    pub operation: Operation,
-    /// The command's result.
-    pub answer: Answer,
-    /// The hash chain including this command.
-    chain: u64,
-    /// The hash of the model's state after this command.
-    state: u64,
-}
+use crate::world::violation::{CheckResult, ensure};
 
 /// The record of all commands executed by any replica.
 #[derive(Debug, Default)]
 pub struct Oracle {
     /// Every command, including those that are not operations on registers.
     commands: BTreeMap<Index, CommandRecord>,
-    executed: BTreeMap<Index, Executed>,
-    /// The term, client ID, operation number and reason of each skipped entry.
-    skipped: BTreeMap<Index, (u64, u64, u64, Skipped)>,
+    /// Each operation, with the hash of the model's state after it.
+    executed: BTreeMap<Index, (Execution, u64)>,
+    /// The term, operation and reason of each skipped entry.
+    skipped: BTreeMap<Index, (u64, Operation, Skipped)>,
     /// The index of each executed operation, by client ID and operation number.
     indexes: BTreeMap<(u64, u64), Index>,
     /// The reference state after the last executed command.
@@ -52,129 +39,62 @@ impl Oracle {
     /// # Errors
     ///
     /// Fails if the replica disagrees with another replica or executes a request twice.
-    pub fn note(&mut self, who: &str, note: &ApplyEvent) -> CheckResult {
-        match note {
+    pub fn note(&mut self, who: ReplicaId, event: &ApplyEvent) -> CheckResult {
+        match *event {
             ApplyEvent::Restored { index, chain } => {
-                let known = self.executed.get(index).map_or(0, |executed| executed.chain);
-                if known != *chain {
-                    let reason = format!("{who} restores index {index} with a different history");
-                    return Err(Violation::new(Checker::Agreement, reason));
-                }
-                Ok(())
+                let known = self.at(index).map_or(0, |execution| execution.chain);
+                ensure!(known == chain, Agreement, "{who} restores {index} with another history");
             }
             ApplyEvent::Applied { index, record } => {
-                let known = *self.commands.entry(*index).or_insert(*record);
-                if known != *record {
-                    let reason = format!("{who} has {record:?} at index {index}, not {known:?}");
-                    return Err(Violation::new(Checker::Agreement, reason));
-                }
-                Ok(())
+                let known = *self.commands.entry(index).or_insert(record);
+                ensure!(
+                    known == record,
+                    Agreement,
+                    "{who} has {record:?} at {index}, not {known:?}"
+                );
             }
             ApplyEvent::Skipped { index, term, operation, reason } => {
-                self.skip(who, *index, *term, operation, *reason)
-            }
-            ApplyEvent::Executed { index, term, operation, answer, chain } => {
-                if let Some((_, client, number, reason)) = self.skipped.get(index) {
-                    let reason = format!(
-                        "{who} executes operation {} of client {} at index {index}, where operation \
-                         {number} of client {client} was skipped as {reason:?}",
-                        operation.number, operation.client
-                    );
-                    return Err(Violation::new(Checker::Agreement, reason));
-                }
-                if let Some(known) = self.executed.get(index) {
-                    if known.term != *term || known.operation != *operation {
-                        let reason = format!(
-                            "{who} executes {operation:?} of term {term} at index {index}, where \
-                             {:?} of term {} was executed",
-                            known.operation, known.term
-                        );
-                        return Err(Violation::new(Checker::Agreement, reason));
-                    }
-                    if known.answer != *answer || known.chain != *chain {
-                        let reason = format!(
-                            "{who} answers {answer:?} at index {index} after a different history than \
-                             those who answered {:?}",
-                            known.answer
-                        );
-                        return Err(Violation::new(Checker::Agreement, reason));
-                    }
-                    return Ok(());
-                }
-                self.first(who, *index, *term, operation, *answer, *chain)
-            }
-        }
-    }
+                let found = (term, operation, reason);
+                let known = *self.skipped.entry(index).or_insert(found);
+                let is_agreed = known == found && !self.executed.contains_key(&index);
+                ensure!(
+                    is_agreed,
+                    Agreement,
+                    "{who} skips {found:?} at {index}, and others did not"
+                );
 
-    /// Checks that all replicas skip this entry, and that a duplicate really was executed earlier.
-    fn skip(
-        &mut self,
-        who: &str,
-        index: Index,
-        term: u64,
-        operation: &Operation,
-        reason: Skipped,
-    ) -> CheckResult {
-        let found = (term, operation.client, operation.number, reason);
-        let known = *self.skipped.entry(index).or_insert(found);
-        if known != found || self.executed.contains_key(&index) {
-            let reason = format!(
-                "{who} skips operation {} of client {} of term {term} at index {index} as \
-                 {reason:?}, and others did not",
-                operation.number, operation.client
-            );
-            return Err(Violation::new(Checker::Agreement, reason));
-        }
-        let position = self.index_of(operation.client, operation.number);
-        if reason == Skipped::Repeated && position.is_none_or(|position| position >= index) {
-            let reason = format!(
-                "{who} skips operation {} of client {} at index {index} as repeated, and \
-                 nobody has executed it before",
-                operation.number, operation.client
-            );
-            return Err(Violation::new(Checker::ExactlyOnce, reason));
+                let first = self.index_of(operation.client, operation.number);
+                let is_right = reason != Skipped::Repeated || first.is_some_and(|at| at < index);
+                ensure!(is_right, ExactlyOnce, "{who} skips {found:?} at {index}, but it is new");
+            }
+            ApplyEvent::Executed(index, found) => {
+                let is_skipped = self.skipped.contains_key(&index)
+                    || index < self.last() && !self.executed.contains_key(&index);
+                ensure!(
+                    !is_skipped,
+                    Agreement,
+                    "{who} has {found:?} at {index}, which others skip"
+                );
+
+                let known = match self.at(index) {
+                    Some(known) => *known,
+                    None => self.first(index, found.term, found.operation)?,
+                };
+                ensure!(known == found, Agreement, "{who} has {found:?} at {index}, not {known:?}");
+            }
         }
         Ok(())
     }
 
-    /// Records the first execution of an index.
-    fn first(
-        &mut self,
-        who: &str,
-        index: Index,
-        term: u64,
-        operation: &Operation,
-        answer: Answer,
-        chain: u64,
-    ) -> CheckResult {
-        if let Some((last, _)) = self.executed.last_key_value()
-            && *last > index
-        {
-            let reason = format!("{who} executes at index {index}, which others skipped");
-            return Err(Violation::new(Checker::Agreement, reason));
-        }
-        let request = (operation.client, operation.number);
-        if let Some(position) = self.indexes.insert(request, index) {
-            let reason = format!(
-                "operation {} of client {} is executed at index {position} and, by {who}, at {index}",
-                operation.number, operation.client
-            );
-            return Err(Violation::new(Checker::ExactlyOnce, reason));
-        }
-        let expected = self.execute(operation);
-        if expected != answer {
-            let reason = format!("{who} answers {answer:?} at index {index}, not {expected:?}");
-            return Err(Violation::new(Checker::Agreement, reason));
-        }
-        let past = self.executed.last_key_value().map_or(0, |(_, executed)| executed.chain);
-        if link(past, index, term, operation, answer) != chain {
-            let reason =
-                format!("{who} executes at index {index} after a different history than others");
-            return Err(Violation::new(Checker::Agreement, reason));
-        }
-        let state = self.state;
-        self.executed.insert(index, Executed { term, operation: *operation, answer, chain, state });
-        Ok(())
+    /// Executes an operation on the model, when the first replica reports it.
+    fn first(&mut self, index: Index, term: u64, operation: Operation) -> CheckResult<Execution> {
+        let first = *self.indexes.entry((operation.client, operation.number)).or_insert(index);
+        ensure!(first == index, ExactlyOnce, "{operation:?} is executed at {first} and at {index}");
+
+        let past = self.at(self.last()).map_or(0, |execution| execution.chain);
+        let execution = Execution::after(past, index, term, operation, self.execute(&operation));
+        self.executed.insert(index, (execution, self.state));
+        Ok(execution)
     }
 
     fn execute(&mut self, operation: &Operation) -> Answer {
@@ -196,17 +116,12 @@ impl Oracle {
     }
 
     fn set(&mut self, key: Vec<u8>, value: Option<Vec<u8>>) {
-        if let Some(old) = self.model.get(&key) {
-            self.state ^= hash::pair(&key, old);
+        if let Some(old) = self.model.remove(&key) {
+            self.state ^= hash::pair(&key, &old);
         }
-        match value {
-            Some(value) => {
-                self.state ^= hash::pair(&key, &value);
-                self.model.insert(key, value);
-            }
-            None => {
-                self.model.remove(&key);
-            }
+        if let Some(value) = value {
+            self.state ^= hash::pair(&key, &value);
+            self.model.insert(key, value);
         }
     }
 
@@ -215,18 +130,11 @@ impl Oracle {
     /// # Errors
     ///
     /// Fails if the states differ.
-    pub fn compare(&self, who: &str, applied: Index, found: Digest) -> CheckResult {
-        let last = self.executed.range(..=applied).next_back();
-        let expected = last.map_or(0, |(_, executed)| executed.state);
-        if found.hash == expected {
-            return Ok(());
-        }
-        let reason = format!(
-            "{who} has applied everything up to index {applied}, and its {} pairs are not the \
-             state there",
-            found.pairs
-        );
-        Err(Violation::new(Checker::Agreement, reason))
+    pub fn compare(&self, who: ReplicaId, applied: Index, found: Digest) -> CheckResult {
+        let expected = self.executed.range(..=applied).next_back().map_or(0, |(_, last)| last.1);
+        let Digest { pairs, hash } = found;
+        ensure!(hash == expected, Agreement, "the {pairs} pairs of {who} are wrong for {applied}");
+        Ok(())
     }
 
     /// Returns the command of any kind at an index, and its reply.
@@ -235,8 +143,8 @@ impl Oracle {
     }
 
     /// Returns the operation executed at an index.
-    pub fn at(&self, index: Index) -> Option<&Executed> {
-        self.executed.get(&index)
+    pub fn at(&self, index: Index) -> Option<&Execution> {
+        self.executed.get(&index).map(|(execution, _)| execution)
     }
 
     /// Returns the index at which a client's operation was executed.
@@ -244,9 +152,9 @@ impl Oracle {
         self.indexes.get(&(client, number)).copied()
     }
 
-    /// Returns the client ID, operation number and index of every executed operation.
-    pub fn indexes(&self) -> impl Iterator<Item = (u64, u64, Index)> + '_ {
-        self.indexes.iter().map(|((client, number), index)| (*client, *number, *index))
+    /// Returns the executed operations in the order of their indexes.
+    pub fn executions(&self) -> impl Iterator<Item = (Index, &Execution)> {
+        self.executed.iter().map(|(index, (execution, _))| (*index, execution))
     }
 
     /// Returns the highest index at which any replica executed a command.
@@ -261,27 +169,40 @@ impl Oracle {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
+    use crate::world::violation::Checker;
 
-    /// Builds a replica's reports from rows of (index, term, client, number, action).
-    fn apply_events(lines: &[(u64, u64, u64, u64, Action)]) -> Vec<ApplyEvent> {
-        let (mut chain, mut oracle) = (0, Oracle::default());
-        let execute = |(index, term, client, number, action): &(u64, u64, u64, u64, Action)| {
-            let (client, number, action) = (*client, *number, *action);
+    const ONE: ReplicaId = ReplicaId(1);
+    const TWO: ReplicaId = ReplicaId(2);
+
+    /// An operation as (index, term, client, number, action).
+    type Row = (u64, u64, u64, u64, Action);
+
+    /// Builds a replica's reports.
+    fn apply_events(rows: &[Row]) -> Vec<ApplyEvent> {
+        let mut oracle = Oracle::default();
+        let execute = |&(index, term, client, number, action): &Row| {
+            // The rows may repeat an operation.
+            oracle.indexes.clear();
             let operation = Operation { client, number, action, padding: 0 };
-            let answer = oracle.execute(&operation);
-            chain = link(chain, Index(*index), *term, &operation, answer);
-            ApplyEvent::Executed { index: Index(*index), term: *term, operation, answer, chain }
+            ApplyEvent::Executed(Index(index), oracle.first(Index(index), term, operation).unwrap())
         };
-        lines.iter().map(execute).collect()
+        rows.iter().map(execute).collect()
+    }
+
+    /// Returns an oracle to which one replica has reported these operations.
+    pub(crate) fn oracle_of(rows: &[Row]) -> Oracle {
+        let mut oracle = Oracle::default();
+        all(&mut oracle, ONE, &apply_events(rows)).unwrap();
+        oracle
     }
 
     fn put(value: u64) -> Action {
         Action::Put { key: 1, value }
     }
 
-    fn all(oracle: &mut Oracle, who: &str, apply_events: &[ApplyEvent]) -> CheckResult {
+    fn all(oracle: &mut Oracle, who: ReplicaId, apply_events: &[ApplyEvent]) -> CheckResult {
         apply_events.iter().try_for_each(|note| oracle.note(who, note))
     }
 
@@ -290,11 +211,13 @@ mod tests {
         let good =
             apply_events(&[(2, 1, 1, 1, put(5)), (3, 1, 2, 1, put(6)), (9, 2, 1, 2, put(0))]);
         let mut oracle = Oracle::default();
-        all(&mut oracle, "1", &good).unwrap();
-        all(&mut oracle, "2", &good[..2]).unwrap();
-        let ApplyEvent::Executed { index, chain, .. } = good[1] else { panic!("it executes") };
-        oracle.note("2", &ApplyEvent::Restored { index, chain }).unwrap();
-        oracle.note("2", &good[2]).unwrap();
+        all(&mut oracle, ONE, &good).unwrap();
+        all(&mut oracle, TWO, &good[..2]).unwrap();
+        let ApplyEvent::Executed(index, Execution { chain, .. }) = good[1] else {
+            panic!("it executes")
+        };
+        oracle.note(TWO, &ApplyEvent::Restored { index, chain }).unwrap();
+        oracle.note(TWO, &good[2]).unwrap();
         assert_eq!(oracle.last(), Index(9));
         assert_eq!(oracle.index_of(1, 2), Some(Index(9)));
         let digest = |skipped| {
@@ -303,53 +226,42 @@ mod tests {
             digest
         };
         assert_eq!(digest(0).pairs, 3, "three traces, and the register is deleted");
-        oracle.compare("2", Index(12), digest(0)).unwrap();
-        assert!(oracle.compare("2", Index(8), digest(0)).is_err());
-        assert!(oracle.compare("2", Index(12), digest(1)).is_err());
+        oracle.compare(TWO, Index(12), digest(0)).unwrap();
+        assert!(oracle.compare(TWO, Index(8), digest(0)).is_err());
+        assert!(oracle.compare(TWO, Index(12), digest(1)).is_err());
     }
 
     #[test]
     fn a_different_command_term_or_history_is_detected() {
-        let good = apply_events(&[(1, 1, 1, 1, put(5)), (2, 1, 2, 1, put(6))]);
-        for bad in [
-            apply_events(&[(1, 1, 1, 1, put(7))]),
-            apply_events(&[(1, 2, 1, 1, put(5))]),
-            apply_events(&[(2, 1, 2, 1, put(6))]),
-        ] {
-            let mut oracle = Oracle::default();
-            all(&mut oracle, "1", &good).unwrap();
-            let found = all(&mut oracle, "2", &bad).unwrap_err();
+        let good = [(1, 1, 1, 1, put(5)), (2, 1, 2, 1, put(6))];
+        for bad in [(1, 1, 1, 1, put(7)), (1, 2, 1, 1, put(5)), (2, 1, 2, 1, put(6))] {
+            let found = all(&mut oracle_of(&good), TWO, &apply_events(&[bad])).unwrap_err();
             assert_eq!(found.checker, Checker::Agreement, "{found}");
         }
-        let mut oracle = Oracle::default();
-        all(&mut oracle, "1", &good).unwrap();
         let restored = ApplyEvent::Restored { index: Index(1), chain: 77 };
-        assert!(oracle.note("2", &restored).is_err());
+        assert!(oracle_of(&good).note(TWO, &restored).is_err());
+
         // A command at an index that the other replicas skipped.
-        let sparse = apply_events(&[(1, 1, 1, 1, put(5)), (3, 1, 2, 1, put(6))]);
-        let mut oracle = Oracle::default();
-        all(&mut oracle, "1", &sparse).unwrap();
-        assert!(oracle.note("2", &apply_events(&[(2, 1, 9, 1, put(1))])[0]).is_err());
+        let mut sparse = oracle_of(&[(1, 1, 1, 1, put(5)), (3, 1, 2, 1, put(6))]);
+        assert!(all(&mut sparse, TWO, &apply_events(&[(2, 1, 9, 1, put(1))])).is_err());
     }
 
     #[test]
     fn a_duplicate_must_be_skipped_by_all_and_executed_earlier() {
-        let good = apply_events(&[(1, 1, 1, 1, put(5))]);
         let skip = |index, number| {
             let operation = Operation { client: 1, number, action: put(5), padding: 0 };
             let reason = Skipped::Repeated;
             ApplyEvent::Skipped { index: Index(index), term: 1, operation, reason }
         };
-        let mut oracle = Oracle::default();
-        all(&mut oracle, "1", &good).unwrap();
-        oracle.note("1", &skip(2, 1)).unwrap();
-        oracle.note("2", &skip(2, 1)).unwrap();
-        let found = oracle.note("1", &skip(3, 2)).unwrap_err();
+        let mut oracle = oracle_of(&[(1, 1, 1, 1, put(5))]);
+        oracle.note(ONE, &skip(2, 1)).unwrap();
+        oracle.note(TWO, &skip(2, 1)).unwrap();
+        let found = oracle.note(ONE, &skip(3, 2)).unwrap_err();
         assert_eq!(found.checker, Checker::ExactlyOnce);
-        let found = oracle.note("1", &skip(1, 1)).unwrap_err();
+        let found = oracle.note(ONE, &skip(1, 1)).unwrap_err();
         assert_eq!(found.checker, Checker::Agreement);
         let executed = &apply_events(&[(2, 1, 2, 1, put(6))])[0];
-        assert_eq!(oracle.note("2", executed).unwrap_err().checker, Checker::Agreement);
+        assert_eq!(oracle.note(TWO, executed).unwrap_err().checker, Checker::Agreement);
     }
 
     #[test]
@@ -359,21 +271,21 @@ mod tests {
             record: CommandRecord { term: 1, command: 7, reply },
         };
         let mut oracle = Oracle::default();
-        all(&mut oracle, "1", &[applied(1), applied(1)]).unwrap();
-        assert_eq!(oracle.note("2", &applied(2)).unwrap_err().checker, Checker::Agreement);
+        all(&mut oracle, ONE, &[applied(1), applied(1)]).unwrap();
+        assert_eq!(oracle.note(TWO, &applied(2)).unwrap_err().checker, Checker::Agreement);
     }
 
     #[test]
     fn a_wrong_answer_and_a_second_execution_are_found() {
         let mut wrong =
             apply_events(&[(1, 1, 1, 1, Action::CompareAndSwap { key: 1, expected: 4, value: 5 })]);
-        if let ApplyEvent::Executed { answer, .. } = &mut wrong[0] {
+        if let ApplyEvent::Executed(_, Execution { answer, .. }) = &mut wrong[0] {
             *answer = Answer::Done;
         }
-        let found = all(&mut Oracle::default(), "1", &wrong).unwrap_err();
+        let found = all(&mut Oracle::default(), ONE, &wrong).unwrap_err();
         assert_eq!(found.checker, Checker::Agreement);
         let twice = apply_events(&[(1, 1, 1, 1, put(5)), (2, 1, 1, 1, put(5))]);
-        let found = all(&mut Oracle::default(), "1", &twice).unwrap_err();
+        let found = all(&mut Oracle::default(), ONE, &twice).unwrap_err();
         assert_eq!(found.checker, Checker::ExactlyOnce);
     }
 }

@@ -11,8 +11,8 @@ use crate::world::violation::{CheckResult, Checker, Violation};
 
 impl Simulation {
     pub(crate) fn check_in_sync(&self) -> CheckResult {
-        let Some(map) = self.maps.newest() else { return Ok(()) };
-        let committed = self.oracle.last();
+        let Some(map) = self.state.maps.newest() else { return Ok(()) };
+        let committed = self.state.oracle.last();
         for member in map.groups.get(&GroupId::FIRST).iter().flat_map(|plan| &plan.in_sync) {
             let node = &self.nodes[&ReplicaId(NodeId::hosting(*member).0)];
             let (replica, on_disk) = node.on_disk;

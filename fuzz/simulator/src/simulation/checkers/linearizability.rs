@@ -15,50 +15,40 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use crate::simulation::workload::history::{Call, CallKind, CallResult, History};
 use crate::simulation::workload::operation::Action;
+use crate::world::stats::Stats;
 use crate::world::violation::{CheckResult, Checker, Violation};
 
 /// The limit on search states per register, which takes about a second to reach.
 const STATES_MAX: usize = 400_000;
 
-/// Counts of the work done by the checker.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Checked {
-    /// Calls on verified registers.
-    pub operations: u64,
-    /// Registers verified.
-    pub registers: u64,
-    /// Registers for which the search hit its limit.
-    pub inconclusive: u64,
-}
-
-/// Checks every register of a history.
+/// Checks every register of a history, and counts the work in `stats`.
 ///
 /// # Errors
 ///
 /// Reports the first register that is not linearizable.
-pub fn check(history: &History) -> CheckResult<Checked> {
+pub fn check(history: &History, stats: &mut Stats) -> CheckResult {
     let mut registers: BTreeMap<u16, Vec<Call>> = BTreeMap::new();
     // The staleness checker covers bounded-staleness reads.
     let is_strict = |call: &&Call| !matches!(call.kind, CallKind::Stale { .. });
     for call in history.calls().iter().filter(is_strict) {
         registers.entry(call.kind.key()).or_default().push(*call);
     }
-    let mut checked = Checked::default();
+
     for (key, calls) in registers {
         let calls = relevant(&calls);
         match Search::new(&calls).run(STATES_MAX) {
             Some(true) => {
-                checked.registers += 1;
-                checked.operations += u64::try_from(calls.len()).unwrap_or(u64::MAX);
+                stats.registers_checked += 1;
+                stats.operations_checked += calls.len() as u64;
             }
-            None => checked.inconclusive += 1,
+            None => stats.inconclusive += 1,
             Some(false) => {
                 let reason = format!("register {key} is not linearizable: {}", describe(&calls));
                 return Err(Violation::new(Checker::Linearizability, reason));
             }
         }
     }
-    Ok(checked)
+    Ok(())
 }
 
 /// Drops calls that constrain nothing: unanswered reads, rejected calls, and unobserved writes with
@@ -220,6 +210,7 @@ impl<'a> Search<'a> {
 
 #[cfg(test)]
 mod tests {
+    use super::CallResult::{Done, Found, Mismatch, Rejected, Unknown};
     use super::*;
 
     const KEY: u16 = 1;
@@ -234,137 +225,84 @@ mod tests {
 
     const READ: CallKind = CallKind::Read { key: KEY };
 
-    /// Checks a history given as rows of (request, began, ended, result).
-    fn is_linearizable(lines: &[(CallKind, u64, u64, CallResult)]) -> Option<bool> {
-        let calls: Vec<Call> = lines
-            .iter()
-            .enumerate()
-            .map(|(at, (kind, began, ended, result))| Call {
-                client: u64::try_from(at).unwrap(),
-                number: 1,
-                kind: *kind,
-                began: *began,
-                ended: Some(*ended).filter(|_| *result != CallResult::Unknown),
-                result: *result,
-            })
-            .collect();
-        Search::new(&relevant(&calls)).run(STATES_MAX)
+    /// A call as (request, began, ended, result).
+    type Row = (CallKind, u64, u64, CallResult);
+
+    fn search(rows: &[Row], states_max: usize) -> Option<bool> {
+        let call = |&(kind, began, ended, result): &Row| {
+            let ended = (result != Unknown).then_some(ended);
+            Call { client: 0, number: 1, kind, began, ended, result }
+        };
+        Search::new(&relevant(&rows.iter().map(call).collect::<Vec<_>>())).run(states_max)
+    }
+
+    /// Checks calls that do not overlap, except for those that never end.
+    fn is_linearizable_in_sequence(calls: &[(CallKind, CallResult)]) -> bool {
+        let timed = (1..).step_by(2).zip(calls);
+        let rows: Vec<_> = timed.map(|(at, &(kind, result))| (kind, at, at + 1, result)).collect();
+        search(&rows, STATES_MAX).unwrap()
     }
 
     #[test]
     fn a_sequential_history_is_linearizable() {
-        use CallResult::{Done, Found, Mismatch};
-        let good = [
-            (READ, 1, 2, Found(0)),
-            (put(5), 3, 4, Done),
-            (READ, 5, 6, Found(5)),
-            (swap(5, 6), 7, 8, Done),
-            (swap(5, 7), 9, 10, Mismatch(6)),
-            (READ, 11, 12, Found(6)),
-            (put(0), 13, 14, Done),
-            (READ, 15, 16, Found(0)),
-        ];
-        assert_eq!(is_linearizable(&good), Some(true));
+        assert!(is_linearizable_in_sequence(&[
+            (READ, Found(0)),
+            (put(5), Done),
+            (READ, Found(5)),
+            (swap(5, 6), Done),
+            (swap(5, 7), Mismatch(6)),
+            (READ, Found(6)),
+            (put(0), Done),
+            (READ, Found(0)),
+        ]));
     }
 
     #[test]
-    fn a_stale_read_is_detected() {
-        use CallResult::{Done, Found};
-        let bad = [(put(1), 1, 2, Done), (put(2), 3, 4, Done), (READ, 5, 6, Found(1))];
-        assert_eq!(is_linearizable(&bad), Some(false));
-        let overlapping = [(put(1), 1, 2, Done), (put(2), 3, 6, Done), (READ, 4, 5, Found(1))];
-        assert_eq!(is_linearizable(&overlapping), Some(true));
-    }
-
-    #[test]
-    fn reads_are_monotonic() {
-        use CallResult::{Done, Found};
-        let bad = [
-            (put(1), 1, 2, Done),
-            (put(2), 3, 10, Done),
-            (READ, 4, 5, Found(2)),
-            (READ, 6, 7, Found(1)),
-        ];
-        assert_eq!(is_linearizable(&bad), Some(false));
-    }
-
-    #[test]
-    fn a_lost_write_is_detected() {
-        use CallResult::{Done, Found};
-        assert_eq!(is_linearizable(&[(put(1), 1, 2, Done), (READ, 3, 4, Found(0))]), Some(false));
-    }
-
-    #[test]
-    fn reading_a_rejected_write_is_detected() {
-        use CallResult::{Found, Rejected};
-        assert_eq!(
-            is_linearizable(&[(put(1), 1, 2, Rejected), (READ, 3, 4, Found(1))]),
-            Some(false)
-        );
+    fn results_that_contradict_earlier_calls_are_detected() {
+        for (case, calls) in [
+            ("a stale read", &[(put(1), Done), (put(2), Done), (READ, Found(1))][..]),
+            ("a lost write", &[(put(1), Done), (READ, Found(0))]),
+            ("a rejected write", &[(put(1), Rejected), (READ, Found(1))]),
+            ("a stale swap", &[(put(1), Done), (swap(1, 2), Mismatch(0))]),
+        ] {
+            assert!(!is_linearizable_in_sequence(calls), "{case}");
+        }
     }
 
     #[test]
     fn a_write_with_an_unknown_outcome_takes_effect_at_most_once() {
-        use CallResult::{Done, Found, Unknown};
-        let never = [(put(1), 1, 0, Unknown), (put(2), 2, 3, Done), (READ, 4, 5, Found(2))];
-        assert_eq!(is_linearizable(&never), Some(true));
-        let late = [
-            (put(1), 1, 0, Unknown),
-            (put(2), 2, 3, Done),
-            (READ, 4, 5, Found(2)),
-            (READ, 6, 7, Found(1)),
-        ];
-        assert_eq!(is_linearizable(&late), Some(true));
-        let twice = [
-            (put(1), 1, 0, Unknown),
-            (READ, 2, 3, Found(1)),
-            (put(2), 4, 5, Done),
-            (READ, 6, 7, Found(2)),
-            (READ, 8, 9, Found(1)),
-        ];
-        assert_eq!(is_linearizable(&twice), Some(false));
+        let unknown = (put(1), Unknown);
+        let later = (put(2), Done);
+        let [first, second] = [1, 2].map(|value| (READ, Found(value)));
+        for (case, calls, expected) in [
+            ("never", &[unknown, later, second][..], true),
+            ("late", &[unknown, later, second, first], true),
+            ("seen by a swap", &[unknown, later, (swap(2, 3), Mismatch(1))], true),
+            ("twice", &[unknown, first, later, second, first], false),
+        ] {
+            assert_eq!(is_linearizable_in_sequence(calls), expected, "{case}");
+        }
     }
 
     #[test]
-    fn two_exchanges_of_one_value_cannot_both_succeed() {
-        use CallResult::Done;
-        let bad = [(put(1), 1, 2, Done), (swap(1, 2), 3, 9, Done), (swap(1, 3), 4, 8, Done)];
-        assert_eq!(is_linearizable(&bad), Some(false));
-    }
-
-    #[test]
-    fn a_failed_compare_and_swap_observes_a_value() {
-        use CallResult::{Done, Mismatch};
-        let bad = [(put(1), 1, 2, Done), (swap(1, 2), 3, 4, Mismatch(0))];
-        assert_eq!(is_linearizable(&bad), Some(false));
-        let late = [
-            (put(9), 1, 0, CallResult::Unknown),
-            (put(1), 2, 3, Done),
-            (swap(1, 2), 4, 5, Mismatch(9)),
-        ];
-        assert_eq!(is_linearizable(&late), Some(true), "the unknown write is seen by the swap");
+    fn overlapping_calls_take_effect_in_one_order() {
+        let first = (put(1), 1, 2, Done);
+        let slow = (put(2), 3, 10, Done);
+        for (case, rows, expected) in [
+            ("an early read", &[first, slow, (READ, 4, 5, Found(1))][..], true),
+            ("going back", &[first, slow, (READ, 4, 5, Found(2)), (READ, 6, 7, Found(1))], false),
+            ("two swaps", &[first, (swap(1, 2), 3, 9, Done), (swap(1, 3), 4, 8, Done)], false),
+        ] {
+            assert_eq!(search(rows, STATES_MAX), Some(expected), "{case}");
+        }
     }
 
     #[test]
     fn many_concurrent_writes_are_decided_and_the_limit_stops_the_search() {
-        let mut lines: Vec<_> =
-            (1..=12).map(|value| (put(value), value, 100, CallResult::Done)).collect();
-        for value in (1..=12).rev() {
-            lines.push((READ, 200 + value, 201 + value, CallResult::Found(value)));
-        }
+        let mut rows: Vec<_> = (1..=12).map(|value| (put(value), value, 100, Done)).collect();
+        rows.extend((1..=12).rev().map(|value| (READ, 200 + value, 201 + value, Found(value))));
         // The reads are sequential, and no write remains to explain the second one.
-        assert_eq!(is_linearizable(&lines), Some(false));
-        let calls: Vec<Call> = lines
-            .iter()
-            .map(|(kind, began, ended, result)| Call {
-                client: 0,
-                number: 0,
-                kind: *kind,
-                began: *began,
-                ended: Some(*ended),
-                result: *result,
-            })
-            .collect();
-        assert_eq!(Search::new(&calls).run(10), None);
+        assert_eq!(search(&rows, STATES_MAX), Some(false));
+        assert_eq!(search(&rows, 10), None);
     }
 }

@@ -8,45 +8,29 @@ use strandline_replication::group::Completion;
 
 use crate::simulation::checkers::agreement::Oracle;
 use crate::simulation::workload::machine::{CommandRecord, fingerprint};
-use crate::world::violation::{CheckResult, Checker, Violation};
+use crate::world::violation::{CheckResult, ensure};
 
-/// Checks the completion of a proposal, given the hashes of its requests. Pass the `oracle` if the
-/// first request is an operation.
+/// Checks the completion of a proposal whose first request is the operation with this hash.
 ///
 /// # Errors
 ///
-/// Fails if the completion describes other requests or carries other replies.
-pub fn check(oracle: Option<&Oracle>, commands: &[u64], completion: &Completion) -> CheckResult {
-    let Completion { tag, replies, executed, last, failure } = completion;
-    let violation = |reason: String| {
-        Err(Violation::new(Checker::Replies, format!("proposal {} {reason}", tag.sequence)))
-    };
-    let count = usize::try_from(*executed).unwrap_or(usize::MAX);
-    if count > commands.len() || failure.is_none() != (count == commands.len()) {
-        let all = commands.len();
-        return violation(format!("ends with {failure:?} after {count} of {all} commands"));
-    }
-    if count == 0 && !replies.is_empty() {
-        return violation(format!("receives {} bytes that answer nothing", replies.len()));
-    }
-
-    let Some(oracle) = oracle.filter(|_| count > 0) else { return Ok(()) };
-    let own = CommandRecord { term: last.term, command: commands[0], reply: fingerprint(replies) };
-    match oracle.command_at(last.index) {
-        Some(record) if record == own => Ok(()),
-        _ => violation(format!(
-            "is answered by index {}, which has another operation or reply",
-            last.index
-        )),
-    }
+/// Fails if the completion describes another request or carries other replies.
+pub fn check(oracle: &Oracle, command: u64, completion: &Completion) -> CheckResult {
+    let Completion { tag, replies, executed, last, .. } = completion;
+    let own = CommandRecord { term: last.term, command, reply: fingerprint(replies) };
+    let is_own = *executed == 0 || oracle.command_at(last.index) == Some(own);
+    ensure!(is_own, Replies, "{tag:?} is answered by {last:?}, with another operation or reply");
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use strandline_engine::Index;
+    use strandline_replication::ReplicaId;
     use strandline_replication::group::{Failure, LogId, Tag};
 
     use super::*;
+    use crate::redis::check_extent;
     use crate::simulation::workload::machine::ApplyEvent;
 
     #[test]
@@ -55,14 +39,15 @@ mod tests {
         for (index, command, reply) in [(4, "a", "122"), (5, "b", "122")] {
             let [command, reply] = [command, reply].map(|text| fingerprint(text.as_bytes()));
             let record = CommandRecord { term: 2, command, reply };
-            oracle.note("1", &ApplyEvent::Applied { index: Index(index), record }).unwrap();
+            oracle
+                .note(ReplicaId(1), &ApplyEvent::Applied { index: Index(index), record })
+                .unwrap();
         }
-        let commands = [fingerprint(b"a"), fingerprint(b"c")];
         let passes = |replies: &str, executed, index, term, failure| {
             let last = LogId { index: Index(index), term };
             let replies = replies.into();
             let completion = Completion { tag: Tag::default(), replies, executed, last, failure };
-            check(Some(&oracle), &commands, &completion).is_ok()
+            check_extent(2, &completion).and(check(&oracle, fingerprint(b"a"), &completion)).is_ok()
         };
         assert!(passes("122", 2, 4, 2, None));
         assert!(passes("", 0, 0, 0, Some(Failure::Unknown)));

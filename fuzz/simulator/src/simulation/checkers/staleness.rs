@@ -36,11 +36,8 @@ pub struct StaleRead {
 type Values = BTreeMap<u16, Vec<(Index, u64)>>;
 
 fn values(oracle: &Oracle) -> Values {
-    let mut indexes: Vec<Index> = oracle.indexes().map(|(_, _, index)| index).collect();
-    indexes.sort_unstable();
     let mut values = Values::new();
-    for index in indexes {
-        let Some(executed) = oracle.at(index) else { continue };
+    for (index, executed) in oracle.executions() {
         let (Action::Put { key, value } | Action::CompareAndSwap { key, value, .. }) =
             executed.operation.action;
         if executed.answer == Answer::Done {
@@ -72,31 +69,19 @@ pub fn check(reads: &[StaleRead], oracle: &Oracle) -> CheckResult {
     for read in reads {
         let changes = values.get(&read.key).map_or(&[][..], Vec::as_slice);
         let session = (read.client, read.node, read.lifetime);
-        let before = seen.get(&session).copied().unwrap_or_default();
-        match find(changes, read.value, read.least.max(before), read.most) {
-            Some(index) => {
-                seen.insert(session, index);
-            }
-            None => {
-                let is_back = find(changes, read.value, read.least, read.most).is_some();
-                let reason = match is_back {
-                    true => format!("is older than index {before}, which the client already saw"),
-                    false => {
-                        let of = changes.iter().rev().find(|(_, other)| *other == read.value);
-                        let of = of.map_or("from no index".to_owned(), |(index, _)| {
-                            format!("from index {index}")
-                        });
-                        format!("is {of}, outside {} to {}", read.least, read.most)
-                    }
-                };
-                let StaleRead { client, node, lifetime, key, value, .. } = read;
-                let reason = format!(
-                    "replica {node} in lifetime {lifetime} tells client {client} that register {key} is \
-                     {value}, which {reason}"
-                );
-                return Err(Violation::new(Checker::Staleness, reason));
-            }
+        let before = seen.entry(session).or_default();
+        if let Some(index) = find(changes, read.value, read.least.max(*before), read.most) {
+            *before = index;
+            continue;
         }
+
+        let reason = if find(changes, read.value, read.least, read.most).is_some() {
+            format!("{read:?} is older than index {before}, which the client already saw")
+        } else {
+            let written = changes.iter().rfind(|(_, value)| *value == read.value);
+            format!("{read:?} is outside its bounds; the last such write is {written:?}")
+        };
+        return Err(Violation::new(Checker::Staleness, reason));
     }
     Ok(())
 }
@@ -104,24 +89,12 @@ pub fn check(reads: &[StaleRead], oracle: &Oracle) -> CheckResult {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::simulation::workload::machine::{ApplyEvent, link};
-    use crate::simulation::workload::operation::Operation;
+    use crate::simulation::checkers::agreement::tests::oracle_of;
 
     /// Register 1 becomes 11, 12, 0 and 13 at the indexes 1 to 4; register 2 becomes 21 at index 5.
     fn oracle() -> Oracle {
-        let mut oracle = Oracle::default();
-        let mut chain = 0;
-        let puts = [(1, 11), (1, 12), (1, 0), (1, 13), (2, 21)];
-        for (number, (key, value)) in (1..).zip(puts) {
-            let action = Action::Put { key, value };
-            let operation = Operation { client: 1, number, action, padding: 0 };
-            let (index, answer) = (Index(number), Answer::Done);
-            chain = link(chain, index, 1, &operation, answer);
-            oracle
-                .note("1", &ApplyEvent::Executed { index, term: 1, operation, answer, chain })
-                .unwrap();
-        }
-        oracle
+        let puts = [(1, 1, 11), (2, 1, 12), (3, 1, 0), (4, 1, 13), (5, 2, 21)];
+        oracle_of(&puts.map(|(at, key, value)| (at, 1, 1, at, Action::Put { key, value })))
     }
 
     fn read(key: u16, value: u64, least: u64) -> StaleRead {

@@ -13,7 +13,7 @@
 use strandline_replication::group::Input;
 use strandline_replication::{Event as ReplicaEvent, ReplicaId};
 
-use crate::simulation::{Event, Phase, Simulation};
+use crate::simulation::{Event, Simulation};
 use crate::world::time::MILLISECOND;
 use crate::world::violation::CheckResult;
 
@@ -40,42 +40,35 @@ impl Simulation {
     /// Starts the scenario if there is a leader and no other scenario is running.
     pub(crate) fn start_figure8(&mut self) {
         let Some(first) = self.leader().filter(|_| !self.is_scenario_running()) else { return };
-        self.figure8 = Figure8::Abandoned { first };
-        self.network.heal_all();
-        self.cut_off(first);
+        self.state.figure8 = Figure8::Abandoned { first };
+        self.isolate_only(&[first]);
         self.schedule_figure8_timeout(STAGE_MAX);
-    }
-
-    fn cut_off(&mut self, id: ReplicaId) {
-        let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();
-        self.network.cut_off(&[id], &ids);
     }
 
     /// Schedules a timeout that abandons the scenario if it is still in the current stage.
     fn schedule_figure8_timeout(&mut self, duration: u64) {
-        let figure8 = self.figure8;
-        self.queue.after(duration, Event::Figure8TimesOut(figure8));
+        self.queue.after(duration, Event::Figure8TimesOut(self.state.figure8));
     }
 
     pub(crate) fn on_figure8_timeout(&mut self, figure8: Figure8) {
-        if self.figure8 == figure8 && figure8 != Figure8::None {
-            self.figure8 = Figure8::None;
+        if self.state.figure8 == figure8 && figure8 != Figure8::None {
+            self.state.figure8 = Figure8::None;
             self.network.heal_all();
         }
     }
 
     /// Advances the scenario after an election, before the new leader's messages are sent.
     pub(crate) fn figure8_on_elected(&mut self, leader: ReplicaId) {
-        match self.figure8 {
+        match self.state.figure8 {
             Figure8::Abandoned { first } if leader != first => {
-                self.figure8 = Figure8::Deposed { first, second: leader };
-                self.cut_off(leader);
+                self.state.figure8 = Figure8::Deposed { first, second: leader };
+                self.cut_off(&[leader]);
                 let duration = self.random.below(60 * MILLISECOND);
                 self.queue.after(duration, Event::Figure8Advances);
                 self.schedule_figure8_timeout(STAGE_MAX);
             }
             Figure8::Returned { first, second } if leader == first => {
-                self.figure8 = Figure8::Restored { first, second };
+                self.state.figure8 = Figure8::Restored { first, second };
                 let duration = self.random.below(12 * MILLISECOND);
                 self.queue.after(duration, Event::Figure8Advances);
             }
@@ -85,14 +78,13 @@ impl Simulation {
 
     /// Advances the stages that are driven by time rather than by an election.
     pub(crate) fn advance_figure8(&mut self) -> CheckResult {
-        if self.phase != Phase::Faults {
+        if !self.has_faults {
             return Ok(());
         }
-        match self.figure8 {
+        match self.state.figure8 {
             Figure8::Deposed { first, second } => {
-                self.figure8 = Figure8::Returned { first, second };
-                self.network.heal_all();
-                self.cut_off(second);
+                self.state.figure8 = Figure8::Returned { first, second };
+                self.isolate_only(&[second]);
                 self.schedule_figure8_timeout(STAGE_MAX);
                 self.queue.after(MILLISECOND, Event::Figure8Advances);
             }
@@ -100,13 +92,10 @@ impl Simulation {
                 // Campaign repeatedly, so that the first leader wins before another node times out.
                 let duration = 5 * MILLISECOND + self.random.below(20 * MILLISECOND);
                 self.queue.after(duration, Event::Figure8Advances);
-                if self.nodes[&first].ready_at <= self.queue.now() {
-                    return self.process(first, Input::Replica(ReplicaEvent::Campaign));
-                }
+                self.step_if_ready(first, Input::Replica(ReplicaEvent::Campaign))?;
             }
             Figure8::Restored { first, .. } => {
-                self.network.heal_all();
-                self.cut_off(first);
+                self.isolate_only(&[first]);
                 self.schedule_figure8_timeout(STAGE_MAX / 3);
             }
             Figure8::None | Figure8::Abandoned { .. } => {}

@@ -7,8 +7,9 @@
 
 use strandline_replication::{Membership, ReplicaId};
 
-use crate::simulation::cluster::node::host;
-use crate::simulation::{Event, Phase, Simulation};
+use crate::driver::DriverEvent;
+use crate::driver::node::host;
+use crate::simulation::Simulation;
 use crate::world::swarm::FaultClass;
 use crate::world::time::SECOND;
 
@@ -25,43 +26,33 @@ impl Simulation {
     /// enabled.
     pub(crate) fn arm_joint_partition(&mut self, leader: ReplicaId, changes: usize) {
         if changes > 1
-            && self
-                .streams
-                .get_mut(&FaultClass::Partitions)
-                .is_some_and(|random| random.chance(500))
-            && let Some(replica) = self.nodes[&leader].replica()
+            && self.swarm.has(FaultClass::Partitions)
+            && self.stream(FaultClass::Partitions).chance(500)
+            && let Some(status) = self.nodes[&leader].status()
         {
-            self.joint_partition =
-                Some(JointPartition { leader, before: replica.status().membership });
+            self.state.joint_partition = Some(JointPartition { leader, before: status.membership });
         }
     }
 
     /// Starts the armed partition if this step has both added and removed voters on the leader.
     /// Must be called before the step's messages are sent.
     pub(crate) fn split_if_changed(&mut self, id: ReplicaId) {
-        let has_replaced = |joint_partition: &mut JointPartition| {
-            let replica = self.nodes[&id].replica().filter(|_| id == joint_partition.leader);
-            let Some(after) = replica.map(|replica| replica.status().membership) else {
-                return false;
-            };
-            let (old, new) = (joint_partition.before.voters(), after.voters());
-            let is_swap =
-                old.iter().any(|id| !new.contains(id)) && new.iter().any(|id| !old.contains(id));
-            if !is_swap {
-                joint_partition.before = after;
-            }
-            is_swap
-        };
-        let Some(joint_partition) = self.joint_partition.take_if(has_replaced) else { return };
-        if self.phase != Phase::Faults || self.is_scenario_running() {
+        let armed = self.state.joint_partition.as_mut().filter(|armed| armed.leader == id);
+        let Some(armed) = armed else { return };
+        let Some(status) = self.nodes[&id].status() else { return };
+        let old = std::mem::replace(&mut armed.before, status.membership).voters();
+        let new = armed.before.voters();
+        if old.iter().all(|id| new.contains(id)) || new.iter().all(|id| old.contains(id)) {
             return;
         }
-        let old = joint_partition.before.voters().into_iter().map(host);
-        let old: Vec<ReplicaId> = old.filter(|other| *other != id).collect();
+
+        self.state.joint_partition = None;
+        if !self.has_faults || self.is_scenario_running() {
+            return;
+        }
+        let old: Vec<_> = old.into_iter().map(host).filter(|other| *other != id).collect();
         self.trace(|| format!("{old:?} are cut off from the leader and the new members"));
-        let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();
-        let cut = self.network.cut_off(&old, &ids);
-        let duration = self.random.below(3 * SECOND);
-        self.queue.after(duration, Event::PartitionHeals { cut });
+        let cut = self.cut_off(&old);
+        self.queue.after(self.random.below(3 * SECOND), DriverEvent::Heal(cut));
     }
 }

@@ -5,36 +5,35 @@
 //! cluster keeps at least two data nodes and grows to at most five.
 
 use strandline_replication::ReplicaId;
-use strandline_replication::cluster::{ControlInput, GroupPlan, MapChange};
+use strandline_replication::cluster::{GroupPlan, MapChange};
 use strandline_replication::group::{GroupId, NodeId};
 
-use crate::simulation::cluster::node::{Node, host};
-use crate::simulation::{Event, Simulation};
+use crate::driver::node::host;
+use crate::driver::options::NODES_MAX;
+use crate::simulation::Simulation;
 use crate::world::swarm::FaultClass;
 use crate::world::time::{MILLISECOND, SECOND};
 use crate::world::violation::CheckResult;
 
 /// Larger clusters make runs slower without exposing more bugs.
 const MEMBERS_MAX: usize = 5;
-/// The limit on nodes created in one run, including removed ones.
-pub(crate) const NODES_MAX: usize = 10;
 
 impl Simulation {
     /// Returns the group's plan in the newest map.
     pub(crate) fn plan(&self) -> Option<&GroupPlan> {
-        self.maps.newest()?.groups.get(&GroupId::FIRST)
+        self.state.maps.newest()?.groups.get(&GroupId::FIRST)
     }
 
     /// Decides on a random membership change. The previous one need not have finished.
     pub(crate) fn change_members(&mut self) {
         let Some(leader) = self.leader() else { return };
-        let mut data: Vec<ReplicaId> = self.wanted.iter().copied().collect();
+        let mut data: Vec<ReplicaId> = self.state.wanted.iter().copied().collect();
         data.retain(|id| !self.swarm.is_witness(*id));
-        let gone = self.wanted.iter().copied().find(|id| self.nodes[id].is_gone);
+        let gone = self.state.wanted.iter().copied().find(|id| self.nodes[id].is_gone);
         let random = self.streams.get_mut(&FaultClass::Membership).expect("the class is on");
         let any = gone.unwrap_or(data[random.index(data.len())]);
         let (added, removed) = match random.below(4) {
-            0 if self.wanted.len() < MEMBERS_MAX => (1, Vec::new()),
+            0 if self.state.wanted.len() < MEMBERS_MAX => (1, Vec::new()),
             1 if data.len() > 2 => (0, vec![any]),
             2 => (1, vec![any]),
             // Replacing several voters at once needs joint consensus.
@@ -46,28 +45,31 @@ impl Simulation {
         }
         self.stats.membership_changes += 1;
         self.arm_joint_partition(leader, added + removed.len());
-        self.wanted.retain(|id| !removed.contains(id));
+        self.state.wanted.retain(|id| !removed.contains(id));
         // Nodes that start late find the whole change in the map, and are promoted together.
         let delay = [1 + self.random.below(50 * MILLISECOND), SECOND][self.random.index(2)];
         for _ in 0..added {
-            let id = self.new_node(delay);
-            self.wanted.insert(id);
+            let id = ReplicaId(self.nodes.len() as u64 + 1);
+            self.add_node(id, delay);
+            self.state.wanted.insert(id);
         }
-        self.trace(|| format!("the operator wants replicas on {:?}", self.wanted));
+        self.trace(|| format!("the operator wants replicas on {:?}", self.state.wanted));
     }
 
     /// Asks a random node for the changes that bring the map closer to the operator's wish.
     pub(crate) fn update_plan(&mut self) -> CheckResult {
         let (running, group) = (self.running(), GroupId::FIRST);
-        let Some(map) = self.maps.newest().filter(|_| !running.is_empty()) else { return Ok(()) };
+        let Some(map) = self.state.maps.newest().filter(|_| !running.is_empty()) else {
+            return Ok(());
+        };
         let plan = &map.groups[&group];
-        let wanted = self.wanted.iter().map(|id| NodeId::hosting(*id));
+        let wanted = self.state.wanted.iter().map(|id| NodeId::hosting(*id));
         let missing = wanted.filter(|node| plan.placement_on(*node).is_none());
         let mut changes: Vec<_> =
             missing.map(|node| MapChange::AddReplica { group, node }).collect();
         if changes.is_empty() {
             let unwanted =
-                plan.replicas.iter().filter(|it| !self.wanted.contains(&host(it.replica)));
+                plan.replicas.iter().filter(|it| !self.state.wanted.contains(&host(it.replica)));
             changes.extend(unwanted.map(|it| MapChange::RemoveReplica { group, node: it.node() }));
         }
         let gone = self.nodes.values().filter(|node| node.is_gone);
@@ -75,20 +77,9 @@ impl Simulation {
         let listed = gone.filter(|node| map.nodes.contains_key(node) && !map.hosts(group, *node));
         changes.extend(listed.map(MapChange::RemoveNode));
         for change in changes {
-            let via = running[self.random.index(running.len())];
-            self.control(via, ControlInput::Suggest(change))?;
+            let via = self.pick(&running);
+            self.suggest(via, change)?;
         }
         Ok(())
-    }
-
-    /// Creates a node with an empty disk that waits to be added to the cluster.
-    fn new_node(&mut self, delay: u64) -> ReplicaId {
-        let last = self.nodes.keys().next_back().expect("a cluster has nodes");
-        let id = ReplicaId(last.0 + 1);
-        let mut node = Node::new(id, &self.swarm);
-        node.is_joining = true;
-        self.nodes.insert(id, node);
-        self.queue.after(delay, Event::Start { node: id });
-        id
     }
 }

@@ -2,7 +2,7 @@
 
 pub(crate) mod figure8;
 pub(crate) mod joint_partition;
-pub(crate) mod membership;
+mod membership;
 mod modes;
 mod nemesis;
 mod node_loss;

@@ -3,50 +3,38 @@
 //! A stronger class fires more often. At most a minority of the disks is corrupt at any time,
 //! because no replicated store can survive more.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use strandline_disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 use strandline_replication::group::{GroupId, Input, NodeId};
 use strandline_replication::{
-    Event as ReplicaEvent, Participation, RaftReplica, RecoveryStatus, ReplicaId, Role,
+    Event as ReplicaEvent, Participation, RecoveryStatus, ReplicaId, Role, Status,
 };
 
-use crate::simulation::cluster::node::{State, host};
-use crate::simulation::{Event, Phase, Simulation};
+use crate::driver::node::{COST, LATENCY, Node, host};
+use crate::driver::{DriverEvent, SETTLES_WITHIN};
+use crate::simulation::faults::figure8::Figure8;
+use crate::simulation::faults::stale_leader::StaleLeader;
+use crate::simulation::{Event, Simulation};
 use crate::world::network::Partition;
 use crate::world::swarm::FaultClass;
-use crate::world::time::{MILLISECOND, SECOND, Time};
+use crate::world::time::{MILLISECOND, SECOND};
 use crate::world::violation::CheckResult;
 
-/// The classes that fire as discrete events. The others are conditions that hold for the whole run.
-const DISCRETE_FAULTS: &[FaultClass] = &[
-    FaultClass::Partitions,
-    FaultClass::Kills,
-    FaultClass::PowerCuts,
-    FaultClass::Blackouts,
-    FaultClass::Restarts,
-    FaultClass::BrokenOperations,
-    FaultClass::FailedOperations,
-    FaultClass::FullDisks,
-    FaultClass::SlowDisks,
-    FaultClass::HangingWrites,
-    FaultClass::Rot,
-    FaultClass::MisdirectedWrites,
-    FaultClass::Wipes,
-    FaultClass::ClockJumps,
-    FaultClass::Pauses,
-    FaultClass::SlowNodes,
-    FaultClass::Transfers,
-    FaultClass::Campaigns,
-    FaultClass::Figure8,
-    FaultClass::Membership,
-    FaultClass::LostLinks,
-    FaultClass::StateRot,
-    FaultClass::StaleLeader,
-    FaultClass::Departures,
-    FaultClass::MapChanges,
-    FaultClass::ModeChanges,
-];
+/// Returns the usual time between two faults of a class that fires as discrete events. The other
+/// classes are conditions that hold for the whole run.
+fn interval(class: FaultClass) -> Option<u64> {
+    use FaultClass::*;
+    match class {
+        Blackouts | Wipes | Rot | StateRot | MisdirectedWrites | Departures => Some(6 * SECOND),
+        Partitions | Kills | PowerCuts | Restarts | BrokenOperations | FailedOperations
+        | FullDisks | SlowDisks | HangingWrites | ClockJumps | Pauses | SlowNodes | Transfers
+        | Campaigns | Figure8 | Membership | LostLinks | StaleLeader | MapChanges | ModeChanges => {
+            Some(2 * SECOND)
+        }
+        _ => None,
+    }
+}
 
 /// With more simultaneous partitions than this there is rarely a quorum.
 const CUTS_MAX: usize = 2;
@@ -54,32 +42,18 @@ const CUTS_MAX: usize = 2;
 impl Simulation {
     /// Schedules the first fault of each enabled class.
     pub(crate) fn schedule_faults(&mut self) {
-        for class in DISCRETE_FAULTS {
-            if self.swarm.strength(*class).is_some() {
-                self.schedule_next_fault(*class);
-            }
+        for class in FaultClass::ALL {
+            self.schedule_next_fault(*class);
         }
     }
 
-    pub(crate) fn stream(&mut self, class: FaultClass) -> &mut Random {
-        self.streams.get_mut(&class).expect("every enabled class has a random stream")
-    }
-
     fn schedule_next_fault(&mut self, class: FaultClass) {
-        let longest = match class {
-            FaultClass::Blackouts
-            | FaultClass::Wipes
-            | FaultClass::Rot
-            | FaultClass::StateRot
-            | FaultClass::MisdirectedWrites
-            | FaultClass::Departures => 6 * SECOND,
-            _ => 2 * SECOND,
+        let Some((longest, strength)) = interval(class).zip(self.swarm.strength(class)) else {
+            return;
         };
-        let strength = self.swarm.strength(class).unwrap_or(1);
         // Space faults out when many classes are enabled, so that the cluster can make progress.
-        let active =
-            DISCRETE_FAULTS.iter().filter(|class| self.swarm.strength(**class).is_some()).count();
-        let longest = longest / 4 * (1 + u64::try_from(active).unwrap_or(1));
+        let active = self.swarm.classes().filter_map(interval).count() as u64;
+        let longest = longest / 4 * (1 + active);
         let mean = longest - (longest - longest / 10) * strength / 1000;
         let duration = 10 * MILLISECOND + self.stream(class).below(2 * mean);
         self.queue.after(duration, Event::FaultStarts(class));
@@ -88,7 +62,7 @@ impl Simulation {
     /// Picks a random node, with a bias toward the leader.
     fn victim(&mut self, class: FaultClass) -> ReplicaId {
         let leader = self.leader();
-        let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();
+        let ids = self.ids();
         let random = self.stream(class);
         match leader {
             Some(leader) if random.chance(400) => leader,
@@ -98,14 +72,23 @@ impl Simulation {
 
     /// Returns the running replica that considers itself leader in the highest term.
     pub(crate) fn leader(&self) -> Option<ReplicaId> {
-        let statuses = self.nodes.values().filter_map(|node| Some(node.replica()?.status()));
-        let leaders = statuses.filter(|status| status.role == Role::Leader);
-        leaders.max_by_key(|status| status.term).map(|status| host(status.id))
+        self.leader_status().map(|status| host(status.id))
+    }
+
+    pub(crate) fn leader_status(&self) -> Option<Status> {
+        let statuses = self.nodes.values().filter_map(Node::status);
+        statuses.filter(|status| status.role == Role::Leader).max_by_key(|status| status.term)
+    }
+
+    /// Separates some nodes from all others, and returns the ID of the partition.
+    pub(crate) fn cut_off(&mut self, some: &[ReplicaId]) -> u64 {
+        let ids = self.ids();
+        self.network.cut_off(some, &ids)
     }
 
     /// Injects one fault of this class and schedules the next.
     pub(crate) fn inject_fault(&mut self, class: FaultClass) -> CheckResult {
-        if self.phase != Phase::Faults {
+        if !self.has_faults {
             return Ok(());
         }
         self.schedule_next_fault(class);
@@ -117,15 +100,13 @@ impl Simulation {
             FaultClass::Kills => self.kill(id, Fault::Kill),
             FaultClass::PowerCuts => self.kill(id, Fault::PowerCut),
             FaultClass::Blackouts => self.blackout(),
-            FaultClass::Restarts => return self.restart(id),
+            FaultClass::Restarts => self.restart(id),
             FaultClass::BrokenOperations | FaultClass::FailedOperations => {
                 self.fail_operation(class, id)
             }
             FaultClass::FullDisks => {
                 self.stats.full_disks += 1;
-                let node = self.node(id);
-                (node.health.is_full, node.health.was_full) = (true, true);
-                node.disk.set_full(true);
+                self.node(id).set_full(true);
                 self.schedule_fault_end(class, id, 2 * SECOND);
             }
             FaultClass::SlowDisks => {
@@ -169,13 +150,13 @@ impl Simulation {
             FaultClass::ModeChanges => return self.change_mode(),
             FaultClass::Transfers => return self.transfer(),
             FaultClass::LostLinks => {
-                let leader = self.nodes[&id].replica().and_then(|replica| replica.status().leader);
+                let leader = self.nodes[&id].status().and_then(|status| status.leader);
                 if let Some(leader) = leader.filter(|leader| host(*leader) != id) {
-                    return self.process_if_ready(id, Input::Disconnected(NodeId::hosting(leader)));
+                    return self.step_if_ready(id, Input::Disconnected(NodeId::hosting(leader)));
                 }
             }
             FaultClass::Campaigns => {
-                return self.process_if_ready(id, Input::Replica(ReplicaEvent::Campaign));
+                return self.step_if_ready(id, Input::Replica(ReplicaEvent::Campaign));
             }
             _ => {}
         }
@@ -191,66 +172,52 @@ impl Simulation {
     pub(crate) fn end_fault(&mut self, class: FaultClass, id: ReplicaId) {
         self.trace(|| format!("fault {} ends", class.name()));
         match class {
-            FaultClass::FullDisks => {
-                let node = self.node(id);
-                node.health.is_full = false;
-                node.disk.set_full(false);
-            }
-            FaultClass::SlowDisks => self.node(id).latency = (50, 400),
-            FaultClass::SlowNodes => self.node(id).cost = 20,
+            FaultClass::FullDisks => self.node(id).set_full(false),
+            FaultClass::SlowDisks => self.node(id).latency = LATENCY,
+            FaultClass::SlowNodes => self.node(id).cost = COST,
             FaultClass::FailedOperations => self.kill(id, Fault::PowerCut),
             _ => {}
         }
     }
 
-    fn process_if_ready(&mut self, id: ReplicaId, input: Input) -> CheckResult {
-        if self.nodes[&id].ready_at > self.queue.now() {
-            return Ok(());
-        }
-        self.process(id, input)
+    pub(crate) fn step_if_ready(&mut self, id: ReplicaId, input: Input) -> CheckResult {
+        if self.is_ready(id) { self.step(id, input) } else { Ok(()) }
     }
 
     /// When leases are enabled, often isolates a paused node until shortly after it resumes. A
     /// paused leader then still believes that it leads.
     fn cut_off_while_paused(&mut self, id: ReplicaId, duration: u64) {
-        let has_leases = self.swarm.strength(FaultClass::Leases).is_some();
+        let has_leases = self.swarm.has(FaultClass::Leases);
         if !has_leases || self.is_scenario_running() || !self.stream(FaultClass::Pauses).chance(500)
         {
             return;
         }
-        let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();
-        let cut = self.network.cut_off(&[id], &ids);
+        let cut = self.cut_off(&[id]);
         let more = self.stream(FaultClass::Pauses).below(SECOND);
-        self.queue.after(duration + more, Event::PartitionHeals { cut });
+        self.queue.after(duration + more, DriverEvent::Heal(cut));
     }
 
     fn partition(&mut self) {
         if self.network.cut_count() >= CUTS_MAX {
             return;
         }
-        let leader = self.leader();
-        let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();
+
+        use Partition::{Bridge, OneWay, Pair, Split};
+        let long = 2 * self.swarm.shape.tail_repair_timeout();
         let random = self.stream(FaultClass::Partitions);
-        let cuts = [
-            Partition::Split,
-            Partition::Split,
-            Partition::Pair,
-            Partition::OneWay,
-            Partition::Bridge,
-        ];
-        let cut = cuts[random.index(cuts.len())];
-        let most = match random.chance(200) {
-            true => 2 * self.swarm.shape.tail_repair_timeout(),
-            false => 3 * SECOND,
-        };
-        let duration = 50 * MILLISECOND + self.stream(FaultClass::Partitions).below(most);
-        let cut = self.network.cut(cut, &ids, leader);
-        self.queue.after(duration, Event::PartitionHeals { cut });
+        let shape = [Split, Split, Pair, OneWay, Bridge][random.index(5)];
+        let most = if random.chance(200) { long } else { 3 * SECOND };
+        let duration = 50 * MILLISECOND + random.below(most);
+
+        let ids = self.ids();
+        let leader = self.leader();
+        let cut = self.network.cut(shape, &ids, leader);
+        self.queue.after(duration, DriverEvent::Heal(cut));
     }
 
     /// Crashes the node's process if it is running.
     fn kill(&mut self, id: ReplicaId, fault: Fault) {
-        if !self.nodes[&id].is_up() || self.phase != Phase::Faults {
+        if !self.nodes[&id].is_up() || !self.has_faults {
             return;
         }
         self.randomize_survival(id);
@@ -264,8 +231,7 @@ impl Simulation {
 
     /// Cuts power to all nodes. Each disk loses a random part of its unsynced data.
     pub(crate) fn blackout(&mut self) {
-        let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();
-        for id in ids {
+        for id in self.ids() {
             self.randomize_survival(id);
             if self.nodes[&id].is_up() {
                 self.crash(id, Fault::PowerCut);
@@ -275,16 +241,15 @@ impl Simulation {
         }
     }
 
-    fn restart(&mut self, id: ReplicaId) -> CheckResult {
+    fn restart(&mut self, id: ReplicaId) {
         if !self.nodes[&id].is_up() {
-            return Ok(());
+            return;
         }
         self.stats.restarts += 1;
         let closed = self.node(id).close();
         self.trace(|| format!("{id} closes: {closed:?}"));
         let duration = 5 * MILLISECOND + self.random.below(300 * MILLISECOND);
-        self.queue.after(duration, Event::Start { node: id });
-        Ok(())
+        self.start_after(id, duration);
     }
 
     /// Arms a fault for one of the disk's next 40 operations.
@@ -314,21 +279,20 @@ impl Simulation {
         let corrupt = self.nodes.values().filter(|node| node.health.is_corrupt).count();
         let node = &self.nodes[&id];
         let has_room = node.health.is_corrupt || corrupt + 1 < self.nodes.len().div_ceil(2);
-        has_room && !self.forbids_corruption() && !matches!(node.state, State::Lost)
+        has_room && !self.forbids_corruption() && !node.is_lost
     }
 
     /// Replaces the node's disk with an empty one and restarts the node after a delay.
     pub(crate) fn replace_disk(&mut self, id: ReplicaId, duration: u64) {
         self.stats.wipes += 1;
         self.node(id).wipe();
-        self.queue.after(duration, Event::Start { node: id });
+        self.start_after(id, duration);
     }
 
     /// Corrupts or wipes a disk if the cluster can tolerate it.
     fn corrupt_disk(&mut self, class: FaultClass, id: ReplicaId) {
         // Runs with membership changes lose whole disks but have no other corruption.
-        let is_spared =
-            class != FaultClass::Wipes && self.swarm.strength(FaultClass::Membership).is_some();
+        let is_spared = class != FaultClass::Wipes && self.swarm.has(FaultClass::Membership);
         if is_spared || !self.may_corrupt(id) {
             return;
         }
@@ -373,18 +337,18 @@ impl Simulation {
     /// Marks wiped replicas as healthy once they have recovered and caught up, which allows another
     /// disk to be corrupted.
     pub(crate) fn mark_recovered_disks(&mut self) {
-        let last = self.oracle.last();
-        let Some(map) = self.maps.newest() else { return };
+        let last = self.state.oracle.last();
+        let Some(map) = self.state.maps.newest() else { return };
         let plan = &map.groups[&GroupId::FIRST];
         for node in self.nodes.values_mut() {
             if !node.health.is_corrupt || !node.health.is_blank {
                 continue;
             }
-            let Some(status) = node.replica().map(RaftReplica::status) else { continue };
+            let Some(status) = node.status() else { continue };
             let is_whole =
                 !status.is_log_corrupt && status.corrupt == 0 && status.state_corruption.is_none();
             let id = NodeId::hosting(node.id);
-            let directory = node.controller.as_ref().map(|controller| controller.directory());
+            let directory = node.controller().map(|controller| controller.directory());
             let is_registered =
                 map.nodes.get(&id).is_some_and(|entry| entry.directory == directory);
             let is_voter = status.participation == Participation::Active
@@ -405,50 +369,34 @@ impl Simulation {
         let Some(to) = self.nodes[&to].replica().map(|replica| replica.hard_state().id) else {
             return Ok(());
         };
-        self.process_if_ready(leader, Input::Replica(ReplicaEvent::Transfer { to }))
+        self.step_if_ready(leader, Input::Replica(ReplicaEvent::Transfer { to }))
     }
 
-    /// Ends the fault phase: heals the network, clears disk faults and restarts stopped nodes.
-    pub(crate) fn end_fault_phase(&mut self, settles_within: u64) -> CheckResult {
-        self.trace(|| "the fault phase ends".to_owned());
-        self.phase = Phase::Settling { until: self.queue.now().after(settles_within) };
-        self.figure8 = crate::simulation::faults::figure8::Figure8::None;
-        self.stale_leader = crate::simulation::faults::stale_leader::StaleLeader::None;
-        self.network.heal_all();
-        self.network.link_faults = crate::world::network::LinkFaults::NONE;
-        let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();
-        for id in ids {
-            let node = self.node(id);
-            node.disk.clear_faults();
-            node.disk.set_full(false);
-            node.health.is_full = false;
-            node.latency = (50, 400);
-            node.hang = 0;
-            node.cost = 20;
-            self.wake_at(id, Time(0));
-            self.queue.after(MILLISECOND, Event::Start { node: id });
-        }
-        Ok(())
+    /// Ends the faults and the scripted scenarios, and starts the time allowed for settling.
+    pub(crate) fn end_fault_phase(&mut self) {
+        self.end_faults();
+        self.state.deadline = self.queue.now().after(SETTLES_WITHIN);
+        self.state.figure8 = Figure8::None;
+        self.state.stale_leader = StaleLeader::None;
     }
 }
 
 /// Flips bits in a random file or makes a sector unreadable. Returns false if there is no file.
 fn rot(disk: &SimulatedDisk, random: &mut Random) -> bool {
-    let reports = disk.files();
-    let files: Vec<(PathBuf, u64)> =
-        reports.into_iter().filter(|file| file.len > 0).map(|file| (file.path, file.len)).collect();
+    let mut files = disk.files();
+    files.retain(|file| file.len > 0);
     if files.is_empty() {
         return false;
     }
-    let (path, len) = &files[random.index(files.len())];
+    let file = &files[random.index(files.len())];
     if random.chance(200) {
-        disk.make_unreadable(path, random.below(*len));
+        disk.make_unreadable(&file.path, random.below(file.len));
         return true;
     }
     // Files fill from the front, so the first blocks are the most likely to hold data.
-    let limit = if random.chance(500) { (*len).min(8192) } else { *len };
+    let limit = if random.chance(500) { file.len.min(8192) } else { file.len };
     for _ in 0..1 + random.below(3) {
-        disk.flip_bit(path, random.below(limit * 8));
+        disk.flip_bit(&file.path, random.below(limit * 8));
     }
     true
 }

@@ -7,21 +7,22 @@
 //! The simulated operator later removes or replaces the lost member. If further faults have cost
 //! the cluster its majority by then, the operator recovers it, as `cluster recover` does.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use strandline_disk::simulated::Fault;
 use strandline_replication::cluster::{ControlInput, NodeReport, RecoveryPlan, Survivor};
 use strandline_replication::group::{GroupId, NodeId};
 use strandline_replication::{Membership, Participation, RecoveryStatus, ReplicaId, Status};
 
-use crate::simulation::Simulation;
-use crate::simulation::cluster::node::{Node, host};
+use crate::driver::node::{Node, host};
+use crate::simulation::{OneGroup, Simulation};
 use crate::world::swarm::FaultClass;
 use crate::world::violation::CheckResult;
 
 impl Simulation {
     /// Returns the membership if all members are running, healthy, not recovering, and agree on it.
     pub(crate) fn agreed_members(&self) -> Option<Membership> {
-        let leader = self.leader().and_then(|id| self.nodes[&id].replica())?.status();
+        let leader = self.leader_status()?;
         let agrees = |status: &Status| {
             status.membership == leader.membership
                 && leader.membership.contains(status.id)
@@ -30,20 +31,19 @@ impl Simulation {
                 && !status.is_log_corrupt
                 && status.recovery_status == RecoveryStatus::Normal
         };
-        let mut nodes =
-            leader.membership.members.iter().map(|member| &self.nodes[&host(member.id)]);
-        let is_well = |node: &Node| {
-            let replica = node.replica().filter(|_| !node.health.is_corrupt);
-            replica.is_some_and(|replica| agrees(&replica.status()))
+        let is_well = |id: &ReplicaId| {
+            let node = &self.nodes[id];
+            !node.health.is_corrupt && node.status().is_some_and(|status| agrees(&status))
         };
-        let members = leader.membership.members.iter().map(|member| host(member.id));
-        let is_wanted = members.collect::<std::collections::BTreeSet<_>>() == self.wanted;
-        (is_wanted && nodes.all(is_well)).then_some(leader.membership)
+
+        let members: BTreeSet<_> =
+            leader.membership.members.iter().map(|one| host(one.id)).collect();
+        (members == self.state.wanted && members.iter().all(is_well)).then_some(leader.membership)
     }
 
     /// Returns the membership known to the replica with the highest applied index.
     fn newest_members(&self) -> Option<Membership> {
-        let statuses = self.nodes.values().filter_map(|node| Some(node.replica()?.status()));
+        let statuses = self.nodes.values().filter_map(Node::status);
         Some(statuses.max_by_key(|status| status.applied)?.membership)
     }
 
@@ -51,21 +51,22 @@ impl Simulation {
     pub(crate) fn gone_member(&self) -> Option<ReplicaId> {
         let newest = self.newest_members()?;
         let mut gone = self.nodes.values().filter(|node| node.is_gone).map(|node| node.id);
-        gone.find(|id| newest.on_node(NodeId::hosting(*id)).is_some() || self.wanted.contains(id))
+        gone.find(|id| {
+            newest.on_node(NodeId::hosting(*id)).is_some() || self.state.wanted.contains(id)
+        })
     }
 
     /// Permanently loses a machine, if the cluster can tolerate it.
     pub(crate) fn lose_machine(&mut self, victim: ReplicaId) {
         let Some(membership) = self.agreed_members() else { return };
         let mut running = self.running().into_iter();
-        let removed = running.find(|id| !self.wanted.contains(id));
-        let may_lose = membership.voters().len() >= 3 && self.wanted.contains(&victim);
+        let removed = running.find(|id| !self.state.wanted.contains(id));
+        let may_lose = membership.voters().len() >= 3 && self.state.wanted.contains(&victim);
         let Some(id) = removed.or(may_lose.then_some(victim)) else { return };
         self.trace(|| format!("{id} is permanently lost"));
         self.stats.departures += 1;
-        let fault = strandline_disk::simulated::Fault::PowerCut;
         let node = self.node(id);
-        node.crash(fault);
+        node.crash(Fault::PowerCut);
         node.lose();
         node.is_gone = true;
     }
@@ -76,13 +77,13 @@ impl Simulation {
     /// during a membership change, unless the cluster once had a single voter. A second may be lost
     /// while the group has five voters and wants no others.
     pub(crate) fn forbids_corruption(&self) -> bool {
-        if self.swarm.strength(FaultClass::Membership).is_none() {
+        if !self.swarm.has(FaultClass::Membership) {
             return self.nodes.values().any(|node| node.is_gone);
         }
         let Some(members) = self.newest_members() else { return true };
         let voters = members.voters();
         let is_stable =
-            !members.is_joint() && voters.iter().all(|id| self.wanted.contains(&host(*id)));
+            !members.is_joint() && voters.iter().all(|id| self.state.wanted.contains(&host(*id)));
         let tolerated = match voters.len() {
             _ if self.swarm.shape.replicas < 2 => 0,
             5.. if is_stable => 2,
@@ -96,8 +97,8 @@ impl Simulation {
     /// Recovers the cluster if lost disks or machines have cost it a majority. Every acknowledged
     /// write still has a copy on a running node, so none may be lost.
     pub(crate) fn recover_lost_majority(&mut self) -> CheckResult {
-        let report = |node: &Node| {
-            let (controller, status) = (node.controller.as_ref()?, node.replica()?.status());
+        let report = |node: &Node<OneGroup>| {
+            let (controller, status) = (node.controller()?, node.status()?);
             let survivor = Survivor::of(GroupId::FIRST, &status, self.swarm.is_witness(node.id));
             let report = NodeReport {
                 directory: controller.directory(),
@@ -109,7 +110,7 @@ impl Simulation {
         let reports: BTreeMap<NodeId, NodeReport> =
             self.nodes.values().filter_map(report).collect();
         // The last version that was chosen may have been lost with the only node that knew of it.
-        let held = |node: &Node| Some((node.id, node.controller.as_ref()?.map().clone()));
+        let held = |node: &Node<OneGroup>| Some((node.id, node.controller()?.map().clone()));
         let newest = self.nodes.values().rev().filter_map(held).max_by_key(|(_, map)| map.version);
         let Some((via, map)) = newest else { return Ok(()) };
         // With all voters present, a missing leader is a bug that a recovery would hide.
@@ -125,6 +126,6 @@ impl Simulation {
             let map = Box::new(forced.expect("the plan was made for this map"));
             return self.control(via, ControlInput::Force { token: 0, map });
         }
-        recovery.changes().try_for_each(|change| self.control(via, ControlInput::Suggest(change)))
+        recovery.changes().try_for_each(|change| self.suggest(via, change))
     }
 }

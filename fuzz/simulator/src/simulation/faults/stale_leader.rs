@@ -13,8 +13,9 @@
 
 use strandline_replication::ReplicaId;
 
+use crate::driver::node::LATENCY;
 use crate::simulation::faults::figure8::Figure8;
-use crate::simulation::{Event, Phase, Simulation};
+use crate::simulation::{Event, Simulation};
 use crate::world::time::{MILLISECOND, SECOND, Time};
 
 /// The current stage of the scenario and the nodes involved.
@@ -46,50 +47,44 @@ impl Simulation {
         self.isolate_only(&[first]);
         let until = self.queue.now().after(SUCCESSION_MAX);
         self.node(first).ready_at = until;
-        self.enter_stale_leader_stage(StaleLeader::Paused { first }, SUCCESSION_MAX);
+        self.enter_stage(StaleLeader::Paused { first }, SUCCESSION_MAX);
     }
 
     /// Enters a stage and schedules its end. An election can end it earlier.
-    fn enter_stale_leader_stage(&mut self, stage: StaleLeader, duration: u64) {
+    fn enter_stage(&mut self, stage: StaleLeader, duration: u64) {
         self.trace(|| format!("stale leader scenario: {stage:?}"));
-        self.stale_leader = stage;
+        self.state.stale_leader = stage;
         self.queue.after(duration, Event::StaleLeaderAdvances(stage));
     }
 
-    fn isolate_only(&mut self, some: &[ReplicaId]) {
-        let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();
+    pub(super) fn isolate_only(&mut self, some: &[ReplicaId]) {
         self.network.heal_all();
-        self.network.cut_off(some, &ids);
+        self.cut_off(some);
     }
 
     /// Advances the scenario when a second leader is elected.
     pub(crate) fn stale_leader_on_elected(&mut self, leader: ReplicaId) {
-        if let StaleLeader::Paused { first } = self.stale_leader
+        if let StaleLeader::Paused { first } = self.state.stale_leader
             && leader != first
         {
             let duration = MILLISECOND + self.random.below(200 * MILLISECOND);
-            self.enter_stale_leader_stage(
-                StaleLeader::Superseded { first, second: leader },
-                duration,
-            );
+            self.enter_stage(StaleLeader::Superseded { first, second: leader }, duration);
         }
     }
 
     /// Ends `stage`, unless the scenario has already left it.
     pub(crate) fn advance_stale_leader(&mut self, stage: StaleLeader) {
-        if self.stale_leader != stage || self.phase != Phase::Faults {
+        if self.state.stale_leader != stage || !self.has_faults {
             return;
         }
         match stage {
             StaleLeader::Superseded { first, second } => {
-                let ids = self.nodes.keys().copied();
-                let others: Vec<ReplicaId> = ids
-                    .filter(|id| ![first, second].contains(id) && self.may_corrupt(*id))
-                    .collect();
+                let mut others = self.ids();
+                others.retain(|id| ![first, second].contains(id) && self.may_corrupt(*id));
                 if others.is_empty() {
                     return self.end_stale_leader(first);
                 }
-                let replaced = others[self.random.index(others.len())];
+                let replaced = self.pick(&others);
                 self.isolate_only(&[first, replaced]);
                 self.replace_disk(replaced, MILLISECOND);
                 if self.random.chance(500) {
@@ -99,21 +94,18 @@ impl Simulation {
                 let wakes_at = self.queue.now().after(self.random.below(20 * MILLISECOND));
                 self.wake_at(first, wakes_at);
                 let duration = self.random_stage_length();
-                self.enter_stale_leader_stage(
-                    StaleLeader::FollowsFirst { first, replaced },
-                    duration,
-                );
+                self.enter_stage(StaleLeader::FollowsFirst { first, replaced }, duration);
             }
             StaleLeader::FollowsFirst { first, replaced } if self.random.chance(500) => {
                 self.network.heal_all();
-                let ids = self.nodes.keys().copied();
-                let others: Vec<ReplicaId> = ids.filter(|id| *id != replaced).collect();
+                let mut others = self.ids();
+                others.retain(|id| *id != replaced);
                 self.network.cut_off(&[first], &others);
                 let duration = self.random_stage_length();
-                self.enter_stale_leader_stage(StaleLeader::ReachesBoth { replaced }, duration);
+                self.enter_stage(StaleLeader::ReachesBoth { replaced }, duration);
             }
             StaleLeader::FollowsFirst { replaced, .. } | StaleLeader::ReachesBoth { replaced } => {
-                self.node(replaced).latency = (50, 400);
+                self.node(replaced).latency = LATENCY;
                 self.end_stale_leader(replaced);
             }
             StaleLeader::Paused { first } => self.end_stale_leader(first),
@@ -125,19 +117,19 @@ impl Simulation {
         let shape = &self.swarm.shape;
         let election = u64::from(shape.election_ticks) * shape.tick;
         let most = [election, election, 4 * election, 2 * shape.tail_repair_timeout()];
-        let most = most[self.random.index(most.len())];
+        let most = self.pick(&most);
         20 * MILLISECOND + self.random.below(most)
     }
 
     /// Heals the network and resumes the node.
     fn end_stale_leader(&mut self, who: ReplicaId) {
-        self.stale_leader = StaleLeader::None;
+        self.state.stale_leader = StaleLeader::None;
         self.network.heal_all();
         self.wake_at(who, Time(0));
     }
 
     /// Returns true while a scripted scenario controls the network.
     pub(crate) fn is_scenario_running(&self) -> bool {
-        self.figure8 != Figure8::None || self.stale_leader != StaleLeader::None
+        self.state.figure8 != Figure8::None || self.state.stale_leader != StaleLeader::None
     }
 }

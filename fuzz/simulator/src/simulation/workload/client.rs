@@ -8,9 +8,22 @@
 use strandline_disk::simulated::Random;
 use strandline_replication::ReplicaId;
 
-use crate::simulation::workload::history::{CallId, CallKind};
-use crate::simulation::workload::operation::{Action, Answer, Operation};
+use crate::simulation::workload::history::{CallId, CallKind, CallResult};
+use crate::simulation::workload::operation::{Action, Operation};
 use crate::world::swarm::{FaultClass, Shape, Swarm};
+
+/// A request from a client to a node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Request {
+    /// A linearizable read.
+    Read { key: u16 },
+    /// A read that may be stale by up to the run's staleness bound.
+    Stale { key: u16 },
+    /// Opens a session.
+    Open,
+    /// A write, with the session that identifies retries of it.
+    Write { operation: Operation, session: Option<u64> },
+}
 
 /// A node's reply to a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,12 +32,10 @@ pub(crate) enum Reply {
     Refused,
     /// This attempt may have been executed, or may still be.
     Unknown,
-    /// The write was executed.
-    Executed(Answer),
+    /// The write was executed, or the register was read.
+    Ended(CallResult),
     /// The write was skipped, and the node no longer knows the answer to an earlier execution.
     Expired,
-    /// The register's value.
-    Found(u64),
     /// The session with this ID was opened.
     Opened(u64),
 }
@@ -33,15 +44,12 @@ pub(crate) enum Reply {
 #[derive(Clone, Debug)]
 pub(crate) struct PendingCall {
     /// The call's entry in the history. `None` while opening a session.
-    pub(crate) call: Option<(CallId, CallKind)>,
-    /// The operation, if the call is a write.
-    pub(crate) operation: Option<Operation>,
+    pub(crate) call: Option<CallId>,
+    pub(crate) request: Request,
     /// True if an attempt timed out, so the write may have been executed.
     pub(crate) is_unknown: bool,
     /// Identifies the current attempt. Zero between attempts.
     pub(crate) token: u64,
-    /// The number of attempts so far.
-    pub(crate) attempts: u32,
 }
 
 /// The state of one client.
@@ -61,8 +69,8 @@ pub(crate) struct Client {
     pub(crate) target: ReplicaId,
     /// The request timeout in microseconds.
     pub(crate) timeout: u64,
-    /// The number of writes completed in the current settling phase.
-    pub(crate) finished: u64,
+    /// True once a write has been completed in the current settling phase.
+    pub(crate) has_finished: bool,
     /// True if the client moves to the leader that its node knows.
     pub(crate) prefers_leader: bool,
     random: Random,
@@ -81,7 +89,7 @@ impl Client {
             pending: None,
             target: ReplicaId(1 + random.below(shape.replicas)),
             timeout: 200_000 + random.below(1_000_000),
-            finished: 0,
+            has_finished: false,
             prefers_leader: random.chance(500),
             random,
         }
@@ -100,10 +108,8 @@ impl Client {
         let padding = self.padding(swarm);
         if !writes_only && self.random.chance(shape.reads) {
             let stale = swarm.chance(FaultClass::StaleReads, 700);
-            return match stale > 0 && self.random.chance(stale) {
-                true => (CallKind::Stale { key }, 0),
-                false => (CallKind::Read { key }, 0),
-            };
+            let is_stale = stale > 0 && self.random.chance(stale);
+            return (if is_stale { CallKind::Stale { key } } else { CallKind::Read { key } }, 0);
         }
         if self.random.chance(shape.swaps) {
             return (CallKind::Write(Action::CompareAndSwap { key, expected: 0, value }), padding);
@@ -145,6 +151,8 @@ impl Client {
 
     /// Continues under a new client ID after a write whose outcome is unknown.
     pub(crate) fn rename(&mut self, id: u64) {
-        (self.id, self.number, self.session, self.pending) = (id, 0, None, None);
+        self.id = id;
+        self.number = 0;
+        self.session = None;
     }
 }

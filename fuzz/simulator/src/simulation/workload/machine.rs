@@ -8,7 +8,7 @@
 //! same order.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use strandline_client::split_replies;
 use strandline_engine::{
@@ -23,8 +23,9 @@ use strandline_replication::group::{
 };
 
 use crate::hash::Hash;
+use crate::lock;
 use crate::simulation::workload::operation::{Answer, Operation};
-use crate::simulation::workload::redis;
+use crate::simulation::workload::registers;
 
 /// The name of the keyspace that holds the answers to operations.
 pub(crate) const TRACES: &str = "traces";
@@ -82,19 +83,36 @@ pub enum ApplyEvent {
         /// The reason for skipping it.
         reason: Skipped,
     },
-    /// An operation was executed.
-    Executed {
-        /// The entry's index.
-        index: Index,
-        /// The entry's term.
-        term: u64,
-        /// The operation.
-        operation: Operation,
-        /// The operation's result.
-        answer: Answer,
-        /// The hash chain including this operation.
+    /// An operation was executed at this index.
+    Executed(Index, Execution),
+}
+
+/// The execution of an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Execution {
+    /// The entry's term.
+    pub term: u64,
+    /// The operation.
+    pub operation: Operation,
+    /// The operation's result.
+    pub answer: Answer,
+    /// The hash chain including this operation.
+    pub chain: u64,
+}
+
+impl Execution {
+    /// Extends a hash chain with one operation.
+    pub fn after(
         chain: u64,
-    },
+        index: Index,
+        term: u64,
+        operation: Operation,
+        answer: Answer,
+    ) -> Self {
+        let hash = Hash::default().word(chain).word(index.0).word(term);
+        let chain = hash.word(operation.client).word(operation.number).bytes(&answer.bytes()).get();
+        Self { term, operation, answer, chain }
+    }
 }
 
 /// A queue of one state machine's actions that the simulator has not read yet.
@@ -126,11 +144,6 @@ impl Catalog {
     fn find(&self, command: u64) -> Option<(Operation, bool)> {
         lock(&self.0).get(&command).copied()
     }
-}
-
-/// Locks a mutex. A run has one thread, and ends at the first panic.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs the Redis state machine and reports its actions.
@@ -165,21 +178,17 @@ impl RecordingMachine {
         reply: &[u8],
         changes: &mut Changes<'_>,
     ) -> Result<()> {
-        let answer = redis::parse_answer(operation.action, reply)
-            .ok_or_else(|| redis::unexpected_reply(reply))?;
+        let answer = registers::parse_answer(operation.action, reply)
+            .ok_or_else(|| registers::unexpected_reply(reply))?;
         changes.put(self.traces, &operation.trace_key(), &answer.bytes())?;
-        let (index, term) = (entry.index, entry.header.term);
-        let chain = link(self.chain, index, term, &operation, answer);
-        (self.index, self.chain) = (index, chain);
-        self.apply_log.add(ApplyEvent::Executed { index, term, operation, answer, chain });
+
+        let execution =
+            Execution::after(self.chain, entry.index, entry.header.term, operation, answer);
+        self.index = entry.index;
+        self.chain = execution.chain;
+        self.apply_log.add(ApplyEvent::Executed(entry.index, execution));
         Ok(())
     }
-}
-
-/// Extends the hash chain with one operation.
-pub fn link(chain: u64, index: Index, term: u64, operation: &Operation, answer: Answer) -> u64 {
-    let hash = Hash::default().word(chain).word(index.0).word(term);
-    hash.word(operation.client).word(operation.number).bytes(&answer.bytes()).get()
 }
 
 impl Machine for RecordingMachine {
@@ -217,7 +226,7 @@ impl Machine for RecordingMachine {
             // Executing a numbered request always writes a row, because its reply is cached.
             let is_cached = |change| matches!(change, Ok(Change::Row(REPLIES, _, Some(_))));
             if has_session && !round::decode(command)?.1.any(is_cached) {
-                let is_expired = redis::is_expired(reply);
+                let is_expired = registers::is_expired(reply);
                 let reason = if is_expired { Skipped::Expired } else { Skipped::Repeated };
                 self.apply_log.add(ApplyEvent::Skipped { index, term, operation, reason });
             } else {

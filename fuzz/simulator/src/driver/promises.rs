@@ -21,7 +21,7 @@ use crate::world::violation::{CheckResult, Checker, Violation};
 
 /// The promise that a message makes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Promise {
+pub(super) enum Promise {
     /// The sender has entries from the leader of this term.
     HasEntries(Term),
     /// The sender confirms the leader of this term for a read.
@@ -35,7 +35,7 @@ pub enum Promise {
 impl Promise {
     /// Returns the promises that the sender of a message makes. In a chain, it also passes on
     /// acknowledgements that are not its own.
-    pub fn all_of(message: &PeerMessage) -> impl Iterator<Item = (ReplicaId, Promise)> {
+    pub(super) fn all_of(message: &PeerMessage) -> impl Iterator<Item = (ReplicaId, Promise)> {
         let (direct, relayed) = match message {
             PeerMessage::Raft(envelope) => (Some(envelope), &[][..]),
             PeerMessage::Mode(ModeMessage::Acks(acks)) => (None, &acks[..]),
@@ -46,7 +46,7 @@ impl Promise {
     }
 
     /// Returns the promise that a message makes, if any.
-    pub fn of(envelope: &Envelope) -> Option<Promise> {
+    pub(super) fn of(envelope: &Envelope) -> Option<Promise> {
         let term = envelope.message.term;
         match &envelope.message.body {
             // An answer with index 0 only informs a stale leader of the current term.
@@ -82,7 +82,7 @@ struct Promised {
 
 /// The promises of all replicas.
 #[derive(Debug, Default)]
-pub struct Promises {
+pub(super) struct Promises {
     promised: BTreeMap<ReplicaId, Promised>,
     directories: BTreeMap<ReplicaId, DirectoryId>,
     /// The replica and lifetime that created each read ID.
@@ -97,7 +97,7 @@ impl Promises {
     /// # Errors
     ///
     /// Fails if another directory has had the same replica ID.
-    pub fn check_identity(&mut self, state: &HardState) -> CheckResult {
+    pub(super) fn check_identity(&mut self, state: &HardState) -> CheckResult {
         let HardState { id, directory, is_dormant, .. } = *state;
         if is_dormant || *self.directories.entry(id).or_insert(directory) == directory {
             return Ok(());
@@ -107,7 +107,7 @@ impl Promises {
     }
 
     /// Records a message that a replica receives.
-    pub fn on_receive(&mut self, envelope: &Envelope, lifetime: u64) {
+    pub(super) fn on_receive(&mut self, envelope: &Envelope, lifetime: u64) {
         if let (Body::ReadRequest { .. }, Some(Promise::RequestsRead(read_id))) =
             (&envelope.message.body, Promise::of(envelope))
         {
@@ -120,7 +120,12 @@ impl Promises {
     /// # Errors
     ///
     /// Fails if it contradicts an earlier promise.
-    pub fn on_send(&mut self, id: ReplicaId, lifetime: u64, promise: Promise) -> CheckResult {
+    pub(super) fn on_send(
+        &mut self,
+        id: ReplicaId,
+        lifetime: u64,
+        promise: Promise,
+    ) -> CheckResult {
         let promised = self.promised.entry(id).or_default();
         if promised.lifetime != lifetime {
             (promised.lifetime, promised.had) = (lifetime, promised.has);

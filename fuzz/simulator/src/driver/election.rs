@@ -8,7 +8,7 @@ use crate::world::violation::{CheckResult, Checker, Violation};
 
 /// The leader of each term.
 #[derive(Debug, Default)]
-pub struct Leaders {
+pub(super) struct Leaders {
     leaders: BTreeMap<Term, (ReplicaId, u64)>,
 }
 
@@ -19,7 +19,7 @@ impl Leaders {
     ///
     /// Fails if another replica, or this one before a restart, was elected in the same term. Either
     /// case means that some voter voted twice.
-    pub fn elected(&mut self, term: Term, leader: ReplicaId, lifetime: u64) -> CheckResult {
+    pub(super) fn elected(&mut self, term: Term, leader: ReplicaId, lifetime: u64) -> CheckResult {
         match self.leaders.insert(term, (leader, lifetime)) {
             Some((other, other_lifetime)) if (other, other_lifetime) != (leader, lifetime) => {
                 let reason = format!(
@@ -33,7 +33,7 @@ impl Leaders {
     }
 
     /// Returns the number of terms that had a leader.
-    pub fn count(&self) -> usize {
+    pub(super) fn count(&self) -> usize {
         self.leaders.len()
     }
 }

@@ -1,0 +1,346 @@
+//! A simulated machine: a disk, a clock, and at most one replica process. A host with replicas of
+//! several groups has a node for each, and they crash together.
+//!
+//! A crash ends the process and invalidates its file handles, and the simulated disk decides which
+//! data survives. Each restart begins a new process *lifetime*. A replica may refuse to open on a
+//! corrupt disk. The node is then *lost* until its disk is replaced.
+//!
+//! A process handles one event at a time. While it is busy, paused or blocked in an fsync outside
+//! the WAL, its events queue up until [`Node::ready_at`].
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex};
+
+use strandline_disk::canary;
+use strandline_disk::simulated::{Fault, Random, SimulatedDisk};
+use strandline_engine::{Db, Index};
+use strandline_replication::group::{
+    Completion, Effects, GroupMember, Input, NodeId, Now, PeerMessage, Round,
+};
+use strandline_replication::{Error, RaftReplica, ReplicaId, Result, Status};
+
+use super::threads::ApplyThread;
+use super::{Address, Queued, Scenario};
+use crate::world::swarm::Swarm;
+use crate::world::time::{Clock, Time};
+
+/// The replica's directory on its disk.
+pub(crate) const DIR: &str = "/replica";
+
+/// The processing time per event on a healthy node, in microseconds.
+pub(crate) const COST: u64 = 20;
+
+/// The minimum and maximum latency of a durable write on a healthy disk, in microseconds.
+pub(crate) const LATENCY: (u64, u64) = (50, 400);
+
+/// Returns the id under which the simulation knows the node of `replica`: that of generation 0.
+pub(crate) fn host(replica: ReplicaId) -> ReplicaId {
+    ReplicaId::new(NodeId::hosting(replica), 0)
+}
+
+/// The faults that have affected a node's disk.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Health {
+    /// The disk had bit rot, a misdirected write or a wipe, so the replica may refuse its contents.
+    pub(crate) is_corrupt: bool,
+    /// A wipe is the only corruption of this disk.
+    pub(crate) is_blank: bool,
+    /// The disk's fault count when the process started.
+    pub(super) faults_before: u64,
+    /// The disk is full now.
+    pub(super) is_full: bool,
+    /// The disk has been full at some time since the process started.
+    pub(super) was_full: bool,
+    /// The number of times that the process stopped with an error.
+    pub(crate) stops: u32,
+    /// The number of consecutive unexplained failures to open.
+    pub(super) refusals: u32,
+}
+
+impl Health {
+    /// Records that data on the disk was corrupted.
+    pub(crate) fn corrupt(&mut self) {
+        self.is_corrupt = true;
+        self.is_blank = false;
+    }
+}
+
+/// A machine with a disk and possibly a running replica.
+pub(crate) struct Node<S: Scenario> {
+    /// The node's ID. Its replica gets IDs of later generations when the disk is replaced.
+    pub(crate) id: ReplicaId,
+    /// The machine's disk.
+    pub(crate) disk: Arc<SimulatedDisk>,
+    /// The faults that have affected the disk.
+    pub(crate) health: Health,
+    /// The replica process.
+    pub(crate) process: Option<Process<S>>,
+    /// The number of the current process lifetime, starting at 1.
+    pub(crate) lifetime: u64,
+    /// The chance, in thousandths, that the store is scrubbed on a tick.
+    scrub_chance: u32,
+    /// True if the replica has been opened before, so an empty directory means data loss.
+    pub(crate) has_existed: bool,
+    /// True if the process stays down until the disk is replaced.
+    pub(crate) is_lost: bool,
+    /// True if the machine is permanently lost.
+    pub(crate) is_gone: bool,
+    /// The node's clock.
+    pub(crate) clock: Clock,
+    /// The time at which the process can handle its next event.
+    pub(crate) ready_at: Time,
+    /// True if an event is scheduled to process the inbox.
+    pub(super) has_wake: bool,
+    /// The processing time per event, in microseconds.
+    pub(crate) cost: u64,
+    /// The minimum and maximum latency of a durable write, in microseconds.
+    pub(crate) latency: (u64, u64),
+    /// An extra delay for the next durable write, in microseconds.
+    pub(crate) hang: u64,
+    /// The replica on the disk, and its last durable entry, after the latest step.
+    pub(crate) on_disk: (ReplicaId, Index),
+    /// The source of this node's latencies and seeds.
+    pub(crate) random: Random,
+}
+
+/// The part of a node that a crash destroys.
+pub(crate) struct Process<S: Scenario> {
+    pub(crate) group: GroupMember,
+    pub(crate) program: S::Program,
+    /// The leader that the process knows.
+    pub(crate) leader: Option<ReplicaId>,
+    /// True if the process has inputs that wait for the end of the round.
+    pub(crate) needs_flush: bool,
+    /// Events queued while the process is busy, oldest first.
+    pub(super) inbox: VecDeque<Queued<S>>,
+    /// The delayed apply task or its result.
+    pub(super) apply_thread: ApplyThread,
+    /// The rounds that have run and have not reached the replica.
+    pub(super) rounds: VecDeque<Round>,
+    /// The completed proposals that the simulator has not read yet.
+    pub(super) completions: Arc<Mutex<Vec<Completion>>>,
+    /// The durable writes whose completion is already scheduled.
+    pub(super) scheduled: BTreeSet<u64>,
+    /// The value file rewrites that are already counted.
+    pub(super) rewrites: u64,
+}
+
+impl<S: Scenario> Process<S> {
+    pub(super) fn new(group: GroupMember, program: S::Program) -> Self {
+        Self {
+            group,
+            program,
+            leader: None,
+            needs_flush: false,
+            inbox: VecDeque::new(),
+            apply_thread: ApplyThread::Idle,
+            rounds: VecDeque::new(),
+            completions: Arc::default(),
+            scheduled: BTreeSet::new(),
+            rewrites: 0,
+        }
+    }
+
+    pub(crate) fn db(&self) -> &Db {
+        self.group.replica().db()
+    }
+
+    /// Returns true if the round must end, because no further input is queued for it.
+    pub(super) fn must_flush(&self) -> bool {
+        self.needs_flush && self.inbox.is_empty()
+    }
+}
+
+impl<S: Scenario> Node<S> {
+    /// Creates a stopped node with an empty disk.
+    pub(super) fn new(id: S::Address, swarm: &Swarm) -> Self {
+        let mut random = swarm.stream(&format!("node {id}"));
+        let disk = new_disk(random.next_u64());
+        let spread = swarm.clock_spread();
+        let rate = 1000 - spread / 2 + random.below(spread + 1);
+        Self {
+            id: id.host(),
+            disk,
+            health: Health::default(),
+            process: None,
+            lifetime: 0,
+            scrub_chance: [0, 0, 16, 1000][swarm.stream("scrub").index(4)],
+            has_existed: false,
+            is_lost: false,
+            is_gone: false,
+            clock: Clock::new(u32::try_from(rate).unwrap_or(1000)),
+            ready_at: Time(0),
+            has_wake: false,
+            cost: COST,
+            latency: LATENCY,
+            hang: 0,
+            on_disk: (id.host(), Index(0)),
+            random,
+        }
+    }
+
+    /// Reads the clocks of the process.
+    pub(crate) fn now(&self, time: Time) -> Now {
+        let wall_ms = self.clock.wall_ms(time);
+        let is_buggy = canary::is_on(canary::LEASE_BY_WALL_CLOCK);
+        let steady_us = if is_buggy { wall_ms * 1000 } else { self.clock.steady_us(time) };
+        Now { steady_us, wall_ms }
+    }
+
+    /// Delivers an input, and ends the round unless more input is queued. Apply tasks run at once,
+    /// unless `delays_apply` is set. Does nothing if the process is down.
+    ///
+    /// # Errors
+    ///
+    /// Returns the replica's error.
+    pub(super) fn step(
+        &mut self,
+        mut input: Input,
+        now: Time,
+        delays_apply: bool,
+        effects: &mut Effects,
+    ) -> Result<()> {
+        let now = self.now(now);
+        let Some(process) = &mut self.process else { return Ok(()) };
+        let mut result = Ok(());
+        loop {
+            // The server ends every round. To save time, skip those with nothing left to do.
+            process.needs_flush = match &input {
+                Input::Tick | Input::Flush => false,
+                // A message can confirm a round without changes, and release a reply to a peer.
+                Input::Received(_, PeerMessage::Raft(_))
+                | Input::Replica(_)
+                | Input::Applied(_) => process.needs_flush || process.group.has_pending_proposals(),
+                _ => true,
+            };
+            let stepped = process.group.step(input, now, effects);
+            let durable = process.db().durable().max(process.db().applied());
+            self.on_disk = (process.group.replica().hard_state().id, durable);
+
+            match stepped {
+                Ok(()) => {}
+                Err(error @ Error::Message { .. }) => result = Err(error),
+                Err(error) => return Err(error),
+            }
+            input = match effects.apply.take_if(|_| !delays_apply) {
+                Some(task) => Input::Applied(task.run()),
+                None if process.must_flush() => Input::Flush,
+                None => return result,
+            };
+        }
+    }
+
+    /// Runs a step of the scrub on some ticks, in place of the store's background job.
+    pub(super) fn scrub(&mut self) {
+        if self.scrub_chance > 0
+            && self.random.chance(self.scrub_chance)
+            && let Some(process) = &self.process
+        {
+            process.db().scrub(64 << 10);
+        }
+    }
+
+    /// Returns the replica if it is running.
+    pub(crate) fn replica(&self) -> Option<&RaftReplica> {
+        Some(self.process.as_ref()?.group.replica())
+    }
+
+    /// Returns the status of the replica if it is running.
+    pub(crate) fn status(&self) -> Option<Status> {
+        self.replica().map(RaftReplica::status)
+    }
+
+    /// Returns true if the process is running.
+    pub(crate) fn is_up(&self) -> bool {
+        self.process.is_some()
+    }
+
+    /// Returns true if the replica has detected injected corruption in its state.
+    pub(crate) fn has_corrupt_state(&self) -> bool {
+        let knows = self.replica().is_some_and(|replica| replica.db().corruption().is_some());
+        knows && self.health.is_corrupt && !self.disk.is_down()
+    }
+
+    /// Fills the disk, or frees it again.
+    pub(crate) fn set_full(&mut self, is_full: bool) {
+        self.disk.set_full(is_full);
+        self.health.is_full = is_full;
+        self.health.was_full |= is_full;
+    }
+
+    /// Ends the process, if any, and applies a power cut or a kill to the disk.
+    pub(crate) fn crash(&mut self, fault: Fault) {
+        if self.disk.restart().is_none() {
+            match fault {
+                Fault::PowerCut => self.disk.power_cut(),
+                _ => self.disk.kill(),
+            }
+        }
+        self.forget();
+    }
+
+    /// Shuts the process down cleanly.
+    ///
+    /// # Errors
+    ///
+    /// Returns the replica's error. The process has ended either way.
+    pub(crate) fn close(&mut self) -> Result<()> {
+        let Some(process) = self.process.take() else { return Ok(()) };
+        drop(process.apply_thread);
+        let closed = process.group.close();
+        self.disk.kill();
+        self.forget();
+        closed
+    }
+
+    fn forget(&mut self) {
+        self.process = None;
+        self.hang = 0;
+        self.ready_at = Time(0);
+    }
+
+    /// Cuts the power and swaps in an empty disk.
+    pub(crate) fn wipe(&mut self) {
+        self.crash(Fault::PowerCut);
+        self.disk = new_disk(self.random.next_u64());
+        self.health.is_corrupt = true;
+        self.health.is_blank = true;
+    }
+
+    /// Stops the node until its disk is replaced.
+    pub(crate) fn lose(&mut self) {
+        self.forget();
+        self.is_lost = true;
+    }
+
+    /// Returns the ID and latency of each durable write submitted since the last call.
+    pub(super) fn new_writes(&mut self) -> Vec<(u64, u64)> {
+        let mut new = Vec::new();
+        for id in self.disk.in_flight_ids() {
+            if self.process.as_mut().is_some_and(|process| process.scheduled.insert(id)) {
+                let (least, most) = self.latency;
+                let duration = least + self.random.below(most - least + 1);
+                new.push((id, duration + std::mem::take(&mut self.hang)));
+            }
+        }
+        new
+    }
+
+    /// Returns the number of disk faults that have hit this process. An armed fault that never
+    /// fired does not count.
+    pub(super) fn faults(&self) -> u64 {
+        self.disk.counters().faults.saturating_sub(self.health.faults_before)
+    }
+
+    /// Returns the number of file and directory syncs outside the WAL.
+    pub(super) fn syncs(&self) -> u64 {
+        let counters = self.disk.counters();
+        counters.syncs + counters.directory_syncs
+    }
+}
+
+fn new_disk(seed: u64) -> Arc<SimulatedDisk> {
+    let disk = SimulatedDisk::new(seed);
+    disk.set_stepped(true);
+    disk
+}
