@@ -13,6 +13,8 @@
 use stateright::{Checker, HasDiscoveries, Model, Property};
 use strandline_replication::{HardState, Index, Term, election_rules as rules};
 
+use crate::check;
+
 const REPLICAS: [usize; 3] = [0, 1, 2];
 const ONE_LEADER: &str = "a term has at most one leader";
 const COMPLETE: &str = "a leader has every entry that was committed in an earlier term";
@@ -304,12 +306,6 @@ impl Model for Election {
 }
 
 const ONE_FAULT: Election = Election { term_max: 3, faults_max: 1, bug: None };
-
-fn check(model: Election) {
-    let checker = model.checker().spawn_dfs().join();
-    println!("{model:?}: {} states", checker.unique_state_count());
-    checker.assert_properties();
-}
 
 #[test]
 fn a_leader_has_every_committed_entry_that_survives() {

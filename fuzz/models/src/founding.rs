@@ -8,13 +8,15 @@
 //! The second model runs the real [`Processes`], [`PeerPositions`] and [`Starts`] of one peer
 //! against the processes that start from a member's directory and from a snapshot of it.
 
-use stateright::{Checker, HasDiscoveries, Model, Property};
+use stateright::{Model, Property};
 use strandline_replication::cluster::joining::{
     Affiliation, Applicant, Decision, Introduction, PeerPositions, Position, Processes, Replies,
     Standing, Starts, Trigger, decide, must_yield,
 };
 use strandline_replication::cluster::{DirectoryId, NodeEntry};
 use strandline_replication::group::{ClusterId, NodeId};
+
+use crate::{check, check_violates};
 
 const ADDRESSES: [&str; 3] = ["a:1", "b:1", "c:1"];
 const NODES: usize = ADDRESSES.len();
@@ -444,17 +446,6 @@ impl Model for Copies {
     }
 }
 
-fn check<M>(model: M)
-where
-    M: Model + Send + Sync + 'static,
-    M::State: std::fmt::Debug + std::hash::Hash + Clone + PartialEq + Send + Sync,
-    M::Action: std::fmt::Debug + Clone + PartialEq,
-{
-    let checker = model.checker().spawn_bfs().join();
-    println!("{} states", checker.unique_state_count());
-    checker.assert_properties();
-}
-
 #[test]
 fn the_nodes_of_one_list_serve_one_cluster_and_keep_their_data() {
     check(Founding { mistakes_max: 2, bug: None });
@@ -467,20 +458,15 @@ fn a_peer_links_to_no_clone_and_to_no_rolled_back_directory() {
 
 #[test]
 fn breaking_any_rule_is_found() {
-    let until = |property| HasDiscoveries::AllOf([property].into());
     for (bug, property) in [
         (Bug::SilentNodeCountsAsEmpty, DATA_KEPT),
         (Bug::NodeWithDataJoins, DATA_KEPT),
         (Bug::OlderClusterIsIgnored, ONE_AFTER_CALL),
         (Bug::DeadClusterFences, RIGHTFUL),
     ] {
-        let checker = Founding { mistakes_max: 2, bug: Some(bug) }.checker();
-        checker.finish_when(until(property)).spawn_bfs().join().assert_any_discovery(property);
+        check_violates(Founding { mistakes_max: 2, bug: Some(bug) }, property);
     }
 
-    for (bug, property) in
-        [(Bug::CloneIsLinked, ONE_PROCESS), (Bug::RollbackIsIgnored, NO_ROLLBACK)]
-    {
-        Copies { bug: Some(bug) }.checker().spawn_bfs().join().assert_any_discovery(property);
-    }
+    check_violates(Copies { bug: Some(Bug::CloneIsLinked) }, ONE_PROCESS);
+    check_violates(Copies { bug: Some(Bug::RollbackIsIgnored) }, NO_ROLLBACK);
 }

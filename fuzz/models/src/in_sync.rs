@@ -8,10 +8,12 @@
 
 use std::collections::BTreeSet;
 
-use stateright::{Checker, Model, Property};
+use stateright::{Model, Property};
 use strandline_replication::cluster::{CommitRule, GroupPlan, InSyncChange};
 use strandline_replication::group::{Candidate, InSyncTracker, LeaderView};
 use strandline_replication::{Index, ReplicaId, Term};
+
+use crate::{check, check_violates};
 
 const REPLICAS: [usize; 3] = [0, 1, 2];
 /// The last replica is the witness, if there is one.
@@ -348,12 +350,6 @@ const PRIMARY_AND_BACKUP: InSync = InSync { has_witness: true, epoch_max: 3, ..T
 const CHANGED_RULE: InSync =
     InSync { commit: CommitRule::Majority, epoch_max: 2, ..PRIMARY_AND_BACKUP };
 
-fn check(model: InSync) {
-    let checker = model.checker().spawn_dfs().join();
-    println!("{model:?}: {} states", checker.unique_state_count());
-    checker.assert_properties();
-}
-
 #[test]
 fn every_member_of_the_set_holds_every_committed_entry() {
     [PRIMARY_AND_BACKUP, CHANGED_RULE].into_iter().for_each(check);
@@ -373,10 +369,6 @@ fn breaking_any_rule_is_found() {
         (PRIMARY_AND_BACKUP, Bug::GivesUpOnAnUnknownOutcome),
         (CHANGED_RULE, Bug::DoesNotWaitForConfirmations),
     ] {
-        let checker = InSync { bug: Some(bug), ..model }.checker();
-        let checker =
-            checker.finish_when(stateright::HasDiscoveries::AnyFailures).spawn_bfs().join();
-        let path = checker.discovery(INVARIANT).unwrap_or_else(|| panic!("{bug:?} was not found"));
-        println!("{bug:?}: {:?}", path.into_actions());
+        check_violates(InSync { bug: Some(bug), ..model }, INVARIANT);
     }
 }

@@ -8,11 +8,13 @@
 
 use std::collections::BTreeSet;
 
-use stateright::{Checker, HasDiscoveries, Model, Property};
+use stateright::{Model, Property};
 use strandline_replication::cluster::paxos::{
     Acceptor, Ballot, Learner, Proposal, Proposer, Reply, Request,
 };
 use strandline_replication::group::NodeId;
+
+use crate::{check, check_violates};
 
 const ACCEPTORS: usize = 3;
 const INVARIANT: &str = "at most one value is chosen";
@@ -203,12 +205,6 @@ impl Model for Paxos {
 /// Proposer 1 restarts once and repeats its round.
 const ONE_RESTART: Paxos = Paxos { attempts: &[(1, 1, 1), (1, 1, 2), (1, 2, 1)], bug: None };
 
-fn check(model: Paxos) {
-    let checker = model.checker().spawn_dfs().join();
-    println!("{model:?}: {} states", checker.unique_state_count());
-    checker.assert_properties();
-}
-
 #[test]
 fn at_most_one_value_is_chosen() {
     check(ONE_RESTART);
@@ -229,9 +225,6 @@ fn breaking_any_rule_is_found() {
         Bug::QuorumIsAMinority,
         Bug::BallotIsReusedAfterARestart,
     ] {
-        let checker = Paxos { attempts: &ONE_RESTART.attempts[..2], bug: Some(bug) }.checker();
-        let checker = checker.finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
-        let path = checker.discovery(INVARIANT).unwrap_or_else(|| panic!("{bug:?} was not found"));
-        println!("{bug:?}: {:?}", path.into_actions());
+        check_violates(Paxos { attempts: &ONE_RESTART.attempts[..2], bug: Some(bug) }, INVARIANT);
     }
 }

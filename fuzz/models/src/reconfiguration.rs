@@ -9,9 +9,11 @@
 //! only after the one before is committed. All entries have the same term, so a log is represented
 //! by its length.
 
-use stateright::{Checker, HasDiscoveries, Model, Property};
+use stateright::{Model, Property};
 use strandline_replication::election_rules::{self as rules, Admission, CandidateLog};
 use strandline_replication::{HardState, Index, Term};
+
+use crate::{check, check_violates};
 
 const REPLICAS: [usize; 4] = [0, 1, 2, 3];
 const LEADER: usize = 0;
@@ -333,11 +335,7 @@ const REPLACE: Reconfiguration =
 
 #[test]
 fn a_leader_has_every_committed_entry_that_survives_a_change_of_voters() {
-    for model in [GROW, SHRINK_AND_GROW, REPLACE] {
-        let checker = model.checker().spawn_dfs().join();
-        println!("{model:?}: {} states", checker.unique_state_count());
-        checker.assert_properties();
-    }
+    [GROW, SHRINK_AND_GROW, REPLACE].into_iter().for_each(check);
 }
 
 #[test]
@@ -348,9 +346,6 @@ fn breaking_any_rule_is_found() {
         (REPLACE, Bug::HoldingTheChangeIsEnough, COMPLETE),
         (GROW, Bug::HeartbeatIsTrusted, WITHIN_LOG),
     ] {
-        let checker = Reconfiguration { bug: Some(bug), ..model }.checker();
-        let checker = checker.finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
-        let path = checker.discovery(property).unwrap_or_else(|| panic!("{bug:?} was not found"));
-        println!("{bug:?}: {:?}", path.into_actions());
+        check_violates(Reconfiguration { bug: Some(bug), ..model }, property);
     }
 }

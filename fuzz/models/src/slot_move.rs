@@ -7,9 +7,11 @@
 
 use std::collections::BTreeSet;
 
-use stateright::{Checker, HasDiscoveries, Model, Property};
+use stateright::{Model, Property};
 use strandline_redis::slots::{Answer, Ledger, Piece, Step};
 use strandline_replication::cluster::SlotSet;
+
+use crate::{check, check_violates};
 
 const ONE_OWNER: &str = "the slot is open in at most one group";
 const NO_LOSS: &str = "the group that has the slot open has every write";
@@ -59,13 +61,13 @@ struct Proposal {
     kind: Kind,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Group {
     ledger: Ledger,
     value: u8,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct State {
     groups: [Group; 2],
     /// The owner according to the map, and the id of the newest move.
@@ -188,21 +190,9 @@ impl Model for SlotMove {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        let mut groups = [(); 2].map(|()| Group { ledger: Ledger::default(), value: 0 });
-        groups[0].ledger.apply(&Step::Grant(slot()), 0);
-        let (network, is_changed) = (BTreeSet::new(), false);
-        let (owner, id, writes, crashes) = (0, 0, 0, 0);
-        vec![State {
-            groups,
-            owner,
-            id,
-            mover: None,
-            is_changed,
-            network,
-            routed: None,
-            writes,
-            crashes,
-        }]
+        let mut state = State::default();
+        state.groups[0].ledger.apply(&Step::Grant(slot()), 0);
+        vec![state]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
@@ -283,12 +273,6 @@ impl Model for SlotMove {
 const THERE_AND_BACK: SlotMove =
     SlotMove { moves_max: 2, writes_max: 1, crashes_max: 1, bug: None };
 
-fn check(model: SlotMove) {
-    let checker = model.checker().spawn_dfs().join();
-    println!("{model:?}: {} states", checker.unique_state_count());
-    checker.assert_properties();
-}
-
 #[test]
 fn a_slot_has_one_owner_and_loses_no_write() {
     check(THERE_AND_BACK);
@@ -308,9 +292,6 @@ fn breaking_any_rule_is_found() {
         (Bug::SkipsRefuse, ONE_OWNER),
         (Bug::SuccessorContinues, NO_LOSS),
     ] {
-        let checker = SlotMove { bug: Some(bug), ..THERE_AND_BACK }.checker();
-        let checker = checker.finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
-        let path = checker.discovery(property).unwrap_or_else(|| panic!("{bug:?} was not found"));
-        println!("{bug:?}: {:?}", path.into_actions());
+        check_violates(SlotMove { bug: Some(bug), ..THERE_AND_BACK }, property);
     }
 }
