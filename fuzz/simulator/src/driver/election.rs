@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use strandline_replication::{ReplicaId, Term};
 
-use crate::world::violation::{CheckResult, Checker, Violation};
+use crate::world::violation::{CheckResult, ensure};
 
 /// The leader of each term.
 #[derive(Debug, Default)]
@@ -20,16 +20,10 @@ impl Leaders {
     /// Fails if another replica, or this one before a restart, was elected in the same term. Either
     /// case means that some voter voted twice.
     pub(super) fn elected(&mut self, term: Term, leader: ReplicaId, lifetime: u64) -> CheckResult {
-        match self.leaders.insert(term, (leader, lifetime)) {
-            Some((other, other_lifetime)) if (other, other_lifetime) != (leader, lifetime) => {
-                let reason = format!(
-                    "term {term} has two leaders: replica {other} in lifetime {other_lifetime}, and \
-                     replica {leader} in lifetime {lifetime}"
-                );
-                Err(Violation::new(Checker::Election, reason))
-            }
-            _ => Ok(()),
-        }
+        let this = (leader, lifetime);
+        let first = *self.leaders.entry(term).or_insert(this);
+        ensure!(first == this, Election, "term {term} has two leaders: {first:?} and {this:?}");
+        Ok(())
     }
 
     /// Returns the number of terms that had a leader.

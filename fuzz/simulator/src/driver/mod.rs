@@ -1,8 +1,8 @@
 //! The driver of every profile: the event loop, and the replicas on their nodes.
 //!
 //! A [`World`] has the virtual time, the network, the nodes and the counters of a run. It starts,
-//! steps, connects and crashes replicas of any state machine. A [`Scenario`] adds the state machine,
-//! the clients, the choice of faults and its own checks.
+//! steps, connects and crashes replicas of any state machine. A [`Scenario`] adds the state
+//! machine, the clients, the choice of faults and its own checks.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -110,7 +110,7 @@ pub(crate) trait Scenario: Default {
         Ok(())
     }
 
-    /// The state machine may have applied entries. They count even if the process is about to crash.
+    /// The state machine may have applied entries. They count even if the process now crashes.
     fn applied(_: &mut World<Self>, _: Self::Address) -> CheckResult {
         Ok(())
     }

@@ -1,8 +1,9 @@
 //! Stands in for the apply thread, the executor's thread and the store's background threads.
 //!
 //! Normally an apply task runs as soon as the replica issues it. With [`FaultClass::SlowApply`] it
-//! runs later, and its result reaches the replica later still. The replica keeps stepping meanwhile,
-//! so it sees a store that is behind the commit index and then one that is ahead of the last result.
+//! runs later, and its result reaches the replica later still. The replica keeps stepping
+//! meanwhile, so it sees a store that is behind the commit index and then one that is ahead of the
+//! last result.
 //!
 //! Likewise, a round of the executor normally runs as soon as it can, and reaches the replica at
 //! once. With that class either step can wait for a later event, so proposals pile up and rounds

@@ -218,7 +218,7 @@ impl<S: Serving> World<S> {
         Ok(())
     }
 
-    /// Lets a running leader propose the deletion of the next slices of rows that are no longer needed.
+    /// Lets a running leader propose the deletion of the next slices of expired and unused rows.
     pub(crate) fn reclaim(&mut self, id: S::Address) -> CheckResult {
         let now_ms = self.nodes[&id].clock.wall_ms(self.queue.now());
         let Process { group, program, .. } = self.process_mut(id).expect("the replica runs");

@@ -3,8 +3,8 @@
 //! One script increments a counter and publishes it, so its message is logged. Another only
 //! publishes the counter, so its message travels as a broadcast. Every node has a subscriber:
 //!
-//! - It receives the logged messages of its group in order, and misses none unless a snapshot covers
-//!   them. No two groups log the same value, however the slot of the counter moves.
+//! - It receives the logged messages of its group in order, and misses none unless a snapshot
+//!   covers them. No two groups log the same value, however the slot of the counter moves.
 //! - It receives a broadcast at most once, and no message before its node has the state that the
 //!   message describes. The network may lose a broadcast, but none arrives after a later message.
 //!
@@ -149,6 +149,7 @@ impl<S: Serving> World<S> {
         let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut());
         let server = &mut process.expect("the replica runs").program;
         let restores = server.redis.restores.load(Ordering::Relaxed);
+        self.stats.snapshots += restores - server.audience.restores;
         let publishers = &mut self.state.workloads().publishers;
         let Some(highest) = server.audience.listen(id, restores, publishers)? else {
             return Ok(());

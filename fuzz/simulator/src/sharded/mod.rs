@@ -3,8 +3,8 @@
 //! Three groups on four nodes run the real replicas, Redis machines and slot managers. Slots move
 //! all the time while clients use them, nodes crash, and the network fails. Crashes are aimed at
 //! the parties of a move. The cluster map is a single list of versions that each node learns late;
-//! the other profiles test how it is decided. The transactions, scripts, jobs and messages of
-//! the Redis workloads have their keys in the moving slots.
+//! the other profiles test how it is decided. The transactions, scripts, jobs and messages of the
+//! Redis workloads have their keys in the moving slots.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -184,7 +184,6 @@ impl Scenario for Sharded {
     }
 
     fn completed(world: &mut World, place: Place, all: Vec<Completion>) -> CheckResult {
-        world.count_snapshots(place);
         world.check_open_slots(place)?;
         world.listen(place)?;
         world.serve_completions(place, all)

@@ -1,7 +1,6 @@
 //! Runs the Redis machine on the replicas, and carries proposals and their replies.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 
 use strandline_engine::GroupId;
 use strandline_redis::executor::machine::{RedisMachine, Shared};
@@ -34,8 +33,6 @@ pub(crate) struct Local {
     /// The directory's count of moves when the open slots were last checked.
     pub(super) checked_moves: u64,
     pub(super) audience: Audience,
-    /// The restores of the machine that have been counted.
-    restores: u64,
 }
 
 pub(super) fn launch(group: GroupId) -> (Box<dyn Machine>, Server<Sharded>) {
@@ -45,8 +42,7 @@ pub(super) fn launch(group: GroupId) -> (Box<dyn Machine>, Server<Sharded>) {
     redis.cache.set_len_max(1 << 20);
 
     let audience = Audience::new(&redis);
-    let local =
-        Local { manager: None, reads: BTreeMap::new(), checked_moves: 0, audience, restores: 0 };
+    let local = Local { manager: None, reads: BTreeMap::new(), checked_moves: 0, audience };
     let server = Server::new(redis, local);
     (Box::new(RedisMachine::new(server.redis.clone())), server)
 }
@@ -59,12 +55,6 @@ impl World {
     /// Returns a random replica of a group.
     pub(super) fn any_place(&mut self, group: GroupId) -> Place {
         self.pick(&self.replicas_of(group))
-    }
-
-    pub(super) fn count_snapshots(&mut self, place: Place) {
-        let server = &mut self.process_mut(place).expect("the replica runs").program;
-        let restores = server.redis.restores.load(Ordering::Relaxed);
-        self.stats.snapshots += restores - std::mem::replace(&mut server.local.restores, restores);
     }
 
     pub(super) fn propose_for(

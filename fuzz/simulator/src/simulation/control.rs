@@ -47,7 +47,7 @@ impl Simulation {
         Controller::create(disk.clone(), dir, config, NodeId::hosting(id), directory, map).map(Some)
     }
 
-    /// Returns the map on which the founders have agreed. Each first directory has the id of its node.
+    /// Returns the map on which the founders have agreed. A first directory has its node's id.
     fn first_map(&self) -> ClusterMap {
         let count = self.swarm.shape.replicas;
         ClusterMap::founding(&node_list(ReplicaId(1), count, &self.swarm))

@@ -1,4 +1,4 @@
-//! Runs the recording machine on each replica, and compares what it does and stores with the oracle.
+//! Runs the recording machine on each replica, and compares its actions with the oracle.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,6 +18,7 @@ use super::{OneGroup, Simulation};
 use crate::driver::Launch;
 use crate::driver::node::Node;
 use crate::hash::Digest;
+use crate::lock;
 use crate::redis::{Server, news};
 use crate::world::violation::CheckResult;
 
@@ -85,7 +86,8 @@ impl Simulation {
 
     /// Checks the state machine's actions against the oracle.
     pub(super) fn read_apply_events(&mut self, id: ReplicaId) -> CheckResult {
-        let events = self.local(id).map(|local| local.apply_log.take()).unwrap_or_default();
+        let Some(local) = self.local(id) else { return Ok(()) };
+        let events = std::mem::take(&mut *lock(&local.apply_log));
         if events.is_empty() {
             return Ok(());
         }
@@ -94,8 +96,7 @@ impl Simulation {
             match event {
                 ApplyEvent::Applied { record, .. } => self.hash = self.hash.word(record.reply),
                 ApplyEvent::Executed(_, execution) => self.hash = self.hash.word(execution.chain),
-                ApplyEvent::Restored { .. } => self.stats.snapshots += 1,
-                ApplyEvent::Skipped { .. } => {}
+                ApplyEvent::Restored { .. } | ApplyEvent::Skipped { .. } => {}
             }
         }
 

@@ -95,12 +95,6 @@ pub enum Partition {
 pub struct Counters {
     /// Messages sent.
     pub sent: u64,
-    /// Messages dropped by a partition or by random loss.
-    pub lost: u64,
-    /// Messages duplicated.
-    pub doubled: u64,
-    /// Messages with a flipped bit.
-    pub garbled: u64,
     /// Partitions created.
     pub cuts: u64,
 }
@@ -124,13 +118,12 @@ pub struct Network {
 impl Network {
     /// Creates a fully connected network.
     pub fn new(link_faults: LinkFaults, random: Random) -> Self {
-        let (cuts, last) = (BTreeMap::new(), BTreeMap::new());
         Self {
             link_faults,
             loses_datagrams: false,
             counters: Counters::default(),
-            cuts,
-            last,
+            cuts: BTreeMap::new(),
+            last: BTreeMap::new(),
             random,
         }
     }
@@ -147,13 +140,11 @@ impl Network {
             return Vec::new();
         }
         if !bytes.is_empty() && self.random.chance(self.link_faults.garbling) {
-            self.counters.garbled += 1;
             let at = self.random.index(bytes.len());
             bytes[at] ^= 1 << self.random.below(8);
         }
         let mut deliveries = Vec::with_capacity(1);
         if self.random.chance(self.link_faults.duplicates) {
-            self.counters.doubled += 1;
             deliveries.push(Delivery { at: self.arrival(now, from, to), bytes: bytes.clone() });
         }
         deliveries.push(Delivery { at: self.arrival(now, from, to), bytes });
@@ -196,10 +187,8 @@ impl Network {
 
     /// Counts a message and decides whether it is lost.
     fn loses(&mut self, from: ReplicaId, to: ReplicaId) -> bool {
-        let is_lost = self.is_cut(from, to) || self.random.chance(self.link_faults.loss);
         self.counters.sent += 1;
-        self.counters.lost += u64::from(is_lost);
-        is_lost
+        self.is_cut(from, to) || self.random.chance(self.link_faults.loss)
     }
 
     fn arrival(&mut self, now: Time, from: ReplicaId, to: ReplicaId) -> Time {
@@ -318,7 +307,7 @@ mod tests {
             assert!(sent[0].at >= last && sent[0].at >= Time(number + 100));
             last = sent[0].at;
         }
-        assert_eq!(network.counters, Counters { sent: 100, ..Counters::default() });
+        assert_eq!(network.counters, Counters { sent: 100, cuts: 0 });
     }
 
     #[test]
@@ -331,16 +320,16 @@ mod tests {
             ..LinkFaults::NONE
         };
         let mut network = Network::new(link_faults, Random::new(2));
-        let mut arrivals = Vec::new();
-        for _ in 0..1000 {
-            arrivals.extend(network.send(Time(0), ReplicaId(1), ReplicaId(2), vec![0; 4]));
-        }
-        let counters = network.counters;
-        assert!((200..400).contains(&counters.lost), "{counters:?}");
-        assert!((100..300).contains(&counters.doubled), "{counters:?}");
-        assert!((100..300).contains(&counters.garbled), "{counters:?}");
-        assert!(arrivals.windows(2).any(|pair| pair[0].at > pair[1].at));
-        assert!(arrivals.iter().any(|delivery| delivery.bytes != [0; 4]));
+        let send = |_| network.send(Time(0), ReplicaId(1), ReplicaId(2), vec![0; 4]);
+        let fates: Vec<_> = (0..1000).map(send).collect();
+
+        let count = |len| fates.iter().filter(|deliveries| deliveries.len() == len).count();
+        let firsts: Vec<_> = fates.iter().filter_map(|deliveries| deliveries.first()).collect();
+        let garbled = firsts.iter().filter(|delivery| delivery.bytes != [0; 4]).count();
+        assert!((200..400).contains(&count(0)), "{} are lost", count(0));
+        assert!((100..300).contains(&count(2)), "{} arrive twice", count(2));
+        assert!((100..300).contains(&garbled), "{garbled} are garbled");
+        assert!(firsts.windows(2).any(|pair| pair[0].at > pair[1].at));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use strandline_replication::ReplicaId;
 use strandline_replication::group::{GroupId, NodeId};
 
 use crate::simulation::Simulation;
-use crate::world::violation::{CheckResult, Checker, Violation};
+use crate::world::violation::{CheckResult, ensure};
 
 impl Simulation {
     pub(crate) fn check_in_sync(&self) -> CheckResult {
@@ -16,14 +16,13 @@ impl Simulation {
         for member in map.groups.get(&GroupId::FIRST).iter().flat_map(|plan| &plan.in_sync) {
             let node = &self.nodes[&ReplicaId(NodeId::hosting(*member).0)];
             let (replica, on_disk) = node.on_disk;
-            if replica == *member && on_disk < committed && !node.health.is_corrupt {
-                let reason = format!(
-                    "replica {member} is in sync according to map {}, but has entries only up to \
-                     {on_disk} on disk, and {committed} is committed",
-                    map.version
-                );
-                return Err(Violation::new(Checker::InSync, reason));
-            }
+            ensure!(
+                replica != *member || on_disk >= committed || node.health.is_corrupt,
+                InSync,
+                "replica {member} is in sync according to map {}, but has entries only up to \
+                 {on_disk} on disk, and {committed} is committed",
+                map.version
+            );
         }
         Ok(())
     }

@@ -116,35 +116,11 @@ impl Execution {
 }
 
 /// A queue of one state machine's actions that the simulator has not read yet.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ApplyLog(Arc<Mutex<Vec<ApplyEvent>>>);
-
-impl ApplyLog {
-    /// Removes and returns the queued actions.
-    pub(crate) fn take(&self) -> Vec<ApplyEvent> {
-        std::mem::take(&mut *lock(&self.0))
-    }
-
-    fn add(&self, event: ApplyEvent) {
-        lock(&self.0).push(event);
-    }
-}
+pub(crate) type ApplyLog = Arc<Mutex<Vec<ApplyEvent>>>;
 
 /// Maps the hash of each proposed command to its operation and to whether it has a session. All
 /// machines of a run share one catalog, so that they need not parse commands.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Catalog(Arc<Mutex<BTreeMap<u64, (Operation, bool)>>>);
-
-impl Catalog {
-    /// Registers the command with this hash, before it is proposed.
-    pub(crate) fn add(&self, command: u64, operation: Operation, has_session: bool) {
-        lock(&self.0).insert(command, (operation, has_session));
-    }
-
-    fn find(&self, command: u64) -> Option<(Operation, bool)> {
-        lock(&self.0).get(&command).copied()
-    }
-}
+pub(crate) type Catalog = Arc<Mutex<BTreeMap<u64, (Operation, bool)>>>;
 
 /// Runs the Redis state machine and reports its actions.
 #[derive(Debug)]
@@ -186,7 +162,7 @@ impl RecordingMachine {
             Execution::after(self.chain, entry.index, entry.header.term, operation, answer);
         self.index = entry.index;
         self.chain = execution.chain;
-        self.apply_log.add(ApplyEvent::Executed(entry.index, execution));
+        lock(&self.apply_log).push(ApplyEvent::Executed(entry.index, execution));
         Ok(())
     }
 }
@@ -221,19 +197,19 @@ impl Machine for RecordingMachine {
         let mut record = CommandRecord { term, command: fingerprint(command), reply: 0 };
         if let Some((request, replies)) = operation.split_first_chunk() {
             (record.command, record.reply) = (u64::from_le_bytes(*request), fingerprint(replies));
-            let (operation, has_session) = self.catalog.find(record.command).expect("it is listed");
+            let (operation, has_session) = lock(&self.catalog)[&record.command];
             let reply = split_replies(replies, 1).expect("the operation has a reply")[0];
             // Executing a numbered request always writes a row, because its reply is cached.
             let is_cached = |change| matches!(change, Ok(Change::Row(REPLIES, _, Some(_))));
             if has_session && !round::decode(command)?.1.any(is_cached) {
                 let is_expired = registers::is_expired(reply);
                 let reason = if is_expired { Skipped::Expired } else { Skipped::Repeated };
-                self.apply_log.add(ApplyEvent::Skipped { index, term, operation, reason });
+                lock(&self.apply_log).push(ApplyEvent::Skipped { index, term, operation, reason });
             } else {
                 self.record_execution(entry, operation, reply, changes)?;
             }
         }
-        self.apply_log.add(ApplyEvent::Applied { index, record });
+        lock(&self.apply_log).push(ApplyEvent::Applied { index, record });
         Ok(())
     }
 
@@ -248,7 +224,7 @@ impl Machine for RecordingMachine {
         };
         self.redis.restore(&state[16..])?;
         (self.index, self.chain) = (Index(u64::from_le_bytes(*index)), u64::from_le_bytes(*chain));
-        self.apply_log.add(ApplyEvent::Restored { index: self.index, chain: self.chain });
+        lock(&self.apply_log).push(ApplyEvent::Restored { index: self.index, chain: self.chain });
         Ok(())
     }
 }
@@ -283,7 +259,7 @@ impl Executor for RecordingExecutor {
         let ReplyBuffer { bytes, format } = reply;
         let mut progress = self.redis.execute(view, work, ReplyBuffer { bytes, format })?;
         let request = fingerprint(&work.requests[0][ENTRY_HEADER_LEN..]);
-        if progress.executed > 0 && self.catalog.find(request).is_some() {
+        if progress.executed > 0 && lock(&self.catalog).contains_key(&request) {
             self.operation = [&request.to_le_bytes(), &bytes[..]].concat();
             progress.has_written = true;
         }

@@ -6,6 +6,7 @@ use strandline_replication::group::{Completion, Failure, Input};
 use strandline_replication::{Error, Event as ReplicaEvent, ReplicaId};
 
 use crate::driver::DriverEvent;
+use crate::lock;
 use crate::redis::Purpose;
 use crate::simulation::checkers::replies;
 use crate::simulation::checkers::staleness::StaleRead;
@@ -113,7 +114,7 @@ impl Simulation {
             return self.propose(id, token, purpose, entries);
         };
 
-        self.state.catalog.add(command, operation, session.is_some());
+        lock(&self.state.catalog).insert(command, (operation, session.is_some()));
         self.add_expiring_writes(&mut entries);
         self.add_transfer(id, &mut entries)?;
         self.add_job(id, &mut entries)?;
