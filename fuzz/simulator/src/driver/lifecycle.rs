@@ -8,7 +8,7 @@ use strandline_disk::simulated::Fault;
 use strandline_replication::group::{GroupMember, Input, NodeId};
 use strandline_replication::{Error, ReplicaId, Result};
 
-use super::node::{COST, DIR, LATENCY, Node, Process};
+use super::node::{COST, DIR, Node, Process};
 use super::options::{group_config, options};
 use super::{Address, DriverEvent, ProcessEvent, Scenario, World};
 use crate::world::network::{LinkFaults, Partition};
@@ -18,10 +18,6 @@ use crate::world::violation::{CheckResult, ensure};
 
 /// The number of error stops after which a replica on a corrupt disk is given up.
 const STOPS_MAX: u32 = 5;
-
-/// The number of unexplained failures to open a healthy disk that count as a bug. The first few can
-/// be the result of an injected I/O error.
-const REFUSALS_MAX: u32 = 3;
 
 /// The number of times that opening a replica tries a read before treating the data as unreadable.
 const READS: u64 = 2;
@@ -110,7 +106,7 @@ impl<S: Scenario> World<S> {
         }
 
         node.health.refusals += u32::from(!hit_fault && !node.health.is_full);
-        let is_excused = node.health.refusals <= REFUSALS_MAX;
+        let is_excused = self.nodes[&id].health.refusals <= self.swarm.shape.refusals_max;
         ensure!(is_excused, Opening, "replica {id} does not open on a healthy disk: {error}");
         self.start_after(id, delay);
         Ok(())
@@ -187,7 +183,8 @@ impl<S: Scenario> World<S> {
 
         let is_long = self.has_faults && self.random.chance(100);
         let most = if is_long { self.swarm.shape.outage } else { self.swarm.shape.downtime };
-        self.queue.after(5 * MILLISECOND + self.random.below(most), DriverEvent::Start(host));
+        let downtime = self.swarm.shape.downtime_min + self.random.below(most);
+        self.queue.after(downtime, DriverEvent::Start(host));
     }
 
     /// Isolates a host, or crashes it within the next few milliseconds. The short runs aim these
@@ -232,11 +229,12 @@ impl<S: Scenario> World<S> {
         self.network.heal_all();
         self.network.link_faults = LinkFaults::NONE;
 
+        let latency = self.swarm.shape.write_latency;
         for id in self.ids() {
             let node = self.node(id);
             node.disk.clear_faults();
             node.set_full(false);
-            node.latency = LATENCY;
+            node.latency = latency;
             node.hang = 0;
             node.cost = COST;
             self.wake_at(id, Time(0));

@@ -30,9 +30,6 @@ pub(crate) const DIR: &str = "/replica";
 /// The processing time per event on a healthy node, in microseconds.
 pub(crate) const COST: u64 = 20;
 
-/// The minimum and maximum latency of a durable write on a healthy disk, in microseconds.
-pub(crate) const LATENCY: (u64, u64) = (50, 400);
-
 /// Returns the id under which the simulation knows the node of `replica`: that of generation 0.
 pub(crate) fn host(replica: ReplicaId) -> ReplicaId {
     ReplicaId::new(NodeId::hosting(replica), 0)
@@ -172,7 +169,7 @@ impl<S: Scenario> Node<S> {
             ready_at: Time(0),
             has_wake: false,
             cost: COST,
-            latency: LATENCY,
+            latency: swarm.shape.write_latency,
             hang: 0,
             on_disk: (id.host(), Index(0)),
             random,

@@ -10,7 +10,7 @@ use crate::lock;
 use crate::world::network::Delivery;
 use crate::world::swarm::FaultClass;
 use crate::world::time::MILLISECOND;
-use crate::world::violation::CheckResult;
+use crate::world::violation::{CheckResult, ensure};
 
 impl<S: Scenario> World<S> {
     /// Delivers a timer tick and schedules the next one.
@@ -38,7 +38,11 @@ impl<S: Scenario> World<S> {
         }
         let message = match PeerMessage::decode(bytes) {
             Ok((group, message)) if group == to.group() => message,
-            _ => return self.refuse_message(to, "it cannot be decoded"),
+            _ => {
+                let is_excused = self.swarm.has(FaultClass::Garbling);
+                ensure!(is_excused, Agreement, "{to} cannot decode an intact message from {from}");
+                return self.refuse_message(to, "it cannot be decoded");
+            }
         };
 
         if let PeerMessage::Raft(envelope) = &message {

@@ -130,8 +130,11 @@ impl<S: Scenario> World<S> {
         let late = self.swarm.scaled(FaultClass::LateWork, 50 * MILLISECOND, 1000 * MILLISECOND);
         let duration = duration + self.random.below(late + duration);
         self.schedule_in(id, duration, ProcessEvent::Work);
+
+        let node = &self.nodes[&id];
+        let may_be_full = node.health.was_full || node.faults() > 0;
         match worked {
-            Err(error) if !error.is_full() && !self.nodes[&id].has_corrupt_state() => {
+            Err(error) if !(error.is_full() && may_be_full || node.has_corrupt_state()) => {
                 self.stops(id, &error.into())
             }
             _ if self.nodes[&id].disk.is_down() => self.dies(id, "in background work"),

@@ -233,6 +233,14 @@ impl<S: Serving> World<S> {
         }
     }
 
+    /// Returns whether [`reclaim`](Self::reclaim) has work on a running leader.
+    pub(crate) fn has_rows_to_reclaim(&self, id: S::Address) -> bool {
+        let now_ms = self.nodes[&id].clock.wall_ms(self.queue.now());
+        let leader = self.process(id).expect("the leader runs");
+        let due = ActiveExpiry::default().search(leader.db(), &leader.program.redis, now_ms, true);
+        due.is_ok_and(|due| due.iter().any(|due| due.request.is_some()))
+    }
+
     /// Decides whether a workload acts now, with a probability of up to `most` per thousand.
     fn is_workload_due(&mut self, most: u32) -> bool {
         let class = FaultClass::Transactions;

@@ -154,9 +154,9 @@ impl<S: Serving> World<S> {
         let Some(highest) = server.audience.listen(id, restores, publishers)? else {
             return Ok(());
         };
-        self.stats.news += 1;
 
         let Some(Ok(reply)) = self.peek(id, space::<S>(), "get ~n") else { return Ok(()) };
+        self.stats.news += 1;
         let stored = parse_number(&reply).unsigned_abs();
         ensure!(stored >= highest, Messages, "{id} delivers @{highest} while it has {stored}");
         Ok(())

@@ -56,7 +56,7 @@ impl World {
             let leader = self
                 .processes_of(group)
                 .find(|(_, process)| process.program.local.manager.is_some());
-            let Some((_, leader)) = leader else {
+            let Some((place, leader)) = leader else {
                 return Some(format!("group {group} has no leader"));
             };
             let (last, ledger) =
@@ -70,6 +70,7 @@ impl World {
             if is_importing
                 || ledger.first_stale().is_some()
                 || leader.program.redis.directory.garbage() > 0
+                || self.has_rows_to_reclaim(place)
             {
                 return Some(format!("group {group} keeps the rows of a move: {ledger:?}"));
             }

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use strandline_engine::GroupId;
+use strandline_redis::executor::Stop;
 use strandline_redis::executor::machine::{RedisMachine, Shared};
-use strandline_redis::executor::{RoundLimits, Stop};
 use strandline_redis::moves::SlotManager;
 use strandline_replication::ReplicaId;
 use strandline_replication::group::{Completion, Failure, Machine};
 
 use super::messages::Audience;
-use super::{Event, Place, Sharded, World};
+use super::{Event, GROUPS, Place, Sharded, World};
 use crate::redis::{Purpose, Server, news};
 use crate::world::violation::CheckResult;
 
@@ -36,9 +36,13 @@ pub(crate) struct Local {
 }
 
 pub(super) fn launch(group: GroupId) -> (Box<dyn Machine>, Server<Sharded>) {
-    // The hashes of the clients have two rows, which are thus deleted as a range.
+    // The first group keeps the server's limits, and the others log large rounds in parts.
     let mut redis = Shared::sharded(group);
-    redis.limits = RoundLimits { single_deletions: 1, ..news::LIMITS };
+    if group != GROUPS[0] {
+        redis.limits = news::LIMITS;
+    }
+    // The hashes of the clients have two rows, which are thus deleted as a range.
+    redis.limits.single_deletions = 1;
     redis.cache.set_len_max(1 << 20);
 
     let audience = Audience::new(&redis);

@@ -71,8 +71,11 @@ fn short_run(shape: &mut Shape, hosts: u64) {
     shape.tick = 20_000;
     shape.election_ticks = 6;
     shape.heartbeat_ticks = 2;
+    shape.downtime_min = 0;
     shape.downtime = 300_000;
     shape.outage = 300_000;
+    shape.write_latency = (50, 1050);
+    shape.refusals_max = 0;
     shape.memtable_size = 128 << 10;
 }
 

@@ -183,10 +183,17 @@ pub struct Shape {
     pub sessions: u32,
     /// The length of the fault phase.
     pub fault_phase: u64,
-    /// The longest time for which a crashed node usually stays down.
+    /// The shortest time for which a crashed node stays down.
+    pub downtime_min: u64,
+    /// The longest further time for which it usually stays down.
     pub downtime: u64,
     /// The same for one crash in ten.
     pub outage: u64,
+    /// The minimum and maximum latency of a durable write on a healthy disk.
+    pub write_latency: (u64, u64),
+    /// The number of unexplained failures to open that are tolerated in a row. In a run with disk
+    /// faults, the first few can be the late result of an injected I/O error.
+    pub refusals_max: u32,
     /// Size of a memtable in bytes.
     pub memtable_size: usize,
 }
@@ -308,8 +315,11 @@ impl Shape {
             swaps: 100 * u32::try_from(random.below(5)).unwrap_or(0),
             sessions: 250 * u32::try_from(random.below(5)).unwrap_or(0),
             fault_phase: 4_000_000 + random.below(12_000_000),
+            downtime_min: 5_000,
             downtime: 600_000,
             outage: 8_000_000,
+            write_latency: (50, 400),
+            refusals_max: 3,
             memtable_size: memtables[random.index(memtables.len())],
         }
     }

@@ -11,7 +11,7 @@ use strandline_replication::{
     Event as ReplicaEvent, Participation, RecoveryStatus, ReplicaId, Role, Status,
 };
 
-use crate::driver::node::{COST, LATENCY, Node, host};
+use crate::driver::node::{COST, Node, host};
 use crate::driver::{DriverEvent, SETTLES_WITHIN};
 use crate::simulation::faults::figure8::Figure8;
 use crate::simulation::faults::stale_leader::StaleLeader;
@@ -173,7 +173,7 @@ impl Simulation {
         self.trace(|| format!("fault {} ends", class.name()));
         match class {
             FaultClass::FullDisks => self.node(id).set_full(false),
-            FaultClass::SlowDisks => self.node(id).latency = LATENCY,
+            FaultClass::SlowDisks => self.node(id).latency = self.swarm.shape.write_latency,
             FaultClass::SlowNodes => self.node(id).cost = COST,
             FaultClass::FailedOperations => self.kill(id, Fault::PowerCut),
             _ => {}

@@ -13,7 +13,6 @@
 
 use strandline_replication::ReplicaId;
 
-use crate::driver::node::LATENCY;
 use crate::simulation::faults::figure8::Figure8;
 use crate::simulation::{Event, Simulation};
 use crate::world::time::{MILLISECOND, SECOND, Time};
@@ -105,7 +104,7 @@ impl Simulation {
                 self.enter_stage(StaleLeader::ReachesBoth { replaced }, duration);
             }
             StaleLeader::FollowsFirst { replaced, .. } | StaleLeader::ReachesBoth { replaced } => {
-                self.node(replaced).latency = LATENCY;
+                self.node(replaced).latency = self.swarm.shape.write_latency;
                 self.end_stale_leader(replaced);
             }
             StaleLeader::Paused { first } => self.end_stale_leader(first),

@@ -4,7 +4,6 @@
 //! replies and reach the same state.
 
 use strandline_disk::simulated::Random;
-use strandline_redis::executor::expiry::ActiveExpiry;
 use strandline_replication::ReplicaId;
 
 use crate::redis::commands::Space;
@@ -52,11 +51,7 @@ impl Simulation {
 
     /// Returns true if the leader stores keys that active expiry has yet to delete.
     pub(crate) fn has_expired_keys(&self) -> bool {
-        let Some(id) = self.leader() else { return false };
-        let now_ms = self.nodes[&id].clock.wall_ms(self.queue.now());
-        let leader = self.process(id).expect("the leader runs");
-        let due = ActiveExpiry::default().search(leader.db(), &leader.program.redis, now_ms, true);
-        due.is_ok_and(|due| due.iter().any(|due| due.request.is_some()))
+        self.leader().is_some_and(|id| self.has_rows_to_reclaim(id))
     }
 }
 
