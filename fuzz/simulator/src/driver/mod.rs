@@ -34,7 +34,7 @@ use self::election::Leaders;
 use self::node::{Node, Process};
 use self::promises::Promises;
 use crate::hash::Hash;
-use crate::runner::RunResult;
+use crate::world::RunResult;
 use crate::world::network::{LinkFaults, Network};
 use crate::world::stats::Stats;
 use crate::world::swarm::{FaultClass, Swarm};

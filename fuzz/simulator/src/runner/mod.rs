@@ -15,21 +15,11 @@ use crate::forming::Forming;
 use crate::library::Library;
 use crate::sharded::Sharded;
 use crate::simulation::OneGroup;
+use crate::world::RunResult;
 use crate::world::profiles::{self, Profile};
 use crate::world::stats::Stats;
 use crate::world::swarm::Swarm;
 use crate::world::violation::{Checker, Violation};
-
-/// The result of one run.
-#[derive(Clone, Debug)]
-pub struct RunResult {
-    /// The violation that ended the run, if any.
-    pub violation: Option<Violation>,
-    /// The run's counters.
-    pub stats: Stats,
-    /// A hash of all events, used to check determinism.
-    pub hash: u64,
-}
 
 /// A seed that failed.
 #[derive(Clone, Debug)]

@@ -7,3 +7,17 @@ pub mod stats;
 pub mod swarm;
 pub mod time;
 pub mod violation;
+
+use stats::Stats;
+use violation::Violation;
+
+/// The result of one run.
+#[derive(Clone, Debug)]
+pub struct RunResult {
+    /// The violation that ended the run, if any.
+    pub violation: Option<Violation>,
+    /// The run's counters.
+    pub stats: Stats,
+    /// A hash of all events, used to check determinism.
+    pub hash: u64,
+}
