@@ -163,7 +163,10 @@ impl Model {
             }
         }
 
+        // Closing succeeds without its marker if it cannot preallocate a segment for it. With a
+        // segment ready, every fault from here on has to show in the result.
         self.disk.set_full(false);
+        wal.prepare(true)?;
         self.close(wal)
     }
 
