@@ -226,6 +226,14 @@ pub const BLOCK_VERIFIED_ONLY_ONCE: u8 = 90;
 pub const COMPACTIONS_OVERLAP: u8 = 100;
 /// A compaction records garbage totals that ignore what concurrent compactions have counted.
 pub const CONCURRENT_GARBAGE_LOST: u8 = 101;
+/// A part of a compaction is installed before an earlier one.
+pub const PARTS_INSTALLED_OUT_OF_ORDER: u8 = 201;
+/// A step of a compaction leaves the cells that it has merged in an input that continues.
+pub const CONTINUING_INPUT_NOT_TRIMMED: u8 = 202;
+/// A flush is installed while some of its parts are unfinished.
+pub const FLUSH_INSTALLED_IN_PART: u8 = 203;
+/// Writers run at full speed until the store stalls.
+pub const WRITERS_NOT_THROTTLED: u8 = 204;
 
 #[cfg(any(feature = "canary", debug_assertions))]
 static ON: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);

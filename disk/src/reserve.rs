@@ -31,12 +31,13 @@ const BALLAST_FILE: &str = "RESERVE";
 
 /// The working space is this fraction of the volume, up to [`WORKING_SPACE_MAX`].
 const VOLUME_DIVISOR: u64 = 8;
-/// Enough for the largest compaction with the engine's default sizes.
+/// Enough for the steps of all running compactions with the engine's default sizes.
 const WORKING_SPACE_MAX: u64 = 1 << 30;
 
 /// The ballast of an empty store. It covers two small log segments, a manifest and a small table.
 const BALLAST_MIN: u64 = 1 << 20;
-/// The ballast also holds this fraction of the stored bytes, or the largest flush if that is more.
+/// The ballast also holds one step of a compaction, but at most this fraction of the stored bytes,
+/// or the largest flush if that is more.
 const STORED_DIVISOR: u64 = 4;
 /// A closed store with less data keeps no ballast, because deleting it would free next to nothing.
 const TINY_STORE_LEN: u64 = 256 << 10;
@@ -58,6 +59,8 @@ pub struct Usage {
     pub unflushed: u64,
     /// The size of its largest memtable.
     pub largest_flush: u64,
+    /// The most that a compaction writes before it frees any of its inputs.
+    pub largest_step: u64,
 }
 
 /// Reports the usage of one store. It must not write to the disk.
@@ -92,7 +95,8 @@ struct ReserveState {
 impl Usage {
     /// The size that the ballast should have, within the `working` space.
     fn ballast_target(self, working: u64) -> u64 {
-        working.min(BALLAST_MIN + self.largest_flush.max(self.stored / STORED_DIVISOR))
+        let compaction = self.largest_step.min(self.stored / STORED_DIVISOR);
+        working.min(BALLAST_MIN + self.largest_flush.max(compaction))
     }
 }
 
@@ -104,6 +108,7 @@ impl ReserveState {
             unflushed: all.unflushed + one.unflushed,
             // Each flush lets a log be trimmed, which makes room for the next.
             largest_flush: all.largest_flush.max(one.largest_flush),
+            largest_step: all.largest_step.max(one.largest_step),
         })
     }
 

@@ -35,11 +35,11 @@ mod tree;
 mod types;
 mod value;
 
-pub use compaction::backpressure::PRESSURE_MAX;
 pub use db::changes::Changes;
 pub use db::log_hold::LogHold;
 pub use db::space::{GrowthCheck, with_reserve};
 pub use db::state_machine::StateMachine;
+pub use db::throttle::Pause;
 pub use db::{Commit, Db, DbOptions, Durability, RESTORING_FILE, group_dir, log_dir, state_dir};
 pub use error::{Error, Result};
 pub use manifest::inspect_manifest;
@@ -48,7 +48,7 @@ pub use options::Options;
 pub use recovery::checkpoint::{Checkpoint, CheckpointFile};
 pub use recovery::install::{CheckpointInstall, InstallProgress};
 pub use recovery::verify_state::verify_state;
-pub use stats::{LevelStats, Stats, ValueFileStats};
+pub use stats::{LevelStats, Stats, ThrottleCause, ThrottleStats, ValueFileStats};
 #[doc(hidden)]
 pub use table::fuzzing;
 pub use table::{Compression, MemoryReservation, Miss, inspect as inspect_table};

@@ -7,7 +7,7 @@ use crate::{Error, MemoryBudget, Result};
 
 /// The settings of an [`Engine`](crate::Engine). The defaults suit a machine with a few gigabytes
 /// of memory. All sizes are in bytes. On a volume of less than 8 GiB, a [`Db`](crate::Db) lowers
-/// `memtable_size`, `table_size` and `level_1_size` in proportion.
+/// `memtable_size` and `table_size` in proportion.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The memory use at which a memtable is sealed. The default of 64 MiB makes a flush one long
@@ -26,15 +26,13 @@ pub struct Options {
     /// The target size of a data block, which is the unit of reading. The default is 4 KiB.
     pub block_size: usize,
     /// The target size of tables written by compaction, including the large values that they point
-    /// to. Larger tables mean fewer files but larger compactions. The default is 32 MiB.
+    /// to. Larger tables mean fewer files, but each step of a compaction needs more space. The default is 32 MiB.
     pub table_size: u64,
-    /// The number of level 0 tables that triggers a compaction. The default is 4.
+    /// The number of runs in level 0, one for each flush, that triggers a compaction. Writers are
+    /// slowed down from one and a half times as many. The default is 4.
     pub level_0_trigger: usize,
-    /// The number of level 0 tables at which writes stall. The default is 24.
+    /// The number of runs in level 0 at which writes stall. The default is 24.
     pub level_0_max: usize,
-    /// The target size of level 1, counted like `table_size`. Each further level is ten times
-    /// larger. The default is 256 MiB.
-    pub level_1_size: u64,
     /// Values of at least this length are flushed to value files, which compaction does not
     /// rewrite. Reading such a value takes one more lookup. `usize::MAX` keeps all values in
     /// tables. A change affects only later flushes. The default is 1 KiB.
@@ -56,7 +54,6 @@ impl Default for Options {
             table_size: 32 << 20,
             level_0_trigger: 4,
             level_0_max: 24,
-            level_1_size: 256 << 20,
             large_value_len_min: 1 << 10,
             garbage_percent_max: 40,
         }
@@ -82,7 +79,6 @@ impl Options {
             ((64..=1 << 20).contains(&self.block_size), "block_size must be 64 B to 1 MiB"),
             (self.level_0_trigger >= 1, "level_0_trigger must be at least 1"),
             (has_headroom, "level_0_max must exceed twice level_0_trigger"),
-            (self.level_1_size > 0, "level_1_size must be at least 1 byte"),
             ((1..100).contains(&self.garbage_percent_max), "garbage_percent_max must be 1 to 99"),
         ];
 

@@ -1,6 +1,7 @@
 //! The engine's statistics.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use crossbeam_utils::CachePadded;
 
@@ -38,6 +39,63 @@ pub struct LevelStats {
     pub tables: usize,
     /// Their total size in bytes.
     pub bytes: u64,
+    /// The size at which this level and those above it are merged into the next. It is 0 for level
+    /// 0, which is merged by its number of runs, for the last level, and for unused ones.
+    pub target_bytes: u64,
+}
+
+/// The reason why writers are slowed down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ThrottleCause {
+    /// Flushes are behind.
+    Memtables,
+    /// Merges of level 0 are behind.
+    Level0,
+    /// Merges of the other levels are behind, so there are too many levels or obsolete cells.
+    Debt,
+    /// Rewrites of value files are behind.
+    ValueGarbage,
+    /// Range tombstones take too much memory.
+    RangeTombstones,
+    /// A replica is behind. See [`Db::limit_write_rate`](crate::Db::limit_write_rate).
+    Replica,
+}
+
+impl ThrottleCause {
+    /// All causes, in the order of [`ThrottleStats::paused`].
+    pub const ALL: [ThrottleCause; 6] = [
+        Self::Memtables,
+        Self::Level0,
+        Self::Debt,
+        Self::ValueGarbage,
+        Self::RangeTombstones,
+        Self::Replica,
+    ];
+
+    /// Returns the name that statistics show, such as `level_0`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Memtables => "memtables",
+            Self::Level0 => "level_0",
+            Self::Debt => "debt",
+            Self::ValueGarbage => "value_garbage",
+            Self::RangeTombstones => "range_tombstones",
+            Self::Replica => "replica",
+        }
+    }
+}
+
+/// How writers are slowed down. Times are added up over all writers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ThrottleStats {
+    /// The bytes per second that writers are allowed now, or `None` without a limit.
+    pub rate: Option<u64>,
+    /// The reason for that limit.
+    pub cause: Option<ThrottleCause>,
+    /// The time for which writers have paused, for each of [`ThrottleCause::ALL`].
+    pub paused: [Duration; ThrottleCause::ALL.len()],
+    /// The time for which writers were stopped, because the backlog had reached its limit.
+    pub stopped: Duration,
 }
 
 /// The size of the value files. See
@@ -59,6 +117,14 @@ pub struct ValueFileStats {
 pub struct Stats {
     /// The size of each level, starting with level 0.
     pub levels: Vec<LevelStats>,
+    /// The number of sorted runs in level 0, which is about one for each flush.
+    pub level_0_runs: usize,
+    /// The bytes of tables that running compactions have yet to read.
+    pub debt_bytes: u64,
+    /// The estimated bytes of tables that newer writes have replaced or deleted.
+    pub obsolete_bytes: u64,
+    /// How writers are slowed down. Only [`Db::stats`](crate::Db::stats) fills this in.
+    pub throttle: ThrottleStats,
     /// The size of the value files.
     pub values: ValueFileStats,
     /// Memory used by the active memtable.
@@ -77,6 +143,8 @@ pub struct Stats {
     pub obsolete_tables: usize,
     /// The number of completed flushes.
     pub flushes: u64,
+    /// Bytes of keys and values that flushes have taken from memtables.
+    pub written_bytes: u64,
     /// Bytes written by flushes.
     pub flushed_bytes: u64,
     /// The number of completed compactions.
@@ -108,5 +176,29 @@ impl Stats {
     /// Returns the total size of all live tables and value files, in bytes.
     pub fn stored_bytes(&self) -> u64 {
         self.levels.iter().map(|level| level.bytes).sum::<u64>() + self.values.bytes
+    }
+
+    /// Returns the bytes that flushes and compactions have written for each byte of keys and values,
+    /// or 0 before the first flush. The WAL writes one more. Compression can make it less than 1.
+    pub fn write_amplification(&self) -> f64 {
+        if self.written_bytes == 0 {
+            return 0.0;
+        }
+        (self.flushed_bytes + self.compaction_written_bytes) as f64 / self.written_bytes as f64
+    }
+
+    /// Estimates the stored bytes for each byte that would remain after a full compaction.
+    pub fn space_amplification(&self) -> f64 {
+        let ValueFileStats { bytes, live_bytes, garbage_bytes, .. } = self.values;
+        let garbage =
+            bytes as f64 * garbage_bytes as f64 / (live_bytes + garbage_bytes).max(1) as f64;
+        let stored = self.stored_bytes() as f64;
+        stored.max(1.0) / (stored - garbage - self.obsolete_bytes as f64).max(1.0)
+    }
+
+    /// Returns the number of sorted runs. A lookup checks at most one filter for each, and a scan
+    /// merges all of them.
+    pub fn read_amplification(&self) -> usize {
+        self.level_0_runs + self.levels.iter().skip(1).filter(|level| level.tables > 0).count()
     }
 }

@@ -15,7 +15,11 @@ type Simulation = fn(u64) -> Result<u64, String>;
 /// Each canary's number, its budget of seeds, and the simulation that must find it.
 const CANARIES: &[(u8, u64, Simulation)] = &[
     (canary::COMPACTIONS_OVERLAP, 20, common::compactions::run),
-    (canary::CONCURRENT_GARBAGE_LOST, 20, common::compactions::run),
+    (canary::CONCURRENT_GARBAGE_LOST, 20, common::compactions::run_in_steps),
+    (canary::PARTS_INSTALLED_OUT_OF_ORDER, 20, common::compactions::run_in_steps),
+    (canary::CONTINUING_INPUT_NOT_TRIMMED, 20, common::compactions::run_in_steps),
+    (canary::FLUSH_INSTALLED_IN_PART, 20, common::compactions::run_in_steps),
+    (canary::WRITERS_NOT_THROTTLED, 1, |seed| common::sustained::run(seed).map(|_| 0)),
     (canary::RESERVE_SPENT_ON_GROWTH, 20, common::full_disk::run),
     (canary::RESERVE_NOT_HELD, 20, common::full_disk::run),
     (canary::BLOCK_VERIFIED_ONLY_ONCE, 50, |seed| {

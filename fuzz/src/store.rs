@@ -46,7 +46,6 @@ fn options() -> DbOptions {
             table_size: 4 << 10,
             level_0_trigger: 2,
             level_0_max: 8,
-            level_1_size: 8 << 10,
             large_value_len_min: 64,
             ..Options::default()
         },

@@ -188,6 +188,11 @@ impl Writer {
         }
         self.check_writable()?;
 
+        // The pause comes before any lock, so that other writers do not wait for it.
+        if self.is_local() {
+            self.engine.throttle(write.size());
+        }
+
         // A closure that writes outside of its transaction could end up waiting for its own turn.
         let is_retried = write.reads.as_ref().is_some_and(|reads| reads.is_retried);
         let gives_way = is_retried || !self.has_turn();

@@ -268,6 +268,16 @@ impl SimulatedDisk {
         lock_state(&self.state).idle_time += by;
     }
 
+    /// Makes each write advance the clock as if the disk wrote this many bytes per second.
+    ///
+    /// # Panics
+    ///
+    /// If the speed is 0.
+    pub fn set_write_speed(&self, bytes_per_second: Option<u64>) {
+        assert_ne!(bytes_per_second, Some(0), "a disk that writes nothing would hang");
+        lock_state(&self.state).write_speed = bytes_per_second;
+    }
+
     /// Sets whether the disk is full. On a full disk files cannot grow, but can be overwritten.
     pub fn set_full(&self, full: bool) {
         lock_state(&self.state).full = full;

@@ -105,7 +105,9 @@ pub(super) struct DiskState {
     hash: u64,
     /// The number of events so far, which drives the simulated clock.
     pub(super) events: u32,
-    /// The time by which the simulated clock has been advanced explicitly.
+    /// The bytes that the disk writes in a second of its clock, if that is limited.
+    pub(super) write_speed: Option<u64>,
+    /// The time by which the simulated clock has been advanced explicitly, or by slow writes.
     pub(super) idle_time: std::time::Duration,
 }
 
@@ -139,6 +141,7 @@ impl DiskState {
             counters: Counters::default(),
             hash: seed,
             events: 0,
+            write_speed: None,
             idle_time: std::time::Duration::ZERO,
         }
     }
@@ -148,6 +151,10 @@ impl DiskState {
         let Call { generation, operation, path, offset } = call;
         self.check_alive(generation).map_err(|error| call.error(error))?;
         self.apply_orphaned_writes(false);
+        if let Some(speed) = self.write_speed {
+            self.idle_time +=
+                std::time::Duration::from_nanos(bytes.len() as u64 * 1_000_000_000 / speed);
+        }
         operation.count(&mut self.counters);
         self.names.operation = self.counters.operations;
         self.record_event(operation.name(), offset);

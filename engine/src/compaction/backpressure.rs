@@ -1,24 +1,53 @@
-//! Turns the backlog of background work into a smooth backpressure signal.
+//! Turns the backlog of background work into a limit on the rate of writes.
 //!
 //! A store that lets writers run freely up to a limit and then stops them has latency spikes. Here
-//! the pressure rises linearly from the point where work starts to pile up, so writers can slow
-//! down in proportion. They must wait only at [`PRESSURE_MAX`].
+//! the *pressure* rises linearly from the point where work starts to pile up, and the allowed rate
+//! falls exponentially with it:
+//!
+//! | pressure | allowed rate |
+//! |--:|---|
+//! | 0 | unlimited |
+//! | 1 | half of what the background threads can process |
+//! | 100 | a quarter, which is about what they sustain under load |
+//! | 500 | a sixty-fourth |
+//! | 1,000 | writers stop |
+//!
+//! The backlog therefore settles where writes and background work are in balance, far below the
+//! limit, even if a write causes ten times more work than usual. The write throttle of OpenZFS
+//! works in the same way. The backlog includes the progress of a running merge of level 0, so the
+//! rate does not jump when that ends.
 
 use crate::Options;
+use crate::manifest::LEVELS;
+use crate::stats::ThrottleCause;
 use crate::value::garbage::Usage;
 
-/// The pressure at which writers must help or wait.
-pub const PRESSURE_MAX: u32 = 1000;
+/// The pressure at which writers must wait.
+pub(crate) const PRESSURE_MAX: u32 = 1000;
 
-/// The compaction debt, in bytes, at which pressure starts to rise and at which it peaks. Debt
-/// costs only space, so it slows writers down but never stops them.
-const DEBT_FROM: u64 = 8 << 30;
-const DEBT_TO: u64 = 64 << 30;
-const DEBT_PRESSURE_MAX: u64 = 900;
+/// The allowed rate is halved for each step of this size.
+const PRESSURE_PER_HALVING: u32 = 100;
 
-/// The same for range tombstones, in percent of the memory from which compaction purges them.
+/// The lowest allowed rate, in bytes per second.
+const RATE_MIN: u64 = 4 << 10;
+
+/// A backlog that costs only space or read time slows writers down, but never stops them.
+const SOFT_PRESSURE_MAX: u32 = 900;
+
+/// The range tombstones at which pressure starts to rise and at which it peaks, in percent of the
+/// memory from which compaction purges them.
 const TOMBSTONES_FROM: u64 = 200;
 const TOMBSTONES_TO: u64 = 400;
+
+/// The same for obsolete cells, in percent of the live ones. They are merged away from half.
+const OBSOLETE_FROM: u64 = 60;
+const OBSOLETE_TO: u64 = 120;
+/// The obsolete cells of this many memtables are tolerated in a store of any size.
+const OBSOLETE_MEMTABLES: u64 = 4;
+
+/// The same for the number of levels in use. Level 0 needs a free one to go to.
+const LEVELS_FROM: u64 = LEVELS as u64 - 4;
+const LEVELS_TO: u64 = LEVELS as u64 + 2;
 
 /// The amount of pending background work.
 #[derive(Clone, Copy, Debug, Default)]
@@ -27,97 +56,127 @@ pub(crate) struct Backlog {
     pub memtable_bytes: u64,
     /// The number of sealed memtables.
     pub sealed: usize,
-    /// The number of tables in level 0.
-    pub level_0: usize,
-    /// The bytes by which levels exceed their target sizes.
-    pub debt: u64,
+    /// The size of level 0 that has not been merged yet, in thousandths of a run.
+    pub level_0: u64,
+    /// The number of further levels that have tables.
+    pub levels: usize,
+    /// The estimated bytes of tables, and the part that newer cells have made obsolete.
+    pub tables: Usage,
+    /// The usage of the value files.
+    pub values: Usage,
     /// The memory of flushed range tombstones, as a percentage of their limit.
     pub range_tombstones_percent: u64,
 }
 
-/// Returns the pressure for a backlog, from 0 to [`PRESSURE_MAX`].
-pub(crate) fn pressure(backlog: &Backlog, memtable_size: usize, options: &Options) -> u32 {
+/// Returns the pressure for a backlog, from 0 to [`PRESSURE_MAX`], and its main cause.
+pub(crate) fn pressure(
+    backlog: &Backlog,
+    memtable_size: usize,
+    options: &Options,
+) -> (u32, ThrottleCause) {
     let memtable_size = memtable_size as u64;
     let sealed_max = options.sealed_max as u64;
-    let of_memory = ramp(
+    let mut of_memtables = ramp(
         backlog.memtable_bytes,
-        memtable_size.saturating_mul(2),
+        memtable_size.saturating_mul(2).min(memtable_size.saturating_mul(sealed_max + 1) * 3 / 4),
         memtable_size.saturating_mul(sealed_max + 1),
     );
     // Frequent checkpoints can leave many small sealed memtables, so their number is limited too.
-    let of_sealed =
-        if backlog.sealed as u64 > 2 * sealed_max { u64::from(PRESSURE_MAX) } else { 0 };
+    if backlog.sealed as u64 > 2 * sealed_max {
+        of_memtables = PRESSURE_MAX;
+    }
+
     let of_level_0 = ramp(
-        backlog.level_0 as u64,
-        2 * options.level_0_trigger as u64,
-        options.level_0_max as u64,
+        backlog.level_0,
+        1500 * options.level_0_trigger as u64,
+        (options.level_0_max as u64).saturating_mul(1000),
     );
+
+    let obsolete = |percent: u64| {
+        let share = backlog.tables.live() / 100 * percent;
+        share.saturating_add(OBSOLETE_MEMTABLES * memtable_size * percent / OBSOLETE_FROM)
+    };
+    let of_obsolete = ramp(backlog.tables.garbage, obsolete(OBSOLETE_FROM), obsolete(OBSOLETE_TO));
+    let of_debt = of_obsolete.max(ramp(backlog.levels as u64, LEVELS_FROM, LEVELS_TO));
+
     let of_tombstones = ramp(backlog.range_tombstones_percent, TOMBSTONES_FROM, TOMBSTONES_TO);
-    let of_debt = ramp(backlog.debt, DEBT_FROM, DEBT_TO).max(of_tombstones).min(DEBT_PRESSURE_MAX);
-    let pressure = of_memory.max(of_sealed).max(of_level_0).max(of_debt);
-    u32::try_from(pressure).expect("a ramp ends at 1000")
+    let of_values = of_garbage(backlog.values, memtable_size, options);
+
+    let causes = [
+        (of_memtables, ThrottleCause::Memtables),
+        (of_level_0, ThrottleCause::Level0),
+        (of_debt.min(SOFT_PRESSURE_MAX), ThrottleCause::Debt),
+        (of_values.min(SOFT_PRESSURE_MAX), ThrottleCause::ValueGarbage),
+        (of_tombstones.min(SOFT_PRESSURE_MAX), ThrottleCause::RangeTombstones),
+    ];
+    causes.into_iter().max_by_key(|(pressure, _)| *pressure).expect("there are causes")
 }
 
 /// Returns the pressure from garbage in `values`. It starts where rewrites are due, and peaks at
-/// half as much again. Each flush may add a memtable's worth at once, which is tolerated. Like
-/// debt, garbage never stops writers.
-pub(crate) fn of_garbage(values: Usage, memtable_size: usize, options: &Options) -> u32 {
+/// half as much again. Each flush may add a memtable's worth at once, which is tolerated.
+fn of_garbage(values: Usage, memtable_size: u64, options: &Options) -> u32 {
     let percent = u64::from(options.garbage_percent_max);
     let allowed = values.live().saturating_mul(percent) / (100 - percent);
-    let peak = (allowed + allowed / 2).saturating_add(memtable_size as u64);
+    ramp(values.garbage, allowed, (allowed + allowed / 2).saturating_add(memtable_size))
+}
 
-    let pressure = ramp(values.garbage, allowed, peak).min(DEBT_PRESSURE_MAX);
-    u32::try_from(pressure).expect("a ramp ends at 1000")
+/// Returns the bytes per second that may be written at a pressure above 0, if the background
+/// threads can process `capacity` bytes per second.
+pub(crate) fn rate(pressure: u32, capacity: u64) -> u64 {
+    let halved = capacity >> (1 + pressure / PRESSURE_PER_HALVING);
+    let rest = u64::from(pressure % PRESSURE_PER_HALVING);
+    (halved - halved / 2 / u64::from(PRESSURE_PER_HALVING) * rest).max(RATE_MIN)
 }
 
 /// Returns 0 up to `from`, [`PRESSURE_MAX`] from `to` on, and a linear ramp in between.
-fn ramp(value: u64, from: u64, to: u64) -> u64 {
-    let max = u64::from(PRESSURE_MAX);
+fn ramp(value: u64, from: u64, to: u64) -> u32 {
     if value <= from {
-        0
-    } else if value >= to {
-        max
-    } else {
-        // Divide first if the product would overflow. The lost precision is negligible.
-        let above = value - from;
-        let width = to - from;
-        above.checked_mul(max).map_or_else(|| above / (width / max).max(1), |above| above / width)
+        return 0;
     }
+    if value >= to {
+        return PRESSURE_MAX;
+    }
+    let share = u128::from(value - from) * u128::from(PRESSURE_MAX) / u128::from(to - from);
+    u32::try_from(share).expect("a ramp ends at 1000")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn pressure_of(backlog: Backlog) -> u32 {
+        let options = Options::default();
+        pressure(&backlog, options.memtable_size, &options).0
+    }
+
     #[test]
     fn garbage_slows_writers_before_it_doubles_the_store_and_never_stops_them() {
-        let options = Options::default();
-        let with_garbage = |gib: u64| {
-            let values = Usage { bytes: (100 + gib) << 30, garbage: gib << 30 };
-            of_garbage(values, options.memtable_size, &options)
-        };
-        assert_eq!([60, 99, 10_000].map(with_garbage), [0, 900, 900]);
+        let usage = |gib: u64| Usage { bytes: (100 + gib) << 30, garbage: gib << 30 };
+        let of_values = |gib| pressure_of(Backlog { values: usage(gib), ..Backlog::default() });
+        assert_eq!([60, 99, 10_000].map(of_values), [0, 900, 900]);
+
+        let of_tables = |gib| pressure_of(Backlog { tables: usage(gib), ..Backlog::default() });
+        assert_eq!([60, 90, 10_000].map(of_tables), [0, 493, 900]);
     }
 
     #[test]
     fn pressure_rises_smoothly_until_it_stops_writers() {
-        let options = Options::default();
         let mut last = 0;
         for mib in 0..400_u64 {
-            let backlog = Backlog { memtable_bytes: mib << 20, ..Backlog::default() };
-            let now = pressure(&backlog, options.memtable_size, &options);
-            assert!(
-                now >= last && now - last <= 10,
-                "pressure jumps at {mib} MiB: {last} to {now}"
-            );
+            let now = pressure_of(Backlog { memtable_bytes: mib << 20, ..Backlog::default() });
+            assert!(now >= last && now - last <= 10, "a jump at {mib} MiB: {last} to {now}");
             last = now;
         }
         assert_eq!(last, PRESSURE_MAX);
-        let level_0 = |level_0| {
-            pressure(&Backlog { level_0, ..Backlog::default() }, options.memtable_size, &options)
-        };
-        assert_eq!((level_0(8), level_0(16), level_0(24)), (0, 500, PRESSURE_MAX));
-        let debt = Backlog { debt: u64::MAX, ..Backlog::default() };
-        assert_eq!(pressure(&debt, options.memtable_size, &options), 900);
+
+        let level_0 = |level_0| pressure_of(Backlog { level_0, ..Backlog::default() });
+        assert_eq!([6000, 15_000, 24_000].map(level_0), [0, 500, PRESSURE_MAX]);
+    }
+
+    #[test]
+    fn the_rate_falls_by_less_than_two_percent_for_each_step_of_pressure() {
+        let rates: Vec<_> = (0..=PRESSURE_MAX).map(|pressure| rate(pressure, 1 << 30)).collect();
+        assert!(rates.is_sorted_by(|a, b| a > b && a - b < a / 50));
+        assert_eq!([rates[100], rates[500]], [1 << 28, 1 << 24]);
     }
 }

@@ -6,9 +6,11 @@
 //! tombstones.
 //!
 //! Level 0 and the value files are ordered by index instead of by key, so each of them is claimed
-//! as a whole.
+//! as a whole. Removing tables that hold nothing visible changes no order, and claims only them.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use strandline_disk::canary;
 
@@ -23,34 +25,40 @@ pub(crate) struct Claim {
     levels: RangeInclusive<u8>,
     /// The smallest and the largest key of the inputs. Both are empty for value files.
     keys: (Vec<u8>, Vec<u8>),
-    inputs: Vec<(u8, TableId)>,
+    inputs: BTreeSet<TableId>,
+    is_removal: bool,
 }
 
 impl Claim {
     /// Returns the claim of a task that was picked from `shape`.
     pub(crate) fn of(task: &Task, shape: &Shape<'_>) -> Claim {
-        let (inputs, to) = match task {
-            Task::Remove(tables) => (tables.clone(), None),
-            Task::Move { from, table } => (vec![(*from, *table)], Some(from + 1)),
-            Task::Merge(merge) => (merge.tables.clone(), Some(merge.to)),
+        let (tables, to) = match task {
+            Task::Remove(tables) => (tables, None),
+            Task::Move { tables, to } => (tables, Some(*to)),
+            Task::Merge(merge) => (&merge.tables, Some(merge.to)),
         };
 
-        let levels = inputs.iter().map(|(level, _)| *level).chain(to);
+        let levels = tables.iter().map(|(level, _)| *level).chain(to);
         let levels = levels.clone().min().unwrap_or(0)..=levels.max().unwrap_or(0);
 
-        let tables = inputs.iter().filter_map(|(level, id)| {
-            shape.get(usize::from(*level))?.iter().find(|table| table.id == *id)
-        });
+        let inputs: BTreeSet<TableId> = tables.iter().map(|(_, id)| *id).collect();
+        let candidates = levels.clone().filter_map(|level| shape.get(usize::from(level))).flatten();
+        let tables = candidates.filter(|table| inputs.contains(&table.id));
         let smallest = tables.clone().map(|table| &table.smallest).min();
         let largest = tables.map(|table| &table.largest).max();
         let keys = (smallest.cloned().unwrap_or_default(), largest.cloned().unwrap_or_default());
 
-        Claim { levels, keys, inputs }
+        Claim { levels, keys, inputs, is_removal: to.is_none() }
     }
 
     /// Whether the task changes only value files.
     pub(crate) fn is_of_values(&self) -> bool {
         *self.levels.start() == VALUES
+    }
+
+    /// Returns the tables that the task reads, moves or removes.
+    pub(crate) fn inputs(&self) -> &BTreeSet<TableId> {
+        &self.inputs
     }
 
     fn overlaps(&self, other: &Claim) -> bool {
@@ -61,6 +69,10 @@ impl Claim {
 
         let first = *self.levels.start().max(other.levels.start());
         let last = *self.levels.end().min(other.levels.end());
+        if self.is_removal || other.is_removal {
+            return last == VALUES || !self.inputs.is_disjoint(&other.inputs);
+        }
+
         let is_whole_level = first == 0 || last == VALUES;
         let share_keys = self.keys.0 <= other.keys.1 && other.keys.0 <= self.keys.1;
         first <= last && (is_whole_level || share_keys)
@@ -70,7 +82,7 @@ impl Claim {
 /// The claims that the next task must respect. Tasks are offered in order of urgency.
 #[derive(Default)]
 pub(crate) struct Claims {
-    running: Vec<Claim>,
+    running: Vec<Arc<Claim>>,
     /// The claims of more urgent tasks that have to wait. If other tasks could start there, the
     /// urgent ones might never find their part of the tree free.
     waiting: Vec<Claim>,
@@ -79,7 +91,7 @@ pub(crate) struct Claims {
 }
 
 impl Claims {
-    pub(crate) fn new(running: Vec<Claim>) -> Self {
+    pub(crate) fn new(running: Vec<Arc<Claim>>) -> Self {
         Self { running, ..Self::default() }
     }
 
@@ -90,8 +102,17 @@ impl Claims {
     }
 
     /// Returns whether a running compaction reads this table.
-    pub(crate) fn is_input(&self, level: u8, table: TableId) -> bool {
-        self.running.iter().any(|claim| claim.inputs.contains(&(level, table)))
+    pub(crate) fn is_input(&self, table: TableId) -> bool {
+        self.running.iter().any(|claim| claim.inputs.contains(&table))
+    }
+
+    /// Returns whether a running compaction has claimed any part of this level.
+    pub(crate) fn is_claimed(&self, level: u8) -> bool {
+        self.running.iter().any(|claim| claim.levels.contains(&level))
+    }
+
+    pub(crate) fn is_corrupt(&self, table: TableId) -> bool {
+        self.corrupt.contains(&table)
     }
 
     /// Returns the first of the `alternatives` that may start now. If none may, later tasks must
@@ -103,14 +124,13 @@ impl Claims {
     ) -> Option<Task> {
         let mut first = None;
         for task in alternatives {
-            if let Task::Merge(merge) = &task
-                && merge.tables.iter().any(|(_, id)| self.corrupt.contains(id))
-            {
+            if self.reads_corrupt_table(&task) {
                 continue;
             }
 
             let claim = Claim::of(&task, shape);
-            if !self.running.iter().chain(&self.waiting).any(|other| claim.overlaps(other)) {
+            let mut others = self.running.iter().map(Arc::as_ref).chain(&self.waiting);
+            if !others.any(|other| claim.overlaps(other)) {
                 return Some(task);
             }
             first.get_or_insert(claim);
@@ -118,5 +138,17 @@ impl Claims {
 
         self.waiting.extend(first);
         None
+    }
+
+    /// Like [`admit`](Claims::admit), but overtakes the tasks that are waiting. Those may wait for a
+    /// merge of the whole store, and writers would be stopped long before that ends.
+    pub(crate) fn admit_urgent(&self, shape: &Shape<'_>, task: Task) -> Option<Task> {
+        let claim = Claim::of(&task, shape);
+        let is_free = !self.running.iter().any(|other| claim.overlaps(other));
+        (is_free && !self.reads_corrupt_table(&task)).then_some(task)
+    }
+
+    fn reads_corrupt_table(&self, task: &Task) -> bool {
+        matches!(task, Task::Merge(merge) if merge.tables.iter().any(|(_, id)| self.is_corrupt(*id)))
     }
 }

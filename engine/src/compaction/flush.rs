@@ -1,11 +1,19 @@
-//! Flushes: writing a sealed memtable to a level 0 table, and its large values to a value file.
+//! Flushes: writing a sealed memtable to level 0, and its large values to value files.
 //!
-//! A flush runs in slices and drops the same obsolete cells as a compaction. The memtable stays
-//! readable until the table is installed.
+//! A flush has [parts](super::parts) that run on several threads. The first ones each write a key
+//! range to one table, with pointers in place of large values. If they meet any, further parts each
+//! write the large values of an index range to one value file. All parts drop the same obsolete
+//! cells as a compaction. One manifest edit installs them together, and the memtable stays readable
+//! until then.
 
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use crate::compaction::CELL_COST;
+use strandline_disk::canary;
+
+use super::parts::Parts;
+use super::{CELL_COST, Progress};
 use crate::compaction::output::{OutputWriter, Retention, Storage};
 use crate::manifest::VALUES;
 use crate::manifest::edit::Edit;
@@ -17,6 +25,10 @@ use crate::types::key::{Cell, CellKind};
 use crate::types::keyspace::Keyspaces;
 use crate::types::range_tombstones::RangeTombstones;
 use crate::{Index, Options, Result};
+
+/// One key is looked up in the filters of older tables for this many bytes, to estimate how many
+/// cells the flush makes obsolete.
+const SAMPLE_LEN: usize = 64 << 10;
 
 /// A memtable that no longer receives writes.
 pub(crate) struct Sealed {
@@ -32,81 +44,263 @@ pub(crate) struct Sealed {
     pub machine_state: Vec<u8>,
 }
 
+/// The work of one part.
+enum Share {
+    /// The cells from the first key up to but excluding the second.
+    Keys(Vec<u8>, Option<Vec<u8>>),
+    /// The large values of these entries.
+    Values(RangeInclusive<Index>),
+}
+
+/// What the parts of a flush have seen.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Totals {
+    /// The bytes of the keys and values in the memtable.
+    pub bytes: u64,
+    /// The bytes of the large values that are kept.
+    large_bytes: u64,
+    /// The estimated number of cells in older tables that the flush replaces or deletes.
+    pub obsolete_cells: u64,
+}
+
 /// A running flush.
 pub(crate) struct Flush {
+    /// Tells this flush from an earlier attempt at the same memtable.
+    id: u64,
     /// The memtable being flushed.
     pub sealed: Arc<Sealed>,
-    /// The next cell to process.
-    cursor: MemtableCursor,
-    retention: Retention,
+    /// The version when the flush began.
+    version: Arc<Version>,
+    storage: Storage,
     large_value_len_min: usize,
-    table: OutputWriter,
-    values: OutputWriter,
+    /// The least number of bytes that is worth a part, and the most parts of each kind.
+    part_len_min: u64,
+    parts_max: u64,
+    /// The parts that have not been started.
+    waiting: VecDeque<Share>,
+    parts: Parts<FlushPart>,
+    has_planned_values: bool,
+    /// The output of the parts that are done.
+    edit: Edit,
+    pub totals: Totals,
 }
 
 impl Flush {
-    /// Prepares to flush the oldest sealed memtable.
+    /// Prepares to flush the oldest sealed memtable on up to `slots` threads.
     pub(crate) fn new(
+        id: u64,
         sealed: Arc<Sealed>,
-        version: &Version,
+        version: Arc<Version>,
         storage: Storage,
         options: &Options,
-    ) -> Result<Flush> {
-        let mut cursor = sealed.memtable.cursor(sealed.last);
-        cursor.first()?;
-        Ok(Flush {
-            cursor,
-            large_value_len_min: options.large_value_len_min,
-            retention: Retention::new(sealed.range_tombstones.clone(), version, &[], 0),
+        slots: usize,
+    ) -> Flush {
+        let part_len_min = options.table_size.div_ceil(4);
+        let count = (sealed.memtable.size() as u64 / part_len_min).clamp(1, slots as u64);
+
+        let mut waiting = VecDeque::new();
+        let mut start = Vec::new();
+        for end in sealed.memtable.split_keys(count as usize) {
+            waiting.push_back(Share::Keys(std::mem::replace(&mut start, end.clone()), Some(end)));
+        }
+        waiting.push_back(Share::Keys(start, None));
+
+        let range_tombstones = sealed.range_tombstones.iter().cloned().collect();
+        Flush {
+            id,
             sealed,
-            // Level 0 is ordered by index range, so a flush must produce a single table.
-            table: OutputWriter::of_one_table(storage.clone()),
-            values: OutputWriter::of_values(storage),
-        })
+            version,
+            storage,
+            large_value_len_min: options.large_value_len_min,
+            part_len_min,
+            parts_max: slots as u64,
+            waiting,
+            parts: Parts::default(),
+            has_planned_values: false,
+            edit: Edit { range_tombstones, ..Edit::default() },
+            totals: Totals::default(),
+        }
     }
 
-    /// Processes about `budget` bytes and returns whether the end was reached.
+    pub(crate) fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Takes a part for one slice, and returns it with its number. A slot continues its own part,
+    /// or starts the next one, or else continues that of another slot.
+    pub(crate) fn take(&mut self, slot: usize) -> Option<(usize, FlushPart)> {
+        if let Some(own) = self.parts.resume(Some(slot)) {
+            return Some(own);
+        }
+        let Some(share) = self.waiting.pop_front() else { return self.parts.resume(None) };
+
+        let storage = self.storage.clone();
+        let tombstones = self.sealed.range_tombstones.clone();
+        let part = FlushPart {
+            sink: match share {
+                Share::Keys(..) => OutputWriter::of_one_table(storage),
+                Share::Values(_) => OutputWriter::of_values(storage),
+            },
+            share,
+            cursor: self.sealed.memtable.cursor(self.sealed.last),
+            is_started: false,
+            retention: Retention::new(tombstones, &self.version, &[], 0),
+            large_value_len_min: self.large_value_len_min,
+            last: self.sealed.last,
+            is_replacing: false,
+            sample_left: 0,
+            edit: Edit::default(),
+            totals: Totals::default(),
+        };
+        Some((self.parts.start(), part))
+    }
+
+    /// Puts a part back after a slice. Returns whether that has made more parts available.
+    pub(crate) fn put_back(
+        &mut self,
+        number: usize,
+        part: FlushPart,
+        slot: usize,
+        is_done: bool,
+    ) -> bool {
+        let refused = self.parts.put_back(number, part, slot, is_done);
+        assert!(refused.is_none(), "an abandoned flush is dropped at once");
+
+        while let Some(part) = self.parts.pop_done() {
+            self.edit.added.extend(part.edit.added);
+            self.edit.usage.extend(part.edit.usage);
+            self.totals.bytes += part.totals.bytes;
+            self.totals.large_bytes += part.totals.large_bytes;
+            self.totals.obsolete_cells += part.totals.obsolete_cells;
+        }
+
+        if self.has_planned_values || !self.waiting.is_empty() || !self.parts.is_empty() {
+            return false;
+        }
+        self.plan_values();
+        !self.waiting.is_empty()
+    }
+
+    /// Divides the large values by index, because the index ranges of value files must not overlap.
+    fn plan_values(&mut self) {
+        self.has_planned_values = true;
+        if self.totals.large_bytes == 0 {
+            return;
+        }
+
+        // Files below twice the size of a part would soon be combined by a rewrite.
+        let first = self.version.flushed.0 + 1;
+        let entries = self.sealed.last.0 + 1 - first;
+        let count = (self.totals.large_bytes / (2 * self.part_len_min)).clamp(1, self.parts_max);
+        let bound = |part: u64| first + entries * part / count;
+        for part in (0..count).filter(|part| bound(*part) < bound(part + 1)) {
+            self.waiting.push_back(Share::Values(Index(bound(part))..=Index(bound(part + 1) - 1)));
+        }
+    }
+
+    /// Returns the edit that adds the output, once all parts are done. It has no files if every
+    /// cell was dropped.
+    pub(crate) fn take_edit(&mut self) -> Option<Edit> {
+        let is_done = self.parts.is_empty() || canary::is_on(canary::FLUSH_INSTALLED_IN_PART);
+        let is_done = is_done && self.waiting.is_empty();
+        is_done.then(|| std::mem::take(&mut self.edit))
+    }
+
+    /// Removes the output, except that of the parts that are running.
+    pub(crate) fn abandon(mut self) {
+        for part in self.parts.abandon() {
+            part.abandon();
+        }
+        for (_, table) in &self.edit.added {
+            let _ = self.storage.remove(table.id);
+        }
+    }
+}
+
+/// A part of a flush.
+pub(crate) struct FlushPart {
+    share: Share,
+    /// The next cell to process.
+    cursor: MemtableCursor,
+    is_started: bool,
+    retention: Retention,
+    large_value_len_min: usize,
+    /// The index of the memtable's last entry.
+    last: Index,
+    sink: OutputWriter,
+    /// Whether the key of the last sample may be in an older table, and the bytes until the next.
+    is_replacing: bool,
+    sample_left: usize,
+    edit: Edit,
+    totals: Totals,
+}
+
+impl FlushPart {
+    /// Processes about `budget` bytes. If that reaches the end, it also makes the output durable.
     ///
     /// # Errors
     ///
     /// If the disk fails. The flush must then be abandoned.
-    pub(crate) fn step(&mut self, budget: usize) -> Result<bool> {
-        let mut spent = 0;
-        while spent < budget {
-            let Some(cell) = self.cursor.cell() else { return Ok(true) };
-            if self.retention.keeps(&cell) {
-                if cell.kind == CellKind::Put && cell.value.len() >= self.large_value_len_min {
-                    self.values.add(cell)?;
-                    let value = &pointer::encode(cell.value);
-                    self.table.add(Cell { kind: CellKind::Pointer, value, ..cell })?;
-                } else {
-                    self.table.add(cell)?;
+    pub(crate) fn step(&mut self, budget: usize) -> Result<Progress> {
+        let (start, end, indexes) = match &self.share {
+            Share::Keys(start, end) => (&start[..], end.as_deref(), None),
+            Share::Values(indexes) => (&[][..], None, Some(indexes)),
+        };
+        if !self.is_started {
+            self.cursor.seek(start, Index(u64::MAX))?;
+            self.is_started = true;
+        }
+
+        let mut progress = Progress::default();
+        while progress.bytes < budget {
+            let Some(cell) = self.cursor.cell().filter(|cell| end.is_none_or(|end| cell.key < end))
+            else {
+                let level = if indexes.is_some() { VALUES } else { 0 };
+                self.edit.add(level, self.sink.finish()?, self.last);
+                return Ok(Progress { is_done: true, ..progress });
+            };
+
+            let len = cell.key.len() + cell.value.len();
+            let is_kept = self.retention.keeps(&cell);
+            let is_large =
+                cell.kind == CellKind::Put && cell.value.len() >= self.large_value_len_min;
+            progress.bytes += CELL_COST;
+
+            if let Some(indexes) = indexes {
+                if is_kept && is_large && indexes.contains(&cell.index) {
+                    self.sink.add(cell)?;
+                    progress.bytes += len;
                 }
+                self.cursor.next()?;
+                continue;
             }
 
-            spent += cell.key.len() + cell.value.len() + CELL_COST;
+            self.totals.bytes += len as u64;
+            if is_kept && is_large {
+                let value = &pointer::encode(cell.value);
+                self.sink.add(Cell { kind: CellKind::Pointer, value, ..cell })?;
+                self.totals.large_bytes += len as u64;
+            } else if is_kept {
+                self.sink.add(cell)?;
+                progress.bytes += len;
+            }
+
+            // Each sample stands for the cells up to the next one.
+            if is_kept {
+                if self.sample_left == 0 {
+                    self.is_replacing = self.retention.may_have_older_version(cell.key);
+                    self.sample_left = SAMPLE_LEN;
+                }
+                self.sample_left = self.sample_left.saturating_sub(len + CELL_COST);
+                self.totals.obsolete_cells += u64::from(self.is_replacing);
+            }
             self.cursor.next()?;
         }
-        Ok(false)
-    }
-
-    /// Makes the output durable and returns the edit that adds it. There are no files if every cell
-    /// was dropped.
-    ///
-    /// # Errors
-    ///
-    /// If the disk fails. The flush must then be abandoned.
-    pub(crate) fn finish(&mut self) -> Result<Edit> {
-        let range_tombstones = self.sealed.range_tombstones.iter().cloned().collect();
-        let mut edit = Edit { range_tombstones, ..Edit::default() };
-        edit.add(0, self.table.finish()?, self.sealed.last);
-        edit.add(VALUES, self.values.finish()?, self.sealed.last);
-        Ok(edit)
+        Ok(progress)
     }
 
     /// Removes the output.
     pub(crate) fn abandon(self) {
-        self.table.abandon();
-        self.values.abandon();
+        self.sink.abandon();
     }
 }

@@ -31,6 +31,15 @@ impl MergeCursor {
         Self { children, heap, direction: Direction::Forward }
     }
 
+    /// Returns the position of the child that has the current cell.
+    ///
+    /// # Panics
+    ///
+    /// If the cursor is invalid.
+    pub(crate) fn current_child(&self) -> usize {
+        self.heap[0]
+    }
+
     /// Repositions every child and rebuilds the heap.
     fn place_all(
         &mut self,

@@ -1,207 +1,216 @@
 //! Compaction: merging tables to keep lookups cheap and to reclaim space.
 //!
-//! A compaction merges its inputs, drops the cells that no reader can see ([`output`]), and writes
-//! the rest to the next level. The inputs stay in use until one manifest edit installs the result,
-//! so a compaction may fail or crash at any point. The [`scheduler`] alternates between tables,
-//! chosen by the [`picker`] or by [`purge`], and value files. [`backpressure`] slows writers down
-//! when work piles up.
+//! The [`scheduler`] alternates between tables, chosen by the [`picker`] or by [`purge`], and value
+//! files. A compaction is [planned](plan) as a series of [`parts`] by key range, which run on
+//! several threads. Each part [merges](merge) its range of the inputs, drops the cells that no
+//! reader can see ([`output`]), and is installed by a manifest edit of its own. A compaction of any
+//! size therefore needs only the space of a few tables, and may fail or crash at any point.
+//! [`backpressure`] slows writers down to the [`speed`] of this work.
 //!
 //! A [`rewrite`] of value files also runs as a compaction. It keeps the values that tables point
 //! to.
 //!
-//! Compactions run in slices ([`Compaction::step`]). Several can run at once, in the parts of the
-//! tree that they have [claimed](claims). A [`flush`] claims nothing. It adds a newer table to
-//! level 0 that points to no existing value file, so it does not affect a running compaction.
+//! Several compactions can run at once, in the parts of the tree that they have [claimed](claims).
+//! A [`flush`] claims nothing. It adds newer tables to level 0 that point to no existing value
+//! file, so it does not affect a running compaction.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use strandline_disk::canary;
-
-use crate::compaction::merge_cursor::MergeCursor;
 use crate::manifest::VALUES;
-use crate::manifest::edit::Edit;
-use crate::manifest::level_cursor::LevelCursor;
 use crate::manifest::version::Version;
-use crate::table::{ReadMode, Table, TableId};
-use crate::types::cursor::Cursor;
-use crate::types::key::Cell;
-use crate::value::file::ValueFiles;
-use crate::value::garbage::GarbageMeter;
-use crate::{Index, Result};
+use crate::table::{Table, TableId};
+use crate::{Index, Options, Result};
 
 pub(crate) mod backpressure;
 pub(crate) mod claims;
 pub(crate) mod dead_bytes;
 pub(crate) mod flush;
+pub(crate) mod merge;
 pub(crate) mod merge_cursor;
 pub(crate) mod output;
+pub(crate) mod parts;
 pub(crate) mod picker;
+pub(crate) mod plan;
 pub(crate) mod purge;
 pub(crate) mod rewrite;
 pub(crate) mod scheduler;
+pub(crate) mod speed;
 
-use output::{Grandparents, OutputWriter, Retention, Storage};
-use picker::{Inputs, OVERLAP_TABLES_MAX};
-
-/// A running compaction.
-pub(crate) struct Compaction {
-    /// The input tables and the output level.
-    inputs: Inputs,
-    /// The total size of the inputs, in bytes.
-    pub input_bytes: u64,
-    /// The index up to which the compaction knows all range deletions.
-    pub purged: Index,
-    cursor: MergeCursor,
-    /// Whether the cursor has been positioned.
-    is_started: bool,
-    keep: Keep,
-    sink: OutputWriter,
-}
-
-/// The rule for which cells a compaction keeps.
-enum Keep {
-    /// For tables: keep visible cells, and count dropped pointers as garbage.
-    Visible(Retention, GarbageMeter),
-    /// For value files: keep the values that the tables of this version point to.
-    PointedAt(Arc<Version>),
-}
-
-impl Keep {
-    fn keeps(&mut self, cell: &Cell<'_>) -> Result<bool> {
-        match self {
-            Keep::Visible(retention, meter) => {
-                let keeps = retention.keeps(cell);
-                if !keeps {
-                    meter.count(cell);
-                }
-                Ok(keeps)
-            }
-            Keep::PointedAt(version) if canary::is_on(canary::REWRITE_DROPS_LIVE_VALUE) => {
-                // The injected bug ignores pointers in level 0.
-                let pointing = version.pointing_at(cell.key, cell.index)?;
-                let is_new = |table| version.levels[0].iter().any(|new| Arc::ptr_eq(new, table));
-                Ok(pointing.is_some_and(|table| !is_new(table)))
-            }
-            Keep::PointedAt(version) => Ok(version.pointing_at(cell.key, cell.index)?.is_some()),
-        }
-    }
-}
-
-impl Compaction {
-    /// Prepares to merge `inputs` of `version`.
-    pub(crate) fn new(
-        version: &Arc<Version>,
-        inputs: Inputs,
-        storage: Storage,
-        table_size: u64,
-    ) -> Compaction {
-        let is_input =
-            |table: &&Arc<Table>| inputs.tables.iter().any(|(_, id)| *id == table.meta().id);
-        let tombstones = &version.range_tombstones;
-        let input_bytes = version.tables().filter(is_input).map(|table| table.meta().size).sum();
-
-        // The tables of level 0 may overlap, so each is a sorted run of its own.
-        let single = version.levels[0].iter().filter(is_input).map(|table| vec![Arc::clone(table)]);
-        let sorted = version.levels[1..].iter();
-        let sorted = sorted.map(|level| level.iter().filter(is_input).cloned().collect());
-        let runs = single.chain(sorted).filter(|run| !run.is_empty());
-        let runs = runs.map(|run| Box::new(LevelCursor::purging(run, tombstones.clone())) as _);
-        let values = version.values.tables().filter(is_input);
-        let values = values.map(|file| Box::new(file.cursor(ReadMode::Uncached)) as _);
-        let cursor = MergeCursor::new(runs.chain(values).collect());
-
-        let keep = if inputs.to == VALUES {
-            Keep::PointedAt(Arc::clone(version))
-        } else {
-            let retention = Retention::new(tombstones.clone(), version, &inputs.tables, inputs.to);
-            Keep::Visible(retention, GarbageMeter::new(version.values.clone()))
-        };
-        let sink = match inputs.to {
-            VALUES => OutputWriter::of_values(storage),
-            // Level 0 is ordered by index range, so the output must be a single table.
-            0 => OutputWriter::of_one_table(storage),
-            to => {
-                let passed_max = table_size.saturating_mul(OVERLAP_TABLES_MAX);
-                OutputWriter::new(storage, table_size, Grandparents::new(version, to, passed_max))
-            }
-        };
-
-        let purged = version.flushed;
-        Compaction { inputs, input_bytes, purged, cursor, is_started: false, keep, sink }
-    }
-
-    /// Merges about `budget` bytes and returns whether the end was reached.
-    ///
-    /// # Errors
-    ///
-    /// If an input is corrupt or the disk fails. The compaction must then be abandoned.
-    pub(crate) fn step(&mut self, budget: usize) -> Result<bool> {
-        if !self.is_started {
-            self.cursor.first()?;
-            self.is_started = true;
-        }
-        let mut spent = 0;
-        while spent < budget {
-            let Some(cell) = self.cursor.cell() else { return Ok(true) };
-            spent += cell.key.len() + cell.value.len() + CELL_COST;
-            if self.keep.keeps(&cell)? {
-                self.sink.add(cell)?;
-            }
-            self.cursor.next()?;
-        }
-        Ok(false)
-    }
-
-    /// Makes the output durable and returns the edit that replaces the inputs with it, except for
-    /// the [garbage](Compaction::record_garbage).
-    ///
-    /// # Errors
-    ///
-    /// If an input is corrupt or the disk fails. The compaction must then be abandoned.
-    pub(crate) fn finish(&mut self) -> Result<Edit> {
-        let written = self.sink.finish()?;
-        let mut edit = Edit { removed: self.inputs.tables.clone(), ..Edit::default() };
-        edit.add(self.inputs.to, written, self.purged);
-        if let Keep::PointedAt(version) = &self.keep
-            && !canary::is_on(canary::REWRITE_DROPS_LIVE_VALUE)
-        {
-            version.values.check_rewrite(&edit.removed, written)?;
-        }
-        Ok(edit)
-    }
-
-    /// Adds the new garbage totals to the edit of a finished compaction. `current` are the value
-    /// files to which the edit will be applied. Other compactions may have changed them.
-    pub(crate) fn record_garbage(&self, edit: &mut Edit, current: &ValueFiles) {
-        match &self.keep {
-            Keep::Visible(_, meter) => edit.usage.extend(meter.totals(current)),
-            // The output also holds the values whose pointers were dropped during the rewrite.
-            Keep::PointedAt(version) => {
-                let garbage = |files: &ValueFiles| files.usage_of(&self.inputs.tables).garbage;
-                if let Some((_, output)) = edit.usage.first_mut() {
-                    output.garbage =
-                        (garbage(current) - garbage(&version.values)).min(output.bytes);
-                }
-            }
-        }
-    }
-
-    /// Removes the output.
-    pub(crate) fn abandon(self) {
-        self.sink.abandon();
-    }
-
-    /// Returns whether this compaction rewrites value files.
-    pub(crate) fn is_rewrite(&self) -> bool {
-        self.inputs.to == VALUES
-    }
-
-    /// Iterates over the input tables.
-    pub(crate) fn inputs(&self) -> impl Iterator<Item = TableId> {
-        self.inputs.tables.iter().map(|(_, id)| *id)
-    }
-}
+use claims::Claim;
+use merge::Merge;
+use parts::Parts;
+use picker::{Inputs, Method};
+use plan::{Plan, Run, Share, Sizes};
 
 /// The bytes charged to a slice for each cell besides its key and value. This keeps slices short
 /// when cells are tiny.
 pub(crate) const CELL_COST: usize = 32;
+
+/// A compaction has this many parts for each slot, so that few threads are idle at its end. A part
+/// still has between a quarter of a table and a whole one.
+const PARTS_PER_SLOT: u64 = 4;
+
+/// What one slice of a part has done.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Progress {
+    /// The bytes of the cells that it has read, with [`CELL_COST`] for each.
+    pub bytes: usize,
+    pub cells: u64,
+    /// Whether the part has ended and its output is durable.
+    pub is_done: bool,
+}
+
+/// A running compaction.
+pub(crate) struct Compaction {
+    pub claim: Arc<Claim>,
+    /// The output level.
+    pub to: u8,
+    /// The index up to which the compaction knew the range deletions when it began.
+    pub purged: Index,
+    /// The size of the inputs, in bytes, in cells and in runs of level 0.
+    input_bytes: u64,
+    input_cells: u64,
+    level_0_runs: u64,
+    /// The number of cells that the parts have read.
+    read_cells: AtomicU64,
+    queue: Mutex<Queue>,
+}
+
+/// The parts that have been started, and the plan for the others.
+struct Queue {
+    parts: Parts<Merge>,
+    plan: Plan,
+}
+
+/// A part that a thread has taken, with its number.
+pub(crate) enum Taken {
+    Paused(usize, Box<Merge>),
+    New(usize, Share),
+}
+
+impl Compaction {
+    /// Prepares to merge `inputs` of `version` on up to `slots` threads.
+    pub(crate) fn new(
+        version: &Version,
+        inputs: &Inputs,
+        claim: Claim,
+        options: &Options,
+        slots: usize,
+    ) -> Compaction {
+        let runs = input_runs(version, inputs);
+        let tables = || runs.iter().flat_map(|run| &run.tables).map(|table| table.meta());
+        let input_bytes: u64 = tables().map(|table| table.live_size()).sum();
+
+        // Value files and the tables of level 0 are ordered by index, so they are replaced whole.
+        let is_divided = inputs.method != Method::Discard && ![0, VALUES].contains(&inputs.to);
+        let table_size = options.table_size;
+        let part_len = input_bytes / (PARTS_PER_SLOT * slots as u64);
+        let may_skip = is_divided && inputs.method == Method::Overlapping;
+        let sizes = Sizes {
+            part_len: is_divided.then(|| part_len.clamp(table_size.div_ceil(4), table_size)),
+            unread_weight_min: if may_skip { table_size / 8 } else { u64::MAX },
+        };
+
+        Compaction {
+            claim: Arc::new(claim),
+            to: inputs.to,
+            purged: version.flushed,
+            input_bytes,
+            input_cells: tables().map(|table| table.cells).sum(),
+            level_0_runs: runs.iter().filter(|run| run.level == 0 && inputs.to > 0).count() as u64,
+            read_cells: AtomicU64::new(0),
+            queue: Mutex::new(Queue {
+                parts: Parts::default(),
+                plan: Plan::new(runs, inputs.to, sizes),
+            }),
+        }
+    }
+
+    fn queue(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock().expect("no earlier compaction panicked")
+    }
+
+    /// Takes a part for one slice. A slot continues its own part, or starts the next one unless
+    /// `open_max` are not installed yet, or else continues that of another slot.
+    ///
+    /// # Errors
+    ///
+    /// If the index of an input is corrupt or cannot be read.
+    pub(crate) fn take(&self, slot: usize, open_max: usize) -> Result<Option<Taken>> {
+        let Queue { parts, plan } = &mut *self.queue();
+        let paused = |(number, part)| Taken::Paused(number, Box::new(part));
+        if let Some(own) = parts.resume(Some(slot)) {
+            return Ok(Some(paused(own)));
+        }
+
+        if parts.len() < open_max && !plan.is_empty() {
+            let share = plan.next_share()?;
+            return Ok(Some(Taken::New(parts.start(), share)));
+        }
+        Ok(parts.resume(None).map(paused))
+    }
+
+    /// Puts a part back after a slice.
+    pub(crate) fn put_back(&self, number: usize, part: Merge, slot: usize, progress: Progress) {
+        self.read_cells.fetch_add(progress.cells, Ordering::Relaxed);
+        let refused = self.queue().parts.put_back(number, part, slot, progress.is_done);
+        if let Some(part) = refused {
+            part.abandon();
+        }
+    }
+
+    /// Removes the next part that can be installed.
+    pub(crate) fn pop_done(&self) -> Option<Merge> {
+        self.queue().parts.pop_done()
+    }
+
+    /// Returns whether all parts have been installed.
+    pub(crate) fn is_complete(&self) -> bool {
+        let queue = self.queue();
+        queue.plan.is_empty() && queue.parts.is_empty() && !queue.parts.is_abandoned()
+    }
+
+    /// Removes the output that is not installed. A running part follows when it is put back.
+    pub(crate) fn abandon(&self) {
+        // The output of a compaction that panicked is removed at the next opening.
+        let Ok(mut queue) = self.queue.lock() else { return };
+        queue.plan.clear();
+        for part in queue.parts.abandon() {
+            part.abandon();
+        }
+    }
+
+    /// Returns the share of `amount` that corresponds to the cells that have been read.
+    fn done_share(&self, amount: u64) -> u64 {
+        let read = self.read_cells.load(Ordering::Relaxed).min(self.input_cells);
+        (u128::from(amount) * u128::from(read) / u128::from(self.input_cells.max(1))) as u64
+    }
+
+    /// Estimates the bytes of the inputs that remain to be read.
+    pub(crate) fn remaining_bytes(&self) -> u64 {
+        self.input_bytes - self.done_share(self.input_bytes)
+    }
+
+    /// Returns how much of level 0 has been merged, in thousandths of a run.
+    pub(crate) fn level_0_progress(&self) -> u64 {
+        self.done_share(1000 * self.level_0_runs)
+    }
+}
+
+/// Returns the `inputs` as sorted runs.
+fn input_runs(version: &Version, inputs: &Inputs) -> Vec<Run> {
+    let ids: BTreeSet<TableId> = inputs.tables.iter().map(|(_, id)| *id).collect();
+    let is_input = |table: &&Arc<Table>| ids.contains(&table.meta().id);
+
+    let level_0 = version.level_0_runs().iter().map(|run| (0, run));
+    let sorted = level_0.chain((1..).zip(&version.levels[1..]));
+    let sorted = sorted
+        .map(|(level, run)| Run { level, tables: run.iter().filter(is_input).cloned().collect() });
+
+    // Value files overlap in their keys, so each is a run of its own.
+    let values = version.values.tables().filter(is_input);
+    let values = values.map(|file| Run { level: VALUES, tables: [Arc::clone(file)].into() });
+    sorted.chain(values).filter(|run| !run.tables.is_empty()).collect()
+}

@@ -37,14 +37,17 @@ impl Retention {
         to: u8,
     ) -> Self {
         // These may include newer tables, which at worst keeps a tombstone longer.
-        let is_beside = |table: &&Arc<Table>| to == 0 && !inputs.contains(&(0, table.meta().id));
-        let beside = version.levels[0].iter().filter(is_beside);
-        let beside = beside.map(|table| Arc::new(vec![Arc::clone(table)]));
-        let below = version.levels[usize::from(to) + 1..].iter().cloned();
+        let is_beside = |table: &&Arc<Table>| !inputs.contains(&(0, table.meta().id));
+        let beside = if to == 0 { version.level_0_runs() } else { &[] };
+        let beside = beside.iter().map(|run| run.iter().filter(is_beside).cloned().collect());
+        let beside = beside.map(Arc::new);
+        let below = version.levels[usize::from(to) + 1..].iter();
+        let below = below.filter(|level| !level.is_empty()).cloned();
         Self { range_tombstones, older: beside.chain(below).collect(), key: Vec::new() }
     }
 
-    fn may_have_older_version(&self, key: &[u8]) -> bool {
+    /// Returns whether the filters of the tables outside the merge admit `key`.
+    pub(crate) fn may_have_older_version(&self, key: &[u8]) -> bool {
         let hash = table::hash(key);
         let mut tables = self.older.iter().filter_map(|run| table_for(run, key));
         tables.any(|table| table.may_hold(key, hash))
@@ -118,53 +121,15 @@ impl Storage {
     }
 }
 
-/// The level below the output level. An output table that overlaps too much of it would make its
-/// next compaction huge, so the table is ended early, as in LevelDB's
-/// `Compaction::ShouldStopBefore`.
-#[derive(Default)]
-pub(crate) struct Grandparents {
-    /// The largest key and the weight of each table in that level.
-    tables: Vec<(Vec<u8>, u64)>,
-    /// The number of those tables that end before the current key, and the bytes passed since the
-    /// current output table began.
-    at: usize,
-    passed: u64,
-    /// The limit on `passed`.
-    passed_max: u64,
-}
-
-impl Grandparents {
-    /// Tracks the level below `level`. An output table may overlap `passed_max` bytes plus one
-    /// table.
-    pub(crate) fn new(version: &Version, level: u8, passed_max: u64) -> Self {
-        let tables =
-            version.levels.get(usize::from(level) + 1).into_iter().flat_map(|tables| tables.iter());
-        let tables = tables.map(|table| (table.meta().largest.clone(), table.meta().weight()));
-        Self { tables: tables.collect(), at: 0, passed: 0, passed_max }
-    }
-
-    /// Advances to `key` and returns whether the output table overlaps too much.
-    fn pass(&mut self, key: &[u8]) -> bool {
-        while let Some((_, size)) = self.tables.get(self.at).filter(|(last, _)| &last[..] < key) {
-            self.passed = self.passed.saturating_add(*size);
-            self.at += 1;
-        }
-        self.passed > self.passed_max
-    }
-}
-
 /// Writes sorted cells to a sequence of tables.
 ///
-/// All versions of a key go to the same table, so the tables of a level never share a key.
+/// Unless it writes a single table, it must get only one version of each key, so that the tables of
+/// a level never share a key.
 pub(crate) struct OutputWriter {
     storage: Storage,
     /// A new table is started at this [weight](TableMeta::weight).
     table_size: u64,
-    /// The level below the output.
-    below: Grandparents,
     writer: Option<TableWriter>,
-    /// The key of the previous cell.
-    key: Vec<u8>,
     finished: Vec<TableMeta>,
     /// The total length of all keys and values written.
     bytes: u64,
@@ -172,21 +137,13 @@ pub(crate) struct OutputWriter {
 
 impl OutputWriter {
     /// Creates a writer that splits its output at `table_size`.
-    pub(crate) fn new(storage: Storage, table_size: u64, below: Grandparents) -> Self {
-        Self {
-            storage,
-            table_size,
-            below,
-            writer: None,
-            key: Vec::new(),
-            finished: Vec::new(),
-            bytes: 0,
-        }
+    pub(crate) fn new(storage: Storage, table_size: u64) -> Self {
+        Self { storage, table_size, writer: None, finished: Vec::new(), bytes: 0 }
     }
 
     /// Creates a writer that produces a single table of any size.
     pub(crate) fn of_one_table(storage: Storage) -> Self {
-        Self::new(storage, u64::MAX, Grandparents::default())
+        Self::new(storage, u64::MAX)
     }
 
     /// Creates a writer that produces one [value file](crate::value::file).
@@ -201,24 +158,14 @@ impl OutputWriter {
     ///
     /// If the disk fails. The output must then be abandoned.
     pub(crate) fn add(&mut self, cell: Cell<'_>) -> Result<()> {
-        if self.key != cell.key {
-            let is_wide = self.below.pass(cell.key);
-            let is_full =
-                |writer: &TableWriter| is_wide || writer.weight_estimate() >= self.table_size;
-            if self.writer.as_ref().is_some_and(is_full) {
-                self.finish_table()?;
-            }
-            if self.writer.is_none() {
-                // The new table does not overlap anything before its first key.
-                self.below.passed = 0;
-            }
+        let is_full = |writer: &TableWriter| writer.weight_estimate() >= self.table_size;
+        if self.writer.as_ref().is_some_and(is_full) {
+            self.finish_table()?;
         }
         let writer = match &mut self.writer {
             Some(writer) => writer,
             None => self.writer.insert(self.storage.create()?),
         };
-        self.key.clear();
-        self.key.extend_from_slice(cell.key);
         self.bytes += weight(cell.key, cell.value.len());
         writer.add(cell)
     }
@@ -256,30 +203,6 @@ mod tests {
     use crate::types::key::{FullRange, full_key};
     use crate::types::range_tombstones::RangeTombstone;
     use crate::{Index, KeyspaceId, Range};
-
-    /// Regression: tables before the compaction's first key counted as overlap, so the first output
-    /// table ended after one key.
-    #[test]
-    fn only_overlapped_grandparents_end_a_table() {
-        let key = |number: u8| full_key(KeyspaceId(1), &[number]);
-        let tables = (0..100).map(|number| (key(number), 10)).collect();
-        let below = Grandparents { tables, passed_max: 200, ..Grandparents::default() };
-        let disk: Arc<dyn Disk> = strandline_disk::SimulatedDisk::new(1);
-        let storage = Storage {
-            disk,
-            dir: PathBuf::new(),
-            options: TableOptions::default(),
-            next_table: Arc::default(),
-            is_closed: Arc::default(),
-        };
-        let mut sink = OutputWriter::new(storage, u64::MAX, below);
-        for number in 50..100 {
-            let cell = Cell { key: &key(number), index: Index(9), kind: CellKind::Put, value: b"" };
-            sink.add(cell).unwrap();
-        }
-        let tables = sink.finish().unwrap().tables;
-        assert_eq!(tables.iter().map(|table| table.cells).collect::<Vec<_>>(), [21, 21, 8]);
-    }
 
     #[test]
     fn only_the_newest_version_that_no_tombstone_hides_is_kept() {

@@ -1,56 +1,70 @@
 //! Chooses the next tables to compact, as a pure function of the shape of a version.
 //!
-//! The level that is furthest over its target goes first. Level 0 is measured in tables, because
-//! each one slows every lookup. The other levels are measured in bytes, including the values that
-//! they point to ([`TableMeta::weight`]). Level 0 is compacted all at once, since level 1 has to be
-//! rewritten anyway. From other levels, the table with the least overlap below it is chosen, which
-//! minimizes write amplification.
+//! Levels have no fixed sizes. They are filled from the bottom up, and each is a sorted run that is
+//! newer than those below it:
 //!
-//! A table with no overlap below it moves down by a manifest edit, so keys written in order are
-//! never rewritten.
+//! 1. When level 0 has enough runs, they are merged into a new level above all others.
+//! 2. When the levels above a level together reach its size divided by the *size ratio*, they are
+//!    all merged into it. The ratio is 10 in a store that has time, and falls to about a half
+//!    [under load](super::speed). The first is leveled compaction with dynamic level sizes, and the
+//!    second is tiered compaction, which writes each byte about a third as often.
+//! 3. When too many cells are obsolete, all levels are merged into the last. Too many is a sixteenth
+//!    of the live cells in a store that has time, and half of them under load.
+//! 4. Tables that delete much of the data below them are merged with it. Tombstones are small, so
+//!    size alone would never trigger that.
 //!
-//! When no level is over its target, tables that delete much of the data below them are compacted.
-//! Tombstones are small, so size alone would never trigger that.
+//! This resembles RocksDB's universal compaction. A merge of whole levels does not need their space
+//! a second time, because it [frees its inputs in steps](super::merge), as ScyllaDB's incremental
+//! compaction does. It also [skips](super::plan) the tables that overlap nothing.
 //!
-//! When flushes outrun compaction and level 1 is large, level 0 tables are first merged with each
-//! other, as in universal compaction. Lookups get cheaper at once, and level 1 is rewritten only
-//! once for all of them.
+//! Sizes include the values that tables point to ([`TableMeta::weight`]).
+
+use std::collections::BTreeSet;
+use std::ops::Range;
 
 use super::claims::Claims;
 use crate::manifest::LEVELS;
-use crate::manifest::version::{Shape, overlapping};
+use crate::manifest::version::{Shape, overlapping, split_into_runs};
 use crate::table::{TableId, TableMeta};
 use crate::types::key::FullRange;
 use crate::{Index, Options};
 
-/// The size ratio between consecutive levels.
-const FAN_OUT: u64 = 10;
-/// The maximum number of level 0 tables in one compaction, which bounds its temporary space.
-const LEVEL_0_INPUTS_MAX: usize = 16;
-/// Level 0 may be merged within itself from this multiple of the trigger.
-const ESCAPE_TRIGGERS: usize = 3;
-/// Level 0 is merged within itself if its overlap in level 1 is more than this many times its size.
-const ESCAPE_RATIO: u64 = 4;
-/// The minimum number of tables for a merge within level 0.
-const ESCAPE_TABLES_MIN: usize = 4;
-/// The number of tables of a level that are tried while other compactions are in the way.
-const ALTERNATIVES_MAX: usize = 16;
+const LAST: usize = LEVELS - 1;
 
-/// A table may overlap at most this many full tables in the level below it, which bounds the size
-/// of one compaction.
-pub(crate) const OVERLAP_TABLES_MAX: u64 = 25;
+/// More adjacent levels than this are merged whatever their sizes, because each one slows reads.
+const RUNS_MAX: usize = 6;
+
+/// Level 0 goes straight into a merge of further levels if that is at most this many times as
+/// large as level 0, or as a table. A longer merge would keep later flushes in level 0.
+const LEVEL_0_MERGE_FACTOR: u64 = 4;
+
+/// The obsolete bytes that are tolerated, in percent of the live ones, are this divided by the size
+/// ratio in percent, but at most the second figure.
+const OBSOLETE_DIVIDEND: u64 = 6000;
+const OBSOLETE_PERCENT_MAX: u64 = 50;
+/// Fewer obsolete bytes than this, or than one part in so many of the live ones, cause no merge.
+const OBSOLETE_BYTES_MIN: u64 = 1 << 20;
+const OBSOLETE_DIVISOR: u64 = 16;
+
+/// Large values are worth freeing from one byte for this many that must be read.
+const DEAD_BYTES_DIVISOR: u64 = 4;
+
+/// The most runs of level 0 in one merge, which bounds its buffers and the work for each cell.
+const LEVEL_0_RUNS_MAX: usize = 32;
+
+/// The number of tables of a level that are tried while a corrupt table is in the way.
+const ALTERNATIVES_MAX: usize = 16;
 
 /// A unit of compaction work.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Task {
     /// Remove these tables, which hold no visible data.
     Remove(Vec<(u8, TableId)>),
-    /// Move this table one level down.
+    /// Move these tables, which overlap nothing on their way, down to a level.
     Move {
-        /// The table's current level.
-        from: u8,
-        /// The table to move.
-        table: TableId,
+        /// The tables, each with its level.
+        tables: Vec<(u8, TableId)>,
+        to: u8,
     },
     /// Merge these tables.
     Merge(Inputs),
@@ -63,21 +77,223 @@ pub(crate) struct Inputs {
     pub tables: Vec<(u8, TableId)>,
     /// The output level.
     pub to: u8,
+    pub method: Method,
+}
+
+/// What a merge does with its inputs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Method {
+    /// Rewrite the tables that overlap others, and move the rest.
+    Overlapping,
+    /// Rewrite all tables.
+    All,
+    /// Read tables that hold no visible data, only to count their pointers as garbage.
+    Discard,
+}
+
+/// What the picker needs to know besides the shape.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Load {
+    /// The ratio of the size of a level to that of all above it at which they are merged, in
+    /// percent.
+    pub size_ratio: u64,
+    /// The estimated number of cells that newer ones have replaced or deleted.
+    pub obsolete_cells: u64,
 }
 
 /// Returns the most urgent task that `claims` admit, if there is one.
-pub(crate) fn pick(shape: &Shape<'_>, options: &Options, claims: &mut Claims) -> Option<Task> {
-    let due = due_levels(shape, options, claims);
-    if due.is_empty() {
-        return claims.admit(shape, pick_deletions(shape, 2, options));
+pub(crate) fn pick(
+    shape: &Shape<'_>,
+    load: Load,
+    options: &Options,
+    claims: &mut Claims,
+) -> Option<Task> {
+    let level_0 = || {
+        let task = pick_level_0(shape, load.size_ratio, options, claims);
+        claims.admit_urgent(shape, task).or_else(|| bypass_corrupt_level_0(shape, claims))
+    };
+    let by_size = |levels: Range<usize>| {
+        let first = levels.start.max(1);
+        let last = due_level(shape, first..levels.end, load.size_ratio)?;
+        claims.admit_urgent(shape, merge_levels(shape, first..last + 1))
+    };
+
+    let urgent = is_level_0_due(&shape[0], options)
+        .then(level_0)
+        .flatten()
+        .or_else(|| claims.admit_urgent(shape, close_gap(shape, claims)?))
+        .or_else(|| claims.admit_urgent(shape, pick_obsolete(shape, load, options, claims)?))
+        .or_else(|| free_spans(shape, claims).into_iter().find_map(by_size));
+
+    urgent
+        .or_else(|| claims.admit(shape, around_corruption(shape, load.size_ratio, claims)))
+        .or_else(|| claims.admit(shape, pick_deletions(shape, 2, claims)))
+}
+
+/// Returns whether level 0 has enough runs, or the tables of enough flushes, to be merged.
+fn is_level_0_due(level_0: &[&TableMeta], options: &Options) -> bool {
+    // Flushes of ascending keys form a single run. The tables of one flush share this index.
+    let flushes: BTreeSet<Index> = level_0.iter().map(|table| table.purged).collect();
+    flushes.len().max(split_into_runs(level_0).len()) >= options.level_0_trigger
+}
+
+/// Returns the task that merges level 0, together with further levels if that is due and short.
+fn pick_level_0(shape: &Shape<'_>, size_ratio: u64, options: &Options, claims: &Claims) -> Task {
+    let spans = free_spans(shape, claims);
+    let adjacent = spans.first().filter(|levels| levels.start == 0);
+    let last = adjacent.and_then(|levels| due_level(shape, levels.clone(), size_ratio));
+    match last {
+        Some(last) if is_short_merge(shape, last, options) => merge_levels(shape, 0..last + 1),
+        _ => push_level_0(shape, claims),
     }
-    due.into_iter().find_map(|level| {
-        if level == 0 {
-            return claims.admit(shape, [pick_level_0(shape, options)]);
+}
+
+/// Returns whether level 0 may take part in a merge of all levels down to `last`.
+fn is_short_merge(shape: &Shape<'_>, last: usize, options: &Options) -> bool {
+    let bytes: u64 = shape[..=last].iter().map(|level| size(level)).sum();
+    bytes <= size(&shape[0]).max(options.table_size).saturating_mul(LEVEL_0_MERGE_FACTOR)
+}
+
+/// Returns the task that merges level 0 into a new level, or into level 1 if all are in use.
+fn push_level_0(shape: &Shape<'_>, claims: &Claims) -> Task {
+    merge_levels(shape, 0..free_level(shape, claims).unwrap_or(1) + 1)
+}
+
+/// Returns the level just above all that are in use, apart from level 0, if there is one.
+fn free_level(shape: &Shape<'_>, claims: &Claims) -> Option<usize> {
+    let is_free = |level: &usize| shape[*level].is_empty() && !claims.is_claimed(number(*level));
+    (1..LEVELS).take_while(is_free).last()
+}
+
+/// Moves the oldest run out of level 0 unread, if a corrupt table keeps that from being merged.
+fn bypass_corrupt_level_0(shape: &Shape<'_>, claims: &Claims) -> Option<Task> {
+    if !shape[0].iter().any(|table| claims.is_corrupt(table.id)) {
+        return None;
+    }
+
+    let oldest = split_into_runs(&shape[0]).pop()?;
+    let tables = shape[0][oldest].iter().map(|table| (0, table.id)).collect();
+    claims.admit_urgent(shape, Task::Move { tables, to: number(free_level(shape, claims)?) })
+}
+
+/// Returns the ranges of adjacent levels that can be merged now, from the top.
+fn free_spans(shape: &Shape<'_>, claims: &Claims) -> Vec<Range<usize>> {
+    let mut spans: Vec<Range<usize>> = Vec::new();
+    for (level, tables) in shape.iter().enumerate() {
+        let has_corrupt = tables.iter().any(|table| claims.is_corrupt(table.id));
+        if has_corrupt || claims.is_claimed(number(level)) {
+            continue;
         }
-        let tables = by_overlap_below(shape, level, claims).into_iter().take(ALTERNATIVES_MAX);
-        claims.admit(shape, tables.map(|table| push_down(shape, level, table, options)))
+        match spans.last_mut() {
+            Some(span) if span.end == level => span.end += 1,
+            _ => spans.push(level..level + 1),
+        }
+    }
+    spans
+}
+
+/// Returns the lowest of `levels` into which those above it should be merged.
+fn due_level(shape: &Shape<'_>, levels: Range<usize>, size_ratio: u64) -> Option<usize> {
+    // For each level in use but the first, the size of those above it in percent of its own.
+    let mut above = 0_u128;
+    let mut fills = Vec::new();
+    for level in levels.filter(|level| !shape[*level].is_empty()) {
+        let own = u128::from(weight(&shape[level]).max(1));
+        if above > 0 {
+            fills.push((level, above * 100 / own));
+        }
+        above += own;
+    }
+
+    let due = fills.iter().rfind(|(_, fill)| fill * u128::from(size_ratio) >= 100 * 100);
+    let is_crowded = fills.len() >= RUNS_MAX || !shape[1].is_empty();
+    let fullest = || fills.iter().max_by_key(|(_, fill)| *fill).filter(|_| is_crowded);
+    due.or_else(fullest).map(|(level, _)| *level)
+}
+
+/// Returns the task that merges these levels into the last of them.
+fn merge_levels(shape: &Shape<'_>, levels: Range<usize>) -> Task {
+    let to = number(levels.end - 1);
+    // Level 0 is ordered newest first, and its oldest runs must leave it first.
+    let runs = split_into_runs(&shape[0]);
+    let oldest = runs.get(runs.len().saturating_sub(LEVEL_0_RUNS_MAX)).map_or(0, |run| run.start);
+    let inputs = |level: usize| ids(level, &shape[level][if level == 0 { oldest } else { 0 }..]);
+    let tables = levels.flat_map(inputs).collect();
+    Task::Merge(Inputs { tables, to, method: Method::Overlapping })
+}
+
+/// Moves the lowest level that has empty ones below it, so that new levels find room at the top.
+fn close_gap(shape: &Shape<'_>, claims: &Claims) -> Option<Task> {
+    let is_claimed = |level: usize| claims.is_claimed(number(level));
+    let is_free = |level: &usize| shape[*level].is_empty() && !is_claimed(*level);
+
+    (1..LAST).rev().filter(|from| !shape[*from].is_empty() && !is_claimed(*from)).find_map(|from| {
+        let to = (from + 1..LEVELS).take_while(is_free).last()?;
+        Some(Task::Move { tables: ids(from, &shape[from]).collect(), to: number(to) })
     })
+}
+
+/// Returns the next task towards merging all levels, if too many cells are obsolete.
+fn pick_obsolete(
+    shape: &Shape<'_>,
+    load: Load,
+    options: &Options,
+    claims: &Claims,
+) -> Option<Task> {
+    let tables = || shape.iter().flatten();
+    let cells: u64 = tables().map(|table| table.cells).sum();
+    let share = |bytes: u64| {
+        let obsolete = u128::from(load.obsolete_cells.min(cells));
+        (u128::from(bytes) * obsolete / u128::from(cells.max(1))) as u64
+    };
+
+    // The merge frees the values behind pointers too, but it rewrites only the tables.
+    let total: u64 = tables().map(|table| table.weight()).sum();
+    let files: u64 = tables().map(|table| table.live_size()).sum();
+    let freed = share(total);
+    let percent = (OBSOLETE_DIVIDEND / load.size_ratio).min(OBSOLETE_PERCENT_MAX);
+    let tolerated =
+        ((files - share(files)) / 100 * percent).max((total - freed) / OBSOLETE_DIVISOR);
+    if freed <= tolerated.max(OBSOLETE_BYTES_MIN) {
+        return None;
+    }
+
+    let levels = free_spans(shape, claims).pop().filter(|levels| levels.end == LEVELS)?;
+    let has_level_0 = levels.start == 0 && !shape[0].is_empty();
+    if has_level_0 && is_short_merge(shape, LAST, options) {
+        return Some(merge_levels(shape, levels));
+    }
+
+    // Most of the newer cells must take part, or the merge would soon have to be repeated.
+    let sorted = levels.start.max(1)..LEVELS;
+    let newer = |levels: Range<usize>| levels.map(|level| weight(&shape[level])).sum::<u64>();
+    let included = newer(sorted.start..LAST);
+    if included > 0 && included >= newer(0..LAST) / 4 * 3 {
+        return Some(merge_levels(shape, sorted));
+    }
+    has_level_0.then(|| push_level_0(shape, claims))
+}
+
+/// Returns tasks that push single tables down, where a corrupt table keeps whole levels from being
+/// merged.
+fn around_corruption(shape: &Shape<'_>, size_ratio: u64, claims: &Claims) -> Vec<Task> {
+    let is_corrupt = |table: &&TableMeta| claims.is_corrupt(table.id);
+    let mut tasks = Vec::new();
+    for level in 1..LAST {
+        let [own, below] = [&shape[level], &shape[level + 1]];
+        let is_due = weight(own).saturating_mul(size_ratio) / 100 >= weight(below);
+        if !is_due || !own.iter().chain(below).any(is_corrupt) {
+            continue;
+        }
+
+        let is_clear = |table: &&&TableMeta| {
+            !is_corrupt(table)
+                && !overlapping(below, &table.smallest, &table.largest).iter().any(is_corrupt)
+        };
+        let tables = own.iter().filter(is_clear).take(ALTERNATIVES_MAX);
+        tasks.extend(tables.map(|table| push_down(shape, level, table, claims)));
+    }
+    tasks
 }
 
 /// A request to compact all data that was in a range at one moment. Later writes do not prolong it.
@@ -89,57 +305,70 @@ pub(crate) struct ManualCompaction {
     pub first_new_table: TableId,
 }
 
-/// Returns the next task of a manual compaction. It pushes the data down to the last level in use,
-/// and then rewrites the tables there that no merge has replaced.
+/// Returns the next task of a manual compaction. It rewrites the range into the last level.
 pub(crate) fn pick_manual(
     shape: &Shape<'_>,
     manual: &ManualCompaction,
     options: &Options,
+    claims: &Claims,
 ) -> Option<Task> {
-    let last = shape.iter().rposition(|level| !level.is_empty())?.max(1);
-    let (level, table) = find_table(shape, last + 1, |level, table| {
+    let is_wanted = |level: usize, table: &TableMeta| {
         manual.range.overlaps(&table.smallest, &table.largest)
             && table.index_min <= manual.flushed
-            && (level < last || table.id < manual.first_new_table || table.purged < manual.flushed)
-    })?;
-    Some(if level < last {
-        push_down(shape, level, table, options)
-    } else {
-        rewrite(level_number(level), table)
-    })
+            && (level < LAST || table.id < manual.first_new_table || table.purged < manual.flushed)
+    };
+    let (first, _) = find_table(shape, LEVELS, is_wanted)?;
+    if first == 0 && !is_short_merge(shape, LAST, options) {
+        return Some(push_level_0(shape, claims));
+    }
+
+    // A table that goes down takes along all that it overlaps on its way, and so do those.
+    let mut keys: Option<(&[u8], &[u8])> = None;
+    let mut tables = Vec::new();
+    for (level, all) in shape.iter().enumerate().skip(first) {
+        for table in all.iter().filter(|table| level == 0 || is_wanted(level, table)) {
+            keys = Some(widen(keys, table));
+        }
+        let (smallest, largest) = keys.expect("the first level has a table that is wanted");
+
+        let taken = if level == 0 { all } else { overlapping(all, smallest, largest) };
+        for table in taken {
+            keys = Some(widen(keys, table));
+        }
+        tables.extend(ids(level, taken));
+    }
+    Some(Task::Merge(Inputs { tables, to: number(LAST), method: Method::All }))
+}
+
+/// Extends the range from a smallest to a largest key so that it includes `table`.
+fn widen<'a>(keys: Option<(&'a [u8], &'a [u8])>, table: &'a TableMeta) -> (&'a [u8], &'a [u8]) {
+    let (smallest, largest) = keys.unwrap_or((&table.smallest, &table.largest));
+    (smallest.min(&table.smallest), largest.max(&table.largest))
 }
 
 /// Returns the task that rewrites a table in its own level.
 pub(super) fn rewrite(level: u8, table: &TableMeta) -> Task {
-    Task::Merge(Inputs { tables: vec![(level, table.id)], to: level })
+    Task::Merge(Inputs { tables: vec![(level, table.id)], to: level, method: Method::All })
 }
 
 /// Returns the task that moves or merges a table into the next level. A table cannot leave level 0
 /// before the older ones, so the task for that level as a whole is returned.
-fn push_down(shape: &Shape<'_>, level: usize, table: &TableMeta, options: &Options) -> Task {
+fn push_down(shape: &Shape<'_>, level: usize, table: &TableMeta, claims: &Claims) -> Task {
     if level == 0 {
-        return pick_level_0(shape, options);
+        return push_level_0(shape, claims);
     }
-    let below = overlapping(&shape[level + 1], &table.smallest, &table.largest);
-    let from = level_number(level);
-    if below.is_empty() && !is_wide(shape, level, table, options) {
-        return Task::Move { from, table: table.id };
-    }
-    let below = below.iter().map(|table| (from + 1, table.id));
-    let tables = std::iter::once((from, table.id)).chain(below).collect();
-    Task::Merge(Inputs { tables, to: from + 1 })
-}
 
-/// Returns whether the table, moved down unchanged, would overlap too much of the level after that.
-/// It is then rewritten in smaller pieces.
-fn is_wide(shape: &Shape<'_>, level: usize, table: &TableMeta, options: &Options) -> bool {
-    let after_next = shape.get(level + 2).map_or(&[][..], Vec::as_slice);
-    let below = weight(overlapping(after_next, &table.smallest, &table.largest));
-    below > options.table_size.saturating_mul(OVERLAP_TABLES_MAX)
+    let below = overlapping(&shape[level + 1], &table.smallest, &table.largest);
+    let tables = ids(level, &[table]).chain(ids(level + 1, below)).collect();
+    let to = number(level + 1);
+    if below.is_empty() {
+        return Task::Move { tables, to };
+    }
+    Task::Merge(Inputs { tables, to, method: Method::Overlapping })
 }
 
 /// Picks the uppermost table that deletes at least one in `divisor` of the cells below it.
-pub(crate) fn pick_deletions(shape: &Shape<'_>, divisor: u64, options: &Options) -> Option<Task> {
+pub(crate) fn pick_deletions(shape: &Shape<'_>, divisor: u64, claims: &Claims) -> Option<Task> {
     let live = |table: &&TableMeta| table.cells.saturating_sub(table.tombstones);
     let below = |level: usize, smallest: &[u8], largest: &[u8]| -> u64 {
         let below = shape[level + 1..].iter();
@@ -152,7 +381,7 @@ pub(crate) fn pick_deletions(shape: &Shape<'_>, divisor: u64, options: &Options)
         let tombstones = shape[0].iter().map(|table| table.tombstones).sum();
         let beside: u64 = shape[0].iter().map(live).sum();
         if is_worth(tombstones, below(0, smallest, largest) + beside) {
-            return Some(pick_level_0(shape, options));
+            return Some(push_level_0(shape, claims));
         }
     }
     (1..LEVELS - 1).find_map(|level| {
@@ -160,16 +389,17 @@ pub(crate) fn pick_deletions(shape: &Shape<'_>, divisor: u64, options: &Options)
             is_worth(table.tombstones, below(level, &table.smallest, &table.largest))
         };
         let table = shape[level].iter().find(deletes)?;
-        Some(push_down(shape, level, table, options))
+        Some(push_down(shape, level, table, claims))
     })
 }
 
-/// Picks the uppermost table whose compaction would free more bytes of large values than it reads
-/// on its way down. `dead_bytes` estimates the former for a table in a level.
+/// Picks the uppermost table whose compaction would free enough bytes of large values for what it
+/// reads on its way down. `dead_bytes` estimates the former for a table in a level.
 pub(crate) fn pick_dead_bytes(
     shape: &Shape<'_>,
     dead_bytes: impl Fn(usize, TableId) -> u64,
     options: &Options,
+    claims: &Claims,
 ) -> Option<Task> {
     let cost = |level: usize, table: &TableMeta| -> u64 {
         let below = shape[level + 1..].iter();
@@ -180,14 +410,14 @@ pub(crate) fn pick_dead_bytes(
     find_table(shape, LEVELS - 1, |level, table| {
         let dead = dead_bytes(level, table.id);
         // Small amounts wait for a regular compaction.
-        dead > options.table_size / 8 && dead > cost(level, table)
+        dead > options.table_size / 8 && dead > cost(level, table) / DEAD_BYTES_DIVISOR
     })
-    .map(|(level, table)| push_down(shape, level, table, options))
+    .map(|(level, table)| push_down(shape, level, table, claims))
 }
 
 /// Picks a table with many tombstones and nothing below it, as is left when the data that they
 /// deleted is removed in another way. No regular compaction may ever reach such a table.
-pub(crate) fn pick_needless_tombstones(shape: &Shape<'_>, options: &Options) -> Option<Task> {
+pub(crate) fn pick_needless_tombstones(shape: &Shape<'_>, claims: &Claims) -> Option<Task> {
     find_table(shape, LEVELS, |level, table| {
         let overlaps = |other: &&TableMeta| {
             other.index_max < table.index_min
@@ -200,8 +430,8 @@ pub(crate) fn pick_needless_tombstones(shape: &Shape<'_>, options: &Options) -> 
                 .iter()
                 .all(|below| overlapping(below, &table.smallest, &table.largest).is_empty())
     })
-    .map(|(level, table)| match level_number(level) {
-        0 => pick_level_0(shape, options),
+    .map(|(level, table)| match number(level) {
+        0 => push_level_0(shape, claims),
         level => rewrite(level, table),
     })
 }
@@ -217,102 +447,20 @@ fn find_table<'a>(
     tables.find(|(level, table)| accepts(*level, table))
 }
 
-/// Returns the bytes by which the levels exceed their targets. It estimates work, so it uses file
-/// sizes and ignores the values behind pointers.
-pub(crate) fn debt(bytes: &[u64; LEVELS], options: &Options) -> u64 {
-    let over = |level: usize| bytes[level].saturating_sub(target(level, options));
-    (1..LEVELS - 1).map(over).sum()
-}
-
-/// A level needs compaction from this score, in thousandths of its target.
-const SCORE_DUE: u64 = 1000;
-
-/// Returns the levels that are over their target, the most urgent first. Tables that are being
-/// compacted already do not count.
-fn due_levels(shape: &Shape<'_>, options: &Options, claims: &Claims) -> Vec<usize> {
-    let score = |level: usize| {
-        let tables = unclaimed(shape, level, claims);
-        let (size, target) = match level {
-            0 => (tables.len() as u64, options.level_0_trigger as u64),
-            _ => (weight(&tables), target(level, options)),
-        };
-        u128::from(size) * u128::from(SCORE_DUE) / u128::from(target)
-    };
-
-    let mut due: Vec<_> = (0..LEVELS - 1).map(|level| (level, score(level))).collect();
-    due.retain(|(_, score)| *score >= u128::from(SCORE_DUE));
-    due.sort_by_key(|(_, score)| std::cmp::Reverse(*score));
-    due.into_iter().map(|(level, _)| level).collect()
-}
-
-/// Returns the tables of a level that no running compaction reads.
-fn unclaimed<'a>(shape: &Shape<'a>, level: usize, claims: &Claims) -> Vec<&'a TableMeta> {
-    let is_free = |table: &&TableMeta| !claims.is_input(level_number(level), table.id);
-    shape[level].iter().copied().filter(is_free).collect()
-}
-
-fn target(level: usize, options: &Options) -> u64 {
-    (1..level).fold(options.level_1_size, |size, _| size.saturating_mul(FAN_OUT))
+fn ids(level: usize, tables: &[&TableMeta]) -> impl Iterator<Item = (u8, TableId)> {
+    tables.iter().map(move |table| (number(level), table.id))
 }
 
 fn weight(tables: &[&TableMeta]) -> u64 {
     tables.iter().fold(0, |sum, table| table.weight().saturating_add(sum))
 }
 
-fn level_number(level: usize) -> u8 {
+fn size(tables: &[&TableMeta]) -> u64 {
+    tables.iter().fold(0, |sum, table| table.live_size().saturating_add(sum))
+}
+
+fn number(level: usize) -> u8 {
     u8::try_from(level).expect("levels are few")
-}
-
-fn pick_level_0(shape: &Shape<'_>, options: &Options) -> Task {
-    // Level 0 is ordered newest first.
-    let level_0 = &shape[0];
-    let oldest = level_0.last().expect("an empty level is not due");
-    if overlapping(&shape[1], &oldest.smallest, &oldest.largest).is_empty()
-        && !is_wide(shape, 0, oldest, options)
-    {
-        return Task::Move { from: 0, table: oldest.id };
-    }
-    let inputs = &level_0[level_0.len().saturating_sub(LEVEL_0_INPUTS_MAX)..];
-    let smallest = inputs.iter().map(|table| &table.smallest).min().expect("not empty");
-    let largest = inputs.iter().map(|table| &table.largest).max().expect("not empty");
-    let below = overlapping(&shape[1], smallest, largest);
-    let is_backlog = level_0.len() >= options.level_0_trigger * ESCAPE_TRIGGERS;
-    if is_backlog && weight(below) > weight(inputs).saturating_mul(ESCAPE_RATIO) {
-        let run = newest_run(level_0);
-        if run.len() >= ESCAPE_TABLES_MIN {
-            let tables = run.iter().map(|table| (0, table.id)).collect();
-            return Task::Merge(Inputs { tables, to: 0 });
-        }
-    }
-    let inputs = inputs.iter().map(|table| (0, table.id));
-    let tables = inputs.chain(below.iter().map(|table| (1, table.id))).collect();
-    Task::Merge(Inputs { tables, to: 1 })
-}
-
-/// Returns the newest tables, up to the first one that is larger than all newer ones together. This
-/// avoids merging a large table again for little gain.
-fn newest_run<'s, 'a>(level_0: &'s [&'a TableMeta]) -> &'s [&'a TableMeta] {
-    let mut total = 0_u64;
-    let mut len = 0;
-    for table in level_0.iter().take(LEVEL_0_INPUTS_MAX) {
-        if len > 1 && table.weight() > total {
-            break;
-        }
-        total = total.saturating_add(table.weight());
-        len += 1;
-    }
-    &level_0[..len]
-}
-
-/// Returns the unclaimed tables of a sorted level, ascending by the ratio of their overlap in the
-/// next level to their own weight.
-fn by_overlap_below<'a>(shape: &Shape<'a>, level: usize, claims: &Claims) -> Vec<&'a TableMeta> {
-    let mut tables = unclaimed(shape, level, claims);
-    tables.sort_by_cached_key(|table| {
-        let below = weight(overlapping(&shape[level + 1], &table.smallest, &table.largest));
-        u128::from(below) * 1_000_000 / u128::from(table.weight().max(1))
-    });
-    tables
 }
 
 #[cfg(test)]
@@ -320,118 +468,117 @@ mod tests {
     use super::*;
     use crate::KeyspaceId;
     use crate::compaction::claims::Claim;
+    use crate::compaction::speed::{SIZE_RATIO_MAX, SIZE_RATIO_MIN};
     use crate::types::key::full_key;
 
-    const TABLE_SIZE: u64 = 4;
+    const QUIET: Load = Load { size_ratio: SIZE_RATIO_MAX, obsolete_cells: 0 };
+    const BUSY: Load = Load { size_ratio: SIZE_RATIO_MIN, obsolete_cells: 0 };
 
     /// A table with its level.
     type Placed = (usize, TableMeta);
 
-    fn table(level: usize, id: u64, [smallest, largest]: &[u8; 2], size: u64) -> Placed {
+    /// Returns a table with as many cells as it has MiB.
+    fn table(level: usize, id: u64, [smallest, largest]: &[u8; 2], cells: u64) -> Placed {
         let [smallest, largest] = [smallest, largest].map(|key| full_key(KeyspaceId(1), &[*key]));
-        let id = TableId(id);
-        (level, TableMeta { id, size, smallest, largest, cells: 1, ..TableMeta::default() })
+        let size = cells << 20;
+        let meta = TableMeta { size, smallest, largest, cells, ..TableMeta::default() };
+        (level, TableMeta { id: TableId(id), purged: Index(id), ..meta })
     }
 
-    /// Gives the table this many cells, and tombstones among them.
-    fn with_cells((level, table): Placed, cells: u64, tombstones: u64) -> Placed {
-        (level, TableMeta { cells, tombstones, ..table })
+    /// Returns one table over all keys for each of the last levels, numbered like its level.
+    fn levels(sizes: &[u64]) -> Vec<Placed> {
+        let placed = (LEVELS - sizes.len()..).zip(sizes);
+        placed.map(|(level, size)| table(level, level as u64, b"az", *size)).collect()
+    }
+
+    fn level_0() -> Vec<Placed> {
+        vec![table(0, 21, b"az", 5), table(0, 20, b"az", 5)]
+    }
+
+    fn listed(tables: &[(u8, u64)]) -> Vec<(u8, TableId)> {
+        tables.iter().map(|(level, id)| (*level, TableId(*id))).collect()
     }
 
     fn merge(tables: &[(u8, u64)], to: u8) -> Option<Task> {
-        let tables = tables.iter().map(|(level, id)| (*level, TableId(*id))).collect();
-        Some(Task::Merge(Inputs { tables, to }))
+        Some(Task::Merge(Inputs { tables: listed(tables), to, method: Method::Overlapping }))
     }
 
-    fn picked(tables: &[Placed]) -> Option<Task> {
-        picked_beside(&[], tables, 100)
+    fn picked(tables: &[Placed], load: Load) -> Option<Task> {
+        picked_beside(None, tables, load)
     }
 
-    fn picked_beside(
-        running: &[Option<Task>],
-        tables: &[Placed],
-        level_1_size: u64,
-    ) -> Option<Task> {
+    fn picked_beside(running: Option<Task>, tables: &[Placed], load: Load) -> Option<Task> {
         let mut shape = Shape::default();
-        tables.iter().for_each(|(level, table)| shape[*level].push(table));
-        let options = Options {
-            level_0_trigger: 2,
-            level_1_size,
-            table_size: TABLE_SIZE,
-            ..Options::default()
-        };
-        let running = running.iter().flatten().map(|task| Claim::of(task, &shape));
-        pick(&shape, &options, &mut Claims::new(running.collect()))
-    }
-
-    #[test]
-    fn compactions_run_together_unless_they_overlap_or_delay_a_more_urgent_one() {
-        let mut tables =
-            vec![table(1, 1, b"ac", 100), table(1, 2, b"df", 60), table(1, 3, b"xz", 60)];
-        tables.extend([table(2, 4, b"ad", 10), table(2, 5, b"yy", 90)]);
-        let tasks = [merge(&[(1, 1), (2, 4)], 2), merge(&[(1, 3), (2, 5)], 2), None];
-        for (running, next) in tasks.iter().enumerate() {
-            assert_eq!(picked_beside(&tasks[..running], &tables, 100), *next);
+        for (level, table) in tables {
+            shape[*level].push(table);
         }
-
-        tables.extend([9, 8, 7].map(|id| table(0, id, b"az", 1)));
-        assert_eq!(picked_beside(&tasks[..1], &tables, 100), None, "level 0 waits for all keys");
+        let options = Options { level_0_trigger: 2, table_size: 1 << 20, ..Options::default() };
+        let running = running.iter().map(|task| Claim::of(task, &shape).into());
+        pick(&shape, load, &options, &mut Claims::new(running.collect()))
     }
 
     #[test]
-    fn nothing_is_due_below_the_targets() {
-        assert_eq!(picked(&[table(0, 2, b"ac", 10), table(1, 1, b"ac", 99)]), None);
+    fn levels_are_merged_at_a_tenth_when_quiet_and_at_three_equal_ones_when_busy() {
+        assert_eq!(picked(&levels(&[9, 100]), QUIET), None);
+        assert_eq!(picked(&levels(&[10, 100]), QUIET), merge(&[(10, 10), (11, 11)], 11));
+        assert_eq!(picked(&levels(&[5, 50, 1000]), QUIET), merge(&[(9, 9), (10, 10)], 10));
+
+        assert_eq!(picked(&levels(&[10, 10, 30, 30]), BUSY), None);
+        let all = [(7, 7), (8, 8), (9, 9), (10, 10), (11, 11)];
+        assert_eq!(picked(&levels(&[10, 10, 10, 30, 30]), BUSY), merge(&all, 11));
+        assert_eq!(picked(&levels(&[10, 10, 10, 30, 90]), BUSY), merge(&all[..3], 9));
     }
 
     #[test]
-    fn level_0_is_merged_with_its_overlap() {
-        let level_0 = [table(0, 4, b"ac", 10), table(0, 3, b"bd", 10)];
-        let level_1 = [table(1, 1, b"df", 50), table(1, 2, b"xz", 50)];
-        assert_eq!(picked(&[level_0, level_1].concat()), merge(&[(0, 4), (0, 3), (1, 1)], 1));
+    fn too_many_levels_are_merged_where_that_costs_least() {
+        let sizes = [1, 2, 2, 9, 27, 81, 243];
+        assert_eq!(picked(&levels(&sizes[1..]), BUSY), None);
+        assert_eq!(picked(&levels(&sizes), BUSY), merge(&[(5, 5), (6, 6), (7, 7)], 7));
     }
 
     #[test]
-    fn sequential_keys_cause_only_trivial_moves() {
-        let tables = [table(0, 2, b"cd", 10), table(0, 1, b"ab", 10)];
-        assert_eq!(picked(&tables), Some(Task::Move { from: 0, table: TableId(1) }));
+    fn level_0_joins_only_a_short_merge_and_never_waits_for_a_long_one() {
+        let own = [(0, 21), (0, 20)];
+        assert_eq!(picked(&level_0(), BUSY), merge(&own, 11));
+
+        let tables = [level_0(), levels(&[10, 10])].concat();
+        assert_eq!(picked(&tables, BUSY), merge(&[own, [(10, 10), (11, 11)]].concat(), 11));
+
+        let tables = [level_0(), levels(&[100, 100])].concat();
+        assert_eq!(picked(&tables, QUIET), merge(&own, 9));
+        assert_eq!(picked_beside(merge(&[(10, 10), (11, 11)], 11), &tables, QUIET), merge(&own, 9));
     }
 
     #[test]
-    fn table_with_the_least_overlap_is_picked() {
-        let level_1 = [table(1, 1, b"ac", 100), table(1, 2, b"df", 100)];
-        let level_2 = [table(2, 3, b"ac", 90), table(2, 4, b"ee", 10)];
-        assert_eq!(picked(&[level_1, level_2].concat()), merge(&[(1, 2), (2, 4)], 2));
+    fn obsolete_cells_are_merged_away_sooner_when_quiet() {
+        let with = |obsolete_cells, load| Load { obsolete_cells, ..load };
+        let all = merge(&[(10, 10), (11, 11)], 11);
+        assert_eq!(picked(&levels(&[90, 1000]), with(60, QUIET)), None);
+        assert_eq!(picked(&levels(&[90, 1000]), with(70, QUIET)), all);
+        assert_eq!(picked(&levels(&[600, 1000]), with(500, BUSY)), None);
+        assert_eq!(picked(&levels(&[600, 1000]), with(600, BUSY)), all);
+
+        let tables = [table(0, 20, b"az", 5), table(11, 11, b"az", 5)];
+        assert_eq!(picked(&tables, with(5, QUIET)), merge(&[(0, 20), (11, 11)], 11));
+    }
+
+    #[test]
+    fn levels_move_down_into_a_gap() {
+        let tables = [table(7, 1, b"az", 1), table(11, 2, b"az", 100)];
+        assert_eq!(picked(&tables, BUSY), Some(Task::Move { tables: listed(&[(7, 1)]), to: 10 }));
     }
 
     /// Regression: deleted data was never reclaimed, because the tombstones were too small to
     /// trigger a compaction.
     #[test]
     fn table_that_deletes_half_of_the_data_below_is_compacted() {
-        let data = |level| with_cells(table(level, 1, b"az", 50), 10, 0);
-        let deleting = |level, tombstones| with_cells(table(level, 2, b"bc", 1), 8, tombstones);
-        let moved = |from| Some(Task::Move { from, table: TableId(2) });
+        let data = |level| table(level, 1, b"az", 10);
+        let deleting = |level, tombstones| {
+            (level, TableMeta { size: 1, tombstones, ..table(level, 2, b"bc", 8).1 })
+        };
 
-        assert_eq!(picked(&[deleting(1, 4), data(2)]), None);
-        assert_eq!(picked(&[deleting(1, 7), data(2)]), merge(&[(1, 2), (2, 1)], 2));
-        assert_eq!(picked(&[deleting(0, 7), data(3)]), moved(0));
-        assert_eq!(picked(&[deleting(1, 7), data(3)]), moved(1));
-        assert_eq!(picked(&[deleting(3, 7), data(2)]), None, "nothing is below it");
-    }
-
-    #[test]
-    fn table_with_a_large_grandparent_overlap_is_split() {
-        for from in [0, 1] {
-            let wide = with_cells(table(from.into(), 2, b"az", 1), 8, 8);
-            let data = table(usize::from(from) + 2, 1, b"bc", OVERLAP_TABLES_MAX * TABLE_SIZE + 1);
-            assert_eq!(picked(&[wide, data]), merge(&[(from, 2)], from + 1));
-        }
-    }
-
-    #[test]
-    fn a_backlog_over_a_large_level_1_is_merged_within_level_0() {
-        let ids = [15, 14, 13, 12, 11, 10];
-        let mut tables = Vec::from(ids.map(|id| table(0, id, b"az", 10)));
-        tables.push(table(1, 1, b"az", 1000));
-        assert_eq!(picked_beside(&[], &tables, 5000), merge(&ids.map(|id| (0, id)), 0));
+        assert_eq!(picked(&[deleting(10, 4), data(11)], BUSY), None);
+        assert_eq!(picked(&[deleting(10, 7), data(11)], BUSY), merge(&[(10, 2), (11, 1)], 11));
+        assert_eq!(picked(&[deleting(0, 7), data(11)], BUSY), merge(&[(0, 2)], 10));
     }
 }

@@ -10,7 +10,8 @@
 
 use std::sync::Arc;
 
-use super::picker::{Inputs, OVERLAP_TABLES_MAX, Task, rewrite};
+use super::claims::Claims;
+use super::picker::{Inputs, Method, Task, rewrite};
 use crate::Options;
 use crate::manifest::VALUES;
 use crate::manifest::version::Version;
@@ -18,8 +19,9 @@ use crate::table::{Table, TableMeta};
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::value::garbage::Usage;
 
-/// The maximum number of hidden tables that one compaction reads.
+/// The maximum number of hidden tables that one compaction reads, and their size in full tables.
 const HIDDEN_INPUTS_MAX: usize = 256;
+const HIDDEN_FULL_TABLES_MAX: u64 = 25;
 
 /// A table is rewritten when one part in this many is hidden.
 const HIDDEN_PART: u64 = 4;
@@ -30,9 +32,9 @@ const TABLE_BYTES_PER_BYTE: u64 = 256;
 
 /// Removes hidden tables without reading them. Those with pointers qualify only if whole value
 /// files go with them, because otherwise their pointers must be counted as garbage.
-pub(crate) fn remove_hidden(version: &Version) -> Option<Task> {
+pub(crate) fn remove_hidden(version: &Version, claims: &Claims) -> Option<Task> {
     let (pointing, plain): (Vec<_>, Vec<_>) =
-        hidden_tables(version).partition(|(_, table)| table.pointed > 0);
+        hidden_tables(version, claims).partition(|(_, table)| table.pointed > 0);
     let ids = |tables: &[(u8, &TableMeta)]| {
         tables.iter().map(|(level, table)| (*level, table.id)).collect()
     };
@@ -45,8 +47,10 @@ pub(crate) fn remove_hidden(version: &Version) -> Option<Task> {
 
     // No other table can point to a value file outside the indexes that those tables span.
     let others = tables(version).map(|(_, table)| table.meta());
-    let others =
-        others.filter(|table| table.pointed > 0 && !is_hidden(&version.range_tombstones, table));
+    let stays = |table: &TableMeta| {
+        claims.is_input(table.id) || !is_hidden(&version.range_tombstones, table)
+    };
+    let others = others.filter(|table| table.pointed > 0 && stays(table));
     let spanned = others.map(|table| (table.index_min, table.index_max));
     let spanned = spanned.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
     let files = version.values.all().iter().filter(|file| {
@@ -66,17 +70,17 @@ pub(crate) fn remove_hidden(version: &Version) -> Option<Task> {
 }
 
 /// Merges a batch of hidden tables. This writes nothing, but counts their pointers as garbage.
-pub(crate) fn count_hidden(version: &Version, options: &Options) -> Option<Task> {
-    let mut left = options.table_size.saturating_mul(OVERLAP_TABLES_MAX);
+pub(crate) fn count_hidden(version: &Version, options: &Options, claims: &Claims) -> Option<Task> {
+    let mut left = options.table_size.saturating_mul(HIDDEN_FULL_TABLES_MAX);
     let fits = |(_, table): &(u8, &TableMeta)| {
         let has_room = left > 0;
         left = left.saturating_sub(table.size);
         has_room
     };
 
-    let tables = hidden_tables(version).take(HIDDEN_INPUTS_MAX).take_while(fits);
+    let tables = hidden_tables(version, claims).take(HIDDEN_INPUTS_MAX).take_while(fits);
     let tables: Vec<_> = tables.map(|(level, table)| (level, table.id)).collect();
-    Some(Task::Merge(Inputs { to: tables.first()?.0, tables }))
+    Some(Task::Merge(Inputs { to: tables.first()?.0, tables, method: Method::Discard }))
 }
 
 /// Rewrites a table of which a large part is hidden.
@@ -143,9 +147,15 @@ fn tables(version: &Version) -> impl Iterator<Item = (u8, &Arc<Table>)> {
     levels.flat_map(|(level, tables)| tables.iter().map(move |table| (level, table)))
 }
 
-fn hidden_tables(version: &Version) -> impl Iterator<Item = (u8, &TableMeta)> {
+/// Iterates over the hidden tables, except for those that a running compaction will drop.
+fn hidden_tables<'a>(
+    version: &'a Version,
+    claims: &Claims,
+) -> impl Iterator<Item = (u8, &'a TableMeta)> {
     let tables = tables(version).map(|(level, table)| (level, table.meta()));
-    tables.filter(|(_, table)| is_hidden(&version.range_tombstones, table))
+    tables.filter(|(_, table)| {
+        is_hidden(&version.range_tombstones, table) && !claims.is_input(table.id)
+    })
 }
 
 /// Iterates over the tombstones that overlap `table` and that it has not been purged of.

@@ -6,7 +6,7 @@
 
 use super::claims::Claims;
 use super::dead_bytes::DeadBytes;
-use super::picker::{self, Inputs, ManualCompaction, Task};
+use super::picker::{self, Inputs, Load, ManualCompaction, Method, Task};
 use crate::Options;
 use crate::compaction::{purge, rewrite};
 use crate::manifest::VALUES;
@@ -36,11 +36,12 @@ impl Scheduler {
     pub(crate) fn pick(
         &mut self,
         version: &Version,
+        load: Load,
         options: &Options,
         mut claims: Claims,
     ) -> Option<Task> {
         let shape = &version.shape();
-        let removal = claims.admit(shape, purge::remove_hidden(version));
+        let removal = claims.admit(shape, purge::remove_hidden(version, &claims));
         if let Some(removal) = removal.or_else(|| claims.admit(shape, dead_values(version))) {
             return Some(removal);
         }
@@ -48,23 +49,23 @@ impl Scheduler {
         // There may be thousands of tables to purge, so level 0, which can stall writers, goes
         // first. On a full disk its merge would fail until purging has made room.
         let is_disk_full = self.is_disk_full;
-        let purges_first = is_disk_full || version.levels[0].len() < options.level_0_trigger;
-        let early_purge = || {
-            purge::count_hidden(version, options)
+        let purges_first = is_disk_full || version.level_0_runs().len() < options.level_0_trigger;
+        let early_purge = |claims: &Claims| {
+            purge::count_hidden(version, options, claims)
                 .or_else(|| is_disk_full.then(|| purge::rewrite_partly_hidden(version, options))?)
                 .or_else(|| purge::rewrite_for_memory(version, options))
         };
         let dead_bytes = |level, id| self.dead_bytes.get(level, id);
-        let optional = || {
+        let optional = |claims: &Claims| {
             purge::rewrite_partly_hidden(version, options)
-                .or_else(|| picker::pick_dead_bytes(shape, dead_bytes, options))
-                .or_else(|| picker::pick_needless_tombstones(shape, options))
+                .or_else(|| picker::pick_dead_bytes(shape, dead_bytes, options, claims))
+                .or_else(|| picker::pick_needless_tombstones(shape, claims))
         };
         let tables = |claims: &mut Claims| {
             claims
-                .admit(shape, purges_first.then(early_purge).flatten())
-                .or_else(|| picker::pick(shape, options, claims))
-                .or_else(|| claims.admit(shape, optional()))
+                .admit(shape, purges_first.then(|| early_purge(claims)).flatten())
+                .or_else(|| picker::pick(shape, load, options, claims))
+                .or_else(|| claims.admit(shape, optional(claims)))
         };
         let mut values = |claims: &mut Claims| {
             let is_disk_full = std::mem::take(&mut self.is_disk_full);
@@ -80,18 +81,20 @@ impl Scheduler {
         if let Some(Task::Merge(inputs)) = &task {
             self.is_values_turn = inputs.to != VALUES;
         }
-        let for_space = || self.is_short_of_space.then(|| pick_for_space(version, options))?;
-        task.or_else(|| claims.admit(shape, for_space()))
+        if task.is_some() || !self.is_short_of_space {
+            return task;
+        }
+        claims.admit(shape, pick_for_space(version, options, &claims))
     }
 }
 
 /// Returns a task that frees too little to be worth its writes, unless disk space is scarce.
-fn pick_for_space(version: &Version, options: &Options) -> Option<Task> {
+fn pick_for_space(version: &Version, options: &Options, claims: &Claims) -> Option<Task> {
     let eager = Options { garbage_percent_max: SCARCE_GARBAGE_PERCENT, ..options.clone() };
     let divisor = u64::from(100 / SCARCE_GARBAGE_PERCENT);
     rewrite_values(version, &eager, true)
         .or_else(|| purge::rewrite_if_hidden(version, divisor, options))
-        .or_else(|| picker::pick_deletions(&version.shape(), divisor, options))
+        .or_else(|| picker::pick_deletions(&version.shape(), divisor, claims))
 }
 
 /// Returns the next task of a manual compaction, which ends by collecting garbage in value files.
@@ -99,9 +102,10 @@ pub(crate) fn pick_manual(
     version: &Version,
     manual: &ManualCompaction,
     options: &Options,
+    claims: &Claims,
 ) -> Option<Task> {
-    purge::remove_hidden(version)
-        .or_else(|| picker::pick_manual(&version.shape(), manual, options))
+    purge::remove_hidden(version, claims)
+        .or_else(|| picker::pick_manual(&version.shape(), manual, options, claims))
         .or_else(|| dead_values(version))
         .or_else(|| rewrite_values(version, options, false))
 }
@@ -124,5 +128,5 @@ fn rewrite_values(version: &Version, options: &Options, is_disk_full: bool) -> O
     let live_max = if is_disk_full { 0 } else { u64::try_from(len_max).ok()? };
     let run = &files[rewrite::pick(&usage, options.garbage_percent_max, live_max)?];
     let tables = run.iter().map(|file| (VALUES, file.table.meta().id)).collect();
-    Some(Task::Merge(Inputs { tables, to: VALUES }))
+    Some(Task::Merge(Inputs { tables, to: VALUES, method: Method::All }))
 }

@@ -1,16 +1,15 @@
 //! Runs the flushes and compactions of a store as jobs on the [pool](strandline_disk::pool).
 //!
-//! There is one job for flushes, one for each compaction slot and one for the
+//! Each slot of the engine has one job for flushes and one for compactions, and there is one for the
 //! [scrub](super::scrub). The first two kinds sleep until a memtable is sealed and then work in
-//! bounded slices. A writer that finds a large backlog runs a slice itself, so writes slow down
-//! gradually instead of stopping abruptly.
+//! bounded slices. Writers do none of this work. They are [throttled](super::throttle) instead.
 //!
 //! Table writes and WAL syncs share the disk, so the jobs pause as the disk's
 //! [I/O budget](strandline_disk::IoBudget) requires. They stop pausing as soon as a backlog
 //! builds up, long before writers would have to wait. Callers that run slices never pause.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use strandline_disk::Pacer;
@@ -19,13 +18,14 @@ use strandline_wal::{Lsn, Wal};
 
 use super::commit::Committer;
 use super::scrub::{ScrubRate, Scrubber};
+use super::throttle::Throttle;
+use crate::compaction::speed::{SIZE_RATIO_MAX, WINDOW};
 use crate::db::log_hold::LogHolds;
+use crate::manifest::LEVELS;
 use crate::tree::engine::Engine;
 use crate::tree::work::SLICE_LEN;
 use crate::{Error, Index, Result, Worked};
 
-/// The pressure, in thousandths, from which writers help with background work.
-pub(super) const HELP_FROM: u32 = 600;
 /// How often an idle store checks for work. Failed work must be retried, and nothing signals when
 /// the last reader of an obsolete table goes away.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -34,6 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 const WRITE_AMPLIFICATION: usize = 16;
 /// How long to sleep while waiting for another thread's flush.
 const PAUSE: Duration = Duration::from_millis(1);
+/// How long a stopped writer waits for a slice to end before it looks at the backlog anyway.
+const STOP_RECHECK: Duration = Duration::from_millis(50);
 
 /// Schedules flushes and compactions for one store.
 pub(crate) struct Background {
@@ -52,13 +54,16 @@ pub(crate) struct Background {
     /// Whether entries wait for a sync of the WAL that no writer may ever ask for.
     is_sync_due: AtomicBool,
     state: Mutex<BackgroundState>,
+    /// Notified when a slice has ended or failed.
+    slice_ended: Condvar,
     pub(super) scrubber: Scrubber,
     /// Empty in a store whose owner drives the work.
     jobs: OnceLock<Jobs>,
 }
 
 struct Jobs {
-    flush: Job,
+    /// One job for each slot of the engine. The first also does the periodic work.
+    flushes: Vec<Job>,
     /// One job for each slot of the engine.
     compactions: Vec<Job>,
     scrub: Option<Job>,
@@ -104,6 +109,7 @@ impl Background {
             is_closing: AtomicBool::new(false),
             is_sync_due: AtomicBool::new(false),
             state: Mutex::default(),
+            slice_ended: Condvar::new(),
             scrubber: Scrubber::default(),
             jobs: OnceLock::new(),
         })
@@ -176,11 +182,19 @@ impl Background {
     pub(crate) fn start(self: &Arc<Self>, scrub_bytes_per_second: u64) -> Result<()> {
         let due = Instant::now() + POLL_INTERVAL;
         let mut poll = Poll { due, sealed_at_last_poll: None, applied_at_last_estimate: Index(0) };
-        let flush = self.job(Lane::Flush, move |this, pacer| this.flush_turn(pacer, &mut poll))?;
+        let first =
+            self.job(Lane::Flush, move |this, pacer| this.periodic_turn(pacer, &mut poll))?;
 
-        let compaction =
-            |slot| self.job(Lane::Compaction, move |this, pacer| this.compaction_turn(pacer, slot));
-        let compactions = (0..self.engine.slots.len()).map(compaction).collect::<Result<_>>()?;
+        let mut flushes = vec![first];
+        let mut compactions = Vec::new();
+        for slot in 0..self.engine.slots {
+            if slot > 0 {
+                flushes
+                    .push(self.job(Lane::Flush, move |this, pacer| this.flush_turn(pacer, slot))?);
+            }
+            let turn = move |this: &Self, pacer: &mut Pacer| this.compaction_turn(pacer, slot);
+            compactions.push(self.job(Lane::Compaction, turn)?);
+        }
 
         let scrub = ScrubRate::new(scrub_bytes_per_second).map(|mut rate| {
             self.job(Lane::Compaction, move |this, pacer| {
@@ -192,7 +206,7 @@ impl Background {
         });
         let scrub = scrub.transpose()?;
 
-        let jobs = self.jobs.get_or_init(|| Jobs { flush, compactions, scrub });
+        let jobs = self.jobs.get_or_init(|| Jobs { flushes, compactions, scrub });
         jobs.scrub.iter().for_each(Job::wake);
         self.wake();
         Ok(())
@@ -212,8 +226,8 @@ impl Background {
 
     /// Cancels the jobs and waits for the slices that are running.
     pub(crate) fn stop(&self) {
-        if let Some(Jobs { flush, compactions, scrub }) = self.jobs.get() {
-            compactions.iter().chain([flush]).chain(scrub).for_each(Job::stop);
+        if let Some(Jobs { flushes, compactions, scrub }) = self.jobs.get() {
+            compactions.iter().chain(flushes).chain(scrub).for_each(Job::stop);
         }
     }
 
@@ -221,7 +235,7 @@ impl Background {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn flush_turn(&self, pacer: &mut Pacer, poll: &mut Poll) -> Next {
+    fn periodic_turn(&self, pacer: &mut Pacer, poll: &mut Poll) -> Next {
         if Instant::now() >= poll.due {
             self.poll(poll);
         }
@@ -231,23 +245,36 @@ impl Background {
             let _ = self.wal.sync();
         }
 
-        let has_work = !self.engine.state().sealed.is_empty();
-        let next =
-            if has_work { self.paced(pacer, || self.flush_slice()) } else { Next::WhenWoken };
-        match next {
+        match self.flush_turn(pacer, 0) {
             Next::WhenWoken => Next::After(poll.due.saturating_duration_since(Instant::now())),
             sooner => sooner,
         }
     }
 
-    fn compaction_turn(&self, pacer: &mut Pacer, slot: usize) -> Next {
-        let version = || self.engine.state().version.number;
-        let before = version();
-        let next = self.paced(pacer, || self.engine.compact_in(slot, None));
+    fn flush_turn(&self, pacer: &mut Pacer, slot: usize) -> Next {
+        if self.engine.state().sealed.is_empty() {
+            return Next::WhenWoken;
+        }
+        self.paced(pacer, || self.flush_slice(slot))
+    }
 
-        // The other slots may have been waiting for this one's claim, or for its output.
-        if version() != before {
+    fn compaction_turn(&self, pacer: &mut Pacer, slot: usize) -> Next {
+        let offers = self.engine.work_offers();
+        let next = self.paced(pacer, || self.engine.compact_in(slot, None, SLICE_LEN));
+
+        // The other slots may have been waiting for a part, for this one's claim or for its output.
+        if self.engine.work_offers() != offers {
             self.wake_compactions();
+        }
+
+        // More merges become due as the load ends, which nothing signals.
+        let may_calm_down = || {
+            self.engine.state().version.cells != [0; LEVELS]
+                && self.engine.load().size_ratio < SIZE_RATIO_MAX
+                && self.lock().error.is_none()
+        };
+        if next == Next::WhenWoken && slot == 0 && may_calm_down() {
+            return Next::After(WINDOW);
         }
         next
     }
@@ -255,7 +282,7 @@ impl Background {
     /// Runs one slice for a job, unless the I/O budget requires a pause first.
     fn paced(&self, pacer: &mut Pacer, slice: impl FnOnce() -> Result<Worked>) -> Next {
         // With a backlog, a pause would soon hold up writers. On a full disk it already does.
-        let is_urgent = self.engine.pressure() > 0
+        let is_urgent = self.engine.pressure().0 > 0
             || self.engine.is_disk_full()
             || self.lock().error.as_ref().is_some_and(Error::is_full);
 
@@ -270,6 +297,7 @@ impl Background {
         match worked {
             Ok(Worked::Done) => {
                 self.lock().error = None;
+                self.slice_ended.notify_all();
                 Next::Now
             }
             Ok(Worked::Idle) => Next::WhenWoken,
@@ -333,6 +361,7 @@ impl Background {
             state.failing = Some((flushed, Instant::now()));
         }
         state.error = Some(error);
+        self.slice_ended.notify_all();
     }
 
     /// Pretends that work has been failing for `ago`.
@@ -342,16 +371,42 @@ impl Background {
         state.failing = state.failing.map(|(upto, _)| (upto, Instant::now() - ago));
     }
 
-    /// Wakes the jobs for flushes and compactions.
+    /// Wakes one job for flushes and one for compactions. They wake the others if they find work.
     pub(crate) fn wake(&self) {
-        self.jobs.get().iter().for_each(|jobs| jobs.flush.wake());
+        self.wake_first_flush();
+        if let Some(jobs) = self.jobs.get() {
+            jobs.compactions[0].wake();
+        }
+    }
+
+    /// Wakes all jobs, because there are parts for them to share.
+    pub(crate) fn wake_all(&self) {
+        for job in self.jobs.get().iter().flat_map(|jobs| &jobs.flushes) {
+            job.wake();
+        }
         self.wake_compactions();
+    }
+
+    fn wake_first_flush(&self) {
+        if let Some(jobs) = self.jobs.get() {
+            jobs.flushes[0].wake();
+        }
+    }
+
+    /// Returns whether the work runs on the pool.
+    pub(crate) fn has_jobs(&self) -> bool {
+        self.jobs.get().is_some()
+    }
+
+    /// Returns whether the backlog cannot shrink, because work has failed or the store is closing.
+    pub(crate) fn is_failing_or_closing(&self) -> bool {
+        self.is_closing.load(Ordering::Acquire) || self.lock().error.is_some()
     }
 
     /// Makes the job for flushes sync the WAL.
     pub(crate) fn request_sync(&self) {
         self.is_sync_due.store(true, Ordering::Release);
-        self.jobs.get().iter().for_each(|jobs| jobs.flush.wake());
+        self.wake_first_flush();
     }
 
     fn wake_compactions(&self) {
@@ -377,13 +432,13 @@ impl Background {
     /// wakes it.
     pub(crate) fn wake_unless_full(&self) {
         if !self.lock().error.as_ref().is_some_and(Error::is_full) {
-            self.jobs.get().iter().for_each(|jobs| jobs.flush.wake());
+            self.wake_first_flush();
         }
     }
 
     /// Runs one slice of a flush on the calling thread.
     pub(crate) fn flush(&self) -> Result<Worked> {
-        self.hand_back(self.flush_slice())
+        self.hand_back(self.flush_slice(self.engine.next_slot()))
     }
 
     /// Wakes the jobs after a caller has run a slice. They may have found the work taken and gone
@@ -396,14 +451,19 @@ impl Background {
     }
 
     /// Runs one slice of a flush, and trims the WAL if the flush completed.
-    fn flush_slice(&self) -> Result<Worked> {
+    fn flush_slice(&self, slot: usize) -> Result<Worked> {
         let before = self.engine.trimmable();
-        let worked = self.engine.flush_work(Index(self.wal.durable().0))?;
-        let trimmable = self.engine.trimmable();
-        if trimmable > before {
+        let offers = self.engine.work_offers();
+        let durable = Index(self.wal.durable().0);
+
+        let worked = self.engine.flush_in(slot, durable, SLICE_LEN)?;
+        if self.engine.trimmable() > before {
             self.trim();
-            // The new table may trigger a compaction.
-            self.wake();
+        }
+
+        // There are new parts, or the new tables may trigger a compaction.
+        if self.engine.work_offers() != offers {
+            self.wake_all();
         }
         Ok(worked)
     }
@@ -418,7 +478,7 @@ impl Background {
         while self.engine.is_overrun() {
             match self.flush() {
                 Ok(Worked::Done) => {}
-                Ok(Worked::Idle) if self.engine.is_flushing() => std::thread::sleep(PAUSE),
+                Ok(Worked::Idle) if self.engine.flushes.is_running() => std::thread::sleep(PAUSE),
                 Ok(Worked::Idle) | Err(_) => return,
             }
         }
@@ -432,39 +492,42 @@ impl Background {
         }
     }
 
-    /// Applies backpressure before a write: helps with the backlog, and blocks while the engine is
-    /// stalled.
-    pub(crate) fn admit(&self) -> Result<()> {
-        if self.engine.pressure() < HELP_FROM {
+    /// Blocks while the engine is stalled, which happens only to writers that outrun the throttle.
+    pub(crate) fn admit(&self, throttle: &Throttle) -> Result<()> {
+        if !self.engine.stalled() {
             return Ok(());
         }
-        let has_helped = self.flush()? == Worked::Done || self.compact()? == Worked::Done;
-        // Only one thread can rewrite value files, so the others wait for about one slice instead.
-        if !has_helped && self.engine.garbage_pressure() >= HELP_FROM {
-            std::thread::sleep(PAUSE);
-        }
 
+        let clock = &self.engine.storage.disk;
+        let began = clock.now();
+        let waited = self.wait_while_stalled();
+        throttle.note_stop(clock.now().saturating_sub(began));
+        waited
+    }
+
+    fn wait_while_stalled(&self) -> Result<()> {
         while self.engine.stalled() {
-            let error = self.lock().error.as_ref().map(ToString::to_string);
-            if let Some(reason) = error {
-                // The error may be stale, and the sealed memtables may not be durable yet.
+            // Only durable entries can be flushed, and writers at level `Memory` never sync.
+            let oldest = self.engine.state().sealed.last().map(|sealed| sealed.last);
+            if oldest.is_some_and(|last| self.wal.durable().0 < last.0) {
                 self.wal.sync()?;
-                // The next write finds out whether the cause has gone.
-                self.wake();
-                return Err(Error::Stalled { reason });
             }
+
+            // The error may be stale. The next write finds out whether the cause has gone.
             self.wake();
-            let done = [self.flush()?, self.compact()?];
-            if done != [Worked::Idle, Worked::Idle] || !self.engine.stalled() {
+            if let Some(error) = &self.lock().error {
+                return Err(Error::Stalled { reason: error.to_string() });
+            }
+            if self.is_closing.load(Ordering::Acquire) {
+                return Err(Error::Closed);
+            }
+            assert!(!self.engine.has_work_panicked(), "a flush or compaction panicked");
+
+            // Without jobs, nobody else may ever do the work.
+            if !self.has_jobs() && [self.flush()?, self.compact()?] != [Worked::Idle; 2] {
                 continue;
             }
-            if self.wal.durable() < self.wal.last() {
-                // Only durable entries can be flushed, and writers at level `Memory` never sync.
-                self.wal.sync()?;
-            } else {
-                // Other threads are running all available jobs.
-                std::thread::yield_now();
-            }
+            drop(self.slice_ended.wait_timeout(self.lock(), STOP_RECHECK));
         }
         Ok(())
     }

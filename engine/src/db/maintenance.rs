@@ -51,8 +51,8 @@ impl Db {
         Ok(checkpoint.index())
     }
 
-    /// Flushes the store and compacts every table that overlaps `range` down to the last level in
-    /// use, on the calling thread. Open views keep the files that they read.
+    /// Flushes the store and compacts every table that overlaps `range` down to the last level.
+    /// The calling thread works on it together with the background threads. Open views keep the files that they read.
     ///
     /// # Errors
     ///
@@ -65,7 +65,7 @@ impl Db {
             flushed: engine.flushed(),
             first_new_table: TableId(engine.storage.next_table.load(Ordering::Relaxed)),
         };
-        let compacted = engine.compact_manually(&manual);
+        let compacted = engine.compact_manually(&manual, || self.inner.background.wake_all());
         self.inner.background.wake();
         compacted
     }

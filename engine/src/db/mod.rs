@@ -32,6 +32,7 @@ pub(crate) mod space;
 pub(crate) mod state_machine;
 #[cfg(test)]
 mod tests;
+pub(crate) mod throttle;
 
 pub use self::open::{RESTORING_FILE, group_dir, log_dir, state_dir};
 
@@ -148,6 +149,7 @@ pub(crate) struct Inner {
     pub(crate) engine: Arc<Engine>,
     pub(crate) committer: Arc<Committer>,
     pub(crate) background: Arc<Background>,
+    throttle: Arc<throttle::Throttle>,
     recovery: Recovery,
     commit: Commit,
     shrink_on_close: bool,
@@ -187,7 +189,7 @@ impl Inner {
     /// Whether the store is healthy, and could get back the space that it gives up.
     fn may_shrink(&self) -> bool {
         !std::thread::panicking()
-            && !self.engine.flushing.is_poisoned()
+            && !self.engine.has_work_panicked()
             && self.committer.check().is_ok()
             && self.engine.corruption().is_none()
             && !self.engine.is_short_of_space()
@@ -201,7 +203,7 @@ impl Inner {
         self.wal.sync()?;
         while self.engine.flushed() < applied {
             if self.background.flush()? == Worked::Idle {
-                // Another thread is running the flush.
+                // Other threads are running the remaining parts.
                 std::thread::sleep(std::time::Duration::from_millis(1));
             }
         }
@@ -259,6 +261,7 @@ impl Db {
             self.check_keyspace(op.keyspace)?;
         }
         self.check_space(&[batch.as_entry()])?;
+        self.throttle(batch.as_entry().len());
         let index = self.append_unchecked(&[batch.as_entry()], durability, |_| ())?;
         // A write at level `Memory` is already applied, unless an earlier write is still waiting
         // for the disk.
@@ -273,6 +276,9 @@ impl Db {
     ///
     /// This method does not wait for the disk. At [`Durability::Memory`] the entries are applied as
     /// soon as all earlier entries are and the memtables have room, which may be before it returns.
+    ///
+    /// It blocks while the store is [stalled](Db::stalled). The caller avoids that by
+    /// [pausing](Db::pause_for).
     ///
     /// # Errors
     ///
@@ -326,7 +332,7 @@ impl Db {
         if inner.commit != Commit::WhenDurable {
             return Err(Error::Replicated);
         }
-        inner.background.admit()?;
+        inner.background.admit(&inner.throttle)?;
         inner.committer.check()?;
         if durability == Durability::Disk {
             return self.append_to_wal(payloads, then);
@@ -500,7 +506,8 @@ impl Db {
 
     /// Returns the statistics of the engine and of the WAL.
     pub fn stats(&self) -> (crate::Stats, strandline_wal::Stats) {
-        (self.inner.engine.stats(), self.inner.wal.stats())
+        let throttle = self.inner.throttle.stats();
+        (crate::Stats { throttle, ..self.inner.engine.stats() }, self.inner.wal.stats())
     }
 
     /// Returns the memory budget that the store was opened with, if any.
@@ -561,7 +568,8 @@ impl Db {
         self.inner.background.reclaim_space()
     }
 
-    /// Runs one slice of background work, for stores opened without [`DbOptions::background`].
+    /// Runs one slice of background work, or two under load, for stores opened without
+    /// [`DbOptions::background`].
     ///
     /// # Errors
     ///
@@ -569,8 +577,13 @@ impl Db {
     pub fn work(&self) -> Result<Worked> {
         let wal = self.inner.wal.prepare(true);
         if self.inner.background.flush()? == Worked::Done {
+            // Under load there is always a flush, and level 0 would fill up behind it.
+            if self.inner.engine.pressure().0 > 0 {
+                self.inner.background.compact()?;
+            }
             return Ok(Worked::Done);
         }
+
         let worked = self.inner.background.compact()?;
         match wal {
             Err(error) if !error.is_full() => Err(error.into()),

@@ -12,6 +12,7 @@ use strandline_wal::{Lsn, Options as WalOptions, Recovery, Wal};
 use super::{Commit, Db, DbOptions, Inner, space};
 use crate::db::background::Background;
 use crate::db::commit::{Committer, panicked};
+use crate::db::throttle::Throttle;
 use crate::{
     Changes, Engine, Entry, Error, GroupId, Index, MemoryBudget, Result, StateMachine, Worked,
 };
@@ -152,7 +153,8 @@ impl Db {
         };
         let mut engine = engine?;
         if options.background {
-            engine.slots.resize_with(Lane::Compaction.width(), Default::default);
+            engine.slots = Lane::Compaction.width();
+            engine.threads = engine.slots;
         }
         let engine = Arc::new(engine);
         let is_replica = options.commit != Commit::WhenDurable;
@@ -198,7 +200,9 @@ impl Db {
         }
 
         let DbOptions { commit, shrink_on_close, .. } = options;
+        let throttle = Throttle::new(Arc::clone(&engine));
         let inner = Inner {
+            throttle,
             wal,
             engine,
             committer,

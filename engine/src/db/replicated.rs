@@ -8,7 +8,6 @@ use std::sync::atomic::Ordering;
 use strandline_wal::{Lsn, Wal};
 
 use crate::db::Inner;
-use crate::db::background::HELP_FROM;
 use crate::manifest::edit::{Edit, Flushed};
 use crate::{Checkpoint, CheckpointInstall, Db, Index, InstallProgress, Result};
 
@@ -234,8 +233,10 @@ impl Db {
     /// Returns the share of the time, in thousandths, for which writers should wait so that garbage
     /// in value files is collected faster than it arrives. It is always below 1,000.
     pub fn garbage_delay(&self) -> u32 {
-        let pressure = self.inner.engine.garbage_pressure();
-        if pressure >= HELP_FROM { pressure } else { 0 }
+        match self.inner.engine.pressure() {
+            (pressure @ 600.., crate::ThrottleCause::ValueGarbage) => pressure,
+            _ => 0,
+        }
     }
 
     /// Returns the WAL, so that a replica can append to it.

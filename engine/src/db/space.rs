@@ -23,24 +23,27 @@ const ENTRY_GROWTH_MIN: usize = 128;
 /// From this size on, an entry may need segments that are larger than the smallest reserve.
 const LARGE_ENTRY_LEN: usize = 128 << 10;
 
+/// One step of a compaction needs the space of this many tables: for its output, and for the
+/// trimmed cells of an input in each of two levels.
+const STEP_TABLES: u64 = 3;
+
 /// Gives `disk` a reserve of space for the store directory `dir`, which all its groups share.
 pub fn with_reserve(disk: Arc<dyn Disk>, dir: &Path) -> Arc<dyn Disk> {
     Arc::new(ReservedDisk::new(disk, &GroupId::parent_dir(dir)))
 }
 
-/// Lowers the sizes of memtables, tables and levels until every flush and compaction fits into the
+/// Lowers the sizes of memtables and tables until every flush and compaction fits into the
 /// working space of the reserve. The defaults fit on a volume of 8 GiB.
 pub(super) fn fit_to_volume(options: &mut Options, disk: &dyn Disk) {
     // Only the largest working space is too small for some settings, and those were chosen freely.
     let space = disk.reserve().map(Reserve::working_space);
-    let Some(space) = space.filter(|space| *space < 4 * Options::default().level_1_size) else {
+    let Some(space) = space.filter(|space| *space < 32 * Options::default().table_size) else {
         return;
     };
 
     let share = |divisor: u64| (space / divisor).max(16 << 10);
     options.memtable_size = options.memtable_size.min(share(16).try_into().unwrap_or(usize::MAX));
     options.table_size = options.table_size.min(share(32));
-    options.level_1_size = options.level_1_size.min(share(4));
 }
 
 /// A store's claim on the reserve of its disk.
@@ -92,6 +95,7 @@ impl Engine {
             stored: state.version.bytes.into_iter().chain(values).sum(),
             unflushed: memtables().sum(),
             largest_flush: memtables().max().unwrap_or(0),
+            largest_step: STEP_TABLES * self.options.table_size,
         }
     }
 }

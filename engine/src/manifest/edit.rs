@@ -170,7 +170,7 @@ impl Edit {
             bytes.extend_from_slice(&table.checksum.to_le_bytes());
             put_u64s(&mut bytes, &[table.size, table.cells, table.tombstones]);
             put_u64s(&mut bytes, &[table.index_min.0, table.index_max.0, table.purged.0]);
-            put_u64s(&mut bytes, &[table.digest, table.pointed]);
+            put_u64s(&mut bytes, &[table.digest, table.pointed, table.trimmed]);
             put_bounds(&mut bytes, [&table.smallest, &table.largest]);
         }
 
@@ -298,9 +298,11 @@ fn decode_table(input: &mut Input<'_>) -> Result<(u8, TableMeta), String> {
         purged: Index(input.u64()?),
         digest: input.u64()?,
         pointed: input.u64()?,
+        trimmed: input.u64()?,
         ..TableMeta::default()
     };
-    [table.smallest, table.largest] = input.bounds(FULL_KEY_LEN_MAX)?;
+    // A table may be trimmed at the successor of the longest key.
+    [table.smallest, table.largest] = input.bounds(FULL_KEY_LEN_MAX + 1)?;
 
     if table.smallest > table.largest
         || ![table.index_min, table.index_max, table.purged].is_sorted()
@@ -309,6 +311,9 @@ fn decode_table(input: &mut Input<'_>) -> Result<(u8, TableMeta), String> {
     }
     if table.smallest.len().min(table.largest.len()) < KEYSPACE_LEN {
         return Err(format!("table {id} with a key that is too short"));
+    }
+    if table.trimmed > table.size || table.trimmed > 0 && level == VALUES {
+        return Err(format!("table {id}, which cannot be trimmed by {} bytes", table.trimmed));
     }
     Ok((level, table))
 }
@@ -387,6 +392,7 @@ pub(crate) mod tests {
             cells: 39,
             tombstones: 2,
             pointed: 7600,
+            trimmed: 9,
             purged: Index(41),
         };
         let keyspace = Keyspace {
@@ -415,8 +421,14 @@ pub(crate) mod tests {
     /// Returns an edit that adds value file `id` for the entries `first..=last`.
     pub(crate) fn value_file(id: u64, first: u64, last: u64) -> Edit {
         let (id, index_min, index_max) = (TableId(id), Index(first), Index(last));
-        let table =
-            TableMeta { id, index_min, index_max, pointed: 0, ..sample().added.remove(0).1 };
+        let table = TableMeta {
+            id,
+            index_min,
+            index_max,
+            pointed: 0,
+            trimmed: 0,
+            ..sample().added.remove(0).1
+        };
         Edit {
             next_table: id.0 + 1,
             added: vec![(VALUES, table)],

@@ -94,6 +94,9 @@ fn describe_edit(edit: &Edit) -> String {
              {index_min}..={index_max}, keys {smallest} ..= {largest}"
         ));
         item(format!("  digest {digest:016x}, points at {pointed} bytes, purged up to {purged}"));
+        if table.trimmed > 0 {
+            item(format!("  trimmed by about {} bytes before its first key", table.trimmed));
+        }
     }
 
     for (id, Usage { bytes, garbage }) in &edit.usage {

@@ -37,11 +37,11 @@ use edit::{Edit, RecordPosition, encode_marker};
 pub use inspect::inspect_manifest;
 use replay::{FORMAT_VERSION, HEADER_LEN, Header, Replayed, corruption, replay};
 
-/// The number of levels. Tables in level 0 may overlap; levels 1 to 6 are sorted.
-pub(crate) const LEVELS: usize = 7;
+/// The number of levels. Tables in level 0 may overlap; each of the others is a sorted run.
+pub(crate) const LEVELS: usize = 12;
 
 /// The pseudo-level under which [value files](crate::value) are recorded.
-pub(crate) const VALUES: u8 = 7;
+pub(crate) const VALUES: u8 = 12;
 
 /// The file that names the manifest in use.
 pub(crate) const CURRENT: &str = "CURRENT";

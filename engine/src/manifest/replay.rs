@@ -27,7 +27,7 @@ use crate::types::bytes::Bytes;
 /// The first bytes of a manifest.
 const MAGIC: [u8; 8] = *b"STRNDMNF";
 /// The only format version that this program understands.
-pub(crate) const FORMAT_VERSION: u16 = 3;
+pub(crate) const FORMAT_VERSION: u16 = 4;
 /// The length of the file header, in bytes.
 pub(crate) const HEADER_LEN: usize = 40;
 /// The maximum number of a manifest, record or table. Incrementing a decoded number therefore

@@ -162,8 +162,8 @@ fn newer_older_and_foreign_files_are_distinguished() {
     newer[HEADER_LEN - 4..HEADER_LEN].copy_from_slice(&crc.to_le_bytes());
     let older = include_bytes!("../../testdata/format/v1/MANIFEST-0000000000000001");
 
-    assert!(matches!(open_with(&newer), Err(Error::Wal(FormatVersion { found: 9, known: 3, .. }))));
-    assert!(matches!(open_with(older), Err(Error::Wal(FormatVersion { found: 1, known: 3, .. }))));
+    assert!(matches!(open_with(&newer), Err(Error::Wal(FormatVersion { found: 9, known: 4, .. }))));
+    assert!(matches!(open_with(older), Err(Error::Wal(FormatVersion { found: 1, known: 4, .. }))));
     assert!(matches!(open_with(&[b'x'; 400]), Err(Error::Wal(Foreign { .. }))));
 }
 
@@ -224,7 +224,7 @@ fn long_manifest_is_replaced() {
     assert_eq!(open(&disk).unwrap().contents().flushed, Index(19));
 }
 
-const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v3/");
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v4/");
 
 #[test]
 fn no_fault_loses_a_manifest_while_it_is_rewritten() {

@@ -6,11 +6,15 @@
 //! For any key, a higher level holds newer data than a lower one, and level 0 is ordered by index.
 //! A lookup can therefore stop at the first table that has the key.
 //!
+//! A *run* is a sequence of tables that do not overlap. Each level from 1 on is one run, and level 0
+//! has about one for each flush. A lookup checks at most one table of each run.
+//!
 //! Range tombstones belong to the version and not to a table. Each table records the index up to
 //! which it was [purged](TableMeta::purged) of the cells that they hide. A tombstone is kept as
 //! long as it overlaps a table that was purged only up to an earlier index.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use strandline_disk::canary;
@@ -36,6 +40,10 @@ pub(crate) type Level = Arc<Vec<Arc<Table>>>;
 pub(crate) struct Version {
     /// The tables of each level.
     pub levels: [Level; LEVELS],
+    /// The runs of level 0 and then the other levels that are in use, newest first.
+    runs: Vec<Level>,
+    /// The number of those runs that are in level 0.
+    level_0_run_count: usize,
     /// The value files that the tables point to.
     pub values: ValueFiles,
     /// The range deletions that may hide cells of the tables.
@@ -46,6 +54,8 @@ pub(crate) struct Version {
     pub keyspaces: Arc<Keyspaces>,
     /// Size of each level, in bytes.
     pub bytes: [u64; LEVELS],
+    /// The number of cells in each level.
+    pub cells: [u64; LEVELS],
     /// The number of versions created before this one since the engine was opened.
     pub number: u64,
 }
@@ -73,9 +83,27 @@ impl Version {
             assert!(are_apart, "tables of a level do not overlap");
         }
 
+        let levels = levels.map(Arc::new);
+        let level_0: Vec<_> = levels[0].iter().map(|table| table.meta()).collect();
+        let mut runs = Vec::new();
+        for positions in split_into_runs(&level_0) {
+            let mut run = levels[0][positions].to_vec();
+            run.sort_by(|a, b| a.meta().smallest.cmp(&b.meta().smallest));
+            runs.push(Arc::new(run));
+        }
+        let level_0_run_count = runs.len();
+        runs.extend(levels[1..].iter().filter(|level| !level.is_empty()).cloned());
+
+        let sum = |count: fn(&TableMeta) -> u64| {
+            let add = |sum: u64, table: &Arc<Table>| sum.saturating_add(count(table.meta()));
+            levels.each_ref().map(|level| level.iter().fold(0, add))
+        };
         Ok(Version {
-            bytes: levels.each_ref().map(|level| level.iter().map(|table| table.meta().size).sum()),
-            levels: levels.map(Arc::new),
+            bytes: sum(|table| table.size),
+            cells: sum(|table| table.cells),
+            levels,
+            runs,
+            level_0_run_count,
             values: ValueFiles::new(values, &contents.usage),
             range_tombstones: contents.range_tombstones.clone(),
             flushed: contents.flushed,
@@ -88,7 +116,11 @@ impl Version {
     pub(crate) fn after(&self, opened: &[Arc<Table>], contents: &Contents) -> Version {
         let known: BTreeMap<TableId, &Arc<Table>> =
             self.tables().chain(opened).map(|table| (table.meta().id, table)).collect();
-        let next = Version::open(contents, |meta| Ok(Arc::clone(known[&meta.id])));
+        let next = Version::open(contents, |meta| {
+            let table = known[&meta.id];
+            let is_same = table.meta().smallest == meta.smallest;
+            Ok(if is_same { Arc::clone(table) } else { table.trimmed(meta.clone()) })
+        });
         Version { number: self.number + 1, ..next.expect("every table is open already") }
     }
 
@@ -139,13 +171,27 @@ impl Version {
     /// If a table is corrupt or cannot be read.
     pub(crate) fn get(&self, full_key: &[u8], at: Index, mode: ReadMode) -> Result<Option<Found>> {
         let hash = crate::table::hash(full_key);
-        let unsorted = self.levels[0].iter().filter(|table| table.meta().index_min <= at);
-        for table in unsorted.chain(self.sorted_tables_for(full_key, 1)) {
+        for table in self.tables_for(full_key).filter(|table| table.meta().index_min <= at) {
             if let Some(found) = table.get_hashed(full_key, hash, at, mode)? {
                 return Ok(Some(found));
             }
         }
         Ok(None)
+    }
+
+    /// Returns the runs of level 0, newest first.
+    pub(crate) fn level_0_runs(&self) -> &[Level] {
+        &self.runs[..self.level_0_run_count]
+    }
+
+    /// Returns the number of levels from 1 on that have tables.
+    pub(crate) fn levels_in_use(&self) -> usize {
+        self.runs.len() - self.level_0_run_count
+    }
+
+    /// Iterates over the tables that may hold `full_key`, newest first.
+    fn tables_for(&self, full_key: &[u8]) -> impl Iterator<Item = &Arc<Table>> {
+        self.runs.iter().filter_map(|run| table_for(run, full_key))
     }
 
     /// Iterates over the tables that may hold `full_key`, from sorted level `first` down.
@@ -159,10 +205,7 @@ impl Version {
 
     /// Iterates over cursors that together cover all cells.
     pub(crate) fn cursors(&self, mode: ReadMode) -> impl Iterator<Item = LevelCursor> {
-        // Only a level's cursor can skip deleted ranges.
-        let single = self.levels[0].iter().map(|table| Arc::new(vec![Arc::clone(table)]));
-        let sorted = self.levels[1..].iter().filter(|level| !level.is_empty()).cloned();
-        single.chain(sorted).map(move |tables| LevelCursor::new(tables, mode))
+        self.runs.iter().map(move |run| LevelCursor::new(Arc::clone(run), mode))
     }
 
     /// Iterates over all tables and value files.
@@ -212,7 +255,7 @@ impl Version {
     /// If a table is corrupt or cannot be read.
     pub(crate) fn pointing_at(&self, full_key: &[u8], index: Index) -> Result<Option<&Arc<Table>>> {
         let hash = crate::table::hash(full_key);
-        for table in self.levels[0].iter().chain(self.sorted_tables_for(full_key, 1)) {
+        for table in self.tables_for(full_key) {
             if (table.meta().index_min..=table.meta().index_max).contains(&index)
                 && let Some(found) = table.get_hashed(full_key, hash, index, ReadMode::Cached)?
                 && (found.index, found.kind) == (index, CellKind::Pointer)
@@ -243,6 +286,21 @@ impl Version {
 
 /// The table metadata of a version, which is all that the compaction picker needs.
 pub(crate) type Shape<'a> = [Vec<&'a TableMeta>; LEVELS];
+
+/// Divides the tables of level 0, which are ordered newest first, into runs. A run ends before the
+/// first table that overlaps it, so for any key the runs are ordered newest first too.
+pub(crate) fn split_into_runs(level_0: &[&TableMeta]) -> Vec<Range<usize>> {
+    let mut runs: Vec<Range<usize>> = Vec::new();
+    for (position, table) in level_0.iter().enumerate() {
+        let is_apart =
+            |other: &&TableMeta| other.largest < table.smallest || table.largest < other.smallest;
+        match runs.last_mut() {
+            Some(run) if level_0[run.clone()].iter().all(is_apart) => run.end += 1,
+            _ => runs.push(position..position + 1),
+        }
+    }
+    runs
+}
 
 /// Returns the table of a sorted level whose key range contains `full_key`.
 pub(crate) fn table_for<'a>(level: &'a Level, full_key: &[u8]) -> Option<&'a Arc<Table>> {

@@ -290,6 +290,22 @@ impl Memtable {
         }
     }
 
+    /// Returns ascending full keys that divide a sealed memtable into at most `parts` parts with
+    /// about equal numbers of cells.
+    pub(crate) fn split_keys(&self, parts: usize) -> Vec<Vec<u8>> {
+        let directory = self.directory();
+        let leaves = directory.leaves.len();
+        let key = |part: usize| {
+            let first = directory.read_leaf(part * leaves / parts);
+            let position = part * leaves % parts * first.len() / parts;
+            first.get(position).map(|(key, _)| key.to_vec())
+        };
+
+        let mut keys: Vec<_> = (1..parts).filter_map(key).collect();
+        keys.dedup();
+        keys
+    }
+
     /// Estimates the bytes of the keys and values of the puts that `selects` accepts by their full
     /// key and index, from a sample.
     pub(crate) fn estimate_size(&self, selects: impl Fn(&[u8], Index) -> bool) -> u64 {

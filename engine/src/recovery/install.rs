@@ -187,11 +187,8 @@ impl Engine {
         let was_without_tables = self.is_without_tables();
 
         // Running jobs would install tables of the old state.
-        let mut flushing = self.flushing.lock().expect("an earlier flush panicked");
-        if let Some(flush) = flushing.take() {
-            flush.abandon();
-        }
-        let _slots = self.suspend_compactions();
+        let _flushes = self.flushes.suspend();
+        let _compactions = self.suspend_compactions();
         if let Some(corruption) = &corruption {
             self.set_aside(corruption);
         }

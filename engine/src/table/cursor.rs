@@ -63,9 +63,15 @@ impl TableCursor {
         Self { table, mode, read_ahead, at: None, key: Vec::new(), passed_over: Vec::new() }
     }
 
-    /// Makes `first` and `next` omit these ascending ranges of blocks, without reading them.
+    /// Makes `seek`, `first` and `next` omit these ascending ranges of blocks, without reading them.
     pub(crate) fn pass_over(&mut self, blocks: Vec<Range<usize>>) {
         self.passed_over = blocks;
+    }
+
+    /// Returns whether `key` is in the part of the file that no longer belongs to the table.
+    fn is_trimmed_off(&self, key: &[u8]) -> bool {
+        let meta = self.table.meta();
+        meta.trimmed > 0 && key < &meta.smallest[..]
     }
 
     fn load(&self, number: usize) -> Result<Arc<Vec<u8>>> {
@@ -128,7 +134,15 @@ impl TableCursor {
 impl Cursor for TableCursor {
     fn seek(&mut self, key: &[u8], index: Index) -> Result<()> {
         self.at = None;
+        if self.is_trimmed_off(key) {
+            return self.first();
+        }
+
         let Some(number) = self.table.find_block(key, index, self.mode)? else { return Ok(()) };
+        if self.passed_over.iter().any(|blocks| blocks.contains(&number)) {
+            return self.enter_first_of(number);
+        }
+
         let bytes = self.load(number)?;
         let malformed = |malformed| self.table.malformed(number, malformed);
         let block = Block::new(bytes.as_slice()).map_err(malformed)?;
@@ -150,7 +164,11 @@ impl Cursor for TableCursor {
     }
 
     fn first(&mut self) -> Result<()> {
-        self.enter_first_of(0)
+        if self.table.meta().trimmed == 0 {
+            return self.enter_first_of(0);
+        }
+        let table = Arc::clone(&self.table);
+        self.seek(&table.meta().smallest, Index(u64::MAX))
     }
 
     fn next(&mut self) -> Result<()> {
@@ -176,11 +194,15 @@ impl Cursor for TableCursor {
 
     fn prev(&mut self) -> Result<()> {
         match self.at.take() {
-            None => Ok(()),
-            Some(at) if at.offset > 0 => self.enter_last_before(at.number, at.bytes, at.offset),
-            Some(at) if at.number > 0 => self.enter_last_of(at.number - 1),
-            Some(_) => Ok(()),
+            Some(at) if at.offset > 0 => self.enter_last_before(at.number, at.bytes, at.offset)?,
+            Some(at) if at.number > 0 => self.enter_last_of(at.number - 1)?,
+            Some(_) | None => return Ok(()),
         }
+
+        if self.is_trimmed_off(&self.key) {
+            self.at = None;
+        }
+        Ok(())
     }
 
     fn cell(&self) -> Option<Cell<'_>> {

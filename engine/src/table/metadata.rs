@@ -15,13 +15,13 @@ use crate::Value;
 const PAGE_LEN: usize = 4096;
 
 /// The metadata of an open table. All ranges are offsets in the file.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Metadata {
     range: Range<usize>,
     /// The CRC-32 of each page.
-    checksums: Box<[u32]>,
+    checksums: Arc<[u32]>,
     /// All bytes, if they stay in memory.
-    pinned: Option<(Box<[u8]>, Pinned)>,
+    pinned: Option<(Arc<[u8]>, Arc<Pinned>)>,
 }
 
 /// A verified range of the metadata.
@@ -50,7 +50,7 @@ impl Metadata {
         Self {
             range: start..start + bytes.len(),
             checksums: pages.map(crc32fast::hash).collect(),
-            pinned: cache.pin(bytes.len()).map(|pinned| (bytes.into(), pinned)),
+            pinned: cache.pin(bytes.len()).map(|pinned| (bytes.into(), Arc::new(pinned))),
         }
     }
 

@@ -81,7 +81,7 @@ pub(crate) struct TableMeta {
     pub checksum: u32,
     /// The [`digest`], which distinguishes intact tables.
     pub digest: u64,
-    /// The full key of its first cell.
+    /// The full key of its first cell. In a trimmed table, the key from which its cells count.
     pub smallest: Vec<u8>,
     /// The full key of its last cell.
     pub largest: Vec<u8>,
@@ -98,6 +98,10 @@ pub(crate) struct TableMeta {
     /// The table holds no cell that a range deletion up to this index hides. It is at least
     /// `index_max`, so a later range deletion hides all of the table's cells in its range.
     pub purged: Index,
+    /// If this is not 0, a compaction has already merged the cells before `smallest`, which take
+    /// about this many bytes. They are still in the file, but no longer belong to the table.
+    /// `pointed` excludes them, while the other counts describe the whole file.
+    pub trimmed: u64,
 }
 
 impl TableMeta {
@@ -129,7 +133,12 @@ impl TableMeta {
     /// have the same shape as with inline values. Otherwise a few small tables could hide gigabytes
     /// of garbage and never be compacted.
     pub(crate) fn weight(&self) -> u64 {
-        self.size.saturating_add(self.pointed)
+        self.live_size().saturating_add(self.pointed)
+    }
+
+    /// Returns the size without the [trimmed](TableMeta::trimmed) cells.
+    pub(crate) fn live_size(&self) -> u64 {
+        self.size.saturating_sub(self.trimmed)
     }
 }
 

@@ -24,7 +24,7 @@ use super::metadata::{Metadata, MetadataBytes};
 use super::read_ahead::ReadAhead;
 use super::{BlockCache, MemoryReservation, TableId, TableMeta, file_name};
 use crate::table::or_missing;
-use crate::types::key::{Found, common_prefix_len, compare};
+use crate::types::key::{Found, KEYSPACE_LEN, common_prefix_len, compare};
 use crate::types::range_tombstones::RangeTombstones;
 use crate::{Error, Index, Result, Value};
 
@@ -50,12 +50,14 @@ pub(crate) struct Table {
     read_before: Mutex<BTreeSet<usize>>,
     /// Charges the parts of `index` and `metadata` that are always in memory to the cache.
     _index_memory: MemoryReservation,
+    /// The table that opened the file, if this one was [trimmed](Table::trimmed) from it.
+    origin: Option<Arc<Table>>,
 }
 
 impl Drop for Table {
     /// Frees the table's share of the cache for blocks that can still be read.
     fn drop(&mut self) {
-        if *self.has_cached.get_mut() {
+        if *self.has_cached.get_mut() && self.origin.is_none() {
             for number in 0..self.block_count() + self.metadata.page_count() {
                 self.cache.blocks.remove(self.cache_key(number));
             }
@@ -121,7 +123,38 @@ impl Table {
             read_before: Mutex::default(),
             _index_memory: cache.blocks.reserve(index_memory),
             cache,
+            origin: None,
         }))
+    }
+
+    /// Returns this table without the cells before the smallest key of `meta`. Both share the file
+    /// and its cached blocks.
+    pub(crate) fn trimmed(self: &Arc<Self>, meta: TableMeta) -> Arc<Table> {
+        assert!(meta.id == self.meta.id && meta.trimmed > 0, "the same table is trimmed");
+        let origin = Arc::clone(self.origin());
+        origin.has_cached.store(true, Ordering::Relaxed);
+
+        Arc::new_cyclic(|this| Table {
+            path: self.path.clone(),
+            meta,
+            file: Arc::clone(&self.file),
+            filter: self.filter,
+            index: self.index.clone(),
+            metadata: self.metadata.clone(),
+            cache: Arc::clone(&self.cache),
+            owner: self.owner,
+            has_cached: AtomicBool::new(true),
+            read_ahead: ReadAhead::default(),
+            this: Weak::clone(this),
+            read_before: Mutex::default(),
+            _index_memory: self.cache.blocks.reserve(0),
+            origin: Some(origin),
+        })
+    }
+
+    /// Returns the table that opened the file. Every reader of the file keeps it alive.
+    pub(crate) fn origin(self: &Arc<Self>) -> &Arc<Table> {
+        self.origin.as_ref().unwrap_or(self)
     }
 
     /// Returns the table's metadata.
@@ -205,7 +238,55 @@ impl Table {
         let find = |key| self.find_block(key, Index(u64::MAX), ReadMode::Cached);
         let first = find(&range.start)?.unwrap_or(count);
         let end = find(&range.end)?.map_or(count, |last| last + 1);
-        Ok(self.meta.weight() / count.max(1) as u64 * end.saturating_sub(first) as u64)
+        let live = count - find(&self.meta.smallest)?.unwrap_or(0);
+        Ok(self.meta.weight() / live.max(1) as u64 * end.saturating_sub(first) as u64)
+    }
+
+    /// Estimates the bytes of the file before `key`.
+    ///
+    /// # Errors
+    ///
+    /// If the block index is corrupt.
+    pub(crate) fn len_before(&self, key: &[u8]) -> Result<u64> {
+        match self.find_block(key, Index(u64::MAX), ReadMode::Cached)? {
+            Some(number) => Ok(self.block_entry(number, ReadMode::Cached)?.extent.offset),
+            None => Ok(self.meta.size),
+        }
+    }
+
+    /// Divides about `len_max` bytes of the table from `start` on into pieces of about `len` bytes.
+    /// Returns a key near the end of each piece, and its length. If the pieces reach the end of the
+    /// table, the last key is its largest.
+    ///
+    /// # Errors
+    ///
+    /// If the block index is corrupt.
+    pub(crate) fn pieces(
+        &self,
+        start: &[u8],
+        len: u64,
+        len_max: u64,
+    ) -> Result<Vec<(Vec<u8>, u64)>> {
+        let count = self.block_count();
+        let block_len = self.meta.size.div_ceil(count as u64);
+        let stride = to_usize(len / block_len).max(1);
+
+        let mut pieces = Vec::new();
+        let mut total = 0;
+        let mut first = self.find_block(start, Index(u64::MAX), ReadMode::Cached)?.unwrap_or(count);
+        while first < count && total < len_max {
+            let end = first.saturating_add(stride).min(count);
+            let separator = self.block_entry(end - 1, ReadMode::Cached)?.separator_key;
+            let mut key = self.metadata_bytes(separator, ReadMode::Cached)?.to_vec();
+            // A separator can be shorter than any full key.
+            key.resize(key.len().max(KEYSPACE_LEN), 0);
+
+            let len = block_len * (end - first) as u64;
+            pieces.push((key, len));
+            total += len;
+            first = end;
+        }
+        Ok(pieces)
     }
 
     /// Returns the ascending ranges of blocks in which `tombstones` hide every cell.
@@ -251,7 +332,10 @@ impl Table {
         // The index skips the prefix that all keys share, so it cannot handle keys outside the
         // table's range.
         if key < self.meta.smallest.as_slice() {
-            return Ok(Some(0));
+            return match self.meta.trimmed {
+                0 => Ok(Some(0)),
+                _ => self.find_block(&self.meta.smallest, Index(u64::MAX), mode),
+            };
         }
         if key > self.meta.largest.as_slice() {
             return Ok(None);
@@ -512,8 +596,13 @@ impl Parts {
     /// Returns whether the table's properties match `meta`, ignoring the fields that the file does
     /// not store.
     pub(super) fn matches(&self, meta: &TableMeta) -> bool {
-        let TableMeta { id, checksum, digest, pointed, purged, .. } = *meta;
-        TableMeta { id, checksum, digest, pointed, purged, ..self.meta.clone() } == *meta
+        let TableMeta { id, checksum, digest, pointed, purged, trimmed, .. } = *meta;
+        let mut own =
+            TableMeta { id, checksum, digest, pointed, purged, trimmed, ..self.meta.clone() };
+        if trimmed > 0 && own.smallest <= meta.smallest {
+            own.smallest.clone_from(&meta.smallest);
+        }
+        own == *meta
     }
 
     /// Decodes the metadata of a table written as `id`. `tail` holds the file from the offset

@@ -15,8 +15,8 @@
 //! pointer. An entry that only adds cells to the active memtable becomes visible when `applied`
 //! reaches its index. Any other entry replaces the state, and becomes visible with it.
 //!
-//! Lock order: the directory (`Storage::lock_for_changes`), a job (`flushing`, `slots`),
-//! `compacting`, `applier`, `manifest`, `replacing`, and last the lists, under which no other lock
+//! Lock order: the directory (`Storage::lock_for_changes`), the locks of `flushes` and of
+//! `compactions`, `applier`, `manifest`, `replacing`, and last the lists, under which no other lock
 //! is taken.
 
 use std::path::{Path, PathBuf};
@@ -26,10 +26,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 use arc_swap::{ArcSwap, Guard};
 use strandline_disk::Disk;
 
-use crate::compaction::backpressure::{self, Backlog, PRESSURE_MAX};
-use crate::compaction::flush::{Flush, Sealed};
+use crate::compaction::flush::Sealed;
 use crate::compaction::output::Storage;
-use crate::compaction::{picker, purge};
 use crate::manifest::Manifest;
 use crate::manifest::edit::{Edit, MACHINE_STATE_LEN_MAX};
 use crate::manifest::version::Version;
@@ -38,7 +36,10 @@ use crate::memtable::{Generation, Memtable};
 use crate::table::{BlockCache, ReadMode, Table, TableId, TableMeta, TableOptions, or_missing};
 use crate::tree::scrub::Scrub;
 use crate::tree::view::State;
-use crate::tree::work::{Compacting, SLOTS_DEFAULT, Slot};
+use crate::tree::work::SLOTS_DEFAULT;
+use crate::tree::work::backlog::Gauges;
+use crate::tree::work::compactions::Compactions;
+use crate::tree::work::flushes::Flushes;
 use crate::types::key::{FullRange, full_key};
 use crate::types::keyspace::Keyspaces;
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
@@ -77,13 +78,20 @@ pub struct Engine {
     pub(crate) confirmed: AtomicU64,
     /// Whether a checkpoint's rows are visible before the state machine has restored its state.
     pub(crate) is_restoring: AtomicBool,
-    /// The running flush.
-    pub(crate) flushing: Mutex<Option<Flush>>,
-    /// The running compactions.
-    pub(crate) slots: Vec<Slot>,
+    pub(crate) flushes: Flushes,
+    pub(crate) compactions: Compactions,
+    pub(crate) gauges: Gauges,
+    /// The number of threads that may work on a flush, and on compactions.
+    pub(crate) slots: usize,
+    /// The number of threads that do, which is taken to be one if the owner drives the work.
+    pub(crate) threads: usize,
     /// Counts the calls that take the slots in turn.
     pub(crate) next_slot: AtomicUsize,
-    pub(crate) compacting: Mutex<Compacting>,
+    /// See [`work_offers`](Engine::work_offers).
+    pub(crate) work_offers: AtomicU64,
+    pub(crate) has_work_panicked: AtomicBool,
+    /// Whether `compaction_corruption` is set. Every write asks.
+    pub(crate) is_compaction_corrupt: AtomicBool,
     /// The corruption on which a compaction last failed. Cleared when no corrupt table is left.
     pub(crate) compaction_corruption: RwLock<Option<String>>,
     /// The corruption that caused the state to be rebuilt from the WAL.
@@ -153,6 +161,7 @@ impl Engine {
         let flushed = version.flushed;
         let confirmed = if manifest.is_confirmed() { flushed } else { Index(0) };
         let share = options.memory_budget.as_ref().map(MemoryBudget::join);
+        let gauges = Gauges::new(&version, disk.now());
         let state = State {
             active: Memtable::new(share.as_ref().map(MemtableShare::counter)),
             generation: Generation::default(),
@@ -186,10 +195,15 @@ impl Engine {
             manifest: Mutex::new(manifest),
             confirmed: AtomicU64::new(confirmed.0),
             is_restoring: AtomicBool::new(false),
-            flushing: Mutex::new(None),
-            slots: (0..SLOTS_DEFAULT).map(|_| Slot::default()).collect(),
+            flushes: Flushes::default(),
+            compactions: Compactions::default(),
+            gauges,
+            slots: SLOTS_DEFAULT,
+            threads: 1,
             next_slot: AtomicUsize::new(0),
-            compacting: Mutex::default(),
+            work_offers: AtomicU64::new(0),
+            has_work_panicked: AtomicBool::new(false),
+            is_compaction_corrupt: AtomicBool::new(false),
             compaction_corruption: RwLock::default(),
             rebuilt: OnceLock::new(),
             scrub: Mutex::default(),
@@ -359,43 +373,6 @@ impl Engine {
         });
     }
 
-    /// Returns the backpressure on writers, from 0 to [`PRESSURE_MAX`]. A writer that spends this
-    /// many thousandths of its time in [`work`](Engine::work) keeps the backlog stable.
-    pub fn pressure(&self) -> u32 {
-        let state = self.state();
-        let memtable_size = self.memtable_size();
-        // After the budget has shrunk, the active memtable may be far too large. Only the next
-        // write seals it, so it must not stall that write.
-        let memtable_bytes = state.active.size().min(memtable_size) + state.sealed_size();
-        let mut backlog = Backlog {
-            memtable_bytes: memtable_bytes as u64,
-            sealed: state.sealed.len(),
-            ..Backlog::default()
-        };
-        // A corrupt table can block a compaction, and writers that waited for it would wait forever.
-        if !self.is_compaction_corrupt() {
-            backlog.level_0 = state.version.levels[0].len();
-            backlog.debt = picker::debt(&state.version.bytes, &self.options);
-            backlog.range_tombstones_percent = purge::memory_percent(&state.version, &self.options);
-        }
-        backpressure::pressure(&backlog, memtable_size, &self.options).max(self.garbage_pressure())
-    }
-
-    /// Returns the part of the [pressure](Engine::pressure) that garbage in value files causes.
-    pub(crate) fn garbage_pressure(&self) -> u32 {
-        let values = self.state().version.values.usage();
-        let pressure = backpressure::of_garbage(values, self.memtable_size(), &self.options);
-
-        // Without space, a writer that helps with a rewrite would fail, even if it only deletes.
-        let can_help = || !self.is_compaction_corrupt() && !self.is_short_of_space();
-        if pressure > 0 && can_help() { pressure } else { 0 }
-    }
-
-    /// Returns whether the backlog is so large that writers must help or wait.
-    pub fn stalled(&self) -> bool {
-        self.pressure() >= PRESSURE_MAX
-    }
-
     /// Returns a consistent snapshot of everything applied so far.
     pub fn view(&self) -> View {
         let (state, applied) = self.state_and_applied();
@@ -465,7 +442,7 @@ impl Engine {
 
     /// Returns whether compaction has failed on a corrupt table that is still in use.
     pub(crate) fn is_compaction_corrupt(&self) -> bool {
-        self.compaction_corruption.read().expect(ERROR_LOCK).is_some()
+        self.is_compaction_corrupt.load(Ordering::Relaxed)
     }
 
     /// Returns the current state.

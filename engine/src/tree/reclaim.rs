@@ -22,7 +22,7 @@ impl Engine {
         // tiny tables must not stall writes, though, if compaction lacks the space to merge them.
         if self.is_disk_full()
             && self.applied() > state.last_sealed()
-            && state.version.levels[0].len() < 2 * self.options.level_0_trigger
+            && state.version.level_0_runs().len() < 2 * self.options.level_0_trigger
         {
             return true;
         }

@@ -15,7 +15,14 @@ impl Engine {
         let counters = self.counters().clone();
         let state = self.state();
         let views = state.open_views.sum();
-        let levels = state.version.levels.iter().zip(state.version.bytes);
+        let version = &state.version;
+        let size_ratio = self.load().size_ratio;
+        let level = |level: usize| {
+            let tables = version.levels[level].len();
+            let below = version.bytes.get(level + 1).filter(|_| level > 0 && tables > 0);
+            let target_bytes = below.map_or(0, |below| below.saturating_mul(100) / size_ratio);
+            LevelStats { tables, bytes: version.bytes[level], target_bytes }
+        };
         let files = state.version.values.all();
         let usage = state.version.values.usage();
 
@@ -26,9 +33,10 @@ impl Engine {
                 live_bytes: usage.live(),
                 garbage_bytes: usage.garbage,
             },
-            levels: levels
-                .map(|(level, bytes)| LevelStats { tables: level.len(), bytes })
-                .collect(),
+            levels: (0..version.levels.len()).map(level).collect(),
+            level_0_runs: version.level_0_runs().len(),
+            debt_bytes: self.compactions.running().iter().map(|job| job.remaining_bytes()).sum(),
+            obsolete_bytes: self.gauges.table_usage(version).garbage,
             active_bytes: state.active.size() as u64,
             sealed: state.sealed.len(),
             sealed_bytes: state.sealed_size() as u64,

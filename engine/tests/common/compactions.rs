@@ -1,4 +1,4 @@
-//! A workload that keeps several compactions of one engine in progress at once.
+//! Workloads that keep several compactions of one engine, and several parts of each, in progress.
 
 use std::path::Path;
 
@@ -13,7 +13,6 @@ pub(crate) fn run(seed: u64) -> std::result::Result<u64, String> {
     let options = Options {
         table_size: 1 << 10,
         level_0_trigger: 2,
-        level_1_size: 2 << 10,
         large_value_len_min: 40,
         garbage_percent_max: 20,
         ..Options::default()
@@ -25,34 +24,35 @@ pub(crate) fn run(seed: u64) -> std::result::Result<u64, String> {
     let mut expected = Pairs::new();
 
     for round in 1..=80 {
-        write(&engine, &mut random, &mut expected).map_err(text)?;
+        let len = |random: &mut Random, _| random.index(100);
+        write_with(&engine, &mut random, &mut expected, (30, 600), len).map_err(text)?;
         for _ in 0..random.below(16) {
             engine.compact_work().map_err(text)?;
         }
-        if round % 10 != 0 {
-            continue;
-        }
-
-        if let Some(error) = engine.verify().corruption.first() {
-            return Err(format!("verify: {error}"));
-        }
-        if contents(&engine.view()).map_err(text)? != expected {
-            return Err(format!("a scan shows another state in round {round}"));
+        if round % 10 == 0 {
+            check(&engine, &expected, round)?;
         }
     }
     Ok(engine.stats().compactions)
 }
 
-/// Flushes one table of puts and deletes.
-fn write(engine: &Engine, random: &mut Random, expected: &mut Pairs) -> Result<()> {
+/// Flushes `count` puts and deletes among `keys` keys. `len` chooses the length of a key's value.
+fn write_with(
+    engine: &Engine,
+    random: &mut Random,
+    expected: &mut Pairs,
+    (count, keys): (usize, u64),
+    len: impl Fn(&mut Random, u64) -> usize,
+) -> Result<()> {
     let mut batch = Batch::new();
-    for _ in 0..30 {
-        let key = format!("key{:03}", random.below(600)).into_bytes();
+    for _ in 0..count {
+        let number = random.below(keys);
+        let key = format!("key{number:05}").into_bytes();
         if random.chance(200) {
             batch.delete(KEYSPACE, &key)?;
             expected.remove(&key);
         } else {
-            let mut value = vec![0; random.index(100)];
+            let mut value = vec![0; len(random, number)];
             random.fill(&mut value);
             batch.put(KEYSPACE, &key, &value)?;
             expected.insert(key, value);
@@ -62,5 +62,66 @@ fn write(engine: &Engine, random: &mut Random, expected: &mut Pairs) -> Result<(
     engine.apply(Index(engine.applied().0 + 1), &batch);
     engine.seal(Vec::new());
     while engine.flush_work(engine.applied())? == Worked::Done {}
+    Ok(())
+}
+
+/// Runs flushes and compactions whose parts take several slices, and so end in any order. Between
+/// two slices the power may fail or the disk may fill up. Returns the number of those faults that
+/// met a compaction between two of its steps.
+pub(crate) fn run_in_steps(seed: u64) -> std::result::Result<u64, String> {
+    let options = Options { table_size: 1 << 20, level_0_trigger: 2, ..Options::default() };
+    let text = |error: strandline_engine::Error| error.to_string();
+    let disk = SimulatedDisk::new(seed);
+    let open = || Engine::open(disk.mount(), Path::new("/tree"), options.clone()).map_err(text);
+    let mut engine = open()?;
+    let mut random = Random::new(seed);
+    let mut expected = Pairs::new();
+    let mut interrupted = 0;
+
+    for round in 1..=12 {
+        // Tiny cells make a part slow for its size, so that later parts overtake it.
+        let len = |random: &mut Random, key: u64| match key / 500 % 4 {
+            0 => 0,
+            _ if random.chance(20) => 2000,
+            _ => 300,
+        };
+        write_with(&engine, &mut random, &mut expected, (4000, 12_000), len).map_err(text)?;
+
+        let before = engine.stats();
+        for _ in 0..random.below(14) {
+            engine.compact_work().map_err(text)?;
+        }
+        let after = engine.stats();
+        let is_between_steps = after.compactions == before.compactions
+            && after.compaction_written_bytes > before.compaction_written_bytes;
+
+        match random.below(4) {
+            0 => {
+                disk.power_cut();
+                engine = open()?;
+            }
+            1 => {
+                disk.set_full(true);
+                while matches!(engine.compact_work(), Ok(Worked::Done)) {}
+                disk.set_full(false);
+            }
+            _ => continue,
+        }
+        interrupted += u64::from(is_between_steps);
+        check(&engine, &expected, round)?;
+    }
+
+    while engine.compact_work().map_err(text)? == Worked::Done {}
+    check(&engine, &expected, 13)?;
+    Ok(interrupted)
+}
+
+fn check(engine: &Engine, expected: &Pairs, round: u32) -> std::result::Result<(), String> {
+    if let Some(error) = engine.verify().corruption.first() {
+        return Err(format!("verify: {error}"));
+    }
+    if contents(&engine.view()).map_err(|error| error.to_string())? != *expected {
+        return Err(format!("a scan shows another state in round {round}"));
+    }
     Ok(())
 }

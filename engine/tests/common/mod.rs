@@ -4,6 +4,7 @@
 pub(crate) mod bit_rot;
 pub(crate) mod compactions;
 pub(crate) mod full_disk;
+pub(crate) mod sustained;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -59,8 +59,8 @@ fn deleted_data_is_reclaimed() {
     // Delete all keys, and then three out of four.
     for is_kept in [|_| false, |number: u32| number.is_multiple_of(4)] {
         let mut options = options();
-        // Fill three levels, with more overlap than one compaction takes.
-        (options.engine.table_size, options.engine.level_1_size) = (4 << 10, 32 << 10);
+        // Fill several levels, with more overlap than one step of a compaction takes.
+        options.engine.table_size = 4 << 10;
         let db = open(&SimulatedDisk::new(1), &options).unwrap();
         let settled_size = || {
             db.flush().and_then(|()| work(&db)).unwrap();

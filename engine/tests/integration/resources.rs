@@ -13,7 +13,6 @@ fn options() -> DbOptions {
     options.wal.group_size_max = 64 << 10;
     options.engine.memtable_size = 1 << 20;
     options.engine.table_size = 512 << 10;
-    options.engine.level_1_size = 4 << 20;
     options
 }
 

@@ -3,7 +3,7 @@
 //! `STRANDLINE_SEED` is the first seed and `STRANDLINE_SEEDS` is the number of seeds. A failure
 //! prints its seed.
 
-use crate::common::{bit_rot, compactions, full_disk};
+use crate::common::{bit_rot, compactions, full_disk, sustained};
 
 fn number(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(otherwise)
@@ -16,6 +16,34 @@ fn concurrent_compactions_keep_the_data_and_the_garbage_totals() {
         let compactions = compactions::run(seed);
         assert!(compactions.as_ref().is_ok_and(|count| *count > 0), "seed {seed}: {compactions:?}");
     }
+}
+
+#[test]
+fn a_fault_between_two_steps_of_a_compaction_loses_nothing() {
+    let first = number("STRANDLINE_SEED", 1);
+    let run = |seed| {
+        compactions::run_in_steps(seed).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"))
+    };
+    let count = number("STRANDLINE_SEEDS", 100).div_ceil(50).max(4);
+    let interrupted: u64 = (first..first + count).map(run).sum();
+    assert!(interrupted > 0, "no fault met a compaction between two steps");
+}
+
+#[test]
+fn no_writer_is_stopped_for_long_on_a_slow_disk() {
+    let seed = number("STRANDLINE_SEED", 1);
+    let [loaded, overwritten, idle] =
+        sustained::run(seed).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
+    println!("{loaded:?}\n{overwritten:?}\n{idle:?}");
+
+    assert!(loaded.throttle.paused.iter().any(|time| !time.is_zero()), "the load is too light");
+    assert!(idle.throttle.stopped.is_zero() && idle.throttle.rate.is_none());
+    assert!(overwritten.write_amplification() < 5.0, "{}", overwritten.write_amplification());
+
+    // A pair takes 200 bytes and about 15 more in a table.
+    assert!(overwritten.stored_bytes() < sustained::PAIRS * 215 * 5 / 2);
+    assert!(idle.stored_bytes() < sustained::PAIRS * 215 * 11 / 10);
+    assert!(idle.read_amplification() <= 4);
 }
 
 #[test]

@@ -203,7 +203,6 @@ fn options(setup: &Setup) -> Options {
             options.engine.table_size = 4 << 10;
             options.engine.level_0_trigger = 2;
             options.engine.level_0_max = 8;
-            options.engine.level_1_size = 8 << 10;
             options.engine.large_value_len_min = 256;
         }
         if !setup.has_cache {

@@ -16,6 +16,7 @@
 //! prefix common to all keys. Most searches need only the heads.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use super::corruption::Corruption;
 use super::trailer::{Compression, Extent};
@@ -106,14 +107,14 @@ fn separator<'a>(last: (&'a [u8], Index), next: &'a [u8]) -> (&'a [u8], Index) {
 }
 
 /// The block index of an open table.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(in crate::table) struct BlockIndex {
     /// The file offset of the section.
     start: usize,
     /// The length of the prefix that all keys of the table share.
     lead: usize,
     /// For each block, the next eight bytes of its separator, as a number with the same order.
-    heads: Box<[u64]>,
+    heads: Arc<[u64]>,
 }
 
 impl BlockIndex {

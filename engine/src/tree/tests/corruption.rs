@@ -186,8 +186,7 @@ fn compaction_works_around_a_corrupt_table_until_its_corrupt_block_is_deleted() 
 
     for deleted_end in [150, 200] {
         let size = 1 << 20;
-        let options =
-            Options { memtable_size: 1 << 20, table_size: size, level_1_size: size, ..tiny() };
+        let options = Options { memtable_size: 1 << 20, table_size: size, ..tiny() };
         let mut store = Store::with(options);
 
         // The error is returned once, and level 0 is blocked by the table below it.

@@ -250,7 +250,6 @@ fn tiny() -> Options {
         table_size: 1 << 10,
         level_0_trigger: 2,
         level_0_max: 8,
-        level_1_size: 2 << 10,
         large_value_len_min: 40,
         ..Options::default()
     }

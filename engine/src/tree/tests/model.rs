@@ -47,9 +47,11 @@ fn step(store: &mut Store, views: &mut Vec<(View, Model)>, random: &mut Random) 
         42 => store.append(Logged::Drop(KeyspaceId(1 + random.below(3) as u32))),
         43..50 => seal(engine),
         50..60 => {
-            // Compactions start and finish in any order, as they do on several threads.
-            for _ in 0..random.below(8) {
-                engine.compact_in(random.index(engine.slots.len()), None).unwrap();
+            // Parts start and finish in any order, as they do on several threads.
+            for _ in 0..random.below(40) {
+                let budget = 1 + random.index(400);
+                engine.flush_in(random.index(engine.slots), engine.applied(), budget).unwrap();
+                engine.compact_in(random.index(engine.slots), None, budget).unwrap();
             }
         }
         60..75 => {
@@ -59,7 +61,9 @@ fn step(store: &mut Store, views: &mut Vec<(View, Model)>, random: &mut Random) 
             }
             assert!(engine.flushed() <= synced.max(engine.trimmable()));
         }
-        75..78 => work_all(engine).unwrap(),
+        75..77 => work_all(engine).unwrap(),
+        // A store that has time merges more eagerly.
+        77 => store.disk.advance_clock(std::time::Duration::from_secs(random.below(4))),
         78..83 if views.len() < VIEWS_MAX => views.push((engine.view(), store.model.clone())),
         83..86 if !views.is_empty() => drop(views.swap_remove(random.index(views.len()))),
         86..97 if !views.is_empty() => {
@@ -153,6 +157,8 @@ fn a_view_outlives_the_engine_and_keeps_its_files() {
 fn obsolete_tables_are_removed_between_compactions() {
     let mut store = Store::new(3);
     let mut random = Random::new(3);
+    // Each flush writes one table.
+    store.engine.slots = 1;
     for _ in 0..150 {
         (0..10).for_each(|_| store.write(random_batch(&mut random, 1, 4)));
         store.flush();

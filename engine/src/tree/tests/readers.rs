@@ -95,8 +95,8 @@ fn reads_do_not_wait_while_the_state_is_replaced() {
 #[test]
 fn statistics_wait_for_no_background_work() {
     let engine = Store::new(1).engine;
-    let _flushing = engine.flushing.lock().unwrap();
-    let _compacting = engine.compacting.lock().unwrap();
+    let _flushing = (engine.flushes.suspend(), engine.flushes.job());
+    let _compacting = (engine.suspend_compactions(), engine.compactions.picking());
     let manifest = engine.manifest();
     assert_eq!(engine.stats().manifest, manifest.number());
 }

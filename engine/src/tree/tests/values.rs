@@ -14,13 +14,7 @@ const LEN: usize = 1000;
 /// Returns settings with which values of [`LEN`] bytes go to value files.
 pub(super) fn options() -> Options {
     // With a single level, the first compaction after an overwrite drops the old pointer.
-    Options {
-        memtable_size: 64 << 10,
-        table_size: 64 << 10,
-        level_1_size: 1 << 20,
-        large_value_len_min: LEN,
-        ..tiny()
-    }
+    Options { memtable_size: 64 << 10, table_size: 64 << 10, large_value_len_min: LEN, ..tiny() }
 }
 
 /// Writes large values to these keys, flushing and compacting after every 50.
@@ -234,7 +228,7 @@ fn a_pointer_without_its_value_is_corruption() {
 /// overwrote were never counted as garbage.
 #[test]
 fn overwritten_values_above_many_small_ones_become_garbage() {
-    let mut store = Store::with(Options { level_1_size: 64 << 10, ..options() });
+    let mut store = Store::with(options());
     fill(&mut store, 0, (0..200).map(|key| 10 * key));
     for part in 0..10 {
         (0..200).for_each(|key| store.put(0, 10 * key + part.max(1), 120));

@@ -48,7 +48,6 @@ fn engine_options(swarm: &Swarm) -> strandline_engine::Options {
         block_cache_size: 1 << 20,
         block_size: 1 << 10,
         table_size: 64 << 10,
-        level_1_size: 256 << 10,
         ..strandline_engine::Options::default()
     };
     if let Some(strength) = swarm.strength(FaultClass::ValueFiles) {

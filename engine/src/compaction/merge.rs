@@ -1,0 +1,263 @@
+//! One part of a compaction: it merges a key range of the inputs, and describes the manifest edit
+//! that puts the result in their place.
+//!
+//! That edit is one *step* of the compaction. It adds the output, removes the inputs that end within
+//! the range, and trims those that continue beyond it. Every cell is thus in exactly one table before
+//! and after each step, and a compaction that stops between two steps leaves a valid tree.
+
+use std::sync::Arc;
+
+use strandline_disk::canary;
+
+use super::merge_cursor::MergeCursor;
+use super::output::{OutputWriter, Retention, Storage};
+use super::plan::Share;
+use super::{CELL_COST, Progress};
+use crate::manifest::VALUES;
+use crate::manifest::contents::Contents;
+use crate::manifest::edit::Edit;
+use crate::manifest::level_cursor::LevelCursor;
+use crate::manifest::version::Version;
+use crate::table::{Table, TableId, TableMeta, pointer};
+use crate::types::cursor::Cursor;
+use crate::types::key::{Cell, CellKind};
+use crate::value::file::ValueFiles;
+use crate::value::garbage::GarbageMeter;
+use crate::{Index, Result};
+
+/// A part of a compaction.
+pub(crate) struct Merge {
+    /// The output level.
+    to: u8,
+    start: Vec<u8>,
+    end: Option<Vec<u8>>,
+    moved: Vec<(u8, TableId)>,
+    /// For each child of the cursor, its last table if that continues beyond `end`.
+    continuing: Vec<Option<Continuing>>,
+    /// The index up to which the part knows all range deletions.
+    purged: Index,
+    cursor: MergeCursor,
+    /// Whether the cursor has been positioned.
+    is_started: bool,
+    keep: Keep,
+    sink: OutputWriter,
+    /// The inputs that end within the part and, once it is done, its output.
+    edit: Edit,
+    /// The bytes of the inputs that end within the part.
+    pub read_bytes: u64,
+    /// The number of cells that were dropped, except for tombstones.
+    pub dropped: u64,
+}
+
+/// An input that has cells after the end of the part.
+struct Continuing {
+    level: u8,
+    table: Arc<Table>,
+    /// The bytes that its pointers within the part refer to.
+    pointed: u64,
+    /// The bytes of its file before the end of the part.
+    trimmed: u64,
+}
+
+/// The rule for which cells a compaction keeps.
+enum Keep {
+    /// For tables: keep visible cells, and count dropped pointers as garbage.
+    Visible(Retention, GarbageMeter),
+    /// For value files: keep the values that the tables of this version point to.
+    PointedAt(Arc<Version>),
+}
+
+impl Keep {
+    fn keeps(&mut self, cell: &Cell<'_>) -> Result<bool> {
+        match self {
+            Keep::Visible(retention, meter) => {
+                let keeps = retention.keeps(cell);
+                if !keeps {
+                    meter.count(cell);
+                }
+                Ok(keeps)
+            }
+            Keep::PointedAt(version) if canary::is_on(canary::REWRITE_DROPS_LIVE_VALUE) => {
+                // The injected bug ignores pointers in level 0.
+                let pointing = version.pointing_at(cell.key, cell.index)?;
+                let is_new = |table| version.levels[0].iter().any(|new| Arc::ptr_eq(new, table));
+                Ok(pointing.is_some_and(|table| !is_new(table)))
+            }
+            Keep::PointedAt(version) => Ok(version.pointing_at(cell.key, cell.index)?.is_some()),
+        }
+    }
+}
+
+impl Merge {
+    /// Prepares to merge `share` into level `to`. `version` is the current one.
+    pub(crate) fn new(
+        share: Share,
+        to: u8,
+        version: &Arc<Version>,
+        storage: Storage,
+        table_size: u64,
+    ) -> Merge {
+        let Share { moved, runs, start, end } = share;
+        let tombstones = &version.range_tombstones;
+        let is_ended = |meta: &TableMeta| end.as_ref().is_none_or(|end| meta.largest < *end);
+
+        let mut edit = Edit::default();
+        let mut read_bytes = 0;
+        let mut continuing = Vec::new();
+        let mut cursors = Vec::new();
+        for run in runs {
+            for meta in run.tables.iter().map(|table| table.meta()).filter(|meta| is_ended(meta)) {
+                edit.removed.push((run.level, meta.id));
+                read_bytes += meta.size;
+            }
+
+            let last = run.tables.back().filter(|table| !is_ended(table.meta())).cloned();
+            let level = run.level;
+            continuing.push(last.map(|table| Continuing { level, table, pointed: 0, trimmed: 0 }));
+
+            // Nothing but a missing pointer makes a value garbage.
+            let purged = if level == VALUES { Default::default() } else { tombstones.clone() };
+            cursors.push(Box::new(LevelCursor::purging(run.tables.into(), purged)) as _);
+        }
+
+        let keep = if to == VALUES {
+            Keep::PointedAt(Arc::clone(version))
+        } else {
+            let retention = Retention::new(tombstones.clone(), version, &edit.removed, to);
+            Keep::Visible(retention, GarbageMeter::new(version.values.clone()))
+        };
+        let sink = match to {
+            VALUES => OutputWriter::of_values(storage),
+            0 => OutputWriter::of_one_table(storage),
+            // A part may exceed its size a little, which must not leave a tiny second table.
+            _ => OutputWriter::new(storage, table_size + table_size / 2),
+        };
+
+        Merge {
+            to,
+            start,
+            end,
+            moved,
+            continuing,
+            purged: version.flushed,
+            cursor: MergeCursor::new(cursors),
+            is_started: false,
+            keep,
+            sink,
+            edit,
+            read_bytes,
+            dropped: 0,
+        }
+    }
+
+    /// Merges about `budget` bytes. If that reaches the end, it also makes the output durable.
+    ///
+    /// # Errors
+    ///
+    /// If an input is corrupt or the disk fails. The compaction must then be abandoned.
+    pub(crate) fn step(&mut self, budget: usize) -> Result<Progress> {
+        if !self.is_started {
+            self.cursor.seek(&self.start, Index(u64::MAX))?;
+            self.is_started = true;
+        }
+
+        let mut progress = Progress::default();
+        while progress.bytes < budget {
+            let is_within = |cell: &Cell<'_>| self.end.as_deref().is_none_or(|end| cell.key < end);
+            let Some(cell) = self.cursor.cell().filter(is_within) else {
+                self.finish()?;
+                return Ok(Progress { is_done: true, ..progress });
+            };
+            progress.bytes += cell.key.len() + cell.value.len() + CELL_COST;
+            progress.cells += 1;
+
+            if cell.kind == CellKind::Pointer
+                && let Some(input) = &mut self.continuing[self.cursor.current_child()]
+                && cell.key >= &input.table.meta().smallest[..]
+            {
+                input.pointed += pointer::pointed(&cell);
+            }
+
+            if self.keep.keeps(&cell)? {
+                self.sink.add(cell)?;
+            } else if cell.kind != CellKind::Delete {
+                self.dropped += 1;
+            }
+            self.cursor.next()?;
+        }
+        Ok(progress)
+    }
+
+    fn finish(&mut self) -> Result<()> {
+        let written = self.sink.finish()?;
+        self.edit.add(self.to, written, self.purged);
+        if let Keep::PointedAt(version) = &self.keep
+            && !canary::is_on(canary::REWRITE_DROPS_LIVE_VALUE)
+        {
+            version.values.check_rewrite(&self.edit.removed, written)?;
+        }
+
+        for input in self.continuing.iter_mut().flatten() {
+            let end = self.end.as_ref().expect("nothing continues after the last part");
+            input.trimmed = input.table.len_before(end)?.max(1);
+        }
+        Ok(())
+    }
+
+    /// Returns the edit of a part that is done, and the new files in it. All earlier parts must be
+    /// in `contents`. `values` are its value files, which other compactions may have changed.
+    pub(crate) fn into_edit(
+        mut self,
+        contents: &Contents,
+        values: &ValueFiles,
+    ) -> (Edit, Vec<TableMeta>) {
+        let mut edit = std::mem::take(&mut self.edit);
+        let written = edit.tables();
+        self.record_garbage(&mut edit, values);
+
+        let current = |level: u8, id: TableId| contents.levels[usize::from(level)][&id].clone();
+        for (level, id) in self.moved {
+            edit.removed.push((level, id));
+            edit.added.push((self.to, current(level, id)));
+        }
+
+        for Continuing { level, table, pointed, trimmed } in self.continuing.into_iter().flatten() {
+            if level != self.to && canary::is_on(canary::CONTINUING_INPUT_NOT_TRIMMED) {
+                continue;
+            }
+
+            let meta = current(level, table.meta().id);
+            let smallest = self.end.clone().expect("nothing continues after the last part");
+            assert!(meta.smallest <= smallest, "the steps of a compaction ascend by key");
+            let pointed = meta.pointed.saturating_sub(pointed);
+            edit.removed.push((level, meta.id));
+            edit.added.push((level, TableMeta { smallest, pointed, trimmed, ..meta }));
+        }
+        (edit, written)
+    }
+
+    /// Returns the number of tables that the part moves down unread.
+    pub(crate) fn moves(&self) -> u64 {
+        self.moved.len() as u64
+    }
+
+    /// Adds the new garbage totals of the `current` value files to `edit`.
+    fn record_garbage(&self, edit: &mut Edit, current: &ValueFiles) {
+        match &self.keep {
+            Keep::Visible(_, meter) => edit.usage.extend(meter.totals(current)),
+            // The output also holds the values whose pointers were dropped during the rewrite.
+            Keep::PointedAt(version) => {
+                let garbage = |files: &ValueFiles| files.usage_of(&edit.removed).garbage;
+                let added = garbage(current) - garbage(&version.values);
+                if let Some((_, output)) = edit.usage.first_mut() {
+                    output.garbage = added.min(output.bytes);
+                }
+            }
+        }
+    }
+
+    /// Removes the output.
+    pub(crate) fn abandon(self) {
+        self.sink.abandon();
+    }
+}

@@ -1,0 +1,122 @@
+//! The parts of one flush or compaction, which several threads work on at once.
+//!
+//! ```text
+//!   first                                             newest
+//!   | done | running | done | paused | running |  ...  (not started yet)
+//! ```
+//!
+//! A thread takes a part out for one slice and puts it back, so no lock is held during the work.
+//! Parts end in any order, but they leave the queue in the order in which they were started.
+
+use std::collections::VecDeque;
+
+use strandline_disk::canary;
+
+enum State<P> {
+    /// The part waits for the slot that ran its last slice.
+    Paused {
+        part: P,
+        slot: usize,
+    },
+    Running,
+    Done(P),
+    /// Only a canary takes a part out of the middle of the queue.
+    Gone,
+}
+
+/// The started parts of a job, in order.
+pub(crate) struct Parts<P> {
+    /// The number of the first part in `states`.
+    first: usize,
+    states: VecDeque<State<P>>,
+    is_abandoned: bool,
+}
+
+impl<P> Default for Parts<P> {
+    fn default() -> Self {
+        Self { first: 0, states: VecDeque::new(), is_abandoned: false }
+    }
+}
+
+impl<P> Parts<P> {
+    /// Returns the number of parts that were started and have not left the queue.
+    pub(crate) fn len(&self) -> usize {
+        self.states.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.states.is_empty()
+    }
+
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.is_abandoned
+    }
+
+    /// Adds a part that the caller is about to run, and returns its number.
+    pub(crate) fn start(&mut self) -> usize {
+        assert!(!self.is_abandoned, "an abandoned job starts no part");
+        self.states.push_back(State::Running);
+        self.first + self.states.len() - 1
+    }
+
+    /// Takes the first part that `slot` has paused, or with `None` that any slot has.
+    pub(crate) fn resume(&mut self, slot: Option<usize>) -> Option<(usize, P)> {
+        let position = self.states.iter().position(|state| match state {
+            State::Paused { slot: last, .. } => slot.is_none_or(|slot| slot == *last),
+            _ => false,
+        })?;
+
+        match std::mem::replace(&mut self.states[position], State::Running) {
+            State::Paused { part, .. } => Some((self.first + position, part)),
+            _ => unreachable!("the part was paused"),
+        }
+    }
+
+    /// Puts a part back after a slice. Returns it again if the job was abandoned meanwhile, and the
+    /// caller must then remove its output.
+    pub(crate) fn put_back(
+        &mut self,
+        number: usize,
+        part: P,
+        slot: usize,
+        is_done: bool,
+    ) -> Option<P> {
+        if self.is_abandoned {
+            return Some(part);
+        }
+
+        let state = &mut self.states[number - self.first];
+        assert!(matches!(state, State::Running), "only a running part is put back");
+        *state = if is_done { State::Done(part) } else { State::Paused { part, slot } };
+        None
+    }
+
+    /// Removes the first part if it is done.
+    pub(crate) fn pop_done(&mut self) -> Option<P> {
+        let is_done = |state: &State<P>| matches!(state, State::Done(_));
+        let position = self.states.iter().position(is_done)?;
+        if position > 0 && !canary::is_on(canary::PARTS_INSTALLED_OUT_OF_ORDER) {
+            return None;
+        }
+
+        let state = std::mem::replace(&mut self.states[position], State::Gone);
+        while matches!(self.states.front(), Some(State::Gone)) {
+            self.states.pop_front();
+            self.first += 1;
+        }
+        match state {
+            State::Done(part) => Some(part),
+            _ => unreachable!("the part was done"),
+        }
+    }
+
+    /// Ends the job, and returns the parts that no thread is running.
+    pub(crate) fn abandon(&mut self) -> Vec<P> {
+        self.is_abandoned = true;
+        let parts = self.states.drain(..).filter_map(|state| match state {
+            State::Paused { part, .. } | State::Done(part) => Some(part),
+            State::Running | State::Gone => None,
+        });
+        parts.collect()
+    }
+}

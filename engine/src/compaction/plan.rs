@@ -1,0 +1,232 @@
+//! Divides a merge into parts by key range, from the lowest key to the highest.
+//!
+//! ```text
+//!   newer run   |----a----|------b------|      |--e--|
+//!   older run   |--c--|------d------|---f---|            |--g--|
+//!               |part1|    part2    | part3 |   part4: e moves down, g stays
+//! ```
+//!
+//! A part ends where a table of the output level starts, if one does near its target size. Other
+//! inputs may continue beyond the end, like `a` and `b` above. They are
+//! [trimmed](crate::table::TableMeta::trimmed) when the part is installed.
+//!
+//! A table is not read at all if no other input has a cell in its key range. Keys that are written
+//! in order are therefore never rewritten, and neither are ranges that receive no writes.
+//!
+//! Parts are planned one at a time, because a merge may have tens of thousands of inputs.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use crate::table::{ReadMode, Table, TableId};
+use crate::types::cursor::Cursor;
+use crate::{Index, Result};
+
+/// The most tables that one part moves or leaves in place. It bounds the reads for planning.
+const UNREAD_TABLES_MAX: usize = 64;
+
+/// The size of each run is sampled this many times for each part, times the number of runs. A part
+/// then exceeds its target size by at most a quarter.
+const SAMPLES_PER_RUN: u64 = 4;
+
+/// The inputs of a merge in one level, or in one run of level 0. They ascend by key.
+pub(crate) struct Run {
+    pub level: u8,
+    pub tables: VecDeque<Arc<Table>>,
+}
+
+/// The work of one part.
+pub(crate) struct Share {
+    /// The tables that move to the output level unread. Their keys are below `start`.
+    pub moved: Vec<(u8, TableId)>,
+    /// The inputs that overlap the keys from `start` up to but excluding `end`.
+    pub runs: Vec<Run>,
+    pub start: Vec<u8>,
+    /// `None` in the last part.
+    pub end: Option<Vec<u8>>,
+}
+
+/// How a merge is divided.
+#[derive(Clone, Copy)]
+pub(crate) struct Sizes {
+    /// The target size of the inputs of a part, in bytes of their files. With `None`, the merge has
+    /// a single part.
+    pub part_len: Option<u64>,
+    /// The weight from which a table may stay as it is. Smaller ones are combined.
+    pub unread_weight_min: u64,
+}
+
+/// The rest of a merge, for which no part has been started.
+pub(crate) struct Plan {
+    /// Invariant: no run is empty, and every table has keys from `start` on.
+    runs: Vec<Run>,
+    /// The first key of the next part.
+    start: Vec<u8>,
+    /// The output level.
+    to: u8,
+    sizes: Sizes,
+}
+
+/// A key at which a part could end.
+struct Boundary {
+    key: Vec<u8>,
+    /// The bytes of its run since that run's previous boundary.
+    len: u64,
+    /// If a table starts at this key: whether it is in the output level, and its largest key.
+    table: Option<(bool, Vec<u8>)>,
+}
+
+impl Plan {
+    pub(crate) fn new(mut runs: Vec<Run>, to: u8, sizes: Sizes) -> Plan {
+        runs.retain(|run| !run.tables.is_empty());
+        Plan { runs, start: Vec::new(), to, sizes }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.runs.is_empty()
+    }
+
+    /// Releases the remaining inputs.
+    pub(crate) fn clear(&mut self) {
+        self.runs.clear();
+    }
+
+    /// Returns the work of the next part.
+    ///
+    /// # Errors
+    ///
+    /// If the index of an input is corrupt or cannot be read.
+    pub(crate) fn next_share(&mut self) -> Result<Share> {
+        let mut moved = Vec::new();
+        let mut unread = 0;
+        while unread < UNREAD_TABLES_MAX
+            && let Some((level, table)) = self.take_isolated_table()
+        {
+            if level != self.to {
+                moved.push((level, table));
+            }
+            unread += 1;
+        }
+
+        let end = match self.sizes.part_len {
+            _ if self.is_empty() => None,
+            // The next table may be isolated too, so this part merges nothing.
+            _ if unread == UNREAD_TABLES_MAX => Some(self.start.clone()),
+            Some(part_len) => self.find_end(part_len)?,
+            None => None,
+        };
+
+        let runs = self.take_tables_before(end.as_deref());
+        let start = std::mem::replace(&mut self.start, end.clone().unwrap_or_default());
+        Ok(Share { moved, runs, start, end })
+    }
+
+    /// Removes the next table from the plan if no other input has a cell before its end.
+    fn take_isolated_table(&mut self) -> Option<(u8, TableId)> {
+        let fronts = || self.runs.iter().map(|run| &run.tables[0]).enumerate();
+        let whole = fronts().filter(|(_, table)| table.meta().smallest >= self.start);
+        let (position, table) = whole.min_by_key(|(_, table)| &table.meta().smallest)?;
+
+        // A trimmed table is rewritten, which frees the start of its file.
+        let meta = table.meta();
+        if meta.weight() < self.sizes.unread_weight_min || meta.trimmed > 0 {
+            return None;
+        }
+        let mut others = fronts().filter(|(other, _)| *other != position);
+        if !others.all(|(_, other)| self.continues_after(other, &meta.largest)) {
+            return None;
+        }
+
+        let taken = (self.runs[position].level, meta.id);
+        self.start = [&meta.largest[..], &[0]].concat();
+        self.runs[position].tables.pop_front();
+        self.runs.retain(|run| !run.tables.is_empty());
+        Some(taken)
+    }
+
+    /// Returns whether the first cell of `table` from `start` on is after `key`.
+    fn continues_after(&self, table: &Arc<Table>, key: &[u8]) -> bool {
+        if table.meta().smallest >= self.start {
+            return &table.meta().smallest[..] > key;
+        }
+
+        // If this read fails, the merge reads the same block and reports the error.
+        let mut cursor = table.cursor(ReadMode::Uncached);
+        cursor.seek(&self.start, Index(u64::MAX)).is_ok()
+            && cursor.cell().is_some_and(|cell| cell.key > key)
+    }
+
+    /// Returns the key at which the next part ends, or `None` if it takes all that is left.
+    fn find_end(&self, part_len: u64) -> Result<Option<Vec<u8>>> {
+        let mut boundaries = Vec::new();
+        for run in &self.runs {
+            self.add_boundaries(run, part_len, &mut boundaries)?;
+        }
+        boundaries.sort_by(|a, b| a.key.cmp(&b.key));
+
+        let mut len = 0;
+        let mut largest = Vec::new();
+        for boundary in boundaries {
+            len += boundary.len;
+
+            // At these keys, either the output level or all inputs are free at once.
+            let is_preferred = |(is_output, _): &(bool, _)| *is_output || largest < boundary.key;
+            let is_preferred = boundary.table.as_ref().is_some_and(is_preferred);
+            let len_min = if is_preferred { part_len / 2 } else { part_len };
+            if len >= len_min && boundary.key > self.start {
+                return Ok(Some(boundary.key));
+            }
+
+            if let Some((_, last)) = boundary.table {
+                largest = largest.max(last);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Adds the boundaries within the next `part_len` bytes of `run`.
+    fn add_boundaries(&self, run: &Run, part_len: u64, into: &mut Vec<Boundary>) -> Result<()> {
+        let step = part_len / (SAMPLES_PER_RUN * self.runs.len() as u64);
+        let mut left = part_len;
+        // The end of a table counts at the start of the next, so that no part ends just before it.
+        let mut carried = 0;
+
+        for table in &run.tables {
+            let meta = table.meta();
+            let starts = Some((run.level == self.to, meta.largest.clone()));
+            into.push(Boundary { key: meta.smallest.clone(), len: carried, table: starts });
+            if left == 0 {
+                break;
+            }
+
+            let mut pieces = table.pieces(&self.start, step, left)?;
+            left = left.saturating_sub(pieces.iter().map(|(_, len)| len).sum());
+            let is_last = |(key, _): &mut (Vec<u8>, u64)| *key >= meta.largest;
+            let last = pieces.pop_if(is_last);
+            into.extend(pieces.into_iter().map(|(key, len)| Boundary { key, len, table: None }));
+
+            let Some((_, len)) = last else { break };
+            carried = len;
+        }
+        Ok(())
+    }
+
+    /// Returns the tables that start before `end`, and removes those that also end before it.
+    fn take_tables_before(&mut self, end: Option<&[u8]>) -> Vec<Run> {
+        let is_before_end = |key: &[u8]| end.is_none_or(|end| key < end);
+        let mut taken = Vec::new();
+        for run in &mut self.runs {
+            let count = run.tables.partition_point(|table| is_before_end(&table.meta().smallest));
+            if count > 0 {
+                let tables = run.tables.range(..count).cloned().collect();
+                taken.push(Run { level: run.level, tables });
+            }
+
+            let ended = run.tables.partition_point(|table| is_before_end(&table.meta().largest));
+            run.tables.drain(..ended);
+        }
+
+        self.runs.retain(|run| !run.tables.is_empty());
+        taken
+    }
+}

@@ -1,0 +1,191 @@
+//! Slows writers down to the rate that the store [allows](crate::compaction::backpressure).
+//!
+//! Each writer pays for its own bytes with a pause, on its own thread or task and without holding
+//! a lock. The writers that are pausing share the rate equally, as in processor sharing. Together
+//! they therefore write at that rate however many they are, and a small write never queues behind a
+//! large one. A pause follows changes of the rate, and ends at once when the backlog is gone.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use strandline_disk::canary;
+
+use crate::stats::{ThrottleCause, ThrottleStats};
+use crate::{Db, Engine};
+
+/// Shorter pauses are added up, because timers are not finer than this.
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+
+/// A pause looks at the rate again after this time.
+const SLEEP_MAX: Duration = Duration::from_millis(50);
+
+/// The throttle of one store.
+pub(crate) struct Throttle {
+    engine: Arc<Engine>,
+    /// The rate that [`Db::limit_write_rate`] has set, or 0.
+    replica_rate: AtomicU64,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The number of writers that are pausing.
+    pausing: u64,
+    /// The bytes of writes that were too small for a pause of their own.
+    unpaid: u64,
+    /// The times so far. The other fields are not kept here.
+    stats: ThrottleStats,
+}
+
+impl Throttle {
+    pub(crate) fn new(engine: Arc<Engine>) -> Arc<Throttle> {
+        Arc::new(Throttle { engine, replica_rate: AtomicU64::new(0), state: Mutex::default() })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the lowest rate that is in force, in bytes per second, and its cause.
+    fn limit(&self) -> Option<(u64, ThrottleCause)> {
+        let rate = self.replica_rate.load(Ordering::Relaxed);
+        let of_replica = (rate > 0).then_some((rate, ThrottleCause::Replica));
+        self.engine.write_limit().into_iter().chain(of_replica).min_by_key(|(rate, _)| *rate)
+    }
+
+    /// Records that a writer was stopped at the limit of the backlog.
+    pub(crate) fn note_stop(&self, time: Duration) {
+        self.lock().stats.stopped += time;
+    }
+
+    pub(crate) fn stats(&self) -> ThrottleStats {
+        let (rate, cause) = self.limit().unzip();
+        ThrottleStats { rate, cause, ..self.lock().stats.clone() }
+    }
+}
+
+/// The time that a writer must wait for one write. See [`Db::pause_for`].
+///
+/// It takes a share of the allowed rate until it is dropped.
+pub struct Pause {
+    throttle: Arc<Throttle>,
+    /// The bytes that are not paid for.
+    bytes: u64,
+    /// The start of the current sleep, this writer's share of the rate during it, and its cause.
+    sleep: Option<(Duration, u64, ThrottleCause)>,
+}
+
+impl Pause {
+    /// Returns how long to sleep before calling this again, which is at most 50 ms, or `None` when
+    /// the pause is over. The time is that of the disk's [clock](strandline_disk::Disk::now).
+    pub fn next_sleep(&mut self) -> Option<Duration> {
+        let now = self.throttle.engine.storage.disk.now();
+        let limit = self.throttle.limit();
+        let mut state = self.throttle.lock();
+
+        if let Some((began, share, cause)) = self.sleep.take() {
+            let slept = now.saturating_sub(began);
+            let paid = (u128::from(share) * slept.as_nanos()).div_ceil(1_000_000_000);
+            self.bytes = self.bytes.saturating_sub(u64::try_from(paid).unwrap_or(u64::MAX));
+            state.stats.paused[cause as usize] += slept;
+        }
+
+        let (rate, cause) = limit?;
+        if self.bytes == 0 {
+            return None;
+        }
+        let share = (rate / state.pausing).max(1);
+        self.sleep = Some((now, share, cause));
+        Some(time_for(self.bytes, share).min(SLEEP_MAX))
+    }
+}
+
+impl Drop for Pause {
+    fn drop(&mut self) {
+        self.throttle.lock().pausing -= 1;
+    }
+}
+
+impl std::fmt::Debug for Pause {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Pause").field("bytes", &self.bytes).finish_non_exhaustive()
+    }
+}
+
+/// Returns the time that `bytes` take at `rate` bytes per second.
+fn time_for(bytes: u64, rate: u64) -> Duration {
+    let nanos = (u128::from(bytes) * 1_000_000_000).div_ceil(u128::from(rate.max(1)));
+    Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
+}
+
+impl Db {
+    /// Charges a write of `bytes` bytes of keys and values, and returns the pause that its writer
+    /// owes, if any. It does not block, and takes no lock unless the store is throttled.
+    ///
+    /// [`write`](Db::write) pauses by itself. A caller of [`append`](Db::append) or a replica's
+    /// proposer must pause before or after each write, without holding up other writers. Otherwise
+    /// the backlog grows until the store [stalls](Db::stalled).
+    ///
+    /// ```
+    /// use strandline_engine::{Db, DbOptions};
+    ///
+    /// # let dir = tempfile::tempdir()?;
+    /// let db = Db::open(dir.path(), DbOptions::default())?;
+    /// assert!(db.pause_for(10_000).is_none());
+    ///
+    /// db.limit_write_rate(Some(1_000_000));
+    /// let mut pause = db.pause_for(10_000).expect("this takes 10 ms");
+    /// while let Some(time) = pause.next_sleep() {
+    ///     std::thread::sleep(time);
+    /// }
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn pause_for(&self, bytes: usize) -> Option<Pause> {
+        let throttle = &self.inner.throttle;
+        let (rate, _) = throttle.limit()?;
+        if canary::is_on(canary::WRITERS_NOT_THROTTLED) {
+            return None;
+        }
+
+        let mut state = throttle.lock();
+        state.unpaid += bytes as u64;
+        if time_for(state.unpaid, rate / (state.pausing + 1)) < PAUSE_MIN {
+            return None;
+        }
+
+        state.pausing += 1;
+        let bytes = std::mem::take(&mut state.unpaid);
+        Some(Pause { throttle: Arc::clone(throttle), bytes, sleep: None })
+    }
+
+    /// Sleeps for the [pause](Db::pause_for) of a write of `bytes` bytes. In a store without
+    /// [background work](crate::DbOptions::background) it returns at once, because nothing would
+    /// shrink the backlog meanwhile.
+    pub fn throttle(&self, bytes: usize) {
+        if !self.inner.background.has_jobs() {
+            return;
+        }
+
+        let Some(mut pause) = self.pause_for(bytes) else { return };
+        while let Some(time) = pause.next_sleep() {
+            // The write will fail or stop, and waiting would only delay that answer.
+            if self.inner.background.is_failing_or_closing() {
+                return;
+            }
+            std::thread::sleep(time);
+        }
+    }
+
+    /// Returns the bytes per second that this store's own backlog allows, or `None` without a limit.
+    pub fn write_rate(&self) -> Option<u64> {
+        self.inner.engine.write_limit().map(|(rate, _)| rate)
+    }
+
+    /// Also limits writers to `rate` bytes per second, or ends that limit. A leader passes on what
+    /// its followers allow in this way.
+    pub fn limit_write_rate(&self, rate: Option<u64>) {
+        let rate = rate.map_or(0, |rate| rate.max(1));
+        self.inner.throttle.replica_rate.store(rate, Ordering::Relaxed);
+    }
+}

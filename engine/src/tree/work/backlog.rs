@@ -1,0 +1,159 @@
+//! Measures the backlog of background work, and derives from it the rate at which writers may write.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use crate::compaction::backpressure::{self, Backlog, PRESSURE_MAX};
+use crate::compaction::picker::Load;
+use crate::compaction::speed::{SIZE_RATIO_MIN, Speed};
+use crate::compaction::{Compaction, Progress, purge};
+use crate::manifest::LEVELS;
+use crate::manifest::version::Version;
+use crate::stats::ThrottleCause;
+use crate::tree::engine::LIST_LOCK;
+use crate::value::garbage::Usage;
+use crate::{Engine, Result};
+
+/// What background work has found out. Writers read the atomics, which change once in a slice.
+pub(crate) struct Gauges {
+    speed: Mutex<Speed>,
+    /// The total size of the memtables that have been flushed.
+    flushed_memory: AtomicU64,
+    /// The estimated number of cells in tables that newer ones have replaced or deleted.
+    obsolete_cells: AtomicU64,
+    /// How much of level 0 the running compaction has merged, in thousandths of a run.
+    level_0_progress: AtomicU64,
+}
+
+impl Gauges {
+    /// Starts measuring an engine that was opened with `version` at the time `now`.
+    pub(crate) fn new(version: &Version, now: Duration) -> Gauges {
+        // The estimate is not stored. It starts where it is not yet urgent in a busy store.
+        let obsolete = newer_cells(version).min(version.cells[LEVELS - 1] / 4);
+        Gauges {
+            speed: Mutex::new(Speed::new(now)),
+            flushed_memory: AtomicU64::new(0),
+            obsolete_cells: AtomicU64::new(obsolete),
+            level_0_progress: AtomicU64::new(0),
+        }
+    }
+
+    fn speed(&self) -> MutexGuard<'_, Speed> {
+        self.speed.lock().expect(LIST_LOCK)
+    }
+
+    pub(super) fn note_flush(&self, memtable_size: usize, obsolete_cells: u64) {
+        self.flushed_memory.fetch_add(memtable_size as u64, Ordering::Relaxed);
+        self.obsolete_cells.fetch_add(obsolete_cells, Ordering::Relaxed);
+    }
+
+    /// Records that compaction has dropped obsolete cells, and has left `version`.
+    pub(super) fn note_dropped(&self, cells: u64, version: &Version) {
+        // Each obsolete cell has a newer one above it. This ends the drift of the estimate.
+        let lower = |obsolete: u64| Some(obsolete.saturating_sub(cells).min(newer_cells(version)));
+        let _ = self.obsolete_cells.fetch_update(Ordering::Relaxed, Ordering::Relaxed, lower);
+    }
+
+    pub(super) fn note_progress(&self, running: &[Arc<Compaction>]) {
+        let progress = running.iter().map(|job| job.level_0_progress()).sum();
+        self.level_0_progress.store(progress, Ordering::Relaxed);
+    }
+
+    /// Estimates the size of the tables of `version`, and the part that is obsolete.
+    pub(crate) fn table_usage(&self, version: &Version) -> Usage {
+        let bytes: u64 = version.bytes.iter().sum();
+        let obsolete = self.obsolete_cells(version);
+        if obsolete == 0 {
+            return Usage { bytes, garbage: 0 };
+        }
+
+        let cells = newer_cells(version).saturating_add(version.cells[LEVELS - 1]);
+        let garbage = u128::from(bytes) * u128::from(obsolete) / u128::from(cells);
+        Usage { bytes, garbage: garbage as u64 }
+    }
+
+    fn obsolete_cells(&self, version: &Version) -> u64 {
+        self.obsolete_cells.load(Ordering::Relaxed).min(newer_cells(version))
+    }
+}
+
+/// Returns the number of cells above the last level.
+fn newer_cells(version: &Version) -> u64 {
+    version.cells[..LEVELS - 1].iter().fold(0, |sum, cells| cells.saturating_add(sum))
+}
+
+impl Engine {
+    /// Returns the backpressure on writers, from 0 to [`PRESSURE_MAX`], and its main cause.
+    pub(crate) fn pressure(&self) -> (u32, ThrottleCause) {
+        let state = self.state();
+        let version = &state.version;
+        let memtable_size = self.memtable_size();
+
+        // After the budget has shrunk, the active memtable may be far too large. Only the next
+        // write seals it, so it must not stall that write.
+        let memtable_bytes = state.active.size().min(memtable_size) + state.sealed_size();
+        let mut backlog = Backlog {
+            memtable_bytes: memtable_bytes as u64,
+            sealed: state.sealed.len(),
+            ..Backlog::default()
+        };
+
+        // A corrupt table can block a compaction, and writers that waited for it would wait forever.
+        if self.is_compaction_corrupt() {
+            return backpressure::pressure(&backlog, memtable_size, &self.options);
+        }
+
+        let merged = self.gauges.level_0_progress.load(Ordering::Relaxed);
+        backlog.level_0 = (1000 * version.level_0_runs().len() as u64).saturating_sub(merged);
+        backlog.levels = version.levels_in_use();
+        backlog.range_tombstones_percent = purge::memory_percent(version, &self.options);
+        let tables = self.gauges.table_usage(version);
+        let with_garbage = Backlog { tables, values: version.values.usage(), ..backlog };
+        let pressure = backpressure::pressure(&with_garbage, memtable_size, &self.options);
+
+        // Without space, garbage may be impossible to collect until more has been deleted.
+        if pressure.0 > 0 && self.is_short_of_space() {
+            return backpressure::pressure(&backlog, memtable_size, &self.options);
+        }
+        pressure
+    }
+
+    /// Returns whether the backlog is so large that writers must wait.
+    pub fn stalled(&self) -> bool {
+        self.pressure().0 >= PRESSURE_MAX
+    }
+
+    /// Returns the bytes per second that the backlog allows writers, and why, if it limits them.
+    pub(crate) fn write_limit(&self) -> Option<(u64, ThrottleCause)> {
+        let (pressure, cause) = self.pressure();
+        if pressure == 0 {
+            return None;
+        }
+        Some((backpressure::rate(pressure, self.gauges.speed().capacity(self.threads)), cause))
+    }
+
+    /// Returns how busy the store is, for the choice of compactions.
+    pub(crate) fn load(&self) -> Load {
+        let state = self.state();
+        let unflushed = (state.active.size() + state.sealed_size()) as u64;
+        let written = self.gauges.flushed_memory.load(Ordering::Relaxed) + unflushed;
+        let now = self.storage.disk.now();
+        let size_ratio = self.gauges.speed().size_ratio(now, written, self.threads);
+
+        // Writers that are held back would write faster than the measured rate.
+        let size_ratio = if self.pressure().0 > 0 { SIZE_RATIO_MIN } else { size_ratio };
+        Load { size_ratio, obsolete_cells: self.gauges.obsolete_cells(&state.version) }
+    }
+
+    /// Runs one slice of a part, and records its speed.
+    pub(super) fn timed(&self, slice: impl FnOnce() -> Result<Progress>) -> Result<Progress> {
+        let began = self.storage.disk.now();
+        let progress = slice()?;
+        let took = self.storage.disk.now().saturating_sub(began);
+
+        self.gauges.speed().record_slice(progress.bytes, took);
+        self.counters().slices += 1;
+        Ok(progress)
+    }
+}

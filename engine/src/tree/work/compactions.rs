@@ -1,0 +1,434 @@
+//! Starts compactions, runs their parts and installs them.
+//!
+//! The running compactions get slices in turn, so a merge of level 0 never waits for a merge of the
+//! whole store, and cannot starve it either.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockWriteGuard};
+use std::time::Duration;
+
+use super::{SLICE_LEN, Worked};
+use crate::compaction::claims::{Claim, Claims};
+use crate::compaction::merge::Merge;
+use crate::compaction::picker::{Load, ManualCompaction, Task};
+use crate::compaction::scheduler::{Scheduler, pick_manual};
+use crate::compaction::{Compaction, Taken};
+use crate::manifest::edit::Edit;
+use crate::manifest::version::Version;
+use crate::manifest::{LEVELS, VALUES};
+use crate::table::TableId;
+use crate::tree::engine::{ERROR_LOCK, LIST_LOCK};
+use crate::{Engine, Error, Index, Result};
+
+/// How long a manual compaction sleeps while other threads run the parts that it waits for.
+const MANUAL_PAUSE: Duration = Duration::from_millis(1);
+
+/// The most compactions at a time. Each may have two parts for each slot that are not installed.
+const RUNNING_MAX: usize = 8;
+const OPEN_PARTS_PER_SLOT: usize = 2;
+
+/// The same while disk space is scarce. Each then has one part at a time, which fits the reserve.
+const SCARCE_RUNNING_MAX: usize = 2;
+
+/// The `expect` message for the locks of compaction.
+const COMPACTION_LOCK: &str = "no earlier compaction panicked";
+
+/// The compactions of an engine.
+#[derive(Default)]
+pub(crate) struct Compactions {
+    /// Shared by the slices that are running, and taken exclusively to suspend them.
+    gate: RwLock<()>,
+    /// Locked to start a compaction and to install a part, so the claims always match the version.
+    picking: Mutex<Picking>,
+    /// Changed only under `picking`. Slices need only this lock, which is never held for long.
+    running: Mutex<Vec<Arc<Compaction>>>,
+    /// Counts the slices, which go to the running compactions in turn.
+    turn: AtomicUsize,
+}
+
+#[derive(Default)]
+pub(in crate::tree) struct Picking {
+    /// The number of the last version that had nothing to start, and the load at that time.
+    idle_at: Option<(u64, Load)>,
+    /// The number of manual compactions in progress.
+    manual: usize,
+    /// The tables on which a compaction has failed, each with the index up to which that compaction
+    /// knew the range deletions. Compaction works around them.
+    corrupt: BTreeMap<TableId, Index>,
+    scheduler: Scheduler,
+}
+
+impl Picking {
+    /// Forgets the corrupt tables that are gone. It also gives another chance to those in which
+    /// a range has been deleted since, because compaction does not read blocks that are hidden.
+    fn review_corrupt(&mut self, version: &Version) {
+        self.corrupt.retain(|id, failed_at| {
+            version.tables().map(|table| table.meta()).any(|table| {
+                let mut tombstones =
+                    version.range_tombstones.overlapping(&table.smallest, &table.largest);
+                table.id == *id && tombstones.all(|tombstone| tombstone.index <= *failed_at)
+            })
+        });
+    }
+}
+
+impl Compactions {
+    pub(in crate::tree) fn picking(&self) -> MutexGuard<'_, Picking> {
+        self.picking.lock().expect(COMPACTION_LOCK)
+    }
+
+    /// Returns the running compactions.
+    pub(crate) fn running(&self) -> Vec<Arc<Compaction>> {
+        self.running.lock().expect(LIST_LOCK).clone()
+    }
+
+    fn claims(&self) -> Claims {
+        Claims::new(self.running().iter().map(|job| Arc::clone(&job.claim)).collect())
+    }
+
+    /// Removes the output that is not installed, in an engine that is closing.
+    pub(super) fn abandon(&self) {
+        for job in std::mem::take(&mut *self.running.lock().expect(LIST_LOCK)) {
+            job.abandon();
+        }
+    }
+}
+
+impl Engine {
+    /// Like [`work`](Engine::work), but runs no flushes.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`work`](Engine::work).
+    pub fn compact_work(&self) -> Result<Worked> {
+        self.compact_in(self.next_slot(), None, SLICE_LEN)
+    }
+
+    /// Runs a manual compaction to its end. Other threads may help with its parts, and `wake` is
+    /// called when there are new ones.
+    pub(crate) fn compact_manually(
+        &self,
+        manual: &ManualCompaction,
+        wake: impl Fn(),
+    ) -> Result<()> {
+        let run = || loop {
+            let offers = self.work_offers();
+            let worked = self.compact_in(self.slots, Some(manual), SLICE_LEN)?;
+            if self.work_offers() != offers {
+                wake();
+            }
+            if worked == Worked::Done {
+                continue;
+            }
+
+            let picking = self.compactions.picking();
+            let claims = self.compactions.claims();
+            let is_done = self.compactions.running().is_empty()
+                && pick_manual(&self.state().version, manual, &self.options, &claims).is_none();
+            if is_done {
+                return Ok(());
+            }
+            drop(picking);
+            std::thread::sleep(MANUAL_PAUSE);
+        };
+
+        self.compactions.picking().manual += 1;
+        let result = run();
+        self.compactions.picking().manual -= 1;
+        result
+    }
+
+    /// Runs a slice of about `budget` bytes in `slot`, or a task that only edits the manifest. It
+    /// is idle if nothing is due, or if other threads have all parts.
+    pub(crate) fn compact_in(
+        &self,
+        slot: usize,
+        manual: Option<&ManualCompaction>,
+        budget: usize,
+    ) -> Result<Worked> {
+        let _guard = self.storage.lock_for_changes()?;
+        // Remove files first. Under load there is always something to compact, and on a full disk
+        // only removal frees space.
+        if self.remove_obsolete() == Worked::Done {
+            return Ok(Worked::Done);
+        }
+        let Ok(_gate) = self.compactions.gate.try_read() else { return Ok(Worked::Idle) };
+        let _slice = self.begin_slice();
+
+        // The lock is held while a part is installed. A thread waits for that only without work.
+        if let Ok(mut picking) = self.compactions.picking.try_lock() {
+            if self.start_next(&mut picking, manual)? == Worked::Done {
+                return Ok(Worked::Done);
+            }
+            drop(picking);
+            return self.run_part(slot, budget);
+        }
+
+        if self.run_part(slot, budget)? == Worked::Done
+            || self.start_next(&mut self.compactions.picking(), manual)? == Worked::Done
+        {
+            return Ok(Worked::Done);
+        }
+        self.run_part(slot, budget)
+    }
+
+    /// Runs one slice of the next compaction that has a part to spare.
+    fn run_part(&self, slot: usize, budget: usize) -> Result<Worked> {
+        let mut jobs = self.compactions.running();
+        if jobs.is_empty() {
+            return Ok(Worked::Idle);
+        }
+        let first = self.compactions.turn.fetch_add(1, Ordering::Relaxed) % jobs.len();
+        jobs.rotate_left(first);
+
+        for job in &jobs {
+            match self.run_part_of(job, slot, budget) {
+                Ok(Worked::Idle) => {}
+                Ok(Worked::Done) => return Ok(Worked::Done),
+                Err(error) => {
+                    let mut picking = self.compactions.picking();
+                    picking.scheduler.is_disk_full |= error.is_full();
+                    self.note_corrupt_input(&mut picking, job, &error);
+                    self.end_compaction(&mut picking, job);
+                    return Err(error);
+                }
+            }
+        }
+        Ok(Worked::Idle)
+    }
+
+    fn run_part_of(&self, job: &Arc<Compaction>, slot: usize, budget: usize) -> Result<Worked> {
+        let open_max = if self.is_short_of_space() { 1 } else { OPEN_PARTS_PER_SLOT * self.slots };
+        let (number, mut part) = match job.take(slot, open_max)? {
+            None => return Ok(Worked::Idle),
+            Some(Taken::Paused(number, part)) => (number, *part),
+            Some(Taken::New(number, share)) => {
+                let version = Arc::clone(&self.state().version);
+                let storage = self.storage.clone();
+                (number, Merge::new(share, job.to, &version, storage, self.options.table_size))
+            }
+        };
+
+        let progress = match self.timed(|| part.step(budget)) {
+            Ok(progress) => progress,
+            Err(error) => {
+                part.abandon();
+                return Err(error);
+            }
+        };
+        job.put_back(number, part, slot, progress);
+        self.gauges.note_progress(&self.compactions.running.lock().expect(LIST_LOCK));
+
+        if progress.is_done {
+            self.install_parts(job)?;
+        }
+        Ok(Worked::Done)
+    }
+
+    /// Installs the parts of `job` that are next in key order and done, and ends it after the last.
+    fn install_parts(&self, job: &Arc<Compaction>) -> Result<()> {
+        let mut picking = self.compactions.picking();
+        while let Some(part) = job.pop_done() {
+            // No other thread may install a later part once this one has failed.
+            self.install_part(part).inspect_err(|_| job.abandon())?;
+            self.offer_work();
+        }
+
+        if job.is_complete() && self.end_compaction(&mut picking, job) {
+            let mut counters = self.counters();
+            if job.to == VALUES {
+                counters.rewrites += 1;
+            } else {
+                counters.compactions += 1;
+            }
+        }
+        Ok(())
+    }
+
+    /// Installs one part. The caller holds `picking`, so no other compaction changes the inputs or
+    /// the garbage totals meanwhile.
+    fn install_part(&self, part: Merge) -> Result<()> {
+        let moves = part.moves();
+        let Merge { read_bytes, dropped, .. } = part;
+        let values = self.state().version.values.clone();
+        let (edit, tables) = part.into_edit(self.manifest().contents(), &values);
+
+        // A part that leaves all its tables in place has nothing to record.
+        if !edit.removed.is_empty() || !edit.added.is_empty() {
+            self.install(edit, &tables, |_| ())?;
+        }
+        self.gauges.note_dropped(dropped, &self.state().version);
+
+        let mut counters = self.counters();
+        counters.moves += moves;
+        counters.compaction_read_bytes += read_bytes;
+        counters.compaction_written_bytes += tables.iter().map(|table| table.size).sum::<u64>();
+        Ok(())
+    }
+
+    /// Ends the claim of `job`, which may let another task start, and removes the output that is
+    /// not installed. Returns false if it had ended before.
+    fn end_compaction(&self, picking: &mut Picking, job: &Arc<Compaction>) -> bool {
+        job.abandon();
+        picking.idle_at = None;
+
+        let mut running = self.compactions.running.lock().expect(LIST_LOCK);
+        let count = running.len();
+        running.retain(|other| !Arc::ptr_eq(other, job));
+        self.gauges.note_progress(&running);
+        running.len() < count
+    }
+
+    /// If `job` has failed on a corrupt input, reports that and keeps later jobs away from it.
+    fn note_corrupt_input(&self, picking: &mut Picking, job: &Compaction, error: &Error) {
+        let is_corruption = match error {
+            Error::Wal(strandline_wal::Error::Corruption { .. }) => true,
+            Error::Wal(error) => error.is_unreadable(),
+            _ => false,
+        };
+        // An output that cannot be read back is not part of the state, and is simply written again.
+        if !is_corruption || self.corruption().is_none() {
+            return;
+        }
+
+        // A rewrite of value files also reads the tables that point to them. If one of those is
+        // corrupt, avoiding the inputs still keeps the job from being repeated.
+        let inputs = job.claim.inputs().iter().copied();
+        let is_known =
+            |id: &TableId| self.cache.corruption_log.find(|known| known == *id).is_some();
+        let mut corrupt: Vec<_> = inputs.clone().filter(is_known).collect();
+        if corrupt.is_empty() && job.to == VALUES {
+            corrupt.extend(inputs);
+        }
+
+        picking.corrupt.extend(corrupt.into_iter().map(|id| (id, job.purged)));
+        self.set_compaction_corruption(Some(error.to_string()));
+    }
+
+    /// Lets compaction read every table again, after the state has been replaced.
+    pub(crate) fn forget_corrupt_inputs(&self) {
+        self.compactions.picking().corrupt.clear();
+        self.set_compaction_corruption(None);
+    }
+
+    fn set_compaction_corruption(&self, error: Option<String>) {
+        self.is_compaction_corrupt.store(error.is_some(), Ordering::Relaxed);
+        *self.compaction_corruption.write().expect(ERROR_LOCK) = error;
+    }
+
+    /// Runs `write` with the disk space that compactions were holding: their unfinished output, and
+    /// the inputs that they have replaced.
+    pub(crate) fn with_space_of_compactions<T>(&self, write: impl FnOnce() -> T) -> Result<T> {
+        let guard = self.storage.lock_for_changes()?;
+        let _gate = self.suspend_compactions();
+        while self.remove_obsolete() == Worked::Done {}
+
+        // The write may flush, which takes this lock too.
+        drop(guard);
+        Ok(write())
+    }
+
+    /// Abandons all compactions. None starts until the result is dropped.
+    pub(crate) fn suspend_compactions(&self) -> RwLockWriteGuard<'_, ()> {
+        let gate = self.compactions.gate.write().expect(COMPACTION_LOCK);
+        let mut picking = self.compactions.picking();
+        for job in self.compactions.running() {
+            self.end_compaction(&mut picking, &job);
+        }
+        gate
+    }
+
+    /// Starts the most urgent task that does not overlap a running one. A task that only edits the
+    /// manifest is completed at once. Returns whether it has used up the slice.
+    fn start_next(
+        &self,
+        picking: &mut Picking,
+        manual: Option<&ManualCompaction>,
+    ) -> Result<Worked> {
+        let version = &Arc::clone(&self.state().version);
+        let running = self.compactions.running();
+        let load = self.load();
+        let now = Some((version.number, load));
+
+        let is_short = self.is_short_of_space();
+        if std::mem::replace(&mut picking.scheduler.is_short_of_space, is_short) != is_short {
+            picking.idle_at = None;
+        }
+        let has_room = running.len() < if is_short { SCARCE_RUNNING_MAX } else { RUNNING_MAX };
+
+        if self.is_compaction_corrupt() && picking.idle_at != now {
+            picking.review_corrupt(version);
+            // Value files may have been avoided only because of a table that is gone now.
+            if self.corruption().is_none() {
+                picking.corrupt.clear();
+                self.set_compaction_corruption(None);
+            }
+        }
+
+        // Regular compactions could keep a manual one waiting for ever. They go first only if
+        // writers are slowed down for them.
+        let is_regular_turn = picking.manual == 0 || self.pressure().0 > 0;
+        let mut task = None;
+        if is_regular_turn && has_room && picking.idle_at != now {
+            let corrupt = picking.corrupt.keys().copied().collect();
+            let claims = self.compactions.claims().avoiding(corrupt);
+            task = picking.scheduler.pick(version, load, &self.options, claims);
+            if task.is_none() {
+                // A rewrite takes long, and the garbage that arrives meanwhile must not stay hidden.
+                let are_tables_idle = running.iter().all(|job| job.claim.is_of_values());
+                if are_tables_idle && picking.scheduler.dead_bytes.estimate_next(version) {
+                    return Ok(Worked::Done);
+                }
+                picking.idle_at = now;
+            }
+        }
+
+        // Picking walks all tables, which is too slow to repeat for each slice of a running job.
+        if let (None, Some(manual), true) = (&task, manual, running.is_empty() || is_regular_turn) {
+            let mut claims = self.compactions.claims();
+            let next = pick_manual(version, manual, &self.options, &claims);
+            task = claims.admit(&version.shape(), next);
+        }
+
+        match task {
+            Some(task) => self.start(version, task).inspect_err(|error| {
+                picking.scheduler.is_disk_full |= error.is_full();
+            }),
+            None => Ok(Worked::Idle),
+        }
+    }
+
+    fn start(&self, version: &Version, task: Task) -> Result<Worked> {
+        self.manifest().check()?;
+        let claim = Claim::of(&task, &version.shape());
+        match task {
+            Task::Remove(removed) => {
+                self.install(Edit { removed, ..Edit::default() }, &[], |_| ())?;
+            }
+            Task::Move { tables, to } => self.move_down(tables, to)?,
+            Task::Merge(inputs) => {
+                let job = Compaction::new(version, &inputs, claim, &self.options, self.slots);
+                self.compactions.running.lock().expect(LIST_LOCK).push(Arc::new(job));
+            }
+        }
+
+        self.gauges.note_dropped(0, &self.state().version);
+        self.offer_work();
+        Ok(Worked::Done)
+    }
+
+    fn move_down(&self, removed: Vec<(u8, TableId)>, to: u8) -> Result<()> {
+        assert!(usize::from(to) < LEVELS, "tables move between levels");
+        let manifest = self.manifest();
+        let levels = &manifest.contents().levels;
+        let moved = |(from, id): &(u8, TableId)| (to, levels[usize::from(*from)][id].clone());
+        let added = removed.iter().map(moved).collect();
+        drop(manifest);
+
+        let count = removed.len() as u64;
+        self.install(Edit { removed, added, ..Edit::default() }, &[], |_| ())?;
+        self.counters().moves += count;
+        Ok(())
+    }
+}

@@ -1,0 +1,140 @@
+//! Runs the flush of the oldest sealed memtable, one slice of one part at a time.
+
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockWriteGuard};
+
+use super::{SLICE_LEN, Worked};
+use crate::compaction::flush::Flush;
+use crate::manifest::edit::{Edit, Flushed};
+use crate::{Engine, Index, Result};
+
+/// The `expect` message for the locks of flushes.
+const FLUSH_LOCK: &str = "no earlier flush panicked";
+
+/// The flushes of an engine.
+#[derive(Default)]
+pub(crate) struct Flushes {
+    /// Shared by the slices that are running, and taken exclusively to suspend them.
+    gate: RwLock<()>,
+    /// The running flush. It is locked to take a part, to put it back, and to install the result.
+    job: Mutex<Option<Flush>>,
+}
+
+impl Flushes {
+    pub(in crate::tree) fn job(&self) -> MutexGuard<'_, Option<Flush>> {
+        self.job.lock().expect(FLUSH_LOCK)
+    }
+
+    /// Returns whether a flush has begun and not ended.
+    pub(crate) fn is_running(&self) -> bool {
+        self.job().is_some()
+    }
+
+    /// Abandons the running flush. None starts until the result is dropped.
+    pub(crate) fn suspend(&self) -> RwLockWriteGuard<'_, ()> {
+        let gate = self.gate.write().expect(FLUSH_LOCK);
+        self.abandon();
+        gate
+    }
+
+    /// Removes the output of the running flush. After a panic, the next opening does that.
+    pub(super) fn abandon(&self) {
+        if let Some(flush) = self.job.lock().ok().and_then(|mut job| job.take()) {
+            flush.abandon();
+        }
+    }
+}
+
+impl Engine {
+    /// Like [`work`](Engine::work), but runs only flushes.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`work`](Engine::work).
+    pub fn flush_work(&self, synced: Index) -> Result<Worked> {
+        self.flush_in(self.next_slot(), synced, SLICE_LEN)
+    }
+
+    /// Runs a slice of about `budget` bytes in `slot`. It is idle if other threads have all parts.
+    pub(crate) fn flush_in(&self, slot: usize, synced: Index, budget: usize) -> Result<Worked> {
+        let _guard = self.storage.lock_for_changes()?;
+        let Ok(_gate) = self.flushes.gate.try_read() else { return Ok(Worked::Idle) };
+        let _slice = self.begin_slice();
+
+        let mut job = self.flushes.job();
+        if job.is_none() {
+            *job = self.next_flush(synced)?;
+        }
+        let Some(flush) = job.as_mut() else { return Ok(Worked::Idle) };
+        let Some((number, mut part)) = flush.take(slot) else { return Ok(Worked::Idle) };
+        let id = flush.id();
+        drop(job);
+
+        let stepped = self.timed(|| part.step(budget));
+
+        // Another part may have failed meanwhile, and the flush may even have begun again.
+        let mut job = self.flushes.job();
+        let Some(flush) = job.as_mut().filter(|flush| flush.id() == id) else {
+            part.abandon();
+            return stepped.map(|_| Worked::Done);
+        };
+        let progress = match stepped {
+            Ok(progress) => progress,
+            Err(error) => {
+                part.abandon();
+                job.take().expect("a flush is running").abandon();
+                return Err(error);
+            }
+        };
+
+        if flush.put_back(number, part, slot, progress.is_done) {
+            self.offer_work();
+        }
+        if let Some(edit) = flush.take_edit() {
+            self.install_flush(&job.take().expect("a flush is running"), edit)?;
+        }
+        Ok(Worked::Done)
+    }
+
+    /// Returns whether the sealed memtables hold more than twice the amount at which writes stall.
+    /// This happens when entries write much more than their own size.
+    pub(crate) fn is_overrun(&self) -> bool {
+        let sealed = self.state().sealed_size();
+        sealed > 2 * self.memtable_size().saturating_mul(self.options.sealed_max + 1)
+    }
+
+    fn next_flush(&self, synced: Index) -> Result<Option<Flush>> {
+        let state = self.state();
+        let Some(oldest) = state.sealed.last().filter(|oldest| oldest.last <= synced) else {
+            return Ok(None);
+        };
+        self.manifest().check()?;
+
+        let id = self.offer_work();
+        let version = Arc::clone(&state.version);
+        let storage = self.storage.clone();
+        Ok(Some(Flush::new(id, Arc::clone(oldest), version, storage, &self.options, self.slots)))
+    }
+
+    fn install_flush(&self, flush: &Flush, added: Edit) -> Result<()> {
+        let sealed = &flush.sealed;
+        let tables = &added.tables();
+        let machine_state = sealed.machine_state.clone();
+        let edit = Edit {
+            flushed: Some(Flushed { index: sealed.last, machine_state }),
+            keyspaces: sealed.keyspaces.changed_since(&self.manifest().contents().keyspaces),
+            ..added
+        };
+        self.install(edit, tables, |state| {
+            let flushed = state.sealed.pop().expect("the flushed memtable is sealed");
+            assert!(Arc::ptr_eq(&flushed, sealed), "memtables are flushed oldest first");
+        })?;
+        self.gauges.note_flush(sealed.memtable.size(), flush.totals.obsolete_cells);
+        self.offer_work();
+
+        let mut counters = self.counters();
+        counters.flushes += 1;
+        counters.written_bytes += flush.totals.bytes;
+        counters.flushed_bytes += tables.iter().map(|table| table.size).sum::<u64>();
+        Ok(())
+    }
+}

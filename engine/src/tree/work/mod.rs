@@ -1,0 +1,196 @@
+//! Background work in bounded slices: flushes, compactions and file removal.
+//!
+//! Each call does a small amount of work and returns, so the caller can be a background thread, a
+//! writer or a simulator. A slice takes long only when it waits for an fsync.
+//!
+//! One [flush](flushes) and several [compactions] can be in progress at once, and each has parts
+//! that different threads can run. A thread calls with the number of its *slot*, which only keeps a
+//! part on one thread where possible. A single thread takes the slots in turn, so that a simulation
+//! has several parts in progress too.
+//!
+//! Every result is installed the same way: its tables are opened, one edit is appended to the
+//! manifest, and the state is replaced. Obsolete files are removed once no reader uses them.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, PoisonError};
+
+use crate::manifest::edit::Edit;
+use crate::table::{Table, TableId, TableMeta};
+use crate::tree::engine::LIST_LOCK;
+use crate::tree::view::State;
+use crate::{Engine, Index, Result};
+
+pub(crate) mod backlog;
+pub(crate) mod compactions;
+pub(crate) mod flushes;
+
+/// The outcome of a call of [`Engine::work`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Worked {
+    /// There was nothing to do. That changes only when a memtable is sealed, the log is synced, or
+    /// a view is dropped.
+    Idle,
+    /// A slice of work was done, and there may be more.
+    Done,
+}
+
+/// The approximate bytes of cells that one slice processes: a few milliseconds at 100 MB/s.
+pub(crate) const SLICE_LEN: usize = 256 << 10;
+
+/// The maximum number of files that one slice removes.
+const REMOVALS_PER_SLICE: usize = 8;
+
+/// The number of slots of an engine whose owner drives it. It does not depend on the machine, so
+/// that a simulation runs the same everywhere.
+pub(crate) const SLOTS_DEFAULT: usize = 3;
+
+/// Records a panic in a slice. Its part is then lost, and other threads must not wait for it.
+struct Slice<'a>(&'a AtomicBool);
+
+impl Drop for Slice<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Engine {
+    /// Runs one slice of background work, preferring flushes to compactions. A memtable is flushed
+    /// only if all its entries are at or below `synced`, so a table never holds an entry that the
+    /// log could still lose.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails or a table is corrupt. After [`is_full`](strandline_wal::Error::is_full)
+    /// nothing has changed and the call can be retried. Corruption found by a compaction is
+    /// returned once for each table. Compaction then avoids that table until some of its keys are
+    /// deleted as a range. [`Error::ReadOnly`] means that the manifest can no longer be written.
+    pub fn work(&self, synced: Index) -> Result<Worked> {
+        if self.flush_work(synced)? == Worked::Done {
+            return Ok(Worked::Done);
+        }
+        self.compact_work()
+    }
+
+    /// Returns the slot for a caller that has none of its own.
+    pub(crate) fn next_slot(&self) -> usize {
+        self.next_slot.fetch_add(1, Ordering::Relaxed) % self.slots
+    }
+
+    fn begin_slice(&self) -> Option<Slice<'_>> {
+        assert!(!self.has_work_panicked(), "an earlier flush or compaction panicked");
+        // A store may be flushed while its thread unwinds for another reason.
+        (!std::thread::panicking()).then(|| Slice(&self.has_work_panicked))
+    }
+
+    pub(crate) fn has_work_panicked(&self) -> bool {
+        self.has_work_panicked.load(Ordering::Relaxed)
+    }
+
+    /// Records that there may be new parts for idle threads. Returns a number that is never reused.
+    fn offer_work(&self) -> u64 {
+        self.work_offers.fetch_add(1, Ordering::AcqRel)
+    }
+
+    /// Returns a number that changes whenever there may be new parts for idle threads.
+    pub(crate) fn work_offers(&self) -> u64 {
+        self.work_offers.load(Ordering::Acquire)
+    }
+
+    /// Waits for running slices and stops all changes to files, because another engine may own the
+    /// directory afterwards. Reads keep working.
+    pub(crate) fn close(&self) {
+        let mut is_closed = self.storage.is_closed.write().unwrap_or_else(PoisonError::into_inner);
+        *is_closed = true;
+        // Remove the output of unfinished jobs now, before another engine can reuse the file names.
+        self.flushes.abandon();
+        self.compactions.abandon();
+    }
+
+    /// Makes an edit durable and then visible. `tables` are the new files that it adds. If the
+    /// append fails, they must not be removed yet; see [`crate::manifest`].
+    pub(crate) fn install(
+        &self,
+        mut edit: Edit,
+        tables: &[TableMeta],
+        change: impl FnOnce(&mut State),
+    ) -> Result<()> {
+        let mut manifest = self.manifest();
+        edit.next_table = self.storage.next_table.load(Ordering::Relaxed);
+
+        let opened: Result<Vec<Arc<Table>>> =
+            tables.iter().map(|table| self.open_table(table)).collect();
+        let opened = opened.inspect_err(|_| {
+            // No manifest names these tables yet.
+            tables.iter().for_each(|table| _ = self.storage.remove(table.id));
+        })?;
+
+        // Versions change only under the manifest's lock, so this one stays current.
+        let old = Arc::clone(&self.state().version);
+        old.forget_range_tombstones(&mut edit);
+        let appended = manifest.append(&edit);
+        self.counters().manifest = manifest.number();
+        if let Err(error) = appended {
+            let mut uncertain = self.uncertain.lock().expect(LIST_LOCK);
+            uncertain.extend(tables.iter().map(|table| table.id));
+            return Err(error);
+        }
+
+        let version = Arc::new(old.after(&opened, manifest.contents()));
+        let kept: BTreeSet<TableId> = edit.added.iter().map(|(_, table)| table.id).collect();
+        let gone: BTreeSet<TableId> = edit.removed.iter().map(|(_, id)| *id).collect();
+        let is_gone = |table: &&Arc<Table>| {
+            gone.contains(&table.meta().id) && !kept.contains(&table.meta().id)
+        };
+        let obsolete: Vec<_> =
+            old.tables().filter(is_gone).map(|table| Arc::clone(table.origin())).collect();
+
+        let flushed = version.flushed;
+        self.replace_state(|state| {
+            state.version = version;
+            change(state);
+        });
+        self.confirmed.store(flushed.0, Ordering::Release);
+        self.obsolete.lock().expect(LIST_LOCK).extend(obsolete);
+
+        // This edit went to a manifest without the failed edits, and no older manifest can come
+        // back.
+        let uncertain = std::mem::take(&mut *self.uncertain.lock().expect(LIST_LOCK));
+        for id in uncertain {
+            // A retried checkpoint installation adds the same tables again.
+            if !kept.contains(&id) {
+                let _ = self.storage.remove(id);
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes obsolete tables that no reader uses. A file that cannot be removed is left for the
+    /// next opening.
+    fn remove_obsolete(&self) -> Worked {
+        let mut obsolete = self.obsolete.lock().expect(LIST_LOCK);
+        let mut removed = Vec::new();
+        // No new reader can reach these tables: the current state does not have them, and every
+        // older state holds a reference.
+        while removed.len() < REMOVALS_PER_SLICE
+            && let Some(unread) = obsolete.iter().position(|table| Arc::strong_count(table) == 1)
+        {
+            removed.push(obsolete.swap_remove(unread));
+        }
+        drop(obsolete);
+
+        if removed.is_empty() {
+            return Worked::Idle;
+        }
+        for table in removed {
+            let id = table.meta().id;
+            drop(table);
+            if self.storage.remove(id).is_ok() {
+                self.counters().tables_removed += 1;
+            }
+        }
+        Worked::Done
+    }
+}
