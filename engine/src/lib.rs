@@ -48,7 +48,7 @@ pub use options::Options;
 pub use recovery::checkpoint::{Checkpoint, CheckpointFile};
 pub use recovery::install::{CheckpointInstall, InstallProgress};
 pub use recovery::verify_state::verify_state;
-pub use stats::{LevelStats, Stats, ThrottleCause, ThrottleStats, ValueFileStats};
+pub use stats::{LevelStats, ReadStats, Stats, ThrottleCause, ThrottleStats, ValueFileStats};
 #[doc(hidden)]
 pub use table::fuzzing;
 pub use table::{Compression, MemoryReservation, Miss, inspect as inspect_table};

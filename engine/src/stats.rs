@@ -1,24 +1,34 @@
 //! The engine's statistics.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crossbeam_utils::CachePadded;
 
-/// The number of stripes in a [`StripedCount`].
-const STRIPES: usize = 16;
+/// The number of stripes of a counter. Threads share a stripe only if there are more than this.
+const STRIPES: usize = 64;
+
+/// Returns the stripe of the calling thread.
+fn own_stripe() -> usize {
+    static NEXT_STRIPE: AtomicUsize = AtomicUsize::new(0);
+    thread_local!(static STRIPE: usize = NEXT_STRIPE.fetch_add(1, Ordering::Relaxed) % STRIPES);
+
+    STRIPE.with(|stripe| *stripe)
+}
 
 /// A count that many threads change. Each uses its own cache line, unless there are very many.
-#[derive(Default)]
 pub(crate) struct StripedCount([CachePadded<AtomicUsize>; STRIPES]);
+
+impl Default for StripedCount {
+    fn default() -> Self {
+        Self(std::array::from_fn(|_| CachePadded::default()))
+    }
+}
 
 impl StripedCount {
     /// Adds one, and returns the stripe to pass to [`decrement`](StripedCount::decrement).
     pub(crate) fn increment(&self) -> usize {
-        static NEXT_STRIPE: AtomicUsize = AtomicUsize::new(0);
-        thread_local!(static STRIPE: usize = NEXT_STRIPE.fetch_add(1, Ordering::Relaxed) % STRIPES);
-
-        let stripe = STRIPE.with(|stripe| *stripe);
+        let stripe = own_stripe();
         self.0[stripe].fetch_add(1, Ordering::Relaxed);
         stripe
     }
@@ -29,6 +39,87 @@ impl StripedCount {
 
     pub(crate) fn sum(&self) -> usize {
         self.0.iter().map(|stripe| stripe.load(Ordering::Relaxed)).sum()
+    }
+}
+
+/// How well the block cache and the Bloom filters have served the lookups and scans of one store.
+/// Reads by flushes, compactions and scrubbing are not counted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReadStats {
+    /// The number of data blocks that were found in the block cache.
+    pub block_cache_hits: u64,
+    /// The number of data blocks that had to be read from their file, or from the page cache.
+    pub block_cache_misses: u64,
+    /// How often a lookup checked the Bloom filter of a table.
+    pub filter_checks: u64,
+    /// The number of checks that ruled the table out, so that no block was read.
+    pub filter_rejections: u64,
+    /// The number of checks that passed although the table had no visible cell of the key.
+    pub filter_false_positives: u64,
+}
+
+impl ReadStats {
+    /// Counts the use of one data block.
+    pub(crate) fn count_block(&mut self, is_hit: bool) {
+        self.block_cache_hits += u64::from(is_hit);
+        self.block_cache_misses += u64::from(!is_hit);
+    }
+}
+
+/// The running totals of [`ReadStats`]. Each thread adds to its own cache line.
+#[derive(Debug)]
+pub(crate) struct ReadCounters([CachePadded<ReadStripe>; STRIPES]);
+
+/// Every filter check has exactly one of three outcomes, so the checks need no counter.
+#[derive(Debug, Default)]
+struct ReadStripe {
+    hits: AtomicU64,
+    misses: AtomicU64,
+    rejections: AtomicU64,
+    false_positives: AtomicU64,
+    true_positives: AtomicU64,
+}
+
+impl Default for ReadCounters {
+    fn default() -> Self {
+        Self(std::array::from_fn(|_| CachePadded::default()))
+    }
+}
+
+impl ReadCounters {
+    /// Adds the counts of one read.
+    pub(crate) fn add(&self, counts: &ReadStats) {
+        let add = |counter: &AtomicU64, count: u64| {
+            if count > 0 {
+                counter.fetch_add(count, Ordering::Relaxed);
+            }
+        };
+        let stripe = &self.0[own_stripe()];
+        let passed = counts.filter_checks - counts.filter_rejections;
+
+        add(&stripe.hits, counts.block_cache_hits);
+        add(&stripe.misses, counts.block_cache_misses);
+        add(&stripe.rejections, counts.filter_rejections);
+        add(&stripe.false_positives, counts.filter_false_positives);
+        add(&stripe.true_positives, passed - counts.filter_false_positives);
+    }
+
+    /// Returns the totals of all threads.
+    pub(crate) fn sum(&self) -> ReadStats {
+        let sum = |counter: fn(&ReadStripe) -> &AtomicU64| -> u64 {
+            self.0.iter().map(|stripe| counter(stripe).load(Ordering::Relaxed)).sum()
+        };
+        let filter_rejections = sum(|stripe| &stripe.rejections);
+        let filter_false_positives = sum(|stripe| &stripe.false_positives);
+        let true_positives = sum(|stripe| &stripe.true_positives);
+
+        ReadStats {
+            block_cache_hits: sum(|stripe| &stripe.hits),
+            block_cache_misses: sum(|stripe| &stripe.misses),
+            filter_checks: filter_rejections + filter_false_positives + true_positives,
+            filter_rejections,
+            filter_false_positives,
+        }
     }
 }
 
@@ -135,6 +226,8 @@ pub struct Stats {
     pub sealed_bytes: u64,
     /// Memory used by the block cache, including other stores' blocks if it is shared.
     pub block_cache_bytes: u64,
+    /// The hits of the block cache and of the Bloom filters.
+    pub reads: ReadStats,
     /// The number of flushed range deletions whose keys compaction has not removed yet.
     pub range_tombstones: usize,
     /// The number of open views.

@@ -105,7 +105,7 @@ fn older_version(
 ) -> Result<Option<Found>> {
     if level == 0 {
         let before = Index(table.meta().index_min.0.saturating_sub(1));
-        return version.get(key, before, ReadMode::Cached);
+        return version.get(key, before, ReadMode::Background);
     }
     let below = version.sorted_tables_for(key, level + 1);
     below.map(|table| table.get(key, Index(u64::MAX))).find_map(Result::transpose).transpose()

@@ -24,7 +24,7 @@ use super::contents::Contents;
 use super::edit::Edit;
 use crate::manifest::level_cursor::LevelCursor;
 use crate::table::pointer::value_len;
-use crate::table::{ReadMode, Table, TableId, TableMeta};
+use crate::table::{ReadMode, Table, TableId, TableMeta, look_up};
 use crate::types::key::{CellKind, Found, FullRange};
 use crate::types::keyspace::Keyspaces;
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
@@ -170,13 +170,8 @@ impl Version {
     ///
     /// If a table is corrupt or cannot be read.
     pub(crate) fn get(&self, full_key: &[u8], at: Index, mode: ReadMode) -> Result<Option<Found>> {
-        let hash = crate::table::hash(full_key);
-        for table in self.tables_for(full_key).filter(|table| table.meta().index_min <= at) {
-            if let Some(found) = table.get_hashed(full_key, hash, at, mode)? {
-                return Ok(Some(found));
-            }
-        }
-        Ok(None)
+        let tables = self.tables_for(full_key).filter(|table| table.meta().index_min <= at);
+        look_up(tables, full_key, at, mode)
     }
 
     /// Returns the runs of level 0, newest first.
@@ -230,13 +225,8 @@ impl Version {
         pointer: &[u8],
         mode: ReadMode,
     ) -> Result<Value> {
-        let found = match self.values.covering(index) {
-            Some(file) => {
-                file.table.get_hashed(full_key, crate::table::hash(full_key), index, mode)?
-            }
-            None => None,
-        };
-        match found {
+        let file = self.values.covering(index).map(|file| &file.table);
+        match look_up(file, full_key, index, mode)? {
             Some(found)
                 if (found.index, found.kind) == (index, CellKind::Put)
                     && value_len(pointer) == Some(found.value.len()) =>
@@ -254,10 +244,9 @@ impl Version {
     ///
     /// If a table is corrupt or cannot be read.
     pub(crate) fn pointing_at(&self, full_key: &[u8], index: Index) -> Result<Option<&Arc<Table>>> {
-        let hash = crate::table::hash(full_key);
         for table in self.tables_for(full_key) {
             if (table.meta().index_min..=table.meta().index_max).contains(&index)
-                && let Some(found) = table.get_hashed(full_key, hash, index, ReadMode::Cached)?
+                && let Some(found) = table.get(full_key, index)?
                 && (found.index, found.kind) == (index, CellKind::Pointer)
             {
                 return Ok(Some(table));

@@ -11,10 +11,11 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use super::corruption_log::CorruptionLog;
+use crate::stats::ReadCounters;
 
 /// The maximum number of shards, well above the usual number of concurrent readers.
 const SHARDS_MAX: usize = 64;
@@ -31,10 +32,12 @@ const PINNED_DIVISOR: usize = 4;
 /// The owner number of a table and the number of a block in it.
 type Key = (u64, u64);
 
-/// One engine's access to a block cache, and the corruption that its readers have found.
+/// One engine's access to a block cache, with its readers' statistics and the corruption that they
+/// have found.
 #[derive(Debug)]
 pub(crate) struct BlockCache {
     pub(crate) blocks: Arc<SharedBlocks>,
+    pub(crate) reads: ReadCounters,
     pub(crate) corruption_log: CorruptionLog,
 }
 
@@ -46,7 +49,8 @@ impl BlockCache {
 
     /// Uses a cache that other engines may use too.
     pub(crate) fn sharing(blocks: Arc<SharedBlocks>) -> Arc<Self> {
-        Arc::new(Self { blocks, corruption_log: CorruptionLog::default() })
+        let reads = ReadCounters::default();
+        Arc::new(Self { blocks, reads, corruption_log: CorruptionLog::default() })
     }
 }
 
@@ -112,8 +116,20 @@ struct Shard {
 struct Slot {
     key: Key,
     block: Arc<Vec<u8>>,
-    /// Whether the block was read since the hand last passed.
-    marked: AtomicBool,
+    /// A [`Usage`].
+    usage: AtomicU8,
+}
+
+/// How a cached block has been used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Usage {
+    /// It was loaded for a [`Miss`](super::Miss), whose reader has not come back yet. That first
+    /// read is not a hit, and does not mark the block.
+    Awaited,
+    /// It has not been read since it was added, or since the hand last passed.
+    Unmarked,
+    /// It has been read since then.
+    Marked,
 }
 
 impl Slot {
@@ -189,19 +205,33 @@ impl SharedBlocks {
 
     /// Returns a block if it is cached.
     pub(super) fn get(&self, key: Key) -> Option<Arc<Vec<u8>>> {
+        self.read(key, Arc::clone).map(|(block, _)| block)
+    }
+
+    /// Passes a block to `read` if it is cached. Returns the result, and whether this was a hit.
+    /// The shard is locked meanwhile, so `read` must be short and must not use the cache.
+    pub(super) fn read<T>(
+        &self,
+        key: Key,
+        read: impl FnOnce(&Arc<Vec<u8>>) -> T,
+    ) -> Option<(T, bool)> {
         let shard = self.shard(key).read().unwrap_or_else(PoisonError::into_inner);
         let slot = shard.slots[*shard.places.get(&key)?].as_ref()?;
+        let usage = slot.usage.load(Ordering::Relaxed);
+        let is_hit = usage != Usage::Awaited as u8;
+
         // Skipping the redundant store keeps a hot block's cache line shared between cores.
-        if !slot.marked.load(Ordering::Relaxed) {
-            slot.marked.store(true, Ordering::Relaxed);
+        if usage != Usage::Marked as u8 {
+            let next = if is_hit { Usage::Marked } else { Usage::Unmarked };
+            slot.usage.store(next as u8, Ordering::Relaxed);
         }
-        Some(Arc::clone(&slot.block))
+        Some((read(&slot.block), is_hit))
     }
 
     /// Adds a block, evicting others if necessary. A block larger than a shard is not cached.
-    pub(super) fn insert(&self, key: Key, block: &Arc<Vec<u8>>) {
+    pub(super) fn insert(&self, key: Key, block: &Arc<Vec<u8>>, usage: Usage) {
         let mut shard = self.shard(key).write().unwrap_or_else(PoisonError::into_inner);
-        shard.insert(key, block, self.shard_capacity());
+        shard.insert(key, block, usage, self.shard_capacity());
     }
 
     /// Removes a block if it is cached.
@@ -229,14 +259,14 @@ impl Shard {
         }
     }
 
-    fn insert(&mut self, key: Key, block: &Arc<Vec<u8>>, size_max: usize) {
+    fn insert(&mut self, key: Key, block: &Arc<Vec<u8>>, usage: Usage, size_max: usize) {
         let charge = charge(block);
         // Another reader may have inserted the same block first.
         if charge > size_max || self.places.contains_key(&key) {
             return;
         }
         self.shrink_to(size_max - charge);
-        let slot = Slot { key, block: Arc::clone(block), marked: AtomicBool::new(false) };
+        let slot = Slot { key, block: Arc::clone(block), usage: AtomicU8::new(usage as u8) };
         let place = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);
             self.slots.len() - 1
@@ -255,7 +285,8 @@ impl Shard {
             let place = self.hand % self.slots.len();
             self.hand = place + 1;
             let Some(slot) = &mut self.slots[place] else { continue };
-            if std::mem::take(slot.marked.get_mut()) {
+            if std::mem::replace(slot.usage.get_mut(), Usage::Unmarked as u8) == Usage::Marked as u8
+            {
                 continue;
             }
             return self.empty_slot(place);
@@ -304,11 +335,11 @@ mod tests {
             let cache = SharedBlocks::new(capacity);
             for round in 0..2_000_u64 {
                 let len = usize::try_from(round * 7919 % 5_000).unwrap();
-                cache.insert((round % 7, round), &block(len));
+                cache.insert((round % 7, round), &block(len), Usage::Unmarked);
                 cache.get((round % 7, round.saturating_sub(3)));
                 assert!(cache.size() <= capacity);
             }
-            cache.insert((9, 9), &block(capacity + 1));
+            cache.insert((9, 9), &block(capacity + 1), Usage::Unmarked);
             assert!(cache.get((9, 9)).is_none(), "the block exceeds the cache's capacity");
             assert!(cache.size() <= capacity);
         }
@@ -317,9 +348,9 @@ mod tests {
     #[test]
     fn hot_blocks_stay_and_cold_blocks_are_evicted() {
         let cache = SharedBlocks::new(100_000);
-        cache.insert((1, 0), &block(1_000));
+        cache.insert((1, 0), &block(1_000), Usage::Unmarked);
         for offset in 1..1_000 {
-            cache.insert((1, offset), &block(1_000));
+            cache.insert((1, offset), &block(1_000), Usage::Unmarked);
             assert!(cache.get((1, 0)).is_some(), "the hot block stays cached");
         }
         assert!(cache.get((1, 1)).is_none(), "the block that was read once is evicted");

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use strandline_disk::{ReadRequest, read_together};
 
+use super::cache::Usage;
 use super::format::trailer::{Compression, Extent};
 use super::reader::Table;
 use crate::Result;
@@ -22,11 +23,20 @@ pub(crate) enum ReadMode {
     /// Waits for the disk, and adds the blocks to the cache.
     #[default]
     Cached,
+    /// Like `Cached`, for the engine's own lookups, which the statistics leave out.
+    Background,
     /// Waits for the disk, but does not add blocks to the cache. For compactions and other reads
     /// of whole tables.
     Uncached,
     /// Fails with a [`Miss`] if the data is in neither the block cache nor the page cache.
     InMemory,
+}
+
+impl ReadMode {
+    /// Returns whether reads in this mode count in the [statistics](crate::ReadStats).
+    pub(super) fn is_foreground(self) -> bool {
+        matches!(self, ReadMode::Cached | ReadMode::InMemory)
+    }
 }
 
 /// A part of a table that is loaded, verified and cached as a unit.
@@ -81,8 +91,10 @@ impl Miss {
         let mut outcome = Ok(());
         for (Miss { table, part }, read) in misses.iter().zip(read_together(&reads)) {
             let stored = read.map_err(|error| table.refused(error));
-            let loaded = stored.and_then(|stored| table.admit(*part, stored, ReadMode::Cached));
-            outcome = outcome.and(loaded.map(drop));
+            match stored.and_then(|stored| table.decode(*part, stored)) {
+                Ok(bytes) => table.admit(*part, &bytes, Usage::Awaited),
+                Err(error) => outcome = outcome.and(Err(error)),
+            }
         }
         outcome
     }

@@ -14,15 +14,14 @@
 //!   Bytes are verified each time that they come from the file, so this holds even if the file is
 //!   changed, truncated or unreadable while it is open. Checksums cover the table number and the
 //!   offset, so a misdirected write is detected.
-//! - A lookup in cached blocks allocates nothing, and hashes the key once for all tables ([`hash`],
-//!   [`Table::get_hashed`]).
-//! - A value shares memory with the verified block that it came from, and never with the file.
+//! - A value is a copy of the verified block that it came from, or shares memory with that block.
+//!   It never shares memory with the file.
 //!
 //! A table knows nothing about keyspaces, views or versions, and does not delete itself.
 //!
 //! [`writer`] builds a file from the sections in [`format`](mod@format). [`reader`] and [`cursor`]
 //! [`load`] its blocks and [`metadata`] through the [`cache`], with [`read_ahead`] for scans.
-//! [`verify`] checks it, and [`dump`] prints it.
+//! [`lookup`] searches several tables for a key. [`verify`] checks a table, and [`dump`] prints it.
 
 mod cache;
 mod corruption_log;
@@ -32,6 +31,7 @@ mod dump;
 mod format;
 pub mod fuzzing;
 mod load;
+mod lookup;
 mod metadata;
 mod read_ahead;
 mod reader;
@@ -48,12 +48,12 @@ pub use cache::MemoryReservation;
 pub(crate) use cache::{BlockCache, SharedBlocks};
 pub(crate) use cursor::TableCursor;
 pub use dump::inspect;
-// A lookup hashes its key once for all tables. See `Table::get_hashed`.
 pub(crate) use format::filter::hash;
 pub(crate) use format::pointer;
 pub use format::trailer::Compression;
 pub use load::Miss;
 pub(crate) use load::ReadMode;
+pub(crate) use lookup::look_up;
 pub(crate) use reader::Table;
 pub(crate) use writer::TableWriter;
 

@@ -9,8 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+use crossbeam_utils::CachePadded;
 use strandline_disk::{Disk, File, OpenMode, ReadRequest, canary, twice};
 
+use super::cache::Usage;
 use super::cursor::TableCursor;
 use super::format::block::{Block, Malformed};
 use super::format::corruption::Corruption;
@@ -20,13 +22,19 @@ use super::format::index::{BlockEntry, BlockIndex};
 use super::format::trailer::{self, Compression, Extent};
 use super::format::{partition_point, properties};
 use super::load::{Miss, Part, ReadMode};
+use super::lookup::Lookup;
 use super::metadata::{Metadata, MetadataBytes};
 use super::read_ahead::ReadAhead;
 use super::{BlockCache, MemoryReservation, TableId, TableMeta, file_name};
+use crate::stats::ReadStats;
 use crate::table::or_missing;
 use crate::types::key::{Found, KEYSPACE_LEN, common_prefix_len, compare};
 use crate::types::range_tombstones::RangeTombstones;
 use crate::{Error, Index, Result, Value};
+
+/// A lookup copies a value of up to this many bytes. Sharing its block would write twice to a
+/// reference count that all readers of the block use, and keep the whole block in memory.
+const COPIED_LEN_MAX: usize = 1024;
 
 /// An open table.
 #[derive(Debug)]
@@ -43,7 +51,7 @@ pub(crate) struct Table {
     /// Whether anything was added to the cache.
     has_cached: AtomicBool,
     /// Detects lookups in key order, such as those of a scan in a value file.
-    read_ahead: ReadAhead,
+    read_ahead: CachePadded<ReadAhead>,
     /// This table, for a [`Miss`] to keep.
     this: Weak<Table>,
     /// The blocks that were read before. Only a canary uses this.
@@ -118,7 +126,7 @@ impl Table {
             metadata,
             owner: cache.blocks.owner(),
             has_cached: AtomicBool::new(false),
-            read_ahead: ReadAhead::default(),
+            read_ahead: CachePadded::default(),
             this: Weak::clone(this),
             read_before: Mutex::default(),
             _index_memory: cache.blocks.reserve(index_memory),
@@ -144,7 +152,7 @@ impl Table {
             cache: Arc::clone(&self.cache),
             owner: self.owner,
             has_cached: AtomicBool::new(true),
-            read_ahead: ReadAhead::default(),
+            read_ahead: CachePadded::default(),
             this: Weak::clone(this),
             read_before: Mutex::default(),
             _index_memory: self.cache.blocks.reserve(0),
@@ -162,54 +170,63 @@ impl Table {
         &self.meta
     }
 
-    /// Returns the newest cell of `full_key` at or below `at`.
+    /// Returns the newest cell of `full_key` at or below `at`, for the engine's own use.
     ///
     /// # Errors
     ///
     /// If the block that would hold it is corrupt.
     pub(crate) fn get(&self, full_key: &[u8], at: Index) -> Result<Option<Found>> {
-        self.get_hashed(full_key, super::format::filter::hash(full_key), at, ReadMode::Cached)
+        self.search(&mut Lookup::new(full_key, at, ReadMode::Background))
     }
 
-    /// Like [`get`](Table::get), with the key's [`hash`](super::hash) already computed.
-    ///
-    /// # Errors
-    ///
-    /// The same as `get`.
-    pub(crate) fn get_hashed(
-        &self,
-        full_key: &[u8],
-        hash: u64,
-        at: Index,
-        mode: ReadMode,
-    ) -> Result<Option<Found>> {
-        if !self.passes_filter(full_key, hash, mode)? {
+    /// Continues `lookup` in this table.
+    pub(super) fn search(&self, lookup: &mut Lookup<'_>) -> Result<Option<Found>> {
+        let Lookup { full_key, hash, at, mode, .. } = *lookup;
+        if !self.covers(full_key) {
+            return Ok(None);
+        }
+
+        let checks = u64::from(self.filter.is_some());
+        lookup.counts.filter_checks += checks;
+        if !self.passes_filter(hash, mode)? {
+            lookup.counts.filter_rejections += checks;
             return Ok(None);
         }
 
         // One block is enough. If older versions of the key continued in the next block, the
         // separator would be this block's last cell; see `index::separator`.
-        let Some(number) = self.find_block(full_key, at, mode)? else { return Ok(None) };
-        let bytes = self.block(number, mode, None)?;
-        let malformed = |malformed| self.malformed(number, malformed);
-        let block = Block::new(&bytes).map_err(malformed)?;
-        let (index, kind, value) = match block.seek(full_key, at).map_err(malformed)? {
-            Some((_, cell)) if cell.is_of(full_key) => (cell.index, cell.kind, cell.value),
-            _ => return Ok(None),
-        };
-        Ok(Some(Found { index, kind, value: Value::new(bytes, value) }))
+        let mut found = None;
+        if let Some(number) = self.find_block(full_key, at, mode)? {
+            let search = |bytes: &_| search_block(bytes, full_key, at);
+            let (searched, is_hit) = self.read_block(number, mode, &self.read_ahead, search)?;
+            lookup.counts.count_block(is_hit);
+            found = searched.map_err(|malformed| self.malformed(number, malformed))?;
+        }
+
+        if found.is_none() {
+            lookup.counts.filter_false_positives += checks;
+        }
+        Ok(found)
+    }
+
+    /// Adds `counts` to the statistics of the store, unless the engine itself was reading.
+    pub(super) fn count(&self, counts: &ReadStats, mode: ReadMode) {
+        if mode.is_foreground() {
+            self.cache.reads.add(counts);
+        }
     }
 
     /// Returns whether the key range and the Bloom filter admit this key. Reads no data block.
     pub(crate) fn may_hold(&self, full_key: &[u8], hash: u64) -> bool {
         // A filter that cannot be read rules nothing out.
-        self.passes_filter(full_key, hash, ReadMode::Cached).unwrap_or(true)
+        self.covers(full_key) && self.passes_filter(hash, ReadMode::Cached).unwrap_or(true)
     }
 
-    fn passes_filter(&self, full_key: &[u8], hash: u64, mode: ReadMode) -> Result<bool> {
-        if full_key < self.meta.smallest.as_slice() || self.meta.largest.as_slice() < full_key {
-            return Ok(false);
-        }
+    fn covers(&self, full_key: &[u8]) -> bool {
+        self.meta.smallest.as_slice() <= full_key && full_key <= self.meta.largest.as_slice()
+    }
+
+    fn passes_filter(&self, hash: u64, mode: ReadMode) -> Result<bool> {
         let Some(filter) = &self.filter else { return Ok(true) };
         Ok(filter.may_contain(&self.metadata_bytes(filter.line(hash), mode)?, hash))
     }
@@ -362,13 +379,32 @@ impl Table {
         mode: ReadMode,
         read_ahead: Option<&ReadAhead>,
     ) -> Result<Arc<Vec<u8>>> {
-        if let Some(block) = self.cache.blocks.get(self.cache_key(number)) {
-            return Ok(block);
+        let read_ahead = read_ahead.unwrap_or(&self.read_ahead);
+        let (block, is_hit) = self.read_block(number, mode, read_ahead, Arc::clone)?;
+
+        let mut counts = ReadStats::default();
+        counts.count_block(is_hit);
+        self.count(&counts, mode);
+        Ok(block)
+    }
+
+    /// Passes a block to `read`, which must not use the cache. Returns the result, and whether the
+    /// block was a hit of the cache.
+    fn read_block<T>(
+        &self,
+        number: usize,
+        mode: ReadMode,
+        read_ahead: &ReadAhead,
+        read: impl Fn(&Arc<Vec<u8>>) -> T,
+    ) -> Result<(T, bool)> {
+        if let Some(cached) = self.cache.blocks.read(self.cache_key(number), &read) {
+            return Ok(cached);
         }
 
         let BlockEntry { extent, compression, .. } = self.block_entry(number, mode)?;
-        self.read_ahead_of(number, extent, read_ahead.unwrap_or(&self.read_ahead));
-        self.load(Part::Block { number, extent, compression }, mode)
+        self.read_ahead_of(number, extent, read_ahead);
+        let block = self.load(Part::Block { number, extent, compression }, mode)?;
+        Ok((read(&block), false))
     }
 
     /// Prefetches the blocks that follow block `number` if it continues a sequential read.
@@ -399,52 +435,59 @@ impl Table {
         (self.owner, number as u64)
     }
 
-    /// Reads `part` from the file and verifies it.
+    /// Reads `part` from the file, verifies it and adds it to the cache.
     fn load(&self, part: Part, mode: ReadMode) -> Result<Arc<Vec<u8>>> {
         let range = self.range_of(part);
-        if mode != ReadMode::InMemory {
-            return self.admit(part, self.read(range)?, mode);
-        }
+        let stored = if mode == ReadMode::InMemory {
+            let mut stored = vec![0; range.len()];
+            if !self.file.read_cached(&mut stored, range.start as u64) {
+                let table = self.this.upgrade().expect("the caller holds the table");
+                return Err(Error::NotInMemory(Miss { table, part }));
+            }
+            stored
+        } else {
+            self.read(range)?
+        };
 
-        let mut stored = vec![0; range.len()];
-        if !self.file.read_cached(&mut stored, range.start as u64) {
-            let table = self.this.upgrade().expect("the caller holds the table");
-            return Err(Error::NotInMemory(Miss { table, part }));
+        let bytes = self.decode(part, stored)?;
+        if mode != ReadMode::Uncached {
+            self.admit(part, &bytes, Usage::Unmarked);
         }
-        self.admit(part, stored, mode)
+        Ok(bytes)
     }
 
-    /// Verifies the `stored` bytes of `part`, decompresses them and adds them to the cache.
-    pub(super) fn admit(
-        &self,
-        part: Part,
-        mut stored: Vec<u8>,
-        mode: ReadMode,
-    ) -> Result<Arc<Vec<u8>>> {
-        let (number, bytes) = match part {
-            Part::Page(page) => {
-                self.check_page(page, &stored)?;
-                (self.block_count() + page, stored)
-            }
+    /// Verifies the `stored` bytes of `part` and decompresses them.
+    pub(super) fn decode(&self, part: Part, mut stored: Vec<u8>) -> Result<Arc<Vec<u8>>> {
+        match part {
+            Part::Page(page) => self.check_page(page, &stored)?,
             Part::Block { number, extent, compression: Compression::None } => {
                 if !self.canary_skips_check(number) {
                     self.check_block(&stored, extent, Compression::None)?;
                 }
                 stored.truncate(to_usize(extent.len));
-                (number, stored)
             }
-            Part::Block { number, extent, compression } => {
+            Part::Block { extent, compression, .. } => {
                 let decoded = self.check_block(&stored, extent, compression)?.decode();
-                (number, decoded.map_err(|corruption| self.corrupt(corruption))?.into())
+                return Ok(Arc::new(
+                    decoded.map_err(|corruption| self.corrupt(corruption))?.into(),
+                ));
             }
+        }
+        Ok(Arc::new(stored))
+    }
+
+    /// Adds the decoded bytes of `part` to the cache.
+    pub(super) fn admit(&self, part: Part, bytes: &Arc<Vec<u8>>, usage: Usage) {
+        let number = match part {
+            Part::Block { number, .. } => number,
+            Part::Page(page) => self.block_count() + page,
         };
 
-        let bytes = Arc::new(bytes);
-        if mode != ReadMode::Uncached {
+        // Every lookup reads the fields beside this flag, so it is written only once.
+        if !self.has_cached.load(Ordering::Relaxed) {
             self.has_cached.store(true, Ordering::Relaxed);
-            self.cache.blocks.insert(self.cache_key(number), &bytes);
         }
-        Ok(bytes)
+        self.cache.blocks.insert(self.cache_key(number), bytes, usage);
     }
 
     fn canary_skips_check(&self, number: usize) -> bool {
@@ -566,6 +609,25 @@ impl Table {
     fn offset_of(&self, number: usize) -> u64 {
         self.block_entry(number, ReadMode::Cached).map_or(0, |entry| entry.extent.offset)
     }
+}
+
+/// Returns the newest cell of `full_key` at or below `at` in a block.
+fn search_block(
+    bytes: &Arc<Vec<u8>>,
+    full_key: &[u8],
+    at: Index,
+) -> std::result::Result<Option<Found>, Malformed> {
+    let cell = match Block::new(bytes)?.seek(full_key, at)? {
+        Some((_, cell)) if cell.is_of(full_key) => cell,
+        _ => return Ok(None),
+    };
+
+    let value = if cell.value.len() <= COPIED_LEN_MAX {
+        Value::tail_of(bytes[cell.value].into(), 0)
+    } else {
+        Value::new(bytes.clone(), cell.value)
+    };
+    Ok(Some(Found { index: cell.index, kind: cell.kind, value }))
 }
 
 fn request(file: &dyn File, range: Range<usize>) -> ReadRequest<'_> {

@@ -41,6 +41,7 @@ impl Engine {
             sealed: state.sealed.len(),
             sealed_bytes: state.sealed_size() as u64,
             block_cache_bytes: self.cache.blocks.size() as u64,
+            reads: self.cache.reads.sum(),
             range_tombstones: state.version.range_tombstones.len(),
             views,
             obsolete_tables,

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use strandline_disk::simulated::{Random, SimulatedDisk};
-use strandline_engine::{Batch, Db, DbOptions, Durability, Error, MemoryBudget, Range, Read};
+use strandline_engine::{
+    Batch, Db, DbOptions, Durability, Error, MemoryBudget, Range, Read, ReadStats,
+};
 
 use crate::common::{KEYSPACE, open, options};
 
@@ -93,4 +95,35 @@ fn a_multi_get_returns_each_value_in_its_place_with_any_cache() {
             assert_eq!(found.map(|found| found.to_vec()), (number < COUNT).then(|| value(number)));
         }
     }
+}
+
+#[test]
+fn statistics_count_each_foreground_read_once() {
+    let (_, db) = cold_store(&MemoryBudget::new(64 << 20));
+    assert_eq!(db.stats().0.reads, ReadStats::default(), "compaction is not counted");
+    let blocks = || (db.stats().0.reads.block_cache_hits, db.stats().0.reads.block_cache_misses);
+
+    db.get(KEYSPACE, &key(1)).unwrap();
+    assert_eq!(blocks(), (0, 1));
+    std::thread::scope(|scope| scope.spawn(|| db.get(KEYSPACE, &key(1)).unwrap()).join().unwrap());
+    assert_eq!(blocks(), (1, 1));
+
+    // These lookups are repeated after their blocks have been loaded.
+    db.view().multi_get(KEYSPACE, &[key(1001), key(2001)]).unwrap();
+    assert_eq!(blocks(), (1, 3));
+    let expected = ReadStats {
+        block_cache_hits: 1,
+        block_cache_misses: 3,
+        filter_checks: 4,
+        ..ReadStats::default()
+    };
+    assert_eq!(db.stats().0.reads, expected);
+
+    for number in 0..1000 {
+        assert_eq!(db.get(KEYSPACE, &[&key(number)[..], b"+"].concat()).unwrap(), None);
+    }
+    let reads = db.stats().0.reads;
+    assert_eq!(reads.filter_checks, 1004);
+    assert_eq!(reads.filter_rejections + reads.filter_false_positives, 1000);
+    assert!((1..50).contains(&reads.filter_false_positives), "{reads:?}");
 }

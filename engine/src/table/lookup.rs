@@ -1,0 +1,59 @@
+//! Looks up a key in several tables, and counts how the filters and the block cache did.
+//!
+//! A lookup hashes its key once for all tables. It collects its counts on the stack and adds them
+//! to the store's counters at the end. A read [without waiting](crate::View::without_waiting) that
+//! has to be repeated is therefore counted once.
+
+use std::sync::Arc;
+
+use super::format::filter;
+use super::{ReadMode, Table};
+use crate::stats::ReadStats;
+use crate::types::key::Found;
+use crate::{Index, Result};
+
+/// The search for one key.
+#[derive(Debug)]
+pub(super) struct Lookup<'a> {
+    pub(super) full_key: &'a [u8],
+    pub(super) hash: u64,
+    /// Newer cells are ignored.
+    pub(super) at: Index,
+    pub(super) mode: ReadMode,
+    pub(super) counts: ReadStats,
+}
+
+impl<'a> Lookup<'a> {
+    pub(super) fn new(full_key: &'a [u8], at: Index, mode: ReadMode) -> Self {
+        Self { full_key, hash: filter::hash(full_key), at, mode, counts: ReadStats::default() }
+    }
+}
+
+/// Returns the newest cell of `full_key` at or below `at` in the first of `tables` that has one.
+/// The tables must belong to one store.
+///
+/// # Errors
+///
+/// If a table is corrupt or cannot be read.
+pub(crate) fn look_up<'t>(
+    tables: impl IntoIterator<Item = &'t Arc<Table>>,
+    full_key: &[u8],
+    at: Index,
+    mode: ReadMode,
+) -> Result<Option<Found>> {
+    let mut lookup = Lookup::new(full_key, at, mode);
+    let mut last = None;
+    let mut found = None;
+    for table in tables {
+        last = Some(table);
+        found = table.search(&mut lookup)?;
+        if found.is_some() {
+            break;
+        }
+    }
+
+    if let Some(table) = last {
+        table.count(&lookup.counts, mode);
+    }
+    Ok(found)
+}
