@@ -1,6 +1,6 @@
 //! Measures the backlog of background work, and derives from it the rate at which writers may write.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -24,6 +24,8 @@ pub(crate) struct Gauges {
     obsolete_cells: AtomicU64,
     /// How much of level 0 the running compaction has merged, in thousandths of a run.
     level_0_progress: AtomicU64,
+    /// Whether disk space was scarce at the last look. Asking the reserve may wait for the disk.
+    pub(super) is_short_of_space: AtomicBool,
 }
 
 impl Gauges {
@@ -36,6 +38,7 @@ impl Gauges {
             flushed_memory: AtomicU64::new(0),
             obsolete_cells: AtomicU64::new(obsolete),
             level_0_progress: AtomicU64::new(0),
+            is_short_of_space: AtomicBool::new(false),
         }
     }
 
@@ -108,15 +111,13 @@ impl Engine {
         backlog.level_0 = (1000 * version.level_0_runs().len() as u64).saturating_sub(merged);
         backlog.levels = version.levels_in_use();
         backlog.range_tombstones_percent = purge::memory_percent(version, &self.options);
-        let tables = self.gauges.table_usage(version);
-        let with_garbage = Backlog { tables, values: version.values.usage(), ..backlog };
-        let pressure = backpressure::pressure(&with_garbage, memtable_size, &self.options);
 
         // Without space, garbage may be impossible to collect until more has been deleted.
-        if pressure.0 > 0 && self.is_short_of_space() {
-            return backpressure::pressure(&backlog, memtable_size, &self.options);
+        if !self.gauges.is_short_of_space.load(Ordering::Relaxed) {
+            backlog.tables = self.gauges.table_usage(version);
+            backlog.values = version.values.usage();
         }
-        pressure
+        backpressure::pressure(&backlog, memtable_size, &self.options)
     }
 
     /// Returns whether the backlog is so large that writers must wait.

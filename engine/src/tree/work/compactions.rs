@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::{SLICE_LEN, Worked};
 use crate::compaction::claims::{Claim, Claims};
 use crate::compaction::merge::Merge;
-use crate::compaction::picker::{Load, ManualCompaction, Task};
+use crate::compaction::picker::{ManualCompaction, Task};
 use crate::compaction::scheduler::{Scheduler, pick_manual};
 use crate::compaction::{Compaction, Taken};
 use crate::manifest::edit::Edit;
@@ -49,8 +49,8 @@ pub(crate) struct Compactions {
 
 #[derive(Default)]
 pub(in crate::tree) struct Picking {
-    /// The number of the last version that had nothing to start, and the load at that time.
-    idle_at: Option<(u64, Load)>,
+    /// The number of the last version that had nothing to start, and the size ratio at that time.
+    idle_at: Option<(u64, u64)>,
     /// The number of manual compactions in progress.
     manual: usize,
     /// The tables on which a compaction has failed, each with the index up to which that compaction
@@ -231,7 +231,7 @@ impl Engine {
         let mut picking = self.compactions.picking();
         while let Some(part) = job.pop_done() {
             // No other thread may install a later part once this one has failed.
-            self.install_part(part).inspect_err(|_| job.abandon())?;
+            self.install_part(&mut picking, part).inspect_err(|_| job.abandon())?;
             self.offer_work();
         }
 
@@ -246,9 +246,9 @@ impl Engine {
         Ok(())
     }
 
-    /// Installs one part. The caller holds `picking`, so no other compaction changes the inputs or
-    /// the garbage totals meanwhile.
-    fn install_part(&self, part: Merge) -> Result<()> {
+    /// Installs one part. Under `picking`, no other compaction changes the inputs or the garbage
+    /// totals meanwhile.
+    fn install_part(&self, picking: &mut Picking, part: Merge) -> Result<()> {
         let moves = part.moves();
         let Merge { read_bytes, dropped, .. } = part;
         let values = self.state().version.values.clone();
@@ -256,7 +256,16 @@ impl Engine {
 
         // A part that leaves all its tables in place has nothing to record.
         if !edit.removed.is_empty() || !edit.added.is_empty() {
-            self.install(edit, &tables, |_| ())?;
+            let has_garbage = !edit.usage.is_empty();
+            let number = self.install(edit, &tables, |state| state.version.number)?;
+
+            // Picking walks all tables. A step frees no claim, so only its garbage can cause work.
+            if let Some((idle_number, _)) = &mut picking.idle_at
+                && *idle_number + 1 == number
+                && !has_garbage
+            {
+                *idle_number = number;
+            }
         }
         self.gauges.note_dropped(dropped, &self.state().version);
 
@@ -349,10 +358,11 @@ impl Engine {
         let version = &Arc::clone(&self.state().version);
         let running = self.compactions.running();
         let load = self.load();
-        let now = Some((version.number, load));
+        let now = Some((version.number, load.size_ratio));
 
         let is_short = self.is_short_of_space();
         if std::mem::replace(&mut picking.scheduler.is_short_of_space, is_short) != is_short {
+            self.gauges.is_short_of_space.store(is_short, Ordering::Relaxed);
             picking.idle_at = None;
         }
         let has_room = running.len() < if is_short { SCARCE_RUNNING_MAX } else { RUNNING_MAX };

@@ -111,12 +111,12 @@ impl Engine {
 
     /// Makes an edit durable and then visible. `tables` are the new files that it adds. If the
     /// append fails, they must not be removed yet; see [`crate::manifest`].
-    pub(crate) fn install(
+    pub(crate) fn install<T>(
         &self,
         mut edit: Edit,
         tables: &[TableMeta],
-        change: impl FnOnce(&mut State),
-    ) -> Result<()> {
+        change: impl FnOnce(&mut State) -> T,
+    ) -> Result<T> {
         let mut manifest = self.manifest();
         edit.next_table = self.storage.next_table.load(Ordering::Relaxed);
 
@@ -148,9 +148,9 @@ impl Engine {
             old.tables().filter(is_gone).map(|table| Arc::clone(table.origin())).collect();
 
         let flushed = version.flushed;
-        self.replace_state(|state| {
+        let answer = self.replace_state(|state| {
             state.version = version;
-            change(state);
+            change(state)
         });
         self.confirmed.store(flushed.0, Ordering::Release);
         self.obsolete.lock().expect(LIST_LOCK).extend(obsolete);
@@ -164,7 +164,7 @@ impl Engine {
                 let _ = self.storage.remove(id);
             }
         }
-        Ok(())
+        Ok(answer)
     }
 
     /// Removes obsolete tables that no reader uses. A file that cannot be removed is left for the

@@ -1,8 +1,10 @@
 //! A state with unreadable sectors is replaced like a corrupt one.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use strandline_disk::Disk as _;
+use strandline_engine::Worked;
 use strandline_replication::{Event, Refusal};
 
 use crate::common::Cluster;
@@ -23,6 +25,13 @@ fn check_replaced(cluster: &mut Cluster, id: u64, path: &Path, context: &str) {
     assert_eq!(kept.count(), 0, "{context}: an unreadable file is not kept");
 }
 
+/// Runs the merges that a store starts when it has time. They could otherwise replace a file before
+/// anything has read its bad sector.
+fn finish_compactions(cluster: &Cluster, id: u64) {
+    cluster.disk(id).advance_clock(Duration::from_secs(60));
+    while cluster.replica(id).db().work().unwrap() == Worked::Done {}
+}
+
 /// Each file of the state becomes unreadable at its start, middle or end, while the replica is open
 /// or closed. A read or the scrub detects it.
 #[test]
@@ -37,6 +46,7 @@ fn any_unreadable_state_file_is_replaced() {
         let places = files(&cluster, cluster.follower()).len();
         for place in 0..places {
             let id = cluster.follower();
+            finish_compactions(&cluster, id);
             let files = files(&cluster, id);
             let Some((path, len)) = files.get(place) else { break };
             let is_open = kind >= 3;

@@ -94,12 +94,14 @@ fn a_crashed_receiver_resumes_the_transfer() {
     let mut cluster = cluster(2);
     let (leader, away) = left_behind(&mut cluster);
     let mut sent = 0;
-    for (rounds, power_cut) in [(7, false), (4, true)] {
+    for (percent, power_cut) in [(40, false), (70, true)] {
         sent += count_chunk_bytes(&mut cluster, away, |cluster| {
             cluster.status(away).receiving.is_some()
         });
-        let mut left = 0..rounds;
-        sent += count_chunk_bytes(&mut cluster, away, |_| left.next().is_none());
+        sent += count_chunk_bytes(&mut cluster, away, |cluster| {
+            let transfer = cluster.status(away).receiving.unwrap();
+            transfer.bytes * 100 >= transfer.bytes_total * percent
+        });
         let transfer = cluster.status(away).receiving.unwrap();
         let theirs = cluster.status(leader);
         let theirs = theirs.peers.iter().find(|peer| peer.id.0 == away).unwrap().sending.unwrap();
