@@ -253,7 +253,14 @@ impl Store {
             Access::Writing { queue, .. } if !queue.is_empty() && !writer.has_turn() => {
                 queue.submit(write)?.wait()
             }
-            _ => writer.finish(writer.append(write)?),
+            _ => {
+                // The pause comes before any lock, so that other writers do not wait for it. It also
+                // pays for the retries of a transaction, which must not pause during their turn.
+                if !write.is_empty() {
+                    writer.engine().throttle(write.size());
+                }
+                writer.finish(writer.append(write)?)
+            }
         }
     }
 

@@ -47,8 +47,7 @@ pub struct Options {
     /// after which the log is kept for it until it has caught up. Default: 1 GiB.
     pub retention_bytes_max: u64,
     /// A leader rejects proposals as overloaded while a voter that was in sync lags by more than
-    /// this many bytes. It does not wait for a voter that is down. Default: no limit, because a
-    /// limit lets the slowest voter set the pace.
+    /// this many bytes. It does not wait for a voter that is down. Default: no limit.
     pub lag_bytes_max: Option<u64>,
     /// The bytes of snapshots sent per tick, to all peers together. Default: 4 MiB.
     pub snapshot_bytes_per_tick: u32,

@@ -6,14 +6,19 @@
 //! It takes the writes in the order of their submission, and a blocking write joins the queue if
 //! that is not empty. A write whose future was dropped therefore never lands after a later one.
 //!
+//! While the store throttles writers, the job holds back the outcome of each write for that write's
+//! pause. It never sleeps itself, so a small write does not wait for the pause of a large one.
+//!
 //! Dropping a future withdraws its write if the job has not taken it yet. The queue thus holds
 //! only what the program's own futures would hold, plus one round, and needs no other limit.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use strandline_disk::pool::{self, Lane, Next};
+use strandline_engine::Pause;
 
 use super::writer::Writer;
 use crate::write::{Write, lock};
@@ -28,6 +33,14 @@ pub(crate) struct Queue {
     waiting: Mutex<Waiting>,
     /// The writes that were submitted, and neither appended nor withdrawn.
     unappended: AtomicUsize,
+    throttled: Mutex<Vec<Throttled>>,
+}
+
+/// A committed write whose future is resolved after its pause.
+struct Throttled {
+    pause: Pause,
+    position: Position,
+    reply: async_channel::Sender<Result<Position>>,
 }
 
 #[derive(Default)]
@@ -47,7 +60,12 @@ struct Queued {
 
 impl Queue {
     pub(crate) fn new(writer: Arc<Writer>) -> Self {
-        Self { writer, waiting: Mutex::default(), unappended: 0.into() }
+        Self {
+            writer,
+            waiting: Mutex::default(),
+            unappended: 0.into(),
+            throttled: Mutex::default(),
+        }
     }
 
     /// Returns whether every submitted write has its place in the log.
@@ -94,18 +112,36 @@ impl Queue {
         if let Some(committer) = committer {
             committer.stop();
         }
+        for Throttled { position, reply, .. } in lock(&self.throttled).drain(..) {
+            let _ = reply.try_send(Ok(position));
+        }
     }
 
     fn run(&self) -> Next {
+        let sleep = self.resolve_throttled();
         let round = self.next_round();
         if round.is_empty() {
-            return Next::WhenWoken;
+            return sleep.map_or(Next::WhenWoken, Next::After);
         }
 
         // A panic must not end the job. The futures of this round learn of it when their channels
         // close.
         let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.commit(round)));
         Next::Now
+    }
+
+    /// Resolves the futures whose pause is over. Returns when the next one may be.
+    fn resolve_throttled(&self) -> Option<Duration> {
+        let mut shortest = None;
+        lock(&self.throttled).retain_mut(|Throttled { pause, position, reply }| {
+            let sleep = if reply.is_closed() { None } else { pause.next_sleep() };
+            if sleep.is_none() {
+                let _ = reply.try_send(Ok(*position));
+            }
+            shortest = shortest.into_iter().chain(sleep).min();
+            sleep.is_some()
+        });
+        shortest
     }
 
     fn next_round(&self) -> Vec<Queued> {
@@ -130,9 +166,19 @@ impl Queue {
 
         for (Queued { reply, write, _memory }, appended) in round.into_iter().zip(appended) {
             let outcome = appended.and_then(|appended| self.writer.finish(appended));
+            let size = write.size();
+            let is_empty = write.is_empty();
             drop((write, _memory));
-            // The future may have been dropped.
-            let _ = reply.try_send(outcome);
+
+            if let Ok(position) = outcome
+                && !is_empty
+                && let Some(pause) = self.writer.engine().pause_for(size)
+            {
+                lock(&self.throttled).push(Throttled { pause, position, reply });
+            } else {
+                // The future may have been dropped.
+                let _ = reply.try_send(outcome);
+            }
         }
     }
 }
@@ -160,5 +206,31 @@ impl Drop for Submitted<'_> {
         if withdrawn.is_some() {
             self.queue.unappended.fetch_sub(1, Ordering::AcqRel);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_lite::future::{block_on, poll_once};
+
+    use crate::Db;
+
+    #[test]
+    fn a_small_async_write_does_not_wait_for_the_pause_of_a_large_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = Db::open(&dir).unwrap();
+        let engine = db.store().engine().unwrap();
+        engine.limit_write_rate(Some(4 << 10));
+
+        let mut large = pin!(db.put_async("large", vec![0; 4 << 20]));
+        assert!(block_on(poll_once(&mut large)).is_none());
+        block_on(db.put_async("small", "value")).unwrap();
+        assert!(db.get("large").unwrap().is_some());
+        assert!(block_on(poll_once(&mut large)).is_none());
+
+        engine.limit_write_rate(None);
+        block_on(large).unwrap();
     }
 }

@@ -183,15 +183,10 @@ impl Writer {
 
     /// Validates a write and appends it, without waiting for the disk.
     pub(crate) fn append(&self, write: Arc<Write>) -> Result<Appended> {
-        if matches!(&write.action, Action::Batch(batch) if batch.is_empty()) {
+        if write.is_empty() {
             return self.confirm_reads(write);
         }
         self.check_writable()?;
-
-        // The pause comes before any lock, so that other writers do not wait for it.
-        if self.is_local() {
-            self.engine.throttle(write.size());
-        }
 
         // A closure that writes outside of its transaction could end up waiting for its own turn.
         let is_retried = write.reads.as_ref().is_some_and(|reads| reads.is_retried);

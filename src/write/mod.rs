@@ -75,6 +75,11 @@ impl Write {
         Self { action, durability: Durability::Disk, reads: None }
     }
 
+    /// Whether it changes nothing, like the commit of a transaction that only reads.
+    pub(crate) fn is_empty(&self) -> bool {
+        matches!(&self.action, Action::Batch(batch) if batch.is_empty())
+    }
+
     /// The approximate memory of the write, in bytes.
     pub(crate) fn size(&self) -> usize {
         let action = match &self.action {

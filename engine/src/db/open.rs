@@ -200,7 +200,7 @@ impl Db {
         }
 
         let DbOptions { commit, shrink_on_close, .. } = options;
-        let throttle = Throttle::new(Arc::clone(&engine));
+        let throttle = Throttle::new(Arc::clone(&engine), Arc::clone(&background));
         let inner = Inner {
             throttle,
             wal,

@@ -230,15 +230,6 @@ impl Db {
         self.inner.engine.stalled()
     }
 
-    /// Returns the share of the time, in thousandths, for which writers should wait so that garbage
-    /// in value files is collected faster than it arrives. It is always below 1,000.
-    pub fn garbage_delay(&self) -> u32 {
-        match self.inner.engine.pressure() {
-            (pressure @ 600.., crate::ThrottleCause::ValueGarbage) => pressure,
-            _ => 0,
-        }
-    }
-
     /// Returns the WAL, so that a replica can append to it.
     pub fn log(&self) -> &Wal {
         &self.inner.wal

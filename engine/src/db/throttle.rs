@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use strandline_disk::canary;
 
+use crate::db::background::Background;
 use crate::stats::{ThrottleCause, ThrottleStats};
 use crate::{Db, Engine};
 
@@ -23,6 +24,7 @@ const SLEEP_MAX: Duration = Duration::from_millis(50);
 /// The throttle of one store.
 pub(crate) struct Throttle {
     engine: Arc<Engine>,
+    background: Arc<Background>,
     /// The rate that [`Db::limit_write_rate`] has set, or 0.
     replica_rate: AtomicU64,
     state: Mutex<State>,
@@ -39,8 +41,9 @@ struct State {
 }
 
 impl Throttle {
-    pub(crate) fn new(engine: Arc<Engine>) -> Arc<Throttle> {
-        Arc::new(Throttle { engine, replica_rate: AtomicU64::new(0), state: Mutex::default() })
+    pub(crate) fn new(engine: Arc<Engine>, background: Arc<Background>) -> Arc<Throttle> {
+        let replica_rate = AtomicU64::new(0);
+        Arc::new(Throttle { engine, background, replica_rate, state: Mutex::default() })
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -51,7 +54,14 @@ impl Throttle {
     fn limit(&self) -> Option<(u64, ThrottleCause)> {
         let rate = self.replica_rate.load(Ordering::Relaxed);
         let of_replica = (rate > 0).then_some((rate, ThrottleCause::Replica));
-        self.engine.write_limit().into_iter().chain(of_replica).min_by_key(|(rate, _)| *rate)
+        let limits = self.engine.write_limit().into_iter().chain(of_replica);
+        self.unless_futile(limits.min_by_key(|(rate, _)| *rate)?)
+    }
+
+    /// Drops a limit if writes are about to fail or stop. Waiting would only delay that answer, and
+    /// the deletions that a full disk needs.
+    fn unless_futile<T>(&self, limit: T) -> Option<T> {
+        (!self.background.is_failing_or_closing()).then_some(limit)
     }
 
     /// Records that a writer was stopped at the limit of the backlog.
@@ -169,17 +179,14 @@ impl Db {
 
         let Some(mut pause) = self.pause_for(bytes) else { return };
         while let Some(time) = pause.next_sleep() {
-            // The write will fail or stop, and waiting would only delay that answer.
-            if self.inner.background.is_failing_or_closing() {
-                return;
-            }
             std::thread::sleep(time);
         }
     }
 
     /// Returns the bytes per second that this store's own backlog allows, or `None` without a limit.
     pub fn write_rate(&self) -> Option<u64> {
-        self.inner.engine.write_limit().map(|(rate, _)| rate)
+        let (rate, _) = self.inner.engine.write_limit()?;
+        self.inner.throttle.unless_futile(rate)
     }
 
     /// Also limits writers to `rate` bytes per second, or ends that limit. A leader passes on what

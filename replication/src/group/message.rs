@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 use super::mode::message::KINDS as MODE_KINDS;
-use super::{Failure, GroupId, LogId, ModeMessage, Refusal};
+use super::{Backlog, Failure, GroupId, LogId, ModeMessage, Refusal};
 use crate::message::fields::{Field, Reader, put_slice, put_words};
 use crate::{Body, Envelope, Error, MemberRole, Result, Role, Status, Term};
 
@@ -22,6 +22,8 @@ const BUSY: u8 = 7;
 const BROADCAST: u8 = 8;
 const BROADCAST_COUNT: u8 = 9;
 const FORWARD_QUERY: u8 = 10;
+const BACKLOG: u8 = 11;
+const WRITE_RATE: u8 = 12;
 
 /// The most entries in one forwarded proposal, and the most ids in one query.
 const FORWARD_ENTRIES_MAX: u64 = 1 << 16;
@@ -74,6 +76,10 @@ pub enum PeerMessage {
     Time(u64),
     /// The leader's executor is in a long round, so forwarded proposals take longer.
     Busy,
+    /// Tells the leader that a follower cannot keep up, or that its writers are being throttled.
+    Backlog(Backlog),
+    /// The bytes per second to which the leader limits the writers of each node.
+    WriteRate(u64),
     /// The effects of a round that has no entry, for the listener of each executor.
     Broadcast {
         /// The term of the leader.
@@ -144,7 +150,7 @@ impl PeerMessage {
                     | Body::ReadAnswer { .. }
             ),
             Self::Mode(message) => message.is_urgent(),
-            Self::Time(_) | Self::Busy => true,
+            Self::Time(_) | Self::Busy | Self::Backlog(_) | Self::WriteRate(_) => true,
             _ => false,
         }
     }
@@ -197,6 +203,11 @@ impl PeerMessage {
             Self::BroadcastCount { term, count } => begin(BROADCAST_COUNT, &[*term, *count]),
             Self::Time(wall_ms) => begin(TIME, &[*wall_ms]),
             Self::Busy => begin(BUSY, &[]),
+            Self::Backlog(Backlog { rate, has_waiting_writers }) => {
+                begin(BACKLOG, &[rate.unwrap_or(u64::MAX)]);
+                has_waiting_writers.put(&mut out);
+            }
+            Self::WriteRate(rate) => begin(WRITE_RATE, &[*rate]),
             Self::Broadcast { term, serial, bytes } => {
                 begin(BROADCAST, &[*term, *serial]);
                 put_slice(&mut out, bytes);
@@ -326,6 +337,11 @@ fn take_message(kind: u8, input: &mut Reader<'_>) -> Result<PeerMessage> {
         }
         TIME => PeerMessage::Time(input.take()?),
         BUSY => PeerMessage::Busy,
+        BACKLOG => PeerMessage::Backlog(Backlog {
+            rate: Some(input.take()?).filter(|rate| *rate != u64::MAX),
+            has_waiting_writers: input.take()?,
+        }),
+        WRITE_RATE => PeerMessage::WriteRate(input.take()?),
         BROADCAST => PeerMessage::Broadcast {
             term: input.take()?,
             serial: input.take()?,
@@ -362,6 +378,9 @@ mod tests {
             PeerMessage::Forward { id: 1 << 40, term: 3, format: 1, entries },
             PeerMessage::Time(1 << 41),
             PeerMessage::Busy,
+            PeerMessage::Backlog(Backlog { rate: Some(1 << 24), has_waiting_writers: false }),
+            PeerMessage::Backlog(Backlog { rate: None, has_waiting_writers: true }),
+            PeerMessage::WriteRate(1 << 23),
             PeerMessage::Broadcast { term: 3, serial: 7, bytes: b"news".to_vec() },
             PeerMessage::BroadcastCount { term: 3, count: 7 },
             PeerMessage::ForwardQuery { term: 3, anchor: 1 << 40, ids: vec![5, 6] },

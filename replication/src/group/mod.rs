@@ -31,6 +31,7 @@ mod replica;
 mod reply_cache;
 mod round;
 mod sessions;
+mod throttle;
 mod time;
 
 pub use execution::{Accepted, Execution, Executor, Listener, Load, Progress, Round, Work};
@@ -45,6 +46,7 @@ pub use replica::{Effects, GroupConfig, GroupMember, Input};
 pub use reply_cache::{CACHED_REPLY_LEN_MAX, ReplyCache, RequestState};
 pub use round::{ROUND, round_entry};
 pub use sessions::{Request, SESSION_WINDOW, SESSIONS_MAX};
+pub use throttle::{Backlog, LagControl};
 pub use time::Now;
 
 pub use crate::Refusal;

@@ -10,6 +10,7 @@ use strandline_engine::{ENTRY_HEADER_LEN, Entry, EntryHeader};
 use super::membership::{self, PlanFollower};
 use super::mode::{ModeLayer, ModeStatus, Timing};
 use super::proposals::{Forwarded, lock};
+use super::throttle::GroupThrottle;
 use super::time::LeaderClock;
 use super::{
     Accepted, AdminCommand, Completion, Copies, Execution, Failure, GroupMachine, LogId, Machine,
@@ -153,6 +154,7 @@ pub struct GroupMember {
     /// The term in which this leader last proposed the machine's missing keyspaces.
     prepared_term: u64,
     clock: LeaderClock,
+    throttle: GroupThrottle,
     now: Now,
     /// Proposals that wait for a membership change to end, or for the log to preallocate space.
     held: Vec<Queued>,
@@ -217,6 +219,7 @@ impl GroupMember {
             leader: status.leader.map(NodeId::hosting),
             prepared_term: 0,
             clock: LeaderClock::default(),
+            throttle: GroupThrottle::default(),
             now: Now::default(),
             held: Vec::new(),
             rounds: VecDeque::new(),
@@ -315,6 +318,8 @@ impl GroupMember {
                 | PeerMessage::ForwardReply { .. }
                 | PeerMessage::Broadcast { .. }
                 | PeerMessage::BroadcastCount { .. }
+                | PeerMessage::Backlog(_)
+                | PeerMessage::WriteRate(_)
                 | PeerMessage::Time(_) => true,
                 _ => false,
             },
@@ -529,6 +534,7 @@ impl GroupMember {
     fn tick(&mut self, effects: &mut Effects) {
         let Now { steady_us, wall_ms } = self.now;
         self.mode.tick(&mut self.replica, effects);
+        self.throttle.tick(&self.replica, steady_us, effects);
 
         // However long an election takes, the first entry of the new term settles the outcome.
         let awaits_election = |sent: &Forwarded| {
@@ -656,7 +662,13 @@ impl GroupMember {
             PeerMessage::Time(wall_ms) if self.leader.is_none_or(|leader| leader == from) => {
                 self.clock.sample(from, wall_ms, self.now.steady_us);
             }
-            PeerMessage::Time(_) => {}
+            PeerMessage::WriteRate(rate) if self.leader == Some(from) => {
+                self.throttle.receive_rate(rate, self.now.steady_us);
+            }
+            PeerMessage::Time(_) | PeerMessage::WriteRate(_) => {}
+            PeerMessage::Backlog(backlog) => {
+                self.throttle.receive_backlog(from, backlog, self.now.steady_us);
+            }
             // These are meant for the driver.
             PeerMessage::ForwardQuery { .. } | PeerMessage::BroadcastCount { .. } => {}
             PeerMessage::Busy => {
@@ -753,7 +765,6 @@ impl GroupMember {
         // Entries whose segments would fill the disk go on to be refused, before any is created.
         let db = self.replica.db();
         !self.replica.is_throttling()
-            && !self.replica.is_collecting_garbage()
             && (!db.has_room_for_segments(len) || db.log().reserve(count, len))
     }
 

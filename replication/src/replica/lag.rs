@@ -14,8 +14,8 @@
 //! Progress means a rising match index. Answering heartbeats is not enough, because a voter also
 //! does that while its disk hangs or while it is recovering.
 //!
-//! Without a limit, the fastest majority sets the pace, and a voter that falls behind the retained
-//! log gets a snapshot.
+//! Without a limit, no proposal is rejected for a voter's lag. A [group](crate::group) still slows
+//! its writers for a slow voter, and one that falls behind the retained log gets a snapshot.
 
 use std::collections::BTreeMap;
 

@@ -270,6 +270,11 @@ impl RaftReplica {
         self.restart_raft()
     }
 
+    /// The current value of [`Options::retention_bytes_max`].
+    pub(crate) fn retention_bytes_max(&self) -> u64 {
+        self.core.options.retention_bytes_max
+    }
+
     /// Changes [`Options::retention_bytes_max`], for replicas that share a budget.
     pub fn set_retention_bytes_max(&mut self, bytes: u64) {
         self.core.options.retention_bytes_max = bytes;
@@ -314,10 +319,9 @@ impl RaftReplica {
         self.core.pipeline.is_stalled() && !self.core.consensus.has_stalled_long()
     }
 
-    /// Whether a driver should hold proposals back until the next tick, so that the collection of
-    /// garbage in value files keeps up with them. That holds for at most nine ticks in a row.
-    pub fn is_collecting_garbage(&self) -> bool {
-        self.retention.is_collecting()
+    /// The approximate size of the log's entries after `index`, in bytes.
+    pub(crate) fn bytes_after(&self, index: Index) -> u64 {
+        self.core.log().bytes_after(index.0)
     }
 
     /// Whether proposals that may add data are refused for lack of disk space, or soon will be.

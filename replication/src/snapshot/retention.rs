@@ -17,9 +17,6 @@
 //!
 //! In the second row the peer gains on the writers, and the log grows by at most half the
 //! allowance. The third row is for a peer that has stalled, which writers do not wait for.
-//!
-//! Writers also wait during a share of the ticks while garbage in value files piles up. They cannot
-//! help with a rewrite, as those of a local store do, because that would delay the protocol.
 
 use strandline_disk::canary;
 use strandline_engine::Index;
@@ -52,8 +49,6 @@ pub(crate) struct Retention {
     /// Whether the log was idle before that check.
     is_idle: bool,
     throttle: Option<Throttle>,
-    /// Whether this tick is left to the collection of garbage.
-    is_collecting: bool,
 }
 
 /// The share of the writers while a peer catches up, as of the last tick.
@@ -79,11 +74,6 @@ impl Retention {
         })
     }
 
-    /// Whether proposals should wait for the next tick, because value files have too much garbage.
-    pub(crate) fn is_collecting(&self) -> bool {
-        self.is_collecting
-    }
-
     /// Trims the entries that are no longer needed, and gives writers their share for this tick.
     pub(crate) fn tick(&mut self, core: &mut Core, sender: &mut Sender) {
         if core.options.is_witness
@@ -94,8 +84,6 @@ impl Retention {
         }
         let log = core.db().log().stats();
         self.check_idleness(core, &log);
-        self.is_collecting = core.consensus.is_leader()
-            && self.ticks % 10 < u64::from(core.db().garbage_delay() / 100);
 
         let share = core.db().reserve().map_or(u64::MAX, |reserve| reserve.log_share());
         let mut len_max = core.options.retention_bytes_max.min(share);

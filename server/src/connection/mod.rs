@@ -8,10 +8,11 @@
 //!
 //! Backpressure needs no queue. A connection reads no more while its replies are unsent or its
 //! writes are pending. A batch waits for in-flight permits before it is proposed, and is refused if
-//! none become free in time. A client that stops reading is eventually disconnected.
+//! none become free in time. A client that stops reading is eventually disconnected. While the store
+//! throttles writers, the replies to a batch are delayed in proportion to what it has written.
 //!
-//! Finished replies are sent before the connection waits for anything. Otherwise a client could
-//! time out and repeat a write that has already succeeded.
+//! Finished replies are sent before the connection waits for anything else. Otherwise a client
+//! could time out and repeat a write that has already succeeded.
 //!
 //! Every proposed write gets a reply: its result, or `UNKNOWN` after a timeout or a log failure.
 //! The connection is never closed instead. When the node stops or leaves, the connection closes only

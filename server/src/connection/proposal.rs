@@ -3,15 +3,16 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use strandline_engine::{EntryHeader, EntryKind};
+use strandline_engine::{EntryHeader, EntryKind, Pause};
 use strandline_node::{Completion, Failure, Refusal};
 use strandline_redis::commands::{BlockingRequest, Command, Handler, table};
 use strandline_redis::encoding::slot::slot_of;
-use strandline_redis::executor::{OPCODE_COMMAND, Stop};
+use strandline_redis::executor::{OPCODE_COMMAND, Stop, take_written};
 use strandline_redis::request::Envelope;
 use strandline_redis::resp::Args;
 use strandline_redis::session::OwnedArgs;
 use strandline_redis::slots::Closed;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::batch::Role;
@@ -26,6 +27,9 @@ use crate::proxy::encode_error;
 /// How often a batch is proposed again after its whole round was refused for lack of disk space. A
 /// round that is simply too large for the remaining space would be refused for ever.
 const FULL_RETRIES_MAX: u32 = 3;
+
+/// A batch of this many bytes waits for its turn among the other large ones.
+const LARGE_BATCH_LEN: usize = 32 << 10;
 
 /// The pause before a request that was refused during an election is made again.
 pub(super) const ELECTION_PAUSE: Duration = Duration::from_millis(5);
@@ -146,6 +150,13 @@ impl Connection {
 
         let (Completion { mut replies, executed, last, failure, .. }, wait) = self.propose().await;
         self.note_write(last);
+        let written = take_written(&mut replies);
+        if written > 0
+            && let Some(pause) = self.state.route.store().db().pause_for(written)
+        {
+            Box::pin(self.sit_out_throttle(pause)).await;
+        }
+
         let stop = Stop::take(&mut replies);
         let executed = usize::try_from(executed).expect("it is at most the length of the batch");
         self.batch.answer(executed - usize::from(stop.is_some()), &replies, &mut self.output);
@@ -165,6 +176,26 @@ impl Connection {
                     Box::pin(self.resolve(stop)).await;
                 }
             }
+        }
+    }
+
+    /// Delays the replies to writes while the store throttles its writers.
+    ///
+    /// The pause follows the write, because only then is its size known. It holds no in-flight
+    /// permits and counts toward no timeout. It precedes the reply, so that a client which connects
+    /// for each write is slowed too.
+    async fn sit_out_throttle(&mut self, mut pause: Pause) {
+        // The requests that queue up meanwhile are backpressure, and no reason to shed load.
+        self.gate.skip_timing();
+
+        let began = Instant::now();
+        while let Some(sleep) = pause.next_sleep() {
+            // The proxy takes a node that is silent for twice this time for hung.
+            let is_overdue = self.state.is_proxied && began.elapsed() > self.server.job_timeout();
+            if is_overdue || self.server.shutdown.is_asked() {
+                return;
+            }
+            tokio::time::sleep(sleep).await;
         }
     }
 
@@ -286,6 +317,19 @@ impl Connection {
         }
     }
 
+    /// Makes a large batch wait for the earlier large ones before its timeout starts. Otherwise many
+    /// heavy writers would fill the group's queue, in which every write would then time out.
+    async fn admit_large_batch(&self) -> OwnedSemaphorePermit {
+        let began = Instant::now();
+        let permit = self.state.route.store().admit_large_batch(self.batch.held_len()).await;
+
+        // A client that has left may have written again elsewhere. Do not overwrite that.
+        if began.elapsed() > self.server.write_timeout() && self.stream.has_closed().await {
+            self.close().await;
+        }
+        permit
+    }
+
     /// Proposes the batch, and returns the outcome with the wait of its blocking commands.
     ///
     /// Requests that a change of leader has refused were certainly not executed, so they are
@@ -298,6 +342,9 @@ impl Connection {
         };
         let is_job = may_block || self.batch.roles().any(is_script);
         let timeout = if is_job { self.server.job_timeout() } else { self.server.write_timeout() };
+
+        let is_large = self.batch.held_len() >= LARGE_BATCH_LEN;
+        let _permit = if is_large { Some(Box::pin(self.admit_large_batch()).await) } else { None };
 
         let began = Instant::now();
         let mut full_refusals = 0;

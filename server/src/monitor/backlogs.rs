@@ -22,8 +22,8 @@ const STALLED_AFTER: Duration = Duration::from_secs(40);
 
 /// Housekeeping is overdue if it has not measured its backlogs for this long.
 const MEASURED_WITHIN: Duration = Duration::from_secs(5);
-/// The engine compacts level 0 long before it has this many tables.
-const LEVEL_0_TABLES_MAX: usize = 12;
+/// The engine compacts level 0 long before it has this many sorted runs.
+const LEVEL_0_RUNS_MAX: usize = 12;
 /// Less garbage in value files needs no attention, whatever its share is.
 const GARBAGE_BYTES_MIN: u64 = 256 << 20;
 /// The log may exceed what is retained for replicas by this much. It covers the entries that are
@@ -136,7 +136,7 @@ fn storage(monitor: &Monitor, store: &Store) -> [Reading; 3] {
     let worked = Some(worked + engine.moves + engine.tables_removed);
 
     let level_0 = engine.levels.first().copied().unwrap_or_default();
-    let must_compact = engine.sealed > 0 || level_0.tables >= LEVEL_0_TABLES_MAX;
+    let must_compact = engine.sealed > 0 || engine.level_0_runs >= LEVEL_0_RUNS_MAX;
     let garbage = engine.values.garbage_bytes;
     let must_collect = garbage > GARBAGE_BYTES_MIN.max(2 * engine.values.live_bytes);
 

@@ -335,11 +335,32 @@ impl Attempt<'_> {
     fn take_frames(&self, upstream: &mut Upstream) -> Result<Infallible, Ended> {
         loop {
             let (frame, has_more) = upstream.next_frame()?;
+            let written = match &frame {
+                Frame::Entries { payloads, .. } => payloads.iter().map(|entry| entry.len()).sum(),
+                _ => 0,
+            };
             self.take_frame(frame)?;
+
+            if written > 0 {
+                self.throttle(upstream, written)?;
+            }
             if !has_more {
                 upstream.acknowledge(self.sync()?)?;
             }
         }
+    }
+
+    /// Pauses as the store demands for `written` bytes. The primary keeps getting acknowledgements,
+    /// so it takes this replica for slow and not for dead.
+    fn throttle(&self, upstream: &mut Upstream, written: usize) -> Result<(), Ended> {
+        let Some(mut pause) = self.store.db().pause_for(written) else { return Ok(()) };
+        while let Some(sleep) = pause.next_sleep() {
+            let began = Instant::now();
+            self.check_current()?;
+            upstream.acknowledge(self.sync()?)?;
+            std::thread::sleep(sleep.saturating_sub(began.elapsed()));
+        }
+        Ok(())
     }
 
     fn take_frame(&self, frame: Frame<'_>) -> Result<(), Ended> {

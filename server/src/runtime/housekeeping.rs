@@ -239,6 +239,8 @@ impl Duties {
         let worked = self.cleanup.work(store, expires);
         server.stats.expired_keys.fetch_add(self.cleanup.newly_swept(store), Ordering::Relaxed);
         match worked {
+            // Deletion that no writer is ahead of must not add to a backlog of compaction.
+            Ok(Some(1)) if db.write_rate().is_some() => PERIOD,
             // Leave clients as much time as the slice took.
             Ok(Some(1)) => begun.elapsed().min(PERIOD),
             // Writers are ahead, and a pause would only make the next request longer.

@@ -13,7 +13,7 @@ use strandline_server::replicaof::store::StandaloneStore;
 use strandline_server::runtime::start::{RunningServer, start_with};
 use strandline_wal::Result;
 
-use crate::common::client::encode;
+use crate::common::client::{Client, encode};
 use crate::common::in_process::{config, connect};
 use crate::common::process::await_answer;
 
@@ -203,6 +203,31 @@ fn a_write_over_the_in_flight_limit_is_refused() {
     disk.set_stalled(false);
     second.await_answer("set c 1", "OK");
     assert_eq!(second.ask("exists a b"), "1", "the refused write was not applied");
+    node.finish().unwrap();
+}
+
+/// A small write used to wait behind all large ones, and to time out with them.
+#[test]
+fn a_small_write_overtakes_the_large_ones_that_wait_for_their_turn() {
+    let disk = StallingDisk::new(4);
+    let node = node(disk.clone(), &[("write-timeout-ms", "60000")]);
+    let [mut light, mut observer] = [(); 2].map(|()| connect(&node));
+    let mut heavy = [(); 24].map(|()| connect(&node));
+    assert_eq!(light.ask("set a 1"), "OK");
+
+    disk.set_stalled(true);
+    let large = encode(&format!("rpush list {}", "v".repeat(1 << 20)));
+    for client in &mut heavy {
+        client.send_raw(&large);
+    }
+    observer.await_word("info commandstats", "rpush:calls=24,");
+    light.send("rpush list small");
+    observer.await_word("info commandstats", "rpush:calls=25,");
+    disk.set_stalled(false);
+
+    let position = |client: &mut Client| client.reply().parse::<u32>().unwrap();
+    assert!(position(&mut light) <= 8);
+    assert_eq!(heavy.iter_mut().map(position).max(), Some(25));
     node.finish().unwrap();
 }
 

@@ -206,6 +206,23 @@ fn lasting_flush_failure_is_reported() {
     assert!(matches!(refused, Error::Stalled { .. }), "{refused}");
 }
 
+/// A pause would only delay the refusal of a write, or a deletion that frees space.
+#[test]
+fn writers_do_not_pause_while_flushes_fail() {
+    let setup = Setup::replica().with(|options| options.engine.memtable_size = 8 << 10);
+    let db = setup.open();
+    while db.write_rate().is_none() {
+        commit(&db, append(&db, &[&[7; 4000]]).0);
+    }
+    let mut pause = db.pause_for(1 << 30).unwrap();
+    assert!(pause.next_sleep().is_some());
+
+    let background = &db.inner.background;
+    setup.disk.fail_writes_from(setup.disk.operations(), u64::MAX);
+    background.note_failure(background.flush().unwrap_err());
+    assert_eq!((pause.next_sleep(), db.write_rate()), (None, None));
+}
+
 /// Regression: a checkpoint filled level 0, which stalled the store, and nothing woke the
 /// compaction thread.
 #[test]

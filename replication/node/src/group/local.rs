@@ -212,9 +212,14 @@ impl Local {
 
     pub(super) fn flush(&self) {
         if let Some(execution) = self.shared.execution() {
-            run_round(execution, &self.db, true, |round| {
-                self.append(execution, round);
-            });
+            if self.db.stalled() {
+                // The append would block, and with it the reads of this event loop.
+                execution.wake();
+            } else {
+                run_round(execution, &self.db, true, |round| {
+                    self.append(execution, round);
+                });
+            }
         }
         self.unsubmitted.store(0, Ordering::Relaxed);
         // An error also reaches the machine, which fails the waiting proposals.

@@ -8,6 +8,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use futures_timer::Delay;
+use strandline_engine::Pause;
 use strandline_replication::group::{Failure, GroupId, LogId, NodeId, PeerMessage, Refusal};
 
 use super::{Inner, Node};
@@ -54,8 +55,19 @@ fn is_local(refusal: &Refusal) -> bool {
 
 async fn propose_locally(group: Option<GroupHandle>, entry: &[u8]) -> Outcome {
     let group = group.ok_or(Failure::Refused(Refusal::NoLeader))?;
-    let outcome = until(&mut Delay::new(OUTCOME_TIMEOUT), group.propose(entry).outcome()).await;
-    outcome.unwrap_or(Err(Failure::Unknown))
+    let mut deadline = Delay::new(OUTCOME_TIMEOUT);
+    let outcome = until(&mut deadline, group.propose(entry).outcome()).await;
+    let replies = outcome.unwrap_or(Err(Failure::Unknown))?;
+
+    // A slot move is throttled like any other writer, but its caller must still get the outcome.
+    let throttled = async {
+        let mut pause = group.db().pause_for(entry.len());
+        while let Some(sleep) = pause.as_mut().and_then(Pause::next_sleep) {
+            Delay::new(sleep).await;
+        }
+    };
+    until(&mut deadline, throttled).await;
+    Ok(replies)
 }
 
 /// Handles a request of the [`service::PROPOSE`] service.

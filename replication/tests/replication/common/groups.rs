@@ -48,6 +48,8 @@ pub struct Groups {
     pub frozen: BTreeSet<u64>,
     /// The nodes that learn of no newer map.
     pub without_maps: BTreeSet<u64>,
+    /// The nodes whose stores neither flush nor compact.
+    pub without_work: BTreeSet<u64>,
     pub is_map_available: bool,
     pub drops: LossRule,
     pub queue: VecDeque<(u64, u64, PeerMessage)>,
@@ -83,6 +85,7 @@ impl Groups {
             apart: BTreeSet::new(),
             frozen: BTreeSet::new(),
             without_maps: BTreeSet::new(),
+            without_work: BTreeSet::new(),
             is_map_available: true,
             drops: Box::new(|_, _, _| false),
             queue: VecDeque::new(),
@@ -262,7 +265,9 @@ impl Groups {
                 self.step(id, Input::Map(self.map.clone()));
             }
             self.step(id, Input::Tick);
-            let _ = self.running[&id].replica().db().work();
+            if !self.without_work.contains(&id) {
+                let _ = self.running[&id].replica().db().work();
+            }
         }
         true
     }

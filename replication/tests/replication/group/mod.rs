@@ -4,3 +4,4 @@ mod forwarding;
 mod map;
 mod modes;
 mod recovery_plan;
+mod throttle;

@@ -234,29 +234,6 @@ fn a_stalled_transfer_loses_its_log_and_delays_no_writer_but_completes() {
     cluster.converge();
 }
 
-#[test]
-fn garbage_in_value_files_slows_the_writers_of_a_group_but_never_stops_them() {
-    let mut cluster = cluster_with(9, |options| options.db.engine.large_value_len_min = 16);
-    let leader = cluster.elect();
-    for round in 0..1000 {
-        if cluster.replica(leader).db().garbage_delay() > 0 {
-            break;
-        }
-        cluster.propose(leader, &[&[(round % 8) as u8; 4000]]);
-        cluster.round();
-    }
-
-    // These ticks leave the engine no time for its work.
-    let waits = (0..10).filter(|_| {
-        cluster.step(leader, Event::Tick);
-        cluster.replica(leader).is_collecting_garbage()
-    });
-    assert!((6..10).contains(&waits.count()));
-
-    cluster.converge();
-    cluster.until("collected", |cluster| cluster.replica(leader).db().garbage_delay() == 0);
-}
-
 /// Regression: an idle follower kept up to `retention_bytes_max` of log for ever.
 #[test]
 fn a_follower_keeps_its_log_only_while_the_group_is_busy() {

@@ -40,7 +40,8 @@ pub use host::{Calls, Executed, Host, Sender};
 use machine::{Counters, Shared};
 use protocol::Step;
 pub use protocol::{
-    OPCODE_COMMAND, OPCODE_RELEASE, OPCODE_TRANSACTION, OPCODE_WATCH, Stop, Transaction,
+    OPCODE_COMMAND, OPCODE_RELEASE, OPCODE_TRANSACTION, OPCODE_WATCH, REPORTS_WRITTEN, Stop,
+    Transaction, take_written,
 };
 pub use slots::run_without_rows;
 use watches::{WatchedKey, Watches};
@@ -890,7 +891,13 @@ impl Executor for RedisExecutor {
         work: Work<'_>,
         reply: ReplyBuffer<'_>,
     ) -> Result<Progress, Error> {
-        let (progress, miss) = self.work([view, &view.without_waiting()], work, reply)?;
+        let before = self.draft.overlay.round_len();
+        let plain = ReplyBuffer { bytes: reply.bytes, format: reply.format & !REPORTS_WRITTEN };
+        let (progress, miss) = self.work([view, &view.without_waiting()], work, plain)?;
+        if reply.format & REPORTS_WRITTEN != 0 && progress.executed > 0 {
+            let written = self.draft.overlay.round_len().saturating_sub(before);
+            protocol::push_written(reply.bytes, written);
+        }
         let Some(miss) = miss else { return Ok(progress) };
 
         // The later commands of a pipeline would otherwise stop it again, one after another.

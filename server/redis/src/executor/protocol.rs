@@ -133,3 +133,20 @@ impl Stop {
         Some(stop)
     }
 }
+
+/// A bit of a proposal's reply format. It makes the executor end the replies with the bytes that
+/// the requests have written, which can be far more than their own size.
+pub const REPORTS_WRITTEN: u8 = 1 << 7;
+
+pub(super) fn push_written(replies: &mut Vec<u8>, len: usize) {
+    replies.extend_from_slice(&u32::try_from(len).unwrap_or(u32::MAX).to_le_bytes());
+}
+
+/// Removes the number that [`REPORTS_WRITTEN`] has asked for. It follows any [`Stop`]. Returns 0 if
+/// no request was executed.
+pub fn take_written(replies: &mut Vec<u8>) -> usize {
+    let Some((rest, len)) = replies.split_last_chunk() else { return 0 };
+    let len = u32::from_le_bytes(*len);
+    replies.truncate(rest.len());
+    len as usize
+}

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_node::{Completion, Failure, GroupHandle, LogId, Refusal, Tag, Waiter};
+use strandline_redis::executor::REPORTS_WRITTEN;
 use strandline_redis::resp::Protocol;
 use tokio::time::Instant;
 
@@ -72,7 +73,7 @@ impl Proposer {
         self.slot.expect(self.batch_number);
         let waiter = Waiter {
             tag: Tag { client: self.client, sequence: self.batch_number, cost },
-            format: protocol.format(),
+            format: protocol.format() | REPORTS_WRITTEN,
             replies: batch.take_buffer(),
             sink: self.mailbox.clone(),
         };

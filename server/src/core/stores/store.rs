@@ -13,12 +13,17 @@ use strandline_redis::executor::OPCODE_RELEASE;
 use strandline_redis::executor::expiry::Backlog;
 use strandline_redis::executor::machine::Shared;
 use strandline_redis::request::{self, Envelope};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{Role, admission_flags};
 use crate::sync::lock;
 
 /// How long housekeeping waits for one of its entries before it attends to its other duties.
 const HOUSEKEEPING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The bytes of large batches that a node has in a group at a time. A small write waits behind at
+/// most these. They are enough to keep the executor, the log and the peers busy.
+const LARGE_BATCHES_LEN_MAX: u32 = 8 << 20;
 
 /// A backlog of rows that wait for deletion, as housekeeping has measured it.
 #[derive(Clone, Copy, Debug)]
@@ -53,6 +58,8 @@ pub struct Store {
     deletions: Mutex<(Vec<Deletion>, Instant)>,
     /// The time of the last progress of each running export, in microseconds of the steady clock.
     exports: Mutex<Vec<Weak<AtomicU64>>>,
+    /// One permit for each byte of [`LARGE_BATCHES_LEN_MAX`].
+    large_batches: Arc<Semaphore>,
 }
 
 impl Store {
@@ -66,7 +73,16 @@ impl Store {
         dir: PathBuf,
     ) -> Store {
         let deletions = Mutex::new((Vec::new(), Instant::now()));
-        Store { group, database, redis, role, disk, dir, deletions, exports: Mutex::default() }
+        let exports = Mutex::default();
+        let large_batches = Arc::new(Semaphore::new(LARGE_BATCHES_LEN_MAX as usize));
+        Store { group, database, redis, role, disk, dir, deletions, exports, large_batches }
+    }
+
+    /// Waits until a large batch of `len` bytes may be proposed. Two of any size may be at a time.
+    pub(crate) async fn admit_large_batch(&self, len: usize) -> OwnedSemaphorePermit {
+        let cost = u32::try_from(len).unwrap_or(u32::MAX).min(LARGE_BATCHES_LEN_MAX / 2);
+        let permit = self.large_batches.clone().acquire_many_owned(cost).await;
+        permit.expect("the semaphore is never closed")
     }
 
     /// The name of the database to which the group belongs.

@@ -1,4 +1,7 @@
-//! Retains the log that replicas need, and slows writers that a full sync cannot overtake.
+//! Retains the log that replicas need, and slows writers that a replica cannot keep up with.
+//!
+//! Replication is asynchronous, so a replica may lag freely at first. As its lag nears half of
+//! `retention-bytes-max`, the store's writers are throttled to the replica's speed.
 //!
 //! A replica that lags by more than `retention-bytes-max` gets a full sync. From then until it has
 //! caught up, it has an *allowance* of twice that setting plus the size of the checkpoint, like a
@@ -6,9 +9,11 @@
 //! the replica receives, so one full sync is enough. They do not wait for a replica that has
 //! stalled, which loses its log at twice the allowance.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use strandline_engine::Index;
+use strandline_replication::group::LagControl;
 use strandline_wal::Space;
 
 use super::StandaloneStore;
@@ -17,12 +22,20 @@ use super::replicas::{LogEnd, ReplicaInfo, Replicas};
 /// Writers wait for a replica until it has received nothing for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 
+/// The least interval between two measurements of the replicas' speeds.
+const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Decides how much of a primary's log to keep.
 #[derive(Debug, Default)]
 pub struct Retention {
     /// Whether the warning about a replica that loses its log has been logged.
     is_short: bool,
     throttle: Option<Throttle>,
+    /// The durable index and the speed of each connected replica, and when they were measured.
+    speeds: BTreeMap<u128, (Index, LagControl)>,
+    measured: Option<Instant>,
+    /// The limit that the store has been given, in bytes per second.
+    rate: Option<u64>,
 }
 
 /// The account of the writers while a replica catches up.
@@ -44,6 +57,7 @@ impl Retention {
         let db = store.db();
         let end = LogEnd::of(db);
         replicas.sample(end);
+        self.limit_write_rate(store, end, kept_max / 2);
 
         let log = db.log().stats();
         let before = self.throttle.take();
@@ -84,6 +98,32 @@ impl Retention {
         // Other replicas may need less. A full disk drops only disconnected replicas.
         db.keep_from(replicas.needed().filter(|left| !is_long || Some(*left) > needed));
         false
+    }
+
+    /// Limits the store's writers so that no connected replica lags by much more than `target` bytes.
+    fn limit_write_rate(&mut self, store: &StandaloneStore, end: LogEnd, target: u64) {
+        let elapsed = end.at.duration_since(*self.measured.get_or_insert(end.at));
+        if elapsed < MEASURE_INTERVAL {
+            return;
+        }
+        self.measured = Some(end.at);
+        let elapsed_us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
+
+        let before = std::mem::take(&mut self.speeds);
+        let mut rates = Vec::new();
+        for ReplicaInfo { node, durable, .. } in store.replicas().online() {
+            let (earlier, mut control) = before.get(&node).copied().unwrap_or_default();
+            let lag = store.replicas().lag(durable, end);
+            let progress = durable.0.saturating_sub(earlier.0) * (lag.bytes / lag.entries.max(1));
+
+            rates.extend(control.update(progress, elapsed_us, lag.bytes, target));
+            self.speeds.insert(node, (durable, control));
+        }
+
+        let rate = rates.into_iter().min();
+        if std::mem::replace(&mut self.rate, rate) != rate {
+            store.db().limit_write_rate(rate);
+        }
     }
 
     /// Continues the throttle `before`, or starts one. Returns whether writers have had their share.
@@ -130,7 +170,11 @@ mod tests {
 
     fn write(db: &Db) -> Result<Index> {
         let data_key = [&key::epoch_prefix(0)[..], b"hash, slot: key"].concat();
-        db.write(&put(DATA, &data_key, &[0; VALUE_LEN as usize]), Durability::Disk)
+        let batch = put(DATA, &data_key, &[0; VALUE_LEN as usize]);
+
+        // Unlike `Db::write`, this does not pause.
+        let index = db.append(&[batch.as_entry()], Durability::Disk)?;
+        db.wait(index).map(|()| index)
     }
 
     /// Regression: the log after the checkpoint was trimmed, and the replica needed one full sync
@@ -167,6 +211,41 @@ mod tests {
 
         assert!(durable == db.durable() && throttled_writes > 10, "{durable}, {throttled_writes}");
         assert!(!retention.tick(&store, 512 << 10) && retention.throttle.is_none());
+        store.close().unwrap();
+    }
+
+    #[test]
+    fn writers_are_limited_to_the_speed_of_a_slow_replica_while_it_is_connected() {
+        let store = standalone_store(SimulatedDisk::new(1));
+        let (db, replicas) = (store.db(), store.replicas());
+        let mut retention = Retention::default();
+        let mut durable = write(db).unwrap();
+        replicas.begin(1, 1, "h".into(), 1, durable, durable);
+
+        let start = Instant::now();
+        let mut rate_at = |tick: u32| {
+            let mut end = LogEnd::of(db);
+            end.at = start + tick * MEASURE_INTERVAL;
+            replicas.sample(end);
+            retention.limit_write_rate(&store, end, 80 * VALUE_LEN);
+            db.stats().0.throttle.rate.map(|rate| rate / VALUE_LEN)
+        };
+        assert_eq!(rate_at(0), None);
+
+        // In each tick, the replica receives 20 values and the writers add 40.
+        let mut rates = Vec::new();
+        for tick in 1..=4 {
+            for _ in 0..40 {
+                write(db).unwrap();
+            }
+            durable.0 += 20;
+            replicas.heard(1, durable);
+            rates.push(rate_at(tick));
+        }
+        assert!(matches!(rates[..], [None, None, _, Some(190..=210)]), "{rates:?}");
+
+        replicas.end(1);
+        assert_eq!(rate_at(5), None);
         store.close().unwrap();
     }
 

@@ -1,0 +1,293 @@
+//! Limits the writers of a group to the rate that its slowest healthy voter sustains.
+//!
+//! A writer pauses on the node that it is connected to, as that node's store
+//! [demands](strandline_engine::Db::pause_for). No thread of the group waits, so throttling delays
+//! neither heartbeats nor other writers. This module gives each store the limit of the whole group:
+//!
+//! ```text
+//! follower: its compaction, its unapplied entries --Backlog--> leader: the lowest rate, divided
+//! leader:   its compaction, each voter's lag in the log -----> among the nodes whose writers wait
+//!                                                                   |
+//! every node: Db::limit_write_rate <------------WriteRate-----------+
+//! ```
+//!
+//! Both messages are sent only while there is something to limit, and expire unless they are
+//! repeated. A follower that is down, makes no progress, has a full disk or needs a snapshot limits
+//! nobody. No follower lowers the rate below [`RATE_MIN`]. None of this affects safety.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{Effects, NodeId, PeerMessage};
+use crate::{Index, MemberRole, PeerState, PeerStatus, RaftReplica, ReplicaId, Role, Status};
+
+/// The interval at which the rates are computed and sent.
+const REVIEW_INTERVAL_US: u64 = 100_000;
+
+/// A message applies for this long.
+const VALID_US: u64 = 500_000;
+
+/// A replica that has made no progress for this long counts as hung.
+const HUNG_AFTER_US: u64 = 3_000_000;
+
+/// The lowest rate that a follower can impose, in bytes per second. One that is slower is failing,
+/// and must not take the group with it.
+const RATE_MIN: u64 = 1 << 20;
+
+/// The lag in bytes at which a slow voter settles, unless little log is retained. Its clients' reads
+/// wait for that much, and so does the group if it loses a faster voter.
+const LAG_TARGET_MAX: u64 = 32 << 20;
+/// The log cannot measure a smaller lag well enough.
+const LAG_TARGET_MIN: u64 = 4 << 20;
+
+/// Each measurement of a replica's speed has this fraction of the weight, as a divisor.
+const SMOOTHING: u64 = 16;
+
+/// Finds the rate of writes at which a slow replica stays near a target lag.
+///
+/// A replica that lags works as fast as it can, so its progress shows its speed. Writers get that
+/// speed at the target lag, more below it, and down to half of it above.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LagControl {
+    is_behind: bool,
+    /// The progress in bytes and the time that it took, with less weight on older measurements.
+    progress: u64,
+    elapsed_us: u64,
+    /// The time since the last progress.
+    idle_us: u64,
+}
+
+impl LagControl {
+    /// Records that the replica has taken in `progress` bytes within `elapsed_us`, and still lacks
+    /// `lag` bytes. Returns the bytes per second that writers may add, or `None` if the replica is
+    /// well within the `target` lag or makes no progress.
+    pub fn update(&mut self, progress: u64, elapsed_us: u64, lag: u64, target: u64) -> Option<u64> {
+        let was_behind = self.is_behind;
+        let is_behind = lag > target / if was_behind { 4 } else { 2 };
+        if !(was_behind && is_behind) {
+            *self = Self { is_behind, ..Self::default() };
+            return None;
+        }
+
+        self.idle_us = if progress > 0 { 0 } else { self.idle_us + elapsed_us };
+        self.progress = (self.progress - self.progress / SMOOTHING).saturating_add(progress);
+        self.elapsed_us = self.elapsed_us - self.elapsed_us / SMOOTHING + elapsed_us;
+        if self.progress == 0 || self.idle_us > HUNG_AFTER_US {
+            self.progress = 0;
+            self.elapsed_us = 0;
+            return None;
+        }
+
+        let speed = u128::from(self.progress) * 1_000_000 / u128::from(self.elapsed_us.max(1));
+        let rate = (speed.saturating_mul(target.into()) / u128::from(lag)).max(speed / 2);
+        Some(u64::try_from(rate).unwrap_or(u64::MAX).max(RATE_MIN))
+    }
+}
+
+/// A position that follows the commit index: a peer's match index, or the own applied index.
+#[derive(Clone, Copy, Debug, Default)]
+struct Position {
+    index: Index,
+    control: LagControl,
+}
+
+impl Position {
+    /// Moves on to `index`, and returns the rate of writes that this position can follow.
+    fn advance(&mut self, index: Index, review: &Review<'_>) -> Option<u64> {
+        let Review { replica, status, elapsed_us } = *review;
+        let between =
+            |first, last| replica.bytes_after(first).saturating_sub(replica.bytes_after(last));
+
+        let progress = between(std::mem::replace(&mut self.index, index), index);
+        let target = (replica.retention_bytes_max() / 4).clamp(LAG_TARGET_MIN, LAG_TARGET_MAX);
+        self.control.update(progress, elapsed_us, between(index, status.committed), target)
+    }
+}
+
+/// The state of the replica at one review.
+#[derive(Clone, Copy)]
+struct Review<'a> {
+    replica: &'a RaftReplica,
+    status: &'a Status,
+    /// The time since the previous review.
+    elapsed_us: u64,
+}
+
+/// The content of a [`PeerMessage::Backlog`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Backlog {
+    /// The bytes per second that the node can apply and compact, or `None` if it keeps up.
+    pub rate: Option<u64>,
+    /// Whether the node's own writers are being throttled, and so need a share of the rate.
+    pub has_waiting_writers: bool,
+}
+
+/// One node's part in throttling the writers of its group.
+#[derive(Debug, Default)]
+pub(super) struct GroupThrottle {
+    reviewed_us: u64,
+    /// The limit that this node's store has been given.
+    limit: Option<u64>,
+    /// The time that this node's writers had paused at the last review that had a limit.
+    paused: Duration,
+    /// A number that changes with any background work of the store, and when it last did.
+    work: (u64, u64),
+    applied: Position,
+    /// On a follower, the last rate from the leader and when it arrived.
+    granted: Option<(u64, u64)>,
+    /// On a leader, the last message of each follower and when it arrived.
+    backlogs: BTreeMap<NodeId, (Backlog, u64)>,
+    /// On a leader, the positions of the healthy voters.
+    matched: BTreeMap<ReplicaId, Position>,
+}
+
+impl GroupThrottle {
+    /// Records the message of a follower.
+    pub(super) fn receive_backlog(&mut self, from: NodeId, backlog: Backlog, now_us: u64) {
+        self.backlogs.insert(from, (backlog, now_us));
+    }
+
+    /// Records the message of the leader.
+    pub(super) fn receive_rate(&mut self, rate: u64, now_us: u64) {
+        self.granted = Some((rate, now_us));
+    }
+
+    /// Updates the limit of the store and sends the messages, if a review is due.
+    pub(super) fn tick(&mut self, replica: &RaftReplica, now_us: u64, effects: &mut Effects) {
+        let elapsed_us = now_us.saturating_sub(self.reviewed_us);
+        if elapsed_us < REVIEW_INTERVAL_US {
+            return;
+        }
+        self.reviewed_us = now_us;
+
+        let is_valid = |arrived_us: u64| now_us.saturating_sub(arrived_us) < VALID_US;
+        self.backlogs.retain(|_, (_, arrived_us)| is_valid(*arrived_us));
+        self.granted.take_if(|(_, arrived_us)| !is_valid(*arrived_us));
+
+        let review = Review { replica, status: &replica.status(), elapsed_us };
+        let own = self.own_backlog(&review);
+        let limit = if review.status.role == Role::Leader {
+            self.lead(&review, own, effects)
+        } else {
+            self.follow(&review, own, effects)
+        };
+
+        if std::mem::replace(&mut self.limit, limit) != limit {
+            replica.db().limit_write_rate(limit);
+        }
+    }
+
+    /// Returns what this node's compaction allows, and whether its writers wait.
+    fn own_backlog(&mut self, review: &Review<'_>) -> Backlog {
+        let db = review.replica.db();
+        let rate = db.write_rate();
+        if rate.is_none() {
+            // A store without a backlog need not work.
+            self.work.1 = self.reviewed_us;
+        }
+        if rate.is_none() && self.limit.is_none() {
+            return Backlog::default();
+        }
+
+        let stats = db.stats().0;
+        let work = stats.slices + stats.flushes + stats.compactions + stats.rewrites;
+        if work != self.work.0 {
+            self.work = (work, self.reviewed_us);
+        }
+
+        // A light writer pauses now and then, but would leave most of a share unused.
+        let before = std::mem::replace(&mut self.paused, stats.throttle.paused.iter().sum());
+        let paused = self.paused.saturating_sub(before);
+        let has_waiting_writers = paused >= Duration::from_micros(review.elapsed_us / 10);
+        Backlog { rate, has_waiting_writers }
+    }
+
+    /// Reports this follower's backlog, and returns the limit for its writers.
+    fn follow(&mut self, review: &Review<'_>, own: Backlog, effects: &mut Effects) -> Option<u64> {
+        self.matched.clear();
+
+        let is_hung = self.reviewed_us - self.work.1 > HUNG_AFTER_US;
+        let of_compaction = if is_hung { None } else { own.rate };
+        let of_applying = self.applied.advance(review.status.applied, review);
+        let backlog = Backlog { rate: of_compaction.into_iter().chain(of_applying).min(), ..own };
+
+        if let Some(leader) = review.status.leader
+            && backlog != Backlog::default()
+        {
+            effects.messages.push((NodeId::hosting(leader), PeerMessage::Backlog(backlog)));
+        }
+        self.granted.map(|(rate, _)| rate)
+    }
+
+    /// Sends each follower the share of a node, and returns the limit for this leader's writers.
+    fn lead(&mut self, review: &Review<'_>, own: Backlog, effects: &mut Effects) -> Option<u64> {
+        self.applied = Position::default();
+
+        let rate = self.rate_of_voters(review).into_iter().chain(own.rate).min()?;
+        let backlogs = self.backlogs.values().map(|(backlog, _)| backlog).chain([&own]);
+        let waiting = backlogs.filter(|backlog| backlog.has_waiting_writers).count();
+        let share = (rate / waiting.max(1) as u64).max(1);
+
+        for peer in &review.status.peers {
+            effects.messages.push((NodeId::hosting(peer.id), PeerMessage::WriteRate(share)));
+        }
+
+        // If the store's own rate applies, its statistics should name the real cause.
+        (own.rate != Some(share)).then_some(share)
+    }
+
+    /// Returns the lowest rate that a healthy voter other than this leader sustains.
+    fn rate_of_voters(&mut self, review: &Review<'_>) -> Option<u64> {
+        let before = std::mem::take(&mut self.matched);
+        let mut rates = Vec::new();
+
+        for peer in review.status.peers.iter().filter(|peer| is_healthy_voter(peer)) {
+            let mut position = before.get(&peer.id).copied().unwrap_or_default();
+            rates.extend(position.advance(peer.matched, review));
+            self.matched.insert(peer.id, position);
+
+            let reported = self.backlogs.get(&NodeId::hosting(peer.id));
+            rates.extend(reported.and_then(|(backlog, _)| backlog.rate));
+        }
+        rates.into_iter().min().map(|rate| rate.max(RATE_MIN))
+    }
+}
+
+/// Whether slower writes would help the peer. A witness is left out, because its snapshot is tiny.
+fn is_healthy_voter(peer: &PeerStatus) -> bool {
+    peer.role == MemberRole::Voter
+        && peer.is_active
+        && peer.state != PeerState::Snapshotting
+        && !peer.is_disk_full
+        && !peer.is_corrupt
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn writers_get_the_speed_of_a_replica_at_the_target_lag() {
+        let mut control = LagControl::default();
+
+        // The columns are the replica's lag and the resulting rate, in MiB. It takes 10 MiB/s.
+        for (lag, expected) in
+            [(16, None), (20, None), (20, Some(16)), (32, Some(10)), (900, Some(5)), (8, None)]
+        {
+            let rate = control.update(MIB, 100_000, lag * MIB, 32 * MIB);
+            assert_eq!(rate.map(|rate| (rate + MIB / 2) / MIB), expected, "{lag}");
+        }
+    }
+
+    #[test]
+    fn a_replica_without_progress_limits_nobody_and_a_failing_one_only_so_far() {
+        let mut control = LagControl::default();
+        let mut after_a_second = |progress| control.update(progress, 1_000_000, 64 * MIB, 32 * MIB);
+
+        assert_eq!([0, 0, 0].map(&mut after_a_second), [None; 3]);
+        assert_eq!([1, 0, 0, 0].map(&mut after_a_second), [Some(RATE_MIN); 4]);
+        assert_eq!(after_a_second(0), None);
+    }
+}
