@@ -107,7 +107,7 @@ pub use options::Options;
 pub use statistics::Statistics;
 pub use strandline_engine::{
     BATCH_LEN_MAX, Durability, KEY_LEN_MAX, MemoryBudget, MemoryReservation, MemoryUsage,
-    VALUE_LEN_MAX, Value,
+    ThrottleCause, VALUE_LEN_MAX, Value,
 };
 
 /// Compiles and runs the code in the README.

@@ -1,6 +1,10 @@
 //! The sizes and the activity of a store.
 
+use std::time::Duration;
+
 use strandline_engine as engine;
+
+use crate::ThrottleCause;
 
 /// The sizes of a store on this node, and its activity since it was opened. See
 /// [`Db::statistics`](crate::Db::statistics). Sizes are in bytes.
@@ -11,15 +15,22 @@ use strandline_engine as engine;
 /// db.put("key", "value")?;
 /// let statistics = db.statistics()?;
 /// assert!(statistics.syncs > 0 && statistics.memtable_bytes > 0);
+/// assert_eq!(statistics.throttle_cause, None);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Statistics {
     /// The size of all tables and value files.
     pub table_bytes: u64,
     /// The number of tables in each level, starting with level 0.
     pub tables_per_level: Vec<usize>,
+    /// The size of each level.
+    pub bytes_per_level: Vec<u64>,
+    /// The size at which each level is merged into the next, or 0 if its size does not decide that.
+    pub target_bytes_per_level: Vec<u64>,
+    /// The bytes that the running compactions have yet to read.
+    pub debt_bytes: u64,
     /// The size of the WAL segments in use.
     pub wal_bytes: u64,
     /// The memory of recent writes that are not in tables yet.
@@ -38,7 +49,35 @@ pub struct Statistics {
     pub compactions: u64,
     /// The bytes written by compactions.
     pub compaction_written_bytes: u64,
-    /// Whether writes are waiting for flushes or compactions to catch up.
+    /// The size of the keys and values that flushes have taken from memtables.
+    pub written_bytes: u64,
+    /// The bytes that flushes and compactions have written for each of those.
+    pub write_amplification: f64,
+    /// An estimate of the size of the tables, relative to their size after a full compaction.
+    pub space_amplification: f64,
+    /// The number of sorted runs that a read may have to search.
+    pub read_amplification: usize,
+    /// The reads of a block that the cache has served.
+    pub cache_hits: u64,
+    /// The reads of a block that have gone to a file.
+    pub cache_misses: u64,
+    /// How often a table's filter was asked for a key.
+    pub filter_checks: u64,
+    /// How often it ruled the table out, which saved reading a block.
+    pub filter_rejections: u64,
+    /// How often it did not, although the table lacked the key.
+    pub filter_false_positives: u64,
+    /// The bytes per second to which writers are limited now, or `None` if they are not.
+    pub throttle_rate: Option<u64>,
+    /// The reason for that limit.
+    pub throttle_cause: Option<ThrottleCause>,
+    /// The time for which writers were slowed down, added up over all writers.
+    pub throttled: Duration,
+    /// The same time, divided by its causes.
+    pub throttled_by_cause: Vec<(ThrottleCause, Duration)>,
+    /// The time for which writers were stopped, because slowing them down was not enough.
+    pub stalled: Duration,
+    /// Whether writers are stopped now, until flushes or compactions catch up.
     pub is_stalled: bool,
 }
 
@@ -48,6 +87,9 @@ impl Statistics {
         Self {
             table_bytes: tree.stored_bytes(),
             tables_per_level: tree.levels.iter().map(|level| level.tables).collect(),
+            bytes_per_level: tree.levels.iter().map(|level| level.bytes).collect(),
+            target_bytes_per_level: tree.levels.iter().map(|level| level.target_bytes).collect(),
+            debt_bytes: tree.debt_bytes,
             wal_bytes: wal.live_bytes,
             memtable_bytes: tree.active_bytes + tree.sealed_bytes,
             cache_bytes: tree.block_cache_bytes,
@@ -57,6 +99,23 @@ impl Statistics {
             flush_written_bytes: tree.flushed_bytes,
             compactions: tree.compactions,
             compaction_written_bytes: tree.compaction_written_bytes,
+
+            written_bytes: tree.written_bytes,
+            write_amplification: tree.write_amplification(),
+            space_amplification: tree.space_amplification(),
+            read_amplification: tree.read_amplification(),
+
+            cache_hits: tree.reads.block_cache_hits,
+            cache_misses: tree.reads.block_cache_misses,
+            filter_checks: tree.reads.filter_checks,
+            filter_rejections: tree.reads.filter_rejections,
+            filter_false_positives: tree.reads.filter_false_positives,
+
+            throttle_rate: tree.throttle.rate,
+            throttle_cause: tree.throttle.cause,
+            throttled: tree.throttle.paused.iter().sum(),
+            throttled_by_cause: ThrottleCause::ALL.into_iter().zip(tree.throttle.paused).collect(),
+            stalled: tree.throttle.stopped,
             is_stalled: engine.stalled(),
         }
     }

@@ -388,6 +388,15 @@ impl Store {
             ("syncs", all.syncs),
             ("flushes", all.flushes),
             ("compactions", all.compactions),
+            ("written_bytes", all.written_bytes),
+            ("flush_written_bytes", all.flush_written_bytes),
+            ("compaction_written_bytes", all.compaction_written_bytes),
+            ("debt_bytes", all.debt_bytes),
+            ("throttled_ms", u64::try_from(all.throttled.as_millis()).unwrap_or(u64::MAX)),
+            ("cache_hits", all.cache_hits),
+            ("cache_misses", all.cache_misses),
+            ("filter_checks", all.filter_checks),
+            ("filter_rejections", all.filter_rejections),
         ]))
     }
 

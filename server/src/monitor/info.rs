@@ -6,7 +6,9 @@
 use std::fmt::Write;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
+use strandline_engine::{LevelStats, Stats, ThrottleCause};
 use strandline_node::{NodeId, clock};
 use strandline_redis::commands::table::COMMANDS;
 use strandline_redis::encoding::databases::DATABASE_COUNT;
@@ -40,6 +42,7 @@ const SECTIONS: &[(&str, bool, Section)] = &[
     ("Commandstats", false, commandstats),
     ("Errorstats", true, errorstats),
     ("Strandline", true, strandline),
+    ("Storage", true, storage),
     ("Cluster", true, cluster),
     ("Sentinel", false, |_, audience, out| crate::sentinel::info(audience, out)),
     ("Keyspace", true, keyspace),
@@ -301,9 +304,72 @@ fn strandline(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> st
     write!(out, "value_live_bytes:{}\r\n", values.live_bytes)?;
     write!(out, "value_garbage_bytes:{}\r\n", values.garbage_bytes)?;
     write!(out, "value_file_rewrites:{}\r\n", engine.rewrites)?;
-    let (hits, misses) = store.redis().cache.hits_and_misses();
+    let caches = stores.iter().map(|store| store.redis().cache.hits_and_misses());
+    let (hits, misses) = caches.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
     write!(out, "cache_hits:{hits}\r\ncache_misses:{misses}\r\n")?;
     write!(out, "log_full:{}\r\nstopped:{stopped}\r\n", u8::from(is_full))
+}
+
+/// Writes what explains the speed of the storage engine: sums over the node's groups, and then a
+/// line for each group.
+fn storage(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    let stores = audience.core.stores();
+    let all: Vec<Stats> = stores.iter().map(|store| store.db().stats().0).collect();
+    let sum = |figure: fn(&Stats) -> u64| all.iter().map(figure).sum::<u64>();
+
+    for (at, cause) in ThrottleCause::ALL.into_iter().enumerate() {
+        let paused: Duration = all.iter().map(|engine| engine.throttle.paused[at]).sum();
+        write!(out, "throttled_ms_{}:{}\r\n", cause.name(), paused.as_millis())?;
+    }
+    let stalled: Duration = all.iter().map(|engine| engine.throttle.stopped).sum();
+    write!(out, "stalled_ms:{}\r\n", stalled.as_millis())?;
+
+    for (name, value) in [
+        ("compaction_debt_bytes", sum(|engine| engine.debt_bytes)),
+        ("written_bytes", sum(|engine| engine.written_bytes)),
+        ("flush_written_bytes", sum(|engine| engine.flushed_bytes)),
+        ("compaction_written_bytes", sum(|engine| engine.compaction_written_bytes)),
+        ("block_cache_hits", sum(|engine| engine.reads.block_cache_hits)),
+        ("block_cache_misses", sum(|engine| engine.reads.block_cache_misses)),
+        ("filter_checks", sum(|engine| engine.reads.filter_checks)),
+        ("filter_rejections", sum(|engine| engine.reads.filter_rejections)),
+        ("filter_false_positives", sum(|engine| engine.reads.filter_false_positives)),
+    ] {
+        write!(out, "{name}:{value}\r\n")?;
+    }
+
+    levels(&all, out)?;
+    for (store, engine) in stores.iter().zip(&all) {
+        write!(
+            out,
+            "storage_group{}:throttle_cause={},throttle_rate={},debt_bytes={},\
+             write_amplification={:.2},space_amplification={:.2},read_amplification={}\r\n",
+            store.id().0,
+            engine.throttle.cause.map_or("none", ThrottleCause::name),
+            engine.throttle.rate.unwrap_or(0),
+            engine.debt_bytes,
+            engine.write_amplification(),
+            engine.space_amplification(),
+            engine.read_amplification(),
+        )?;
+    }
+    Ok(())
+}
+
+/// Writes a line for each level that has a table in any group.
+fn levels(all: &[Stats], out: &mut String) -> std::fmt::Result {
+    for number in 0..all.iter().map(|engine| engine.levels.len()).max().unwrap_or(0) {
+        let parts = || all.iter().filter_map(|engine| engine.levels.get(number));
+        let sum = |figure: fn(&LevelStats) -> u64| parts().map(figure).sum::<u64>();
+
+        let tables = sum(|level| level.tables as u64);
+        if tables > 0 {
+            let bytes = sum(|level| level.bytes);
+            let target = sum(|level| level.target_bytes);
+            write!(out, "level{number}:tables={tables},bytes={bytes},target_bytes={target}\r\n")?;
+        }
+    }
+    Ok(())
 }
 
 fn cluster(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {

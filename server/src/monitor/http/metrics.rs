@@ -6,11 +6,13 @@
 use std::fmt;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
+use strandline_engine::{Stats, ThrottleCause};
 use strandline_redis::commands::table::COMMANDS;
 
 use crate::core::Store;
@@ -26,7 +28,10 @@ type Labels = Vec<(&'static str, String)>;
 #[derive(Debug)]
 enum Value {
     Counter(u64),
+    /// A counter of seconds.
+    Time(Duration),
     Gauge(u64),
+    Ratio(f64),
     Durations(Box<Histogram>),
 }
 
@@ -254,6 +259,58 @@ impl Metrics {
             "Memory of the memtables.");
         self.counter("cache_hits", hits, "Reads served from the value cache.");
         self.counter("cache_misses", misses, "Reads that missed the value cache.");
+
+        self.add_reads(store.id().0, &engine);
+        self.add_compaction(store.id().0, &engine);
+        self.add_throttle(store.id().0, &engine);
+    }
+
+    fn add_reads(&mut self, group: u64, engine: &Stats) {
+        let reads = &engine.reads;
+        self.with(&[("group", &group)]);
+        self.counter("block_cache_hits", reads.block_cache_hits, "Blocks found in the cache.");
+        self.counter("block_cache_misses", reads.block_cache_misses, "Blocks read from a file.");
+        self.counter("filter_checks", reads.filter_checks, "Lookups in the filter of a table.");
+        self.counter("filter_rejections", reads.filter_rejections,
+            "Lookups in which the filter ruled the table out.");
+        self.counter("filter_false_positives", reads.filter_false_positives,
+            "Lookups that passed the filter, although the table lacked the key.");
+    }
+
+    fn add_compaction(&mut self, group: u64, engine: &Stats) {
+        self.with(&[("group", &group)]);
+        self.counter("written_bytes", engine.written_bytes, "Keys and values that were flushed.");
+        self.gauge("compaction_debt_bytes", engine.debt_bytes,
+            "Bytes that the running compactions have yet to read.");
+        self.add("write_amplification", Value::Ratio(engine.write_amplification()),
+            "Bytes written by flushes and compactions for each byte of keys and values.");
+        self.add("space_amplification", Value::Ratio(engine.space_amplification()),
+            "Estimated size of the tables, relative to their size after a full compaction.");
+        self.gauge("read_amplification", engine.read_amplification(),
+            "Sorted runs that a read may have to search.");
+
+        for (number, level) in engine.levels.iter().enumerate() {
+            self.with(&[("group", &group), ("level", &number)]);
+            self.gauge("level_tables", level.tables, "Tables in a level.");
+            self.gauge("level_bytes", level.bytes, "Size of a level.");
+            self.gauge("level_target_bytes", level.target_bytes,
+                "Size at which a level is merged into the next, or 0.");
+        }
+    }
+
+    fn add_throttle(&mut self, group: u64, engine: &Stats) {
+        let throttle = &engine.throttle;
+        self.with(&[("group", &group)]);
+        self.gauge("write_limit_bytes_per_second", throttle.rate.unwrap_or(0),
+            "The rate to which writers are throttled, or 0 if they are not.");
+        self.add("write_stalled_seconds", Value::Time(throttle.stopped),
+            "Time for which writers were stopped.");
+
+        for (cause, paused) in ThrottleCause::ALL.into_iter().zip(throttle.paused) {
+            self.with(&[("group", &group), ("cause", &cause.name())]);
+            self.add("write_throttled_seconds", Value::Time(paused),
+                "Time for which writers were slowed down.");
+        }
     }
 }
 
@@ -261,8 +318,8 @@ impl Collector for Metrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         for Family { name, help, samples } in &self.families {
             let kind = match samples[0].1 {
-                Value::Counter(_) => MetricType::Counter,
-                Value::Gauge(_) => MetricType::Gauge,
+                Value::Counter(_) | Value::Time(_) => MetricType::Counter,
+                Value::Gauge(_) | Value::Ratio(_) => MetricType::Gauge,
                 Value::Durations(_) => MetricType::Histogram,
             };
             let mut family = encoder.encode_descriptor(name, help, None, kind)?;
@@ -282,7 +339,11 @@ impl Value {
     fn encode(&self, encoder: &mut MetricEncoder<'_>) -> fmt::Result {
         match self {
             Value::Counter(count) => encoder.encode_counter::<NoLabelSet, _, u64>(count, None),
+            Value::Time(time) => {
+                encoder.encode_counter::<NoLabelSet, _, u64>(&time.as_secs_f64(), None)
+            }
             Value::Gauge(value) => encoder.encode_gauge(value),
+            Value::Ratio(value) => encoder.encode_gauge(value),
             Value::Durations(histogram) => {
                 let bound = |us| if us == u64::MAX { f64::INFINITY } else { seconds(us) };
                 let buckets: Vec<_> =
@@ -296,5 +357,5 @@ impl Value {
 }
 
 fn seconds(microseconds: u64) -> f64 {
-    std::time::Duration::from_micros(microseconds).as_secs_f64()
+    Duration::from_micros(microseconds).as_secs_f64()
 }

@@ -28,7 +28,7 @@ use view::View;
 pub use crate::monitor::state::Backlog;
 pub use crate::replicaof::Link;
 pub use problems::Problem;
-pub use report::{Member, NodeReport, ReplicaReport};
+pub use report::{EngineReport, Member, NodeReport, ReplicaReport};
 
 /// The state of the cluster as one node sees it.
 ///

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use strandline_engine::Stats;
 use strandline_node::{NodeId, PeerStatus, Status, TICK};
 use strandline_redis::moves::Progress;
 use strandline_replication::{Participation, RecoveryStatus};
@@ -101,6 +103,36 @@ pub struct ReplicaReport {
     pub voters: Vec<u64>,
     /// On a leader, all members including itself.
     pub members: Vec<Member>,
+    /// The figures that explain the speed of its storage engine.
+    pub engine: EngineReport,
+}
+
+/// The state of one replica's storage engine. Counters start when the replica is opened.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EngineReport {
+    /// The bytes per second to which writers are throttled, if they are.
+    pub throttle_rate: Option<u64>,
+    /// The reason for that limit.
+    pub throttle_cause: Option<String>,
+    /// The time for which writers were slowed down or stopped.
+    pub throttled_ms: u64,
+    /// The bytes that the running compactions have yet to read.
+    pub debt_bytes: u64,
+    /// The size of each level, starting with level 0.
+    pub level_bytes: Vec<u64>,
+    /// The bytes written by flushes and compactions for each byte of keys and values.
+    pub write_amplification: f64,
+    /// The estimated size of the tables, relative to their size after a full compaction.
+    pub space_amplification: f64,
+    /// The sorted runs that a read may have to search.
+    pub read_amplification: usize,
+    /// The lookups that the value cache has served, and those that it has not.
+    pub value_cache: (u64, u64),
+    /// The same for the block cache.
+    pub block_cache: (u64, u64),
+    /// The lookups of an absent key that a table's filter has rejected, and those that it has not.
+    pub filters: (u64, u64),
 }
 
 /// A member of a group, as its leader sees it.
@@ -196,6 +228,7 @@ impl ReplicaReport {
             failure: store.group().failure().map(str::to_owned),
             corruption,
             repairs: u64::from(store.db().rebuilt().is_some()) + engine.scrub_repairs,
+            engine: EngineReport::of(store, &engine),
             ..ReplicaReport::default()
         };
 
@@ -239,6 +272,27 @@ impl ReplicaReport {
             let matched = status.durable.0;
             self.members.push(Member { node, replica, role, state, matched, ..Member::default() });
             self.members.extend(status.peers.iter().map(|peer| Member::of(peer, node)));
+        }
+    }
+}
+
+impl EngineReport {
+    fn of(store: &Store, engine: &Stats) -> EngineReport {
+        let Stats { throttle, reads, .. } = engine;
+        let throttled = throttle.paused.iter().sum::<Duration>() + throttle.stopped;
+
+        EngineReport {
+            throttle_rate: throttle.rate,
+            throttle_cause: throttle.cause.map(|cause| cause.name().to_owned()),
+            throttled_ms: u64::try_from(throttled.as_millis()).unwrap_or(u64::MAX),
+            debt_bytes: engine.debt_bytes,
+            level_bytes: engine.levels.iter().map(|level| level.bytes).collect(),
+            write_amplification: engine.write_amplification(),
+            space_amplification: engine.space_amplification(),
+            read_amplification: engine.read_amplification(),
+            value_cache: store.redis().cache.hits_and_misses(),
+            block_cache: (reads.block_cache_hits, reads.block_cache_misses),
+            filters: (reads.filter_rejections, reads.filter_false_positives),
         }
     }
 }

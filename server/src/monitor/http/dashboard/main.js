@@ -88,6 +88,47 @@ function showNodes() {
       html("tr", {}, columns.map(([, kind, cell]) => html("td", { class: kind }, cell(node)))))));
 }
 
+/** Shows what explains each node's speed. Amounts add up over its groups, and the worst ratio counts. */
+function showStorage() {
+  const nodes = status.nodes.filter((node) => node.report?.replicas.length).map(({ id, report }) =>
+    [id > 0 ? `node ${id}` : "this node", report.replicas.map((replica) => replica.engine)]);
+  const total = (key) => (engines) => sum(engines.map((engine) => engine[key]));
+  const worst = (key) => (engines) => `${Number(Math.max(...engines.map((engine) => engine[key])).toFixed(1))}×`;
+  const hitRate = (key) => (engines) => {
+    const [hits, misses] = [0, 1].map((at) => sum(engines.map((engine) => engine[key][at])));
+    return hits + misses ? `${(100 * hits / (hits + misses)).toFixed(1)} %` : NONE;
+  };
+  const limit = (engines) => {
+    const [lowest] = engines.filter((engine) => engine.throttle_rate != null)
+      .sort((one, other) => one.throttle_rate - other.throttle_rate);
+    const text = lowest ? `${bytes(lowest.throttle_rate)}/s: ${lowest.throttle_cause}` : "none";
+    return html("span", { class: "state" }, icon(lowest ? "info" : "ok"), text);
+  };
+  const levels = (engines) => engines[0].level_bytes
+    .map((_, level) => [level, sum(engines.map((engine) => engine.level_bytes[level]))])
+    .filter(([, size]) => size > 0).map(([level, size]) => `L${level} ${bytes(size)}`).join(" · ") || NONE;
+
+  const show = (id, title, columns) => update(byId(id),
+    html("thead", {}, html("tr", {}, html("th", {}, title),
+      columns.map(([name, kind]) => html("th", { class: kind }, name)))),
+    html("tbody", {}, nodes.map(([name, engines]) => html("tr", {}, html("td", {}, name),
+      columns.map(([, kind, cell]) => html("td", { class: kind }, cell(engines)))))));
+  show("writes", "Writes", [
+    ["Limit", "", limit],
+    ["Throttled", "number", (engines) => age(total("throttled_ms")(engines) / 1000)],
+    ["Debt", "number", (engines) => bytes(total("debt_bytes")(engines))],
+    ["Write amplification", "number optional", worst("write_amplification")],
+    ["Space amplification", "number optional", worst("space_amplification")],
+  ]);
+  show("reads", "Reads", [
+    ["Levels", "optional", levels],
+    ["Runs", "number", (engines) => Math.max(...engines.map((engine) => engine.read_amplification))],
+    ["Value cache", "number", hitRate("value_cache")],
+    ["Block cache", "number", hitRate("block_cache")],
+    ["Filters", "number optional", hitRate("filters")],
+  ]);
+}
+
 /** Shows each kind of backlog once, with its total size and its greatest age. */
 function showBacklogs() {
   const all = status.nodes.flatMap((node) => node.report?.backlogs ?? []);
@@ -130,6 +171,7 @@ function show() {
   showHealth();
   showFigures();
   showNodes();
+  showStorage();
   showBacklogs();
   showEvents();
   showTopology(byId("topology"), byId("topology-note"), status, samples.at(-1)?.sync_p50_us != null);
