@@ -6,6 +6,7 @@ the text between the page's comments. A chart for which there are no figures is 
 """
 
 import html
+import itertools
 import json
 import math
 import re
@@ -14,6 +15,7 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 WIDTH, LINE, TOP = 860, 26, 84
+PLOT_HEIGHT = 260
 LABELS, OWN_COLUMN, COLUMN, TICK_GAP_MIN = 210, 90, 78, 56
 # A series has the same colour in every chart. Any other is grey.
 COLOURS = {
@@ -22,14 +24,14 @@ COLOURS = {
     **dict.fromkeys(("RocksDB", "etcd", "p99.9"), "#009e73"),
     **dict.fromkeys(("fjall", "Redis"), "#8e44ad"),
     "Kvrocks": "#8a6d00",
+    **dict.fromkeys(("Strandline, zstd", "Three nodes"), "#e69f00"),
 }
 
 # A ratio that is closer to 1 than this factor is noise.
 NOISE = 1.1
 # The keys and values that `compare engine` loads by default.
 DATA_MIB = 500_000 * (24 + 150) / 2**20
-# The pairs per second of the workload `overwrite`, and the share of a fixed rate that a store must reach.
-OVERWRITE_RATE = 50_000
+# The share of a fixed rate that a store must reach.
 RATE_SHARE_MIN = 0.9
 
 SUITES = {"engine": "Library", "server": "One server", "cluster": "Three nodes"}
@@ -41,12 +43,14 @@ PEERS = {
     "lmdb": "LMDB",
     "floor": "Floor",
     "strandline-alone": "One node",
+    "strandline": "Strandline",
+    "strandline-zstd": "Strandline, zstd",
+    "three-nodes": "Three nodes",
 }
 WORKLOADS = {
     "put": "Durable puts",
     "load": "Bulk load",
     "put-after-load": "Puts after the load",
-    "overwrite": "Batches of overwrites",
     "read": "Random reads",
     "range": "Range scans",
     "set-get": "SET and GET",
@@ -56,9 +60,10 @@ WORKLOADS = {
 SPACES = {
     "create-space": "Closed, with one key",
     "load-space": "Open, after the bulk load",
-    "overwrite-space-amplification": "Peak during overwrites",
 }
 LEVELS = {"memory": "Memory", "disk": "Disk", "replicated": "3 replicas"}
+PHASES = ("load", "overwrite")
+SUSTAINED_TITLES = {"sustained": "Library: latency over time", "large": "Beyond memory: latency over time"}
 # The rows of the README's chart: the comparison, the workload, its clients and their pipeline.
 SUMMARY = {
     ("engine", "ycsb-a", 8, 1): "Library: YCSB A with syncs",
@@ -120,11 +125,7 @@ def draw(name, title, note, lines, show=short, tick="{:g}×".format, mark=1, is_
     def x(value):
         return left + (right - left) * (scale(value) - scale(low)) / (scale(high) - scale(low))
 
-    parts = [
-        f'<rect width="{WIDTH}" height="{bottom + 34}" rx="8" fill="#fff"/>',
-        text(16, 22, title, more=' font-size="16" font-weight="bold"'),
-        text(16, 44, note, colour="#555"),
-    ]
+    parts = []
     for top in range(TOP, bottom, 2 * LINE):
         parts.append(f'<rect x="8" y="{top}" width="{WIDTH - 16}" height="{LINE}" fill="#f3f5f6"/>')
     labelled = -math.inf
@@ -154,11 +155,60 @@ def draw(name, title, note, lines, show=short, tick="{:g}×".format, mark=1, is_
                 text(columns[key], y, show(value), "end", colour),
             ]
 
-    head = (
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{bottom + 34}" '
-        f'viewBox="0 0 {WIDTH} {bottom + 34}" font-family="Helvetica, Arial, sans-serif" font-size="13">'
-    )
-    (HERE / f"{name}.svg").write_text("\n".join([head, f"<title>{title}</title>", *parts, "</svg>\n"]))
+    return save(name, title, note, bottom + 34, parts)
+
+
+def draw_over_time(name, title, note, series):
+    """Writes a chart of the slowest write in each second. Returns the Markdown that shows it.
+
+    `series` has the latencies of each store's phases, which are drawn one after the other.
+    """
+    points, starts = {}, {}
+    for store, phases in series.items():
+        seconds = [second for phase in phases for second in phase["each_second"]]
+        # No write ends during a stall, so the line leads straight to the slow one after it.
+        points[store] = [(at, 1000 * second["max_ms"]) for at, second in enumerate(seconds, 1) if second["writes"]]
+        starts[store] = list(itertools.accumulate(len(phase["each_second"]) for phase in phases[:-1]))
+
+    last = max(line[-1][0] for line in points.values())
+    powers = [math.log10(micros) for line in points.values() for _, micros in line]
+    low, high = math.floor(min(powers)), math.floor(max(powers)) + 1
+    left, right, bottom = 72, WIDTH - 40, TOP + PLOT_HEIGHT
+
+    def x(second):
+        return left + (right - left) * second / last
+
+    def y(micros):
+        return round(bottom - PLOT_HEIGHT * (math.log10(micros) - low) / (high - low))
+
+    parts = []
+    for micros in (10**power for power in range(low, high + 1)):
+        parts.append(f'<path d="M{left} {y(micros)}H{right}" stroke="#d5d9dc"/>')
+        parts.append(text(left - 8, y(micros), duration(micros), "end", "#555"))
+    step = next(step * 10**power for power in itertools.count() for step in (1, 2, 5) if step * 10**power >= last / 10)
+    parts += [text(x(second), bottom + 16, f"{second} s", "middle", "#555") for second in range(0, last + 1, step)]
+
+    # The first store is drawn last, so that no other hides it.
+    for number, (store, line) in reversed(list(enumerate(points.items()))):
+        colour = COLOURS.get(store, "#555")
+        path = " ".join(f"{x(second):.1f},{y(micros)}" for second, micros in line)
+        parts.append(text(left + 140 * number, TOP - 16, store, colour=colour, more=' font-weight="bold"'))
+        parts.append(f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="1.2"/>')
+        parts += [f'<path d="M{x(start):.1f} {bottom - 9}l5 9h-10z" fill="{colour}"/>' for start in starts[store]]
+    return save(name, title, note, bottom + 34, parts)
+
+
+def save(name, title, note, height, parts):
+    """Writes a chart below its title and note. Returns the Markdown that shows it."""
+    head = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" '
+        f'viewBox="0 0 {WIDTH} {height}" font-family="Helvetica, Arial, sans-serif" font-size="13">',
+        f"<title>{title}</title>",
+        f'<rect width="{WIDTH}" height="{height}" rx="8" fill="#fff"/>',
+        text(16, 22, title, more=' font-size="16" font-weight="bold"'),
+        text(16, 44, note, colour="#555"),
+    ]
+    (HERE / f"{name}.svg").write_text("\n".join([*head, *parts, "</svg>\n"]))
     return f"![{title}](benchmarks/{name}.svg)"
 
 
@@ -182,7 +232,7 @@ def label_of(row):
 
 def rate_of(row):
     """Returns the rate at which the row's writes were due, or 0 if they ran as fast as possible."""
-    return OVERWRITE_RATE if row["workload"] == "overwrite" else row.get("rate", 0)
+    return row.get("rate", 0)
 
 
 def draw_throughput(name, title, rows, label=label_of):
@@ -226,16 +276,14 @@ def draw_space(rows):
     for workload, label in SPACES.items():
         points = {}
         for row in (row for row in rows if row["workload"] == workload):
-            to_mib = DATA_MIB if row["unit"] == "times" else 1
-            points["Strandline"] = [row["ours_count"] * to_mib] * 3
-            points[peer_of(row)] = [row["peer_count"] * to_mib] * 3
+            points["Strandline"] = [row["ours_count"]] * 3
+            points[peer_of(row)] = [row["peer_count"]] * 3
         if points:
             lines.append((label, "", points))
 
     note = f"Further left is better. The black line is the {DATA_MIB:.0f} MiB of keys and values that the load writes."
     tick = "{:g} MiB".format
-    chart = draw("space", "Library: disk space", note, lines, size, tick, DATA_MIB, is_log=False)
-    return "\n\n".join(filter(None, [chart, missed_rates(row for row in rows if row["workload"] == "overwrite")]))
+    return draw("space", "Library: disk space", note, lines, size, tick, DATA_MIB, is_log=False)
 
 
 def draw_bench(bench):
@@ -272,6 +320,97 @@ def draw_bench(bench):
 def table(heading, rows):
     lines = [f"| {' | '.join(cells)} |" for cells in (heading, *rows)]
     return "\n".join([lines[0], "|---" * len(heading) + "|", *lines[1:]])
+
+
+def store_of(run):
+    return PEERS.get(run["store"], run["store"])
+
+
+def by_store(runs, figures):
+    """Returns a table with a column for each store, and the reasons why figures are missing.
+
+    Each of `figures` is a label, the field of a run that it needs, and a function that formats that field.
+    """
+    lines = [
+        [label, *("–" if run.get(field) is None else show(run[field]) for run in runs)]
+        for label, field, show in figures
+        if any(run.get(field) is not None for run in runs)
+    ]
+    failures = "\n".join(f"- {store_of(run)} failed: {run['error']}" for run in runs if run["error"])
+    return "\n\n".join(filter(None, [table(["", *map(store_of, runs)], lines), failures]))
+
+
+def in_mib(count):
+    return f"{count / 2**20:,.0f} MiB"
+
+
+def sustained_stores(name, runs):
+    """Returns the table and the chart of `compare sustained`."""
+
+    def amount(phase):
+        return f"{in_mib(phase['data_bytes'])} in {phase['seconds']:,.0f} s" + " (stopped)" * (not phase["is_complete"])
+
+    def compaction(idle):
+        return "not finished" if idle["after_seconds"] is None else f"{idle['after_seconds']:,.0f} s"
+
+    of_phase = {
+        "keys and values": amount,
+        "pairs per second": lambda phase: f"{phase['pairs'] / phase['seconds']:,.0f}",
+        "p99 of a batch": lambda phase: duration(1000 * phase["batches"]["p99_ms"]),
+        "slowest batch": lambda phase: duration(1000 * phase["batches"]["max_ms"]),
+        "bytes written per byte": lambda phase: short(phase["written_bytes"] / phase["data_bytes"]),
+        "peak space": lambda phase: in_mib(phase["peak_space_bytes"]),
+    }
+    figures = [(f"{phase.title()}: {label}", phase, show) for phase in PHASES for label, show in of_phase.items()]
+    figures += [
+        ("Space when closed", "closed_bytes", in_mib),
+        ("Remaining compaction: time", "idle", compaction),
+        ("Remaining compaction: bytes written", "idle", lambda idle: in_mib(idle["written_bytes"])),
+        ("Space after it, open", "idle", lambda idle: in_mib(idle["open_bytes"])),
+        ("Space after it, closed", "idle", lambda idle: in_mib(idle["closed_bytes"])),
+        ("Cold reads per second", "cold_reads", lambda reads: f"{reads['reads_per_s']:,.0f}"),
+        ("Cold reads: p99", "cold_reads", lambda reads: duration(reads["p99_us"])),
+        ("Peak resident memory", "peak_memory_bytes", in_mib),
+    ]
+
+    series = {store_of(run): [run[phase]["batches"] for phase in PHASES if run[phase]] for run in runs if run["load"]}
+    note = "The slowest batch of each second. Lower is better. A triangle marks the start of the overwrites."
+    return f"{draw_over_time(name, SUSTAINED_TITLES[name], note, series)}\n\n{by_store(runs, figures)}"
+
+
+def sustained_servers(name, runs):
+    """Returns the table and the charts of `compare sustained-server`."""
+    runs = [run | {"rate": run["data_bytes"] / run["seconds"]} if "heavy" in run else run for run in runs]
+    of_clients = {
+        "p99": lambda clients: duration(1000 * clients["p99_ms"]),
+        "slowest write": lambda clients: duration(1000 * clients["max_ms"]),
+        "errors": lambda clients: f"{clients['errors']:,}",
+    }
+
+    figures = [("Keys and values", "data_bytes", in_mib), ("Rate", "rate", lambda rate: f"{size(rate / 2**20)}/s")]
+    charts = []
+    for kind, who in {"heavy": "Heavy clients", "light": "Light client"}.items():
+        figures += [(f"{who}: {label}", kind, show) for label, show in of_clients.items()]
+        series = {store_of(run): [run[kind]] for run in runs if kind in run}
+        note = "The slowest write of each second. Lower is better."
+        charts.append(draw_over_time(f"{name}-{kind}", f"{who}: latency over time", note, series))
+    return "\n\n".join([*charts, by_store(runs, [*figures, ("Elections", "elections", str)])])
+
+
+def scaling(steps):
+    """Returns the table of `strandline bench` that shows the effect of more threads."""
+    lines = [
+        [
+            step["work"].replace("_", " ").capitalize(),
+            str(step["threads"]),
+            f"{step['keys_per_s']:,.0f}",
+            f"{step['speedup']:.1f}×",
+            f"{step['busy_processors']:.1f}",
+            step["limit"].replace("_", " "),
+        ]
+        for step in steps
+    ]
+    return table(["Work", "Threads", "Keys per second", "Speedup", "Busy cores", "Limit"], lines)
 
 
 def overview(rows):
@@ -319,6 +458,12 @@ def main():
 
     blocks = {"overview": overview(peaks), "space": draw_space(rows), "bench": draw_bench(bench)}
     blocks["method"] = method(setup, bench)
+    if "scaling" in bench:
+        blocks["scaling"] = scaling(bench["scaling"])
+    blocks |= {name: sustained_stores(name, load(name)) for name in SUSTAINED_TITLES if name in setup}
+    if "sustained-server" in setup:
+        blocks["sustained-server"] = sustained_servers("sustained-server", load("sustained-server"))
+
     for suite, title in SUITES.items():
         blocks[suite] = draw_throughput(suite, f"{title}: throughput", (row for row in peaks if row["suite"] == suite))
 
@@ -332,7 +477,8 @@ def main():
     draw_throughput("summary", "Throughput at equal durability", chosen, lambda row: SUMMARY[key_of(row)])
 
     def fill(block):
-        return f"<!-- generated: {block[1]} -->\n\n{blocks.pop(block[1]) or 'This has not been measured.'}\n\n<!-- end -->"
+        content = blocks.pop(block[1], None) or "This has not been measured."
+        return f"<!-- generated: {block[1]} -->\n\n{content}\n\n<!-- end -->"
 
     page = HERE.parent / "performance.md"
     page.write_text(re.sub(r"<!-- generated: (\S+) -->.*?<!-- end -->", fill, page.read_text(), flags=re.S))

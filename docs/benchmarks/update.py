@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Takes the measurements of docs/performance.md, which needs about seven minutes, and redraws it.
+"""Takes the measurements of docs/performance.md, and redraws it.
 
 It builds nothing. README.md in this folder says how to build the programs and install the peers.
 """
@@ -26,10 +26,18 @@ COMMANDS = {
     "ycsb-a,ycsb-c,ycsb-e --peer fjall,rocksdb --rounds 3 --seconds 0.5",
     "server": "compare server --workload set,get,hset,zadd --peer valkey-server,kvrocks --rounds 3 --seconds 0.5",
     "cluster": "compare cluster --concurrency 1,64 --peer floor,valkey-server,etcd --rounds 3 --seconds 1",
-    "bench": "strandline bench --seconds 20",
-    # This workload lasts 600 times as long as a turn.
-    "overwrite": "compare engine --workload overwrite,overwrite-space-amplification --peer fjall,rocksdb --seconds 0.05",
+    "bench": "strandline bench --seconds 30",
+    "sustained": "compare sustained",
+    "large": "compare sustained --data-mib 15360 --value-bytes 800 --overwrite-percent 10 --memory-mib 1024",
+    "sustained-server": "compare sustained-server --seconds 120",
 }
+# These parts take minutes for each store, so each store is measured and saved on its own.
+STORES = {
+    "sustained": ["strandline", "strandline-zstd", "rocksdb", "fjall"],
+    "large": ["strandline", "strandline-zstd", "rocksdb", "fjall"],
+    "sustained-server": ["strandline", "three-nodes", "kvrocks"],
+}
+PEERS_OF_STORES = ("rocksdb", "fjall", "kvrocks")
 
 
 def version_of(peer):
@@ -48,8 +56,8 @@ def version_of(peer):
     return re.search(r"\d+\.\d+\.\d+", words)[0]
 
 
-def measure(name, arguments):
-    """Replaces one JSON file and its entry in setup.json. Returns false if the command fails."""
+def run(name, arguments, *flags):
+    """Returns the output of a part's command, or nothing if it fails."""
     program, *words = COMMANDS[name].split()
     if program == "compare":
         command = [arguments.compare, *words, "--binary", arguments.binary]
@@ -57,11 +65,33 @@ def measure(name, arguments):
         command = [arguments.binary, *words]
 
     with tempfile.TemporaryDirectory(dir=arguments.dir) as scratch:
-        run = subprocess.run([*command, "--json", "--dir", scratch], stdout=subprocess.PIPE, text=True)
-    if run.returncode != 0:
+        done = subprocess.run([*command, *flags, "--json", "--dir", scratch], stdout=subprocess.PIPE, text=True)
+    if done.returncode != 0:
+        print(done.stdout, end="")
+        return ""
+    return done.stdout
+
+
+def save(name, output, versions):
+    """Replaces one JSON file and its entry in setup.json."""
+    setup = json.loads((HERE / "setup.json").read_text())
+    setup[name] = {
+        "date": datetime.date.today().isoformat(),
+        "processors": len(os.sched_getaffinity(0)),
+        "command": COMMANDS[name],
+        "peers": versions,
+    }
+    (HERE / f"{name}.json").write_text(output)
+    (HERE / "setup.json").write_text(json.dumps(setup, indent=2) + "\n")
+
+
+def measure(name, arguments):
+    """Measures all stores of a part together. Returns false if the command fails."""
+    output = run(name, arguments)
+    if not output:
         return False
 
-    rows = [json.loads(line) for line in run.stdout.splitlines()]
+    rows = [json.loads(line) for line in output.splitlines()]
     for row in rows:
         if "skipped" in row:
             print(f"  skipped {row['peer']} in {row['workload']} ({row['concurrency']}): {row['skipped']}")
@@ -69,33 +99,54 @@ def measure(name, arguments):
             print(f"  warning: {warning}")
 
     peers = dict.fromkeys(row["peer"] for row in rows if "ratio_median" in row)
-    setup = json.loads((HERE / "setup.json").read_text())
-    setup[name] = {
-        "date": datetime.date.today().isoformat(),
-        "processors": len(os.sched_getaffinity(0)),
-        "command": COMMANDS[name],
-        "peers": {peer: version_of(peer) for peer in peers},
-    }
-    (HERE / f"{name}.json").write_text(run.stdout)
-    (HERE / "setup.json").write_text(json.dumps(setup, indent=2) + "\n")
+    save(name, output, {peer: version_of(peer) for peer in peers})
+    return True
+
+
+def measure_store(name, store, arguments):
+    """Measures one store, and keeps the others' results of the same command. Returns false if it fails."""
+    limit = ["--seconds", arguments.step_seconds] if arguments.step_seconds and name != "sustained-server" else []
+    output = run(name, arguments, "--store", store, *limit)
+    if not output:
+        return False
+
+    lines, versions = {}, {}
+    earlier = json.loads((HERE / "setup.json").read_text()).get(name)
+    if earlier and earlier["command"] == COMMANDS[name]:
+        lines = {json.loads(line)["store"]: line for line in (HERE / f"{name}.json").read_text().splitlines(True)}
+        versions = earlier["peers"]
+
+    lines[store] = output
+    if store in PEERS_OF_STORES:
+        versions[store] = version_of(store)
+    save(name, "".join(lines[other] for other in STORES[name] if other in lines), versions)
     return True
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("parts", nargs="*", metavar="PART", help=f"any of {', '.join(COMMANDS)}; all by default")
+    short = [name for name in COMMANDS if name not in STORES]
+    parts = f"any of {', '.join(short)}, which are the default, or of {', '.join(STORES)}"
+    parser.add_argument("parts", nargs="*", default=short, metavar="PART", help=parts)
+    parser.add_argument("--store", action="append", help="measure only this store of a long part, and keep the others")
+    parser.add_argument("--step-seconds", help="the time limit of each step of `compare sustained`")
     parser.add_argument("--binary", default=ROOT / "target/release/strandline", help="the program strandline")
     parser.add_argument("--compare", default=ROOT / "target/release/compare", help="the program compare")
     parser.add_argument("--dir", default="/var/tmp", help="a directory on the disk to measure")
     arguments = parser.parse_args()
     if unknown := set(arguments.parts) - set(COMMANDS):
         parser.error(f"no such part: {', '.join(unknown)}")
+    if any(store not in STORES.get(name, ()) for name in arguments.parts for store in arguments.store or ()):
+        parser.error("--store must name a store of each part")
 
     failed = []
-    for name in arguments.parts or COMMANDS:
+    for name in arguments.parts:
         print(COMMANDS[name], flush=True)
         start = time.monotonic()
-        if not measure(name, arguments):
+        if name in STORES:
+            stores = arguments.store or STORES[name]
+            failed += [f"{name}/{store}" for store in stores if not measure_store(name, store, arguments)]
+        elif not measure(name, arguments):
             failed.append(name)
         print(f"  took {time.monotonic() - start:.0f} s", flush=True)
 

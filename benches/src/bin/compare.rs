@@ -5,29 +5,31 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
-use strandline_benches::report;
 use strandline_benches::suites::Plan;
-use strandline_benches::workloads::log_process;
+use strandline_benches::workloads::{log_process, sustained};
 
 /// The exit code for a comparison that could not run.
 const COULD_NOT_RUN: u8 = 3;
 
 /// Measures Strandline and other stores on this machine, at equal durability. Each comparison takes
-/// about three minutes by default, and `engine` ends with ten minutes of overwrites for each store.
+/// about three minutes by default, and a sustained load takes that long for each store.
 #[derive(Debug, Parser)]
 #[command(name = "compare")]
 struct Cli {
     #[command(flatten)]
     plan: Plan,
-    /// Print one JSON object per row instead of a table.
+    /// Print one JSON object per result instead of text.
     #[arg(long, global = true)]
     json: bool,
 }
 
 fn main() -> ExitCode {
-    let result = match log_process::run_if_requested() {
-        Some(error) => Err(error),
-        None => run(&Cli::parse()),
+    let result = if let Some(error) = log_process::run_if_requested() {
+        Err(error)
+    } else if let Some(result) = sustained::child::run_if_requested() {
+        result.map(|()| ExitCode::SUCCESS)
+    } else {
+        run(&Cli::parse())
     };
     result.unwrap_or_else(|error| {
         eprintln!("compare: {error:#}");
@@ -36,20 +38,26 @@ fn main() -> ExitCode {
 }
 
 fn run(cli: &Cli) -> Result<ExitCode> {
-    if !cli.json {
-        println!("{}", report::HEADING);
+    if let Some(heading) = cli.plan.heading()
+        && !cli.json
+    {
+        println!("{heading}");
     }
-    let mut rows = Vec::new();
-    cli.plan.run(&mut |row| {
-        println!("{}", if cli.json { row.json() } else { row.line() });
-        rows.push(row);
+
+    let mut is_empty = true;
+    let mut is_all_skipped = true;
+    cli.plan.run(&mut |entry| {
+        println!("{}", if cli.json { entry.json() } else { entry.text() });
+        is_empty = false;
+        is_all_skipped &= entry.is_skipped();
     })?;
-    if rows.is_empty() {
+
+    if is_empty {
         let message = "no row matches --workload, --peer and --concurrency";
         Cli::command().error(ErrorKind::InvalidValue, message).exit();
     }
-    if rows.iter().all(report::Row::is_skipped) {
-        eprintln!("compare: nothing could be measured; each skipped row gives the reason");
+    if is_all_skipped {
+        eprintln!("compare: nothing could be measured; each result gives the reason");
         return Ok(ExitCode::from(COULD_NOT_RUN));
     }
     Ok(ExitCode::SUCCESS)

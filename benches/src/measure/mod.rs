@@ -6,3 +6,4 @@ pub(crate) mod process;
 pub mod rounds;
 pub(crate) mod synced;
 pub mod tally;
+pub(crate) mod usage;

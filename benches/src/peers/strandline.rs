@@ -196,6 +196,10 @@ impl OrderedMap for Map {
         Ok(())
     }
 
+    fn statistics(&self) -> Result<Option<String>> {
+        Ok(Some(format!("{:?}", self.0.statistics()?)))
+    }
+
     fn close(self: Box<Self>) -> Result<()> {
         Ok(self.0.close()?)
     }

@@ -7,6 +7,18 @@ use serde::Serialize;
 
 use crate::measure::rounds::{P50, QUANTILES, Rounds, Score, Turn, median};
 
+/// A result that is printed as soon as it has been measured.
+pub trait Entry {
+    /// Returns true if nothing could be measured.
+    fn is_skipped(&self) -> bool;
+
+    /// Formats the result as one line of JSON.
+    fn json(&self) -> String;
+
+    /// Formats the result for a terminal.
+    fn text(&self) -> String;
+}
+
 /// The workload of a row and its parameters.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Subject {
@@ -189,19 +201,19 @@ impl Row {
             }
         }
     }
+}
 
-    /// Returns true if the row has no result.
-    pub fn is_skipped(&self) -> bool {
+impl Entry for Row {
+    fn is_skipped(&self) -> bool {
         matches!(self.outcome, Outcome::Skipped { .. })
     }
 
-    /// Formats the row as one line of JSON.
-    pub fn json(&self) -> String {
+    fn json(&self) -> String {
         serde_json::to_string(self).expect("a row has only string keys")
     }
 
     /// Formats the row as one line of the table under [`HEADING`].
-    pub fn line(&self) -> String {
+    fn text(&self) -> String {
         let Subject { workload, concurrency, pipeline, .. } = self.subject;
         let clients = match pipeline {
             Some(depth) if depth > 1 => format!("{concurrency}x{depth}"),
@@ -284,6 +296,11 @@ pub struct Filter {
 }
 
 impl Filter {
+    /// Returns true if no row is left out.
+    pub fn selects_everything(&self) -> bool {
+        self.workloads.is_empty() && self.peers.is_empty() && self.concurrency.is_empty()
+    }
+
     /// Returns true if this row is selected.
     pub fn selects(&self, workload: &str, peer: &str, concurrency: usize) -> bool {
         let has = |names: &[String], name| names.is_empty() || names.iter().any(|n| n == name);
@@ -337,8 +354,8 @@ mod tests {
         ] {
             assert_eq!(value[field], expected, "{field}");
         }
-        assert!(row.line().contains("2.00-3.00"));
-        assert_eq!(row.line().len(), HEADING.len(), "the columns are aligned");
+        assert!(row.text().contains("2.00-3.00"));
+        assert_eq!(row.text().len(), HEADING.len(), "the columns are aligned");
     }
 
     #[test]
@@ -361,7 +378,7 @@ mod tests {
     #[test]
     fn a_row_without_rounds_is_skipped() {
         let rounds = rounds(vec![score("us", &[]), score("them", &[])], 0);
-        assert!(Row::timed(SUBJECT, &rounds, &rounds.scores[1]).line().contains("unsteady"));
+        assert!(Row::timed(SUBJECT, &rounds, &rounds.scores[1]).text().contains("unsteady"));
     }
 
     #[test]

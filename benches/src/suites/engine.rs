@@ -8,10 +8,9 @@ use super::{Output, Plan, VALUE_LEN};
 use crate::measure::rounds::Rounds;
 use crate::peers::{stores, strandline};
 use crate::report::{Row, Subject};
-use crate::workloads::embedded::{
-    self, MapOpener, OVERWRITE_SCENARIO, SCENARIOS, Scenario, ScenarioRun, Settings,
-};
+use crate::workloads::embedded::{self, MapOpener, SCENARIOS, Scenario, ScenarioRun, Settings};
 
+const PAIRS_DEFAULT: u64 = 500_000;
 const RECLAIM_SPACE: &str = "reclaim-space";
 
 pub(super) fn run(plan: &Plan, output: Output<'_>) -> Result<()> {
@@ -20,19 +19,20 @@ pub(super) fn run(plan: &Plan, output: Output<'_>) -> Result<()> {
         plan.durable_writes(subject, strandline::ENGINE, &stores::put_peers(), |w| w, output)?;
     }
 
-    let settings = Settings { pairs: plan.pairs, duration: plan.duration() };
+    let settings =
+        Settings { pairs: plan.pairs.unwrap_or(PAIRS_DEFAULT), duration: plan.duration() };
     for scenario in SCENARIOS {
         run_scenario(plan, scenario, settings, output)?;
     }
 
-    // Disk usage hardly varies between runs, so the slow workloads get a single round.
+    // Disk usage hardly varies between runs, so this slow workload gets a single round.
     let subject = Subject::new(RECLAIM_SPACE, 1, embedded::VALUE_LEN);
     if let Some(openers) = select_stores(plan, &[subject], output) {
         let scores = embedded::reclaim_space(&openers, &plan.dir, settings);
         let rounds = Rounds { scores, kept: 1, dropped: 0, probe: Duration::ZERO };
         report(plan, subject, &rounds, output);
     }
-    run_scenario(&Plan { rounds: Some(1), ..plan.clone() }, OVERWRITE_SCENARIO, settings, output)
+    Ok(())
 }
 
 fn run_scenario(

@@ -2,6 +2,7 @@
 
 mod engine;
 mod servers;
+mod sustained;
 mod wal;
 
 use std::path::PathBuf;
@@ -13,7 +14,8 @@ use clap::{Args, Subcommand, value_parser};
 use crate::measure::probe::Probe;
 use crate::measure::rounds::{Contestant, Rounds};
 use crate::peers::Peer;
-use crate::report::{Filter, Row, Subject};
+use crate::peers::servers::strandline_binary;
+use crate::report::{self, Entry, Filter, Row, Subject};
 use crate::workloads::writes::{DurableWrites, Opener, Shape};
 
 /// The length of a value in most rows.
@@ -23,7 +25,7 @@ const VALUE_LEN: usize = 256;
 type Output<'a> = &'a mut dyn FnMut(Row);
 
 /// The part of Strandline to compare.
-#[derive(Clone, Copy, Debug, Subcommand)]
+#[derive(Clone, Debug, Subcommand)]
 enum Suite {
     /// Compare the embedded store with fjall, redb, LMDB and RocksDB.
     Engine,
@@ -35,6 +37,10 @@ enum Suite {
     Wal,
     /// Compare the automatically chosen sync method with each fixed one.
     SyncMethods,
+    /// Load the embedded store, RocksDB and fjall with far more data than their caches hold.
+    Sustained(sustained::StoreArgs),
+    /// Load one server, three nodes and Kvrocks at full speed, beside a light client.
+    SustainedServer(sustained::ServerArgs),
 }
 
 /// The parameters of a comparison.
@@ -45,7 +51,8 @@ pub struct Plan {
     /// The number of rounds [default: 3, or 5 for server and cluster].
     #[arg(long, global = true, value_parser = value_parser!(u32).range(1..=65535))]
     rounds: Option<u32>,
-    /// The length of one store's turn [default: 1, or 2 for server and cluster].
+    /// The length of one store's turn [default: 1, 2 for server and cluster, or 120 for
+    /// sustained-server]. sustained: the time limit of each step [default: 3600].
     #[arg(long, global = true, value_parser = parse_seconds)]
     seconds: Option<Duration>,
     #[command(flatten)]
@@ -56,10 +63,9 @@ pub struct Plan {
     /// The seed for the order of turns.
     #[arg(long, global = true, default_value_t = 1)]
     seed: u64,
-    /// engine: the number of pairs to load.
-    #[arg(long, global = true, default_value_t = 500_000)]
-    #[arg(value_parser = value_parser!(u64).range(1000..1 << 32))]
-    pairs: u64,
+    /// engine, sustained: the number of pairs to load [default: 500000, or 12000000 for sustained].
+    #[arg(long, global = true, value_parser = value_parser!(u64).range(1000..1 << 32))]
+    pairs: Option<u64>,
     /// wal: the size of the log that is reopened after a kill.
     #[arg(long, global = true, default_value_t = 1024)]
     #[arg(value_parser = value_parser!(u64).range(1..=65536))]
@@ -68,7 +74,7 @@ pub struct Plan {
     #[arg(long, global = true, default_value_t = 1_000_000)]
     #[arg(value_parser = value_parser!(u64).range(64..1 << 32))]
     index_records: u64,
-    /// server, cluster: the Strandline binary [default: build it with cargo].
+    /// server, cluster, sustained-server: the Strandline binary [default: build it with cargo].
     #[arg(long, global = true)]
     binary: Option<PathBuf>,
 }
@@ -80,21 +86,37 @@ fn parse_seconds(text: &str) -> Result<Duration, &'static str> {
 }
 
 impl Plan {
-    /// Runs the suite and passes each row to `output`.
+    /// Runs the suite and passes each result to `output`.
     ///
     /// # Errors
     ///
-    /// Fails if the directory cannot be used. The failure of a store is reported as a skipped row.
-    pub fn run(&self, output: Output<'_>) -> Result<()> {
+    /// Fails if the directory cannot be used, or a flag cannot be honoured. The failure of a store
+    /// is reported in its result.
+    pub fn run(&self, output: &mut dyn FnMut(&dyn Entry)) -> Result<()> {
         std::fs::create_dir_all(&self.dir)
             .with_context(|| format!("cannot create {}", self.dir.display()))?;
-        match self.suite {
-            Suite::Wal => wal::run(self, output),
-            Suite::SyncMethods => wal::sync_methods(self, output),
-            Suite::Engine => engine::run(self, output),
-            Suite::Server => servers::single_node(self, output),
-            Suite::Cluster => servers::cluster(self, output),
+
+        let rows = &mut |row: Row| output(&row);
+        match &self.suite {
+            Suite::Wal => wal::run(self, rows),
+            Suite::SyncMethods => wal::sync_methods(self, rows),
+            Suite::Engine => engine::run(self, rows),
+            Suite::Server => servers::single_node(self, rows),
+            Suite::Cluster => servers::cluster(self, rows),
+            Suite::Sustained(args) => sustained::embedded(self, args, output),
+            Suite::SustainedServer(args) => sustained::servers(self, args, output),
         }
+    }
+
+    /// Returns the heading of the table, if the suite prints one.
+    pub fn heading(&self) -> Option<&'static str> {
+        let is_sustained = matches!(self.suite, Suite::Sustained(_) | Suite::SustainedServer(_));
+        (!is_sustained).then_some(report::HEADING)
+    }
+
+    /// Returns the path of the Strandline server, which may have to be built first.
+    fn binary(&self) -> Result<PathBuf> {
+        self.binary.clone().map_or_else(strandline_binary, Ok)
     }
 
     /// With the default rounds and turns, a suite takes about three minutes. With all their peers,

@@ -6,9 +6,9 @@ use anyhow::Result;
 
 use super::{Output, Plan, VALUE_LEN};
 use crate::peers::is_installed;
+use crate::peers::servers::cluster;
 use crate::peers::servers::redis::Request::{self, Jobs, Mixed, Pop, Read, Write};
 use crate::peers::servers::redis::{self, PEERS};
-use crate::peers::servers::{cluster, strandline_binary};
 use crate::report::{Row, Subject};
 
 const SET: &str = "set key:# *";
@@ -139,5 +139,5 @@ pub(super) fn cluster(plan: &Plan, output: Output<'_>) -> Result<()> {
 }
 
 fn binary(plan: &Plan) -> Result<PathBuf, String> {
-    plan.binary.clone().map_or_else(strandline_binary, Ok).map_err(|error| format!("{error:#}"))
+    plan.binary().map_err(|error| format!("{error:#}"))
 }

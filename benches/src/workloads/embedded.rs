@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use super::writes::{self, Load, record};
-use super::{check, disk_bound, store_dir, sync_file_system, ycsb};
+use super::{check, cold_reads, store_dir, sync_file_system, ycsb};
 use crate::measure::rounds::{Contestant, Score, Turn};
 use crate::measure::tally::{Tally, f64_of, histogram};
 use crate::random::Random;
@@ -21,7 +21,7 @@ pub const CACHE_SIZE: usize = 256 << 20;
 /// The length of a value in bytes.
 pub const VALUE_LEN: usize = 150;
 
-pub(super) const KEY_LEN: usize = 24;
+pub(crate) const KEY_LEN: usize = 24;
 const LOAD_BATCH: u64 = 10_000;
 const WRITES_AFTER_LOAD: u64 = 1_000;
 const RANGE_LEN: usize = 10;
@@ -58,6 +58,11 @@ pub trait OrderedMap: Sync {
 
     /// Visits up to `limit` pairs in key order, starting at `from`.
     fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<()>;
+
+    /// Returns the store's own account of its levels and its work, for a person to read.
+    fn statistics(&self) -> Result<Option<String>> {
+        Ok(None)
+    }
 
     /// Closes the store.
     fn close(self: Box<Self>) -> Result<()> {
@@ -112,8 +117,6 @@ pub fn unit(workload: &str) -> Option<&'static str> {
     match workload.rsplit('-').next()? {
         "space" => Some("MiB"),
         "bytes" => Some("KiB per read"),
-        "p999" => Some("ms"),
-        "amplification" => Some("times"),
         _ => None,
     }
 }
@@ -130,14 +133,10 @@ pub const SCENARIOS: [Scenario; 6] = [
         ..Scenario::new(ycsb::WORKLOADS, ycsb::run)
     },
     Scenario {
-        value_len: disk_bound::COLD_VALUE_LEN,
-        ..Scenario::new(disk_bound::COLD_WORKLOADS, disk_bound::cold_reads)
+        value_len: cold_reads::COLD_VALUE_LEN,
+        ..Scenario::new(cold_reads::WORKLOADS, cold_reads::run)
     },
 ];
-
-/// The long run of overwrites, which gets a single round.
-pub const OVERWRITE_SCENARIO: Scenario =
-    Scenario::new(disk_bound::OVERWRITE_WORKLOADS, disk_bound::overwrites);
 
 /// One store's part in a scenario. Each turn uses a new directory.
 #[derive(Debug)]
@@ -409,7 +408,7 @@ mod tests {
             },
         };
 
-        for scenario in SCENARIOS.into_iter().chain([OVERWRITE_SCENARIO]) {
+        for scenario in SCENARIOS {
             let dir = tempfile::tempdir().unwrap();
             let turns = (scenario.run)(opener, dir.path(), SETTINGS).unwrap();
             assert_eq!(turns.len(), scenario.workloads.len());

@@ -1,11 +1,12 @@
 //! The operations that are measured, and the helpers that they share.
 
-mod disk_bound;
+mod cold_reads;
 pub mod embedded;
 pub mod log_process;
 pub(crate) mod network;
 pub(crate) mod raft_engine;
 pub(crate) mod reopen;
+pub mod sustained;
 pub mod writes;
 mod ycsb;
 

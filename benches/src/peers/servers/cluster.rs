@@ -10,8 +10,8 @@ use std::process::Command;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use anyhow::{Context, Result, bail};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 use super::etcd::Etcd;
@@ -101,24 +101,71 @@ impl Store for Cluster {
     }
 }
 
-fn open_strandline(dir: &Path, count: usize) -> Result<Box<dyn Store>> {
-    let program = PROGRAM.get().expect("the suite sets the program first");
-    let addresses = free_addresses(2 * count)?;
-    let (clients, peers) = addresses.split_at(count);
-    let entry = |(client, peer): (&SocketAddr, &SocketAddr)| format!("{client}@{}", peer.port());
-    let members: Vec<String> = clients.iter().zip(peers).map(entry).collect();
-    let mut nodes = Vec::new();
-    for (id, client) in (1..).zip(clients) {
-        let mut command = Command::new(program);
-        command.arg("serve").arg("--dir").arg(dir.join(format!("node-{id}")));
-        command.args(["--listen", &client.to_string()]);
-        if count > 1 {
-            command.args(["--join", &members.join(",")]);
+/// The running processes of a server or a cluster that speaks the Redis protocol.
+pub(crate) struct Nodes {
+    _processes: Vec<Process>,
+    addresses: Vec<SocketAddr>,
+    leader: SocketAddr,
+}
+
+impl Nodes {
+    /// Starts a single server or a cluster, and waits until it takes writes.
+    pub(crate) fn strandline(program: &Path, dir: &Path, count: usize) -> Result<Nodes> {
+        let addresses = free_addresses(2 * count)?;
+        let (clients, peers) = addresses.split_at(count);
+        let entry =
+            |(client, peer): (&SocketAddr, &SocketAddr)| format!("{client}@{}", peer.port());
+        let members: Vec<String> = clients.iter().zip(peers).map(entry).collect();
+        let mut processes = Vec::new();
+        for (id, client) in (1..).zip(clients) {
+            let mut command = Command::new(program);
+            command.arg("serve").arg("--dir").arg(dir.join(format!("node-{id}")));
+            command.args(["--listen", &client.to_string()]);
+            if count > 1 {
+                command.args(["--join", &members.join(",")]);
+            }
+            processes.push(Process::start(command, &dir.join(format!("output-{id}")))?);
         }
-        nodes.push(Process::start(command, &dir.join(format!("output-{id}")))?);
+
+        let leader = find_leader::<Resp>(clients)?;
+        Ok(Nodes { _processes: processes, addresses: clients.to_vec(), leader })
     }
 
-    let leader = find_leader::<Resp>(clients)?;
+    /// Starts Kvrocks, and waits until it takes writes.
+    pub(crate) fn kvrocks(dir: &Path) -> Result<Nodes> {
+        let addresses = free_addresses(1)?;
+        let command = peer_command("kvrocks", dir, addresses[0].port());
+        let process = Process::start(command, &dir.join("output"))?;
+
+        let leader = find_leader::<Resp>(&addresses)?;
+        Ok(Nodes { _processes: vec![process], addresses, leader })
+    }
+
+    /// Returns the node that was elected first.
+    pub(crate) fn leader(&self) -> SocketAddr {
+        self.leader
+    }
+
+    /// Returns the highest term of any node, or `None` for a single server.
+    pub(crate) fn term(&self) -> Result<Option<u64>> {
+        if self.addresses.len() == 1 {
+            return Ok(None);
+        }
+
+        let mut highest = 0;
+        for &address in &self.addresses {
+            let query = async { network::connect::<Resp>(address).await?.term().await };
+            let term = network::block_on(QUERY_TIMEOUT, query);
+            highest = highest.max(term.with_context(|| format!("cannot ask {address}"))?);
+        }
+        Ok(Some(highest))
+    }
+}
+
+fn open_strandline(dir: &Path, count: usize) -> Result<Box<dyn Store>> {
+    let program = PROGRAM.get().expect("the suite sets the program first");
+    let nodes = Nodes::strandline(program, dir, count)?;
+    let leader = nodes.leader;
     Ok(cluster::<Resp>(nodes, leader, &strandline::durable_by(dir)?))
 }
 
@@ -174,13 +221,30 @@ fn open_etcd(dir: &Path) -> Result<Box<dyn Store>> {
 
 /// A connection that speaks the Redis protocol. Unless `REPLICAS` is 0, each write also waits with
 /// `WAITAOF` until the primary and that many replicas have synced it.
-struct Resp<const REPLICAS: u8 = 0> {
+pub(crate) struct Resp<const REPLICAS: u8 = 0> {
     stream: BufReader<TcpStream>,
     request: Vec<u8>,
     line: String,
 }
 
 impl<const REPLICAS: u8> Resp<REPLICAS> {
+    /// Sends a command, and fails unless the reply is `OK`.
+    pub(crate) async fn execute(&mut self, command: &[&[u8]]) -> Result<()> {
+        self.send(&[command]).await?;
+        self.expect(&["+OK"]).await
+    }
+
+    /// Returns the term of a node of a Strandline cluster.
+    async fn term(mut self) -> Result<u64> {
+        self.send(&[&[b"INFO", b"replication"]]).await?;
+        let mut info = vec![0; self.read_line().await?.trim_start_matches('$').parse()?];
+        self.stream.read_exact(&mut info).await?;
+
+        let info = String::from_utf8(info)?;
+        let term = info.lines().find_map(|line| line.strip_prefix("term:"));
+        Ok(term.context("INFO has no term")?.parse()?)
+    }
+
     /// Sends commands with one system call.
     async fn send(&mut self, commands: &[&[&[u8]]]) -> std::io::Result<()> {
         self.request.clear();
@@ -232,8 +296,7 @@ impl<const REPLICAS: u8> Client for Resp<REPLICAS> {
     async fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         let set: &[&[u8]] = &[b"SET", key, value];
         if REPLICAS == 0 {
-            self.send(&[set]).await?;
-            return self.expect(&["+OK"]).await;
+            return self.execute(set).await;
         }
 
         self.send(&[set, &[b"WAITAOF", b"1", &[b'0' + REPLICAS], b"0"]]).await?;

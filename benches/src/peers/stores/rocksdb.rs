@@ -1,8 +1,8 @@
-//! RocksDB, tuned for synced writes.
+//! RocksDB, whose tables always have a Bloom filter.
 //!
-//! WAL files are recycled, so that a sync does not allocate. Writes are pipelined, so that one
-//! group writes the WAL while the previous one fills the memtable. Compression is off, and tables
-//! have a Bloom filter.
+//! For most workloads it is tuned for synced writes. WAL files are recycled, so that a sync does not
+//! allocate. Writes are pipelined, so that one group writes the WAL while the previous one fills the
+//! memtable. Compression is off. For the sustained load it keeps its defaults, which include Snappy.
 
 use std::path::Path;
 
@@ -22,16 +22,29 @@ pub(super) const OPENER: Opener =
     Opener { name: NAME, open: |dir| Ok(Box::new(open(dir, CACHE_SIZE)?)) };
 pub(super) const MAP: MapOpener =
     MapOpener { name: NAME, open: |dir, cache_size| Ok(Box::new(open(dir, cache_size)?)) };
+pub(super) const MAP_WITH_DEFAULTS: MapOpener = MapOpener { name: NAME, open: open_with_defaults };
 
 struct RocksDb(DB);
 
-fn open(dir: &Path, cache_size: usize) -> Result<RocksDb> {
+fn common_options(cache_size: usize) -> Options {
     let mut tables = BlockBasedOptions::default();
     tables.set_block_cache(&Cache::new_lru_cache(cache_size));
     tables.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
     let mut options = Options::default();
     options.create_if_missing(true);
     options.set_block_based_table_factory(&tables);
+    options
+}
+
+fn open_with_defaults(dir: &Path, cache_size: usize) -> Result<Box<dyn OrderedMap>> {
+    let mut options = common_options(cache_size);
+    // By default, a library that was built without Snappy would silently not compress.
+    options.set_compression_type(DBCompressionType::Snappy);
+    Ok(Box::new(RocksDb(DB::open(&options, dir)?)))
+}
+
+fn open(dir: &Path, cache_size: usize) -> Result<RocksDb> {
+    let mut options = common_options(cache_size);
     options.set_compression_type(DBCompressionType::None);
     options.set_recycle_log_file_num(RECYCLED_LOGS);
     options.set_enable_pipelined_write(true);
@@ -76,6 +89,10 @@ impl OrderedMap for RocksDb {
             visit(key, value);
         }
         Ok(iterator.status()?)
+    }
+
+    fn statistics(&self) -> Result<Option<String>> {
+        Ok(self.0.property_value("rocksdb.levelstats")?)
     }
 }
 
