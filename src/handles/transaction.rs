@@ -367,6 +367,22 @@ impl Transaction {
         }
     }
 
+    pub(super) fn rows(
+        &self,
+        keyspace: KeyspaceId,
+        keys: &[impl AsRef<[u8]>],
+    ) -> Result<Vec<Option<Value>>> {
+        let open = self.source(keyspace)?;
+        let written: Vec<_> =
+            keys.iter().map(|key| self.written(open, keyspace, key.as_ref())).collect();
+        let unwritten = keys.iter().zip(&written).filter(|(_, value)| value.is_none());
+        let unwritten: Vec<_> = unwritten.map(|(key, _)| key.as_ref()).collect();
+
+        let mut stored = open.snapshot.view.multi_get(keyspace, &unwritten)?.into_iter();
+        let mut next_stored = || stored.next().expect("each key has a result");
+        Ok(written.into_iter().map(|value| value.unwrap_or_else(&mut next_stored)).collect())
+    }
+
     pub(super) fn has_row(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<bool> {
         let open = self.source(keyspace)?;
         match self.written(open, keyspace, key) {

@@ -60,9 +60,7 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
         let rows = match view.source {
             Source::Latest => view.latest().rows(id, &keys)?,
             Source::Snapshot(snapshot) => snapshot.rows(id, &keys)?,
-            Source::Transaction(tx) => {
-                keys.iter().map(|key| tx.row(id, key)).collect::<Result<_>>()?
-            }
+            Source::Transaction(tx) => tx.rows(id, &keys)?,
         };
         let now_ms = view.now_ms();
         let pairs = keys.iter().zip(rows);
