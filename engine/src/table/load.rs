@@ -99,6 +99,11 @@ impl Miss {
         outcome
     }
 
+    /// Returns the number of bytes that [`load`](Miss::load) reads.
+    pub fn size(&self) -> usize {
+        self.range().len()
+    }
+
     fn range(&self) -> Range<usize> {
         self.table.range_of(self.part)
     }

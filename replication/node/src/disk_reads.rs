@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crossbeam::channel::{self, Receiver, Sender};
 
-/// The most threads, and so the most reads that are in progress at once.
-const THREADS_MAX: usize = 16;
+/// The most threads. A job for a single key has one read in flight, and an NVMe disk needs about
+/// this many to be busy. A job for several keys has more.
+const THREADS_MAX: usize = 64;
 
 type Job = Box<dyn FnOnce() + Send>;
 

@@ -6,6 +6,7 @@
 //! - [`feed`] sends the data and its changes to a Redis replica or an export.
 //! - [`moves`] moves hash slots between groups.
 //! - [`executor`] runs requests on the leader, and installs their changes on every replica.
+//! - [`prefetch`] loads the rows of several commands from the disk together.
 //! - [`acl`] defines users and checks their permissions.
 //! - [`commands`] has the command table and one handler for each command.
 //! - [`rdb`] reads and writes the files and `DUMP` payloads of Redis.
@@ -26,6 +27,7 @@ pub mod executor;
 pub mod feed;
 pub mod moves;
 mod parse;
+pub mod prefetch;
 pub mod rdb;
 pub mod request;
 pub mod resp;

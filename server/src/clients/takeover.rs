@@ -2,7 +2,6 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_redis::resp::{Protocol, Reply};
@@ -40,7 +39,7 @@ impl Socket<'_> {
         let mut bytes = Vec::new();
         write(&mut Reply::new(&mut bytes, Protocol::Resp2));
 
-        self.core.stats.output_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        self.core.stats.output_bytes.add(bytes.len() as u64);
         self.send(&bytes).await
     }
 

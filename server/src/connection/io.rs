@@ -240,7 +240,7 @@ impl Connection {
     fn count_output(&self, len: usize) {
         self.gate.charge_replies(len);
         let len = u64::try_from(len).unwrap_or(u64::MAX);
-        self.server.stats.output_bytes.fetch_add(len, Ordering::Relaxed);
+        self.server.stats.output_bytes.add(len);
     }
 
     /// Waits for input or for a message. Returns false if the client has closed the connection.
@@ -348,7 +348,7 @@ impl Connection {
 
     pub(super) fn count_input(&self, len: usize) {
         let len = u64::try_from(len).unwrap_or(u64::MAX);
-        self.server.stats.input_bytes.fetch_add(len, Ordering::Relaxed);
+        self.server.stats.input_bytes.add(len);
     }
 }
 

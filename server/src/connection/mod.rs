@@ -706,7 +706,7 @@ impl Connection {
 
     fn count_call(&self, id: CommandId) {
         self.client.last_command.store(id.index() + 1, Ordering::Relaxed);
-        self.server.stats.commands[id.index()].calls.fetch_add(1, Ordering::Relaxed);
+        self.server.stats.count_call(id.index());
         self.audit(id);
     }
 
@@ -814,7 +814,7 @@ impl Connection {
         self.reads.release_view();
         let command = OwnedArgs::new(self.input.args().from(0));
         let commands = [(self.state.database, command.args())];
-        let reads = ReadJob::new(self, false).run_on_disk_thread(&commands).await;
+        let reads = ReadJob::run_on_disk_thread(self, &commands, false).await;
         self.reads.set_clock(self.state.route.now_ms());
         if reads.closed.is_some() {
             self.wait_for_route().await;
@@ -841,7 +841,7 @@ impl Connection {
     async fn read_together(&mut self, commands: &[(usize, Args<'_>)], is_array: bool) -> Reads {
         match ReadJob::new(self, is_array).run(commands, false) {
             Some(reads) => reads,
-            None => ReadJob::new(self, is_array).run_on_disk_thread(commands).await,
+            None => ReadJob::run_on_disk_thread(self, commands, is_array).await,
         }
     }
 
@@ -877,7 +877,7 @@ impl Connection {
 
     /// Refuses the command `id` before it is executed.
     fn reject(&mut self, id: CommandId, text: &str) -> Step {
-        self.server.stats.commands[id.index()].rejected.fetch_add(1, Ordering::Relaxed);
+        self.server.stats.count_rejection(id.index());
         self.refuse(text)
     }
 

@@ -225,7 +225,7 @@ impl Core {
             clients: Clients::default(),
             client_memory: Arc::default(),
             peers: Peers::default(),
-            stats: Stats::new(),
+            stats: Stats::default(),
             events: Events::default(),
             pause: Pause::default(),
             in_flight: Semaphore::new(permits),
@@ -490,7 +490,7 @@ impl Core {
     /// Adds the time and the outcome of a command to the statistics and to the slow log.
     pub(crate) fn record(&self, executed: &Executed<'_>) {
         let Executed { place, args, sender, elapsed, lookups, error } = *executed;
-        self.stats.commands[place].record(elapsed, error.is_some());
+        self.stats.count_execution(place, elapsed, error.is_some());
         self.stats.count_lookups(lookups);
 
         // As in Redis, a script is reported as slow, but not the commands that it calls.

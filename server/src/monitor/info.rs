@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use strandline_engine::{LevelStats, Stats, ThrottleCause};
 use strandline_node::{NodeId, clock};
-use strandline_redis::commands::table::COMMANDS;
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::Topic;
@@ -250,9 +249,9 @@ fn cpu(_: &Monitor, _: Audience<'_>, out: &mut String) -> std::fmt::Result {
 }
 
 fn commandstats(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
-    for (command, stats) in COMMANDS.iter().zip(&audience.core.stats.commands) {
+    for (name, stats) in audience.core.stats.commands() {
         let [calls, nanoseconds, rejected, failed] =
-            figures::of_command(command.name, stats, audience.others);
+            figures::of_command(name, &stats, audience.others);
         if calls == 0 && rejected == 0 {
             continue;
         }
@@ -261,7 +260,7 @@ fn commandstats(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::f
             out,
             "cmdstat_{}:calls={calls},usec={},usec_per_call={}.{:02},rejected_calls={rejected},\
              failed_calls={failed}\r\n",
-            command.name,
+            name,
             nanoseconds / 1000,
             each / 1000,
             each % 1000 / 10,

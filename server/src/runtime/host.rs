@@ -1,7 +1,6 @@
 //! Gives the executors of a server its clock, its scripts, its statistics and its restrictions.
 
 use std::any::Any;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -58,7 +57,7 @@ impl Host for ServerHost {
         let Some(server) = self.server.upgrade() else { return };
         // The connection of a local client has counted the call.
         if matches!(executed.sender, Sender::Peer | Sender::Script) {
-            server.stats.commands[executed.place].calls.fetch_add(1, Ordering::Relaxed);
+            server.stats.count_call(executed.place);
         }
         server.record(executed);
     }

@@ -1,5 +1,7 @@
-//! The storage below a node: its faults, its throttle, and the files of earlier versions.
+//! The storage below a node: its cold reads, faults and throttle, and the files of earlier versions.
 
+#[cfg(target_os = "linux")]
+mod cold_reads;
 mod disk_faults;
 mod earlier_versions;
 mod throttling;

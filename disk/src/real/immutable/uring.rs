@@ -13,7 +13,7 @@ use io_uring::{IoUring, opcode, types};
 use crate::ReadRequest;
 
 /// The most reads in flight for one call.
-const DEPTH: u16 = 64;
+const DEPTH: u16 = 128;
 
 /// The most idle rings that are kept.
 const IDLE_MAX: usize = 16;

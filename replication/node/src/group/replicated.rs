@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use crossbeam::channel::{self, Receiver};
+use crossbeam::utils::CachePadded;
 use futures_timer::Delay;
 use strandline_engine::Db;
 use strandline_replication::ApplyTask;
@@ -16,6 +17,7 @@ use strandline_replication::group::{
     AdminCommand, Copies, Execution, Failure, GroupMember, Input, LogId, Proposal, Refusal, Round,
     Waiter,
 };
+use thread_local::ThreadLocal;
 use tokio::sync::{Notify, oneshot};
 
 use super::ClusterStatus;
@@ -54,7 +56,7 @@ pub(super) struct Replicated {
     proposals: Mutex<Vec<Proposal>>,
     pub(super) is_witness: bool,
     election_timeout: Duration,
-    stale_reads: AtomicU64,
+    stale_reads: ThreadLocal<CachePadded<AtomicU64>>,
     is_closed: AtomicBool,
     /// `None` once the group is closed.
     running: Mutex<Option<Running>>,
@@ -138,7 +140,7 @@ impl Replicated {
             proposals: Mutex::default(),
             is_witness: nodes.own().is_witness,
             election_timeout: options.election_timeout,
-            stale_reads: AtomicU64::new(0),
+            stale_reads: ThreadLocal::new(),
             is_closed: AtomicBool::new(false),
             running: Mutex::new(Some(Running { driver_ended, helpers, executor, network })),
         })
@@ -221,7 +223,7 @@ impl Replicated {
     pub(super) fn is_readable(&self, max_age: Duration) -> bool {
         let is_fresh = self.staleness(max_age).is_some_and(|age| age <= max_age);
         if is_fresh {
-            self.stale_reads.fetch_add(1, Ordering::Relaxed);
+            self.stale_reads.get_or_default().fetch_add(1, Ordering::Relaxed);
         }
         is_fresh
     }
@@ -249,7 +251,7 @@ impl Replicated {
         ClusterStatus {
             nodes,
             replica,
-            stale_reads: self.stale_reads.load(Ordering::Relaxed),
+            stale_reads: self.stale_reads.iter().map(|count| count.load(Ordering::Relaxed)).sum(),
             has_stopped: self.mailbox.has_stopped.load(Ordering::Acquire),
             has_panicked: self.mailbox.has_panicked.load(Ordering::Acquire),
         }

@@ -6,6 +6,8 @@
 pub enum Trait {
     /// Its time follows from the size of its arguments, although it lacks the flag `fast`.
     Brief,
+    /// Each argument after its key is looked up by itself, so those reads can overlap.
+    LooksUpMembers,
     /// Its reply does not depend on earlier writes, so it does not wait for them.
     Immediate,
     /// Like [`Immediate`](Self::Immediate), for these subcommands only.

@@ -51,8 +51,9 @@ use crate::commands::{BlockingRequest, Handler, Trait, table};
 use crate::encoding::databases::{DATABASE_COUNT, Databases};
 use crate::encoding::head::{Head, Kind};
 use crate::encoding::slot::slot_of;
-use crate::encoding::{DATA, ELEMENTS, key};
+use crate::encoding::{ELEMENTS, key};
 use crate::error::{CommandError, Failure, Result, refuse};
+use crate::prefetch::Prefetch;
 use crate::request::{self, Envelope};
 use crate::resp::{Args, Protocol, Reply, Span};
 use crate::session::{OwnedArgs, lock};
@@ -831,21 +832,22 @@ fn execute_declared(
     }
 }
 
-/// Returns the data keys that the requests of a proposal name, from the position `first` on.
-fn declared_heads(work: Work<'_>, first: usize, databases: &Databases) -> Vec<Vec<u8>> {
+/// Returns the reads that the requests of a proposal will make, from the position `first` on.
+fn prefetch_of(work: Work<'_>, first: usize, databases: &Databases) -> Prefetch {
+    let mut prefetch = Prefetch::default();
     let mut spans = Vec::new();
-    let heads_of = |position| {
-        let request = Request::decode(work, position, Protocol::Resp2, &mut spans)?;
-        let epoch = databases.get(request.header.database.into()).epoch;
-
-        let mut heads = Vec::new();
+    for position in first..work.requests.len() {
+        let Some(request) = Request::decode(work, position, Protocol::Resp2, &mut spans) else {
+            continue;
+        };
+        let database = *databases.get(request.header.database.into());
         for args in protocol::commands(request.envelope.opcode, request.args) {
-            let keys = table::find(args.get(0)?)?.key_positions(args);
-            heads.extend(keys.map(|at| key::data_key(epoch, args.at(at))));
+            if let Some(command) = args.get(0).and_then(table::find) {
+                prefetch.add(0, database, command, args);
+            }
         }
-        Some(heads)
-    };
-    (first..work.requests.len()).filter_map(heads_of).flatten().collect()
+    }
+    prefetch
 }
 
 /// Appends the words in which the encodings of two states differ.
@@ -901,11 +903,12 @@ impl Executor for RedisExecutor {
         let Some(miss) = miss else { return Ok(progress) };
 
         // The later commands of a pipeline would otherwise stop it again, one after another.
-        let heads = declared_heads(work, progress.executed, &self.draft.state.databases);
+        let prefetch = prefetch_of(work, progress.executed, &self.draft.state.databases);
+        let time_ms = work.time_ms;
         let load = move |db: &Db| {
             // The request reports an error when it runs again and waits for the disk itself.
             let _ = miss.load();
-            let _ = db.view().multi_get(DATA, &heads);
+            prefetch.load(&[db.view()], time_ms);
         };
         Ok(Progress { load: Some(Box::new(load)), ..progress })
     }

@@ -36,6 +36,11 @@ pub struct Budget {
 }
 
 impl Budget {
+    /// Creates a budget of which only `len` bytes are left.
+    pub(crate) fn with_room_for(len: usize) -> Self {
+        Self { bytes: Cell::new(READ_LEN_MAX - len) }
+    }
+
     /// Counts `len` bytes that a command has read or holds in memory.
     ///
     /// # Errors

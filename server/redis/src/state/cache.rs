@@ -14,9 +14,9 @@
 //! A reader therefore cannot insert a stale value, and no client sees a value followed by an older
 //! one.
 //!
-//! A write is cached only if its key was in the cache or is being rewritten. Otherwise a bulk load
-//! would evict the working set on every replica. A key is cached when it is read, or found by the
-//! executor.
+//! A write is cached if its key was in the cache or is being rewritten. The write of any other key
+//! only takes free room, because a bulk load would otherwise evict the working set on every
+//! replica. A key is also cached when it is read, or found by the executor.
 //!
 //! The CLOCK algorithm bounds the memory: a hit marks an entry, and a hand clears marks until it
 //! finds an entry without one. Large values are left to the engine's block cache.
@@ -28,7 +28,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use hashbrown::HashTable;
 use strandline_engine::Value;
 
-use super::rows::concat;
+use super::rows::{concat, copy_parts};
 use crate::encoding::head::Head;
 use crate::encoding::key;
 use crate::session::lock;
@@ -80,6 +80,8 @@ pub struct Write {
     hash: u64,
     /// The entry to insert, if the write is to be cached.
     entry: Option<Entry>,
+    /// Whether the key is in use, so that its entry may evict others.
+    is_known: bool,
 }
 
 /// Returns the hash by which the cache finds a key. No two entries have the same.
@@ -102,16 +104,22 @@ struct Entry(Arc<[u8]>);
 const KEY_START: usize = 5;
 
 impl Entry {
-    /// Creates an entry from an encoded head, or from `None` for an absent key.
-    /// Returns `None` if the entry would be too large.
-    fn new(data_key: &[u8], value: Option<&[u8]>) -> Option<Self> {
+    /// Creates an entry from an encoded head, or from `None` for an absent key. It reuses the memory
+    /// of `old` if that has the same size and no reader. Returns `None` if the entry would be too
+    /// large.
+    fn new(data_key: &[u8], value: Option<&[u8]>, mut old: Option<Self>) -> Option<Self> {
         let [a, b, c, d] =
             u32::try_from(data_key.len()).expect("the engine bounds keys").to_le_bytes();
         let header = [a, b, c, d, value.is_some().into()];
-        let value = value.unwrap_or_default();
+        let parts = [&header, data_key, value.unwrap_or_default()];
+        let len = parts.iter().map(|part| part.len()).sum();
 
-        let len = KEY_START + data_key.len() + value.len();
-        (len <= ENTRY_LEN_MAX).then(|| Self(concat([&header, data_key, value])))
+        let fitting = old.as_mut().filter(|old| old.0.len() == len);
+        if let Some(bytes) = fitting.and_then(|old| Arc::get_mut(&mut old.0)) {
+            copy_parts(parts, bytes);
+            return old;
+        }
+        (len <= ENTRY_LEN_MAX).then(|| Self(concat(parts)))
     }
 
     #[inline]
@@ -187,11 +195,11 @@ impl Shard {
         }
     }
 
-    /// Removes the entry with this hash, and returns whether there was one.
-    fn remove(&mut self, hash: u64) -> bool {
-        let Ok(slot) = self.slots.find_entry(hash, |slot| slot.hash == hash) else { return false };
-        self.len -= slot.remove().0.entry.len();
-        true
+    /// Removes and returns the entry with this hash.
+    fn remove(&mut self, hash: u64) -> Option<Entry> {
+        let (slot, _) = self.slots.find_entry(hash, |slot| slot.hash == hash).ok()?.remove();
+        self.len -= slot.entry.len();
+        Some(slot.entry)
     }
 }
 
@@ -235,10 +243,19 @@ impl Cache {
         Found::Miss(Ticket { writes })
     }
 
+    /// Returns whether a read of this key needs no row besides its cached head. This does not count
+    /// as a use.
+    pub fn has_whole_value(&self, data_key: &[u8]) -> bool {
+        let hash = hash_in(data_key);
+        let shard = self.shard(hash);
+        let slot = shard.slots.find(hash, |slot| slot.hash == hash && slot.entry.key() == data_key);
+        slot.is_some_and(|slot| slot.entry.value().is_none_or(|head| head.elements_id().is_none()))
+    }
+
     /// Inserts a head that was read after `ticket` was taken, unless it may be stale.
     pub fn fill(&self, data_key: &[u8], ticket: Ticket, value: Option<&Head>) {
         let Some(writes) = ticket.writes else { return };
-        let Some(entry) = Entry::new(data_key, value.map(Head::encoded)) else { return };
+        let Some(entry) = Entry::new(data_key, value.map(Head::encoded), None) else { return };
         let hash = hash_in(data_key);
         let mut shard = self.shard(hash);
         if shard.writing.is_empty() && writes == shard.writes {
@@ -253,11 +270,16 @@ impl Cache {
         let hash = hash_in(data_key);
         let mut shard = self.shard(hash);
         shard.writes += 1;
-        let is_known = shard.remove(hash)
+        let old = shard.remove(hash);
+        let is_known = old.is_some()
             || shard.writing.iter().rev().take(COMPARED_MAX).any(|other| *other == hash);
         shard.writing.push_back(hash);
+        let room = self.shard_len_max.load(Ordering::Relaxed).saturating_sub(shard.len);
         drop(shard);
-        Write { hash, entry: is_known.then(|| Entry::new(data_key, value)).flatten() }
+
+        let is_wanted = is_known || value.is_some_and(|value| value.len() + ENTRY_OVERHEAD < room);
+        let entry = is_wanted.then(|| Entry::new(data_key, value, old)).flatten();
+        Write { hash, entry, is_known }
     }
 
     /// Completes a write that has become visible, and caches it unless another write to the key is
@@ -266,7 +288,7 @@ impl Cache {
     /// # Panics
     ///
     /// If writes are not finished in the order in which they began.
-    pub fn finish_write(&self, Write { hash, entry }: Write) {
+    pub fn finish_write(&self, Write { hash, entry, is_known }: Write) {
         let mut shard = self.shard(hash);
         assert_eq!(
             shard.writing.pop_front(),
@@ -274,9 +296,10 @@ impl Cache {
             "writes are finished in the order in which they began"
         );
         let Some(entry) = entry else { return };
-        if shard.writing.len() <= COMPARED_MAX && !shard.writing.contains(&hash) {
-            let len_max = self.shard_len_max.load(Ordering::Relaxed);
-            shard.insert(Slot { hash, entry, is_marked: true }, len_max);
+        let len_max = self.shard_len_max.load(Ordering::Relaxed);
+        let may_stay = is_known || shard.len + entry.len() <= len_max;
+        if may_stay && shard.writing.len() <= COMPARED_MAX && !shard.writing.contains(&hash) {
+            shard.insert(Slot { hash, entry, is_marked: is_known }, len_max);
         }
     }
 

@@ -124,7 +124,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Counts all reads against the budget of the enclosing request, whose request uses `slot`.
-    pub(super) fn in_entry(self, budget: &'a Budget, slot: Option<u16>) -> Self {
+    pub(crate) fn in_entry(self, budget: &'a Budget, slot: Option<u16>) -> Self {
         Self { entry_budget: Some(budget), slot, ..self }
     }
 

@@ -21,11 +21,15 @@ pub(super) const KEYSPACE_COUNT: usize = 4;
 pub(super) fn concat(parts: [&[u8]; 3]) -> Arc<[u8]> {
     let len = parts.iter().map(|part| part.len()).sum();
     let mut bytes: Arc<[u8]> = std::iter::repeat_n(0, len).collect();
-    let mut room = Arc::get_mut(&mut bytes).expect("the bytes are not shared yet");
+    copy_parts(parts, Arc::get_mut(&mut bytes).expect("the bytes are not shared yet"));
+    bytes
+}
+
+/// Copies slices to the start of `room`, one after another.
+pub(super) fn copy_parts(parts: [&[u8]; 3], mut room: &mut [u8]) {
     for part in parts {
         room.split_off_mut(..part.len()).expect("there is room").copy_from_slice(part);
     }
-    bytes
 }
 
 /// Finds a row without hashing or comparing its key.

@@ -23,7 +23,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
 
 use crate::config::{Config, Rates};
-use crate::core::stats::histogram::AtomicHistogram;
+use crate::core::stats::histogram::SharedHistogram;
 use crate::sync::lock;
 use shedder::{Round, Shedder};
 
@@ -50,7 +50,7 @@ pub struct Overload {
     /// Throttled commands.
     pub counters: Counters,
     /// The time from reading a data command until its reply is ready.
-    pub latency: AtomicHistogram,
+    pub latency: SharedHistogram,
     /// `admission-target-ms`, in microseconds.
     target_us: AtomicU64,
     /// The recent duration of a sync. A request needs that long even if nothing queues.
@@ -76,7 +76,7 @@ impl Default for Overload {
     fn default() -> Self {
         Self {
             counters: Counters::default(),
-            latency: AtomicHistogram::default(),
+            latency: SharedHistogram::default(),
             target_us: AtomicU64::new(0),
             sync_us: AtomicU64::new(0),
             shed_from: AtomicU32::new(u32::MAX),

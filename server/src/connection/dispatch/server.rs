@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use strandline_node::clock;
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
-use strandline_redis::commands::table::COMMANDS;
 use strandline_redis::commands::{functions, numbers};
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
@@ -129,8 +128,8 @@ pub(super) fn latency(context: &mut Context<'_>, args: Args<'_>, reply: &mut Rep
 
 /// Writes the name of each command with its upper bounds and cumulative counts.
 fn write_histograms(stats: &Stats, is_named: impl Fn(&str) -> bool, reply: &mut Reply<'_>) {
-    let named = COMMANDS.iter().zip(&stats.commands).filter(|(command, _)| is_named(command.name));
-    let histograms = named.map(|(command, stats)| (command.name, stats.histogram.cumulative()));
+    let named = stats.commands().filter(|(name, _)| is_named(name));
+    let histograms = named.map(|(name, stats)| (name, stats.histogram.cumulative()));
     let histograms: Vec<_> = histograms.filter(|(_, buckets)| !buckets.is_empty()).collect();
 
     reply.map(histograms.len());

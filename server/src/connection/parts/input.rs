@@ -18,6 +18,8 @@ pub(crate) struct Input {
     taken: usize,
     /// The length of the current request.
     request_len: usize,
+    /// The bytes after `taken` that [`look_ahead`](Self::look_ahead) has passed.
+    seen_len: usize,
     /// Whether more input arrived while replies were being sent or a command was blocked.
     has_more: bool,
 }
@@ -42,9 +44,31 @@ impl Input {
         self.parser.args(&self.bytes[self.taken..])
     }
 
+    /// Passes the requests after the current one to `visit`, until that returns false. It does
+    /// nothing if an earlier call has passed the current one, so the work for a pipeline is linear.
+    pub(crate) fn look_ahead(&mut self, mut visit: impl FnMut(Args<'_>) -> bool) {
+        if self.seen_len > 0 {
+            return;
+        }
+
+        let pending = &self.bytes[self.taken..];
+        let pending = &pending[..pending.len().min(self.request_len + KEPT_LEN_MAX)];
+        let mut parser = Parser::new();
+        self.seen_len = self.request_len;
+        while let rest = &pending[self.seen_len..]
+            && let Ok(Parsed::Request(len)) = parser.parse(rest, &Limits::AFTER_AUTH)
+            && visit(parser.args(rest))
+        {
+            self.seen_len += len;
+            parser.reset();
+        }
+    }
+
     /// Moves past the current request, which has `len` bytes.
     pub(crate) fn advance(&mut self, len: usize) {
         self.taken += len;
+        self.request_len = 0;
+        self.seen_len = self.seen_len.saturating_sub(len);
         self.parser.reset();
     }
 
@@ -124,6 +148,22 @@ fn room_for(len: usize, requests: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn looking_ahead_passes_each_later_request_once() {
+        let mut input = Input::default();
+        input.buffer().extend_from_slice(b"a\r\nb\r\nc\r\nd\r\ne\r\nunfinished");
+        let mut seen = Vec::new();
+        while let Ok(Parsed::Request(len)) = input.parse(&Limits::AFTER_AUTH) {
+            let current = input.args().at(0)[0];
+            input.look_ahead(|args| {
+                seen.extend([current, args.at(0)[0], b' ']);
+                args.at(0) != b"c"
+            });
+            input.advance(len);
+        }
+        assert_eq!(seen, b"ab ac cd ce ");
+    }
 
     /// With too small a buffer, each 16 KiB `SET` of a pipeline would wait for its own disk write.
     #[test]

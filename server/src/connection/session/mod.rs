@@ -10,6 +10,7 @@ pub(super) mod copies;
 pub(super) mod everywhere;
 pub(super) mod forwarding;
 mod functions;
+mod look_ahead;
 pub(super) mod transaction;
 pub(super) mod users;
 
@@ -27,6 +28,7 @@ use strandline_redis::slots::Closed;
 use strandline_redis::state::reader::{Reader, Source};
 use tokio::sync::oneshot;
 
+use self::look_ahead::LookAhead;
 use super::Connection;
 use crate::connection::Server;
 use crate::core::stores::with_view;
@@ -67,18 +69,26 @@ impl ReadJob {
         }
     }
 
-    /// Executes the commands on a thread that may wait for the disk. The other connections of this
-    /// thread continue meanwhile.
-    pub(super) async fn run_on_disk_thread(self, commands: &[(usize, Args<'_>)]) -> Reads {
+    /// Executes the commands on a thread that may wait for the disk. That thread first loads what
+    /// they and the later reads of the pipeline need. The other connections of this thread continue
+    /// meanwhile.
+    pub(super) async fn run_on_disk_thread(
+        connection: &mut Connection,
+        commands: &[(usize, Args<'_>)],
+        is_array: bool,
+    ) -> Reads {
+        let job = ReadJob::new(connection, is_array);
+        let look_ahead = LookAhead::new(connection, commands);
         let copy = |(database, args): &(usize, Args<'_>)| (*database, OwnedArgs::new(args.from(0)));
         let owned: Vec<_> = commands.iter().map(copy).collect();
 
         let (sender, receiver) = oneshot::channel();
         disk_reads::spawn(move || {
+            job.server.stats.cold_read_rounds.add(look_ahead.load());
             let commands: Vec<_> =
                 owned.iter().map(|(database, args)| (*database, args.args())).collect();
             // The client may have left.
-            let _ = sender.send(self.run(&commands, true));
+            let _ = sender.send(job.run(&commands, true));
         });
         receiver.await.ok().flatten().expect("a read that may wait ends with a reply")
     }

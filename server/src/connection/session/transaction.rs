@@ -5,7 +5,6 @@
 //! such as `INFO` touch no data, so they run afterwards, and their replies are merged in at the
 //! right positions.
 
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use strandline_client::split_array;
@@ -123,7 +122,7 @@ pub(in crate::connection) fn collect_exec(connection: &mut Connection) -> Step {
         return connection.respond(|out| out.raw(&reply));
     }
     for (id, args) in &queue.commands {
-        connection.server.stats.commands[id.index()].calls.fetch_add(1, Ordering::Relaxed);
+        connection.server.stats.count_call(id.index());
         connection.show_to_monitors(args.args());
     }
     connection.show_to_monitors(connection.input.args());
@@ -295,7 +294,7 @@ async fn merge_replies(
     let mut stays_open = true;
 
     for (id, args) in &queue.commands {
-        connection.server.stats.commands[id.index()].calls.fetch_add(1, Ordering::Relaxed);
+        connection.server.stats.count_call(id.index());
         connection.show_to_monitors(args.args());
 
         let command = id.command();

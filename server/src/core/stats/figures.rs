@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use strandline_redis::commands::table::COMMANDS;
-
 use super::CommandStats;
 use crate::core::Core;
 use crate::core::client::Activity;
@@ -37,11 +35,12 @@ pub(crate) const COUNTERS: &[Figure] = &[
     ("total_commands_processed", |core| core.stats.calls()),
     ("total_connections_received", |core| load(&core.stats.connections)),
     ("rejected_connections", |core| load(&core.stats.rejected_connections)),
-    ("total_net_input_bytes", |core| load(&core.stats.input_bytes)),
-    ("total_net_output_bytes", |core| load(&core.stats.output_bytes)),
+    ("total_net_input_bytes", |core| core.stats.input_bytes.sum()),
+    ("total_net_output_bytes", |core| core.stats.output_bytes.sum()),
     ("expired_keys", |core| load(&core.stats.expired_keys)),
-    ("keyspace_hits", |core| load(&core.stats.hits)),
-    ("keyspace_misses", |core| load(&core.stats.misses)),
+    ("keyspace_hits", |core| core.stats.hits.sum()),
+    ("keyspace_misses", |core| core.stats.misses.sum()),
+    ("cold_read_rounds", |core| core.stats.cold_read_rounds.sum()),
     ("total_error_replies", |core| load(&core.stats.errors)),
     ("unknown_outcomes", |core| load(&core.stats.unknown_outcomes)),
     ("evicted_clients", |core| load(&core.stats.evicted_clients)),
@@ -54,10 +53,10 @@ pub(crate) fn all(core: &Core) -> Figures {
     let mut all: Figures =
         figures.map(|(name, measure)| ((*name).to_owned(), measure(core))).collect();
 
-    for (command, stats) in COMMANDS.iter().zip(&core.stats.commands) {
-        let counts = COMMAND_FIELDS.iter().zip(of_command(command.name, stats, None));
+    for (name, stats) in core.stats.commands() {
+        let counts = COMMAND_FIELDS.iter().zip(of_command(name, &stats, None));
         let used = counts.filter(|(_, count)| *count > 0);
-        all.extend(used.map(|(field, count)| (command_figure(command.name, field), count)));
+        all.extend(used.map(|(field, count)| (command_figure(name, field), count)));
     }
     all
 }
@@ -72,7 +71,7 @@ fn command_figure(command: &str, field: &str) -> String {
 /// Returns the calls, nanoseconds, rejections and failures of a command: those in `stats` plus
 /// those in `others`.
 pub(crate) fn of_command(name: &str, stats: &CommandStats, others: Option<&Figures>) -> [u64; 4] {
-    let mut counts = [&stats.calls, &stats.nanoseconds, &stats.rejected, &stats.failed].map(load);
+    let mut counts = [stats.calls, stats.nanoseconds, stats.rejected, stats.failed];
     for (count, field) in counts.iter_mut().zip(COMMAND_FIELDS) {
         let other = others.and_then(|others| others.get(&command_figure(name, field)));
         *count = count.saturating_add(other.copied().unwrap_or(0));

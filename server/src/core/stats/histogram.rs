@@ -1,7 +1,6 @@
 //! Histograms of durations, with the fixed buckets that the metrics export.
 
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
+use super::per_thread::{Count, PerThread};
 
 /// The upper bounds of the buckets, in microseconds.
 #[rustfmt::skip]
@@ -14,24 +13,34 @@ fn bucket_of(duration_us: u64) -> usize {
     BOUNDS_US.partition_point(|bound| *bound < duration_us)
 }
 
-/// A histogram to which several threads add.
+/// A histogram to which several threads add, each in a copy of its own.
 #[derive(Debug, Default)]
-pub struct AtomicHistogram {
-    counts: [AtomicU64; BOUNDS_US.len()],
-    sum_us: AtomicU64,
+pub struct SharedHistogram(PerThread<Counts>);
+
+#[derive(Debug, Default)]
+struct Counts {
+    buckets: [Count; BOUNDS_US.len()],
+    sum_us: Count,
 }
 
-impl AtomicHistogram {
+impl SharedHistogram {
     /// Adds a duration `count` times.
     pub fn record(&self, duration_us: u64, count: u64) {
-        self.counts[bucket_of(duration_us)].fetch_add(count, Relaxed);
-        self.sum_us.fetch_add(duration_us.saturating_mul(count), Relaxed);
+        let own = self.0.own();
+        own.buckets[bucket_of(duration_us)].add(count);
+        own.sum_us.add(duration_us.saturating_mul(count));
     }
 
     /// Returns the current counts.
     pub fn load(&self) -> Histogram {
-        let counts = self.counts.each_ref().map(|count| count.load(Relaxed));
-        Histogram { counts, sum_us: self.sum_us.load(Relaxed) }
+        let mut histogram = Histogram::default();
+        for copy in self.0.all() {
+            for (sum, count) in histogram.counts.iter_mut().zip(&copy.buckets) {
+                *sum += count.get();
+            }
+            histogram.sum_us = histogram.sum_us.saturating_add(copy.sum_us.get());
+        }
+        histogram
     }
 }
 
@@ -88,7 +97,7 @@ mod tests {
 
     #[test]
     fn percentiles_cover_only_the_durations_since_an_earlier_copy() {
-        let histogram = AtomicHistogram::default();
+        let histogram = SharedHistogram::default();
         histogram.record(u64::MAX, 1000);
         let earlier = histogram.load();
         assert_eq!(earlier.percentile_us(50), Some(10_000_000));

@@ -1,37 +1,37 @@
 //! The data behind `LATENCY`: a histogram for each command, and the history of slow ones.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The last bucket holds all durations above 2^30 microseconds, which is about 18 minutes.
-const BUCKETS: usize = 32;
+pub(super) const BUCKETS: usize = 32;
 
 /// The number of samples that are kept for each event, as in Redis.
 const SAMPLES_MAX: usize = 160;
 
 /// Counts durations. Bucket `n` holds those of up to 2^n microseconds.
 #[derive(Debug, Default)]
-pub struct Histogram([AtomicU64; BUCKETS]);
+pub struct Histogram([u64; BUCKETS]);
 
 impl Histogram {
-    pub(crate) fn record(&self, microseconds: u64) {
+    pub(super) fn bucket_of(microseconds: u64) -> usize {
         let bucket = (u64::BITS - microseconds.saturating_sub(1).leading_zeros()) as usize;
-        self.0[bucket.min(BUCKETS - 1)].fetch_add(1, Ordering::Relaxed);
+        bucket.min(BUCKETS - 1)
+    }
+
+    pub(super) fn add(&mut self, counts: [u64; BUCKETS]) {
+        for (sum, count) in self.0.iter_mut().zip(counts) {
+            *sum += count;
+        }
     }
 
     /// Returns the upper bound of each bucket that is not empty, and the count up to that bound.
     pub(crate) fn cumulative(&self) -> Vec<(u64, u64)> {
-        let counts = self.0.iter().map(|count| count.load(Ordering::Relaxed));
-        let used = (0..).zip(counts).filter(|(_, count)| *count > 0);
+        let used = (0..).zip(self.0).filter(|(_, count)| *count > 0);
         used.scan(0, |total, (bucket, count)| {
             *total += count;
             Some((1 << bucket, *total))
         })
         .collect()
-    }
-
-    pub(crate) fn reset(&self) {
-        self.0.iter().for_each(|count| count.store(0, Ordering::Relaxed));
     }
 }
 

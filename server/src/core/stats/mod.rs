@@ -3,45 +3,58 @@
 pub(crate) mod figures;
 pub mod histogram;
 pub mod latency;
+mod per_thread;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use strandline_redis::commands::table::{COMMANDS, own_name};
 use strandline_redis::state::reader::Lookups;
 
-use self::latency::{Histogram, Spikes};
+use self::latency::{BUCKETS, Histogram, Spikes};
+pub use self::per_thread::Counter;
+use self::per_thread::{Count, PerThread};
 use crate::config::{self, backup_url};
 use crate::sync::lock;
 
 /// The most error codes that are counted separately, as in Redis. Scripts can invent any number.
 const ERROR_CODES_MAX: usize = 128;
 
-/// Counters of one command.
+/// The counters of one command, added up over all threads.
 #[derive(Debug, Default)]
 pub struct CommandStats {
     /// The number of calls.
-    pub calls: AtomicU64,
+    pub calls: u64,
     /// The total execution time, excluding waits for the disk.
-    pub nanoseconds: AtomicU64,
+    pub nanoseconds: u64,
     /// The number of calls refused before execution.
-    pub rejected: AtomicU64,
+    pub rejected: u64,
     /// The number of calls that were executed and returned an error.
-    pub failed: AtomicU64,
+    pub failed: u64,
     /// The execution times.
     pub histogram: Histogram,
 }
 
-impl CommandStats {
-    pub(crate) fn record(&self, elapsed: Duration, has_failed: bool) {
-        let nanoseconds = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
-        self.nanoseconds.fetch_add(nanoseconds, Ordering::Relaxed);
-        self.histogram.record(nanoseconds / 1000);
-        if has_failed {
-            self.failed.fetch_add(1, Ordering::Relaxed);
-        }
+/// One thread's part of [`CommandStats`]. It shares no cache line with that of another thread.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+struct CommandCounts {
+    calls: Count,
+    nanoseconds: Count,
+    rejected: Count,
+    failed: Count,
+    histogram: [Count; BUCKETS],
+}
+
+/// The counters of the commands that one thread has used, in command table order.
+#[derive(Debug)]
+struct UsedCommands(Box<[OnceLock<Box<CommandCounts>>]>);
+
+impl Default for UsedCommands {
+    fn default() -> Self {
+        Self(COMMANDS.iter().map(|_| OnceLock::new()).collect())
     }
 }
 
@@ -59,13 +72,16 @@ pub struct Stats {
     /// Commands called within the last second.
     pub calls_per_second: AtomicU64,
     /// Lookups that found their key.
-    pub hits: AtomicU64,
+    pub hits: Counter,
     /// Lookups that did not find their key.
-    pub misses: AtomicU64,
+    pub misses: Counter,
+    /// The times that reads of the committed state have waited for the disk. Reads that are in
+    /// flight together count once.
+    pub cold_read_rounds: Counter,
     /// Bytes read from clients.
-    pub input_bytes: AtomicU64,
+    pub input_bytes: Counter,
     /// Bytes written to clients.
-    pub output_bytes: AtomicU64,
+    pub output_bytes: Counter,
     /// Keys deleted because they expired.
     pub expired_keys: AtomicU64,
     /// Full syncs and exports that this server has begun to send.
@@ -80,30 +96,19 @@ pub struct Stats {
     error_codes: Mutex<BTreeMap<String, u64>>,
     /// Writes whose outcome was not known in time.
     pub unknown_outcomes: AtomicU64,
-    /// Counters per command, in command table order.
-    pub commands: Vec<CommandStats>,
+    commands: PerThread<UsedCommands>,
     /// The slow log.
     slow: Mutex<SlowLog>,
     spikes: Mutex<Spikes>,
 }
 
 impl Stats {
-    /// Creates the counters, including those of each command.
-    pub(crate) fn new() -> Self {
-        let commands = COMMANDS.iter().map(|_| CommandStats::default()).collect();
-        Self { commands, ..Self::default() }
-    }
-
     /// Sets all counters to zero.
     pub fn reset(&self) {
         let counters = [
             &self.connections,
             &self.rejected_connections,
             &self.evicted_clients,
-            &self.hits,
-            &self.misses,
-            &self.input_bytes,
-            &self.output_bytes,
             &self.expired_keys,
             &self.full_syncs,
             &self.partial_syncs,
@@ -111,14 +116,19 @@ impl Stats {
             &self.errors,
             &self.unknown_outcomes,
         ];
-        let of_commands = self
-            .commands
-            .iter()
-            .flat_map(|stats| [&stats.calls, &stats.nanoseconds, &stats.rejected, &stats.failed]);
-        for counter in counters.into_iter().chain(of_commands) {
+        for counter in counters {
             counter.store(0, Ordering::Relaxed);
         }
-        self.commands.iter().for_each(|stats| stats.histogram.reset());
+
+        let Self { hits, misses, cold_read_rounds, input_bytes, output_bytes, .. } = self;
+        for counter in [hits, misses, cold_read_rounds, input_bytes, output_bytes] {
+            counter.reset();
+        }
+        for CommandCounts { calls, nanoseconds, rejected, failed, histogram } in self.all_counts() {
+            for count in [calls, nanoseconds, rejected, failed].into_iter().chain(histogram) {
+                count.reset();
+            }
+        }
         self.error_codes().clear();
     }
 
@@ -143,16 +153,60 @@ impl Stats {
         lock(&self.error_codes)
     }
 
+    /// Returns this thread's counters of the command at `place` in the table.
+    fn own_counts(&self, place: usize) -> &CommandCounts {
+        self.commands.own().0[place].get_or_init(Box::default)
+    }
+
+    fn all_counts(&self) -> impl Iterator<Item = &CommandCounts> {
+        let used = self.commands.all().flat_map(|used| used.0.iter());
+        used.filter_map(|counts| Some(&**counts.get()?))
+    }
+
+    /// Counts a call of the command at `place` in the table.
+    pub(crate) fn count_call(&self, place: usize) {
+        self.own_counts(place).calls.add(1);
+    }
+
+    /// Counts a call that was refused before its execution.
+    pub(crate) fn count_rejection(&self, place: usize) {
+        self.own_counts(place).rejected.add(1);
+    }
+
+    /// Adds the time and the outcome of an execution.
+    pub(crate) fn count_execution(&self, place: usize, elapsed: Duration, has_failed: bool) {
+        let counts = self.own_counts(place);
+        let nanoseconds = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
+        counts.nanoseconds.add(nanoseconds);
+        counts.histogram[Histogram::bucket_of(nanoseconds / 1000)].add(1);
+        counts.failed.add(has_failed.into());
+    }
+
+    /// Returns the name and the counters of each command in the table.
+    pub fn commands(&self) -> impl Iterator<Item = (&'static str, CommandStats)> {
+        COMMANDS.iter().enumerate().map(|(place, command)| {
+            let mut sum = CommandStats::default();
+            for counts in self.commands.all().filter_map(|used| used.0[place].get()) {
+                sum.calls += counts.calls.get();
+                sum.nanoseconds += counts.nanoseconds.get();
+                sum.rejected += counts.rejected.get();
+                sum.failed += counts.failed.get();
+                sum.histogram.add(counts.histogram.each_ref().map(Count::get));
+            }
+            (command.name, sum)
+        })
+    }
+
     /// Returns the total number of commands called.
     pub fn calls(&self) -> u64 {
-        self.commands.iter().map(|stats| stats.calls.load(Ordering::Relaxed)).sum()
+        self.all_counts().map(|counts| counts.calls.get()).sum()
     }
 
     /// Adds a command's hits and misses.
     pub fn count_lookups(&self, lookups: Lookups) {
         for (counter, count) in [(&self.hits, lookups.hits), (&self.misses, lookups.misses)] {
             if count > 0 {
-                counter.fetch_add(count, Ordering::Relaxed);
+                counter.add(count);
             }
         }
     }

@@ -13,7 +13,6 @@ use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, 
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use strandline_engine::{Stats, ThrottleCause};
-use strandline_redis::commands::table::COMMANDS;
 
 use crate::core::Store;
 use crate::core::events::Mode;
@@ -150,13 +149,9 @@ impl Metrics {
     fn add_clients(&mut self, monitor: &Monitor) {
         let stats = &monitor.core.stats;
         let overload = &monitor.overload;
-        let counters: [(_, &AtomicU64, _); 9] = [
+        let counters: [(_, &AtomicU64, _); 5] = [
             ("connections_accepted", &stats.connections, "Accepted connections."),
             ("connections_rejected", &stats.rejected_connections, "Connections over maxclients."),
-            ("network_received_bytes", &stats.input_bytes, "Bytes read from clients."),
-            ("network_sent_bytes", &stats.output_bytes, "Bytes written to clients."),
-            ("keyspace_hits", &stats.hits, "Lookups that found their key."),
-            ("keyspace_misses", &stats.misses, "Lookups that did not find their key."),
             ("expired_keys", &stats.expired_keys, "Keys deleted because they expired."),
             ("error_replies", &stats.errors, "Commands refused with an error."),
             ("unknown_outcomes", &stats.unknown_outcomes, "Writes answered with UNKNOWN."),
@@ -166,6 +161,12 @@ impl Metrics {
         for (name, counter, help) in counters {
             self.counter(name, counter.load(Relaxed), help);
         }
+        self.counter("network_received_bytes", stats.input_bytes.sum(), "Bytes read from clients.");
+        self.counter("network_sent_bytes", stats.output_bytes.sum(), "Bytes written to clients.");
+        self.counter("keyspace_hits", stats.hits.sum(), "Lookups that found their key.");
+        self.counter("keyspace_misses", stats.misses.sum(), "Lookups that did not find their key.");
+        self.counter("cold_read_rounds", stats.cold_read_rounds.sum(),
+            "Waits of reads for the disk. Reads that are in flight together count once.");
         self.counter("delayed_commands", overload.counters.delayed.load(Relaxed),
             "Commands delayed by a rate limit.");
         self.add("command_duration_seconds", Value::Durations(overload.latency.load().into()),
@@ -178,11 +179,10 @@ impl Metrics {
                 "Commands rejected by overload control.");
         }
 
-        for (command, stats) in COMMANDS.iter().zip(&stats.commands) {
-            let calls = stats.calls.load(Relaxed);
-            if calls > 0 {
-                self.with(&[("command", &command.name)]);
-                self.counter("commands", calls, "Executed commands.");
+        for (name, stats) in stats.commands() {
+            if stats.calls > 0 {
+                self.with(&[("command", &name)]);
+                self.counter("commands", stats.calls, "Executed commands.");
             }
         }
     }

@@ -11,7 +11,7 @@ use crate::types::{Collection, DIRECT_ROWS_MAX, Dictionary, Item, Unmetered};
 pub(crate) const COMMANDS: &[Command] = commands! {
     "scard" 2 READ_FAST ONE "set" Read(scard);
     "sismember" 3 READ_FAST ONE "set" Read(sismember);
-    "smismember" -3 READ_FAST ONE "set" Read(smismember);
+    "smismember" -3 READ_FAST ONE "set" Read(smismember), LooksUpMembers;
     "smembers" 2 READ ONE "set" Read(smembers);
     "srandmember" -2 READ ONE "set" Read(srandmember);
     "sscan" -3 READ ONE "set" Read(sscan);

@@ -14,8 +14,8 @@ const RADIUS_KEYS: Keys = ONE.and(search::store_position::<6>);
 const BY_MEMBER_KEYS: Keys = ONE.and(search::store_position::<5>);
 
 pub(crate) const COMMANDS: &[Command] = commands! {
-    "geopos" -2 READ ONE "geo" Read(geopos);
-    "geohash" -2 READ ONE "geo" Read(geohash);
+    "geopos" -2 READ ONE "geo" Read(geopos), LooksUpMembers;
+    "geohash" -2 READ ONE "geo" Read(geohash), LooksUpMembers;
     "geodist" -4 READ ONE "geo" Read(geodist);
     "geosearch" -7 READ ONE "geo" Read(with!(find, Search));
     "georadius_ro" -6 READ ONE "geo" Read(with!(find, Radius));

@@ -76,3 +76,32 @@ fn memory_is_bounded_and_used_entries_stay() {
     assert!(kept * ENTRY_OVERHEAD <= 1 << 20, "{kept} entries are kept");
     assert!(kept > 1000);
 }
+
+#[test]
+fn a_bulk_load_evicts_nothing() {
+    let mut clients = Clients::default();
+    clients.answer("read earlier v");
+    for number in 0..100_000 {
+        clients.answer(&format!("begin {number} v"));
+        clients.answer("finish");
+    }
+
+    assert_eq!(clients.answer("find earlier"), "v");
+    assert_eq!(clients.answer("find 0"), "v");
+    assert_eq!(clients.answer("find 99999"), "miss");
+    assert!(clients.cache.shards.iter().map(|shard| lock(shard).len).sum::<usize>() <= 1 << 20);
+}
+
+#[test]
+fn a_write_does_not_change_a_head_that_a_reader_holds() {
+    let mut clients = Clients::default();
+    clients.answer("read a old");
+    let Found::Hit(Some(held)) = clients.cache.find(&data_key(0, b"a")) else { panic!() };
+
+    for value in ["one", "two"] {
+        clients.answer(&format!("begin a {value}"));
+        clients.answer("finish");
+        assert_eq!(clients.answer("find a"), value);
+        assert_eq!(held.payload(), b"old");
+    }
+}

@@ -13,7 +13,7 @@ use crate::types::{Hash, Item};
 
 pub(crate) const COMMANDS: &[Command] = commands! {
     "hget" 3 READ_FAST ONE "hash" Read(hget);
-    "hmget" -3 READ_FAST ONE "hash" Read(hmget);
+    "hmget" -3 READ_FAST ONE "hash" Read(hmget), LooksUpMembers;
     "hexists" 3 READ_FAST ONE "hash" Read(hexists);
     "hlen" 2 READ_FAST ONE "hash" Read(hlen);
     "hstrlen" 3 READ_FAST ONE "hash" Read(hstrlen);

@@ -16,7 +16,7 @@ use range::By::{Lex, Rank, Score};
 pub(crate) const COMMANDS: &[Command] = commands! {
     "zcard" 2 READ_FAST ONE "sorted-set" Read(zcard);
     "zscore" 3 READ_FAST ONE "sorted-set" Read(write_scores);
-    "zmscore" -3 READ_FAST ONE "sorted-set" Read(zmscore);
+    "zmscore" -3 READ_FAST ONE "sorted-set" Read(zmscore), LooksUpMembers;
     "zrank" -3 READ_FAST ONE "sorted-set" Read(with!(rank, Forward));
     "zrevrank" -3 READ_FAST ONE "sorted-set" Read(with!(rank, Backward));
     "zrandmember" -2 READ ONE "sorted-set" Read(zrandmember);

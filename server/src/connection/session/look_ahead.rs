@@ -1,0 +1,122 @@
+//! Finds the reads that can wait for the disk together with one that needs it now.
+//!
+//! The later requests of the pipeline are only parsed here. Each of them is still checked, routed
+//! and executed when its turn comes, and then finds its blocks in the cache.
+
+use std::sync::Arc;
+
+use strandline_redis::commands::{Command, Handler, Trait};
+use strandline_redis::encoding::key;
+use strandline_redis::prefetch::Prefetch;
+use strandline_redis::resp::Args;
+
+use crate::clients::ClientState;
+use crate::clients::session::transaction::selected_by;
+use crate::connection::Connection;
+use crate::core::routing::{Need, slot_of_command};
+use crate::core::{CommandId, Core, Store};
+
+/// The most later requests that are examined. Their replies wait until all of them are loaded.
+const REQUESTS_MAX: usize = 512;
+
+/// The reads of one connection that are loaded together. They can be in several stores.
+pub(super) struct LookAhead {
+    prefetch: Prefetch,
+    /// In the order of their numbers in `prefetch`.
+    stores: Vec<Arc<Store>>,
+}
+
+impl LookAhead {
+    /// Collects `commands`, each with its database in the current store, and the reads that follow
+    /// in the pipeline.
+    pub(super) fn new(connection: &mut Connection, commands: &[(usize, Args<'_>)]) -> Self {
+        let Connection { server, state, input, .. } = connection;
+        let store = state.route.store();
+        let mut this = Self { prefetch: Prefetch::default(), stores: vec![store.clone()] };
+        for &(database, args) in commands {
+            let command = CommandId::of(args.at(0)).command();
+            this.prefetch.add(0, store.redis().directory.get(database), command, args);
+        }
+
+        let mut database = state.database;
+        let mut requests = 0;
+        input.look_ahead(|args| {
+            let command = CommandId::for_client(args.at(0)).map(CommandId::command);
+            let Some(command) = command.filter(|found| found.takes(args.len())) else {
+                return false;
+            };
+            if command.has(Trait::Selects) {
+                let Some(selected) = selected_by(command, args) else { return false };
+                database = selected;
+            } else if matches!(command.handler, Handler::Read(_)) {
+                this.add_later_read(server, state, database, command, args);
+            }
+
+            // From the first write onwards, the executor loads what the pipeline needs.
+            requests += 1;
+            requests <= REQUESTS_MAX && !command.may_write()
+        });
+        this
+    }
+
+    /// Adds a read, unless it is forbidden, belongs on another node or needs only a cached head.
+    fn add_later_read(
+        &mut self,
+        core: &Core,
+        state: &ClientState,
+        database: usize,
+        command: &Command,
+        args: Args<'_>,
+    ) {
+        if state.login.check(command, args, database).is_err() {
+            return;
+        }
+        let Some(number) = self.store_of(core, state, command, args) else { return };
+        let redis = self.stores[number].redis();
+        let database = redis.directory.get(database);
+
+        let mut keys = command.key_positions(args);
+        if let (Some(at), None) = (keys.next(), keys.next())
+            && redis.cache.has_whole_value(&key::data_key(database.epoch, args.at(at)))
+        {
+            return;
+        }
+        self.prefetch.add(number, database, command, args);
+    }
+
+    /// Returns the number of the store that will execute a read, if this node has it.
+    fn store_of(
+        &mut self,
+        core: &Core,
+        state: &ClientState,
+        command: &Command,
+        args: Args<'_>,
+    ) -> Option<usize> {
+        if !state.route.is_sharded() {
+            return Some(0);
+        }
+
+        let slot = slot_of_command(command, args).ok()??;
+        let has_slot = |store: &Arc<Store>| {
+            store.redis().slots.ownership().is_some_and(|slots| slots.check(slot).is_ok())
+        };
+        if let Some(number) = self.stores.iter().position(has_slot) {
+            return Some(number);
+        }
+
+        let need = if state.reads_stale { Need::Replica } else { Need::Leader };
+        let store = state.route.find(core, slot, need).ok()?;
+        self.stores.push(store);
+        Some(self.stores.len() - 1)
+    }
+
+    /// Loads the blocks, and returns the number of times that it has waited for the disk. A single
+    /// lookup is left to its command.
+    pub(super) fn load(self) -> u64 {
+        if self.prefetch.lookups() <= 1 {
+            return 1;
+        }
+        let views: Vec<_> = self.stores.iter().map(|store| store.view()).collect();
+        self.prefetch.load(&views, self.stores[0].now_ms()).max(1)
+    }
+}
