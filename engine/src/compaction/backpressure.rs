@@ -17,6 +17,7 @@
 //! works in the same way. The backlog includes the progress of a running merge of level 0, so the
 //! rate does not jump when that ends.
 
+use super::picker::OBSOLETE_BYTES_MIN;
 use crate::Options;
 use crate::manifest::LEVELS;
 use crate::stats::ThrottleCause;
@@ -47,7 +48,7 @@ const OBSOLETE_MEMTABLES: u64 = 4;
 
 /// The same for the number of levels in use. Level 0 needs a free one to go to.
 const LEVELS_FROM: u64 = LEVELS as u64 - 4;
-const LEVELS_TO: u64 = LEVELS as u64 + 2;
+const LEVELS_TO: u64 = LEVELS as u64 + 8;
 
 /// The amount of pending background work.
 #[derive(Clone, Copy, Debug, Default)]
@@ -94,7 +95,8 @@ pub(crate) fn pressure(
 
     let obsolete = |percent: u64| {
         let share = backlog.tables.live() / 100 * percent;
-        share.saturating_add(OBSOLETE_MEMTABLES * memtable_size * percent / OBSOLETE_FROM)
+        let tolerated = (OBSOLETE_MEMTABLES * memtable_size).max(OBSOLETE_BYTES_MIN);
+        share.saturating_add(tolerated * percent / OBSOLETE_FROM)
     };
     let of_obsolete = ramp(backlog.tables.garbage, obsolete(OBSOLETE_FROM), obsolete(OBSOLETE_TO));
     let of_debt = of_obsolete.max(ramp(backlog.levels as u64, LEVELS_FROM, LEVELS_TO));

@@ -152,13 +152,19 @@ impl Compaction {
         Ok(parts.resume(None).map(paused))
     }
 
-    /// Puts a part back after a slice.
-    pub(crate) fn put_back(&self, number: usize, part: Merge, slot: usize, progress: Progress) {
+    /// Puts a part back after a slice. Returns false if the compaction was abandoned meanwhile.
+    pub(crate) fn put_back(
+        &self,
+        number: usize,
+        part: Merge,
+        slot: usize,
+        progress: Progress,
+    ) -> bool {
         self.read_cells.fetch_add(progress.cells, Ordering::Relaxed);
         let refused = self.queue().parts.put_back(number, part, slot, progress.is_done);
-        if let Some(part) = refused {
-            part.abandon();
-        }
+        let Some(part) = refused else { return true };
+        part.abandon();
+        false
     }
 
     /// Removes the next part that can be installed.

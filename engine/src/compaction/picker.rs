@@ -43,7 +43,7 @@ const LEVEL_0_MERGE_FACTOR: u64 = 4;
 const OBSOLETE_DIVIDEND: u64 = 6000;
 const OBSOLETE_PERCENT_MAX: u64 = 50;
 /// Fewer obsolete bytes than this, or than one part in so many of the live ones, cause no merge.
-const OBSOLETE_BYTES_MIN: u64 = 1 << 20;
+pub(crate) const OBSOLETE_BYTES_MIN: u64 = 1 << 20;
 const OBSOLETE_DIVISOR: u64 = 16;
 
 /// Large values are worth freeing from one byte for this many that must be read.
@@ -68,6 +68,14 @@ pub(crate) enum Task {
     },
     /// Merge these tables.
     Merge(Inputs),
+}
+
+impl Task {
+    pub(crate) fn has_input_in_level_0(&self) -> bool {
+        let (Task::Remove(tables) | Task::Move { tables, .. } | Task::Merge(Inputs { tables, .. })) =
+            self;
+        tables.iter().any(|(level, _)| *level == 0)
+    }
 }
 
 /// The inputs and the output level of a merge.
@@ -99,6 +107,8 @@ pub(crate) struct Load {
     pub size_ratio: u64,
     /// The estimated number of cells that newer ones have replaced or deleted.
     pub obsolete_cells: u64,
+    /// Whether the disk is full or nearly so.
+    pub is_short_of_space: bool,
 }
 
 /// Returns the most urgent task that `claims` admit, if there is one.
@@ -109,13 +119,13 @@ pub(crate) fn pick(
     claims: &mut Claims,
 ) -> Option<Task> {
     let level_0 = || {
-        let task = pick_level_0(shape, load.size_ratio, options, claims);
+        let task = pick_level_0(shape, load, options, claims);
         claims.admit_urgent(shape, task).or_else(|| bypass_corrupt_level_0(shape, claims))
     };
     let by_size = |levels: Range<usize>| {
         let first = levels.start.max(1);
         let last = due_level(shape, first..levels.end, load.size_ratio)?;
-        claims.admit_urgent(shape, merge_levels(shape, first..last + 1))
+        claims.admit_urgent(shape, merge_within_space(shape, first..last + 1, load))
     };
 
     let urgent = is_level_0_due(&shape[0], options)
@@ -138,10 +148,10 @@ fn is_level_0_due(level_0: &[&TableMeta], options: &Options) -> bool {
 }
 
 /// Returns the task that merges level 0, together with further levels if that is due and short.
-fn pick_level_0(shape: &Shape<'_>, size_ratio: u64, options: &Options, claims: &Claims) -> Task {
+fn pick_level_0(shape: &Shape<'_>, load: Load, options: &Options, claims: &Claims) -> Task {
     let spans = free_spans(shape, claims);
-    let adjacent = spans.first().filter(|levels| levels.start == 0);
-    let last = adjacent.and_then(|levels| due_level(shape, levels.clone(), size_ratio));
+    let adjacent = spans.first().filter(|levels| levels.start == 0 && !load.is_short_of_space);
+    let last = adjacent.and_then(|levels| due_level(shape, levels.clone(), load.size_ratio));
     match last {
         Some(last) if is_short_merge(shape, last, options) => merge_levels(shape, 0..last + 1),
         _ => push_level_0(shape, claims),
@@ -211,6 +221,16 @@ fn due_level(shape: &Shape<'_>, levels: Range<usize>, size_ratio: u64) -> Option
     due.or_else(fullest).map(|(level, _)| *level)
 }
 
+/// Like [`merge_levels`], but takes only the first two levels while disk space is scarce. Each
+/// level of a merge can hold on to a trimmed table, and the reserve has room for two.
+fn merge_within_space(shape: &Shape<'_>, levels: Range<usize>, load: Load) -> Task {
+    let second = levels.clone().filter(|level| !shape[*level].is_empty()).nth(1);
+    match second {
+        Some(second) if load.is_short_of_space => merge_levels(shape, levels.start..second + 1),
+        _ => merge_levels(shape, levels),
+    }
+}
+
 /// Returns the task that merges these levels into the last of them.
 fn merge_levels(shape: &Shape<'_>, levels: Range<usize>) -> Task {
     let to = number(levels.end - 1);
@@ -260,7 +280,7 @@ fn pick_obsolete(
 
     let levels = free_spans(shape, claims).pop().filter(|levels| levels.end == LEVELS)?;
     let has_level_0 = levels.start == 0 && !shape[0].is_empty();
-    if has_level_0 && is_short_merge(shape, LAST, options) {
+    if has_level_0 && is_short_merge(shape, LAST, options) && !load.is_short_of_space {
         return Some(merge_levels(shape, levels));
     }
 
@@ -269,7 +289,7 @@ fn pick_obsolete(
     let newer = |levels: Range<usize>| levels.map(|level| weight(&shape[level])).sum::<u64>();
     let included = newer(sorted.start..LAST);
     if included > 0 && included >= newer(0..LAST) / 4 * 3 {
-        return Some(merge_levels(shape, sorted));
+        return Some(merge_within_space(shape, sorted, load));
     }
     has_level_0.then(|| push_level_0(shape, claims))
 }
@@ -471,8 +491,10 @@ mod tests {
     use crate::compaction::speed::{SIZE_RATIO_MAX, SIZE_RATIO_MIN};
     use crate::types::key::full_key;
 
-    const QUIET: Load = Load { size_ratio: SIZE_RATIO_MAX, obsolete_cells: 0 };
-    const BUSY: Load = Load { size_ratio: SIZE_RATIO_MIN, obsolete_cells: 0 };
+    const QUIET: Load =
+        Load { size_ratio: SIZE_RATIO_MAX, obsolete_cells: 0, is_short_of_space: false };
+    const BUSY: Load =
+        Load { size_ratio: SIZE_RATIO_MIN, obsolete_cells: 0, is_short_of_space: false };
 
     /// A table with its level.
     type Placed = (usize, TableMeta);
@@ -560,6 +582,12 @@ mod tests {
 
         let tables = [table(0, 20, b"az", 5), table(11, 11, b"az", 5)];
         assert_eq!(picked(&tables, with(5, QUIET)), merge(&[(0, 20), (11, 11)], 11));
+    }
+
+    #[test]
+    fn only_two_levels_are_merged_at_a_time_while_space_is_scarce() {
+        let scarce = Load { is_short_of_space: true, ..BUSY };
+        assert_eq!(picked(&levels(&[10, 10, 10]), scarce), merge(&[(9, 9), (10, 10)], 10));
     }
 
     #[test]

@@ -252,13 +252,17 @@ impl Background {
     }
 
     fn flush_turn(&self, pacer: &mut Pacer, slot: usize) -> Next {
-        if self.engine.state().sealed.is_empty() {
+        if self.engine.state().sealed.is_empty() || self.leaves_retry_to_first(slot) {
             return Next::WhenWoken;
         }
         self.paced(pacer, || self.flush_slice(slot))
     }
 
     fn compaction_turn(&self, pacer: &mut Pacer, slot: usize) -> Next {
+        if self.leaves_retry_to_first(slot) {
+            return Next::WhenWoken;
+        }
+
         let offers = self.engine.work_offers();
         let next = self.paced(pacer, || self.engine.compact_in(slot, None, SLICE_LEN));
 
@@ -277,6 +281,12 @@ impl Background {
             return Next::After(WINDOW);
         }
         next
+    }
+
+    /// After a failure, only the first slot tries again. Otherwise the slots would keep waking each
+    /// other for work that fails.
+    fn leaves_retry_to_first(&self, slot: usize) -> bool {
+        slot > 0 && self.lock().error.is_some()
     }
 
     /// Runs one slice for a job, unless the I/O budget requires a pause first.

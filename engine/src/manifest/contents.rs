@@ -65,9 +65,10 @@ impl Contents {
             return Err(format!("a next table number of {next_table}, which is out of range"));
         }
 
+        let removed: BTreeSet<TableId> = edit.removed.iter().map(|(_, id)| *id).collect();
         let mut added = BTreeSet::new();
         for (_, TableMeta { id, .. }) in &edit.added {
-            let is_moved = edit.removed.iter().any(|(_, removed)| removed == id);
+            let is_moved = removed.contains(id);
             let is_there = self.levels.iter().any(|tables| tables.contains_key(id));
             if is_there && !is_moved || !added.insert(id) {
                 return Err(format!("an edit that adds table {id}, which is there already"));

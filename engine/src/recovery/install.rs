@@ -224,6 +224,7 @@ impl Engine {
             state.keyspaces = Arc::clone(&state.version.keyspaces);
             state.missing = None;
             state.applied_min = index;
+            self.gauges.note_checkpoint(&state.version);
         })?;
 
         if corruption.is_some() {

@@ -1,7 +1,7 @@
 //! The [`Engine`]: applies committed entries and serves consistent reads.
 //!
 //! ```text
-//!   apply ---> active memtable --seal--> sealed memtables --flush--> level 0 --compact--> 1 .. 6
+//!   apply ---> active memtable --seal--> sealed memtables --flush--> level 0 --compact--> 1 .. 11
 //!                    ^                        ^                         ^
 //!                    +------------------ get, view ---------------------+
 //! ```

@@ -1,9 +1,10 @@
 //! Checks that disk space comes back by itself and that memory stays within its budget.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use strandline_disk::simulated::{Random, SimulatedDisk};
-use strandline_engine::{Batch, Db, DbOptions, Durability, Index, MemoryBudget};
+use strandline_engine::{Batch, Db, DbOptions, Durability, Index, MemoryBudget, Range};
 
 use crate::common::{KEYSPACE, defaults, files, open, work};
 
@@ -200,4 +201,27 @@ fn a_closing_store_trims_its_log_except_for_a_reader_that_was_just_stopped() {
         assert_eq!((db.flushed().0, db.applied().0), (40, 40));
         assert_eq!(db.log().first().0, if is_held { 1 } else { 41 });
     }
+}
+
+/// Regression: it waited for a moment without any compaction, which never came.
+#[test]
+fn a_manual_compaction_ends_beside_a_writer_that_never_rests() {
+    let db = new_store(&DbOptions { background: true, ..options() });
+    let is_done = AtomicBool::new(false);
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let mut random = Random::new(1);
+            while !is_done.load(Ordering::Relaxed) {
+                write(&db, (0..500).map(|_| random.below(100_000) as u32), Some(&[7; 100]));
+            }
+        });
+
+        while db.stats().0.compactions < 2 {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        let compacted = db.compact_range(KEYSPACE, &Range::all());
+        is_done.store(true, Ordering::Relaxed);
+        compacted.unwrap();
+    });
 }

@@ -31,12 +31,10 @@ pub(crate) struct Gauges {
 impl Gauges {
     /// Starts measuring an engine that was opened with `version` at the time `now`.
     pub(crate) fn new(version: &Version, now: Duration) -> Gauges {
-        // The estimate is not stored. It starts where it is not yet urgent in a busy store.
-        let obsolete = newer_cells(version).min(version.cells[LEVELS - 1] / 4);
         Gauges {
             speed: Mutex::new(Speed::new(now)),
             flushed_memory: AtomicU64::new(0),
-            obsolete_cells: AtomicU64::new(obsolete),
+            obsolete_cells: AtomicU64::new(guess_obsolete_cells(version)),
             level_0_progress: AtomicU64::new(0),
             is_short_of_space: AtomicBool::new(false),
         }
@@ -44,6 +42,11 @@ impl Gauges {
 
     fn speed(&self) -> MutexGuard<'_, Speed> {
         self.speed.lock().expect(LIST_LOCK)
+    }
+
+    /// Records that a checkpoint has replaced all tables with those of `version`.
+    pub(crate) fn note_checkpoint(&self, version: &Version) {
+        self.obsolete_cells.store(guess_obsolete_cells(version), Ordering::Relaxed);
     }
 
     pub(super) fn note_flush(&self, memtable_size: usize, obsolete_cells: u64) {
@@ -79,6 +82,11 @@ impl Gauges {
     fn obsolete_cells(&self, version: &Version) -> u64 {
         self.obsolete_cells.load(Ordering::Relaxed).min(newer_cells(version))
     }
+}
+
+/// The estimate is not stored. It starts where a store merges its levels only if it has time.
+fn guess_obsolete_cells(version: &Version) -> u64 {
+    newer_cells(version).min(version.cells[LEVELS - 1] / 4)
 }
 
 /// Returns the number of cells above the last level.
@@ -144,7 +152,11 @@ impl Engine {
 
         // Writers that are held back would write faster than the measured rate.
         let size_ratio = if self.pressure().0 > 0 { SIZE_RATIO_MIN } else { size_ratio };
-        Load { size_ratio, obsolete_cells: self.gauges.obsolete_cells(&state.version) }
+        Load {
+            size_ratio,
+            obsolete_cells: self.gauges.obsolete_cells(&state.version),
+            is_short_of_space: self.gauges.is_short_of_space.load(Ordering::Relaxed),
+        }
     }
 
     /// Runs one slice of a part, and records its speed.

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockWriteGuard, Weak};
 use std::time::Duration;
 
 use super::{SLICE_LEN, Worked};
@@ -49,10 +49,12 @@ pub(crate) struct Compactions {
 
 #[derive(Default)]
 pub(in crate::tree) struct Picking {
-    /// The number of the last version that had nothing to start, and the size ratio at that time.
+    /// The number of the last version that had nothing to start, and the rounded size ratio.
     idle_at: Option<(u64, u64)>,
     /// The number of manual compactions in progress.
     manual: usize,
+    /// The last merge that one of them has started.
+    manual_job: Weak<Compaction>,
     /// The tables on which a compaction has failed, each with the index up to which that compaction
     /// knew the range deletions. Compaction works around them.
     corrupt: BTreeMap<TableId, Index>,
@@ -124,7 +126,8 @@ impl Engine {
 
             let picking = self.compactions.picking();
             let claims = self.compactions.claims();
-            let is_done = self.compactions.running().is_empty()
+            // Under load, there is always a running compaction.
+            let is_done = (self.compactions.running().is_empty() || self.pressure().0 > 0)
                 && pick_manual(&self.state().version, manual, &self.options, &claims).is_none();
             if is_done {
                 return Ok(());
@@ -217,7 +220,10 @@ impl Engine {
                 return Err(error);
             }
         };
-        job.put_back(number, part, slot, progress);
+        // Reporting progress would make this thread start the failed task again at once.
+        if !job.put_back(number, part, slot, progress) {
+            return Ok(Worked::Idle);
+        }
         self.gauges.note_progress(&self.compactions.running.lock().expect(LIST_LOCK));
 
         if progress.is_done {
@@ -311,6 +317,10 @@ impl Engine {
             corrupt.extend(inputs);
         }
 
+        // The tasks that work around a new one can start at once.
+        if corrupt.iter().any(|id| !picking.corrupt.contains_key(id)) {
+            self.offer_work();
+        }
         picking.corrupt.extend(corrupt.into_iter().map(|id| (id, job.purged)));
         self.set_compaction_corruption(Some(error.to_string()));
     }
@@ -357,14 +367,15 @@ impl Engine {
     ) -> Result<Worked> {
         let version = &Arc::clone(&self.state().version);
         let running = self.compactions.running();
-        let load = self.load();
-        let now = Some((version.number, load.size_ratio));
 
         let is_short = self.is_short_of_space();
         if std::mem::replace(&mut picking.scheduler.is_short_of_space, is_short) != is_short {
             self.gauges.is_short_of_space.store(is_short, Ordering::Relaxed);
             picking.idle_at = None;
         }
+
+        let load = self.load();
+        let now = Some((version.number, load.size_ratio / 100));
         let has_room = running.len() < if is_short { SCARCE_RUNNING_MAX } else { RUNNING_MAX };
 
         if self.is_compaction_corrupt() && picking.idle_at != now {
@@ -376,56 +387,68 @@ impl Engine {
             }
         }
 
-        // Regular compactions could keep a manual one waiting for ever. They go first only if
-        // writers are slowed down for them.
-        let is_regular_turn = picking.manual == 0 || self.pressure().0 > 0;
-        let mut task = None;
-        if is_regular_turn && has_room && picking.idle_at != now {
-            let corrupt = picking.corrupt.keys().copied().collect();
-            let claims = self.compactions.claims().avoiding(corrupt);
-            task = picking.scheduler.pick(version, load, &self.options, claims);
-            if task.is_none() {
+        // Regular compactions could keep a manual one waiting for ever. Until that runs, only level 0
+        // is merged, and only if writers are slowed down for it.
+        let is_manual_running =
+            running.iter().any(|job| std::ptr::eq(Arc::as_ptr(job), picking.manual_job.as_ptr()));
+        let is_manual_waiting = picking.manual > 0 && !is_manual_running;
+        let is_regular_turn = !is_manual_waiting || self.pressure().0 > 0;
+
+        if let (Some(manual), false) = (manual, is_manual_running) {
+            let mut claims = self.compactions.claims();
+            let next = pick_manual(version, manual, &self.options, &claims);
+            if let Some(task) = claims.admit(&version.shape(), next) {
+                picking.manual_job = self.start(picking, version, task)?;
+                return Ok(Worked::Done);
+            }
+        }
+
+        if !is_regular_turn || !has_room || picking.idle_at == now {
+            return Ok(Worked::Idle);
+        }
+        let corrupt = picking.corrupt.keys().copied().collect();
+        let claims = self.compactions.claims().avoiding(corrupt);
+        match picking.scheduler.pick(version, load, &self.options, claims) {
+            Some(task) if is_manual_waiting && !task.has_input_in_level_0() => Ok(Worked::Idle),
+            Some(task) => self.start(picking, version, task).map(|_| Worked::Done),
+            None => {
                 // A rewrite takes long, and the garbage that arrives meanwhile must not stay hidden.
                 let are_tables_idle = running.iter().all(|job| job.claim.is_of_values());
                 if are_tables_idle && picking.scheduler.dead_bytes.estimate_next(version) {
                     return Ok(Worked::Done);
                 }
                 picking.idle_at = now;
+                Ok(Worked::Idle)
             }
-        }
-
-        // Picking walks all tables, which is too slow to repeat for each slice of a running job.
-        if let (None, Some(manual), true) = (&task, manual, running.is_empty() || is_regular_turn) {
-            let mut claims = self.compactions.claims();
-            let next = pick_manual(version, manual, &self.options, &claims);
-            task = claims.admit(&version.shape(), next);
-        }
-
-        match task {
-            Some(task) => self.start(version, task).inspect_err(|error| {
-                picking.scheduler.is_disk_full |= error.is_full();
-            }),
-            None => Ok(Worked::Idle),
         }
     }
 
-    fn start(&self, version: &Version, task: Task) -> Result<Worked> {
+    /// Starts `task`, and returns its compaction unless it is complete already.
+    fn start(
+        &self,
+        picking: &mut Picking,
+        version: &Version,
+        task: Task,
+    ) -> Result<Weak<Compaction>> {
         self.manifest().check()?;
         let claim = Claim::of(&task, &version.shape());
-        match task {
-            Task::Remove(removed) => {
-                self.install(Edit { removed, ..Edit::default() }, &[], |_| ())?;
-            }
-            Task::Move { tables, to } => self.move_down(tables, to)?,
+        let mut started = Weak::new();
+        let edited = match task {
+            Task::Remove(removed) => self.install(Edit { removed, ..Edit::default() }, &[], |_| ()),
+            Task::Move { tables, to } => self.move_down(tables, to),
             Task::Merge(inputs) => {
                 let job = Compaction::new(version, &inputs, claim, &self.options, self.slots);
-                self.compactions.running.lock().expect(LIST_LOCK).push(Arc::new(job));
+                let job = Arc::new(job);
+                started = Arc::downgrade(&job);
+                self.compactions.running.lock().expect(LIST_LOCK).push(job);
+                Ok(())
             }
-        }
+        };
+        edited.inspect_err(|error| picking.scheduler.is_disk_full |= error.is_full())?;
 
         self.gauges.note_dropped(0, &self.state().version);
         self.offer_work();
-        Ok(Worked::Done)
+        Ok(started)
     }
 
     fn move_down(&self, removed: Vec<(u8, TableId)>, to: u8) -> Result<()> {

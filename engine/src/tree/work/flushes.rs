@@ -75,7 +75,7 @@ impl Engine {
         let mut job = self.flushes.job();
         let Some(flush) = job.as_mut().filter(|flush| flush.id() == id) else {
             part.abandon();
-            return stepped.map(|_| Worked::Done);
+            return stepped.map(|_| Worked::Idle);
         };
         let progress = match stepped {
             Ok(progress) => progress,
