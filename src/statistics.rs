@@ -39,6 +39,8 @@ pub struct Statistics {
     pub cache_bytes: u64,
     /// The durable writes to the WAL. Concurrent commits share one.
     pub syncs: u64,
+    /// The time that they took in total. It comes from a histogram, and can be a quarter too high.
+    pub sync_time: Duration,
     /// The bytes written to the WAL, including padding.
     pub wal_written_bytes: u64,
     /// The memtables that were written to tables.
@@ -94,6 +96,7 @@ impl Statistics {
             memtable_bytes: tree.active_bytes + tree.sealed_bytes,
             cache_bytes: tree.block_cache_bytes,
             syncs: wal.syncs,
+            sync_time: sum_of_micros(&wal.sync_micros),
             wal_written_bytes: wal.device_bytes,
             flushes: tree.flushes,
             flush_written_bytes: tree.flushed_bytes,
@@ -119,4 +122,11 @@ impl Statistics {
             is_stalled: engine.stalled(),
         }
     }
+}
+
+/// Adds up the values of a histogram, each rounded up to the end of its bucket.
+fn sum_of_micros(histogram: &strandline_wal::Histogram) -> Duration {
+    // The last bucket has no end.
+    let buckets = histogram.buckets().map(|(end, count)| end.min(histogram.max()) * count);
+    Duration::from_micros(buckets.sum())
 }

@@ -75,7 +75,7 @@ enum Command {
     Notify(notify::Command),
     /// Write at full speed, kill the server, restart it and verify every acknowledged write.
     Demo(demo::DemoArgs),
-    /// Measure what durability costs on this machine.
+    /// Measure what durability costs on this machine, and how throughput grows with threads.
     Bench(bench::BenchArgs),
     /// Attack crash recovery with random programs and faults on a simulated disk.
     Fuzz(fuzz::FuzzArgs),

@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::error::Result;
 use crate::harness::interrupt;
@@ -30,6 +31,41 @@ pub(super) struct Times {
     latencies: Histogram<u64>,
     /// The time until the last write completed.
     pub(super) took: Duration,
+    pub(super) threads: ThreadTime,
+}
+
+/// The time of one or more threads. For the rest of `total` they were asleep.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ThreadTime {
+    pub(super) total: Duration,
+    pub(super) running: Duration,
+    /// They were ready to run, but all processors were busy.
+    pub(super) queued: Duration,
+}
+
+impl ThreadTime {
+    /// Returns the time of the calling thread, which began at `start`.
+    fn of_this_thread(start: Instant) -> ThreadTime {
+        // The second field is the time in the run queue. Without it, that time counts as sleep.
+        let counters = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
+        let queued_nanos = counters.split(' ').nth(1).and_then(|field| field.parse().ok());
+        ThreadTime {
+            running: processor_time(ClockId::ThreadCPUTime),
+            queued: Duration::from_nanos(queued_nanos.unwrap_or(0)),
+            total: start.elapsed(),
+        }
+    }
+
+    fn add(&mut self, other: ThreadTime) {
+        self.total += other.total;
+        self.running += other.running;
+        self.queued += other.queued;
+    }
+}
+
+/// Reads the clock of the process or of the calling thread.
+pub(super) fn processor_time(clock: ClockId) -> Duration {
+    clock_gettime(clock).try_into().expect("processor time is not negative")
 }
 
 impl Times {
@@ -56,7 +92,8 @@ pub(super) fn run<W: FnMut(u64) -> Result<()>>(
 ) -> Result<Times> {
     let empty = Histogram::new_with_bounds(1, TIME_MAX, DIGITS).expect("the bounds are valid");
     let started = Instant::now();
-    let histograms = in_parallel(plan.threads, |thread| {
+    let results = in_parallel(plan.threads, |thread| {
+        let thread_started = Instant::now();
         let mut latencies = empty.clone();
         let mut write = open(thread)?;
 
@@ -68,13 +105,18 @@ pub(super) fn run<W: FnMut(u64) -> Result<()>>(
 
             interrupt::check()?;
             if began >= started + plan.time || latencies.len() >= plan.writes_max {
-                return Ok(latencies);
+                return Ok((latencies, ThreadTime::of_this_thread(thread_started)));
             }
         }
     })?;
 
     let took = started.elapsed();
-    Ok(Times { latencies: histograms.into_iter().fold(empty, |all, one| all + one), took })
+    let mut times = Times { latencies: empty, took, threads: ThreadTime::default() };
+    for (latencies, thread) in results {
+        times.latencies += latencies;
+        times.threads.add(thread);
+    }
+    Ok(times)
 }
 
 /// Runs `work` on `threads` threads, passing each its index, and returns their results.

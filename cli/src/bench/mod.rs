@@ -1,7 +1,7 @@
 //! `strandline bench`: measures this build on this machine.
 //!
-//! Without a subcommand it reports what [`durability`] costs. `recovery` measures how fast a store
-//! opens after a crash.
+//! Without a subcommand it reports what [`durability`] costs, and the [`scaling`] with threads.
+//! `recovery` measures how fast a store opens after a crash.
 //!
 //! Each run uses a new temporary directory under `--dir`. Compare only results from the same
 //! machine, directory and minute. `strandline doctor` shows what the disk can do.
@@ -12,6 +12,7 @@ mod facts;
 mod kv;
 mod measure;
 mod recovery;
+mod scaling;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

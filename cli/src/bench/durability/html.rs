@@ -3,6 +3,7 @@
 use super::LOADS;
 use super::results::{Level, Results, Row};
 use super::text::{self, change};
+use crate::bench::scaling::Work;
 use crate::error::Result;
 use crate::report::{self, ReportFile, count, duration};
 
@@ -10,6 +11,8 @@ use crate::report::{self, ReportFile, count, duration};
 const WIDTH: f64 = 520.0;
 const PLOT_LEFT: f64 = 90.0;
 const PLOT_WIDTH: f64 = 310.0;
+/// This leaves room for the name of a limit.
+const SCALING_PLOT_WIDTH: f64 = 270.0;
 const LINE_HEIGHT: f64 = 20.0;
 
 pub(super) fn write(file: ReportFile, results: &Results) -> Result<()> {
@@ -22,6 +25,9 @@ pub(super) fn write(file: ReportFile, results: &Results) -> Result<()> {
         latency = latency_chart(results),
         disk = disk_chart(results),
         table = report::table(&text::table(results)),
+        limits = report::elements("li", &text::limits(results)),
+        scaling = Work::ALL.map(|work| scaling_chart(results, work)).concat(),
+        scaling_table = report::table(&text::scaling_table(results)),
     );
     file.write("What durability costs on this machine", include_str!("page.css"), &body)
 }
@@ -85,6 +91,33 @@ fn disk_chart(results: &Results) -> String {
         marks += &format!("<path class='baseline' d='M{limit:.1} {}v20'/>", y - 10.0);
         (marks, format!("{:.0}%", 100.0 * row.share_of_disk))
     })
+}
+
+/// Draws a bar for each number of threads, and names its limit.
+fn scaling_chart(results: &Results, work: Work) -> String {
+    let name = work.name();
+    let height = LINE_HEIGHT * (1 + results.steps(work).count()) as f64;
+    let highest = results.steps(work).map(|step| step.keys_per_s).fold(1.0, f64::max);
+
+    let mut y = LINE_HEIGHT / 2.0;
+    let mut svg = format!(
+        "<svg viewBox='0 0 {WIDTH} {height}' aria-label='{name}'>\
+         <text class='load' y='{y}'>{name}</text>\n"
+    );
+    for step in results.steps(work) {
+        y += LINE_HEIGHT;
+        let top = y - 7.0;
+        let width = (SCALING_PLOT_WIDTH * step.keys_per_s / highest).max(1.0);
+        svg += &format!(
+            "<text x='10' y='{y}'>{}</text>\
+             <rect class='Disk' x='{PLOT_LEFT}' y='{top}' width='{width:.1}' height='14'/>\
+             <text x='{WIDTH}' y='{y}' text-anchor='end'>{} ({})</text>\n",
+            text::threads(step.threads),
+            count(step.keys_per_s),
+            step.limit.name(),
+        );
+    }
+    svg + "</svg>"
 }
 
 /// Each load has a heading and a line for each level. One more line holds the axis.

@@ -1,8 +1,9 @@
 //! `strandline bench` without a subcommand: what does durability cost on this machine?
 //!
 //! It measures the [`disk`] alone, then puts into [`strandline::Db`] at each level under several
-//! loads, and then the time to recover from a kill. Every measurement starts with an empty store.
-//! The [`results`] are printed as [`text`] or JSON, and can be written as an [`html`] page.
+//! loads, then the [`scaling`] with threads, and then the time to recover from a kill. Every
+//! measurement of writes starts with an empty store. The [`results`] are printed as [`text`] or
+//! JSON, and can be written as an [`html`] page.
 
 mod disk;
 mod html;
@@ -19,11 +20,13 @@ use strandline_disk::probe;
 
 use super::measure::{Plan, in_parallel};
 use super::recovery::{self, RecoveryArgs};
+use super::scaling::{self, Scaling};
 use super::{CommonArgs, SECONDS_MAX, TIMED_DATA_BYTES, kv, noise, to_usize};
 use crate::error::{Error, Result};
 use crate::harness::{free_addresses, progress_bar};
 use crate::report::ReportFile;
-use results::{DiskLimit, Level, Machine, Recovery, Results, Row, Speed};
+pub(super) use results::DiskLimit;
+use results::{Level, Machine, Recovery, Results, Row, Speed};
 
 /// The size of the values, except where that is varied.
 const SMALL_VALUE: u64 = 256;
@@ -32,6 +35,8 @@ const LOADS: [(u64, u64); 5] =
     [(1, SMALL_VALUE), (8, SMALL_VALUE), (64, SMALL_VALUE), (8, 4 << 10), (8, 64 << 10)];
 /// The number of timed measurements: three of the disk, and each load at each level.
 const MEASUREMENTS: u32 = 3 + (LOADS.len() * Level::ALL.len()) as u32;
+/// The steps with threads get one of this many parts of the time.
+const TIME_PARTS: u32 = 3;
 /// A measurement ends early once all replicas together have been sent this many bytes of values,
 /// or this part of the free space.
 const WRITTEN_MAX: u64 = 512 << 20;
@@ -47,8 +52,12 @@ const BUSY_SAMPLE: Duration = Duration::from_millis(250);
 #[derive(Debug, Args)]
 pub(super) struct DurabilityArgs {
     /// The total time of all measurements in seconds.
-    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
+    #[arg(long, default_value_t = 54, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
     seconds: u64,
+    /// Run each number of threads for this many seconds instead, so that flushes and compactions
+    /// count. There are 13 such steps on 2 processors, and 26 on 32.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
+    step_seconds: Option<u64>,
     /// Also write the results to this new file, as a self-contained page with charts.
     #[arg(long, value_name = "FILE.html")]
     report: Option<PathBuf>,
@@ -59,7 +68,7 @@ pub(super) struct DurabilityArgs {
     common: CommonArgs,
 }
 
-/// Runs the benchmark. Returns false if the killed store has lost a write.
+/// Runs the benchmark. Returns false if a store has lost a write or returned a wrong value.
 pub(super) fn run(args: &DurabilityArgs) -> Result<bool> {
     // Mistakes in the arguments should show now, and not after a minute.
     let baseline = args.baseline.as_deref().map(read_baseline).transpose()?;
@@ -78,7 +87,7 @@ pub(super) fn run(args: &DurabilityArgs) -> Result<bool> {
     } else {
         out!("{}", text::summary(&results))
     }
-    written.map(|()| results.recovery.lost == 0)
+    written.map(|()| results.recovery.lost == 0 && results.wrong_reads() == 0)
 }
 
 /// Samples the processors, because the load average would still count the build of this program.
@@ -122,12 +131,16 @@ fn read_baseline(path: &Path) -> Result<Results> {
 
 fn measure(args: &DurabilityArgs) -> Result<Results> {
     let common = &args.common;
-    let time = Duration::from_secs(args.seconds) / MEASUREMENTS;
+    let time_of_steps = Duration::from_secs(args.seconds) / TIME_PARTS;
+    let time = time_of_steps * (TIME_PARTS - 1) / MEASUREMENTS;
     let bar = progress_bar(common.json).with_finish(indicatif::ProgressFinish::AndClear);
-    bar.set_length(u64::from(MEASUREMENTS) + 1);
 
     bar.set_message("the disk alone");
     let (machine, free_bytes) = examine(common)?;
+    let processors = machine.processors;
+    let steps = scaling::step_count(processors) as u32;
+    bar.set_length(u64::from(MEASUREMENTS + steps) + 1);
+
     let written_max = WRITTEN_MAX.min(free_bytes / FREE_PER_WRITTEN);
     let disk = disk::limit(common, time)?;
     bar.inc(3);
@@ -144,10 +157,17 @@ fn measure(args: &DurabilityArgs) -> Result<Results> {
         }
     }
 
+    let time = args.step_seconds.map_or(time_of_steps / steps, Duration::from_secs);
+    let conditions = Scaling { common, disk: &disk, processors, free_bytes, time };
+    let scaling = conditions.measure(|work, threads| {
+        bar.set_message(format!("{}, {}", work.name(), text::threads(threads)));
+        bar.inc(1);
+    })?;
+
     bar.set_message("recovery after a kill");
     let recovery = measure_recovery(args)?;
     let (baseline, warnings, advice) = Default::default();
-    Ok(Results { machine, disk, rows, recovery, baseline, warnings, advice })
+    Ok(Results { machine, disk, rows, scaling, recovery, baseline, warnings, advice })
 }
 
 /// Describes the machine, and returns the free space of the disk if that is enough.

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::SMALL_VALUE;
 use crate::bench::in_memory_warning;
 use crate::bench::measure::Times;
+use crate::bench::scaling::{Step, Work};
 use crate::report::{count, duration};
 
 /// No device is known to store a block durably in less time than this, in microseconds.
@@ -22,6 +23,9 @@ pub(super) struct Results {
     pub machine: Machine,
     pub disk: DiskLimit,
     pub rows: Vec<Row>,
+    /// A baseline need not have any.
+    #[serde(default)]
+    pub scaling: Vec<Step>,
     pub recovery: Recovery,
     pub baseline: Option<Baseline>,
     pub warnings: Vec<String>,
@@ -49,7 +53,7 @@ pub(super) struct Baseline {
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct DiskLimit {
+pub(crate) struct DiskLimit {
     /// Durable writes of 4 KiB, one at a time.
     pub serial: Speed,
     /// The same with many in flight.
@@ -61,14 +65,14 @@ pub(super) struct DiskLimit {
 impl DiskLimit {
     /// Returns the share of the limit that a load uses: of syncs or of bytes, whichever is larger.
     /// A serial load can have only one sync in flight.
-    pub(super) fn share(&self, syncs_per_s: f64, bytes_per_s: f64, is_serial: bool) -> f64 {
+    pub(crate) fn share(&self, syncs_per_s: f64, bytes_per_s: f64, is_serial: bool) -> f64 {
         let concurrent = if is_serial { 0.0 } else { self.concurrent.ops_per_s };
         (syncs_per_s / self.serial.ops_per_s.max(concurrent)).max(bytes_per_s / self.bytes_per_s)
     }
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct Speed {
+pub(crate) struct Speed {
     pub ops_per_s: f64,
     pub p50_us: f64,
     pub p99_us: f64,
@@ -139,12 +143,26 @@ impl Results {
         self.rows.iter().find(|row| (row.level, row.writers, row.value_bytes) == key)
     }
 
+    /// Returns the steps of one kind of work, by rising number of threads.
+    pub(super) fn steps(&self, work: Work) -> impl Iterator<Item = &Step> {
+        self.scaling.iter().filter(move |step| step.work == work)
+    }
+
+    pub(super) fn wrong_reads(&self) -> u64 {
+        self.scaling.iter().map(|step| step.wrong_reads).sum()
+    }
+
     pub(super) fn compare_with(&mut self, baseline: &Results) {
         for row in &mut self.rows {
             let earlier = baseline.row(row.level, row.writers, row.value_bytes);
             let earlier = earlier.map(|row| row.speed.ops_per_s).filter(|speed| *speed > 0.0);
             row.ratio_to_baseline = earlier.map(|earlier| row.speed.ops_per_s / earlier);
         }
+        for step in &mut self.scaling {
+            let earlier = baseline.steps(step.work).find(|other| other.threads == step.threads);
+            step.ratio_to_baseline = earlier.map(|earlier| step.keys_per_s / earlier.keys_per_s);
+        }
+
         let Results { machine, disk, recovery, .. } = baseline;
         self.baseline =
             Some(Baseline { machine: machine.clone(), disk: *disk, recovery: *recovery });
@@ -173,6 +191,9 @@ impl Results {
 
         if self.recovery.lost > 0 {
             warnings.push(format!("The killed store lost {} writes.", self.recovery.lost));
+        }
+        if self.wrong_reads() > 0 {
+            warnings.push(format!("{} reads returned a wrong value.", self.wrong_reads()));
         }
         if machine.is_debug_build {
             warnings.push("This is a debug build. A release build is much faster.".into());

@@ -4,6 +4,7 @@ use indicatif::HumanCount;
 
 use super::disk::CONCURRENT_WRITES;
 use super::results::{DiskLimit, Machine, Recovery, Results};
+use crate::bench::scaling::Work;
 use crate::report::{count, duration};
 
 /// The width at which sentences are wrapped.
@@ -14,20 +15,26 @@ pub(super) fn summary(results: &Results) -> String {
     let facts = facts(results).into_iter();
     let mut text: String = facts.map(|(name, fact)| wrap(&format!("{name:<10}"), &fact)).collect();
 
-    text.push('\n');
-    let table = table(results);
+    text += &format!("\n{}\n", aligned(&table(results)));
+    text.extend(results.advice.iter().map(|advice| wrap("- ", advice)));
+
+    text += &format!("\n{}\n", aligned(&scaling_table(results)));
+    text.extend(limits(results).iter().map(|limit| wrap("- ", limit)));
+    text.extend(results.warnings.iter().map(|warning| wrap("WARNING: ", warning)));
+    text
+}
+
+/// Returns the lines of a table, with its first column on the left and the others on the right.
+fn aligned(table: &[Vec<String>]) -> String {
     let width = |column: usize| table.iter().map(|row| row[column].len()).max().unwrap_or(0);
-    for row in &table {
+    let mut text = String::new();
+    for row in table {
         text += &format!("{:<1$}", row[0], width(0));
         for (column, cell) in row.iter().enumerate().skip(1) {
             text += &format!("  {cell:>0$}", width(column));
         }
         text.push('\n');
     }
-
-    text.push('\n');
-    text.extend(results.advice.iter().map(|advice| wrap("- ", advice)));
-    text.extend(results.warnings.iter().map(|warning| wrap("WARNING: ", warning)));
     text
 }
 
@@ -83,15 +90,77 @@ pub(super) fn table(results: &Results) -> Vec<Vec<String>> {
             duration(row.speed.p99_us),
             duration(row.speed.p99_9_us),
             row.writes_per_sync.map_or("-".into(), |writes| format!("{writes:.1}")),
-            format!("{:.0}%", 100.0 * row.share_of_disk),
+            percent(row.share_of_disk),
             row.ratio_to_baseline.map_or("-".into(), change),
         ]
     }));
+    without_unused_baseline(table, results)
+}
 
+/// Returns the cells of the table of threads, starting with its header.
+pub(super) fn scaling_table(results: &Results) -> Vec<Vec<String>> {
+    let header =
+        "work,threads,keys/s,speedup,slowest,cores,disk,serial,throttled,limit,vs baseline";
+    let mut table = vec![header.split(',').map(String::from).collect::<Vec<_>>()];
+    table.extend(results.scaling.iter().map(|step| {
+        vec![
+            step.work.name().into(),
+            step.threads.to_string(),
+            count(step.keys_per_s),
+            format!("{:.1}", step.speedup),
+            duration(step.slowest_us),
+            format!("{:.1}", step.busy_processors),
+            percent(step.share_of_disk),
+            percent(step.time.serial),
+            percent(step.time.throttled()),
+            step.limit.name().into(),
+            step.ratio_to_baseline.map_or("-".into(), change),
+        ]
+    }));
+    without_unused_baseline(table, results)
+}
+
+/// Removes the last column of a table, unless there is a baseline to compare with.
+fn without_unused_baseline(mut table: Vec<Vec<String>>, results: &Results) -> Vec<Vec<String>> {
     if results.baseline.is_none() {
-        table.iter_mut().for_each(|row| drop(row.pop()));
+        for row in &mut table {
+            row.pop();
+        }
     }
     table
+}
+
+/// Says for each kind of work what limits it at the highest number of threads.
+pub(super) fn limits(results: &Results) -> Vec<String> {
+    let last_steps = Work::ALL.into_iter().filter_map(|work| results.steps(work).last());
+    let mut sentences: Vec<String> = last_steps
+        .map(|step| {
+            format!(
+                "With {}, {} reach {:.1} times the rate of one thread. {}",
+                threads(step.threads),
+                step.work.name(),
+                step.speedup,
+                step.limit.explanation(),
+            )
+        })
+        .collect();
+
+    if results.scaling.iter().all(|step| step.compactions == 0) {
+        sentences.push(
+            "No step was long enough for a compaction. To see the rates that the store sustains, \
+             add --step-seconds 60."
+                .into(),
+        );
+    }
+    sentences
+}
+
+pub(super) fn threads(count: usize) -> String {
+    format!("{count} thread{}", if count == 1 { "" } else { "s" })
+}
+
+fn percent(share: f64) -> String {
+    format!("{:.0}%", 100.0 * share)
 }
 
 pub(super) fn change(ratio: f64) -> String {

@@ -60,8 +60,24 @@ fn the_durability_sweep_compares_with_a_baseline_and_leaves_only_its_report() {
     assert_eq!(rows.iter().filter(|row| row["ratio_to_baseline"].is_f64()).count(), 1, "{found}");
     assert_eq!(found["recovery"]["lost"], 0, "{found}");
 
+    for work in ["unsynced_puts", "batches", "synced_puts", "reads"] {
+        let steps = found["scaling"].as_array().unwrap().iter();
+        let steps: Vec<_> = steps.filter(|step| step["work"] == work).collect();
+        assert_eq!((&steps[0]["threads"], &steps[0]["speedup"]), (&json!(1), &json!(1.0)));
+        let highest = steps.last().unwrap()["threads"].as_u64();
+        assert!(highest >= found["machine"]["processors"].as_u64(), "{found}");
+
+        for step in steps {
+            let shares = step["time"].as_object().unwrap().values();
+            let total: f64 = shares.map(|share| share.as_f64().unwrap()).sum();
+            assert!((total - 1.0).abs() < 1e-6 && step["limit"].is_string(), "{step}");
+            assert_eq!(step["wrong_reads"], 0, "{step}");
+        }
+    }
+
     let html = std::fs::read_to_string(&page).unwrap();
     assert!(html.contains("Share of the disk limit"), "{html}");
+    assert!(html.contains("Growth with threads") && html.contains("batches reach"), "{html}");
     assert!(html.contains("<svg") && !html.contains("<script") && !html.contains("http"));
     assert_eq!(temp.path().read_dir().unwrap().count(), 2);
 }
