@@ -144,7 +144,8 @@ def main():
         print(COMMANDS[name], flush=True)
         start = time.monotonic()
         if name in STORES:
-            stores = arguments.store or STORES[name]
+            # Strandline with zstd needs a build of its own.
+            stores = arguments.store or [store for store in STORES[name] if store != "strandline-zstd"]
             failed += [f"{name}/{store}" for store in stores if not measure_store(name, store, arguments)]
         elif not measure(name, arguments):
             failed.append(name)

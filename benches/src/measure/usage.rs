@@ -94,7 +94,11 @@ mod tests {
     fn a_process_that_only_computes_is_not_idle() {
         let is_over = AtomicBool::new(false);
         let busy = std::thread::scope(|scope| {
-            scope.spawn(|| while !is_over.load(Ordering::Relaxed) {});
+            scope.spawn(|| {
+                while !is_over.load(Ordering::Relaxed) {
+                    std::hint::spin_loop();
+                }
+            });
             let busy = await_idle(Duration::from_secs(10), Duration::ZERO);
             is_over.store(true, Ordering::Relaxed);
             busy
