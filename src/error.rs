@@ -169,6 +169,7 @@ impl From<EngineError> for Error {
                 | WalError::Unknown { .. }
                 | WalError::Foreign { .. },
             ) => Error::Incompatible,
+            EngineError::NeedsZstd { .. } => Error::Incompatible,
             // An entry with a valid checksum that cannot be applied came from another program.
             EngineError::Malformed { what: "entry" | "keyspace entry", .. } => Error::Incompatible,
             EngineError::Malformed { .. } => Error::Corruption,

@@ -222,6 +222,8 @@ pub const ROLLBACK_IGNORED: u8 = 155;
 pub const CLONE_IS_LINKED: u8 = 156;
 /// A block of a table is verified only the first time that it is read from its file.
 pub const BLOCK_VERIFIED_ONLY_ONCE: u8 = 90;
+/// A failed write-back of a table is ignored, because the final sync succeeds.
+pub const WRITE_BACK_ERROR_IGNORED: u8 = 91;
 /// Compactions of adjacent levels run together although their key ranges overlap.
 pub const COMPACTIONS_OVERLAP: u8 = 100;
 /// A compaction records garbage totals that ignore what concurrent compactions have counted.

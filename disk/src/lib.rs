@@ -12,6 +12,7 @@
 //! | Operation | After it has returned `Ok`, a power cut ... |
 //! |---|---|
 //! | [`File::write_at`] | keeps any subset of its 512-byte sectors |
+//! | [`File::write_back`] | keeps no more than before |
 //! | [`File::sync`] | keeps the file's length and every earlier write to it |
 //! | a completed [`DurableWrite`] | keeps all of it |
 //! | creating a file, [`Disk::rename`], [`Disk::remove`], [`Disk::link`] | may undo it, independently of other changes |
@@ -41,6 +42,7 @@
 use std::any::Any;
 use std::fmt;
 use std::io;
+use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -187,6 +189,14 @@ pub trait File: Any + Send + Sync + fmt::Debug {
     fn prefetch(&self, _offset: u64, _len: u64) {}
     /// Writes all of `bytes` at `offset`, without making them durable.
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<()>;
+    /// Starts sending the written bytes of `range` to the device, and waits until those before it
+    /// have been sent. This bounds the work of the next [`sync`](File::sync), but makes nothing
+    /// durable. The default, for files that cannot write in the background, syncs.
+    ///
+    /// An error counts as a failed sync: data may be lost, and a later sync will not report that.
+    fn write_back(&self, _range: Range<u64>) -> Result<()> {
+        self.sync()
+    }
     /// Makes the file's length and all earlier writes to it durable.
     fn sync(&self) -> Result<()>;
     /// Returns the length in bytes.

@@ -469,6 +469,10 @@ impl File for ReservedFile {
         self.reserve.retry(bytes.len() as u64, || self.inner.write_at(bytes, offset))
     }
 
+    fn write_back(&self, range: std::ops::Range<u64>) -> Result<()> {
+        self.inner.write_back(range)
+    }
+
     fn sync(&self) -> Result<()> {
         self.inner.sync()
     }

@@ -112,6 +112,16 @@ pub enum Error {
         /// The kind of store that it holds, and how to open it.
         reason: String,
     },
+    /// A table is compressed with zstd, and this program was built without the feature `zstd`.
+    #[error(
+        "{} is compressed with zstd, which this program was built without; the file is not corrupt, \
+         so build the program with Strandline's cargo feature `zstd`",
+        path.display()
+    )]
+    NeedsZstd {
+        /// The table.
+        path: std::path::PathBuf,
+    },
     /// A restore into the directory is running or was interrupted.
     #[error(
         "{} holds an unfinished restore or checkpoint; wait for it to finish, or run the restore \

@@ -23,7 +23,8 @@ pub struct Options {
     /// A limit on memory, which several stores can share. It replaces `block_cache_size` and may
     /// lower `memtable_size`. The default is `None`.
     pub memory_budget: Option<MemoryBudget>,
-    /// The target size of a data block, which is the unit of reading. The default is 4 KiB.
+    /// The target size of a data block, which is the unit of reading. Blocks that are compressed
+    /// with zstd are twice as large. The default is 4 KiB.
     pub block_size: usize,
     /// The target size of tables written by compaction, including the large values that they point
     /// to. Larger tables mean fewer files, but each step of a compaction needs more space. The default is 32 MiB.
@@ -41,6 +42,10 @@ pub struct Options {
     /// lower value saves space and costs more writes. A value counts as garbage once compaction has
     /// dropped its pointer. Writers slow down if the rewrites fall behind. The default is 40.
     pub garbage_percent_max: u32,
+    /// Whether a build with the feature `zstd` uses it for new tables. This is not for tuning. A
+    /// tool clears it while it writes a store for another program, which may lack the feature.
+    #[doc(hidden)]
+    pub allows_zstd: bool,
 }
 
 impl Default for Options {
@@ -56,6 +61,7 @@ impl Default for Options {
             level_0_max: 24,
             large_value_len_min: 1 << 10,
             garbage_percent_max: 40,
+            allows_zstd: true,
         }
     }
 }

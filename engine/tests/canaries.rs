@@ -22,6 +22,7 @@ const CANARIES: &[(u8, u64, Simulation)] = &[
     (canary::WRITERS_NOT_THROTTLED, 1, |seed| common::sustained::run(seed).map(|_| 0)),
     (canary::RESERVE_SPENT_ON_GROWTH, 20, common::full_disk::run),
     (canary::RESERVE_NOT_HELD, 20, common::full_disk::run),
+    (canary::WRITE_BACK_ERROR_IGNORED, 50, common::failed_flush::run),
     (canary::BLOCK_VERIFIED_ONLY_ONCE, 50, |seed| {
         common::bit_rot::run(seed, ".table").map(u64::from)
     }),

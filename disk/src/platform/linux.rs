@@ -3,7 +3,8 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSliceMut};
 use std::num::NonZeroU64;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::ops::Range;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
@@ -22,6 +23,40 @@ pub(crate) const FALLBACK_SYNC_METHOD: SyncMethod = SyncMethod::BufferedFdatasyn
 
 /// The magic number of btrfs in `statfs(2)`.
 const BTRFS: u64 = 0x9123_683e;
+
+/// The magic numbers of ZFS and of overlay file systems, on which `sync_file_range` can succeed
+/// without writing anything.
+const IGNORING_WRITE_BACK: [u64; 2] = [0x2fc1_2fc1, 0x794c_7630];
+
+/// Starts the write-back of `range`, and waits for that of the bytes before it. Fails with `NOSYS`
+/// if the system cannot do that.
+pub(crate) fn write_back(file: &File, range: Range<u64>) -> Result<(), Errno> {
+    let magic = rustix::fs::fstatfs(file)?.f_type;
+    if u64::try_from(magic).is_ok_and(|magic| IGNORING_WRITE_BACK.contains(&magic)) {
+        return Err(Errno::NOSYS);
+    }
+
+    // Starting first keeps the device busy during the wait.
+    let wait = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    sync_file_range(file, range.clone(), libc::SYNC_FILE_RANGE_WRITE)?;
+    sync_file_range(file, 0..range.start, libc::SYNC_FILE_RANGE_WRITE | wait)
+}
+
+#[allow(unsafe_code, reason = "rustix does not offer this system call")]
+fn sync_file_range(file: &File, range: Range<u64>, flags: libc::c_uint) -> Result<(), Errno> {
+    // The kernel takes a length of 0 to mean the rest of the file.
+    if range.is_empty() {
+        return Ok(());
+    }
+    let offset = range.start.try_into().map_err(|_| Errno::INVAL)?;
+    let len = (range.end - range.start).try_into().map_err(|_| Errno::INVAL)?;
+
+    // SAFETY: The call takes no pointers, and `file` keeps its descriptor open meanwhile.
+    if unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, flags) } == 0 {
+        return Ok(());
+    }
+    Err(Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO))
+}
 
 /// Reserves the first `len` bytes of a file.
 pub(crate) fn fallocate(file: &File, len: u64) -> Result<(), Errno> {

@@ -3,6 +3,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
+use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -32,6 +33,11 @@ pub(crate) fn fdatasync(file: impl AsFd) -> Result<(), Errno> {
 /// Reports that blocks cannot be reserved. The caller then only sets the length.
 pub(crate) fn fallocate(_: &File, _: u64) -> Result<(), Errno> {
     Err(Errno::OPNOTSUPP)
+}
+
+/// Reports that POSIX cannot write a range back in the background. The caller then syncs.
+pub(crate) fn write_back(_: &File, _: Range<u64>) -> Result<(), Errno> {
+    Err(Errno::NOSYS)
 }
 
 /// Does nothing, because no sync method of this backend uses direct I/O.

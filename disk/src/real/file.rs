@@ -12,6 +12,7 @@
 
 use std::fs;
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -302,6 +303,15 @@ impl File for RealFile {
             position = super::transfer::offset_after(&self.path, position, piece.len())?;
         }
         Ok(())
+    }
+
+    fn write_back(&self, range: Range<u64>) -> Result<()> {
+        match platform::write_back(&self.file, range.clone()) {
+            Err(rustix::io::Errno::NOSYS) => self.sync(),
+            done => done.map_err(|error| {
+                io_error("sync_file_range", &self.path, range.start, error.into())
+            }),
+        }
     }
 
     fn sync(&self) -> Result<()> {

@@ -109,7 +109,7 @@ pub struct Counters {
     pub reads: u64,
     /// Bytes returned by reads.
     pub bytes_read: u64,
-    /// File syncs.
+    /// File syncs, including [write-backs](crate::File::write_back).
     pub syncs: u64,
     /// Directory syncs.
     pub directory_syncs: u64,

@@ -1,8 +1,10 @@
 //! File handles and lock guards of the simulated disk.
 
 use std::io;
+use std::ops::Range;
 use std::path::PathBuf;
 
+use super::content::Content;
 use super::fault::{self, Operation};
 use super::names::FileId;
 use super::state::{Call, DiskState, Shared, bounded, lock_state, to_u64};
@@ -50,6 +52,23 @@ impl SimulatedFile {
         }
         bounded(offset, len)
     }
+
+    /// Performs an operation that fails like a sync. `effect` is what it does if it succeeds.
+    fn sync_with(&self, effect: fn(&mut Content)) -> Result<()> {
+        let call = self.call(Operation::Sync, 0);
+        let state = &mut *lock_state(&self.state);
+        let fault = state.begin(call, &[])?;
+
+        let content = state.files.get_mut(&self.file).expect("an open file has content");
+        match fault {
+            None if !state.lying => effect(content),
+            Some(fault) if !fault.is_crash() => {
+                content.sync_failed(&state.survival, &mut state.random)
+            }
+            _ => {}
+        }
+        fault.map_or(Ok(()), |fault| Err(state.fail(fault, call)))
+    }
 }
 
 impl File for SimulatedFile {
@@ -82,20 +101,13 @@ impl File for SimulatedFile {
         Err(state.fail(fault, call))
     }
 
-    fn sync(&self) -> Result<()> {
-        let call = self.call(Operation::Sync, 0);
-        let state = &mut *lock_state(&self.state);
-        let fault = state.begin(call, &[])?;
+    fn write_back(&self, _: Range<u64>) -> Result<()> {
+        // The data may still be in the device's cache, so a power cut can lose it.
+        self.sync_with(|_| ())
+    }
 
-        let content = state.files.get_mut(&self.file).expect("an open file has content");
-        match fault {
-            None if !state.lying => content.sync(),
-            Some(fault) if !fault.is_crash() => {
-                content.sync_failed(&state.survival, &mut state.random)
-            }
-            _ => {}
-        }
-        fault.map_or(Ok(()), |fault| Err(state.fail(fault, call)))
+    fn sync(&self) -> Result<()> {
+        self.sync_with(Content::sync)
     }
 
     fn len(&self) -> Result<u64> {

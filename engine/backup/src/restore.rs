@@ -157,7 +157,7 @@ impl Restore {
             let disk = self.disk.clone();
             let dir = &self.dir;
             remove_files(&*disk, &group.dir(dir))?;
-            let options = DbOptions { group, ..options };
+            let options = for_any_build(DbOptions { group, ..options });
             let db = match machine(&backup)? {
                 Some(machine) => Db::open_with(disk, dir, options, machine)?,
                 None => Db::open_on_disk(disk, dir, options)?,
@@ -188,7 +188,7 @@ impl Restore {
         entry: &[u8],
     ) -> Result<()> {
         let append = || {
-            let db = Db::open_with(self.disk.clone(), &self.dir, options, machine)?;
+            let db = Db::open_with(self.disk.clone(), &self.dir, for_any_build(options), machine)?;
             db.wait(db.append(&[entry], Durability::Disk)?)?;
             close_flushed(&db)
         };
@@ -227,6 +227,13 @@ fn close_flushed(db: &Db) -> Result<()> {
     db.flush()?;
     db.reset_log(Index(db.applied().0 + 1))?;
     Ok(db.close()?)
+}
+
+/// Keeps the compactions of a restore from using zstd. The program that will open the store may
+/// lack it, even if the one that restores has it.
+fn for_any_build(mut options: DbOptions) -> DbOptions {
+    options.engine.allows_zstd = false;
+    options
 }
 
 /// The store's own message for a full disk is worded for a store that keeps running.

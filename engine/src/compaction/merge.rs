@@ -13,11 +13,11 @@ use super::merge_cursor::MergeCursor;
 use super::output::{OutputWriter, Retention, Storage};
 use super::plan::Share;
 use super::{CELL_COST, Progress};
-use crate::manifest::VALUES;
 use crate::manifest::contents::Contents;
 use crate::manifest::edit::Edit;
 use crate::manifest::level_cursor::LevelCursor;
 use crate::manifest::version::Version;
+use crate::manifest::{LEVELS, VALUES};
 use crate::table::{Table, TableId, TableMeta, pointer};
 use crate::types::cursor::Cursor;
 use crate::types::key::{Cell, CellKind};
@@ -126,6 +126,8 @@ impl Merge {
             let retention = Retention::new(tombstones.clone(), version, &edit.removed, to);
             Keep::Visible(retention, GarbageMeter::new(version.values.clone()))
         };
+        let options = storage.options.for_level(usize::from(to) == LEVELS - 1);
+        let storage = Storage { options, ..storage };
         let sink = match to {
             VALUES => OutputWriter::of_values(storage),
             0 => OutputWriter::of_one_table(storage),

@@ -2,7 +2,8 @@
 //!
 //! A heap orders the children by their current cell. A step advances the top child and sifts it
 //! down, which is cheap while the same child stays on top. Only a seek changes the direction,
-//! because no scan turns around.
+//! because no scan turns around. The heap holds the start of each child's key as a number, so most
+//! comparisons do not have to ask the children.
 //!
 //! Two children never have a cell at the same position, because an entry writes each key once and
 //! each cell is in one memtable or table. The merge does not handle duplicates.
@@ -10,7 +11,7 @@
 use std::cmp::Ordering;
 
 use crate::types::cursor::Cursor;
-use crate::types::key::{Cell, compare};
+use crate::types::key::{Cell, compare, padded};
 use crate::types::range_tombstones::RangeTombstone;
 use crate::{Direction, Index, Result, Value};
 
@@ -19,9 +20,22 @@ use crate::{Direction, Index, Result, Value};
 /// Invariant: `heap` holds the valid children, and its top has the next cell in `direction`.
 pub(crate) struct MergeCursor {
     children: Vec<Box<dyn Cursor + Send>>,
-    /// Positions in `children`, as a binary heap.
-    heap: Vec<usize>,
+    heap: Vec<HeapEntry>,
     direction: Direction,
+}
+
+/// A child that is on a cell.
+#[derive(Clone, Copy)]
+struct HeapEntry {
+    /// The [`head`] of the cell.
+    head: u128,
+    /// The position in `children`.
+    child: usize,
+}
+
+/// Returns the first 16 bytes of the key of `cell`, as a number with the same order.
+fn head(cell: &Cell<'_>) -> u128 {
+    u128::from_le_bytes(padded(cell.key, 0)).swap_bytes()
 }
 
 impl MergeCursor {
@@ -37,7 +51,7 @@ impl MergeCursor {
     ///
     /// If the cursor is invalid.
     pub(crate) fn current_child(&self) -> usize {
-        self.heap[0]
+        self.heap[0].child
     }
 
     /// Repositions every child and rebuilds the heap.
@@ -52,9 +66,9 @@ impl MergeCursor {
             place(&mut **child)?;
         }
 
-        let on_a_cell =
-            self.children.iter().enumerate().filter(|(_, child)| child.cell().is_some());
-        self.heap.extend(on_a_cell.map(|(child, _)| child));
+        for (child, cursor) in self.children.iter().enumerate() {
+            self.heap.extend(cursor.cell().map(|cell| HeapEntry { head: head(&cell), child }));
+        }
         for parent in (0..self.heap.len() / 2).rev() {
             self.sift_down(parent);
         }
@@ -63,12 +77,9 @@ impl MergeCursor {
 
     /// Returns whether the cell of child `a` comes before that of child `b` in the current
     /// direction.
-    fn comes_before(&self, a: usize, b: usize) -> bool {
-        let place = |child: usize| {
-            let cell = self.children[child].cell().expect("the heap holds children on a cell");
-            (cell.key, cell.index)
-        };
-        let order = compare(place(a), place(b));
+    #[inline]
+    fn comes_before(&self, a: &HeapEntry, b: &HeapEntry) -> bool {
+        let order = a.head.cmp(&b.head).then_with(|| self.compare_cells(a.child, b.child));
         debug_assert_ne!(order, Ordering::Equal, "a cell is in only one input");
         match self.direction {
             Direction::Forward => order == Ordering::Less,
@@ -76,12 +87,20 @@ impl MergeCursor {
         }
     }
 
+    fn compare_cells(&self, a: usize, b: usize) -> Ordering {
+        let place = |child: usize| {
+            let cell = self.children[child].cell().expect("the heap holds children on a cell");
+            (cell.key, cell.index)
+        };
+        compare(place(a), place(b))
+    }
+
     fn sift_down(&mut self, mut parent: usize) {
         loop {
             let mut foremost = parent;
             for child in [2 * parent + 1, 2 * parent + 2] {
                 if child < self.heap.len()
-                    && self.comes_before(self.heap[child], self.heap[foremost])
+                    && self.comes_before(&self.heap[child], &self.heap[foremost])
                 {
                     foremost = child;
                 }
@@ -96,7 +115,7 @@ impl MergeCursor {
 
     /// Moves one cell in `direction`, which must be that of the last seek.
     fn step(&mut self, direction: Direction) -> Result<()> {
-        let Some(&top) = self.heap.first() else { return Ok(()) };
+        let Some(&HeapEntry { child: top, .. }) = self.heap.first() else { return Ok(()) };
         assert_eq!(direction, self.direction, "only a seek changes the direction");
         let child = &mut self.children[top];
         let moved = match self.direction {
@@ -105,7 +124,9 @@ impl MergeCursor {
         };
         moved.inspect_err(|_| self.heap.clear())?;
 
-        if self.children[top].cell().is_none() {
+        if let Some(cell) = self.children[top].cell() {
+            self.heap[0].head = head(&cell);
+        } else {
             self.heap.swap_remove(0);
         }
         if !self.heap.is_empty() {
@@ -137,11 +158,11 @@ impl Cursor for MergeCursor {
     }
 
     fn cell(&self) -> Option<Cell<'_>> {
-        self.children[*self.heap.first()?].cell()
+        self.children[self.heap.first()?.child].cell()
     }
 
     fn value(&self) -> Value {
-        let top = *self.heap.first().expect("an invalid cursor has no value");
+        let top = self.heap.first().expect("an invalid cursor has no value").child;
         self.children[top].value()
     }
 

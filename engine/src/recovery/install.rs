@@ -122,7 +122,7 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// If the disk fails. The installation must then be abandoned.
+    /// If the disk fails, or with [`Error::NeedsZstd`]. The installation must then be abandoned.
     pub fn continue_install(
         &self,
         install: &mut CheckpointInstall,
@@ -164,7 +164,9 @@ impl Engine {
         };
         if let Err(error) = found {
             self.storage.remove(here.id)?;
-            return Ok(Some(error));
+            // Fetching the file again would not help a build that cannot read it.
+            let is_intact = matches!(error, Error::NeedsZstd { .. });
+            return if is_intact { Err(error) } else { Ok(Some(error)) };
         }
         install.usage.extend(install.contents.usage.get(&meta.id).map(|usage| (here.id, *usage)));
         install.linked.push((*level, here));

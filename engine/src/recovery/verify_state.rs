@@ -16,7 +16,7 @@ use crate::manifest::replay::replay;
 use crate::manifest::version::Version;
 use crate::manifest::{CURRENT, manifest_name, read_current, read_file};
 use crate::table::{BlockCache, Table, TableMeta};
-use crate::{Result, VerifyReport};
+use crate::{Error, Result, VerifyReport};
 
 /// The cache for following pointers, which reads the same blocks and indexes many times.
 const CACHE_SIZE: usize = 32 << 20;
@@ -25,7 +25,8 @@ const CACHE_SIZE: usize = 32 << 20;
 ///
 /// # Errors
 ///
-/// If the directory cannot be listed. Corruption and read errors are listed in the report.
+/// If the directory cannot be listed, or with [`Error::NeedsZstd`]. Corruption and read errors are
+/// listed in the report.
 pub fn verify_state(disk: &Arc<dyn Disk>, dir: &Path) -> Result<VerifyReport> {
     let mut report = VerifyReport::default();
     let names = disk.list(dir)?;
@@ -34,8 +35,10 @@ pub fn verify_state(disk: &Arc<dyn Disk>, dir: &Path) -> Result<VerifyReport> {
         // The process crashed while creating its first manifest, so there is no data yet.
         return Ok(report);
     }
-    if let Err(error) = verify_named(disk, dir, &mut report) {
-        report.corruption.push(error);
+    match verify_named(disk, dir, &mut report) {
+        Ok(()) => {}
+        Err(error @ Error::NeedsZstd { .. }) => return Err(error),
+        Err(error) => report.corruption.push(error),
     }
     Ok(report)
 }
@@ -49,7 +52,10 @@ fn verify_named(disk: &Arc<dyn Disk>, dir: &Path, report: &mut VerifyReport) -> 
     let cache = BlockCache::new(CACHE_SIZE);
     let open = |meta: &TableMeta| Table::open(disk, dir, meta.clone(), Arc::clone(&cache));
     for (_, meta) in replayed.contents.tables() {
-        report.add(open(meta).and_then(|table| table.verify()));
+        match open(meta) {
+            Err(error @ Error::NeedsZstd { .. }) => return Err(error),
+            opened => report.add(opened.and_then(|table| table.verify())),
+        }
     }
     if report.is_clean() {
         report.check_pointers(&Version::open(&replayed.contents, open)?);

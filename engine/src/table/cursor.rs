@@ -11,6 +11,7 @@ use super::format::block::{Block, EncodedCell};
 use super::load::ReadMode;
 use super::read_ahead::ReadAhead;
 use super::reader::Table;
+use super::window::Window;
 use crate::types::cursor::Cursor;
 use crate::types::key::{Cell, CellKind};
 use crate::{Index, Result, Value};
@@ -21,6 +22,10 @@ pub(crate) struct TableCursor {
     table: Arc<Table>,
     mode: ReadMode,
     read_ahead: ReadAhead,
+    /// The part of the file that is being read, if the cursor bypasses the cache.
+    window: Window,
+    /// The last block that such a cursor has loaded. The next one reuses its memory.
+    buffer: Option<Arc<Vec<u8>>>,
     /// The current cell, or `None` if the cursor is invalid.
     at: Option<Position>,
     /// The key of the current cell.
@@ -59,8 +64,16 @@ impl From<EncodedCell<'_>> for CellFields {
 impl TableCursor {
     /// Creates an invalid cursor.
     pub(super) fn new(table: Arc<Table>, mode: ReadMode) -> Self {
-        let read_ahead = ReadAhead::default();
-        Self { table, mode, read_ahead, at: None, key: Vec::new(), passed_over: Vec::new() }
+        Self {
+            table,
+            mode,
+            read_ahead: ReadAhead::default(),
+            window: Window::default(),
+            buffer: None,
+            at: None,
+            key: Vec::new(),
+            passed_over: Vec::new(),
+        }
     }
 
     /// Makes `seek`, `first` and `next` omit these ascending ranges of blocks, without reading them.
@@ -74,7 +87,14 @@ impl TableCursor {
         meta.trimmed > 0 && key < &meta.smallest[..]
     }
 
-    fn load(&self, number: usize) -> Result<Arc<Vec<u8>>> {
+    fn load(&mut self, number: usize) -> Result<Arc<Vec<u8>>> {
+        if self.mode == ReadMode::Uncached {
+            // This copies the previous block only if a value still refers to it.
+            let buffer = self.buffer.get_or_insert_default();
+            self.table.copy_block(number, &mut self.window, Arc::make_mut(buffer))?;
+            return Ok(Arc::clone(buffer));
+        }
+
         // A scan that does not wait starts again with a new cursor after each miss, so only the
         // table can see that it is sequential.
         let read_ahead = (self.mode != ReadMode::InMemory).then_some(&self.read_ahead);
@@ -116,7 +136,8 @@ impl TableCursor {
     /// Moves to the last cell of block `number`.
     fn enter_last_of(&mut self, number: usize) -> Result<()> {
         self.at = None;
-        self.enter_last_before(number, self.load(number)?, usize::MAX)
+        let bytes = self.load(number)?;
+        self.enter_last_before(number, bytes, usize::MAX)
     }
 
     /// Moves to the last cell that starts before `end`, which must not be 0.

@@ -10,10 +10,9 @@ use std::sync::Arc;
 
 use strandline_disk::Disk;
 
-use super::TableId;
 use super::format::block::{Block, EncodedCell, Malformed};
 use super::format::corruption::Corruption;
-use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, decode_header};
+use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, Header, decode_header};
 use super::format::trailer::{self, Extent, TRAILER_LEN};
 use super::reader::{Parts, read_file};
 use crate::Result;
@@ -28,19 +27,19 @@ const BYTES_SHOWN_MAX: usize = 48;
 ///
 /// # Errors
 ///
-/// If the file cannot be read, or its header is invalid (`Foreign`, `FormatVersion` or
-/// `Corruption`).
+/// If the file cannot be read, its header is invalid (`Foreign`, `FormatVersion` or `Corruption`),
+/// or it needs zstd and this build has none.
 pub fn inspect(disk: &Arc<dyn Disk>, path: &Path) -> Result<String> {
     let file = read_file(&**disk, path)?;
-    let id = decode_header(&file, path)?;
-    let mut dump = Dump { file: &file, id, text: String::new(), cells: 0, errors: 0 };
+    let header = decode_header(&file, path)?;
+    let mut dump = Dump { file: &file, header, text: String::new(), cells: 0, errors: 0 };
     dump.all();
     Ok(dump.text)
 }
 
 struct Dump<'a> {
     file: &'a [u8],
-    id: TableId,
+    header: Header,
     text: String,
     /// The number of cells read.
     cells: u64,
@@ -60,14 +59,14 @@ impl Dump<'_> {
     }
 
     fn all(&mut self) {
-        let id = self.id;
+        let Header { id, version } = self.header;
         let len = self.file.len();
         self.line(format_args!("table {id}, {len} bytes"));
         self.line(format_args!(
-            "0 header ({HEADER_LEN} bytes): magic, format version 1, table {id}"
+            "0 header ({HEADER_LEN} bytes): magic, format version {version}, table {id}"
         ));
 
-        match Parts::decode(self.file, 0, id) {
+        match Parts::decode(self.file, 0, self.header) {
             Ok(parts) => {
                 for number in 0..parts.index.count() {
                     let entry = parts.index.entry(&self.file[parts.index.entry_range(number)]);
@@ -80,7 +79,7 @@ impl Dump<'_> {
             Err(corruption) => {
                 self.corruption(&corruption);
                 self.found_by_checksum();
-                match Footer::decode(self.file, 0, id) {
+                match Footer::decode(self.file, 0, self.header) {
                     Ok(footer) => self.footer(&footer),
                     Err(corruption) => self.corruption(&corruption),
                 }
@@ -97,8 +96,8 @@ impl Dump<'_> {
     /// Prints the blocks of a table whose index is lost.
     fn found_by_checksum(&mut self) {
         let mut offset = HEADER_LEN as u64;
-        while let Some(extent) = trailer::find(self.file, self.id, offset) {
-            let is_block = trailer::check(self.file, 0, self.id, extent)
+        while let Some(extent) = trailer::find(self.file, self.header.id, offset) {
+            let is_block = trailer::check(self.file, 0, self.header.id, extent)
                 .and_then(|section| section.decode())
                 .is_ok_and(|decoded| Block::new(&decoded).is_ok_and(|b| b.cell_at(0).is_ok()));
             if is_block {
@@ -114,7 +113,7 @@ impl Dump<'_> {
 
     fn block(&mut self, extent: Extent) {
         let Extent { offset, len } = extent;
-        let decoded = trailer::check(self.file, 0, self.id, extent).and_then(|section| {
+        let decoded = trailer::check(self.file, 0, self.header.id, extent).and_then(|section| {
             let how = format!("{:?}", section.compression);
             Ok((how, section.decode()?))
         });
@@ -184,10 +183,10 @@ impl Dump<'_> {
             Some(filter) => format!("filter at {}", filter.offset),
             None => "no filter".into(),
         };
-        let Footer { id, block_count: count, .. } = footer;
+        let Footer { id, version, block_count: count, .. } = footer;
         self.line(format_args!(
             "{offset} footer ({FOOTER_LEN} bytes): {filter}, block index at {index}, properties at \
-             {properties}, table {id}, {count} blocks, format version 1, checksum ok, magic"
+             {properties}, table {id}, {count} blocks, format version {version}, checksum ok, magic"
         ));
     }
 }

@@ -23,6 +23,11 @@ pub struct Cell {
     pub value: Option<Vec<u8>>,
 }
 
+/// Returns the compression that this build uses for the last level.
+pub fn last_level_compression() -> Compression {
+    TableOptions::default().for_level(true).compression
+}
+
 /// Returns the file name of table `id`.
 pub fn table_name(id: u64) -> String {
     table::file_name(TableId(id))
@@ -40,7 +45,7 @@ pub fn write_table(
     cells: &[Cell],
     (block_size, compression, filters): (usize, Compression, bool),
 ) -> Result<()> {
-    let options = TableOptions { block_size, compression, filters };
+    let options = TableOptions { block_size, compression, filters, ..TableOptions::default() };
     let mut writer = TableWriter::create(disk, dir, TableId(id), &options)?;
     for cell in cells {
         let kind = if cell.value.is_some() { CellKind::Put } else { CellKind::Delete };

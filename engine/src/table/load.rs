@@ -25,8 +25,8 @@ pub(crate) enum ReadMode {
     Cached,
     /// Like `Cached`, for the engine's own lookups, which the statistics leave out.
     Background,
-    /// Waits for the disk, but does not add blocks to the cache. For compactions and other reads
-    /// of whole tables.
+    /// Waits for the disk, and bypasses the cache. For cursors that read whole tables, as in a
+    /// compaction.
     Uncached,
     /// Fails with a [`Miss`] if the data is in neither the block cache nor the page cache.
     InMemory,

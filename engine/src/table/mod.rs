@@ -19,11 +19,13 @@
 //!
 //! A table knows nothing about keyspaces, views or versions, and does not delete itself.
 //!
-//! [`writer`] builds a file from the sections in [`format`](mod@format). [`reader`] and [`cursor`]
-//! [`load`] its blocks and [`metadata`] through the [`cache`], with [`read_ahead`] for scans.
+//! [`writer`] builds a file from the sections in [`format`](mod@format), with the [`compressor`].
+//! [`reader`] and [`cursor`] [`load`] its blocks and [`metadata`] through the [`cache`], with
+//! [`read_ahead`] for scans. Compactions bypass the cache and read through a [`window`].
 //! [`lookup`] searches several tables for a key. [`verify`] checks a table, and [`dump`] prints it.
 
 mod cache;
+mod compressor;
 mod corruption_log;
 mod cursor;
 mod digest;
@@ -36,6 +38,7 @@ mod metadata;
 mod read_ahead;
 mod reader;
 mod verify;
+mod window;
 mod writer;
 
 #[cfg(test)]
@@ -160,6 +163,18 @@ pub(crate) struct TableOptions {
     pub compression: Compression,
     /// Whether to write a Bloom filter.
     pub filters: bool,
+    /// See [`Options::allows_zstd`](crate::Options::allows_zstd).
+    pub allows_zstd: bool,
+}
+
+impl TableOptions {
+    /// Returns the settings for the tables of a level. The last level holds most of the data and
+    /// is read least often, so only there is the time that zstd takes well spent.
+    pub(crate) fn for_level(&self, is_last: bool) -> Self {
+        let uses_zstd = is_last && self.allows_zstd && format::zstd::IS_AVAILABLE;
+        let compression = if uses_zstd { Compression::Zstd } else { self.compression };
+        Self { compression, ..self.clone() }
+    }
 }
 
 impl Default for TableOptions {
@@ -169,6 +184,7 @@ impl Default for TableOptions {
             block_size: 4096,
             compression: Compression::Lz4,
             filters: true,
+            allows_zstd: true,
         }
     }
 }

@@ -17,7 +17,7 @@ use super::cursor::TableCursor;
 use super::format::block::{Block, Malformed};
 use super::format::corruption::Corruption;
 use super::format::filter::Filter;
-use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, decode_header};
+use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, Header, decode_header};
 use super::format::index::{BlockEntry, BlockIndex};
 use super::format::trailer::{self, Compression, Extent};
 use super::format::{partition_point, properties};
@@ -25,7 +25,8 @@ use super::load::{Miss, Part, ReadMode};
 use super::lookup::Lookup;
 use super::metadata::{Metadata, MetadataBytes};
 use super::read_ahead::ReadAhead;
-use super::{BlockCache, MemoryReservation, TableId, TableMeta, file_name};
+use super::window::Window;
+use super::{BlockCache, MemoryReservation, TableMeta, file_name};
 use crate::stats::ReadStats;
 use crate::table::or_missing;
 use crate::types::key::{Found, KEYSPACE_LEN, common_prefix_len, compare};
@@ -40,6 +41,7 @@ const COPIED_LEN_MAX: usize = 1024;
 #[derive(Debug)]
 pub(crate) struct Table {
     path: PathBuf,
+    header: Header,
     meta: TableMeta,
     file: Arc<dyn File>,
     filter: Option<Filter>,
@@ -79,7 +81,8 @@ impl Table {
     /// # Errors
     ///
     /// If the disk fails. `Foreign` if the file is not this table, `FormatVersion` if its format is
-    /// newer, and `Corruption` if its metadata is corrupt or differs from `meta`.
+    /// newer, `NeedsZstd` if this build cannot read it, and `Corruption` if its metadata is corrupt
+    /// or differs from `meta`.
     pub(crate) fn open(
         disk: &Arc<dyn Disk>,
         dir: &Path,
@@ -90,9 +93,9 @@ impl Table {
         let file = twice(|| disk.open(&path, OpenMode::Immutable))?;
         let read = |range| request(&*file, range).read();
 
-        let id = decode_header(&read(0..HEADER_LEN)?, &path)?;
-        if id != meta.written_as {
-            let [expected, found] = [meta.written_as, id].map(|id| format!("table {id}"));
+        let header = decode_header(&read(0..HEADER_LEN)?, &path)?;
+        if header.id != meta.written_as {
+            let [expected, found] = [meta.written_as, header.id].map(|id| format!("table {id}"));
             return Err(strandline_wal::Error::Foreign { path, expected, found }.into());
         }
         let size = twice(|| file.len())?;
@@ -104,10 +107,11 @@ impl Table {
         // The footer says where the metadata starts.
         let end = to_usize(size);
         let start = end.saturating_sub(FOOTER_LEN);
-        let footer = Footer::decode(&read(start..end)?, start, id);
+        let footer = Footer::decode(&read(start..end)?, start, header);
         let start = to_usize(footer.map_err(|corruption| corruption.of(&path))?.blocks_end());
         let bytes = read(start..end)?;
-        let parts = Parts::decode(&bytes, start, id).map_err(|corruption| corruption.of(&path))?;
+        let parts =
+            Parts::decode(&bytes, start, header).map_err(|corruption| corruption.of(&path))?;
         if !parts.matches(&meta) {
             let offset = parts.footer.properties.offset;
             let expected = format!("as in the manifest: {meta:?}");
@@ -119,6 +123,7 @@ impl Table {
             parts.index.count() * size_of::<u64>() + metadata.page_count() * size_of::<u32>();
         Ok(Arc::new_cyclic(|this| Table {
             path,
+            header,
             meta,
             file,
             filter: parts.filter,
@@ -144,6 +149,7 @@ impl Table {
 
         Arc::new_cyclic(|this| Table {
             path: self.path.clone(),
+            header: self.header,
             meta,
             file: Arc::clone(&self.file),
             filter: self.filter,
@@ -239,6 +245,14 @@ impl Table {
     /// Returns the number of data blocks.
     pub(crate) fn block_count(&self) -> usize {
         self.index.count()
+    }
+
+    pub(super) fn header(&self) -> Header {
+        self.header
+    }
+
+    pub(super) fn file(&self) -> &dyn File {
+        &*self.file
     }
 
     /// Returns the path of the file.
@@ -388,6 +402,20 @@ impl Table {
         Ok(block)
     }
 
+    /// Replaces `into` with the verified, uncompressed bytes of a block, bypassing the cache.
+    pub(super) fn copy_block(
+        &self,
+        number: usize,
+        window: &mut Window,
+        into: &mut Vec<u8>,
+    ) -> Result<()> {
+        let BlockEntry { extent, compression, .. } =
+            self.block_entry(number, ReadMode::Uncached)?;
+        let stored = window.read(self, extent.with_trailer())?;
+        let section = self.check_block(stored, extent, compression)?;
+        section.decode_into(into).map_err(|corruption| self.corrupt(corruption))
+    }
+
     /// Passes a block to `read`, which must not use the cache. Returns the result, and whether the
     /// block was a hit of the cache.
     fn read_block<T>(
@@ -408,7 +436,7 @@ impl Table {
     }
 
     /// Prefetches the blocks that follow block `number` if it continues a sequential read.
-    pub(super) fn read_ahead_of(&self, number: usize, extent: Extent, read_ahead: &ReadAhead) {
+    fn read_ahead_of(&self, number: usize, extent: Extent, read_ahead: &ReadAhead) {
         let end = extent.end().expect("the index was validated");
         if let Some(ahead) = read_ahead.advise(number, extent.offset..end) {
             self.file.prefetch(ahead.start, ahead.end - ahead.start);
@@ -423,7 +451,6 @@ impl Table {
 
     fn metadata_bytes(&self, range: Range<usize>, mode: ReadMode) -> Result<MetadataBytes<'_>> {
         // One page serves many blocks, so even a compaction keeps it.
-        let mode = if mode == ReadMode::Uncached { ReadMode::Cached } else { mode };
         self.metadata.read(range, |page| {
             let cached = self.cache.blocks.get(self.cache_key(self.block_count() + page));
             cached.map_or_else(|| self.load(Part::Page(page), mode), Ok)
@@ -450,9 +477,7 @@ impl Table {
         };
 
         let bytes = self.decode(part, stored)?;
-        if mode != ReadMode::Uncached {
-            self.admit(part, &bytes, Usage::Unmarked);
-        }
+        self.admit(part, &bytes, Usage::Unmarked);
         Ok(bytes)
     }
 
@@ -468,9 +493,7 @@ impl Table {
             }
             Part::Block { extent, compression, .. } => {
                 let decoded = self.check_block(&stored, extent, compression)?.decode();
-                return Ok(Arc::new(
-                    decoded.map_err(|corruption| self.corrupt(corruption))?.into(),
-                ));
+                return Ok(Arc::new(decoded.map_err(|corruption| self.corrupt(corruption))?));
             }
         }
         Ok(Arc::new(stored))
@@ -667,14 +690,15 @@ impl Parts {
         own == *meta
     }
 
-    /// Decodes the metadata of a table written as `id`. `tail` holds the file from the offset
+    /// Decodes the metadata of the table with this header. `tail` holds the file from the offset
     /// `start` to its end.
     pub(super) fn decode(
         tail: &[u8],
         start: usize,
-        id: TableId,
+        header: Header,
     ) -> std::result::Result<Self, Corruption> {
-        let footer = Footer::decode(tail, start, id)?;
+        let id = header.id;
+        let footer = Footer::decode(tail, start, header)?;
         let section = |extent| trailer::check(tail, start, id, extent)?.raw();
         let size = (start + tail.len()) as u64;
         let filter =

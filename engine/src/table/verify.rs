@@ -15,8 +15,8 @@ use super::format::partition_point;
 use super::format::trailer::Section;
 use super::load::ReadMode;
 use super::metadata::relative;
-use super::read_ahead::ReadAhead;
 use super::reader::{Parts, Table};
+use super::window::Window;
 use crate::types::key::compare;
 use crate::{Index, Result};
 
@@ -113,15 +113,14 @@ impl Table {
             sections.reduce(|first, last| first.start..last.end).expect("they tile the file");
 
         // Files are copied from front to back.
-        let request = self.request(whole.clone());
         let bytes = self.read(whole.clone())?;
-        request.file.prefetch(whole.end as u64, whole.len() as u64);
+        self.file().prefetch(whole.end as u64, whole.len() as u64);
         if bytes.len() != whole.len() {
             return Err(self.wrong_size((whole.start + bytes.len()) as u64));
         }
 
         let stored = |range| &bytes[relative(&range, whole.start)];
-        if header.is_some_and(|header| stored(header) != encode_header(self.meta().written_as)) {
+        if header.is_some_and(|header| stored(header) != encode_header(self.header())) {
             let expected = format!("the header of table {}", self.meta().written_as);
             return Err(self.file_corruption(expected, "other bytes".into()));
         }
@@ -140,13 +139,13 @@ impl Table {
     }
 
     fn read_tail(&self) -> Result<Tail> {
-        let size = self.request(0..0).file.len().map_err(|error| self.refused(error))?;
+        let size = self.file().len().map_err(|error| self.refused(error))?;
         if size != self.meta().size {
             return Err(self.wrong_size(size));
         }
 
         let (start, bytes) = self.read_verified(self.metadata().range())?;
-        let parts = Parts::decode(&bytes, start, self.meta().written_as);
+        let parts = Parts::decode(&bytes, start, self.header());
         Ok(Tail { start, parts: parts.map_err(|corruption| self.corrupt(corruption))?, bytes })
     }
 
@@ -160,14 +159,13 @@ impl Table {
         checksum.update(&self.read_verified(0..HEADER_LEN)?.1);
 
         let mut digest = Digest::default();
-        let read_ahead = ReadAhead::default();
+        let mut window = Window::default();
         let index = &tail.parts.index;
         for number in 0..index.count() {
             let entry = index.entry(tail.get(&index.entry_range(number)));
-            self.read_ahead_of(number, entry.extent, &read_ahead);
-            let stored = self.read(entry.extent.with_trailer())?;
-            visit(number, self.check_block(&stored, entry.extent, entry.compression)?)?;
-            checksum.update(&stored);
+            let stored = window.read(self, entry.extent.with_trailer())?;
+            visit(number, self.check_block(stored, entry.extent, entry.compression)?)?;
+            checksum.update(stored);
             digest.add(stored.last_chunk().expect("a verified block ends with its trailer"));
         }
         checksum.update(&tail.bytes);

@@ -4,7 +4,8 @@
 //! end. A block is closed before it would exceed the target size, so only a single large cell
 //! produces a larger block.
 //!
-//! The file is synced as it grows, so that WAL syncs never queue behind a whole table.
+//! The file is [written back](File::write_back) as it grows, so the disk works while the writer
+//! computes, and WAL syncs never queue behind a whole table. Only the final sync makes it durable.
 //!
 //! No reader uses a table until the manifest names it, so a crash leaves only an orphan that the
 //! next opening removes. [`TableWriter::finish`] syncs the file, and the caller must sync the
@@ -13,50 +14,44 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use lz4_flex::block::{CompressTable, compress_into_with_table, get_maximum_output_size};
-use strandline_disk::{Disk, File, OpenMode};
+use strandline_disk::{Disk, File, OpenMode, canary};
 
+use super::compressor::Compressor;
 use super::digest::Digest;
 use super::format::block::BlockBuilder;
 use super::format::filter::{self, FilterBuilder};
-use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, encode_header};
+use super::format::footer::{FOOTER_LEN, Footer, Header, encode_header};
 use super::format::index::IndexBuilder;
 use super::format::properties;
 use super::format::trailer::{self, Compression, Extent};
 use super::{TableId, TableMeta, TableOptions, file_name};
 use crate::table::pointer;
-use crate::types::key::{Cell, KEYSPACE_LEN, compare};
+use crate::types::key::{Cell, KEYSPACE_LEN, common_prefix_len};
 use crate::{KEY_LEN_MAX, Result, VALUE_LEN_MAX};
 
-/// The number of bytes buffered before each write.
+/// The file is written in multiples of this many bytes. A page that was written only in part would
+/// go to the disk twice.
 const WRITE_LEN: usize = 256 << 10;
 
-/// The number of bytes written between syncs. The WAL shares the disk, and its syncs would wait
-/// tens of milliseconds behind a whole table.
-const SYNC_LEN: u64 = 1 << 20;
+/// The number of bytes whose write-back starts at once.
+const WRITE_BACK_LEN: u64 = 1 << 20;
+
+/// Blocks that zstd compresses are this many times larger, so they still take about one page.
+const ZSTD_BLOCK_FACTOR: usize = 2;
 
 /// Writes one table.
 pub(crate) struct TableWriter {
     disk: Arc<dyn Disk>,
     path: PathBuf,
-    file: Arc<dyn File>,
+    output: Output,
     options: TableOptions,
-    /// Buffered bytes, which follow the first `written` bytes of the file.
-    pending: Vec<u8>,
-    written: u64,
-    /// The number of bytes synced.
-    synced: u64,
-    /// The checksum of the bytes written.
-    checksum: crc32fast::Hasher,
-    /// The digest of the finished blocks.
-    digest: Digest,
+    /// The target size of the block being filled.
+    block_size: usize,
     /// The block being filled.
     block: BlockBuilder,
-    /// Buffers for a block before and after compression.
+    /// The buffer for a finished block.
     encoded: Vec<u8>,
-    compressed: Vec<u8>,
-    /// The compressor's hash table, which is reused for all blocks.
-    compress_table: CompressTable,
+    compressor: Compressor,
     index: IndexBuilder,
     filter: Option<FilterBuilder>,
     /// The metadata so far. `size`, `checksum`, `digest` and `largest` are set at the end.
@@ -83,17 +78,12 @@ impl TableWriter {
         Ok(Self {
             disk: Arc::clone(disk),
             path,
-            file,
+            output: Output::new(file, Header::new(id, options.compression)),
             options: options.clone(),
-            pending: encode_header(id).to_vec(),
-            written: 0,
-            synced: 0,
-            checksum: crc32fast::Hasher::new(),
-            digest: Digest::default(),
+            block_size: options.block_size,
             block: BlockBuilder::default(),
             encoded: Vec::new(),
-            compressed: Vec::new(),
-            compress_table: CompressTable::default(),
+            compressor: Compressor::new(options.compression),
             index: IndexBuilder::default(),
             filter: options.filters.then(FilterBuilder::default),
             meta: TableMeta::empty(id),
@@ -113,21 +103,25 @@ impl TableWriter {
     pub(crate) fn add(&mut self, cell: Cell<'_>) -> Result<()> {
         assert!(cell.key.len() <= KEYSPACE_LEN + KEY_LEN_MAX, "a key within its limit");
         assert!(cell.value.len() <= VALUE_LEN_MAX, "a value within its limit");
+
+        // The keys are compared once. The byte after their common prefix decides the order.
         let is_first = self.meta.cells == 0;
-        assert!(
-            is_first || compare(self.block.last(), (cell.key, cell.index)).is_lt(),
-            "cells come in strictly ascending order"
-        );
-        if !self.block.is_empty() && self.block.len_with(&cell) > self.options.block_size {
+        let (last_key, last_index) = self.block.last();
+        let shared = common_prefix_len(last_key, cell.key);
+        let key_order = last_key.get(shared).cmp(&cell.key.get(shared));
+        let order = key_order.then(cell.index.cmp(&last_index));
+        assert!(is_first || order.is_lt(), "cells come in strictly ascending order");
+
+        if !self.block.is_empty() && self.block.len_with(&cell) > self.block_size {
             self.write_block(Some(cell.key))?;
         }
         if let Some(filter) = &mut self.filter
-            && (is_first || self.block.last().0 != cell.key)
+            && (is_first || key_order.is_ne())
         {
             filter.add(filter::hash(cell.key));
         }
 
-        self.block.add(&cell);
+        self.block.add(&cell, shared);
         self.meta.count(cell.key, cell.index, cell.kind);
         self.meta.pointed += pointer::pointed(&cell);
         Ok(())
@@ -137,7 +131,7 @@ impl TableWriter {
     pub(crate) fn size_estimate(&self) -> u64 {
         let filter = self.filter.as_ref().map_or(0, FilterBuilder::size_estimate);
         let rest = self.block.len() + self.index.len() + filter + FOOTER_LEN;
-        self.position() + rest as u64
+        self.output.position() + rest as u64
     }
 
     /// Estimates the table's [weight](TableMeta::weight) if it were finished now.
@@ -157,50 +151,79 @@ impl TableWriter {
     pub(crate) fn finish(mut self) -> Result<TableMeta> {
         assert!(self.meta.cells > 0, "a table has at least one cell");
         self.write_block(None)?;
-        self.meta.digest = self.digest.finish();
+        self.meta.digest = self.output.digest.finish();
         self.meta.largest = self.block.last().0.to_vec();
 
-        let filter = self.filter.take().map(|filter| filter.encode(self.position()));
-        let filter = filter.map(|section| self.write_plain(&section)).transpose()?;
+        let output = &mut self.output;
+        let filter = self.filter.take().map(|filter| filter.encode(output.position()));
+        let filter = filter.map(|section| output.write_plain(&section)).transpose()?;
         let block_count = self.index.count() as u64;
-        let section = std::mem::take(&mut self.index).encode();
-        let index = self.write_plain(&section)?;
-        let properties = self.write_plain(&properties::encode(&self.meta))?;
+        let index = output.write_plain(&std::mem::take(&mut self.index).encode())?;
+        let properties = output.write_plain(&properties::encode(&self.meta))?;
 
-        let footer = Footer { index, filter, properties, id: self.meta.id, block_count };
-        self.pending.extend_from_slice(&footer.encode());
-        self.meta.size = self.position();
-        self.write_pending()?;
-        self.meta.checksum = self.checksum.clone().finalize();
-        self.file.sync()?;
+        let Header { id, version } = output.header;
+        output.finish(&Footer { index, filter, properties, id, version, block_count })?;
+        self.meta.size = output.position();
+        self.meta.checksum = output.checksum.clone().finalize();
         self.finished = true;
         Ok(self.meta.clone())
     }
 
     /// Writes the current block. `next` is the first key of the next block.
     fn write_block(&mut self, next: Option<&[u8]>) -> Result<()> {
-        let mut encoded = std::mem::take(&mut self.encoded);
-        self.block.finish(&mut encoded);
-        let mut compressed = std::mem::take(&mut self.compressed);
-        let compressed_len = (self.options.compression == Compression::Lz4).then(|| {
-            compressed.resize(get_maximum_output_size(encoded.len()), 0);
-            compress_into_with_table(&encoded, &mut compressed, &mut self.compress_table)
-                .expect("the output has the largest size that can be needed")
-        });
-
-        // Saving less than an eighth is not worth the decompression and the cache space.
-        let (stored, compression) = match compressed_len {
-            Some(len) if len <= encoded.len() - encoded.len() / 8 => {
-                (&compressed[..len], Compression::Lz4)
-            }
-            _ => (&encoded[..], Compression::None),
-        };
-        let extent = self.write_section(stored, compression, encoded.len())?;
+        self.block.finish(&mut self.encoded);
+        let (stored, compression) = self.compressor.compress(&self.encoded);
+        let extent = self.output.write_section(stored, compression, self.encoded.len())?;
         self.index.add(extent, compression, self.block.last(), next);
 
-        self.encoded = encoded;
-        self.compressed = compressed;
+        // zstd is both faster and better with larger blocks. Data that it does not compress keeps
+        // the small ones, because a lookup would read twice as much for nothing.
+        let factor = if compression == Compression::Zstd { ZSTD_BLOCK_FACTOR } else { 1 };
+        self.block_size = factor * self.options.block_size;
         Ok(())
+    }
+}
+
+impl Drop for TableWriter {
+    fn drop(&mut self) {
+        if !self.finished {
+            // If this fails, the next opening removes the file as an orphan.
+            let _ = self.disk.remove(&self.path);
+        }
+    }
+}
+
+/// The file of a table, to which sections are appended.
+struct Output {
+    file: Arc<dyn File>,
+    header: Header,
+    /// Buffered bytes, which follow the first `written` bytes of the file.
+    pending: Vec<u8>,
+    written: u64,
+    /// The number of bytes whose write-back has been started.
+    started: u64,
+    /// The checksum of the bytes written.
+    checksum: crc32fast::Hasher,
+    /// The digest of the sections. It is read after the last block.
+    digest: Digest,
+}
+
+impl Output {
+    fn new(file: Arc<dyn File>, header: Header) -> Self {
+        Self {
+            file,
+            header,
+            pending: encode_header(header).to_vec(),
+            written: 0,
+            started: 0,
+            checksum: crc32fast::Hasher::new(),
+            digest: Digest::default(),
+        }
+    }
+
+    /// Returns the file offset of the next byte.
+    fn position(&self) -> u64 {
+        self.written + self.pending.len() as u64
     }
 
     fn write_plain(&mut self, section: &[u8]) -> Result<Extent> {
@@ -214,42 +237,48 @@ impl TableWriter {
         decoded_len: usize,
     ) -> Result<Extent> {
         let offset = self.position();
-        let trailer = trailer::encode(self.meta.id, offset, stored, compression, decoded_len);
-        // The digest is read after the last block, so later sections do not affect it.
+        let trailer = trailer::encode(self.header.id, offset, stored, compression, decoded_len);
         self.digest.add(&trailer);
         self.pending.extend_from_slice(stored);
         self.pending.extend_from_slice(&trailer);
+
         if self.pending.len() >= WRITE_LEN {
-            self.write_pending()?;
+            self.write_pending(self.pending.len() / WRITE_LEN * WRITE_LEN)?;
+            self.write_back()?;
         }
         Ok(Extent { offset, len: stored.len() as u64 })
     }
 
-    fn write_pending(&mut self) -> Result<()> {
-        self.file.write_at(&self.pending, self.written)?;
-        self.checksum.update(&self.pending);
-        self.written = self.position();
-        self.pending.clear();
-        if self.written - self.synced >= SYNC_LEN {
-            self.file.sync()?;
-            self.synced = self.written;
-        }
+    /// Writes the first `len` of the buffered bytes.
+    fn write_pending(&mut self, len: usize) -> Result<()> {
+        self.file.write_at(&self.pending[..len], self.written)?;
+        self.checksum.update(&self.pending[..len]);
+        self.written += len as u64;
+        self.pending.drain(..len);
         Ok(())
     }
 
-    /// Returns the file offset of the next byte.
-    fn position(&self) -> u64 {
-        self.written + self.pending.len() as u64
-    }
-}
-
-impl Drop for TableWriter {
-    fn drop(&mut self) {
-        if !self.finished {
-            // If this fails, the next opening removes the file as an orphan.
-            let _ = self.disk.remove(&self.path);
+    /// Starts the write-back of the new bytes, and waits for that of the previous ones. The WAL
+    /// shares the disk, and its syncs would wait tens of milliseconds behind a whole table.
+    fn write_back(&mut self) -> Result<()> {
+        if self.written - self.started < WRITE_BACK_LEN {
+            return Ok(());
         }
+        let written_back = self.file.write_back(self.started..self.written);
+        self.started = self.written;
+
+        // The system reports a failed write only once. If that was here, the final sync succeeds
+        // although the data is lost.
+        if canary::is_on(canary::WRITE_BACK_ERROR_IGNORED) {
+            return Ok(());
+        }
+        Ok(written_back?)
+    }
+
+    /// Writes the footer and makes the file durable.
+    fn finish(&mut self, footer: &Footer) -> Result<()> {
+        self.pending.extend_from_slice(&footer.encode());
+        self.write_pending(self.pending.len())?;
+        Ok(self.file.sync()?)
     }
 }
-
-const _: () = assert!(HEADER_LEN < WRITE_LEN, "the header goes out with the first blocks");

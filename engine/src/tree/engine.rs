@@ -180,7 +180,11 @@ impl Engine {
             storage: Storage {
                 disk,
                 dir: dir.to_path_buf(),
-                options: TableOptions { block_size: options.block_size, ..TableOptions::default() },
+                options: TableOptions {
+                    block_size: options.block_size,
+                    allows_zstd: options.allows_zstd,
+                    ..TableOptions::default()
+                },
                 next_table,
                 is_closed: Arc::default(),
             },

@@ -8,6 +8,7 @@ use super::view::State;
 use crate::Index;
 use crate::compaction::dead_bytes::large_value_bytes;
 use crate::compaction::purge::hidden_bytes;
+use crate::table::ReadMode;
 
 /// A flush is worthwhile from one tombstone per this many bytes of memtable capacity, which is
 /// 8,192 by default. Flushing for fewer would produce many tiny tables.
@@ -40,8 +41,9 @@ impl Engine {
         }
 
         // A failed lookup counts as nothing. It is recorded as corruption where that applies.
+        let background = State { mode: ReadMode::Background, ..State::clone(&state) };
         let replaced = |key: &[u8], index: Index| {
-            let older = state.newest(key, Index(index.0 - 1));
+            let older = background.newest(key, Index(index.0 - 1));
             older.ok().flatten().map_or(0, |older| large_value_bytes(key, &older))
         };
         let dead =

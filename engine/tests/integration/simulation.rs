@@ -3,7 +3,7 @@
 //! `STRANDLINE_SEED` is the first seed and `STRANDLINE_SEEDS` is the number of seeds. A failure
 //! prints its seed.
 
-use crate::common::{bit_rot, compactions, full_disk, sustained};
+use crate::common::{bit_rot, compactions, failed_flush, full_disk, sustained};
 
 fn number(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(otherwise)
@@ -52,6 +52,14 @@ fn a_full_disk_can_be_emptied_whatever_the_seed() {
     // Each seed writes enough to fill a volume several times.
     for seed in first..first + count.div_ceil(100) {
         full_disk::run(seed).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
+    }
+}
+
+#[test]
+fn a_failure_while_a_large_table_is_written_loses_nothing() {
+    let first = number("STRANDLINE_SEED", 1);
+    for seed in first..first + number("STRANDLINE_SEEDS", 100).div_ceil(5) {
+        assert_eq!(failed_flush::run(seed), Ok(1), "seed {seed}");
     }
 }
 

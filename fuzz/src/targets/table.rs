@@ -10,7 +10,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_disk::{Disk, SimulatedDisk};
-use strandline_engine::fuzzing::{Cell, Move, Table, table_name, write_table};
+use strandline_engine::fuzzing::{
+    Cell, Move, Table, last_level_compression, table_name, write_table,
+};
 use strandline_engine::{Compression, Index, Result, inspect_table};
 
 use crate::corruption::{Corruption, edit, replace};
@@ -88,7 +90,8 @@ fn cells(choices: &mut Choices<'_>) -> Model {
 fn write(disk: &Arc<dyn Disk>, model: &Model, choices: &mut Choices<'_>) {
     let cells: Vec<Cell> = model.iter().map(cell_of).collect();
     let block_size = choices.pick(&[64, 300, 4096]);
-    let compression = choices.pick(&[Compression::None, Compression::Lz4]);
+    let compression =
+        choices.pick(&[Compression::None, Compression::Lz4, last_level_compression()]);
     let options = (block_size, compression, choices.any::<bool>());
     write_table(disk, Path::new(DIR), 1, &cells, options).expect("a disk without faults");
 }

@@ -90,8 +90,10 @@ impl BlockBuilder {
         self.len() + RESTART_LEN + CELL_HEADER_LEN_MAX + cell.key.len() + cell.value.len()
     }
 
-    /// Adds a cell, which must sort after the previous one.
-    pub(in crate::table) fn add(&mut self, cell: &Cell<'_>) {
+    /// Adds a cell, which must sort after the previous one. `common` is the length of the longest
+    /// prefix that their keys share.
+    pub(in crate::table) fn add(&mut self, cell: &Cell<'_>, common: usize) {
+        debug_assert_eq!(common, common_prefix_len(&self.last_key, cell.key));
         if self.is_empty() {
             self.first_key.clear();
             self.first_key.extend_from_slice(cell.key);
@@ -103,7 +105,7 @@ impl BlockBuilder {
             self.since_restart = 0;
             0
         } else {
-            common_prefix_len(&self.last_key, cell.key)
+            common
         };
         self.since_restart += 1;
 
@@ -430,7 +432,8 @@ mod tests {
         }
         let mut builder = BlockBuilder::default();
         for &(key, index) in &places {
-            builder.add(&Cell { key, index, kind: CellKind::Put, value: key });
+            let common = common_prefix_len(builder.last().0, key);
+            builder.add(&Cell { key, index, kind: CellKind::Put, value: key }, common);
         }
         let mut bytes = Vec::new();
         builder.finish(&mut bytes);

@@ -16,18 +16,23 @@
 //! covers every byte of the file. A filter length of 0 means that there is no filter.
 //!
 //! The header has the same layout in all format versions, so an older program reports a newer file
-//! as too new and not as corrupt.
+//! as too new and not as corrupt. Version 2 differs from version 1 only in that its blocks may be
+//! compressed with zstd. A build without zstd therefore refuses such a table by its header.
 
 use std::path::Path;
 
 use super::corruption::Corruption;
-use super::trailer::Extent;
+use super::trailer::{Compression, Extent};
+use super::zstd;
 use crate::table::TableId;
 use crate::types::bytes::Bytes;
 use strandline_wal::Error;
 
-/// The newest table format version that this program understands.
-pub(in crate::table) const FORMAT_VERSION: u16 = 1;
+/// The format version of a table without zstd blocks.
+const PLAIN_VERSION: u16 = 1;
+
+/// The format version of a table that may have zstd blocks, which is the newest one.
+const ZSTD_VERSION: u16 = 2;
 
 /// The length of the header, which is also the offset of the first block.
 pub(in crate::table) const HEADER_LEN: usize = 32;
@@ -59,24 +64,41 @@ const EXTENT_LEN: usize = 16;
 
 const _: () = assert!(FOOTER_MAGIC_AT + FOOTER_MAGIC.len() == FOOTER_LEN, "the footer is full");
 
-/// Encodes the header of table `id`.
-pub(in crate::table) fn encode_header(id: TableId) -> [u8; HEADER_LEN] {
+/// The header of a table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::table) struct Header {
+    /// The number under which the table was written.
+    pub(in crate::table) id: TableId,
+    /// The format version.
+    pub(in crate::table) version: u16,
+}
+
+impl Header {
+    /// Describes a new table, with the lowest format version that allows its compression.
+    pub(in crate::table) fn new(id: TableId, compression: Compression) -> Self {
+        let version = if compression == Compression::Zstd { ZSTD_VERSION } else { PLAIN_VERSION };
+        Self { id, version }
+    }
+}
+
+/// Encodes a header.
+pub(in crate::table) fn encode_header(Header { id, version }: Header) -> [u8; HEADER_LEN] {
     let mut header = [0; HEADER_LEN];
     header[..VERSION_AT].copy_from_slice(&MAGIC);
-    header[VERSION_AT..HEADER_RESERVED_AT].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
+    header[VERSION_AT..HEADER_RESERVED_AT].copy_from_slice(&version.to_le_bytes());
     header[HEADER_ID_AT..HEADER_PAD_AT].copy_from_slice(&id.0.to_le_bytes());
     let crc = crc32fast::hash(&header[..HEADER_CRC_AT]);
     header[HEADER_CRC_AT..].copy_from_slice(&crc.to_le_bytes());
     header
 }
 
-/// Decodes the header and returns the table's number.
+/// Decodes the header at the start of `file`.
 ///
 /// # Errors
 ///
-/// `Foreign` for a wrong magic number, `FormatVersion` for a newer format, and otherwise
-/// `Corruption`.
-pub(in crate::table) fn decode_header(file: &[u8], path: &Path) -> Result<TableId, crate::Error> {
+/// `Foreign` for a wrong magic number, `FormatVersion` for a newer format, `NeedsZstd` if this
+/// build cannot read the blocks, and otherwise `Corruption`.
+pub(in crate::table) fn decode_header(file: &[u8], path: &Path) -> Result<Header, crate::Error> {
     let Some(header) = file.first_chunk::<HEADER_LEN>() else {
         let found = format!("{} bytes", file.len());
         let expected = format!("a table of at least {HEADER_LEN} bytes");
@@ -97,18 +119,21 @@ pub(in crate::table) fn decode_header(file: &[u8], path: &Path) -> Result<TableI
     }
 
     let version = Bytes(header).u16(VERSION_AT);
-    if version > FORMAT_VERSION {
-        let known = FORMAT_VERSION;
+    if version > ZSTD_VERSION {
+        let known = ZSTD_VERSION;
         return Err(Error::FormatVersion { path: path.to_path_buf(), known, found: version }.into());
     }
 
-    // Re-encoding checks the format version and the reserved bytes.
-    let id = TableId(Bytes(header).u64(HEADER_ID_AT));
-    if encode_header(id) != *header {
-        let expected = "format version 1 and reserved bytes of 0";
+    // Re-encoding checks the reserved bytes.
+    let decoded = Header { id: TableId(Bytes(header).u64(HEADER_ID_AT)), version };
+    if version < PLAIN_VERSION || encode_header(decoded) != *header {
+        let expected = "format version 1 or 2, and reserved bytes of 0";
         return Err(Corruption::new(0, expected, "other values").of(path));
     }
-    Ok(id)
+    if version == ZSTD_VERSION && !zstd::IS_AVAILABLE {
+        return Err(crate::Error::NeedsZstd { path: path.to_path_buf() });
+    }
+    Ok(decoded)
 }
 
 /// The footer of a table.
@@ -122,6 +147,8 @@ pub(in crate::table) struct Footer {
     pub(in crate::table) properties: Extent,
     /// The number under which the table was written.
     pub(in crate::table) id: TableId,
+    /// The format version.
+    pub(in crate::table) version: u16,
     /// The number of data blocks.
     pub(in crate::table) block_count: u64,
 }
@@ -139,15 +166,15 @@ impl Footer {
         }
         footer[FOOTER_ID_AT..BLOCKS_AT].copy_from_slice(&self.id.0.to_le_bytes());
         footer[BLOCKS_AT..FOOTER_VERSION_AT].copy_from_slice(&self.block_count.to_le_bytes());
-        footer[FOOTER_VERSION_AT..FOOTER_RESERVED_AT]
-            .copy_from_slice(&FORMAT_VERSION.to_le_bytes());
+        footer[FOOTER_VERSION_AT..FOOTER_RESERVED_AT].copy_from_slice(&self.version.to_le_bytes());
         footer[FOOTER_MAGIC_AT..].copy_from_slice(&FOOTER_MAGIC);
         let crc = checksum(&footer);
         footer[FOOTER_CRC_AT..FOOTER_MAGIC_AT].copy_from_slice(&crc.to_le_bytes());
         footer
     }
 
-    /// Decodes the footer of table `id`. `tail` holds the file from the offset `start` to its end.
+    /// Decodes the footer of the table with this header. `tail` holds the file from the offset
+    /// `start` to its end.
     ///
     /// # Errors
     ///
@@ -155,7 +182,7 @@ impl Footer {
     pub(in crate::table) fn decode(
         tail: &[u8],
         start: usize,
-        id: TableId,
+        Header { id, version }: Header,
     ) -> Result<Self, Corruption> {
         let Some((body, footer)) = tail.split_last_chunk::<FOOTER_LEN>() else {
             return Err(Corruption::new(0, "a footer", format!("{} bytes", start + tail.len())));
@@ -181,12 +208,14 @@ impl Footer {
             filter: (filter.len > 0).then_some(filter),
             properties: extent_at(PROPERTIES_AT),
             id: TableId(Bytes(footer).u64(FOOTER_ID_AT)),
+            version,
             block_count: Bytes(footer).u64(BLOCKS_AT),
         };
 
         // Re-encoding checks the format version, the reserved bytes and an absent filter's offset.
         if decoded.encode() != *footer {
-            return Err(Corruption::new(offset, "a footer of format version 1", "something else"));
+            let expected = format!("a footer of format version {version}");
+            return Err(Corruption::new(offset, expected, "something else"));
         }
         if decoded.id != id {
             let found = format!("the footer of table {}", decoded.id);
@@ -224,20 +253,20 @@ mod tests {
     #[test]
     fn foreign_newer_and_corrupt_headers_are_distinguished() {
         let path = Path::new("t");
-        let header = encode_header(TableId(12));
-        assert_eq!(decode_header(&header, path).unwrap(), TableId(12));
+        let header = encode_header(Header::new(TableId(12), Compression::Lz4));
+        assert_eq!(decode_header(&header, path).unwrap().id, TableId(12));
         let mut foreign = header;
         foreign[0] = b'X';
         let refused = decode_header(&foreign, path);
         assert!(matches!(refused, Err(crate::Error::Wal(Error::Foreign { .. }))));
         let mut newer = header;
-        newer[VERSION_AT] = 2;
+        newer[VERSION_AT] = 3;
         let refused = decode_header(&newer, path);
         assert!(matches!(refused, Err(crate::Error::Wal(Error::Corruption { .. }))));
         let crc = crc32fast::hash(&newer[..HEADER_CRC_AT]);
         newer[HEADER_CRC_AT..].copy_from_slice(&crc.to_le_bytes());
         let refused = decode_header(&newer, path);
-        let version = Error::FormatVersion { path: path.into(), known: 1, found: 2 };
+        let version = Error::FormatVersion { path: path.into(), known: 2, found: 3 };
         assert_eq!(refused.unwrap_err().to_string(), version.to_string());
     }
 }

@@ -9,6 +9,7 @@ pub(crate) mod index;
 pub(crate) mod pointer;
 pub(crate) mod properties;
 pub(crate) mod trailer;
+pub(crate) mod zstd;
 
 /// Like [`slice::partition_point`] over a range of numbers, for a predicate that can fail.
 #[inline]

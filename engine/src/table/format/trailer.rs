@@ -16,6 +16,7 @@
 //! the checksum has matched.
 
 use super::corruption::Corruption;
+use super::zstd;
 use crate::table::TableId;
 use crate::types::bytes::Bytes;
 use crate::{KEY_LEN_MAX, VALUE_LEN_MAX};
@@ -40,6 +41,9 @@ const _: () = assert!(VALUE_LEN_MAX + KEY_LEN_MAX + 4096 < DECODED_LEN_MAX, "eve
 /// The maximum expansion ratio of LZ4.
 const LZ4_RATIO_MAX: usize = 255;
 
+/// The maximum expansion ratio of zstd, which can describe 128 KiB with four bytes.
+const ZSTD_RATIO_MAX: usize = 32 << 10;
+
 /// The compression of a data block. The numbers are part of the table format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compression {
@@ -47,6 +51,8 @@ pub enum Compression {
     None = 0,
     /// LZ4 block compression, for blocks where it saves space.
     Lz4 = 1,
+    /// A zstd frame, for blocks where it saves space. It needs the feature `zstd`.
+    Zstd = 2,
 }
 
 impl Compression {
@@ -55,6 +61,7 @@ impl Compression {
         match code {
             0 => Some(Compression::None),
             1 => Some(Compression::Lz4),
+            2 => Some(Compression::Zstd),
             _ => None,
         }
     }
@@ -154,7 +161,7 @@ pub(in crate::table) fn check(
     }
     let Some(compression) = Compression::of_code(trailer[COMPRESSION_AT]) else {
         let found = format!("{}", trailer[COMPRESSION_AT]);
-        return Err(Corruption::new(trailer_offset, "compression 0 or 1", found));
+        return Err(Corruption::new(trailer_offset, "compression 0, 1 or 2", found));
     };
     if trailer[RESERVED_AT..DECODED_LEN_AT] != [0; DECODED_LEN_AT - RESERVED_AT] {
         return Err(Corruption::new(trailer_offset, "reserved bytes of 0", "other values"));
@@ -163,6 +170,7 @@ pub(in crate::table) fn check(
     let decoded_len_max = match compression {
         Compression::None => stored.len(),
         Compression::Lz4 => stored.len().saturating_mul(LZ4_RATIO_MAX).min(DECODED_LEN_MAX),
+        Compression::Zstd => stored.len().saturating_mul(ZSTD_RATIO_MAX).min(DECODED_LEN_MAX),
     };
     if decoded_len > decoded_len_max {
         let found = format!("{decoded_len}");
@@ -181,7 +189,9 @@ impl<'a> Section<'a> {
     pub(in crate::table) fn raw(self) -> Result<&'a [u8], Corruption> {
         match self.compression {
             Compression::None => Ok(self.stored),
-            Compression::Lz4 => Err(Corruption::new(self.offset, "an uncompressed section", "LZ4")),
+            other => {
+                Err(Corruption::new(self.offset, "an uncompressed section", format!("{other:?}")))
+            }
         }
     }
 
@@ -190,22 +200,37 @@ impl<'a> Section<'a> {
     /// # Errors
     ///
     /// If decompression fails.
-    pub(in crate::table) fn decode(self) -> Result<Box<[u8]>, Corruption> {
-        match self.compression {
-            Compression::None => Ok(self.stored.into()),
-            Compression::Lz4 => {
-                let mut decoded = vec![0; self.decoded_len].into_boxed_slice();
-                match lz4_flex::block::decompress_into(self.stored, &mut decoded) {
-                    Ok(len) if len == self.decoded_len => Ok(decoded),
-                    Ok(len) => Err(Corruption::new(
-                        self.offset,
-                        format!("{} decoded bytes", self.decoded_len),
-                        format!("{len}"),
-                    )),
-                    Err(error) => Err(Corruption::new(self.offset, "LZ4", error.to_string())),
-                }
+    pub(in crate::table) fn decode(self) -> Result<Vec<u8>, Corruption> {
+        let mut decoded = Vec::new();
+        self.decode_into(&mut decoded)?;
+        Ok(decoded)
+    }
+
+    /// Like [`decode`](Self::decode), but replaces the contents of `into`.
+    pub(in crate::table) fn decode_into(self, into: &mut Vec<u8>) -> Result<(), Corruption> {
+        let decompressed = match self.compression {
+            Compression::None => {
+                self.stored.clone_into(into);
+                return Ok(());
             }
-        }
+            Compression::Lz4 => {
+                into.resize(self.decoded_len, 0);
+                lz4_flex::block::decompress_into(self.stored, into)
+                    .map_err(|error| error.to_string())
+            }
+            Compression::Zstd => {
+                into.resize(self.decoded_len, 0);
+                zstd::decompress(self.stored, into)
+            }
+        };
+
+        let found = match decompressed {
+            Ok(len) if len == self.decoded_len => return Ok(()),
+            Ok(len) => format!("{len} bytes"),
+            Err(reason) => reason,
+        };
+        let expected = format!("{:?} data for {} bytes", self.compression, self.decoded_len);
+        Err(Corruption::new(self.offset, expected, found))
     }
 }
 
@@ -235,7 +260,7 @@ pub(in crate::table) fn find(file: &[u8], table: TableId, offset: u64) -> Option
         let plausible = trailer[RESERVED_AT..DECODED_LEN_AT] == [0; DECODED_LEN_AT - RESERVED_AT]
             && match Compression::of_code(trailer[COMPRESSION_AT]) {
                 Some(Compression::None) => decoded_len == len,
-                Some(Compression::Lz4) => decoded_len > len && decoded_len <= DECODED_LEN_MAX,
+                Some(_) => decoded_len > len && decoded_len <= DECODED_LEN_MAX,
                 None => false,
             };
         if plausible {
@@ -260,6 +285,30 @@ pub(in crate::table) fn reseal(file: &mut [u8], table: TableId, extent: Extent) 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::table::TableOptions;
+
+    #[test]
+    fn a_compressed_section_must_have_exactly_its_decoded_length() {
+        let block = [7; 1000];
+        for compression in [Compression::Lz4, TableOptions::default().for_level(true).compression] {
+            let mut compressor = crate::table::compressor::Compressor::new(compression);
+            let (stored, _) = compressor.compress(&block);
+            let decode = |stored: &[u8], decoded_len| {
+                let file =
+                    [stored, &encode(TableId(7), 0, stored, compression, decoded_len)].concat();
+                let extent = Extent { offset: 0, len: stored.len() as u64 };
+                check(&file, 0, TableId(7), extent)?.decode()
+            };
+
+            assert_eq!(decode(stored, 1000).unwrap(), block);
+            for decoded_len in [0, 999, 1001, DECODED_LEN_MAX, u32::MAX as usize] {
+                assert!(decode(stored, decoded_len).is_err(), "{compression:?}, {decoded_len}");
+            }
+            for end in 0..stored.len() {
+                assert!(decode(&stored[..end], 1000).is_err(), "{compression:?}, cut at {end}");
+            }
+        }
+    }
 
     #[test]
     fn a_section_is_valid_only_at_its_own_location() {

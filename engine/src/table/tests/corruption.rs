@@ -54,8 +54,13 @@ fn samples() -> impl Iterator<Item = Sample> {
         }
     }
 
-    let options = [Compression::None, Compression::Lz4].into_iter().flat_map(|compression| {
-        [true, false].map(|filters| TableOptions { block_size: 150, compression, filters })
+    let options = compressions().into_iter().flat_map(|compression| {
+        [true, false].map(|filters| TableOptions {
+            block_size: 150,
+            compression,
+            filters,
+            ..TableOptions::default()
+        })
     });
     options.map(move |options| {
         println!("{options:?}");
@@ -116,7 +121,8 @@ fn every_truncation_and_extension_is_detected() {
 fn a_block_in_a_wrong_place_is_refused() {
     let cell = |key| ((vec![0, 0, 0, 1, key], Reverse(Index(7))), (CellKind::Put, vec![key; 50]));
     let model = (0..40).map(cell).collect();
-    let options = TableOptions { block_size: 300, compression: Compression::None, filters: true };
+    let options =
+        TableOptions { block_size: 300, compression: Compression::None, ..TableOptions::default() };
     let (meta, bytes) = encode(ID, &model, &options);
     let sample = Sample { model, meta, bytes };
     assert!(!sample.is_refused(&sample.bytes));

@@ -1,5 +1,5 @@
 //! Checks that a finished table survives a power cut, that a failed one leaves no file, and that
-//! little data is unsynced at any time.
+//! little data waits to be written at any time.
 //!
 //! Each disk operation fails in turn with each kind of fault. The power is then cut, and all
 //! unsynced data is lost.
@@ -57,7 +57,7 @@ fn an_unfinished_table_is_removed_and_an_existing_file_is_kept() {
 }
 
 #[test]
-fn a_table_is_synced_while_it_grows() {
+fn a_table_is_written_back_while_it_grows_and_synced_at_the_end() {
     let disk = empty_disk();
     let options = TableOptions { compression: Compression::None, ..TableOptions::default() };
     let mut writer = create(&disk, ID, &options).unwrap();
@@ -67,8 +67,11 @@ fn a_table_is_synced_while_it_grows() {
     for key in 0..100 {
         writer.add(Cell { key: &[key], index: Index(1), kind: CellKind::Put, value }).unwrap();
         let [file] = &disk.files()[..] else { panic!("one file") };
-        let unsynced = file.len - file.durable_len.unwrap();
-        assert!(unsynced <= 2 << 20, "{unsynced} bytes wait to be synced at once");
+        assert_eq!(disk.counters().syncs, file.len >> 20, "one write-back for each MiB");
+        assert_eq!(file.durable_len, Some(0), "a write-back makes nothing durable");
     }
-    assert!(writer.finish().unwrap().size > 4 << 20);
+
+    let size = writer.finish().unwrap().size;
+    assert!(size > 4 << 20);
+    assert_eq!(disk.files()[0].durable_len, Some(size));
 }

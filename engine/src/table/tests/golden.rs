@@ -4,20 +4,26 @@
 //! one. Uncompressed tables are also written again and compared byte for byte. Compressed ones are
 //! not, because the compressor's output may change between its versions.
 //!
-//! `cargo test -p strandline-engine table::tests::golden::write_missing -- --ignored` creates
+//! `cargo test -p strandline-engine --features zstd golden::write_missing -- --ignored` creates
 //! missing files. It never overwrites one, because changed bytes need a new format version.
 
 use super::*;
 use crate::KeyspaceId;
 use crate::types::key::full_key;
 
-const GOLDEN_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v1");
+const GOLDEN_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format");
 
-const GOLDEN: [(TableId, Compression, bool); 3] = [
+const GOLDEN: [(TableId, Compression, bool); 4] = [
     (TableId(1), Compression::None, true),
     (TableId(2), Compression::None, false),
     (TableId(3), Compression::Lz4, true),
+    (TableId(4), Compression::Zstd, true),
 ];
+
+fn golden_path(id: TableId, compression: Compression) -> PathBuf {
+    let version = if compression == Compression::Zstd { "v2" } else { "v1" };
+    Path::new(GOLDEN_DIR).join(version).join(file_name(id))
+}
 
 fn golden_cells() -> Model {
     let mut model = Model::new();
@@ -39,14 +45,24 @@ fn golden_cells() -> Model {
 }
 
 fn written(id: TableId, compression: Compression, filters: bool) -> (TableMeta, Vec<u8>) {
-    encode(id, &golden_cells(), &TableOptions { block_size: 256, compression, filters })
+    encode(
+        id,
+        &golden_cells(),
+        &TableOptions { block_size: 256, compression, filters, ..TableOptions::default() },
+    )
 }
 
 #[test]
 fn golden_tables_are_read_and_reproduced() {
     for (id, compression, filters) in GOLDEN {
-        let golden = Path::new(GOLDEN_DIR).join(file_name(id));
+        let golden = golden_path(id, compression);
         let bytes = std::fs::read(&golden).unwrap();
+        if !compressions().contains(&compression) {
+            let refused = inspect(&disk_with(id, &bytes), &path(id));
+            assert!(matches!(refused, Err(Error::NeedsZstd { .. })), "{refused:?}");
+            continue;
+        }
+
         let (meta, own) = written(id, compression, filters);
         if compression == Compression::None {
             assert!(own == bytes, "{} is now written differently", golden.display());
@@ -64,7 +80,7 @@ fn golden_tables_are_read_and_reproduced() {
 #[ignore = "writes golden files that are missing"]
 fn write_missing() {
     for (id, compression, filters) in GOLDEN {
-        let golden = Path::new(GOLDEN_DIR).join(file_name(id));
+        let golden = golden_path(id, compression);
         if !golden.exists() {
             let (_, bytes) = written(id, compression, filters);
             let text = inspect(&disk_with(id, &bytes), &path(id)).unwrap();

@@ -22,6 +22,7 @@ mod corruption;
 mod crash;
 mod golden;
 mod model;
+mod window;
 
 const DIR: &str = "/t";
 const ID: TableId = TableId(5);
@@ -30,6 +31,12 @@ type Place = (Vec<u8>, Reverse<Index>);
 
 /// Cells in sort order.
 type Model = BTreeMap<Place, (CellKind, Vec<u8>)>;
+
+/// Returns each compression that this build has.
+fn compressions() -> Vec<Compression> {
+    let zstd = cfg!(feature = "zstd").then_some(Compression::Zstd);
+    [Compression::None, Compression::Lz4].into_iter().chain(zstd).collect()
+}
 
 fn cells(model: &Model) -> impl DoubleEndedIterator<Item = Cell<'_>> {
     model.iter().map(|((key, index), (kind, value))| Cell {

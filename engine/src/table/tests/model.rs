@@ -47,8 +47,9 @@ fn lookups_scans_and_cursors_agree_with_a_map() {
         let random = &mut Random::new(seed);
         let options = TableOptions {
             block_size: [1, 64, 512, 4096][random.index(4)],
-            compression: [Compression::None, Compression::Lz4][random.index(2)],
+            compression: compressions()[random.index(compressions().len())],
             filters: random.chance(750),
+            ..TableOptions::default()
         };
         let count = 1 + random.index(1_000);
         let model = random_model(random, count);

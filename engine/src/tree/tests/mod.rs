@@ -27,6 +27,7 @@ mod range_deletions;
 mod readers;
 mod scans;
 mod values;
+mod zstd;
 
 const DIR: &str = "/engine";
 
