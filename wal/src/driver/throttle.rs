@@ -5,6 +5,10 @@
 //! in slices. Each slice waits until the log has used a share of its remaining space, so that new
 //! segments are ready shortly before they are needed.
 //!
+//! Every slice delays one commit, and a slice of 1 MiB takes the disk less time than four of
+//! 256 KiB. With the smaller ones, one commit of a lone writer in 64 was delayed, which tripled the
+//! 99th percentile until the log could recycle its segments.
+//!
 //! Even when preallocation is behind, as it is after a bulk load, it writes at most
 //! [`ZEROS_PER_LOG_BYTE_MAX`] bytes for each byte of the log. Small commits then mostly find the
 //! disk free, and large ones still let preallocation catch up. There is no limit while the log is
@@ -14,13 +18,13 @@ use std::time::{Duration, Instant};
 
 use super::Shared;
 use crate::Result;
-use crate::segments::create::SLICE_LEN_MAX;
+use crate::segments::create::SLICE_LEN;
 use crate::write::Core;
 
-/// The size of one write of zeros while commits are running, in bytes.
-const SLICE_LEN: usize = 256 << 10;
-/// With 4 KiB commits, at most one commit in eight runs into a slice.
+/// With 4 KiB commits, at most one commit in 32 runs into a slice.
 const ZEROS_PER_LOG_BYTE_MAX: u64 = 8;
+/// The fewest bytes of the log that earn a slice.
+const PRICE_MIN: u64 = SLICE_LEN as u64 / ZEROS_PER_LOG_BYTE_MAX;
 /// How many recently written log bytes count towards that limit. This bounds a burst of slices.
 const CREDIT_MAX: u64 = 2 << 20;
 /// How often a waiting slice checks the log's progress.
@@ -66,12 +70,12 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    /// Waits until the next slice is due and returns its length. `left` bytes remain to be filled.
+    /// Waits until the next slice is due. `left` bytes remain to be filled.
     ///
     /// # Errors
     ///
     /// The log's own error if it has stopped and needs no more segments.
-    pub(super) fn next_slice(&mut self, shared: &Shared, left: u64) -> Result<usize> {
+    pub(super) fn await_slice(&mut self, shared: &Shared, left: u64) -> Result<()> {
         if self.spent.is_none() {
             let slices = u32::try_from(left / SLICE_LEN as u64).unwrap_or(u32::MAX);
             self.patience = WAIT_MAX / slices.max(1);
@@ -91,41 +95,37 @@ impl Throttle {
                     && !core.has_writes_in_flight();
                 // A disk that was full is reported as full until the pool is complete again.
                 let is_awaited = pool.is_awaited() || core.lacks_segment();
-                if is_awaited || pool.is_full() || shared.preallocator.has_waiters() {
+                let is_urgent = is_awaited || pool.is_full() || shared.preallocator.has_waiters();
+                if is_urgent || is_idle || began.elapsed() >= self.patience {
                     self.spent = Some(written);
-                    return Ok(SLICE_LEN_MAX);
-                }
-                if is_idle || began.elapsed() >= self.patience {
-                    self.spent = Some(written);
-                    return Ok(SLICE_LEN);
+                    return Ok(());
                 }
 
                 let left = left + pool.bytes_after_next();
-                if let Some(len) = self.earned_slice(Headroom::of(core), written, left) {
-                    return Ok(len);
+                if self.earn_slice(Headroom::of(core), written, left) {
+                    return Ok(());
                 }
             }
             std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// The length of the next slice, if the log has `written` enough since the last one.
-    fn earned_slice(&mut self, headroom: Headroom, written: u64, left: u64) -> Option<usize> {
+    /// Returns whether the log has `written` enough since the last slice for another one.
+    fn earn_slice(&mut self, headroom: Headroom, written: u64, left: u64) -> bool {
         let Some(spent) = self.spent.filter(|_| headroom.segments > 0) else {
             self.spent = Some(written);
-            return Some(SLICE_LEN);
+            return true;
         };
-        let price = |len: usize| len as u64 / ZEROS_PER_LOG_BYTE_MAX;
         let credit = written - spent;
         let share = headroom.share(left);
-        let (len, unspent) = if share >= price(SLICE_LEN) {
-            (credit >= share).then_some((SLICE_LEN, 0))?
-        } else {
-            let len = [SLICE_LEN_MAX, SLICE_LEN].into_iter().find(|len| credit >= price(*len))?;
-            (len, credit.min(CREDIT_MAX) - price(len))
-        };
+        if credit < share.max(PRICE_MIN) {
+            return false;
+        }
+
+        // Preallocation that is behind keeps the rest of its credit, so that it can catch up.
+        let unspent = if share < PRICE_MIN { credit.min(CREDIT_MAX) - PRICE_MIN } else { 0 };
         self.spent = Some(written - unspent);
-        Some(len)
+        true
     }
 }
 
@@ -159,11 +159,10 @@ mod tests {
             self.written += len;
             let mut zeros = 0;
             while self.headroom.segments < 3
-                && let Some(len) =
-                    self.throttle.earned_slice(self.headroom, self.written, self.left)
+                && self.throttle.earn_slice(self.headroom, self.written, self.left)
             {
-                zeros += len as u64;
-                self.left = self.left.saturating_sub(len as u64);
+                zeros += SLICE_LEN as u64;
+                self.left = self.left.saturating_sub(SLICE_LEN as u64);
                 if self.left == 0 {
                     self.headroom.segments += 1;
                     (self.left, self.throttle) = (LEN, Throttle::default());
@@ -181,13 +180,22 @@ mod tests {
         }
     }
 
+    /// Regression: more than 1% were, which tripled the 99th percentile of a new store.
+    #[test]
+    fn fewer_than_one_small_commit_in_200_is_delayed_while_nothing_is_recycled() {
+        let mut model = Model::new(LEN);
+        let commits = 10 * LEN / 4096;
+        let delayed = (0..commits).filter(|_| model.commit(4096) > 0).count() as u64;
+        assert!(delayed < commits / 200, "{delayed} of {commits}");
+    }
+
     /// A bulk load leaves only the reserve and a nearly full active segment.
     #[test]
     fn small_commits_after_a_bulk_load_rarely_wait_for_preallocation() {
         let mut model = Model::new(LEN / 5);
         let zeros: Vec<u64> = (0..1000).map(|_| model.commit(4096)).collect();
-        assert!(zeros.iter().all(|zeros| *zeros <= SLICE_LEN as u64), "one small slice at a time");
-        assert!(zeros.iter().filter(|zeros| **zeros > 0).count() <= 1000 / 8 + 1);
+        assert!(zeros.iter().all(|zeros| *zeros <= SLICE_LEN as u64), "one slice at a time");
+        assert!(zeros.iter().filter(|zeros| **zeros > 0).count() <= 1000 / 32 + 1);
         // Preallocation still catches up in time.
         (0..LEN / 4096).for_each(|_| _ = model.commit(4096));
     }
@@ -196,6 +204,6 @@ mod tests {
     fn a_missing_reserve_is_not_throttled() {
         let headroom = Headroom { room: LEN, segments: 0, segment_size: LEN };
         let mut throttle = Throttle::default();
-        assert!((0..10).all(|_| throttle.earned_slice(headroom, 0, LEN).is_some()));
+        assert!((0..10).all(|_| throttle.earn_slice(headroom, 0, LEN)));
     }
 }

@@ -102,7 +102,7 @@ impl Worker {
         let mut throttle = Throttle::default();
         let mut pace = |left| {
             let is_crowded = shared.lock().worker.job.as_ref().is_some_and(Job::is_lane_crowded);
-            if is_crowded { unthrottled(left) } else { throttle.next_slice(&shared, left) }
+            if is_crowded { unthrottled(left) } else { throttle.await_slice(&shared, left) }
         };
         // An error can be ignored here: an append that needs a segment tries again and reports it.
         let has_more = shared.preallocate_one(&mut pace).unwrap_or(false);

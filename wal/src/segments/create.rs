@@ -11,16 +11,16 @@ use strandline_disk::{Buffer, Disk, File, OpenMode, SyncMethod, canary, io_error
 use crate::Result;
 use crate::format::segment::{Segment, SegmentHeader, SegmentId, UNFINISHED};
 
-/// The largest single write of zeros, in bytes.
-pub(crate) const SLICE_LEN_MAX: usize = 1 << 20;
+/// The length of one write of zeros, in bytes.
+pub(crate) const SLICE_LEN: usize = 1 << 20;
 
-/// Controls how fast a segment is filled. It receives the number of bytes left, may wait, and
-/// returns the length of the next write. An error abandons the segment.
-pub(crate) type Pace<'a> = &'a mut dyn FnMut(u64) -> Result<usize>;
+/// Controls how fast a segment is filled. It is called before each slice with the number of bytes
+/// left, and may wait. An error abandons the segment.
+pub(crate) type Pace<'a> = &'a mut dyn FnMut(u64) -> Result<()>;
 
 /// The [`Pace`] for a segment that is needed at once.
-pub(crate) fn unthrottled(_left: u64) -> Result<usize> {
-    Ok(SLICE_LEN_MAX)
+pub(crate) fn unthrottled(_left: u64) -> Result<()> {
+    Ok(())
 }
 
 /// Creates the free segment `id` of `len` bytes. Its content and name are durable on return.
@@ -104,21 +104,19 @@ fn write_free_segment(
     pace: Pace<'_>,
 ) -> Result<()> {
     file.allocate(len)?;
-    let slice_len = usize::try_from(len).unwrap_or(SLICE_LEN_MAX).min(SLICE_LEN_MAX);
+    let slice_len = usize::try_from(len).unwrap_or(SLICE_LEN).min(SLICE_LEN);
     let zeros = Buffer::zeroed(slice_len);
 
     let mut offset = 0;
-    let mut unsynced = 0;
     while offset < len {
-        if is_buffered && unsynced >= SLICE_LEN_MAX {
+        if is_buffered && offset > 0 {
             file.sync()?;
-            unsynced = 0;
         }
         let left = len - offset;
-        let slice = usize::try_from(left).unwrap_or(slice_len).min(pace(left)?).min(slice_len);
+        pace(left)?;
+        let slice = usize::try_from(left).unwrap_or(slice_len).min(slice_len);
         file.write_at(&zeros[..slice], offset)?;
         offset += u64::try_from(slice).expect("a slice is small");
-        unsynced += slice;
     }
 
     let header = SegmentHeader { log_id, len, ..SegmentHeader::default() };

@@ -18,6 +18,10 @@ use crate::format::segment::Segment;
 /// A resize needs one segment to write to and the reserve.
 const STAGED_COUNT: usize = 2;
 
+/// The most bytes of free segments that a busy log keeps for recycling. This covers the records of
+/// four memtables of the default size, which one trim can release together.
+const BUSY_POOL_LEN_MAX: u64 = 256 << 20;
+
 struct FreeSegment {
     segment: Segment,
     /// The file may be removed once a header with a higher sequence number is durable. Until then
@@ -128,7 +132,17 @@ impl SegmentPool {
     /// Whether the pool would accept this used segment for recycling.
     pub(super) fn has_room_for(&self, segment: &Segment) -> bool {
         // Keeping twice the goal absorbs a burst without creating and removing files in turn.
-        segment.len == self.sizer.size() && self.ready.len() < 2 * self.goal
+        let has_room = self.ready.len() < 2 * self.goal || self.has_room_while_busy();
+        segment.len == self.sizer.size() && has_room
+    }
+
+    /// Whether to keep one more segment for a log that will soon need it. Each segment that it
+    /// removed instead would be written twice: with zeros, and then with records. The segments are
+    /// retired when the log becomes idle and shrinks.
+    fn has_room_while_busy(&self) -> bool {
+        let len = (self.ready.len() as u64 + 1) * self.sizer.size();
+        let is_saving = self.is_full || self.is_low_on_space || self.goal <= STAGED_COUNT;
+        !is_saving && len <= BUSY_POOL_LEN_MAX && self.sizer.is_busy_with_space_for(len)
     }
 
     pub(super) fn recycle(&mut self, segment: Segment, needed_until: u64) {
@@ -297,5 +311,35 @@ impl SegmentPool {
 impl FreeSegment {
     fn unused(segment: Segment) -> Self {
         Self { segment, needed_until: 0 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_disk::{Disk, OpenMode, SimulatedDisk};
+
+    use super::*;
+    use crate::format::segment::SegmentId;
+
+    /// Returns how many segments of `len` bytes a pool keeps when many are trimmed at once.
+    fn kept(len: u64, spare: u64) -> usize {
+        let path = std::path::PathBuf::from("/segment");
+        let file = SimulatedDisk::new(1).open(&path, OpenMode::CreateLog).unwrap();
+        let segment = Segment { id: SegmentId(1), path, file, len };
+
+        let mut pool = SegmentPool::new(&Options::default(), len, Vec::new(), Duration::ZERO);
+        pool.set_space(spare, false);
+        while pool.has_room_for(&segment) {
+            pool.recycle(segment.clone(), 0);
+        }
+        pool.len()
+    }
+
+    #[test]
+    fn only_a_busy_log_with_space_to_spare_recycles_many_segments() {
+        assert_eq!(kept(16 << 20, 100 << 30), 16);
+        assert_eq!(kept(16 << 20, 600 << 20), 6);
+        assert_eq!(kept(256 << 10, 100 << 30), 6);
+        assert_eq!(kept(64 << 20, 100 << 30), 6);
     }
 }

@@ -40,6 +40,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(30);
 /// Segments grow to at most this fraction of the spare disk space, and shrink at twice as much. The
 /// log holds about eight of them that no trim gives back, and flushes need the space more.
 const SPARE_DIVISOR: u64 = 32;
+/// The free segments of a busy log may take this fraction of the spare disk space.
+const BUSY_POOL_DIVISOR: u64 = 8;
 
 /// The current segment size, and the size that the log is moving to.
 #[derive(Debug)]
@@ -95,6 +97,13 @@ impl SegmentSizer {
 
     pub(super) fn is_idle(&self, now: Duration) -> bool {
         now.saturating_sub(self.busy_at) >= SHRINK_AFTER
+    }
+
+    /// Whether the write rate has led to the largest size, and `len` bytes of free segments are
+    /// little beside the spare disk space.
+    pub(super) fn is_busy_with_space_for(&self, len: u64) -> bool {
+        let has_grown = self.size >= BUSY_SIZE_MAX && self.size > self.min;
+        has_grown && len <= self.spare / BUSY_POOL_DIVISOR
     }
 
     /// Counts `bytes` written to the log.
