@@ -31,6 +31,8 @@ pub(super) struct Times {
     latencies: Histogram<u64>,
     /// The time until the last write completed.
     pub(super) took: Duration,
+    /// The processor time of the whole process during that time.
+    pub(super) process_time: Duration,
     pub(super) threads: ThreadTime,
 }
 
@@ -64,7 +66,7 @@ impl ThreadTime {
 }
 
 /// Reads the clock of the process or of the calling thread.
-pub(super) fn processor_time(clock: ClockId) -> Duration {
+fn processor_time(clock: ClockId) -> Duration {
     clock_gettime(clock).try_into().expect("processor time is not negative")
 }
 
@@ -92,6 +94,7 @@ pub(super) fn run<W: FnMut(u64) -> Result<()>>(
 ) -> Result<Times> {
     let empty = Histogram::new_with_bounds(1, TIME_MAX, DIGITS).expect("the bounds are valid");
     let started = Instant::now();
+    let process_time_before = processor_time(ClockId::ProcessCPUTime);
     let results = in_parallel(plan.threads, |thread| {
         let thread_started = Instant::now();
         let mut latencies = empty.clone();
@@ -111,7 +114,8 @@ pub(super) fn run<W: FnMut(u64) -> Result<()>>(
     })?;
 
     let took = started.elapsed();
-    let mut times = Times { latencies: empty, took, threads: ThreadTime::default() };
+    let process_time = processor_time(ClockId::ProcessCPUTime) - process_time_before;
+    let mut times = Times { latencies: empty, took, process_time, threads: ThreadTime::default() };
     for (latencies, thread) in results {
         times.latencies += latencies;
         times.threads.add(thread);

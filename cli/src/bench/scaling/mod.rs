@@ -12,13 +12,12 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use rustix::time::ClockId;
 use serde::{Deserialize, Serialize};
 use strandline::{Db, Durability, Statistics, ThrottleCause};
 
 use super::data_set::DataSet;
 use super::durability::DiskLimit;
-use super::measure::{self, Plan, Times, processor_time};
+use super::measure::{self, Plan, Times};
 use super::{CommonArgs, noise};
 use crate::error::Result;
 use limit::{Evidence, Limit, Shares};
@@ -117,7 +116,6 @@ pub(super) struct Scaling<'a> {
 /// The raw measurements of a step.
 struct Sample {
     times: Times,
-    process_time: Duration,
     before: Statistics,
     after: Statistics,
     wrong_reads: u64,
@@ -213,7 +211,7 @@ impl Scaling<'_> {
         let keys = (sample.times.count() * work.keys_per_call()) as f64;
         let keys_per_s = keys / seconds;
         let processor_us_per_key = sample.times.threads.running.as_secs_f64() * 1e6 / keys;
-        let busy_processors = sample.process_time.as_secs_f64() / seconds;
+        let busy_processors = sample.times.process_time.as_secs_f64() / seconds;
 
         let is_synced = work == Work::SyncedPuts;
         let syncs = sample.growth(|now| now.syncs) as f64;
@@ -259,11 +257,8 @@ impl Sample {
     ) -> Result<Sample> {
         let call = &call;
         let before = db.statistics()?;
-        let process_time_before = processor_time(ClockId::ProcessCPUTime);
-
         let times = measure::run(plan, |thread| Ok(move |number| call(thread, number)))?;
-        let process_time = processor_time(ClockId::ProcessCPUTime) - process_time_before;
-        Ok(Sample { times, process_time, before, after: db.statistics()?, wrong_reads: 0 })
+        Ok(Sample { times, before, after: db.statistics()?, wrong_reads: 0 })
     }
 
     fn growth<T: Sub<Output = T>>(&self, counter: impl Fn(&Statistics) -> T) -> T {
