@@ -21,11 +21,12 @@ fn results(output: &Output) -> Vec<Value> {
 
 #[test]
 fn each_selected_store_reports_every_step() {
-    let output = compare("sustained --pairs 5000 --value-bytes 76 --store fjall,strandline");
+    let ours = strandline_benches::peers::strandline::MAP.name;
+    let output = compare(&format!("sustained --pairs 5000 --value-bytes 76 --store fjall,{ours}"));
     assert!(output.status.success(), "{output:?}");
 
     let runs = results(&output);
-    assert_eq!(runs.iter().map(|run| &run["store"]).collect::<Vec<_>>(), ["fjall", "strandline"]);
+    assert_eq!(runs.iter().map(|run| &run["store"]).collect::<Vec<_>>(), ["fjall", ours]);
     for run in runs {
         assert_eq!(run["error"], Value::Null, "{run}");
         assert_eq!(run["load"]["data_bytes"], 500_000, "{run}");

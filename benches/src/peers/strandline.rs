@@ -14,6 +14,8 @@ use crate::workloads::embedded::{Change, Key, MapOpener, OrderedMap, Visitor};
 use crate::workloads::writes::{Opener, Store, Writer};
 
 const NAME: &str = "strandline";
+/// The results of both builds can appear side by side.
+const MAP_NAME: &str = if cfg!(feature = "zstd") { "strandline-zstd" } else { NAME };
 /// The WAL is trimmed after this many bytes, so that its segments are recycled.
 const TRIM_EVERY: usize = 16 << 20;
 /// The amount written before measuring. It exceeds the WAL's initial segments.
@@ -156,7 +158,7 @@ impl Store for Engine {
 }
 
 /// The embedded store as an ordered map.
-pub const MAP: MapOpener = MapOpener { name: NAME, open: open_map };
+pub const MAP: MapOpener = MapOpener { name: MAP_NAME, open: open_map };
 
 struct Map(Db);
 
