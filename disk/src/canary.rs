@@ -236,6 +236,8 @@ pub const CONTINUING_INPUT_NOT_TRIMMED: u8 = 202;
 pub const FLUSH_INSTALLED_IN_PART: u8 = 203;
 /// Writers run at full speed until the store stalls.
 pub const WRITERS_NOT_THROTTLED: u8 = 204;
+/// A leader ignores the rates and the lag of its followers when it limits writers.
+pub const SLOW_VOTERS_IGNORED: u8 = 210;
 
 #[cfg(any(feature = "canary", debug_assertions))]
 static ON: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);

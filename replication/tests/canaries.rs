@@ -358,7 +358,7 @@ fn corrupt_uncommitted_entries(seed: u64) {
 }
 
 /// Each canary's number, its budget of seeds, and the scenario that must catch it.
-const CANARIES: [(u8, u64, Checker); 28] = [
+const CANARIES: [(u8, u64, Checker); 29] = [
     (canary::LEADER_COUNTS_UNSYNCED, 1_000, unsynced_leader),
     (canary::FOLLOWER_ACKNOWLEDGES_UNSYNCED, 500, unsynced_follower),
     (canary::VOTE_NOT_PERSISTED, 2_000, double_vote),
@@ -389,6 +389,7 @@ const CANARIES: [(u8, u64, Checker); 28] = [
     (canary::NEWER_SURVIVOR_KEEPS_DATA, 1, |_| cluster_map("A survivor that is ahead")),
     (canary::FULL_FOLLOWERS_IGNORED, 1, full_followers),
     (canary::WRITERS_OUTRUN_SNAPSHOT, 1, common::transfers::outrun_a_transfer),
+    (canary::SLOW_VOTERS_IGNORED, 1, |_| common::throttling::follow_a_slow_voter()),
 ];
 
 #[test]

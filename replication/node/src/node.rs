@@ -331,7 +331,8 @@ impl Node {
     }
 
     /// Proposes one encoded entry to any group of the cluster, and returns the machine's reply. The
-    /// entry is appended at most once.
+    /// entry is appended at most once. If `is_throttled`, the reply follows the
+    /// [pause](strandline_engine::Db::pause_for) that the group demands for the entry.
     ///
     /// # Errors
     ///
@@ -341,8 +342,9 @@ impl Node {
         &self,
         group: GroupId,
         entry: &[u8],
+        is_throttled: bool,
     ) -> std::result::Result<Vec<u8>, Failure> {
-        proposals::propose(self, group, entry).await
+        proposals::propose(self, group, entry, is_throttled).await
     }
 
     /// Handles the [requests](Node::request) and [notifications](Node::notify) for a [`service`],

@@ -13,10 +13,13 @@
 //!
 //! Both messages are sent only while there is something to limit, and expire unless they are
 //! repeated. A follower that is down, makes no progress, has a full disk or needs a snapshot limits
-//! nobody. No follower lowers the rate below [`RATE_MIN`]. None of this affects safety.
+//! nobody. A follower lowers the rate below [`RATE_MIN`] only if the quorum needs it. None of this
+//! affects safety.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+use strandline_disk::canary;
 
 use super::{Effects, NodeId, PeerMessage};
 use crate::{Index, MemberRole, PeerState, PeerStatus, RaftReplica, ReplicaId, Role, Status};
@@ -30,15 +33,13 @@ const VALID_US: u64 = 500_000;
 /// A replica that has made no progress for this long counts as hung.
 const HUNG_AFTER_US: u64 = 3_000_000;
 
-/// The lowest rate that a follower can impose, in bytes per second. One that is slower is failing,
-/// and must not take the group with it.
+/// The lowest rate that a follower can impose if there is a quorum without it, in bytes per second.
+/// One that is slower is failing, and must not take the group with it.
 const RATE_MIN: u64 = 1 << 20;
 
 /// The lag in bytes at which a slow voter settles, unless little log is retained. Its clients' reads
 /// wait for that much, and so does the group if it loses a faster voter.
 const LAG_TARGET_MAX: u64 = 32 << 20;
-/// The log cannot measure a smaller lag well enough.
-const LAG_TARGET_MIN: u64 = 4 << 20;
 
 /// Each measurement of a replica's speed has this fraction of the weight, as a divisor.
 const SMOOTHING: u64 = 16;
@@ -58,6 +59,9 @@ pub struct LagControl {
 }
 
 impl LagControl {
+    /// The lowest useful target, in bytes. A smaller lag cannot be measured well enough.
+    pub const TARGET_MIN: u64 = 4 << 20;
+
     /// Records that the replica has taken in `progress` bytes within `elapsed_us`, and still lacks
     /// `lag` bytes. Returns the bytes per second that writers may add, or `None` if the replica is
     /// well within the `target` lag or makes no progress.
@@ -99,7 +103,8 @@ impl Position {
             |first, last| replica.bytes_after(first).saturating_sub(replica.bytes_after(last));
 
         let progress = between(std::mem::replace(&mut self.index, index), index);
-        let target = (replica.retention_bytes_max() / 4).clamp(LAG_TARGET_MIN, LAG_TARGET_MAX);
+        let target =
+            (replica.retention_bytes_max() / 4).clamp(LagControl::TARGET_MIN, LAG_TARGET_MAX);
         self.control.update(progress, elapsed_us, between(index, status.committed), target)
     }
 }
@@ -238,24 +243,45 @@ impl GroupThrottle {
 
     /// Returns the lowest rate that a healthy voter other than this leader sustains.
     fn rate_of_voters(&mut self, review: &Review<'_>) -> Option<u64> {
+        if canary::is_on(canary::SLOW_VOTERS_IGNORED) {
+            return None;
+        }
+
         let before = std::mem::take(&mut self.matched);
+        let peers = &review.status.peers;
         let mut rates = Vec::new();
 
-        for peer in review.status.peers.iter().filter(|peer| is_healthy_voter(peer)) {
+        for peer in peers.iter().filter(|peer| is_healthy_voter(peer)) {
+            // A witness counts toward the quorum, but limits nobody, because its snapshot is tiny.
+            if peer.role == MemberRole::Witness {
+                rates.push(None);
+                continue;
+            }
+
             let mut position = before.get(&peer.id).copied().unwrap_or_default();
-            rates.extend(position.advance(peer.matched, review));
+            let of_lag = position.advance(peer.matched, review);
             self.matched.insert(peer.id, position);
 
-            let reported = self.backlogs.get(&NodeId::hosting(peer.id));
-            rates.extend(reported.and_then(|(backlog, _)| backlog.rate));
+            let backlog = self.backlogs.get(&NodeId::hosting(peer.id));
+            let reported = backlog.and_then(|(backlog, _)| backlog.rate);
+            rates.push(of_lag.into_iter().chain(reported).min());
         }
-        rates.into_iter().min().map(|rate| rate.max(RATE_MIN))
+
+        // The group can leave behind only the voters that a quorum does not need. If it outran any
+        // other, that one would stall, and all commits with it.
+        let needed = peers.iter().filter(|peer| peer.role.votes()).count().div_ceil(2);
+        let spare = rates.len().saturating_sub(needed);
+        let mut limits: Vec<u64> = rates.into_iter().flatten().collect();
+        limits.sort_unstable();
+
+        let floor = limits.get(spare).map_or(RATE_MIN, |rate| RATE_MIN.min(*rate));
+        limits.first().map(|rate| floor.max(*rate))
     }
 }
 
-/// Whether slower writes would help the peer. A witness is left out, because its snapshot is tiny.
+/// Whether the peer can help to commit new entries.
 fn is_healthy_voter(peer: &PeerStatus) -> bool {
-    peer.role == MemberRole::Voter
+    peer.role.votes()
         && peer.is_active
         && peer.state != PeerState::Snapshotting
         && !peer.is_disk_full

@@ -1,8 +1,9 @@
 //! Proposes an entry to any group of the cluster, whether or not this node has a replica of it.
 //!
 //! A node without a replica asks the nodes that have one, in turn. It moves on only after a refusal,
-//! so an entry is appended at most once. The request is the group id followed by the entry. The
-//! response is a forward reply, as between the members of a group.
+//! so an entry is appended at most once. The request is the group id, a byte that is 1 if the
+//! proposer is throttled, and the entry. The response is a forward reply, as between the members of
+//! a group.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -22,7 +23,12 @@ const OUTCOME_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_sub(Duration::from_
 type Outcome = Result<Vec<u8>, Failure>;
 
 /// Offers the entry to the local replica, and then to the others, until one does not refuse it.
-pub(super) async fn propose(node: &Node, group: GroupId, entry: &[u8]) -> Outcome {
+pub(super) async fn propose(
+    node: &Node,
+    group: GroupId,
+    entry: &[u8],
+    is_throttled: bool,
+) -> Outcome {
     let map = node.map();
     let plan = map.as_ref().and_then(|map| map.groups.get(&group));
     let placements = plan.iter().flat_map(|plan| &plan.replicas);
@@ -30,12 +36,12 @@ pub(super) async fn propose(node: &Node, group: GroupId, entry: &[u8]) -> Outcom
     let preferred = plan.and_then(|plan| plan.preferred_leader);
     candidates.sort_by_key(|node| Some(*node) != preferred);
 
-    let mut outcome = propose_locally(node.hosted(group), entry).await;
+    let mut outcome = propose_locally(node.hosted(group), entry, is_throttled).await;
     for peer in candidates.into_iter().filter(|peer| *peer != node.id()) {
         if !matches!(&outcome, Err(Failure::Refused(refusal)) if is_local(refusal)) {
             break;
         }
-        let request = [&group.0.to_le_bytes()[..], entry].concat();
+        let request = [&group.0.to_le_bytes()[..], &[u8::from(is_throttled)], entry].concat();
         outcome = match node.request(peer, service::PROPOSE, request).await {
             Ok(response) => decode(response),
             Err(RequestError::Unknown(_)) => Err(Failure::Unknown),
@@ -53,13 +59,16 @@ fn is_local(refusal: &Refusal) -> bool {
     matches!(refusal, NoLeader | LeaderUnreachable(_) | Leaving | Stopped | Closed)
 }
 
-async fn propose_locally(group: Option<GroupHandle>, entry: &[u8]) -> Outcome {
+async fn propose_locally(group: Option<GroupHandle>, entry: &[u8], is_throttled: bool) -> Outcome {
     let group = group.ok_or(Failure::Refused(Refusal::NoLeader))?;
     let mut deadline = Delay::new(OUTCOME_TIMEOUT);
     let outcome = until(&mut deadline, group.propose(entry).outcome()).await;
     let replies = outcome.unwrap_or(Err(Failure::Unknown))?;
+    if !is_throttled {
+        return Ok(replies);
+    }
 
-    // A slot move is throttled like any other writer, but its caller must still get the outcome.
+    // The pause ends at the deadline, because the caller must still get the outcome.
     let throttled = async {
         let mut pause = group.db().pause_for(entry.len());
         while let Some(sleep) = pause.as_mut().and_then(Pause::next_sleep) {
@@ -72,10 +81,11 @@ async fn propose_locally(group: Option<GroupHandle>, entry: &[u8]) -> Outcome {
 
 /// Handles a request of the [`service::PROPOSE`] service.
 pub(super) async fn serve(node: Weak<Inner>, request: Vec<u8>) -> Result<Vec<u8>, String> {
-    let (group, entry) = request.split_first_chunk().ok_or("the proposal names no group")?;
+    let (group, rest) = request.split_first_chunk().ok_or("the proposal names no group")?;
+    let (throttled, entry) = rest.split_first().ok_or("the proposal is truncated")?;
     let group = GroupId(u64::from_le_bytes(*group));
     let hosted = Node::upgrade(&node).and_then(|node| node.hosted(group));
-    let (replies, failure) = match propose_locally(hosted, entry).await {
+    let (replies, failure) = match propose_locally(hosted, entry, *throttled != 0).await {
         Ok(replies) => (replies, None),
         Err(failure) => (Vec::new(), Some(failure)),
     };

@@ -68,12 +68,13 @@ fn a_node_without_a_replica_proposes_through_its_peers() {
     let cluster = Cluster::new(3);
     let nodes = cluster.open_nodes();
     open_group(&cluster, &nodes, "default")[2].close().unwrap();
-    let reply = wait_for(|| match block_on(nodes[2].propose_to(GroupId(1), &command(b"count"))) {
-        Err(Failure::Refused(refusal)) if refusal.is_transient() => None,
-        outcome => Some(outcome),
-    });
+    let reply =
+        wait_for(|| match block_on(nodes[2].propose_to(GroupId(1), &command(b"count"), true)) {
+            Err(Failure::Refused(refusal)) if refusal.is_transient() => None,
+            outcome => Some(outcome),
+        });
     assert_eq!(reply, Ok(vec![1]));
-    let refused = block_on(nodes[2].propose_to(GroupId(9), &command(b"count")));
+    let refused = block_on(nodes[2].propose_to(GroupId(9), &command(b"count"), false));
     assert_eq!(refused, Err(Failure::Refused(Refusal::NoLeader)));
 }
 

@@ -12,6 +12,7 @@ pub mod groups;
 mod recorder;
 pub mod script;
 mod steps;
+pub mod throttling;
 pub mod transfers;
 pub mod workload;
 

@@ -71,7 +71,10 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
 
         match action {
             Ok(Action::Propose(group, entry)) => {
-                manager.answered(node.propose_to(group, &entry).await.ok().as_deref());
+                // Only the copying of rows is throttled. Clients wait while the slots are sealed.
+                let is_copying = group != store.id()
+                    && manager.progress().is_some_and(|(_, progress)| !progress.is_sealed);
+                manager.answered(node.propose_to(group, &entry, is_copying).await.ok().as_deref());
             }
             Ok(Action::ChangeMap(change)) => {
                 let ended = end_move(&node, change).await;

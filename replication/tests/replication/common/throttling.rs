@@ -1,0 +1,116 @@
+//! A group whose writers are faster than one of its voters.
+
+use std::collections::VecDeque;
+
+use strandline_replication::Body;
+use strandline_replication::cluster::Mode;
+use strandline_replication::group::{Input, NodeId, PeerMessage};
+
+use super::groups::Groups;
+
+pub const MIB: u64 = 1 << 20;
+pub const ENTRY_LEN: usize = 20_000;
+const TICKS_PER_SECOND: u64 = 100;
+
+/// Starts a group that node 1 leads. A slow voter should settle at a lag of 4 MiB.
+pub fn start(witnesses: &[u64], memtable_size: usize) -> Groups {
+    let mut groups = Groups::start_with(3, witnesses, Mode::default(), move |options| {
+        options.db.wal.segment_size = 1 << 20;
+        options.db.wal.pending_size_max = 256 << 10;
+        options.db.engine.memtable_size = memtable_size;
+        options.uncommitted_len_max = MIB;
+        options.retention_bytes_max = 16 * MIB;
+    });
+    groups.transfer(1);
+    groups.rounds(20);
+    groups
+}
+
+/// Returns the rate to which each node limits its own writers.
+pub fn rates(groups: &Groups) -> [Option<u64>; 3] {
+    [1, 2, 3].map(|id| groups.running[&id].replica().db().stats().0.throttle.rate)
+}
+
+/// A writer on node 2 that obeys its node's limit, and a slow link from the leader to node 3.
+#[derive(Default)]
+struct Load {
+    /// The bytes that the writer may still write.
+    credit: u64,
+    link: VecDeque<PeerMessage>,
+}
+
+impl Load {
+    /// Runs ticks in which the writer wants to add four entries and the link carries `carried`.
+    fn run(&mut self, groups: &mut Groups, ticks: usize, carried: usize) {
+        let wanted = 4 * ENTRY_LEN as u64;
+        for _ in 0..ticks {
+            self.credit +=
+                rates(groups)[1].map_or(wanted, |rate| wanted.min(rate / TICKS_PER_SECOND));
+            while let Some(left) = self.credit.checked_sub(ENTRY_LEN as u64) {
+                self.credit = left;
+                groups.propose(2, &[&[7; ENTRY_LEN]]);
+            }
+
+            self.carry(groups, carried);
+            self.deliver_the_rest(groups);
+        }
+    }
+
+    fn carry(&mut self, groups: &mut Groups, count: usize) {
+        let mut carried = 0;
+        while carried < count
+            && let Some(append) = self.link.pop_front()
+        {
+            carried += entry_count(&append).expect("the link holds only appends");
+            groups.step(3, Input::Received(NodeId(1), append));
+        }
+    }
+
+    /// Delivers all messages except the appends to node 3, and ticks.
+    fn deliver_the_rest(&mut self, groups: &mut Groups) {
+        loop {
+            if let Some((1, 3, message)) = groups.queue.front()
+                && entry_count(message).is_some()
+            {
+                self.link.extend(groups.queue.pop_front().map(|(.., append)| append));
+            } else if groups.advance() {
+                return;
+            }
+        }
+    }
+}
+
+fn entry_count(message: &PeerMessage) -> Option<usize> {
+    let PeerMessage::Raft(envelope) = message else { return None };
+    let Body::Append { entries, .. } = &envelope.message.body else { return None };
+    Some(entries.len())
+}
+
+fn lag_of_node_3(groups: &Groups) -> u64 {
+    let peers = groups.status(1).peers;
+    peers.iter().find(|peer| NodeId::hosting(peer.id) == NodeId(3)).unwrap().lag_bytes
+}
+
+/// Checks that writers get the speed of a slow voter, until that voter hangs.
+pub fn follow_a_slow_voter() {
+    let mut groups = start(&[], 4 << 20);
+    let term = groups.status(1).term;
+    let mut load = Load::default();
+
+    // Without a limit, the lag would grow to 15 MiB.
+    load.run(&mut groups, 400, 2);
+    let lag = lag_of_node_3(&groups);
+    assert!((2 * MIB..6 * MIB).contains(&lag), "{lag}");
+    for rate in rates(&groups) {
+        assert!(rate.is_some_and(|rate| (3 * MIB..5 * MIB).contains(&rate)), "{rate:?}");
+    }
+
+    // Node 3 still answers heartbeats.
+    load.run(&mut groups, 250, 0);
+    assert!(rates(&groups)[1].is_some_and(|rate| rate >= MIB));
+    load.run(&mut groups, 130, 0);
+    assert_eq!(rates(&groups), [None; 3]);
+
+    assert_eq!(groups.status(1).term, term);
+    assert!(groups.completions.lock().unwrap().iter().all(|done| done.failure.is_none()));
+}
