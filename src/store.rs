@@ -254,8 +254,7 @@ impl Store {
                 queue.submit(write)?.wait()
             }
             _ => {
-                // The pause comes before any lock, so that other writers do not wait for it. It also
-                // pays for the retries of a transaction, which must not pause during their turn.
+                // The pause comes before any lock, so that other writers do not wait for it.
                 if !write.is_empty() {
                     writer.engine().throttle(write.size());
                 }

@@ -181,7 +181,15 @@ fn retry<T, E: From<Error>>(
         let proposed = Instant::now();
         match writer.finish(appended) {
             Err(Error::Conflict) => last = write,
-            outcome => return outcome.map_err(E::from).and(output),
+            Err(error) => return Err(error.into()),
+            Ok(_) => {
+                // Other writers wait for a turn, so the pause follows its end.
+                drop(kept);
+                if !write.is_empty() {
+                    writer.engine().throttle(write.size());
+                }
+                return output;
+            }
         }
 
         // Other writers wait for a turn that was kept, so that one goes on at once.
@@ -220,6 +228,27 @@ fn attempt<T, E>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Db;
+
+    #[test]
+    fn a_transaction_that_commits_in_a_retry_is_throttled() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = Db::open(&dir).unwrap();
+        let rival = db.clone();
+
+        let transaction = db.transact_async(move |tx| {
+            if tx.get(&rival, "key")?.is_none() {
+                rival.put("key", "conflict")?;
+                rival.store().engine()?.limit_write_rate(Some(1 << 20));
+            }
+            tx.put(&rival, "key", vec![0; 100 << 10])?;
+            Ok::<(), Error>(())
+        });
+        futures_lite::future::block_on(transaction).unwrap();
+
+        let paused = db.store().engine().unwrap().stats().0.throttle.paused;
+        assert!(paused.iter().any(|time| !time.is_zero()));
+    }
 
     /// Regression: each turn was twice as long as the last, and so was the stall of the writer.
     #[test]
