@@ -16,6 +16,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::batch::Role;
+use super::parts::failed;
 use super::routing::UNCONFIRMED;
 use super::session::blocking::{self, Wait};
 use super::session::forwarding;
@@ -148,15 +149,13 @@ impl Connection {
             return self.fail_as_unknown();
         }
 
-        let (Completion { mut replies, executed, last, failure, .. }, wait) = self.propose().await;
+        let started = Instant::now();
+        let mut turn = None;
+        let (Completion { mut replies, executed, last, failure, .. }, wait) =
+            self.propose(started, &mut turn).await;
         self.note_write(last);
-        let written = take_written(&mut replies);
-        if written > 0
-            && let Some(pause) = self.state.route.store().db().pause_for(written)
-        {
-            Box::pin(self.sit_out_throttle(pause)).await;
-        }
 
+        let written = take_written(&mut replies);
         let stop = Stop::take(&mut replies);
         let executed = usize::try_from(executed).expect("it is at most the length of the batch");
         self.batch.answer(executed - usize::from(stop.is_some()), &replies, &mut self.output);
@@ -166,12 +165,26 @@ impl Connection {
         match (stop, wait, failure) {
             // These futures are large, and most batches need none of them.
             (Some(Stop::Blocked), wait, _) => {
+                drop(turn);
                 let wait = wait.expect("only a command with a ticket blocks");
                 Box::pin(blocking::await_delivery(self, wait, last.term)).await;
+
+                // An element whose reply waited for the pause would be lost if the client left.
+                self.send_what_fits();
+                self.pause_for_writes(written, started).await;
             }
-            (_, wait, Some(failure)) => Box::pin(self.fail_batch(&failure, wait)).await,
+            (_, wait, Some(failure)) => {
+                drop(turn);
+                Box::pin(self.fail_batch(&failure, wait)).await;
+                self.pause_for_writes(written, started).await;
+            }
             (stop, wait, None) => {
                 wait.into_iter().for_each(Wait::forget);
+
+                // The turn lasts through the pause, which bounds the bytes that are not paid for.
+                self.pause_for_writes(written, started).await;
+                drop(turn);
+
                 if let Some(stop) = stop {
                     Box::pin(self.resolve(stop)).await;
                 }
@@ -184,18 +197,41 @@ impl Connection {
     /// The pause follows the write, because only then is its size known. It holds no in-flight
     /// permits and counts toward no timeout. It precedes the reply, so that a client which connects
     /// for each write is slowed too.
-    async fn sit_out_throttle(&mut self, mut pause: Pause) {
+    async fn pause_for_writes(&mut self, written: usize, started: Instant) {
+        if written > 0
+            && let Some(pause) = self.state.route.store().db().pause_for(written)
+        {
+            Box::pin(self.sit_out_throttle(pause, started)).await;
+        }
+    }
+
+    async fn sit_out_throttle(&mut self, mut pause: Pause, started: Instant) {
         // The requests that queue up meanwhile are backpressure, and no reason to shed load.
         self.gate.skip_timing();
 
-        let began = Instant::now();
+        let deadline = self.proxy_deadline(started);
         while let Some(sleep) = pause.next_sleep() {
-            // The proxy takes a node that is silent for twice this time for hung.
-            let is_overdue = self.state.is_proxied && began.elapsed() > self.server.job_timeout();
+            let is_overdue = deadline.is_some_and(|deadline| Instant::now() >= deadline);
             if is_overdue || self.server.shutdown.is_asked() {
                 return;
             }
             tokio::time::sleep(sleep).await;
+            self.close_if_abandoned(started).await;
+        }
+    }
+
+    /// Returns when a proxy's batch stops waiting for its turn or its pause. The proxy takes a node
+    /// for hung after two job timeouts of silence, and the proposal itself may need one of them.
+    fn proxy_deadline(&self, started: Instant) -> Option<Instant> {
+        self.state.is_proxied.then(|| started + self.server.job_timeout() * 2 / 3)
+    }
+
+    /// Ends the connection if its client has left, because that client may have written again
+    /// elsewhere. Within the write timeout it goes on, since a client may close only its sending
+    /// side and still wait for the replies.
+    async fn close_if_abandoned(&self, started: Instant) {
+        if started.elapsed() > self.server.write_timeout() && self.stream.has_closed().await {
+            self.close().await;
         }
     }
 
@@ -319,22 +355,34 @@ impl Connection {
 
     /// Makes a large batch wait for the earlier large ones before its timeout starts. Otherwise many
     /// heavy writers would fill the group's queue, in which every write would then time out.
-    async fn admit_large_batch(&self) -> OwnedSemaphorePermit {
-        let began = Instant::now();
-        let permit = self.state.route.store().admit_large_batch(self.batch.held_len()).await;
-
-        // A client that has left may have written again elsewhere. Do not overwrite that.
-        if began.elapsed() > self.server.write_timeout() && self.stream.has_closed().await {
-            self.close().await;
+    ///
+    /// Returns `None` if the turn has not come by the `deadline`.
+    async fn take_turn(&mut self, deadline: Option<Instant>) -> Option<OwnedSemaphorePermit> {
+        let store = self.state.route.store();
+        let len = self.batch.held_len();
+        if let Some(turn) = store.try_admit_large_batch(len) {
+            return Some(turn);
         }
-        permit
+
+        // Like a pause, this wait is backpressure, and no reason to shed load.
+        self.gate.skip_timing();
+        let turn = store.admit_large_batch(len);
+        match deadline {
+            Some(deadline) => tokio::time::timeout_at(deadline, turn).await.ok(),
+            None => Some(turn.await),
+        }
     }
 
-    /// Proposes the batch, and returns the outcome with the wait of its blocking commands.
+    /// Proposes the batch, and returns the outcome with the wait of its blocking commands. A large
+    /// batch leaves its permit in `turn`.
     ///
     /// Requests that a change of leader has refused were certainly not executed, so they are
     /// proposed again. Most clients then notice a failover only as a pause.
-    async fn propose(&mut self) -> (Completion, Option<Wait>) {
+    async fn propose(
+        &mut self,
+        started: Instant,
+        turn: &mut Option<OwnedSemaphorePermit>,
+    ) -> (Completion, Option<Wait>) {
         // If a blocking pop is answered with `UNKNOWN`, its element may be lost.
         let may_block = self.batch.roles().any(|role| matches!(role, Role::Blocking { .. }));
         let is_script = |role: &Role| {
@@ -344,9 +392,19 @@ impl Connection {
         let timeout = if is_job { self.server.job_timeout() } else { self.server.write_timeout() };
 
         let is_large = self.batch.held_len() >= LARGE_BATCH_LEN;
-        let _permit = if is_large { Some(Box::pin(self.admit_large_batch()).await) } else { None };
+        let mut began = started;
+        if is_large {
+            let deadline = self.proxy_deadline(started);
+            *turn = Box::pin(self.take_turn(deadline)).await;
+            if turn.is_none() {
+                return (failed(Failure::Refused(Refusal::Overloaded)), None);
+            }
+            self.close_if_abandoned(started).await;
+            began = Instant::now();
+        }
 
-        let began = Instant::now();
+        // The last attempt needs enough time, or a certain refusal would turn into `UNKNOWN`.
+        let retry_until = began + timeout * 2 / 3;
         let mut full_refusals = 0;
         loop {
             let wait = may_block.then(|| blocking::begin_wait(self));
@@ -377,16 +435,24 @@ impl Connection {
                 _ => false,
             };
 
-            // The last attempt needs enough time, or a certain refusal would turn into `UNKNOWN`.
             let is_repeated = is_transient
-                && began.elapsed() < timeout * 2 / 3
+                && Instant::now() < retry_until
                 && !self.server.shutdown.is_asked()
                 && !wait.as_ref().is_some_and(Wait::is_served);
             if !is_repeated {
                 return (completion, wait);
             }
             wait.into_iter().for_each(Wait::forget);
+
+            // Without a leader, the batches behind this one would otherwise time out one by one.
+            *turn = None;
             tokio::time::sleep(ELECTION_PAUSE).await;
+            if is_large {
+                *turn = Box::pin(self.take_turn(Some(retry_until))).await;
+                if turn.is_none() {
+                    return (completion, None);
+                }
+            }
 
             // A client that has timed out may send its requests again, so these must not run much
             // later.

@@ -34,6 +34,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The longest pause after failed full syncs.
 const FULL_SYNC_PAUSE_MAX: Duration = Duration::from_secs(300);
 
+/// The least interval between the syncs of a throttled replica, whose disk is busy already.
+const THROTTLED_SYNC_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Why an attempt to follow the primary has ended.
 #[derive(Debug, thiserror::Error)]
 pub enum Ended {
@@ -333,6 +336,7 @@ impl Attempt<'_> {
     }
 
     fn take_frames(&self, upstream: &mut Upstream) -> Result<Infallible, Ended> {
+        let mut acknowledged = Instant::now();
         loop {
             let (frame, has_more) = upstream.next_frame()?;
             let written = match &frame {
@@ -342,22 +346,31 @@ impl Attempt<'_> {
             self.take_frame(frame)?;
 
             if written > 0 {
-                self.throttle(upstream, written)?;
+                self.throttle(upstream, written, &mut acknowledged)?;
             }
             if !has_more {
                 upstream.acknowledge(self.sync()?)?;
+                acknowledged = Instant::now();
             }
         }
     }
 
     /// Pauses as the store demands for `written` bytes. The primary keeps getting acknowledgements,
-    /// so it takes this replica for slow and not for dead.
-    fn throttle(&self, upstream: &mut Upstream, written: usize) -> Result<(), Ended> {
+    /// so it takes this replica for slow and not for dead. `acknowledged` is the time of the last.
+    fn throttle(
+        &self,
+        upstream: &mut Upstream,
+        written: usize,
+        acknowledged: &mut Instant,
+    ) -> Result<(), Ended> {
         let Some(mut pause) = self.store.db().pause_for(written) else { return Ok(()) };
         while let Some(sleep) = pause.next_sleep() {
             let began = Instant::now();
             self.check_current()?;
-            upstream.acknowledge(self.sync()?)?;
+            if acknowledged.elapsed() >= THROTTLED_SYNC_INTERVAL {
+                upstream.acknowledge(self.sync()?)?;
+                *acknowledged = Instant::now();
+            }
             std::thread::sleep(sleep.saturating_sub(began.elapsed()));
         }
         Ok(())

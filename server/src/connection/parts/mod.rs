@@ -7,5 +7,5 @@ mod reads;
 
 pub(super) use input::{Input, READ_LEN};
 pub(super) use last_writes::LastWrites;
-pub(super) use proposer::Proposer;
+pub(super) use proposer::{Proposer, failed};
 pub(super) use reads::{ReadOutcome, ReadState};

@@ -20,7 +20,7 @@ const WAIT_PARTS: u32 = 16;
 const WAIT_PARTS_MIN: u32 = 6;
 
 /// Returns the completion of a proposal of which nothing is known to have been executed.
-fn failed(failure: Failure) -> Completion {
+pub(in crate::connection) fn failed(failure: Failure) -> Completion {
     let tag = Tag::default();
     let last = LogId::default();
     Completion { tag, replies: Vec::new(), executed: 0, last, failure: Some(failure) }

@@ -25,6 +25,11 @@ const HOUSEKEEPING_TIMEOUT: Duration = Duration::from_secs(2);
 /// most these. They are enough to keep the executor, the log and the peers busy.
 const LARGE_BATCHES_LEN_MAX: u32 = 8 << 20;
 
+/// Returns the permits that a large batch of `len` bytes takes. Two of any size fit at a time.
+fn large_batch_cost(len: usize) -> u32 {
+    u32::try_from(len).unwrap_or(u32::MAX).min(LARGE_BATCHES_LEN_MAX / 2)
+}
+
 /// A backlog of rows that wait for deletion, as housekeeping has measured it.
 #[derive(Clone, Copy, Debug)]
 pub struct Deletion {
@@ -78,11 +83,15 @@ impl Store {
         Store { group, database, redis, role, disk, dir, deletions, exports, large_batches }
     }
 
-    /// Waits until a large batch of `len` bytes may be proposed. Two of any size may be at a time.
+    /// Waits until a large batch of `len` bytes may be proposed.
     pub(crate) async fn admit_large_batch(&self, len: usize) -> OwnedSemaphorePermit {
-        let cost = u32::try_from(len).unwrap_or(u32::MAX).min(LARGE_BATCHES_LEN_MAX / 2);
-        let permit = self.large_batches.clone().acquire_many_owned(cost).await;
+        let permit = self.large_batches.clone().acquire_many_owned(large_batch_cost(len)).await;
         permit.expect("the semaphore is never closed")
+    }
+
+    /// Admits a large batch of `len` bytes if it need not wait.
+    pub(crate) fn try_admit_large_batch(&self, len: usize) -> Option<OwnedSemaphorePermit> {
+        self.large_batches.clone().try_acquire_many_owned(large_batch_cost(len)).ok()
     }
 
     /// The name of the database to which the group belongs.

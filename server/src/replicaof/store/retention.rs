@@ -57,7 +57,7 @@ impl Retention {
         let db = store.db();
         let end = LogEnd::of(db);
         replicas.sample(end);
-        self.limit_write_rate(store, end, kept_max / 2);
+        self.limit_write_rate(store, end, (kept_max / 2).max(LagControl::TARGET_MIN));
 
         let log = db.log().stats();
         let before = self.throttle.take();
