@@ -19,6 +19,7 @@ use strandline_wal::{Lsn, Wal};
 use super::commit::Committer;
 use super::scrub::{ScrubRate, Scrubber};
 use super::throttle::Throttle;
+use crate::compaction::backpressure::PRESSURE_MAX;
 use crate::compaction::speed::{SIZE_RATIO_MAX, WINDOW};
 use crate::db::log_hold::LogHolds;
 use crate::manifest::LEVELS;
@@ -26,6 +27,8 @@ use crate::tree::engine::Engine;
 use crate::tree::work::SLICE_LEN;
 use crate::{Error, Index, Result, Worked};
 
+/// The pressure from which writers work on the backlog of a store that has no jobs.
+const HELP_FROM: u32 = 600;
 /// How often an idle store checks for work. Failed work must be retried, and nothing signals when
 /// the last reader of an obsolete table goes away.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -504,7 +507,12 @@ impl Background {
 
     /// Blocks while the engine is stalled, which happens only to writers that outrun the throttle.
     pub(crate) fn admit(&self, throttle: &Throttle) -> Result<()> {
-        if !self.engine.stalled() {
+        let (pressure, _) = self.engine.pressure();
+        // Without jobs, a pause would not shrink the backlog, so the writer runs a slice instead.
+        if pressure >= HELP_FROM && !self.has_jobs() && self.flush()? == Worked::Idle {
+            self.compact()?;
+        }
+        if pressure < PRESSURE_MAX {
             return Ok(());
         }
 

@@ -239,7 +239,7 @@ fn overwritten_values_above_many_small_ones_become_garbage() {
     }
     store.check();
     let values = store.engine.stats().values;
-    assert!(values.live_bytes < 350 * weight(&[0; 11], LEN), "{values:?}");
+    assert!(values.live_bytes < 350 * weight(&[0; 11], LEN), "{:?}", store.engine.stats());
 }
 
 /// The tables and the manifest disagree about garbage, as after a memory error or a counting bug.
