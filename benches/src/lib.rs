@@ -10,6 +10,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`suites`] | the rows of each comparison |
+//! | [`sustained`] | long loads, measured for one store at a time |
 //! | [`report`] | table and JSON output |
 //! | [`peers`] | how each store is configured and opened |
 //! | [`workloads`] | the operations that are measured |
@@ -24,4 +25,5 @@ pub mod peers;
 pub mod random;
 pub mod report;
 pub mod suites;
+pub mod sustained;
 pub mod workloads;

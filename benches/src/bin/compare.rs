@@ -6,7 +6,8 @@ use anyhow::Result;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
 use strandline_benches::suites::Plan;
-use strandline_benches::workloads::{log_process, sustained};
+use strandline_benches::sustained;
+use strandline_benches::workloads::log_process;
 
 /// The exit code for a comparison that could not run.
 const COULD_NOT_RUN: u8 = 3;

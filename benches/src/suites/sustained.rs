@@ -9,8 +9,8 @@ use super::Plan;
 use crate::peers::servers::cluster::Nodes;
 use crate::peers::stores;
 use crate::report::Entry;
+use crate::sustained::{child, server, store};
 use crate::workloads::embedded::KEY_LEN;
-use crate::workloads::sustained::{child, server, store};
 use crate::workloads::{store_dir, sync_file_system};
 
 const PAIRS_DEFAULT: u64 = 12_000_000;

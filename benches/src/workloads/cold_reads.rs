@@ -11,8 +11,8 @@ use crate::measure::tally::f64_of;
 use crate::measure::usage::{await_idle, bytes_read_by_thread};
 use crate::random::Random;
 
-pub(super) const WORKLOADS: &[&str] = &["cold-read", "cold-read-bytes", "cold-multi-get"];
-pub(super) const COLD_VALUE_LEN: usize = 800;
+pub(crate) const WORKLOADS: &[&str] = &["cold-read", "cold-read-bytes", "cold-multi-get"];
+pub(crate) const COLD_VALUE_LEN: usize = 800;
 
 /// The data of the cold reads is this many times as large as the cache.
 const DATA_PER_CACHE: u64 = 10;
@@ -24,7 +24,7 @@ const MULTI_GET_KEYS: u64 = 32;
 const COMPACTION_TIME_FACTOR: u32 = 120;
 
 /// Loads ten times as much as fits in the cache, and reads random keys with an empty page cache.
-pub(super) fn run(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>> {
+pub(crate) fn run(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>> {
     let Settings { pairs, duration } = settings;
     let cache_size = usize::try_from(pairs / DATA_PER_CACHE)? * (KEY_LEN + COLD_VALUE_LEN);
     let map = (opener.open)(dir, cache_size)?;
@@ -59,7 +59,7 @@ pub(super) fn run(opener: MapOpener, dir: &Path, settings: Settings) -> Result<V
 }
 
 /// Removes the files under `dir` from the page cache.
-pub(super) fn evict(dir: &Path) -> Result<()> {
+pub(crate) fn evict(dir: &Path) -> Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {

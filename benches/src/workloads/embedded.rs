@@ -272,7 +272,7 @@ pub fn reclaim_space(openers: &[MapOpener], parent: &Path, settings: Settings) -
 
 /// Writes pairs in random key order, in synced batches. The rate counts pairs, and the latency is
 /// that of a batch.
-pub(super) fn load_pairs(map: &dyn OrderedMap, pairs: u64, value_len: usize) -> Result<Turn> {
+pub(crate) fn load_pairs(map: &dyn OrderedMap, pairs: u64, value_len: usize) -> Result<Turn> {
     let batches = pairs.div_ceil(LOAD_BATCH);
     let mut random = Random::new(1);
     let mut turn = measure(batches, Duration::MAX, |batch| {
@@ -288,7 +288,7 @@ pub(super) fn load_pairs(map: &dyn OrderedMap, pairs: u64, value_len: usize) -> 
 }
 
 /// Calls `operation` with 0, 1, 2, ... until it has run `count` times or `duration` has passed.
-pub(super) fn measure(
+pub(crate) fn measure(
     count: u64,
     duration: Duration,
     mut operation: impl FnMut(u64) -> Result<()>,
@@ -316,7 +316,7 @@ fn count_pairs(map: &dyn OrderedMap, from: &[u8], limit: usize) -> Result<usize>
 }
 
 /// Returns a key whose position in the key order is unrelated to `number`.
-pub(super) fn random_key(number: u64) -> Key {
+pub(crate) fn random_key(number: u64) -> Key {
     let mut key = [0; KEY_LEN];
     key[..writes::KEY_LEN].copy_from_slice(&writes::key(number));
     key
@@ -336,11 +336,11 @@ fn disk_usage(dir: &Path) -> Result<Turn> {
 }
 
 /// Returns the result of a workload that has a [`unit()`].
-pub(super) fn counted(amount: f64) -> Turn {
+pub(crate) fn counted(amount: f64) -> Turn {
     Turn { counted: Some(amount), ..Turn::default() }
 }
 
-pub(super) fn allocated_bytes(dir: &Path) -> std::io::Result<u64> {
+pub(crate) fn allocated_bytes(dir: &Path) -> std::io::Result<u64> {
     let mut total = 0;
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;

@@ -1,12 +1,11 @@
 //! The operations that are measured, and the helpers that they share.
 
-mod cold_reads;
+pub(crate) mod cold_reads;
 pub mod embedded;
 pub mod log_process;
 pub(crate) mod network;
 pub(crate) mod raft_engine;
 pub(crate) mod reopen;
-pub mod sustained;
 pub mod writes;
 mod ycsb;
 
@@ -21,7 +20,7 @@ pub(crate) fn store_dir(name: &str, parent: &Path) -> Result<TempDir> {
 }
 
 /// Fails with `message` unless the result of a read meets `condition`.
-fn check(condition: bool, message: &'static str) -> Result<()> {
+pub(crate) fn check(condition: bool, message: &'static str) -> Result<()> {
     anyhow::ensure!(condition, message);
     Ok(())
 }
