@@ -74,6 +74,20 @@ pub const RANGE_TOMBSTONE_FORGOTTEN_EARLY: u8 = 105;
 pub const POSITION_NOT_COVERED: u8 = 31;
 /// Part of a batch becomes visible when the disk is full.
 pub const HALF_BATCH_VISIBLE: u8 = 32;
+/// A durable entry is applied while its writer is still preparing it.
+pub const APPLIED_WHILE_PREPARED: u8 = 190;
+/// An entry at level `Memory` is applied while its writer is still preparing it.
+pub const EARLY_WHILE_PREPARED: u8 = 191;
+/// An entry that could not be written to the journal is committed before it is durable.
+pub const EARLY_WITHOUT_JOURNAL: u8 = 192;
+/// A writer inserts its rows although an earlier entry may still drop their keyspace.
+pub const INSERTED_BEFORE_KEYSPACE_CHANGE: u8 = 193;
+/// The rows of an entry are not inserted again after their memtable was sealed without it.
+pub const INSERTED_IN_SEALED_MEMTABLE: u8 = 194;
+/// A sealed memtable shows the rows of entries that were not applied when it was sealed.
+pub const SEALED_MEMTABLE_SHOWS_LATER_ROWS: u8 = 195;
+/// An entry whose rows are in the next memtable is applied to the active one.
+pub const NEXT_MEMTABLE_NOT_STARTED: u8 = 196;
 /// A rewrite of value files drops a value that a table points at.
 pub const REWRITE_DROPS_LIVE_VALUE: u8 = 33;
 /// The durable watermark does not advance.

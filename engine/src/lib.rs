@@ -40,7 +40,9 @@ pub use db::log_hold::LogHold;
 pub use db::space::{GrowthCheck, with_reserve};
 pub use db::state_machine::StateMachine;
 pub use db::throttle::Pause;
-pub use db::{Commit, Db, DbOptions, Durability, RESTORING_FILE, group_dir, log_dir, state_dir};
+pub use db::{
+    Commit, Db, DbOptions, Durability, PendingBatch, RESTORING_FILE, group_dir, log_dir, state_dir,
+};
 pub use error::{Error, Result};
 pub use manifest::inspect_manifest;
 pub use memory::{MemoryBudget, MemoryUsage};

@@ -23,6 +23,10 @@ const CANARIES: &[(u8, u64, Simulation)] = &[
     (canary::RESERVE_SPENT_ON_GROWTH, 20, common::full_disk::run),
     (canary::RESERVE_NOT_HELD, 20, common::full_disk::run),
     (canary::WRITE_BACK_ERROR_IGNORED, 50, common::failed_flush::run),
+    (canary::INSERTED_BEFORE_KEYSPACE_CHANGE, 50, common::writers::run),
+    (canary::INSERTED_IN_SEALED_MEMTABLE, 50, common::writers::run),
+    (canary::SEALED_MEMTABLE_SHOWS_LATER_ROWS, 50, common::writers::run),
+    (canary::NEXT_MEMTABLE_NOT_STARTED, 50, common::writers::run),
     (canary::BLOCK_VERIFIED_ONLY_ONCE, 50, |seed| {
         common::bit_rot::run(seed, ".table").map(u64::from)
     }),

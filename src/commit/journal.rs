@@ -5,38 +5,46 @@
 //! matters only for the entries that directly follow the end of the WAL. See
 //! `docs/format/library.md`.
 //!
-//! Two files take turns. One is overwritten from its start once the WAL has all its entries on
-//! disk.
+//! The kernel lets only one thread at a time write to a file, so the journal has several *lanes*,
+//! and a writer takes the first that is free. Each lane has two files that take turns. One is
+//! overwritten from its start once the WAL has all its entries on disk.
+//!
+//! An entry is recorded before the engine may apply it, and the engine applies entries in order.
+//! Every applied entry is therefore in the journal or durable in the WAL. A later one may be missing
+//! although its successors were recorded, but then none of them has been acknowledged.
 //!
 //! A power cut can leave any part of the files, but the death of a process leaves all that it has
 //! written. The names of the files therefore identify the page cache that held them. If that is
-//! still the same, a record that is missing before a later one is corrupt, and opening fails.
+//! still the same, and a record proves that a missing entry was written, opening fails.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use strandline_disk::{Disk, File, OpenMode};
 use strandline_engine as engine;
 use strandline_engine::Index;
-use strandline_wal::Lsn;
 
+use crate::write::lock;
 use crate::{Error, Result, StorageError};
 
-/// The name of a file is this prefix, the version, the page cache, the salt, and 0 or 1.
-pub(crate) const PREFIX: &str = "unsynced-";
-const VERSION: &str = "v2";
+/// The name of a file is this prefix, the version, the page cache, the salt, and a number.
+const PREFIX: &str = "unsynced-";
+const VERSION: &str = "v3";
 
-/// A record starts with the salt (4), its checksum (4), the length of its entry (4), its index (8)
-/// and the start of its run (8). The salt keeps a stored value from passing as a record.
-const RECORD_HEADER_LEN: usize = 28;
+/// A record starts with the salt (4), its checksum (4), the length of its entry (4) and three indexes
+/// (8 each). The salt keeps a stored value from passing as a record.
+const RECORD_HEADER_LEN: usize = 36;
+
+/// The number of threads that can write at once. A lane creates its files when it is first used.
+const LANES: usize = 4;
 
 /// The files take turns no more often than after this many bytes.
 const TURN_LEN: u64 = 1 << 20;
 
-/// Once a file has this many bytes, a write waits until the other can be reused. The files never
-/// shrink, and would otherwise each grow to all that the WAL lets wait for the disk.
+/// Once a file has this many bytes, and the other cannot be reused, a write syncs the WAL instead.
+/// The files never shrink, and would otherwise each grow to all that the WAL lets wait for the disk.
 const PART_LEN_MAX: u64 = 16 << 20;
 
 /// Identifies the page cache that holds a directory's unsynced data.
@@ -87,10 +95,15 @@ pub(crate) struct Journal {
     dir: PathBuf,
     cache: PageCache,
     salt: u32,
+    lanes: [Mutex<Lane>; LANES],
+}
+
+#[derive(Default)]
+struct Lane {
     parts: [Part; 2],
     current: usize,
-    /// The [start of the run](Record::run_start) of the last record.
-    run_start: Index,
+    /// The index of the last record, which need not be the highest.
+    previous: Index,
     record: Vec<u8>,
     is_closed: bool,
 }
@@ -101,7 +114,7 @@ struct Part {
     file: Option<Arc<dyn File>>,
     /// The offset of the next record.
     len: u64,
-    last: Index,
+    highest: Index,
 }
 
 impl Journal {
@@ -113,12 +126,12 @@ impl Journal {
         cache: PageCache,
         is_deterministic: bool,
     ) -> Result<Self> {
-        let names = disk.list(dir)?.into_iter().filter(|name| name.starts_with(PREFIX));
-        let found: Vec<_> = names.map(|name| dir.join(name)).collect();
+        let found = paths(&*disk, dir)?;
 
         // The indexes after a gap are about to be used again, so their records must never return.
         if !found.is_empty() {
-            replay(&*disk, &found, engine, cache)?;
+            replay(&*disk, &found, engine)?;
+            Written::read(&*disk, dir, cache)?.check(engine)?;
             found.iter().try_for_each(|path| disk.remove(path))?;
         }
         // This is needed without any files too: a recovery may have been killed after the removal.
@@ -132,134 +145,186 @@ impl Journal {
             RandomState::new().hash_one(0) as u32
         };
 
-        Ok(Self {
-            disk,
-            dir: dir.into(),
-            cache,
-            salt,
-            parts: Default::default(),
-            current: 0,
-            run_start: Index(1),
-            record: Vec::new(),
-            is_closed: false,
+        Ok(Self { disk, dir: dir.into(), cache, salt, lanes: Default::default() })
+    }
+
+    fn path(&self, lane: usize, part: usize) -> PathBuf {
+        let Self { cache, salt, .. } = self;
+        self.dir.join(format!("{PREFIX}{VERSION}-{:08x}-{salt:08x}-{}", cache.0, 2 * lane + part))
+    }
+
+    /// Records an entry that is in the WAL but cannot be applied yet, and returns whether that was
+    /// possible. It never waits for the WAL, which may be waiting for this entry.
+    pub(super) fn record(&self, engine: &engine::Db, index: Index, entry: &[u8]) -> bool {
+        let (number, mut lane) = self.free_lane(index);
+        let lane = &mut *lane;
+
+        let other = 1 - lane.current;
+        if lane.parts[lane.current].len > TURN_LEN && lane.parts[other].highest <= engine.durable()
+        {
+            lane.current = other;
+            lane.parts[other].len = 0;
+        }
+        if lane.is_closed || lane.parts[lane.current].len > PART_LEN_MAX {
+            return false;
+        }
+
+        let record = Record { index, applied: engine.applied(), previous: lane.previous, entry };
+        self.write(number, lane, record).is_ok()
+    }
+
+    /// Locks the first lane that is free, so that a lone writer uses only one.
+    fn free_lane(&self, index: Index) -> (usize, MutexGuard<'_, Lane>) {
+        let try_lane = |number: usize| Some((number, self.lanes[number].try_lock().ok()?));
+        (0..LANES).find_map(try_lane).unwrap_or_else(|| {
+            let number = index.0 as usize % LANES;
+            (number, lock(&self.lanes[number]))
         })
     }
 
-    fn path(&self, part: usize) -> PathBuf {
-        self.dir.join(format!("{PREFIX}{VERSION}-{:08x}-{:08x}-{part}", self.cache.0, self.salt))
-    }
-
-    /// Records an entry that was just appended to the WAL. Entries must be recorded in log order.
-    pub(super) fn record(&mut self, engine: &engine::Db, index: Index, entry: &[u8]) -> Result<()> {
-        if !self.is_closed && self.write(engine, index, entry).is_ok() {
-            return Ok(());
-        }
-        // The entry cannot be taken back, so the WAL has to keep it.
-        Ok(engine.log().sync()?)
-    }
-
-    fn write(&mut self, engine: &engine::Db, index: Index, entry: &[u8]) -> Result<()> {
-        if self.parts.iter().all(|part| part.last.0 + 1 != index.0) {
-            self.run_start = index;
-        }
-
-        let other = 1 - self.current;
-        if self.parts[self.current].len > PART_LEN_MAX {
-            engine.log().wait(Lsn(self.parts[other].last.0))?;
-        }
-        if self.parts[self.current].len > TURN_LEN && self.parts[other].last <= engine.durable() {
-            self.current = other;
-            self.parts[other].len = 0;
-        }
-        if self.parts[self.current].file.is_none() {
-            let file = self.disk.open(&self.path(self.current), OpenMode::Create)?;
-            self.parts[self.current].file = Some(file);
-        }
+    fn write(&self, number: usize, lane: &mut Lane, record: Record<'_>) -> Result<()> {
+        let part = &mut lane.parts[lane.current];
+        let file = match &mut part.file {
+            Some(file) => file,
+            none => {
+                none.insert(self.disk.open(&self.path(number, lane.current), OpenMode::Create)?)
+            }
+        };
 
         // An empty record follows, and the next write replaces it. Without it, corruption of the
         // last entry would look like a write that the process did not finish.
-        let record = Record { index, run_start: self.run_start, entry };
-        self.record.clear();
-        self.record.shrink_to(TURN_LEN as usize);
-        record.encode(self.salt, &mut self.record);
-        Record { entry: &[], ..record }.encode(self.salt, &mut self.record);
+        lane.record.clear();
+        lane.record.shrink_to(TURN_LEN as usize);
+        record.encode(self.salt, &mut lane.record);
+        Record { previous: record.index, entry: &[], ..record }.encode(self.salt, &mut lane.record);
 
-        let part = &mut self.parts[self.current];
-        part.file.as_ref().expect("the file was created above").write_at(&self.record, part.len)?;
-        part.len += (RECORD_HEADER_LEN + entry.len()) as u64;
-        part.last = index;
+        file.write_at(&lane.record, part.len)?;
+        part.len += (RECORD_HEADER_LEN + record.entry.len()) as u64;
+        part.highest = part.highest.max(record.index);
+        lane.previous = record.index;
         Ok(())
     }
 
     /// Syncs the WAL and removes the files. The directory must still be locked.
-    pub(super) fn close(&mut self, engine: &engine::Db) {
-        self.is_closed = true;
-        for part in 0..self.parts.len() {
-            // A file that stays behind is removed by the next recovery.
-            if self.parts[part].file.take().is_some() && engine.log().sync().is_ok() {
-                let _ = self.disk.remove(&self.path(part));
+    pub(super) fn close(&self, engine: &engine::Db) {
+        let mut paths = Vec::new();
+        for (number, lane) in self.lanes.iter().enumerate() {
+            let mut lane = lock(lane);
+            lane.is_closed = true;
+            for part in 0..lane.parts.len() {
+                if lane.parts[part].file.take().is_some() {
+                    paths.push(self.path(number, part));
+                }
+            }
+        }
+
+        // The sync waits for writers that may need a lane, so none is locked.
+        if !paths.is_empty() && engine.log().sync().is_ok() {
+            for path in paths {
+                // A file that stays behind is removed by the next recovery.
+                let _ = self.disk.remove(&path);
             }
         }
     }
 }
 
-/// Durably appends the entries in the files at `paths` that continue the WAL.
-fn replay(disk: &dyn Disk, paths: &[PathBuf], engine: &engine::Db, own: PageCache) -> Result<()> {
-    // `runs` has the first and last index of each run that no power cut can have touched.
-    let mut entries = BTreeMap::new();
-    let mut runs = BTreeMap::<Index, Index>::new();
-    for path in paths {
-        let (cache, salt) = parse_name(path).ok_or_else(|| strandline_wal::Error::Foreign {
-            path: path.clone(),
-            expected: format!("a journal of version {VERSION}"),
-            found: "another name".into(),
-        })?;
-        let file = disk.open(path, OpenMode::Read)?;
-        let mut bytes = vec![0; usize::try_from(file.len()?).unwrap_or(usize::MAX)];
-        let len = file.read_at(&mut bytes, 0)?;
+/// The entries that the records of a journal prove to have been written.
+pub(crate) struct Written {
+    dir: PathBuf,
+    /// All entries up to this one.
+    applied: Index,
+    others: BTreeSet<Index>,
+}
 
-        for record in records(salt, &bytes[..len]).filter(|record| record.index > engine.applied())
-        {
-            if !record.entry.is_empty() {
-                entries.insert(record.index, record.entry.to_vec());
+impl Written {
+    /// Reads the files that are still in the page cache `own`. A power cut may have touched others.
+    pub(crate) fn read(disk: &dyn Disk, dir: &Path, own: PageCache) -> Result<Self> {
+        let mut written = Self { dir: dir.into(), applied: Index(0), others: BTreeSet::new() };
+        if own == PageCache::UNKNOWN {
+            return Ok(written);
+        }
+
+        for path in paths(disk, dir)? {
+            let (cache, salt, bytes) = read_file(disk, &path)?;
+            if cache != own {
+                continue;
             }
-            if cache == own && own != PageCache::UNKNOWN {
-                let last = runs.entry(record.run_start).or_default();
-                *last = record.index.max(*last);
+            for record in records(salt, &bytes) {
+                written.applied = written.applied.max(record.applied);
+                written.others.insert(record.previous);
+            }
+        }
+        Ok(written)
+    }
+
+    /// Fails if the entry after the recovered ones was written. Otherwise it was never acknowledged,
+    /// and neither were the later ones.
+    pub(crate) fn check(self, engine: &engine::Db) -> Result<()> {
+        let first = engine.log().last().0 + 1;
+        if first > self.applied.0 && !self.others.contains(&Index(first)) {
+            return Ok(());
+        }
+        let last = self.others.last().map_or(self.applied, |last| self.applied.max(*last)).0;
+        Err(Error::Corruption(StorageError::new(Lost { dir: self.dir, first, last })))
+    }
+}
+
+/// Lists the files of the journal in `dir`.
+pub(crate) fn paths(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>> {
+    let names = disk.list(dir)?.into_iter().filter(|name| name.starts_with(PREFIX));
+    Ok(names.map(|name| dir.join(name)).collect())
+}
+
+/// Returns the page cache, the salt and the bytes of a file.
+fn read_file(disk: &dyn Disk, path: &Path) -> Result<(PageCache, u32, Vec<u8>)> {
+    let (cache, salt) = parse_name(path).ok_or_else(|| strandline_wal::Error::Foreign {
+        path: path.into(),
+        expected: format!("a journal of version {VERSION}"),
+        found: "another name".into(),
+    })?;
+
+    let file = disk.open(path, OpenMode::Read)?;
+    let mut bytes = vec![0; usize::try_from(file.len()?).unwrap_or(usize::MAX)];
+    let len = file.read_at(&mut bytes, 0)?;
+    bytes.truncate(len);
+    Ok((cache, salt, bytes))
+}
+
+/// Durably appends the entries in the files at `paths` that continue the WAL.
+fn replay(disk: &dyn Disk, paths: &[PathBuf], engine: &engine::Db) -> Result<()> {
+    let mut entries = BTreeMap::new();
+    for path in paths {
+        let (_, salt, bytes) = read_file(disk, path)?;
+        for record in records(salt, &bytes) {
+            if !record.entry.is_empty() && record.index > engine.applied() {
+                entries.insert(record.index, record.entry.to_vec());
             }
         }
     }
 
     // Nothing after a gap may be applied. These writes have been acknowledged, so they bypass the
     // checks with which a nearly full disk refuses new ones.
-    let next = || Index(engine.log().last().0 + 1);
-    while let Some(entry) = entries.remove(&next()) {
+    while let Some(entry) = entries.remove(&Index(engine.log().last().0 + 1)) {
         engine.log().append(&entry)?;
     }
-    engine.wait(Index(engine.log().last().0))?;
-
-    // A gap between two runs is a write at level `Disk` that was never acknowledged.
-    match runs.range(..=next()).next_back() {
-        Some((_, last)) if *last >= next() => {
-            let dir = paths[0].parent().expect("the file is in a directory").into();
-            Err(Error::Corruption(StorageError::new(Lost { dir, first: next().0, last: last.0 })))
-        }
-        _ => Ok(()),
-    }
+    Ok(engine.wait(Index(engine.log().last().0))?)
 }
 
 /// Returns the page cache and the salt in the name of a file.
 fn parse_name(path: &Path) -> Option<(PageCache, u32)> {
     let fields: Vec<_> = path.file_name()?.to_str()?.strip_prefix(PREFIX)?.split('-').collect();
-    let [VERSION, cache, salt, "0" | "1"] = fields[..] else { return None };
+    let [VERSION, cache, salt, number] = fields[..] else { return None };
+    number.parse::<u8>().ok()?;
     Some((PageCache(u32::from_str_radix(cache, 16).ok()?), u32::from_str_radix(salt, 16).ok()?))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Record<'a> {
     index: Index,
-    /// Every entry from this index up to `index` was written to the journal.
-    run_start: Index,
+    /// Every entry up to this index was in the journal or durable before this record was written.
+    applied: Index,
+    /// The entry that was written to the same lane just before this record, or 0.
+    previous: Index,
     entry: &'a [u8],
 }
 
@@ -269,7 +334,7 @@ impl<'a> Record<'a> {
         let len = u32::try_from(self.entry.len()).expect("an entry is far shorter than 4 GiB");
         out.extend_from_slice([salt, 0, len].map(u32::to_le_bytes).as_flattened());
         out.extend_from_slice(
-            [self.index.0, self.run_start.0].map(u64::to_le_bytes).as_flattened(),
+            [self.index.0, self.applied.0, self.previous.0].map(u64::to_le_bytes).as_flattened(),
         );
         out.extend_from_slice(self.entry);
 
@@ -282,13 +347,15 @@ impl<'a> Record<'a> {
         let (sum, rest) = bytes.strip_prefix(&salt.to_le_bytes())?.split_first_chunk()?;
         let (len, fields) = rest.split_first_chunk()?;
         let (index, fields) = fields.split_first_chunk()?;
-        let (run_start, fields) = fields.split_first_chunk()?;
+        let (applied, fields) = fields.split_first_chunk()?;
+        let (previous, fields) = fields.split_first_chunk()?;
         let entry = fields.get(..u32::from_le_bytes(*len) as usize)?;
 
         let covered = &rest[..rest.len() - fields.len() + entry.len()];
-        let [index, run_start] = [index, run_start].map(|field| Index(u64::from_le_bytes(*field)));
+        let [index, applied, previous] =
+            [index, applied, previous].map(|field| Index(u64::from_le_bytes(*field)));
         let is_valid = crc32fast::hash(covered) == u32::from_le_bytes(*sum);
-        is_valid.then_some(Self { index, run_start, entry })
+        is_valid.then_some(Self { index, applied, previous, entry })
     }
 }
 
@@ -308,6 +375,7 @@ mod tests {
     use strandline_disk::simulated::Fault;
 
     use super::*;
+    use crate::store::recover_local;
     use crate::{Db, Durability};
 
     const CACHE: PageCache = PageCache(5);
@@ -326,32 +394,33 @@ mod tests {
     fn with_journal(bytes: &[u8]) -> Arc<SimulatedDisk> {
         let disk = SimulatedDisk::new(1);
         drop(open(&disk));
-        let file = disk.open("/db/unsynced-v2-00000005-00000007-1".as_ref(), OpenMode::Create);
+        let file = disk.open("/db/unsynced-v3-00000005-00000007-1".as_ref(), OpenMode::Create);
         let file = file.unwrap();
         file.write_at(bytes, 0).and_then(|()| file.sync()).unwrap();
         disk.sync_dir("/db".as_ref()).unwrap();
         disk
     }
 
-    /// Encodes records that each put a key, as `(index, run_start)`.
-    fn encode_puts(records: &[(u64, u64)]) -> Vec<u8> {
+    /// Encodes records that each put a key, as `[index, applied, previous]`.
+    fn encode_puts(records: &[[u64; 3]]) -> Vec<u8> {
         let mut bytes = Vec::new();
-        for &(index, run_start) in records {
+        for [index, applied, previous] in records.iter().map(|fields| fields.map(Index)) {
             let mut batch = engine::Batch::new();
-            batch.put(engine::KeyspaceId::DEFAULT, &index.to_le_bytes(), b"").unwrap();
-            let (index, run_start) = (Index(index), Index(run_start));
-            Record { index, run_start, entry: batch.as_entry() }.encode(7, &mut bytes);
+            batch.put(engine::KeyspaceId::DEFAULT, &index.0.to_le_bytes(), b"").unwrap();
+            Record { index, applied, previous, entry: batch.as_entry() }.encode(7, &mut bytes);
         }
         bytes
     }
 
     #[test]
     fn a_record_has_a_fixed_encoding() {
-        let (record, mut file) =
-            (Record { index: Index(2), run_start: Index(1), entry: b"entry" }, Vec::new());
+        let record =
+            Record { index: Index(3), applied: Index(1), previous: Index(2), entry: b"entry" };
+        let mut file = Vec::new();
         record.encode(7, &mut file);
         assert_eq!(&file[..4], b"\x07\0\0\0");
-        assert_eq!(&file[8..], b"\x05\0\0\0\x02\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0entry");
+        assert_eq!(&file[8..20], b"\x05\0\0\0\x03\0\0\0\0\0\0\0");
+        assert_eq!(&file[20..], b"\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0entry");
         assert_eq!(records(7, &file).collect::<Vec<_>>(), [record]);
         assert!((0..file.len()).all(|len| records(7, &file[..len]).next().is_none()));
         assert!(records(8, &file).next().is_none());
@@ -359,19 +428,92 @@ mod tests {
 
     #[test]
     fn a_missing_record_is_corruption_only_if_the_page_cache_has_survived() {
-        let disk = with_journal(&encode_puts(&[(1, 1), (3, 1)]));
-        for cache in [PageCache(6), PageCache::UNKNOWN] {
-            assert_eq!(open_in(&disk.fork(1), cache).unwrap().iter().count(), 1);
-        }
-        for _ in 0..2 {
-            let opened = open_in(&disk, CACHE);
-            assert!(matches!(opened, Err(Error::Corruption(_))), "{opened:?}");
+        // The second entry had been applied, or had been written to the lane of the third.
+        for third in [[3, 2, 0], [3, 0, 2]] {
+            let disk = with_journal(&encode_puts(&[[1, 0, 0], third]));
+            for cache in [PageCache(6), PageCache::UNKNOWN] {
+                assert_eq!(open_in(&disk.fork(1), cache).unwrap().iter().count(), 1);
+            }
+            for _ in 0..2 {
+                let opened = open_in(&disk, CACHE);
+                assert!(matches!(opened, Err(Error::Corruption(_))), "{opened:?}");
+            }
         }
     }
 
     #[test]
+    fn a_record_that_has_overtaken_an_unfinished_one_is_not_corruption() {
+        let disk = with_journal(&encode_puts(&[[1, 0, 0], [3, 1, 1], [4, 1, 3]]));
+        assert_eq!(open(&disk).iter().count(), 1);
+    }
+
+    #[test]
+    fn the_acknowledged_writes_of_many_threads_survive_the_death_of_the_process() {
+        for seed in 1..=30 {
+            let disk = SimulatedDisk::new(seed);
+            let db = open(&disk);
+            disk.fail_at(disk.operations() + 20 * seed, Fault::Kill);
+
+            let write_until_killed = |thread: u8| {
+                let keys = (0_u32..).map(|number| [&[thread][..], &number.to_le_bytes()].concat());
+                keys.take_while(|key| db.put(key, [7_u8; 5000]).is_ok()).collect::<Vec<_>>()
+            };
+            let acknowledged = std::thread::scope(|scope| {
+                let threads =
+                    [0, 1, 2, 3, 4, 5].map(|n| scope.spawn(move || write_until_killed(n)));
+                threads.map(|thread| thread.join().unwrap()).concat()
+            });
+            disk.clear_faults();
+            disk.kill();
+            drop(db);
+            disk.restart();
+
+            let db = open(&disk);
+            assert!(acknowledged.iter().all(|key| db.get(key).unwrap().is_some()), "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn entries_are_recovered_from_all_lanes_in_log_order() {
+        let disk = SimulatedDisk::new(1);
+        let mut options = Db::options();
+        options.engine.background = false;
+        let recover = || recover_local(disk.mount(), "/db".as_ref(), &options, |_| CACHE).unwrap();
+        let (engine, journal) = recover();
+
+        for value in 0..2 * LANES {
+            let _busy: Vec<_> = journal.lanes[..value % LANES].iter().map(lock).collect();
+            let mut batch = engine::Batch::new();
+            batch.put(engine::KeyspaceId::DEFAULT, b"key", &[value as u8]).unwrap();
+            let pending = engine.append_batch(&batch, Durability::Memory, |_| ()).unwrap();
+            assert!(journal.record(&engine, pending.index(), batch.as_entry()));
+            pending.finish().unwrap();
+        }
+        let names = disk.list("/db".as_ref()).unwrap();
+        assert_eq!(names.iter().filter(|name| name.starts_with(PREFIX)).count(), LANES);
+
+        disk.kill();
+        drop((engine, journal));
+        assert_eq!(*open(&disk).get("key").unwrap().unwrap(), [2 * LANES as u8 - 1]);
+    }
+
+    #[test]
+    fn a_write_that_the_journal_refuses_is_visible_only_once_it_is_durable() {
+        let disk = SimulatedDisk::new(1);
+        let db = open(&disk);
+        db.put("first", "").unwrap();
+
+        disk.fail_at(disk.operations() + 1, Fault::ShortWrite);
+        db.put("refused", "").unwrap();
+        db.put("last", "").unwrap();
+        disk.kill();
+        drop(db);
+        assert_eq!(open(&disk).iter().count(), 3);
+    }
+
+    #[test]
     fn a_write_that_the_process_did_not_finish_is_not_corruption() {
-        let bytes = encode_puts(&[(1, 1), (2, 1)]);
+        let bytes = encode_puts(&[[1, 0, 0], [2, 1, 1]]);
         for len in (bytes.len() / 2..bytes.len()).step_by(7) {
             assert_eq!(open(&with_journal(&bytes[..len])).iter().count(), 1);
         }
@@ -429,7 +571,7 @@ mod tests {
 
     #[test]
     fn a_record_after_a_gap_is_never_applied() {
-        let disk = with_journal(&encode_puts(&[(2, 2)]));
+        let disk = with_journal(&encode_puts(&[[2, 0, 0]]));
 
         // The first recovery is killed at each of its operations in turn.
         let counted = disk.fork(0);

@@ -3,8 +3,9 @@
 //! A transaction is valid if no write between its snapshot and its own place in the log changed
 //! anything that it read. It then behaves as if it had run entirely at that place, so the order of
 //! the log is a serial order. To keep other writes out between validation and the append, the
-//! transaction holds the `order` lock exclusively, while plain writes share it. Waiting for the
-//! disk happens after the lock is released, so concurrent transactions share an fsync.
+//! transaction holds the `order` lock exclusively, while plain writes share it. The lock is released
+//! once the write has its index. Concurrent writers therefore write the journal and insert their
+//! rows in parallel, and share an fsync.
 //!
 //! Expiry changes a key without a write, so a transaction is also invalid once a key that it saw
 //! has expired.
@@ -24,7 +25,7 @@
 //!
 //! Validation is the same with and without a turn, so a turn affects only progress.
 //!
-//! Lock order: `order`, the journal, the log's lock, `history`. The line of turns comes last.
+//! Lock order: `order`, the log's lock, `history`. The line of turns comes last.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
@@ -34,7 +35,7 @@ use std::time::{Duration, SystemTime};
 use event_listener::Event;
 use strandline_disk::Disk;
 use strandline_engine as engine;
-use strandline_engine::{Index, KeyspaceId, View, Worked};
+use strandline_engine::{Index, KeyspaceId, PendingBatch, View, Worked};
 
 use super::journal::Journal;
 use crate::keys::layout::{Deadline, Layout};
@@ -54,7 +55,7 @@ const ROUND_TRIP_GUESS: Duration = Duration::from_millis(250);
 
 /// Where writes go.
 pub(crate) enum Log {
-    Local(Mutex<Journal>),
+    Local(Box<Journal>),
     ReadOnly,
     #[cfg(feature = "replicated")]
     Replicated(ReplicatedLog),
@@ -219,8 +220,7 @@ impl Writer {
         let is_catalogue =
             matches!(write.action, Action::CreateKeyspace(_) | Action::DropKeyspace(_));
         let is_plain = write.reads.is_none() && !is_catalogue;
-        let _shared = is_plain.then(|| self.shared());
-        let _exclusive = (!is_plain).then(|| self.exclusive());
+        let order = (is_plain.then(|| self.shared()), (!is_plain).then(|| self.exclusive()));
 
         if let Some(reads) = &write.reads
             && let Some(other) = lock(&self.history).conflict(reads.sequence, &reads.set)
@@ -252,7 +252,18 @@ impl Writer {
             _ => {}
         }
 
-        let appended = self.append_to_log(write, footprint)?;
+        // This runs under the log's lock, which keeps the history in log order.
+        let record = |sequence| lock(&self.history).record(sequence, footprint, self.visible());
+
+        if let (Log::Local(journal), Action::Batch(batch)) = (&self.log, &write.action) {
+            let pending =
+                self.engine.append_batch(batch, write.durability, |index| record(index.0))?;
+            drop(order);
+            let index = self.prepare(journal, pending, batch.as_entry(), write.durability)?;
+            return Ok(Some(Appended::Local(index, Arc::clone(write))));
+        }
+
+        let appended = self.append_to_log(write, record)?;
         if is_catalogue {
             // Keep the lock until the change is visible. A write that was appended after a drop
             // would be acknowledged and then ignored.
@@ -261,44 +272,41 @@ impl Writer {
         Ok(Some(appended))
     }
 
-    /// Appends a write and records it in the history. The caller holds `order`.
-    fn append_to_log(&self, write: &Arc<Write>, footprint: Footprint) -> Result<Appended> {
-        // This runs under the log's lock, which keeps the history in log order.
-        let record = |sequence| lock(&self.history).record(sequence, footprint, self.visible());
+    /// Does the part of a local batch that needs no lock.
+    fn prepare(
+        &self,
+        journal: &Journal,
+        mut pending: PendingBatch<'_>,
+        entry: &[u8],
+        durability: Durability,
+    ) -> Result<Index> {
+        if durability == Durability::Memory {
+            // The entry cannot be taken back, so without the journal the WAL has to keep it.
+            if !journal.record(&self.engine, pending.index(), entry) {
+                pending.require_disk();
+            }
+            if let Some(sync) = &self.periodic_sync {
+                sync.cover(entry.len());
+            }
+        }
+        Ok(pending.finish()?)
+    }
 
+    /// Appends a write other than a local batch, and calls `record` with its sequence number. The
+    /// caller holds `order`.
+    fn append_to_log(&self, write: &Arc<Write>, record: impl FnOnce(u64)) -> Result<Appended> {
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.replica() {
             return replica.propose(Arc::clone(write), record).map(Appended::Proposed);
         }
 
-        let encoded;
         let entry = match &write.action {
-            Action::Batch(batch) => batch.as_entry(),
-            Action::CreateKeyspace(name) => {
-                encoded = engine::keyspace_create_entry(name)?;
-                &encoded
-            }
-            Action::DropKeyspace(keyspace) => {
-                encoded = engine::keyspace_drop_entry(*keyspace);
-                &encoded
-            }
-            #[cfg(feature = "replicated")]
-            Action::Request(_) => unreachable!("only a replicated store makes requests"),
+            Action::CreateKeyspace(name) => engine::keyspace_create_entry(name)?,
+            Action::DropKeyspace(keyspace) => engine::keyspace_drop_entry(*keyspace),
+            _ => unreachable!("a local store has only batches and changes of the catalogue"),
         };
-
-        // The journal stays locked across the append, which keeps it in log order.
-        let journal = match (&self.log, write.durability) {
-            (Log::Local(journal), Durability::Memory) => Some(lock(journal)),
-            _ => None,
-        };
-        let index = self.engine.append_then(&[entry], write.durability, |index| record(index.0))?;
-        if let Some(mut journal) = journal {
-            journal.record(&self.engine, index, entry)?;
-        }
-
-        if let (Durability::Memory, Some(sync)) = (write.durability, &self.periodic_sync) {
-            sync.cover(entry.len());
-        }
+        let index =
+            self.engine.append_then(&[&entry], Durability::Disk, |index| record(index.0))?;
         Ok(Appended::Local(index, Arc::clone(write)))
     }
 
@@ -364,7 +372,7 @@ impl Writer {
             replica.proposer().wait_until_settled(sequence);
             return Ok(());
         }
-        Ok(self.engine.wait(Index(sequence))?)
+        Ok(self.engine.wait_until_applied(Index(sequence))?)
     }
 
     /// Waits until the engine has every write that was acknowledged, on any node, before the call.
@@ -402,7 +410,7 @@ impl Writer {
 
     fn close_journal(&self) {
         if let Log::Local(journal) = &self.log {
-            lock(journal).close(&self.engine);
+            journal.close(&self.engine);
         }
     }
 }

@@ -75,9 +75,11 @@ fn recover_once(
         return Err(Error::NotFound { path: path.into() });
     }
 
+    // Writers may be adding records, so only the state before the copies tells what they must have.
+    let written = journal::Written::read(&*disk, path, PageCache::of(path))?;
     // The journal is reused once the WAL has its entries, so it must be the older of the two.
-    for name in disk.list(path)?.iter().filter(|name| name.starts_with(journal::PREFIX)) {
-        disk.freeze(&path.join(name))?;
+    for file in journal::paths(&*disk, path)? {
+        disk.freeze(&file)?;
     }
     if has_failed {
         freeze_newest_segments(&disk, &group.log_dir(path))?;
@@ -87,7 +89,9 @@ fn recover_once(
     if options.stale_replica.is_some() {
         return replica::recover(disk, path, options);
     }
-    Ok(recover_local(disk, path, options, PageCache::of)?.0)
+    let (engine, _) = recover_local(disk, path, options, |_| PageCache::UNKNOWN)?;
+    written.check(&engine)?;
+    Ok(engine)
 }
 
 /// A busy writer overtakes a scan of the WAL, which then finds valid groups behind a hole. The

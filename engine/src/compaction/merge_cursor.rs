@@ -184,7 +184,7 @@ mod tests {
         for index in 1..=60 {
             let batch = batch(&key(index * 7 % 20), &index.to_le_bytes());
             for memtable in [&whole, &parts[index as usize % 3]] {
-                memtable.insert(Index(index), batch.ops(), &mut Vec::new());
+                memtable.insert(Index(index), batch.ops());
             }
         }
 

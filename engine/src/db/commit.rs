@@ -9,21 +9,26 @@
 //! Entries are then applied only up to a limit that the replica raises.
 //!
 //! An entry written at [`Durability::Memory`](crate::Durability) is committed as soon as all
-//! earlier entries are. Such an *early* entry is queued under the WAL's lock, which keeps the queue
-//! in log order. It is applied by whichever thread applies the entry before it.
+//! earlier entries are. Such an *early* entry waits in the [pipeline](super::pipeline), and is
+//! applied by its writer or by whichever thread applies the entry before it.
+//!
+//! The writer of a batch has usually inserted its rows already, so applying it only makes them
+//! visible. If their memtable has been sealed in the meantime, they are inserted again.
 //!
 //! The hook cannot sync the WAL, so it cannot flush early entries. While the memtables are far over
 //! their limit, it therefore holds them back until they are durable.
 
 use std::cell::OnceCell;
-use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use strandline_disk::canary;
 use strandline_wal::{Lsn, Reader, Records, Wal};
 
 use crate::db::changes::Changes;
+use crate::db::pipeline::{Pipeline, Slot};
+use crate::memtable::Memtable;
 use crate::tree::engine::Engine;
 use crate::tree::view::View;
 use crate::types::keyspace_entry::{self, Decoded};
@@ -50,16 +55,12 @@ const REUSED_BATCH_LEN_MAX: usize = 64 << 10;
 pub(crate) struct Committer {
     engine: Arc<Engine>,
     applier: Mutex<Applier>,
-    /// The queue of early entries, shared with the applier.
-    early: Arc<Early>,
+    /// Shared with the applier.
+    pipeline: Arc<Pipeline<Arc<Memtable>>>,
     /// Whether an error has stopped the store. Every write checks this, so it is kept outside the
     /// applier's lock.
     has_failed: AtomicBool,
 }
-
-/// Entries written at level `Memory` that are not applied yet, in log order. No other lock may be
-/// taken while this one is held.
-type Early = Mutex<VecDeque<(Index, Vec<u8>)>>;
 
 /// The state of the apply loop. One thread at a time holds it.
 pub(super) struct Applier {
@@ -74,7 +75,7 @@ pub(super) struct Applier {
     keeps_state: bool,
     /// The buffer for the writes of the current entry.
     batch: Batch,
-    early: Arc<Early>,
+    pipeline: Arc<Pipeline<Arc<Memtable>>>,
     /// Approximate bytes of WAL written since the last memtable was sealed.
     log_len: usize,
     /// Whether a memtable was sealed since this flag was last cleared.
@@ -103,7 +104,7 @@ impl Committer {
         {
             machine.restore(&engine.machine_state())?;
         }
-        let early = Arc::new(Early::default());
+        let pipeline = Arc::new(Pipeline::new());
         let applier = Applier {
             machine,
             reader: None,
@@ -111,14 +112,19 @@ impl Committer {
             limit,
             keeps_state,
             batch: Batch::new(),
-            early: Arc::clone(&early),
+            pipeline: Arc::clone(&pipeline),
             log_len: 0,
             sealed: false,
             has_held_back: false,
             is_mid_entry: false,
             failed: None,
         };
-        Ok(Self { engine, applier: Mutex::new(applier), early, has_failed: AtomicBool::new(false) })
+        Ok(Self {
+            engine,
+            applier: Mutex::new(applier),
+            pipeline,
+            has_failed: AtomicBool::new(false),
+        })
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Applier> {
@@ -282,12 +288,8 @@ impl Committer {
         }
     }
 
-    /// Queues entries written at level `Memory`, the last of which has index `last`. The caller
-    /// holds the WAL's lock.
-    pub(crate) fn take_early(&self, payloads: Vec<Vec<u8>>, last: Index) {
-        let count = u64::try_from(payloads.len()).expect("a length fits 64 bits");
-        let mut early = self.early.lock().unwrap_or_else(PoisonError::into_inner);
-        early.extend((last.0 + 1 - count..).map(Index).zip(payloads));
+    pub(super) fn pipeline(&self) -> &Pipeline<Arc<Memtable>> {
+        &self.pipeline
     }
 
     /// Applies the early entries whose predecessors are applied. Returns whether a memtable was
@@ -379,7 +381,8 @@ impl Applier {
                 break;
             }
 
-            let has_sealed = self.apply(engine, Index(lsn.0), record.payload)?;
+            let slot = self.pipeline.take_durable(Index(lsn.0));
+            let has_sealed = self.apply(engine, Index(lsn.0), record.payload, slot.as_ref())?;
             if has_sealed && engine.is_overrun() {
                 // Apply the rest after a flush has freed memory.
                 is_overrun = true;
@@ -410,35 +413,72 @@ impl Applier {
 
     /// Whether there are early entries while the memtables are over their limit.
     fn awaits_room(&self, engine: &Engine) -> bool {
-        let is_empty = self.early.lock().unwrap_or_else(PoisonError::into_inner).is_empty();
-        !is_empty && engine.is_overrun()
+        engine.is_overrun() && self.pipeline.has_early()
     }
 
     /// Applies the early entries that are next in log order. Returns true if it stopped because the
     /// memtables are over their limit.
     fn apply_early(&mut self, engine: &Engine) -> Result<bool> {
-        while let Some((index, payload)) = self.next_early(engine.applied()) {
-            if self.apply(engine, index, &payload)? && engine.is_overrun() {
+        while let Some(slot) = self.pipeline.take_early(engine.applied()) {
+            let payload = slot.early.as_ref().expect("an early entry has a copy");
+            if self.apply(engine, slot.index, payload, Some(&slot))? && engine.is_overrun() {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    fn next_early(&self, applied: Index) -> Option<(Index, Vec<u8>)> {
-        let mut early = self.early.lock().unwrap_or_else(PoisonError::into_inner);
-        let (index, _) = early.front()?;
-        if index.0 <= applied.0 + 1 { early.pop_front() } else { None }
-    }
-
     /// Applies one entry unless it is already applied. Returns whether a memtable was sealed.
-    fn apply(&mut self, engine: &Engine, index: Index, payload: &[u8]) -> Result<bool> {
+    fn apply(
+        &mut self,
+        engine: &Engine,
+        index: Index,
+        payload: &[u8],
+        slot: Option<&Slot<Arc<Memtable>>>,
+    ) -> Result<bool> {
         if index <= engine.applied() {
             return Ok(false);
         }
         let entry = Entry::decode(index, payload)?;
+
+        // If the next memtable had rows of an entry that was applied to this one, they would hide
+        // the later writes in this one.
+        let memtable = slot.and_then(|slot| slot.memtable.as_ref());
+        let mut is_active = memtable.is_some_and(|memtable| engine.is_active(memtable));
+        let starts_next = !is_active
+            && memtable.is_some_and(|memtable| engine.is_next(memtable))
+            && !canary::is_on(canary::NEXT_MEMTABLE_NOT_STARTED);
+        if starts_next {
+            self.seal(engine);
+            is_active = true;
+        }
+
         self.is_mid_entry = true;
         catch_panic(index, || self.machine.observe(&entry))?;
+        let has_rows = is_active || canary::is_on(canary::INSERTED_IN_SEALED_MEMTABLE);
+        if has_rows && slot.is_some_and(|slot| slot.is_inserted) {
+            engine.publish(index, entry.command);
+        } else {
+            self.execute(engine, &entry)?;
+        }
+        self.is_mid_entry = false;
+        self.log_len += payload.len();
+
+        // Writers stop choosing a full memtable, so only a few entries can defer its sealing.
+        let is_awaited = || {
+            let memtable = self.pipeline.memtable_after(index);
+            memtable.is_some_and(|memtable| engine.is_active(&memtable))
+        };
+        let seals = engine.wants_seal() && !is_awaited();
+        if seals {
+            self.seal(engine);
+        }
+        Ok(starts_next || seals)
+    }
+
+    /// Computes the writes of an entry and applies them to the engine.
+    fn execute(&mut self, engine: &Engine, entry: &Entry<'_>) -> Result<()> {
+        let index = entry.index;
         self.batch.clear();
         match entry.header.kind {
             EntryKind::NOOP => {}
@@ -448,7 +488,7 @@ impl Applier {
             _ => {
                 let base = AtApplied { engine, view: OnceCell::new() };
                 let mut changes = Changes::new(&base, &mut self.batch);
-                catch_panic(index, || self.machine.apply(&entry, &mut changes))??;
+                catch_panic(index, || self.machine.apply(entry, &mut changes))??;
 
                 if let Some(command) = changes.into_keyspace_command().filter(|_| self.keeps_state)
                 {
@@ -459,6 +499,7 @@ impl Applier {
                 }
             }
         }
+
         if !self.keeps_state {
             self.batch.clear();
         }
@@ -466,13 +507,7 @@ impl Applier {
         if self.batch.encoded().len() > REUSED_BATCH_LEN_MAX {
             self.batch = Batch::new();
         }
-        self.is_mid_entry = false;
-        self.log_len += payload.len();
-        let seals = engine.wants_seal();
-        if seals {
-            self.seal(engine);
-        }
-        Ok(seals)
+        Ok(())
     }
 
     fn seal(&mut self, engine: &Engine) {

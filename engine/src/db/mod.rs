@@ -26,6 +26,8 @@ mod driver;
 pub(crate) mod log_hold;
 mod maintenance;
 mod open;
+mod pending_batch;
+mod pipeline;
 mod replicated;
 mod scrub;
 pub(crate) mod space;
@@ -35,6 +37,7 @@ mod tests;
 pub(crate) mod throttle;
 
 pub use self::open::{RESTORING_FILE, group_dir, log_dir, state_dir};
+pub use self::pending_batch::PendingBatch;
 
 /// A closing store with no more log than this is not flushed. Replaying it takes less time than the
 /// syncs of a flush, and a program that opens a store for one write leaves no tiny table each time.
@@ -260,15 +263,37 @@ impl Db {
         for op in batch.ops() {
             self.check_keyspace(op.keyspace)?;
         }
-        self.check_space(&[batch.as_entry()])?;
         self.throttle(batch.as_entry().len());
-        let index = self.append_unchecked(&[batch.as_entry()], durability, |_| ())?;
+        let index = self.append_batch(batch, durability, |_| ())?.finish()?;
         // A write at level `Memory` is already applied, unless an earlier write is still waiting
         // for the disk.
         if durability == Durability::Disk || self.applied() < index {
             self.wait(index)?;
         }
         Ok(index)
+    }
+
+    /// Gives a batch its index, and calls `then` as [`append_then`](Db::append_then) does. The
+    /// caller must [finish](PendingBatch::finish) the batch, which any number of threads can do at
+    /// once. Writes to a keyspace that does not exist are ignored.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`write`](Db::write).
+    ///
+    /// # Panics
+    ///
+    /// If the batch is empty.
+    pub fn append_batch<'a>(
+        &'a self,
+        batch: &'a Batch,
+        durability: Durability,
+        then: impl FnOnce(Index),
+    ) -> Result<PendingBatch<'a>> {
+        assert!(!batch.is_empty(), "an empty batch has no entry");
+        self.check_space(&[batch.as_entry()])?;
+        self.admit()?;
+        PendingBatch::append(self, batch, durability, then)
     }
 
     /// Appends entries atomically and returns the index of the last one. Each payload is an encoded
@@ -328,27 +353,50 @@ impl Db {
         durability: Durability,
         then: impl FnOnce(Index),
     ) -> Result<Index> {
+        self.admit()?;
+        let is_early = durability == Durability::Memory;
+        let early = is_early.then(|| payloads.iter().map(|payload| payload.to_vec()).collect());
+
+        let (index, was_full) = self.append_to_wal(payloads, |index| {
+            then(index);
+            if let Some(early) = early {
+                self.inner.committer.pipeline().add_early(early, index);
+            }
+        })?;
+        if was_full {
+            self.make_room_in_wal();
+        }
+        if is_early {
+            self.apply_early(index)?;
+        }
+        Ok(index)
+    }
+
+    /// Checks that the store takes writes, and applies backpressure.
+    fn admit(&self) -> Result<()> {
         let inner = &*self.inner;
         if inner.commit != Commit::WhenDurable {
             return Err(Error::Replicated);
         }
         inner.background.admit(&inner.throttle)?;
-        inner.committer.check()?;
-        if durability == Durability::Disk {
-            return self.append_to_wal(payloads, then);
-        }
-        let early = payloads.iter().map(|payload| payload.to_vec()).collect();
-        let index = self.append_to_wal(payloads, |index| {
-            then(index);
-            inner.committer.take_early(early, index);
-        })?;
-        if inner.committer.apply_early(&mut || inner.background.relieve_early())? {
-            inner.background.wake();
-        }
-        Ok(index)
+        inner.committer.check()
     }
 
-    fn append_to_wal(&self, payloads: &[&[u8]], then: impl FnOnce(Index)) -> Result<Index> {
+    /// Applies the entries up to `index`, unless one of them has to wait for the disk.
+    fn apply_early(&self, index: Index) -> Result<()> {
+        let Inner { committer, background, .. } = &*self.inner;
+        committer.pipeline().wait_until_prepared(index);
+
+        // One of the threads that were waiting applies the entries of all.
+        if self.applied() < index && committer.apply_early(&mut || background.relieve_early())? {
+            background.wake();
+        }
+        Ok(())
+    }
+
+    /// Returns the last index, and whether the WAL was full at first. The caller must then [make
+    /// room](Db::make_room_in_wal), as soon as it may wait for the WAL.
+    fn append_to_wal(&self, payloads: &[&[u8]], then: impl FnOnce(Index)) -> Result<(Index, bool)> {
         let Inner { wal, engine, .. } = &*self.inner;
         let mut then = Some(then);
         let mut append = || {
@@ -356,18 +404,22 @@ impl Db {
         };
 
         let mut appended = append();
-        if appended.as_ref().is_err_and(strandline_wal::Error::is_full) {
-            // A compaction can take the whole reserve before it finds that it does not fit. It can
-            // be repeated later, while only deletions get the store out of a full disk.
-            if !payloads.iter().any(|payload| self.may_grow(payload)) {
-                appended = engine.with_space_of_compactions(append)?;
-            }
-
-            // Only durable entries can be flushed, and writers at level `Memory` never sync.
-            let _ = wal.sync();
-            self.request_room();
+        let was_full = appended.as_ref().is_err_and(strandline_wal::Error::is_full);
+        // A compaction can take the whole reserve before it finds that it does not fit. It can be
+        // repeated later, while only deletions get the store out of a full disk.
+        if was_full && !payloads.iter().any(|payload| self.may_grow(payload)) {
+            appended = engine.with_space_of_compactions(append)?;
         }
-        Ok(Index(appended?.0))
+        if was_full && appended.is_err() {
+            self.make_room_in_wal();
+        }
+        Ok((Index(appended?.0), was_full))
+    }
+
+    fn make_room_in_wal(&self) {
+        // Only durable entries can be flushed, and writers at level `Memory` never sync.
+        let _ = self.inner.wal.sync();
+        self.request_room();
     }
 
     /// Asks a thread that is running [`lead`](Db::lead) to make all entries up to `index` durable.
@@ -387,6 +439,23 @@ impl Db {
             self.inner.committer.check()?;
         }
         Ok(())
+    }
+
+    /// Waits until all entries up to `index` are applied. Unlike [`wait`](Db::wait), this does not
+    /// sync the WAL for entries at [`Durability::Memory`].
+    ///
+    /// # Errors
+    ///
+    /// The same as [`wait`](Db::wait).
+    pub fn wait_until_applied(&self, index: Index) -> Result<()> {
+        if self.applied() >= index {
+            return Ok(());
+        }
+
+        // The caller may have learned the index under the WAL's lock, before the entry was queued.
+        let appended = Index(self.inner.wal.last().0);
+        self.apply_early(index.min(appended))?;
+        if self.applied() < index { self.wait(index) } else { Ok(()) }
     }
 
     /// Returns the value of `key`, or `None` if the key does not exist.

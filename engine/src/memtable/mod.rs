@@ -1,12 +1,13 @@
 //! Memtables: sorted writes in memory.
 //!
-//! One thread inserts while any number of threads read. A reader at an index sees exactly the
-//! writes up to that index. A batch becomes visible only when the engine advances its applied index.
+//! Any number of threads insert and read, and entries may be inserted in any order. A reader at an
+//! index sees exactly the writes up to that index. A batch becomes visible only when the engine
+//! advances its applied index.
 //!
 //! The versions of a key are adjacent, newest first. The first one that a reader sees *shadows* the
 //! others, and cursors search past those, so a scan costs little more for a hot key.
 //!
-//! A write replaces a version that is shadowed for every reader, so a hot key takes only a few
+//! A full leaf drops the versions that are shadowed for every reader, so a hot key takes only a few
 //! cells. Readers do not announce their indexes. Instead, each holds the [`Generation`] that was
 //! current when it began. Once an ended generation has no holder, no reader is below the index at
 //! which it ended. That index is the *horizon*.
@@ -14,37 +15,48 @@
 //! ```text
 //! bounds      [ m ........ | t ........ | ... ]      one level of separators, few and hot
 //!            /             |            |
-//! leaves  [a c f k]   [m n p s]    [t u z]          sorted, up to LEAF_CELLS_MAX cells each
+//! leaves  [a f|k c]   [m n p s|]   [t|z u]          up to 128 cells each, the newest unsorted
 //! ```
 //!
 //! The structure is a two-level B-tree (Bayer and McCreight, 1972). The cost of a search is
 //! dominated by cache misses: a skip list has one at nearly every step, while this structure has a
 //! few in one leaf. The directory is write-locked only to split a leaf, and a leaf only to insert
-//! one cell. The directory's lock is sharded by thread, so readers do not contend for it.
+//! one cell or to sort it. The directory's lock is sharded by thread, so readers do not contend for it.
 //!
-//! A memtable is *active* until it is sealed, after which it is immutable.
+//! A memtable is *active* until it is sealed, after which its contents are those of the entries up to
+//! its *last* one. Writers may have inserted later entries, or may still do so. Those cells are
+//! ignored, and the engine inserts them again into the next memtable.
 
+mod cells;
+mod filter;
 mod leaf;
 pub(crate) mod sample;
+mod sorted;
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, Weak};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 
+use crossbeam_utils::CachePadded;
 use crossbeam_utils::sync::{ShardedLock, ShardedLockReadGuard};
+use strandline_disk::canary;
 
+use crate::table::hash;
 use crate::types::cursor::Cursor;
-use crate::types::key::{Cell, CellKind, Found, compare, write_full_key};
+use crate::types::key::{Cell, CellKind, Found, write_full_key};
 use crate::{BATCH_LEN_MAX, Index, Op, OpKind, Result, Value};
-use leaf::{Cells, Chunk, Leaf, NewCell, SearchKey};
-use sample::WriteSamples;
+use cells::{Cells, Chunk, NewCell, SearchKey};
+use filter::Filter;
+use leaf::Leaf;
+use sample::{Sampler, WriteSamples};
+use sorted::{SortedCells, Visibility};
 
 /// The estimated memory per cell besides its key and value, including unused slots in leaves.
 const CELL_OVERHEAD: usize = 112;
-/// A value of up to this many bytes is always copied into its leaf.
+/// A value of up to this many bytes is copied into its leaf. A longer one is in a chunk.
 const SMALL_LEN_MAX: usize = 64;
-/// Values that together have up to this many bytes are not worth the allocation of a chunk.
-const COPIED_LEN_MAX: usize = 1 << 10;
+/// Most keys fit into a buffer of this many bytes.
+const KEY_CAPACITY: usize = 128;
 /// Only a chunk with one value is longer than this, because each value keeps its chunk alive.
 const CHUNK_LEN_MAX: usize = 16 << 10;
 
@@ -64,11 +76,15 @@ struct Readers {
 /// The sorted writes of a range of entries.
 pub(crate) struct Memtable {
     directory: ShardedLock<Directory>,
+    filter: Filter,
+    /// The index of the last entry, or the highest index while the memtable is active.
+    last: AtomicU64,
     /// Estimated memory, in bytes.
-    size: AtomicUsize,
+    size: CachePadded<AtomicUsize>,
     /// The memory budget's counter of memtable bytes. This memtable adds its `size` to it.
     budget: Option<Arc<AtomicUsize>>,
-    samples: Mutex<WriteSamples>,
+    puts: CachePadded<Sampler>,
+    deletes: CachePadded<Sampler>,
     readers: Mutex<Readers>,
 }
 
@@ -85,8 +101,9 @@ impl Drop for Memtable {
 /// Invariant: there is one more leaf than there are bounds, and leaf `n` holds the cells from
 /// `bounds[n - 1]` up to but excluding `bounds[n]`.
 struct Directory {
-    bounds: Leaf,
-    leaves: Vec<RwLock<Leaf>>,
+    bounds: SortedCells,
+    #[expect(clippy::vec_box, reason = "a split shifts the later leaves, which are large")]
+    leaves: Vec<Box<RwLock<Leaf>>>,
 }
 
 impl Directory {
@@ -98,24 +115,82 @@ impl Directory {
     fn read_leaf(&self, number: usize) -> RwLockReadGuard<'_, Leaf> {
         self.leaves[number].read().unwrap_or_else(PoisonError::into_inner)
     }
+
+    fn write_leaf(&self, number: usize) -> RwLockWriteGuard<'_, Leaf> {
+        self.leaves[number].write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Read-locks a leaf in which all cells are sorted that were inserted before the call.
+    fn sorted_leaf(&self, number: usize) -> RwLockReadGuard<'_, Leaf> {
+        let leaf = self.read_leaf(number);
+        if leaf.is_sorted() {
+            return leaf;
+        }
+
+        drop(leaf);
+        self.write_leaf(number).sort();
+        self.read_leaf(number)
+    }
+
+    /// Splits the leaf that covers `sought`, unless another thread has made room there.
+    fn split(&mut self, sought: &SearchKey<'_>, horizon: Index) {
+        let number = self.leaf_of(sought);
+        let Self { bounds, leaves } = self;
+        let is_last = number + 1 == leaves.len();
+        let leaf = leaves[number].get_mut().unwrap_or_else(PoisonError::into_inner);
+        if leaf.make_room(|| horizon) {
+            return;
+        }
+
+        let mut upper = leaf.split(sought, is_last);
+        let (key, index) = upper.sorted().get(0).unwrap_or((sought.key, sought.index));
+        bounds.cells.push(&NewCell { key, index, kind: CellKind::Delete, value: &[], chunk: None });
+        let replaced = bounds.place(bounds.len());
+        assert!(replaced.is_none(), "a separator is above the start of the leaf that it splits");
+
+        // The first and the last leaf have only one separator, so their keys need share nothing.
+        let separator = |position: usize| bounds.get(position).map(|(key, _)| key);
+        let middle = separator(number).expect("it was just inserted");
+        if let Some(before) = number.checked_sub(1).and_then(separator) {
+            leaf.narrow(before, middle);
+        }
+        if let Some(after) = separator(number + 1) {
+            upper.narrow(middle, after);
+        }
+        leaves.insert(number + 1, Box::new(RwLock::new(upper)));
+    }
 }
 
 impl Memtable {
     /// Creates an empty memtable that keeps its size added to `budget`, if there is one.
     pub(crate) fn new(budget: Option<Arc<AtomicUsize>>) -> Arc<Self> {
-        let leaves = vec![RwLock::new(Leaf::default())];
+        let leaves = vec![Box::default()];
         Arc::new(Self {
-            directory: ShardedLock::new(Directory { bounds: Leaf::default(), leaves }),
-            size: AtomicUsize::new(0),
+            directory: ShardedLock::new(Directory { bounds: SortedCells::default(), leaves }),
+            filter: Filter::default(),
+            last: AtomicU64::new(u64::MAX),
+            size: CachePadded::default(),
             budget,
-            samples: Mutex::default(),
+            puts: CachePadded::default(),
+            deletes: CachePadded::default(),
             readers: Mutex::default(),
         })
     }
 
     /// Returns a copy of the samples of the writes so far.
     pub(crate) fn samples(&self) -> WriteSamples {
-        self.samples.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        WriteSamples { puts: self.puts.sample(), deletes: self.deletes.sample() }
+    }
+
+    /// Hides the cells of the entries after `last`. No reader may be above that index yet.
+    pub(crate) fn seal(&self, last: Index) {
+        if !canary::is_on(canary::SEALED_MEMTABLE_SHOWS_LATER_ROWS) {
+            self.last.store(last.0, Ordering::Release);
+        }
+    }
+
+    fn last(&self) -> Index {
+        Index(self.last.load(Ordering::Acquire))
     }
 
     /// Read-locks the directory. Poisoning is ignored because no change to it can panic halfway.
@@ -143,25 +218,16 @@ impl Memtable {
         readers.horizon
     }
 
-    /// Inserts the puts and deletes of one entry. The last write to a key wins. Only one thread may
-    /// insert at a time, and `index` must be above the index of every reader. `key` is a
-    /// reusable buffer.
-    pub(crate) fn insert<'b>(
-        &self,
-        index: Index,
-        ops: impl Iterator<Item = Op<'b>>,
-        key: &mut Vec<u8>,
-    ) {
-        let mut ops: Vec<_> =
-            ops.filter(|op| !matches!(op.kind, OpKind::DeleteRange { .. })).collect();
-        // The sort is stable, so the writes to one key keep their order.
-        ops.sort_by_key(|op| (op.keyspace.0, op.key));
+    /// Inserts the puts and deletes of one entry. The last write to a key wins. `index` must be
+    /// above the index of every reader.
+    pub(crate) fn insert<'b>(&self, index: Index, ops: impl Iterator<Item = Op<'b>>) {
+        let ops: Vec<_> = ops.filter(|op| !matches!(op.kind, OpKind::DeleteRange { .. })).collect();
+        self.puts.add(index, ops.iter().filter(|op| op.kind != OpKind::Delete));
+        self.deletes.add(index, ops.iter().filter(|op| op.kind == OpKind::Delete));
 
-        let horizon = self.horizon();
+        let key = &mut Vec::with_capacity(KEY_CAPACITY);
         let mut size = 0;
-        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         let mut rest = &ops[..];
-        let mut previous_leaf = None;
         while !rest.is_empty() {
             let (packed, chunk) = pack(&mut rest);
             let mut offset = 0;
@@ -174,12 +240,10 @@ impl Memtable {
                     chunk.map(|chunk| (chunk, u16::try_from(offset).expect("a chunk is short")));
                 offset += chunked_len(op);
 
-                let cell = NewCell { key, index, kind, value, chunk };
-                previous_leaf = self.insert_cell(&cell, horizon, previous_leaf);
-                samples.add(key, index, kind);
+                self.insert_cell(&NewCell { key, index, kind, value, chunk });
 
-                // A leaf's buffer grows by half, so on average a quarter is unused. A write that
-                // replaces a cell counts too, because this size also bounds the log to replay.
+                // Buffers have unused room. A cell that is dropped later counts too, because this
+                // size also bounds the log to replay.
                 let len = key.len() + value.len();
                 size += len + len / 4 + CELL_OVERHEAD;
             }
@@ -195,94 +259,56 @@ impl Memtable {
         }
     }
 
-    /// Inserts a cell and returns the number of its leaf, unless that was split. `previous_leaf` is
-    /// that result for the last cell inserted, if this one does not sort before it.
-    fn insert_cell(
-        &self,
-        cell: &NewCell<'_>,
-        horizon: Index,
-        previous_leaf: Option<usize>,
-    ) -> Option<usize> {
-        let search_key = cell.search_key();
-        let number = {
+    fn insert_cell(&self, cell: &NewCell<'_>) {
+        let sought = cell.search_key();
+        let hash = hash(cell.key);
+        self.filter.add(hash);
+
+        // Other threads can use up the room that a split has made, but then they make progress.
+        loop {
             let directory = self.directory();
-            let is_within = |number: &usize| {
-                let end = directory.bounds.get(*number);
-                end.is_none_or(|end| compare((cell.key, cell.index), end).is_lt())
-            };
-            let number = previous_leaf.filter(is_within);
-            let number = number.unwrap_or_else(|| directory.leaf_of(&search_key));
-
-            let mut leaf = directory.leaves[number].write().unwrap_or_else(PoisonError::into_inner);
-            if leaf.insert(cell, horizon) {
-                return Some(number);
+            let mut leaf = directory.write_leaf(directory.leaf_of(&sought));
+            if leaf.make_room(|| self.horizon()) {
+                return leaf.push(cell, hash);
             }
-            number
-        };
+            drop(leaf);
+            drop(directory);
 
-        // The leaf is full. There is only one writer, so no other thread can split it meanwhile.
-        let mut directory = self.directory.write().unwrap_or_else(PoisonError::into_inner);
-        let Directory { bounds, leaves } = &mut *directory;
-        let is_last = number + 1 == leaves.len();
-        let leaf = leaves[number].get_mut().unwrap_or_else(PoisonError::into_inner);
-        let mut upper = leaf.split(&search_key, is_last);
-        let goes_up =
-            upper.get(0).is_none_or(|first| compare(first, (cell.key, cell.index)).is_le());
-        let taken = if goes_up { upper.insert(cell, horizon) } else { leaf.insert(cell, horizon) };
-        assert!(taken, "half a leaf has room");
-        let (key, index) = upper.get(0).expect("a split leaves something on both sides");
-        let bound = NewCell { key, index, kind: CellKind::Delete, value: &[], chunk: None };
-        bounds.insert_at(number, &bound.search_key(), &bound);
-
-        // The first and the last leaf have only one separator, so their keys need share nothing.
-        let separator = |position: usize| bounds.get(position).map(|(key, _)| key);
-        let middle = separator(number).expect("it was just inserted");
-        if let Some(before) = number.checked_sub(1).and_then(separator) {
-            leaf.narrow(before, middle);
+            let horizon = self.horizon();
+            self.directory.write().unwrap_or_else(PoisonError::into_inner).split(&sought, horizon);
         }
-        if let Some(after) = separator(number + 1) {
-            upper.narrow(middle, after);
-        }
-        leaves.insert(number + 1, RwLock::new(upper));
-        None
     }
 
     /// Returns the newest version of `full_key` at or below `at`.
     pub(crate) fn get(&self, full_key: &[u8], at: Index) -> Option<Found> {
-        // In a store that is only read, every thread would lock the same empty leaf.
-        if self.size() == 0 {
+        let hash = hash(full_key);
+        if !self.filter.may_contain(hash) {
             return None;
         }
 
-        let sought = SearchKey::new(full_key, at);
+        let sought = SearchKey::new(full_key, at.min(self.last()));
         let directory = self.directory();
-        let first = directory.leaf_of(&sought);
-        // The first cell at or after the position may be in the next leaf.
-        for number in first..directory.leaves.len() {
-            let leaf = directory.read_leaf(number);
-            let position = if number == first { leaf.count_before(&sought) } else { 0 };
-            if position < leaf.len() {
-                if !leaf.has_prefix_of(position, &sought) {
-                    return None;
-                }
-                let cells = leaf.cells();
-                let number = leaf.number(position);
-                let Cell { key, index, kind, .. } = cells.cell(number);
-                return (key == full_key).then(|| Found {
-                    index,
-                    kind,
-                    value: cells.value(number),
-                });
+        let mut number = directory.leaf_of(&sought);
+        loop {
+            if let Some(found) = directory.read_leaf(number).get(&sought, hash) {
+                return Some(found);
             }
+
+            // The older versions of the key may be in the next leaf.
+            let bounds = &directory.bounds;
+            if !bounds.has_prefix_of(number, &sought) || bounds.get(number)?.0 != full_key {
+                return None;
+            }
+            number += 1;
         }
-        None
     }
 
     /// Returns an invalid cursor for a reader at `at`.
     pub(crate) fn cursor(self: &Arc<Self>, at: Index) -> MemtableCursor {
+        let last = self.last();
         MemtableCursor {
             memtable: Arc::clone(self),
-            reader: at,
+            reader: Visibility { at: at.min(last), last },
             run: Cells::default(),
             next_run: Cells::default(),
             at: 0,
@@ -296,7 +322,8 @@ impl Memtable {
         let directory = self.directory();
         let leaves = directory.leaves.len();
         let key = |part: usize| {
-            let first = directory.read_leaf(part * leaves / parts);
+            let guard = directory.sorted_leaf(part * leaves / parts);
+            let first = guard.sorted();
             let position = part * leaves % parts * first.len() / parts;
             first.get(position).map(|(key, _)| key.to_vec())
         };
@@ -342,15 +369,19 @@ fn pack<'a, 'b>(ops: &mut &'a [Op<'b>]) -> (&'a [Op<'b>], Option<Chunk>) {
     let (packed, rest) = ops.split_at(fitting.count());
     *ops = rest;
 
-    let chunk = (len > COPIED_LEN_MAX).then(|| {
-        let mut chunk = Vec::with_capacity(len);
-        packed.iter().for_each(|op| chunk.extend_from_slice(&value_of(op)[..chunked_len(op)]));
-        Arc::new(chunk)
+    let chunk = (len > 0).then(|| {
+        let mut chunk: Chunk = std::iter::repeat_n(0, len).collect();
+        let mut room = Arc::get_mut(&mut chunk).expect("it is not shared yet");
+        for op in packed {
+            let place = room.split_off_mut(..chunked_len(op)).expect("the lengths were added up");
+            place.copy_from_slice(&value_of(op)[..place.len()]);
+        }
+        chunk
     });
     (packed, chunk)
 }
 
-// Offsets in a leaf have 32 bits, and one batch may overwrite the same cell many times.
+// Offsets in a leaf have 32 bits.
 const _: () = assert!(BATCH_LEN_MAX < 1 << 31);
 
 /// The number of cells that a cursor copies after a seek. Many seeks need only one or two.
@@ -368,8 +399,7 @@ const RUN_LEN_MAX: usize = 256;
 /// that one is exhausted.
 pub(crate) struct MemtableCursor {
     memtable: Arc<Memtable>,
-    /// The index of the reader.
-    reader: Index,
+    reader: Visibility,
     /// A copy of the cells around the position.
     run: Cells,
     /// A buffer for the next run.
@@ -403,7 +433,8 @@ impl MemtableCursor {
         let mut number = directory.leaf_of(sought);
 
         // Count and copy under one lock. Otherwise a concurrent insert could shift the cells.
-        let leaf = directory.read_leaf(number);
+        let guard = directory.sorted_leaf(number);
+        let leaf = guard.sorted();
         match from {
             RunStart::AtOrAfter => {
                 leaf.copy_forward(leaf.count_before(sought), reader, run, run_len)
@@ -411,17 +442,18 @@ impl MemtableCursor {
             RunStart::After => leaf.copy_forward(leaf.count_up_to(sought), reader, run, run_len),
             RunStart::Before => leaf.copy_backward(leaf.count_before(sought), reader, run, run_len),
         }
-        drop(leaf);
+        drop(guard);
 
         if from != RunStart::Before {
             while run.len() < run_len && number < last {
                 // The shadowed versions of the last key may fill many leaves.
-                let oldest = run.last_shadowing(reader).map(SearchKey::oldest);
+                let oldest = run.last_shadowing(reader.at).map(SearchKey::oldest);
                 let beyond = oldest.map(|oldest| (directory.leaf_of(&oldest), oldest));
                 let beyond = beyond.filter(|(covering, _)| *covering > number);
 
                 number = beyond.as_ref().map_or(number + 1, |(covering, _)| *covering);
-                let leaf = directory.read_leaf(number);
+                let guard = directory.sorted_leaf(number);
+                let leaf = guard.sorted();
                 let start = beyond.map_or(0, |(_, oldest)| leaf.count_up_to(&oldest));
                 leaf.copy_forward(start, reader, run, run_len);
             }
@@ -429,9 +461,10 @@ impl MemtableCursor {
         } else {
             while run.len() < run_len && number > 0 {
                 // The version that the reader sees is in the leaf that covers it, or in the next.
-                let seen = run.last_shadowing(reader).map(|key| SearchKey::new(key, reader));
+                let seen = run.last_shadowing(reader.at).map(|key| SearchKey::new(key, reader.at));
                 number = seen.map_or(number, |seen| directory.leaf_of(&seen) + 1).min(number - 1);
-                let leaf = directory.read_leaf(number);
+                let guard = directory.sorted_leaf(number);
+                let leaf = guard.sorted();
                 leaf.copy_backward(leaf.len(), reader, run, run_len);
             }
             run.reverse();
@@ -506,7 +539,7 @@ mod tests {
 
     use super::*;
     use crate::testing::{KEYSPACE, OwnedCell, batch, walk};
-    use crate::types::key::full_key;
+    use crate::types::key::{compare, full_key};
     use crate::{Batch, Direction};
 
     /// Returns a memtable in which entry `n` has put the `n`th key, with `n` as its value. Also
@@ -516,7 +549,7 @@ mod tests {
         let mut cells = Vec::new();
         for (index, key) in (1..).map(Index).zip(keys) {
             let value = index.0.to_le_bytes();
-            memtable.insert(index, batch(&key, &value).ops(), &mut Vec::new());
+            memtable.insert(index, batch(&key, &value).ops());
             cells.push((full_key(KEYSPACE, &key), index, value.to_vec()));
         }
         (memtable, cells)
@@ -529,7 +562,7 @@ mod tests {
             let mut batch = batch(b"b", b"lost");
             batch.put(KEYSPACE, b"b", &[index]).unwrap();
             batch.delete(KEYSPACE, &[b'c', index]).unwrap();
-            memtable.insert(Index(index.into()), batch.ops(), &mut Vec::new());
+            memtable.insert(Index(index.into()), batch.ops());
         }
 
         let key = full_key(KEYSPACE, b"b");
@@ -579,7 +612,7 @@ mod tests {
             for key in (0..8).rev() {
                 batch.put(KEYSPACE, &[key], &value_at(index)).unwrap();
             }
-            memtable.insert(Index(index), batch.ops(), &mut Vec::new());
+            memtable.insert(Index(index), batch.ops());
 
             readers.push_back((index, generation.clone()));
             readers.retain(|(at, _)| at + random.below(8) >= index);
@@ -595,6 +628,53 @@ mod tests {
     }
 
     #[test]
+    fn threads_insert_their_entries_in_any_order_while_others_read() {
+        let memtable = Memtable::new(None);
+        let keys_of = |index: u64| [index % 3, index * 617 % 2000].map(|key| format!("{key:04}"));
+        let value_of = |index: u64| index.to_le_bytes().repeat(index as usize % 20);
+
+        std::thread::scope(|scope| {
+            for thread in 0..4 {
+                let memtable = &memtable;
+                scope.spawn(move || {
+                    for index in (1..=8000).rev().filter(|index| index % 4 == thread) {
+                        let mut batch = Batch::new();
+                        for key in keys_of(index) {
+                            batch.put(KEYSPACE, key.as_bytes(), &value_of(index)).unwrap();
+                        }
+                        memtable.insert(Index(index), batch.ops());
+
+                        let key = full_key(KEYSPACE, keys_of(index)[1].as_bytes());
+                        let mut cursor = memtable.cursor(Index(0));
+                        cursor.seek(&key, Index(index)).unwrap();
+                        assert_eq!(cursor.value(), value_of(index));
+                    }
+                });
+            }
+        });
+
+        for index in 1..=8000 {
+            for key in keys_of(index) {
+                let found =
+                    memtable.get(&full_key(KEYSPACE, key.as_bytes()), Index(index)).unwrap();
+                assert_eq!((found.index, &*found.value), (Index(index), &value_of(index)[..]));
+            }
+        }
+    }
+
+    #[test]
+    fn a_sealed_memtable_hides_the_entries_after_its_last() {
+        let (memtable, mut expected) = filled((0..1000_u32).map(|n| n.to_le_bytes().to_vec()));
+        memtable.seal(Index(10));
+        assert!(memtable.get(&expected[10].0, Index(1000)).is_none());
+
+        expected.truncate(10);
+        for direction in [Direction::Forward, Direction::Backward] {
+            assert_eq!(walk(&mut memtable.cursor(Index(1000)), direction), expected);
+        }
+    }
+
+    #[test]
     fn leaves_tell_keys_apart_behind_a_long_shared_prefix() {
         let key = |number: u64| format!("a collection with a long name/{number:04}").into_bytes();
         let (memtable, _) = filled((0..5000).map(|number| key(number * 617 % 5000 * 2)));
@@ -606,7 +686,7 @@ mod tests {
         let directory = memtable.directory();
         let mut inner = 1..directory.leaves.len() - 1;
         assert!(inner.len() > 30);
-        assert!(!inner.any(|number| directory.read_leaf(number).has_equal_prefixes()));
+        assert!(!inner.any(|number| directory.sorted_leaf(number).sorted().has_equal_prefixes()));
     }
 
     #[test]

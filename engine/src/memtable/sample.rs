@@ -1,23 +1,56 @@
 //! A bounded sample of a memtable's writes, for estimating how much older data they replace.
 
-use crate::Index;
-use crate::types::key::CellKind;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use crate::types::key::full_key;
+use crate::{Index, Op};
 
 /// The maximum number of writes in one sample.
 const SAMPLE_LEN_MAX: usize = 128;
 
 /// Separate samples of puts and deletes, so that a few deletes among many puts are not missed.
-#[derive(Clone, Default)]
 pub(crate) struct WriteSamples {
     pub puts: Sample,
     pub deletes: Sample,
 }
 
-impl WriteSamples {
-    /// Counts a write and perhaps samples it.
-    pub(super) fn add(&mut self, key: &[u8], index: Index, kind: CellKind) {
-        let sample = if kind == CellKind::Delete { &mut self.deletes } else { &mut self.puts };
-        sample.add(key, index);
+/// Builds a [`Sample`] from the writes of many threads. Only a write that is sampled takes the lock.
+#[derive(Default)]
+pub(super) struct Sampler {
+    count: AtomicU64,
+    /// A copy of the sample's threshold.
+    zeros_min: AtomicU32,
+    sample: Mutex<Sample>,
+}
+
+impl Sampler {
+    /// Counts the writes of one entry and perhaps samples some.
+    pub(super) fn add<'a>(&self, index: Index, ops: impl Iterator<Item = &'a Op<'a>> + Clone) {
+        let count = ops.clone().count() as u64;
+        if count == 0 {
+            return;
+        }
+
+        let before = self.count.fetch_add(count, Ordering::Relaxed);
+        for (number, op) in (before + 1..).zip(ops) {
+            // Fibonacci hashing, unlike a fixed stride, does not resonate with periodic workloads.
+            let zeros = number.wrapping_mul(0x9E37_79B9_7F4A_7C15).leading_zeros();
+            if zeros >= self.zeros_min.load(Ordering::Relaxed) {
+                let mut sample = self.lock();
+                sample.add(zeros, full_key(op.keyspace, op.key), index);
+                self.zeros_min.store(sample.zeros_min, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Returns a copy of the sample so far.
+    pub(super) fn sample(&self) -> Sample {
+        Sample { count: self.count.load(Ordering::Relaxed), ..self.lock().clone() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Sample> {
+        self.sample.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -32,14 +65,11 @@ pub(crate) struct Sample {
 }
 
 impl Sample {
-    fn add(&mut self, key: &[u8], index: Index) {
-        self.count += 1;
-        // Fibonacci hashing, unlike a fixed stride, does not resonate with periodic workloads.
-        let zeros = self.count.wrapping_mul(0x9E37_79B9_7F4A_7C15).leading_zeros();
+    fn add(&mut self, zeros: u32, key: Vec<u8>, index: Index) {
         if zeros < self.zeros_min {
             return;
         }
-        self.writes.push((zeros, key.to_vec(), index));
+        self.writes.push((zeros, key, index));
         while self.writes.len() > SAMPLE_LEN_MAX {
             self.zeros_min += 1;
             self.writes.retain(|(zeros, ..)| *zeros >= self.zeros_min);

@@ -216,10 +216,12 @@ impl Engine {
 
         let tables = edit.tables();
         let _applier = self.applier.lock().expect("an earlier apply panicked");
+        let mut next_memtable = self.next_memtable.lock().expect("an earlier seal panicked");
         install.is_owned_by_engine.store(true, Ordering::Relaxed);
         self.install(edit, &tables, |state| {
             self.is_restoring.store(true, Ordering::Release);
             state.active = self.new_memtable();
+            *next_memtable = None;
             state.range_tombstones = RangeTombstones::default();
             state.dead_ranges = Arc::default();
             state.sealed.clear();

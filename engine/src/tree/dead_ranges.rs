@@ -22,7 +22,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::{Mutex, MutexGuard};
 
 use crate::types::key::{FullRange, full_key, successor};
-use crate::{Batch, Direction, Index, OpKind};
+use crate::{Direction, Index, Op, OpKind};
 
 /// The memory for spans, in bytes. Beyond it the cache is emptied.
 const SPANS_SIZE_MAX: usize = 1 << 20;
@@ -72,11 +72,11 @@ impl DeadRanges {
     }
 
     /// Accounts for the writes of the entry at `index`. Must be called before they become visible.
-    pub(crate) fn invalidate(&self, index: Index, batch: &Batch) {
+    pub(crate) fn invalidate<'b>(&self, index: Index, ops: impl Iterator<Item = Op<'b>>) {
         let mut inner = self.lock();
         inner.latest = index;
         if inner.puts_left > 0 {
-            for op in batch.ops().filter(|op| matches!(op.kind, OpKind::Put(_))) {
+            for op in ops.filter(|op| matches!(op.kind, OpKind::Put(_))) {
                 inner.add_put(index, full_key(op.keyspace, op.key));
                 if inner.puts_left == 0 {
                     *inner = Inner { latest: index, ..Inner::default() };

@@ -15,9 +15,13 @@
 //! pointer. An entry that only adds cells to the active memtable becomes visible when `applied`
 //! reaches its index. Any other entry replaces the state, and becomes visible with it.
 //!
+//! Any number of threads may [insert](Engine::insert_into) the rows of entries that are not applied
+//! yet. Once the active memtable is full they use the *next* one, which replaces it when it is
+//! sealed.
+//!
 //! Lock order: the directory (`Storage::lock_for_changes`), the locks of `flushes` and of
-//! `compactions`, `applier`, `manifest`, `replacing`, and last the lists, under which no other lock
-//! is taken.
+//! `compactions`, `applier`, `next_memtable`, `manifest`, `replacing`, and last the lists, under
+//! which no other lock is taken.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -71,8 +75,10 @@ pub struct Engine {
     replacing: Mutex<()>,
     /// The index of the last applied entry. Newer cells are invisible.
     pub(crate) applied: AtomicU64,
-    /// Held while an entry is applied. Holds a buffer that is reused between entries.
-    pub(crate) applier: Mutex<Vec<u8>>,
+    /// Held while an entry is applied. Holds the number of the active memtable's generation.
+    pub(crate) applier: Mutex<usize>,
+    /// The memtable that follows the active one, if a writer has needed it already.
+    pub(crate) next_memtable: Mutex<Option<Arc<Memtable>>>,
     manifest: Mutex<Manifest>,
     /// The flushed index that is known to be durable in the manifest.
     pub(crate) confirmed: AtomicU64,
@@ -195,6 +201,7 @@ impl Engine {
             replacing: Mutex::default(),
             applied: AtomicU64::new(flushed.0),
             applier: Mutex::default(),
+            next_memtable: Mutex::default(),
             counters: Mutex::new(Stats { manifest: manifest.number(), ..Stats::default() }),
             manifest: Mutex::new(manifest),
             confirmed: AtomicU64::new(confirmed.0),
@@ -261,17 +268,64 @@ impl Engine {
     /// If `index` is not above [`applied`](Engine::applied), unless the entry created or dropped a
     /// keyspace.
     pub fn apply(&self, index: Index, ops: &Batch) {
-        let mut scratch = self.applier.lock().expect("an earlier apply panicked");
+        let mut generation = self.applier.lock().expect("an earlier apply panicked");
         let is_new = index > self.applied() || index == self.applied() && ops.is_empty();
         assert!(is_new, "entries are applied in order, each once");
 
-        let generation_len = (self.options.memtable_size / GENERATIONS_PER_MEMTABLE).max(1);
-        let generation = || self.state().active.size() / generation_len;
-        let before = generation();
-        self.insert(index, ops, &mut scratch);
+        self.insert(index, ops);
+        self.advance(&self.state(), index, &mut generation);
+    }
+
+    /// Returns the memtable for the rows of an entry that is about to be appended, unless writers
+    /// are more than a memtable ahead of the applier.
+    pub(crate) fn memtable_with_room(&self) -> Option<Arc<Memtable>> {
+        let size = self.memtable_size();
+        let with_room =
+            |memtable: &Arc<Memtable>| (memtable.size() < size).then(|| Arc::clone(memtable));
+
+        with_room(&self.state().active).or_else(|| {
+            // The full memtable may have been sealed meanwhile.
+            let mut next = self.next_memtable.lock().expect(STATE_LOCK);
+            with_room(&self.state().active)
+                .or_else(|| with_room(next.get_or_insert_with(|| self.new_memtable())))
+        })
+    }
+
+    pub(crate) fn is_active(&self, memtable: &Arc<Memtable>) -> bool {
+        Arc::ptr_eq(&self.state().active, memtable)
+    }
+
+    pub(crate) fn is_next(&self, memtable: &Arc<Memtable>) -> bool {
+        let next = self.next_memtable.lock().expect(STATE_LOCK);
+        next.as_ref().is_some_and(|next| Arc::ptr_eq(next, memtable))
+    }
+
+    /// Inserts the rows of a later entry, which stay invisible until it is
+    /// [published](Engine::publish). The batch has no range deletion, and no entry between the
+    /// applied one and this one changes a keyspace.
+    pub(crate) fn insert_into(&self, memtable: &Memtable, index: Index, ops: &Batch) {
+        let state = self.state();
+        memtable.insert(index, ops.ops().filter(|op| state.keyspaces.is_live(op.keyspace)));
+    }
+
+    /// Applies the `encoded` batch at `index`, whose rows are in the active memtable already.
+    pub(crate) fn publish(&self, index: Index, encoded: &[u8]) {
+        let mut generation = self.applier.lock().expect("an earlier apply panicked");
+        assert!(index > self.applied(), "entries are applied in order, each once");
+
+        let state = self.state();
+        let ops = Batch::decode(encoded).map(|op| op.expect("its writer has encoded the batch"));
+        state.dead_ranges.invalidate(index, ops);
+        self.advance(&state, index, &mut generation);
+    }
+
+    /// Makes the entry at `index` visible, and starts a new generation if one is due.
+    fn advance(&self, state: &State, index: Index, generation: &mut usize) {
         self.applied.store(index.0, Ordering::Release);
 
-        if generation() != before {
+        let generation_len = (self.options.memtable_size / GENERATIONS_PER_MEMTABLE).max(1);
+        let due = state.active.size() / generation_len;
+        if std::mem::replace(generation, due) != due {
             self.replace_state(|state| state.active.end_generation(&mut state.generation, index));
         }
     }
@@ -279,34 +333,29 @@ impl Engine {
     /// Inserts the puts and deletions of the entry at `index`, which stay invisible until that entry
     /// has changed a keyspace or has been applied.
     pub(crate) fn stage(&self, index: Index, ops: &Batch) {
-        let mut scratch = self.applier.lock().expect("an earlier apply panicked");
+        let _applier = self.applier.lock().expect("an earlier apply panicked");
         assert!(index > self.applied(), "entries are applied in order, each once");
         let is_point = |op: Op<'_>| !matches!(op.kind, OpKind::DeleteRange { .. });
         assert!(ops.ops().all(is_point), "a range deletion would be visible at once");
-        self.insert(index, ops, &mut scratch);
+        self.insert(index, ops);
     }
 
-    fn insert(&self, index: Index, ops: &Batch, scratch: &mut Vec<u8>) {
+    fn insert(&self, index: Index, ops: &Batch) {
         if ops.is_empty() {
             return;
         }
         let state = self.state();
-        state.dead_ranges.invalidate(index, ops);
+        state.dead_ranges.invalidate(index, ops.ops());
         let ops = ops.ops().filter(|op| state.keyspaces.is_live(op.keyspace));
         if ops.clone().any(|op| matches!(op.kind, OpKind::DeleteRange { .. })) {
-            self.apply_with_ranges(index, ops, scratch);
+            self.apply_with_ranges(index, ops);
         } else {
-            state.active.insert(index, ops, scratch);
+            state.active.insert(index, ops);
         }
     }
 
     /// Applies a batch with range deletions.
-    fn apply_with_ranges<'b>(
-        &self,
-        index: Index,
-        ops: impl Iterator<Item = Op<'b>> + Clone,
-        scratch: &mut Vec<u8>,
-    ) {
+    fn apply_with_ranges<'b>(&self, index: Index, ops: impl Iterator<Item = Op<'b>> + Clone) {
         // All cells of an entry have the same index, so a tombstone cannot hide those before it in
         // the batch. They are left out instead. To find them, positions stand in for indexes.
         let positioned = || (1..).map(Index).zip(ops.clone());
@@ -318,7 +367,7 @@ impl Engine {
         }
         let kept = positioned()
             .filter(|(position, op)| !by_position.hides(&full_key(op.keyspace, op.key), *position));
-        self.state().active.insert(index, kept.map(|(_, op)| op), scratch);
+        self.state().active.insert(index, kept.map(|(_, op)| op));
 
         self.replace_state(|state| {
             by_position
@@ -363,12 +412,21 @@ impl Engine {
         let fits = machine_state.len() <= MACHINE_STATE_LEN_MAX;
         assert!(fits, "the state machine's state exceeds its limit");
         let _applier = self.applier.lock().expect("an earlier apply panicked");
+        let mut next = self.next_memtable.lock().expect(STATE_LOCK);
         let last = self.applied();
+
         self.replace_state(|state| {
             let sealed_last = state.last_sealed();
             assert!(sealed_last <= last, "the applied index never decreases");
+            if sealed_last == last && next.is_none() {
+                return;
+            }
+
+            // A memtable without any applied entry has nothing to flush.
+            let next = next.take().unwrap_or_else(|| self.new_memtable());
+            let memtable = std::mem::replace(&mut state.active, next);
             if sealed_last < last {
-                let memtable = std::mem::replace(&mut state.active, self.new_memtable());
+                memtable.seal(last);
                 let range_tombstones = std::mem::take(&mut state.range_tombstones);
                 let keyspaces = Arc::clone(&state.keyspaces);
                 let sealed = Sealed { memtable, range_tombstones, last, keyspaces, machine_state };

@@ -41,6 +41,12 @@ impl Value {
         assert!(start <= owner.len(), "a value is within its buffer");
         Self { range: start..owner.len(), owner: Owner::Slice(owner) }
     }
+
+    /// Like [`new`](Value::new), for a slice.
+    pub(crate) fn part_of(owner: Arc<[u8]>, range: std::ops::Range<usize>) -> Self {
+        assert!(owner.get(range.clone()).is_some(), "a value is within its buffer");
+        Self { owner: Owner::Slice(owner), range }
+    }
 }
 
 impl From<Vec<u8>> for Value {

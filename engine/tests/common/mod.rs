@@ -6,6 +6,7 @@ pub(crate) mod compactions;
 pub(crate) mod failed_flush;
 pub(crate) mod full_disk;
 pub(crate) mod sustained;
+pub(crate) mod writers;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

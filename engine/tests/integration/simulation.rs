@@ -3,7 +3,7 @@
 //! `STRANDLINE_SEED` is the first seed and `STRANDLINE_SEEDS` is the number of seeds. A failure
 //! prints its seed.
 
-use crate::common::{bit_rot, compactions, failed_flush, full_disk, sustained};
+use crate::common::{bit_rot, compactions, failed_flush, full_disk, sustained, writers};
 
 fn number(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(otherwise)
@@ -44,6 +44,14 @@ fn no_writer_is_stopped_for_long_on_a_slow_disk() {
     assert!(overwritten.stored_bytes() < sustained::PAIRS * 215 * 5 / 2);
     assert!(idle.stored_bytes() < sustained::PAIRS * 215 * 11 / 10);
     assert!(idle.read_amplification() <= 4);
+}
+
+#[test]
+fn overlapping_writers_give_the_state_of_the_log_order() {
+    let first = number("STRANDLINE_SEED", 1);
+    for seed in first..first + number("STRANDLINE_SEEDS", 100) {
+        writers::run(seed).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
+    }
 }
 
 #[test]

@@ -1,0 +1,6 @@
+//! Sets `cfg(models)`, which makes the pipeline use loom's synchronization types.
+
+fn main() {
+    println!("cargo::rustc-check-cfg=cfg(models)");
+    println!("cargo::rustc-cfg=models");
+}

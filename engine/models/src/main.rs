@@ -1,0 +1,180 @@
+//! Model checking of the engine's writers with loom, up to a bound on preemptions.
+//!
+//! The models run the real pipeline, compiled with loom's types. The WAL, the journal, the memtable
+//! and the applier are reduced to one flag or counter each. A model fails on a deadlock, on an entry
+//! that is applied out of order, without its rows or before it would survive the death of the
+//! process, and on a writer that returns before its entry is applied.
+
+#[expect(dead_code, reason = "sealing is left to the engine's own tests")]
+#[path = "../../src/db/pipeline.rs"]
+mod pipeline;
+
+use std::process::Command;
+use std::sync::Arc;
+
+use loom::sync::Mutex;
+use loom::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use pipeline::{Pipeline, Slot};
+use strandline_disk::canary;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Index(u64);
+
+/// What the thread of one writer does with its batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Writer {
+    Synced,
+    Unsynced,
+    /// An unsynced write that the journal refuses.
+    Refused,
+    /// An unsynced write whose thread panics before it has prepared anything.
+    Abandoned,
+}
+
+use Writer::{Abandoned, Refused, Synced, Unsynced};
+
+/// The writers of each model, and the canaries that it must detect.
+const MODELS: &[(&[Writer], &[u8])] = &[
+    (&[Unsynced, Unsynced, Unsynced], &[canary::EARLY_WHILE_PREPARED]),
+    (&[Synced, Synced, Synced], &[canary::APPLIED_WHILE_PREPARED]),
+    (&[Synced, Unsynced, Unsynced], &[]),
+    (&[Refused, Unsynced], &[canary::EARLY_WITHOUT_JOURNAL]),
+    (&[Abandoned, Unsynced, Synced], &[]),
+];
+
+/// Fragments of the messages for an entry that was applied too early. Either the applier or the
+/// entry's writer notices it first.
+const DETECTIONS: [&str; 2] = ["would not survive", "a slot stays until it is prepared"];
+
+/// The flags are relaxed, so only the pipeline can make the applier see them.
+#[derive(Default)]
+struct Entry {
+    has_rows: AtomicBool,
+    is_in_journal: AtomicBool,
+}
+
+struct Store {
+    /// The last index of the WAL.
+    last: Mutex<u64>,
+    pipeline: Pipeline<()>,
+    applier: Mutex<()>,
+    applied: AtomicU64,
+    /// By index. The first is unused.
+    entries: [Entry; 4],
+}
+
+impl Store {
+    /// Follows `Db::write`, with the library's journal.
+    fn write(&self, writer: Writer) {
+        let mut last = self.last.lock().expect("nothing has panicked");
+        *last += 1;
+        let index = Index(*last);
+        let early = (writer != Synced).then(Vec::new);
+        let preparation = self.pipeline.add_batch(index, early, Some(()), self.applied());
+        drop(last);
+        if writer == Abandoned {
+            return;
+        }
+
+        let entry = &self.entries[index.0 as usize];
+        let is_early = writer == Unsynced;
+        entry.is_in_journal.store(is_early, Ordering::Relaxed);
+        preparation.finish(is_early, |()| entry.has_rows.store(true, Ordering::Relaxed));
+
+        if writer != Synced {
+            self.pipeline.wait_until_prepared(index);
+            if self.applied() < index {
+                let _applier = self.applier.lock().expect("nothing has panicked");
+                self.apply_early();
+            }
+        }
+        if self.applied() < index {
+            self.sync();
+        }
+        assert!(self.applied() >= index, "a writer returns before its entry is applied");
+    }
+
+    /// Makes all entries durable, and follows the WAL's hook.
+    fn sync(&self) {
+        let durable = *self.last.lock().expect("nothing has panicked");
+        let _applier = self.applier.lock().expect("nothing has panicked");
+        for index in (self.applied().0 + 1..=durable).map(Index) {
+            self.apply(index, self.pipeline.take_durable(index));
+        }
+        self.apply_early();
+    }
+
+    fn apply_early(&self) {
+        while let Some(slot) = self.pipeline.take_early(self.applied()) {
+            let entry = &self.entries[slot.index.0 as usize];
+            let survives = entry.is_in_journal.load(Ordering::Relaxed);
+            assert!(survives, "an applied entry would not survive the death of the process");
+            self.apply(slot.index, Some(slot));
+        }
+    }
+
+    fn apply(&self, index: Index, slot: Option<Slot<()>>) {
+        assert_eq!(index.0, self.applied().0 + 1, "entries are applied in order");
+        let slot = slot.expect("every batch has a slot");
+        let has_rows = self.entries[index.0 as usize].has_rows.load(Ordering::Relaxed);
+        assert!(has_rows || !slot.is_inserted, "an entry is visible without its rows");
+        self.applied.store(index.0, Ordering::Release);
+    }
+
+    fn applied(&self) -> Index {
+        Index(self.applied.load(Ordering::Acquire))
+    }
+}
+
+fn run(writers: &'static [Writer]) {
+    let mut model = loom::model::Builder::new();
+    model.preemption_bound = Some(2);
+    model.check(move || {
+        let store = Arc::new(Store {
+            last: Mutex::new(0),
+            pipeline: Pipeline::new(),
+            applier: Mutex::new(()),
+            applied: AtomicU64::new(0),
+            entries: Default::default(),
+        });
+        let spawn = |writer: &'static Writer| {
+            let store = Arc::clone(&store);
+            loom::thread::spawn(move || store.write(*writer))
+        };
+
+        let threads: Vec<_> = writers.iter().map(spawn).collect();
+        for thread in threads {
+            thread.join().expect("no thread panics");
+        }
+    });
+}
+
+/// Runs a model with a canary switched on, in a child process, and checks that it is detected.
+fn check_canary(model: usize, bug: u8) {
+    let program = std::env::current_exe().expect("the executable exists");
+    let mut command = Command::new(program);
+    command.args([model.to_string(), bug.to_string()]).env("RUST_BACKTRACE", "0");
+    let found = command.output().expect("the child process starts");
+
+    let stderr = String::from_utf8_lossy(&found.stderr);
+    let is_detected =
+        !found.status.success() && DETECTIONS.iter().any(|words| stderr.contains(words));
+    assert!(is_detected, "canary {bug} was not detected: {stderr}");
+    println!("canary {bug} was detected");
+}
+
+fn main() {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    if let [model, bug] = &arguments[..] {
+        canary::switch_on(bug.parse().expect("the number of a canary"));
+        return run(MODELS[model.parse::<usize>().expect("the number of a model")].0);
+    }
+
+    for (model, (writers, canaries)) in MODELS.iter().enumerate() {
+        run(writers);
+        println!("{writers:?}: passed");
+        for bug in *canaries {
+            check_canary(model, *bug);
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Appending a batch in two steps, of which only the first is serial. See [`super::pipeline`].
+
+use std::sync::Arc;
+
+use super::pipeline::Preparation;
+use crate::memtable::Memtable;
+use crate::{Batch, Db, Durability, Index, OpKind, Result};
+
+/// A batch that has its place in the log. [`Db::append_batch`] returns it.
+///
+/// No later write becomes visible until this is finished or dropped. Its owner must therefore not
+/// write to the store or wait for it in the meantime. If it is dropped, the batch takes effect once
+/// it is durable.
+#[must_use = "later writes wait until it is finished"]
+pub struct PendingBatch<'a> {
+    db: &'a Db,
+    batch: &'a Batch,
+    durability: Durability,
+    was_wal_full: bool,
+    preparation: Preparation<'a, Arc<Memtable>>,
+}
+
+impl<'a> PendingBatch<'a> {
+    /// Appends a batch that has been admitted.
+    pub(super) fn append(
+        db: &'a Db,
+        batch: &'a Batch,
+        durability: Durability,
+        then: impl FnOnce(Index),
+    ) -> Result<Self> {
+        let engine = &db.inner.engine;
+        let pipeline = db.inner.committer.pipeline();
+
+        // A range deletion replaces the engine's state, which only the applier may do.
+        let has_range = batch.ops().any(|op| matches!(op.kind, OpKind::DeleteRange { .. }));
+        let memtable = if has_range { None } else { engine.memtable_with_room() };
+        let early = (durability == Durability::Memory).then(|| batch.as_entry().to_vec());
+
+        let mut preparation = None;
+        let (_, was_wal_full) = db.append_to_wal(&[batch.as_entry()], |index| {
+            then(index);
+            preparation = Some(pipeline.add_batch(index, early, memtable, engine.applied()));
+        })?;
+        let preparation = preparation.expect("the WAL has accepted the batch");
+        Ok(Self { db, batch, durability, was_wal_full, preparation })
+    }
+
+    /// Returns the index of the batch.
+    pub fn index(&self) -> Index {
+        self.preparation.index()
+    }
+
+    /// Raises the level of the batch to [`Durability::Disk`].
+    pub fn require_disk(&mut self) {
+        self.durability = Durability::Disk;
+    }
+
+    /// Inserts the rows on this thread, and returns the index. The rows become visible when the
+    /// batch is committed, which at [`Durability::Memory`] is usually before this returns.
+    ///
+    /// # Errors
+    ///
+    /// If the store has stopped. The batch is then in the WAL, but could not be applied.
+    pub fn finish(self) -> Result<Index> {
+        let Self { db, batch, durability, was_wal_full, preparation } = self;
+        let index = preparation.index();
+        let is_early = durability == Durability::Memory;
+
+        preparation
+            .finish(is_early, |memtable| db.inner.engine.insert_into(memtable, index, batch));
+        if was_wal_full {
+            db.make_room_in_wal();
+        }
+        if is_early {
+            db.apply_early(index)?;
+        }
+        Ok(index)
+    }
+}
+
+impl std::fmt::Debug for PendingBatch<'_> {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("PendingBatch").field("index", &self.index()).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,250 @@
+//! The entries that have an index but are not applied yet, as far as the applier must know of them.
+//!
+//! Only two short steps of a batch are serial: taking an index, and becoming visible. Between them
+//! its writer *prepares* it, while other writers prepare theirs. It inserts the rows into a
+//! memtable, where no reader sees them yet, and the library copies the batch to its journal.
+//!
+//! ```text
+//!           applied                                      last index of the WAL
+//!              v                                                   v
+//!   ... 4  5   6 | 7 prepared | 8 being prepared | 9 prepared | 10 being prepared |
+//!                      ^
+//!          the only entry that can be applied now
+//! ```
+//!
+//! The applier takes the entries in log order, and never one that is being prepared. An entry is
+//! therefore visible only when it and all earlier ones are complete. A thread that prepares an entry
+//! must not wait for the WAL or for the applier, because they may be waiting for it.
+//!
+//! An entry at level `Memory` is *early*: it is committed as soon as all earlier entries are. The
+//! applier cannot read it from the WAL yet, so its slot has a copy.
+//!
+//! No other lock is taken under the lock of the pipeline. `engine/models` compiles this file with
+//! loom's types, which is why the type of a memtable is a parameter.
+
+use std::collections::VecDeque;
+use std::sync::PoisonError;
+#[cfg(not(models))]
+use std::sync::{Condvar, Mutex, MutexGuard, atomic::AtomicU64, atomic::Ordering};
+
+#[cfg(models)]
+use loom::sync::{Condvar, Mutex, MutexGuard, atomic::AtomicU64, atomic::Ordering};
+use strandline_disk::canary;
+
+use crate::Index;
+
+/// The value of `first_unprepared` while no entry is being prepared.
+const NONE: u64 = u64::MAX;
+
+/// How often a thread checks for earlier entries before it sleeps. A put is prepared in a few
+/// microseconds, which is less than it takes to sleep and be woken.
+const SPINS_MAX: usize = if cfg!(models) { 1 } else { 200 };
+
+/// The entries on their way from the WAL to the applier. `M` is a handle of a memtable.
+pub(crate) struct Pipeline<M> {
+    queue: Mutex<Queue<M>>,
+    /// The index of the first entry that is being prepared. It changes only under the lock.
+    first_unprepared: AtomicU64,
+    /// Notified when `first_unprepared` advances.
+    advanced: Condvar,
+}
+
+struct Queue<M> {
+    /// In log order. An entry that is neither early nor a batch has no slot.
+    slots: VecDeque<Slot<M>>,
+    last_batch: Index,
+    /// The last entry before `last_batch` that was not added as a batch.
+    last_other: Index,
+    /// The number of threads that wait for `advanced`.
+    sleepers: usize,
+}
+
+/// What the applier needs to know about one entry.
+pub(crate) struct Slot<M> {
+    pub index: Index,
+    /// A copy of the entry, if it is early.
+    pub early: Option<Vec<u8>>,
+    /// The memtable that may have rows of the entry.
+    pub memtable: Option<M>,
+    /// Whether that memtable has all of them.
+    pub is_inserted: bool,
+    is_prepared: bool,
+}
+
+impl<M: Clone> Pipeline<M> {
+    pub(crate) fn new() -> Self {
+        let queue = Queue {
+            slots: VecDeque::new(),
+            last_batch: Index(0),
+            last_other: Index(0),
+            sleepers: 0,
+        };
+        Self {
+            queue: Mutex::new(queue),
+            first_unprepared: AtomicU64::new(NONE),
+            advanced: Condvar::new(),
+        }
+    }
+
+    /// Adds early entries that need no preparation. The last has the index `last`. The caller holds
+    /// the WAL's lock.
+    pub(crate) fn add_early(&self, payloads: Vec<Vec<u8>>, last: Index) {
+        let count = u64::try_from(payloads.len()).expect("a length fits 64 bits");
+        let mut queue = self.lock();
+        for (index, payload) in (last.0 + 1 - count..).map(Index).zip(payloads) {
+            let early = Some(payload);
+            let slot = Slot { index, early, memtable: None, is_inserted: false, is_prepared: true };
+            queue.slots.push_back(slot);
+        }
+    }
+
+    /// Adds a batch that the caller is going to prepare. The caller holds the WAL's lock.
+    pub(crate) fn add_batch(
+        &self,
+        index: Index,
+        early: Option<Vec<u8>>,
+        mut memtable: Option<M>,
+        applied: Index,
+    ) -> Preparation<'_, M> {
+        let mut queue = self.lock();
+        if index.0 != queue.last_batch.0 + 1 {
+            queue.last_other = Index(index.0 - 1);
+        }
+        queue.last_batch = index;
+
+        // Another kind of entry may drop a keyspace. Until it is applied, the writer cannot know
+        // which of its rows belong in the memtable.
+        if applied < queue.last_other && !canary::is_on(canary::INSERTED_BEFORE_KEYSPACE_CHANGE) {
+            memtable = None;
+        }
+
+        let preparation = Preparation {
+            pipeline: self,
+            index,
+            memtable: memtable.clone(),
+            is_inserted: false,
+            stays_early: false,
+        };
+        let slot = Slot { index, early, memtable, is_inserted: false, is_prepared: false };
+        queue.slots.push_back(slot);
+        if self.first_unprepared.load(Ordering::Relaxed) == NONE {
+            self.first_unprepared.store(index.0, Ordering::Release);
+        }
+        preparation
+    }
+
+    /// Waits until no entry up to `index`, which must have been appended, is being prepared.
+    pub(crate) fn wait_until_prepared(&self, index: Index) {
+        for _ in 0..SPINS_MAX {
+            if self.is_prepared(index) {
+                return;
+            }
+            std::hint::spin_loop();
+        }
+        drop(self.lock_when_prepared(index));
+    }
+
+    /// Removes the slot of a durable entry, if it has one. Waits until that entry is prepared.
+    pub(crate) fn take_durable(&self, index: Index) -> Option<Slot<M>> {
+        let is_hasty = canary::is_on(canary::APPLIED_WHILE_PREPARED);
+        let mut queue = if is_hasty { self.lock() } else { self.lock_when_prepared(index) };
+
+        // A checkpoint may have replaced earlier entries.
+        while queue.slots.front().is_some_and(|slot| slot.index < index) {
+            queue.slots.pop_front();
+        }
+        if queue.slots.front()?.index == index { queue.slots.pop_front() } else { None }
+    }
+
+    /// Removes the first slot if it is early and prepared, and all entries before it are applied.
+    pub(crate) fn take_early(&self, applied: Index) -> Option<Slot<M>> {
+        let mut queue = self.lock();
+        let first = queue.slots.front()?;
+        let is_prepared = first.is_prepared || canary::is_on(canary::EARLY_WHILE_PREPARED);
+        let is_committed = first.early.is_some() && first.index.0 <= applied.0 + 1;
+        if is_prepared && is_committed { queue.slots.pop_front() } else { None }
+    }
+
+    pub(crate) fn has_early(&self) -> bool {
+        self.lock().slots.iter().any(|slot| slot.early.is_some())
+    }
+
+    /// Returns the memtable that may have rows of the entry after `applied`.
+    pub(crate) fn memtable_after(&self, applied: Index) -> Option<M> {
+        let queue = self.lock();
+        queue.slots.front().filter(|slot| slot.index.0 == applied.0 + 1)?.memtable.clone()
+    }
+
+    fn is_prepared(&self, index: Index) -> bool {
+        self.first_unprepared.load(Ordering::Acquire) > index.0
+    }
+
+    /// Ignores poisoning, because no change to the queue can panic halfway.
+    fn lock(&self) -> MutexGuard<'_, Queue<M>> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lock_when_prepared(&self, index: Index) -> MutexGuard<'_, Queue<M>> {
+        let mut queue = self.lock();
+        while !self.is_prepared(index) {
+            queue.sleepers += 1;
+            queue = self.advanced.wait(queue).unwrap_or_else(PoisonError::into_inner);
+            queue.sleepers -= 1;
+        }
+        queue
+    }
+}
+
+/// A batch that is being prepared. No later entry is applied while this exists.
+///
+/// If it is dropped unfinished, as by a panic, the entry is applied from the WAL once it is durable.
+pub(crate) struct Preparation<'a, M: Clone> {
+    pipeline: &'a Pipeline<M>,
+    index: Index,
+    memtable: Option<M>,
+    is_inserted: bool,
+    stays_early: bool,
+}
+
+impl<M: Clone> Preparation<'_, M> {
+    pub(crate) fn index(&self) -> Index {
+        self.index
+    }
+
+    /// Calls `insert` if the entry has a memtable, and hands the entry to the applier. Unless it
+    /// `stays_early`, it is committed only when it is durable.
+    pub(crate) fn finish(mut self, stays_early: bool, insert: impl FnOnce(&M)) {
+        if let Some(memtable) = &self.memtable {
+            insert(memtable);
+            self.is_inserted = true;
+        }
+        self.stays_early = stays_early;
+    }
+}
+
+impl<M: Clone> Drop for Preparation<'_, M> {
+    fn drop(&mut self) {
+        let pipeline = self.pipeline;
+        let mut queue = pipeline.lock();
+        let position = queue.slots.binary_search_by_key(&self.index, |slot| slot.index);
+        let position = position.expect("a slot stays until it is prepared");
+
+        let slot = &mut queue.slots[position];
+        slot.is_prepared = true;
+        slot.is_inserted = self.is_inserted;
+        if !self.stays_early && !canary::is_on(canary::EARLY_WITHOUT_JOURNAL) {
+            slot.early = None;
+        }
+        if pipeline.first_unprepared.load(Ordering::Relaxed) != self.index.0 {
+            return;
+        }
+
+        let next = queue.slots.range(position..).find(|slot| !slot.is_prepared);
+        pipeline.first_unprepared.store(next.map_or(NONE, |slot| slot.index.0), Ordering::Release);
+        let has_sleepers = queue.sleepers > 0;
+        drop(queue);
+        if has_sleepers {
+            pipeline.advanced.notify_all();
+        }
+    }
+}

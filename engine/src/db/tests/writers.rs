@@ -1,0 +1,125 @@
+//! Tests of writers that insert their own rows.
+
+use Durability::{Disk, Memory};
+
+use super::*;
+use crate::{Batch, Range, Read};
+
+#[test]
+fn inserted_rows_are_invisible_until_they_are_durable() {
+    let db = Setup::new().open();
+    let index = db.append_batch(&batch(b"a", b""), Disk, |_| ()).unwrap().finish().unwrap();
+    assert!(db.stats().0.active_bytes > 0, "the writer has inserted the row");
+    assert!(!has(&db, b"a"));
+
+    let size = db.stats().0.active_bytes;
+    db.wait(index).unwrap();
+    assert!(has(&db, b"a"));
+    assert_eq!(db.stats().0.active_bytes, size, "it is not inserted again");
+}
+
+#[test]
+fn the_rows_of_a_write_that_is_never_durable_are_not_flushed() {
+    let setup = Setup::new();
+    let db = setup.open();
+    write(&db, b"kept", Disk).unwrap();
+    db.append_batch(&batch(b"lost", b""), Disk, |_| ()).unwrap().finish().unwrap();
+    db.inner.committer.seal().unwrap();
+    while db.inner.background.flush().unwrap() == Worked::Done {}
+    assert_eq!(db.flushed(), Index(1));
+
+    // Its index is used again.
+    setup.disk.kill();
+    drop(db);
+    let db = setup.open();
+    assert_eq!(write(&db, b"other", Disk).unwrap(), Index(2));
+    assert!(has(&db, b"kept") && !has(&db, b"lost"));
+}
+
+#[test]
+fn rows_are_not_inserted_twice_when_a_memtable_fills_up() {
+    let db = Setup::new().with(|options| options.engine.memtable_size = 10_000).open();
+    let append = |key| db.append_batch(&batch(&[key], &[0; 1000]), Disk, |_| ())?.finish();
+    append(0).unwrap();
+    let row_size = db.stats().0.active_bytes;
+
+    for key in 1..12 {
+        append(key).unwrap();
+    }
+    db.log().sync().unwrap();
+    let stats = db.stats().0;
+    assert!(stats.sealed_bytes >= 10_000, "{stats:?}");
+    assert_eq!(stats.active_bytes + stats.sealed_bytes, 12 * row_size);
+}
+
+#[test]
+fn a_write_waits_for_an_earlier_one_without_syncing() {
+    let db = Setup::new().open();
+    let first = batch(b"a", b"");
+    let pending = db.append_batch(&first, Memory, |_| ()).unwrap();
+
+    std::thread::scope(|scope| {
+        let later = scope.spawn(|| write(&db, b"b", Memory).unwrap());
+        let waiter = scope.spawn(|| db.wait_until_applied(Index(1)).unwrap());
+        wait_until(|| db.stats().0.active_bytes > 0);
+        assert!(!later.is_finished() && !waiter.is_finished() && !has(&db, b"b"));
+        pending.finish().unwrap();
+    });
+    assert_eq!((db.applied(), db.durable()), (Index(2), Index(0)));
+}
+
+#[test]
+fn the_batch_of_a_writer_that_panics_is_applied_from_the_wal() {
+    let db = Setup::new().open();
+    let panicked = std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            let first = batch(b"a", b"");
+            let _pending = db.append_batch(&first, Memory, |_| ()).unwrap();
+            panic!("injected panic");
+        });
+        writer.join().is_err()
+    });
+    assert!(panicked && !has(&db, b"a"));
+
+    write(&db, b"b", Memory).unwrap();
+    assert!(has(&db, b"a") && has(&db, b"b"));
+}
+
+#[test]
+fn every_view_has_whole_batches_while_threads_write_seal_and_flush() {
+    const THREADS: u8 = 4;
+    const ROUNDS: u16 = 1500;
+
+    let setup = Setup::new().with(|options| options.engine.memtable_size = 64 << 10);
+    let db = setup.with(|options| options.background = true).open();
+    let write_rounds = |thread: u8| {
+        for round in 1..=ROUNDS {
+            // All threads write the shared keys, and each counts its rounds in a key of its own.
+            let mut batch = Batch::new();
+            let value = [&round.to_le_bytes()[..], &[thread; 100]].concat();
+            for key in [&b"shared 1"[..], &[thread], b"shared 2"] {
+                batch.put(KEYSPACE, key, &value).unwrap();
+            }
+            let durability = if (round + u16::from(thread)) % 16 == 0 { Disk } else { Memory };
+            db.write(&batch, durability).unwrap();
+            assert_eq!(db.get(KEYSPACE, &[thread]).unwrap().unwrap(), value);
+
+            if round % 100 == 0 {
+                db.request_flush();
+            }
+            let view = db.view();
+            let pairs: Vec<_> = view.range(KEYSPACE, Range::all()).map(Result::unwrap).collect();
+            let [own @ .., (_, first), (_, second)] = &pairs[..] else { panic!("{pairs:?}") };
+            let rounds = own.iter().map(|(_, value)| u16::from_le_bytes([value[0], value[1]]));
+            assert_eq!(first, second);
+            assert_eq!(rounds.map(u64::from).sum::<u64>(), view.index().0);
+        }
+    };
+
+    std::thread::scope(|scope| {
+        for thread in 0..THREADS {
+            scope.spawn(move || write_rounds(thread));
+        }
+    });
+    assert_eq!(db.applied().0, u64::from(THREADS) * u64::from(ROUNDS));
+}
