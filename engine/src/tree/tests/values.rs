@@ -237,9 +237,15 @@ fn overwritten_values_above_many_small_ones_become_garbage() {
     for _ in 0..5 {
         fill(&mut store, 0, (0..200).map(|key| 10 * key));
     }
+
+    // A busy store tolerates twice the 200 values, and one that has time far fewer.
+    let values = store.engine.stats().values;
+    assert!(values.live_bytes <= 400 * weight(&[0; 11], LEN), "{values:?}");
+    store.disk.advance_clock(std::time::Duration::from_secs(60));
+    store.settle();
     store.check();
     let values = store.engine.stats().values;
-    assert!(values.live_bytes < 350 * weight(&[0; 11], LEN), "{:?}", store.engine.stats());
+    assert!(values.live_bytes < 220 * weight(&[0; 11], LEN), "{:?}", store.engine.stats());
 }
 
 /// The tables and the manifest disagree about garbage, as after a memory error or a counting bug.
