@@ -193,14 +193,18 @@ impl Journal {
 
         // An empty record follows, and the next write replaces it. Without it, corruption of the
         // last entry would look like a write that the process did not finish.
-        lane.record.clear();
-        lane.record.shrink_to(TURN_LEN as usize);
         record.encode(self.salt, &mut lane.record);
         Record { previous: record.index, entry: &[], ..record }.encode(self.salt, &mut lane.record);
 
-        file.write_at(&lane.record, part.len)?;
+        let written = file.write_at(&lane.record, part.len);
+        lane.record.clear();
+        lane.record.shrink_to(TURN_LEN as usize);
+
+        // A failed write may have arrived. If the next one replaced only its entry, the empty record
+        // would prove an entry that is missing.
         part.len += (RECORD_HEADER_LEN + record.entry.len()) as u64;
         part.highest = part.highest.max(record.index);
+        written?;
         lane.previous = record.index;
         Ok(())
     }

@@ -11,7 +11,7 @@ const QUIET_SAMPLES: u32 = 5;
 const QUIET_BYTES_MAX: u64 = 64 << 10;
 const QUIET_PROCESSOR_SHARE_MAX: f64 = 0.1;
 
-/// What all threads of this process have used.
+/// The resources that all threads of this process have used.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Usage {
     /// The bytes that they have written to the disk, or have left for the kernel to write.

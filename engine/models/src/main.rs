@@ -20,7 +20,7 @@ use strandline_disk::canary;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Index(u64);
 
-/// What the thread of one writer does with its batch.
+/// The steps that the thread of one writer takes with its batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Writer {
     Synced,

@@ -52,7 +52,7 @@ enum Share {
     Values(RangeInclusive<Index>),
 }
 
-/// What the parts of a flush have seen.
+/// The counts that the parts of a flush collect.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Totals {
     /// The bytes of the keys and values in the memtable.

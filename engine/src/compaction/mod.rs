@@ -52,7 +52,7 @@ pub(crate) const CELL_COST: usize = 32;
 /// still has between a quarter of a table and a whole one.
 const PARTS_PER_SLOT: u64 = 4;
 
-/// What one slice of a part has done.
+/// The work that one slice of a part has done.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Progress {
     /// The bytes of the cells that it has read, with [`CELL_COST`] for each.

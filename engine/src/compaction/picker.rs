@@ -88,7 +88,7 @@ pub(crate) struct Inputs {
     pub method: Method,
 }
 
-/// What a merge does with its inputs.
+/// The way in which a merge treats its inputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Method {
     /// Rewrite the tables that overlap others, and move the rest.
@@ -99,7 +99,7 @@ pub(crate) enum Method {
     Discard,
 }
 
-/// What the picker needs to know besides the shape.
+/// The state of the store that the picker needs besides the shape.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Load {
     /// The ratio of the size of a level to that of all above it at which they are merged, in

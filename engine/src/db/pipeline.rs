@@ -59,7 +59,7 @@ struct Queue<M> {
     sleepers: usize,
 }
 
-/// What the applier needs to know about one entry.
+/// The state of one entry, for the applier.
 pub(crate) struct Slot<M> {
     pub index: Index,
     /// A copy of the entry, if it is early.

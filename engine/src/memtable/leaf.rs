@@ -140,7 +140,7 @@ impl Leaf {
     /// appending to the last leaf, the upper half is empty, so that keys inserted in order fill
     /// their leaves completely.
     ///
-    /// The directory is locked meanwhile, so compacting the lower half is left to its next insert.
+    /// The directory is locked meanwhile, so compacting the lower half is left to the caller.
     pub(super) fn split(&mut self, sought: &SearchKey<'_>, is_last: bool) -> Leaf {
         let len = self.content.len();
         let appends = is_last && self.content.count_before(sought) == len;

@@ -132,14 +132,15 @@ impl Directory {
         self.read_leaf(number)
     }
 
-    /// Splits the leaf that covers `sought`, unless another thread has made room there.
-    fn split(&mut self, sought: &SearchKey<'_>, horizon: Index) {
+    /// Splits the leaf that covers `sought`, unless another thread has made room there. Returns the
+    /// number of the lower half.
+    fn split(&mut self, sought: &SearchKey<'_>, horizon: Index) -> usize {
         let number = self.leaf_of(sought);
         let Self { bounds, leaves } = self;
         let is_last = number + 1 == leaves.len();
         let leaf = leaves[number].get_mut().unwrap_or_else(PoisonError::into_inner);
         if leaf.make_room(|| horizon) {
-            return;
+            return number;
         }
 
         let mut upper = leaf.split(sought, is_last);
@@ -158,6 +159,7 @@ impl Directory {
             upper.narrow(middle, after);
         }
         leaves.insert(number + 1, Box::new(RwLock::new(upper)));
+        number
     }
 }
 
@@ -275,7 +277,13 @@ impl Memtable {
             drop(directory);
 
             let horizon = self.horizon();
-            self.directory.write().unwrap_or_else(PoisonError::into_inner).split(&sought, horizon);
+            let mut directory = self.directory.write().unwrap_or_else(PoisonError::into_inner);
+            let lower = directory.split(&sought, horizon);
+            drop(directory);
+
+            // The lower half still has the bytes of both, and with ascending keys it gets no further
+            // insert that would free them. If another split has renumbered it, only memory is lost.
+            self.directory().write_leaf(lower).make_room(|| horizon);
         }
     }
 
@@ -687,6 +695,17 @@ mod tests {
         let mut inner = 1..directory.leaves.len() - 1;
         assert!(inner.len() > 30);
         assert!(!inner.any(|number| directory.sorted_leaf(number).sorted().has_equal_prefixes()));
+    }
+
+    /// Regression: the lower half of each split kept the memory of all its former cells.
+    #[test]
+    fn ascending_keys_below_a_higher_one_leave_no_unused_cells() {
+        let ascending = (0..2000).map(|number| format!("{number:04}").into_bytes());
+        let (memtable, _) = filled(std::iter::once(b"z".to_vec()).chain(ascending));
+
+        let directory = memtable.directory();
+        let cells = |number| directory.read_leaf(number).sorted().cells.len();
+        assert_eq!((0..directory.leaves.len()).map(cells).sum::<usize>(), 2001);
     }
 
     #[test]

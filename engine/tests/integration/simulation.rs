@@ -43,7 +43,8 @@ fn no_writer_is_stopped_for_long_on_a_slow_disk() {
     // A pair takes 200 bytes and about 15 more in a table.
     assert!(overwritten.stored_bytes() < sustained::PAIRS * 215 * 5 / 2);
     assert!(idle.stored_bytes() < sustained::PAIRS * 215 * 11 / 10);
-    assert!(idle.read_amplification() <= 4);
+    // Level 0 keeps fewer runs than trigger a merge, and each level is a tenth of the next.
+    assert!(idle.level_0_runs < 4 && idle.read_amplification() - idle.level_0_runs <= 2);
 }
 
 #[test]

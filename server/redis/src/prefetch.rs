@@ -10,6 +10,7 @@
 //! current view nor the right route.
 
 use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use strandline_engine::{Error, Miss, Read, View};
 
@@ -22,7 +23,9 @@ use crate::session::OwnedArgs;
 use crate::state::budget::Budget;
 use crate::state::reader::{Reader, Source};
 
-/// The most probes, and the most bytes of their arguments. Further keys are read one at a time.
+/// The most probes that execute a read, and the most bytes of their arguments. Further ones are
+/// left to their commands. Heads have no limit but that of a request, because the executor would
+/// otherwise read the keys of a large write one at a time, while all other writes wait.
 const PROBES_MAX: usize = 16 << 10;
 const PROBES_LEN_MAX: usize = 1 << 20;
 
@@ -110,12 +113,11 @@ impl Prefetch {
 
     fn extend(&mut self, store: usize, probes: impl IntoIterator<Item = Probe>) {
         for probe in probes {
-            self.len += match &probe {
-                Probe::Head(data_key) => data_key.len(),
-                Probe::Read(_, _, args) => args.size(),
-            };
-            if self.probes.len() == PROBES_MAX || self.len > PROBES_LEN_MAX {
-                return;
+            if let Probe::Read(_, _, args) = &probe {
+                self.len += args.size();
+                if self.probes.len() >= PROBES_MAX || self.len > PROBES_LEN_MAX {
+                    return;
+                }
             }
             self.probes.push((store, probe));
         }
@@ -142,7 +144,9 @@ impl Prefetch {
                 && round_len < ROUND_LEN_MAX
                 && let Some((entry @ (store, probe), attempts)) = queue.pop_front()
             {
-                let miss = probe.run(&views[*store], now_ms);
+                // If a handler has a bug, its command reports that.
+                let run = AssertUnwindSafe(|| probe.run(&views[*store], now_ms));
+                let miss = catch_unwind(run).ok().flatten();
                 let Some(miss) = miss.filter(|miss| miss.size() <= ROUND_LEN_MAX) else { continue };
                 round_len += miss.size();
                 misses.push(miss);
@@ -252,13 +256,19 @@ mod tests {
     }
 
     #[test]
-    fn the_probes_of_a_large_command_are_bounded() {
+    fn a_large_command_has_a_bounded_number_of_reads_and_all_its_heads() {
         let database = Fixture::default().shared.directory.get(0);
         for (key, lookups_max) in [("k".to_owned(), PROBES_MAX), ("k".repeat(1024), 1024)] {
-            let mut prefetch = Prefetch::default();
-            let line = format!("mget{}", format!(" {key}").repeat(2 * lookups_max));
-            with_args(&line, |args| prefetch.add(0, database, table::find(b"mget").unwrap(), args));
-            assert!((lookups_max / 2..=lookups_max).contains(&prefetch.lookups()));
+            let lookups = |name: &str| {
+                let mut prefetch = Prefetch::default();
+                let line = format!("{name}{}", format!(" {key}").repeat(2 * lookups_max));
+                let command = table::find(name.as_bytes()).unwrap();
+                with_args(&line, |args| prefetch.add(0, database, command, args));
+                prefetch.lookups()
+            };
+
+            assert!((lookups_max / 4..=lookups_max).contains(&lookups("hmget")));
+            assert_eq!(lookups("del"), 2 * lookups_max, "the executor waits for no head");
         }
     }
 }

@@ -36,7 +36,7 @@ const SYNCED_THREADS_MIN: usize = 64;
 /// A step ends early once it has written this part of the free space.
 const FREE_PER_WRITTEN: u64 = 4;
 
-/// What each thread does.
+/// The operation that each thread repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Work {

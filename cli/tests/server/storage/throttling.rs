@@ -1,4 +1,4 @@
-//! What clients see while the store throttles its writers.
+//! Tests of the replies and delays that clients get while the store throttles its writers.
 
 use crate::common::client::{encode, field};
 use crate::common::in_process::{connect, with_server};

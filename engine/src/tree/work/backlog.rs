@@ -15,7 +15,7 @@ use crate::tree::engine::LIST_LOCK;
 use crate::value::garbage::Usage;
 use crate::{Engine, Result};
 
-/// What background work has found out. Writers read the atomics, which change once in a slice.
+/// The measurements of background work. Writers read the atomics, which change once in a slice.
 pub(crate) struct Gauges {
     speed: Mutex<Speed>,
     /// The total size of the memtables that have been flushed.

@@ -128,7 +128,7 @@ impl Engine {
             let flushed = state.sealed.pop().expect("the flushed memtable is sealed");
             assert!(Arc::ptr_eq(&flushed, sealed), "memtables are flushed oldest first");
 
-            // Whoever picks a compaction for the new version must see its obsolete cells.
+            // The picker of a compaction for the new version must see its obsolete cells.
             self.gauges.note_flush(sealed.memtable.size(), flush.totals.obsolete_cells);
         })?;
         self.offer_work();

@@ -66,7 +66,7 @@ struct Inner {
 
 enum Kind {
     Local(Arc<Local>),
-    Replicated(Replicated),
+    Replicated(Box<Replicated>),
 }
 
 /// A snapshot of a group's status on this node.
@@ -148,8 +148,9 @@ impl GroupHandle {
         let request_timeout = options.request_timeout.min(Duration::from_secs(365 * 24 * 3600));
         let applied_at_open = db.applied();
         let id = options.db.group;
-        let kind =
-            Kind::Replicated(Replicated::start(replica, network, options, progress.clone())?);
+        let kind = Kind::Replicated(
+            Replicated::start(replica, network, options, progress.clone())?.into(),
+        );
         let inner = Inner { id, db, shared, progress, applied_at_open, request_timeout, kind };
         Ok(GroupHandle { inner: Arc::new(inner) })
     }
