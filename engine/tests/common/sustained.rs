@@ -74,7 +74,13 @@ impl Run {
             batch.put(KEYSPACE, &key.to_le_bytes(), &value[8..])?;
             self.written += 1;
         }
+
+        // Near the limit, a store without threads makes its writers work, which would hide a stall.
+        let slices = self.db.stats().0.slices;
         self.db.write(&batch, Durability::Disk)?;
+        if self.db.stats().0.slices != slices {
+            return Ok(Some("the store has nearly stalled".into()));
+        }
 
         writer.pause = self.db.pause_for(writer.pairs * PAIR_LEN);
         if writer.pause.is_none() {

@@ -91,17 +91,16 @@ fn the_receiver_survives_a_crash_at_every_operation() {
 /// The receiver crashes twice, and each time resumes from its staged files.
 #[test]
 fn a_crashed_receiver_resumes_the_transfer() {
-    let mut cluster = cluster(2);
+    // With this size, each flush writes one table, and compaction moves it without combining it.
+    let mut cluster = cluster_with(2, |options| options.db.engine.table_size = 80 << 10);
     let (leader, away) = left_behind(&mut cluster);
     let mut sent = 0;
-    for (percent, power_cut) in [(40, false), (70, true)] {
+    for (rounds, power_cut) in [(7, false), (4, true)] {
         sent += count_chunk_bytes(&mut cluster, away, |cluster| {
             cluster.status(away).receiving.is_some()
         });
-        sent += count_chunk_bytes(&mut cluster, away, |cluster| {
-            let transfer = cluster.status(away).receiving.unwrap();
-            transfer.bytes * 100 >= transfer.bytes_total * percent
-        });
+        let mut left = 0..rounds;
+        sent += count_chunk_bytes(&mut cluster, away, |_| left.next().is_none());
         let transfer = cluster.status(away).receiving.unwrap();
         let theirs = cluster.status(leader);
         let theirs = theirs.peers.iter().find(|peer| peer.id.0 == away).unwrap().sending.unwrap();
