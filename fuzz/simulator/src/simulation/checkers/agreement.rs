@@ -66,6 +66,18 @@ impl Oracle {
                 let first = self.index_of(operation.client, operation.number);
                 let is_right = reason != Skipped::Repeated || first.is_some_and(|at| at < index);
                 ensure!(is_right, ExactlyOnce, "{who} skips {found:?} at {index}, but it is new");
+
+                // No run fills the table of sessions, so one that has been used stays open. Only a
+                // request that later ones have overtaken can be too old for it.
+                let Operation { client, number, .. } = operation;
+                let highest = self.indexes.range((client, 0)..=(client, u64::MAX)).next_back();
+                let is_latest = highest.is_some_and(|((_, highest), _)| *highest <= number);
+                let is_lost = reason == Skipped::Expired && is_latest;
+                ensure!(
+                    !is_lost,
+                    ExactlyOnce,
+                    "{who} has lost the session of {found:?} at {index}"
+                );
             }
             ApplyEvent::Executed(index, found) => {
                 let is_skipped = self.skipped.contains_key(&index)
@@ -262,6 +274,18 @@ pub(super) mod tests {
         assert_eq!(found.checker, Checker::Agreement);
         let executed = &apply_events(&[(2, 1, 2, 1, put(6))])[0];
         assert_eq!(oracle.note(TWO, executed).unwrap_err().checker, Checker::Agreement);
+    }
+
+    #[test]
+    fn only_an_overtaken_request_of_a_used_session_may_expire() {
+        let expire = |index, number| {
+            let operation = Operation { client: 1, number, action: put(5), padding: 0 };
+            let reason = Skipped::Expired;
+            ApplyEvent::Skipped { index: Index(index), term: 1, operation, reason }
+        };
+        let mut oracle = oracle_of(&[(1, 1, 1, 100, put(5))]);
+        oracle.note(ONE, &expire(2, 1)).unwrap();
+        assert_eq!(oracle.note(ONE, &expire(3, 101)).unwrap_err().checker, Checker::ExactlyOnce);
     }
 
     #[test]
