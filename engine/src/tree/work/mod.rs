@@ -66,7 +66,8 @@ impl Engine {
     /// If the disk fails or a table is corrupt. After [`is_full`](strandline_wal::Error::is_full)
     /// nothing has changed and the call can be retried. Corruption found by a compaction is
     /// returned once for each table. Compaction then avoids that table until some of its keys are
-    /// deleted as a range. [`Error::ReadOnly`] means that the manifest can no longer be written.
+    /// deleted as a range. [`Error::ReadOnly`](crate::Error::ReadOnly) means that the manifest can no
+    /// longer be written.
     pub fn work(&self, synced: Index) -> Result<Worked> {
         if self.flush_work(synced)? == Worked::Done {
             return Ok(Worked::Done);
