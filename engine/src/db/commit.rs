@@ -104,6 +104,7 @@ impl Committer {
         {
             machine.restore(&engine.machine_state())?;
         }
+
         let pipeline = Arc::new(Pipeline::new());
         let applier = Applier {
             machine,
