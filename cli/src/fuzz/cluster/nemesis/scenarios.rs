@@ -74,6 +74,8 @@ impl Nemesis<'_> {
                 Fault::FollowerAway => this.miss_follower(leader, follower)?,
                 Fault::Unlink => {
                     this.nodes.unlink(leader)?;
+                    // The WAL checks its path every 100 ms, and a handover can be faster than that.
+                    this.sleep(MOMENT)?;
                     this.await_leader(Some(leader))?;
                     this.expect_refusals(leader)?;
                     this.replace_leader(leader)?;
