@@ -2,14 +2,14 @@
 //!
 //! ```text
 //! callers ---- proposals, queries --+                       +--> transport: messages
-//! transport -- messages ------------+--> round --> replica -+--> callers: answers, status
+//! transport -- messages ------------+--> pass ---> member -+--> callers: answers, status
 //! log -------- durable moved -------+      ^                +--> apply thread: long tasks
 //! apply thread -- results ----------+    ticks
 //! ```
 //!
-//! A *round* steps the replica with some requests and then flushes it. The
+//! A *pass* steps the replica with some requests and then flushes it. The
 //! [`Runner`](super::runner::Runner) decides which thread runs it. The driver's own thread takes all
-//! queued requests into one round, so a replica under load works in large batches. A slow command
+//! queued requests into one pass, so a replica under load works in large batches. A slow command
 //! or a large entry is left to another thread, so it delays no heartbeat.
 
 use std::collections::BTreeMap;
@@ -44,14 +44,14 @@ use crate::{GroupOptions, StorageError, clock};
 /// The unit of a replica's logical time.
 pub const TICK: Duration = Duration::from_millis(10);
 
-/// The ticks in one round of an idle driver. This is the shortest interval between heartbeats.
+/// The ticks in one pass of an idle driver. This is the shortest interval between heartbeats.
 const IDLE_TICKS: u32 = 3;
 
 /// Requests, messages and entries up to this many bytes count as brief.
 pub(super) const BRIEF_LEN_MAX: usize = 32 << 10;
 
-/// The most requests in one round, so that a flooded replica still gets its ticks.
-const ROUND_REQUESTS_MAX: usize = 4096;
+/// The most requests in one pass, so that a flooded replica still gets its ticks.
+const PASS_REQUESTS_MAX: usize = 4096;
 
 /// At shutdown, a leader tries to transfer leadership for this long or two election timeouts.
 const TRANSFER_TIMEOUT_MIN: Duration = Duration::from_millis(500);
@@ -70,7 +70,7 @@ pub(super) struct Helpers {
 }
 
 pub(super) struct Driver {
-    replica: GroupMember,
+    member: GroupMember,
     group: GroupId,
     network: Arc<Network>,
     /// The log that all replicas of the node may retain together.
@@ -85,7 +85,7 @@ pub(super) struct Driver {
     is_committing: bool,
     /// Whether messages wait for those of the other idle drivers.
     is_corked: bool,
-    /// The peers for which this round has queued messages.
+    /// The peers for which this pass has queued messages.
     unflushed: Vec<NodeId>,
     notices: Notices,
     heartbeats: Heartbeats,
@@ -116,7 +116,7 @@ pub(super) struct Driver {
     announced: Option<(Index, Participation)>,
     next_tick: Instant,
     last_token: u64,
-    /// The reads of this round. They share one confirmation.
+    /// The reads of this pass. They share one confirmation.
     new_reads: Vec<Responder>,
     /// The callers that wait for reads and commands, by token.
     responders: BTreeMap<u64, Vec<Responder>>,
@@ -132,7 +132,7 @@ pub(super) struct Driver {
 impl Driver {
     /// Returns the driver, and a channel that disconnects when it has ended.
     pub(super) fn new(
-        mut replica: GroupMember,
+        mut member: GroupMember,
         network: Arc<Network>,
         mailbox: Arc<Mailbox>,
         requests: Receiver<Request>,
@@ -140,7 +140,7 @@ impl Driver {
         helpers: Arc<Helpers>,
         options: &GroupOptions,
     ) -> (Self, Receiver<()>) {
-        let status = replica.replica().status();
+        let status = member.replica().status();
         if status.is_log_corrupt {
             tracing::warn!(
                 corrupt = status.corrupt,
@@ -149,10 +149,10 @@ impl Driver {
             );
         }
 
-        replica.set_removal_grace_ticks(REMOVAL_GRACE_TICKS);
+        member.set_removal_grace_ticks(REMOVAL_GRACE_TICKS);
         let (alive, ended) = crossbeam::channel::bounded(0);
         let driver = Self {
-            replica,
+            member,
             group: options.db.group,
             peers: network.peers.on_stripe(Stripe::of(options.db.group)),
             network,
@@ -194,9 +194,9 @@ impl Driver {
         (driver, ended)
     }
 
-    /// Runs a round on the driver's own thread, and returns when the next one is due at the latest.
-    pub(super) fn busy_round(&mut self) -> Instant {
-        self.round(self.requests.try_recv().ok());
+    /// Runs a pass on the driver's own thread, and returns when the next one is due at the latest.
+    pub(super) fn busy_pass(&mut self) -> Instant {
+        self.pass(self.requests.try_recv().ok());
         if !self.requests.is_empty() {
             return Instant::now();
         }
@@ -206,12 +206,12 @@ impl Driver {
     /// Releases the commit workers, when the driver leaves its own thread.
     pub(super) fn become_idle(&mut self) {
         if std::mem::take(&mut self.is_committing) {
-            self.replica.replica().db().log().dismiss_leaders();
+            self.member.replica().db().log().dismiss_leaders();
         }
     }
 
     /// Runs on the shared thread, and so never waits for a request.
-    pub(super) fn idle_round(&mut self) {
+    pub(super) fn idle_pass(&mut self) {
         self.is_corked = true;
 
         // These ticks come before the queued messages. A lease that a heartbeat starts is therefore
@@ -219,10 +219,10 @@ impl Driver {
         for _ in 0..missed_ticks(self.next_tick.elapsed()) {
             self.step(Input::Tick);
         }
-        self.round(self.requests.try_recv().ok());
+        self.pass(self.requests.try_recv().ok());
 
         self.is_corked = false;
-        self.network.flush_after_idle_rounds();
+        self.network.flush_after_idle_passes();
 
         if !self.is_idle() {
             self.mailbox.runner.wake();
@@ -239,49 +239,49 @@ impl Driver {
         self.must_stop
     }
 
-    /// Whether `input` may have a [brief round](Self::brief_round). It must not overtake a request.
+    /// Whether `input` may have a [brief pass](Self::brief_pass). It must not overtake a request.
     pub(super) fn is_brief(&self, input: &Input) -> bool {
-        self.requests.is_empty() && self.replica.is_brief(input)
+        self.requests.is_empty() && self.member.is_brief(input)
     }
 
-    /// Runs a round for one input on a thread that must not block. It never ticks, because a tick
+    /// Runs a pass for one input on a thread that must not block. It never ticks, because a tick
     /// may use the disk.
-    pub(super) fn brief_round(&mut self, input: Input) {
+    pub(super) fn brief_pass(&mut self, input: Input) {
         // Installing entries calls back into the program, and a client's thread may hold its locks.
         let may_apply = matches!(input, Input::Received(..) | Input::Flush);
 
         self.handle(Request::Step(input));
         self.step(Input::Flush);
-        self.end_round(may_apply);
+        self.end_pass(may_apply);
     }
 
-    /// Like [`brief_round`](Self::brief_round), for proposals. Returns true if they have only been
+    /// Like [`brief_pass`](Self::brief_pass), for proposals. Returns true if they have only been
     /// queued for the executor, which the caller must then run. That happens outside the turn,
     /// because even a brief command can meet a large value, and must not delay a heartbeat.
     pub(super) fn brief_proposal(&mut self, proposals: Input) -> bool {
-        let executes = self.replica.is_leader() && self.replica.execution().is_some();
+        let executes = self.member.is_leader() && self.member.execution().is_some();
         if executes {
             self.step(proposals);
             self.flush_peers();
         } else {
-            self.brief_round(proposals);
+            self.brief_pass(proposals);
         }
         executes
     }
 
     /// Handles `next` and the requests that are queued behind it, and ticks if that is due.
-    fn round(&mut self, mut next: Option<Request>) {
+    fn pass(&mut self, mut next: Option<Request>) {
         let mut handled = 0;
         while let Some(request) = next.take() {
             self.handle(request);
             self.repeat_heartbeats();
-            // A long task must not wait for the rest of the round.
+            // A long task must not wait for the rest of the pass.
             if self.task.as_ref().is_some_and(|task| !self.is_brief_task(task)) {
                 self.hand_over_task();
             }
 
             handled += 1;
-            if handled < ROUND_REQUESTS_MAX {
+            if handled < PASS_REQUESTS_MAX {
                 next = self.requests.try_recv().ok();
             }
         }
@@ -302,12 +302,12 @@ impl Driver {
         for (to, notice) in self.notices.take_due(now) {
             self.send(to, &notice);
         }
-        self.end_round(true);
+        self.end_pass(true);
     }
 
-    /// Stands in for the ticks that a long round delays. An idle round is late by design.
+    /// Stands in for the ticks that a long pass delays. An idle pass is late by design.
     fn repeat_heartbeats(&mut self) {
-        if self.replica.is_leader() && !self.is_corked {
+        if self.member.is_leader() && !self.is_corked {
             for (to, heartbeat) in self.heartbeats.due(Instant::now(), self.next_tick) {
                 self.peers.send(to, Frame::new(FrameKind::Urgent, heartbeat));
             }
@@ -324,10 +324,10 @@ impl Driver {
         }
     }
 
-    fn end_round(&mut self, may_apply: bool) {
+    fn end_pass(&mut self, may_apply: bool) {
         while may_apply && self.task.as_ref().is_some_and(|task| self.is_brief_task(task)) {
             // A leader's clients wait for the task, whereas a follower's leader waits for its answer.
-            if !self.replica.is_leader() {
+            if !self.member.is_leader() {
                 self.flush_peers();
             }
 
@@ -338,13 +338,13 @@ impl Driver {
         self.hand_over_task();
         self.flush_peers();
 
-        self.mailbox.fresh_us.store(self.replica.fresh_us().unwrap_or(0), Ordering::Release);
+        self.mailbox.fresh_us.store(self.member.fresh_us().unwrap_or(0), Ordering::Release);
         self.start_committing();
     }
 
     /// Whether a task only copies a few rows. A machine without an executor runs commands instead.
     fn is_brief_task(&self, task: &ApplyTask) -> bool {
-        self.replica.execution().is_some()
+        self.member.execution().is_some()
             && task.unapplied_len().is_some_and(|len| len <= BRIEF_LEN_MAX as u64)
     }
 
@@ -368,7 +368,7 @@ impl Driver {
             return;
         }
 
-        let log = self.replica.replica().db().log();
+        let log = self.member.replica().db().log();
         if log.last() > log.durable() || self.mailbox.has_stopped.load(Ordering::Acquire) {
             (self.is_committing, self.busy_at) = (true, Instant::now());
             self.helpers.commit.iter().for_each(Worker::wake);
@@ -386,10 +386,10 @@ impl Driver {
             self.step(Input::Replica(Event::KeepFresh { age_us_max }));
         }
         let replicas = self.network.routes.count().max(1) as u64;
-        self.replica.set_retention_bytes_max(self.retention_bytes_max / replicas);
+        self.member.set_retention_bytes_max(self.retention_bytes_max / replicas);
         self.step(Input::Tick);
         self.copies.retain(|_, responder| !responder.is_closed());
-        let status = self.replica.replica().status();
+        let status = self.member.replica().status();
         self.health.log_changes(&status);
         self.check_departure(&status);
         self.check_for_losses(now, &status);
@@ -401,9 +401,9 @@ impl Driver {
             self.busy_at = now;
         }
 
-        self.health.report_heartbeats(now, !self.replica.is_leader() || self.is_heard(&status));
-        if self.replica.is_leader() {
-            let log = self.replica.replica().db().log().stats();
+        self.health.report_heartbeats(now, !self.member.is_leader() || self.is_heard(&status));
+        if self.member.is_leader() {
+            let log = self.member.replica().db().log().stats();
             if let Some(reason) = self.health.reason_to_step_down(now, &status, &log) {
                 tracing::warn!(%reason, "this node is transferring leadership");
                 self.step_down();
@@ -415,7 +415,7 @@ impl Driver {
         }
         self.publish_mode();
         let current = (status.first, status.participation);
-        *lock(&self.mailbox.status) = (Arc::new(status), self.replica.nodes().clone());
+        *lock(&self.mailbox.status) = (Arc::new(status), self.member.nodes().clone());
 
         // A reader of the log must learn that a snapshot has replaced the entries that it waits
         // for, or that none will come, although no entry is applied.
@@ -435,8 +435,8 @@ impl Driver {
             self.sent_forwards.note_outage(leader);
         }
 
-        let query = self.sent_forwards.tick(|id| self.replica.awaits_forward(id));
-        let counts = self.broadcasts.due(now, self.replica.nodes());
+        let query = self.sent_forwards.tick(|id| self.member.awaits_forward(id));
+        let counts = self.broadcasts.due(now, self.member.nodes());
         for (to, message) in query.into_iter().chain(counts) {
             self.send(to, &message);
         }
@@ -476,7 +476,7 @@ impl Driver {
             && status.applied == status.committed
             && status.receiving.is_none();
         let has_clients =
-            self.replica.has_logged_proposals() || self.replica.has_forwarded_proposals();
+            self.member.has_logged_proposals() || self.member.has_forwarded_proposals();
         if is_overdue && has_clients {
             self.peers.redial(NodeId::hosting(leader));
             self.has_led = false;
@@ -491,15 +491,15 @@ impl Driver {
 
     /// Finds out whether this replica is next to be removed, and whether its node leaves with it.
     fn check_departure(&mut self, status: &Status) {
-        let Some(map) = self.replica.map() else { return };
-        let own = self.replica.nodes().own;
+        let Some(map) = self.member.map() else { return };
+        let own = self.member.nodes().own;
         let votes = |id| status.membership.get(id).is_some_and(|member| member.role.votes());
         let is_next = map.groups.get(&self.group).is_some_and(|plan| {
             plan.placement_on(own).is_none()
                 && (plan.replicas.iter().all(|placement| votes(placement.replica))
                     || status.membership.voters().len() > plan.replicas.len())
         });
-        self.mailbox.is_leaving.store(is_next && !self.replica.is_leader(), Ordering::Relaxed);
+        self.mailbox.is_leaving.store(is_next && !self.member.is_leader(), Ordering::Relaxed);
 
         // A node with only one replica is removed without being drained.
         self.is_node_leaving = is_next
@@ -508,13 +508,13 @@ impl Driver {
     }
 
     fn publish_mode(&self) {
-        let status = ModeStatus { bytes_sent: self.bytes_sent, ..self.replica.mode_status() };
+        let status = ModeStatus { bytes_sent: self.bytes_sent, ..self.member.mode_status() };
         *lock(&self.mailbox.mode) = status;
     }
 
     /// Transfers leadership. Unlike an operator's transfer, this keeps the preferred leader.
     fn step_down(&mut self) {
-        if let Some(to) = self.replica.replica().status().successor().map(|peer| peer.id) {
+        if let Some(to) = self.member.replica().status().successor().map(|peer| peer.id) {
             self.step(Input::Replica(Event::Transfer { to }));
         }
     }
@@ -537,15 +537,15 @@ impl Driver {
             Request::Step(input @ Input::Map(_)) => {
                 self.step(input);
                 self.publish_mode();
-                self.check_departure(&self.replica.replica().status());
+                self.check_departure(&self.member.replica().status());
             }
             // The other nodes disconnect a removed node, so the outcome of a write that it forwards
             // now could stay unknown. A leader decides its writes itself.
             Request::Step(Input::Propose(proposals))
-                if self.is_node_leaving && !self.replica.is_leader() =>
+                if self.is_node_leaving && !self.member.is_leader() =>
             {
                 // The node must still be able to withdraw its blocked clients.
-                let execution = self.replica.execution();
+                let execution = self.member.execution();
                 let (patient, refused): (Vec<_>, Vec<_>) = proposals
                     .into_iter()
                     .partition(|one| execution.is_some_and(|execution| execution.is_patient(one)));
@@ -554,7 +554,7 @@ impl Driver {
                 }
                 self.step(Input::Propose(patient));
             }
-            // The end of the round flushes the replica.
+            // The end of the pass flushes the replica.
             Request::Step(Input::Flush) => {}
             Request::Step(input) => {
                 if let Input::Disconnected(peer) = &input {
@@ -578,10 +578,10 @@ impl Driver {
         }
     }
 
-    /// Like [`brief_round`](Self::brief_round), for a linearizable read.
+    /// Like [`brief_pass`](Self::brief_pass), for a linearizable read.
     pub(super) fn brief_read(&mut self, responder: Responder) {
         let token = self.register(vec![responder]);
-        self.brief_round(Input::Read { token });
+        self.brief_pass(Input::Read { token });
     }
 
     fn query(&mut self, query: Query) {
@@ -607,12 +607,12 @@ impl Driver {
         }
 
         let mut stopped_by = None;
-        match self.replica.step(input, now, &mut self.effects) {
+        match self.member.step(input, now, &mut self.effects) {
             Ok(()) => {}
             Err(error @ Error::Message { .. }) => tracing::debug!(%error, "rejected a message"),
             Err(error) => {
                 if !self.mailbox.has_stopped.load(Ordering::Acquire) {
-                    let cause = self.replica.replica().db().check_running();
+                    let cause = self.member.replica().db().check_running();
                     let has_panicked = matches!(cause, Err(StorageError::ApplyPanicked { .. }));
                     self.mailbox.has_panicked.store(has_panicked, Ordering::Release);
                     self.mailbox.has_stopped.store(true, Ordering::Release);
@@ -622,7 +622,7 @@ impl Driver {
             }
         }
         if is_map {
-            lock(&self.mailbox.status).1 = self.replica.nodes().clone();
+            lock(&self.mailbox.status).1 = self.member.nodes().clone();
         }
         self.perform_effects();
         if let Some(error) = stopped_by {
@@ -642,16 +642,16 @@ impl Driver {
 
         match message {
             PeerMessage::ForwardQuery { term, anchor, ids } => {
-                let status = self.replica.replica().status();
+                let status = self.member.replica().status();
                 if status.role == Role::Leader && status.term == Term(*term) {
-                    let own = self.replica.nodes().own;
+                    let own = self.member.nodes().own;
                     for reply in self.received_forwards.answer(own, from, *anchor, ids) {
                         self.send(from, &reply);
                     }
                 }
             }
             PeerMessage::Raft(envelope) if envelope.message.body == Body::TimeoutNow => {
-                self.replica.note_resignation(from);
+                self.member.note_resignation(from);
             }
             _ => {}
         }
@@ -664,7 +664,7 @@ impl Driver {
             let _ = responder.send(Err(Refusal::Stopped));
         }
         let reason = error.to_string();
-        self.replica.replica().db().stop(StorageError::Stopped { reason });
+        self.member.replica().db().stop(StorageError::Stopped { reason });
     }
 
     fn perform_effects(&mut self) {
@@ -691,7 +691,7 @@ impl Driver {
             }
             unsent.extend(self.notices.pass(to, message).filter_map(|next| self.send(to, &next)));
         }
-        // The rest of a round on the driver's own thread may wait for the disk.
+        // The rest of a pass on the driver's own thread may wait for the disk.
         if is_urgent {
             self.flush_peers();
         }
@@ -707,13 +707,13 @@ impl Driver {
                 } else {
                     tracing::debug!(?role, term = term.0, leader, group, "new role");
                 }
-                lock(&self.mailbox.status).0 = Arc::new(self.replica.replica().status());
+                lock(&self.mailbox.status).0 = Arc::new(self.member.replica().status());
                 self.announce_leadership((role == Role::Leader).then_some(term));
             }
         }
 
         // A reader that is released below must already see the leader's clock.
-        let offset_ms = self.replica.clock_offset_ms().unwrap_or(OWN_CLOCK);
+        let offset_ms = self.member.clock_offset_ms().unwrap_or(OWN_CLOCK);
         if self.mailbox.clock_offset_ms.load(Ordering::Relaxed) != offset_ms {
             self.mailbox.clock_offset_ms.store(offset_ms, Ordering::Release);
         }
@@ -790,36 +790,36 @@ impl Driver {
         // Followers keep forwarding until they hear of the new leader. A former leader stays to
         // refuse those writes, because their outcome would otherwise be unknown for a while.
         let linger =
-            if self.replica.is_leader() { 2 * election_timeout / 3 } else { Duration::ZERO };
+            if self.member.is_leader() { 2 * election_timeout / 3 } else { Duration::ZERO };
 
         let mut has_asked = false;
         let mut idle_since = None;
         while Instant::now() < deadline && !self.mailbox.has_stopped.load(Ordering::Acquire) {
-            if self.replica.is_leader() {
-                let status = self.replica.replica().status();
-                if status.peers.is_empty() && !self.replica.has_pending_proposals() {
+            if self.member.is_leader() {
+                let status = self.member.replica().status();
+                if status.peers.is_empty() && !self.member.has_pending_proposals() {
                     break;
                 }
                 if !has_asked && status.successor().is_some() {
                     has_asked = true;
                     self.step_down();
                 }
-            } else if !self.replica.has_pending_proposals()
-                && !self.replica.has_forwarded_proposals()
+            } else if !self.member.has_pending_proposals()
+                && !self.member.has_forwarded_proposals()
                 && idle_since.get_or_insert_with(Instant::now).elapsed() >= linger
             {
                 break;
             }
-            self.round(self.requests.recv_deadline(self.next_tick).ok());
+            self.pass(self.requests.recv_deadline(self.next_tick).ok());
         }
 
-        self.replica.abandon_requests(&mut self.effects);
+        self.member.abandon_requests(&mut self.effects);
         self.perform_effects();
         self.flush_peers();
     }
 }
 
-/// Returns how many ticks an idle round adds to its own, if that one is late by `delay`. The limit
+/// Returns how many ticks an idle pass adds to its own, if that one is late by `delay`. The limit
 /// keeps a process that was paused from suspecting its leader.
 fn missed_ticks(delay: Duration) -> usize {
     (1..IDLE_TICKS).take_while(|ticks| TICK * *ticks <= delay).count()
@@ -860,7 +860,7 @@ mod tests {
     use crate::group::runner::IDLE_PERIOD;
 
     #[test]
-    fn an_idle_round_makes_up_only_for_ticks_that_are_due_and_not_for_a_pause() {
+    fn an_idle_pass_makes_up_only_for_ticks_that_are_due_and_not_for_a_pause() {
         let delays = [0, 9, 10, 19, 20, 5000].map(Duration::from_millis);
         assert_eq!(delays.map(missed_ticks), [0, 0, 1, 1, 2, 2]);
         assert_eq!(missed_ticks(IDLE_PERIOD - TICK) + 1, IDLE_TICKS as usize);

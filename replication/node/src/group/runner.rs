@@ -12,7 +12,7 @@
 //! Under load, requests therefore collect for the driver's own thread, which handles them in batches.
 //!
 //! After [`LINGER`](super::worker::LINGER) with nothing but heartbeats, a driver becomes *idle* and
-//! gives up its thread. It then makes up for the ticks between its rounds. Any other request makes
+//! gives up its thread. It then makes up for the ticks between its passes. Any other request makes
 //! it *busy* at once. The replica sees the same ticks and messages either way, so elections and
 //! leases do not depend on this state.
 
@@ -30,8 +30,8 @@ use super::worker::Worker;
 use crate::sync::lock;
 use crate::{Error, Result, clock};
 
-/// The interval between the rounds of an idle driver. It exceeds the ticks of such a round a little,
-/// so that all of them are due although the previous round was late.
+/// The interval between the passes of an idle driver. It exceeds the ticks of such a pass a little,
+/// so that all of them are due although the previous pass was late.
 pub(super) const IDLE_PERIOD: Duration = Duration::from_millis(32);
 
 #[derive(Default)]
@@ -80,13 +80,13 @@ impl Slot {
         self.is_busy.load(Ordering::Acquire)
     }
 
-    fn idle_round(&self) -> Next {
+    fn idle_pass(&self) -> Next {
         // The driver's own thread may be waiting for the disk, which the shared thread must not do.
         let Some(mut turn) = self.try_turn() else { return Next::After(until_idle_round()) };
         if self.is_busy() {
             return Next::WhenWoken;
         }
-        turn.run(Driver::idle_round).map_or(Next::WhenWoken, |()| Next::After(until_idle_round()))
+        turn.run(Driver::idle_pass).map_or(Next::WhenWoken, |()| Next::After(until_idle_round()))
     }
 
     /// Runs on the driver's own thread. Returns `None` if the driver has ended.
@@ -101,7 +101,7 @@ impl Slot {
             }
 
             self.is_busy.store(true, Ordering::Release);
-            let next_round = turn.run(Driver::busy_round)?;
+            let next_round = turn.run(Driver::busy_pass)?;
 
             // Requests are received only during a turn, so that no brief one overtakes them. Waiting
             // on the channel would also yield first, which can cost an election timeout under load.
@@ -120,7 +120,7 @@ pub(super) struct Runner {
     slot: Arc<Slot>,
     busy: Worker,
     idle: Arc<Worker>,
-    /// Ends the wait between two rounds on the driver's own thread.
+    /// Ends the wait between two passes on the driver's own thread.
     unparker: Unparker,
 }
 
@@ -128,7 +128,7 @@ impl Runner {
     pub(super) fn new() -> Result<Runner> {
         let slot = Arc::new(Slot::default());
         let shared = slot.clone();
-        let idle = Arc::new(Worker::new("replica", Lane::Tick, move || shared.idle_round())?);
+        let idle = Arc::new(Worker::new("replica", Lane::Tick, move || shared.idle_pass())?);
 
         let shared = slot.clone();
         let successor = idle.clone();
@@ -157,7 +157,7 @@ impl Runner {
         self.unparker.unpark();
     }
 
-    /// Returns a turn if this thread may run a brief round for `input`. It does not wait.
+    /// Returns a turn if this thread may run a brief pass for `input`. It does not wait.
     pub(super) fn brief_turn(&self, input: &Input) -> Option<Turn<'_>> {
         // An idle driver has ticks to make up for, which must come before any input.
         let turn = self.slot.is_busy().then(|| self.slot.try_turn())??;
@@ -175,7 +175,7 @@ impl Runner {
     }
 }
 
-/// Returns the time until the next idle round. All drivers choose the same instants, so that one
+/// Returns the time until the next idle pass. All drivers choose the same instants, so that one
 /// wake-up serves them all and their heartbeats share packets.
 fn until_idle_round() -> Duration {
     let period_us = u64::from(IDLE_PERIOD.subsec_micros());

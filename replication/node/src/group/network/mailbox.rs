@@ -108,7 +108,7 @@ impl Mailbox {
         let Some(mut turn) = self.brief_turn(&input) else {
             return self.try_send(Request::Step(input));
         };
-        turn.run(|driver| driver.brief_round(input));
+        turn.run(|driver| driver.brief_pass(input));
         None
     }
 
@@ -138,7 +138,7 @@ impl Mailbox {
 
         let is_short = may_step && cost <= BRIEF_LEN_MAX;
         if let Some(mut turn) = is_short.then(|| self.brief_turn(&input)).flatten() {
-            turn.run(|driver| driver.brief_round(input));
+            turn.run(|driver| driver.brief_pass(input));
         } else if self.frame_bytes.fetch_add(cost, Ordering::Relaxed) > FRAME_BYTES_MAX {
             self.frame_bytes.fetch_sub(cost, Ordering::Relaxed);
         } else {
@@ -165,7 +165,7 @@ impl Mailbox {
     }
 }
 
-/// Whether an input can wait for the next round of an idle driver.
+/// Whether an input can wait for the next pass of an idle driver.
 fn is_routine(input: &Input) -> bool {
     match input {
         // Most changes of the map concern other groups.

@@ -114,7 +114,7 @@ impl Network {
     }
 
     /// Sends the corked frames after the other idle replicas that are due have had their turn.
-    pub(crate) fn flush_after_idle_rounds(&self) {
+    pub(crate) fn flush_after_idle_passes(&self) {
         self.flusher.wake();
     }
 
