@@ -1,12 +1,12 @@
 //! The change feed, which decodes commits from the WAL.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use strandline_engine as engine;
-use strandline_engine::{Entry, EntryKind, Index, KeyspaceCommand, KeyspaceId, OpKind};
+use strandline_engine::{Entry, EntryKind, Index, Join, KeyspaceCommand, KeyspaceId, OpKind};
 use strandline_wal::Lsn;
 
 use crate::keys::layout::Layout;
@@ -114,6 +114,9 @@ pub struct ChangeFeed<K = Bytes, V = Bytes> {
     position: Position,
     /// The entries after `position`, copied out of the WAL.
     entries: VecDeque<Vec<u8>>,
+    /// The fragments of a replicated store's large commits that the feed has passed, by index. They
+    /// are kept because the WAL may be trimmed before the commit is complete.
+    fragments: BTreeMap<Index, Vec<u8>>,
     store: Arc<Store>,
     /// The keyspace to which the feed is limited.
     only: Option<KeyspaceId>,
@@ -156,7 +159,9 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         // The drop may precede `position`, in which case the feed never comes across it.
         let is_dropped = only.is_some_and(|keyspace| store.check_keyspace(keyspace).is_err());
         let end = is_dropped.then(|| Position(store.applied().0));
-        Ok(Self { position, entries: VecDeque::new(), store, only, end, types: PhantomData })
+        let entries = VecDeque::new();
+        let fragments = BTreeMap::new();
+        Ok(Self { position, entries, fragments, store, only, end, types: PhantomData })
     }
 
     /// Returns the position after which the feed continues.
@@ -182,12 +187,30 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
             }
 
             if self.entries.is_empty() {
-                self.entries = self.read_entries()?;
+                self.entries = self.read_entries(self.position)?;
             }
             let Some(entry) = self.entries.front() else { return Ok(None) };
 
             let index = Index(self.position.0 + 1);
-            let changes = self.decode(&Entry::decode(index, entry)?)?;
+            let entry = Entry::decode(index, entry)?;
+            let changes = match entry.header.kind {
+                EntryKind::FRAGMENT => {
+                    self.fragments.insert(index, engine::decode_fragment(entry.command)?.to_vec());
+                    Vec::new()
+                }
+                EntryKind::JOIN => {
+                    let join = Join::decode(entry.command)?;
+                    let changes = self.decode(&join.entry(&entry, &self.join(&join, index)?))?;
+                    self.fragments.clear();
+                    changes
+                }
+                // A leader has given the commit up, or has been deposed.
+                EntryKind::DISCARD | EntryKind::NOOP => {
+                    self.fragments.clear();
+                    Vec::new()
+                }
+                _ => self.decode(&entry)?,
+            };
             self.entries.pop_front();
             self.position = Position(index.0);
 
@@ -231,21 +254,21 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     }
 
     /// Copies the next committed entries out of the WAL.
-    fn read_entries(&self) -> Result<VecDeque<Vec<u8>>> {
+    fn read_entries(&self, after: Position) -> Result<VecDeque<Vec<u8>>> {
         let writer = self.store.writer()?;
         let wal = writer.engine().log();
         let trimmed = |first: u64| Error::ChangesTrimmed {
             position: self.position,
             oldest: Position(first - 1),
         };
-        if self.position.0 + 1 < wal.first().0 {
+        if after.0 + 1 < wal.first().0 {
             return Err(trimmed(wal.first().0));
         }
 
         // The bound is taken before the reader is created. A reader that was kept could hold
         // uncommitted records, which a new leader may replace.
         let last = writer.committed()?;
-        let mut reader = wal.reader(Lsn(self.position.0 + 1));
+        let mut reader = wal.reader(Lsn(after.0 + 1));
         let mut entries = VecDeque::new();
         let mut len = 0;
         while reader.next_lsn().0 <= last.0 && len < READ_AHEAD_LEN {
@@ -266,6 +289,37 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
             }
         }
         Ok(entries)
+    }
+
+    /// Returns the whole command of the `JOIN` entry at `index`.
+    fn join(&self, join: &Join, index: Index) -> Result<Vec<u8>> {
+        if self.fragments.contains_key(&join.first) {
+            return Ok(join.concatenate(self.fragments.range(join.first..).map(|kept| Ok(kept.1)))?);
+        }
+
+        // The feed has started between the fragments.
+        let mut fragments = Vec::new();
+        let mut last = Position(join.first.0.saturating_sub(1));
+        while last.0 < index.0 && fragments.len() < join.count as usize {
+            let entries = self.read_entries(last).map_err(|error| match error {
+                Error::ChangesTrimmed { position, .. } => {
+                    Error::ChangesTrimmed { position, oldest: Position(index.0) }
+                }
+                error => error,
+            })?;
+            if entries.is_empty() {
+                break;
+            }
+
+            for entry in entries {
+                last.0 += 1;
+                let entry = Entry::decode(Index(last.0), &entry)?;
+                if entry.header.kind == EntryKind::FRAGMENT {
+                    fragments.push(engine::decode_fragment(entry.command)?.to_vec());
+                }
+            }
+        }
+        Ok(join.concatenate(fragments.iter().map(Ok))?)
     }
 
     /// Returns the changes of an entry. There are none if it is internal or had no effect.

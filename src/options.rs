@@ -105,7 +105,8 @@ impl Options {
 
     /// Keeps at least the latest `count` commits in the WAL, so that a [change feed](Db::changes)
     /// can fall that far behind. They take their own size on disk, and each fsync adds up to 4 KiB.
-    /// With the default of 0, commits can be trimmed as soon as they are flushed.
+    /// With the default of 0, commits can be trimmed as soon as they are flushed. In a replicated
+    /// store, a commit of more than 2 MiB counts once for each MiB, and begins at the first of them.
     pub fn retain_commits(mut self, count: u64) -> Self {
         self.engine.retained_entries = count;
         self

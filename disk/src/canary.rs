@@ -252,6 +252,10 @@ pub const FLUSH_INSTALLED_IN_PART: u8 = 203;
 pub const WRITERS_NOT_THROTTLED: u8 = 204;
 /// A leader ignores the rates and the lag of its followers when it limits writers.
 pub const SLOW_VOTERS_IGNORED: u8 = 210;
+/// A round is appended while the fragments of an earlier round are still being logged.
+pub const ROUND_OVERTAKES_FRAGMENTS: u8 = 211;
+/// The fragments of an entry that was given up stay in the store.
+pub const FRAGMENTS_NOT_DISCARDED: u8 = 212;
 
 #[cfg(any(feature = "canary", debug_assertions))]
 static ON: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);

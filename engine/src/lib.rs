@@ -60,6 +60,7 @@ pub use tree::view::{Scan, View};
 pub use tree::work::Worked;
 pub use types::batch::{Batch, Op, OpKind};
 pub use types::entry::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind};
+pub use types::fragment::{Join, decode_fragment, discard_entry, fragment_entry};
 pub use types::group::GroupId;
 pub use types::keyspace::{KEYSPACE_DEFAULT_NAME, KEYSPACE_NAME_LEN_MAX};
 pub use types::keyspace_entry::{
@@ -87,6 +88,11 @@ pub struct KeyspaceId(pub u32);
 impl KeyspaceId {
     /// The keyspace named `default`, which always exists.
     pub const DEFAULT: KeyspaceId = KeyspaceId(0);
+
+    /// Holds the fragments of a large entry until they are [joined](Join). It has no name and is in
+    /// no list. The last number is left unused, so that every keyspace has an upper bound.
+    #[doc(hidden)]
+    pub const FRAGMENTS: KeyspaceId = KeyspaceId(u32::MAX - 1);
 }
 
 /// The maximum length of a key, in bytes.

@@ -40,6 +40,9 @@ pub struct Options {
     /// The approximate limit on the bytes of entries in one message. A larger entry is sent alone.
     /// Default: 1 MiB.
     pub message_len_max: u32,
+    /// A [`GroupMember`](crate::group::GroupMember) logs a command of more than twice this many bytes
+    /// in fragments of this length. Default: 1 MiB.
+    pub fragment_len: u32,
     /// A leader rejects proposals as overloaded while its log has this many bytes that are not yet
     /// committed and applied. Default: 256 MiB.
     pub uncommitted_len_max: u64,
@@ -91,6 +94,7 @@ impl Default for Options {
             db: DbOptions::default(),
             in_flight_messages_max: 256,
             message_len_max: 1 << 20,
+            fragment_len: 1 << 20,
             uncommitted_len_max: 256 << 20,
             retention_bytes_max: 1 << 30,
             lag_bytes_max: None,
@@ -145,6 +149,7 @@ impl Options {
             (self.election_ticks <= 1 << 20, "election_ticks must be at most 2^20"),
             (self.in_flight_messages_max >= 1, "in_flight_messages_max must be at least 1"),
             (self.message_len_max >= 1, "message_len_max must be at least 1"),
+            ((16..=16 << 20).contains(&self.fragment_len), "fragment_len must be 16 B to 16 MiB"),
             (
                 self.uncommitted_len_max >= u64::from(self.message_len_max),
                 "uncommitted_len_max must be at least message_len_max",

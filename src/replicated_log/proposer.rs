@@ -33,6 +33,9 @@ use crate::{Error, Position, Result};
 /// An attempt takes further writes only while it stays below this many bytes.
 const ATTEMPT_SIZE: usize = 4 << 20;
 
+/// Nothing shows progress while a write is on its way to the leader, so it gets the time for this rate.
+const FORWARDED_BYTES_PER_SECOND_MIN: usize = 4 << 20;
+
 /// A thread of the group wakes at most this many writers at a time.
 const DIRECT_REPLIES_MAX: usize = 4;
 
@@ -273,14 +276,23 @@ impl Proposer {
                 }
             } else if state.next_attempt().is_empty() {
                 // A new write need not wake this thread, because its deadline is later than this.
-                let left = self.timeout.saturating_sub(state.waited()).max(RETRY_PAUSE);
+                let left = self.timeout.saturating_sub(self.waited(&state)).max(RETRY_PAUSE);
                 drop(self.queue.has_work.wait_timeout(state, left));
             }
         }
     }
 
     fn is_late(&self, state: &State) -> bool {
-        !state.jobs.is_empty() && state.waited() >= self.timeout
+        !state.jobs.is_empty() && self.waited(state) >= self.timeout
+    }
+
+    /// Returns for how long the first job has waited without any sign of progress. A large write can
+    /// take longer than the timeout, and so can the writes that wait while it is applied.
+    fn waited(&self, state: &State) -> Duration {
+        let len = state.jobs.front().map_or(0, |job| job.write.size());
+        let sending = Duration::from_secs((len / FORWARDED_BYTES_PER_SECOND_MIN) as u64);
+        let waited = state.waited().saturating_sub(sending);
+        self.group.since_busy().map_or(waited, |since_busy| waited.min(since_busy))
     }
 
     /// Prepares the next attempt after a setback, or fails the writes that cannot succeed in time.
@@ -300,7 +312,7 @@ impl Proposer {
         let error = self.explain(self.group.explain(refusal));
 
         let mut state = lock(&self.queue.state);
-        let is_late = state.waited() + RETRY_PAUSE >= self.timeout;
+        let is_late = self.waited(&state) + RETRY_PAUSE >= self.timeout;
         let cannot_repeat = is_lasting || setback == Setback::Forgotten;
         if is_late || cannot_repeat && state.session.uncertain() > 0 {
             return self.give_up(state, &error);
@@ -320,7 +332,7 @@ impl Proposer {
         for _ in 0..state.session.give_up() {
             state.finish_first(Err(Error::Unknown));
         }
-        while !state.jobs.is_empty() && state.waited() + RETRY_PAUSE >= self.timeout {
+        while !state.jobs.is_empty() && self.waited(&state) + RETRY_PAUSE >= self.timeout {
             state.finish_first(Err(error.clone()));
         }
     }

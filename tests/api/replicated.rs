@@ -261,7 +261,8 @@ fn a_named_store_is_backed_up_with_the_default_store_and_restored_as_a_new_clust
     default.put("copied", "").unwrap();
     let mut archiver = default.archiver(&target).unwrap();
     archiver.backup(&Progress::default()).unwrap();
-    default.put("logged", "").unwrap();
+    // The restore replays the fragments of this value.
+    default.put("logged", vec![7; 3 << 20]).unwrap();
     archiver.archive_log().unwrap();
     node.close().unwrap();
 

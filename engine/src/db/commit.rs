@@ -31,6 +31,7 @@ use crate::db::pipeline::{Pipeline, Slot};
 use crate::memtable::Memtable;
 use crate::tree::engine::Engine;
 use crate::tree::view::View;
+use crate::types::fragment::{self, Join};
 use crate::types::keyspace_entry::{self, Decoded};
 use crate::types::read::{Pair, Range, Read};
 use crate::{
@@ -455,6 +456,8 @@ impl Applier {
         }
 
         self.is_mid_entry = true;
+        let joined = self.join_fragments(engine, &entry)?;
+        let entry = joined.as_ref().map_or(entry, |(join, command)| join.entry(&entry, command));
         catch_panic(index, || self.machine.observe(&entry))?;
         let has_rows = is_active || canary::is_on(canary::INSERTED_IN_SEALED_MEMTABLE);
         if has_rows && slot.is_some_and(|slot| slot.is_inserted) {
@@ -477,17 +480,43 @@ impl Applier {
         Ok(starts_next || seals)
     }
 
+    /// Returns the whole command if `entry` is a `JOIN`. Its fragments are deleted together with the
+    /// writes of that command.
+    fn join_fragments(
+        &self,
+        engine: &Engine,
+        entry: &Entry<'_>,
+    ) -> Result<Option<(Join, Vec<u8>)>> {
+        if entry.header.kind != EntryKind::JOIN || !self.keeps_state {
+            return Ok(None);
+        }
+
+        let join = Join::decode(entry.command)?;
+        let mut deletions = Batch::new();
+        let command = join.take_stored(&AtApplied::new(engine), &mut deletions)?;
+        engine.stage(entry.index, &deletions);
+        Ok(Some((join, command)))
+    }
+
     /// Computes the writes of an entry and applies them to the engine.
     fn execute(&mut self, engine: &Engine, entry: &Entry<'_>) -> Result<()> {
         let index = entry.index;
         self.batch.clear();
         match entry.header.kind {
-            EntryKind::NOOP => {}
+            // Without a term, it is not the first entry of a leader.
+            EntryKind::NOOP if entry.header.term == 0 || !self.keeps_state => {}
+            EntryKind::NOOP => {
+                let state = AtApplied::new(engine);
+                fragment::discard_abandoned(&state, entry.header.term, &mut self.batch)?;
+            }
+            kind if kind.is_fragmenting() && !self.keeps_state => {}
+            EntryKind::FRAGMENT => fragment::store(entry, &mut self.batch)?,
+            EntryKind::DISCARD => fragment::discard(&mut self.batch)?,
             EntryKind::BATCH | EntryKind::KEYSPACE if !self.keeps_state => {}
             EntryKind::BATCH => self.batch.load(entry.command)?,
             EntryKind::KEYSPACE => apply_keyspace_entry(engine, index, entry.command)?,
             _ => {
-                let base = AtApplied { engine, view: OnceCell::new() };
+                let base = AtApplied::new(engine);
                 let mut changes = Changes::new(&base, &mut self.batch);
                 catch_panic(index, || self.machine.apply(entry, &mut changes))??;
 
@@ -576,6 +605,12 @@ struct AtApplied<'a> {
     engine: &'a Engine,
     /// Created by the first range read.
     view: OnceCell<View>,
+}
+
+impl<'a> AtApplied<'a> {
+    fn new(engine: &'a Engine) -> Self {
+        Self { engine, view: OnceCell::new() }
+    }
 }
 
 impl Read for AtApplied<'_> {

@@ -156,7 +156,9 @@ impl Entry<'_> {
     /// Returns whether this entry may add data. `check` decides for a state machine's commands.
     pub fn may_grow(&self, check: &GrowthCheck) -> bool {
         match self.header.kind {
-            EntryKind::NOOP | EntryKind::MEMBERSHIP => false,
+            EntryKind::NOOP | EntryKind::MEMBERSHIP | EntryKind::DISCARD => false,
+            // Both commands start with the answer for the whole entry.
+            EntryKind::FRAGMENT | EntryKind::JOIN => self.command.first() != Some(&0),
             EntryKind::BATCH => {
                 Batch::decode(self.command).flatten().any(|op| matches!(op.kind, OpKind::Put(_)))
             }

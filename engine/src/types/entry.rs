@@ -12,7 +12,7 @@
 //! ```
 
 use crate::types::bytes::Bytes;
-use crate::{BATCH_LEN_MAX, Error, Index, Result};
+use crate::{BATCH_LEN_MAX, Error, Index, Join, Result, decode_fragment};
 
 /// The length of an encoded [`EntryHeader`], in bytes.
 pub const ENTRY_HEADER_LEN: usize = 32;
@@ -36,8 +36,24 @@ impl EntryKind {
     pub const KEYSPACE: EntryKind = EntryKind(2);
     /// Changes the membership of the replication group. See `docs/format/entry.md`.
     pub const MEMBERSHIP: EntryKind = EntryKind(3);
+    /// Some bytes of a large entry, which a later `JOIN` entry executes.
+    pub const FRAGMENT: EntryKind = EntryKind(4);
+    /// Executes an entry that was logged in fragments. See [`Join`].
+    pub const JOIN: EntryKind = EntryKind(5);
+    /// Deletes the fragments of an entry that was given up.
+    pub const DISCARD: EntryKind = EntryKind(6);
     /// A command for the [`StateMachine`](crate::StateMachine).
     pub const COMMAND: EntryKind = EntryKind(16);
+
+    /// Whether only a leader itself creates such entries, so that no client may propose one.
+    pub fn is_internal(self) -> bool {
+        (Self::MEMBERSHIP..Self::COMMAND).contains(&self)
+    }
+
+    /// Whether such entries carry a large entry in fragments.
+    pub fn is_fragmenting(self) -> bool {
+        matches!(self, Self::FRAGMENT | Self::JOIN | Self::DISCARD)
+    }
 }
 
 /// The fixed part of an entry. A reader can filter entries by it without decoding commands.
@@ -160,6 +176,8 @@ impl<'a> Entry<'a> {
             }
             EntryKind::BATCH => crate::Batch::decode(self.command).try_for_each(|op| op.map(drop)),
             EntryKind::KEYSPACE => crate::types::keyspace_entry::decode(self.command).map(drop),
+            EntryKind::FRAGMENT => decode_fragment(self.command).map(drop),
+            EntryKind::JOIN => Join::decode(self.command).map(drop),
             _ => Ok(()),
         }
     }
@@ -171,7 +189,10 @@ impl<'a> Entry<'a> {
             let entry = Entry::decode(Index(0), payload)?;
             entry.check()?;
             let kind = entry.header.kind;
-            if kind > EntryKind::KEYSPACE && (kind < EntryKind::COMMAND || !has_commands) {
+
+            // The restore of a cluster's backup appends fragments to a standalone store.
+            let is_known = kind >= EntryKind::COMMAND || kind.is_fragmenting();
+            if kind > EntryKind::KEYSPACE && !(is_known && has_commands) {
                 let reason = format!("this store cannot execute entries of kind {}", kind.0);
                 return Err(Error::malformed("entry", reason));
             }

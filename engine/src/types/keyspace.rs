@@ -87,7 +87,8 @@ impl Keyspaces {
 
     /// Returns whether the keyspace exists and is not dropped.
     pub(crate) fn is_live(&self, id: KeyspaceId) -> bool {
-        id == KeyspaceId::DEFAULT || self.get(id).is_some_and(|keyspace| keyspace.dropped.is_none())
+        matches!(id, KeyspaceId::DEFAULT | KeyspaceId::FRAGMENTS)
+            || self.get(id).is_some_and(|keyspace| keyspace.dropped.is_none())
     }
 
     /// Iterates over the live keyspaces in order of their numbers.
@@ -142,9 +143,8 @@ impl Keyspaces {
             return Ok(id);
         }
 
-        // The last number is never assigned, so that every keyspace has an upper bound.
-        let Some(id) = u32::try_from(self.len()).ok().filter(|id| *id < u32::MAX).map(KeyspaceId)
-        else {
+        let next = u32::try_from(self.len()).ok().map(KeyspaceId);
+        let Some(id) = next.filter(|id| id.0 < KeyspaceId::FRAGMENTS.0) else {
             return Err(Error::InvalidOption { reason: "all keyspace numbers are used".into() });
         };
         self.store(Keyspace { id, name: name.to_owned(), created: index, dropped: None });

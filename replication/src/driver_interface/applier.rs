@@ -50,8 +50,9 @@ pub struct ApplyTask {
 }
 
 impl ApplyTask {
-    /// The bytes of all entries that are not applied, if they were appended recently and the engine
-    /// has room for them. Running the task then involves no disk, unless the state machine reads.
+    /// The bytes of all entries that are not applied, if they were appended recently, join no
+    /// fragments, and the engine has room for them. Running the task then involves no disk, unless
+    /// the state machine reads.
     pub fn unapplied_len(&self) -> Option<u64> {
         self.unapplied_len
     }
@@ -254,7 +255,8 @@ impl Applier {
         }
 
         let is_in_memory = !is_stalled && self.applied.0 + 1 >= log.first_in_memory();
-        let unapplied_len = is_in_memory.then(|| log.bytes_after(self.applied.0));
+        let is_predictable = is_in_memory && !log.has_slow_entry_after(self.applied.0);
+        let unapplied_len = is_predictable.then(|| log.bytes_after(self.applied.0));
         let ticket = Arc::new(());
         self.task = TaskState::Running(Arc::downgrade(&ticket));
         Some(ApplyTask { db: self.db.clone(), last: self.task_end(log), unapplied_len, ticket })

@@ -110,6 +110,8 @@ pub struct Shared {
     pub(super) registry: Arc<Registry>,
     execution: OnceLock<Arc<Execution>>,
     published: AtomicU64,
+    /// When a large entry last made progress, on the steady clock.
+    busy_us: AtomicU64,
     failure: OnceLock<String>,
     hook: OnceLock<Hook>,
 }
@@ -130,6 +132,17 @@ impl Shared {
     /// applied index, it does not advance when a snapshot is installed.
     pub fn published(&self) -> Index {
         Index(self.published.load(Ordering::Acquire))
+    }
+
+    /// The last time on the steady clock at which a slow request or a large entry was known to be
+    /// in progress, or 0. A proposer should not give up while that is recent.
+    pub fn busy_us(&self) -> u64 {
+        let executing_us = self.execution().map_or(0, |execution| execution.busy_us());
+        executing_us.max(self.busy_us.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn note_busy(&self, now_us: u64) {
+        self.busy_us.store(now_us, Ordering::Relaxed);
     }
 
     /// The error that stopped the store, if any.

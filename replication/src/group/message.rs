@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::mode::message::KINDS as MODE_KINDS;
 use super::{Backlog, Failure, GroupId, LogId, ModeMessage, Refusal};
-use crate::message::fields::{Field, Reader, put_slice, put_words};
+use crate::message::fields::{Field, Reader, put_len, put_slice, put_words};
 use crate::{Body, Envelope, Error, MemberRole, Result, Role, Status, Term};
 
 const RAFT: u8 = 1;
@@ -27,6 +27,9 @@ const WRITE_RATE: u8 = 12;
 
 /// The most entries in one forwarded proposal, and the most ids in one query.
 const FORWARD_ENTRIES_MAX: u64 = 1 << 16;
+
+/// A longer request or reply is not copied when its message is encoded.
+const COPIED_LEN_MAX: usize = 256 << 10;
 
 /// A message between two members of a group.
 ///
@@ -224,6 +227,35 @@ impl PeerMessage {
         out
     }
 
+    /// Like [`encode`](Self::encode), but moves long requests and replies out of the message instead
+    /// of copying them. Returns the start of the encoding in any number of buffers, and its end.
+    pub fn encode_without_copying(&mut self, group: GroupId) -> (Vec<Vec<u8>>, Vec<u8>) {
+        // These fields are the last of their message, and each follows its length.
+        let fields = match self {
+            Self::Forward { entries, .. } => &mut entries[..],
+            Self::ForwardReply { replies, .. } => std::slice::from_mut(replies),
+            _ => &mut [],
+        };
+        if fields.iter().all(|field| field.len() <= COPIED_LEN_MAX) {
+            return (Vec::new(), self.encode(group));
+        }
+
+        let fields: Vec<Vec<u8>> = fields.iter_mut().map(std::mem::take).collect();
+        let mut end = self.encode(group);
+        end.truncate(end.len() - fields.len() * size_of::<u32>());
+
+        let mut leading = Vec::new();
+        for field in fields {
+            if field.len() <= COPIED_LEN_MAX {
+                put_slice(&mut end, &field);
+            } else {
+                put_len(&mut end, field.len());
+                leading.extend([std::mem::take(&mut end), field]);
+            }
+        }
+        (leading, end)
+    }
+
     /// Returns the group that an encoded message is for, without decoding the rest.
     pub fn group(bytes: &[u8]) -> Option<GroupId> {
         Reader::new(bytes).take().ok().map(GroupId)
@@ -413,6 +445,22 @@ mod tests {
     fn messages_match_the_golden_file() {
         let encoded: Vec<_> = samples().iter().map(|message| message.encode(GroupId(5))).collect();
         golden::assert_matches(golden::PEER_PROTOCOL, "group-messages.txt", &encoded);
+    }
+
+    #[test]
+    fn long_requests_and_replies_are_encoded_without_a_copy() {
+        let long = vec![7; COPIED_LEN_MAX + 1];
+        for mut message in samples() {
+            match &mut message {
+                PeerMessage::Forward { entries, .. } => entries.insert(1, long.clone()),
+                PeerMessage::ForwardReply { replies, .. } => replies.clone_from(&long),
+                _ => continue,
+            }
+
+            let expected = message.encode(GroupId(5));
+            let (leading, end) = message.encode_without_copying(GroupId(5));
+            assert!(leading[1] == long && [leading.concat(), end].concat() == expected);
+        }
     }
 
     #[test]

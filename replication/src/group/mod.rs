@@ -22,6 +22,7 @@
 //! [`Execution`] describes that.
 
 mod execution;
+mod fragments;
 mod machine;
 mod membership;
 mod message;

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use strandline_disk::{Disk, canary};
 use strandline_engine::{ENTRY_HEADER_LEN, Entry, EntryHeader};
 
+use super::fragments::{Fragmenter, Source, Step};
 use super::membership::{self, PlanFollower};
 use super::mode::{ModeLayer, ModeStatus, Timing};
 use super::proposals::{Forwarded, lock};
@@ -26,6 +27,9 @@ use crate::{
 /// Proposals are offered to the replica together up to this size. A larger one is offered alone, so
 /// that no other proposal is refused because of its size.
 const OFFER_LEN_MAX: usize = 64 << 10;
+
+/// A step appends no further proposal after this many bytes, so that it cannot delay a heartbeat.
+const STEP_LEN_MAX: usize = 4 << 20;
 
 /// A forwarded proposal is reported as unknown after this time, or twice that during an election.
 const FORWARD_TIMEOUT_US: u64 = 60_000_000;
@@ -127,6 +131,13 @@ struct Queued {
     term: Option<u64>,
 }
 
+impl Queued {
+    fn source(&self) -> Source {
+        let client = self.proposal.waiter.tag.client;
+        if self.term.is_some() { Source::Peer(NodeId(client)) } else { Source::Client(client) }
+    }
+}
+
 /// Consecutive proposals that are appended together.
 #[derive(Default)]
 struct Offer {
@@ -160,6 +171,9 @@ pub struct GroupMember {
     held: Vec<Queued>,
     /// The executor's rounds that wait for the same.
     rounds: VecDeque<Round>,
+    fragmenter: Fragmenter,
+    /// The bytes that the current step has appended.
+    appended_len: usize,
     /// Reads that wait for the end of the round or for the leader's time.
     reads: Vec<u64>,
     /// Receives the completions of proposals that peers forwarded.
@@ -197,6 +211,7 @@ impl GroupMember {
         let mode = ModeLayer::new(options.db.group, timing);
         let follower = PlanFollower::new(options.db.group, options.election_ticks);
         let needs_map = options.starts_dormant;
+        let fragmenter = Fragmenter::new(options.fragment_len);
 
         let mut replica = RaftReplica::open(disk, dir, options, machine)?;
         // Only the map can tell whether a majority is enough, and the node may have lost its copy.
@@ -223,6 +238,8 @@ impl GroupMember {
             now: Now::default(),
             held: Vec::new(),
             rounds: VecDeque::new(),
+            fragmenter,
+            appended_len: 0,
             reads: Vec::new(),
             remote: Arc::default(),
             forwards_sent: 0,
@@ -242,6 +259,7 @@ impl GroupMember {
     /// replica, which refuses requests from then on. The effects are valid in either case.
     pub fn step(&mut self, input: Input, now: Now, effects: &mut Effects) -> Result<()> {
         self.now = now;
+        self.appended_len = 0;
         self.replica.set_time(now.steady_us);
         self.send_broadcasts(effects);
 
@@ -327,7 +345,8 @@ impl GroupMember {
         };
 
         // Held proposals may be large, and the end of any round can release them.
-        is_brief && self.held.is_empty() && self.rounds.is_empty() && self.replica.is_steady()
+        let has_held = !self.held.is_empty() || !self.rounds.is_empty();
+        is_brief && !has_held && self.fragmenter.is_idle() && self.replica.is_steady()
     }
 
     /// The replica, for its status and its store.
@@ -388,8 +407,14 @@ impl GroupMember {
     /// Whether any proposal in this node's log or executor still waits for its outcome.
     pub fn has_pending_proposals(&self) -> bool {
         self.has_logged_proposals()
+            || self.fragmenter.len() > 0
             || !lock(&self.remote).is_empty()
             || self.execution().is_some_and(|execution| execution.has_unfinished())
+    }
+
+    /// Whether this leader has yet to complete or to discard the fragments of a large entry.
+    pub fn is_logging_fragments(&self) -> bool {
+        !self.fragmenter.is_idle()
     }
 
     /// Whether a proposal that this node has sent to the leader still waits for its outcome.
@@ -421,6 +446,7 @@ impl GroupMember {
 
     /// Completes the proposals that wait outside this node's log, before a shutdown.
     pub fn abandon_requests(&mut self, effects: &mut Effects) {
+        self.refuse_fragmented(None, &Refusal::Closed);
         if let Some(execution) = self.shared.execution() {
             execution.lead(None, &Refusal::Closed);
             self.rounds.drain(..).for_each(|round| drop(execution.accept(round)));
@@ -452,6 +478,7 @@ impl GroupMember {
             // A refusal is retried in the next round.
             let _ = self.prepare(effects);
         }
+        self.append_fragments(effects);
         self.append_rounds(effects);
         if self.knows_time() || self.replica.has_stopped() {
             for token in std::mem::take(&mut self.reads) {
@@ -485,7 +512,14 @@ impl GroupMember {
             return;
         };
         while let Some(round) = self.rounds.front() {
-            let must_wait = round.entry_len().is_some_and(|len| {
+            if self.fragmenter.has_source(Source::Executor)
+                && !canary::is_on(canary::ROUND_OVERTAKES_FRAGMENTS)
+            {
+                return;
+            }
+
+            let whole_len = round.entry_len().filter(|len| *len <= self.fragmenter.entry_len_max());
+            let must_wait = whole_len.is_some_and(|len| {
                 self.is_leader()
                     && !self.replica.has_stopped()
                     && (self.is_changing_members() || !self.may_append(1, len))
@@ -506,17 +540,110 @@ impl GroupMember {
                     self.step_replica(Event::Read { token: ROUND_TOKEN | serial }, effects);
                 }
                 Some(Accepted::Append { entry, waiter, .. }) => {
-                    let checked = self.mode.check_in_sync().and_then(|()| self.prepare(effects));
-                    match checked.and_then(|()| self.append(vec![entry], effects)) {
-                        Ok(position) => self.shared.register(position, 1, waiter),
-                        Err(Refusal::Stopped) if self.error.is_some() => {
-                            self.follow_role();
-                            waiter.fail(Failure::Unknown);
+                    let proposal = Proposal { entries: vec![entry], waiter };
+                    match self.mode.check_in_sync().and_then(|()| self.prepare(effects)) {
+                        Err(refusal) => self.refuse(proposal.waiter, Source::Executor, refusal),
+                        Ok(()) if whole_len.is_none() => {
+                            self.queue_fragmented(proposal, Source::Executor);
+                            self.append_fragments(effects);
                         }
-                        Err(refusal) => execution.refuse_append(waiter, &refusal),
+                        Ok(()) => _ = self.append_alone(proposal, Source::Executor, effects),
                     }
                 }
             }
+        }
+    }
+
+    /// Queues a proposal that has a large entry, or that must stay behind one.
+    fn queue_fragmented(&mut self, proposal: Proposal, source: Source) {
+        if let Err(refusal) = self.replica.check_proposal(&proposal.entries) {
+            self.refuse(proposal.waiter, source, refusal);
+        } else if self.replica.is_too_much_waiting(self.fragmenter.len()) {
+            self.refuse(proposal.waiter, source, Refusal::Overloaded);
+        } else {
+            self.fragmenter.push(proposal, source, self.term);
+        }
+    }
+
+    /// Appends the next fragments of large entries, and the proposals whose fragments are complete.
+    fn append_fragments(&mut self, effects: &mut Effects) {
+        while !self.fragmenter.is_idle() {
+            if self.replica.has_stopped() {
+                return self.refuse_fragmented(None, &Refusal::Stopped);
+            }
+            self.refuse_fragmented(self.is_leader().then_some(self.term), &Refusal::NoLeader);
+
+            // A large write often fills the memtables itself, so it must outlast the stall.
+            let (count, len) = self.fragmenter.next_size();
+            if self.fragmenter.is_idle()
+                || self.is_changing_members()
+                || self.replica.is_overloaded()
+                || !self.may_append(count, len)
+            {
+                return;
+            }
+
+            match self.fragmenter.next(self.replica.db(), self.replica.committed()) {
+                Step::Wait => return,
+                Step::Append(entry) => match self.append(vec![entry], effects) {
+                    Ok(position) => self.fragmenter.appended(position.index),
+                    Err(refusal) => {
+                        let Some((proposal, source)) = self.fragmenter.give_up() else { return };
+                        self.refuse(proposal.waiter, source, refusal);
+                    }
+                },
+                Step::Finish => self.finish_fragmented(effects),
+            }
+        }
+    }
+
+    /// Appends the proposal whose fragments are all in the log.
+    fn finish_fragmented(&mut self, effects: &mut Effects) {
+        let (mut proposal, source, has_fragments) = self.fragmenter.finish();
+
+        // Other entries have passed it, and it must not judge expiry by an earlier time than they.
+        if source != Source::Executor {
+            for entry in &mut proposal.entries {
+                EntryHeader::stamp_time(entry, self.now.wall_ms).expect("the header was checked");
+            }
+        }
+
+        if !self.append_alone(proposal, source, effects) && has_fragments {
+            self.fragmenter.abandon(self.term);
+        }
+    }
+
+    /// Refuses the proposals that wait for their fragments, unless they are for `term`.
+    fn refuse_fragmented(&mut self, term: Option<u64>, refusal: &Refusal) {
+        while let Some((proposal, source)) = self.fragmenter.take_outdated(term) {
+            self.refuse(proposal.waiter, source, refusal.clone());
+        }
+    }
+
+    /// Appends one proposal, or reports why not. Returns whether it was appended.
+    fn append_alone(&mut self, proposal: Proposal, source: Source, effects: &mut Effects) -> bool {
+        let Proposal { entries, waiter } = proposal;
+        let count = entries.len() as u64;
+        match self.append(entries, effects) {
+            Ok(first) => {
+                self.shared.register(first, count, waiter);
+                return true;
+            }
+            // The log failed during the append, so it may have the entries.
+            Err(Refusal::Stopped) if self.error.is_some() => {
+                self.follow_role();
+                waiter.fail(Failure::Unknown);
+            }
+            Err(refusal) => self.refuse(waiter, source, refusal),
+        }
+        false
+    }
+
+    /// Reports that a proposal was not appended. An executor must also drop its later rounds.
+    fn refuse(&self, waiter: Waiter, source: Source, refusal: Refusal) {
+        match (source, self.execution()) {
+            (Source::Executor, Some(execution)) => execution.refuse_append(waiter, &refusal),
+            _ => waiter.fail(Failure::Refused(refusal)),
         }
     }
 
@@ -549,6 +676,10 @@ impl GroupMember {
 
         if self.is_leader() && self.clock.lead(steady_us) {
             self.send_to_peers(&PeerMessage::Time(wall_ms), effects);
+        }
+
+        if self.fragmenter.is_progressing(&self.replica, steady_us) {
+            self.shared.note_busy(steady_us);
         }
 
         if let Some(execution) = self.execution() {
@@ -701,11 +832,20 @@ impl GroupMember {
                 execution.submit(proposal, origin, term.unwrap_or(self.term));
                 continue;
             }
-            if !self.has_log_space(&offer, &queued.proposal) {
+
+            let source = queued.source();
+            let is_fragmented = self.fragmenter.takes(&queued.proposal.entries, source);
+            if !is_fragmented && !self.has_log_space(&offer, &queued.proposal) {
                 self.held.push(queued);
                 continue;
             }
-            let Some(Proposal { entries, waiter }) = self.route(queued, effects) else { continue };
+            let Some(proposal) = self.route(queued, effects) else { continue };
+            if is_fragmented {
+                self.queue_fragmented(proposal, source);
+                continue;
+            }
+
+            let Proposal { entries, waiter } = proposal;
             let len: usize = entries.iter().map(Vec::len).sum();
             if offer.len + len > OFFER_LEN_MAX {
                 self.offer(std::mem::take(&mut offer), effects);
@@ -726,8 +866,11 @@ impl GroupMember {
         }
 
         let Queued { mut proposal, term } = queued;
-        let is_well_formed = !proposal.entries.is_empty()
-            && proposal.entries.iter().all(|entry| Entry::decode(Index(0), entry).is_ok());
+        let is_proposable = |entry: &Vec<u8>| {
+            Entry::decode(Index(0), entry).is_ok_and(|entry| !entry.header.kind.is_fragmenting())
+        };
+        let is_well_formed =
+            !proposal.entries.is_empty() && proposal.entries.iter().all(is_proposable);
         let checked = match (term, self.leader) {
             _ if !is_well_formed => Err(Refusal::Invalid("malformed log entry".into())),
             _ if self.is_leader() && term.is_none_or(|term| term == self.term) => {
@@ -760,11 +903,13 @@ impl GroupMember {
     }
 
     /// Whether the log takes `count` entries of `len` bytes now. If not, its hook starts another
-    /// round when it has preallocated segments, and so does each tick while writers are slowed.
+    /// round when it has preallocated segments or synced entries, and so does each tick while
+    /// writers are slowed.
     fn may_append(&self, count: usize, len: usize) -> bool {
         // Entries whose segments would fill the disk go on to be refused, before any is created.
         let db = self.replica.db();
-        !self.replica.is_throttling()
+        self.appended_len < STEP_LEN_MAX
+            && !self.replica.is_throttling()
             && (!db.has_room_for_segments(len) || db.log().reserve(count, len))
     }
 
@@ -818,8 +963,12 @@ impl GroupMember {
     /// Appends all entries or none, and returns the position of the first. They cannot be committed
     /// before the replica's next step.
     fn append(&mut self, entries: Vec<Vec<u8>>, effects: &mut Effects) -> Result<LogId, Refusal> {
+        let len: usize = entries.iter().map(Vec::len).sum();
         let refusal = match self.replica.offer(entries) {
-            Ok(Ok(first)) => return Ok(first),
+            Ok(Ok(first)) => {
+                self.appended_len += len;
+                return Ok(first);
+            }
             // Any node accepts writes, so the client should retry here.
             Ok(Err(Refusal::NotLeader(leader))) => Refusal::LeaderUnreachable(leader),
             Ok(Err(refusal)) => refusal,

@@ -179,6 +179,34 @@ impl RaftReplica {
             .inspect_err(|error| self.failure = Some(error.to_string()))
     }
 
+    /// Checks entries that a client proposes, as far as that does not depend on the moment.
+    pub(crate) fn check_proposal(&self, entries: &[Vec<u8>]) -> Result<(), Refusal> {
+        proposal::check_entries(&self.core, entries)
+    }
+
+    /// Whether [`offer`](Self::offer) would refuse any proposal as overloaded.
+    pub(crate) fn is_overloaded(&self) -> bool {
+        proposal::check_capacity(&self.core, &self.lag_limit) == Some(Refusal::Overloaded)
+    }
+
+    /// Whether proposals of `len` bytes that wait outside the log are as much as may be uncommitted.
+    pub(crate) fn is_too_much_waiting(&self, len: usize) -> bool {
+        len as u64 >= self.core.options.uncommitted_len_max
+    }
+
+    pub(crate) fn committed(&self) -> Index {
+        self.core.consensus.committed()
+    }
+
+    pub(crate) fn applied(&self) -> Index {
+        self.core.applier.applied()
+    }
+
+    /// The last entry that is a fragment or joins fragments, or 0.
+    pub(crate) fn last_fragmented(&self) -> Index {
+        Index(self.core.log().last_fragmented())
+    }
+
     /// Sets the current time in microseconds, for leases and [`fresh_us`](RaftReplica::fresh_us).
     ///
     /// Read the clock after an event has arrived and call this before stepping it. The clock must
@@ -420,7 +448,10 @@ impl RaftReplica {
             }
             Event::Propose { token, entries } => {
                 let count = entries.len() as u64;
-                let placed = proposal::propose(core, &self.lag_limit, &self.full_disks, entries)?;
+                let placed = match proposal::check_kinds(&entries) {
+                    Ok(()) => proposal::propose(core, &self.lag_limit, &self.full_disks, entries)?,
+                    Err(refusal) => Err(refusal),
+                };
                 output.outcomes.push(proposal::outcome(token, count, placed));
             }
             Event::ChangeMembership { token, changes } => {

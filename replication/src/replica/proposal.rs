@@ -64,7 +64,7 @@ pub(super) fn change_membership(
 }
 
 /// Why no proposal can be accepted now, if none can.
-fn check_capacity(core: &Core, lag_limit: &LagLimit) -> Option<Refusal> {
+pub(super) fn check_capacity(core: &Core, lag_limit: &LagLimit) -> Option<Refusal> {
     let consensus = &core.consensus;
     if !consensus.is_leader() {
         let leader = consensus.leader().map(NodeId::hosting);
@@ -147,9 +147,27 @@ fn validate(entries: &[Vec<u8>], len_max: usize) -> Result<(), String> {
         let entry = Entry::decode(Index(0), payload).map_err(|error| error.to_string())?;
         entry.check().map_err(|error| error.to_string())?;
         let kind = entry.header.kind;
-        if (EntryKind::MEMBERSHIP..EntryKind::COMMAND).contains(&kind) {
-            return Err(format!("an entry of kind {} cannot be proposed", kind.0));
+        if kind.is_internal() && !kind.is_fragmenting() {
+            return Err(not_proposable(kind));
         }
     }
     Ok(())
+}
+
+/// Checks entries that will be logged in fragments, as [`propose`] would check them whole.
+pub(super) fn check_entries(core: &Core, entries: &[Vec<u8>]) -> Result<(), Refusal> {
+    validate(entries, core.options.db.wal.payload_len_max()).map_err(Refusal::Invalid)
+}
+
+/// Checks that a client's entries are not fragments, which only the leader creates.
+pub(super) fn check_kinds(entries: &[Vec<u8>]) -> Result<(), Refusal> {
+    let mut kinds = entries.iter().filter_map(|entry| entry.first().copied().map(EntryKind));
+    match kinds.find(|kind| kind.is_fragmenting()) {
+        Some(kind) => Err(Refusal::Invalid(not_proposable(kind))),
+        None => Ok(()),
+    }
+}
+
+fn not_proposable(kind: EntryKind) -> String {
+    format!("an entry of kind {} cannot be proposed", kind.0)
 }

@@ -6,7 +6,7 @@ use std::task::{Context, Wake, Waker};
 
 use strandline::{Change, Db, Error, Position};
 
-use super::open;
+use super::{Place, open};
 use crate::changes::drain;
 use crate::wait_for;
 
@@ -72,4 +72,26 @@ fn a_commit_wakes_a_waiting_feed() {
     place.elsewhere(&db).put("key", "value").unwrap();
     wait_for(|| is_woken.0.load(Ordering::SeqCst).then_some(()));
     assert_eq!(futures_lite::future::block_on(next).unwrap().changes.len(), 1);
+}
+
+/// A replicated store logs such a commit in fragments, each of which has a position.
+#[test]
+fn a_large_commit_is_one_item_of_a_feed_that_starts_anywhere_before_it() {
+    let place = Place::new();
+    let db = place.open(&Db::options().retain_commits(100));
+    db.put("small", "").unwrap();
+    let before = db.position();
+
+    let mut batch = db.batch();
+    for key in 0..5_u8 {
+        batch.put(&db, [key], vec![key; 1 << 20]).unwrap();
+    }
+    let end = batch.commit().unwrap();
+
+    for start in before.0..end.0 {
+        let commits = drain(db.changes(Position(start)).unwrap());
+        let is_intact = |(key, change): (u8, &Change)| matches!(change, Change::Put { value, .. } if *value == vec![key; 1 << 20]);
+        assert_eq!(Vec::from_iter(commits.iter().map(Vec::len)), [5], "from {start}");
+        assert!((0..).zip(&commits[0]).all(is_intact), "from {start}");
+    }
 }

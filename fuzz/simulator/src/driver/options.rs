@@ -91,6 +91,7 @@ pub(super) fn options(address: impl Address, swarm: &Swarm) -> Options {
     let message_len_max = pick([16 << 10, 16 << 10, 64 << 10, 1 << 20]);
     let snapshot_bytes_per_tick = pick([4 << 20, 256 << 10, 32 << 10, 8 << 10]);
     let lag_bytes_max = pick([0, 0, 256 << 10, 16 << 10]);
+    let fragment_len = pick([1 << 20, 1 << 20, 1 << 10, 200]);
     Options {
         id,
         starts_dormant: true,
@@ -102,6 +103,7 @@ pub(super) fn options(address: impl Address, swarm: &Swarm) -> Options {
         db,
         in_flight_messages_max: if is_small { u32::try_from(in_flight).unwrap_or(1) } else { 64 },
         message_len_max: if is_small { 1 } else { message_len_max },
+        fragment_len,
         uncommitted_len_max: if is_small { 8 << 10 } else { 1 << 20 },
         retention_bytes_max: match swarm.strength(FaultClass::SmallLogs) {
             Some(strength) => (256 << 10) - strength * 190 * 1024 / 1000,

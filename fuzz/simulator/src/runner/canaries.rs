@@ -171,6 +171,15 @@ pub const CANARIES: &[Canary] = &[
     canary(119, "a waiter gets an element whose removal is in no round")
         .within(100, "default")
         .by(&[Transactions]),
+    canary(211, "a round overtakes the fragments of an earlier round").within(50, "default").by(&[
+        Opening,
+        Agreement,
+        Transactions,
+        Linearizability,
+    ]),
+    canary(212, "the fragments of an entry that was given up stay in the store")
+        .within(200, "default")
+        .by(&[Agreement]),
     canary(120, "the parts of a large round include the head of the new collection")
         .within(500, "default")
         .by(&[Transactions]),

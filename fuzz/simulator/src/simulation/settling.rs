@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use strandline_engine::Index;
+use strandline_engine::{Index, KeyspaceId, Range, Read};
 use strandline_replication::{Participation, RecoveryStatus, ReplicaId, Status};
 
 use crate::driver::SETTLES_WITHIN;
@@ -207,6 +207,18 @@ impl Simulation {
             }
 
             let Some(process) = self.process(id) else { continue };
+            let view = process.db().view();
+            let fragment = view.range(KeyspaceId::FRAGMENTS, Range::all()).next();
+            let is_last = self.leader_status().is_some_and(|leader| {
+                (leader.last, leader.last_term) == (view.index(), leader.term)
+            });
+            let is_left = fragment.transpose().map_err(unreadable)?.is_some() && is_last;
+            ensure!(
+                !is_left || self.is_logging_fragments(),
+                Agreement,
+                "replica {id} keeps the fragments of an entry that was given up"
+            );
+
             let digest = process.db().digest().map_err(unreadable)?;
             let (first, other) = *digests.entry(index).or_insert((id, digest));
             ensure!(
@@ -216,6 +228,11 @@ impl Simulation {
             );
         }
         Ok(())
+    }
+
+    fn is_logging_fragments(&self) -> bool {
+        let mut processes = self.running().into_iter().filter_map(|id| self.process(id));
+        processes.any(|process| process.group.is_logging_fragments())
     }
 
     /// Checks that a replica that has applied the leader's whole log has no unfinished proposals.

@@ -9,8 +9,9 @@
 //!
 //! A *pass* steps the replica with some requests and then flushes it. The
 //! [`Runner`](super::runner::Runner) decides which thread runs it. The driver's own thread takes all
-//! queued requests into one pass, so a replica under load works in large batches. A slow command
-//! or a large entry is left to another thread, so it delays no heartbeat.
+//! queued requests into one pass, so a replica under load works in large batches. No pass delays a
+//! heartbeat: it takes requests for at most one tick, each step appends a bounded number of bytes,
+//! and slow commands and large entries are applied on another thread.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +32,6 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 use super::broadcasts::Broadcasts;
 use super::forwards::{ReceivedForwards, SentForwards};
 use super::health::Health;
-use super::heartbeats::Heartbeats;
 use super::notices::Notices;
 use super::worker::{LINGER, Worker};
 use crate::group::network::Network;
@@ -88,7 +88,6 @@ pub(super) struct Driver {
     /// The peers for which this pass has queued messages.
     unflushed: Vec<NodeId>,
     notices: Notices,
-    heartbeats: Heartbeats,
     sent_forwards: SentForwards,
     received_forwards: ReceivedForwards,
     broadcasts: Broadcasts,
@@ -165,7 +164,6 @@ impl Driver {
             is_corked: false,
             unflushed: Vec::new(),
             notices: Notices::default(),
-            heartbeats: Heartbeats::default(),
             sent_forwards: SentForwards::default(),
             received_forwards: ReceivedForwards::default(),
             broadcasts: Broadcasts::default(),
@@ -271,17 +269,17 @@ impl Driver {
 
     /// Handles `next` and the requests that are queued behind it, and ticks if that is due.
     fn pass(&mut self, mut next: Option<Request>) {
+        let began = Instant::now();
         let mut handled = 0;
         while let Some(request) = next.take() {
             self.handle(request);
-            self.repeat_heartbeats();
             // A long task must not wait for the rest of the pass.
             if self.task.as_ref().is_some_and(|task| !self.is_brief_task(task)) {
                 self.hand_over_task();
             }
 
             handled += 1;
-            if handled < PASS_REQUESTS_MAX {
+            if handled < PASS_REQUESTS_MAX && began.elapsed() < TICK {
                 next = self.requests.try_recv().ok();
             }
         }
@@ -303,25 +301,6 @@ impl Driver {
             self.send(to, &notice);
         }
         self.end_pass(true);
-    }
-
-    /// Stands in for the ticks that a long pass delays. An idle pass is late by design.
-    fn repeat_heartbeats(&mut self) {
-        if self.member.is_leader() && !self.is_corked {
-            for (to, heartbeat) in self.heartbeats.due(Instant::now(), self.next_tick) {
-                self.peers.send(to, Frame::new(FrameKind::Urgent, heartbeat));
-            }
-        }
-    }
-
-    /// Stands in for followers that cannot answer while they copy a large entry.
-    fn repeat_answers(&mut self, now: Instant) {
-        if self.large_appends.iter().any(|(to, (_, end))| self.peers.is_sending(*to, *end)) {
-            self.heartbeats.note_large(now);
-        }
-        for (from, answer) in self.heartbeats.due_answers(now) {
-            self.step(Input::Received(from, answer));
-        }
     }
 
     fn end_pass(&mut self, may_apply: bool) {
@@ -379,7 +358,6 @@ impl Driver {
         // A late tick delays the next one, because leases assume that ticks never run fast.
         self.next_tick = now + TICK;
         self.notices.tick(now);
-        self.repeat_answers(now);
 
         let age_us_max = self.mailbox.max_age_us.swap(0, Ordering::Relaxed);
         if age_us_max > 0 {
@@ -526,12 +504,6 @@ impl Driver {
     }
 
     fn handle(&mut self, request: Request) {
-        if let Request::Step(Input::Received(from, message))
-        | Request::Received(Input::Received(from, message), _) = &request
-        {
-            self.heartbeats.observe_answer(*from, message);
-        }
-
         match request {
             // A write that a smaller in-sync set lets through must not overtake the status.
             Request::Step(input @ Input::Map(_)) => {
@@ -698,7 +670,6 @@ impl Driver {
 
         for outcome in effects.outcomes.drain(..) {
             if let Outcome::RoleChanged { role, term, leader } = outcome {
-                self.heartbeats = Heartbeats::default();
                 let group = self.group.0;
                 let leader = leader.map(|id| NodeId::hosting(id).0);
                 // One line for each election is enough. The other replicas would add several each.
@@ -741,11 +712,6 @@ impl Driver {
     /// messages may be lost without notice.
     fn send(&mut self, to: NodeId, message: &PeerMessage) -> Option<u64> {
         let append = large_append(message);
-        if append.is_some() {
-            self.heartbeats.note_large(Instant::now());
-            self.repeat_heartbeats();
-        }
-
         let peers = &self.peers;
         // Raft repeats an unanswered append after every heartbeat, which would fill a slow link with
         // copies.
@@ -755,7 +721,6 @@ impl Driver {
         }
 
         let bytes = message.encode(self.group);
-        self.heartbeats.observe(to, message, &bytes);
         let len = u64::try_from(bytes.len()).expect("a length fits 64 bits");
         let kind = match message {
             _ if message.is_urgent() => FrameKind::Urgent,

@@ -13,7 +13,6 @@ pub(crate) mod client;
 mod driver;
 mod forwards;
 mod health;
-mod heartbeats;
 mod local;
 pub(crate) mod network;
 mod notices;
@@ -229,15 +228,18 @@ impl GroupHandle {
         }
     }
 
-    /// How long ago the leader's executor was last known to be occupied by a slow request, such as
-    /// a script. Proposals wait meanwhile, so a caller should not give up on them while this is
+    /// How long ago the group was last known to be occupied by a slow request, such as a script or
+    /// a large write. Proposals wait meanwhile, so a caller should not give up on them while this is
     /// short.
     #[doc(hidden)]
     pub fn since_busy(&self) -> Option<Duration> {
-        let execution = self.inner.shared.execution()?;
+        let shared = &self.inner.shared;
         let now_us = clock::steady_us();
-        execution.check_busy(now_us);
-        let busy_us = Some(execution.busy_us()).filter(|busy_us| *busy_us > 0)?;
+        if let Some(execution) = shared.execution() {
+            execution.check_busy(now_us);
+        }
+
+        let busy_us = Some(shared.busy_us()).filter(|busy_us| *busy_us > 0)?;
         Some(Duration::from_micros(now_us.saturating_sub(busy_us)))
     }
 

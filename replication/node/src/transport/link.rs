@@ -214,7 +214,9 @@ impl Link {
         let mut buffer = Vec::new();
         loop {
             if let Some(opened) = self.opener.open(&buffer)? {
-                let Some(Frame { kind: FrameKind::Control, body }) = opened.frame else { break };
+                let Some(Frame { kind: FrameKind::Control, body, .. }) = opened.frame else {
+                    break;
+                };
                 return Ok(body);
             }
             if buffer.len() > 2 * CONTROL_LEN_MAX {

@@ -19,6 +19,7 @@
 //! [datagrams](Peers::send_datagram), which are received on the first stripe's thread.
 
 mod accept;
+mod delivery;
 mod failures;
 mod outgoing;
 
@@ -59,7 +60,8 @@ const EXHAUSTED_PAUSE: Duration = Duration::from_millis(50);
 /// How often [`Peers::drain`] checks the queues.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Receives each [`PeerEvent`] with its peer. It runs on a stripe's thread, so it must not block.
+/// Receives each [`PeerEvent`] with its peer. It must not block, because it runs on a stripe's
+/// thread, except for frames of several megabytes and those behind them.
 pub type Inbox = Box<dyn Fn(NodeId, PeerEvent<'_>) + Send + Sync>;
 
 /// How nodes authenticate each other.

@@ -45,6 +45,10 @@ pub(crate) struct Log {
     batch_len_max: u64,
     /// The index of the last entry.
     last: u64,
+    /// The last `FRAGMENT` or `JOIN` entry that was seen since the log was opened, or 0.
+    last_fragmented: u64,
+    /// The last entry that reads stored fragments when it is applied, or 0.
+    last_reading_fragments: u64,
     /// The total size of all entries seen since the log was opened.
     bytes: u64,
     /// Sparse samples of an index and the value of `bytes` there, for entries that are no longer
@@ -148,6 +152,17 @@ impl Log {
         self.last
     }
 
+    /// The last entry that is a fragment or joins fragments, or 0. After a truncation it is only
+    /// an upper bound.
+    pub(crate) fn last_fragmented(&self) -> u64 {
+        self.last_fragmented
+    }
+
+    /// Whether an entry after `applied` may take much longer to apply than its length suggests.
+    pub(crate) fn has_slow_entry_after(&self, applied: u64) -> bool {
+        self.last_reading_fragments > applied
+    }
+
     pub(crate) fn durable(&self) -> u64 {
         self.db.log().durable().0
     }
@@ -221,6 +236,13 @@ impl Log {
             let entry = membership::decode_entry(command).unwrap_or(unreadable);
             self.memberships.insert(index, entry);
         }
+        if matches!(header.kind, EntryKind::FRAGMENT | EntryKind::JOIN) {
+            self.last_fragmented = index;
+        }
+        if matches!(header.kind, EntryKind::NOOP | EntryKind::JOIN) {
+            self.last_reading_fragments = index;
+        }
+
         self.terms.push(index, header.term);
         self.last = index;
         self.bytes += u64::try_from(payload.len()).expect("a length fits 64 bits");
@@ -255,6 +277,8 @@ impl Log {
         let marked = self.marks.back().map_or(self.bytes, |(_, end)| *end);
         self.bytes = self.cache.back().map_or(marked, |newest| newest.end);
         self.last = self.last.min(last);
+        self.last_fragmented = self.last_fragmented.min(last);
+        self.last_reading_fragments = self.last_reading_fragments.min(last);
         self.memberships.retain(|index, _| *index <= last);
         self.cursors.borrow_mut().clear();
         Ok(self.db.truncate(Index(last))?)

@@ -29,6 +29,8 @@ impl Log {
             has_threads: options.background,
             batch_len_max: APPEND_LEN_MAX.min(options.wal.segment_size / 4),
             last: db.flushed().0,
+            last_fragmented: 0,
+            last_reading_fragments: 0,
             bytes: 0,
             marks: VecDeque::new(),
             has_holes: false,

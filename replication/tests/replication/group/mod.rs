@@ -1,6 +1,7 @@
 //! Groups whose members forward proposals and follow a cluster map.
 
 mod forwarding;
+mod fragments;
 mod map;
 mod modes;
 mod recovery_plan;

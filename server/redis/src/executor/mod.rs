@@ -74,6 +74,9 @@ const PROPOSAL_TIME_MAX: Duration = Duration::from_millis(50);
 /// The reply to a waiter is logged. If it is longer, the waiter's node sends the command again.
 const DELIVERY_LEN_MAX: usize = 1 << 20;
 
+/// Longer messages are logged even if their round changes nothing else.
+const BROADCAST_LEN_MAX: usize = 2 << 20;
+
 /// The most users whose parsed permissions are kept.
 const USERS_MAX: usize = 64;
 
@@ -99,7 +102,7 @@ impl Default for RoundLimits {
         Self {
             round_len: 1 << 20,
             entry_len: ENTRY_WRITE_LEN_MAX,
-            part_len: 8 << 20,
+            part_len: 1 << 20,
             single_deletions: 128,
         }
     }
@@ -962,6 +965,12 @@ impl Executor for RedisExecutor {
         if self.draft.changes == 0 || self.draft.changes != self.draft.publications {
             return None;
         }
+
+        // A replica handles a broadcast in one step, whereas a long entry is logged in fragments.
+        if self.draft.round_len() > BROADCAST_LEN_MAX {
+            return None;
+        }
+
         (self.draft.changes, self.draft.publications) = (0, 0);
         let mut bytes = Vec::new();
         round::begin(&mut bytes, self.last_round());

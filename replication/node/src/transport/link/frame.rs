@@ -34,6 +34,10 @@ pub const CONTROL_LEN_MAX: usize = 4 << 20;
 /// The longest piece. Bodies longer than this are split.
 pub(crate) const PIECE_LEN: usize = 256 << 10;
 
+/// A received body is collected in buffers of about this length. Growing one buffer would copy all
+/// that has arrived, on a thread that also carries heartbeats.
+const BUFFER_LEN: usize = 4 << 20;
+
 /// A frame counts this many bytes in a queue beyond its body, which bounds the number of empty ones.
 pub(crate) const FRAME_COST: usize = 64;
 
@@ -88,25 +92,60 @@ impl FrameKind {
 pub struct Frame {
     /// The way in which it is queued and dispatched.
     pub kind: FrameKind,
-    /// The message.
+    /// The message, or its end if there are `leading` buffers.
     pub body: Vec<u8>,
+    /// The start of a long message, in order. An [`Inbox`](crate::transport::Inbox) never gets any.
+    leading: Vec<Vec<u8>>,
 }
 
 impl Frame {
     /// Wraps a message.
     pub fn new(kind: FrameKind, body: impl Into<Vec<u8>>) -> Frame {
-        Frame { kind, body: body.into() }
+        Frame { kind, body: body.into(), leading: Vec::new() }
+    }
+
+    /// Wraps the message that `leading` and then `body` make up, without copying it.
+    pub(crate) fn of_buffers(kind: FrameKind, leading: Vec<Vec<u8>>, body: Vec<u8>) -> Frame {
+        assert!(leading.is_empty() || !kind.is_urgent(), "an urgent frame has no pieces");
+        Frame { kind, body, leading }
+    }
+
+    /// The buffers that come before [`body`](Self::body).
+    pub(crate) fn leading(&self) -> &[Vec<u8>] {
+        &self.leading
+    }
+
+    /// Copies the whole message into [`body`](Self::body), unless it is there already.
+    pub(crate) fn into_contiguous(self) -> Frame {
+        if self.leading.is_empty() {
+            return self;
+        }
+
+        let mut whole = Vec::with_capacity(self.len());
+        for buffer in self.leading.into_iter().chain([self.body]) {
+            whole.extend_from_slice(&buffer);
+        }
+        Frame::new(self.kind, whole)
+    }
+
+    /// The length of the message in bytes.
+    pub(crate) fn len(&self) -> usize {
+        total_len(&self.leading) + self.body.len()
     }
 
     /// The bytes that the frame counts in a queue.
     pub(crate) fn cost(&self) -> usize {
-        FRAME_COST + self.body.len()
+        FRAME_COST + self.len()
     }
 
     /// Whether the body is within the limit for its kind.
     pub(crate) fn is_sendable(&self) -> bool {
-        self.body.len() <= self.kind.len_max()
+        self.len() <= self.kind.len_max()
     }
+}
+
+fn total_len(buffers: &[Vec<u8>]) -> usize {
+    buffers.iter().map(Vec::len).sum()
 }
 
 /// Encodes the frames of one direction of a connection.
@@ -182,7 +221,8 @@ impl Sealer {
 pub(crate) struct Opener {
     /// Follows the peer's encoder, to compute the tags that it must have sent.
     sender: Sealer,
-    /// The pieces received for the next frame.
+    /// The pieces received for the next frame: some full buffers, and then `pieces`.
+    leading: Vec<Vec<u8>>,
     pieces: Vec<u8>,
 }
 
@@ -198,7 +238,7 @@ pub(crate) struct Opened {
 impl Opener {
     /// Creates a decoder with the key of its direction.
     pub(crate) fn new(key: Option<[u8; secret::MAC_LEN]>) -> Opener {
-        Opener { sender: Sealer::new(key), pieces: Vec::new() }
+        Opener { sender: Sealer::new(key), leading: Vec::new(), pieces: Vec::new() }
     }
 
     /// Decodes the frame at the start of `bytes`, if it is complete.
@@ -227,7 +267,7 @@ impl Opener {
 
         let body_len = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
         let body_len = usize::try_from(body_len).unwrap_or(usize::MAX);
-        let before = if follows_pieces { self.pieces.len() } else { 0 };
+        let before = if follows_pieces { total_len(&self.leading) + self.pieces.len() } else { 0 };
         if body_len > len_max || before + body_len > BODY_LEN_MAX {
             return refused("it is too long");
         }
@@ -244,12 +284,21 @@ impl Opener {
 
         let Some(kind) = kind else {
             // The body of a keepalive is empty.
+            if self.pieces.len() + body.len() > BUFFER_LEN {
+                let next = Vec::with_capacity(BUFFER_LEN);
+                self.leading.push(std::mem::replace(&mut self.pieces, next));
+            }
             self.pieces.extend_from_slice(body);
             return Ok(Some(Opened { len, frame: None }));
         };
-        let mut whole = if follows_pieces { std::mem::take(&mut self.pieces) } else { Vec::new() };
-        whole.extend_from_slice(body);
-        Ok(Some(Opened { len, frame: Some(Frame::new(kind, whole)) }))
+        if !follows_pieces {
+            return Ok(Some(Opened { len, frame: Some(Frame::new(kind, body)) }));
+        }
+
+        let mut end = std::mem::take(&mut self.pieces);
+        end.extend_from_slice(body);
+        let frame = Frame::of_buffers(kind, std::mem::take(&mut self.leading), end);
+        Ok(Some(Opened { len, frame: Some(frame) }))
     }
 }
 
@@ -303,6 +352,21 @@ mod tests {
             let frames = bytes.map(|bytes| opener.open(&bytes).unwrap().unwrap().frame);
             assert_eq!(frames, [None, Some(word), None, Some(long.clone()), Some(long)]);
         }
+    }
+
+    #[test]
+    fn a_long_body_arrives_in_bounded_buffers() {
+        let mut sealer = Sealer::new(None);
+        let mut opener = Opener::new(None);
+        let whole: Vec<u8> = (0..2 * BUFFER_LEN + PIECE_LEN).map(|at| (at >> 16) as u8).collect();
+        for piece in whole.chunks(PIECE_LEN) {
+            opener.open(&sealer.seal_piece(piece).around(piece)).unwrap();
+        }
+
+        let end = bytes_of(&mut sealer, &Frame::new(Data, ""));
+        let frame = opener.open(&end).unwrap().unwrap().frame.unwrap();
+        assert_eq!(Vec::from_iter(frame.leading().iter().map(Vec::len)), [BUFFER_LEN; 2]);
+        assert!(frame.into_contiguous() == Frame::new(Data, whole));
     }
 
     #[test]

@@ -82,14 +82,14 @@ impl Writer {
     }
 
     async fn send(&mut self, mut frames: VecDeque<Frame>, outgoing: &Outgoing) -> Result<()> {
-        let is_long = frames.iter().map(|frame| frame.body.len()).sum::<usize>() > PIECE_LEN;
+        let is_long = frames.iter().map(Frame::len).sum::<usize>() > PIECE_LEN;
         if is_long {
             // Move urgent frames ahead of bulk data.
             frames.make_contiguous().sort_by_key(|frame| !frame.kind.is_urgent());
         }
 
         while let Some(frame) = frames.pop_front() {
-            if frame.body.len() > COPY_LEN_MAX {
+            if frame.len() > COPY_LEN_MAX {
                 self.send_long(&frame, outgoing).await?;
             } else {
                 self.add(&frame);
@@ -116,21 +116,32 @@ impl Writer {
     /// Writes a body without copying it, and lets urgent frames pass between its pieces. The
     /// frame's last tag stays in the buffer.
     async fn send_long(&mut self, frame: &Frame, outgoing: &Outgoing) -> Result<()> {
+        for buffer in frame.leading() {
+            for piece in buffer.chunks(PIECE_SENT_LEN) {
+                self.send_piece(piece, outgoing).await?;
+            }
+        }
+
         let mut body = &frame.body[..];
         while !frame.kind.is_urgent() && body.len() > PIECE_LEN {
             let (piece, rest) = body.split_at(PIECE_SENT_LEN);
-            let sealed = self.sealer.seal_piece(piece);
-            self.write_sealed(&sealed, piece).await?;
-
-            // The other connections share this thread, and their heartbeats must not wait.
-            tokio::task::yield_now().await;
-            self.add_urgent(outgoing);
+            self.send_piece(piece, outgoing).await?;
             body = rest;
         }
 
         let sealed = self.sealer.seal(frame, body);
         self.leaving += frame.cost();
         self.write_sealed(&sealed, body).await
+    }
+
+    async fn send_piece(&mut self, piece: &[u8], outgoing: &Outgoing) -> Result<()> {
+        let sealed = self.sealer.seal_piece(piece);
+        self.write_sealed(&sealed, piece).await?;
+
+        // The other connections share this thread, and their heartbeats must not wait.
+        tokio::task::yield_now().await;
+        self.add_urgent(outgoing);
+        Ok(())
     }
 
     async fn write_sealed(&mut self, sealed: &Sealed, body: &[u8]) -> Result<()> {
@@ -142,6 +153,7 @@ impl Writer {
 
     /// Appends a whole frame to the buffer.
     fn add(&mut self, frame: &Frame) {
+        assert!(frame.leading().is_empty(), "a frame of several buffers is too long to copy");
         let sealed = self.sealer.seal(frame, &frame.body);
         self.leaving += frame.cost();
         self.buffer.extend_from_slice(&sealed.header);

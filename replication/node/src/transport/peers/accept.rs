@@ -11,6 +11,7 @@ use strandline_replication::group::NodeId;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinHandle};
 
+use super::delivery::Delivery;
 use super::failures::{FailureLog, Subject};
 use super::{Direction, EXHAUSTED_PAUSE, PeerEvent, Route, Security, Transport, pass_on_panic};
 use crate::sync::lock;
@@ -155,7 +156,11 @@ async fn receive(mut link: Link, ended: Ended) -> link::Error {
     {
         return error;
     }
-    link.receive_into(|frame| (shared.inbox)(*peer, PeerEvent::Frame(frame))).await
+
+    let transport = shared.clone();
+    let peer = *peer;
+    let delivery = Delivery::new(move |frame| (transport.inbox)(peer, PeerEvent::Frame(frame)));
+    link.receive_into(|frame| delivery.push(frame)).await
 }
 
 /// Performs the handshake, and returns the link unless the connection was a call. A call counts as

@@ -1,0 +1,114 @@
+//! Passes the frames of one connection to the inbox, without holding up its heartbeats.
+//!
+//! Joining and decoding a frame of 100 MiB takes longer than an election timeout on a busy machine.
+//! A long frame is therefore delivered on one of the runtime's blocking threads. Urgent frames
+//! overtake it, as they do at the sender, and all others wait behind it.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+
+use crate::sync::lock;
+use crate::transport::Frame;
+
+/// Further frames are dropped while this many bytes wait, as a full mailbox would drop them.
+const WAITING_LEN_MAX: usize = 256 << 20;
+
+/// Dropping it drops the frames that still wait, which are then lost with their connection.
+pub(super) struct Delivery(Arc<Shared>);
+
+struct Shared {
+    deliver: Box<dyn Fn(Frame) + Send + Sync>,
+    waiting: Mutex<Waiting>,
+    /// Whether the connection has ended. It is locked while a waiting frame is delivered, so that no
+    /// frame follows the news of that end.
+    has_ended: Mutex<bool>,
+}
+
+#[derive(Default)]
+struct Waiting {
+    frames: VecDeque<Frame>,
+    len: usize,
+    /// Whether a blocking thread is working through `frames`.
+    is_draining: bool,
+}
+
+impl Delivery {
+    pub(super) fn new(deliver: impl Fn(Frame) + Send + Sync + 'static) -> Self {
+        let deliver = Box::new(deliver);
+        Self(Arc::new(Shared { deliver, waiting: Mutex::default(), has_ended: Mutex::new(false) }))
+    }
+
+    /// Delivers a frame, now or later. It must be called on a runtime.
+    pub(super) fn push(&self, frame: Frame) {
+        let mut waiting = lock(&self.0.waiting);
+        let is_next = !waiting.is_draining && frame.leading().is_empty();
+        if is_next || frame.kind.is_urgent() {
+            drop(waiting);
+            return (self.0.deliver)(frame);
+        }
+        if waiting.len >= WAITING_LEN_MAX {
+            return;
+        }
+
+        waiting.len += frame.cost();
+        waiting.frames.push_back(frame);
+        if !std::mem::replace(&mut waiting.is_draining, true) {
+            let shared = self.0.clone();
+            tokio::task::spawn_blocking(move || shared.drain());
+        }
+    }
+}
+
+impl Drop for Delivery {
+    fn drop(&mut self) {
+        *lock(&self.0.has_ended) = true;
+    }
+}
+
+impl Shared {
+    fn drain(&self) {
+        while let Some(frame) = self.next() {
+            let frame = frame.into_contiguous();
+            let has_ended = lock(&self.has_ended);
+            if !*has_ended {
+                (self.deliver)(frame);
+            }
+        }
+    }
+
+    fn next(&self) -> Option<Frame> {
+        let mut waiting = lock(&self.waiting);
+        let frame = waiting.frames.pop_front();
+        waiting.len -= frame.as_ref().map_or(0, Frame::cost);
+        waiting.is_draining = frame.is_some();
+        frame
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+    use crate::transport::FrameKind::{Data, Urgent};
+
+    #[tokio::test]
+    async fn only_urgent_frames_overtake_a_long_frame_that_is_being_decoded() {
+        let (delivered, bodies) = mpsc::channel();
+        let (resume, resumed) = mpsc::channel();
+        let resumed = Mutex::new(resumed);
+        let delivery = Delivery::new(move |frame: Frame| {
+            if frame.body == b"long frame" {
+                lock(&resumed).recv().unwrap()
+            }
+            delivered.send(String::from_utf8(frame.body).unwrap()).unwrap();
+        });
+
+        delivery.push(Frame::of_buffers(Data, vec![b"long ".into()], b"frame".into()));
+        delivery.push(Frame::new(Data, "append"));
+        delivery.push(Frame::new(Urgent, "heartbeat"));
+        resume.send(()).unwrap();
+
+        assert_eq!(Vec::from_iter(bodies.iter().take(3)), ["heartbeat", "long frame", "append"]);
+    }
+}

@@ -1,0 +1,92 @@
+//! Large entries are logged in fragments. Node 1 leads at first.
+
+use strandline_engine::{KeyspaceId, Range, Read};
+use strandline_replication::Body;
+use strandline_replication::cluster::Mode;
+use strandline_replication::group::{Failure, PeerMessage};
+
+use crate::common::groups::Groups;
+
+const FRAGMENT_LEN: usize = 100;
+const LARGE: &[u8] = &[7; 40 * FRAGMENT_LEN];
+
+fn start(witnesses: &[u64]) -> Groups {
+    let mut groups = Groups::start_with(3, witnesses, Mode::default(), |options| {
+        options.fragment_len = FRAGMENT_LEN as u32;
+    });
+    groups.transfer(1);
+    groups.rounds(10);
+    groups
+}
+
+fn stored_fragments(groups: &Groups, id: u64) -> usize {
+    groups.running[&id].replica().db().view().range(KeyspaceId::FRAGMENTS, Range::all()).count()
+}
+
+/// Proposes the large entry on node 1, and stops once every node has stored some of it.
+fn start_in_the_middle() -> Groups {
+    let mut groups = start(&[]);
+    groups.propose(1, &[LARGE]);
+    while (1..=3).any(|id| stored_fragments(&groups, id) < 8) {
+        groups.advance();
+    }
+    assert!((1..=3).all(|id| !groups.has(id, LARGE)));
+    groups
+}
+
+#[test]
+fn no_append_has_a_large_entry_and_its_proposal_gets_every_reply() {
+    let other = [8; 3 * FRAGMENT_LEN];
+    let write = [b"before", LARGE, &other, b"after"];
+    for (id, witnesses) in [(1, &[][..]), (2, &[]), (2, &[3])] {
+        let mut groups = start(witnesses);
+        groups.drops = Box::new(|_, _, message| match message {
+            PeerMessage::Raft(envelope) => match &envelope.message.body {
+                Body::Append { entries, .. } => {
+                    entries.iter().any(|entry| entry.len() > 2 * FRAGMENT_LEN)
+                }
+                _ => false,
+            },
+            _ => false,
+        });
+
+        groups.propose(id, &write);
+        assert_eq!(groups.outcome(100), Some(Ok(write.concat())));
+        assert!(write.iter().all(|key| groups.has(1, key) && groups.has(2, key)));
+        assert!((1..=3).all(|id| stored_fragments(&groups, id) == 0));
+    }
+}
+
+#[test]
+fn a_small_write_of_another_client_passes_a_large_one_and_one_of_the_same_client_does_not() {
+    let mut groups = start_in_the_middle();
+    groups.propose(1, &[b"same client"]);
+    groups.propose(2, &[b"other client"]);
+    groups.rounds(100);
+
+    let completions = groups.completions.lock().unwrap();
+    let replies: Vec<&[u8]> = completions.iter().map(|done| &done.replies[..]).collect();
+    assert_eq!(replies, [b"other client", LARGE, b"same client"]);
+}
+
+#[test]
+fn a_replica_that_restarts_after_a_flush_joins_the_fragments_from_its_tables() {
+    let mut groups = start_in_the_middle();
+    groups.running[&2].replica().db().flush().unwrap();
+    groups.stop(2);
+    groups.open(2);
+
+    assert_eq!(groups.outcome(200), Some(Ok(LARGE.to_vec())));
+    assert!(groups.has(2, LARGE) && stored_fragments(&groups, 2) == 0);
+}
+
+#[test]
+fn a_deposed_leader_refuses_its_large_entry_and_the_next_term_discards_the_fragments() {
+    let mut groups = start_in_the_middle();
+    groups.apart.insert(1);
+    assert!(matches!(groups.outcome(200), Some(Err(Failure::Refused(_)))));
+
+    groups.apart.clear();
+    groups.settle();
+    assert!((1..=3).all(|id| !groups.has(id, LARGE) && stored_fragments(&groups, id) == 0));
+}
