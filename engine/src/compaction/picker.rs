@@ -128,10 +128,11 @@ pub(crate) fn pick(
         claims.admit_urgent(shape, merge_within_space(shape, first..last + 1, load))
     };
 
-    let urgent = is_level_0_due(&shape[0], options)
-        .then(level_0)
-        .flatten()
-        .or_else(|| claims.admit_urgent(shape, close_gap(shape, claims)?))
+    // Closing a gap reads nothing, and must come first. Under load level 0 is always due, so it would
+    // otherwise keep level 1 claimed, and be merged with that ever growing level again and again.
+    let urgent = close_gap(shape, claims)
+        .and_then(|task| claims.admit_urgent(shape, task))
+        .or_else(|| is_level_0_due(&shape[0], options).then(level_0).flatten())
         .or_else(|| claims.admit_urgent(shape, pick_obsolete(shape, load, options, claims)?))
         .or_else(|| free_spans(shape, claims).into_iter().find_map(by_size));
 
@@ -594,6 +595,14 @@ mod tests {
     fn levels_move_down_into_a_gap() {
         let tables = [table(7, 1, b"az", 1), table(11, 2, b"az", 100)];
         assert_eq!(picked(&tables, BUSY), Some(Task::Move { tables: listed(&[(7, 1)]), to: 10 }));
+    }
+
+    /// Regression: a load of 15 GiB left 7 GiB in level 1 above nine empty levels, and rewrote them
+    /// for every few flushes.
+    #[test]
+    fn level_1_moves_down_although_level_0_is_due() {
+        let tables = [level_0(), vec![table(1, 1, b"az", 100), table(11, 2, b"az", 100)]].concat();
+        assert_eq!(picked(&tables, BUSY), Some(Task::Move { tables: listed(&[(1, 1)]), to: 10 }));
     }
 
     /// Regression: deleted data was never reclaimed, because the tombstones were too small to
