@@ -136,19 +136,23 @@ impl Leaf {
         has_room
     }
 
-    /// Splits a leaf that has no room for the cell at `sought`, and returns the upper half. When
-    /// appending to the last leaf, the upper half is empty, so that keys inserted in order fill
-    /// their leaves completely.
+    /// Returns the sorted position at which to split the leaf for the cell at `sought`, or `None`
+    /// unless it is still as a failed [`make_room`](Leaf::make_room) has left it.
     ///
-    /// The directory is locked meanwhile, so compacting the lower half is left to the caller.
-    pub(super) fn split(&mut self, sought: &SearchKey<'_>, is_last: bool) -> Leaf {
+    /// When appending to the last leaf, the upper half is empty, so that keys inserted in order fill
+    /// their leaves completely.
+    pub(super) fn split_position(&self, sought: &SearchKey<'_>, is_last: bool) -> Option<usize> {
         let len = self.content.len();
+        if self.sorted_count < CELLS_MAX || len <= KEPT_CELLS_MAX {
+            return None;
+        }
+
         let appends = is_last && self.content.count_before(sought) == len;
-        self.split_off(if appends { len } else { len / 2 })
+        Some(if appends { len } else { len / 2 })
     }
 
     /// Moves the cells from a sorted position on to a new leaf.
-    fn split_off(&mut self, position: usize) -> Leaf {
+    pub(super) fn split_off(&mut self, position: usize) -> Leaf {
         assert!(self.is_sorted(), "every cell has a position");
         let mut tags = [VACANT; CELLS_MAX];
         for (tag, position) in tags.iter_mut().zip(position..self.content.len()) {
@@ -159,8 +163,8 @@ impl Leaf {
         Leaf { sorted_count: content.len(), content, tags }
     }
 
-    /// Records that every key that belongs in this leaf is within `lower..=upper`.
-    pub(super) fn narrow(&mut self, lower: &[u8], upper: &[u8]) {
-        self.content.narrow(lower, upper);
+    /// Records that all keys that belong in this leaf have the same first `shared_len` bytes.
+    pub(super) fn narrow(&mut self, shared_len: usize) {
+        self.content.narrow(shared_len);
     }
 }

@@ -20,8 +20,9 @@
 //!
 //! The structure is a two-level B-tree (Bayer and McCreight, 1972). The cost of a search is
 //! dominated by cache misses: a skip list has one at nearly every step, while this structure has a
-//! few in one leaf. The directory is write-locked only to split a leaf, and a leaf only to insert
-//! one cell or to sort it. The directory's lock is sharded by thread, so readers do not contend for it.
+//! few in one leaf. The directory is write-locked only to add a separator, and a leaf only to insert
+//! one cell, to sort it or to split it. The directory's lock is sharded by thread, so readers do not
+//! contend for it. No thread asks for that lock while it holds a leaf that others can reach.
 //!
 //! A memtable is *active* until it is sealed, after which its contents are those of the entries up to
 //! its *last* one. Writers may have inserted later entries, or may still do so. Those cells are
@@ -43,7 +44,7 @@ use strandline_disk::canary;
 
 use crate::table::hash;
 use crate::types::cursor::Cursor;
-use crate::types::key::{Cell, CellKind, Found, write_full_key};
+use crate::types::key::{Cell, CellKind, Found, common_prefix_len, write_full_key};
 use crate::{BATCH_LEN_MAX, Index, Op, OpKind, Result, Value};
 use cells::{Cells, Chunk, NewCell, SearchKey};
 use filter::Filter;
@@ -102,8 +103,8 @@ impl Drop for Memtable {
 /// `bounds[n - 1]` up to but excluding `bounds[n]`.
 struct Directory {
     bounds: SortedCells,
-    #[expect(clippy::vec_box, reason = "a split shifts the later leaves, which are large")]
-    leaves: Vec<Box<RwLock<Leaf>>>,
+    /// A split keeps its two leaves locked after it has released the directory.
+    leaves: Vec<Arc<RwLock<Leaf>>>,
 }
 
 impl Directory {
@@ -117,7 +118,7 @@ impl Directory {
     }
 
     fn write_leaf(&self, number: usize) -> RwLockWriteGuard<'_, Leaf> {
-        self.leaves[number].write().unwrap_or_else(PoisonError::into_inner)
+        write_lock(&self.leaves[number])
     }
 
     /// Read-locks a leaf in which all cells are sorted that were inserted before the call.
@@ -132,41 +133,36 @@ impl Directory {
         self.read_leaf(number)
     }
 
-    /// Splits the leaf that covers `sought`, unless another thread has made room there. Returns the
-    /// number of the lower half.
-    fn split(&mut self, sought: &SearchKey<'_>, horizon: Index) -> usize {
-        let number = self.leaf_of(sought);
-        let Self { bounds, leaves } = self;
-        let is_last = number + 1 == leaves.len();
-        let leaf = leaves[number].get_mut().unwrap_or_else(PoisonError::into_inner);
-        if leaf.make_room(|| horizon) {
-            return number;
-        }
-
-        let mut upper = leaf.split(sought, is_last);
-        let (key, index) = upper.sorted().get(0).unwrap_or((sought.key, sought.index));
+    /// Adds the leaf `upper`, which starts at `start`, after the leaf `lower`.
+    fn insert_after(&mut self, lower: usize, start: &SearchKey<'_>, upper: Arc<RwLock<Leaf>>) {
+        let SearchKey { key, index } = *start;
+        let bounds = &mut self.bounds;
         bounds.cells.push(&NewCell { key, index, kind: CellKind::Delete, value: &[], chunk: None });
         let replaced = bounds.place(bounds.len());
         assert!(replaced.is_none(), "a separator is above the start of the leaf that it splits");
 
-        // The first and the last leaf have only one separator, so their keys need share nothing.
-        let separator = |position: usize| bounds.get(position).map(|(key, _)| key);
-        let middle = separator(number).expect("it was just inserted");
-        if let Some(before) = number.checked_sub(1).and_then(separator) {
-            leaf.narrow(before, middle);
-        }
-        if let Some(after) = separator(number + 1) {
-            upper.narrow(middle, after);
-        }
-        leaves.insert(number + 1, Box::new(RwLock::new(upper)));
-        number
+        self.leaves.insert(lower + 1, upper);
     }
+
+    /// Returns the number of leading bytes that are the same in every key that belongs in a leaf.
+    /// The first and the last leaf have only one separator, so their keys need share nothing.
+    fn shared_len(&self, number: usize) -> usize {
+        let start = number.checked_sub(1).and_then(|before| self.bounds.get(before));
+        match (start, self.bounds.get(number)) {
+            (Some((start, _)), Some((end, _))) => common_prefix_len(start, end),
+            _ => 0,
+        }
+    }
+}
+
+fn write_lock(leaf: &RwLock<Leaf>) -> RwLockWriteGuard<'_, Leaf> {
+    leaf.write().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Memtable {
     /// Creates an empty memtable that keeps its size added to `budget`, if there is one.
     pub(crate) fn new(budget: Option<Arc<AtomicUsize>>) -> Arc<Self> {
-        let leaves = vec![Box::default()];
+        let leaves = vec![Arc::default()];
         Arc::new(Self {
             directory: ShardedLock::new(Directory { bounds: SortedCells::default(), leaves }),
             filter: Filter::default(),
@@ -275,16 +271,39 @@ impl Memtable {
             }
             drop(leaf);
             drop(directory);
-
-            let horizon = self.horizon();
-            let mut directory = self.directory.write().unwrap_or_else(PoisonError::into_inner);
-            let lower = directory.split(&sought, horizon);
-            drop(directory);
-
-            // The lower half still has the bytes of both, and with ascending keys it gets no further
-            // insert that would free them. If another split has renumbered it, only memory is lost.
-            self.directory().write_leaf(lower).make_room(|| horizon);
+            self.split(&sought);
         }
+    }
+
+    /// Splits the leaf that covers `sought`, unless another thread has made room there.
+    ///
+    /// The directory stops every thread while it is locked, so it only gains the separator and an
+    /// empty leaf. The cells move afterwards, under the locks of the two leaves alone.
+    fn split(&self, sought: &SearchKey<'_>) {
+        let upper_lock = Arc::<RwLock<Leaf>>::default();
+        let mut upper = write_lock(&upper_lock);
+
+        let mut directory = self.directory.write().unwrap_or_else(PoisonError::into_inner);
+        let number = directory.leaf_of(sought);
+        let lower_lock = Arc::clone(&directory.leaves[number]);
+        let mut lower = write_lock(&lower_lock);
+        let is_last = number + 1 == directory.leaves.len();
+        let Some(position) = lower.split_position(sought, is_last) else { return };
+
+        let (key, index) = lower.sorted().get(position).unwrap_or((sought.key, sought.index));
+        directory.insert_after(number, &SearchKey::new(key, index), Arc::clone(&upper_lock));
+        let lower_shared_len = directory.shared_len(number);
+        let upper_shared_len = directory.shared_len(number + 1);
+        drop(directory);
+
+        *upper = lower.split_off(position);
+        upper.narrow(upper_shared_len);
+        drop(upper);
+
+        // The lower half still has the bytes of both, and with ascending keys it gets no further
+        // insert that would free them.
+        lower.narrow(lower_shared_len);
+        lower.make_room(|| self.horizon());
     }
 
     /// Returns the newest version of `full_key` at or below `at`.
@@ -668,6 +687,33 @@ mod tests {
                 assert_eq!((found.index, &*found.value), (Index(index), &value_of(index)[..]));
             }
         }
+    }
+
+    #[test]
+    fn no_key_is_missed_while_other_threads_split_its_leaf() {
+        const THREADS: u64 = 4;
+        let memtable = Memtable::new(None);
+        // The threads insert neighbouring keys, so they all work in the last few leaves.
+        let key_of = |index: u64| format!("{index:06}").into_bytes();
+
+        std::thread::scope(|scope| {
+            for thread in 1..=THREADS {
+                let memtable = &memtable;
+                scope.spawn(move || {
+                    for round in 0..5000_u64 {
+                        let index = round * THREADS + thread;
+                        memtable.insert(Index(index), batch(&key_of(index), b"").ops());
+
+                        let earlier = round.saturating_sub(round % 32) * THREADS + thread;
+                        let key = full_key(KEYSPACE, &key_of(earlier));
+                        assert!(memtable.get(&key, Index(index)).is_some(), "{earlier}");
+                    }
+                });
+            }
+        });
+
+        let cells = walk(&mut memtable.cursor(Index(0)), Direction::Forward);
+        assert!(cells.iter().map(|(_, index, _)| index.0).eq(1..=5000 * THREADS));
     }
 
     #[test]

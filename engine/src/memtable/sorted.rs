@@ -9,7 +9,7 @@ use std::cmp::Ordering as Order;
 
 use super::cells::{Cells, SearchKey, to_usize};
 use crate::Index;
-use crate::types::key::{common_prefix_len, padded};
+use crate::types::key::padded;
 
 /// A search first compares every `STRIDE`th prefix, unless there are more than this many.
 const STRIDED_LEN_MAX: usize = 128;
@@ -227,9 +227,8 @@ impl SortedCells {
         Some((self.cells.key(number), self.cells.index(number)))
     }
 
-    /// Records that every key that belongs in this leaf is within `lower..=upper`.
-    pub(super) fn narrow(&mut self, lower: &[u8], upper: &[u8]) {
-        let shared_len = common_prefix_len(lower, upper);
+    /// Records that all keys that belong here have the same first `shared_len` bytes.
+    pub(super) fn narrow(&mut self, shared_len: usize) {
         assert!(shared_len >= self.shared_len, "the range of a leaf never grows");
         if shared_len == self.shared_len {
             return;
