@@ -67,8 +67,14 @@ impl Shared {
     /// last LSN while the log is still locked.
     pub(crate) fn append(&self, mut append: Append<'_>, then: impl FnOnce(Lsn)) -> Result<Lsn> {
         let mut was_full = false;
+        let mut refused_at = None;
         loop {
+            let waited = refused_at.map(|since| self.disk.now().saturating_sub(since));
             let mut state = self.lock();
+            if let Some(waited) = waited {
+                state.core.count_append_wait(waited);
+            }
+
             let refused = match state.core.append(&mut append) {
                 Ok(lsn) => {
                     then(lsn);
@@ -81,6 +87,7 @@ impl Shared {
 
             let has_worker = state.worker.is_running();
             drop(state);
+            refused_at = Some(self.disk.now());
             let preallocated = match refused {
                 Refused::Error(error) => return Err(error),
                 Refused::Backpressure => {
@@ -279,6 +286,10 @@ impl Shared {
 
         let now = self.disk.now();
         let mut state = self.lock();
+        if created.is_ok() {
+            state.core.count_preallocation(len);
+        }
+
         let pool = state.core.pool_mut();
         match created {
             Ok(segment) => pool.add(segment),

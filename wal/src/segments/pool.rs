@@ -27,6 +27,8 @@ struct FreeSegment {
     /// The file may be removed once a header with a higher sequence number is durable. Until then
     /// recovery expects the records that it held before it was recycled.
     needed_until: u64,
+    /// Whether it is kept only because the log is busy and the disk has space to spare.
+    is_surplus: bool,
 }
 
 /// The free segments, and the reason why no more can be created, if any.
@@ -131,23 +133,39 @@ impl SegmentPool {
 
     /// Whether the pool would accept this used segment for recycling.
     pub(super) fn has_room_for(&self, segment: &Segment) -> bool {
-        // Keeping twice the goal absorbs a burst without creating and removing files in turn.
-        let has_room = self.ready.len() < 2 * self.goal || self.has_room_while_busy();
+        let has_room = !self.is_next_surplus() || self.may_keep_surplus(self.ready.len() + 1);
         segment.len == self.sizer.size() && has_room
     }
 
-    /// Whether to keep one more segment for a log that will soon need it. Each segment that it
+    /// Keeping twice the goal absorbs a burst without creating and removing files in turn.
+    fn is_next_surplus(&self) -> bool {
+        self.ready.len() >= 2 * self.goal
+    }
+
+    /// Whether to keep `count` segments for a log that will soon need them. Each segment that it
     /// removed instead would be written twice: with zeros, and then with records. The segments are
-    /// retired when the log becomes idle and shrinks.
-    fn has_room_while_busy(&self) -> bool {
-        let len = (self.ready.len() as u64 + 1) * self.sizer.size();
+    /// retired when the log becomes idle and shrinks, or when space becomes scarce.
+    fn may_keep_surplus(&self, count: usize) -> bool {
+        let len = count as u64 * self.sizer.size();
         let is_saving = self.is_full || self.is_low_on_space || self.goal <= STAGED_COUNT;
         !is_saving && len <= BUSY_POOL_LEN_MAX && self.sizer.is_busy_with_space_for(len)
     }
 
     pub(super) fn recycle(&mut self, segment: Segment, needed_until: u64) {
         self.is_awaited = false;
-        self.ready.push(FreeSegment { segment, needed_until });
+        let is_surplus = self.is_next_surplus();
+        self.ready.push(FreeSegment { segment, needed_until, is_surplus });
+    }
+
+    /// Retires the surplus segments for which the disk no longer has space to spare. Pending groups
+    /// have been promised `planned` segments.
+    pub(crate) fn retire_surplus(&mut self, planned: usize) {
+        while self.ready.len() > planned + self.goal
+            && !self.may_keep_surplus(self.ready.len())
+            && let Some(position) = self.ready.iter().rposition(|free| free.is_surplus)
+        {
+            self.retired.push(self.ready.remove(position));
+        }
     }
 
     /// Takes the retired segments that can be removed, given the sequence number of the newest
@@ -199,7 +217,8 @@ impl SegmentPool {
     }
 
     fn cancel_request(&mut self) {
-        (self.wanted, self.is_awaited) = (0, false);
+        self.wanted = 0;
+        self.is_awaited = false;
     }
 
     /// Records that the disk has `spare` bytes left, and whether that `is_low`.
@@ -310,7 +329,7 @@ impl SegmentPool {
 
 impl FreeSegment {
     fn unused(segment: Segment) -> Self {
-        Self { segment, needed_until: 0 }
+        Self { segment, needed_until: 0, is_surplus: false }
     }
 }
 
@@ -321,8 +340,8 @@ mod tests {
     use super::*;
     use crate::format::segment::SegmentId;
 
-    /// Returns how many segments of `len` bytes a pool keeps when many are trimmed at once.
-    fn kept(len: u64, spare: u64) -> usize {
+    /// Returns a pool with the segments of `len` bytes that it keeps when many are trimmed at once.
+    fn filled(len: u64, spare: u64) -> SegmentPool {
         let path = std::path::PathBuf::from("/segment");
         let file = SimulatedDisk::new(1).open(&path, OpenMode::CreateLog).unwrap();
         let segment = Segment { id: SegmentId(1), path, file, len };
@@ -332,11 +351,28 @@ mod tests {
         while pool.has_room_for(&segment) {
             pool.recycle(segment.clone(), 0);
         }
-        pool.len()
+        pool
+    }
+
+    /// Regression: the space was checked only when a segment was recycled.
+    #[test]
+    fn surplus_segments_are_retired_when_space_becomes_scarce_unless_they_are_promised() {
+        for (spare, is_low, planned, expected) in [
+            (100 << 30, false, 0, 16),
+            (1 << 30, false, 0, 8),
+            (100 << 30, true, 0, 6),
+            (100 << 30, true, 9, 12),
+        ] {
+            let mut pool = filled(16 << 20, 100 << 30);
+            pool.set_space(spare, is_low);
+            pool.retire_surplus(planned);
+            assert_eq!((pool.len(), pool.take_retired(1).len()), (expected, 16 - expected));
+        }
     }
 
     #[test]
     fn only_a_busy_log_with_space_to_spare_recycles_many_segments() {
+        let kept = |len, spare| filled(len, spare).len();
         assert_eq!(kept(16 << 20, 100 << 30), 16);
         assert_eq!(kept(16 << 20, 600 << 20), 6);
         assert_eq!(kept(256 << 10, 100 << 30), 6);

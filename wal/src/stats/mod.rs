@@ -2,6 +2,8 @@
 
 pub(crate) mod histogram;
 
+use std::time::Duration;
+
 use strandline_disk::SyncMethod;
 
 use crate::{Histogram, Lsn};
@@ -32,6 +34,11 @@ pub struct Stats {
     pub device_bytes: u64,
     /// Bytes of records, including their headers.
     pub payload_bytes: u64,
+    /// Bytes of new segments, which are filled with zeros before they are used.
+    pub preallocated_bytes: u64,
+    /// The time for which appends were blocked until a segment was ready or earlier records were
+    /// written, added up over all threads.
+    pub append_wait: Duration,
     /// Segments started.
     pub segments: u64,
     /// Footers written.

@@ -221,6 +221,16 @@ impl Core {
         &self.counters
     }
 
+    /// Counts the time for which an append has waited before it was tried again.
+    pub(crate) fn count_append_wait(&mut self, time: Duration) {
+        self.counters.append_wait += time;
+    }
+
+    /// Counts a new segment of `len` bytes.
+    pub(crate) fn count_preallocation(&mut self, len: u64) {
+        self.counters.preallocated_bytes += len;
+    }
+
     pub(crate) fn stats(&self) -> Stats {
         let space = match self.status {
             Status::Poisoned(_) => Space::Poisoned,
@@ -755,6 +765,7 @@ impl Core {
             self.pool.update_size(self.now, self.segments.sealed().len());
         }
         self.try_finish_resize();
+        self.pool.retire_surplus(self.pending.segments_planned());
         self.segments.recycle_into(&mut self.pool)
     }
 
