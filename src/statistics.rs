@@ -43,6 +43,10 @@ pub struct Statistics {
     pub sync_time: Duration,
     /// The bytes written to the WAL, including padding.
     pub wal_written_bytes: u64,
+    /// The zeros written to new WAL segments. They stop once flushes let the WAL reuse its segments.
+    pub wal_preallocated_bytes: u64,
+    /// The time for which writers waited for room in the WAL, added up over all writers.
+    pub wal_wait: Duration,
     /// The memtables that were written to tables.
     pub flushes: u64,
     /// The bytes written by flushes.
@@ -98,6 +102,9 @@ impl Statistics {
             syncs: wal.syncs,
             sync_time: sum_of_micros(&wal.sync_micros),
             wal_written_bytes: wal.device_bytes,
+            wal_preallocated_bytes: wal.preallocated_bytes,
+            wal_wait: wal.append_wait,
+
             flushes: tree.flushes,
             flush_written_bytes: tree.flushed_bytes,
             compactions: tree.compactions,

@@ -406,7 +406,7 @@ def scaling(steps):
             f"{step['keys_per_s']:,.0f}",
             f"{step['speedup']:.1f}×",
             f"{step['busy_processors']:.1f}",
-            step["limit"].replace("_", " "),
+            step["limit"].replace("_", " ").replace("wal", "WAL"),
         ]
         for step in steps
     ]

@@ -20,7 +20,7 @@ use super::durability::DiskLimit;
 use super::measure::{self, Plan, Times};
 use super::{CommonArgs, noise};
 use crate::error::Result;
-use limit::{Evidence, Limit, Shares};
+use limit::{Evidence, Limit, Shares, Waits};
 
 const VALUE_LEN: usize = 256;
 /// The size of a row in the WAL, roughly.
@@ -91,7 +91,7 @@ pub(super) struct Step {
     pub busy_processors: f64,
     /// The processor time of the calling threads alone.
     pub processor_us_per_key: f64,
-    /// As in a row of the levels, but with the bytes of flushes and compactions.
+    /// As in a row of the levels, but with the bytes of new segments, flushes and compactions.
     pub share_of_disk: f64,
     pub time: Shares,
     pub flushes: u64,
@@ -216,13 +216,15 @@ impl Scaling<'_> {
         let is_synced = work == Work::SyncedPuts;
         let syncs = sample.growth(|now| now.syncs) as f64;
         let bytes = sample.growth(|now| {
-            now.wal_written_bytes + now.flush_written_bytes + now.compaction_written_bytes
+            let of_wal = now.wal_written_bytes + now.wal_preallocated_bytes;
+            of_wal + now.flush_written_bytes + now.compaction_written_bytes
         });
         let is_serial = is_synced && threads == 1;
         let share_of_disk = self.disk.share(syncs / seconds, bytes as f64 / seconds, is_serial);
 
-        let time = Shares::of(&sample.times.threads, sample.throttled(), sample.sync_wait(work));
+        let time = Shares::of(&sample.times.threads, sample.waits(work));
         let limit = Limit::of(&Evidence {
+            threads,
             time,
             share_of_disk,
             share_of_processors: busy_processors / self.processors as f64,
@@ -265,8 +267,8 @@ impl Sample {
         counter(&self.after) - counter(&self.before)
     }
 
-    /// Returns how long the threads were held back for flushes, and for compactions.
-    fn throttled(&self) -> [Duration; 2] {
+    /// Returns how long the store has held the threads back.
+    fn waits(&self, work: Work) -> Waits {
         let for_flushes = self.growth(|now| {
             let causes = now.throttled_by_cause.iter();
             causes
@@ -275,7 +277,13 @@ impl Sample {
                 .sum::<Duration>()
         });
         let all = self.growth(|now| now.throttled + now.stalled);
-        [for_flushes, all - for_flushes]
+
+        Waits {
+            flushes: for_flushes,
+            compaction: all - for_flushes,
+            wal: self.growth(|now| now.wal_wait),
+            syncs: self.sync_wait(work),
+        }
     }
 
     /// Returns the longest time for which the threads can have waited for syncs. A write may have
