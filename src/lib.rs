@@ -92,6 +92,8 @@ pub mod testing;
 mod write;
 
 pub use changes::{Change, ChangeFeed, Commit, Position};
+#[doc(hidden)]
+pub use commit::journal::paths as journal_files;
 pub use db::Db;
 pub use error::{Error, Result, StorageError};
 pub use handles::batch::Batch;

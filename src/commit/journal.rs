@@ -274,7 +274,11 @@ impl Written {
 }
 
 /// Lists the files of the journal in `dir`.
-pub(crate) fn paths(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>> {
+///
+/// # Errors
+///
+/// If the directory cannot be read.
+pub fn paths(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>> {
     let names = disk.list(dir)?.into_iter().filter(|name| name.starts_with(PREFIX));
     Ok(names.map(|name| dir.join(name)).collect())
 }
@@ -513,6 +517,39 @@ mod tests {
         disk.kill();
         drop(db);
         assert_eq!(open(&disk).iter().count(), 3);
+    }
+
+    /// Regression: a shorter record replaced the failed one, but not the empty record behind it. If the
+    /// process then died, that proved an entry which no file had, and the store refused to open.
+    #[test]
+    fn a_failed_write_that_has_arrived_does_not_prove_its_entry() {
+        // About one failed write in a hundred stores all its bytes.
+        for seed in 0..1000 {
+            let disk = SimulatedDisk::new(seed);
+            let dir = Path::new("/db");
+            disk.create_dir_all(dir).unwrap();
+            let lanes = Default::default();
+            let journal =
+                Journal { disk: disk.clone(), dir: dir.into(), cache: CACHE, salt: 7, lanes };
+
+            let mut lane = Lane::default();
+            let mut write = |index: u64, entry: &[u8]| {
+                let record = Record {
+                    index: Index(index),
+                    applied: Index(0),
+                    previous: lane.previous,
+                    entry,
+                };
+                journal.write(0, &mut lane, record)
+            };
+            write(1, b"a").unwrap();
+            disk.fail_at(disk.operations() + 1, Fault::Eio);
+            write(2, &[7; 40]).unwrap_err();
+            write(3, b"c").unwrap();
+
+            let written = Written::read(&*disk, dir, CACHE).unwrap();
+            assert_eq!(written.others, BTreeSet::from([0, 1, 3].map(Index)), "seed {seed}");
+        }
     }
 
     #[test]

@@ -195,6 +195,37 @@ fn discarding_acknowledged_entries_needs_confirmation() {
     assert_eq!(held(dir.path()), (1..end).collect::<Vec<_>>());
 }
 
+/// Regression: the journal stayed, and either brought discarded entries back or kept the library
+/// from opening the store.
+#[test]
+fn discarding_entries_sets_the_journal_of_unsynced_writes_aside() {
+    let dir = store(10);
+    let segments = segments(dir.path());
+    corrupt(&segments[segments.len() - 2], BLOCK, 4096);
+
+    // A store has a journal only while it is open, so this one comes from another store.
+    let other_dir = TempDir::new().unwrap();
+    let options = strandline::Db::options().durability(strandline::Durability::Memory);
+    let other = options.open(other_dir.path()).unwrap();
+    for number in 1..=45 {
+        other.put(key(number), "unsynced").unwrap();
+    }
+    let mut names = fs::read_dir(other_dir.path()).unwrap().map(|entry| entry.unwrap().file_name());
+    let name = names.find(|name| name.to_string_lossy().starts_with("unsynced-")).unwrap();
+    let journal = dir.path().join(&name);
+    fs::copy(other_dir.path().join(&name), &journal).unwrap();
+
+    let first = expect("repair", &dir, 1)["discarded"][0].as_u64().unwrap();
+    apply(&format!("--lose-from {}", first + 1), &dir, 1, false);
+    assert!(journal.exists(), "a refused repair changes nothing");
+
+    let output = apply(&format!("--lose-from {first}"), &dir, 1, true);
+    let aside = output["aside"].as_array().unwrap().last().unwrap();
+    assert!(!journal.exists() && Path::new(aside["kept_as"].as_str().unwrap()).exists());
+    let db = strandline::Db::open(dir.path()).unwrap();
+    assert_eq!(db.iter().count() as u64, first - 1);
+}
+
 /// Corrupt log entries that are already in tables cause no loss, with or without a repair.
 #[test]
 fn corruption_of_flushed_entries_loses_nothing() {
