@@ -4,6 +4,9 @@
 //! memory. After a timeout only the first missing chunk is requested again, so that a slow link is
 //! not flooded with duplicates. [`staging`] keeps the received data on disk across restarts. When
 //! all files are present, one table is verified per tick. A corrupt table is fetched again.
+//!
+//! A snapshot can be intact and still need another build: a newer one, or one with zstd. Its sender's
+//! next snapshots will be the same, so its offers are declined for a time that doubles with each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -12,7 +15,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use strandline_disk::Disk;
-use strandline_engine::{CheckpointInstall, Index, InstallProgress};
+use strandline_engine::{CheckpointInstall, Error as EngineError, Index, InstallProgress};
 
 use super::CHUNK_LEN_MAX;
 use super::staging::{self, Staging, Wrote};
@@ -32,6 +35,8 @@ const WINDOW: usize = 16;
 const BACKOFF_MAX: u32 = 8;
 /// A transfer is abandoned after this many election timeouts without a chunk.
 const STALL_TIMEOUTS: u64 = 20;
+/// The most election timeouts for which the offers of an incompatible sender are declined.
+const DECLINE_TIMEOUTS_MAX: u64 = 1024;
 
 /// A position in a snapshot: the number of a file in the offer, and an offset in it.
 type Position = (u32, u64);
@@ -49,6 +54,15 @@ pub(crate) struct Receiver {
     lacks_room: bool,
     /// Why the last snapshot could not be used, and the applied index at that time.
     unusable: Option<(String, Index)>,
+    incompatible: Option<IncompatibleSender>,
+}
+
+/// A replica whose last snapshot this build cannot read.
+struct IncompatibleSender {
+    id: ReplicaId,
+    /// The election timeouts for which its offers are declined, and the ticks that are left of them.
+    timeouts: u64,
+    ticks_left: u64,
 }
 
 /// The transfer in progress.
@@ -202,6 +216,7 @@ impl Receiver {
             verified: BTreeSet::new(),
             lacks_room: false,
             unusable: None,
+            incompatible: None,
         }
     }
 
@@ -262,6 +277,16 @@ impl Receiver {
                 // Verification can take longer than the leader waits for a silent peer.
                 core.send(from, SnapshotBody::Fetch { id, file: 0, offset: 0, len: 0 }, output);
             }
+            return Ok(());
+        }
+
+        if self
+            .incompatible
+            .as_ref()
+            .is_some_and(|sender| sender.id == from && sender.ticks_left > 0)
+        {
+            // Without an answer, the leader would keep its log and slow its writers for the transfer.
+            core.send(from, SnapshotBody::Done { id, installed: false }, output);
             return Ok(());
         }
 
@@ -343,7 +368,10 @@ impl Receiver {
         incoming.staging.seal()?;
         match core.db().begin_install(&self.dir) {
             Ok(install) => incoming.install = Some(install),
-            Err(error) => self.reject(core, &error, output)?,
+            Err(error) => {
+                self.back_off_if_incompatible(core, &error);
+                self.reject(core, &error, output)?;
+            }
         }
         Ok(())
     }
@@ -355,6 +383,10 @@ impl Receiver {
         core: &mut Core,
         output: &mut Output,
     ) -> Result<Option<Installed>> {
+        if let Some(sender) = &mut self.incompatible {
+            sender.ticks_left = sender.ticks_left.saturating_sub(1);
+        }
+
         let result = self.advance(core, output);
         self.tolerate_full_disk(result)
     }
@@ -398,6 +430,7 @@ impl Receiver {
                     Ok(meta) if meta.index >= incoming.index => {
                         incoming.is_verified = true;
                         self.unusable = None;
+                        self.incompatible = None;
                         return Ok(Some(meta));
                     }
                     Ok(_) => "the snapshot is older than its offer".to_owned(),
@@ -414,7 +447,10 @@ impl Receiver {
                 error.to_string()
             }
             // This need not stop the replica. A failing disk will also fail another operation.
-            Err(error) => error.to_string(),
+            Err(error) => {
+                self.back_off_if_incompatible(core, &error);
+                error.to_string()
+            }
         };
 
         self.reject(core, &reason, output).map(|()| None)
@@ -497,6 +533,27 @@ impl Receiver {
         self.clear()?;
         core.send(installed.from, SnapshotBody::Done { id: installed.id, installed: true }, output);
         Ok(())
+    }
+
+    /// Declines the next offers of the current sender if `error` says that only another build could
+    /// read its snapshot.
+    fn back_off_if_incompatible(&mut self, core: &Core, error: &EngineError) {
+        let is_incompatible = matches!(
+            error,
+            EngineError::NeedsZstd { .. }
+                | EngineError::Wal(strandline_wal::Error::FormatVersion { .. })
+        );
+        let Some(id) = self.sender() else { return };
+        if !is_incompatible {
+            return;
+        }
+
+        let timeouts = match &self.incompatible {
+            Some(sender) if sender.id == id => DECLINE_TIMEOUTS_MAX.min(2 * sender.timeouts),
+            _ => 1,
+        };
+        let ticks_left = core.election_timeouts(timeouts);
+        self.incompatible = Some(IncompatibleSender { id, timeouts, ticks_left });
     }
 
     /// Discards a snapshot that is corrupt or has a newer format, and notifies its sender.

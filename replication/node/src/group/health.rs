@@ -109,7 +109,8 @@ impl Health {
             tracing::error!(
                 reason,
                 "the leader's snapshot cannot be installed and will be requested again; if its \
-                 format is newer, upgrade this node; if it is corrupt, check both nodes' disks"
+                 format is newer or it needs zstd, give this node the leader's build; if it is \
+                 corrupt, check both nodes' disks"
             );
         }
         self.logged_unusable = status.unusable_snapshot.is_some();

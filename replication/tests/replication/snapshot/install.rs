@@ -1,5 +1,7 @@
 //! Installing snapshots on replicas that cannot catch up from the log.
 
+use std::collections::BTreeSet;
+
 use strandline_replication::{Body, Event, SnapshotBody};
 
 use crate::common;
@@ -96,13 +98,15 @@ fn a_snapshot_is_installed_while_log_writes_hang() {
 #[test]
 fn a_snapshot_in_a_newer_format_is_reported_as_unusable() {
     let (mut cluster, leader, away) = left_behind(1, 5);
+    let mut fetched = BTreeSet::new();
     for _ in 0..400 {
         (1..=3).for_each(|id| cluster.step(id, Event::Tick));
         cluster.replica(leader).db().work().unwrap();
         for envelope in &mut cluster.queue {
-            if let Body::Snapshot(SnapshotBody::Chunk { file: 0, offset: 0, bytes, .. }) =
+            if let Body::Snapshot(SnapshotBody::Chunk { file: 0, offset: 0, bytes, id }) =
                 &mut envelope.message.body
             {
+                fetched.insert(*id);
                 *bytes = with_format_version(bytes, 9).into();
             }
         }
@@ -110,6 +114,9 @@ fn a_snapshot_in_a_newer_format_is_reported_as_unusable() {
     }
     let reason = cluster.status(away).unusable_snapshot.unwrap();
     assert!(reason.contains("version 9"), "{reason}");
+    // The pauses between the attempts are 10, 20, 40, 80, 160 and 320 ticks.
+    assert!((2..=6).contains(&fetched.len()), "{} snapshots were fetched", fetched.len());
+
     cluster.converge();
     assert_eq!(cluster.status(away).unusable_snapshot, None);
 }
