@@ -256,6 +256,29 @@ mod tests {
     }
 
     #[test]
+    fn a_probe_that_panics_does_not_stop_the_others() {
+        fn panics(_: &mut Reader<'_>, _: Args<'_>, _: &mut Reply<'_>) -> Result<(), Failure> {
+            panic!("injected panic")
+        }
+
+        let mut fixture = Fixture::default();
+        let names: Vec<_> = (0..1280).map(|number| format!("{number:0200}")).collect();
+        for name in &names {
+            fixture.call(&["set", name, name]);
+        }
+        let database = fixture.shared.directory.get(0);
+        let (_disk, db) = cold_copy(&fixture);
+
+        let mut prefetch = Prefetch::default();
+        prefetch.extend(0, [Probe::Read(panics, database, OwnedArgs::new([&b"get"[..]]))]);
+        let get = table::find(b"get").unwrap();
+        for name in names.iter().step_by(20) {
+            with_args(&format!("get {name}"), |args| prefetch.add(0, database, get, args));
+        }
+        assert_eq!(prefetch.load(&[db.view()], 0), 1);
+    }
+
+    #[test]
     fn a_large_command_has_a_bounded_number_of_reads_and_all_its_heads() {
         let database = Fixture::default().shared.directory.get(0);
         for (key, lookups_max) in [("k".to_owned(), PROBES_MAX), ("k".repeat(1024), 1024)] {
