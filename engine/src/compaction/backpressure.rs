@@ -29,6 +29,14 @@ pub(crate) const PRESSURE_MAX: u32 = 1000;
 /// The allowed rate is halved for each step of this size.
 const PRESSURE_PER_HALVING: u32 = 100;
 
+/// The bytes that flushes and compactions may process for each byte of the WAL, however busy that
+/// is. This exceeds the usual write amplification, so the backlog still shrinks.
+pub(crate) const WRITE_AMPLIFICATION: usize = 16;
+
+/// Up to this pressure, writers that use the allowed rate earn the background work all the bytes
+/// that it can process. Its pauses therefore occur only while writers have rate to spare.
+const PAUSING_PRESSURE_MAX: u32 = (WRITE_AMPLIFICATION.ilog2() - 1) * PRESSURE_PER_HALVING;
+
 /// The lowest allowed rate, in bytes per second.
 const RATE_MIN: u64 = 4 << 10;
 
@@ -130,6 +138,18 @@ pub(crate) fn rate(pressure: u32, capacity: u64) -> u64 {
     (halved - halved / 2 / u64::from(PRESSURE_PER_HALVING) * rest).max(RATE_MIN)
 }
 
+/// Returns whether background work must stop pausing for the syncs of the WAL.
+///
+/// A bulk load ends with some pressure, and the small synced writes that follow it should not have
+/// to queue behind its flushes and merges.
+pub(crate) fn is_urgent(pressure: u32, cause: ThrottleCause) -> bool {
+    match cause {
+        ThrottleCause::Memtables | ThrottleCause::Level0 => pressure > PAUSING_PRESSURE_MAX,
+        // Deletions cause these backlogs with very few bytes in the WAL.
+        _ => pressure > 0,
+    }
+}
+
 /// Returns 0 up to `from`, [`PRESSURE_MAX`] from `to` on, and a linear ramp in between.
 fn ramp(value: u64, from: u64, to: u64) -> u32 {
     if value <= from {
@@ -173,6 +193,19 @@ mod tests {
 
         let level_0 = |level_0| pressure_of(Backlog { level_0, ..Backlog::default() });
         assert_eq!([6000, 15_000, 24_000].map(level_0), [0, 500, PRESSURE_MAX]);
+    }
+
+    /// Regression: any pressure ended the pauses, which slowed the synced writes after a load.
+    #[test]
+    fn background_work_pauses_for_as_long_as_that_holds_back_no_writer() {
+        let capacity = 1 << 30;
+        for pressure in 1..=PRESSURE_MAX {
+            let earned = rate(pressure, capacity) * WRITE_AMPLIFICATION as u64;
+            for cause in [ThrottleCause::Memtables, ThrottleCause::Level0] {
+                assert_eq!(is_urgent(pressure, cause), earned < capacity, "{pressure}");
+            }
+            assert!(is_urgent(pressure, ThrottleCause::ValueGarbage));
+        }
     }
 
     #[test]

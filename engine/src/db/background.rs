@@ -5,8 +5,9 @@
 //! bounded slices. Writers do none of this work. They are [throttled](super::throttle) instead.
 //!
 //! Table writes and WAL syncs share the disk, so the jobs pause as the disk's
-//! [I/O budget](strandline_disk::IoBudget) requires. They stop pausing as soon as a backlog
-//! builds up, long before writers would have to wait. Callers that run slices never pause.
+//! [I/O budget](strandline_disk::IoBudget) requires. They stop pausing once the backlog is
+//! [urgent](backpressure::is_urgent), long before writers would have to stop. Callers that run
+//! slices never pause.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -19,7 +20,7 @@ use strandline_wal::{Lsn, Wal};
 use super::commit::Committer;
 use super::scrub::{ScrubRate, Scrubber};
 use super::throttle::Throttle;
-use crate::compaction::backpressure::PRESSURE_MAX;
+use crate::compaction::backpressure::{self, PRESSURE_MAX, WRITE_AMPLIFICATION};
 use crate::compaction::speed::{SIZE_RATIO_MAX, WINDOW};
 use crate::db::log_hold::LogHolds;
 use crate::manifest::LEVELS;
@@ -32,9 +33,6 @@ const HELP_FROM: u32 = 600;
 /// How often an idle store checks for work. Failed work must be retried, and nothing signals when
 /// the last reader of an obsolete table goes away.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// The bytes that flushes and compactions may process for each byte of the WAL, however busy that
-/// is. This exceeds the usual write amplification, so the backlog still shrinks.
-const WRITE_AMPLIFICATION: usize = 16;
 /// How long to sleep while waiting for another thread's flush.
 const PAUSE: Duration = Duration::from_millis(1);
 /// How long a stopped writer waits for a slice to end before it looks at the backlog anyway.
@@ -261,7 +259,7 @@ impl Background {
         self.paced(pacer, || self.flush_slice(slot))
     }
 
-    fn compaction_turn(&self, pacer: &mut Pacer, slot: usize) -> Next {
+    pub(super) fn compaction_turn(&self, pacer: &mut Pacer, slot: usize) -> Next {
         if self.leaves_retry_to_first(slot) {
             return Next::WhenWoken;
         }
@@ -294,8 +292,9 @@ impl Background {
 
     /// Runs one slice for a job, unless the I/O budget requires a pause first.
     fn paced(&self, pacer: &mut Pacer, slice: impl FnOnce() -> Result<Worked>) -> Next {
-        // With a backlog, a pause would soon hold up writers. On a full disk it already does.
-        let is_urgent = self.engine.pressure().0 > 0
+        // On a full disk, a pause holds up writers whatever the backlog is.
+        let (pressure, cause) = self.engine.pressure();
+        let is_urgent = backpressure::is_urgent(pressure, cause)
             || self.engine.is_disk_full()
             || self.lock().error.as_ref().is_some_and(Error::is_full);
 

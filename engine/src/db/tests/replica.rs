@@ -2,6 +2,7 @@
 
 use std::sync::mpsc::{Sender, channel};
 
+use strandline_disk::pool::Next;
 use strandline_disk::simulated::Fault;
 
 use super::*;
@@ -221,6 +222,28 @@ fn writers_do_not_pause_while_flushes_fail() {
     setup.disk.fail_writes_from(setup.disk.operations(), u64::MAX);
     background.note_failure(background.flush().unwrap_err());
     assert_eq!((pause.next_sleep(), db.write_rate()), (None, None));
+}
+
+/// Regression: each slot that failed woke the others, so they repeated the merge without a pause.
+#[test]
+fn only_the_first_slot_retries_a_failed_merge() {
+    let setup = Setup::replica();
+    let disk = Arc::clone(&setup.disk);
+    let db = flushed_each(setup, &[b"1", b"2", b"3", b"4"]);
+    let mut pacer = db.pacer();
+    let mut operations_of_slot = |slot| {
+        let before = disk.operations();
+        while db.inner.background.compaction_turn(&mut pacer, slot) == Next::Now {}
+        disk.operations() - before
+    };
+
+    disk.set_full(true);
+    assert!(operations_of_slot(1) > 0 && db.inner.background.is_failing_or_closing());
+    assert_eq!(operations_of_slot(1), 0);
+
+    disk.set_full(false);
+    assert!(operations_of_slot(0) > 0 && !db.inner.background.is_failing_or_closing());
+    assert_eq!(db.stats().0.compactions, 1);
 }
 
 /// Regression: a checkpoint filled level 0, which stalled the store, and nothing woke the
