@@ -465,12 +465,7 @@ impl Applier {
         self.is_mid_entry = false;
         self.log_len += payload.len();
 
-        // Writers stop choosing a full memtable, so only a few entries can defer its sealing.
-        let is_awaited = || {
-            let memtable = self.pipeline.memtable_after(index);
-            memtable.is_some_and(|memtable| engine.is_active(&memtable))
-        };
-        let seals = engine.wants_seal() && !is_awaited();
+        let seals = engine.wants_seal() && !self.defers_seal(engine, index);
         if seals {
             self.seal(engine);
         }
@@ -509,6 +504,16 @@ impl Applier {
             self.batch = Batch::new();
         }
         Ok(())
+    }
+
+    /// Returns whether the full memtable stays active for the rows of entries after `applied`. They
+    /// count towards its size, and would have to be inserted again.
+    fn defers_seal(&self, engine: &Engine, applied: Index) -> bool {
+        let state = engine.state();
+        let first = self.pipeline.first_with_rows(|memtable| Arc::ptr_eq(memtable, &state.active));
+
+        // Writers stop choosing a full memtable, but the entries between theirs still add to it.
+        first.is_some_and(|first| first.0 == applied.0 + 1 || !engine.is_seal_overdue())
     }
 
     fn seal(&mut self, engine: &Engine) {

@@ -169,10 +169,11 @@ impl<M: Clone> Pipeline<M> {
         self.lock().slots.iter().any(|slot| slot.early.is_some())
     }
 
-    /// Returns the memtable that may have rows of the entry after `applied`.
-    pub(crate) fn memtable_after(&self, applied: Index) -> Option<M> {
+    /// Returns the first entry that may have rows in a memtable that `is_sought` accepts.
+    pub(crate) fn first_with_rows(&self, is_sought: impl Fn(&M) -> bool) -> Option<Index> {
         let queue = self.lock();
-        queue.slots.front().filter(|slot| slot.index.0 == applied.0 + 1)?.memtable.clone()
+        let first = queue.slots.iter().find(|slot| slot.memtable.as_ref().is_some_and(&is_sought));
+        first.map(|slot| slot.index)
     }
 
     fn is_prepared(&self, index: Index) -> bool {

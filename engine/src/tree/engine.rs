@@ -384,6 +384,14 @@ impl Engine {
             || state.range_tombstones.len() >= RANGE_TOMBSTONES_MAX
     }
 
+    /// Returns whether the active memtable must not take any more writes, because it has twice its
+    /// size or all the range tombstones that it may have.
+    pub(crate) fn is_seal_overdue(&self) -> bool {
+        let state = self.state();
+        state.active.size() / 2 >= self.memtable_size()
+            || state.range_tombstones.len() >= RANGE_TOMBSTONES_MAX
+    }
+
     /// Returns the size at which a memtable is sealed. The memory budget can change it at any time.
     pub(crate) fn memtable_size(&self) -> usize {
         let count = self.options.sealed_max.saturating_add(1);

@@ -52,6 +52,36 @@ fn rows_are_not_inserted_twice_when_a_memtable_fills_up() {
     assert_eq!(stats.active_bytes + stats.sealed_bytes, 12 * row_size);
 }
 
+/// Regression: the rows of later entries filled the memtable, which was then sealed at the first
+/// entry that had none.
+#[test]
+fn a_full_memtable_waits_for_its_rows_unless_other_entries_overfill_it() {
+    for is_overfilled in [false, true] {
+        let db = Setup::new().with(|options| options.engine.memtable_size = 10_000).open();
+        let append = |key| db.append_batch(&batch(&[key], &[0; 1000]), Disk, |_| ())?.finish();
+        append(0).unwrap();
+        let row_size = db.stats().0.active_bytes;
+
+        // A range deletion is a batch, so later writers still insert their own rows.
+        let mut deletion = Batch::new();
+        deletion.delete_range(KEYSPACE, &Range::prefix(b"x")).unwrap();
+        if is_overfilled {
+            deletion.put(KEYSPACE, b"large", &[0; 50_000]).unwrap();
+        }
+        for _ in 0..2 {
+            db.append_batch(&deletion, Disk, |_| ()).unwrap().finish().unwrap();
+        }
+
+        let mut last = Index(0);
+        for key in 1..10_000_u64.div_ceil(row_size) {
+            last = append(u8::try_from(key).unwrap()).unwrap();
+        }
+        db.log().sync().unwrap();
+        let first_sealed = db.inner.engine.state().sealed.last().unwrap().last;
+        assert_eq!(first_sealed, if is_overfilled { Index(2) } else { last });
+    }
+}
+
 #[test]
 fn a_write_waits_for_an_earlier_one_without_syncing() {
     let db = Setup::new().open();
