@@ -43,7 +43,8 @@ pub struct Statistics {
     pub sync_time: Duration,
     /// The bytes written to the WAL, including padding.
     pub wal_written_bytes: u64,
-    /// The zeros written to new WAL segments. They stop once flushes let the WAL reuse its segments.
+    /// The zeros written to new WAL segments. They stop once flushes let the WAL reuse its
+    /// segments.
     pub wal_preallocated_bytes: u64,
     /// The time for which writers waited for room in the WAL, added up over all writers.
     pub wal_wait: Duration,

@@ -519,8 +519,9 @@ mod tests {
         assert_eq!(open(&disk).iter().count(), 3);
     }
 
-    /// Regression: a shorter record replaced the failed one, but not the empty record behind it. If the
-    /// process then died, that proved an entry which no file had, and the store refused to open.
+    /// Regression: a shorter record replaced the failed one, but not the empty record behind it. If
+    /// the process then died, that proved an entry which no file had, and the store refused to
+    /// open.
     #[test]
     fn a_failed_write_that_has_arrived_does_not_prove_its_entry() {
         // About one failed write in a hundred stores all its bytes.

@@ -139,8 +139,8 @@ impl Leaf {
     /// Returns the sorted position at which to split the leaf for the cell at `sought`, or `None`
     /// unless it is still as a failed [`make_room`](Leaf::make_room) has left it.
     ///
-    /// When appending to the last leaf, the upper half is empty, so that keys inserted in order fill
-    /// their leaves completely.
+    /// When appending to the last leaf, the upper half is empty, so that keys inserted in order
+    /// fill their leaves completely.
     pub(super) fn split_position(&self, sought: &SearchKey<'_>, is_last: bool) -> Option<usize> {
         let len = self.content.len();
         if self.sorted_count < CELLS_MAX || len <= KEPT_CELLS_MAX {

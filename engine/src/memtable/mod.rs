@@ -20,9 +20,10 @@
 //!
 //! The structure is a two-level B-tree (Bayer and McCreight, 1972). The cost of a search is
 //! dominated by cache misses: a skip list has one at nearly every step, while this structure has a
-//! few in one leaf. The directory is write-locked only to add a separator, and a leaf only to insert
-//! one cell, to sort it or to split it. The directory's lock is sharded by thread, so readers do not
-//! contend for it. No thread asks for that lock while it holds a leaf that others can reach.
+//! few in one leaf. The directory is write-locked only to add a separator, and a leaf only to
+//! insert one cell, to sort it or to split it. The directory's lock is sharded by thread, so
+//! readers do not contend for it. No thread asks for that lock while it holds a leaf that others
+//! can reach.
 //!
 //! A memtable is *active* until it is sealed, after which its contents are those of the entries up to
 //! its *last* one. Writers may have inserted later entries, or may still do so. Those cells are

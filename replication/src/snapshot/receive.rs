@@ -5,8 +5,9 @@
 //! not flooded with duplicates. [`staging`] keeps the received data on disk across restarts. When
 //! all files are present, one table is verified per tick. A corrupt table is fetched again.
 //!
-//! A snapshot can be intact and still need another build: a newer one, or one with zstd. Its sender's
-//! next snapshots will be the same, so its offers are declined for a time that doubles with each.
+//! A snapshot can be intact and still need another build: a newer one, or one with zstd. Its
+//! sender's next snapshots will be the same, so its offers are declined for a time that doubles
+//! with each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -60,7 +61,8 @@ pub(crate) struct Receiver {
 /// A replica whose last snapshot this build cannot read.
 struct IncompatibleSender {
     id: ReplicaId,
-    /// The election timeouts for which its offers are declined, and the ticks that are left of them.
+    /// The election timeouts for which its offers are declined, and the ticks that are left of
+    /// them.
     timeouts: u64,
     ticks_left: u64,
 }
@@ -285,7 +287,8 @@ impl Receiver {
             .as_ref()
             .is_some_and(|sender| sender.id == from && sender.ticks_left > 0)
         {
-            // Without an answer, the leader would keep its log and slow its writers for the transfer.
+            // Without an answer, the leader would keep its log and slow its writers for the
+            // transfer.
             core.send(from, SnapshotBody::Done { id, installed: false }, output);
             return Ok(());
         }

@@ -2,8 +2,8 @@
 //!
 //! The kernel counts how long the threads ran and how long they were queued for a processor. The
 //! store counts how long it throttled them, how long they waited for room in the WAL, and how long
-//! its syncs took. Any other sleep is taken to be a wait for another thread, in the part of the work
-//! that only one thread can do.
+//! its syncs took. Any other sleep is taken to be a wait for another thread, in the part of the
+//! work that only one thread can do.
 
 use std::time::Duration;
 
