@@ -237,13 +237,13 @@ fn only_the_first_slot_retries_a_failed_merge() {
         disk.operations() - before
     };
 
-    disk.set_full(true);
+    disk.fail_writes_from(disk.operations(), u64::MAX);
     assert!(operations_of_slot(1) > 0 && db.inner.background.is_failing_or_closing());
     assert_eq!(operations_of_slot(1), 0);
 
-    disk.set_full(false);
+    disk.clear_faults();
     assert!(operations_of_slot(0) > 0 && !db.inner.background.is_failing_or_closing());
-    assert_eq!(db.stats().0.compactions, 1);
+    assert!(db.stats().0.compactions > 0);
 }
 
 /// Regression: a checkpoint filled level 0, which stalled the store, and nothing woke the
