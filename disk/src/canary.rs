@@ -114,6 +114,20 @@ pub const LATE_WRITES_NOT_AWAITED: u8 = 47;
 pub const REPLY_MATCHED_BY_INDEX: u8 = 48;
 /// A forwarded write whose outcome is unknown is sent again to the next leader.
 pub const FORWARD_RESENT: u8 = 49;
+/// A leader executes a forwarded write that arrives after it has refused it as lost.
+pub const REFUSED_FORWARD_EXECUTED: u8 = 220;
+/// A leader refuses a forwarded write as lost although it is in progress.
+pub const ADMITTED_FORWARD_REFUSED: u8 = 221;
+/// A replica does not notice a gap in the numbers of broadcasts.
+pub const BROADCAST_GAP_IGNORED: u8 = 222;
+/// A stopping follower closes without waiting for the writes that it has forwarded.
+pub const CLOSED_WITH_FORWARDS: u8 = 223;
+/// A stopping leader closes without waiting for a successor.
+pub const CLOSED_AS_LEADER: u8 = 224;
+/// A node that is leaving the cluster keeps forwarding writes.
+pub const LEAVING_NODE_FORWARDS: u8 = 225;
+/// The notice of a commit is held back from a node whose client may wait for it.
+pub const NOTICE_HELD_FROM_CLIENT: u8 = 226;
 /// Under the commit rule `all`, a new leader commits before the map records its term.
 pub const COMMIT_BEFORE_TERM_RECORDED: u8 = 81;
 /// A leader stops waiting for a member before the map has removed it from the in-sync set.

@@ -1,10 +1,10 @@
-//! Identifiers of clusters, groups, nodes and log entries.
+//! Identifiers of clusters, groups, nodes, replicas, terms and log entries.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Index, ReplicaId};
+use crate::Index;
 
 pub use strandline_engine::GroupId;
 
@@ -32,6 +32,33 @@ impl NodeId {
         NodeId(replica.0 & Self::MAX.0)
     }
 }
+
+/// Identifies a replica within its group. It is never 0.
+///
+/// The low 32 bits are the id of its node, and the high 32 bits are a generation that the cluster
+/// map allocates. A group can therefore return to a node under a new id.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct ReplicaId(pub u64);
+
+impl ReplicaId {
+    /// Returns the id of a replica on `node`, whose id must fit 32 bits.
+    pub fn new(node: NodeId, generation: u32) -> ReplicaId {
+        ReplicaId(u64::from(generation) << 32 | node.0)
+    }
+
+    /// The generation, which is 0 for the founders of a group.
+    pub fn generation(self) -> u32 {
+        (self.0 >> 32) as u32
+    }
+}
+
+/// A Raft term. Each term has at most one leader.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct Term(pub u64);
 
 /// Identifies a log entry by its index and the term in which it was proposed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -69,6 +96,18 @@ impl fmt::Display for ClusterId {
 }
 
 impl fmt::Display for NodeId {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(out)
+    }
+}
+
+impl fmt::Display for ReplicaId {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(out)
+    }
+}
+
+impl fmt::Display for Term {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(out)
     }

@@ -66,8 +66,6 @@ mod replicated_state;
 mod snapshot;
 mod storage;
 
-use serde::{Deserialize, Serialize};
-
 pub use consensus::CommitGate;
 pub use driver_interface::applier::{Applied, ApplyTask};
 pub use driver_interface::event::{Event, Outcome, Output};
@@ -75,6 +73,7 @@ pub use driver_interface::refusal::Refusal;
 pub use driver_interface::status::{Participation, PeerState, PeerStatus, Role, Status, Transfer};
 pub use error::{Error, Result};
 pub use group::{Request, SESSION_WINDOW, SESSIONS_MAX};
+pub use ids::{ReplicaId, Term};
 pub use membership::{Member, MemberRole, Membership, MembershipChange};
 pub use message::codec::{decode, decode_shared, encode};
 pub use message::{Body, Envelope, FileOffer, Message, SnapshotBody, VoteKind};
@@ -86,42 +85,3 @@ pub use snapshot::staging::{Staging, Wrote};
 
 pub use storage::hard_state::{HardState, RecoveryStatus, inspect_hard_state, stored_replica};
 pub use strandline_engine::Index;
-
-impl ReplicaId {
-    /// Returns the id of a replica on `node`, whose id must fit 32 bits.
-    pub fn new(node: ids::NodeId, generation: u32) -> ReplicaId {
-        ReplicaId(u64::from(generation) << 32 | node.0)
-    }
-
-    /// The generation, which is 0 for the founders of a group.
-    pub fn generation(self) -> u32 {
-        (self.0 >> 32) as u32
-    }
-}
-
-/// Identifies a replica within its group. It is never 0.
-///
-/// The low 32 bits are the id of its node, and the high 32 bits are a generation that the cluster
-/// map allocates. A group can therefore return to a node under a new id.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct ReplicaId(pub u64);
-
-/// A Raft term. Each term has at most one leader.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct Term(pub u64);
-
-impl std::fmt::Display for ReplicaId {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.fmt(out)
-    }
-}
-
-impl std::fmt::Display for Term {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.fmt(out)
-    }
-}

@@ -13,7 +13,7 @@ use std::panic::catch_unwind;
 use common::groups::Groups;
 use common::script::replicas::Replicas;
 use common::script::run_one;
-use common::{Cluster, corrupt_log, options, set, workload};
+use common::{Cluster, corrupt_log, member_rules, options, set, workload};
 use strandline_disk::canary;
 use strandline_disk::simulated::Survival;
 use strandline_replication::{
@@ -358,7 +358,7 @@ fn corrupt_uncommitted_entries(seed: u64) {
 }
 
 /// Each canary's number, its budget of seeds, and the scenario that must catch it.
-const CANARIES: [(u8, u64, Checker); 29] = [
+const CANARIES: [(u8, u64, Checker); 36] = [
     (canary::LEADER_COUNTS_UNSYNCED, 1_000, unsynced_leader),
     (canary::FOLLOWER_ACKNOWLEDGES_UNSYNCED, 500, unsynced_follower),
     (canary::VOTE_NOT_PERSISTED, 2_000, double_vote),
@@ -387,6 +387,13 @@ const CANARIES: [(u8, u64, Checker); 29] = [
     (canary::UNINFORMED_CANDIDATE_GETS_VOTE, 10, |seed| lost_logs("A node that still", seed)),
     (canary::OLD_MEMBER_NOT_FENCED, 1, |_| cluster_map("Old members are fenced")),
     (canary::NEWER_SURVIVOR_KEEPS_DATA, 1, |_| cluster_map("A survivor that is ahead")),
+    (canary::REFUSED_FORWARD_EXECUTED, 1, |_| member_rules::overtake_a_forward()),
+    (canary::ADMITTED_FORWARD_REFUSED, 1, |_| member_rules::query_a_slow_write()),
+    (canary::BROADCAST_GAP_IGNORED, 1, |_| member_rules::lose_broadcasts()),
+    (canary::CLOSED_WITH_FORWARDS, 1, |_| member_rules::stop_a_follower()),
+    (canary::CLOSED_AS_LEADER, 1, |_| member_rules::stop_a_leader()),
+    (canary::LEAVING_NODE_FORWARDS, 1, |_| member_rules::write_on_a_leaving_node()),
+    (canary::NOTICE_HELD_FROM_CLIENT, 1, |_| member_rules::hold_notices()),
     (canary::FULL_FOLLOWERS_IGNORED, 1, full_followers),
     (canary::WRITERS_OUTRUN_SNAPSHOT, 1, common::transfers::outrun_a_transfer),
     (canary::SLOW_VOTERS_IGNORED, 1, |_| common::throttling::follow_a_slow_voter()),

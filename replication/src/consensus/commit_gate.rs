@@ -65,16 +65,31 @@ impl Consensus {
         let wanted = raft.raft_log.committed;
         self.gate.passed = wanted;
         let is_rising = raft.state == StateRole::Leader && wanted > before;
-        let Some(gate) = self.gate.gate.as_ref().filter(|_| is_rising) else { return };
+
+        // Only a leader decides what is committed. A follower's index has passed its leader's gate.
+        let Some(gate) = &self.gate.gate else { return };
+        if !is_rising {
+            return;
+        }
+
         let matched = |id: &ReplicaId| raft.prs().get(id.0).map_or(0, |member| member.matched);
         let held_by_all = if gate.term.0 == raft.term {
             gate.members.iter().map(matched).min().unwrap_or(wanted)
         } else {
+            // The members were chosen for another term, and may have changed since.
             0
         };
+
+        // Lowering the index is safe only because nothing has revealed the rise yet. It therefore
+        // never falls below what has passed, and the messages that are not sent yet are corrected.
         let allowed = held_by_all.clamp(before, wanted);
-        (raft.raft_log.committed, self.gate.passed) = (allowed, allowed);
-        raft.msgs.iter_mut().for_each(|message| message.commit = message.commit.min(allowed));
+        raft.raft_log.committed = allowed;
+        self.gate.passed = allowed;
+        for message in &mut raft.msgs {
+            message.commit = message.commit.min(allowed);
+        }
+
+        // raft-rs announces no commit while there is a gate, so the followers are told here.
         if allowed > before {
             raft.bcast_append();
         }

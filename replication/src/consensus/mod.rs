@@ -66,7 +66,7 @@ pub(crate) struct Ready {
     pub(crate) snapshot: Option<Index>,
     /// Entries up to this index are committed and durable, so they may be applied.
     pub(crate) committed: Option<Index>,
-    /// The read index and context of each round of reads that a quorum has confirmed.
+    /// The read index and context of each read batch that a quorum has confirmed.
     pub(crate) reads: Vec<(Index, Vec<u8>)>,
 }
 

@@ -25,8 +25,11 @@ const FORWARD_QUERY: u8 = 10;
 const BACKLOG: u8 = 11;
 const WRITE_RATE: u8 = 12;
 
-/// The most entries in one forwarded proposal, and the most ids in one query.
+/// The most entries in one forwarded proposal.
 const FORWARD_ENTRIES_MAX: u64 = 1 << 16;
+
+/// The most proposals in one query.
+pub(super) const QUERY_LEN_MAX: usize = 1 << 14;
 
 /// A message between two members of a group.
 ///
@@ -41,6 +44,8 @@ pub enum PeerMessage {
     Forward {
         /// A random number that the follower chose.
         id: u64,
+        /// Lets the leader remember whether it has admitted or refused the proposal.
+        number: ForwardNumber,
         /// The leader must refuse the proposal in any other term.
         term: u64,
         /// The reply format.
@@ -62,15 +67,15 @@ pub enum PeerMessage {
         /// The replies of the executed entries.
         replies: Vec<u8>,
     },
-    /// Asks the leader about forwarded proposals that have no reply yet. The driver sends and
-    /// answers it, because that needs a transport which keeps messages in order.
+    /// Asks the leader about forwarded proposals that have no reply yet. It is not urgent, because
+    /// the leader refuses a proposal that its query has overtaken.
     ForwardQuery {
         /// From the `Forward`s.
         term: u64,
-        /// The id of an earlier proposal that the leader has answered, or 0.
-        anchor: u64,
-        /// The ids of the proposals.
-        ids: Vec<u64>,
+        /// From their numbers.
+        run: u64,
+        /// The id and the sequence number of each proposal.
+        forwards: Vec<(u64, u64)>,
     },
     /// The leader's wall clock, in milliseconds since the Unix epoch.
     Time(u64),
@@ -84,12 +89,13 @@ pub enum PeerMessage {
     Broadcast {
         /// The term of the leader.
         term: u64,
-        /// A number that increases with each broadcast of that leader.
+        /// Counts the broadcasts of that term to the recipient, from 1.
         serial: u64,
         /// The effects.
         bytes: Vec<u8>,
     },
-    /// Lets the driver of the recipient notice that it has missed a `Broadcast`.
+    /// Lets the recipient notice that it has missed a `Broadcast`. It is not urgent, because a
+    /// broadcast that it has overtaken counts as missed.
     BroadcastCount {
         /// The term of the sender's last broadcast to the recipient.
         term: u64,
@@ -110,6 +116,15 @@ pub enum PeerMessage {
         /// `None` if the node is not the leader in the entry's term or a later one.
         copies: Option<Copies>,
     },
+}
+
+/// The position of a forwarded proposal among those of its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ForwardNumber {
+    /// A random number that differs each time that the follower's replica is opened.
+    pub run: u64,
+    /// Counts the proposals of the run, from 1.
+    pub sequence: u64,
 }
 
 /// The nodes that have the log on disk up to some entry.
@@ -159,7 +174,7 @@ impl PeerMessage {
     pub fn is_routine(&self) -> bool {
         match self {
             Self::Raft(envelope) => match &envelope.message.body {
-                // A context belongs to a round of reads.
+                // A context belongs to a read batch.
                 Body::Heartbeat { context, .. } | Body::HeartbeatAnswer { context, .. } => {
                     context.is_empty()
                 }
@@ -186,8 +201,8 @@ impl PeerMessage {
                 crate::encode(envelope, &mut out);
             }
             Self::Mode(message) => message.encode(&mut out),
-            Self::Forward { id, term, format, entries } => {
-                begin(FORWARD, &[*id, *term, entries.len() as u64]);
+            Self::Forward { id, number, term, format, entries } => {
+                begin(FORWARD, &[*id, number.run, number.sequence, *term, entries.len() as u64]);
                 out.reserve(1 + entries.iter().map(|entry| 4 + entry.len()).sum::<usize>());
                 out.push(*format);
                 entries.iter().for_each(|entry| put_slice(&mut out, entry));
@@ -197,8 +212,9 @@ impl PeerMessage {
                 put_failure(&mut out, failure.as_ref());
                 put_slice(&mut out, replies);
             }
-            Self::ForwardQuery { term, anchor, ids } => {
-                begin(FORWARD_QUERY, &[&[*term, *anchor, ids.len() as u64], &ids[..]].concat());
+            Self::ForwardQuery { term, run, forwards } => {
+                begin(FORWARD_QUERY, &[*term, *run, forwards.len() as u64]);
+                put_words(&mut out, forwards.iter().flat_map(|(id, sequence)| [*id, *sequence]));
             }
             Self::BroadcastCount { term, count } => begin(BROADCAST_COUNT, &[*term, *count]),
             Self::Time(wall_ms) => begin(TIME, &[*wall_ms]),
@@ -312,11 +328,13 @@ fn take_message(kind: u8, input: &mut Reader<'_>) -> Result<PeerMessage> {
     let message = match kind {
         FORWARD => {
             let id = input.take()?;
+            let number = ForwardNumber { run: input.take()?, sequence: input.take()? };
             let term = input.take()?;
             let count = take_count(input, 1..=FORWARD_ENTRIES_MAX)?;
             let format = input.take()?;
             let entries = (0..count).map(|_| input.slice().map(<[u8]>::to_vec));
-            PeerMessage::Forward { id, term, format, entries: entries.collect::<Result<_>>()? }
+            let entries = entries.collect::<Result<_>>()?;
+            PeerMessage::Forward { id, number, term, format, entries }
         }
         FORWARD_REPLY => PeerMessage::ForwardReply {
             id: input.take()?,
@@ -327,9 +345,12 @@ fn take_message(kind: u8, input: &mut Reader<'_>) -> Result<PeerMessage> {
         },
         FORWARD_QUERY => {
             let term = input.take()?;
-            let anchor = input.take()?;
-            let count = take_count(input, 0..=FORWARD_ENTRIES_MAX)?;
-            PeerMessage::ForwardQuery { term, anchor, ids: input.take_many(count)? }
+            let run = input.take()?;
+            let mut forwards = Vec::new();
+            for _ in 0..take_count(input, 0..=QUERY_LEN_MAX as u64)? {
+                forwards.push((input.take()?, input.take()?));
+            }
+            PeerMessage::ForwardQuery { term, run, forwards }
         }
 
         BROADCAST_COUNT => {
@@ -374,8 +395,9 @@ mod tests {
     fn samples() -> Vec<PeerMessage> {
         let last = LogId { index: Index(9), term: 1 << 33 };
         let entries = vec![b"one".to_vec(), Vec::new(), b"three".to_vec()];
+        let number = ForwardNumber { run: 1 << 48, sequence: 2 };
         let mut messages = vec![
-            PeerMessage::Forward { id: 1 << 40, term: 3, format: 1, entries },
+            PeerMessage::Forward { id: 1 << 40, number, term: 3, format: 1, entries },
             PeerMessage::Time(1 << 41),
             PeerMessage::Busy,
             PeerMessage::Backlog(Backlog { rate: Some(1 << 24), has_waiting_writers: false }),
@@ -383,7 +405,7 @@ mod tests {
             PeerMessage::WriteRate(1 << 23),
             PeerMessage::Broadcast { term: 3, serial: 7, bytes: b"news".to_vec() },
             PeerMessage::BroadcastCount { term: 3, count: 7 },
-            PeerMessage::ForwardQuery { term: 3, anchor: 1 << 40, ids: vec![5, 6] },
+            PeerMessage::ForwardQuery { term: 3, run: 1 << 48, forwards: vec![(5, 1), (6, 2)] },
             PeerMessage::WaitRequest { id: 9, entry: last },
         ];
         for copies in [None, Some(Copies::default()), Some(Copies { on_leader: true, replicas: 2 })]

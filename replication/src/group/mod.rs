@@ -21,11 +21,15 @@
 //! If the machine has an [`Executor`], the leader executes proposals first and logs their effects.
 //! [`Execution`] describes that.
 
+mod broadcasts;
 mod execution;
+mod forwarding;
+mod handover;
 mod machine;
 mod membership;
 mod message;
 mod mode;
+mod notices;
 mod proposals;
 mod replica;
 mod reply_cache;
@@ -37,7 +41,7 @@ mod time;
 pub use execution::{Accepted, Execution, Executor, Listener, Load, Progress, Round, Work};
 pub use machine::{GroupMachine, Machine, ReplyBuffer, Shared, keyspace_entries};
 pub use membership::AdminCommand;
-pub use message::{Copies, PeerMessage};
+pub use message::{Copies, ForwardNumber, PeerMessage};
 #[doc(hidden)]
 pub use mode::{Candidate, InSyncTracker, LeaderView};
 pub use mode::{Hop, ModeMessage, ModeStatus, RelayedAck};

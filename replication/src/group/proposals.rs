@@ -138,6 +138,12 @@ pub(super) struct Forwarded {
     pub(super) leader: NodeId,
     /// The only term in which the leader may accept it.
     pub(super) term: u64,
+    /// Its position among the proposals that this process has forwarded.
+    pub(super) sequence: u64,
+    /// When it was sent or its connection was last down, on the steady clock.
+    pub(super) waiting_since_us: u64,
+    /// How long after that time it is queried next.
+    pub(super) query_age_us: u64,
     /// When the outcome is reported as unknown, on the steady clock.
     pub(super) deadline_us: u64,
     /// Whether this replica will see the entries if they are committed. A witness does not, and a
@@ -418,6 +424,9 @@ mod tests {
                 count,
                 leader,
                 term,
+                sequence: id,
+                waiting_since_us: 0,
+                query_age_us: 0,
                 deadline_us: 0,
                 is_traceable: true,
                 canary_entries: None,

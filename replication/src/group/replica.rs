@@ -2,37 +2,33 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use strandline_disk::{Disk, canary};
-use strandline_engine::{ENTRY_HEADER_LEN, Entry, EntryHeader};
+use strandline_engine::{Entry, EntryHeader};
 
+use super::broadcasts::Broadcasts;
+use super::forwarding::Forwarding;
+use super::handover::{Duties, Handover, Probe};
 use super::membership::{self, PlanFollower};
 use super::mode::{ModeLayer, ModeStatus, Timing};
-use super::proposals::{Forwarded, lock};
+use super::notices::Notices;
+use super::proposals::Forwarded;
 use super::throttle::GroupThrottle;
 use super::time::LeaderClock;
 use super::{
-    Accepted, AdminCommand, Completion, Copies, Execution, Failure, GroupMachine, LogId, Machine,
-    ModeMessage, NodeId, NodeList, Now, PeerMessage, Proposal, Refusal, Round, Shared, Tag, Waiter,
-    keyspace_entries,
+    Accepted, AdminCommand, Copies, Execution, Failure, GroupMachine, LogId, Machine, ModeMessage,
+    NodeId, NodeList, Now, PeerMessage, Proposal, Refusal, Round, Shared, Waiter, keyspace_entries,
 };
 use crate::cluster::{ClusterMap, MapChange};
 use crate::{
-    Applied, ApplyTask, CommitGate, Error, Event, Index, Options, Outcome, Output, RaftReplica,
-    ReplicaId, Result, Role,
+    Applied, ApplyTask, Body, CommitGate, Error, Event, Index, Options, Outcome, Output,
+    RaftReplica, ReplicaId, Result, Role,
 };
 
 /// Proposals are offered to the replica together up to this size. A larger one is offered alone, so
 /// that no other proposal is refused because of its size.
 const OFFER_LEN_MAX: usize = 64 << 10;
-
-/// A forwarded proposal is reported as unknown after this time, or twice that during an election.
-const FORWARD_TIMEOUT_US: u64 = 60_000_000;
-
-/// After losing the leader, a follower waits this many election timeouts for its own log to reveal
-/// the outcome of forwarded proposals. It waits longer if an election has begun.
-const TRACE_ELECTIONS: u64 = 12;
 
 /// This bit marks the token of a read that confirms a round. The other bits are its serial number.
 const ROUND_TOKEN: u64 = 1 << 62;
@@ -48,14 +44,15 @@ pub struct GroupConfig {
 
 /// An event for a [`GroupMember`].
 ///
-/// A driver works in rounds. It passes all inputs that are ready and ends the round with `Flush`,
-/// or with `Tick` if one is due. Proposals, reads and replies wait for the end of the round, so
+/// A driver works in *passes*. It steps all inputs that are ready and ends the pass with `Flush`,
+/// or with `Tick` if one is due. Proposals, reads and replies wait for the end of the pass, so
 /// that a busy replica handles them in batches.
 #[derive(Debug)]
 pub enum Input {
-    /// Ends a round, and advances logical time.
+    /// Ends a pass, and advances logical time.
     Tick,
-    /// Ends a round. Also needed whenever the log's durable position has moved.
+    /// Ends a pass. Also needed whenever the log's durable position has moved, and at the time that
+    /// [`GroupMember::flush_due_us`] returns.
     Flush,
     /// Writes from this node's clients. Each waiter is completed at most once.
     Propose(Vec<Proposal>),
@@ -93,6 +90,12 @@ pub enum Input {
     Disconnected(NodeId),
     /// The connection from a peer has closed, so its latest messages may be lost.
     Interrupted(NodeId),
+    /// There is no connection to this peer. A driver reports that of the leader before each tick.
+    Unconnected(NodeId),
+    /// The node is about to stop, so the member passes on the leadership whenever it has it.
+    Resign,
+    /// Starts the shutdown. The driver keeps stepping until [`GroupMember::may_close`] is true.
+    Stop,
     /// The task from [`Effects::apply`] has run.
     Applied(Applied),
     /// An event that is passed to the replica unchanged, such as [`Event::KeepFresh`].
@@ -117,6 +120,11 @@ pub struct Effects {
     pub outcomes: Vec<Outcome>,
     /// Whether a proposal was refused because this node's disk is full.
     pub is_disk_full: bool,
+    /// Whether this replica has missed a broadcast. It gets no later one until this is reset, which
+    /// must happen before the next message is stepped.
+    pub has_missed_broadcast: bool,
+    /// A peer that does not seem to hear this node. The connection to it should be replaced.
+    pub redial: Option<NodeId>,
 }
 
 /// A proposal that has not been appended or forwarded yet.
@@ -146,8 +154,11 @@ pub struct GroupMember {
     suspected: BTreeSet<NodeId>,
     mode: ModeLayer,
     follower: PlanFollower,
+    forwarding: Forwarding,
+    broadcasts: Broadcasts,
+    notices: Notices,
+    handover: Handover,
     keyspaces: Vec<String>,
-    election_us: u64,
     role: Role,
     term: u64,
     leader: Option<NodeId>,
@@ -160,13 +171,8 @@ pub struct GroupMember {
     held: Vec<Queued>,
     /// The executor's rounds that wait for the same.
     rounds: VecDeque<Round>,
-    /// Reads that wait for the end of the round or for the leader's time.
+    /// Reads that wait for the end of the pass or for the leader's time.
     reads: Vec<u64>,
-    /// Receives the completions of proposals that peers forwarded.
-    remote: Arc<Mutex<Vec<Completion>>>,
-    /// Differs in every process lifetime, so that a late reply cannot match a new request.
-    nonce: u64,
-    forwards_sent: u64,
     /// The first error of the current step.
     error: Option<Error>,
     output: Output,
@@ -191,7 +197,8 @@ impl GroupMember {
         let machine = Box::new(GroupMachine::new(machine, shared.clone()));
 
         let election_us = config.tick_us * u64::from(options.election_ticks);
-        let seed = mix(mix(options.seed) ^ options.id.0);
+        let seed = options.seed;
+        let group_id = options.db.group;
         let timing =
             Timing { tick_us: config.tick_us, election_ticks: options.election_ticks.into() };
         let mode = ModeLayer::new(options.db.group, timing);
@@ -203,8 +210,9 @@ impl GroupMember {
         replica.set_commit_gate(needs_map.then(CommitGate::default));
 
         let status = replica.status();
-        let group = Self {
-            nonce: mix(seed ^ replica.hard_state().open_count),
+        let seeds = [seed, status.id.0, replica.hard_state().open_count];
+        let mut group = Self {
+            forwarding: Forwarding::new(shared.registry.clone(), election_us, seeds),
             replica,
             shared,
             nodes: Arc::new(config.nodes),
@@ -212,8 +220,10 @@ impl GroupMember {
             suspected: BTreeSet::new(),
             mode,
             follower,
+            broadcasts: Broadcasts::default(),
+            notices: Notices::default(),
+            handover: Handover::new(group_id, election_us),
             keyspaces,
-            election_us,
             role: status.role,
             term: status.term.0,
             leader: status.leader.map(NodeId::hosting),
@@ -224,13 +234,12 @@ impl GroupMember {
             held: Vec::new(),
             rounds: VecDeque::new(),
             reads: Vec::new(),
-            remote: Arc::default(),
-            forwards_sent: 0,
             error: None,
             output: Output::default(),
         };
 
         group.follow_role();
+        group.forwarding.lead(group.led_term());
         Ok(group)
     }
 
@@ -243,15 +252,34 @@ impl GroupMember {
     pub fn step(&mut self, input: Input, now: Now, effects: &mut Effects) -> Result<()> {
         self.now = now;
         self.replica.set_time(now.steady_us);
-        self.send_broadcasts(effects);
+        let first_message = effects.messages.len();
+        let ends_pass = matches!(input, Input::Tick | Input::Flush);
 
+        self.broadcasts.deliver(self.shared.execution().map(Arc::as_ref), effects);
+        self.send_broadcasts(effects);
+        self.handle(input, effects);
+        if ends_pass {
+            self.advance_stop(effects);
+        }
+
+        self.notices.filter(&mut effects.messages, first_message);
+        if ends_pass {
+            self.notices.release(now.steady_us, &mut effects.messages);
+        }
+        self.error.take().map_or(Ok(()), Err)
+    }
+
+    fn handle(&mut self, input: Input, effects: &mut Effects) {
+        let now_us = self.now.steady_us;
         match input {
             Input::Tick => {
-                self.end_round(Event::Tick, effects);
+                self.notices.tick(now_us);
+                self.end_pass(Event::Tick, effects);
                 self.tick(effects);
             }
-            Input::Flush => self.end_round(Event::LogMoved, effects),
+            Input::Flush => self.end_pass(Event::LogMoved, effects),
             Input::Propose(proposals) => {
+                let proposals = self.refuse_while_leaving(proposals);
                 let queued = proposals.into_iter().map(|proposal| Queued { proposal, term: None });
                 self.propose(queued, effects);
             }
@@ -276,25 +304,37 @@ impl GroupMember {
             Input::Map(map) => {
                 self.adopt_map(map, effects);
                 self.follow_map(effects);
+                self.check_departure();
             }
-            Input::NotSent(id) => {
-                if let Some(sent) = self.take_forwarded(id) {
-                    sent.waiter.fail(Failure::Refused(Refusal::LeaderUnreachable(sent.leader)));
-                }
-            }
+            Input::NotSent(id) => self.forwarding.refuse_unsent(id),
             Input::Disconnected(peer) | Input::Interrupted(peer) => {
                 self.forget_clients(peer);
-                self.hurry_forwarded(|leader| leader == peer);
+                self.forwarding.hurry(now_us, |leader| leader == peer);
+                self.forwarding.note_outage(peer, now_us);
                 let is_gone = matches!(input, Input::Disconnected(_)) && self.leader == Some(peer);
-                if let Some(leader) = self.replica.leader().filter(|_| is_gone) {
+                if is_gone && let Some(leader) = self.replica.leader() {
                     self.step_replica(Event::Lost(leader), effects);
                 }
             }
+            Input::Unconnected(peer) => self.forwarding.note_outage(peer, now_us),
+
+            Input::Resign => self.handover.resign(),
+            Input::Stop => self.handover.stop(self.is_leader(), now_us),
             Input::Applied(applied) => self.step_replica(Event::Applied(applied), effects),
             Input::Replica(event) => self.step_replica(event, effects),
         }
+    }
 
-        self.error.take().map_or(Ok(()), Err)
+    /// The time on the steady clock at which the driver must step [`Input::Flush`], unless it ticks
+    /// before then.
+    pub fn flush_due_us(&self) -> Option<u64> {
+        self.notices.due_us()
+    }
+
+    /// Whether the shutdown that [`Input::Stop`] has started is over. The driver then calls
+    /// [`abandon_requests`](Self::abandon_requests) and [`close`](Self::close).
+    pub fn may_close(&self) -> bool {
+        self.handover.may_close(self.duties(), &self.replica.status(), self.now.steady_us)
     }
 
     /// Whether `input` and the [`Input::Flush`] after it would not wait for the disk, so that a
@@ -326,7 +366,7 @@ impl GroupMember {
             _ => false,
         };
 
-        // Held proposals may be large, and the end of any round can release them.
+        // Held proposals may be large, and the end of any pass can release them.
         is_brief && self.held.is_empty() && self.rounds.is_empty() && self.replica.is_steady()
     }
 
@@ -344,14 +384,6 @@ impl GroupMember {
     /// that its node can settle the requests of its clients. The default is 0.
     pub fn set_removal_grace_ticks(&mut self, ticks: u64) {
         self.follower.set_grace_ticks(ticks);
-    }
-
-    /// Notes that `node` has passed its leadership to this replica. If it is the preferred leader,
-    /// it is stopping or has a problem, so even a new group does not return to it at once.
-    pub fn note_resignation(&mut self, node: NodeId) {
-        if let Some(map) = &self.map {
-            self.follower.note_resignation(map, node);
-        }
     }
 
     /// The state shared with the state machine.
@@ -385,21 +417,26 @@ impl GroupMember {
         self.role == Role::Leader
     }
 
+    /// The leader, if it is known and is another node.
+    pub fn followed(&self) -> Option<NodeId> {
+        self.leader.filter(|leader| *leader != self.nodes.own)
+    }
+
+    /// Whether this replica is a follower that is next to be removed from its group.
+    pub fn is_leaving(&self) -> bool {
+        self.handover.is_next_to_leave() && !self.is_leader()
+    }
+
     /// Whether any proposal in this node's log or executor still waits for its outcome.
     pub fn has_pending_proposals(&self) -> bool {
         self.has_logged_proposals()
-            || !lock(&self.remote).is_empty()
+            || self.forwarding.has_completions()
             || self.execution().is_some_and(|execution| execution.has_unfinished())
     }
 
     /// Whether a proposal that this node has sent to the leader still waits for its outcome.
     pub fn has_forwarded_proposals(&self) -> bool {
-        self.shared.registry.with_forwarded(|all| !all.is_empty())
-    }
-
-    /// Whether the proposal in the [`PeerMessage::Forward`] with this id still waits.
-    pub fn awaits_forward(&self, id: u64) -> bool {
-        self.shared.registry.with_forwarded(|all| all.contains_key(&id))
+        self.forwarding.has_unanswered()
     }
 
     /// Whether an entry that this node has appended still waits for its outcome.
@@ -428,10 +465,11 @@ impl GroupMember {
         for Queued { proposal, .. } in self.held.drain(..) {
             proposal.waiter.fail(Failure::Refused(Refusal::Closed));
         }
-        for sent in self.shared.registry.take_forwarded(|_| true) {
-            sent.waiter.fail(Failure::Unknown);
-        }
+        self.forwarding.abandon();
+
+        let first_message = effects.messages.len();
         self.reply_to_peers(effects);
+        self.notices.filter(&mut effects.messages, first_message);
     }
 
     /// Makes everything durable and releases the directory.
@@ -443,13 +481,13 @@ impl GroupMember {
         self.replica.close()
     }
 
-    fn end_round(&mut self, event: Event, effects: &mut Effects) {
+    fn end_pass(&mut self, event: Event, effects: &mut Effects) {
         if !self.held.is_empty() && (self.replica.has_stopped() || !self.is_changing_members()) {
             let held = std::mem::take(&mut self.held);
             self.propose(held.into_iter(), effects);
         }
         if self.is_leader() {
-            // A refusal is retried in the next round.
+            // A refusal is retried in the next pass.
             let _ = self.prepare(effects);
         }
         self.append_rounds(effects);
@@ -526,6 +564,8 @@ impl GroupMember {
             self.follower.finish(token, result.is_ok());
         } else if token & ROUND_TOKEN != 0 {
             self.execution().inspect(|execution| execution.confirm(token & !ROUND_TOKEN, result));
+        } else if Handover::owns(token) {
+            self.handover.finish_probe(token, &result);
         } else {
             effects.results.push((token, result));
         }
@@ -536,16 +576,9 @@ impl GroupMember {
         self.mode.tick(&mut self.replica, effects);
         self.throttle.tick(&self.replica, steady_us, effects);
 
-        // However long an election takes, the first entry of the new term settles the outcome.
-        let awaits_election = |sent: &Forwarded| {
-            sent.is_traceable && (self.leader.is_none() || sent.term < self.term)
-        };
-        let is_late = |sent: &Forwarded| {
-            sent.deadline_us + u64::from(awaits_election(sent)) * FORWARD_TIMEOUT_US <= steady_us
-        };
-        for sent in self.shared.registry.take_forwarded(is_late) {
-            sent.waiter.fail(Failure::Unknown);
-        }
+        self.forwarding.expire(self.term, self.leader.is_some(), steady_us);
+        self.forwarding.query(self.term, steady_us, effects);
+        self.broadcasts.tick(self.term, &self.nodes, steady_us, effects);
 
         if self.is_leader() && self.clock.lead(steady_us) {
             self.send_to_peers(&PeerMessage::Time(wall_ms), effects);
@@ -560,6 +593,75 @@ impl GroupMember {
 
         if self.follower.tick() {
             self.follow_map(effects);
+        }
+
+        self.check_departure();
+        self.probe_successor(effects);
+        if self.handover.is_transfer_due(self.is_leader()) || self.forwarding.is_full() {
+            self.step_down(effects);
+        }
+    }
+
+    fn led_term(&self) -> Option<u64> {
+        self.is_leader().then_some(self.term)
+    }
+
+    fn duties(&self) -> Duties {
+        Duties {
+            is_leader: self.is_leader(),
+            has_pending: self.has_pending_proposals(),
+            has_forwarded: self.has_forwarded_proposals(),
+        }
+    }
+
+    /// Transfers leadership. Unlike an operator's transfer, this keeps the preferred leader.
+    fn step_down(&mut self, effects: &mut Effects) {
+        if let Some(to) = self.replica.status().successor().map(|peer| peer.id) {
+            self.step_replica(Event::Transfer { to }, effects);
+        }
+    }
+
+    fn advance_stop(&mut self, effects: &mut Effects) {
+        if self.handover.is_stopping()
+            && self.handover.advance_stop(self.duties(), &self.replica.status(), self.now.steady_us)
+        {
+            self.step_down(effects);
+        }
+    }
+
+    fn check_departure(&mut self) {
+        if let Some(map) = &self.map {
+            self.handover.check_departure(map, self.nodes.own, &self.replica);
+        }
+    }
+
+    /// Returns the proposals that may go on. A leader decides its writes itself, and any node must
+    /// still be able to withdraw its blocked clients.
+    fn refuse_while_leaving(&self, proposals: Vec<Proposal>) -> Vec<Proposal> {
+        if self.is_leader() || !self.handover.refuses_forwarding() {
+            return proposals;
+        }
+
+        let execution = self.execution();
+        let (patient, refused): (Vec<_>, Vec<_>) = proposals
+            .into_iter()
+            .partition(|one| execution.is_some_and(|execution| execution.is_patient(one)));
+        for proposal in refused {
+            proposal.waiter.fail(Failure::Refused(Refusal::Leaving));
+        }
+        patient
+    }
+
+    fn probe_successor(&mut self, effects: &mut Effects) {
+        let successor = self.followed();
+        match self.handover.probe(self.led_term(), successor.is_some(), self.now.steady_us) {
+            None => {}
+            Some(Probe::Start(token)) => self.reads.push(token),
+            Some(Probe::Overdue) => {
+                if self.handover.decide_redial(self.duties(), &self.replica.status()) {
+                    effects.redial = successor;
+                }
+            }
         }
     }
 
@@ -587,6 +689,9 @@ impl GroupMember {
             effects.apply = Some(task);
         }
         for envelope in output.messages.drain(..) {
+            if matches!(envelope.message.body, Body::TimeoutNow) {
+                self.handover.note_transfer(envelope.message.term.0);
+            }
             self.mode.send(envelope, effects);
         }
 
@@ -599,14 +704,18 @@ impl GroupMember {
                     self.finish_request(token, Err(reason), effects)
                 }
                 Outcome::RoleChanged { role, term, leader } => {
-                    (self.role, self.term) = (role, term.0);
+                    self.role = role;
+                    self.term = term.0;
                     self.follow_role();
+                    self.forwarding.lead(self.led_term());
                     self.mode.role_changed(&self.replica);
                     self.leader = leader.map(NodeId::hosting);
                     if let Some(new) = self.leader {
-                        self.hurry_forwarded(|leader| leader != new);
+                        self.forwarding.hurry(self.now.steady_us, |leader| leader != new);
                         if canary::is_on(canary::FORWARD_RESENT) {
-                            self.resend_forwarded(new);
+                            for proposal in self.forwarding.take_for_resending(new) {
+                                self.held.push(Queued { proposal, term: None });
+                            }
                         }
                     }
                     effects.outcomes.push(outcome);
@@ -632,6 +741,13 @@ impl GroupMember {
             // The message is meant for an earlier or later replica on this node.
             PeerMessage::Raft(envelope) if envelope.to != self.replica.id() => {}
             PeerMessage::Raft(envelope) if NodeId::hosting(envelope.from) == from => {
+                // A preferred leader that passes on its leadership is stopping or has a problem, so
+                // even a new group does not return to it at once.
+                if matches!(envelope.message.body, Body::TimeoutNow)
+                    && let Some(map) = &self.map
+                {
+                    self.follower.note_resignation(map, from);
+                }
                 self.mode.observe(&envelope);
                 self.step_replica(Event::Received(envelope), effects);
             }
@@ -644,14 +760,22 @@ impl GroupMember {
                 let reason = format!("node {from} sent a message as replica {}", envelope.from);
                 self.note(Err(Error::invalid_message(reason)));
             }
-            PeerMessage::Forward { id, term, format, entries } => {
-                let tag = Tag { client: from.0, sequence: id, cost: 0 };
-                let waiter = Waiter { tag, format, replies: Vec::new(), sink: self.remote.clone() };
-                let queued = Queued { proposal: Proposal { entries, waiter }, term: Some(term) };
-                self.propose([queued].into_iter(), effects);
+
+            PeerMessage::Forward { id, number, term, format, entries } => {
+                self.notices.note_client(from, self.now.steady_us);
+                if self.forwarding.admit(from, number, term) {
+                    let waiter = self.forwarding.waiter(from, id, format);
+                    let proposal = Proposal { entries, waiter };
+                    self.propose([Queued { proposal, term: Some(term) }].into_iter(), effects);
+                }
+            }
+            PeerMessage::ForwardQuery { term, run, forwards } => {
+                self.forwarding.answer(self.nodes.own, (from, run), term, &forwards, effects);
             }
             PeerMessage::ForwardReply { id, executed, last, failure, replies } => {
-                let Some(Forwarded { waiter, count, .. }) = self.take_forwarded(id) else { return };
+                let Some(Forwarded { waiter, count, .. }) = self.forwarding.take(id) else {
+                    return;
+                };
                 if executed <= count && failure.is_none() == (executed == count) {
                     Waiter { replies, ..waiter }.complete(executed, last, failure)
                 } else {
@@ -669,19 +793,20 @@ impl GroupMember {
             PeerMessage::Backlog(backlog) => {
                 self.throttle.receive_backlog(from, backlog, self.now.steady_us);
             }
-            // These are meant for the driver.
-            PeerMessage::ForwardQuery { .. } | PeerMessage::BroadcastCount { .. } => {}
             PeerMessage::Busy => {
                 self.execution().inspect(|execution| execution.note_busy(self.now.steady_us));
             }
-            PeerMessage::Broadcast { term, serial, bytes } => {
-                self.execution().inspect(|execution| execution.receive(term, serial, &bytes));
+            PeerMessage::Broadcast { .. } | PeerMessage::BroadcastCount { .. } => {
+                let execution = self.shared.execution().map(Arc::as_ref);
+                self.broadcasts.receive(from, message, execution, effects);
             }
             PeerMessage::WaitRequest { id, entry } => {
                 let copies = Copies::count(&self.replica.status(), entry);
                 effects.messages.push((from, PeerMessage::WaitReply { id, copies }));
             }
-            PeerMessage::WaitReply { id, copies } => effects.copies.push((id ^ self.nonce, copies)),
+            PeerMessage::WaitReply { id, copies } => {
+                effects.copies.push((id ^ self.forwarding.nonce(), copies))
+            }
         }
     }
 
@@ -760,7 +885,7 @@ impl GroupMember {
     }
 
     /// Whether the log takes `count` entries of `len` bytes now. If not, its hook starts another
-    /// round when it has preallocated segments, and so does each tick while writers are slowed.
+    /// pass when it has preallocated segments, and so does each tick while writers are slowed.
     fn may_append(&self, count: usize, len: usize) -> bool {
         // Entries whose segments would fill the disk go on to be refused, before any is created.
         let db = self.replica.db();
@@ -834,71 +959,30 @@ impl GroupMember {
 
     /// Sends a proposal to the leader. It is never sent again, because it might be executed twice.
     fn forward(&mut self, leader: NodeId, proposal: Proposal, effects: &mut Effects) {
-        let Proposal { mut entries, waiter } = proposal;
-        self.forwards_sent += 1;
-        let id = mix(self.nonce.wrapping_add(self.forwards_sent));
-        let header = Entry::decode(Index(0), &entries[0]).expect("the header was checked").header;
-        entries[0][..ENTRY_HEADER_LEN]
-            .copy_from_slice(&EntryHeader { seed: id, ..header }.encode());
-        let term = self.term;
-        let format = waiter.format;
-        let sent = Forwarded {
-            waiter,
-            count: entries.len() as u64,
-            leader,
-            term,
-            deadline_us: self.now.steady_us + FORWARD_TIMEOUT_US,
-            is_traceable: !self.nodes.own().is_witness,
-            canary_entries: canary::is_on(canary::FORWARD_RESENT).then(|| entries.clone()),
-        };
-        self.shared.registry.with_forwarded(|all| all.insert(id, sent));
-        effects.messages.push((leader, PeerMessage::Forward { id, term, format, entries }));
-    }
-
-    fn take_forwarded(&self, id: u64) -> Option<Forwarded> {
-        self.shared.registry.with_forwarded(|all| all.remove(&id))
-    }
-
-    /// Shortens the wait for proposals whose leader may never answer.
-    fn hurry_forwarded(&self, is_lost: impl Fn(NodeId) -> bool) {
-        self.shared.registry.with_forwarded(|all| {
-            for sent in all.values_mut().filter(|sent| is_lost(sent.leader)) {
-                let elections = if sent.is_traceable { TRACE_ELECTIONS } else { 2 };
-                let deadline_us = self.now.steady_us + elections * self.election_us;
-                sent.deadline_us = sent.deadline_us.min(deadline_us);
-            }
-        });
-    }
-
-    /// A deliberate bug: proposes again what an earlier leader may already have appended.
-    fn resend_forwarded(&mut self, leader: NodeId) {
-        for sent in self.shared.registry.take_forwarded(|sent| sent.leader != leader) {
-            let entries = sent.canary_entries.unwrap_or_default();
-            let proposal = Proposal { entries, waiter: sent.waiter };
-            self.held.push(Queued { proposal, term: None });
-        }
+        let is_traceable = !self.nodes.own().is_witness;
+        let now_us = self.now.steady_us;
+        self.forwarding.send(proposal, (leader, self.term), is_traceable, now_us, effects);
     }
 
     /// Sends the released broadcasts to the members that have data.
-    fn send_broadcasts(&self, effects: &mut Effects) {
+    fn send_broadcasts(&mut self, effects: &mut Effects) {
         for message in self.execution().map(|execution| execution.take_outbox()).unwrap_or_default()
         {
             let status = self.replica.status();
             let peers = status.peers.iter().filter(|peer| peer.role != crate::MemberRole::Witness);
-            let nodes = other_hosts(status.id, peers.map(|peer| peer.id)).into_iter();
-            effects.messages.extend(nodes.map(|node| (node, message.clone())));
+            for node in other_hosts(status.id, peers.map(|peer| peer.id)) {
+                let mut copy = message.clone();
+                self.broadcasts.number(node, &mut copy);
+                effects.messages.push((node, copy));
+            }
         }
     }
 
-    fn reply_to_peers(&self, effects: &mut Effects) {
+    fn reply_to_peers(&mut self, effects: &mut Effects) {
         // A broadcast is released before the replies of its round, and must be sent before them.
-        let completions = std::mem::take(&mut *lock(&self.remote));
+        let replies = self.forwarding.take_replies();
         self.send_broadcasts(effects);
-        for Completion { tag, replies, executed, last, failure } in completions {
-            let id = tag.sequence;
-            let reply = PeerMessage::ForwardReply { id, executed, last, failure, replies };
-            effects.messages.push((NodeId(tag.client), reply));
-        }
+        effects.messages.extend(replies);
     }
 
     /// Whether reads here would use the leader's clock. Without a leader they are refused anyway.
@@ -910,9 +994,9 @@ impl GroupMember {
         // The caller may not know the entry's term. An entry that is applied here has at most this
         // replica's current term, so that term is a safe substitute.
         let entry = entry.max(LogId { index: Index(0), term: self.term });
-        match self.leader.filter(|leader| *leader != self.nodes.own) {
+        match self.followed() {
             Some(leader) => {
-                let id = token ^ self.nonce;
+                let id = token ^ self.forwarding.nonce();
                 effects.messages.push((leader, PeerMessage::WaitRequest { id, entry }));
             }
             None => effects.copies.push((token, Copies::count(&self.replica.status(), entry))),
@@ -953,13 +1037,6 @@ impl std::fmt::Debug for GroupMember {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("GroupReplica").field("replica", &self.replica).finish_non_exhaustive()
     }
-}
-
-/// The SplitMix64 output function, which maps distinct inputs to distinct, random-looking values.
-fn mix(mut value: u64) -> u64 {
-    value = (value ^ value >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    value = (value ^ value >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    value ^ value >> 31
 }
 
 /// Returns the nodes that host `peers`, except the node of `own`.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::{Index, Membership, ReplicaId, Term};
 
-/// The length of the context that identifies a round of reads.
+/// The length of the context that identifies a read batch.
 pub(crate) const READ_CONTEXT_LEN: usize = 24;
 
 /// A message with its sender, recipient and cluster.
@@ -69,7 +69,7 @@ pub enum Body {
     Heartbeat {
         /// The commit index, capped at the follower's match index.
         committed: Index,
-        /// Identifies a round of reads that waits for a quorum, or is empty.
+        /// Identifies a read batch that waits for a quorum, or is empty.
         context: Bytes,
         /// The follower must neither vote nor campaign for this many ticks.
         lease_ticks: u32,
@@ -119,7 +119,7 @@ pub enum Body {
     TimeoutNow,
     /// Asks the leader for a read index.
     ReadRequest {
-        /// Identifies the round of reads. The answer repeats it.
+        /// Identifies the read batch. The answer repeats it.
         context: Bytes,
     },
     /// Answers a read request.

@@ -6,7 +6,7 @@
 //! member of that quorum has counted down. The lease therefore runs from that instant.
 //!
 //! ```text
-//! leader    |-- starts a round ------ lease ----------------|         (by its clock)
+//! leader    |-- starts a batch ------ lease ----------------|         (by its clock)
 //! follower       |-- heartbeat arrives --- quiet ----------------|    (by its ticks)
 //! ```
 //!
@@ -19,12 +19,12 @@
 //! | a follower suspects the leader, or is asked to campaign | it is quiet and does not campaign |
 //! | a follower restarts and forgets that it is quiet | every replica starts with a quiet period |
 //! | a leadership transfer allows an immediate election | the leader first gives up leases for the term |
-//! | a new membership has a different quorum | no lease during a change; only later rounds renew it |
+//! | a new membership has a different quorum | no lease during a change; only later batches renew it |
 //! | the leader's process is paused | the clock keeps running and is read after the read arrives |
 //!
-//! A read in the second half of a lease starts a renewal, so under load no read waits for a round.
+//! A read in the second half of a lease starts a renewal, so under load no read waits for a batch.
 
-use super::rounds::RoundStart;
+use super::batches::BatchStart;
 use crate::message::{Body, Message};
 use crate::replica_core::Core;
 use crate::{Options, Term};
@@ -40,7 +40,7 @@ pub(crate) struct Lease {
     quiet_ticks: u32,
     /// The term of the lease and its expiry.
     until: Option<(Term, u64)>,
-    /// Rounds that started before this instant do not renew the lease.
+    /// Batches that started before this instant do not renew the lease.
     not_before_us: u64,
     /// The term in which this leader started a transfer or stepped down.
     given_up_in: Term,
@@ -90,13 +90,13 @@ impl Lease {
         (self.until, self.given_up_in) = (None, term);
     }
 
-    /// Ends the lease until a round that starts from now on renews it.
+    /// Ends the lease until a batch that starts from now on renews it.
     pub(crate) fn invalidate(&mut self, now_us: u64) {
         (self.until, self.not_before_us) = (None, now_us);
     }
 
-    /// Extends the lease after a quorum has confirmed a round.
-    pub(super) fn renew(&mut self, core: &Core, start: RoundStart) {
+    /// Extends the lease after a quorum has confirmed a batch.
+    pub(super) fn renew(&mut self, core: &Core, start: BatchStart) {
         let term = core.consensus.term();
         let is_same_leadership = core.consensus.is_leader() && start.led_in == Some(term);
         let is_allowed = self.len_us > 0 && self.given_up_in != term;

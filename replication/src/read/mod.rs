@@ -1,20 +1,20 @@
 //! Linearizable and bounded-stale reads, without writing to the log.
 //!
 //! A read needs a *read index*: a commit index that the leader held after the read arrived. The
-//! leader proves that it still leads either with a round of heartbeats ([`rounds`], section 6.4 of
+//! leader proves that it still leads either with heartbeats for [`batches`] of reads (section 6.4 of
 //! Ongaro's dissertation) or with a [`lease`]. The read may proceed once the local state is applied
 //! up to that index. A new leader does not know the commit index until it has committed an entry of
-//! its own term, so it starts no round before then.
+//! its own term, so it starts no batch before then.
 
+pub(crate) mod batches;
 pub(crate) mod lease;
-pub(crate) mod rounds;
 
 use bytes::Bytes;
 use strandline_disk::canary;
 use strandline_engine::Index;
 
+use self::batches::{BatchStart, Batches};
 use self::lease::Lease;
-use self::rounds::{RoundStart, Rounds};
 use crate::ids::NodeId;
 use crate::message::{Body, Message};
 use crate::replica_core::Core;
@@ -24,7 +24,7 @@ use crate::{Options, Outcome, Output, Refusal, ReplicaId, Result, Term};
 const READS_MAX: usize = 1 << 16;
 /// A leader drops followers' read requests while this many wait for a quorum. Followers retry.
 const PEER_REQUESTS_MAX: usize = 1 << 10;
-/// The longest interval between retries of a round. Retries are routine, because a new leader drops
+/// The longest interval between retries of a batch. Retries are routine, because a new leader drops
 /// requests until it has committed an entry.
 const RETRY_TICKS_MAX: u64 = 20;
 /// All reads are rejected after this many election timeouts without a leader.
@@ -33,9 +33,9 @@ const LEADERLESS_TIMEOUTS: u64 = 10;
 /// The reads that are in progress on a replica.
 #[derive(Debug)]
 pub(crate) struct Reads {
-    rounds: Rounds,
+    batches: Batches,
     pub(crate) lease: Lease,
-    /// The leader to which the current round was sent.
+    /// The leader to which the current batch was sent.
     asked_leader: Option<ReplicaId>,
 }
 
@@ -47,7 +47,7 @@ fn reject(tokens: Vec<u64>, reason: &Refusal, output: &mut Output) {
 impl Reads {
     pub(crate) fn new(options: &Options, run_id: u64) -> Self {
         Self {
-            rounds: Rounds::new(options.id, run_id),
+            batches: Batches::new(options.id, run_id),
             lease: Lease::new(options),
             asked_leader: None,
         }
@@ -55,15 +55,15 @@ impl Reads {
 
     /// See [`RaftReplica::fresh_us`](crate::RaftReplica::fresh_us).
     pub(crate) fn fresh_us(&self) -> Option<u64> {
-        self.rounds.fresh_us()
+        self.batches.fresh_us()
     }
 
     /// See [`Event::KeepFresh`](crate::Event::KeepFresh).
     pub(crate) fn keep_fresh(&mut self, age_us_max: u64) {
-        self.rounds.keep_fresh(age_us_max);
+        self.batches.keep_fresh(age_us_max);
     }
 
-    /// Queues a linearizable read for the next round, or rejects it.
+    /// Queues a linearizable read for the next batch, or rejects it.
     pub(crate) fn submit(&mut self, core: &Core, token: u64, output: &mut Output) {
         let reason = if core.options.is_witness {
             Refusal::Invalid("a witness has no state to read".into())
@@ -71,30 +71,30 @@ impl Reads {
             Refusal::Corrupt
         } else if core.consensus.leader().is_none() {
             Refusal::NoLeader
-        } else if self.rounds.count() >= READS_MAX {
+        } else if self.batches.count() >= READS_MAX {
             Refusal::Overloaded
         } else {
-            return self.rounds.push(token);
+            return self.batches.push(token);
         };
         output.outcomes.push(Outcome::Refused { token, reason });
     }
 
-    /// Confirms the waiting reads by the lease, or starts a round for them.
-    pub(crate) fn start_round(&mut self, core: &mut Core) {
+    /// Confirms the waiting reads by the lease, or starts a batch for them.
+    pub(crate) fn start_batch(&mut self, core: &mut Core) {
         let consensus = &core.consensus;
         let now_us = core.now_us();
         let is_leader = consensus.is_leader();
         let is_new_leader = is_leader && !consensus.has_committed_in_term();
-        if !self.rounds.has_waiting() && (is_leader || !self.rounds.needs_refresh(now_us)) {
+        if !self.batches.has_waiting() && (is_leader || !self.batches.needs_refresh(now_us)) {
             return;
         }
 
-        let start = RoundStart { at_us: now_us, led_in: is_leader.then(|| consensus.term()) };
+        let start = BatchStart { at_us: now_us, led_in: is_leader.then(|| consensus.term()) };
         if is_leader && canary::is_on(canary::STALE_READ_ON_DEPOSED_LEADER)
             || is_new_leader && canary::is_on(canary::READ_BEFORE_FIRST_COMMIT)
         {
-            if let Some(context) = self.rounds.start(start) {
-                self.rounds.confirm(consensus.committed(), &context);
+            if let Some(context) = self.batches.start(start) {
+                self.batches.confirm(consensus.committed(), &context);
             }
             return;
         }
@@ -103,21 +103,21 @@ impl Reads {
             return;
         }
         if self.lease.is_held(core) {
-            let count = self.rounds.confirm_waiting(consensus.committed(), now_us);
+            let count = self.batches.confirm_waiting(consensus.committed(), now_us);
             self.lease.count_reads(count);
             if !self.lease.needs_renewal(core) {
                 return;
             }
         }
 
-        if let Some(context) = self.rounds.start(start) {
+        if let Some(context) = self.batches.start(start) {
             core.consensus.request_read_index(context);
         }
     }
 
-    /// Receives the read index of the round with this context.
+    /// Receives the read index of the batch with this context.
     pub(crate) fn confirm(&mut self, core: &Core, index: Index, context: &[u8]) {
-        if let Some(start) = self.rounds.confirm(index, context) {
+        if let Some(start) = self.batches.confirm(index, context) {
             self.lease.renew(core, start);
         }
     }
@@ -140,14 +140,14 @@ impl Reads {
             return Ok(());
         }
         let is_leader = core.consensus.is_leader();
-        let context = if is_leader { self.rounds.make_unique(&context) } else { context };
+        let context = if is_leader { self.batches.make_unique(&context) } else { context };
         core.consensus.receive(from, Message { term, body: Body::ReadRequest { context } })
     }
 
-    /// Advances the timers. Returns the context of a round whose request should be sent again.
+    /// Advances the timers. Returns the context of a batch whose request should be sent again.
     pub(crate) fn tick(&mut self, core: &Core) -> Option<Vec<u8>> {
         self.lease.tick();
-        self.rounds.tick(core.retry_ticks().min(RETRY_TICKS_MAX))
+        self.batches.tick(core.retry_ticks().min(RETRY_TICKS_MAX))
     }
 
     /// Rejects all reads after a long time without a leader. Even a confirmed read may wait for
@@ -159,7 +159,7 @@ impl Reads {
     }
 
     pub(crate) fn reject_all(&mut self, reason: &Refusal, output: &mut Output) {
-        reject(self.rounds.take_all(), reason, output);
+        reject(self.batches.take_all(), reason, output);
     }
 
     /// Reports the reads that may proceed, and rejects the unconfirmed ones if the leader changed.
@@ -168,12 +168,12 @@ impl Reads {
         if std::mem::replace(&mut self.asked_leader, leader) != leader {
             let leader = leader.map(NodeId::hosting);
             let reason = leader.map_or(Refusal::NoQuorum, Refusal::LeaderUnreachable);
-            reject(self.rounds.take_unconfirmed(), &reason, output);
+            reject(self.batches.take_unconfirmed(), &reason, output);
         }
         let applied = core.applier.applied();
         let up_to =
             if canary::is_on(canary::READ_BEFORE_APPLY) { Index(u64::MAX) } else { applied };
-        for token in self.rounds.take_readable(up_to) {
+        for token in self.batches.take_readable(up_to) {
             output.outcomes.push(Outcome::Readable { token, index: applied });
         }
     }

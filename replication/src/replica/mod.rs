@@ -830,7 +830,7 @@ impl RaftReplica {
         if self.core.consensus.recompute_commit() {
             return Ok(true);
         }
-        self.reads.start_round(&mut self.core);
+        self.reads.start_batch(&mut self.core);
         proposal::propose_internal(&mut self.core)
     }
 

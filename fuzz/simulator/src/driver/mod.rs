@@ -11,9 +11,13 @@
 //! | `replicas` | delivers inputs to replicas, and handles their effects |
 //! | `threads` | stands in for the threads that apply entries, execute requests and compact |
 //! | `lifecycle` | starts and crashes replicas, and judges their errors |
+//! | `handover` | stops a replica in planned work, and checks how it leaves |
+//! | `broadcasts` | checks that a missed broadcast is noticed |
 //! | `election`, `promises` | the checks of Raft, which hold for every state machine |
 
+mod broadcasts;
 mod election;
+mod handover;
 mod lifecycle;
 pub(crate) mod node;
 pub(crate) mod options;
@@ -27,9 +31,12 @@ use std::sync::Arc;
 
 use strandline_disk::Disk;
 use strandline_disk::simulated::Random;
-use strandline_replication::group::{Completion, Effects, GroupId, Input, Machine, PeerMessage};
+use strandline_replication::group::{
+    Completion, Effects, GroupId, Input, Machine, NodeId, PeerMessage,
+};
 use strandline_replication::{Options, ReplicaId};
 
+use self::broadcasts::Outstanding;
 use self::election::Leaders;
 use self::node::{Node, Process};
 use self::promises::Promises;
@@ -160,6 +167,16 @@ pub(crate) enum ProcessEvent<E> {
     Scenario(E),
     /// The timer ticks.
     Tick,
+    /// The time has come at which the replica wants a flush.
+    FlushIsDue,
+    /// The node is about to stop.
+    Resign,
+    /// The replica starts its shutdown.
+    Stop,
+    /// The connection to this peer closes.
+    Disconnected(NodeId),
+    /// The connection from this peer closes.
+    Interrupted(NodeId),
     /// The store does one step of background work.
     Work,
     /// This durable write completes.
@@ -202,6 +219,7 @@ pub(crate) struct World<S: Scenario> {
     pub(crate) hash: Hash,
     leaders: BTreeMap<GroupId, Leaders>,
     promises: BTreeMap<GroupId, Promises>,
+    broadcasts: Outstanding<S::Address>,
     is_traced: bool,
 }
 
@@ -221,6 +239,7 @@ pub(crate) fn run<S: Scenario>(swarm: &Swarm, is_traced: bool) -> RunResult {
         hash: Hash::default(),
         leaders: BTreeMap::new(),
         promises: BTreeMap::new(),
+        broadcasts: Outstanding::new(),
         is_traced,
     };
     let violation = S::run(&mut world).err();
@@ -319,6 +338,12 @@ impl<S: Scenario> World<S> {
         match event {
             ProcessEvent::Scenario(event) => S::handle(self, event),
             ProcessEvent::Tick => self.on_tick(id),
+            ProcessEvent::FlushIsDue => self.on_flush_due(id),
+            ProcessEvent::Resign => self.step(id, Input::Resign),
+            ProcessEvent::Stop => self.begin_stop(id),
+            ProcessEvent::Disconnected(peer) => self.step(id, Input::Disconnected(peer)),
+            ProcessEvent::Interrupted(peer) => self.step(id, Input::Interrupted(peer)),
+
             ProcessEvent::Work => self.do_background_work(id),
             ProcessEvent::WriteCompletes(write) => self.on_write_complete(id, write),
             ProcessEvent::MessageDeparts(to, message) => self.send_message(id, to, &message),
@@ -361,7 +386,7 @@ impl<S: Scenario> World<S> {
             && let Some(event) = self.process_mut(id).and_then(|process| process.inbox.pop_front())
         {
             self.perform(event)?;
-            // The last event of a round may not have reached the replica.
+            // The last event of a pass may not have reached the replica.
             if self.process(id).is_some_and(Process::must_flush) {
                 self.step(id, Input::Flush)?;
             }

@@ -106,8 +106,12 @@ pub(crate) struct Process<S: Scenario> {
     pub(crate) program: S::Program,
     /// The leader that the process knows.
     pub(crate) leader: Option<ReplicaId>,
-    /// True if the process has inputs that wait for the end of the round.
+    /// True if the process has inputs that wait for the end of the pass.
     pub(crate) needs_flush: bool,
+    /// True if an event is scheduled for the time at which the replica wants a flush.
+    pub(super) has_timer: bool,
+    /// When the replica was told to stop, on the node's steady clock.
+    pub(super) stopping_since_us: Option<u64>,
     /// Events queued while the process is busy, oldest first.
     pub(super) inbox: VecDeque<Queued<S>>,
     /// The delayed apply task or its result.
@@ -129,6 +133,8 @@ impl<S: Scenario> Process<S> {
             program,
             leader: None,
             needs_flush: false,
+            has_timer: false,
+            stopping_since_us: None,
             inbox: VecDeque::new(),
             apply_thread: ApplyThread::Idle,
             rounds: VecDeque::new(),
@@ -142,7 +148,7 @@ impl<S: Scenario> Process<S> {
         self.group.replica().db()
     }
 
-    /// Returns true if the round must end, because no further input is queued for it.
+    /// Returns true if the pass must end, because no further input is queued for it.
     pub(super) fn must_flush(&self) -> bool {
         self.needs_flush && self.inbox.is_empty()
     }
@@ -184,7 +190,7 @@ impl<S: Scenario> Node<S> {
         Now { steady_us, wall_ms }
     }
 
-    /// Delivers an input, and ends the round unless more input is queued. Apply tasks run at once,
+    /// Delivers an input, and ends the pass unless more input is queued. Apply tasks run at once,
     /// unless `delays_apply` is set. Does nothing if the process is down.
     ///
     /// # Errors
@@ -201,7 +207,7 @@ impl<S: Scenario> Node<S> {
         let Some(process) = &mut self.process else { return Ok(()) };
         let mut result = Ok(());
         loop {
-            // The server ends every round. To save time, skip those with nothing left to do.
+            // The server ends every pass. To save time, skip those with nothing left to do.
             process.needs_flush = match &input {
                 Input::Tick | Input::Flush => false,
                 // A message can confirm a round without changes, and release a reply to a peer.

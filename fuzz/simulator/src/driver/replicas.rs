@@ -22,8 +22,50 @@ impl<S: Scenario> World<S> {
             return self.dies(id, "while scrubbing");
         }
 
+        if let Some(leader) = self.unconnected_leader(id) {
+            self.step(id, Input::Unconnected(leader))?;
+        }
         self.step(id, Input::Tick)?;
-        S::ticked(self, id)
+        S::ticked(self, id)?;
+        self.close_if_stopped(id)
+    }
+
+    /// Returns a replica's leader if its process is down. A partition closes no connection.
+    fn unconnected_leader(&self, id: S::Address) -> Option<NodeId> {
+        let leader = self.process(id)?.group.followed()?;
+        let node = self.nodes.get(&S::Address::new(id.group(), ReplicaId::new(leader, 0)))?;
+        (!node.is_up()).then_some(leader)
+    }
+
+    /// Schedules the flush that the replica wants, unless one is scheduled.
+    fn schedule_flush(&mut self, id: S::Address) {
+        let Some(process) = self.process_mut(id) else { return };
+        let Some(due_us) = process.group.flush_due_us() else { return };
+        if std::mem::replace(&mut process.has_timer, true) {
+            return;
+        }
+
+        // The extra microsecond makes up for the rounding of the node's clock.
+        let node = &self.nodes[&id];
+        let left_us = due_us.saturating_sub(node.now(self.queue.now()).steady_us);
+        let delay = node.clock.duration(left_us) + 1;
+        self.schedule_in(id, delay, ProcessEvent::FlushIsDue);
+    }
+
+    pub(super) fn on_flush_due(&mut self, id: S::Address) -> CheckResult {
+        self.process_mut(id).expect("the replica runs").has_timer = false;
+        self.step(id, Input::Flush)
+    }
+
+    /// Replaces a replica's connection to a peer, which notices that if it can be reached.
+    fn redial(&mut self, id: S::Address, peer: NodeId) {
+        self.trace(|| format!("{id} redials {peer}"));
+        self.schedule_in(id, 1, ProcessEvent::Disconnected(peer));
+
+        let to = S::Address::new(id.group(), ReplicaId::new(peer, 0));
+        if self.nodes.contains_key(&to) && !self.network.is_cut(id.host(), to.host()) {
+            self.schedule_in(to, 1, ProcessEvent::Interrupted(NodeId::hosting(id.host())));
+        }
     }
 
     /// Decodes a message and delivers it to the replica.
@@ -49,7 +91,12 @@ impl<S: Scenario> World<S> {
             let promises = self.promises.entry(to.group()).or_default();
             promises.on_receive(envelope, self.nodes[&to].lifetime);
         }
-        self.step(to, Input::Received(NodeId::hosting(from), message))
+        let last_broadcast = self.broadcasts.on_receive(from, to, &message);
+        self.step(to, Input::Received(NodeId::hosting(from), message))?;
+        match last_broadcast {
+            Some(last) if self.nodes[&to].is_up() => self.broadcasts.check(to, last),
+            _ => Ok(()),
+        }
     }
 
     /// Counts a message that its receiver has rejected.
@@ -100,6 +147,11 @@ impl<S: Scenario> World<S> {
         let by_lease = node.replica().map_or(0, RaftReplica::lease_reads) - by_lease;
         self.stats.lease_reads += by_lease;
 
+        if effects.has_missed_broadcast {
+            self.trace(|| format!("{id} has missed a broadcast"));
+            self.broadcasts.on_report(id);
+        }
+
         S::applied(self, id)?;
         if self.nodes[&id].disk.is_down() {
             return self.dies(id, "in a step");
@@ -121,12 +173,18 @@ impl<S: Scenario> World<S> {
         let blocked = if syncs > 0 { self.nodes[&id].ready_at.since(now) } else { 0 };
         for (to, message) in effects.messages.drain(..) {
             let to = ReplicaId::new(to, 0);
+            self.broadcasts.on_send(id.host(), S::Address::new(id.group(), to), &message);
             if blocked > 0 {
                 self.schedule_in(id, blocked, ProcessEvent::MessageDeparts(to, Box::new(message)));
             } else {
                 self.send_message(id, to, &message)?;
             }
         }
+        if let Some(peer) = effects.redial.take() {
+            self.redial(id, peer);
+        }
+
+        self.schedule_flush(id);
         self.schedule_writes(id);
         S::sent(self, id, effects)?;
         self.run_executor(id)

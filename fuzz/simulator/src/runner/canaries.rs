@@ -225,6 +225,21 @@ pub const CANARIES: &[Canary] = &[
     canary(161, "a collection is deleted as a range while its slot is being copied")
         .within(200, "sharded")
         .by(&[Ownership]),
+    canary(220, "a leader executes a forwarded write that it has refused as lost")
+        .within(100, "messages")
+        .by(&[ExactlyOnce, Rejection]),
+    canary(221, "a leader refuses a forwarded write as lost although it is in progress")
+        .within(100, "messages")
+        .by(&[ExactlyOnce, Rejection]),
+    canary(222, "a replica does not notice a gap in the broadcasts")
+        .within(50, "messages")
+        .by(&[Messages]),
+    canary(223, "a stopping follower does not wait for its forwarded writes")
+        .within(100, "planned")
+        .by(&[Handover]),
+    canary(224, "a stopping leader does not wait for a successor")
+        .within(50, "planned")
+        .by(&[Handover]),
 ];
 
 /// The result of searching for one canary.

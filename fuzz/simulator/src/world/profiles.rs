@@ -273,6 +273,13 @@ pub const ALL: &[Profile] = &[
         shape: many_writes,
     },
     Profile {
+        name: "planned",
+        about: "nodes hand over and restart while writes are on their way to the leader",
+        others: Off,
+        biases: &[(Strong, &[Restarts]), (On, &[Delay]), (Free, &[Reordering, Transactions])],
+        shape: many_writes,
+    },
+    Profile {
         name: "stale-leader",
         about: "a paused leader resumes after a follower has lost its disk",
         others: Off,

@@ -57,7 +57,7 @@ classes! {
     PowerCuts "power-cuts",
     /// All nodes lose power at once.
     Blackouts "blackouts",
-    /// A node restarts cleanly.
+    /// A node restarts cleanly, usually after a handover.
     Restarts "restarts",
     /// A node is killed or loses power in the middle of a disk operation.
     BrokenOperations "broken-operations",

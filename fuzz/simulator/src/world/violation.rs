@@ -35,6 +35,8 @@ pub enum Checker {
     Ownership,
     /// Every member of the in-sync set has every committed entry on disk.
     InSync,
+    /// A replica that is stopped on purpose first gives up its leadership and finishes its writes.
+    Handover,
     /// The cluster makes progress within a bounded time after the faults end.
     Liveness,
     /// A replica with a healthy disk opens and keeps running.

@@ -20,19 +20,15 @@ use std::time::{Duration, Instant};
 use crossbeam::channel::{Receiver, Sender};
 use strandline_replication::cluster::ControlInput;
 use strandline_replication::group::{
-    Copies, Effects, Failure, GroupId, GroupMember, Input, ModeStatus, NodeId, Now, PeerMessage,
-    Refusal,
+    Copies, Effects, GroupId, GroupMember, Input, ModeStatus, NodeId, Now, PeerMessage, Refusal,
 };
 use strandline_replication::{
     ApplyTask, Body, Error, Event, Index, Outcome, Participation, Role, Status, Term,
 };
-use tokio::sync::oneshot::{self, error::TryRecvError};
+use tokio::sync::oneshot;
 
-use super::broadcasts::Broadcasts;
-use super::forwards::{ReceivedForwards, SentForwards};
 use super::health::Health;
 use super::heartbeats::Heartbeats;
-use super::notices::Notices;
 use super::worker::{LINGER, Worker};
 use crate::group::network::Network;
 use crate::group::network::mailbox::{Mailbox, OWN_CLOCK, Query, Request, Responder};
@@ -52,9 +48,6 @@ pub(super) const BRIEF_LEN_MAX: usize = 32 << 10;
 
 /// The most requests in one pass, so that a flooded replica still gets its ticks.
 const PASS_REQUESTS_MAX: usize = 4096;
-
-/// At shutdown, a leader tries to transfer leadership for this long or two election timeouts.
-const TRANSFER_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
 /// A leader waits this many ticks before it removes a running voter, whose node meanwhile withdraws
 /// its blocked clients. That takes one round trip after the node has received the map.
@@ -87,31 +80,14 @@ pub(super) struct Driver {
     is_corked: bool,
     /// The peers for which this pass has queued messages.
     unflushed: Vec<NodeId>,
-    notices: Notices,
     heartbeats: Heartbeats,
-    sent_forwards: SentForwards,
-    received_forwards: ReceivedForwards,
-    broadcasts: Broadcasts,
-    /// Whether this node has led, and does not know yet whether its successor hears it.
-    has_led: bool,
-    /// The last term in which it has passed the leadership on, which shows that it was heard.
-    resigned_in: Term,
-    /// The read with which it finds that out, and its start.
-    probe: Option<(Instant, oneshot::Receiver<Result<(), Refusal>>)>,
     /// The task that the last step has issued.
     task: Option<ApplyTask>,
     health: Health,
-    election_timeout: Duration,
     /// The last tick that found work other than heartbeats.
     busy_at: Instant,
     /// Whether [`Request::Stop`] has arrived.
     must_stop: bool,
-    /// Whether the node is about to stop.
-    has_resigned: bool,
-    /// Whether it has therefore started a transfer since it became the leader.
-    is_handing_over: bool,
-    /// Whether this replica is next to be removed, and its node is leaving the cluster.
-    is_node_leaving: bool,
     /// The first index of the log and the replica's participation at the last tick.
     announced: Option<(Index, Participation)>,
     next_tick: Instant,
@@ -164,22 +140,11 @@ impl Driver {
             is_committing: false,
             is_corked: false,
             unflushed: Vec::new(),
-            notices: Notices::default(),
             heartbeats: Heartbeats::default(),
-            sent_forwards: SentForwards::default(),
-            received_forwards: ReceivedForwards::default(),
-            broadcasts: Broadcasts::default(),
-            has_led: false,
-            resigned_in: Term(0),
-            probe: None,
             task: None,
             health: Health::new(options),
-            election_timeout: options.election_timeout,
             busy_at: Instant::now(),
             must_stop: false,
-            has_resigned: false,
-            is_handing_over: false,
-            is_node_leaving: false,
             announced: None,
             next_tick: Instant::now() + TICK,
             last_token: 0,
@@ -200,7 +165,10 @@ impl Driver {
         if !self.requests.is_empty() {
             return Instant::now();
         }
-        self.notices.due().map_or(self.next_tick, |due| due.min(self.next_tick))
+
+        let Some(due_us) = self.member.flush_due_us() else { return self.next_tick };
+        let left = Duration::from_micros(due_us.saturating_sub(clock::steady_us()));
+        self.next_tick.min(Instant::now() + left)
     }
 
     /// Releases the commit workers, when the driver leaves its own thread.
@@ -298,10 +266,6 @@ impl Driver {
         } else {
             self.step(Input::Flush)
         }
-
-        for (to, notice) in self.notices.take_due(now) {
-            self.send(to, &notice);
-        }
         self.end_pass(true);
     }
 
@@ -378,7 +342,6 @@ impl Driver {
     fn tick(&mut self, now: Instant) {
         // A late tick delays the next one, because leases assume that ticks never run fast.
         self.next_tick = now + TICK;
-        self.notices.tick(now);
         self.repeat_answers(now);
 
         let age_us_max = self.mailbox.max_age_us.swap(0, Ordering::Relaxed);
@@ -387,13 +350,16 @@ impl Driver {
         }
         let replicas = self.network.routes.count().max(1) as u64;
         self.member.set_retention_bytes_max(self.retention_bytes_max / replicas);
+        if let Some(leader) = self.member.followed()
+            && !self.peers.is_connected(leader)
+        {
+            self.step(Input::Unconnected(leader));
+        }
         self.step(Input::Tick);
+
         self.copies.retain(|_, responder| !responder.is_closed());
         let status = self.member.replica().status();
         self.health.log_changes(&status);
-        self.check_departure(&status);
-        self.check_for_losses(now, &status);
-        self.check_link_to_successor(now, &status);
 
         let has_work = self.mailbox.has_work.swap(false, Ordering::AcqRel);
         let has_stopped = self.mailbox.has_stopped.load(Ordering::Acquire);
@@ -407,11 +373,7 @@ impl Driver {
             if let Some(reason) = self.health.reason_to_step_down(now, &status, &log) {
                 tracing::warn!(%reason, "this node is transferring leadership");
                 self.step_down();
-            } else if self.has_resigned && !std::mem::replace(&mut self.is_handing_over, true) {
-                self.step_down();
             }
-        } else {
-            self.is_handing_over = false;
         }
         self.publish_mode();
         let current = (status.first, status.participation);
@@ -424,92 +386,17 @@ impl Driver {
         }
     }
 
-    /// Sends the messages that reveal the loss of those which Raft does not repeat.
-    fn check_for_losses(&mut self, now: Instant, status: &Status) {
-        if status.role != Role::Leader {
-            self.received_forwards = ReceivedForwards::default();
-        }
-
-        let leader = status.leader.filter(|leader| *leader != status.id).map(NodeId::hosting);
-        if let Some(leader) = leader.filter(|leader| !self.peers.is_connected(*leader)) {
-            self.sent_forwards.note_outage(leader);
-        }
-
-        let query = self.sent_forwards.tick(|id| self.member.awaits_forward(id));
-        let counts = self.broadcasts.due(now, self.member.nodes());
-        for (to, message) in query.into_iter().chain(counts) {
-            self.send(to, &message);
-        }
-    }
-
-    /// Replaces the connection to a new leader that does not seem to hear this deposed one.
-    ///
-    /// A leader is often deposed because its connections have silently failed, which keepalives
-    /// reveal only after seconds. Its clients wait until its successor has had an answer from it.
-    fn check_link_to_successor(&mut self, now: Instant, status: &Status) {
-        if status.role == Role::Leader {
-            self.has_led = status.term != self.resigned_in;
-        }
-        let Some(leader) = status.leader.filter(|leader| self.has_led && *leader != status.id)
-        else {
-            self.probe = None;
-            return;
-        };
-
-        let (sent_at, answer) = self.probe.get_or_insert_with(|| {
-            let (responder, answer) = oneshot::channel();
-            self.new_reads.push(responder);
-            (now, answer)
-        });
-        match answer.try_recv() {
-            Err(TryRecvError::Empty) => {}
-            answer => {
-                self.has_led = matches!(answer, Ok(Err(refusal)) if refusal.is_due_to_election());
-                self.probe = None;
-                return;
-            }
-        }
-
-        // The connection is not to blame while this node is busy with its own disk.
-        let is_overdue = now >= *sent_at + self.election_timeout
-            && status.durable == status.last
-            && status.applied == status.committed
-            && status.receiving.is_none();
-        let has_clients =
-            self.member.has_logged_proposals() || self.member.has_forwarded_proposals();
-        if is_overdue && has_clients {
-            self.peers.redial(NodeId::hosting(leader));
-            self.has_led = false;
-        }
-    }
-
     /// Whether this node sends its own heartbeats to any other member. They use the first stripe.
     fn is_heard(&self, status: &Status) -> bool {
         let mut nodes = status.peers.iter().map(|peer| NodeId::hosting(peer.id));
         !self.network.control.is_stuck() && nodes.any(|node| self.network.peers.is_connected(node))
     }
 
-    /// Finds out whether this replica is next to be removed, and whether its node leaves with it.
-    fn check_departure(&mut self, status: &Status) {
-        let Some(map) = self.member.map() else { return };
-        let own = self.member.nodes().own;
-        let votes = |id| status.membership.get(id).is_some_and(|member| member.role.votes());
-        let is_next = map.groups.get(&self.group).is_some_and(|plan| {
-            plan.placement_on(own).is_none()
-                && (plan.replicas.iter().all(|placement| votes(placement.replica))
-                    || status.membership.voters().len() > plan.replicas.len())
-        });
-        self.mailbox.is_leaving.store(is_next && !self.member.is_leader(), Ordering::Relaxed);
-
-        // A node with only one replica is removed without being drained.
-        self.is_node_leaving = is_next
-            && (map.nodes.get(&own).is_none_or(|entry| entry.is_draining)
-                || map.placements_on(own).next().is_none());
-    }
-
+    /// Publishes the parts of the status that depend on the cluster map.
     fn publish_mode(&self) {
         let status = ModeStatus { bytes_sent: self.bytes_sent, ..self.member.mode_status() };
         *lock(&self.mailbox.mode) = status;
+        self.mailbox.is_leaving.store(self.member.is_leaving(), Ordering::Relaxed);
     }
 
     /// Transfers leadership. Unlike an operator's transfer, this keeps the preferred leader.
@@ -537,31 +424,12 @@ impl Driver {
             Request::Step(input @ Input::Map(_)) => {
                 self.step(input);
                 self.publish_mode();
-                self.check_departure(&self.member.replica().status());
-            }
-            // The other nodes disconnect a removed node, so the outcome of a write that it forwards
-            // now could stay unknown. A leader decides its writes itself.
-            Request::Step(Input::Propose(proposals))
-                if self.is_node_leaving && !self.member.is_leader() =>
-            {
-                // The node must still be able to withdraw its blocked clients.
-                let execution = self.member.execution();
-                let (patient, refused): (Vec<_>, Vec<_>) = proposals
-                    .into_iter()
-                    .partition(|one| execution.is_some_and(|execution| execution.is_patient(one)));
-                for proposal in refused {
-                    proposal.waiter.fail(Failure::Refused(Refusal::Leaving));
-                }
-                self.step(Input::Propose(patient));
             }
             // The end of the pass flushes the replica.
             Request::Step(Input::Flush) => {}
             Request::Step(input) => {
                 if let Input::Disconnected(peer) = &input {
                     self.large_appends.remove(peer);
-                }
-                if let Input::Interrupted(peer) = &input {
-                    self.sent_forwards.note_outage(*peer);
                 }
                 self.step(input);
             }
@@ -573,7 +441,6 @@ impl Driver {
                 self.mailbox.queries.fetch_sub(1, Ordering::Relaxed);
                 self.query(query);
             }
-            Request::Resign => self.has_resigned = true,
             Request::Stop => self.must_stop = true,
         }
     }
@@ -602,9 +469,6 @@ impl Driver {
     fn step(&mut self, input: Input) {
         let now = Now { steady_us: clock::steady_us(), wall_ms: clock::now_ms() };
         let is_map = matches!(input, Input::Map(_));
-        if let Input::Received(from, message) = &input {
-            self.observe(*from, message);
-        }
 
         let mut stopped_by = None;
         match self.member.step(input, now, &mut self.effects) {
@@ -631,32 +495,6 @@ impl Driver {
         }
     }
 
-    /// Takes from a peer's message what concerns the driver, before the replica gets it.
-    fn observe(&mut self, from: NodeId, message: &PeerMessage) {
-        self.notices.observe(from, message);
-        self.sent_forwards.observe_received(message);
-        self.received_forwards.observe_received(from, message);
-        if self.broadcasts.reveals_loss(from, message) {
-            self.mailbox.on_missed_broadcast.get().inspect(|hook| hook());
-        }
-
-        match message {
-            PeerMessage::ForwardQuery { term, anchor, ids } => {
-                let status = self.member.replica().status();
-                if status.role == Role::Leader && status.term == Term(*term) {
-                    let own = self.member.nodes().own;
-                    for reply in self.received_forwards.answer(own, from, *anchor, ids) {
-                        self.send(from, &reply);
-                    }
-                }
-            }
-            PeerMessage::Raft(envelope) if envelope.message.body == Body::TimeoutNow => {
-                self.member.note_resignation(from);
-            }
-            _ => {}
-        }
-    }
-
     /// Fails the reads and writes that a stopped replica will never finish, so that their callers do
     /// not have to wait for a timeout.
     fn release_callers(&mut self, error: &Error) {
@@ -679,17 +517,8 @@ impl Driver {
 
         let is_urgent = effects.messages.iter().any(|(_, message)| message.is_urgent());
         let mut unsent = Vec::new();
-        for (to, mut message) in effects.messages.drain(..) {
-            self.sent_forwards.observe_sent(to, &message);
-            self.received_forwards.observe_sent(to, &message);
-            self.broadcasts.number(to, &mut message);
-            if let PeerMessage::Raft(envelope) = &message
-                && envelope.message.body == Body::TimeoutNow
-            {
-                self.resigned_in = envelope.message.term;
-                self.has_led = false;
-            }
-            unsent.extend(self.notices.pass(to, message).filter_map(|next| self.send(to, &next)));
+        for (to, message) in effects.messages.drain(..) {
+            unsent.extend(self.send(to, &message));
         }
         // The rest of a pass on the driver's own thread may wait for the disk.
         if is_urgent {
@@ -729,12 +558,22 @@ impl Driver {
             }
         }
 
+        if let Some(peer) = effects.redial.take() {
+            self.peers.redial(peer);
+        }
+        if std::mem::take(&mut effects.has_missed_broadcast)
+            && let Some(hook) = self.mailbox.on_missed_broadcast.get()
+        {
+            hook();
+        }
         if std::mem::take(&mut effects.is_disk_full) {
             self.health.report_disk_full();
         }
 
         self.effects = effects;
-        unsent.into_iter().for_each(|id| self.step(Input::NotSent(id)));
+        for id in unsent {
+            self.step(Input::NotSent(id));
+        }
     }
 
     /// Queues a message. Returns the id of a forwarded proposal that could not be queued; all other
@@ -783,33 +622,11 @@ impl Driver {
         self.network.control.step(ControlInput::Leading(self.group, term));
     }
 
-    /// Transfers leadership, so that the cluster need not wait for an election timeout.
+    /// Lets the member transfer leadership, so that the cluster need not wait for an election timeout.
     pub(super) fn shut_down(mut self) {
-        let election_timeout = self.election_timeout;
-        let deadline = Instant::now() + TRANSFER_TIMEOUT_MIN.max(2 * election_timeout);
-        // Followers keep forwarding until they hear of the new leader. A former leader stays to
-        // refuse those writes, because their outcome would otherwise be unknown for a while.
-        let linger =
-            if self.member.is_leader() { 2 * election_timeout / 3 } else { Duration::ZERO };
-
-        let mut has_asked = false;
-        let mut idle_since = None;
-        while Instant::now() < deadline && !self.mailbox.has_stopped.load(Ordering::Acquire) {
-            if self.member.is_leader() {
-                let status = self.member.replica().status();
-                if status.peers.is_empty() && !self.member.has_pending_proposals() {
-                    break;
-                }
-                if !has_asked && status.successor().is_some() {
-                    has_asked = true;
-                    self.step_down();
-                }
-            } else if !self.member.has_pending_proposals()
-                && !self.member.has_forwarded_proposals()
-                && idle_since.get_or_insert_with(Instant::now).elapsed() >= linger
-            {
-                break;
-            }
+        self.step(Input::Stop);
+        self.pass(self.requests.try_recv().ok());
+        while !self.member.may_close() && !self.mailbox.has_stopped.load(Ordering::Acquire) {
             self.pass(self.requests.recv_deadline(self.next_tick).ok());
         }
 

@@ -8,15 +8,12 @@
 //! This module has the low-level interface, which never retries and suits an event loop. The
 //! `client` module builds `propose`, `catch_up` and the other blocking methods on it.
 
-mod broadcasts;
 pub(crate) mod client;
 mod driver;
-mod forwards;
 mod health;
 mod heartbeats;
 mod local;
 pub(crate) mod network;
-mod notices;
 mod replicated;
 mod runner;
 mod worker;
@@ -30,8 +27,8 @@ use std::time::Duration;
 use strandline_disk::Disk;
 use strandline_engine::{Db, DbOptions, Durability, Index};
 use strandline_replication::group::{
-    AdminCommand, Copies, GroupId, GroupMachine, GroupMember, LogId, Machine, NodeId, NodeList,
-    Refusal, Shared, Waiter,
+    AdminCommand, Copies, GroupId, GroupMachine, GroupMember, Input, LogId, Machine, NodeId,
+    NodeList, Refusal, Shared, Waiter,
 };
 use strandline_replication::{Participation, Status};
 use strandline_wal::Tail;
@@ -42,7 +39,6 @@ use crate::sync::lock;
 use crate::{GroupOptions, Result, clock};
 use local::Local;
 use network::Network;
-use network::mailbox::Request;
 use replicated::Replicated;
 
 pub use driver::TICK;
@@ -375,7 +371,7 @@ impl GroupHandle {
     /// Makes this replica pass on the leadership whenever it has it, until it is closed.
     pub(crate) fn resign(&self) {
         if let Some(replicated) = self.replicated() {
-            replicated.mailbox.send(Request::Resign);
+            replicated.mailbox.step(Input::Resign);
         }
     }
 

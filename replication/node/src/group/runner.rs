@@ -82,11 +82,11 @@ impl Slot {
 
     fn idle_pass(&self) -> Next {
         // The driver's own thread may be waiting for the disk, which the shared thread must not do.
-        let Some(mut turn) = self.try_turn() else { return Next::After(until_idle_round()) };
+        let Some(mut turn) = self.try_turn() else { return Next::After(until_idle_pass()) };
         if self.is_busy() {
             return Next::WhenWoken;
         }
-        turn.run(Driver::idle_pass).map_or(Next::WhenWoken, |()| Next::After(until_idle_round()))
+        turn.run(Driver::idle_pass).map_or(Next::WhenWoken, |()| Next::After(until_idle_pass()))
     }
 
     /// Runs on the driver's own thread. Returns `None` if the driver has ended.
@@ -101,12 +101,12 @@ impl Slot {
             }
 
             self.is_busy.store(true, Ordering::Release);
-            let next_round = turn.run(Driver::busy_pass)?;
+            let next_pass = turn.run(Driver::busy_pass)?;
 
             // Requests are received only during a turn, so that no brief one overtakes them. Waiting
             // on the channel would also yield first, which can cost an election timeout under load.
             drop(turn);
-            parker.park_deadline(next_round);
+            parker.park_deadline(next_pass);
             turn = self.turn();
         }
 
@@ -177,7 +177,7 @@ impl Runner {
 
 /// Returns the time until the next idle pass. All drivers choose the same instants, so that one
 /// wake-up serves them all and their heartbeats share packets.
-fn until_idle_round() -> Duration {
+fn until_idle_pass() -> Duration {
     let period_us = u64::from(IDLE_PERIOD.subsec_micros());
     Duration::from_micros(period_us - clock::steady_us() % period_us)
 }

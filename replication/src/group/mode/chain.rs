@@ -50,7 +50,7 @@ pub(super) struct Chain {
     sent: LogId,
     /// The last entry that was sent to each member outside the chain.
     sent_directly: BTreeMap<ReplicaId, LogId>,
-    /// An append without entries. It waits for the end of the round, since one with entries would
+    /// An append without entries. It waits for the end of the pass, since one with entries would
     /// make it unnecessary.
     empty_append: Option<Envelope>,
     /// By upstream and downstream node.
@@ -90,7 +90,7 @@ impl Chain {
         ModeMessage::relay(envelope, &self.members)
     }
 
-    /// Returns the message that has waited for the end of the round.
+    /// Returns the message that has waited for the end of the pass.
     pub(super) fn flush(&mut self) -> Option<(NodeId, PeerMessage)> {
         ModeMessage::relay(self.empty_append.take()?, &self.members)
     }

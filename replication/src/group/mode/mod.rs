@@ -179,7 +179,7 @@ impl ModeLayer {
         }
     }
 
-    /// Sends the messages that have waited for the end of the round.
+    /// Sends the messages that have waited for the end of the pass.
     pub(super) fn flush(&mut self, effects: &mut Effects) {
         self.relay.flush(&mut effects.messages);
         effects.messages.extend(self.leader.as_mut().and_then(|leader| leader.chain.flush()));

@@ -17,7 +17,7 @@ const HOPS_MAX: u8 = 32;
 pub(super) struct Relay {
     /// The node that relayed the latest append, and the term of that append.
     upstream: Option<(NodeId, Term)>,
-    /// The acknowledgements that leave together at the end of the round.
+    /// The acknowledgements that leave together at the end of the pass.
     acks: Vec<(NodeId, RelayedAck)>,
 }
 

@@ -56,6 +56,10 @@ pub struct Groups {
     /// The bytes of the messages that each node has sent.
     pub sent: BTreeMap<u64, usize>,
     pub completions: Arc<Mutex<Vec<Completion>>>,
+    /// The nodes that have reported a missed broadcast.
+    pub missed_broadcasts: BTreeSet<u64>,
+    /// Each node that has wanted a new connection, and its peer.
+    pub redials: Vec<(u64, NodeId)>,
     adjust: Box<dyn Fn(&mut Options)>,
     leaders: BTreeMap<u64, u64>,
     now: Now,
@@ -91,6 +95,8 @@ impl Groups {
             queue: VecDeque::new(),
             sent: BTreeMap::new(),
             completions: Arc::default(),
+            missed_broadcasts: BTreeSet::new(),
+            redials: Vec::new(),
             adjust: Box::new(adjust),
             leaders: BTreeMap::new(),
             now: Now::default(),
@@ -238,6 +244,10 @@ impl Groups {
             assert_eq!(*self.leaders.entry(term).or_insert(id), id, "two leaders in term {term}");
         }
 
+        if effects.has_missed_broadcast {
+            self.missed_broadcasts.insert(id);
+        }
+        self.redials.extend(effects.redial.map(|peer| (id, peer)));
         for (to, message) in effects.messages {
             let bytes = message.encode(GROUP);
             *self.sent.entry(id).or_default() += bytes.len();
@@ -248,8 +258,21 @@ impl Groups {
         }
     }
 
-    /// Delivers the oldest message, or ticks every node if there is none. Returns whether it
-    /// ticked.
+    /// Delivers messages until there are none, without letting time pass.
+    pub fn deliver_all(&mut self) {
+        while !self.queue.is_empty() {
+            self.advance();
+        }
+    }
+
+    /// Returns the earliest time at which a node wants a flush, and that node.
+    fn next_flush(&self) -> Option<(u64, u64)> {
+        let stepped = self.running.iter().filter(|(id, _)| !self.frozen.contains(*id));
+        stepped.filter_map(|(id, member)| Some((member.flush_due_us()?, *id))).min()
+    }
+
+    /// Delivers the oldest message. If there is none, goes on to the next flush that a node wants, or
+    /// ticks every node. Returns whether it ticked.
     pub fn advance(&mut self) -> bool {
         if let Some((from, to, message)) = self.queue.pop_front() {
             let is_linked = self.apart.contains(&from) == self.apart.contains(&to);
@@ -258,7 +281,17 @@ impl Groups {
             }
             return false;
         }
-        self.now.steady_us += TICK_US;
+
+        let next_tick_us = (self.now.steady_us / TICK_US + 1) * TICK_US;
+        if let Some((due_us, id)) = self.next_flush()
+            && due_us < next_tick_us
+        {
+            self.now.steady_us = self.now.steady_us.max(due_us);
+            self.step(id, Input::Flush);
+            return false;
+        }
+
+        self.now.steady_us = next_tick_us;
         for id in Vec::from_iter(self.running.keys().copied()) {
             let gets_maps = !self.apart.contains(&id) && !self.without_maps.contains(&id);
             if gets_maps && self.running[&id].map() != Some(&self.map) {

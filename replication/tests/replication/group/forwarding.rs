@@ -1,9 +1,10 @@
 //! The outcome of a write whose messages are lost. Node 1 leads at first.
 
-use strandline_replication::Body;
 use strandline_replication::group::{Failure, Input, NodeId, PeerMessage, Refusal};
+use strandline_replication::{Body, ReplicaId};
 
 use crate::common::groups::Groups;
+use crate::common::member_rules;
 
 const WRITE: &[&[u8]] = &[b"one", b"two"];
 const OVERWRITTEN: Option<Result<Vec<u8>, Failure>> =
@@ -11,9 +12,7 @@ const OVERWRITTEN: Option<Result<Vec<u8>, Failure>> =
 
 /// Starts three nodes, whose messages are then lost if `drops` returns true for their sender.
 fn start(drops: fn(u64, &PeerMessage) -> bool) -> Groups {
-    let mut groups = Groups::start(3, &[]);
-    groups.transfer(1);
-    groups.rounds(10);
+    let mut groups = member_rules::start();
     groups.drops = Box::new(move |from, _, message| drops(from, message));
     groups
 }
@@ -72,8 +71,38 @@ fn a_deposed_leaders_proposal_is_undecided_until_a_later_term_commits() {
 }
 
 #[test]
-fn a_forward_lost_with_its_connection_has_an_unknown_outcome() {
-    let mut groups = start(|_, message| matches!(message, PeerMessage::Forward { .. }));
+fn a_lost_forward_is_refused_and_is_not_executed_if_it_arrives_later() {
+    member_rules::overtake_a_forward();
+}
+
+#[test]
+fn a_query_does_not_end_a_write_that_is_in_progress() {
+    member_rules::query_a_slow_write();
+}
+
+#[test]
+fn a_lost_reply_is_repeated_to_a_node_whose_log_does_not_have_the_write() {
+    let mut groups = start(|from, message| match message {
+        PeerMessage::Raft(sent) if matches!(sent.message.body, Body::Append { .. }) => {
+            sent.to == ReplicaId(2)
+        }
+        _ => from == 1 && matches!(message, PeerMessage::ForwardReply { .. }),
+    });
+    groups.propose(2, WRITE);
+    assert_eq!(groups.outcome(2), None);
+
+    groups.drops = Box::new(|_, to, message| match message {
+        PeerMessage::Raft(sent) => to == 2 && matches!(sent.message.body, Body::Append { .. }),
+        _ => false,
+    });
+    assert_eq!(groups.outcome(20), Some(Ok(WRITE.concat())));
+}
+
+#[test]
+fn a_forward_has_an_unknown_outcome_if_its_queries_are_lost_too() {
+    let mut groups = start(|_, message| {
+        matches!(message, PeerMessage::Forward { .. } | PeerMessage::ForwardQuery { .. })
+    });
     groups.propose(2, WRITE);
     groups.step(2, Input::Interrupted(NodeId(1)));
     assert_eq!(groups.outcome(200), Some(Err(Failure::Unknown)));

@@ -1,7 +1,9 @@
 //! Groups whose members forward proposals and follow a cluster map.
 
 mod forwarding;
+mod handover;
 mod map;
+mod messages;
 mod modes;
 mod recovery_plan;
 mod throttle;

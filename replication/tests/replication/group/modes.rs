@@ -170,7 +170,6 @@ fn a_new_group_returns_to_a_preferred_leader_that_has_resigned_only_after_its_re
     groups.change(&MapChange::PreferLeader { group: GROUP, node, instead_of: None });
 
     groups.rounds(1);
-    groups.running.get_mut(&2).unwrap().note_resignation(node);
     groups.step(1, Input::Replica(Event::Transfer { to: ReplicaId(2) }));
     groups.rounds(4 * ELECTION_TICKS);
     assert!(groups.running[&2].is_leader());
@@ -186,7 +185,9 @@ fn a_new_group_returns_at_once_to_a_leader_that_was_not_preferred_when_it_resign
     let mut groups = start(3, &[], Mode::default());
     let node = NodeId(2);
 
-    groups.running.get_mut(&1).unwrap().note_resignation(node);
+    groups.transfer(2);
+    groups.rounds(2);
+    let mut groups = led_by_first(groups);
     groups.change(&MapChange::PreferLeader { group: GROUP, node, instead_of: None });
     groups.rounds(2 * ELECTION_TICKS);
     assert!(groups.running[&2].is_leader());

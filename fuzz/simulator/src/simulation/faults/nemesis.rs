@@ -245,11 +245,13 @@ impl Simulation {
         if !self.nodes[&id].is_up() {
             return;
         }
-        self.stats.restarts += 1;
-        let closed = self.node(id).close();
-        self.trace(|| format!("{id} closes: {closed:?}"));
-        let duration = 5 * MILLISECOND + self.random.below(300 * MILLISECOND);
-        self.start_after(id, duration);
+
+        // A process whose handover has run out of time closes with whatever it has in progress.
+        if self.random.chance(300) {
+            self.close_and_restart(id);
+        } else {
+            self.restart_with_handover(id);
+        }
     }
 
     /// Arms a fault for one of the disk's next 40 operations.

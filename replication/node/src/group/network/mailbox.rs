@@ -34,8 +34,6 @@ pub(crate) enum Request {
     /// A peer's message, and the bytes that it counts towards [`FRAME_BYTES_MAX`].
     Received(Input, usize),
     Query(Query),
-    /// The node is about to stop, so the replica should not lead.
-    Resign,
     Stop,
 }
 

@@ -1,14 +1,14 @@
-//! Batches reads into rounds, each of which obtains one read index.
+//! Collects reads into *read batches*, each of which obtains one read index.
 //!
-//! One round is in flight at a time. Reads that arrive meanwhile wait for the next one.
+//! One batch is in flight at a time. Reads that arrive meanwhile wait for the next one.
 //!
-//! A round also bounds staleness. Once the state is applied up to the round's index, it contains
-//! everything that was committed when the round started, by the local clock. No clocks are
-//! compared. [`Event::KeepFresh`](crate::Event::KeepFresh) starts rounds for that purpose alone.
+//! A batch also bounds staleness. Once the state is applied up to the batch's index, it contains
+//! everything that was committed when the batch started, by the local clock. No clocks are
+//! compared. [`Event::KeepFresh`](crate::Event::KeepFresh) starts batches for that purpose alone.
 //!
-//! The context of a round is unique across replicas and restarts, so an old answer cannot confirm a
-//! new round. A leader also adds a unique suffix to each request from a follower. If the request is
-//! duplicated, heartbeat answers for the first copy then cannot confirm later rounds.
+//! The context of a batch is unique across replicas and restarts, so an old answer cannot confirm a
+//! new batch. A leader also adds a unique suffix to each request from a follower. If the request is
+//! duplicated, heartbeat answers for the first copy then cannot confirm later batches.
 
 use std::collections::VecDeque;
 
@@ -20,21 +20,21 @@ use crate::{ReplicaId, Term};
 /// A `KeepFresh` request lasts for this many ticks.
 const KEEP_TICKS: u32 = 100;
 
-/// No refresh round starts while this many confirmed rounds wait for the state.
-const ROUNDS_AHEAD_MAX: usize = 8;
+/// No refresh batch starts while this many confirmed batches wait for the state.
+const BATCHES_AHEAD_MAX: usize = 8;
 
-/// The round in flight.
+/// The batch in flight.
 #[derive(Debug)]
-struct Round {
+struct Batch {
     tokens: Vec<u64>,
     /// Ticks since it started.
     ticks: u64,
-    start: RoundStart,
+    start: BatchStart,
 }
 
-/// The circumstances in which a round started.
+/// The circumstances in which a batch started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct RoundStart {
+pub(super) struct BatchStart {
     /// The local time in microseconds.
     pub(super) at_us: u64,
     /// The term, if this replica was the leader.
@@ -43,17 +43,17 @@ pub(super) struct RoundStart {
 
 /// The reads that are waiting, in flight or confirmed.
 #[derive(Debug, Default)]
-pub(super) struct Rounds {
+pub(super) struct Batches {
     /// The replica's id and run id, which prefix every context.
     identity: [u8; 16],
-    /// The number of the last round.
-    rounds: u64,
-    /// Reads that wait for the next round.
+    /// The number of the last batch.
+    batches: u64,
+    /// Reads that wait for the next batch.
     waiting: Vec<u64>,
     /// The number of followers' requests that were given a suffix.
     requests: u64,
-    round: Option<Round>,
-    /// The read index, reads and start time of each confirmed round that waits for the state.
+    batch: Option<Batch>,
+    /// The read index, reads and start time of each confirmed batch that waits for the state.
     confirmed: VecDeque<(Index, Vec<u64>, u64)>,
     /// The state contains everything that was committed at this time.
     fresh_us: Option<u64>,
@@ -61,7 +61,7 @@ pub(super) struct Rounds {
     keep: Option<(u64, u32)>,
 }
 
-impl Rounds {
+impl Batches {
     pub(super) fn new(id: ReplicaId, run_id: u64) -> Self {
         let mut identity = [0; 16];
         identity[..8].copy_from_slice(&id.0.to_le_bytes());
@@ -71,7 +71,7 @@ impl Rounds {
 
     pub(super) fn count(&self) -> usize {
         let confirmed: usize = self.confirmed.iter().map(|(_, tokens, _)| tokens.len()).sum();
-        self.waiting.len() + confirmed + self.round.as_ref().map_or(0, |round| round.tokens.len())
+        self.waiting.len() + confirmed + self.batch.as_ref().map_or(0, |batch| batch.tokens.len())
     }
 
     pub(super) fn push(&mut self, token: u64) {
@@ -80,7 +80,7 @@ impl Rounds {
 
     fn context(&self) -> Vec<u8> {
         let mut context = self.identity.to_vec();
-        context.extend_from_slice(&self.rounds.to_le_bytes());
+        context.extend_from_slice(&self.batches.to_le_bytes());
         context
     }
 
@@ -92,15 +92,15 @@ impl Rounds {
         self.fresh_us
     }
 
-    /// Whether a round is needed to keep the state fresh. It starts at a quarter of the age limit,
-    /// which leaves time for retries. More rounds do not help while the state is not advancing.
+    /// Whether a batch is needed to keep the state fresh. It starts at a quarter of the age limit,
+    /// which leaves time for retries. More batches do not help while the state is not advancing.
     pub(super) fn needs_refresh(&self, now_us: u64) -> bool {
         let asked_us = self.confirmed.back().map(|(_, _, started_us)| *started_us);
         let is_old = |(age_us_max, _)| {
             let last_us = self.fresh_us.max(asked_us);
             last_us.is_none_or(|last_us| now_us.saturating_sub(last_us) >= age_us_max / 4)
         };
-        self.confirmed.len() < ROUNDS_AHEAD_MAX && self.keep.is_some_and(is_old)
+        self.confirmed.len() < BATCHES_AHEAD_MAX && self.keep.is_some_and(is_old)
     }
 
     pub(super) fn has_waiting(&self) -> bool {
@@ -114,17 +114,17 @@ impl Rounds {
         Bytes::from(name)
     }
 
-    /// Starts a round for the waiting reads and returns its context, unless one is in flight.
-    pub(super) fn start(&mut self, start: RoundStart) -> Option<Vec<u8>> {
-        if self.round.is_some() {
+    /// Starts a batch for the waiting reads and returns its context, unless one is in flight.
+    pub(super) fn start(&mut self, start: BatchStart) -> Option<Vec<u8>> {
+        if self.batch.is_some() {
             return None;
         }
-        self.rounds += 1;
-        self.round = Some(Round { tokens: std::mem::take(&mut self.waiting), ticks: 0, start });
+        self.batches += 1;
+        self.batch = Some(Batch { tokens: std::mem::take(&mut self.waiting), ticks: 0, start });
         Some(self.context())
     }
 
-    /// Gives the waiting reads a read index without a round. Returns their number.
+    /// Gives the waiting reads a read index without a batch. Returns their number.
     pub(super) fn confirm_waiting(&mut self, index: Index, now_us: u64) -> usize {
         let tokens = std::mem::take(&mut self.waiting);
         let count = tokens.len();
@@ -132,25 +132,25 @@ impl Rounds {
         count
     }
 
-    /// Advances the timers. Every `retry_ticks` it returns the context of the unanswered round.
+    /// Advances the timers. Every `retry_ticks` it returns the context of the unanswered batch.
     pub(super) fn tick(&mut self, retry_ticks: u64) -> Option<Vec<u8>> {
         self.keep = match self.keep {
             Some((age_us_max, ticks)) if ticks > 1 => Some((age_us_max, ticks - 1)),
             _ => None,
         };
-        let round = self.round.as_mut()?;
-        round.ticks += 1;
-        let is_due = round.ticks.is_multiple_of(retry_ticks);
+        let batch = self.batch.as_mut()?;
+        batch.ticks += 1;
+        let is_due = batch.ticks.is_multiple_of(retry_ticks);
         is_due.then(|| self.context())
     }
 
-    /// Gives the round in flight its read index. Returns `None` if `context` belongs to another
-    /// round.
-    pub(super) fn confirm(&mut self, index: Index, context: &[u8]) -> Option<RoundStart> {
+    /// Gives the batch in flight its read index. Returns `None` if `context` belongs to another
+    /// batch.
+    pub(super) fn confirm(&mut self, index: Index, context: &[u8]) -> Option<BatchStart> {
         if context != self.context() {
             return None;
         }
-        let Round { tokens, start, .. } = self.round.take()?;
+        let Batch { tokens, start, .. } = self.batch.take()?;
         self.confirmed.push_back((index, tokens, start.at_us));
         Some(start)
     }
@@ -181,7 +181,7 @@ impl Rounds {
     /// Removes the unconfirmed reads. Confirmed ones survive a change of leader, because their read
     /// index is committed.
     pub(super) fn take_unconfirmed(&mut self) -> Vec<u64> {
-        let mut tokens = self.round.take().map_or_else(Vec::new, |round| round.tokens);
+        let mut tokens = self.batch.take().map_or_else(Vec::new, |batch| batch.tokens);
         tokens.append(&mut self.waiting);
         tokens
     }
@@ -191,17 +191,17 @@ impl Rounds {
 mod tests {
     use super::*;
 
-    fn at(at_us: u64) -> RoundStart {
-        RoundStart { at_us, led_in: None }
+    fn at(at_us: u64) -> BatchStart {
+        BatchStart { at_us, led_in: None }
     }
 
     #[test]
-    fn a_round_serves_earlier_reads_once_the_state_is_applied() {
-        let mut reads = Rounds::new(ReplicaId(1), 5);
+    fn a_batch_serves_earlier_reads_once_the_state_is_applied() {
+        let mut reads = Batches::new(ReplicaId(1), 5);
         reads.push(10);
         let first = reads.start(at(100)).unwrap();
         reads.push(11);
-        assert!(reads.start(at(110)).is_none(), "one round at a time");
+        assert!(reads.start(at(110)).is_none(), "one batch at a time");
         assert_eq!(reads.tick(2), None);
         assert_eq!(reads.tick(2), Some(first.clone()));
         assert_eq!(reads.confirm(Index(7), b"from another run"), None);
@@ -209,7 +209,7 @@ mod tests {
         assert_eq!(reads.take_readable(Index(6)), []);
         assert_eq!(reads.fresh_us(), None, "the read index is not applied yet");
         assert_eq!(reads.take_readable(Index(7)), [10]);
-        assert_eq!(reads.fresh_us(), Some(100), "freshness dates from the start of the round");
+        assert_eq!(reads.fresh_us(), Some(100), "freshness dates from the start of the batch");
         let second = reads.start(at(200)).unwrap();
         assert_ne!(first, second);
         assert_eq!(reads.confirm(Index(8), &first), None);
@@ -217,14 +217,14 @@ mod tests {
     }
 
     #[test]
-    fn refresh_rounds_run_until_the_request_expires() {
-        let mut reads = Rounds::new(ReplicaId(1), 5);
+    fn refresh_batches_run_until_the_request_expires() {
+        let mut reads = Batches::new(ReplicaId(1), 5);
         assert!(!reads.needs_refresh(1_000_000), "no refresh was requested");
         reads.keep_fresh(400);
         assert!(reads.needs_refresh(1_000_000), "the age of the state is unknown");
         let context = reads.start(at(1_000_000)).unwrap();
         reads.confirm(Index(1), &context);
-        assert!(!reads.needs_refresh(1_000_099), "a round has just run");
+        assert!(!reads.needs_refresh(1_000_099), "a batch has just run");
         reads.take_readable(Index(1));
         assert!(!reads.needs_refresh(1_000_099));
         assert!(reads.needs_refresh(1_000_100), "a quarter of the bound");
@@ -234,10 +234,10 @@ mod tests {
         assert!(!reads.needs_refresh(2_000_000));
     }
 
-    /// If the state stops advancing, confirmed rounds must not accumulate without bound.
+    /// If the state stops advancing, confirmed batches must not accumulate without bound.
     #[test]
-    fn refresh_rounds_pause_while_the_state_does_not_advance() {
-        let mut reads = Rounds::new(ReplicaId(1), 5);
+    fn refresh_batches_pause_while_the_state_does_not_advance() {
+        let mut reads = Batches::new(ReplicaId(1), 5);
         reads.keep_fresh(400);
         let mut now_us = 1_000_000;
         while reads.needs_refresh(now_us) {
@@ -245,7 +245,7 @@ mod tests {
             reads.confirm(Index(now_us), &context);
             now_us += 100;
         }
-        assert_eq!(reads.confirmed.len(), ROUNDS_AHEAD_MAX);
+        assert_eq!(reads.confirmed.len(), BATCHES_AHEAD_MAX);
         reads.take_readable(Index(now_us));
         assert!(reads.needs_refresh(now_us));
     }

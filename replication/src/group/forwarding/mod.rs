@@ -1,0 +1,298 @@
+//! Passes a follower's proposals to the leader, and brings their outcomes back.
+//!
+//! A proposal is never sent twice. If it stays unanswered, because it or its reply may have been
+//! lost, the follower sends a *query*. The leader then does one of three things:
+//!
+//! | the proposal | the leader |
+//! |---|---|
+//! | has been answered | repeats the reply, if it still has it |
+//! | has not arrived | refuses it, and drops it if it arrives later |
+//! | is in progress, or too old to tell | says nothing |
+//!
+//! After a refusal, the proposer tries again as it does during an election. A query that overtakes
+//! its proposal therefore costs a retry, but never executes a write twice. See [`received`] for what
+//! the leader remembers.
+//!
+//! Only the leader of the proposal's term answers queries. Once that term has ended, the follower
+//! learns the outcome from its own log, as [`proposals`](super::proposals) describes.
+
+mod received;
+
+use std::sync::{Arc, Mutex};
+
+use strandline_disk::canary;
+use strandline_engine::{ENTRY_HEADER_LEN, Entry, EntryHeader, Index};
+
+use self::received::ReceivedForwards;
+use super::message::QUERY_LEN_MAX;
+use super::proposals::{Forwarded, Registry, lock};
+use super::{
+    Completion, Effects, Failure, ForwardNumber, NodeId, PeerMessage, Proposal, Refusal, Tag,
+    Waiter,
+};
+
+/// A forwarded proposal is reported as unknown after this time, or twice that during an election.
+const FORWARD_TIMEOUT_US: u64 = 60_000_000;
+
+/// After losing the leader, a follower waits this many election timeouts for its own log to reveal
+/// the outcome of forwarded proposals. It waits longer if an election has begun.
+const TRACE_ELECTIONS: u64 = 12;
+
+/// A proposal is queried at this age, and whenever its age has doubled. A slow link thus gets only
+/// a few copies of a reply.
+const QUERY_AFTER_US: u64 = 80_000;
+
+/// Both sides of forwarding on one member.
+#[derive(Debug)]
+pub(super) struct Forwarding {
+    /// Has the proposals that this node has sent, where the applying thread finds them too.
+    registry: Arc<Registry>,
+    election_us: u64,
+    /// Differs in every process lifetime, so that a late message cannot match a new request.
+    nonce: u64,
+    forwards_sent: u64,
+    /// Receives the completions of proposals that peers forwarded.
+    remote: Arc<Mutex<Vec<Completion>>>,
+    received: ReceivedForwards,
+}
+
+impl Forwarding {
+    /// The numbers in `seeds` must not all be the same as in an earlier process of this node.
+    pub(super) fn new(registry: Arc<Registry>, election_us: u64, seeds: [u64; 3]) -> Self {
+        Self {
+            registry,
+            election_us,
+            nonce: seeds.into_iter().fold(0, |nonce, seed| mix(nonce ^ seed)),
+            forwards_sent: 0,
+            remote: Arc::default(),
+            received: ReceivedForwards::default(),
+        }
+    }
+
+    /// A number that tells this process from the others of its node.
+    pub(super) fn nonce(&self) -> u64 {
+        self.nonce
+    }
+
+    /// Whether a proposal that this node has sent still waits for its outcome.
+    pub(super) fn has_unanswered(&self) -> bool {
+        self.registry.with_forwarded(|all| !all.is_empty())
+    }
+
+    /// Sends a well-formed proposal to the leader of `term`. `is_traceable` says whether this
+    /// replica applies entries, unlike a witness.
+    pub(super) fn send(
+        &mut self,
+        proposal: Proposal,
+        (leader, term): (NodeId, u64),
+        is_traceable: bool,
+        now_us: u64,
+        effects: &mut Effects,
+    ) {
+        let Proposal { mut entries, waiter } = proposal;
+        self.forwards_sent += 1;
+        let number = ForwardNumber { run: self.nonce, sequence: self.forwards_sent };
+        let id = mix(self.nonce.wrapping_add(self.forwards_sent));
+
+        let header = Entry::decode(Index(0), &entries[0]).expect("the header was checked").header;
+        entries[0][..ENTRY_HEADER_LEN]
+            .copy_from_slice(&EntryHeader { seed: id, ..header }.encode());
+
+        let format = waiter.format;
+        let sent = Forwarded {
+            waiter,
+            count: entries.len() as u64,
+            leader,
+            term,
+            sequence: number.sequence,
+            waiting_since_us: now_us,
+            query_age_us: QUERY_AFTER_US,
+            deadline_us: now_us + FORWARD_TIMEOUT_US,
+            is_traceable,
+            canary_entries: canary::is_on(canary::FORWARD_RESENT).then(|| entries.clone()),
+        };
+        self.registry.with_forwarded(|all| all.insert(id, sent));
+        effects.messages.push((leader, PeerMessage::Forward { id, number, term, format, entries }));
+    }
+
+    /// Removes a proposal that this node has sent. The caller must complete it.
+    pub(super) fn take(&self, id: u64) -> Option<Forwarded> {
+        self.registry.with_forwarded(|all| all.remove(&id))
+    }
+
+    /// Refuses a proposal that has certainly not left this node.
+    pub(super) fn refuse_unsent(&self, id: u64) {
+        if let Some(sent) = self.take(id) {
+            sent.waiter.fail(Failure::Refused(Refusal::LeaderUnreachable(sent.leader)));
+        }
+    }
+
+    /// Starts the queries to `peer` from the beginning, because a connection is or was down. An
+    /// outage would otherwise use up the early ones.
+    pub(super) fn note_outage(&self, peer: NodeId, now_us: u64) {
+        self.registry.with_forwarded(|all| {
+            for sent in all.values_mut().filter(|sent| sent.leader == peer) {
+                sent.waiting_since_us = now_us;
+                sent.query_age_us = QUERY_AFTER_US;
+            }
+        });
+    }
+
+    /// Shortens the wait for proposals whose leader may never answer.
+    pub(super) fn hurry(&self, now_us: u64, is_lost: impl Fn(NodeId) -> bool) {
+        self.registry.with_forwarded(|all| {
+            for sent in all.values_mut().filter(|sent| is_lost(sent.leader)) {
+                let elections = if sent.is_traceable { TRACE_ELECTIONS } else { 2 };
+                sent.deadline_us = sent.deadline_us.min(now_us + elections * self.election_us);
+            }
+        });
+    }
+
+    /// Reports the proposals that have waited too long as unknown. `term` is this replica's.
+    pub(super) fn expire(&self, term: u64, knows_leader: bool, now_us: u64) {
+        // However long an election takes, the first entry of the new term settles the outcome.
+        let awaits_election =
+            |sent: &Forwarded| sent.is_traceable && (!knows_leader || sent.term < term);
+        let is_late = |sent: &Forwarded| {
+            sent.deadline_us + u64::from(awaits_election(sent)) * FORWARD_TIMEOUT_US <= now_us
+        };
+        for sent in self.registry.take_forwarded(is_late) {
+            sent.waiter.fail(Failure::Unknown);
+        }
+    }
+
+    /// Sends the query that is due for the proposals of `term`, which all have the same leader.
+    pub(super) fn query(&self, term: u64, now_us: u64, effects: &mut Effects) {
+        let mut leader = None;
+        let mut forwards = Vec::new();
+        self.registry.with_forwarded(|all| {
+            for (id, sent) in all.iter_mut() {
+                let age_us = now_us.saturating_sub(sent.waiting_since_us);
+                let is_due = sent.term == term && age_us >= sent.query_age_us;
+                if is_due && forwards.len() < QUERY_LEN_MAX {
+                    sent.query_age_us = 2 * age_us;
+                    leader = Some(sent.leader);
+                    forwards.push((*id, sent.sequence));
+                }
+            }
+        });
+
+        if let Some(leader) = leader {
+            let query = PeerMessage::ForwardQuery { term, run: self.nonce, forwards };
+            effects.messages.push((leader, query));
+        }
+    }
+
+    /// Reports all proposals that this node has sent as unknown, before a shutdown.
+    pub(super) fn abandon(&self) {
+        for sent in self.registry.take_forwarded(|_| true) {
+            sent.waiter.fail(Failure::Unknown);
+        }
+    }
+
+    /// A deliberate bug: takes back what an earlier leader may already have appended.
+    pub(super) fn take_for_resending(&self, leader: NodeId) -> Vec<Proposal> {
+        let taken = self.registry.take_forwarded(|sent| sent.leader != leader);
+        let proposal = |sent: Forwarded| Proposal {
+            entries: sent.canary_entries.unwrap_or_default(),
+            waiter: sent.waiter,
+        };
+        taken.into_iter().map(proposal).collect()
+    }
+
+    /// Sets the term in which this node leads, or `None` if it does not.
+    pub(super) fn lead(&mut self, term: Option<u64>) {
+        self.received.lead(term);
+    }
+
+    /// Whether this leader can remember no more processes, and so must end its term.
+    pub(super) fn is_full(&self) -> bool {
+        self.received.is_full()
+    }
+
+    /// Notes a peer's proposal for `term`. Returns false if it must be dropped without a reply.
+    pub(super) fn admit(&mut self, from: NodeId, number: ForwardNumber, term: u64) -> bool {
+        self.received.admit(from, number, term)
+    }
+
+    /// Returns the waiter through which the outcome of a peer's proposal gets back to it.
+    pub(super) fn waiter(&self, from: NodeId, id: u64, format: u8) -> Waiter {
+        let tag = Tag { client: from.0, sequence: id, cost: 0 };
+        Waiter { tag, format, replies: Vec::new(), sink: self.remote.clone() }
+    }
+
+    /// Answers the fields of a [`PeerMessage::ForwardQuery`] on the node `own`.
+    pub(super) fn answer(
+        &mut self,
+        own: NodeId,
+        (from, run): (NodeId, u64),
+        term: u64,
+        forwards: &[(u64, u64)],
+        effects: &mut Effects,
+    ) {
+        for reply in self.received.answer(own, (from, run), term, forwards) {
+            effects.messages.push((from, reply));
+        }
+    }
+
+    /// Whether a peer's proposal has an outcome that has not been sent.
+    pub(super) fn has_completions(&self) -> bool {
+        !lock(&self.remote).is_empty()
+    }
+
+    /// Removes the outcomes of the peers' proposals, and returns the replies to send.
+    pub(super) fn take_replies(&mut self) -> Vec<(NodeId, PeerMessage)> {
+        let completions = std::mem::take(&mut *lock(&self.remote));
+        let mut messages = Vec::with_capacity(completions.len());
+        for Completion { tag, replies, executed, last, failure } in completions {
+            let to = NodeId(tag.client);
+            let id = tag.sequence;
+            let reply = PeerMessage::ForwardReply { id, executed, last, failure, replies };
+            self.received.keep_reply(to, &reply);
+            messages.push((to, reply));
+        }
+        messages
+    }
+}
+
+/// The SplitMix64 output function, which maps distinct inputs to distinct, random-looking values.
+fn mix(mut value: u64) -> u64 {
+    value = (value ^ value >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    value = (value ^ value >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+    value ^ value >> 31
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_engine::EntryKind;
+
+    use super::*;
+
+    const LEADER: NodeId = NodeId(1);
+
+    /// Returns the milliseconds in `range` at which a tick sends a query.
+    fn query_times(forwarding: &Forwarding, term: u64, range: std::ops::Range<u64>) -> Vec<u64> {
+        let mut times = Vec::new();
+        for ms in range.step_by(10) {
+            let mut effects = Effects::default();
+            forwarding.query(term, 1000 * ms, &mut effects);
+            if !effects.messages.is_empty() {
+                times.push(ms);
+            }
+        }
+        times
+    }
+
+    #[test]
+    fn the_interval_between_queries_doubles_and_an_outage_resets_it() {
+        let mut forwarding = Forwarding::new(Arc::default(), 100_000, [1, 2, 3]);
+        let entries = vec![EntryHeader::of_kind(EntryKind::COMMAND).encode().to_vec()];
+        let proposal = Proposal { entries, waiter: forwarding.waiter(LEADER, 0, 0) };
+        forwarding.send(proposal, (LEADER, 1), true, 0, &mut Effects::default());
+        assert_eq!(query_times(&forwarding, 1, 0..700), [80, 160, 320, 640]);
+
+        forwarding.note_outage(LEADER, 700_000);
+        assert_eq!(query_times(&forwarding, 1, 700..900), [780, 860]);
+        assert!(query_times(&forwarding, 2, 900..2000).is_empty(), "the term has ended");
+    }
+}

@@ -1,0 +1,232 @@
+//! Takes a member out of the leadership, and out of its group, without failing a request.
+//!
+//! | situation | rule |
+//! |---|---|
+//! | its node is about to stop | it passes on the leadership whenever it has it |
+//! | it is stopping | it closes once it has a successor and its writes have outcomes, or at a deadline |
+//! | its node is leaving the cluster | it refuses writes instead of forwarding them |
+//! | it was deposed | it checks that its successor hears it, and has the connection replaced if not |
+
+use strandline_disk::canary;
+
+use super::{GroupId, NodeId, Refusal};
+use crate::cluster::ClusterMap;
+use crate::{RaftReplica, Status};
+
+/// A stopping member waits for at most this long or two election timeouts.
+const STOP_TIMEOUT_US_MIN: u64 = 500_000;
+
+/// This bit marks the token of a read that probes a successor. The other bits count the probes.
+const PROBE_TOKEN: u64 = 1 << 61;
+
+#[derive(Debug)]
+pub(super) struct Handover {
+    group: GroupId,
+    election_us: u64,
+    /// Whether the node is about to stop.
+    has_resigned: bool,
+    /// Whether the member has therefore started a transfer since it became the leader.
+    is_handing_over: bool,
+    stop: Option<Stop>,
+    /// Whether this replica is next to be removed from its group.
+    is_next_to_leave: bool,
+    /// Whether its node leaves the cluster with it.
+    is_node_leaving: bool,
+    /// Whether this node has led, and does not know yet whether its successor hears it.
+    has_led: bool,
+    /// The last term in which it has passed the leadership on, which shows that it was heard.
+    transferred_in: u64,
+    /// The number of reads that have probed a successor.
+    probes: u64,
+    /// When the last of them started, while its result is awaited.
+    probed_at_us: Option<u64>,
+}
+
+/// A shutdown in progress.
+#[derive(Debug)]
+struct Stop {
+    deadline_us: u64,
+    /// How long the member stays after it has become an idle follower.
+    linger_us: u64,
+    idle_since_us: Option<u64>,
+    has_asked_successor: bool,
+}
+
+/// The state of a member that decides whether it may close.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Duties {
+    pub(super) is_leader: bool,
+    /// Whether a proposal in its log or executor waits for its outcome.
+    pub(super) has_pending: bool,
+    /// Whether a proposal that it has forwarded does.
+    pub(super) has_forwarded: bool,
+}
+
+impl Duties {
+    fn has_proposals(self) -> bool {
+        self.has_pending || self.has_forwarded && !canary::is_on(canary::CLOSED_WITH_FORWARDS)
+    }
+}
+
+/// The next step of a deposed leader that checks the connection to its successor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Probe {
+    /// It starts a linearizable read with this token, which needs messages in both directions.
+    Start(u64),
+    /// That read has had no result for an election timeout.
+    Overdue,
+}
+
+impl Handover {
+    pub(super) fn new(group: GroupId, election_us: u64) -> Self {
+        Self {
+            group,
+            election_us,
+            has_resigned: false,
+            is_handing_over: false,
+            stop: None,
+            is_next_to_leave: false,
+            is_node_leaving: false,
+            has_led: false,
+            transferred_in: 0,
+            probes: 0,
+            probed_at_us: None,
+        }
+    }
+
+    /// Notes that the node is about to stop.
+    pub(super) fn resign(&mut self) {
+        self.has_resigned = true;
+    }
+
+    /// Returns whether the member must start a transfer at this tick, because it has resigned. A
+    /// transfer holds up writes, so it is tried only once each time that the member leads.
+    pub(super) fn is_transfer_due(&mut self, is_leader: bool) -> bool {
+        let was_handing_over = self.is_handing_over;
+        self.is_handing_over = is_leader && self.has_resigned;
+        self.is_handing_over && !was_handing_over
+    }
+
+    /// Starts the shutdown, unless it has started.
+    pub(super) fn stop(&mut self, is_leader: bool, now_us: u64) {
+        // Followers keep forwarding until they hear of the new leader. A former leader stays to
+        // refuse those writes, because their outcome would otherwise be unknown for a while.
+        let linger_us = if is_leader { 2 * self.election_us / 3 } else { 0 };
+        self.stop.get_or_insert(Stop {
+            deadline_us: now_us + STOP_TIMEOUT_US_MIN.max(2 * self.election_us),
+            linger_us,
+            idle_since_us: None,
+            has_asked_successor: false,
+        });
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.stop.is_some()
+    }
+
+    /// Advances the shutdown, and returns whether the member must start a transfer now.
+    pub(super) fn advance_stop(&mut self, duties: Duties, status: &Status, now_us: u64) -> bool {
+        let Some(stop) = &mut self.stop else { return false };
+        if !duties.is_leader && !duties.has_proposals() {
+            stop.idle_since_us.get_or_insert(now_us);
+        }
+
+        let must_ask =
+            duties.is_leader && !stop.has_asked_successor && status.successor().is_some();
+        stop.has_asked_successor |= must_ask;
+        must_ask
+    }
+
+    /// Whether the shutdown has nothing left to wait for, or has run out of time.
+    pub(super) fn may_close(&self, duties: Duties, status: &Status, now_us: u64) -> bool {
+        let Some(stop) = &self.stop else { return false };
+        let is_relieved = if duties.is_leader {
+            status.peers.is_empty() || canary::is_on(canary::CLOSED_AS_LEADER)
+        } else {
+            stop.idle_since_us.is_some_and(|since_us| now_us >= since_us + stop.linger_us)
+        };
+        is_relieved && !duties.has_proposals() || now_us >= stop.deadline_us
+    }
+
+    /// Finds out whether the replica is next to be removed, and whether its node leaves with it.
+    pub(super) fn check_departure(&mut self, map: &ClusterMap, own: NodeId, replica: &RaftReplica) {
+        let plan = map.groups.get(&self.group).filter(|plan| plan.placement_on(own).is_none());
+        self.is_next_to_leave = plan.is_some_and(|plan| {
+            let membership = replica.status().membership;
+            let votes = |id| membership.get(id).is_some_and(|member| member.role.votes());
+            plan.replicas.iter().all(|placement| votes(placement.replica))
+                || membership.voters().len() > plan.replicas.len()
+        });
+
+        // A node with only one replica is removed without being drained.
+        self.is_node_leaving = self.is_next_to_leave
+            && (map.nodes.get(&own).is_none_or(|entry| entry.is_draining)
+                || map.placements_on(own).next().is_none());
+    }
+
+    pub(super) fn is_next_to_leave(&self) -> bool {
+        self.is_next_to_leave
+    }
+
+    /// Whether writes must be refused instead of being forwarded. The other nodes disconnect a
+    /// removed node, so their outcome could stay unknown.
+    pub(super) fn refuses_forwarding(&self) -> bool {
+        self.is_node_leaving && !canary::is_on(canary::LEAVING_NODE_FORWARDS)
+    }
+
+    /// Notes that this leader has told a peer to succeed it.
+    pub(super) fn note_transfer(&mut self, term: u64) {
+        self.transferred_in = term;
+        self.has_led = false;
+    }
+
+    /// Checks at each tick whether a deposed leader is heard by its successor. `led_term` is the term
+    /// in which this node leads now, and `follows` whether it knows another leader.
+    ///
+    /// A leader is often deposed because its connections have silently failed, which keepalives
+    /// reveal only after seconds. Its clients wait until its successor has had an answer from it.
+    pub(super) fn probe(
+        &mut self,
+        led_term: Option<u64>,
+        follows: bool,
+        now_us: u64,
+    ) -> Option<Probe> {
+        if let Some(term) = led_term {
+            self.has_led = term != self.transferred_in;
+        }
+        if !self.has_led || !follows {
+            self.probed_at_us = None;
+            return None;
+        }
+
+        let Some(probed_at_us) = self.probed_at_us else {
+            self.probes += 1;
+            self.probed_at_us = Some(now_us);
+            return Some(Probe::Start(PROBE_TOKEN | self.probes));
+        };
+        (now_us >= probed_at_us + self.election_us).then_some(Probe::Overdue)
+    }
+
+    /// Returns whether the connection is replaced after [`Probe::Overdue`], which happens once.
+    pub(super) fn decide_redial(&mut self, duties: Duties, status: &Status) -> bool {
+        // The connection is not to blame while this node is busy with its own disk.
+        let must_redial = (duties.has_pending || duties.has_forwarded)
+            && status.durable == status.last
+            && status.applied == status.committed
+            && status.receiving.is_none();
+        self.has_led &= !must_redial;
+        must_redial
+    }
+
+    /// Whether `token` belongs to a probe. The tokens with higher bits must have been ruled out.
+    pub(super) fn owns(token: u64) -> bool {
+        token & PROBE_TOKEN != 0
+    }
+
+    /// Receives the result of a probe. One that an election has interrupted is repeated.
+    pub(super) fn finish_probe(&mut self, token: u64, result: &Result<(), Refusal>) {
+        if token == PROBE_TOKEN | self.probes && self.probed_at_us.take().is_some() {
+            self.has_led &= result.as_ref().is_err_and(Refusal::is_due_to_election);
+        }
+    }
+}

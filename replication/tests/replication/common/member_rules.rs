@@ -1,0 +1,115 @@
+//! Scenarios for the rules that a group member adds to Raft. Each fails with its rule's canary.
+
+use strandline_replication::Body;
+use strandline_replication::group::{Effects, Failure, Input, NodeId, PeerMessage, Refusal};
+
+use super::groups::Groups;
+
+/// Starts three nodes, of which node 1 leads.
+pub fn start() -> Groups {
+    let mut groups = Groups::start(3, &[]);
+    groups.transfer(1);
+    groups.rounds(10);
+    groups
+}
+
+fn is_append(message: &PeerMessage) -> bool {
+    matches!(message, PeerMessage::Raft(sent) if matches!(sent.message.body, Body::Append { .. }))
+}
+
+/// Checks that a write is not executed once it has been refused, although it still arrives.
+pub fn overtake_a_forward() {
+    let mut groups = start();
+    groups.propose(2, &[b"late"]);
+    let is_forward = |message: &PeerMessage| matches!(message, PeerMessage::Forward { .. });
+    let position = groups.queue.iter().position(|(.., message)| is_forward(message));
+    let forward = groups.queue.remove(position.unwrap()).unwrap();
+
+    let lost = Failure::Refused(Refusal::LeaderUnreachable(NodeId(1)));
+    assert_eq!(groups.outcome(20), Some(Err(lost)));
+
+    groups.queue.push_back(forward);
+    groups.rounds(20);
+    assert!(!groups.has(1, b"late"), "a refused write was executed");
+}
+
+/// Checks that the queries for a write do not end it while its commit takes long.
+pub fn query_a_slow_write() {
+    let mut groups = start();
+    groups.drops = Box::new(|_, _, message| is_append(message));
+    groups.propose(2, &[b"slow"]);
+    assert_eq!(groups.outcome(20), None);
+
+    groups.drops = Box::new(|_, _, _| false);
+    assert_eq!(groups.outcome(200), Some(Ok(b"slow".to_vec())));
+}
+
+/// Checks that a later broadcast reveals a loss, and so does a count.
+pub fn lose_broadcasts() {
+    let mut groups = start();
+    let term = groups.status(1).term.0;
+    let broadcast = |serial| PeerMessage::Broadcast { term, serial, bytes: Vec::new() };
+    let count = |count| PeerMessage::BroadcastCount { term, count };
+
+    for (message, is_missed) in
+        [(broadcast(1), false), (broadcast(3), true), (count(3), false), (count(4), true)]
+    {
+        groups.step(2, Input::Received(NodeId(1), message));
+        assert_eq!(groups.missed_broadcasts.remove(&2), is_missed);
+    }
+}
+
+/// Checks that frequent commits reach a follower late, unless it has clients.
+pub fn hold_notices() {
+    let mut groups = start();
+    groups.propose(2, &[b"client"]);
+    groups.rounds(1);
+    for number in 0..10 {
+        groups.propose(1, &[&[number]]);
+        groups.deliver_all();
+    }
+    groups.rounds(1);
+
+    groups.propose(1, &[b"last"]);
+    groups.deliver_all();
+    assert!(groups.has(2, b"last"), "the notice for a node with a client was held");
+    assert!(!groups.has(3, b"last"));
+
+    // The timer comes before the next tick.
+    assert!(!groups.advance());
+    groups.deliver_all();
+    assert!(groups.has(3, b"last"));
+}
+
+/// Runs a node until it may close, and abandons its requests.
+fn stop(groups: &mut Groups, id: u64) {
+    groups.step(id, Input::Stop);
+    groups.until("the node may close", |groups| groups.running[&id].may_close());
+    groups.running.get_mut(&id).unwrap().abandon_requests(&mut Effects::default());
+}
+
+/// Checks that a follower waits for its forwarded write before it closes.
+pub fn stop_a_follower() {
+    let mut groups = start();
+    groups.propose(2, &[b"last"]);
+    stop(&mut groups, 2);
+    assert_eq!(groups.outcome(0), Some(Ok(b"last".to_vec())));
+}
+
+/// Checks that a leader has a successor before it closes.
+pub fn stop_a_leader() {
+    let mut groups = start();
+    stop(&mut groups, 1);
+    assert!(groups.leader().is_some_and(|leader| leader != 1));
+}
+
+/// Checks that a node forwards no write once it is next to leave the cluster.
+pub fn write_on_a_leaving_node() {
+    let mut groups = start();
+    groups.remove(3);
+    groups.step(3, Input::Map(groups.map.clone()));
+    assert!(groups.running[&3].is_leaving());
+
+    groups.propose(3, &[b"late"]);
+    assert_eq!(groups.outcome(0), Some(Err(Failure::Refused(Refusal::Leaving))));
+}

@@ -1,0 +1,54 @@
+//! A member that resigns, stops, leaves or is deposed. Node 1 leads at first.
+
+use strandline_replication::group::{Input, NodeId};
+
+use crate::common::member_rules::{self, start};
+
+#[test]
+fn a_follower_closes_only_when_its_forwarded_write_is_decided() {
+    member_rules::stop_a_follower();
+}
+
+#[test]
+fn a_leader_closes_only_when_it_has_a_successor() {
+    member_rules::stop_a_leader();
+}
+
+#[test]
+fn a_node_that_leaves_the_cluster_refuses_writes() {
+    member_rules::write_on_a_leaving_node();
+}
+
+#[test]
+fn a_member_that_reaches_nobody_closes_at_its_deadline() {
+    let mut groups = start();
+    groups.apart.insert(2);
+    groups.propose(2, &[b"undecided"]);
+    groups.step(2, Input::Stop);
+
+    groups.rounds(49);
+    assert!(!groups.running[&2].may_close());
+    groups.rounds(1);
+    assert!(groups.running[&2].may_close());
+}
+
+#[test]
+fn a_leader_that_has_resigned_passes_on_the_leadership() {
+    let mut groups = start();
+    groups.step(1, Input::Resign);
+    groups.until("another node leads", |groups| groups.leader().is_some_and(|id| id != 1));
+
+    groups.rounds(50);
+    assert!(groups.redials.is_empty());
+}
+
+#[test]
+fn a_deposed_leader_with_clients_redials_a_successor_that_does_not_hear_it() {
+    let mut groups = start();
+    groups.drops = Box::new(|from, _, _| from == 1);
+    groups.propose(1, &[b"undecided"]);
+    groups.until("node 1 redials", |groups| !groups.redials.is_empty());
+
+    groups.rounds(50);
+    assert_eq!(groups.redials, [(1, NodeId(groups.leader().unwrap()))]);
+}
