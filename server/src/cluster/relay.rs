@@ -14,6 +14,11 @@
 //! as a follower. A node that has not reached this position disconnects its subscribers too, unless
 //! it has started after that message. None of its subscribers can have missed it then.
 //!
+//! A successor that has restarted or installed a snapshot does not know the messages of the rounds
+//! before that. Each leader therefore *reports* regularly up to which round it has sent everything,
+//! and up to which round it does not know the messages. A node for which no earlier report has
+//! covered those rounds may have missed one, and disconnects its subscribers.
+//!
 //! See `docs/format/joining.md` for the encoding.
 
 use std::collections::BTreeMap;
@@ -37,6 +42,9 @@ const AFTER_ENTRY: u64 = u64::MAX;
 
 /// The interval at which a node repeats the number of its last message.
 const COUNT_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The first number of a notification that has reports. A message has its group there.
+const REPORTS: u64 = u64::MAX;
 
 /// The run of a sender, which differs after each start, and the messages that it has sent to a node.
 type Count = [u64; 2];
@@ -62,14 +70,85 @@ pub(super) struct Sender {
     /// The last logged message of each group that this node has left to another leader, and when
     /// that was, in microseconds of the steady clock.
     skipped: BTreeMap<GroupId, (Position, u64)>,
+    unseen: BTreeMap<GroupId, Unseen>,
+}
+
+/// The rounds of a group that this node's replica has passed without seeing their messages.
+#[derive(Clone, Copy, Debug, Default)]
+struct Unseen {
+    /// The last of them, or 0.
+    round: u64,
+    /// When the replica passed it, in microseconds of the steady clock.
+    passed_us: u64,
+    /// Whether a snapshot has skipped some. Otherwise they are older than this node's subscribers.
+    has_snapshot: bool,
+    is_reported: bool,
+}
+
+/// Tells a node how far the leader of a group can account for the logged messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Report {
+    group: u64,
+    /// The leader has sent, announced or reported as unseen the messages up to this round.
+    sent_round: u64,
+    /// It does not know the messages up to this round.
+    unseen_round: u64,
+    /// Those messages are at least this old.
+    unseen_age_us: u64,
 }
 
 impl Sender {
+    fn count_for(&mut self, peer: NodeId) -> &mut Count {
+        self.counts.entry(peer).or_insert_with(|| [Randomness::new().draw(), 0])
+    }
+
+    fn note_unseen(&mut self, group: GroupId, round: u64, is_snapshot: bool) {
+        let unseen = self.unseen.entry(group).or_default();
+        unseen.round = round;
+        unseen.passed_us = clock::steady_us();
+        unseen.has_snapshot |= is_snapshot;
+        unseen.is_reported = false;
+    }
+
+    /// Returns the report on a group, for this node itself or for another.
+    fn report_on(&mut self, group: GroupId, sent_round: u64, is_own: bool) -> Report {
+        let unseen = self.unseen.entry(group).or_default();
+        unseen.is_reported = true;
+        Report {
+            group: group.0,
+            sent_round,
+            unseen_round: if is_own && !unseen.has_snapshot { 0 } else { unseen.round },
+            unseen_age_us: clock::steady_us().saturating_sub(unseen.passed_us),
+        }
+    }
+
+    /// Repeats the last number to each node, and reports on these groups with their sent rounds.
+    fn report(&mut self, node: &Node, led: &[(GroupId, u64)]) {
+        let Some(map) = node.map() else { return };
+
+        for &peer in map.nodes.keys() {
+            let is_own = peer == node.id();
+            let reports: Vec<_> =
+                led.iter().map(|&(group, round)| self.report_on(group, round, is_own)).collect();
+            if !reports.is_empty() || self.counts.contains_key(&peer) {
+                notify(node, peer, *self.count_for(peer), &encode_reports(&reports));
+            }
+        }
+    }
+
+    /// Reports the unseen rounds of a group that this node now leads, ahead of its first message. A
+    /// subscriber that has missed a message must get no later one.
+    fn report_unseen(&mut self, node: &Node, group: GroupId) {
+        if let Some(&Unseen { round, is_reported: false, .. }) = self.unseen.get(&group) {
+            self.report(node, &[(group, round)]);
+        }
+    }
+
     fn send(&mut self, node: &Node, message: &[u8], includes_own: bool) {
         let Some(map) = node.map() else { return };
 
         for peer in map.nodes.keys().filter(|peer| includes_own || **peer != node.id()) {
-            let count = self.counts.entry(*peer).or_insert_with(|| [Randomness::new().draw(), 0]);
+            let count = self.count_for(*peer);
             count[1] += 1;
             notify(node, *peer, *count, message);
         }
@@ -97,12 +176,21 @@ async fn reveal_losses(cluster: Weak<ClusterState>, node: Node) {
     loop {
         tokio::time::sleep(COUNT_INTERVAL).await;
         let Some(cluster) = cluster.upgrade() else { return };
-        let mut led = cluster.core.stores();
-        led.retain(|store| store.is_leader());
+
+        let mut led = Vec::new();
+        for store in cluster.core.stores() {
+            // The round is read first, so it has none that was applied after the leadership ended.
+            let round = store.redis().delivered_round();
+            if store.redis().outlet.get().is_some() && store.is_leader() {
+                led.push((store.id(), round));
+            }
+        }
 
         let mut sender = lock(&cluster.relay);
-        led.iter().for_each(|store| sender.announce_skipped(&node, store.id()));
-        sender.counts.iter().for_each(|(peer, count)| notify(&node, *peer, *count, &[]));
+        for (group, _) in &led {
+            sender.announce_skipped(&node, *group);
+        }
+        sender.report(&node, &led);
     }
 }
 
@@ -125,13 +213,32 @@ pub(crate) fn listen(cluster: &Arc<ClusterState>, node: &Node) {
 struct Receiver {
     counts: BTreeMap<NodeId, Count>,
     newest: BTreeMap<u64, Position>,
+    /// For each group, the round up to which any loss of a message has been noticed.
+    covered: BTreeMap<u64, u64>,
 }
 
 impl Receiver {
+    /// Notes a report, and returns whether a subscriber of this node may have missed a message.
+    fn reveals_loss(&mut self, core: &Core, report: Report) -> bool {
+        let covered = self.covered.entry(report.group).or_default();
+        let is_uncovered = *covered < report.unseen_round;
+        *covered = report.sent_round.max(*covered);
+        is_uncovered && Duration::from_micros(report.unseen_age_us) <= core.started.elapsed()
+    }
+
     fn receive(&mut self, core: &Core, from: NodeId, bytes: &[u8]) {
         let ([run, count, ..], _) = bytes.as_chunks() else { return };
         let [run, count] = [*run, *count].map(u64::from_le_bytes);
-        let message = &bytes[size_of::<Count>()..];
+        let mut message = &bytes[size_of::<Count>()..];
+
+        // Reports are repeated, so they are not counted as messages.
+        let mut has_unseen = false;
+        if let Some(reports) = decode_reports(message) {
+            message = &[];
+            for report in reports {
+                has_unseen |= self.reveals_loss(core, report);
+            }
+        }
 
         let last = self.counts.insert(from, [run, count]).filter(|last| last[0] == run);
         let expected = last.map_or(0, |last| last[1]).saturating_add((!message.is_empty()).into());
@@ -148,7 +255,7 @@ impl Receiver {
         // A late message that is not logged has no second sender, so to drop it is to lose it.
         let is_dropped =
             !is_in_order && message.is_some_and(|(position, ..)| position[2] == AFTER_ENTRY);
-        if count != expected || is_behind || is_dropped {
+        if count != expected || is_behind || has_unseen || is_dropped {
             // The database of a lost message is not known.
             let sharded = core.brokers().into_iter().filter(|(name, _)| core.is_sharded(name));
             sharded.for_each(|(_, broker)| broker.cut_off());
@@ -168,8 +275,16 @@ fn is_new(newest: &mut BTreeMap<u64, Position>, position: Position) -> bool {
     is_new
 }
 
-/// Returns the outlet through which a replica of a sharded database publishes.
-pub(crate) fn outlet(cluster: &Arc<ClusterState>, store: &Arc<Store>) -> Outlet {
+/// Makes a replica of a sharded database, which has just been opened, publish to all nodes.
+pub(crate) fn attach(cluster: &Arc<ClusterState>, store: &Arc<Store>) {
+    store.redis().outlet.get_or_init(|| outlet(cluster, store));
+
+    // The rounds that were recovered from the disk have not passed through the outlet.
+    let round = store.redis().delivered_round();
+    lock(&cluster.relay).note_unseen(store.id(), round, false);
+}
+
+fn outlet(cluster: &Arc<ClusterState>, store: &Arc<Store>) -> Outlet {
     let group = store.id();
     let database = store.database().to_owned();
     let store = Arc::downgrade(store);
@@ -187,7 +302,15 @@ pub(crate) fn outlet(cluster: &Arc<ClusterState>, store: &Arc<Store>) -> Outlet 
 
         let mut sender = lock(&cluster.relay);
         sender.announce_skipped(node, group);
+        sender.report_unseen(node, group);
         sender.send(node, &message, true);
+    };
+
+    let restorer = Arc::downgrade(cluster);
+    let restored = move |round: u64| {
+        if let Some(cluster) = restorer.upgrade() {
+            lock(&cluster.relay).note_unseen(group, round, true);
+        }
     };
 
     let cluster = Arc::downgrade(cluster);
@@ -202,7 +325,31 @@ pub(crate) fn outlet(cluster: &Arc<ClusterState>, store: &Arc<Store>) -> Outlet 
         is_leader: Box::new(move || store.upgrade().is_some_and(|store| store.is_leader())),
         publish: Box::new(publish),
         skip: Box::new(skip),
+        restored: Box::new(restored),
     }
+}
+
+fn encode_reports(reports: &[Report]) -> Vec<u8> {
+    let mut numbers = vec![REPORTS];
+    for report in reports {
+        numbers.extend([
+            report.group,
+            report.sent_round,
+            report.unseen_round,
+            report.unseen_age_us,
+        ]);
+    }
+    numbers.into_iter().flat_map(u64::to_le_bytes).collect()
+}
+
+fn decode_reports(message: &[u8]) -> Option<Vec<Report>> {
+    let (numbers, _) = message.strip_prefix(&REPORTS.to_le_bytes())?.as_chunks::<8>();
+    let mut reports = Vec::new();
+    for fields in numbers.as_chunks::<4>().0 {
+        let [group, sent_round, unseen_round, unseen_age_us] = fields.map(u64::from_le_bytes);
+        reports.push(Report { group, sent_round, unseen_round, unseen_age_us });
+    }
+    Some(reports)
 }
 
 fn encode_announcement([group, index, number]: Position, age_us: u64) -> Vec<u8> {
@@ -252,7 +399,7 @@ mod tests {
         let mut counts = BTreeMap::new();
         for (from, message) in notifications {
             let count = counts.entry(from).or_insert(0);
-            *count += 1;
+            *count += u64::from(decode_reports(message).is_none());
             let header = [7, *count].map(u64::to_le_bytes);
             receiver.receive(&core, NodeId(*from), &[header.as_flattened(), message].concat());
         }
@@ -286,6 +433,31 @@ mod tests {
     }
 
     #[test]
+    fn a_leader_that_has_not_seen_a_round_cuts_off_the_subscribers_unless_a_report_has_covered_it()
+    {
+        let report = |sent_round, unseen_round, unseen_age_us| {
+            encode_reports(&[Report { group: 1, sent_round, unseen_round, unseen_age_us }])
+        };
+
+        // The columns are the round that the first leader has reported, the age of its successor's
+        // unseen rounds, which end with 5, and the result.
+        for (covered, age_us, is_cut_off) in [(4, 0, true), (5, 0, false), (4, u64::MAX, false)] {
+            let notifications = [(1, report(covered, 0, 0)), (2, report(7, 5, age_us))];
+            assert_eq!(is_cut_off_after(&notifications), is_cut_off, "after round {covered}");
+        }
+    }
+
+    #[test]
+    fn only_the_rounds_that_a_snapshot_has_skipped_are_unseen_for_the_leaders_own_subscribers() {
+        let mut sender = Sender::default();
+        for (round, is_snapshot, expected) in [(3, false, [0, 3]), (5, true, [5, 5])] {
+            sender.note_unseen(GroupId(1), round, is_snapshot);
+            let reports = [true, false].map(|is_own| sender.report_on(GroupId(1), 9, is_own));
+            assert_eq!(reports.map(|report| report.unseen_round), expected);
+        }
+    }
+
+    #[test]
     fn a_message_round_trips_and_a_truncated_one_is_ignored() {
         let message = encode([1, 2, 3], [b"default", b"news", b""]);
         assert_eq!(decode(&message), Some(([1, 2, 3], "default", &b"news"[..], &b""[..])));
@@ -313,5 +485,8 @@ mod tests {
         let message = encode([1, 2, 3], [b"db", b"news", b"!"]);
         assert_eq!(message, [&numbers[..], b"dbnews!"].concat());
         assert_eq!(encode_announcement([1, 2, 3], 2), numbers[..32]);
+
+        let report = Report { group: 1, sent_round: 2, unseen_round: 3, unseen_age_us: 2 };
+        assert_eq!(encode_reports(&[report]), [&[0xff_u8; 8][..], &numbers[..32]].concat());
     }
 }

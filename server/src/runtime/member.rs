@@ -175,8 +175,7 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
         let store = Store::new(group.clone(), redis, database, role, disk.clone(), dir);
         let store = Arc::new(store);
         if is_sharded {
-            let outlet = &store.redis().outlet;
-            outlet.get_or_init(|| relay::outlet(&server.cluster, &store));
+            relay::attach(&server.cluster, &store);
         }
         server.add_store(store);
     };

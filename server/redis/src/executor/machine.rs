@@ -143,6 +143,11 @@ impl Shared {
         lock(&self.broadcasts).clear();
     }
 
+    /// Returns the last round whose messages have been delivered, or were skipped by a snapshot.
+    pub fn delivered_round(&self) -> u64 {
+        lock(&self.broadcasts).delivered
+    }
+
     fn deliver(&self, events: &Events, messages: &[Message]) {
         match self.outlet.get() {
             Some(outlet) => outlet.deliver(&self.broker, events, messages),
@@ -534,6 +539,9 @@ impl Machine for RedisMachine {
         self.pending.writers.clear();
         self.pending.messages.clear();
         lock(&self.shared.replica_watches).restored(self.counters.round);
+        if let Some(outlet) = self.shared.outlet.get() {
+            (outlet.restored)(self.counters.round);
+        }
         let mut broadcasts = lock(&self.shared.broadcasts);
         (broadcasts.delivered, broadcasts.last_logged) = (self.counters.round, 0);
         drop(broadcasts);
@@ -586,5 +594,23 @@ mod tests {
             machine.restore(&machine.state()).unwrap();
             assert_eq!(subscriber.is_cut_off(), round > 0);
         }
+    }
+
+    #[test]
+    fn a_snapshot_tells_the_outlet_which_rounds_it_has_not_seen() {
+        let shared = Arc::new(Shared::default());
+        let unseen = Arc::new(AtomicU64::new(0));
+        let noted = unseen.clone();
+        shared.outlet.get_or_init(|| Outlet {
+            is_leader: Box::new(|| false),
+            publish: Box::new(|_, _, _, _| {}),
+            skip: Box::new(|_, _| {}),
+            restored: Box::new(move |round| noted.store(round, Ordering::Relaxed)),
+        });
+
+        let mut machine = RedisMachine::new(shared.clone());
+        machine.counters.round = 5;
+        machine.restore(&machine.state()).unwrap();
+        assert_eq!((unseen.load(Ordering::Relaxed), shared.delivered_round()), (5, 5));
     }
 }

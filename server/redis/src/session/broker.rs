@@ -401,6 +401,8 @@ pub struct Outlet {
     pub publish: Box<Publish>,
     /// Notes the index and the number of a logged message that this replica leaves to the leader.
     pub skip: Box<dyn Fn(Index, u64) + Send + Sync>,
+    /// Notes that a snapshot has taken this replica to a round, past messages that it does not know.
+    pub restored: Box<dyn Fn(u64) + Send + Sync>,
 }
 
 /// Takes an entry's index, the number of the message in that entry, its channel and its payload. The
