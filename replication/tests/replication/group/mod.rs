@@ -2,7 +2,9 @@
 
 mod forwarding;
 mod fragments;
+mod handover;
 mod map;
+mod messages;
 mod modes;
 mod recovery_plan;
 mod throttle;
