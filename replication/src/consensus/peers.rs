@@ -3,7 +3,8 @@
 use raft::{ProgressState, StateRole};
 
 use super::Consensus;
-use crate::{PeerState, ReplicaId};
+use crate::message::Message;
+use crate::{PeerState, ReplicaId, Result};
 
 /// The limit on unacknowledged appends to a peer whose entries must be read from disk. These
 /// appends have the maximum size. Reading a full window of them in one step would delay heartbeats.
@@ -64,6 +65,48 @@ impl Consensus {
             progress.become_probe();
             progress.next_idx = next;
         }
+    }
+
+    /// Stops the appends to a peer, because the one with the entries after `previous` was not sent.
+    /// Raft would otherwise go on to read the following ones, which the peer cannot use.
+    pub(crate) fn pause_appends(&mut self, id: ReplicaId, previous: u64) {
+        let Some(progress) = self.node.raft.mut_prs().get_mut(id.0) else { return };
+        if progress.state == ProgressState::Replicate {
+            progress.become_probe();
+        }
+
+        // Earlier appends may have been lost. The probe repeats those first.
+        if progress.state == ProgressState::Probe && progress.next_idx == previous + 1 {
+            progress.pause();
+        }
+    }
+
+    /// Whether the appends to a peer are paused, and would resume with the entries after `previous`.
+    /// They would not if those are trimmed, because the peer then gets a snapshot.
+    pub(crate) fn is_paused_after(&self, id: ReplicaId, previous: u64) -> bool {
+        self.node.raft.prs().get(id.0).is_some_and(|progress| {
+            progress.state == ProgressState::Probe
+                && progress.paused
+                && progress.next_idx == previous + 1
+                && progress.next_idx >= self.log().first()
+        })
+    }
+
+    /// Passes the answer to a heartbeat to Raft, and keeps the appends to its sender
+    /// [paused](Self::is_paused_after). The answer still counts for the quorum and for reads.
+    pub(crate) fn receive_paused(&mut self, from: ReplicaId, answer: Message) -> Result<()> {
+        // raft-rs resumes a probe and reads its entries in the same call, with no hook in between.
+        // The only peer that it leaves alone is one that is receiving a snapshot.
+        if let Some(progress) = self.node.raft.mut_prs().get_mut(from.0) {
+            progress.state = ProgressState::Snapshot;
+        }
+        let result = self.receive(from, answer);
+
+        if let Some(progress) = self.node.raft.mut_prs().get_mut(from.0) {
+            progress.state = ProgressState::Probe;
+            progress.pause();
+        }
+        result
     }
 
     /// Records which peers are active and adjusts their windows. Called before each tick.

@@ -39,6 +39,9 @@ impl RaftReplica {
             Body::Append { previous, entries, .. } => {
                 previous.0 == core.log().last() && !entries.iter().any(changes_membership)
             }
+            Body::HeartbeatAnswer { .. } if self.full_disks.keeps_paused(core, envelope.from) => {
+                true
+            }
             Body::Appended { .. } | Body::HeartbeatAnswer { .. } => {
                 core.consensus.sends_from_memory(Some(envelope.from))
             }

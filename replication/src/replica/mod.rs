@@ -747,6 +747,9 @@ impl RaftReplica {
                     core.consensus.receive(from, vote)?;
                 }
             }
+            Body::HeartbeatAnswer { .. } if self.full_disks.keeps_paused(core, from) => {
+                core.consensus.receive_paused(from, message)?
+            }
             _ => core.consensus.receive(from, message)?,
         }
 
@@ -933,7 +936,7 @@ impl RaftReplica {
         let len_max = usize::try_from(core.options.message_len_max).unwrap_or(usize::MAX);
         batching::merge(&mut messages, len_max);
         for (to, mut message) in messages {
-            if self.full_disks.withholds(core, to, &message.body) {
+            if self.full_disks.withhold(core, to, &message.body) {
                 continue;
             }
             match &mut message.body {

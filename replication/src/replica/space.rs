@@ -13,6 +13,10 @@
 //! A follower from which entries are withheld catches up when space is freed on its disk, or from a
 //! snapshot when so much has been deleted that one fits. Withholding looks like message loss to
 //! Raft, so none of this affects safety.
+//!
+//! Only the entries themselves show whether they add data, so the leader reads an append before it
+//! withholds it. It then pauses that follower. Raft would otherwise read the same entries again for
+//! every answer to a heartbeat, from the disk once they have left the cache.
 
 use std::collections::BTreeMap;
 
@@ -39,6 +43,8 @@ struct Report {
 #[derive(Debug, Default)]
 pub(super) struct FullDisks {
     reports: BTreeMap<ReplicaId, Report>,
+    /// For each follower, the index before the last append that paused it.
+    withheld_after: BTreeMap<ReplicaId, u64>,
     ticks: u64,
 }
 
@@ -47,6 +53,7 @@ impl FullDisks {
         self.ticks += 1;
         let oldest = self.ticks.saturating_sub(core.election_timeouts(REPORT_TIMEOUTS));
         self.reports.retain(|_, report| core.consensus.is_leader() && report.tick >= oldest);
+        self.withheld_after.retain(|peer, _| self.reports.contains_key(peer));
 
         if self.ticks.is_multiple_of(u64::from(core.options.heartbeat_ticks))
             && let Some(leader) = core.consensus.leader().filter(|leader| *leader != core.id())
@@ -74,12 +81,31 @@ impl FullDisks {
         !self.reports.is_empty() && !is_quorum_without(core, |peer| self.is_full(peer.id))
     }
 
-    /// Whether the message is an append that its recipient should not store.
-    pub(super) fn withholds(&self, core: &Core, to: ReplicaId, body: &Body) -> bool {
-        let Body::Append { entries, .. } = body else { return false };
-        self.is_full(to)
-            && entries.iter().any(|entry| core.db().may_grow(entry))
-            && self.left_behind(core).iter().any(|peer| peer.id == to)
+    /// Pauses the recipient of a message if that is an append which it should not store. Returns
+    /// whether the message must be dropped.
+    pub(super) fn withhold(&mut self, core: &mut Core, to: ReplicaId, body: &Body) -> bool {
+        let Body::Append { previous, entries, .. } = body else { return false };
+        if !self.is_left_behind(core, to) || !entries.iter().any(|entry| core.db().may_grow(entry))
+        {
+            return false;
+        }
+
+        core.consensus.pause_appends(to, previous.0);
+        if core.consensus.is_paused_after(to, previous.0) {
+            self.withheld_after.insert(to, previous.0);
+        }
+        true
+    }
+
+    /// Whether the next append to `peer` has been withheld before, and would be withheld again.
+    pub(super) fn keeps_paused(&self, core: &Core, peer: ReplicaId) -> bool {
+        let previous = self.withheld_after.get(&peer);
+        previous.is_some_and(|previous| core.consensus.is_paused_after(peer, *previous))
+            && self.is_left_behind(core, peer)
+    }
+
+    fn is_left_behind(&self, core: &Core, id: ReplicaId) -> bool {
+        self.is_full(id) && self.left_behind(core).iter().any(|peer| peer.id == id)
     }
 
     /// The followers that lack the room for their backlog, unless the quorum needs one of them.

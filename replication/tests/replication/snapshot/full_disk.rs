@@ -1,6 +1,9 @@
 //! Groups whose own data fills the disks of some or all replicas.
 
+use strandline_replication::{Body, Event, PeerStatus};
+
 use crate::common::full_disks::{fill_and_empty, spend_the_reserve_of_a_follower};
+use crate::common::{Cluster, IDLE};
 
 #[test]
 fn replicas_that_fill_together_can_delete_and_resume() {
@@ -23,4 +26,53 @@ fn a_full_follower_does_not_stop_writes_and_catches_up_after_deletions() {
 #[test]
 fn a_follower_whose_log_is_stuck_catches_up_from_a_snapshot() {
     spend_the_reserve_of_a_follower(4);
+}
+
+/// Regression test: for each answer to a heartbeat, the leader read an append from its disk and
+/// then withheld it.
+#[test]
+fn a_leader_reads_no_entries_for_a_full_follower_that_lags_beyond_the_cache() {
+    const LAG: u64 = 22 << 20;
+
+    let mut cluster = Cluster::new(3, 5);
+    let (leader, full) = cluster.elect_with_follower();
+    cluster.converge();
+    let term = cluster.status(leader).term;
+    let report = |cluster: &mut Cluster| {
+        cluster.forge(full, leader, term, Body::DiskFull { room: 0, spare: 0 });
+    };
+    let peer = |cluster: &Cluster| -> PeerStatus {
+        cluster.status(leader).peers.into_iter().find(|peer| peer.id.0 == full).unwrap()
+    };
+
+    // These commands write nothing, so no table is read either.
+    let command = [IDLE, &[7; 16 << 10]].concat();
+    let has_lag = (0..10_000).any(|_| {
+        report(&mut cluster);
+        cluster.propose(leader, &[&command]);
+        cluster.round();
+        peer(&cluster).lag_bytes > LAG
+    });
+    assert!(has_lag, "the others take writes");
+    for _ in 0..10 {
+        report(&mut cluster);
+        cluster.round();
+    }
+
+    let before = cluster.disk(leader).counters().bytes_read;
+    for _ in 0..100 {
+        report(&mut cluster);
+        for id in cluster.ids() {
+            cluster.step(id, Event::Tick);
+        }
+        cluster.exchange();
+        cluster.exchange();
+    }
+    assert_eq!(cluster.disk(leader).counters().bytes_read, before);
+    assert!(peer(&cluster).is_active, "its answers still count");
+
+    // The reports have ended, as they do when there is space again.
+    let matched = peer(&cluster).matched;
+    cluster.until("the follower gets entries", |cluster| peer(cluster).matched > matched);
+    assert!(cluster.disk(leader).counters().bytes_read > before, "they come from the disk");
 }
