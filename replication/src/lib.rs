@@ -23,7 +23,8 @@
 //! format, snapshots, leases, witnesses and recovery from disk faults.
 //!
 //! The indexes satisfy `trimmed <= flushed <= applied <= committed <= last` and `durable <= last`.
-//! A replica counts itself toward a quorum only up to its own `durable`.
+//! A replica asserts that as it steps, and counts itself toward a quorum only up to its own
+//! `durable`. While its log cannot take entries, it may know of committed ones beyond `last`.
 //!
 //! # Driving a replica
 //!

@@ -385,7 +385,38 @@ impl Pipeline {
             }
             released.push((held.answers, outcome));
         }
+        self.assert_invariants();
         released
+    }
+
+    /// Asserts the rules X2, X3, X5 and X7 of `docs/internals/invariants.md`.
+    fn assert_invariants(&self) {
+        if let Some((term, _)) = self.started {
+            assert!(
+                term <= self.installed_term,
+                "the executor has started before an entry of term {term} is installed"
+            );
+        }
+        if self.term.is_none() {
+            assert!(self.queue.is_empty(), "only a leader queues proposals");
+            assert!(
+                !self.held.iter().any(Held::is_unconfirmed),
+                "only a leader waits for the confirmation of a round"
+            );
+        }
+        assert!(
+            self.held.front().is_none_or(|held| held.outcome.is_none()),
+            "the oldest round is released as soon as it is settled"
+        );
+
+        debug_assert!(
+            self.held.iter().is_sorted_by(|earlier, later| earlier.serial < later.serial),
+            "rounds are held in the order in which they ran"
+        );
+        debug_assert!(
+            self.held.iter().map(|held| held.len).sum::<usize>() <= self.held_len,
+            "every held round counts toward the limit"
+        );
     }
 }
 
@@ -660,6 +691,7 @@ impl Execution {
             // The executor's state is unusable, even before the driver has accepted this round.
             pipeline.started = Some((term, u64::MAX));
         }
+        pipeline.assert_invariants();
         drop(pipeline);
 
         complete(stale);
@@ -760,6 +792,7 @@ impl Execution {
         }
         let held = Held { serial, first_serial, has_entry, outcome: None, answers, len };
         pipeline.held.push_back(held);
+        pipeline.assert_invariants();
         drop(pipeline);
         complete(early);
 

@@ -12,6 +12,7 @@ mod brief;
 mod election;
 pub(crate) mod found;
 pub(crate) mod identity;
+mod invariants;
 mod lag;
 mod monitor;
 pub(crate) mod open;
@@ -26,6 +27,7 @@ use strandline_disk::{Disk, canary};
 use strandline_engine::{Db, Index, StateMachine};
 
 use self::identity::{Assignment, Identity};
+use self::invariants::Invariants;
 use self::lag::LagLimit;
 use self::monitor::Monitor;
 use self::space::FullDisks;
@@ -56,6 +58,7 @@ pub struct RaftReplica {
     full_disks: FullDisks,
     reads: Reads,
     monitor: Monitor,
+    invariants: Invariants,
     sender: Sender,
     retention: Retention,
     receiver: Receiver,
@@ -100,6 +103,7 @@ impl RaftReplica {
             full_disks: FullDisks::default(),
             reads: Reads::new(&core.options, run_id),
             monitor: Monitor::default(),
+            invariants: Invariants::default(),
             sender: Sender::default(),
             retention: Retention::default(),
             receiver: Receiver::new(Arc::clone(&disk), &core.options.db.group.dir(dir)),
@@ -138,16 +142,27 @@ impl RaftReplica {
         if let Some(state) = self.unsaved.take() {
             self.core.hard_state.save(state)?;
         }
+
+        let is_tick = matches!(event, Event::Tick);
         let result = match self.handle_event(event, output) {
             handled @ (Ok(()) | Err(Error::Message { .. })) => self.advance(output).and(handled),
             failed => failed,
         };
-        if let Err(error) = &result
-            && !matches!(error, Error::Message { .. })
-        {
-            self.failure = Some(error.to_string());
+        match &result {
+            Ok(()) | Err(Error::Message { .. }) => self.assert_invariants(is_tick),
+            Err(error) => self.failure = Some(error.to_string()),
         }
         result
+    }
+
+    fn assert_invariants(&mut self, is_tick: bool) {
+        let is_log_corrupt = self.log_repair.is_log_corrupt();
+        self.invariants.assert_raft(&self.core, is_log_corrupt);
+
+        // The store's locks would cost every write, so a release build takes them only on ticks.
+        if is_tick || cfg!(debug_assertions) {
+            invariants::assert_store(&self.core, is_log_corrupt);
+        }
     }
 
     /// Like [`step`](RaftReplica::step), but applies committed entries on the calling thread. A slow
@@ -609,6 +624,7 @@ impl RaftReplica {
     /// Restarts Raft from the disk. The log is read again, so it may now prove to be corrupt.
     fn restart_raft(&mut self) -> Result<()> {
         self.core.restart_raft()?;
+        self.invariants.raft_restarted();
         self.log_repair.raft_started(&self.core);
         self.rejoin.start_new_run();
         self.reads.lease.invalidate(self.core.now_us());

@@ -72,9 +72,10 @@ pub const CANARIES: &[Canary] = &[
     canary(13, "snapshot's metadata newer than its data")
         .within(500, "snapshots")
         .by(&[Agreement, Durability]),
+    // A replica asserts that only flushed entries are trimmed.
     canary(14, "log trimmed beyond the slowest durable checkpoint")
         .within(500, "snapshots")
-        .by(&[Agreement, Durability, Opening, Liveness]),
+        .by(&[Agreement, Durability, Opening, Liveness, Panic]),
     // A bounded-staleness read falls back to the same path when its node is not fresh.
     canary(15, "stale read on a deposed leader")
         .within(50, "reads")
