@@ -233,9 +233,7 @@ fn test(
         findings.add(anomaly, text, &[]);
     }
     if !args.topology.is_sharded() {
-        for (term, nodes) in nemesis.nodes.leaders().iter().filter(|(_, nodes)| nodes.len() > 1) {
-            findings.add(Anomaly::TwoLeaders, format!("nodes {nodes:?} led in term {term}"), &[]);
-        }
+        check::leaders::check(&nemesis.nodes.leaders(), &mut findings);
     }
 
     let logged = ids.into_iter().filter(|_| !findings.is_empty());

@@ -22,7 +22,7 @@ use super::commands::{Space, parse_number};
 use super::{Purpose, Serving};
 use crate::driver::World;
 use crate::world::swarm::FaultClass;
-use crate::world::violation::{CheckResult, ensure};
+use crate::world::violation::{CheckResult, Checker, Violation, ensure};
 
 fn space<S: Serving>() -> Space {
     Space::of::<S>(2, "{1}")
@@ -158,13 +158,16 @@ impl<S: Serving> World<S> {
 
     /// Checks that the balances in a node's current state add up to 0.
     pub(crate) fn audit(&self, id: S::Address) -> CheckResult {
-        let read = |account: &Account| self.peek(id, space::<S>(), account.read)?.ok();
-        // Other checkers judge a node that cannot read its state.
-        let Some(replies) = ACCOUNTS.iter().map(read).collect::<Option<Vec<_>>>() else {
-            return Ok(());
-        };
+        let mut balances = Vec::new();
+        for account in &ACCOUNTS {
+            let Some(read) = self.peek(id, space::<S>(), account.read) else { return Ok(()) };
+            let reply = read.map_err(|error| {
+                let reason = format!("`{}` fails on {id}: {error}", account.read);
+                Violation::new(Checker::Transactions, reason)
+            })?;
+            balances.push(parse_number(&reply));
+        }
 
-        let balances: Vec<_> = replies.iter().map(|reply| parse_number(reply)).collect();
         let is_even = balances.iter().sum::<i64>() == 0;
         ensure!(is_even, Transactions, "the balances {balances:?} on {id} do not add up to 0");
         Ok(())

@@ -253,7 +253,12 @@ impl<S: Serving> World<S> {
     fn peek(&self, id: S::Address, space: Space, line: &str) -> Option<Result<Vec<u8>>> {
         let process = self.process(id).filter(|_| !self.nodes[&id].health.is_corrupt)?;
         match process.read(Some(&process.db().view()), space.database, &space.expand(line)) {
-            Err(Failure::Store(error)) if !matches!(error, Error::Malformed { .. }) => None,
+            // The disks of a sharded run only lose power, so nothing excuses a failed read there.
+            Err(Failure::Store(error))
+                if !S::IS_SHARDED && !matches!(error, Error::Malformed { .. }) =>
+            {
+                None
+            }
             Err(Failure::Refused(CommandError::Closed(_))) => None,
             result => Some(result),
         }

@@ -123,6 +123,9 @@ pub const CANARIES: &[Canary] = &[
     canary(69, "a transaction ends at its first failing command")
         .within(50, "default")
         .by(&[Transactions]),
+    canary(69, "a transaction on a moving slot ends at its first failing command")
+        .within(50, "sharded")
+        .by(&[Transactions]),
     canary(73, "an acceptor breaks its promise").within(200, "paxos").by(&[Map]),
     canary(74, "a proposer ignores an accepted value").within(200, "paxos").by(&[Map]),
     canary(75, "an acceptor answers without saving").within(200, "paxos").by(&[Map]),
@@ -282,6 +285,7 @@ mod tests {
             assert!(crate::world::profiles::named(canary.profile).is_some(), "{}", canary.name);
             assert!(!canary.by.is_empty());
         }
-        assert!(CANARIES.windows(2).all(|pair| pair[0].number < pair[1].number));
+        let key = |canary: &Canary| (canary.number, canary.profile);
+        assert!(CANARIES.windows(2).all(|pair| key(&pair[0]) < key(&pair[1])));
     }
 }

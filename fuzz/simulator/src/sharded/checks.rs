@@ -100,9 +100,11 @@ impl World {
                     values.push((key, value.map_err(|error| unreadable(place, error))?));
                 }
 
-                let bulk = process.read_number(&format!("hstrlen {BULK_KEY} 599")).ok();
-                let is_whole = self.state.bulk_len.is_none() || bulk != Some(0);
-                ensure!(is_whole, Durability, "the large hash is incomplete");
+                if self.state.bulk_len.is_some() && slots.contains(register_slot(0)) {
+                    let len = process.read_number(&format!("hstrlen {BULK_KEY} 599"));
+                    let len = len.map_err(|error| unreadable(place, error))?;
+                    ensure!(len > 0, Durability, "the large hash is incomplete");
+                }
                 self.audit(place)?;
                 self.check_long_list(place)?;
             }

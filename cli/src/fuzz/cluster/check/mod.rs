@@ -5,6 +5,7 @@
 
 mod bank;
 mod graph;
+pub(super) mod leaders;
 mod lists;
 mod locks;
 mod queue;

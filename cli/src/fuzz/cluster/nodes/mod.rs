@@ -313,15 +313,7 @@ impl<'a> Nodes<'a> {
 
     /// Returns the nodes of an unsharded cluster that have led in each term, from their logs.
     pub(super) fn leaders(&self) -> BTreeMap<u64, BTreeSet<u64>> {
-        let mut leaders = BTreeMap::<u64, BTreeSet<u64>>::new();
-        for (node, line) in self.logged("new role") {
-            let term = line.split(' ').find_map(|word| word.strip_prefix("term=")?.parse().ok());
-            // A kill or a full disk can cut a line short.
-            if let Some(term) = term.filter(|_| line.contains("group=")) {
-                leaders.entry(term).or_default().insert(node);
-            }
-        }
-        leaders
+        super::check::leaders::from_logs(self.logged("new role"))
     }
 
     fn node(&mut self, id: u64) -> &mut Node {

@@ -1,0 +1,61 @@
+//! Checks that each term of an unsharded cluster had at most one leader, from the logs of its nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Anomaly, Findings};
+
+/// The nodes that have led in each term.
+type Leaders = BTreeMap<u64, BTreeSet<u64>>;
+
+/// Reads the lines that nodes have logged when they were elected, each with its node.
+pub(in crate::fuzz::cluster) fn from_logs(lines: impl Iterator<Item = (u64, String)>) -> Leaders {
+    let mut leaders = Leaders::new();
+    for (node, line) in lines {
+        let term = line.split(' ').find_map(|word| word.strip_prefix("term=")?.parse().ok());
+
+        // A kill or a full disk can cut a line short, even within the term.
+        if let Some(term) = term
+            && line.contains("group=")
+        {
+            leaders.entry(term).or_default().insert(node);
+        }
+    }
+    leaders
+}
+
+pub(in crate::fuzz::cluster) fn check(leaders: &Leaders, findings: &mut Findings) {
+    for (term, nodes) in leaders {
+        if nodes.len() > 1 {
+            findings.add(Anomaly::TwoLeaders, format!("nodes {nodes:?} led in term {term}"), &[]);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn findings(lines: &[(u64, &str)]) -> Vec<(Anomaly, Vec<String>)> {
+        let lines = lines.iter().map(|(node, end)| (*node, format!("new role role=Leader {end}")));
+        let mut findings = Findings::default();
+        check(&from_logs(lines), &mut findings);
+
+        findings.iter().map(|(anomaly, finding)| (anomaly, finding.examples.clone())).collect()
+    }
+
+    #[test]
+    fn two_leaders_of_one_term_are_found() {
+        let found = findings(&[
+            (1, "term=2 leader=1 group=1"),
+            (2, "term=3 leader=2 group=1"),
+            (3, "term=3 leader=3 group=1"),
+        ]);
+
+        assert_eq!(found, [(Anomaly::TwoLeaders, vec!["nodes {2, 3} led in term 3".to_owned()])]);
+    }
+
+    #[test]
+    fn a_line_that_is_cut_short_names_no_leader() {
+        assert!(findings(&[(1, "term=2 leader=1 group=1"), (2, "term=2")]).is_empty());
+    }
+}
