@@ -252,6 +252,18 @@ pub const FLUSH_INSTALLED_IN_PART: u8 = 203;
 pub const WRITERS_NOT_THROTTLED: u8 = 204;
 /// A leader ignores the rates and the lag of its followers when it limits writers.
 pub const SLOW_VOTERS_IGNORED: u8 = 210;
+/// A cluster is founded although two listed nodes have data.
+pub const FOUNDED_WITH_TWO_STORES: u8 = 233;
+/// `cluster init` founds an empty cluster although a listed node has data.
+pub const INIT_IGNORES_DATA: u8 = 234;
+/// A listed node that is running, but whose call fails, counts as unreachable.
+pub const FAILED_CALL_IGNORED: u8 = 235;
+/// An empty node follows a dead cluster that has called it, although it lists the successor.
+pub const DEAD_CLUSTER_CAPTURES_NODE: u8 = 236;
+/// An empty node follows a cluster that has called it, although its list is meant for another.
+pub const STRANGER_CAPTURES_NODE: u8 = 237;
+/// A process at another address takes the place of one that has been silent only briefly.
+pub const STALLED_PROCESS_DISPLACED: u8 = 238;
 
 #[cfg(any(feature = "canary", debug_assertions))]
 static ON: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);

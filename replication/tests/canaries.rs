@@ -13,7 +13,7 @@ use std::panic::catch_unwind;
 use common::groups::Groups;
 use common::script::replicas::Replicas;
 use common::script::run_one;
-use common::{Cluster, corrupt_log, options, set, workload};
+use common::{Cluster, corrupt_log, joining, options, set, workload};
 use strandline_disk::canary;
 use strandline_disk::simulated::Survival;
 use strandline_replication::{
@@ -358,7 +358,7 @@ fn corrupt_uncommitted_entries(seed: u64) {
 }
 
 /// Each canary's number, its budget of seeds, and the scenario that must catch it.
-const CANARIES: [(u8, u64, Checker); 29] = [
+const CANARIES: &[(u8, u64, Checker)] = &[
     (canary::LEADER_COUNTS_UNSYNCED, 1_000, unsynced_leader),
     (canary::FOLLOWER_ACKNOWLEDGES_UNSYNCED, 500, unsynced_follower),
     (canary::VOTE_NOT_PERSISTED, 2_000, double_vote),
@@ -390,6 +390,12 @@ const CANARIES: [(u8, u64, Checker); 29] = [
     (canary::FULL_FOLLOWERS_IGNORED, 1, full_followers),
     (canary::WRITERS_OUTRUN_SNAPSHOT, 1, common::transfers::outrun_a_transfer),
     (canary::SLOW_VOTERS_IGNORED, 1, |_| common::throttling::follow_a_slow_voter()),
+    (canary::FOUNDED_WITH_TWO_STORES, 1, joining::two_nodes_with_data_found_no_cluster),
+    (canary::INIT_IGNORES_DATA, 1, joining::init_spares_a_node_with_data),
+    (canary::FAILED_CALL_IGNORED, 1, joining::init_waits_for_a_node_whose_handshake_fails),
+    (canary::DEAD_CLUSTER_CAPTURES_NODE, 1, joining::a_called_node_prefers_the_living_cluster),
+    (canary::STRANGER_CAPTURES_NODE, 1, joining::a_called_node_does_not_follow_a_stranger),
+    (canary::STALLED_PROCESS_DISPLACED, 1, joining::a_clone_waits_for_a_stalled_process),
 ];
 
 #[test]
@@ -399,7 +405,7 @@ fn every_canary_is_caught_within_its_budget() {
     let only: Option<u8> =
         std::env::var("STRANDLINE_CANARY").ok().and_then(|text| text.parse().ok());
     let mut missed = Vec::new();
-    for (number, budget, checker) in CANARIES {
+    for &(number, budget, checker) in CANARIES {
         if only.is_some_and(|only| only != number) {
             continue;
         }
@@ -421,7 +427,7 @@ fn every_canary_is_caught_within_its_budget() {
     }
 
     // Without a canary all of them pass. The other test program shows that for the scripts.
-    let checkers: [Checker; 12] = [
+    let checkers: [Checker; 18] = [
         random,
         joint,
         snapshot,
@@ -434,6 +440,12 @@ fn every_canary_is_caught_within_its_budget() {
         deposed_reader,
         corrupt_uncommitted_entries,
         common::transfers::outrun_a_transfer,
+        joining::two_nodes_with_data_found_no_cluster,
+        joining::init_spares_a_node_with_data,
+        joining::init_waits_for_a_node_whose_handshake_fails,
+        joining::a_called_node_prefers_the_living_cluster,
+        joining::a_called_node_does_not_follow_a_stranger,
+        joining::a_clone_waits_for_a_stalled_process,
     ];
     for checker in checkers {
         (1..=5).for_each(checker);

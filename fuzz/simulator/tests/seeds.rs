@@ -62,7 +62,7 @@ fn the_librarys_transfers_keep_their_total_while_leaders_are_killed() {
 
 #[test]
 fn nodes_end_in_one_cluster_despite_an_operators_mistakes() {
-    let stats = run("forming", 1..7);
+    let stats = run("forming", 1..13);
     assert!(stats.clusters_founded > stats.seeds && stats.fenced > 0, "{stats:?}");
 }
 

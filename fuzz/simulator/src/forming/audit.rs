@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use strandline_replication::cluster::joining::Affiliation;
-use strandline_replication::cluster::joining::{Replies, Trigger};
+use strandline_replication::cluster::joining::{Affiliation, Introduction, Replies, Trigger};
 use strandline_replication::cluster::{ClusterMap, DirectoryId};
 use strandline_replication::group::{ClusterId, NodeId};
 
@@ -20,6 +19,9 @@ const HEARING_MAX: u64 = 5 * SECOND;
 
 /// No message is delayed for longer.
 const DELAY_MAX: u64 = SECOND;
+
+/// An empty node gives its listed nodes at least this long before it follows a stranger.
+const STRANGER_DELAY_MIN: u64 = 10 * SECOND;
 
 /// The evidence on which a node fences itself.
 #[derive(Clone, Copy, Debug)]
@@ -78,6 +80,29 @@ impl Audit {
     }
 }
 
+/// Checks the `members` that an empty node is about to ask for admission, after it has `waited`
+/// that long.
+pub(super) fn check_choice(
+    own: &Introduction,
+    waited: u64,
+    members: &[String],
+    replies: &Replies,
+) -> CheckResult {
+    let chosen = || members.iter().filter_map(|address| replies.get(address)?.as_ref().ok());
+    let listed = || own.join.iter().filter_map(|address| replies.get(address)?.as_ref().ok());
+    let has_leader = |node: &Introduction| node.affiliation().is_some_and(|place| place.has_leader);
+    let node = own.label();
+
+    let is_stranger = chosen().all(|member| !member.has_same_list(own));
+    let is_early = waited < STRANGER_DELAY_MIN;
+    ensure!(!(is_stranger && is_early), Split, "{node} follows the strangers {members:?}");
+
+    let is_dead = !chosen().any(has_leader);
+    let has_successor = listed().any(has_leader);
+    ensure!(!(is_dead && has_successor), Split, "{node} follows the dead cluster of {members:?}");
+    Ok(())
+}
+
 impl World {
     /// Checks that `host` may found a cluster after a round of calls that `began` at that time.
     pub(super) fn check_founding(
@@ -123,8 +148,10 @@ impl World {
     }
 
     /// Checks that a link which a second process of its sender takes over has fallen silent.
-    pub(super) fn check_displacement(&self, link: Link) -> CheckResult {
-        let is_alive = link.heard.is_some_and(|at| self.queue.now().since(at) < 300 * MILLISECOND);
+    /// For a process that `has_moved` to another address, a short stall is not enough.
+    pub(super) fn check_displacement(&self, link: Link, has_moved: bool) -> CheckResult {
+        let silence_min = if has_moved { 3 * SECOND } else { 300 * MILLISECOND };
+        let is_alive = link.heard.is_some_and(|at| self.queue.now().since(at) < silence_min);
         let Link { from, to, .. } = link;
         ensure!(!is_alive, Identity, "node {to} accepts a second process of the running {from}");
         Ok(())

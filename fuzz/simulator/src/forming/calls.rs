@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use strandline_replication::cluster::joining::{
-    Admission, Affiliation, Answer, Call, ClusterSettings, DUPLICATE_US, Decision,
-    FOUNDING_DELAY_US, Introduction, Purpose, Standing, Trigger, Verdict, admit, check_link,
-    decide, first_map, must_yield,
+    Admission, Affiliation, Answer, Call, ClusterSettings, Decision, FOUNDING_DELAY_US,
+    Introduction, NoReply, Purpose, Standing, Trigger, Verdict, admit, check_link,
+    decide_when_called, first_map, must_yield,
 };
 use strandline_replication::cluster::{ClusterMap, ControlInput, NodeEntry};
 use strandline_replication::group::ClusterId;
 
-use super::audit::Cause;
+use super::audit::{Cause, check_choice};
 use super::machine::{Stage, Waiting};
 use super::{Event, HOSTS, Host, LISTED, ProcessEvent, World, address, host_at};
 use crate::world::time::{MILLISECOND, SECOND, Time};
@@ -51,21 +51,29 @@ impl World {
     fn wait(&mut self, host: Host) -> CheckResult {
         let now = self.queue.now();
         let own = self.introduce(host);
-        let earliest = self.process_on(host).started.after(FOUNDING_DELAY_US);
+        let started = self.process_on(host).started;
         let waiting = self.waiting(host).expect("the node waits");
         let began = std::mem::replace(&mut waiting.round, now);
-        let replies = std::mem::take(&mut waiting.replies);
+        let mut replies = std::mem::take(&mut waiting.replies);
         let contact = waiting.contact(now).map(|(contact, _)| contact);
+        if contact.is_none() {
+            replies.retain(|address, _| own.join.contains(address));
+        }
 
-        let may_found = began >= earliest;
+        let may_found = began >= started.after(FOUNDING_DELAY_US);
         let is_init = may_found && std::mem::take(&mut waiting.must_init);
+        if is_init {
+            waiting.has_wrong_credential = false;
+        }
+
         let trigger = if is_init { Trigger::Init } else { Trigger::Round };
-        match decide(&own, &replies, trigger) {
+        match decide_when_called(&own, &replies, trigger, now.since(started)) {
             Decision::Found(founders) if may_found => {
                 self.check_founding(host, trigger, began, &replies)?;
                 return self.found(host, &founders);
             }
             Decision::Join(members) => {
+                check_choice(&own, now.since(started), &members, &replies)?;
                 let member = host_at(&members[self.random.index(members.len())]);
                 self.call(host, member, Purpose::Join);
             }
@@ -78,7 +86,7 @@ impl World {
         Ok(())
     }
 
-    fn found(&mut self, host: Host, founders: &[NodeEntry]) -> CheckResult {
+    pub(super) fn found(&mut self, host: Host, founders: &[NodeEntry]) -> CheckResult {
         let cluster = ClusterId(self.next_serial());
         let founded_ms = self.queue.now().0 / MILLISECOND;
         let map = first_map(cluster, founded_ms, founders, &ClusterSettings::default());
@@ -124,6 +132,9 @@ impl World {
     pub(super) fn on_call(&mut self, call: Sent, host: Host, bytes: &[u8]) -> CheckResult {
         // A call is a connection, so it needs both directions.
         if self.state.machines[&host].process.is_none() || self.network.is_cut(host, call.host) {
+            return Ok(());
+        }
+        if self.waiting(host).is_some_and(|waiting| waiting.has_wrong_credential) {
             return Ok(());
         }
 
@@ -194,12 +205,16 @@ impl World {
         if place.node == member.controller.own() {
             return Ok(Verdict::Noted);
         }
-        if !member.processes.accept(place.node, from.run, now.0) {
-            return Ok(Verdict::Duplicate);
+
+        let known = member.controller.map().nodes.get(&place.node);
+        let has_moved = known.is_some_and(|known| known.peer_address != from.entry.peer_address);
+        let objection = member.processes.check_link(place.node, from.run, has_moved, now.0);
+        if let Some(objection) = objection {
+            return Ok(objection);
         }
         member.locate(place.node, caller);
 
-        self.displace_twin(caller, place.node, host)?;
+        self.displace_twin(caller, place.node, host, has_moved)?;
         Ok(Verdict::Linked(
             self.state.machines[&host].directory.positions.before_run(place.node, from.run),
         ))
@@ -215,6 +230,13 @@ impl World {
 
         match verdict {
             _ if call.time != waiting.round => Ok(()),
+            _ if waiting.has_wrong_credential => {
+                let reason = "the handshake fails".to_owned();
+                waiting
+                    .replies
+                    .insert(address(peer), Err(NoReply { reason, is_unreachable: false }));
+                Ok(())
+            }
             Verdict::Admitted { node, map } => {
                 self.check_admission(host)?;
                 self.save_map(host, node, *map)
@@ -248,24 +270,22 @@ impl World {
             return Ok(());
         };
 
-        // A call that fails or gets another answer ends a series of refusals.
-        member.duplicates.retain(|other, (_, last)| {
-            now.since(*last) < SECOND && (*other != id || verdict == Verdict::Duplicate)
-        });
+        // A lost call has no event here, so a second without an answer stands for its timeout.
+        for (other, answered) in &member.answered {
+            if now.since(*answered) >= SECOND {
+                member.duplicates.forget(*other);
+            }
+        }
+        member.answered.insert(id, now);
+
+        let is_clone = member.duplicates.record(id, &verdict, call.time.0, now.0);
         match verdict {
             Verdict::Linked(_) if !member.duplicates.is_empty() => Ok(()),
             Verdict::Linked(seen) if starts.find_rollback(&seen).is_some() => {
                 self.fence(call.host, Cause::Rollback)
             }
             Verdict::Linked(_) if place.node == id => self.open_link(call.host, peer, from.run),
-            Verdict::Duplicate => {
-                let (first, last) = member.duplicates.entry(id).or_insert((now, now));
-                *last = now;
-                if call.time < first.after(DUPLICATE_US) {
-                    return Ok(());
-                }
-                self.fence(call.host, Cause::Clone)
-            }
+            Verdict::Duplicate if is_clone => self.fence(call.host, Cause::Clone),
             Verdict::Replaced => self.fence(call.host, Cause::Replaced),
             _ => Ok(()),
         }

@@ -40,13 +40,19 @@ impl World {
     }
 
     /// Closes the link to `to` of any process of `node` that does not run on `caller`.
-    pub(super) fn displace_twin(&mut self, caller: Host, node: NodeId, to: Host) -> CheckResult {
+    pub(super) fn displace_twin(
+        &mut self,
+        caller: Host,
+        node: NodeId,
+        to: Host,
+        has_moved: bool,
+    ) -> CheckResult {
         let mut links = self.state.links.iter();
         let found =
             links.find(|(ends, link)| ends.1 == to && ends.0 != caller && link.from == node);
         let Some((&ends, &link)) = found else { return Ok(()) };
 
-        self.check_displacement(link)?;
+        self.check_displacement(link, has_moved)?;
         self.state.links.remove(&ends);
         self.control(ends.0, ControlInput::Disconnected(link.to))
     }

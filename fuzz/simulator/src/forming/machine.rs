@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use strandline_disk::SimulatedDisk;
 use strandline_replication::cluster::joining::{
-    Affiliation, Applicant, Introduction, PeerPositions, Position, Processes, Replies, Standing,
-    Starts,
+    Affiliation, Applicant, Duplicates, Introduction, PeerPositions, Position, Processes, Replies,
+    Standing, Starts,
 };
 use strandline_replication::cluster::{
     ClusterMap, ControlConfig, Controller, DirectoryId, NodeEntry,
@@ -31,6 +31,8 @@ const CONTACT_VALID: u64 = 5 * SECOND;
 pub(super) struct Directory {
     pub(super) disk: Arc<SimulatedDisk>,
     pub(super) id: DirectoryId,
+    /// The machines in the node's setting `join`.
+    pub(super) join: Vec<Host>,
     /// Whether it holds a standalone store.
     pub(super) has_data: bool,
     /// The cluster whose map it holds.
@@ -49,6 +51,7 @@ impl Directory {
         Directory {
             disk: SimulatedDisk::new(id),
             id: DirectoryId(id),
+            join: LISTED.into(),
             has_data: false,
             cluster: None,
             since: Time(0),
@@ -87,6 +90,8 @@ pub(super) struct Waiting {
     pub(super) contact: Option<(Host, (ClusterId, NodeId), Time)>,
     /// Whether an operator has run `cluster init`.
     pub(super) must_init: bool,
+    /// Whether every handshake with it fails, until `cluster init` has reported that.
+    pub(super) has_wrong_credential: bool,
 }
 
 impl Waiting {
@@ -102,8 +107,9 @@ pub(super) struct Member {
     pub(super) processes: Processes,
     /// The peers that have called from another address than that in the map.
     pub(super) located: BTreeMap<NodeId, Host>,
-    /// The first and the last time that each peer has called this node a duplicate.
-    pub(super) duplicates: BTreeMap<NodeId, (Time, Time)>,
+    pub(super) duplicates: Duplicates,
+    /// The last time that each peer has answered a request for a link.
+    pub(super) answered: BTreeMap<NodeId, Time>,
     pub(super) is_writing: bool,
     pub(super) last_write: Option<Time>,
     /// For the audit: whether another process has had the same identity at the same time.
@@ -214,7 +220,8 @@ impl World {
             controller,
             processes: Processes::default(),
             located: BTreeMap::new(),
-            duplicates: BTreeMap::new(),
+            duplicates: Duplicates::default(),
+            answered: BTreeMap::new(),
             is_writing: false,
             last_write: None,
             has_twin: false,
@@ -279,9 +286,10 @@ impl World {
             _ => self.place(host).map_or(Standing::Out, Standing::Member),
         };
 
+        let join = directory.join.iter().copied().map(address).collect();
         let directory = Some(directory.id);
         let entry = NodeEntry { peer_address: address(host), directory, ..NodeEntry::default() };
-        Introduction { run: process.run, entry, join: LISTED.map(address).into(), standing }
+        Introduction { run: process.run, entry, join, standing }
     }
 
     fn control_config(&mut self) -> ControlConfig {

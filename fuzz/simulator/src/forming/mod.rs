@@ -3,6 +3,7 @@
 //! Three listed machines, and a fourth with the same list, follow the real rules of
 //! [`joining`](strandline_replication::cluster::joining) and run real controllers. They have no
 //! replicas: a *write* is a change of the cluster map, which needs a majority as a log entry does.
+//! In some runs the fourth machine starts as a *stranger*, in a cluster that has a listed address.
 //! An operator makes mistakes for a while, and afterwards does only what the nodes ask for.
 //!
 //! | module | purpose |
@@ -111,7 +112,7 @@ impl Scenario for Forming {
             reorders: true,
             ..LinkFaults::NONE
         };
-        world.install();
+        world.install()?;
         world.run_until(FAULTS_END)?;
 
         world.end_faults();

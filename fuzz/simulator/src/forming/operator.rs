@@ -1,5 +1,7 @@
 //! Faults, an operator's mistakes, and the repairs that the nodes ask for.
 
+use strandline_replication::cluster::{DirectoryId, NodeEntry};
+
 use super::machine::{Directory, Member};
 use super::{Event, FAULTS_END, HOSTS, Host, LISTED, UNLISTED, World, address};
 use crate::driver::DriverEvent;
@@ -18,27 +20,33 @@ enum Mistake {
     RollBack,
     /// A copy of the machine replaces another.
     Clone,
+    /// The same, while the original is cut off.
+    CloneApart,
     /// The machine is emptied and gets `cluster init`.
     Init,
     /// The same, while it is cut off.
     InitApart,
+    /// The same, while it has another credential than its peers.
+    InitWithWrongCredential,
     /// The machine is cut off, and all others are emptied to found a new cluster.
     Abandon,
 }
 
-const MISTAKES: [Mistake; 7] = [
+const MISTAKES: [Mistake; 9] = [
     Mistake::Wipe,
     Mistake::BringData,
     Mistake::RollBack,
     Mistake::Clone,
+    Mistake::CloneApart,
     Mistake::Init,
     Mistake::InitApart,
+    Mistake::InitWithWrongCredential,
     Mistake::Abandon,
 ];
 
 impl World {
     /// Gives some founders data, and schedules the first starts.
-    pub(super) fn install(&mut self) {
+    pub(super) fn install(&mut self) -> CheckResult {
         for host in LISTED {
             self.machine(host).directory.has_data = self.random.chance(200);
             let latest = [100 * MILLISECOND, 2 * SECOND][self.random.index(2)];
@@ -47,6 +55,19 @@ impl World {
 
         self.queue.after(self.random.below(2 * FAULTS_END.0), Event::Start(UNLISTED));
         self.queue.after(self.random.below(2 * SECOND), Event::Fault);
+        if self.swarm.stream("stranger").chance(150) { self.start_stranger() } else { Ok(()) }
+    }
+
+    /// Starts the last node of an unrelated cluster, whose lost peer had a listed address.
+    fn start_stranger(&mut self) -> CheckResult {
+        let reused = self.pick(&LISTED);
+        self.machine(UNLISTED).directory.join = vec![UNLISTED, reused];
+        self.start(UNLISTED)?;
+
+        let directory = Some(DirectoryId(self.next_serial()));
+        let lost = NodeEntry { peer_address: address(reused), directory, ..NodeEntry::default() };
+        let own = self.introduce(UNLISTED).entry;
+        self.found(UNLISTED, &[own, lost])
     }
 
     pub(super) fn strike(&mut self) -> CheckResult {
@@ -83,7 +104,7 @@ impl World {
     fn make(&mut self, mistake: Mistake, host: Host) -> CheckResult {
         self.trace(|| format!("a mistake on {host}: {mistake:?}"));
         let others: Vec<Host> = HOSTS.into_iter().filter(|other| *other != host).collect();
-        if matches!(mistake, Mistake::InitApart | Mistake::Abandon) {
+        if matches!(mistake, Mistake::CloneApart | Mistake::InitApart | Mistake::Abandon) {
             let cut = self.network.cut_between(&[host], &others);
             self.queue.after(2 * SECOND + self.random.below(3 * SECOND), DriverEvent::Heal(cut));
         }
@@ -99,12 +120,17 @@ impl World {
                 let snapshot = self.machine(host).snapshot.take();
                 snapshot.map_or(Ok(()), |snapshot| self.restart_with_copy(host, snapshot))
             }
-            Mistake::Clone => {
+            Mistake::Clone | Mistake::CloneApart => {
                 let replaced = self.pick(&others);
                 let copy = self.state.machines[&host].copy();
                 copy.map_or(Ok(()), |copy| self.restart_with_copy(replaced, copy))
             }
             Mistake::Init | Mistake::InitApart => self.init(host),
+            Mistake::InitWithWrongCredential => {
+                self.init(host)?;
+                self.waiting(host).expect("an empty node waits").has_wrong_credential = true;
+                Ok(())
+            }
             Mistake::Abandon => {
                 others[1..].iter().try_for_each(|other| self.wipe(*other))?;
                 self.init(others[0])

@@ -229,6 +229,22 @@ pub const CANARIES: &[Canary] = &[
     canary(161, "a collection is deleted as a range while its slot is being copied")
         .within(200, "sharded")
         .by(&[Ownership]),
+    canary(233, "a cluster is founded although two listed nodes have data")
+        .within(200, "forming")
+        .by(&[Split]),
+    canary(234, "`cluster init` ignores a listed node with data")
+        .within(1000, "forming")
+        .by(&[Split]),
+    canary(235, "a running node whose call fails counts as unreachable")
+        .within(200, "forming")
+        .by(&[Split]),
+    canary(236, "an empty node follows a dead cluster instead of its successor")
+        .within(1000, "forming")
+        .by(&[Split]),
+    canary(237, "an empty node follows a stranger").within(200, "forming").by(&[Split]),
+    canary(238, "a clone takes the place of a node that has stalled")
+        .within(200, "forming")
+        .by(&[Identity]),
 ];
 
 /// The result of searching for one canary.

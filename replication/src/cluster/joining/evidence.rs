@@ -5,7 +5,7 @@
 //! | a second cluster under the same addresses | a member of a larger or older one that has a leader | [`must_yield`] |
 //! | a removed or replaced directory | a peer's newer map | [`check_link`] |
 //! | two separate recoveries | a peer's map has a greater history | [`check_link`] |
-//! | a clone | a peer still hears another process with this id | [`Processes`] |
+//! | a clone | a peer still hears another process with this id | [`Processes`], [`Duplicates`] |
 //! | a rollback | a peer has seen this directory further on | [`Starts`] |
 //!
 //! A member calls a peer before each link, and sends it nothing until the answer shows no such
@@ -28,6 +28,9 @@ const SILENCE_US: u64 = 600_000;
 /// A node that a peer calls a [duplicate](Verdict::Duplicate) for this long is a clone. The
 /// heartbeats of its own earlier run would have ended long before.
 pub const DUPLICATE_US: u64 = 2_000_000;
+
+/// How much longer a silent process with an open connection keeps its id from one at another address.
+const STALL_MAX_US: u64 = 5_000_000;
 
 /// Returns whether the member `own` must stop serving because of `other`, with which it has just
 /// exchanged a call. `is_listed` is whether the other node's map has a member at this one's address,
@@ -102,6 +105,27 @@ impl Processes {
         true
     }
 
+    /// Accepts `run` as the process of `node` for a link, or returns the objection to it.
+    /// `has_moved` is whether it announces another address than the map has for that node.
+    pub fn check_link(
+        &mut self,
+        node: NodeId,
+        run: u64,
+        has_moved: bool,
+        now_us: u64,
+    ) -> Option<Verdict> {
+        // A process that is silent, but still connected, may only have stalled. A clone must not
+        // take its place meanwhile, or the original would be the one that is fenced.
+        let may_have_stalled = !self.has_other(node, run, now_us)
+            && self.has_other(node, run, now_us.saturating_sub(STALL_MAX_US));
+        if has_moved && may_have_stalled && !canary::is_on(canary::STALLED_PROCESS_DISPLACED) {
+            let reason = format!("node {node} may still be running at its old address");
+            return Some(Verdict::Busy(reason));
+        }
+
+        if self.accept(node, run, now_us) { None } else { Some(Verdict::Duplicate) }
+    }
+
     /// Records a heartbeat from the accepted process of `node`.
     pub fn hear(&mut self, node: NodeId, now_us: u64) {
         self.0.entry(node).and_modify(|process| process.heard_us = Some(now_us));
@@ -110,6 +134,36 @@ impl Processes {
     /// Records that the connection from `node` has closed.
     pub fn disconnect(&mut self, node: NodeId) {
         self.0.entry(node).and_modify(|process| process.heard_us = None);
+    }
+}
+
+/// The time since which each peer has been calling this node a [duplicate](Verdict::Duplicate), in
+/// microseconds.
+#[derive(Clone, Debug, Default)]
+pub struct Duplicates(BTreeMap<NodeId, u64>);
+
+impl Duplicates {
+    /// Records the answer of `peer` to a request for a link that was made at `asked_us`. Returns
+    /// whether it proves that this node is a clone.
+    pub fn record(&mut self, peer: NodeId, verdict: &Verdict, asked_us: u64, now_us: u64) -> bool {
+        if *verdict != Verdict::Duplicate {
+            self.forget(peer);
+            return false;
+        }
+
+        // An answer may be late, so only the time of the request shows that the other still ran.
+        let since_us = *self.0.entry(peer).or_insert(now_us);
+        asked_us >= since_us + DUPLICATE_US
+    }
+
+    /// Ends the series of refusals from `peer`, because a call to it has failed.
+    pub fn forget(&mut self, peer: NodeId) {
+        self.0.remove(&peer);
+    }
+
+    /// Returns whether no peer objects. Until then the node must open no link, not even to another.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 }
 

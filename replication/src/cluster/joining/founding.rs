@@ -112,7 +112,8 @@ pub fn decide_when_called(
 
     let is_stranger = own.join.iter().any(|address| *address != own.entry.peer_address)
         && !listed().any(is_caller)
-        && !callers().any(|node| node.has_same_list(own));
+        && !callers().any(|node| node.has_same_list(own))
+        && !canary::is_on(canary::STRANGER_CAPTURES_NODE);
 
     // The nodes that are left over from a dead cluster have the same list as its successor.
     let is_successor = |node: &Introduction| node.has_same_list(own) && has_leader(node);
@@ -120,7 +121,8 @@ pub fn decide_when_called(
     let has_rival = rivals.any(|node| is_stranger || is_successor(node));
 
     // A caller that has a leader could fence this node as soon as it had joined the other cluster.
-    if has_rival && !callers().any(has_leader) {
+    if has_rival && !callers().any(has_leader) && !canary::is_on(canary::DEAD_CLUSTER_CAPTURES_NODE)
+    {
         let mut others = replies.clone();
         others.retain(|_, node| !node.as_ref().is_ok_and(is_caller));
         let applicant = Applicant { replaces: None, ..applicant.clone() };
@@ -207,7 +209,7 @@ fn check_reachable_nodes(replies: &Replies) -> Result<(), String> {
         .filter(|(_, failure)| !failure.is_unreachable)
         .map(|(address, failure)| format!("{address} ({})", failure.reason))
         .collect();
-    if running.is_empty() {
+    if running.is_empty() || canary::is_on(canary::FAILED_CALL_IGNORED) {
         return Ok(());
     }
 
@@ -226,7 +228,9 @@ fn sole_founder<'a>(
     check_reachable_nodes(replies)?;
 
     let mut others = replies.values().flatten().filter(|node| node.run != own.run);
-    if let Some(holder) = others.find(|node| has_data(node)) {
+    if let Some(holder) = others.find(|node| has_data(node))
+        && !canary::is_on(canary::INIT_IGNORES_DATA)
+    {
         return Err(format!("{} has data; found the cluster there, or empty it", holder.label()));
     }
     if !holds_data(own) {
@@ -276,6 +280,7 @@ fn agreed_founders<'a>(
     let writer = match founders.iter().filter(|node| has_data(node)).collect::<Vec<_>>()[..] {
         [] => founders.iter().min_by_key(|node| &node.entry.peer_address),
         [holder] => Some(holder),
+        [first, ..] if canary::is_on(canary::FOUNDED_WITH_TWO_STORES) => Some(first),
         [first, second, ..] => {
             return Err(format!(
                 "both {} and {} have data, and only one founder may; empty the directory of one",

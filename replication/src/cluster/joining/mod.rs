@@ -40,7 +40,7 @@ use crate::{Error, Result};
 
 pub use admission::{Admission, admit};
 pub use evidence::{
-    DUPLICATE_US, PeerPositions, Position, Processes, Starts, check_link, must_yield,
+    DUPLICATE_US, Duplicates, PeerPositions, Position, Processes, Starts, check_link, must_yield,
 };
 pub use founding::{
     Decision, FOUNDING_DELAY_US, NoReply, Replies, Trigger, decide, decide_when_called, first_map,

@@ -215,6 +215,35 @@ fn a_second_process_is_accepted_only_once_the_first_is_gone() {
 }
 
 #[test]
+fn a_process_at_another_address_waits_longer_for_a_silent_one() {
+    let node = NodeId(2);
+    let mut processes = Processes::default();
+    assert_eq!(processes.check_link(node, 1, false, 0), None);
+
+    assert_eq!(processes.check_link(node, 2, true, 100_000), Some(Verdict::Duplicate));
+    assert!(matches!(processes.check_link(node, 2, true, 5_000_000), Some(Verdict::Busy(_))));
+    assert_eq!(processes.clone().check_link(node, 2, false, 5_000_000), None);
+    assert_eq!(processes.check_link(node, 2, true, 6_000_000), None);
+}
+
+#[test]
+fn only_an_unbroken_series_of_refusals_shows_a_clone() {
+    let peer = NodeId(2);
+    let mut duplicates = Duplicates::default();
+
+    for (verdict, asked_us, is_clone) in [
+        (Verdict::Duplicate, 0, false),
+        (Verdict::Noted, 1_000_000, false),
+        (Verdict::Duplicate, 3_000_000, false),
+        (Verdict::Duplicate, 5_000_000, false),
+        (Verdict::Duplicate, 5_100_000, true),
+    ] {
+        assert_eq!(duplicates.record(peer, &verdict, asked_us, asked_us + 100_000), is_clone);
+        assert_eq!(duplicates.is_empty(), verdict != Verdict::Duplicate);
+    }
+}
+
+#[test]
 fn only_an_earlier_run_of_the_same_directory_shows_a_rollback() {
     let node = NodeId(2);
     let at = |directory, index| Position { group: 1, directory: DirectoryId(directory), index };

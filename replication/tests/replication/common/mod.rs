@@ -9,6 +9,7 @@ pub mod corrupt_log;
 pub mod corrupt_state;
 pub mod full_disks;
 pub mod groups;
+pub mod joining;
 mod recorder;
 pub mod script;
 mod steps;

@@ -4,13 +4,13 @@
 //! can bring the evidence on which it fences itself. The rules are in
 //! [`joining`](strandline_replication::cluster::joining).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use strandline_replication::cluster::joining::{
-    self, Admission, Affiliation, Answer, Applicant, Call, DUPLICATE_US, Introduction, Processes,
+    self, Admission, Affiliation, Answer, Applicant, Call, Duplicates, Introduction, Processes,
     Purpose, Standing, Verdict,
 };
 use strandline_replication::cluster::{ChangeError, ClusterMap, ControlInput, Health};
@@ -26,9 +26,6 @@ use crate::sync::lock;
 use crate::transport::link::Error;
 use crate::transport::{Greeter, Greeting};
 
-/// How much longer a silent process with an open connection keeps its id from one at another address.
-const STALL_MAX_US: u64 = 5_000_000;
-
 /// The wait for an answer from a node's former address, where usually nothing runs any more.
 const FORMER_ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -40,8 +37,7 @@ pub(crate) struct Calls {
     control: Arc<Control>,
     pub(crate) positions: Positions,
     processes: Mutex<Processes>,
-    /// The time since which each peer has been calling this node a duplicate.
-    duplicate_since_us: Mutex<BTreeMap<NodeId, u64>>,
+    duplicates: Mutex<Duplicates>,
     /// The peer address that the map had for this node at its start, if it has another now.
     former_address: Option<String>,
     has_called_former_address: OnceCell<()>,
@@ -64,7 +60,7 @@ impl Calls {
             control,
             positions,
             processes: Mutex::default(),
-            duplicate_since_us: Mutex::default(),
+            duplicates: Mutex::default(),
         }
     }
 
@@ -234,22 +230,12 @@ impl Calls {
             return Verdict::Refused(reason);
         }
 
-        // A process that is silent, but still connected, may only have stalled. A clone must not
-        // take its place meanwhile, or the original would be the one that is fenced.
-        let now_us = steady_us();
-        let mut processes = lock(&self.processes);
-        if has_moved
-            && !processes.has_other(peer, from.run, now_us)
-            && processes.has_other(peer, from.run, now_us.saturating_sub(STALL_MAX_US))
-        {
-            return Verdict::Busy(format!("node {peer} may still be running at its old address"));
-        }
-
-        let is_accepted = processes.accept(peer, from.run, now_us);
-        drop(processes);
-        if !is_accepted {
-            tracing::warn!(%peer, address = from.label(), "refused a second process of a running node");
-            return Verdict::Duplicate;
+        let objection = lock(&self.processes).check_link(peer, from.run, has_moved, steady_us());
+        if let Some(objection) = objection {
+            if objection == Verdict::Duplicate {
+                tracing::warn!(%peer, address = from.label(), "refused a second process of a running node");
+            }
+            return objection;
         }
 
         // The peer cannot record a new address in the map before some nodes reach it there.
@@ -308,10 +294,8 @@ impl Calls {
 
     /// Acts on a peer's answer to a request for a link, and returns whether to open the link.
     fn heed(&self, peer: NodeId, verdict: Verdict, asked_us: u64) -> bool {
-        let mut duplicates = lock(&self.duplicate_since_us);
-        if verdict != Verdict::Duplicate {
-            duplicates.remove(&peer);
-        }
+        let mut duplicates = lock(&self.duplicates);
+        let is_clone = duplicates.record(peer, &verdict, asked_us, steady_us());
 
         match verdict {
             Verdict::Linked(seen) => {
@@ -319,16 +303,11 @@ impl Calls {
                 // A clone is usually behind as well, and should be reported as what it is.
                 return duplicates.is_empty() && !self.fence_if_rolled_back();
             }
-            Verdict::Duplicate => {
-                let since_us = *duplicates.entry(peer).or_insert_with(steady_us);
-                if asked_us >= since_us + DUPLICATE_US {
-                    self.control.fence(format!(
-                        "it is a clone: node {peer} hears another running process as node {}; to add \
-                         a node, start it with an empty directory",
-                        self.own
-                    ));
-                }
-            }
+            Verdict::Duplicate if is_clone => self.control.fence(format!(
+                "it is a clone: node {peer} hears another running process as node {}; to add a \
+                 node, start it with an empty directory",
+                self.own
+            )),
             Verdict::Replaced => self.control.fence(format!(
                 "another directory at another address has replaced it as node {}; {REJOIN}",
                 self.own
@@ -364,7 +343,7 @@ impl Greeter for Calls {
             let asked_us = steady_us();
             let answer = self.call(&peer.peer_address, Purpose::Link(peer.id), LOOK_TIMEOUT).await;
             let Answer { from, verdict } =
-                answer.inspect_err(|_| _ = lock(&self.duplicate_since_us).remove(&peer.id))?;
+                answer.inspect_err(|_| lock(&self.duplicates).forget(peer.id))?;
 
             if let Verdict::Refused(reason) = verdict {
                 return Err(Error::Call(reason));
