@@ -252,6 +252,12 @@ pub const FLUSH_INSTALLED_IN_PART: u8 = 203;
 pub const WRITERS_NOT_THROTTLED: u8 = 204;
 /// A leader ignores the rates and the lag of its followers when it limits writers.
 pub const SLOW_VOTERS_IGNORED: u8 = 210;
+/// A follower whose log is full keeps its stalled entries when it hears of a new leader.
+pub const STALLED_ENTRIES_KEPT: u8 = 230;
+/// A follower whose log is stalled answers no heartbeats.
+pub const STALLED_FOLLOWER_SILENT: u8 = 231;
+/// A follower whose log is stalled ignores snapshots.
+pub const STALLED_FOLLOWER_IGNORES_SNAPSHOT: u8 = 232;
 /// A cluster is founded although two listed nodes have data.
 pub const FOUNDED_WITH_TWO_STORES: u8 = 233;
 /// `cluster init` founds an empty cluster although a listed node has data.

@@ -13,7 +13,7 @@ use std::panic::catch_unwind;
 use common::groups::Groups;
 use common::script::replicas::Replicas;
 use common::script::run_one;
-use common::{Cluster, corrupt_log, joining, options, set, workload};
+use common::{Cluster, corrupt_log, full_disks, joining, options, set, workload};
 use strandline_disk::canary;
 use strandline_disk::simulated::Survival;
 use strandline_replication::{
@@ -44,7 +44,7 @@ fn random(seed: u64) {
 
 /// The leader has space, but both followers run out of it.
 fn full_followers(seed: u64) {
-    common::full_disks::fill_and_empty(&[2, 3], seed);
+    full_disks::fill_and_empty(&[2, 3], seed);
 }
 
 /// Leaders are repeatedly partitioned with entries that no other replica has.
@@ -390,6 +390,13 @@ const CANARIES: &[(u8, u64, Checker)] = &[
     (canary::FULL_FOLLOWERS_IGNORED, 1, full_followers),
     (canary::WRITERS_OUTRUN_SNAPSHOT, 1, common::transfers::outrun_a_transfer),
     (canary::SLOW_VOTERS_IGNORED, 1, |_| common::throttling::follow_a_slow_voter()),
+    (canary::STALLED_ENTRIES_KEPT, 1, full_disks::a_stalled_follower_learns_of_a_new_leader),
+    (canary::STALLED_FOLLOWER_SILENT, 1, full_disks::a_stalled_follower_keeps_its_leader_in_office),
+    (
+        canary::STALLED_FOLLOWER_IGNORES_SNAPSHOT,
+        1,
+        full_disks::a_stalled_follower_fetches_a_snapshot,
+    ),
     (canary::FOUNDED_WITH_TWO_STORES, 1, joining::two_nodes_with_data_found_no_cluster),
     (canary::INIT_IGNORES_DATA, 1, joining::init_spares_a_node_with_data),
     (canary::FAILED_CALL_IGNORED, 1, joining::init_waits_for_a_node_whose_handshake_fails),

@@ -14,6 +14,7 @@
 //! | [`sharded`] | several groups that move slots |
 //! | [`library`] | transactions in the library's replicated store |
 //! | [`forming`] | founding and joining a cluster |
+//! | [`full_log`] | a follower whose log is full |
 //! | [`runner`] | running many seeds, minimizing failures, and canaries |
 //!
 //! ```text
@@ -27,6 +28,7 @@
 
 mod driver;
 pub mod forming;
+pub mod full_log;
 pub mod hash;
 pub mod library;
 mod redis;

@@ -67,6 +67,12 @@ fn nodes_end_in_one_cluster_despite_an_operators_mistakes() {
 }
 
 #[test]
+fn a_follower_with_a_full_log_does_its_part_and_catches_up() {
+    let stats = run("full-log", 1..4);
+    assert!(stats.full_disks > 0 && stats.acknowledged > 0, "{stats:?}");
+}
+
+#[test]
 fn a_run_is_determined_by_its_seed() {
     let hash = |seed| {
         let swarm = Swarm::generate(seed, profiles::named("votes").unwrap());

@@ -680,7 +680,7 @@ impl RaftReplica {
                 if (message.term > core.consensus.term() || core.consensus.leader().is_none())
                     && space::is_log_stuck(core) =>
             {
-                if self.drop_stalled_entries()? {
+                if !canary::is_on(canary::STALLED_ENTRIES_KEPT) && self.drop_stalled_entries()? {
                     self.dispatch(from, message, output)?
                 }
             }
@@ -694,7 +694,9 @@ impl RaftReplica {
                 | SnapshotBody::Chunk { .. }
                 | SnapshotBody::Gone { .. }),
             ) if core.pipeline.is_stalled() && message.term == core.consensus.term() => {
-                self.dispatch_snapshot(from, body, output)?
+                if !canary::is_on(canary::STALLED_FOLLOWER_IGNORES_SNAPSHOT) {
+                    self.dispatch_snapshot(from, body, output)?
+                }
             }
             // While the log accepts nothing the message is dropped, as a network might drop it.
             _ if core.pipeline.is_stalled()
@@ -710,7 +712,10 @@ impl RaftReplica {
     fn answer_while_stalled(&mut self, from: ReplicaId, heartbeat: Message, output: &mut Output) {
         let core = &mut self.core;
         let term = core.consensus.term();
-        if heartbeat.term != term || core.consensus.leader() != Some(from) {
+        if heartbeat.term != term
+            || core.consensus.leader() != Some(from)
+            || canary::is_on(canary::STALLED_FOLLOWER_SILENT)
+        {
             return;
         }
 

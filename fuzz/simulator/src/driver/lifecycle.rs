@@ -82,7 +82,10 @@ impl<S: Scenario> World<S> {
         options.seed = node.random.next_u64();
         options.replaces_unusable = node.health.is_corrupt && node.random.chance(500);
 
-        let disk: Arc<dyn Disk> = node.disk.mount();
+        let mut disk: Arc<dyn Disk> = node.disk.mount();
+        if S::HAS_RESERVE {
+            disk = strandline_engine::with_reserve(disk, Path::new(DIR));
+        }
         let Some((machine, program)) = S::launch(self, id, &disk, &mut options)? else {
             return Ok(None);
         };

@@ -84,6 +84,8 @@ pub(crate) trait Scenario: Default {
 
     /// The name of the random stream.
     const NAME: &str;
+    /// Whether the nodes keep a reserve of disk space, and so report a full disk to their leader.
+    const HAS_RESERVE: bool = false;
 
     /// Adds the nodes, goes through the phases of a run, and checks its result.
     fn run(world: &mut World<Self>) -> CheckResult;

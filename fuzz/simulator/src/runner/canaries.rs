@@ -147,6 +147,9 @@ pub const CANARIES: &[Canary] = &[
         .within(500, "modes")
         .by(&[InSync]),
     canary(87, "chain member acknowledges for its downstream").within(200, "in-sync").by(&[InSync]),
+    canary(97, "a leader ignores the reports of full followers")
+        .within(20, "full-log")
+        .by(&[Liveness]),
     canary(110, "the executor starts before an entry of its term is installed")
         .within(200, "default")
         .by(&[Agreement, Opening, Panic, Linearizability]),
@@ -229,6 +232,15 @@ pub const CANARIES: &[Canary] = &[
     canary(161, "a collection is deleted as a range while its slot is being copied")
         .within(200, "sharded")
         .by(&[Ownership]),
+    canary(230, "a follower with a full log keeps its stalled entries")
+        .within(20, "full-log")
+        .by(&[Liveness]),
+    canary(231, "a follower with a full log answers no heartbeats")
+        .within(20, "full-log")
+        .by(&[Liveness]),
+    canary(232, "a follower with a full log ignores snapshots")
+        .within(20, "full-log")
+        .by(&[Liveness]),
     canary(233, "a cluster is founded although two listed nodes have data")
         .within(200, "forming")
         .by(&[Split]),

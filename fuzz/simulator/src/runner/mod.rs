@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use crate::driver;
 use crate::forming::Forming;
+use crate::full_log::FullLog;
 use crate::library::Library;
 use crate::sharded::Sharded;
 use crate::simulation::OneGroup;
@@ -61,6 +62,7 @@ pub fn run(swarm: &Swarm, is_traced: bool) -> RunResult {
         profiles::SHARDED => driver::run::<Sharded>(swarm, is_traced),
         profiles::LIBRARY => driver::run::<Library>(swarm, is_traced),
         profiles::FORMING => driver::run::<Forming>(swarm, is_traced),
+        profiles::FULL_LOG => driver::run::<FullLog>(swarm, is_traced),
         _ => driver::run::<OneGroup>(swarm, is_traced),
     }));
     ended.unwrap_or_else(|panic| {

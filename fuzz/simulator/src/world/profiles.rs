@@ -88,6 +88,9 @@ pub const LIBRARY: &str = "library";
 /// The name of the profile that simulates founding and joining.
 pub const FORMING: &str = "forming";
 
+/// The name of the profile that simulates a follower whose log is full.
+pub const FULL_LOG: &str = "full-log";
+
 /// The optional faults of the profiles `sharded` and `library`.
 const SHORT_RUN_FAULTS: &[FaultClass] =
     &[Loss, Duplicates, Delay, Reordering, Partitions, PowerCuts, SmallLogs];
@@ -128,6 +131,13 @@ pub const ALL: &[Profile] = &[
         about: "the library's replicated store runs transactions while its leaders are killed",
         others: Off,
         biases: &[(On, &[Kills]), (Free, SHORT_RUN_FAULTS)],
+        shape: |shape| short_run(shape, 3),
+    },
+    Profile {
+        name: FULL_LOG,
+        about: "a follower's log stays full while it is needed for the quorum and the leader changes",
+        others: Off,
+        biases: &[(On, &[FullDisks])],
         shape: |shape| short_run(shape, 3),
     },
     Profile {

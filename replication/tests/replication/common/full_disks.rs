@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use strandline_engine::{Batch, KeyspaceId};
-use strandline_replication::{Event, Refusal};
+use strandline_replication::{Body, Event, Refusal, ReplicaId, Role};
 
 use super::Cluster;
 
@@ -128,4 +128,51 @@ pub fn fill_and_empty(small: &[u64], seed: u64) -> bool {
     assert!((0..100).all(|key| put(&mut cluster, key)), "writes have not resumed");
     cluster.converge();
     was_refused
+}
+
+/// Starts three replicas whose leader is 1, and writes until the log of 3 takes no more entries.
+/// Snapshots are lost, so that 3 has seen none.
+fn stall_a_follower(seed: u64) -> Cluster {
+    // A disk without a capacity holds no ballast, so its log gets stuck at once.
+    let mut cluster = Cluster::new(3, seed);
+    cluster.node(3).has_reserve = true;
+    cluster.reopen(3, false);
+    cluster.step(1, Event::Campaign);
+    assert_eq!(cluster.elect(), 1);
+    cluster.converge();
+
+    cluster.drops = |body| matches!(body, Body::Snapshot(_));
+    cluster.disk(3).set_full(true);
+
+    assert!((0..40).all(|key| put(&mut cluster, key)));
+    cluster.rounds(200);
+    assert!(cluster.status(1).peers.iter().any(|peer| peer.is_disk_full));
+    cluster
+}
+
+pub fn a_stalled_follower_learns_of_a_new_leader(seed: u64) {
+    let mut cluster = stall_a_follower(seed);
+
+    cluster.transfer(1, 2);
+    cluster.until("3 follows 2", |cluster| cluster.status(3).leader == Some(ReplicaId(2)));
+}
+
+pub fn a_stalled_follower_keeps_its_leader_in_office(seed: u64) {
+    let mut cluster = stall_a_follower(seed);
+
+    cluster.isolate(2);
+    for _ in 0..200 {
+        cluster.round();
+        assert_eq!(cluster.status(1).role, Role::Leader);
+    }
+}
+
+pub fn a_stalled_follower_fetches_a_snapshot(seed: u64) {
+    let mut cluster = stall_a_follower(seed);
+
+    cluster.drops = |_| false;
+    cluster.until("3 tries to fetch a snapshot", |cluster| {
+        let status = cluster.status(3);
+        status.receiving.is_some() || status.lacks_room
+    });
 }

@@ -2,7 +2,7 @@
 
 use strandline_replication::{Body, Event, PeerStatus};
 
-use crate::common::full_disks::{fill_and_empty, spend_the_reserve_of_a_follower};
+use crate::common::full_disks::{self, fill_and_empty, spend_the_reserve_of_a_follower};
 use crate::common::{Cluster, IDLE};
 
 #[test]
@@ -26,6 +26,21 @@ fn a_full_follower_does_not_stop_writes_and_catches_up_after_deletions() {
 #[test]
 fn a_follower_whose_log_is_stuck_catches_up_from_a_snapshot() {
     spend_the_reserve_of_a_follower(4);
+}
+
+#[test]
+fn a_stalled_follower_learns_of_a_new_leader() {
+    full_disks::a_stalled_follower_learns_of_a_new_leader(1);
+}
+
+#[test]
+fn a_stalled_follower_keeps_its_leader_in_office() {
+    full_disks::a_stalled_follower_keeps_its_leader_in_office(1);
+}
+
+#[test]
+fn a_stalled_follower_fetches_a_snapshot() {
+    full_disks::a_stalled_follower_fetches_a_snapshot(1);
 }
 
 /// Regression test: for each answer to a heartbeat, the leader read an append from its disk and
