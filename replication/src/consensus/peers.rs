@@ -81,8 +81,8 @@ impl Consensus {
         }
     }
 
-    /// Whether the appends to a peer are paused, and would resume with the entries after `previous`.
-    /// They would not if those are trimmed, because the peer then gets a snapshot.
+    /// Whether the appends to a peer are paused, and would resume with the entries after
+    /// `previous`. They would not if those are trimmed, because the peer then gets a snapshot.
     pub(crate) fn is_paused_after(&self, id: ReplicaId, previous: u64) -> bool {
         self.node.raft.prs().get(id.0).is_some_and(|progress| {
             progress.state == ProgressState::Probe

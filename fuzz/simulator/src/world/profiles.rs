@@ -135,7 +135,7 @@ pub const ALL: &[Profile] = &[
     },
     Profile {
         name: FULL_LOG,
-        about: "a follower's log stays full while it is needed for the quorum and the leader changes",
+        about: "a follower's log stays full while the quorum needs it and the leader changes",
         others: Off,
         biases: &[(On, &[FullDisks])],
         shape: |shape| short_run(shape, 3),

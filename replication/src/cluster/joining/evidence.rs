@@ -29,7 +29,8 @@ const SILENCE_US: u64 = 600_000;
 /// heartbeats of its own earlier run would have ended long before.
 pub const DUPLICATE_US: u64 = 2_000_000;
 
-/// How much longer a silent process with an open connection keeps its id from one at another address.
+/// How much longer a silent process with an open connection keeps its id from one at another
+/// address.
 const STALL_MAX_US: u64 = 5_000_000;
 
 /// Returns whether the member `own` must stop serving because of `other`, with which it has just

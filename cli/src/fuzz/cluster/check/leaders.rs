@@ -1,4 +1,4 @@
-//! Checks that each term of an unsharded cluster had at most one leader, from the logs of its nodes.
+//! Checks that each term of an unsharded cluster had at most one leader, from the nodes' logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
