@@ -270,6 +270,24 @@ pub const SLOW_VOTERS_IGNORED: u8 = 210;
 pub const ROUND_OVERTAKES_FRAGMENTS: u8 = 211;
 /// The fragments of an entry that was given up stay in the store.
 pub const FRAGMENTS_NOT_DISCARDED: u8 = 212;
+/// A follower whose log is full keeps its stalled entries when it hears of a new leader.
+pub const STALLED_ENTRIES_KEPT: u8 = 230;
+/// A follower whose log is stalled answers no heartbeats.
+pub const STALLED_FOLLOWER_SILENT: u8 = 231;
+/// A follower whose log is stalled ignores snapshots.
+pub const STALLED_FOLLOWER_IGNORES_SNAPSHOT: u8 = 232;
+/// A cluster is founded although two listed nodes have data.
+pub const FOUNDED_WITH_TWO_STORES: u8 = 233;
+/// `cluster init` founds an empty cluster although a listed node has data.
+pub const INIT_IGNORES_DATA: u8 = 234;
+/// A listed node that is running, but whose call fails, counts as unreachable.
+pub const FAILED_CALL_IGNORED: u8 = 235;
+/// An empty node follows a dead cluster that has called it, although it lists the successor.
+pub const DEAD_CLUSTER_CAPTURES_NODE: u8 = 236;
+/// An empty node follows a cluster that has called it, although its list is meant for another.
+pub const STRANGER_CAPTURES_NODE: u8 = 237;
+/// A process at another address takes the place of one that has been silent only briefly.
+pub const STALLED_PROCESS_DISPLACED: u8 = 238;
 
 #[cfg(any(feature = "canary", debug_assertions))]
 static ON: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);

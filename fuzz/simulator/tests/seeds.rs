@@ -62,8 +62,14 @@ fn the_librarys_transfers_keep_their_total_while_leaders_are_killed() {
 
 #[test]
 fn nodes_end_in_one_cluster_despite_an_operators_mistakes() {
-    let stats = run("forming", 1..7);
+    let stats = run("forming", 1..13);
     assert!(stats.clusters_founded > stats.seeds && stats.fenced > 0, "{stats:?}");
+}
+
+#[test]
+fn a_follower_with_a_full_log_does_its_part_and_catches_up() {
+    let stats = run("full-log", 1..4);
+    assert!(stats.full_disks > 0 && stats.acknowledged > 0, "{stats:?}");
 }
 
 #[test]

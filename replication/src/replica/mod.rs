@@ -12,6 +12,7 @@ mod brief;
 mod election;
 pub(crate) mod found;
 pub(crate) mod identity;
+mod invariants;
 mod lag;
 mod monitor;
 pub(crate) mod open;
@@ -26,6 +27,7 @@ use strandline_disk::{Disk, canary};
 use strandline_engine::{Db, Index, StateMachine};
 
 use self::identity::{Assignment, Identity};
+use self::invariants::Invariants;
 use self::lag::LagLimit;
 use self::monitor::Monitor;
 use self::space::FullDisks;
@@ -56,6 +58,7 @@ pub struct RaftReplica {
     full_disks: FullDisks,
     reads: Reads,
     monitor: Monitor,
+    invariants: Invariants,
     sender: Sender,
     retention: Retention,
     receiver: Receiver,
@@ -100,6 +103,7 @@ impl RaftReplica {
             full_disks: FullDisks::default(),
             reads: Reads::new(&core.options, run_id),
             monitor: Monitor::default(),
+            invariants: Invariants::default(),
             sender: Sender::default(),
             retention: Retention::default(),
             receiver: Receiver::new(Arc::clone(&disk), &core.options.db.group.dir(dir)),
@@ -138,16 +142,27 @@ impl RaftReplica {
         if let Some(state) = self.unsaved.take() {
             self.core.hard_state.save(state)?;
         }
+
+        let is_tick = matches!(event, Event::Tick);
         let result = match self.handle_event(event, output) {
             handled @ (Ok(()) | Err(Error::Message { .. })) => self.advance(output).and(handled),
             failed => failed,
         };
-        if let Err(error) = &result
-            && !matches!(error, Error::Message { .. })
-        {
-            self.failure = Some(error.to_string());
+        match &result {
+            Ok(()) | Err(Error::Message { .. }) => self.assert_invariants(is_tick),
+            Err(error) => self.failure = Some(error.to_string()),
         }
         result
+    }
+
+    fn assert_invariants(&mut self, is_tick: bool) {
+        let is_log_corrupt = self.log_repair.is_log_corrupt();
+        self.invariants.assert_raft(&self.core, is_log_corrupt);
+
+        // The store's locks would cost every write, so a release build takes them only on ticks.
+        if is_tick || cfg!(debug_assertions) {
+            invariants::assert_store(&self.core, is_log_corrupt);
+        }
     }
 
     /// Like [`step`](RaftReplica::step), but applies committed entries on the calling thread. A slow
@@ -640,6 +655,7 @@ impl RaftReplica {
     /// Restarts Raft from the disk. The log is read again, so it may now prove to be corrupt.
     fn restart_raft(&mut self) -> Result<()> {
         self.core.restart_raft()?;
+        self.invariants.raft_restarted();
         self.log_repair.raft_started(&self.core);
         self.rejoin.start_new_run();
         self.reads.lease.invalidate(self.core.now_us());
@@ -695,7 +711,7 @@ impl RaftReplica {
                 if (message.term > core.consensus.term() || core.consensus.leader().is_none())
                     && space::is_log_stuck(core) =>
             {
-                if self.drop_stalled_entries()? {
+                if !canary::is_on(canary::STALLED_ENTRIES_KEPT) && self.drop_stalled_entries()? {
                     self.dispatch(from, message, output)?
                 }
             }
@@ -709,7 +725,9 @@ impl RaftReplica {
                 | SnapshotBody::Chunk { .. }
                 | SnapshotBody::Gone { .. }),
             ) if core.pipeline.is_stalled() && message.term == core.consensus.term() => {
-                self.dispatch_snapshot(from, body, output)?
+                if !canary::is_on(canary::STALLED_FOLLOWER_IGNORES_SNAPSHOT) {
+                    self.dispatch_snapshot(from, body, output)?
+                }
             }
             // While the log accepts nothing the message is dropped, as a network might drop it.
             _ if core.pipeline.is_stalled()
@@ -725,7 +743,10 @@ impl RaftReplica {
     fn answer_while_stalled(&mut self, from: ReplicaId, heartbeat: Message, output: &mut Output) {
         let core = &mut self.core;
         let term = core.consensus.term();
-        if heartbeat.term != term || core.consensus.leader() != Some(from) {
+        if heartbeat.term != term
+            || core.consensus.leader() != Some(from)
+            || canary::is_on(canary::STALLED_FOLLOWER_SILENT)
+        {
             return;
         }
 
@@ -777,6 +798,9 @@ impl RaftReplica {
                 for (from, vote) in self.rejoin.receive_vote(core, from, message) {
                     core.consensus.receive(from, vote)?;
                 }
+            }
+            Body::HeartbeatAnswer { .. } if self.full_disks.keeps_paused(core, from) => {
+                core.consensus.receive_paused(from, message)?
             }
             _ => core.consensus.receive(from, message)?,
         }
@@ -964,7 +988,7 @@ impl RaftReplica {
         let len_max = usize::try_from(core.options.message_len_max).unwrap_or(usize::MAX);
         batching::merge(&mut messages, len_max);
         for (to, mut message) in messages {
-            if self.full_disks.withholds(core, to, &message.body) {
+            if self.full_disks.withhold(core, to, &message.body) {
                 continue;
             }
             match &mut message.body {

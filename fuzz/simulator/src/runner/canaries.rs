@@ -72,9 +72,10 @@ pub const CANARIES: &[Canary] = &[
     canary(13, "snapshot's metadata newer than its data")
         .within(500, "snapshots")
         .by(&[Agreement, Durability]),
+    // A replica asserts that only flushed entries are trimmed.
     canary(14, "log trimmed beyond the slowest durable checkpoint")
         .within(500, "snapshots")
-        .by(&[Agreement, Durability, Opening, Liveness]),
+        .by(&[Agreement, Durability, Opening, Liveness, Panic]),
     // A bounded-staleness read falls back to the same path when its node is not fresh.
     canary(15, "stale read on a deposed leader")
         .within(50, "reads")
@@ -122,6 +123,9 @@ pub const CANARIES: &[Canary] = &[
     canary(69, "a transaction ends at its first failing command")
         .within(50, "default")
         .by(&[Transactions]),
+    canary(69, "a transaction on a moving slot ends at its first failing command")
+        .within(50, "sharded")
+        .by(&[Transactions]),
     canary(73, "an acceptor breaks its promise").within(200, "paxos").by(&[Map]),
     canary(74, "a proposer ignores an accepted value").within(200, "paxos").by(&[Map]),
     canary(75, "an acceptor answers without saving").within(200, "paxos").by(&[Map]),
@@ -143,6 +147,9 @@ pub const CANARIES: &[Canary] = &[
         .within(500, "modes")
         .by(&[InSync]),
     canary(87, "chain member acknowledges for its downstream").within(200, "in-sync").by(&[InSync]),
+    canary(97, "a leader ignores the reports of full followers")
+        .within(20, "full-log")
+        .by(&[Liveness]),
     canary(110, "the executor starts before an entry of its term is installed")
         .within(200, "default")
         .by(&[Agreement, Opening, Panic, Linearizability]),
@@ -249,6 +256,31 @@ pub const CANARIES: &[Canary] = &[
     canary(224, "a stopping leader does not wait for a successor")
         .within(50, "planned")
         .by(&[Handover]),
+    canary(230, "a follower with a full log keeps its stalled entries")
+        .within(20, "full-log")
+        .by(&[Liveness]),
+    canary(231, "a follower with a full log answers no heartbeats")
+        .within(20, "full-log")
+        .by(&[Liveness]),
+    canary(232, "a follower with a full log ignores snapshots")
+        .within(20, "full-log")
+        .by(&[Liveness]),
+    canary(233, "a cluster is founded although two listed nodes have data")
+        .within(200, "forming")
+        .by(&[Split]),
+    canary(234, "`cluster init` ignores a listed node with data")
+        .within(1000, "forming")
+        .by(&[Split]),
+    canary(235, "a running node whose call fails counts as unreachable")
+        .within(200, "forming")
+        .by(&[Split]),
+    canary(236, "an empty node follows a dead cluster instead of its successor")
+        .within(1000, "forming")
+        .by(&[Split]),
+    canary(237, "an empty node follows a stranger").within(200, "forming").by(&[Split]),
+    canary(238, "a clone takes the place of a node that has stalled")
+        .within(200, "forming")
+        .by(&[Identity]),
 ];
 
 /// The result of searching for one canary.
@@ -305,6 +337,7 @@ mod tests {
             assert!(crate::world::profiles::named(canary.profile).is_some(), "{}", canary.name);
             assert!(!canary.by.is_empty());
         }
-        assert!(CANARIES.windows(2).all(|pair| pair[0].number < pair[1].number));
+        let key = |canary: &Canary| (canary.number, canary.profile);
+        assert!(CANARIES.windows(2).all(|pair| key(&pair[0]) < key(&pair[1])));
     }
 }
