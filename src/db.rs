@@ -509,7 +509,8 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// [`Error::Storage`] if some writes could not be synced, or the directory was removed.
+    /// [`Error::Storage`] if some writes could not be synced, the disk failed while the store was
+    /// being marked as closed, or the directory was removed.
     pub fn close(self) -> Result<()> {
         self.store().close()
     }

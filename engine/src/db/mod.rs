@@ -179,14 +179,21 @@ impl Inner {
         self.engine.close();
 
         let source = self.claim.close();
-        if !shrinks {
-            // Closing the WAL releases the directory lock.
-            return Ok(self.wal.close()?);
+        // Closing the WAL releases the directory lock.
+        let closed = if shrinks {
+            if let Some((reserve, source)) = self.engine.reserve().zip(source) {
+                reserve.shrink_for_close(source);
+            }
+            self.wal.shrink_and_close(self.background.unneeded())
+        } else {
+            self.wal.close()
+        };
+
+        match closed {
+            // All writes are durable, and a store must be able to stop on a full disk.
+            Err(strandline_wal::Error::Full { .. }) => Ok(()),
+            closed => Ok(closed?),
         }
-        if let Some((reserve, source)) = self.engine.reserve().zip(source) {
-            reserve.shrink_for_close(source);
-        }
-        Ok(self.wal.shrink_and_close(self.background.unneeded())?)
     }
 
     /// Whether the store is healthy, and could get back the space that it gives up.
@@ -665,7 +672,8 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// If some writes could not be made durable.
+    /// If some writes could not be made durable, or the disk failed while the WAL was being marked
+    /// as closed. If it only lacks the room for that, the next recovery reports an unclean shutdown.
     pub fn close(&self) -> Result<()> {
         self.inner.close()
     }

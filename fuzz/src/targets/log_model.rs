@@ -225,7 +225,7 @@ impl Run<'_> {
     }
 
     fn reopen(&mut self) -> Result<()> {
-        self.wal.close()?;
+        tolerate(self.wal.close())?;
         self.model.acknowledge(self.model.current().len());
         self.reader = None;
         if self.model.branches.len() > 1 {

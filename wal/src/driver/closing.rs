@@ -1,6 +1,6 @@
 //! Writes the marker that proves the tail durable, fences a suspect tail, and closes the log.
 
-use strandline_disk::io_error;
+use strandline_disk::{DurableWrite, io_error};
 
 use super::preallocation::ignore_full;
 use super::waiters::WakeReason;
@@ -13,34 +13,60 @@ use crate::{Error, Lsn, Result};
 pub(super) const HEADER_ATTEMPTS: usize = 2;
 
 impl Shared {
-    /// Writes a marker after the last group if one is due. A `closing` log always gets one.
-    pub(super) fn write_marker(&self, closing: bool) -> Result<()> {
-        if closing {
+    /// Writes a marker after the last group if one is due.
+    pub(super) fn write_marker(&self) -> Result<()> {
+        let marker = self.lock_now().core.marker(false);
+        marker.map_or(Ok(()), |(write, _)| self.perform_and_leave(write))
+    }
+
+    /// Makes the marker of a clean close durable, in a new segment if the active one is full.
+    fn write_closing_marker(&self) -> Result<()> {
+        loop {
             while self.lock_idle()?.core.segments().is_footer_due() {
                 self.write_footers();
             }
-            if self.lock().core.marker_lacks_segment() {
-                // On a full disk the log is closed without a marker.
-                let _ = self.preallocate_all();
+
+            // The worker may have started a marker of its own in the meantime.
+            let mut state = self.lock_idle()?;
+            if state.core.fence().is_deferred {
+                // A marker would overwrite the suspect tail that the owner has asked to keep.
+                return Ok(());
+            }
+            let marker = state.core.marker(true);
+            drop(state);
+
+            let Some((write, is_marker)) = marker else {
+                self.preallocate_unreserved()?;
+                continue;
+            };
+            self.perform_and_wait(write)?;
+            if is_marker {
+                return Ok(());
             }
         }
-        // The worker may have started a marker of its own in the meantime.
-        let mut state = if closing { self.lock_idle()? } else { self.lock_now() };
-        let Some((write, is_marker)) = state.core.marker(closing) else { return Ok(()) };
-        drop(state);
-        self.perform_and_leave(write)?;
-        if closing && !is_marker {
-            self.wait_for_writes()?;
-            return self.write_marker(true);
-        }
-        Ok(())
     }
 
     /// Records the end of the log a second time, far from the marker. Otherwise one fault could
     /// erase the last groups together with the marker, and the log would only look shorter.
     fn write_closing_footer(&self) -> Result<()> {
         let write = self.lock_idle()?.core.closing_footer();
-        write.map_or(Ok(()), |write| self.perform_and_leave(write))
+        write.map_or(Ok(()), |write| self.perform_and_wait(write))
+    }
+
+    /// Performs a write and returns its result, even if the disk only queues it.
+    fn perform_and_wait(&self, write: DurableWrite) -> Result<()> {
+        let id = write.id;
+        self.perform_and_leave(write)?;
+        self.lock_idle()?.core.write_error_since(id).map_or(Ok(()), Err)
+    }
+
+    /// Fills the pool. A failure counts only if it leaves no segment beside the reserve.
+    fn preallocate_unreserved(&self) -> Result<()> {
+        let preallocated = self.preallocate_all();
+        if self.lock().core.pool().has_unreserved() {
+            return Ok(());
+        }
+        preallocated.map_err(|error| self.space_error(error))
     }
 
     /// Implements [`Wal::fence`](crate::Wal::fence).
@@ -75,10 +101,7 @@ impl Shared {
             let rewrites = core.counters().rewrites;
             drop(state);
             let Some(write) = write else {
-                let preallocated = self.preallocate_all();
-                if !self.lock().core.pool().has_unreserved() {
-                    preallocated.map_err(|error| self.space_error(error))?;
-                }
+                self.preallocate_unreserved()?;
                 continue;
             };
 
@@ -144,7 +167,7 @@ impl Shared {
         state.core.begin_close();
         // Shrinking needs space, and would fence a suspect tail that its owner wants to keep.
         let may_shrink = !state.core.pool().is_full() && !state.core.fence().is_needed;
-        let unneeded = unneeded.filter(|_| may_shrink);
+        let unneeded = if may_shrink { unneeded } else { None };
         drop(state);
 
         let flushed = match failure {
@@ -152,13 +175,16 @@ impl Shared {
             Some(_) => Ok(()),
         };
         // A failure to shrink leaves a larger log. If it stops the log, that is reported below.
-        if let Some(unneeded) = unneeded.filter(|_| flushed.is_ok()) {
+        if let Some(unneeded) = unneeded
+            && flushed.is_ok()
+        {
             let _ = self.shrink(unneeded);
         }
 
-        let marked = flushed.and_then(|()| self.write_marker(true));
-        let marked = marked.and_then(|()| self.write_closing_footer());
-        if unneeded.is_some() && marked.is_ok() {
+        let marked = flushed.and_then(|()| self.write_closing_marker());
+        // The footer needs no new space, so it can protect the last records without a marker.
+        let footer = self.write_closing_footer();
+        if unneeded.is_some() && marked.is_ok() && footer.is_ok() {
             let _ = self.remove_free_segments();
         }
 
@@ -178,7 +204,10 @@ impl Shared {
         self.preallocator.wait_until_idle();
         drop(self.lock_layout());
         drop(lock(&self.dir_lock).take());
-        marked.and(idle).and(failure.map_or(Ok(()), Err))
+
+        // A caller may accept a full disk, so that error must not hide another.
+        let errors = [marked.err(), footer.err(), idle.err(), failure].into_iter().flatten();
+        errors.min_by_key(Error::is_full).map_or(Ok(()), |error| Err(self.space_error(error)))
     }
 }
 
@@ -202,7 +231,7 @@ mod tests {
         // Either this call or the worker starts the marker.
         let begun = shared.lock().core.marker(false);
         std::thread::scope(|scope| {
-            let closing = scope.spawn(|| shared.write_marker(true));
+            let closing = scope.spawn(|| shared.write_closing_marker());
             // Give the other thread time to run into the marker in flight.
             std::thread::sleep(std::time::Duration::from_millis(20));
             begun.into_iter().for_each(|(write, _)| shared.perform(write).unwrap());

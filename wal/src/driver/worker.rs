@@ -111,7 +111,7 @@ impl Worker {
         let is_idle =
             self.since.elapsed() >= MARKER_DELAY && shared.lock().core.last() == self.last;
         if may_need_marker && is_idle {
-            let _ = shared.write_marker(false);
+            let _ = shared.write_marker();
             has_written = true;
         }
         has_written |= shared.seal_to_free_space();
@@ -183,7 +183,7 @@ impl Shared {
         self.write_footers();
         let preallocated = self.preallocate_all();
         if is_idle && preallocated.is_ok() {
-            self.write_marker(false)?;
+            self.write_marker()?;
         }
 
         // Sealing matters most when the disk was too full for another segment.

@@ -205,9 +205,16 @@ impl Wal {
     /// Makes all records durable, marks the log as cleanly closed and unlocks the directory. Every
     /// handle returns [`Error::Closed`] afterwards. Closing twice is harmless.
     ///
+    /// A log that still [keeps a suspect tail](Options::keep_suspect_tail) is not marked, because
+    /// that would discard the tail.
+    ///
     /// # Errors
     ///
-    /// [`Error::Poisoned`] if some records could not be made durable. The log is closed anyway.
+    /// The log is closed after any error, but the next recovery may report an unclean shutdown.
+    ///
+    /// - [`Error::Poisoned`] if some records may not be durable.
+    /// - [`Error::Full`] if all records are durable, but the disk had no room to mark the log.
+    /// - The error of the disk if it failed while the log was being marked.
     pub fn close(&self) -> Result<()> {
         self.shared.close(None)
     }

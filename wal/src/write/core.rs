@@ -86,6 +86,8 @@ pub(crate) struct Core {
     retries: RetryBudget,
     /// The error that caused the last rewrite.
     write_error: Option<Error>,
+    /// The id and the error of the last write that failed, even if it was only a footer.
+    last_failed_write: Option<(u64, Error)>,
     recent: RecentGroups,
     buffers: BufferPool,
     tuner: IoDepthTuner,
@@ -116,6 +118,7 @@ impl Core {
             in_flight: InFlightWrites::default(),
             retries: RetryBudget::default(),
             write_error: None,
+            last_failed_write: None,
             recent: RecentGroups::default(),
             buffers: BufferPool::default(),
             tuner: IoDepthTuner::new(depth_max, options.depth),
@@ -160,6 +163,12 @@ impl Core {
             Status::Poisoned(error) => Some(Error::Poisoned { reason: error.to_string() }),
             Status::Closed => Some(Error::Closed),
         }
+    }
+
+    /// The error of the last write that failed, if that was the write `id` or a later one.
+    pub(crate) fn write_error_since(&self, id: u64) -> Option<Error> {
+        let (failed, error) = self.last_failed_write.as_ref()?;
+        (*failed >= id).then(|| error.duplicate())
     }
 
     /// The error for an LSN that is not in the log.
@@ -492,6 +501,9 @@ impl Core {
         let took = self.now.saturating_sub(write.submitted_at());
         self.counters.syncs += 1;
         self.counters.sync_micros.record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+        if let Err(error) = &result {
+            self.last_failed_write = Some((id, error.duplicate()));
+        }
 
         if write.is_footer() {
             // A failed footer is left out. No record follows it in its file, and only a second
@@ -595,7 +607,7 @@ impl Core {
     }
 
     /// Whether a marker would need a new segment that the pool cannot supply.
-    pub(crate) fn marker_lacks_segment(&self) -> bool {
+    fn marker_lacks_segment(&self) -> bool {
         !self.pending.plan().has_room_for_marker() && !self.pool.has_unreserved()
     }
 

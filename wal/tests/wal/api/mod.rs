@@ -1,6 +1,7 @@
 //! The public API: appending, waiting, reading and limits.
 
 mod basics;
+mod closing;
 mod early_completion;
 mod full_disk;
 mod large_appends;

@@ -163,16 +163,13 @@ impl Model {
             }
         }
 
-        // Closing succeeds without its marker if it cannot preallocate a segment for it. With a
-        // segment ready, every fault from here on has to show in the result.
         self.disk.set_full(false);
-        wal.prepare(true)?;
         self.close(wal)
     }
 
     fn close(&mut self, wal: Wal) -> Result<()> {
         let last = wal.last().0;
-        wal.close().map(|()| self.acknowledge(last))
+        ignore_full(wal.close()).map(|()| self.acknowledge(last))
     }
 
     fn truncate(&mut self, wal: &Wal) -> Result<()> {

@@ -1,0 +1,65 @@
+//! The result of closing a log says whether it was marked as closed.
+
+use crate::common::*;
+
+/// Each of these records takes one block.
+const DATA: Series = Series(|lsn| numbered(lsn, 1000));
+/// The number of records that leaves no room for a marker.
+const FULL_SEGMENT: u64 = 14;
+
+/// Returns a log with `count` records in its second segment. Its pool holds only the reserve.
+fn without_spare_segment(count: u64) -> (Arc<SimulatedDisk>, Wal) {
+    let (disk, wal) = create(1, small());
+    DATA.write(&wal, FULL_SEGMENT + count);
+    assert_eq!((wal.stats().segments_in_use, wal.stats().preallocated_segments), (2, 1));
+    (disk, wal)
+}
+
+/// Regression test: closing succeeded without a marker if no segment could be created for it, or if
+/// the disk reported the failure of a write only after queuing it.
+#[test]
+fn closing_succeeds_only_with_a_durable_marker_and_footer() {
+    for count in [1, FULL_SEGMENT] {
+        for is_stepped in [false, true] {
+            let _case = Case(format!("{count} records, stepped: {is_stepped}"));
+            at_every_operation(&Fault::ALL, 1, |injection| {
+                let (disk, wal) = without_spare_segment(count);
+                disk.set_stepped(is_stepped);
+                let footers = wal.stats().footers;
+                let closed = injection.run(&disk, || wal.close());
+                assert!(closed.is_ok() || injection.was_reached(), "{closed:?}");
+
+                disk.restart();
+                lose_unsynced(&disk);
+                let (reopened, recovery) = recover(&disk, small()).unwrap();
+                assert_eq!(DATA.read(&reopened, 1).unwrap(), FULL_SEGMENT + count);
+                if closed.is_ok() {
+                    assert!(recovery.closed, "the marker is missing");
+                    // A marker in a new segment follows no record, and needs no closing footer.
+                    let has_footer = wal.stats().footers > footers;
+                    assert!(has_footer || count == FULL_SEGMENT, "the footer is missing");
+                }
+            });
+        }
+    }
+}
+
+#[test]
+fn closing_on_a_full_disk_fails_only_if_the_marker_needs_a_segment() {
+    for count in [1, FULL_SEGMENT] {
+        let (disk, wal) = without_spare_segment(count);
+        disk.set_full(true);
+        let closed = wal.close();
+        let has_room = count < FULL_SEGMENT;
+        assert_eq!(closed.is_ok(), has_room);
+        assert!(matches!(closed, Ok(()) | Err(Error::Full { .. })), "{closed:?}");
+
+        // The closing footer proves the last record durable in both cases.
+        let corrupt = with_bytes(&disk, &newest_segment(&disk), count * BLOCK, &[0; BLOCK_LEN]);
+        assert_corrupt(&corrupt, small());
+
+        let (reopened, recovery) = recover(&disk, small()).unwrap();
+        assert_eq!(recovery.closed, has_room);
+        assert_eq!(DATA.read(&reopened, 1).unwrap(), FULL_SEGMENT + count);
+    }
+}
