@@ -8,7 +8,7 @@
 //! The second model runs the real [`Processes`], [`PeerPositions`] and [`Starts`] of one peer
 //! against the processes that start from a member's directory and from a snapshot of it.
 
-use stateright::{Model, Property};
+use stateright::{HasDiscoveries, Model, Property};
 use strandline_replication::cluster::joining::{
     Affiliation, Applicant, Decision, Introduction, PeerPositions, Position, Processes, Replies,
     Standing, Starts, Trigger, decide, must_yield,
@@ -16,7 +16,7 @@ use strandline_replication::cluster::joining::{
 use strandline_replication::cluster::{DirectoryId, NodeEntry};
 use strandline_replication::group::{ClusterId, NodeId};
 
-use crate::{check, check_violates};
+use crate::{check, find_violation};
 
 const ADDRESSES: [&str; 3] = ["a:1", "b:1", "c:1"];
 const NODES: usize = ADDRESSES.len();
@@ -458,15 +458,17 @@ fn a_peer_links_to_no_clone_and_to_no_rolled_back_directory() {
 
 #[test]
 fn breaking_any_rule_is_found() {
+    // One of these bugs can violate several properties, so the search goes on to the named one.
+    let until = |property| HasDiscoveries::AllOf([property].into());
     for (bug, property) in [
         (Bug::SilentNodeCountsAsEmpty, DATA_KEPT),
         (Bug::NodeWithDataJoins, DATA_KEPT),
         (Bug::OlderClusterIsIgnored, ONE_AFTER_CALL),
         (Bug::DeadClusterFences, RIGHTFUL),
     ] {
-        check_violates(Founding { mistakes_max: 2, bug: Some(bug) }, property);
+        find_violation(Founding { mistakes_max: 2, bug: Some(bug) }, property, until(property));
     }
 
-    check_violates(Copies { bug: Some(Bug::CloneIsLinked) }, ONE_PROCESS);
-    check_violates(Copies { bug: Some(Bug::RollbackIsIgnored) }, NO_ROLLBACK);
+    find_violation(Copies { bug: Some(Bug::CloneIsLinked) }, ONE_PROCESS, until(ONE_PROCESS));
+    find_violation(Copies { bug: Some(Bug::RollbackIsIgnored) }, NO_ROLLBACK, until(NO_ROLLBACK));
 }

@@ -28,15 +28,28 @@ where
     checker.assert_properties();
 }
 
-/// Checks that a model with a bug violates `property`, and prints the shortest way to do so.
+/// Checks that `property` is among the first that a model with a bug violates, and prints the
+/// shortest way to do so. Otherwise the violation could be a mere consequence of another one.
 fn check_violates<M>(model: M, property: &'static str)
 where
     M: Model + Copy + Debug + Send + Sync + 'static,
     M::State: Clone + Debug + Hash + PartialEq + Send + Sync,
     M::Action: Clone + Debug + PartialEq,
 {
-    let checker = model.checker().finish_when(HasDiscoveries::AllOf([property].into()));
-    let path = checker.spawn_bfs().join().discovery(property);
-    let path = path.unwrap_or_else(|| panic!("the bug of {model:?} was not found"));
+    find_violation(model, property, HasDiscoveries::AnyFailures);
+}
+
+/// Searches until `until` holds, and checks that `property` has been violated by then.
+fn find_violation<M>(model: M, property: &'static str, until: HasDiscoveries)
+where
+    M: Model + Copy + Debug + Send + Sync + 'static,
+    M::State: Clone + Debug + Hash + PartialEq + Send + Sync,
+    M::Action: Clone + Debug + PartialEq,
+{
+    let checker = model.checker().finish_when(until).spawn_bfs().join();
+    let path = checker.discovery(property).unwrap_or_else(|| {
+        let found: Vec<_> = checker.discoveries().into_keys().collect();
+        panic!("{model:?} does not violate {property:?}; the search found {found:?}")
+    });
     println!("{model:?}: {:?}", path.into_actions());
 }
