@@ -8,7 +8,7 @@ use strandline::testing::TestDisk;
 use strandline::{Db, Error, Options};
 use strandline_disk::simulated::{Fault, PER_MILLE, Survival};
 use strandline_disk::{ALIGNMENT_MAX, Disk, SimulatedDisk};
-use strandline_engine::{state_dir, verify_state};
+use strandline_engine::{log_dir, state_dir, verify_state};
 
 use crate::outcome::{Result, Tally, ensure};
 use crate::program::{Corruption, CorruptionKind, IDLE_TIME, Planned, Setup};
@@ -64,12 +64,19 @@ impl Machine {
             .open_with(STORE, &self.options.clone().read_only(true))
     }
 
-    /// Checks the manifest, every table and every pointer, including the parts that no read needs.
+    /// Checks the manifest, every table, every pointer and the whole WAL, including the parts that
+    /// no read needs.
     pub(crate) fn verify(&self) -> Result {
         let disk: Arc<dyn Disk> = self.disk.mount();
         let report = verify_state(&disk, &state_dir(Path::new(STORE)));
         let is_clean = report.as_ref().is_ok_and(|report| report.manifest && report.is_clean());
-        ensure(is_clean, || format!("the files do not verify: {report:?}"))
+        ensure(is_clean, || format!("the files do not verify: {report:?}"))?;
+
+        let report = strandline_wal::verify(&*disk, &log_dir(Path::new(STORE)));
+        let is_clean = report
+            .as_ref()
+            .is_ok_and(|report| report.segments > 0 && report.corruptions.is_empty());
+        ensure(is_clean, || format!("the WAL does not verify: {report:?}"))
     }
 
     /// Returns the time by which keys expire.
