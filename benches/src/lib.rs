@@ -16,10 +16,8 @@
 //! | [`workloads`] | the operations that are measured |
 //! | [`measure`] | interleaved rounds, latency histograms and disk counters |
 //!
-//! The `corruption` program compares how logs respond to flipped bits; see [`corruption`]. The
-//! `benches/` directory has criterion benchmarks of Strandline's reads.
+//! The `benches/` directory has criterion benchmarks of Strandline's reads.
 
-pub mod corruption;
 pub mod measure;
 pub mod peers;
 pub mod random;

@@ -7,7 +7,6 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
 use strandline_benches::suites::Plan;
 use strandline_benches::sustained;
-use strandline_benches::workloads::log_process;
 
 /// The exit code for a comparison that could not run.
 const COULD_NOT_RUN: u8 = 3;
@@ -25,9 +24,7 @@ struct Cli {
 }
 
 fn main() -> ExitCode {
-    let result = if let Some(error) = log_process::run_if_requested() {
-        Err(error)
-    } else if let Some(result) = sustained::child::run_if_requested() {
+    let result = if let Some(result) = sustained::child::run_if_requested() {
         result.map(|()| ExitCode::SUCCESS)
     } else {
         run(&Cli::parse())

@@ -66,14 +66,6 @@ pub struct Plan {
     /// engine, sustained: the number of pairs to load [default: 500000, or 12000000 for sustained].
     #[arg(long, global = true, value_parser = value_parser!(u64).range(1000..1 << 32))]
     pairs: Option<u64>,
-    /// wal: the size of the log that is reopened after a kill.
-    #[arg(long, global = true, default_value_t = 1024)]
-    #[arg(value_parser = value_parser!(u64).range(1..=65536))]
-    reopen_mib: u64,
-    /// wal: the number of records in the log whose memory use is measured.
-    #[arg(long, global = true, default_value_t = 1_000_000)]
-    #[arg(value_parser = value_parser!(u64).range(64..1 << 32))]
-    index_records: u64,
     /// server, cluster, sustained-server: the Strandline binary [default: build it with cargo].
     #[arg(long, global = true)]
     binary: Option<PathBuf>,

@@ -2,10 +2,7 @@
 
 pub(crate) mod cold_reads;
 pub mod embedded;
-pub mod log_process;
 pub(crate) mod network;
-pub(crate) mod raft_engine;
-pub(crate) mod reopen;
 pub mod writes;
 mod ycsb;
 

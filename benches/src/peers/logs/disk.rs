@@ -33,7 +33,7 @@ struct Disk {
 }
 
 /// Creates and closes a WAL in `dir`. Returns its largest segment files and their length.
-pub(super) fn segments(dir: &Path) -> Result<(Vec<PathBuf>, usize)> {
+fn segments(dir: &Path) -> Result<(Vec<PathBuf>, usize)> {
     drop((strandline::LOG.open)(dir)?);
     let mut files = Vec::new();
     for entry in std::fs::read_dir(dir)? {

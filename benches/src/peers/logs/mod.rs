@@ -2,19 +2,16 @@
 
 mod counted_files;
 mod disk;
-mod fio;
-pub(crate) mod raft_engine;
+mod raft_engine;
 
 use super::{Peer, strandline};
 
+/// The raw disk, which writes every append separately.
+pub const RAW_DISK: Peer = Peer::of(disk::OPENER);
+
 /// Returns the peers for small appends.
 pub fn append_peers() -> [Peer; 2] {
-    [Peer::of(raft_engine::OPENER), Peer::of(disk::OPENER)]
-}
-
-/// Returns the raw disk, written by this program and by fio.
-pub fn raw_disks() -> [Peer; 2] {
-    [Peer::of(disk::OPENER), Peer::program(fio::OPENER, "fio is not installed")]
+    [Peer::of(raft_engine::OPENER), RAW_DISK]
 }
 
 /// Returns Strandline's WAL with each fixed sync method.

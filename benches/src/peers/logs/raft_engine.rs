@@ -8,14 +8,18 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use ::protobuf::well_known_types::BytesValue;
 use ::raft_engine::internals::FilePipeLog;
-use ::raft_engine::{Engine, LogBatch};
+use ::raft_engine::{Config, Engine, LogBatch, MessageExt, ReadableSize};
 use anyhow::Result;
 
 use super::counted_files::CountedFiles;
-use crate::workloads::raft_engine::{Indexed, config};
 use crate::workloads::writes::{Opener, Store, Writer};
 
+/// The size of a log file, equal to Strandline's segment size.
+const FILE_MIB: u64 = 64;
+/// The log size above which files are recycled. Opening prefills 1.5 times this amount.
+const PURGE_MIB: u64 = 256;
 /// A region is compacted after this many entries.
 const COMPACT_EVERY: u64 = 1024;
 /// Files are purged after this many entries in total, long before the prefilled files run out.
@@ -27,6 +31,39 @@ fn open(dir: &Path) -> Result<Box<dyn Store>> {
     let files = Arc::new(CountedFiles::default());
     let engine = Engine::open_with_file_system(config(dir), files.clone())?;
     Ok(Box::new(Log { engine, files, appended: AtomicU64::new(0) }))
+}
+
+fn config(dir: &Path) -> Config {
+    Config {
+        dir: dir.to_string_lossy().into_owned(),
+        target_file_size: ReadableSize::mb(FILE_MIB),
+        purge_threshold: ReadableSize::mb(PURGE_MIB),
+        enable_log_recycle: true,
+        prefill_for_recycle: true,
+        ..Config::default()
+    }
+}
+
+/// An entry that stores its index in its first eight bytes.
+struct Indexed;
+
+impl Indexed {
+    /// Returns an entry with the bytes of `value`, of which `index` replaces the first eight.
+    fn entry(index: u64, value: &[u8]) -> BytesValue {
+        let mut entry = BytesValue::new();
+        entry.value = value.to_vec();
+        entry.value[..8].copy_from_slice(&index.to_le_bytes());
+        entry
+    }
+}
+
+impl MessageExt for Indexed {
+    type Entry = BytesValue;
+
+    fn index(entry: &BytesValue) -> u64 {
+        let head = entry.value.first_chunk().expect("values are longer than an index");
+        u64::from_le_bytes(*head)
+    }
 }
 
 /// raft-engine with a sync counter.
