@@ -57,10 +57,14 @@ mod error;
 mod parallel;
 mod platform;
 pub mod pool;
+#[doc(hidden)]
+pub mod random;
 mod read;
 pub mod real;
 pub mod reserve;
 pub mod simulated;
+#[doc(hidden)]
+pub mod sync;
 
 pub use atomic_file::replace_file;
 pub use budget::{IoBudget, Pacer};

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound as Limit;
 use std::path::PathBuf;
 use std::ptr::NonNull;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
 use pyo3::exceptions::{PyException, PyFileNotFoundError, PyValueError};
@@ -19,6 +19,7 @@ use pyo3::types::{PyBytes, PyMemoryView};
 use strandline::backup::{Point, Progress, Target};
 use strandline::replicated::{self, NodeOptions, Tls};
 use strandline::{Change, Db, Durability, Error, MemoryBudget, Position, Readable};
+use strandline_disk::sync::lock;
 
 use waiting::Waiting;
 
@@ -92,10 +93,6 @@ fn raise(class: &str, message: String) -> PyErr {
 /// Runs `work` without the GIL.
 fn run<T: Send>(py: Python<'_>, work: impl FnOnce() -> strandline::Result<T> + Send) -> Result<T> {
     Ok(py.detach(work)?)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn to_bytes(py: Python<'_>, value: Option<strandline::Value>) -> Option<Py<PyBytes>> {

@@ -2,8 +2,7 @@
 //! which it is validated, the [`turns`] that it takes after a conflict, and the [`waiting`] for its
 //! outcome.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+pub(crate) use strandline_disk::sync::lock;
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read, View};
 
@@ -90,9 +89,4 @@ impl Write {
         };
         size_of::<Self>() + action + self.reads.as_ref().map_or(0, |reads| reads.set.size())
     }
-}
-
-/// Locks a mutex of this crate. They protect plain values, which a panic leaves consistent.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -11,6 +11,7 @@ mod system {
     pub(crate) use std::sync::{Mutex, MutexGuard};
     pub(crate) use std::thread::{Thread, current, park, yield_now};
     pub(crate) use std::thread_local;
+    pub(crate) use strandline_disk::sync::lock;
 }
 
 #[cfg(models)]

@@ -8,10 +8,10 @@ use std::fs::Permissions;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use strandline_client::Reply;
+pub(super) use strandline_disk::sync::lock;
 use tempfile::TempDir;
 
 use super::error::{Error, Result};
@@ -73,11 +73,6 @@ pub(super) fn free_addresses(count: usize) -> Result<Vec<SocketAddr>> {
 pub(super) fn join_list(clients: &[SocketAddr], peers: &[SocketAddr]) -> String {
     let entry = |(client, peer): (&SocketAddr, &SocketAddr)| format!("{client}@{}", peer.port());
     clients.iter().zip(peers).map(entry).collect::<Vec<_>>().join(",")
-}
-
-/// Locks a mutex, even if a thread has panicked while holding it.
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns a field of a reply to `INFO`.

@@ -14,7 +14,7 @@ use std::ops::Range;
 use super::fault::Survival;
 use super::image::{Image, SECTOR, sectors_of};
 use super::pages::Pages;
-use super::random::{PER_MILLE, Random};
+use crate::random::{PER_MILLE, Random};
 
 /// A change to the cache that is not durable yet.
 #[derive(Clone, Debug)]

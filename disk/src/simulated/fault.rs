@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::random::{PER_MILLE, Random};
+use crate::random::{PER_MILLE, Random};
 
 /// A fault that [`fail_at`](super::SimulatedDisk::fail_at) injects into an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -95,15 +95,15 @@ mod image;
 mod names;
 mod pages;
 mod queue;
-mod random;
 mod state;
 
 #[cfg(test)]
 mod tests;
 
+#[doc(inline)]
+pub use crate::random::{PER_MILLE, Random};
 pub use fault::{Counters, Fault, Survival};
 pub use queue::InFlight;
-pub use random::{PER_MILLE, Random};
 
 use super::ALIGNMENT_MAX;
 use image::{Image, SECTOR};

@@ -17,7 +17,7 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
 
-use super::random::Random;
+use crate::random::Random;
 
 /// Identifies a file independently of its names, like an inode number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -124,8 +124,8 @@ fn pages_of(range: Range<usize>) -> impl Iterator<Item = (usize, Range<usize>)> 
 
 #[cfg(test)]
 mod tests {
-    use super::super::random::Random;
     use super::*;
+    use crate::random::Random;
 
     /// Applies the same random operations to `Pages` and to a `Vec`, and checks that clones do not
     /// change.

@@ -19,7 +19,7 @@ use super::image::SECTOR;
 use super::names::{FileId, Names};
 use super::pages::Pages;
 use super::queue::{PendingWrite, Queue};
-use super::random::{Random, mix};
+use crate::random::{Random, mix};
 use crate::{ALIGNMENT_MAX, io_error};
 use crate::{Error, Result};
 

@@ -35,9 +35,4 @@ pub mod sharded;
 pub mod simulation;
 pub mod world;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-/// Locks a mutex. A run has one thread, and ends at the first panic.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
+use strandline_disk::sync::lock;

@@ -5,6 +5,8 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use strandline_disk::random::Random;
+
 /// Milliseconds since the Unix epoch, or 0 if the clock is before it.
 pub fn now_ms() -> u64 {
     now_us() / 1000
@@ -30,26 +32,19 @@ pub fn steady_us() -> u64 {
 
 /// A fast generator for entry seeds, jitter and sampling. It is not suitable for secrets.
 #[derive(Debug)]
-pub struct Randomness {
-    /// The state of a SplitMix64 generator.
-    state: u64,
-}
+pub struct Randomness(Random);
 
 impl Randomness {
     /// Creates a generator with a seed that derives from the operating system's randomness.
     pub fn new() -> Self {
         use std::hash::{BuildHasher, Hasher};
         let seed = std::hash::RandomState::new().build_hasher().finish();
-        Self { state: seed }
+        Self(Random::new(seed))
     }
 
     /// Returns the next random number.
     pub fn draw(&mut self) -> u64 {
-        self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.state;
-        mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ mixed >> 31
+        self.0.next_u64()
     }
 }
 

@@ -2,20 +2,15 @@
 
 use std::io;
 use std::pin::{Pin, pin};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::thread::JoinHandle;
 
 use futures_timer::Delay;
+pub(crate) use strandline_disk::sync::lock;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
 use crate::{Error, Result};
-
-/// The locks of this crate protect plain values, which a panic cannot leave inconsistent.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 pub(crate) fn join<T>(thread: JoinHandle<T>) -> Result<T> {
     let name = thread.thread().name().unwrap_or("?").to_owned();

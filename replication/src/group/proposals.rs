@@ -19,9 +19,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use strandline_disk::canary;
+pub(super) use strandline_disk::sync::lock;
 use strandline_engine::{EntryHeader, Index};
 
 use super::round::ForwardedReply;
@@ -378,11 +379,6 @@ impl Matcher {
         self.finished.extend(self.pending.drain(..).map(|lost| (lost, Some(Failure::Unknown))));
         self.deliver();
     }
-}
-
-/// These locks protect plain queues, which a panic cannot leave inconsistent.
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

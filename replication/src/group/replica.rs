@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use strandline_disk::random::mix;
 use strandline_disk::{Disk, canary};
 use strandline_engine::{ENTRY_HEADER_LEN, Entry, EntryHeader};
 
@@ -953,13 +954,6 @@ impl std::fmt::Debug for GroupMember {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("GroupReplica").field("replica", &self.replica).finish_non_exhaustive()
     }
-}
-
-/// The SplitMix64 output function, which maps distinct inputs to distinct, random-looking values.
-fn mix(mut value: u64) -> u64 {
-    value = (value ^ value >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    value = (value ^ value >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    value ^ value >> 31
 }
 
 /// Returns the nodes that host `peers`, except the node of `own`.

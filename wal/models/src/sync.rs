@@ -9,6 +9,10 @@ pub(crate) use loom::sync::{Mutex, MutexGuard};
 pub(crate) use loom::thread::yield_now;
 pub(crate) use loom::thread_local;
 
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
+
 /// Thread parking with the semantics of the standard library, where an early `unpark` is never
 /// lost. Loom's own version loses it if the thread is blocked on a lock.
 #[derive(Clone)]

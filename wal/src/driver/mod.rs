@@ -13,7 +13,7 @@ mod waiters;
 mod worker;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use strandline_disk::{Disk, Lock, WriteQueue};
 
@@ -23,7 +23,7 @@ use self::waiters::Waiters;
 use self::worker::WorkerLink;
 use crate::recovery::{self, Recovery};
 use crate::segments::{LOCK_FILE, LiveSegment};
-use crate::sync::{Mutex, MutexGuard};
+use crate::sync::{Mutex, MutexGuard, lock};
 use crate::write::{AppendLimits, Core};
 use crate::{Lsn, Options, Result};
 
@@ -58,11 +58,6 @@ pub(crate) struct State {
     reported_bytes: u64,
     /// Whether a non-blocking caller must be woken when a segment becomes available.
     loop_awaits_segment: bool,
-}
-
-/// Locks a mutex even if a thread panicked while holding it. The core asserts its own invariants.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Shared {

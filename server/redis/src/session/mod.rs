@@ -24,9 +24,4 @@ pub(crate) use tracking::key_changes;
 pub use tracking::{Inbox, Invalidation, Tracking, TrackingCounts};
 pub use waiters::{Delivery, Interrupt, Ticket, Waiter, Waiters};
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-/// Ignores poisoning, because no panic can leave the guarded data inconsistent.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
+pub(crate) use strandline_disk::sync::lock;

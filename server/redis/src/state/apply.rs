@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use strandline_disk::canary;
+use strandline_disk::random::Random;
 use strandline_engine::{
     Batch, Changes, EntryHeader, Index, KEY_LEN_MAX, KeyspaceId, OpKind, Read, VALUE_LEN_MAX,
 };
@@ -24,7 +25,6 @@ use super::cache::{Cache, Found};
 use super::collection::Collection;
 use super::events::{Event, EventClass, Events};
 use super::overlay::{Layered, ROW_OVERHEAD};
-use super::random::Random;
 use super::reader::{Lookups, Reader, Source};
 use super::round::Change;
 use crate::encoding::databases::Databases;
@@ -281,7 +281,7 @@ impl<'a> Apply<'a> {
     /// Runs `action` with a reader that sees the writes of this request.
     pub fn read<T>(&mut self, action: impl FnOnce(&mut Reader<'_>) -> T) -> T {
         let database = *self.state.databases.get(self.database);
-        let seed = self.random.bits();
+        let seed = self.random.next_u64();
         let mut scratch = Vec::new();
         let source = Source::View(&self.changes);
         let reader = Reader::new(source, database, self.time_ms, seed, &mut scratch);

@@ -10,7 +10,6 @@ pub mod cache;
 pub(crate) mod changed;
 pub mod collection;
 pub mod overlay;
-pub mod random;
 pub mod reader;
 pub mod round;
 mod rows;

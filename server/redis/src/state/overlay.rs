@@ -396,9 +396,10 @@ impl Read for Layered<'_> {
 
 #[cfg(test)]
 mod tests {
+    use strandline_disk::random::Random;
+
     use super::*;
     use crate::encoding::key::element_key;
-    use crate::state::random::Random;
     use crate::tests::fixture::Map;
 
     type Model = BTreeMap<Vec<u8>, Vec<u8>>;

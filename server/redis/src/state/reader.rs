@@ -6,13 +6,13 @@
 use std::cell::{OnceCell, RefCell};
 use std::sync::Arc;
 
+use strandline_disk::random::Random;
 use strandline_engine::{Db, Range, Read, View};
 
 use super::budget::{Budget, READ_REPLY_LEN_MAX, Store};
 use super::cache::{Cache, Found};
 use super::collection::Collection;
 use super::overlay::key_of;
-use super::random::Random;
 use crate::encoding::databases::Database;
 use crate::encoding::head::{Head, Kind};
 use crate::encoding::{DATA, key};

@@ -3,9 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use strandline_disk::random::Random;
+
 use super::fixture::{Fixture, check};
 use crate::encoding::ELEMENTS;
-use crate::state::random::Random;
 
 #[test]
 fn single_changes_to_a_large_sorted_set_write_less_than_a_node_and_leave_no_rows() {

@@ -79,7 +79,7 @@ fn a_mutated_payload_is_restored_whole_or_changes_nothing() {
             match random.below(4) {
                 0 => mutated.truncate(at),
                 1 => mutated[at] ^= 1 << random.below(8),
-                _ => mutated[at] = random.bits() as u8,
+                _ => mutated[at] = random.next_u64() as u8,
             }
             let before = (dump(&mut fixture, "target"), fixture.rows(ELEMENTS));
             if restore(&mut fixture, "0", &mutated) == "+OK" {

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use strandline_disk::random::Random;
 use strandline_engine::{
     Batch, Changes, Direction, Entry, EntryHeader, EntryKind, Index, KeyspaceId, OpKind, Pair,
     Range, Read, Result, ScanItem, Value,
@@ -27,7 +28,6 @@ use crate::resp::{Args, Limits, Parsed, Parser, Protocol, Reply};
 use crate::session::OwnedArgs;
 use crate::state::budget::SLICE_KEYS_MAX;
 use crate::state::overlay::key_of;
-use crate::state::random::Random;
 use crate::state::reader::{Reader, Source};
 
 /// The rows of all keyspaces. Like the engine before compaction, it keeps a tombstone for every
@@ -277,9 +277,14 @@ impl Fixture {
                 let source = Source::View(&self.map);
                 let database = self.shared.directory.get(self.database);
                 let mut scratch = Vec::new();
-                let mut reader =
-                    Reader::new(source, database, self.now_ms, self.random.bits(), &mut scratch)
-                        .owning(self.shared.slots.ownership());
+                let mut reader = Reader::new(
+                    source,
+                    database,
+                    self.now_ms,
+                    self.random.next_u64(),
+                    &mut scratch,
+                )
+                .owning(self.shared.slots.ownership());
                 let result = reader.execute(handler, args, &mut reply);
                 self.needs_upkeep = reader.needs_upkeep();
                 result
@@ -308,7 +313,7 @@ impl Fixture {
         let header = EntryHeader {
             database: u16::try_from(self.database).unwrap(),
             time_ms: self.now_ms,
-            seed: self.random.bits(),
+            seed: self.random.next_u64(),
             ..EntryHeader::of_kind(EntryKind::COMMAND)
         };
         let mut payload = Vec::new();

@@ -2,9 +2,10 @@
 
 use std::collections::VecDeque;
 
+use strandline_disk::random::Random;
+
 use super::fixture::Fixture;
 use crate::encoding::ELEMENTS;
-use crate::state::random::Random;
 
 #[test]
 fn edits_in_the_middle_of_a_long_list_write_little_and_keep_its_ends_cheap() {

@@ -13,7 +13,7 @@ mod patches;
 pub(crate) mod runner;
 mod scripts;
 
-use crate::state::random::Random;
+use strandline_disk::random::Random;
 
 /// Returns a generator with the seed in `STRANDLINE_SEED`, or with a fixed one, so that
 /// `cargo test` is repeatable. It prints the seed.

@@ -1,5 +1,6 @@
 //! Patches of large values, applied to a copy under random changes.
 
+use strandline_disk::random::Random;
 use strandline_engine::{Index, Read};
 
 use super::fixture::{Fixture, Map};
@@ -8,7 +9,6 @@ use crate::encoding::head::Head;
 use crate::encoding::{DATA, key};
 use crate::error::Failure;
 use crate::feed::patch::Patch;
-use crate::state::random::Random;
 use crate::types::Unmetered;
 
 const ROUNDS: usize = 60;

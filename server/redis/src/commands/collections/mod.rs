@@ -8,10 +8,11 @@ pub(super) mod sorted_set;
 
 use std::collections::HashMap;
 
+use strandline_disk::random::Random;
+
 use super::keys::scan::{ScanOptions, write_page};
 use crate::commands::prelude::*;
 use crate::state::budget::READ_REPLY_LEN_MAX;
-use crate::state::random::Random;
 use crate::types::{Collection, Dictionary};
 
 /// A collection of at most this many elements is returned by a single scan call, as in Redis.

@@ -75,7 +75,7 @@ fn srandmember(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -
     refuse_if(args.len() > 3, Syntax)?;
     let count = args.get(2).map(numbers::negatable).transpose()?;
     let set = read(reader, args.at(1))?;
-    let sample = Sample::new(reader.random, set.len(), count.unwrap_or(1));
+    let sample = Sample::new(reader.random.clone(), set.len(), count.unwrap_or(1));
     sample.begin_reply(reply, count.is_none(), false)?;
     for position in sample {
         reply.bulk(set.at(reader, position)?.name());
@@ -232,7 +232,7 @@ fn pop_most(
     reply: &mut Reply<'_>,
 ) -> Result {
     // This is Knuth's selection sampling, which makes every subset equally likely.
-    let mut random = apply.random;
+    let mut random = apply.random.clone();
     let mut unseen = set.len();
     let mut wanted = count;
     let mut kept = Vec::new();

@@ -149,8 +149,9 @@ impl Shape {
 
 #[cfg(test)]
 mod tests {
+    use strandline_disk::random::Random;
+
     use super::*;
-    use crate::state::random::Random;
 
     #[test]
     fn the_cover_contains_every_point_of_the_shape() {

@@ -156,7 +156,7 @@ pub(super) fn keys(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
 /// the first of them would otherwise always be chosen.
 pub(super) fn randomkey(reader: &mut Reader<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let epoch = reader.database.epoch;
-    let start = key::cursor_start(epoch, reader.random.bits() & key::CURSOR_MAX);
+    let start = key::cursor_start(epoch, reader.random.next_u64() & key::CURSOR_MAX);
     // The count avoids a scan over the tombstones of a database whose keys were all deleted.
     let first = match reader.database.keys {
         0 => None,
@@ -167,7 +167,7 @@ pub(super) fn randomkey(reader: &mut Reader<'_>, _: Args<'_>, reply: &mut Reply<
         return Ok(());
     };
     let slot = &first[..key::SLOT_END];
-    let start = [slot, &reader.random.bits().to_le_bytes()].concat();
+    let start = [slot, &reader.random.next_u64().to_le_bytes()].concat();
     let found = following(reader, slot, start)?;
     reply.bulk(key::user_key(found.as_ref().unwrap_or(&first)));
     Ok(())

@@ -12,12 +12,13 @@ use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use strandline_disk::random::Random;
+
 use super::fixture::Fixture;
 use super::runner::expand;
 use crate::encoding::ELEMENTS;
 use crate::rdb::{self, Family};
 use crate::resp::{Protocol, encode_strings};
-use crate::state::random::Random;
 
 /// The commands to generate. Groups of words are separated by commas. A group that ends in `?` is
 /// optional, one that ends in `+` repeats a few times, and one that ends in `*` repeats many times.

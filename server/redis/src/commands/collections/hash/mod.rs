@@ -124,7 +124,7 @@ fn hrandfield(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) ->
     let (count, with_values) = Sample::parse(args, "withvalues")?;
     let hash = read(reader, args)?;
     let position_of = hash.live_positions(reader)?;
-    let sample = Sample::new(reader.random, hash.len(), count);
+    let sample = Sample::new(reader.random.clone(), hash.len(), count);
     sample.begin_reply(reply, args.len() == 2, with_values)?;
     for drawn in sample {
         let item = hash.stored().at(reader, position_of(drawn)?)?;

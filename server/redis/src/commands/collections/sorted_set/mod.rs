@@ -163,7 +163,7 @@ fn rank(
 fn zrandmember(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (count, with_scores) = Sample::parse(args, "withscores")?;
     let set = read(reader, args.at(1))?;
-    let sample = Sample::new(reader.random, set.len(), count);
+    let sample = Sample::new(reader.random.clone(), set.len(), count);
     sample.begin_reply(reply, args.len() == 2, with_scores)?;
     for rank in sample {
         write_member(reply, &set.at(reader, rank)?, with_scores);

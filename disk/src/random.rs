@@ -1,4 +1,4 @@
-//! Seeded random numbers for the simulated disk and for tests.
+//! Seeded random numbers for the simulated disk, for the crates above this one, and for tests.
 //!
 //! The generator is SplitMix64. Its sequence must never change, because a seed recorded in a bug
 //! report has to reproduce the failure later. It is not suitable for secrets.
@@ -78,8 +78,8 @@ impl Random {
     }
 }
 
-/// Scrambles `word` with the output function of SplitMix64.
-pub(super) fn mix(word: u64) -> u64 {
+/// The output function of SplitMix64, which maps distinct words to distinct, random-looking ones.
+pub fn mix(word: u64) -> u64 {
     Random::new(word.wrapping_sub(STEP)).next_u64()
 }
 
