@@ -6,8 +6,9 @@
 
 #[path = "wal/common/mod.rs"]
 mod common;
-use common::model::{Family, Model};
+use common::model::Family;
 use common::scenarios::{self, misdirected_write};
+use common::workload::Workload;
 
 use std::panic::catch_unwind;
 use std::time::Duration;
@@ -21,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 type Checker = fn(u64, Family);
 
 fn simulation(seed: u64, family: Family) {
-    Model::new(seed, Some(family), false).run();
+    Workload::new(seed, Some(family), false).run();
 }
 
 fn orphaned_writes(seed: u64, _: Family) {

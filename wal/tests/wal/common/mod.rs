@@ -8,6 +8,7 @@ mod records;
 pub(crate) mod scenarios;
 pub(crate) mod small_log;
 mod sweep;
+pub(crate) mod workload;
 
 use std::panic::resume_unwind;
 pub(crate) use std::path::{Path, PathBuf};

@@ -1,12 +1,25 @@
-//! A random workload for the log on the simulated disk, and the model that it is checked against.
+//! A log on a simulated disk, and a model of its contents that every operation is checked against.
 //!
-//! After any fault, every acknowledged record must be present and unchanged, no rejected record may
-//! be present, and an unacknowledged record must be either intact or absent. Everything that a
-//! recovery returned must also survive the next power cut, even if nothing was written in between.
+//! The log must always match the model. After a crash it must hold a prefix of the appended records
+//! that includes every acknowledged one. If a truncation was not durable yet, it may hold a prefix
+//! of the log before the truncation instead, but never a mixture of the two. Everything that a
+//! recovery returned must survive the next power cut, even if nothing was written in between.
+//!
+//! The seeded workload in `workload.rs` and the fuzz target `log_model` choose the operations and
+//! inject the faults. The fuzz crate compiles this file too, so it uses no other test helper.
 
-use std::collections::BTreeMap;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
 
-use super::*;
+use strandline_disk::simulated::{Fault, Random, SimulatedDisk};
+use strandline_wal::{Error, Lsn, Options, Reader, Result, Wal};
+
+const DIR: &str = "/log";
+
+/// How long a log must be idle before its segments shrink.
+const IDLE_TIME: Duration = Duration::from_secs(11);
 
 /// A configuration of the simulated disk that imitates a family of real sync methods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,222 +45,351 @@ impl Family {
         Family::Buffered,
     ];
 
-    /// Creates a disk of this family, and returns it with the options for a log on it.
-    pub(crate) fn set_up(self, seed: u64) -> (Arc<SimulatedDisk>, Options) {
+    /// Creates a disk of this family, and returns it with `options` adapted to it.
+    pub(crate) fn set_up(self, seed: u64, options: Options) -> (Arc<SimulatedDisk>, Options) {
         let disk = SimulatedDisk::new(seed);
         disk.set_stepped(matches!(self, Family::Ring | Family::RingOfSmallSectors));
         let is_small = matches!(self, Family::RingOfSmallSectors | Family::Buffered);
         disk.set_alignment(if is_small { 512 } else { 4096 });
 
         let depth_max = usize::from(matches!(self, Family::Single | Family::Buffered));
-        (disk, Options { depth_max, ..small() })
+        (disk, Options { depth_max, ..options })
     }
 }
 
-/// A random workload, and the expected contents of its log.
+/// Returns `options` with segments that grow and shrink between 64 KiB and 1 MiB.
+pub(crate) fn resizing(options: Options) -> Options {
+    Options { segment_size_min: 64 << 10, segment_size: 1 << 20, ..options }
+}
+
+/// The payload of a record. The branches share it.
+type Payload = Rc<[u8]>;
+
+/// The contents that the log may have. Positions are LSNs.
+struct Expected {
+    /// The possible contents, starting at LSN 1. The last branch is the current one. A crash can
+    /// bring back another: the log before a truncation, or a failed write that reached the disk.
+    branches: Vec<Vec<Payload>>,
+    /// The highest acknowledged position.
+    acknowledged: usize,
+    /// The position up to which the branches agree.
+    fork: usize,
+    /// The position up to which records may have been trimmed.
+    trimmed: usize,
+}
+
+impl Expected {
+    fn current(&self) -> &[Payload] {
+        self.branches.last().expect("there is a current branch")
+    }
+
+    /// Marks records as durable. A truncation before them can no longer be undone by a crash.
+    fn acknowledge(&mut self, position: usize) {
+        self.acknowledged = self.acknowledged.max(position);
+        if position > self.fork {
+            self.branches.drain(..self.branches.len() - 1);
+        }
+    }
+
+    fn truncate(&mut self, position: usize) {
+        if position < self.current().len() {
+            let kept = self.current()[..position].to_vec();
+            self.branches.push(kept);
+            self.fork = if self.branches.len() > 2 { self.fork.min(position) } else { position };
+            self.acknowledged = self.acknowledged.min(position);
+        }
+    }
+
+    /// Checks that the records `found` from `first` to `last` belong to one branch, and makes that
+    /// one current. `may_hide` says that the disk may hold data that reads do not show.
+    fn recover(&mut self, first: usize, last: usize, found: &[Payload], may_hide: bool) {
+        assert!(first <= self.trimmed + 1, "an untrimmed record is missing");
+        assert_eq!(found.len(), (last + 1).saturating_sub(first), "the reader missed records");
+        assert!(last >= self.acknowledged, "acknowledged records are gone");
+
+        let range = first.min(last + 1) - 1..last;
+        let is_found = |branch: &&Vec<Payload>| branch.get(range.clone()) == Some(found);
+        let branch = self.branches.iter().rfind(is_found);
+        let branch = branch.expect("the log is a prefix of some branch")[..last].to_vec();
+
+        if may_hide {
+            // A failed write can reappear after the next power cut until it is durably overwritten.
+            // That is allowed, because its outcome was reported as unknown.
+            self.fork = last;
+        } else {
+            self.branches.clear();
+            self.fork = 0;
+        }
+        self.branches.push(branch);
+        // Every record that recovery returned must survive the next power cut.
+        self.acknowledged = last;
+    }
+}
+
+/// A log and its expected contents. After an operation has failed, call [`check`](Model::check).
 pub(crate) struct Model {
-    pub disk: Arc<SimulatedDisk>,
+    disk: Arc<SimulatedDisk>,
     options: Options,
-    random: Random,
-    /// Whether segments grow and shrink between 64 KiB and 1 MiB. The workload then has large
-    /// records and idle periods.
-    is_resizing: bool,
-    /// The payloads that each LSN may hold, oldest first. After an acknowledgement, only the last
-    /// one remains.
-    taken: BTreeMap<u64, Vec<Vec<u8>>>,
-    /// The highest acknowledged LSN.
-    acknowledged: u64,
-    /// The highest trimmed LSN. Records up to it may be missing.
-    trimmed: u64,
-    /// The number of acknowledged records.
-    pub count: u64,
-    pub crashes: u64,
+    /// The log, while it is open.
+    wal: Option<Wal>,
+    /// A long-lived reader that lags behind the appends.
+    reader: Option<Reader>,
+    expected: Expected,
+    payloads: Random,
+    /// The number of injected faults that cannot hide data any more, because they were crashes or
+    /// a power cut has followed them.
+    settled_faults: u64,
 }
 
+/// The operations on an open log.
 impl Model {
-    /// Starts with an empty disk of the given family, or of one chosen by the seed.
-    pub(crate) fn new(seed: u64, family: Option<Family>, is_resizing: bool) -> Model {
-        let mut random = Random::new(seed);
-        let random_family = Family::ALL[random.index(Family::ALL.len())];
-        let (disk, mut options) = family.unwrap_or(random_family).set_up(seed);
-        if is_resizing {
-            options.segment_size = 1 << 20;
-        }
-
-        let taken = BTreeMap::new();
-        Model {
-            disk,
-            options,
-            random,
-            is_resizing,
-            taken,
-            acknowledged: 0,
-            trimmed: 0,
-            count: 0,
-            crashes: 0,
-        }
+    /// The position of the last accepted record.
+    pub(crate) fn last(&self) -> usize {
+        self.expected.current().len()
     }
 
-    /// Opens the log several times. Each run ends with a fault, a crash or a clean shutdown.
-    pub(crate) fn run(mut self) -> Model {
-        for _ in 0..1 + self.random.below(4) {
-            self.disk.set_survival(Survival::draw(&mut self.random));
-            if self.random.below(4) > 0 {
-                self.plan_fault();
-            }
-
-            let ended = self.work(40);
-            self.disk.clear_faults();
-            self.disk.set_full(false);
-            if let Err(error @ Error::Corruption { .. }) = ended {
-                panic!("a crash was reported as corruption: {error}");
-            }
-
-            self.crashes += 1;
-            match self.random.below(3) {
-                _ if self.disk.restart().is_some() => {}
-                0 => self.disk.kill(),
-                _ => self.disk.power_cut(),
-            }
-            self.check();
-            if self.random.below(4) > 0 {
-                // Nothing was written since recovery, so all that it returned must be durable.
-                self.disk.power_cut();
-                self.check();
-            }
-        }
-        self
+    fn wal(&self) -> &Wal {
+        self.wal.as_ref().expect("the log is open")
     }
 
-    fn plan_fault(&mut self) {
-        let Model { disk, random, .. } = self;
-        // Write errors and kills are chosen more often than other faults.
-        let fault = match random.below(4) {
-            0 => Fault::Eio,
-            // Data that exists only in the cache is exposed by a kill followed by a power cut.
-            1 => Fault::Kill,
-            _ => Fault::ALL[random.index(Fault::ALL.len())],
-        };
+    /// Appends a batch of records with these lengths, without waiting.
+    pub(crate) fn append(&mut self, lens: &[usize]) -> Result<()> {
+        let payloads: Vec<Payload> = lens.iter().map(|len| self.payload(*len)).collect();
+        let slices: Vec<&[u8]> = payloads.iter().map(|payload| &payload[..]).collect();
+        let is_too_large = lens.iter().any(|len| *len > self.options.payload_len_max());
 
-        let at = disk.operations() + 1 + random.below(150);
-        match fault {
-            // The rewrite of the failed write may fail too.
-            Fault::Eio if random.below(2) == 0 => disk.fail_writes_from(at, 1 + random.below(8)),
-            _ => disk.fail_at(at, fault),
-        }
-    }
-
-    /// Performs `steps` random operations on the log, and stops at the first error.
-    pub(crate) fn work(&mut self, steps: usize) -> Result<()> {
-        let (mut wal, _) = recover(&self.disk, self.options.clone())?;
-        for _ in 0..steps {
-            match self.random.below(24) {
-                0 => {
-                    self.close(wal)?;
-                    (wal, _) = recover(&self.disk, self.options.clone())?;
-                }
-                1 | 2 => {
-                    let lsn = self.acknowledged.saturating_sub(self.random.below(20));
-                    self.trimmed = self.trimmed.max(lsn);
-                    wal.trim(Lsn(lsn));
-                    ignore_full(wal.prepare(false))?;
-                }
-                3 => ignore_full(wal.prepare(true))?,
-                4 => self.truncate(&wal)?,
-                5 => self.disk.set_full(self.random.below(3) == 0),
-                6..=8 if self.is_resizing => {
-                    self.disk.advance_clock(Duration::from_secs(11));
-                    ignore_full(wal.prepare(true))?;
-                }
-                _ => self.append(&wal)?,
-            }
-        }
-
-        self.disk.set_full(false);
-        self.close(wal)
-    }
-
-    fn close(&mut self, wal: Wal) -> Result<()> {
-        let last = wal.last().0;
-        ignore_full(wal.close()).map(|()| self.acknowledge(last))
-    }
-
-    fn truncate(&mut self, wal: &Wal) -> Result<()> {
-        let last = Lsn(wal.durable().0.saturating_sub(self.random.below(3)));
-        if last.0 >= self.trimmed && last.next() >= wal.first() {
-            // Truncated records no longer count as acknowledged, but may reappear until the next
-            // group is durable.
-            self.acknowledged = self.acknowledged.min(last.0);
-            wal.truncate(last)?;
-        }
-        Ok(())
-    }
-
-    fn append(&mut self, wal: &Wal) -> Result<()> {
-        let count = 1 + self.random.below(3);
-        let payloads: Vec<_> = (0..count).map(|_| self.random_payload()).collect();
-        let before = wal.last().0;
-        let lsn = match append_all(wal, &payloads) {
-            Err(Error::Full { .. }) => {
-                assert_eq!(wal.last().0, before, "a refused batch leaves nothing behind");
+        let error = match self.wal().append_all(&slices) {
+            Ok(last) => {
+                assert!(!is_too_large, "an oversized record was accepted");
+                assert_eq!(position(last), self.last() + lens.len(), "positions are dense");
+                let current = self.expected.branches.last_mut();
+                current.expect("there is a current branch").extend(payloads);
                 return Ok(());
             }
-            appended => appended?,
+            Err(error) => error,
         };
 
-        for (payload, at) in payloads.into_iter().zip(lsn.0 + 1 - count..) {
-            self.taken.entry(at).or_default().push(payload);
+        assert_eq!(self.wal().last(), lsn(self.last()), "a refused append leaves nothing behind");
+        if matches!(error, Error::TooLarge { .. }) {
+            assert!(is_too_large, "a record within the limit was refused");
+            return Ok(());
         }
-        if self.random.below(4) > 0 {
-            wal.wait(lsn)?;
-            assert!(wal.durable() >= lsn, "a record is durable after waiting for it");
-            self.acknowledge(lsn.0);
+        ignore_full(Err(error))
+    }
+
+    fn payload(&mut self, len: usize) -> Payload {
+        let mut payload = vec![0; len];
+        self.payloads.fill(&mut payload);
+        payload.into()
+    }
+
+    /// Waits until all records but the last `back` are durable.
+    pub(crate) fn wait(&mut self, back: usize) -> Result<()> {
+        let last = self.last().saturating_sub(back);
+        self.wal().wait(lsn(last))?;
+        assert!(self.wal().durable() >= lsn(last), "a record is durable after waiting for it");
+        self.expected.acknowledge(last);
+        Ok(())
+    }
+
+    /// Drops the last `count` records.
+    pub(crate) fn truncate(&mut self, count: usize) -> Result<()> {
+        let all = self.last();
+        let last = all.saturating_sub(count);
+        self.reader = None;
+
+        match self.wal().truncate(lsn(last)) {
+            Ok(()) => {
+                assert_eq!(self.wal().last(), lsn(last));
+                self.expected.acknowledge(all);
+                self.expected.truncate(last);
+            }
+            Err(Error::OutOfRange { .. }) => {
+                assert!(last < self.expected.trimmed, "an untrimmed record is missing");
+                self.expected.acknowledge(all);
+            }
+            Err(error) => return Err(error),
         }
         Ok(())
     }
 
-    fn random_payload(&mut self) -> Vec<u8> {
-        let is_large = self.is_resizing && self.random.below(16) == 0;
-        let mut payload = vec![0; self.random.index(if is_large { 120_000 } else { 3000 })];
-        self.random.fill(&mut payload);
-        payload
+    /// Trims the acknowledged records up to the position `to`.
+    pub(crate) fn trim(&mut self, to: usize) -> Result<()> {
+        let to = to.min(self.expected.acknowledged);
+        self.expected.trimmed = self.expected.trimmed.max(to);
+        self.wal().trim(lsn(to));
+        self.prepare(false)
     }
 
-    fn acknowledge(&mut self, lsn: u64) {
-        for (_, payloads) in self.taken.range_mut(..=lsn) {
-            let last = payloads.len() - 1;
-            payloads.drain(..last);
+    /// Does the work of the background worker once.
+    pub(crate) fn prepare(&self, is_idle: bool) -> Result<()> {
+        ignore_full(self.wal().prepare(is_idle))
+    }
+
+    /// Leaves the log alone for so long that it gives space back.
+    pub(crate) fn stay_idle(&self) -> Result<()> {
+        self.disk.advance_clock(IDLE_TIME);
+        self.prepare(true)
+    }
+
+    /// Moves the lagging reader to the position `from`.
+    pub(crate) fn start_reader(&mut self, from: usize) {
+        self.reader = Some(self.wal().reader(lsn(from)));
+    }
+
+    /// Advances the lagging reader and checks the records that it returns.
+    pub(crate) fn follow(&mut self) -> Result<()> {
+        let Some(reader) = &mut self.reader else { return Ok(()) };
+        let mut next = position(reader.next_lsn());
+        let records = match reader.next_records() {
+            Ok(Some(records)) => records,
+            Ok(None) => return Ok(()),
+            Err(Error::OutOfRange { .. }) => {
+                assert!(next <= self.expected.trimmed, "an untrimmed record is missing");
+                return Ok(());
+            }
+            Err(error) => return Err(error),
+        };
+
+        for record in records.iter() {
+            let (lsn, record) = record.expect("a validated record decodes");
+            assert_eq!(position(lsn), next, "records are in order");
+            let expected = &self.expected.current()[next - 1];
+            assert!(*record.payload == **expected, "LSN {lsn} has the wrong payload");
+            next += 1;
         }
-        self.count += lsn.saturating_sub(self.acknowledged);
-        self.acknowledged = self.acknowledged.max(lsn);
+        assert_eq!(position(reader.next_lsn()), next, "the reader's position is wrong");
+        Ok(())
     }
 
-    /// Opens the log and checks it against the model.
+    /// Compares all durable records with the current branch.
+    pub(crate) fn compare(&self) -> Result<()> {
+        let found = read(self.wal())?;
+        let first = position(self.wal().first());
+        let durable = position(self.wal().durable());
+        assert_eq!(self.wal().last(), lsn(self.last()));
+        assert!((self.expected.acknowledged..=self.last()).contains(&durable));
+        assert!(first <= self.expected.trimmed + 1, "an untrimmed record is missing");
+        assert!(first <= self.last() + 1, "a log begins at or before its end");
+
+        let expected = &self.expected.current()[first.min(durable + 1) - 1..durable];
+        assert!(found == expected, "the records from {first} to {durable} differ");
+        Ok(())
+    }
+}
+
+/// Opening, closing and crashes.
+impl Model {
+    /// Starts with an empty disk, on which the log has not been opened yet.
+    pub(crate) fn new(disk: Arc<SimulatedDisk>, options: Options) -> Model {
+        let expected =
+            Expected { branches: vec![Vec::new()], acknowledged: 0, fork: 0, trimmed: 0 };
+        let payloads = Random::new(0);
+        Model { disk, options, wal: None, reader: None, expected, payloads, settled_faults: 0 }
+    }
+
+    /// Opens the log, and checks that it holds one of the branches.
+    pub(crate) fn open(&mut self) -> Result<()> {
+        let (wal, _) = Wal::open(self.disk.mount(), Path::new(DIR), self.options.clone())?;
+        let wal = self.wal.insert(wal);
+        let found = read(wal)?;
+
+        let may_hide = self.disk.counters().faults > self.settled_faults;
+        self.expected.recover(position(wal.first()), position(wal.last()), &found, may_hide);
+        Ok(())
+    }
+
+    /// Closes the log, which acknowledges all of its records.
+    pub(crate) fn close(&mut self) -> Result<()> {
+        self.reader = None;
+        let wal = self.wal.take().expect("the log is open");
+        ignore_full(wal.close())?;
+        self.expected.acknowledge(self.last());
+        Ok(())
+    }
+
+    /// Drops the log if it is open. That closes it as far as the disk allows.
+    pub(crate) fn abandon(&mut self) {
+        self.reader = None;
+        self.wal = None;
+    }
+
+    /// Kills the process or cuts the power, unless a planned crash has taken the disk down already.
+    pub(crate) fn crash(&mut self, crash: Fault) {
+        if self.restart() {
+            return;
+        }
+        if crash == Fault::Kill {
+            self.disk.kill();
+        } else {
+            self.disk.power_cut();
+            self.settled_faults = self.disk.counters().faults;
+        }
+    }
+
+    /// Completes a planned crash, and returns whether there was one.
+    fn restart(&mut self) -> bool {
+        let Some(crash) = self.disk.restart() else { return false };
+        if crash == Fault::Kill {
+            self.settled_faults += 1;
+        } else {
+            self.settled_faults = self.disk.counters().faults;
+        }
+        true
+    }
+
+    /// Ends all faults, reopens the log and checks it thoroughly. The log stays open.
     pub(crate) fn check(&mut self) {
-        let wal = open(&self.disk, self.options.clone());
-        let found = contents(&wal);
-        // Also check seeking, which uses the footers of sealed segments.
-        for (lsn, payload) in found.iter().step_by(5) {
-            assert!(read_one(&wal, *lsn).unwrap() == *payload, "seeking does not find LSN {lsn}");
+        self.abandon();
+        // A planned crash may have happened while the log was closing.
+        self.restart();
+        self.disk.clear_faults();
+        self.disk.set_full(false);
+        self.open().expect("a log without corruption opens and can be read");
+
+        // Seeking uses the footers of sealed segments.
+        for from in (position(self.wal().first())..=self.last()).step_by(5) {
+            self.start_reader(from);
+            self.follow().expect("a log without corruption can be read");
+            let next = self.reader.take().expect("it was started").next_lsn();
+            assert!(next > lsn(from), "seeking does not find LSN {from}");
         }
 
-        for (lsn, payload) in &found {
-            let taken = self.taken.get(lsn).unwrap_or_else(|| panic!("{lsn} was never appended"));
-            assert!(taken.contains(payload), "LSN {lsn} has the wrong payload");
-        }
-        for lsn in self.taken.keys().filter(|lsn| !found.contains_key(lsn)) {
-            let may_be_gone = *lsn > self.acknowledged || *lsn <= self.trimmed;
-            assert!(may_be_gone, "acknowledged LSN {lsn} is missing");
-        }
-
-        // The records that a recovery has found must survive from now on.
-        let last = found.keys().next_back().copied().unwrap_or(0);
-        self.taken.retain(|lsn, _| *lsn <= last);
-        self.taken.extend(found.into_iter().map(|(lsn, payload)| (lsn, vec![payload])));
-        self.acknowledged = self.acknowledged.max(last);
+        let report = strandline_wal::verify(&*self.disk, Path::new(DIR));
+        let corruptions = report.expect("the log can be verified").corruptions;
+        assert!(corruptions.is_empty(), "a recovered log does not verify: {corruptions:?}");
     }
+}
+
+/// Asserts that a fault which damaged no acknowledged data can explain `error`.
+pub(crate) fn assert_not_corruption(error: &Error) {
+    let is_corruption = matches!(error, Error::Corruption { .. });
+    assert!(!is_corruption, "a crash or an I/O error was reported as corruption: {error}");
+}
+
+/// Returns the payloads of all durable records that have not been trimmed.
+fn read(wal: &Wal) -> Result<Vec<Payload>> {
+    let first = wal.first();
+    let mut reader = wal.reader(first);
+    let mut found = Vec::new();
+    while let Some(records) = reader.next_records()? {
+        for record in records.iter() {
+            let (lsn, record) = record.expect("a validated record decodes");
+            assert_eq!(position(lsn), position(first) + found.len(), "records are in order");
+            found.push(Payload::from(record.payload));
+        }
+    }
+    Ok(found)
 }
 
 fn ignore_full(result: Result<()>) -> Result<()> {
     result.or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })
+}
+
+fn position(lsn: Lsn) -> usize {
+    usize::try_from(lsn.0).expect("few records")
+}
+
+fn lsn(position: usize) -> Lsn {
+    Lsn(u64::try_from(position).expect("few records"))
 }

@@ -29,7 +29,7 @@ pub(crate) fn orphaned_writes(seed: u64) {
 /// Flips one bit in the active segment, and returns whether the corruption was reported.
 pub(crate) fn flipped_bit(seed: u64, bit: Option<u64>, family: Family) -> bool {
     let mut random = Random::new(seed);
-    let (disk, options) = family.set_up(seed);
+    let (disk, options) = family.set_up(seed, small());
     let wal = open(&disk, options.clone());
     let written = (0..8).map(|_| write_random(&wal, &mut random)).collect();
     // Closing writes a marker, which proves that the last group was durable.
@@ -42,7 +42,7 @@ pub(crate) fn flipped_bit(seed: u64, bit: Option<u64>, family: Family) -> bool {
 /// Misdirects the last write onto an older group of the same segment, then kills the process.
 pub(crate) fn misdirected_write(seed: u64, family: Family) {
     let mut random = Random::new(seed);
-    let (disk, options) = family.set_up(seed);
+    let (disk, options) = family.set_up(seed, small());
     let wal = open(&disk, options.clone());
     let count = 2 + random.below(6);
     let mut written: Contents = (0..count).map(|_| write_random(&wal, &mut random)).collect();

@@ -139,7 +139,7 @@ impl Caller {
 /// Fails `count` writes, starting at the `k`th operation after opening. Returns whether the run
 /// reached that operation, and whether the log was poisoned.
 fn run(family: Family, way: Way, k: u64, count: u64, survival: Survival) -> (bool, bool) {
-    let (disk, options) = family.set_up(k);
+    let (disk, options) = family.set_up(k, small());
     disk.set_survival(survival);
     let wal = open(&disk, Options { background: way == Way::Led, ..options.clone() });
     let caller = Caller { wal: wal.clone(), appended: Mutex::default(), acknowledged: 0.into() };

@@ -3,7 +3,8 @@
 //!
 //! `STRANDLINE_SEED` sets the first seed and `STRANDLINE_SEEDS` the number of seeds.
 
-use crate::common::model::{Family, Model};
+use crate::common::model::Family;
+use crate::common::workload::Workload;
 use crate::common::*;
 
 fn number(name: &str, otherwise: u64) -> u64 {
@@ -15,23 +16,23 @@ fn random_faults_lose_no_acknowledged_record() {
     let first = number("STRANDLINE_SEED", 1);
     let count = number("STRANDLINE_SEEDS", extent(40, 100));
     let command = "cargo test -p strandline-wal --test wal crash::simulation";
-    let mut acknowledged = 0;
+    let mut commits = 0;
     let mut crashes = 0;
 
     for seed in first..first + count {
         let _case = Case(format!("STRANDLINE_SEED={seed} STRANDLINE_SEEDS=1 {command}"));
-        let model = Model::new(seed, None, seed % 5 < 2).run();
-        acknowledged += model.count;
-        crashes += model.crashes;
+        let workload = Workload::new(seed, None, seed % 5 < 2).run();
+        commits += workload.commits;
+        crashes += workload.crashes;
     }
-    println!("{count} seeds from {first}: {acknowledged} acknowledged, {crashes} crashes, 0 lost");
-    assert!(acknowledged > count, "the workload acknowledges something");
+    println!("{count} seeds from {first}: {commits} commits, {crashes} crashes, 0 lost");
+    assert!(commits > count, "the workload acknowledges something");
 }
 
 #[test]
 fn a_seed_is_deterministic() {
     for seed in 1..20 {
-        let hash = || Model::new(seed, None, seed % 5 == 0).run().disk.event_hash();
+        let hash = || Workload::new(seed, None, seed % 5 == 0).run().disk.event_hash();
         assert_eq!(hash(), hash(), "seed {seed}");
     }
 }
@@ -51,19 +52,19 @@ fn every_fault_at_every_operation(is_resizing: bool, step: usize) {
     for survival in [Survival::NOTHING, Survival::of(500)] {
         let _case = Case(format!("{survival:?}"));
         at_every_operation(&Fault::ALL, step, |injection| {
-            let mut model = Model::new(5, Some(Family::Threads), is_resizing);
-            let disk = model.disk.clone();
+            let mut workload = Workload::new(5, Some(Family::Threads), is_resizing);
+            let disk = workload.disk.clone();
             disk.set_survival(survival);
 
-            let ended = injection.run(&disk, || model.work(200));
+            let ended = injection.run(&disk, || workload.work(240));
             if injection.was_reached() {
                 assert!(ended.is_err() || !injection.fault.is_crash(), "the workload went on");
             } else {
                 ended.unwrap();
             }
 
-            reboot(&disk);
-            model.check();
+            workload.model.crash(Fault::PowerCut);
+            workload.model.check();
         });
     }
 }
