@@ -1,6 +1,7 @@
 //! The client protocol, tested over sockets against a standalone node.
 
 mod connection;
+mod differential;
 mod redis_crate;
 #[cfg(feature = "lua")]
 mod scripts;

@@ -1,0 +1,200 @@
+//! Sends the same pipelines of random commands to a server and to `redis-server`, and compares the
+//! replies.
+//!
+//! The comparison in `strandline-redis` covers all data types, but calls the state machine with a
+//! clock that stands still. This one has what needs a server: pipelines, the commands of a
+//! connection, and relative times. Its arguments are edge cases, such as empty keys and extreme
+//! integers. The documented differences are either not generated or allowed by [`is_alike`].
+//!
+//! `STRANDLINE_DIFF_COMMANDS` sets the number of commands and `STRANDLINE_SEED` the seed.
+
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use strandline_client::{Connection, Options, Reply};
+use strandline_disk::simulated::Random;
+
+use crate::common::client::Client;
+use crate::common::directory::Directory;
+use crate::common::node::Node;
+use crate::common::process::{PATIENCE, await_true, clean_command, is_available, own_port};
+
+/// The commands to generate. Groups of words are separated by commas, and their alternatives by
+/// `|`. A group that ends in `?` is optional, and one that ends in `*` occurs up to three times.
+/// `a/b` is a choice of words, and [`Generator::word`] expands `$name`. A line that starts with `~`
+/// is rare.
+const TEMPLATES: &str = include_str!("differential.txt");
+
+const PIPELINE_LEN: usize = 40;
+
+struct Generator {
+    random: Random,
+    /// The number of distinct times to live that have been generated.
+    distinct: u64,
+}
+
+impl Generator {
+    fn pick<'a>(&mut self, choices: impl Iterator<Item = &'a str>) -> &'a str {
+        let choices: Vec<_> = choices.collect();
+        choices[self.random.index(choices.len())]
+    }
+
+    fn word(&mut self, template: &str) -> Vec<u8> {
+        let choices = match self.pick(template.split('/')) {
+            "$key" => "/a/b/c/count/long key/$binary",
+            "$value" => {
+                "/0/1/-1/10/$max/$min/3.5/1e3/-0/ 1/abc/007/\0\u{1}/$44_bytes/$45_bytes/$long"
+            }
+            "$integer" => {
+                "0/1/-1/2/3/7/8/10/-10/100/2147483648/4294967296/$max/$min/$overflow/1.5// 1/+1/01/\
+                 -0/abc"
+            }
+            "$index" => {
+                "0/1/2/3/5/44/-1/-2/-3/-50/2000/2147483648/-2147483648/x/$max/$min/$overflow"
+            }
+            "$bit" => "0/1/2/7/8/9/100/1000/20000/-1/x",
+            // These have a key of their own, because our sums are more precise than those of Redis.
+            "$float" => "1/-3/1e2/3.0/abc//-0/100000000000/ 1/1 ",
+            // Nothing may expire during the run, because the servers would disagree for a moment.
+            "$seconds" => "1000/5000/100000/$no_time/$no_time/$no_time",
+            "$ms" => "1000000/5000000/$no_time/$no_time",
+            "$no_time" => "0/-1/abc//$max/1.5",
+            "$date" => "0/5000/1000000000/4000000000/x",
+            "$date_ms" => "0/5000/1000000000000/4000000000000/x",
+            "$pattern" => "*/?/[ab]/c*/[^a]/\\a/count/[a-c]/*n*/long key/",
+            "$name" => "name/two words/",
+            "$max" => "9223372036854775807",
+            "$min" => "-9223372036854775808",
+            "$overflow" => "9223372036854775808",
+            "$binary" => return vec![0, 0xff],
+            "$44_bytes" => return vec![b'a'; 44],
+            "$45_bytes" => return vec![b'b'; 45],
+            "$long" => return vec![b'c'; 2000],
+            "$distinct" => return self.distinct_seconds().to_string().into(),
+            "$distinct_ms" => return (1000 * self.distinct_seconds()).to_string().into(),
+            literal => {
+                assert!(!literal.starts_with('$'), "{literal} is not defined");
+                return literal.into();
+            }
+        };
+        self.word(choices)
+    }
+
+    /// Returns a time to live that is far from all others. With an equal one, `GT` and `LT` would
+    /// depend on whether a millisecond has passed.
+    fn distinct_seconds(&mut self) -> u64 {
+        self.distinct += 1;
+        self.distinct * 7919 % 100_003 * 10_000 + 2500
+    }
+
+    fn command(&mut self) -> Vec<Vec<u8>> {
+        let mut template = self.pick(TEMPLATES.lines());
+        while template.starts_with('~') && self.random.chance(900) {
+            template = self.pick(TEMPLATES.lines());
+        }
+
+        let mut words = Vec::new();
+        for group in template.trim_start_matches('~').split(", ") {
+            let (group, repeats) = match group.split_at(group.len() - 1) {
+                (group, "?") => (group, u64::from(self.random.chance(250))),
+                (group, "*") => (group, self.random.below(4)),
+                _ => (group, 1),
+            };
+            for _ in 0..repeats {
+                let alternative = self.pick(group.split('|'));
+                words.extend(alternative.split(' ').map(|word| self.word(word)));
+            }
+        }
+
+        if self.random.chance(20) {
+            words.truncate(1 + self.random.index(words.len()));
+        } else if self.random.chance(10) {
+            words.push(b"more".to_vec());
+        }
+        words
+    }
+}
+
+/// Returns whether the replies to the command `name` match, if times may differ by `skew`.
+fn is_alike(name: &[u8], ours: &Reply, theirs: &Reply, skew: Duration) -> bool {
+    match (name, ours, theirs) {
+        (b"TTL" | b"EXPIRETIME", Reply::Integer(ours), Reply::Integer(theirs @ 1..)) => {
+            Duration::from_secs(ours.abs_diff(*theirs)) <= skew
+        }
+        (b"PTTL" | b"PEXPIRETIME", Reply::Integer(ours), Reply::Integer(theirs @ 1..)) => {
+            Duration::from_millis(ours.abs_diff(*theirs)) <= skew
+        }
+        // Redis counts a key that was set with a past expiry time until it is accessed.
+        (b"DBSIZE", Reply::Integer(ours), Reply::Integer(theirs)) => ours <= theirs,
+        (b"KEYS", Reply::Array(ours), Reply::Array(theirs)) => {
+            ours.len() == theirs.len() && theirs.iter().all(|key| ours.contains(key))
+        }
+        _ => ours == theirs,
+    }
+}
+
+/// Starts `redis-server`, and returns it with its port.
+fn start_redis() -> (Node, u16) {
+    let dir = Directory::new();
+    let port = own_port();
+    let mut redis = clean_command("redis-server");
+    redis.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", ""]);
+    redis.current_dir(dir.sibling("")).stdout(Stdio::null());
+
+    let node = Node::adopt(dir, &mut redis);
+    await_true("redis-server listens", || Client::connect(port).is_some());
+    (node, port)
+}
+
+fn connect(port: u16) -> Connection {
+    let options = Options { timeout: PATIENCE, ..Options::default() };
+    Connection::connect(&format!("127.0.0.1:{port}"), &options).unwrap()
+}
+
+fn ask_all(connection: &mut Connection, commands: &[Vec<Vec<u8>>]) -> Vec<Reply> {
+    for words in commands {
+        connection.queue(&words.iter().map(Vec::as_slice).collect::<Vec<_>>());
+    }
+    connection.send().unwrap();
+    commands.iter().map(|_| connection.reply().unwrap()).collect()
+}
+
+fn text(words: &[Vec<u8>]) -> String {
+    let quoted = |word: &Vec<u8>| format!("\"{:.60}\"", word.escape_ascii().to_string());
+    words.iter().map(quoted).collect::<Vec<_>>().join(" ")
+}
+
+fn number(name: &str, otherwise: u64) -> u64 {
+    std::env::var(name).map_or(otherwise, |text| text.parse().unwrap())
+}
+
+#[test]
+fn pipelines_of_edge_cases_get_the_replies_of_redis() {
+    if !is_available("redis-server --version | grep -F v=7.0.") {
+        return;
+    }
+    let server = Node::standalone("--durability memory");
+    let (_redis, redis_port) = start_redis();
+    let mut connections = [server.port, redis_port].map(connect);
+
+    let seed = number("STRANDLINE_SEED", 1);
+    let mut generator = Generator { random: Random::new(seed), distinct: 0 };
+    let mut slowest = Duration::ZERO;
+    for _ in 0..number("STRANDLINE_DIFF_COMMANDS", 20_000).div_ceil(PIPELINE_LEN as u64) {
+        let commands: Vec<_> = (0..PIPELINE_LEN).map(|_| generator.command()).collect();
+        let began = Instant::now();
+        let [ours, theirs] = connections.each_mut().map(|one| ask_all(one, &commands));
+
+        // The servers get a pipeline one after the other, both when a time is set and when it is
+        // read.
+        slowest = slowest.max(began.elapsed());
+        let skew = Duration::from_secs(5) + 2 * slowest;
+        for (at, (ours, theirs)) in ours.iter().zip(&theirs).enumerate() {
+            assert!(
+                is_alike(&commands[at][0], ours, theirs, skew),
+                "STRANDLINE_SEED={seed}: ours {ours:?}, Redis {theirs:?} for the last of\n{}",
+                commands[..=at].iter().map(|words| text(words)).collect::<Vec<_>>().join("\n")
+            );
+        }
+    }
+}
