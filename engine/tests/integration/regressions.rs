@@ -26,6 +26,24 @@ fn the_directory_of_a_new_store_outlives_a_power_cut() {
     assert!(!dir.exists(), "nothing was created on the real disk");
 }
 
+/// The WAL reports that it has no room for its closing marker, which must not fail a shutdown.
+#[test]
+fn a_store_whose_log_is_full_closes_without_an_error() {
+    let disk = SimulatedDisk::new(1);
+    let db = open(&disk, &options()).unwrap();
+    db.put(KEYSPACE, b"key", b"value").unwrap();
+
+    disk.set_full(true);
+    let is_refused = (0..1000).any(|_| db.put(KEYSPACE, b"other", b"value").is_err());
+    assert!(is_refused, "the log never fills up");
+    db.close().unwrap();
+
+    disk.power_cut();
+    disk.set_full(false);
+    let db = open(&disk, &options()).unwrap();
+    assert_eq!(db.get(KEYSPACE, b"key").unwrap().as_deref(), Some(&b"value"[..]));
+}
+
 /// A deletion was refused, because the output of a compaction had taken the last free space.
 #[test]
 fn a_deletion_takes_the_space_of_a_running_compaction() {
