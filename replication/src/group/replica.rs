@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 
+use strandline_disk::random::mix;
 use strandline_disk::{Disk, canary};
 use strandline_engine::{Entry, EntryHeader};
 
