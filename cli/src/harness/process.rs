@@ -44,16 +44,18 @@ impl ServerProcess {
         settings: &[String],
         log: &Path,
     ) -> Result<ServerProcess> {
-        Self::start_with(dir, address, settings, log, |_| {})
+        Self::start_with(dir, address, settings, log, |_| {}, |_| {})
     }
 
-    /// Like [`start`](Self::start), but lets `adjust` change the command first.
+    /// Like [`start`](Self::start), but lets `adjust` change the command first. `spawned` gets the
+    /// process ID before the server is ready.
     pub(crate) fn start_with(
         dir: &Path,
         address: SocketAddr,
         settings: &[String],
         log: &Path,
         adjust: impl FnOnce(&mut Command),
+        spawned: impl FnOnce(u32),
     ) -> Result<ServerProcess> {
         let program = program()?;
         let log_file = File::create(log).map_err(Error::path("create file", log))?;
@@ -73,6 +75,7 @@ impl ServerProcess {
             .spawn()
             .map_err(|source| Error::Spawn { program, source })?;
         let stdout = child.stdout.take().expect("standard output is a pipe");
+        spawned(child.id());
 
         // From here on, an early return kills the child.
         let mut node = ServerProcess { child, address };

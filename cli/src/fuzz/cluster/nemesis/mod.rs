@@ -88,8 +88,6 @@ impl Fault {
     pub(super) fn applies_to(self, topology: Topology) -> bool {
         match self {
             Fault::Kill | Fault::Pause | Fault::Restart => true,
-            // A relay cannot tell who has sent an encrypted connection.
-            Fault::Partition | Fault::Minority if topology == Topology::Tls => false,
             Fault::Partition | Fault::Wipe | Fault::Members => topology != Topology::Single,
             Fault::Transfer => topology != Topology::Single && !topology.is_sharded(),
             Fault::Move => topology.is_sharded(),

@@ -14,7 +14,7 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Mutex;
 
 use rustix::process::Signal;
@@ -207,11 +207,14 @@ impl<'a> Nodes<'a> {
         let listen = self.endpoints.address(place, Port::Client);
         self.starts.push(place);
 
-        ServerProcess::start_with(dir, listen, flags, &log, |command| {
+        let adjust = |command: &mut Command| {
             self.sandbox.adopt(command);
             let canary = self.canary.map(|number| number.to_string());
             command.envs(canary.map(|number| (crate::serve::CANARY_VARIABLE, number)));
-        })
+        };
+        // A node calls its peers before it is ready.
+        let spawned = |process| self.network.register(place, process);
+        ServerProcess::start_with(dir, listen, flags, &log, adjust, spawned)
     }
 
     /// Kills a node with SIGKILL. Fails if it had exited by itself.

@@ -6,11 +6,16 @@
 //! has no id, so its calls are never cut. A slow link drops datagrams too, and pauses before it
 //! passes on each piece of TCP data.
 //!
+//! TLS hides the handshake. The sender is then the node whose process has the other end of the
+//! connection, according to `/proc`.
+//!
 //! The threads are never joined. They end with their connections or with the process.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
@@ -18,6 +23,7 @@ use std::time::Duration;
 use crate::harness::lock;
 
 const HELLO_LEN: usize = 72;
+const HELLO_MAGIC: &[u8] = b"SLLK";
 const HELLO_SENDER_AT: usize = 24;
 const DATAGRAM_SENDER_AT: usize = 4;
 const BUFFER_LEN: usize = 64 << 10;
@@ -32,6 +38,8 @@ struct NetworkState {
     slow: BTreeMap<u64, (Duration, u32)>,
     /// The number of times that the data on cut links has been discarded.
     resets: u64,
+    /// The ID of the latest process of each node.
+    processes: BTreeMap<u64, u32>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -74,6 +82,11 @@ impl Network {
         Ok(())
     }
 
+    /// Attributes the encrypted connections of a process to `node`.
+    pub(super) fn register(&self, node: u64, process: u32) {
+        self.state().processes.insert(node, process);
+    }
+
     pub(in crate::fuzz::cluster) fn cut(&self, links: impl IntoIterator<Item = Link>) {
         self.state().cut.extend(links);
     }
@@ -95,7 +108,11 @@ impl Network {
     fn relay_connection(&self, mut dialer: TcpStream, node: u64, to: SocketAddr) -> io::Result<()> {
         let mut hello = [0; HELLO_LEN];
         dialer.read_exact(&mut hello)?;
-        let sender = id_at(&hello, HELLO_SENDER_AT);
+        let sender = if hello.starts_with(HELLO_MAGIC) {
+            id_at(&hello, HELLO_SENDER_AT)
+        } else {
+            self.find_dialer(&dialer)?
+        };
         if !self.wait_for((sender, node)) {
             return Ok(());
         }
@@ -109,6 +126,17 @@ impl Network {
             self.copy(&dialer, &acceptor, (sender, node));
         });
         Ok(())
+    }
+
+    /// Returns the node that has opened an accepted connection.
+    ///
+    /// This can fail while sockets come and go. The connection is then refused, because it would
+    /// cross every cut.
+    fn find_dialer(&self, accepted: &TcpStream) -> io::Result<u64> {
+        let sockets = sockets_between(accepted.peer_addr()?.port(), accepted.local_addr()?.port())?;
+        let processes = self.state().processes.clone();
+        let dialer = processes.into_iter().find(|(_, process)| has_any_open(*process, &sockets));
+        dialer.map(|(node, _)| node).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
     fn copy(&self, mut source: &TcpStream, mut sink: &TcpStream, link: Link) {
@@ -147,4 +175,51 @@ impl Network {
 
 fn id_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(*bytes[at..].first_chunk().expect("the buffer is long enough"))
+}
+
+/// Returns the TCP sockets with these ports, under the names that they have in `/proc/PID/fd`.
+/// Other runs use the same ports on other addresses, so there can be several.
+fn sockets_between(local_port: u16, remote_port: u16) -> io::Result<Vec<PathBuf>> {
+    let local_end = format!(":{local_port:04X}");
+    let remote_end = format!(":{remote_port:04X}");
+
+    let mut sockets = Vec::new();
+    for line in fs::read_to_string("/proc/net/tcp")?.lines() {
+        let columns: Vec<&str> = line.split_whitespace().collect();
+        if let [_, local, remote, _, _, _, _, _, _, inode, ..] = columns[..]
+            && local.ends_with(&local_end)
+            && remote.ends_with(&remote_end)
+        {
+            sockets.push(PathBuf::from(format!("socket:[{inode}]")));
+        }
+    }
+    Ok(sockets)
+}
+
+/// Returns whether a process is running and has one of `files` open.
+fn has_any_open(process: u32, files: &[PathBuf]) -> bool {
+    let Ok(descriptors) = fs::read_dir(format!("/proc/{process}/fd")) else { return false };
+    descriptors
+        .flatten()
+        .any(|descriptor| fs::read_link(descriptor.path()).is_ok_and(|file| files.contains(&file)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_encrypted_connection_belongs_to_the_node_whose_process_has_dialed() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let _dialed = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (accepted, _) = listener.accept().unwrap();
+
+        let network = Network::default();
+        network.register(1, std::os::unix::process::parent_id());
+        assert!(network.find_dialer(&accepted).is_err());
+
+        // The kernel can skip a socket in its list while other sockets are being closed.
+        network.register(2, std::process::id());
+        assert_eq!((0..100).find_map(|_| network.find_dialer(&accepted).ok()), Some(2));
+    }
 }
