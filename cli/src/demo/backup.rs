@@ -11,8 +11,8 @@ use strandline_node::backup::{Point, Progress, Target};
 use strandline_server::backup::restore;
 
 use super::DemoArgs;
+use super::cluster::with_nodes;
 use super::load::{self, Client, Load};
-use super::nodes::Nodes;
 use super::report::grouped;
 use crate::backup::take;
 use crate::error::Result;
@@ -64,23 +64,22 @@ fn show(args: &DemoArgs) -> Result<Report> {
     let elsewhere = temp_dir(None, "demo")?;
     let url = elsewhere.path().join("backups").display().to_string();
     let bar = progress_bar(args.json).with_message("starting the nodes");
-    let nodes = Nodes::start(args.nodes, "")?;
-    let address = nodes.addresses()[0].to_string();
-    let back_up = || -> Result<u64> {
-        Ok(take(&address, &Access::default(), Some(&url), &bar)?
-            .iter()
-            .map(|group| group.uploaded_bytes)
-            .sum())
-    };
-
-    let mut clients = Client::many(CLIENTS, 1, nodes.addresses());
     let load = Load::default();
-    let full_backup_bytes =
-        load.during(&mut clients, || load.watch(args.seconds, &bar).and_then(|_| back_up()))?;
-    let incremental_backup_bytes = back_up()?;
+    let (mut clients, full_backup_bytes, incremental_backup_bytes) = with_nodes(args, |nodes| {
+        let address = nodes.address(1).to_string();
+        let back_up = || -> Result<u64> {
+            let groups = take(&address, &Access::default(), Some(&url), &bar)?;
+            Ok(groups.iter().map(|group| group.uploaded_bytes).sum())
+        };
 
-    bar.set_message("deleting all nodes, and restoring");
-    drop(nodes);
+        let mut clients = Client::many(CLIENTS, 1, &nodes.addresses());
+        let full_bytes =
+            load.during(&mut clients, || load.watch(args.seconds, &bar).and_then(|_| back_up()))?;
+        let incremental_bytes = back_up()?;
+        bar.set_message("deleting all nodes, and restoring");
+        Ok((clients, full_bytes, incremental_bytes))
+    })?;
+
     let lost_at = Instant::now();
     let dir = elsewhere.path().join("restored");
     restore::run(&Target::open(&url)?.only_store()?, &dir, &Point::Latest, &Progress::default())?;

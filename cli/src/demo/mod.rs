@@ -8,14 +8,18 @@
 //! With several nodes, the demo kills the leader. Writes resume after an election, and the reads
 //! are spread over all nodes, including the restarted one.
 //!
-//! The servers are real `strandline serve` processes with default settings. A write that was not
-//! acknowledged before the kill has an unknown outcome and is not counted. The directory and the
-//! processes are removed at the end, even after an interrupt.
+//! Each demo is a preset for the nodes of `fuzz cluster`, which are real `strandline serve`
+//! processes, and one fixed fault. The directory and the processes are removed however the demo
+//! ends. A write that was not acknowledged before the kill has an unknown outcome and is not
+//! counted.
+//!
+//! The [`load`] is not the fuzzer's. That one pauses between requests and keeps every operation in
+//! memory for its checks, whereas a demo must saturate the nodes and report their throughput.
 
 mod backup;
 mod chain;
+mod cluster;
 mod load;
-mod nodes;
 mod overload;
 mod paxos;
 mod report;
@@ -30,9 +34,10 @@ use clap::{Args, ValueEnum};
 use indicatif::ProgressBar;
 
 use super::error::{self, Error, Result};
+use super::fuzz::Nodes;
 use super::harness::{interrupt, progress_bar};
+use cluster::{wait_for_leader, wait_until_readable, with_nodes};
 use load::{Client, Load};
-use nodes::Nodes;
 use report::Report;
 
 /// The number of clients. Together they saturate a small machine.
@@ -87,17 +92,6 @@ pub(crate) enum Scenario {
     Overload,
 }
 
-impl DemoArgs {
-    /// Returns the size of the cluster for a scenario that needs one.
-    fn cluster_size(&self, default: u32) -> Result<u32> {
-        match self.nodes {
-            1 => Ok(default),
-            2 => Err(Error::Usage { reason: "this demo needs --nodes 3 or more".into() }),
-            count => Ok(count),
-        }
-    }
-}
-
 /// Runs the demo. Exits with 0 if every write was intact, 1 if not, and 3 if it could not run.
 pub(crate) fn run(args: DemoArgs) -> ExitCode {
     if let Err(error) = interrupt::watch() {
@@ -111,8 +105,7 @@ pub(crate) fn run(args: DemoArgs) -> ExitCode {
         Scenario::Reshard => reshard::show(&args),
         Scenario::Paxos => paxos::show(&args),
         Scenario::Sentinel => sentinel::show(&args),
-        Scenario::Failover => show(&args, args.nodes.max(3)),
-        Scenario::Crash => show(&args, args.nodes),
+        Scenario::Crash | Scenario::Failover => show(&args),
     };
     let outcome = report.map(|report| {
         if args.json {
@@ -125,46 +118,44 @@ pub(crate) fn run(args: DemoArgs) -> ExitCode {
     error::exit("demo", outcome)
 }
 
-fn show(args: &DemoArgs, count: u32) -> Result<Report> {
-    if count == 2 {
-        let reason = "one of two nodes is no majority, so writes cannot resume after the kill; \
-                      use --nodes 1, or 3 or more";
-        return Err(Error::Usage { reason: reason.into() });
-    }
-
-    under_load(args, count, "", |nodes, load, bar| {
-        kill_and_restart(args, nodes, load, bar, Nodes::leader, |_| Ok(()))
+fn show(args: &DemoArgs) -> Result<Report> {
+    under_load(args, |nodes, load, bar| {
+        kill_and_restart(args, nodes, load, bar, wait_for_leader, |_| Ok(()))
     })
 }
 
-/// Starts `count` nodes with `flags`, runs `fault` while they are under load, and reads back every
-/// acknowledged write.
+/// Starts the nodes, runs `fault` while they are under load, and reads back every acknowledged
+/// write.
 fn under_load(
     args: &DemoArgs,
-    count: u32,
-    flags: &str,
-    fault: impl FnOnce(&mut Nodes, &Load, &ProgressBar) -> Result<Report>,
+    fault: impl FnOnce(&mut Nodes<'_>, &Load, &ProgressBar) -> Result<Report>,
 ) -> Result<Report> {
     let bar = progress_bar(args.json).with_message("starting the nodes");
-    let mut nodes = Nodes::start(count, flags)?;
     let (clients, tags) = match args.scenario {
         Scenario::Reshard => (reshard::CLIENTS, reshard::TAGS),
         _ => (CLIENTS, 1),
     };
 
-    let mut clients = Client::many(clients, tags, nodes.addresses());
-    let load = Load::default();
-    let report = load.during(&mut clients, || fault(&mut nodes, &load, &bar))?;
+    with_nodes(args, |nodes| {
+        let mut clients = Client::many(clients, tags, &nodes.addresses());
+        let load = Load::default();
+        let mut report = load.during(&mut clients, || fault(nodes, &load, &bar))?;
 
-    nodes.wait_until_readable()?;
-    let check = load::read_back(&mut clients, nodes.addresses(), &bar)?;
-    Ok(Report {
-        nodes: u32::try_from(nodes.addresses().len()).expect("there are few nodes"),
-        seconds: args.seconds,
-        acknowledged: load.acknowledged.load(Relaxed),
-        refused: load.refused.load(Relaxed),
-        check: report.check.plus(check),
-        ..report
+        wait_until_readable(nodes)?;
+        let check = load::read_back(&mut clients, &nodes.addresses(), &bar)?;
+        for text in nodes.terms_with_two_leaders() {
+            report.details.push(("two_leaders", text));
+            report.check.wrong += 1;
+        }
+
+        Ok(Report {
+            nodes: u32::try_from(nodes.ids().len()).expect("there are few nodes"),
+            seconds: args.seconds,
+            acknowledged: load.acknowledged.load(Relaxed),
+            refused: load.refused.load(Relaxed),
+            check: report.check.plus(check),
+            ..report
+        })
     })
 }
 
@@ -172,11 +163,11 @@ fn under_load(
 /// cluster, `observe` runs after writes have resumed and before the restart.
 fn kill_and_restart(
     args: &DemoArgs,
-    nodes: &mut Nodes,
+    nodes: &mut Nodes<'_>,
     load: &Load,
     bar: &ProgressBar,
-    choose: impl FnOnce(&Nodes) -> Result<usize>,
-    observe: impl FnOnce(&Nodes) -> Result<()>,
+    choose: impl FnOnce(&Nodes<'_>) -> Result<u64>,
+    observe: impl FnOnce(&Nodes<'_>) -> Result<()>,
 ) -> Result<Report> {
     let writes_per_s = load.watch(args.seconds, bar)?;
 
@@ -186,12 +177,12 @@ fn kill_and_restart(
     nodes.kill(victim)?;
 
     // A single node must restart before writes can resume. In a cluster, another node takes over.
-    if nodes.addresses().len() > 1 {
+    if nodes.ids().len() > 1 {
         wait_for_writes(load)?;
         std::thread::sleep(AFTERWARDS);
         observe(nodes)?;
     }
-    nodes.restart(victim)?;
+    nodes.start(victim)?;
     let ready_after = killed.elapsed();
     let resumed_after = wait_for_writes(load)?.duration_since(killed);
 

@@ -6,7 +6,7 @@
 //!
 //! The overload has a fixed rate, whatever the server does, and a request's latency counts from the
 //! time at which it should have been sent. A client that waited for replies would slow down with
-//! the server and hide the queue.
+//! the server and hide the queue. This demo therefore has a load of its own.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use strandline_client::{Cause, Connection, Failure, REPLY_LEN_MAX, Reply, Scanner};
 
-use super::nodes::Nodes;
+use super::cluster::{wait_for_leader, with_nodes};
 use super::report::{grouped, per_second};
 use super::{DemoArgs, progress_bar};
 use crate::error::{Error, Result};
@@ -190,7 +190,8 @@ fn drive(
                     break;
                 }
                 writer.queue(intended);
-                (*count, tally.sent) = (*count + 1, tally.sent + 1);
+                *count += 1;
+                tally.sent += 1;
             }
             writer.exchange(&mut buffer)?;
             writer.count_replies(began + warm_up, &mut tally);
@@ -255,13 +256,13 @@ struct Report {
 /// Runs the demo. Returns whether every request was answered, no write was lost, and the node
 /// returned to normal.
 pub(super) fn run(args: &DemoArgs) -> Result<bool> {
-    let nodes = Nodes::start(args.nodes, "")?;
-    let address = nodes.addresses()[nodes.leader()?];
-    let report = measure(args, address);
-    drop(nodes);
-    interrupt::check()?;
-    let report =
-        report.map_err(|source| Error::Connection { address: address.to_string(), source })?;
+    let report = with_nodes(args, |nodes| {
+        let address = nodes.address(wait_for_leader(nodes)?);
+        let report = measure(args, address);
+        interrupt::check()?;
+        report.map_err(|source| Error::Connection { address: address.to_string(), source })
+    })?;
+
     let is_good = report.unanswered + report.lost + report.wrong == 0
         && report.writes_resumed_after_ms.is_some();
     if args.json {
@@ -317,7 +318,8 @@ fn measure(args: &DemoArgs, address: SocketAddr) -> io::Result<Report> {
     bar.set_message("reading back");
     for writer in &writers {
         let (lost, wrong) = writer.verify(&mut observer.connection)?;
-        (report.lost, report.wrong) = (report.lost + lost, report.wrong + wrong);
+        report.lost += lost;
+        report.wrong += wrong;
     }
     bar.finish_and_clear();
     Ok(report)
@@ -326,7 +328,8 @@ fn measure(args: &DemoArgs, address: SocketAddr) -> io::Result<Report> {
 impl Report {
     fn count(&mut self, tally: Tally, measured: Duration) {
         let Tally { sent, acknowledged, throttled, other_errors, in_time } = tally;
-        (self.acknowledged, self.throttled) = (acknowledged, throttled);
+        self.acknowledged = acknowledged;
+        self.throttled = throttled;
         self.other_errors = other_errors;
         self.unanswered = sent - acknowledged - throttled - other_errors;
         self.within_100_ms_per_s = per_second(in_time, measured);

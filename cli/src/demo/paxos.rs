@@ -14,16 +14,14 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use indicatif::ProgressBar;
-use strandline_client::Reply;
+use strandline_client::{Connection, Reply};
 
+use super::cluster::wait_for_leader;
 use super::load::Load;
-use super::nodes::{Nodes, ask};
 use super::report::Report;
-use super::{DemoArgs, TICK, under_load, wait_for, wait_for_writes};
+use super::{CONNECT_MAX, DemoArgs, TICK, under_load, wait_for, wait_for_writes};
 use crate::error::Result;
-
-/// The number of nodes unless the user gives another. All five are acceptors.
-const NODES: u32 = 5;
+use crate::fuzz::Nodes;
 
 /// The changes that must succeed while the acceptors are down.
 const CHANGES_WHILE_DOWN: u64 = 10;
@@ -45,7 +43,7 @@ struct Contest {
 struct Shown {
     version: u64,
     checksum: String,
-    acceptors: Vec<usize>,
+    acceptors: Vec<u64>,
 }
 
 impl Contest {
@@ -88,19 +86,17 @@ impl Contest {
 }
 
 pub(super) fn show(args: &DemoArgs) -> Result<Report> {
-    under_load(args, args.cluster_size(NODES)?, "", |nodes, load, bar| {
-        run_contest(args, nodes, load, bar)
-    })
+    under_load(args, |nodes, load, bar| run_contest(args, nodes, load, bar))
 }
 
 fn run_contest(
     args: &DemoArgs,
-    nodes: &mut Nodes,
+    nodes: &mut Nodes<'_>,
     load: &Load,
     bar: &ProgressBar,
 ) -> Result<Report> {
     let contest = Contest::default();
-    let addresses = nodes.addresses().to_vec();
+    let addresses = nodes.addresses();
     let mut report = std::thread::scope(|scope| {
         for (own, address) in (1..).zip(&addresses) {
             let contest = &contest;
@@ -131,7 +127,7 @@ fn run_contest(
 
 fn kill_acceptors(
     args: &DemoArgs,
-    nodes: &mut Nodes,
+    nodes: &mut Nodes<'_>,
     load: &Load,
     bar: &ProgressBar,
     contest: &Contest,
@@ -139,9 +135,9 @@ fn kill_acceptors(
     let writes_per_s = load.watch(args.seconds, bar)?;
 
     bar.set_message("kill -9 a minority of the acceptors");
-    let leader = nodes.leader()?;
-    let map = wait_for("no map was decided", || contest.observe(nodes.addresses()[leader]))?;
-    let mut victims: Vec<usize> = map.acceptors.iter().map(|id| id - 1).collect();
+    let leader = wait_for_leader(nodes)?;
+    let map = wait_for("no map was decided", || contest.observe(nodes.address(leader)))?;
+    let mut victims = map.acceptors.clone();
     victims.sort_by_key(|victim| *victim != leader);
     victims.truncate(map.acceptors.len() / 2);
     let killed = load.kill();
@@ -154,7 +150,7 @@ fn kill_acceptors(
     let while_down = contest.changes() - before;
 
     bar.set_message("restarting the acceptors");
-    victims.iter().try_for_each(|victim| nodes.restart(*victim))?;
+    victims.iter().try_for_each(|victim| nodes.start(*victim))?;
     Ok(Report {
         writes_per_s,
         ready_after: killed.elapsed(),
@@ -165,4 +161,9 @@ fn kill_acceptors(
         ],
         ..Report::default()
     })
+}
+
+/// Sends one command. Returns `None` if the node does not answer.
+fn ask(address: SocketAddr, command: &[&[u8]]) -> Option<Reply> {
+    Connection::open(address, CONNECT_MAX).and_then(|mut connection| connection.ask(command)).ok()
 }

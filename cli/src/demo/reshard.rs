@@ -8,41 +8,37 @@ use indicatif::ProgressBar;
 use strandline_server::monitor::status::Snapshot;
 
 use super::load::Load;
-use super::nodes::{Nodes, ask};
 use super::report::{Report, milliseconds};
 use super::{AFTERWARDS, DemoArgs, under_load, wait_for};
-use crate::cluster::{decode_snapshot, slots_of};
+use crate::cluster::slots_of;
 use crate::error::Result;
+use crate::fuzz::Nodes;
 
 pub(super) const CLIENTS: u64 = 8;
 /// The number of hash tags. Each is nearly always a slot of its own.
 pub(super) const TAGS: u64 = 1024;
-const DEFAULT_NODES: u32 = 3;
 
 pub(super) fn show(args: &DemoArgs) -> Result<Report> {
-    let count = args.cluster_size(DEFAULT_NODES)?;
-    under_load(args, count, "--cluster-enabled yes", |nodes, load, bar| {
-        grow(args, nodes, load, bar)
-    })
+    under_load(args, |nodes, load, bar| grow(args, nodes, load, bar))
 }
 
 /// Adds a node, kills the first leader that moves slots, and waits for the balance.
-fn grow(args: &DemoArgs, nodes: &mut Nodes, load: &Load, bar: &ProgressBar) -> Result<Report> {
-    let first = nodes.addresses()[0];
-    let status = || decode_snapshot(&ask(first, &[b"STATUS"])?).ok();
-    let count = nodes.addresses().len() + 1;
+fn grow(args: &DemoArgs, nodes: &mut Nodes<'_>, load: &Load, bar: &ProgressBar) -> Result<Report> {
+    let count = nodes.ids().len() + 1;
     wait_for("no leaders were elected", || {
-        status().filter(|snapshot| snapshot.has_leader && snapshot.groups.len() == count - 1)
+        let snapshot = nodes.snapshot(1).ok()?;
+        (snapshot.has_leader && snapshot.groups.len() == count - 1).then_some(())
     })?;
     let writes_per_s = load.watch(args.seconds, bar)?;
     load.longest_ms.store(0, Relaxed);
 
     bar.set_message(format!("adding node {count}"));
     let added = Instant::now();
-    nodes.add()?;
+    let new = nodes.create(false)?;
+    nodes.start(new)?;
     let victim = wait_for("no slot has moved", || {
         // If every move was too quick to be seen, any leader will do.
-        let snapshot = status()?;
+        let snapshot = nodes.snapshot(1).ok()?;
         let source = snapshot.moves.first().map(|one| one.from);
         let source = source.or(even_shares(&snapshot, count).map(|_| 1))?;
         snapshot.groups.iter().find(|group| group.id == source)?.leadership.leader_id
@@ -50,13 +46,14 @@ fn grow(args: &DemoArgs, nodes: &mut Nodes, load: &Load, bar: &ProgressBar) -> R
 
     bar.set_message(format!("kill -9 of node {victim}"));
     let killed = Instant::now();
-    nodes.kill(victim as usize - 1)?;
+    nodes.kill(victim)?;
     std::thread::sleep(AFTERWARDS);
-    nodes.restart(victim as usize - 1)?;
+    nodes.start(victim)?;
     let ready_after = killed.elapsed();
 
     bar.set_message("moving slots");
-    let shares = wait_for("the slots were not balanced", || even_shares(&status()?, count))?;
+    let shares =
+        wait_for("the slots were not balanced", || even_shares(&nodes.snapshot(1).ok()?, count))?;
     let shares: Vec<String> = shares.iter().map(usize::to_string).collect();
     let details = vec![
         ("killed", format!("node {victim}")),

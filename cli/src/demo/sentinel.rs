@@ -7,19 +7,19 @@ use std::net::SocketAddr;
 
 use strandline_client::{Connection, Reply};
 
-use super::nodes::Nodes;
+use super::cluster::wait_for_leader;
 use super::report::Report;
 use super::{CONNECT_MAX, DemoArgs, kill_and_restart, under_load};
 use crate::error::{Error, Result};
+use crate::fuzz::Nodes;
 
 pub(super) fn show(args: &DemoArgs) -> Result<Report> {
-    under_load(args, args.nodes.max(3), "", |nodes, load, bar| {
+    under_load(args, |nodes, load, bar| {
         let mut master = String::new();
         let subscription = std::cell::Cell::new(None);
-        let choose = |nodes: &Nodes| {
-            let leader = nodes.leader()?;
-            let addresses = nodes.addresses();
-            let sentinel = addresses[(leader + 1) % addresses.len()];
+        let choose = |nodes: &Nodes<'_>| {
+            let leader = wait_for_leader(nodes)?;
+            let sentinel = nodes.address(if leader == 1 { 2 } else { 1 });
             let mut connection =
                 Connection::open(sentinel, CONNECT_MAX).map_err(broken(sentinel))?;
             let asked = connection.ask(&[b"SENTINEL", b"GET-MASTER-ADDR-BY-NAME", b"mymaster"]);
@@ -29,7 +29,7 @@ pub(super) fn show(args: &DemoArgs) -> Result<Report> {
             Ok(leader)
         };
         let mut announcement = String::new();
-        let observe = |_: &Nodes| {
+        let observe = |_: &Nodes<'_>| {
             let (sentinel, mut connection) = subscription.take().expect("the victim was chosen");
             let message = connection.reply().map_err(broken(sentinel))?;
             announcement = words(message).pop().unwrap_or_default();

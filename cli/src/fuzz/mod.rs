@@ -1,7 +1,8 @@
 //! `strandline fuzz`: injects faults, and checks that every acknowledged write survives them.
 //!
 //! Without a subcommand it attacks the crash recovery of the [`storage`] on a simulated disk.
-//! [`cluster`] attacks real server processes, briefly or as a soak test.
+//! [`cluster`] attacks real server processes, briefly or as a soak test. The demos run on its
+//! nodes too.
 
 mod cluster;
 mod storage;
@@ -12,6 +13,7 @@ use clap::{Args, Subcommand};
 
 use crate::error;
 use crate::harness::interrupt;
+pub(crate) use cluster::{Endpoints, Nodes, Preset, Sandbox, Topology};
 
 /// Flags of `fuzz`.
 #[derive(Debug, Args)]

@@ -69,12 +69,6 @@ pub(super) fn free_addresses(count: usize) -> Result<Vec<SocketAddr>> {
     listeners.iter().map(|listener| listener.local_addr().map_err(taken)).collect()
 }
 
-/// Returns the `join` setting for nodes with these client addresses and peer addresses.
-pub(super) fn join_list(clients: &[SocketAddr], peers: &[SocketAddr]) -> String {
-    let entry = |(client, peer): (&SocketAddr, &SocketAddr)| format!("{client}@{}", peer.port());
-    clients.iter().zip(peers).map(entry).collect::<Vec<_>>().join(",")
-}
-
 /// Locks a mutex, even if a thread has panicked while holding it.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

@@ -17,6 +17,7 @@ mod nodes;
 mod report;
 pub(super) mod soak;
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
@@ -31,7 +32,8 @@ use check::Anomaly;
 use history::History;
 use load::Load;
 use nemesis::{Fault, Nemesis, Stalls, Step, Stop};
-use nodes::{Endpoints, Nodes, Sandbox, Topology, watch_usage};
+use nodes::watch_usage;
+pub(crate) use nodes::{Endpoints, Nodes, Preset, Sandbox, Topology};
 use report::Report;
 use soak::SoakArgs;
 
@@ -39,6 +41,8 @@ use soak::SoakArgs;
 const SECONDS_MAX: u64 = 3600;
 /// The disk space for one node, most of which is its reserve and its preallocated log.
 const NODE_BYTES: u64 = 512 << 20;
+/// Limits the ids, of which each membership change uses one.
+const NODE_ID_MAX: u16 = 999;
 /// One server also gets this many records, so that kills hit flushes and compactions.
 const SINGLE_RECORDS: u32 = 1024;
 /// How long to try the final reads on a cluster that has already failed.
@@ -123,6 +127,19 @@ impl ClusterArgs {
         Ok(if faults.is_empty() { usual.copied().collect() } else { faults.clone() })
     }
 
+    fn preset(&self, faults: &[Fault]) -> Preset {
+        let mut flags: BTreeSet<&str> = faults.iter().map(|fault| fault.flags()).collect();
+        // The replicas are compared with `DEBUG DIGEST`.
+        flags.insert("--enable-debug-command local");
+        Preset {
+            topology: self.topology,
+            node_count: self.topology.node_count(),
+            flags,
+            has_relays: true,
+            canary: self.canary(),
+        }
+    }
+
     fn canary(&self) -> Option<u8> {
         #[cfg(feature = "canary")]
         return self.canary;
@@ -158,7 +175,7 @@ fn run_with(args: &ClusterArgs, soak: Option<&SoakArgs>) -> Result<bool> {
     let bytes = (args.topology.node_count() + 1) * node_bytes;
     require_free_space(&parent, soak.map_or(bytes, |soak| soak.space_needed(&faults)))?;
 
-    let report = test(args, soak, faults, &Sandbox::create(&parent)?)?;
+    let report = test(args, soak, faults, &Sandbox::create(&parent, "fuzz")?)?;
     if args.common.json {
         outln!("{}", report.json())
     } else {
@@ -182,9 +199,8 @@ fn test(
     let bar = progress_bar(args.common.json).with_finish(indicatif::ProgressFinish::AndClear);
     bar.set_length(args.seconds);
     bar.set_message("starting the nodes");
-    let endpoints = Endpoints::new(args.topology)?;
-    let flags = faults.iter().map(|fault| fault.flags()).collect();
-    let nodes = Nodes::found(args.topology, sandbox, &endpoints, args.canary(), flags)?;
+    let endpoints = Endpoints::new(args.topology, NODE_ID_MAX)?;
+    let nodes = Nodes::found(&args.preset(&faults), sandbox, &endpoints)?;
     let path = sandbox.path().join("probe");
     let probe = File::create(&path).map_err(Error::path("create", &path))?;
 
@@ -232,10 +248,8 @@ fn test(
     if let Some((anomaly, text)) = failure {
         findings.add(anomaly, text, &[]);
     }
-    if !args.topology.is_sharded() {
-        for (term, nodes) in nemesis.nodes.leaders().iter().filter(|(_, nodes)| nodes.len() > 1) {
-            findings.add(Anomaly::TwoLeaders, format!("nodes {nodes:?} led in term {term}"), &[]);
-        }
+    for text in nemesis.nodes.terms_with_two_leaders() {
+        findings.add(Anomaly::TwoLeaders, text, &[]);
     }
 
     let logged = ids.into_iter().filter(|_| !findings.is_empty());

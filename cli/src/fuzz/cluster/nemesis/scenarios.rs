@@ -108,7 +108,7 @@ impl Nemesis<'_> {
         let mut candidates = self.nodes.data_ids();
         candidates.retain(|id| Some(*id) != except);
         self.wait(Anomaly::NotHandled, |nodes| {
-            let leads = |id: &u64| nodes.info(*id, "role").is_ok_and(|role| role == "master");
+            let leads = |id: &u64| nodes.leads(*id);
             let commits = |id: &u64| nodes.ask(*id, "SET leads 1").is_ok_and(|reply| reply.is_ok());
             let leader = candidates.iter().copied().filter(leads).find(commits);
             leader.ok_or_else(|| format!("none of the nodes {candidates:?} leads"))

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use strandline_client::{Connection, Options, Reply};
 use strandline_server::monitor::status::Snapshot;
 
-use super::{Nodes, Port, Topology};
+use super::{Nodes, Topology};
 use crate::cluster::decode_snapshot;
 use crate::fuzz::cluster::load::{TAGS, key_name};
 use crate::harness::info_field;
@@ -95,7 +95,7 @@ impl Nodes<'_> {
     }
 
     /// Returns the cluster as a node sees it.
-    pub(in crate::fuzz::cluster) fn snapshot(&self, id: u64) -> Result<Snapshot, String> {
+    pub(crate) fn snapshot(&self, id: u64) -> Result<Snapshot, String> {
         decode_snapshot(&self.ask(id, "STATUS")?).map_err(|error| format!("node {id}: {error}"))
     }
 
@@ -141,7 +141,7 @@ impl Nodes<'_> {
             .ok_or_else(|| format!("node {id} answers STATUS with {reply:?}"))
     }
 
-    pub(in crate::fuzz::cluster) fn ask(&self, id: u64, command: &str) -> Result<Reply, String> {
+    pub(crate) fn ask(&self, id: u64, command: &str) -> Result<Reply, String> {
         self.ask_words(id, &command.split(' ').collect::<Vec<_>>())
     }
 
@@ -156,13 +156,18 @@ impl Nodes<'_> {
         id: u64,
         timeout: Duration,
     ) -> Result<Connection, String> {
-        let address = self.endpoints.address(id, Port::Client).to_string();
+        let address = self.address(id).to_string();
         let connection = Connection::connect(&address, &Options { timeout, ..Options::default() });
         connection.map_err(|error| format!("node {id} does not answer: {error}"))
     }
 
+    /// Returns whether a node says that it leads. A standalone server does.
+    pub(crate) fn leads(&self, id: u64) -> bool {
+        self.info(id, "role").is_ok_and(|role| role == "master")
+    }
+
     /// Returns a field of a node's `INFO`.
-    pub(in crate::fuzz::cluster) fn info(&self, id: u64, name: &str) -> Result<String, String> {
+    pub(crate) fn info(&self, id: u64, name: &str) -> Result<String, String> {
         let field = info_field(&self.ask(id, "INFO")?, name);
         field.ok_or_else(|| format!("node {id} does not report {name}"))
     }

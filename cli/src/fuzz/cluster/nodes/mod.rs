@@ -26,14 +26,12 @@ use crate::harness::lock;
 use crate::harness::process::{self, ServerProcess};
 pub(super) use mistakes::CLONE;
 pub(super) use network::{Link, Network};
-pub(super) use sandbox::Sandbox;
-pub(super) use topology::Topology;
+pub(crate) use sandbox::Sandbox;
+pub(crate) use topology::{Preset, Topology};
 pub(super) use usage::{RESOURCES, Sample, watch_usage};
 
 /// Ports are below the range for outgoing connections, which could take that of a stopped node.
 const PORTS: std::ops::Range<u16> = 10_000..30_000;
-/// Limits the ids, of which each membership change uses one.
-const NODES_MAX: u16 = 1000;
 const PORTS_PER_NODE: u16 = 4;
 /// The number of lines that are kept of each node's log.
 const LOG_LINES: usize = 200;
@@ -48,28 +46,30 @@ enum Port {
 
 /// The addresses of the nodes, and the nodes that clients are told to use.
 #[derive(Debug)]
-pub(super) struct Endpoints {
+pub(crate) struct Endpoints {
     /// Each run has a loopback address of its own, so that several can run side by side.
     host: Ipv4Addr,
     first_port: u16,
+    id_max: u16,
     port: Port,
     listed: Mutex<Vec<u64>>,
 }
 
 impl Endpoints {
-    pub(super) fn new(topology: Topology) -> Result<Endpoints> {
+    /// Finds free ports for the nodes with ids up to `id_max`.
+    pub(crate) fn new(topology: Topology, id_max: u16) -> Result<Endpoints> {
         let [a, b, c, ..] = super::clock_seed().to_le_bytes();
         let host = Ipv4Addr::new(127, a | 1, b, c % 254 + 1);
 
         // Another program may listen on all addresses.
-        let len = NODES_MAX * PORTS_PER_NODE;
+        let len = (id_max + 1) * PORTS_PER_NODE;
         let is_free = |port: u16| TcpListener::bind((host, port)).is_ok();
         let first_port = PORTS.step_by(len.into()).find(|first| (*first..first + len).all(is_free));
         let source = std::io::Error::other(format!("ports in {PORTS:?} are in use on {host}"));
         let first_port = first_port.ok_or(Error::System { what: "free ports", source })?;
 
         let port = if topology == Topology::Proxy { Port::Proxy } else { Port::Client };
-        Ok(Endpoints { host, first_port, port, listed: Mutex::default() })
+        Ok(Endpoints { host, first_port, id_max, port, listed: Mutex::default() })
     }
 
     /// Returns the address for clients of a random node.
@@ -83,7 +83,7 @@ impl Endpoints {
     }
 
     fn address(&self, id: u64, port: Port) -> SocketAddr {
-        let id = u16::try_from(id).ok().filter(|id| *id < NODES_MAX).expect("ids are limited");
+        let id = u16::try_from(id).ok().filter(|id| *id <= self.id_max).expect("ids are limited");
         (self.host, self.first_port + id * PORTS_PER_NODE + port as u16).into()
     }
 }
@@ -96,13 +96,14 @@ struct Node {
 }
 
 /// The members of the cluster. Dropping it kills them.
-pub(super) struct Nodes<'a> {
+pub(crate) struct Nodes<'a> {
     topology: Topology,
     sandbox: &'a Sandbox,
     endpoints: &'a Endpoints,
     canary: Option<u8>,
     /// Flags for all nodes, beyond those of the topology.
     settings: Vec<String>,
+    has_relays: bool,
     network: Network,
     members: BTreeMap<u64, Node>,
     last_id: u64,
@@ -111,15 +112,14 @@ pub(super) struct Nodes<'a> {
 }
 
 impl<'a> Nodes<'a> {
-    /// Starts the founders of a cluster, with `flags` in addition to those of the topology.
-    pub(super) fn found(
-        topology: Topology,
+    /// Starts the founders of a cluster.
+    pub(crate) fn found(
+        preset: &Preset,
         sandbox: &'a Sandbox,
         endpoints: &'a Endpoints,
-        canary: Option<u8>,
-        flags: BTreeSet<&str>,
     ) -> Result<Self> {
-        let words = flags.into_iter().flat_map(str::split_whitespace);
+        let topology = preset.topology;
+        let words = preset.flags.iter().copied().flat_map(str::split_whitespace);
         let mut settings: Vec<String> = words.map(str::to_owned).collect();
         if topology == Topology::Tls {
             make_certificates(sandbox.path(), "node")?;
@@ -135,16 +135,17 @@ impl<'a> Nodes<'a> {
             topology,
             sandbox,
             endpoints,
-            canary,
+            canary: preset.canary,
             settings,
+            has_relays: preset.has_relays,
             network,
             members,
             last_id: 0,
             starts,
         };
         let has_witness = matches!(topology, Topology::PrimaryBackup | Topology::Witness);
-        for id in 1..=topology.node_count() {
-            nodes.create(has_witness && id == topology.node_count())?;
+        for id in 1..=preset.node_count {
+            nodes.create(has_witness && id == preset.node_count)?;
         }
 
         nodes.ids().into_iter().try_for_each(|id| nodes.start(id))?;
@@ -153,23 +154,26 @@ impl<'a> Nodes<'a> {
     }
 
     /// Prepares a node that joins once it is started, and returns the id that it will be given.
-    pub(super) fn create(&mut self, is_witness: bool) -> Result<u64> {
+    pub(crate) fn create(&mut self, is_witness: bool) -> Result<u64> {
         self.last_id += 1;
         let id = self.last_id;
-        let [relay, peer] = [Port::Relay, Port::Peer].map(|port| self.endpoints.address(id, port));
-        let relayed = self.network.relay(id, relay, peer);
-        relayed.map_err(|source| Error::System { what: "a port for a relay", source })?;
+        if self.has_relays {
+            let [relay, peer] =
+                [Port::Relay, Port::Peer].map(|port| self.endpoints.address(id, port));
+            let relayed = self.network.relay(id, relay, peer);
+            relayed.map_err(|source| Error::System { what: "a port for a relay", source })?;
+        }
 
         self.members.insert(id, Node { process: None, is_witness });
         Ok(id)
     }
 
     pub(super) fn can_create(&self) -> bool {
-        self.last_id + 1 < u64::from(NODES_MAX)
+        self.last_id < u64::from(self.endpoints.id_max)
     }
 
     /// Starts a node on its directory, unless it is running.
-    pub(super) fn start(&mut self, id: u64) -> Result<()> {
+    pub(crate) fn start(&mut self, id: u64) -> Result<()> {
         if self.node(id).process.is_some() {
             return Ok(());
         }
@@ -185,7 +189,7 @@ impl<'a> Nodes<'a> {
     /// Returns the flags of the member `id`, for a process at the addresses of `place`.
     fn flags(&self, id: u64, place: u64) -> Vec<String> {
         let address = |port| self.endpoints.address(place, port);
-        let mut flags = format!("--enable-debug-command local {}", self.topology.flags());
+        let mut flags = self.topology.flags().to_owned();
 
         if self.topology != Topology::Single {
             let entries: Vec<String> = self.members.keys().map(|id| self.entry(*id)).collect();
@@ -218,7 +222,7 @@ impl<'a> Nodes<'a> {
     }
 
     /// Kills a node with SIGKILL. Fails if it had exited by itself.
-    pub(super) fn kill(&mut self, id: u64) -> Result<()> {
+    pub(crate) fn kill(&mut self, id: u64) -> Result<()> {
         self.node(id).process.take().map_or(Ok(()), ServerProcess::kill)
     }
 
@@ -280,12 +284,22 @@ impl<'a> Nodes<'a> {
         &self.network
     }
 
-    pub(super) fn ids(&self) -> Vec<u64> {
+    pub(crate) fn ids(&self) -> Vec<u64> {
         self.members.keys().copied().collect()
     }
 
     pub(super) fn data_ids(&self) -> Vec<u64> {
         self.ids().into_iter().filter(|id| !self.is_witness(*id)).collect()
+    }
+
+    /// Returns the address of a node for clients.
+    pub(crate) fn address(&self, id: u64) -> SocketAddr {
+        self.endpoints.address(id, Port::Client)
+    }
+
+    /// Returns the addresses of all data nodes for clients.
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
+        self.data_ids().into_iter().map(|id| self.address(id)).collect()
     }
 
     pub(super) fn is_witness(&self, id: u64) -> bool {
@@ -294,8 +308,8 @@ impl<'a> Nodes<'a> {
 
     /// Returns a node as `HOST:PORT@PEERPORT`.
     fn entry(&self, id: u64) -> String {
-        let relay = self.endpoints.address(id, Port::Relay);
-        format!("{}@{}", self.endpoints.address(id, Port::Client), relay.port())
+        let advertised = if self.has_relays { Port::Relay } else { Port::Peer };
+        format!("{}@{}", self.address(id), self.endpoints.address(id, advertised).port())
     }
 
     /// Returns the last lines that a node has logged, in all of its processes.
@@ -325,6 +339,16 @@ impl<'a> Nodes<'a> {
             }
         }
         leaders
+    }
+
+    /// Describes each term in which several nodes have led. The groups of a sharded cluster have
+    /// terms of their own, and are not checked.
+    pub(crate) fn terms_with_two_leaders(&self) -> Vec<String> {
+        if self.topology.is_sharded() {
+            return Vec::new();
+        }
+        let shared = self.leaders().into_iter().filter(|(_, nodes)| nodes.len() > 1);
+        shared.map(|(term, nodes)| format!("nodes {nodes:?} led in term {term}")).collect()
     }
 
     fn node(&mut self, id: u64) -> &mut Node {

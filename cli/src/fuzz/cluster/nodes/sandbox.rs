@@ -19,14 +19,15 @@ const CLEAN_UP: &str =
     r#"trap '' USR1 HUP; read -r line; kill -s USR1 0; kill -s CONT 0; sleep 1; rm -rf -- "$1""#;
 
 #[derive(Debug)]
-pub(in crate::fuzz::cluster) struct Sandbox {
+pub(crate) struct Sandbox {
     dir: TempDir,
     shell: Child,
 }
 
 impl Sandbox {
-    pub(in crate::fuzz::cluster) fn create(parent: &Path) -> Result<Sandbox> {
-        let dir = temp_dir(Some(parent), "fuzz")?;
+    /// Creates a directory in `parent`, with `purpose` in its name.
+    pub(crate) fn create(parent: &Path, purpose: &str) -> Result<Sandbox> {
+        let dir = temp_dir(Some(parent), purpose)?;
         let shell = Command::new("sh")
             .args(["-c", CLEAN_UP, "sh"])
             .arg(dir.path())

@@ -1,10 +1,26 @@
 //! The kinds of cluster that can be tested. All use the default timeouts.
 
+use std::collections::BTreeSet;
+
 use clap::ValueEnum;
+
+/// The nodes with which a run of the fuzzer or a demo starts.
+#[derive(Debug)]
+pub(crate) struct Preset {
+    pub(crate) topology: Topology,
+    /// The number of founders, which need not be the usual one of the topology.
+    pub(crate) node_count: u64,
+    /// Flags for all nodes, beyond those of the topology.
+    pub(crate) flags: BTreeSet<&'static str>,
+    /// Whether the nodes reach each other through relays. Only then can links be cut or slowed.
+    pub(crate) has_relays: bool,
+    /// The deliberate bug to switch on.
+    pub(crate) canary: Option<u8>,
+}
 
 /// A kind of cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(in crate::fuzz::cluster) enum Topology {
+pub(crate) enum Topology {
     /// One standalone server.
     Single,
     /// Three nodes with the default settings.
