@@ -9,6 +9,7 @@ use std::time::Duration;
 use strandline::replicated::{Node, NodeOptions};
 use strandline::{Db, Result};
 
+use crate::relay::{pass_through, relay};
 use crate::{PATIENCE, wait_for};
 
 pub(crate) struct Cluster {
@@ -96,20 +97,19 @@ pub(crate) struct Relay {
 
 impl Relay {
     pub(crate) fn new(address: &str) -> Self {
-        let (listener, destination) = (TcpListener::bind(address).unwrap(), unused_address());
+        let listener = TcpListener::bind(address).unwrap();
+        let destination = unused_address();
         let streams = Arc::new(Mutex::new(Some(Vec::new())));
 
         let shared = Arc::clone(&streams);
-        std::thread::spawn(move || {
-            for near in listener.incoming().flatten() {
-                let mut streams = shared.lock().unwrap();
-                let Some(streams) = streams.as_mut() else { continue };
-                let Ok(far) = TcpStream::connect(destination) else { continue };
-                copy_in_background(&near, &far);
-                copy_in_background(&far, &near);
-                streams.extend([near, far]);
+        let forward = move |dialer: &TcpStream, node: &TcpStream| {
+            match shared.lock().unwrap().as_mut() {
+                Some(streams) => streams.extend([dialer.try_clone()?, node.try_clone()?]),
+                None => return Ok(()),
             }
-        });
+            pass_through(dialer, node)
+        };
+        relay(listener, destination, forward, pass_through);
         Self { destination, streams }
     }
 
@@ -119,13 +119,4 @@ impl Relay {
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
-}
-
-fn copy_in_background(from: &TcpStream, to: &TcpStream) {
-    let [mut from, mut to] = [from, to].map(|stream| stream.try_clone().unwrap());
-    to.set_nodelay(true).unwrap();
-    std::thread::spawn(move || {
-        let _ = std::io::copy(&mut from, &mut to);
-        let _ = to.shutdown(Shutdown::Both);
-    });
 }

@@ -13,6 +13,8 @@ mod full_disk;
 mod local;
 mod maintenance;
 mod model;
+#[path = "../../replication/node/tests/integration/relay.rs"]
+mod relay;
 mod replicated;
 mod space;
 mod types;

@@ -2,9 +2,7 @@
 //! restarted.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
-use std::process::Stdio;
 
 use rustix::process::Signal;
 use serde_json::Value;
@@ -13,19 +11,17 @@ use crate::common::client::Client;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{
-    PATIENCE, assert_exit, await_answer, await_true, binary, own_port, succeed,
+    PATIENCE, assert_exit, await_answer, await_true, launch, own_port, succeed,
 };
 
 /// Returns the error message of a `serve` that must fail.
 #[track_caller]
 pub(crate) fn refused_start(arguments: &str) -> String {
-    let mut command = binary();
-    command.arg("serve").args(arguments.split(' ')).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().unwrap();
+    let (mut child, ready) = launch(|command| {
+        command.args(arguments.split(' '));
+    });
 
     // A server that does start would never exit.
-    let mut ready = String::new();
-    BufReader::new(child.stdout.take().unwrap()).read_line(&mut ready).unwrap();
     if !ready.is_empty() {
         child.kill().unwrap();
     }

@@ -1,12 +1,12 @@
 //! Connections between nodes that fail while they carry a request, a reply or a message.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
-use std::thread;
 
 use super::harness::{Cluster, node_list};
 use crate::common::process::own_port;
+use crate::common::relay::relay;
 
 const HELLO_LEN: usize = 72;
 const KEEPALIVE: [u8; 8] = [0; 8];
@@ -62,17 +62,16 @@ impl Network {
     }
 }
 
-fn relay(mut dialer: &TcpStream, port: u16, network: &Mutex<Network>) -> io::Result<()> {
-    let mut node = TcpStream::connect(("127.0.0.1", port))?;
-    node.set_nodelay(true)?;
+fn pass_on(
+    mut dialer: &TcpStream,
+    mut node: &TcpStream,
+    network: &Mutex<Network>,
+) -> io::Result<()> {
     let mut hello = [0; HELLO_LEN];
     dialer.read_exact(&mut hello)?;
     node.write_all(&hello)?;
 
     let number = network.lock().unwrap().add(&hello);
-    let [mut from, mut back] = [node.try_clone()?, dialer.try_clone()?];
-    thread::spawn(move || io::copy(&mut from, &mut back));
-
     let mut buffer = vec![0; 1 << 16];
     while let Ok(len @ 1..) = dialer.read(&mut buffer) {
         let fault = network.lock().unwrap().judge(number, &buffer[..len]);
@@ -82,7 +81,12 @@ fn relay(mut dialer: &TcpStream, port: u16, network: &Mutex<Network>) -> io::Res
             Some(Fault::Reset) => break,
         }
     }
-    node.shutdown(Shutdown::Both)
+    Ok(())
+}
+
+/// Leaves the dialer's side open when the node closes its own, which would reveal a silence.
+fn pass_back(mut node: &TcpStream, mut dialer: &TcpStream) -> io::Result<()> {
+    io::copy(&mut node, &mut dialer).map(drop)
 }
 
 fn start(network: &Arc<Mutex<Network>>) -> Cluster {
@@ -91,15 +95,8 @@ fn start(network: &Arc<Mutex<Network>>) -> Cluster {
         let port = own_port();
         let listener = TcpListener::bind(cluster.peer_address(index)).unwrap();
         let network = network.clone();
-        thread::spawn(move || {
-            for dialer in listener.incoming().flatten() {
-                let network = network.clone();
-                thread::spawn(move || {
-                    let _ = relay(&dialer, port, &network);
-                    dialer.shutdown(Shutdown::Both)
-                });
-            }
-        });
+        let forward = move |dialer: &TcpStream, node: &TcpStream| pass_on(dialer, node, &network);
+        relay(listener, ([127, 0, 0, 1], port).into(), forward, pass_back);
 
         cluster.configure(index, &format!("peer-listen = '127.0.0.1:{port}'"));
     }

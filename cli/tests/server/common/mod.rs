@@ -5,3 +5,5 @@ pub(crate) mod directory;
 pub(crate) mod in_process;
 pub(crate) mod node;
 pub(crate) mod process;
+#[path = "../../../../replication/node/tests/integration/relay.rs"]
+pub(crate) mod relay;

@@ -107,22 +107,31 @@ pub(crate) fn own_port() -> u16 {
     panic!("no port is free");
 }
 
-/// Starts `strandline serve` and waits until it is ready.
-pub(crate) fn serve(prepare: impl FnOnce(&mut Command)) -> Child {
+/// Starts `strandline serve`, and returns it with its first line, which is empty if it has exited.
+pub(crate) fn launch(prepare: impl FnOnce(&mut Command)) -> (Child, String) {
     let mut command = binary();
     command.arg("serve").stdout(Stdio::piped()).stderr(Stdio::piped());
     prepare(&mut command);
 
-    // The tests lengthen these settings to bear a loaded machine. An idle one can do without that.
-    if std::env::var_os("STRANDLINE_TEST_DEFAULT_TIMEOUTS").is_some() {
-        let defaults = Config::default();
-        command.args(["--election-ms", &defaults.election_ms.to_string()]);
-        command.args(["--stall-max-ms", &defaults.stall_max_ms.to_string()]);
-    }
-
     let mut child = command.spawn().unwrap();
     let mut line = String::new();
     BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
+    (child, line)
+}
+
+/// Starts `strandline serve` and waits until it is ready.
+pub(crate) fn serve(prepare: impl FnOnce(&mut Command)) -> Child {
+    let (mut child, line) = launch(|command| {
+        prepare(command);
+
+        // The tests lengthen these settings to bear a loaded machine. An idle one can do without.
+        if std::env::var_os("STRANDLINE_TEST_DEFAULT_TIMEOUTS").is_some() {
+            let defaults = Config::default();
+            command.args(["--election-ms", &defaults.election_ms.to_string()]);
+            command.args(["--stall-max-ms", &defaults.stall_max_ms.to_string()]);
+        }
+    });
+
     let mut log = child.stderr.take();
     if !line.starts_with("ready") {
         let why = log.as_mut().map(std::io::read_to_string);

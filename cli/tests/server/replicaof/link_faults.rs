@@ -1,7 +1,7 @@
 //! Replication over a link that breaks or flips bits at arbitrary offsets.
 
-use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,6 +9,7 @@ use crate::common::client::Client;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{PATIENCE, await_true, own_port, serve};
+use crate::common::relay::{pass_through, relay};
 
 /// A proxy that injects one fault into each of its first connections.
 struct Proxy {
@@ -25,27 +26,24 @@ impl Proxy {
         let own = listener.local_addr().unwrap().port();
         let count = Arc::new(AtomicU64::new(0));
         let counted = count.clone();
-        std::thread::spawn(move || {
-            for client in listener.incoming() {
-                let number = counted.fetch_add(1, Ordering::Relaxed);
-                let (Ok(client), Ok(node)) = (client, TcpStream::connect(("127.0.0.1", port)))
-                else {
-                    continue;
-                };
-                let up = (client.try_clone().unwrap(), node.try_clone().unwrap());
-                std::thread::spawn(move || carry(up.0, up.1, None));
-                // Leave the text handshake intact, because this test is about the binary stream.
-                let fault = (number < bad).then(|| (400 + number * 977, number % 2 == 1));
-                std::thread::spawn(move || carry(node, client, fault));
-            }
-        });
+        let back = move |node: &TcpStream, replica: &TcpStream| {
+            let number = counted.fetch_add(1, Ordering::Relaxed);
+            // Leave the text handshake intact, because this test is about the binary stream.
+            let fault = (number < bad).then(|| (400 + number * 977, number % 2 == 1));
+            carry(node, replica, fault)
+        };
+        relay(listener, ([127, 0, 0, 1], port).into(), pass_through, back);
         Self { port: own, count }
     }
 }
 
 /// Copies bytes until either side closes. At offset `fault.0` it flips a bit if `fault.1` is true,
 /// and otherwise cuts the link.
-fn carry(mut from: TcpStream, mut to: TcpStream, mut fault: Option<(u64, bool)>) {
+fn carry(
+    mut from: &TcpStream,
+    mut to: &TcpStream,
+    mut fault: Option<(u64, bool)>,
+) -> io::Result<()> {
     let mut bytes = [0; 4096];
     let mut carried = 0;
     while let Ok(len @ 1..) = from.read(&mut bytes) {
@@ -55,9 +53,10 @@ fn carry(mut from: TcpStream, mut to: TcpStream, mut fault: Option<(u64, bool)>)
             && at < end
         {
             let index = usize::try_from(at - carried).unwrap();
-            match changes {
-                true => bytes[index] ^= 4,
-                false => kept = index,
+            if changes {
+                bytes[index] ^= 4;
+            } else {
+                kept = index;
             }
             fault = None;
         }
@@ -66,8 +65,8 @@ fn carry(mut from: TcpStream, mut to: TcpStream, mut fault: Option<(u64, bool)>)
         }
         carried = end;
     }
-    let _ = from.shutdown(std::net::Shutdown::Both);
-    let _ = to.shutdown(std::net::Shutdown::Both);
+    let _ = from.shutdown(Shutdown::Both);
+    to.shutdown(Shutdown::Both)
 }
 
 #[test]
@@ -98,7 +97,7 @@ fn a_faulty_link_delivers_every_write_in_order() {
 #[test]
 fn a_closed_log_pipe_does_not_stop_replication() {
     let (dir, port, primary) = (Directory::new(), own_port(), own_port());
-    let (reads, log) = std::io::pipe().unwrap();
+    let (reads, log) = io::pipe().unwrap();
     drop(reads);
     let mut child = serve(|command| {
         command.args(["--listen", &format!("127.0.0.1:{port}"), "--dir"]).arg(&dir.0);

@@ -1,7 +1,6 @@
 //! A cluster of embedded nodes in this process.
 
-use std::io;
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -76,28 +75,6 @@ pub(crate) fn unused_address() -> SocketAddr {
             return address;
         }
     }
-}
-
-/// Passes each connection on to `destination`. `forward` and `back` copy the two directions.
-pub(crate) fn relay(
-    listener: TcpListener,
-    destination: SocketAddr,
-    forward: impl Fn(&TcpStream, &TcpStream) -> io::Result<()> + Clone + Send + 'static,
-    back: fn(&TcpStream, &TcpStream) -> io::Result<()>,
-) {
-    std::thread::spawn(move || {
-        for dialer in listener.incoming().flatten() {
-            let Ok(node) = TcpStream::connect(destination) else { continue };
-            let _ = dialer.set_nodelay(true).and(node.set_nodelay(true));
-            let forward = forward.clone();
-            std::thread::spawn(move || {
-                std::thread::scope(|scope| {
-                    scope.spawn(|| back(&node, &dialer).and(dialer.shutdown(Shutdown::Both)));
-                    let _ = forward(&dialer, &node).and(node.shutdown(Shutdown::Both));
-                });
-            });
-        }
-    });
 }
 
 /// Returns the certificate that all nodes of the tests use.

@@ -8,5 +8,6 @@ mod errors;
 mod groups;
 mod hosting;
 mod links;
+mod relay;
 mod slow_link;
 mod store;

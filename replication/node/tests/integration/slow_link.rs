@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use socket2::SockRef;
 
-use crate::cluster::{Cluster, Writes, get, relay, term, unused_address};
+use crate::cluster::{Cluster, Writes, get, term, unused_address};
+use crate::relay::{pass_through, relay};
 
 const LINK_BYTES_PER_SECOND: u32 = 4 << 20;
 
@@ -18,7 +19,8 @@ pub(crate) fn start_slow_proxy(public: &str) -> io::Result<SocketAddr> {
     let listener = TcpListener::bind(public)?;
     SockRef::from(&listener).set_recv_buffer_size(PROXY_BUFFER_LEN)?;
     let private = unused_address();
-    relay(listener, private, copy_slowly, copy_slowly);
+    // A node sends its frames only on the connections that it has dialed.
+    relay(listener, private, copy_slowly, pass_through);
     Ok(private)
 }
 

@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use crate::cluster::relay;
+use crate::relay::{pass_through, relay};
 
 /// The length of the dialer's hello and proof.
 const HANDSHAKE_LEN: usize = 72 + 32;
@@ -47,10 +47,7 @@ impl Proxy {
             proxy.connections.fetch_add(1, Ordering::SeqCst);
             pass_on(dialer, node, &proxy.tampering)
         };
-        let back = |mut node: &TcpStream, mut dialer: &TcpStream| {
-            std::io::copy(&mut node, &mut dialer).map(drop)
-        };
-        relay(listener, ([127, 0, 0, 1], to).into(), forward, back);
+        relay(listener, ([127, 0, 0, 1], to).into(), forward, pass_through);
         port
     }
 }
