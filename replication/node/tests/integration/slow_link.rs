@@ -37,7 +37,6 @@ fn copy_slowly(mut from: &TcpStream, mut to: &TcpStream) -> io::Result<()> {
 #[test]
 fn a_32_mib_value_on_a_slow_link_causes_no_election() {
     let mut cluster = Cluster::new(3);
-    cluster.options.election_timeout = Duration::from_secs(2);
     cluster.options.db.wal.segment_size = 64 << 20;
     for node in &mut cluster.nodes[..3] {
         node.listen = Some(start_slow_proxy(&node.entry.peer_address).unwrap().to_string());

@@ -23,6 +23,11 @@ const MOMENT: Duration = Duration::from_millis(500);
 
 impl Nemesis<'_> {
     pub(super) fn run_scenario(&mut self, fault: Fault) -> Step {
+        // The size of a write must have no effect on leadership, and a repetition would hide one.
+        if matches!(fault, Fault::LargeValues | Fault::Lag | Fault::Corrupt) {
+            return self.attempt(fault);
+        }
+
         for _ in 1..ATTEMPTS {
             match self.attempt(fault) {
                 Err(Stop::Found(Anomaly::NotHandled, _)) => {}
