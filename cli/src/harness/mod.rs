@@ -69,12 +69,6 @@ pub(super) fn free_addresses(count: usize) -> Result<Vec<SocketAddr>> {
     listeners.iter().map(|listener| listener.local_addr().map_err(taken)).collect()
 }
 
-/// Returns the `join` setting for nodes with these client addresses and peer addresses.
-pub(super) fn join_list(clients: &[SocketAddr], peers: &[SocketAddr]) -> String {
-    let entry = |(client, peer): (&SocketAddr, &SocketAddr)| format!("{client}@{}", peer.port());
-    clients.iter().zip(peers).map(entry).collect::<Vec<_>>().join(",")
-}
-
 /// Returns a field of a reply to `INFO`.
 pub(super) fn info_field(info: &Reply, name: &str) -> Option<String> {
     let value = |line: &str| Some(line.strip_prefix(name)?.strip_prefix(':')?.to_owned());

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use socket2::SockRef;
 
-use crate::cluster::{Cluster, Writes, get, relay, term, unused_address};
+use crate::cluster::{Cluster, Writes, get, term, unused_address};
+use crate::relay::{pass_through, relay};
 
 const LINK_BYTES_PER_SECOND: u32 = 4 << 20;
 
@@ -18,7 +19,8 @@ pub(crate) fn start_slow_proxy(public: &str) -> io::Result<SocketAddr> {
     let listener = TcpListener::bind(public)?;
     SockRef::from(&listener).set_recv_buffer_size(PROXY_BUFFER_LEN)?;
     let private = unused_address();
-    relay(listener, private, copy_slowly, copy_slowly);
+    // A node sends its frames only on the connections that it has dialed.
+    relay(listener, private, copy_slowly, pass_through);
     Ok(private)
 }
 
@@ -35,7 +37,6 @@ fn copy_slowly(mut from: &TcpStream, mut to: &TcpStream) -> io::Result<()> {
 #[test]
 fn a_32_mib_value_on_a_slow_link_causes_no_election() {
     let mut cluster = Cluster::new(3);
-    cluster.options.election_timeout = Duration::from_secs(2);
     cluster.options.db.wal.segment_size = 64 << 20;
     for node in &mut cluster.nodes[..3] {
         node.listen = Some(start_slow_proxy(&node.entry.peer_address).unwrap().to_string());

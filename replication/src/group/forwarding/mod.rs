@@ -21,6 +21,7 @@ mod received;
 use std::sync::{Arc, Mutex};
 
 use strandline_disk::canary;
+use strandline_disk::random::mix;
 use strandline_engine::{ENTRY_HEADER_LEN, Entry, EntryHeader, Index};
 
 use self::received::ReceivedForwards;
@@ -253,13 +254,6 @@ impl Forwarding {
         }
         messages
     }
-}
-
-/// The SplitMix64 output function, which maps distinct inputs to distinct, random-looking values.
-fn mix(mut value: u64) -> u64 {
-    value = (value ^ value >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    value = (value ^ value >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    value ^ value >> 31
 }
 
 #[cfg(test)]

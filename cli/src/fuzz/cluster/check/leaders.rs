@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Anomaly, Findings};
-
 /// The nodes that have led in each term.
 type Leaders = BTreeMap<u64, BTreeSet<u64>>;
 
@@ -23,24 +21,19 @@ pub(in crate::fuzz::cluster) fn from_logs(lines: impl Iterator<Item = (u64, Stri
     leaders
 }
 
-pub(in crate::fuzz::cluster) fn check(leaders: &Leaders, findings: &mut Findings) {
-    for (term, nodes) in leaders {
-        if nodes.len() > 1 {
-            findings.add(Anomaly::TwoLeaders, format!("nodes {nodes:?} led in term {term}"), &[]);
-        }
-    }
+/// Describes each term in which several nodes have led.
+pub(in crate::fuzz::cluster) fn shared_terms(leaders: &Leaders) -> Vec<String> {
+    let shared = leaders.iter().filter(|(_, nodes)| nodes.len() > 1);
+    shared.map(|(term, nodes)| format!("nodes {nodes:?} led in term {term}")).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn findings(lines: &[(u64, &str)]) -> Vec<(Anomaly, Vec<String>)> {
+    fn findings(lines: &[(u64, &str)]) -> Vec<String> {
         let lines = lines.iter().map(|(node, end)| (*node, format!("new role role=Leader {end}")));
-        let mut findings = Findings::default();
-        check(&from_logs(lines), &mut findings);
-
-        findings.iter().map(|(anomaly, finding)| (anomaly, finding.examples.clone())).collect()
+        shared_terms(&from_logs(lines))
     }
 
     #[test]
@@ -51,7 +44,7 @@ mod tests {
             (3, "term=3 leader=3 group=1"),
         ]);
 
-        assert_eq!(found, [(Anomaly::TwoLeaders, vec!["nodes {2, 3} led in term 3".to_owned()])]);
+        assert_eq!(found, ["nodes {2, 3} led in term 3"]);
     }
 
     #[test]

@@ -23,6 +23,11 @@ const MOMENT: Duration = Duration::from_millis(500);
 
 impl Nemesis<'_> {
     pub(super) fn run_scenario(&mut self, fault: Fault) -> Step {
+        // The size of a write must have no effect on leadership, and a repetition would hide one.
+        if matches!(fault, Fault::LargeValues | Fault::Lag | Fault::Corrupt) {
+            return self.attempt(fault);
+        }
+
         for _ in 1..ATTEMPTS {
             match self.attempt(fault) {
                 Err(Stop::Found(Anomaly::NotHandled, _)) => {}
@@ -108,7 +113,7 @@ impl Nemesis<'_> {
         let mut candidates = self.nodes.data_ids();
         candidates.retain(|id| Some(*id) != except);
         self.wait(Anomaly::NotHandled, |nodes| {
-            let leads = |id: &u64| nodes.info(*id, "role").is_ok_and(|role| role == "master");
+            let leads = |id: &u64| nodes.leads(*id);
             let commits = |id: &u64| nodes.ask(*id, "SET leads 1").is_ok_and(|reply| reply.is_ok());
             let leader = candidates.iter().copied().filter(leads).find(commits);
             leader.ok_or_else(|| format!("none of the nodes {candidates:?} leads"))
