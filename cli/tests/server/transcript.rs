@@ -1,20 +1,17 @@
 //! Runs transcripts, which are text files of commands and their expected replies.
 //!
-//! A transcript suits a test that is a fixed series of steps. It has no loops or conditions, so a
-//! test that needs those, or threads, is written in Rust.
-//!
-//! `== TITLE` begins a scenario, and `#` a comment. The lines before the first title are run at the
-//! start of every scenario.
+//! A transcript suits a test that is a fixed series of steps. A test that needs conditions or
+//! threads is written in Rust. The syntax is described in `docs/internals/testing.md`.
 //!
 //! | line | meaning |
 //! |---|---|
-//! | `WHO> COMMAND -> REPLY` | Sends a command and compares its reply. |
-//! | `WHO> COMMAND ~> REPLY` | Repeats a command until its reply matches. |
+//! | `WHO> COMMAND => REPLY` | Sends a command and compares its reply. |
+//! | `WHO> COMMAND => eventually REPLY` | Repeats a command until its reply matches. |
 //! | `WHO> COMMAND` | Sends a command without waiting for the reply. |
-//! | `WHO\| COMMAND [-> REPLY]` | Consecutive lines of this form are sent at once, as a pipeline. |
+//! | `WHO\| COMMAND [=> REPLY]` | Consecutive lines of this form are sent at once, as a pipeline. |
 //! | `WHO< REPLY` | Reads the next reply or message, and compares it. |
 //! | `$ COMMAND` | Runs a shell command that must succeed. |
-//! | `$ COMMAND -> REPLY` | Compares `exit CODE: OUTPUT` instead. With `~>`, it is repeated. |
+//! | `$ COMMAND => [eventually] REPLY` | Compares `exit CODE: OUTPUT` instead. |
 //! | `and REPLY` | Compares the last reply again. |
 //! | `start NAME FLAGS` | Starts a standalone server. |
 //! | `shard NAME FLAGS` | Starts a node with `cluster-enabled yes` that has no cluster yet. |
@@ -31,9 +28,9 @@
 //! If `WHO` is the name of a server, each command gets a new connection. Any other name is a
 //! connection that stays open: `ann@replica` to that server, and `ann` to the first server.
 //!
-//! Replies have the form of [`Client::ask`]. In `REPLY`, `...` stands for any text, `\r` for the
-//! end of a line of `INFO`, and `(empty)` for no text. `not REPLY` inverts the comparison, and
-//! `keep NAME` stores the reply in a variable.
+//! Replies have the form of [`Client::ask`]. In `REPLY`, `\r` stands for the end of a line of
+//! `INFO`, and `(empty)` for no text. `not REPLY` inverts the comparison, and `keep NAME` stores
+//! the reply in a variable.
 //!
 //! `${NAME}` is replaced with a variable. A server defines `NAME` as its address, and
 //! `NAME.port`. A process adds its directory `NAME.data`, and the arguments of `CLUSTER MEET` as
@@ -44,15 +41,14 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
+use strandline_test_script::{Step, Test, fits, parse};
+
 use crate::cluster::harness::Cluster;
 use crate::common::client::Client;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{await_answer, is_available, own_port, shell};
 use crate::sharding::harness::three_nodes;
-
-/// The number and the text of a line.
-type Line<'a> = (usize, &'a str);
 
 /// Runs the scenarios of `MODULE/transcripts/NAME.txt`, which start their own servers.
 pub(crate) fn run(module: &str, name: &str) {
@@ -63,19 +59,12 @@ pub(crate) fn run(module: &str, name: &str) {
 pub(crate) fn run_on(module: &str, name: &str, servers: &[(&str, u16)]) {
     let path = format!("tests/server/{module}/transcripts/{name}.txt");
     let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(&path)).unwrap();
-    let is_step = |(_, line): &Line| !line.is_empty() && !line.starts_with('#');
-    let lines: Vec<Line> = (1..).zip(text.lines().map(str::trim)).filter(is_step).collect();
-
-    let is_title = |(_, line): &&Line| line.starts_with("== ");
-    let mut parts = lines.split(|line| is_title(&line));
-    let preamble = parts.next().unwrap();
-    assert!(preamble.len() < lines.len(), "{path} has no scenario");
 
     let mut failures = Vec::new();
-    for ((_, title), steps) in lines.iter().filter(is_title).zip(parts) {
+    for test in parse(&text).iter().flat_map(Test::runs) {
         let mut scenario = Scenario::new(servers);
-        if catch_unwind(AssertUnwindSafe(|| scenario.play(&[preamble, steps].concat()))).is_err() {
-            failures.push(format!("{path}:{} {title}", scenario.line_number));
+        if catch_unwind(AssertUnwindSafe(|| scenario.play(&test.steps))).is_err() {
+            failures.push(format!("{path}:{} {}", scenario.line_number, test.title));
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
@@ -108,21 +97,27 @@ impl Scenario {
         scenario
     }
 
-    fn play(&mut self, lines: &[Line]) {
-        let is_one_pipeline = |(_, one): &Line, (_, next): &Line| {
-            first_word(one).0.ends_with('|') && first_word(one).0 == first_word(next).0
+    fn play(&mut self, steps: &[Step]) {
+        let is_one_pipeline = |one: &Step, next: &Step| {
+            let who = first_word(&one.command).0;
+            who.ends_with('|') && who == first_word(&next.command).0
         };
 
-        for step in lines.chunk_by(is_one_pipeline) {
-            self.line_number = step[0].0;
-            let line = self.expand(step[0].1);
+        for steps in steps.chunk_by(is_one_pipeline) {
+            self.line_number = steps[0].line;
+            let line = self.expand(&steps[0].command);
+            let expected = steps[0].expected.as_ref().map(|expected| self.expand(expected));
             let (word, rest) = first_word(&line);
 
             match word.split_at(word.len() - 1) {
-                ("", "$") => self.exchange(word, rest),
-                (who, ">") => self.exchange(who, rest),
+                ("", "$") => self.exchange(word, rest, expected.as_deref().unwrap_or("exit 0:...")),
+                (who, ">") => match &expected {
+                    Some(expected) => self.exchange(who, rest, expected),
+                    None => self.client(who).send(rest),
+                },
+                (who, "|") => self.pipeline(who, steps),
+                _ if expected.is_some() => panic!("{word} takes no arrow"),
                 (who, "<") => self.receive(who, rest),
-                (who, "|") => self.pipeline(who, step),
                 _ if line == "needs lua" && cfg!(feature = "lua") => {}
                 _ if word == "needs" && rest != "lua" && is_available(rest) => {}
                 _ if word == "needs" => return,
@@ -131,17 +126,14 @@ impl Scenario {
         }
     }
 
-    fn exchange(&mut self, who: &str, line: &str) {
-        if let Some((command, expected)) = split_at_arrow(line, " ~> ") {
+    fn exchange(&mut self, who: &str, command: &str, expected: &str) {
+        if let Some(expected) = expected.strip_prefix("eventually ") {
+            let what = format!("{command} => {expected}");
             let is_wanted = |reply: &str| matches(reply, expected);
-            self.last_reply = await_answer(line, || self.ask(who, command), is_wanted);
-        } else if let Some((command, expected)) = split_at_arrow(line, " -> ") {
+            self.last_reply = await_answer(&what, || self.ask(who, command), is_wanted);
+        } else {
             self.last_reply = self.ask(who, command).expect("the server is down");
             self.compare(expected);
-        } else if who == "$" {
-            self.exchange(who, &format!("{line} -> exit 0:..."));
-        } else {
-            self.client(who).send(line);
         }
     }
 
@@ -158,15 +150,16 @@ impl Scenario {
         }
     }
 
-    fn pipeline(&mut self, who: &str, lines: &[Line]) {
-        let texts: Vec<_> = lines.iter().map(|(_, line)| self.expand(first_word(line).1)).collect();
-        let commands = texts.iter().map(|text| text.split(" -> ").next().unwrap().trim_end());
-        self.client(who).send(&commands.collect::<Vec<_>>().join("\r\n"));
+    fn pipeline(&mut self, who: &str, steps: &[Step]) {
+        let commands = steps.iter().map(|step| self.expand(first_word(&step.command).1));
+        let commands = commands.collect::<Vec<_>>().join("\r\n");
+        self.client(who).send(&commands);
 
-        for ((number, _), text) in lines.iter().zip(&texts) {
-            if let Some((_, expected)) = split_at_arrow(text, " -> ") {
-                self.line_number = *number;
-                self.receive(who, expected);
+        for step in steps {
+            if let Some(expected) = &step.expected {
+                self.line_number = step.line;
+                let expected = self.expand(expected);
+                self.receive(who, &expected);
             }
         }
     }
@@ -275,22 +268,11 @@ fn first_word(line: &str) -> (&str, &str) {
     line.split_once(' ').map_or((line, ""), |(word, rest)| (word, rest.trim_start()))
 }
 
-fn split_at_arrow<'a>(line: &'a str, arrow: &str) -> Option<(&'a str, &'a str)> {
-    line.split_once(arrow).map(|(command, expected)| (command.trim_end(), expected))
-}
-
 fn matches(reply: &str, expected: &str) -> bool {
     match expected.strip_prefix("not ") {
         Some(unexpected) => !matches(reply, unexpected),
         None => fits(reply, &expected.replace("\\r", "\r").replace("(empty)", "")),
     }
-}
-
-/// Returns whether `text` equals `pattern`, in which `...` stands for any text.
-fn fits(text: &str, pattern: &str) -> bool {
-    let Some((start, rest)) = pattern.split_once("...") else { return text == pattern };
-    let Some(text) = text.strip_prefix(start) else { return false };
-    (0..=text.len()).filter_map(|at| text.get(at..)).any(|end| fits(end, rest))
 }
 
 #[test]

@@ -1,4 +1,5 @@
 use strandline_redis::resp::{Protocol, Reply};
+use strandline_test_script::{Test, fits, parse};
 
 use crate::{Error, Host, Interpreter, KillSwitch, Script};
 
@@ -45,27 +46,25 @@ fn run(interpreter: &mut Interpreter, source: &str) -> Result<String, Error> {
     Ok(String::from_utf8_lossy(&out).replace("\r\n", " ").trim_end().to_owned())
 }
 
-/// Runs the scripts in `tests.txt`. Each ends with ` => ` and its reply, or with `raises` or `aborts`
-/// and a part of its error. The scripts under one `==` heading share an interpreter.
+/// Runs `tests.txt`, whose syntax is described in `docs/internals/testing.md`. A Lua script ends at
+/// the next line with an arrow. Its output is its reply, or `raises` or `aborts` and its error. The
+/// scripts under one title share an interpreter.
 #[test]
 fn scripts_have_the_listed_results() {
-    for section in include_str!("tests.txt").split("\n== ") {
+    for test in parse(include_str!("tests.txt")).iter().flat_map(Test::runs) {
         let mut interpreter = interpreter();
-        let mut source = String::new();
-        for line in section.lines().skip(1) {
-            let Some((end, expected)) = line.split_once(" => ") else {
-                source += &format!("{line}\n");
-                continue;
-            };
+        for steps in test.steps.split_inclusive(|step| step.expected.is_some()) {
+            let lines: Vec<_> = steps.iter().map(|step| step.command.as_str()).collect();
+            let source = lines.join("\n");
+            let expected = steps.last().unwrap().expected.as_ref().expect("an arrow is missing");
 
-            let source = std::mem::take(&mut source) + end;
-            let result = run(&mut interpreter, &source);
-            let is_expected = match (&result, expected.split_once(' ')) {
-                (Err(Error::Raised(text)), Some(("raises", part)))
-                | (Err(Error::Aborted(text)), Some(("aborts", part))) => text.contains(part),
-                _ => result.as_deref() == Ok(expected),
+            let output = match run(&mut interpreter, &source) {
+                Ok(reply) => reply,
+                Err(Error::Raised(text)) => format!("raises {text}"),
+                Err(Error::Aborted(text)) => format!("aborts {text}"),
+                Err(error) => panic!("{source}: {error:?}"),
             };
-            assert!(is_expected, "{source}: {result:?} is not {expected}");
+            assert!(fits(&output, expected), "{source}: {output} is not {expected}");
             assert_eq!(run(&mut interpreter, "return 1").as_deref(), Ok(":1"), "after {source}");
         }
     }

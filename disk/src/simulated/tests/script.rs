@@ -1,8 +1,8 @@
 //! Runs the scripts in `scripts/`, which describe the model of the disk.
 //!
-//! A script starts with `== title`, on an empty disk that keeps nothing unsynced in a power cut.
-//! Each further line is a comment, or a [command](Machine::run) followed by `=> result` unless the
-//! result is `ok`.
+//! The syntax is described in `docs/internals/testing.md`. Each test starts on an empty disk that
+//! keeps nothing unsynced in a power cut. A [command](Machine::run) without an arrow must return
+//! `ok`.
 //!
 //! | Notation | Meaning |
 //! |---|---|
@@ -12,6 +12,8 @@
 //! | `given command => result` | skip the seeds with another result |
 
 use std::collections::BTreeMap;
+
+use strandline_test_script::{self as script, Test};
 
 use super::*;
 use crate::Lock;
@@ -162,10 +164,13 @@ fn parse(text: &str) -> Vec<u8> {
     text.replace('.', "\0").into_bytes()
 }
 
-/// The inverse of [`parse`]. More than four equal bytes are written as a run.
+/// The inverse of [`parse`]. More than four equal bytes are written as a run. So are three
+/// zeros, because `...` is the wildcard.
 fn describe(bytes: &[u8]) -> String {
     let runs = bytes.chunk_by(u8::eq).map(|run| match run {
-        [byte, _, _, _, _, ..] => format!("+{}*{}+", char::from(*byte), run.len()),
+        [byte, _, _, _, _, ..] | [byte @ 0, _, _, ..] => {
+            format!("+{}*{}+", char::from(*byte), run.len())
+        }
         _ => String::from_utf8_lossy(run).into_owned(),
     });
     runs.collect::<String>().replace("++", "+").trim_matches('+').replace('\0', ".")
@@ -188,23 +193,22 @@ fn describe_error(error: Error) -> String {
     }
 }
 
-fn run_script(script: &str) {
-    let mut lines = script.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let title = lines.next().unwrap();
-    let mut lines: Vec<_> = lines.collect();
+fn run_test(test: &Test) {
+    let title = &test.title;
+    let mut lines = &test.steps[..];
     let mut seeds = 1..2;
     let mut count_min = 0;
-    if let ["seeds", count, min] = lines[0].split(' ').collect::<Vec<_>>()[..] {
+    if let ["seeds", count, min] = lines[0].command.split(' ').collect::<Vec<_>>()[..] {
         seeds = 0..of(count);
         count_min = of(min);
-        lines.remove(0);
+        lines = &lines[1..];
     }
 
     // For each line, the command and how often each expected result has occurred.
     let mut steps: Vec<(&str, BTreeMap<&str, u32>)> = Vec::new();
     for line in lines {
-        let (command, results) = line.split_once(" =>").unwrap_or((line, "ok"));
-        steps.push((command, results.split('|').map(|result| (result.trim(), 0)).collect()));
+        let results = line.expected.as_deref().unwrap_or("ok").split('|');
+        steps.push((line.command.as_str(), results.map(|result| (result.trim(), 0)).collect()));
     }
 
     for seed in seeds {
@@ -212,8 +216,8 @@ fn run_script(script: &str) {
         for (command, counts) in &mut steps {
             let words: Vec<_> = command.trim_start_matches("given ").split(' ').collect();
             let result = machine.run(&words).unwrap_or_else(describe_error);
-            match counts.get_mut(&*result) {
-                Some(count) => *count += 1,
+            match counts.iter_mut().find(|(expected, _)| script::fits(&result, expected)) {
+                Some((_, count)) => *count += 1,
                 None if command.starts_with("given ") => break,
                 None => panic!("{title}, seed {seed}: {command} => {result}, not {counts:?}"),
             }
@@ -234,6 +238,8 @@ fn the_disk_behaves_as_the_scripts_say() {
         include_str!("scripts/full_disk.txt"),
         include_str!("scripts/names.txt"),
     ] {
-        file.split("\n== ").skip(1).for_each(run_script);
+        for test in script::parse(file).iter().flat_map(Test::runs) {
+            run_test(&test);
+        }
     }
 }

@@ -133,7 +133,7 @@ impl Group {
 
     /// Creates a hash that is too large for its head.
     fn fill_hash(&self, key: &str, len: usize) {
-        let line = runner::expand(&format!("hset {key} <0..{len} field# #>"));
+        let line = runner::expand(&format!("hset {key} <for i in 0..{len}: field${{i}} ${{i}}>"));
         assert_eq!(self.run(&line), format!(":{len}"));
     }
 

@@ -11,7 +11,7 @@ use crate::state::random::Random;
 fn single_changes_to_a_large_sorted_set_write_less_than_a_node_and_leave_no_rows() {
     let mut random = Random::new(1);
     let mut fixture = Fixture::default();
-    fixture.run("zadd k <0..3000 # m#>");
+    fixture.run("zadd k <for i in 0..3000: ${i} m${i}>");
 
     fixture.written = 0;
     for _ in 0..2_000 {
@@ -29,16 +29,16 @@ fn single_changes_to_a_large_sorted_set_write_less_than_a_node_and_leave_no_rows
 #[test]
 fn a_scan_returns_every_member_that_stays() {
     for (add, element, scan, remove) in [
-        ("hset", "m# v", "hscan", "hdel"),
-        ("sadd", "m#", "sscan", "srem"),
-        ("zadd", "# m#", "zscan", "zrem"),
+        ("hset", "m${i} v", "hscan", "hdel"),
+        ("sadd", "m${i}", "sscan", "srem"),
+        ("zadd", "${i} m${i}", "zscan", "zrem"),
     ] {
         let mut fixture = Fixture::default();
-        fixture.run(&format!("{add} k <0..1000 {element}>"));
+        fixture.run(&format!("{add} k <for i in 0..1000: {element}>"));
         let pages = fixture.scan(&format!("{scan} k"), 7, |fixture, page| {
             // Only members with odd numbers are removed.
             fixture.run(&format!("{remove} k m{} m{}", 2 * page + 1, 999 - 2 * page));
-            let added = element.replace('#', &(1_000 + page).to_string());
+            let added = element.replace("${i}", &(1_000 + page).to_string());
             assert_eq!(fixture.run(&format!("{add} k {added}")), ":1\r\n");
         });
 
@@ -51,10 +51,10 @@ fn a_scan_returns_every_member_that_stays() {
 #[test]
 fn scans_pause_in_a_long_run_of_tombstones_and_still_find_everything() {
     let mut fixture = Fixture::default();
-    fixture.run("zadd k <0..10000 # m#>");
+    fixture.run("zadd k <for i in 0..10000: ${i} m${i}>");
     check(&mut fixture, &[("zremrangebyrank k 200 -1", ":9800")]);
-    fixture.run("mset <0..10000 key# v>");
-    check(&mut fixture, &[("del <0..10000 key#>", ":10000")]);
+    fixture.run("mset <for i in 0..10000: key${i} v>");
+    check(&mut fixture, &[("del <for i in 0..10000: key${i}>", ":10000")]);
     for (scan, expected) in [("scan", 1), ("zscan k", 400)] {
         let pages = fixture.scan(scan, 1_000, |fixture, _| {
             assert!(fixture.map.visited.get() < 2_500, "{scan}");
@@ -66,7 +66,7 @@ fn scans_pause_in_a_long_run_of_tombstones_and_still_find_everything() {
 #[test]
 fn samples_are_uniform_and_distinct() {
     let mut fixture = Fixture::default();
-    fixture.run("sadd k <0..10 m#>");
+    fixture.run("sadd k <for i in 0..10: m${i}>");
     let mut counts = BTreeMap::new();
     for _ in 0..1_000 {
         let reply = fixture.run("srandmember k 3");

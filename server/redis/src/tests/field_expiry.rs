@@ -9,7 +9,10 @@ use crate::state::budget::SLICE_KEYS_MAX;
 /// Returns a fixture with a hash `h` of the field `stays`, and `len` fields that expire in 10 ms.
 fn with_expiring_fields(len: usize) -> Fixture {
     let mut fixture = Fixture::default();
-    check(&mut fixture, &[(&format!("hsetex h px 10 fields {len} <0..{len} f# 1>"), ":1")]);
+    check(
+        &mut fixture,
+        &[(&format!("hsetex h px 10 fields {len} <for i in 0..{len}: f${{i}} 1>"), ":1")],
+    );
     fixture.run("hset h stays 7");
     fixture
 }

@@ -10,7 +10,7 @@ use super::fixture::Fixture;
 #[test]
 fn a_scan_returns_every_key_that_stays() {
     let mut fixture = Fixture::default();
-    fixture.run("mset <0..500 stays:# v goes:# v>");
+    fixture.run("mset <for i in 0..500: stays:${i} v goes:${i} v>");
     let pages = fixture.scan("scan", 7, |fixture, page| {
         fixture.run(&format!("del goes:{page}"));
         fixture.run(&format!("set comes:{page} v"));

@@ -9,7 +9,7 @@ use crate::state::random::Random;
 #[test]
 fn edits_in_the_middle_of_a_long_list_write_little_and_keep_its_ends_cheap() {
     let mut fixture = Fixture::default();
-    fixture.run("rpush k <0..10000 e#>");
+    fixture.run("rpush k <for i in 0..10000: e${i}>");
     let queue_cost = |fixture: &mut Fixture| -> usize {
         let lines = ["lpush k x", "rpop k", "rpush k x", "lpop k", "lpop k"];
         (0..40).flat_map(|_| lines).map(|line| fixture.cost(line).2).sum()

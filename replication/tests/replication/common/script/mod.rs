@@ -4,16 +4,15 @@
 //! == A crashed leader is replaced
 //! # A comment.
 //! for seed in 0..5
-//! start 1,2,3
+//! start 1,2,3 seed=${seed}
 //! elect a b c
 //! power-cut a
 //! await leader and leader != a
 //! propose a late => Stopped
 //! ```
 //!
-//! Each line is a command, optionally with the output that it must have. `for` lines come first,
-//! and repeat the scenario with each value. This module has the commands that wait and check. Those
-//! that act are in [`replicas`] and [`groups`].
+//! The syntax is described in `docs/internals/testing.md`. The first command is `start`. This
+//! module has the commands that wait and check. Those that act are in [`replicas`] and [`groups`].
 //!
 //! A *condition* consists of clauses that are joined by `and`. A clause is `X`, `not X`, or a
 //! comparison such as `X >= Y`. An operand is a number, a name, or a [`property`] of running nodes,
@@ -32,6 +31,7 @@ use strandline_replication::group::NodeId;
 use strandline_replication::{
     MemberRole, Participation, RaftReplica, RecoveryStatus, ReplicaId, Role,
 };
+use strandline_test_script::{Step, Test, fits, parse};
 
 /// A harness that scenarios drive.
 pub trait Subject {
@@ -87,12 +87,13 @@ impl Names {
 /// Runs the scenarios of a file, and fails if any of them does.
 pub fn run_file<S: Subject>(file: &str) {
     let filter = std::env::var("STRANDLINE_SCENARIO").unwrap_or_default();
-    let mut selected = scenarios(file);
-    selected.retain(|(title, _)| title.contains(&filter));
 
-    let fails = |lines: &[Line]| catch_unwind(|| run::<S>(lines, Names::default())).is_err();
-    selected.retain(|(_, lines)| fails(lines));
-    let failed: Vec<_> = selected.into_iter().map(|(title, _)| title).collect();
+    let mut failed = Vec::new();
+    for test in parse(&read(file)).iter().flat_map(Test::runs) {
+        if test.title.contains(&filter) && catch_unwind(|| run::<S>(file, &test)).is_err() {
+            failed.push(test.title);
+        }
+    }
     assert!(failed.is_empty(), "{failed:#?}");
 }
 
@@ -100,53 +101,36 @@ pub fn run_file<S: Subject>(file: &str) {
 ///
 /// An unknown title runs nothing, because a panic would pass for a canary that has been caught.
 pub fn run_one<S: Subject>(file: &str, title: &str, seed: u64) {
-    let found = scenarios(file).into_iter().find(|(other, _)| other.starts_with(title));
-    let Some((_, mut lines)) = found else { return };
-    lines.retain(|line| !line.text.starts_with("for seed"));
+    let one_seed = format!("for seed in {seed}");
+    let script = read(file);
+    let lines = script.lines();
+    let lines = lines.map(|line| if line.starts_with("for seed in ") { &*one_seed } else { line });
+    let tests = parse(&lines.collect::<Vec<_>>().join("\n"));
 
-    let mut names = Names::default();
-    names.set("seed", seed);
-    run::<S>(&lines, names);
-}
-
-struct Line {
-    place: String,
-    text: String,
-}
-
-/// Returns the title and the commands of each scenario in a file.
-fn scenarios(file: &str) -> Vec<(String, Vec<Line>)> {
-    let path = format!("{}/tests/replication/scenarios/{file}.txt", env!("CARGO_MANIFEST_DIR"));
-    let mut scenarios = Vec::new();
-    for (number, text) in (1..).zip(std::fs::read_to_string(path).unwrap().lines()) {
-        if let Some(title) = text.strip_prefix("== ") {
-            scenarios.push((title.to_owned(), Vec::new()));
-        } else if !text.is_empty() && !text.starts_with('#') {
-            let line = Line { place: format!("{file}.txt:{number}"), text: text.to_owned() };
-            scenarios.last_mut().expect("a title comes first").1.push(line);
-        }
+    let Some(found) = tests.iter().find(|test| test.title.starts_with(title)) else { return };
+    for test in found.runs() {
+        run::<S>(file, &test);
     }
-    scenarios
 }
 
-fn run<S: Subject>(lines: &[Line], mut names: Names) {
+fn read(file: &str) -> String {
+    let path = format!("{}/tests/replication/scenarios/{file}.txt", env!("CARGO_MANIFEST_DIR"));
+    std::fs::read_to_string(path).unwrap()
+}
+
+fn run<S: Subject>(file: &str, test: &Test) {
+    let mut names = Names::default();
     names.set("none", 0);
-    let subject = match &words(&lines[0].text)[..] {
-        ["for", name, "in", values] => {
-            for value in names.list(values) {
-                names.set(name, value);
-                run::<S>(&lines[1..], names.clone());
-            }
-            return;
-        }
+    let subject = match &words(&test.steps[0].command)[..] {
         ["start", arguments @ ..] => S::start(arguments, &names),
-        _ => panic!("{}: expected `for` or `start`", lines[0].place),
+        _ => panic!("{file}.txt:{}: expected `start`", test.steps[0].line),
     };
 
     let mut scenario = Scenario { subject, names };
-    for Line { place, text } in &lines[1..] {
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| scenario.execute(text))) {
-            println!("{place}: `{text}` has failed with {:?}", scenario.names.values);
+    for step in &test.steps[1..] {
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| scenario.execute(step))) {
+            println!("{file}.txt:{}: {}", step.line, test.title);
+            println!("`{}` has failed with {:?}", step.command, scenario.names.values);
             std::panic::resume_unwind(panic);
         }
     }
@@ -167,11 +151,10 @@ struct Scenario<S> {
 }
 
 impl<S: Subject> Scenario<S> {
-    fn execute(&mut self, text: &str) {
+    fn execute(&mut self, step: &Step) {
         self.refresh_names();
-        let (command, expected) = text.split_once(" => ").unwrap_or((text, ""));
 
-        match &words(command)[..] {
+        match &words(&step.command)[..] {
             ["let", name, "=", operand] => self.names.set(name, self.evaluate(operand).unwrap()[0]),
             ["rounds", count] => (0..self.names.get(count)).for_each(|_| self.subject.round()),
             ["expect", condition @ ..] => self.repeat_until(condition, 0, S::round),
@@ -186,7 +169,9 @@ impl<S: Subject> Scenario<S> {
             }
             words => {
                 let output = self.subject.execute(words, &mut self.names);
-                assert!(expected.is_empty() || output == expected, "the output is {output}");
+                if let Some(expected) = &step.expected {
+                    assert!(fits(&output, expected), "the output is {output}");
+                }
             }
         }
     }

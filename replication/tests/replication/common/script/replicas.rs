@@ -20,10 +20,10 @@ pub struct Replicas {
 }
 
 impl Subject for Replicas {
-    /// Takes the first members and their settings, which may include `seed` and `witness`.
+    /// Takes the first members and their settings, which include `seed` and maybe `witness`.
     fn start(arguments: &[&str], names: &Names) -> Self {
         let given = |name| arguments[1..].iter().find_map(|word| word.strip_prefix(name));
-        let seed = names.get(given("seed=").unwrap_or("seed"));
+        let seed = names.get(given("seed=").expect("`start` needs a seed"));
         let witness = ReplicaId(names.get(given("witness=").unwrap_or("none")));
 
         let mut members = voters(&names.list(arguments[0]));

@@ -541,7 +541,10 @@ fn large_and_compactly_encoded_values_can_be_exchanged_with_redis() {
     }
     // The HyperLogLog starts sparse and becomes dense.
     for round in 0..12 {
-        comparison.compare_line(&format!("pfadd hll <0..{} {round}:#:element>", 1 << round));
+        comparison.compare_line(&format!(
+            "pfadd hll <for i in 0..{}: {round}:${{i}}:element>",
+            1 << round
+        ));
         comparison.compare(&["pfcount", "hll"]);
     }
     for number in 0..200 {
@@ -565,7 +568,7 @@ fn large_removals_behave_as_in_redis() {
         comparison.compare(&["xadd", "r", &id.to_string(), "f", "v"]);
     }
     for _ in 0..6 {
-        comparison.compare_line("zadd z <0..4000 # #>");
+        comparison.compare_line("zadd z <for i in 0..4000: ${i} ${i}>");
         let elements: String = (0..2_000).map(|half| format!(" 1 {}", 2 * half + 1)).collect();
         comparison.compare_line(&format!("rpush l{elements}"));
         for step in 0..60 {
