@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use strandline_client::{Cause, Connection, Failure, Reply};
 use strandline_engine::VALUE_LEN_MAX;
+use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::table;
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::encoding::key::{
@@ -20,7 +21,6 @@ use strandline_redis::encoding::key::{
 use strandline_redis::encoding::slot::{SLOT_COUNT, slot_of};
 use strandline_redis::rdb::{Family, Record};
 use strandline_redis::resp::parse_unsigned;
-use strandline_redis::session::OwnedArgs;
 use strandline_redis::types::STRING_LEN_MAX;
 use strandline_replication::cluster::SlotSet;
 

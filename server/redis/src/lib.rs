@@ -13,13 +13,14 @@
 //! - [`types`] builds hashes, lists, sets and sorted sets from rows.
 //! - [`state`] has the interfaces through which handlers read and write.
 //! - [`slots`] has the ownership of hash slots.
-//! - [`session`] has the subscribers and the blocked clients of one node.
+//! - [`clients`] has the subscribers and the blocked clients of one node.
 //! - [`request`] encodes the requests to the executor, and `parse` reads numbers and patterns.
 //! - [`resp`] parses the requests of clients and writes replies.
 //! - [`error`] has the errors of commands.
 //! - [`encoding`] defines the stored formats.
 
 pub mod acl;
+pub mod clients;
 pub mod commands;
 pub mod encoding;
 pub mod error;
@@ -31,7 +32,6 @@ pub mod prefetch;
 pub mod rdb;
 pub mod request;
 pub mod resp;
-pub mod session;
 pub mod slots;
 pub mod state;
 #[cfg(test)]

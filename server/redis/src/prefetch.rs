@@ -14,12 +14,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use strandline_engine::{Error, Miss, Read, View};
 
+use crate::clients::OwnedArgs;
 use crate::commands::{Command, Handler, ReadHandler, Trait};
 use crate::encoding::databases::Database;
 use crate::encoding::{DATA, key};
 use crate::error::Failure;
 use crate::resp::{Args, Protocol, Reply};
-use crate::session::OwnedArgs;
 use crate::state::budget::Budget;
 use crate::state::reader::{Reader, Source};
 

@@ -12,12 +12,12 @@ use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
 use strandline_engine::Read;
+use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
 use strandline_redis::commands::{Command, functions};
 use strandline_redis::error::{CommandError, Failure, Result, refuse, refuse_if};
 use strandline_redis::executor::Calls;
 use strandline_redis::resp::{Args, Reply, parse_integer};
-use strandline_redis::session::OwnedArgs;
 
 use crate::cache::Cache;
 use crate::run::{Cause, TIME_MAX};

@@ -6,7 +6,7 @@ use strandline_redis::commands::{Command, Trait};
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::Protocol;
 
-use super::session::Session;
+use super::state::Session;
 use crate::core::client::Client;
 use crate::core::routing::Route;
 use crate::core::routing::peers::KeyCounts;

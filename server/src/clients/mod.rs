@@ -9,7 +9,7 @@ pub(crate) mod commands;
 mod context;
 mod next;
 pub mod overload;
-pub mod session;
+pub mod state;
 pub(crate) mod takeover;
 
 pub(crate) use context::{Audience, ClientState, Context, ReplyMode};

@@ -6,9 +6,9 @@
 use std::borrow::Cow;
 use std::pin::Pin;
 
+use strandline_redis::clients::OwnedArgs;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::Reply;
-use strandline_redis::session::OwnedArgs;
 
 use crate::clients::takeover::Takeover;
 

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use strandline_node::clock::{self, Randomness};
 use strandline_node::{GroupId, Index, Node, NodeId, service};
-use strandline_redis::session::{Outlet, Topic};
+use strandline_redis::clients::{Outlet, Topic};
 
 use super::state::ClusterState;
 use crate::core::{Core, Store};
@@ -236,7 +236,7 @@ fn decode(mut message: &[u8]) -> Option<(Position, &str, &[u8], &[u8])> {
 
 #[cfg(test)]
 mod tests {
-    use strandline_redis::session::Subscriber;
+    use strandline_redis::clients::Subscriber;
 
     use super::*;
     use crate::fixture;

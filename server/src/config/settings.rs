@@ -10,7 +10,7 @@ use std::time::Duration;
 use strandline_disk::SyncMethod;
 use strandline_engine::Durability;
 use strandline_node::{CommitRule, Route};
-use strandline_redis::session::NotifyFlags;
+use strandline_redis::clients::NotifyFlags;
 
 use super::OutputLimits;
 use super::deployment::{Need, Scope};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use strandline_disk::SyncMethod;
 use strandline_engine::Durability;
 use strandline_node::{CommitRule, Route};
-use strandline_redis::session::NotifyFlags;
+use strandline_redis::clients::NotifyFlags;
 
 use super::{OutputLimits, value};
 

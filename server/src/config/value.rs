@@ -1,6 +1,6 @@
 //! The types of setting values, and their conversion to a normal form.
 
-use strandline_redis::session::NotifyFlags;
+use strandline_redis::clients::NotifyFlags;
 
 use super::{Rates, Target, backup_url};
 

@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use strandline_client::{split_array, split_replies};
 use strandline_engine::{ENTRY_HEADER_LEN, EntryHeader};
+use strandline_redis::clients::OwnedArgs;
 use strandline_redis::request::{self, Envelope};
 use strandline_redis::resp::{Args, Protocol, Reply};
-use strandline_redis::session::OwnedArgs;
 use strandline_redis::slots::Closed;
 use tokio::time::Instant;
 
 use super::KEPT_LEN_MAX;
-use crate::clients::session::Claim;
+use crate::clients::state::Claim;
 
 /// A batch is full when it has this many requests or [`LEN_MAX`] bytes.
 const REQUESTS_MAX: usize = 1024;

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::parts::{Input, READ_LEN};
 use super::{Connection, KEPT_LEN_MAX, OUTPUT_LEN_MAX, PAUSE_SLICE};
-use crate::clients::session::messages::evict_subscriber;
+use crate::clients::state::messages::evict_subscriber;
 use crate::config::OutputLimit;
 use crate::core::memory::UNCOUNTED_LEN;
 use crate::proxy::FAREWELL;

@@ -20,6 +20,7 @@
 
 pub(crate) mod admission;
 mod batch;
+mod commands;
 pub mod descriptors;
 pub(crate) mod dispatch;
 pub mod event_loop;
@@ -30,7 +31,6 @@ mod parts;
 pub(crate) mod proposal;
 mod routing;
 mod server;
-mod session;
 
 pub use server::Server;
 
@@ -42,16 +42,16 @@ use std::time::{Duration, Instant};
 use strandline_engine::Error;
 use strandline_node::LogId;
 use strandline_node::clock::{self, Randomness};
+use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{BlockingRequest, Command, Handler, Trait};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
 use strandline_redis::resp::{Args, Limits, Parsed, Reply};
-use strandline_redis::session::OwnedArgs;
 use strandline_redis::state::reader::Lookups;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
 use crate::clients::overload::{Account, Gate, Verdict};
-use crate::clients::session::pubsub::topic_of;
+use crate::clients::state::pubsub::topic_of;
 use crate::clients::takeover::{Socket, Takeover};
 use crate::clients::{ClientState, Context, Next, ReplyMode};
 use crate::connection::event_loop::{Inbox, Slot};
@@ -63,9 +63,9 @@ use crate::core::{CommandId, audit};
 use crate::net::socket;
 use crate::proxy::{OpenPipe, encode_error};
 use batch::{Batch, Role};
+use commands::{ReadJob, Reads, blocking, copies, everywhere, forwarding, transaction, users};
 use io::yield_to_others;
 use parts::{Input, LastWrites, Proposer, ReadOutcome, ReadState};
-use session::{ReadJob, Reads, blocking, copies, everywhere, forwarding, transaction, users};
 
 /// Replies are sent once they reach this size. The output buffer exceeds it by at most one reply.
 const OUTPUT_LEN_MAX: usize = 256 << 10;

@@ -5,21 +5,21 @@ use std::time::Duration;
 
 use strandline_engine::{EntryHeader, EntryKind, Pause};
 use strandline_node::{Completion, Failure, Refusal};
+use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{BlockingRequest, Command, Handler, table};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::executor::{OPCODE_COMMAND, Stop, take_written};
 use strandline_redis::request::Envelope;
 use strandline_redis::resp::Args;
-use strandline_redis::session::OwnedArgs;
 use strandline_redis::slots::Closed;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::batch::Role;
+use super::commands::blocking::{self, Wait};
+use super::commands::forwarding;
 use super::parts::failed;
 use super::routing::UNCONFIRMED;
-use super::session::blocking::{self, Wait};
-use super::session::forwarding;
 use super::{Connection, OUTPUT_LEN_MAX, Step};
 use crate::core::routing::{UNKNOWN, refusal_text};
 use crate::core::scripts::NO_SCRIPT;

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{Command, Trait, numbered};
 use strandline_redis::resp::Args;
-use strandline_redis::session::OwnedArgs;
 use strandline_redis::slots::Closed;
 use tokio::time::timeout;
 
 use super::proposal::ELECTION_PAUSE;
 use crate::clients::Next;
-use crate::clients::session::pubsub::NO_MESSAGES;
+use crate::clients::state::pubsub::NO_MESSAGES;
 use crate::connection::{Connection, Step};
 use crate::core::routing::{Miss, NO_REPLICA, Need, refusal_text, slot_of_command};
 use crate::core::{CommandId, Store};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::backup::state::Backups;
 use crate::clients::overload::Overload;
-use crate::clients::session::feeds::FeedRegistry;
+use crate::clients::state::feeds::FeedRegistry;
 use crate::cluster::state::{ClusterState, Forming};
 use crate::config::{self, ConfigError};
 use crate::core::Core;

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use strandline_node::clock;
 use strandline_redis::acl::{DEFAULT_USER, User};
+use strandline_redis::clients::{Inbox, Waiter};
 use strandline_redis::resp::Args;
-use strandline_redis::session::{Inbox, Waiter};
 use tokio::task::AbortHandle;
 
 use crate::net::socket::Address;

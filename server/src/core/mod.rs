@@ -26,10 +26,10 @@ use std::time::{Duration, Instant};
 
 use strandline_node::clock::{self, Randomness};
 use strandline_node::{GroupId, Joining, Node};
+use strandline_redis::clients::Broker;
 use strandline_redis::commands::table::COMMANDS;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
-use strandline_redis::session::Broker;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use tokio::sync::Semaphore;
 

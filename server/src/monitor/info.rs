@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use strandline_engine::{LevelStats, Stats, ThrottleCause};
 use strandline_node::{NodeId, clock};
+use strandline_redis::clients::Topic;
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::resp::{Args, Reply};
-use strandline_redis::session::Topic;
 use strandline_wal::Space;
 
 use crate::backup::state::Backups;
@@ -59,7 +59,7 @@ pub(crate) fn info(
 ) -> Result {
     let covers_all_nodes = |section: &&str| is_asked(args, section, true);
     if context.state.proxy.is_some() && SECTIONS_OF_ALL_NODES.iter().any(covers_all_nodes) {
-        return Ok(Next::Cluster(strandline_redis::session::OwnedArgs::new(args.from(0))));
+        return Ok(Next::Cluster(strandline_redis::clients::OwnedArgs::new(args.from(0))));
     }
     reply.verbatim(&info_text(monitor, Audience::of(context), args));
     Ok(Next::Continue)

@@ -292,7 +292,7 @@ fn number(text: &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use strandline_redis::session::OwnedArgs;
+    use strandline_redis::clients::OwnedArgs;
 
     use super::*;
 

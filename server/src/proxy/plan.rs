@@ -5,10 +5,10 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 use strandline_client::{split_array, split_replies};
+use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{BlockingRequest, Command, Trait};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::resp::Args;
-use strandline_redis::session::OwnedArgs;
 
 use super::forward::{Cluster, Request};
 use super::gather::Gather;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use strandline_engine::{Checkpoint, Db, Index};
 use strandline_node::clock;
-use strandline_redis::session::ReplicaFeed;
+use strandline_redis::clients::ReplicaFeed;
 use strandline_wal::Lsn;
 use tokio::io::AsyncReadExt;
 

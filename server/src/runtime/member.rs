@@ -90,7 +90,7 @@ fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     node.spawn(follow_map(Arc::downgrade(server), node.clone()));
     relay::listen(&server.cluster, &node);
     crate::cluster::lifecycle::watch(&server.cluster, &node);
-    crate::clients::session::feeds::serve(&server.core, &node);
+    crate::clients::state::feeds::serve(&server.core, &node);
     crate::core::routing::peers::attach(&server.core, &node);
     crate::sentinel::attach(&server.core, &node);
     crate::cluster::moves::start(&server.cluster, &node);

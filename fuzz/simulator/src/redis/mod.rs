@@ -17,13 +17,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use strandline_engine::{Error, GroupId, View};
+use strandline_redis::clients::{OwnedArgs, Ticket};
 use strandline_redis::commands::{Command, Handler, table};
 use strandline_redis::error::{CommandError, Failure, Result};
 use strandline_redis::executor::expiry::ActiveExpiry;
 use strandline_redis::executor::machine::Shared;
 use strandline_redis::executor::{Calls, Host};
 use strandline_redis::resp::{Args, Protocol, Reply};
-use strandline_redis::session::{OwnedArgs, Ticket};
 use strandline_redis::state::reader::{Reader, Source};
 use strandline_replication::group::Completion;
 use strandline_scripting::Scripts;

@@ -14,10 +14,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
 use strandline_engine::GroupId;
+use strandline_redis::clients::{Subscriber, Topic};
 use strandline_redis::executor::RoundLimits;
 use strandline_redis::executor::machine::Shared;
 use strandline_redis::resp::{Protocol, Reply};
-use strandline_redis::session::{Subscriber, Topic};
 
 use super::commands::{Space, parse_number};
 use super::{Purpose, Serving};

@@ -3,13 +3,13 @@
 
 use std::collections::BTreeSet;
 
+use crate::clients::{Broker, Topic, check_channel};
 use crate::commands::collections::blocking;
 use crate::commands::object::{help, subcommand_arity, unknown_subcommand};
 use crate::commands::pattern_matches;
 use crate::commands::prelude::*;
 use crate::commands::table::row::Flags;
 use crate::encoding::slot::slot_of;
-use crate::session::{Broker, Topic, check_channel};
 
 const CONTROL: Flags = &["noscript", "loading", "stale", "fast", "allow_busy"];
 const EXEC: Flags = &["noscript", "loading", "stale", "skip_slowlog"];

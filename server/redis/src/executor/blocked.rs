@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use strandline_disk::canary;
 use strandline_replication::group::NodeId;
 
+use crate::clients::OwnedArgs;
 use crate::commands::{BlockingRequest, Command};
 use crate::encoding::databases::DATABASE_COUNT;
 use crate::encoding::head::Kind;
 use crate::resp::Protocol;
-use crate::session::OwnedArgs;
 
 /// A blocking command that has found nothing.
 #[derive(Debug)]

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use strandline_disk::canary;
 use strandline_engine::Index;
 
-use crate::session::Message;
+use crate::clients::Message;
 use crate::state::round::{self, Change};
 
 /// A replica that lags by this many bytes of broadcasts misses further ones.

@@ -8,10 +8,10 @@ use strandline_engine::Read;
 
 use super::reply_with_error;
 use crate::acl::User;
+use crate::clients::Tracking;
 use crate::commands::{Command, Trait, functions, table};
 use crate::error::{CommandError, Failure, Result, refuse};
 use crate::resp::{Args, Reply};
-use crate::session::Tracking;
 use crate::state::apply::{Apply, Effects};
 use crate::state::reader::Lookups;
 use crate::state::round::Change;

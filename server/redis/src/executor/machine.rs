@@ -18,11 +18,11 @@ use super::host::NoHost;
 use super::watches::ReplicaWatches;
 use super::{Host, RedisExecutor, RoundLimits};
 use crate::acl::{SharedUsers, UserTable};
+use crate::clients::{Broker, Delivery, Message, Outlet, Relays, Waiters, key_changes, lock};
 use crate::encoding::databases::{self, Databases, Directory};
 use crate::encoding::head::Head;
 use crate::encoding::{DATA, ELEMENTS, REPLIES, key};
 use crate::error::malformed;
-use crate::session::{Broker, Delivery, Message, Outlet, Relays, Waiters, key_changes, lock};
 use crate::slots::{Ledger, RowKey, Shard, SharedSlots};
 use crate::state::apply::{KEYSPACES, State};
 use crate::state::cache::{Cache, Write};
@@ -557,7 +557,7 @@ impl RedisMachine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::session::{Subscriber, Topic};
+    use crate::clients::{Subscriber, Topic};
     use crate::state::cache;
 
     #[test]

@@ -47,6 +47,7 @@ pub use slots::run_without_rows;
 use watches::{WatchedKey, Watches};
 
 use crate::acl::{self, User, UserTable};
+use crate::clients::{OwnedArgs, lock};
 use crate::commands::{BlockingRequest, Handler, Trait, table};
 use crate::encoding::databases::{DATABASE_COUNT, Databases};
 use crate::encoding::head::{Head, Kind};
@@ -56,7 +57,6 @@ use crate::error::{CommandError, Failure, Result, refuse};
 use crate::prefetch::Prefetch;
 use crate::request::{self, Envelope};
 use crate::resp::{Args, Protocol, Reply, Span};
-use crate::session::{OwnedArgs, lock};
 use crate::slots::{Closed, Shard};
 use crate::state::apply::{Apply, Effects, State};
 use crate::state::budget::ENTRY_WRITE_LEN_MAX;

@@ -6,8 +6,8 @@ use std::sync::atomic::AtomicU64;
 use strandline_replication::group::Machine;
 
 use super::*;
+use crate::clients::Ticket;
 use crate::commands::Command;
-use crate::session::Ticket;
 use crate::tests::fixture::{Fixture, check, flatten, request, with_args};
 
 #[test]

@@ -15,6 +15,7 @@ use strandline_replication::group::{Machine, ReplyBuffer, Work};
 
 use super::Action;
 use super::mover::Mover;
+use crate::clients::{Subscriber, Topic};
 use crate::commands::{Handler, table};
 use crate::encoding::slot::slot_of;
 use crate::encoding::{DATA, ELEMENTS, EXPIRY};
@@ -22,7 +23,6 @@ use crate::executor::expiry::ActiveExpiry;
 use crate::executor::machine::{RedisMachine, Shared};
 use crate::executor::{RedisExecutor, Stop};
 use crate::resp::{Protocol, Reply};
-use crate::session::{Subscriber, Topic};
 use crate::slots::{Answer, Step, Usage};
 use crate::state::apply::KEYSPACES;
 use crate::state::reader::{Reader, Source, keys_in_slot};

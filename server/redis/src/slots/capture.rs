@@ -10,8 +10,8 @@ use std::sync::Mutex;
 use strandline_engine::KeyspaceId;
 use strandline_replication::cluster::SlotSet;
 
+use crate::clients::lock;
 use crate::encoding::key;
-use crate::session::lock;
 
 /// The most memory that the keys may take. Beyond it, the move is cancelled.
 const CAPTURE_LEN_MAX: usize = 64 << 20;

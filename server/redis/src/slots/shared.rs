@@ -8,7 +8,7 @@ use strandline_replication::cluster::SlotSet;
 use super::capture::Capture;
 use super::usage::UsageTable;
 use super::{Ledger, Ownership, RowKey, Usage};
-use crate::session::lock;
+use crate::clients::lock;
 
 /// The ownership and the sizes of a group's slots. The default is for an unsharded database.
 #[derive(Debug, Default)]

@@ -27,6 +27,7 @@ use super::overlay::{Layered, ROW_OVERHEAD};
 use super::random::Random;
 use super::reader::{Lookups, Reader, Source};
 use super::round::Change;
+use crate::clients::{Broker, Message, Topic};
 use crate::encoding::databases::Databases;
 use crate::encoding::head::{self, Head, Kind};
 use crate::encoding::number::{ordered, split_ordered};
@@ -34,7 +35,6 @@ use crate::encoding::slot::slot_of;
 use crate::encoding::{DATA, ELEMENTS, EXPIRY, REPLIES, key};
 use crate::error::{CommandError, Result, check_size, refuse, refuse_if};
 use crate::resp::Reply;
-use crate::session::{Broker, Message, Topic};
 use crate::slots::{Closed, Ownership, Shard, Usage, UsageChange, UsageTable};
 
 /// The keyspaces that the state machine needs besides the default one, in order of creation.

@@ -29,9 +29,9 @@ use hashbrown::HashTable;
 use strandline_engine::Value;
 
 use super::rows::{concat, copy_parts};
+use crate::clients::lock;
 use crate::encoding::head::Head;
 use crate::encoding::key;
-use crate::session::lock;
 
 /// The hand advances by this many buckets, which is odd so that it visits all of them. Evicting
 /// neighbours would leave the rest of the table overfull.

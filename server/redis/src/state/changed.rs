@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex, Weak};
 
 use strandline_engine::Index;
 
+use crate::clients::lock;
 use crate::encoding::key::ID_LEN;
 use crate::encoding::number::ordered;
-use crate::session::lock;
 
 /// The most memory that the keys of one feed may take. Beyond it, the feed fails.
 pub(crate) const CHANGED_LEN_MAX: usize = 256 << 20;

@@ -15,4 +15,4 @@ pub mod reader;
 pub mod round;
 mod rows;
 
-pub use crate::session::events;
+pub use crate::clients::events;

@@ -12,11 +12,11 @@ use strandline_engine::{KeyspaceId, Result};
 use strandline_replication::Request;
 
 use super::events::{Event, EventClass};
+use crate::clients::Topic;
 use crate::encoding::ELEMENTS;
 use crate::encoding::databases::{DATABASE_COUNT, FORMAT_VERSION, check_version};
 use crate::encoding::number::{push_sized, push_varint, take_sized, take_varint};
 use crate::error::malformed;
-use crate::session::Topic;
 use crate::slots::Usage;
 
 const PUT: u8 = 1;

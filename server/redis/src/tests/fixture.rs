@@ -11,6 +11,7 @@ use strandline_engine::{
 use strandline_replication::group::{Executor, Machine, NodeId, ReplyBuffer, Work, round_entry};
 
 use super::runner::expand;
+use crate::clients::OwnedArgs;
 use crate::commands::{Handler, table};
 use crate::encoding::databases::DATABASE_COUNT;
 use crate::encoding::{DATA, EXPIRY};
@@ -24,7 +25,6 @@ use crate::executor::{
 };
 use crate::request::{self as requests, Envelope};
 use crate::resp::{Args, Limits, Parsed, Parser, Protocol, Reply};
-use crate::session::OwnedArgs;
 use crate::state::budget::SLICE_KEYS_MAX;
 use crate::state::overlay::key_of;
 use crate::state::random::Random;

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use strandline_redis::clients::Interrupt;
 use strandline_redis::commands::numbers;
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
-use strandline_redis::session::Interrupt;
 
-use crate::clients::session::feeds::FeedRegistry;
-use crate::clients::session::tracking;
+use crate::clients::state::feeds::FeedRegistry;
+use crate::clients::state::tracking;
 use crate::clients::{Context, Next, ReplyMode, Result, error};
 use crate::core::client::{Client, redirection};
 use crate::net::socket::Address;
@@ -49,7 +49,7 @@ pub(crate) fn client(
         ("info", 2) => reply.verbatim(&format!("{}\n", context.client.line(Some(args)))),
         // An id names a client of this node, so only the other forms ask the other nodes.
         ("list", _) if context.covers_all_nodes() && (count == 2 || args.is(2, "type")) => {
-            return Ok(Next::Cluster(strandline_redis::session::OwnedArgs::new(args.from(0))));
+            return Ok(Next::Cluster(strandline_redis::clients::OwnedArgs::new(args.from(0))));
         }
         ("list", _) => list(context, args, &[], reply)?,
         ("setname", 3) => {

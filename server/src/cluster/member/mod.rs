@@ -38,7 +38,7 @@ pub(crate) fn member(context: &mut Context<'_>, args: Args<'_>, reply: &mut Repl
         return Ok(propose(node, crate::cluster::moves::command::parse(args)?));
     }
     if args.is(1, "transfer") && args.len() <= 3 || args.is(1, "init") && args.len() == 2 {
-        return Ok(Next::Cluster(strandline_redis::session::OwnedArgs::new(args.from(0))));
+        return Ok(Next::Cluster(strandline_redis::clients::OwnedArgs::new(args.from(0))));
     }
 
     if let Some(absence) = core.absence().filter(|_| core.routing().map().is_none()) {

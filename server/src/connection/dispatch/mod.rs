@@ -10,12 +10,12 @@ mod server;
 
 use std::sync::LazyLock;
 
+use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::table::{self, COMMANDS};
 use strandline_redis::resp::{Args, Reply};
-use strandline_redis::session::OwnedArgs;
 
 use crate::clients::commands::{acl, client, connection};
-use crate::clients::session::{pubsub, transaction};
+use crate::clients::state::{pubsub, transaction};
 use crate::clients::{Context, Next, Result};
 use crate::cluster::{member, roles};
 use crate::connection::Server;

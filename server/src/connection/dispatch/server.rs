@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use strandline_node::clock;
+use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
 use strandline_redis::commands::{functions, numbers};
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
-use strandline_redis::session::OwnedArgs;
 
 use crate::clients::commands::connection::REDIS_VERSION;
 use crate::clients::{Context, Next, Result, error};

@@ -5,11 +5,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use strandline_node::{GroupId, NodeId, clock};
+use strandline_redis::clients::Broker;
 use strandline_redis::commands::{Command, Trait};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::Args;
-use strandline_redis::session::Broker;
 use strandline_redis::slots::{Closed, Ownership};
 use strandline_replication::cluster::{DEFAULT_DATABASE, Database};
 

@@ -15,8 +15,8 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use strandline_redis::acl::DEFAULT_USER;
+use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::table;
-use strandline_redis::session::OwnedArgs;
 
 use super::Site;
 use crate::core::auth::Users;

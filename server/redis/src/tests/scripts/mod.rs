@@ -8,9 +8,9 @@ use strandline_replication::group::{Executor as _, Machine as _, NodeId};
 
 use super::fixture::{Fixture, flatten, request};
 use super::runner::{Subject, run};
+use crate::clients::Ticket;
 use crate::encoding::{ELEMENTS, REPLIES};
 use crate::executor::Stop;
-use crate::session::Ticket;
 
 #[derive(Default)]
 struct Session {

@@ -11,7 +11,7 @@ pub(crate) mod transaction;
 
 pub(crate) use claim::Claim;
 
-use strandline_redis::session::{Subscriber, Topic};
+use strandline_redis::clients::{Subscriber, Topic};
 
 use crate::core::client::Client;
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{Command, Trait, numbers, table};
 use strandline_redis::resp::{Args, Reply};
-use strandline_redis::session::OwnedArgs;
 
 use super::{Claim, Session};
 use crate::clients::{Context, Next, Result, coded_error, error};

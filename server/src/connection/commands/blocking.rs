@@ -11,14 +11,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_node::{Failure, LogId};
+use strandline_redis::clients::{Delivery, Interrupt, OwnedArgs, Ticket};
 use strandline_redis::commands::{BlockingRequest, table};
 use strandline_redis::encoding::slot::slot_of;
-use strandline_redis::session::{Delivery, Interrupt, OwnedArgs, Ticket};
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::Reads;
-use crate::clients::session::Claim;
+use crate::clients::state::Claim;
 use crate::connection::batch::Role;
 use crate::connection::proposal::ELECTION_PAUSE;
 use crate::connection::routing::moving_text;

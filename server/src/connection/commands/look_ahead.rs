@@ -11,7 +11,7 @@ use strandline_redis::prefetch::Prefetch;
 use strandline_redis::resp::Args;
 
 use crate::clients::ClientState;
-use crate::clients::session::transaction::selected_by;
+use crate::clients::state::transaction::selected_by;
 use crate::connection::Connection;
 use crate::core::routing::{Need, slot_of_command};
 use crate::core::{CommandId, Core, Store};

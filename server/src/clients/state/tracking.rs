@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use strandline_node::clock::Randomness;
+use strandline_redis::clients::{Broker, Inbox};
 use strandline_redis::commands::numbers;
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply, parse_unsigned};
-use strandline_redis::session::{Broker, Inbox};
 
-use crate::clients::session::feeds::{self, FeedRegistry, Feeds};
+use crate::clients::state::feeds::{self, FeedRegistry, Feeds};
 use crate::clients::{Context, Next, Result, coded_error, error};
 use crate::core::client::{TrackingOptions, redirection};
 use crate::core::routing::NO_REPLICA;

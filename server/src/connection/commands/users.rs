@@ -1,6 +1,6 @@
 //! Changes the replicated users for `ACL SETUSER` and `ACL DELUSER`.
 
-use strandline_redis::session::OwnedArgs;
+use strandline_redis::clients::OwnedArgs;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
 use super::encode_failure;

@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 
 use strandline_node::clock::Randomness;
 use strandline_node::{GroupId, Node, service};
+use strandline_redis::clients::{Broker, Relay};
 use strandline_redis::executor::machine::Shared;
-use strandline_redis::session::{Broker, Relay};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 

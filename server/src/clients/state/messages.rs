@@ -4,12 +4,12 @@ use std::fmt::Write;
 use std::sync::atomic::Ordering;
 
 use strandline_node::clock;
+use strandline_redis::clients::{OwnedArgs, Topic};
 use strandline_redis::commands::{Command, Trait, table};
 use strandline_redis::resp::{Args, Reply};
-use strandline_redis::session::{OwnedArgs, Topic};
 
 use crate::clients::ClientState;
-use crate::clients::session::pubsub::topic_of;
+use crate::clients::state::pubsub::topic_of;
 use crate::core::Core;
 use crate::core::client::Client;
 

@@ -19,11 +19,11 @@ use std::time::Instant;
 
 use strandline_engine::Error;
 use strandline_node::disk_reads;
+use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::Handler;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
 use strandline_redis::resp::{Args, Protocol, Reply};
-use strandline_redis::session::OwnedArgs;
 use strandline_redis::slots::Closed;
 use strandline_redis::state::reader::{Reader, Source};
 use tokio::sync::oneshot;

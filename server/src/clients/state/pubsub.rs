@@ -2,9 +2,9 @@
 
 use std::task::Poll;
 
+use strandline_redis::clients::{Subscriber, Topic, listed_len};
 use strandline_redis::commands::{describe_subscribers, table};
 use strandline_redis::resp::{Args, Reply};
-use strandline_redis::session::{Subscriber, Topic, listed_len};
 
 use super::Session;
 use crate::clients::{Context, Next, Result, coded_error, error};

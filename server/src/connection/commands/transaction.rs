@@ -8,18 +8,18 @@
 use std::time::Instant;
 
 use strandline_client::split_array;
+use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{Command, Trait, numbers};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::{CommandError, Result};
 use strandline_redis::executor::{Executed, OPCODE_TRANSACTION, OPCODE_WATCH, Sender, Transaction};
 use strandline_redis::resp::{Args, Reply};
-use strandline_redis::session::OwnedArgs;
 use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 
 use super::{copies, encode_failure};
 use crate::clients::commands::connection::named_database;
-use crate::clients::session::Claim;
-use crate::clients::session::transaction::{DISCARDED, Queue, Watches, selected_by};
+use crate::clients::state::Claim;
+use crate::clients::state::transaction::{DISCARDED, Queue, Watches, selected_by};
 use crate::clients::{Context, Next, Wait};
 use crate::connection::batch::{Role, append_reply};
 use crate::connection::proposal::with_source;

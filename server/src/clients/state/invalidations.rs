@@ -1,6 +1,6 @@
 //! Tracks the keys that a client reads, and delivers invalidations to its socket.
 //!
-//! The connection enters the keys of a read in the [table](strandline_redis::session::Tracking)
+//! The connection enters the keys of a read in the [table](strandline_redis::clients::Tracking)
 //! before it executes or forwards the read. It takes invalidations from its inbox only where every
 //! such read has been answered, so none overtakes its reply. Redirected invalidations take the same
 //! way, and go on to the other connection from there.
@@ -13,12 +13,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 
+use strandline_redis::clients::Invalidation;
 use strandline_redis::commands::{BlockingRequest, Command, Handler, table};
 use strandline_redis::resp::{Args, Protocol, Reply};
-use strandline_redis::session::Invalidation;
 
 use crate::clients::ClientState;
-use crate::clients::session::tracking::QUEUED_LEN_MAX;
+use crate::clients::state::tracking::QUEUED_LEN_MAX;
 use crate::core::Core;
 use crate::core::client::Client;
 
