@@ -46,7 +46,11 @@ impl Shrinker {
         // A lost write is the plainest symptom of a bug, so it may replace any other.
         let kinds = [self.failure.kind, FailureKind::LostWrite];
         let failure = run(&program, TIMEOUT).1.filter(|failure| kinds.contains(&failure.kind));
-        failure.map(|failure| (self.program, self.failure) = (program, failure)).is_some()
+        let Some(failure) = failure else { return false };
+
+        self.program = program;
+        self.failure = failure;
+        true
     }
 
     /// Removes ever shorter runs of steps, from the end to the start.

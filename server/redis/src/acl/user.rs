@@ -283,6 +283,7 @@ impl User {
             "sanitize-payload" | "skip-sanitize-payload" => {}
             _ => self.apply_prefixed(rule).map_err(|reason| invalid(rule, reason))?,
         }
+
         Ok(())
     }
 

@@ -54,7 +54,8 @@ pub(super) fn decode<E: From<CommandError>>(
     if has_counters {
         // The first ID follows from the entries.
         read_id(input)?;
-        (max_deleted_id, entries_added) = (read_id(input)?, input.number()?);
+        max_deleted_id = read_id(input)?;
+        entries_added = input.number()?;
     }
     visit(Element::StreamState { last_id, max_deleted_id, entries_added })?;
 

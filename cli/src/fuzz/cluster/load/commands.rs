@@ -96,7 +96,10 @@ pub(super) fn execute(to: &mut Connection, action: &mut Action, by_script: bool)
         }
         Action::Inspect { queue, taken, waiting } => {
             let results = transact(to, &["taken", "waiting"].map(|list| read_list(*queue, list)))?;
-            (*taken, *waiting) = (numbers(&results[0])?, numbers(&results[1])?);
+            let taken_jobs = numbers(&results[0])?;
+            let waiting_jobs = numbers(&results[1])?;
+            *taken = taken_jobs;
+            *waiting = waiting_jobs;
         }
         Action::Acquire { lock, owner, token } => {
             let keys = [key_name(*lock, "owner"), key_name(*lock, "token")];
