@@ -79,6 +79,13 @@ impl<'ast> Visit<'ast> for Findings<'_> {
         visit::visit_local(self, local);
     }
 
+    fn visit_expr_assign(&mut self, assignment: &'ast syn::ExprAssign) {
+        if let (Expr::Tuple(_), Expr::Tuple(_)) = (&*assignment.left, &*assignment.right) {
+            self.report(assignment, "assign one value with each statement");
+        }
+        visit::visit_expr_assign(self, assignment);
+    }
+
     fn visit_expr_match(&mut self, expression: &'ast syn::ExprMatch) {
         let is_unit = matches!(&*expression.expr, Expr::Tuple(tuple) if tuple.elems.is_empty());
         let is_bool = |arm: &syn::Arm| {
@@ -182,6 +189,7 @@ mod tests {
         for (source, expected) in [
             ("fn f() { let (a, b) = (1, 2); }", 1),
             ("fn f() { let (a, b) = pair(); let (Some(c), 1) = (a, b) else { return }; }", 0),
+            ("fn f() { (a, b.c) = (1, 2); run(|| (a, b) = (1, 2)); (a, b) = pair(); }", 2),
             ("fn f() { match a { true => 1, false => 2 }; match () { () => 1 } }", 2),
             ("fn f() { all.map(|it| it); all.map(|(_, it)| it); }", 2),
             (&format!("fn f() {{\n{steps}}}"), 1),
