@@ -171,7 +171,8 @@ pub(super) fn with_snapshot(
     let mut compare = |record: Record<'_>| {
         if record.database != database || batch.len() >= BATCH_KEYS || len >= BATCH_LEN {
             comparison.check(&mut batch, destination)?;
-            (database, len) = (record.database, 0);
+            database = record.database;
+            len = 0;
             destination.select(database)?;
         }
         let expire_ms = record.expire_ms.map_or(PERSISTENT, |time| time.max(0));
@@ -307,7 +308,8 @@ fn digest(value: Value<'_>) -> Result<Digest> {
             Element::Pending { id, .. } => (&group, &consumer, id.ms, id.seq).hash(out),
         }
 
-        (digest.sum, position) = (digest.sum.wrapping_add(hasher.finish()), position + 1);
+        digest.sum = digest.sum.wrapping_add(hasher.finish());
+        position += 1;
         Ok::<(), CommandError>(())
     })?;
     Ok(digest)

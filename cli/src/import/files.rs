@@ -47,7 +47,8 @@ pub(super) fn import(args: &Options, path: &Path, destination: &mut Destination)
                 .insert((record.database, record.key.into_owned()), format!("has {feature}"));
             Ok(())
         })?;
-        (start, libraries) = (file.offset(), file.libraries().to_vec());
+        start = file.offset();
+        libraries = file.libraries().to_vec();
         if files.iter().map(|file| file.bytes.len()).sum::<usize>() == start {
             return copy(args, &files[..1], destination);
         }

@@ -389,7 +389,8 @@ impl Link {
                     let count = self.stream.received().len();
                     spool.append(self.stream.received())?;
                     self.stream.consume(count);
-                    (self.offset, heard) = (self.offset + count as u64, Instant::now());
+                    self.offset += count as u64;
+                    heard = Instant::now();
                 }
                 Err(error)
                     if error.kind() == ErrorKind::TimedOut && heard.elapsed() < SILENCE_MAX => {}
@@ -403,7 +404,8 @@ impl Link {
                 }
                 _ => {
                     self.reconnect()?;
-                    (heard, acknowledged) = (Instant::now(), None);
+                    heard = Instant::now();
+                    acknowledged = None;
                 }
             }
         }

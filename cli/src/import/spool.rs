@@ -78,7 +78,8 @@ impl Spool {
             .map_err(Error::path("read", &self.path))?;
         state.start += count;
         if state.start == state.end {
-            (state.start, state.end) = (0, 0);
+            state.start = 0;
+            state.end = 0;
         }
         Ok(state.received - (state.end - state.start))
     }

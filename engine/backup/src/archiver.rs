@@ -617,7 +617,8 @@ impl Archiver {
             let time_ms = self.source.now_ms();
             if details != self.details {
                 self.put(&format::details_key(time_ms), format::encode_json(&details))?;
-                (self.details, head.details_ms) = (details, time_ms);
+                self.details = details;
+                head.details_ms = time_ms;
             }
         }
         self.archive.target.put(&format!("{HEADS}/{id}.json"), format::encode_json(&head))?;

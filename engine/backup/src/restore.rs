@@ -447,7 +447,8 @@ impl Replay<'_> {
             if time_ms > until_ms {
                 break;
             }
-            (self.time_ms, newest) = (self.time_ms.max(time_ms), Some(payload));
+            self.time_ms = self.time_ms.max(time_ms);
+            newest = Some(payload);
             if len + payload.len() > BATCH_LEN {
                 self.commit(&std::mem::take(&mut batch))?;
                 len = 0;

@@ -157,7 +157,8 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
 
     /// Moves to the first cell beyond `bound` in the scan's direction, and starts a new run there.
     fn seek_to(&mut self, bound: Vec<u8>) -> Result<()> {
-        (self.run_len, self.run_from) = (0, bound);
+        self.run_len = 0;
+        self.run_from = bound;
         match self.direction {
             Direction::Forward => self.cursor.seek(&self.run_from, NEWEST),
             Direction::Backward => self.cursor.seek_before(&self.run_from, NEWEST),

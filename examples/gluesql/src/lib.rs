@@ -259,7 +259,8 @@ impl Transaction for Storage {
             Some(_) if autocommit => Ok(false),
             Some(_) => Err(failed("transactions cannot be nested")),
             None => {
-                (self.transaction, self.is_aborted) = (Some(self.db.transaction()), false);
+                self.transaction = Some(self.db.transaction());
+                self.is_aborted = false;
                 Ok(autocommit)
             }
         }

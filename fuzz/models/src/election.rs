@@ -95,7 +95,9 @@ impl Replica {
             return false;
         }
         if term > self.term {
-            (self.term, self.has_voted, self.role) = (term, false, Role::Follower);
+            self.term = term;
+            self.has_voted = false;
+            self.role = Role::Follower;
         }
         true
     }
@@ -178,7 +180,9 @@ impl Election {
         }
         state.has_used_conditional_vote |= !has_majority;
         let leader = &mut state.replicas[at];
-        (leader.role, leader.lost_in, leader.elected_in) = (Role::Leader(false), 0, leader.term);
+        leader.role = Role::Leader(false);
+        leader.lost_in = 0;
+        leader.elected_in = leader.term;
         leader.log.0 |= 1 << leader.term;
         state.has_second_leader |= state.led & 1 << leader.term != 0;
         state.led |= 1 << leader.term;
@@ -248,7 +252,8 @@ impl Model for Election {
         match action {
             Action::Campaign(at) => {
                 let replica = &mut state.replicas[at];
-                (replica.term, replica.has_voted) = (replica.term + 1, true);
+                replica.term += 1;
+                replica.has_voted = true;
                 let was_gone = last.replicas.map(|replica| replica.role == Role::Gone);
                 replica.role = Role::Candidate { votes: [None; 3], was_gone };
             }
@@ -265,8 +270,10 @@ impl Model for Election {
             }
             Action::LoseTail { replica, keep } => {
                 let replica = &mut state.replicas[replica];
-                (replica.log, replica.lost_in) = (replica.log.up_to(keep), replica.term);
-                (replica.role, replica.elected_in) = (Role::Follower, 0);
+                replica.log = replica.log.up_to(keep);
+                replica.lost_in = replica.term;
+                replica.role = Role::Follower;
+                replica.elected_in = 0;
                 state.faults += 1;
             }
             Action::LoseDisk(at) => {

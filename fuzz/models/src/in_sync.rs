@@ -159,9 +159,11 @@ impl State {
         if self.replicas[candidate].log.rank() < self.replicas[voter].log.rank() {
             return None;
         }
-        (self.replicas[voter].term, self.replicas[voter].leader) = (term, None);
+        self.replicas[voter].term = term;
+        self.replicas[voter].leader = None;
         let elected = &mut self.replicas[candidate];
-        (elected.term, elected.leader) = (term, Some(Leader::default()));
+        elected.term = term;
+        elected.leader = Some(Leader::default());
         elected.log.push(term);
         Some(())
     }
@@ -170,7 +172,9 @@ impl State {
         let Replica { term, log, .. } = self.replicas[leader];
         self.replicas[leader].leader.as_mut()?.matched[to] = log.len();
         let follower = Some(&mut self.replicas[to]).filter(|it| it.term <= term)?;
-        (follower.term, follower.log, follower.leader) = (term, log, None);
+        follower.term = term;
+        follower.log = log;
+        follower.leader = None;
         Some(())
     }
 

@@ -234,7 +234,9 @@ impl Reconfiguration {
         // An entry proves that the one before it is committed.
         let proven = keep.saturating_sub(1);
         replica.committed = if replica.saved <= keep { proven.max(replica.saved) } else { proven };
-        (replica.len, replica.acknowledged, replica.is_recovering) = (keep, None, true);
+        replica.len = keep;
+        replica.acknowledged = None;
+        replica.is_recovering = true;
     }
 }
 

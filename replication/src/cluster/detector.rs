@@ -169,7 +169,8 @@ impl Detector {
             return;
         }
         self.has_news |= heartbeat.suspected != latest.suspected || heartbeat.leads != latest.leads;
-        (peer.heard_us, peer.latest) = (now_us, heartbeat);
+        peer.heard_us = now_us;
+        peer.latest = heartbeat;
     }
 
     /// Updates the set of suspected peers. Returns whether it has changed.

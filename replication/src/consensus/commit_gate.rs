@@ -42,7 +42,8 @@ impl Consensus {
         if gate != self.gate.gate {
             // raft-rs would announce a commit for every acknowledgement that the gate holds back.
             self.node.raft.skip_bcast_commit(gate.is_some());
-            (self.gate.gate, self.gate.has_changed) = (gate, true);
+            self.gate.gate = gate;
+            self.gate.has_changed = true;
         }
     }
 

@@ -30,7 +30,8 @@ pub(super) fn snapshot(snapshot_meta: &SnapshotMeta) -> Snapshot {
     let mut snapshot = Snapshot::default();
     let metadata = snapshot.mut_metadata();
     metadata.set_conf_state(conf_state(&snapshot_meta.membership));
-    (metadata.index, metadata.term) = (snapshot_meta.index.0, snapshot_meta.term.0);
+    metadata.index = snapshot_meta.index.0;
+    metadata.term = snapshot_meta.term.0;
     snapshot
 }
 

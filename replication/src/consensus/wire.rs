@@ -115,28 +115,34 @@ impl Consensus {
 
         let kind = match message.body {
             Body::Append { previous, previous_term, committed, entries } => {
-                (raw.index, raw.log_term) = (previous.0, previous_term.0);
+                raw.index = previous.0;
+                raw.log_term = previous_term.0;
                 raw.commit = committed.0;
                 let entries = (previous.0 + 1..).zip(entries);
                 raw.set_entries(entries.map(received).collect::<Vec<_>>().into());
                 MessageType::MsgAppend
             }
             Body::Appended { last, committed } => {
-                (raw.index, raw.commit) = (last.0, committed.0);
+                raw.index = last.0;
+                raw.commit = committed.0;
                 MessageType::MsgAppendResponse
             }
             Body::AppendRefused { previous, hint, hint_term, committed } => {
                 raw.reject = true;
-                (raw.index, raw.commit) = (previous.0, committed.0);
-                (raw.reject_hint, raw.log_term) = (hint.0, hint_term.0);
+                raw.index = previous.0;
+                raw.commit = committed.0;
+                raw.reject_hint = hint.0;
+                raw.log_term = hint_term.0;
                 MessageType::MsgAppendResponse
             }
             Body::Heartbeat { committed, context, .. } => {
-                (raw.commit, raw.context) = (committed.0, context);
+                raw.commit = committed.0;
+                raw.context = context;
                 MessageType::MsgHeartbeat
             }
             Body::HeartbeatAnswer { committed, context } => {
-                (raw.commit, raw.context) = (committed.0, context);
+                raw.commit = committed.0;
+                raw.context = context;
                 MessageType::MsgHeartbeatResponse
             }
             Body::VoteRequest {
@@ -148,8 +154,10 @@ impl Consensus {
                 is_transfer,
                 ..
             } => {
-                (raw.index, raw.log_term) = (last.0, last_term.0);
-                (raw.commit, raw.commit_term) = (committed.0, committed_term.0);
+                raw.index = last.0;
+                raw.log_term = last_term.0;
+                raw.commit = committed.0;
+                raw.commit_term = committed_term.0;
                 if is_transfer {
                     raw.context = Bytes::from_static(CAMPAIGN_TRANSFER);
                 }
@@ -160,7 +168,8 @@ impl Consensus {
             }
             Body::VoteAnswer { kind, granted, committed, committed_term, .. } => {
                 raw.reject = !granted;
-                (raw.commit, raw.commit_term) = (committed.0, committed_term.0);
+                raw.commit = committed.0;
+                raw.commit_term = committed_term.0;
                 match kind {
                     VoteKind::Pre => MessageType::MsgRequestPreVoteResponse,
                     VoteKind::Real => MessageType::MsgRequestVoteResponse,

@@ -192,11 +192,13 @@ impl Applier {
     }
 
     pub(crate) fn mark_corrupt(&mut self, description: String, lacks_membership: bool) {
-        (self.corruption, self.lacks_membership) = (Some(description), lacks_membership);
+        self.corruption = Some(description);
+        self.lacks_membership = lacks_membership;
     }
 
     pub(crate) fn clear_corruption(&mut self) {
-        (self.corruption, self.lacks_membership) = (None, false);
+        self.corruption = None;
+        self.lacks_membership = false;
     }
 
     /// The terms of the applied entries. The applier must be idle.

@@ -474,7 +474,8 @@ impl Execution {
         if pipeline.term == term {
             return;
         }
-        (pipeline.term, pipeline.executor_has_work) = (term, false);
+        pipeline.term = term;
+        pipeline.executor_has_work = false;
         pipeline.lost_nodes.clear();
         if !canary::is_on(canary::ROUND_APPENDED_IN_LATER_TERM) {
             pipeline.generation += 1;
@@ -509,7 +510,8 @@ impl Execution {
     /// Notes that no entry is being installed.
     pub(super) fn end_install(&self) {
         let mut pipeline = lock(&self.pipeline);
-        (pipeline.is_installing, pipeline.installing_since_us) = (false, None);
+        pipeline.is_installing = false;
+        pipeline.installing_since_us = None;
     }
 
     /// Passes a broadcast of a leader to this replica, unless a later one has arrived.
@@ -782,7 +784,8 @@ impl Execution {
         while entry.is_some() && pipeline.held.back().is_some_and(Held::is_unconfirmed) {
             let earlier = pipeline.held.pop_back().expect("the back was just examined");
             answers.extend(earlier.answers);
-            (first_serial, len) = (first_serial.min(earlier.serial), len + earlier.len);
+            first_serial = first_serial.min(earlier.serial);
+            len += earlier.len;
         }
         let has_entry = entry.is_some();
         let mut early = Released::new();

@@ -362,7 +362,9 @@ impl Matcher {
             finished.chain(self.decided.drain(..))
         {
             if is_too_few && executed > 0 {
-                (executed, last, failure) = (0, LogId::default(), Some(Failure::Unknown));
+                executed = 0;
+                last = LogId::default();
+                failure = Some(Failure::Unknown);
                 waiter.replies.clear();
             }
             let Waiter { tag, replies, sink, .. } = waiter;

@@ -81,7 +81,8 @@ impl LeaderClock {
             let slew_ms = i64::try_from(elapsed_ms / 2).unwrap_or(0);
             best_ms = best_ms.max(samples.offset_ms.saturating_sub(slew_ms));
         }
-        (samples.offset_ms, samples.last_sample_us) = (best_ms, steady_us);
+        samples.offset_ms = best_ms;
+        samples.last_sample_us = steady_us;
     }
 
     /// Switches to this node's own clock, and returns whether a broadcast is due.

@@ -87,12 +87,14 @@ impl Lease {
 
     /// Ends the lease for the rest of `term`.
     pub(crate) fn give_up(&mut self, term: Term) {
-        (self.until, self.given_up_in) = (None, term);
+        self.until = None;
+        self.given_up_in = term;
     }
 
     /// Ends the lease until a batch that starts from now on renews it.
     pub(crate) fn invalidate(&mut self, now_us: u64) {
-        (self.until, self.not_before_us) = (None, now_us);
+        self.until = None;
+        self.not_before_us = now_us;
     }
 
     /// Extends the lease after a quorum has confirmed a batch.

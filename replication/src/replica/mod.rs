@@ -280,7 +280,8 @@ impl RaftReplica {
     /// Leaves Raft, and returns under another id. This may take several ticks.
     pub(crate) fn take_id(&mut self, assignment: Assignment) -> Result<()> {
         self.leave_raft();
-        (self.identity.assignment, self.identity.is_fenced) = (Some(assignment), false);
+        self.identity.assignment = Some(assignment);
+        self.identity.is_fenced = false;
         self.advance_identity().inspect_err(|error| self.failure = Some(error.to_string()))
     }
 

@@ -108,7 +108,8 @@ impl Replicated {
             }
             MembershipEntry::Initial(_) => return,
             MembershipEntry::Forced(members) => {
-                (self.membership, self.former) = (Membership::new(members), Membership::default());
+                self.membership = Membership::new(members);
+                self.former = Membership::default();
                 self.has_initial_members = true;
             }
             MembershipEntry::Change(changes) => {

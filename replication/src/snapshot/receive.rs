@@ -471,7 +471,8 @@ impl Receiver {
         let Some(incoming) = &mut self.current else { return Ok(None) };
         if keeps_log(core, meta.index, meta.term) {
             if !core.log().is_idle() || core.consensus.is_leader() {
-                (incoming.waits_for_log, incoming.idle_ticks) = (true, 0);
+                incoming.waits_for_log = true;
+                incoming.idle_ticks = 0;
                 return Ok(None);
             }
             let (installed, install) = self.take_verified(meta.index)?;
@@ -589,7 +590,9 @@ impl Receiver {
 
     /// Removes all staged files. If even that fails on a full disk, it is retried later.
     fn clear(&mut self) -> Result<()> {
-        (self.current, self.leftovers_until, self.lacks_room) = (None, None, false);
+        self.current = None;
+        self.leftovers_until = None;
+        self.lacks_room = false;
         if !self.disk.exists(&self.dir)? {
             return Ok(());
         }

@@ -129,7 +129,8 @@ impl Outgoing {
             self.reached = start.saturating_add(offset).min(*end).max(before);
         }
         if self.reached > self.furthest {
-            (self.furthest, self.idle_ticks) = (self.reached, 0);
+            self.furthest = self.reached;
+            self.idle_ticks = 0;
         }
     }
 }

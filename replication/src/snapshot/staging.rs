@@ -262,7 +262,8 @@ impl Staging {
         }
         self.disk.rename(&part_path, &path)?;
         self.disk.sync_dir(&self.dir)?;
-        (file.part, file.is_complete) = (None, true);
+        file.part = None;
+        file.is_complete = true;
         Ok(Wrote::Complete)
     }
 
@@ -341,7 +342,9 @@ impl Staged {
             at += count as u64;
         }
         if at == len && hasher.clone().finalize() == checksum {
-            (self.here, self.noted, self.checksum) = (len, len, hasher);
+            self.here = len;
+            self.noted = len;
+            self.checksum = hasher;
             return Ok(());
         }
         disk.remove(path)

@@ -269,7 +269,8 @@ impl HardStateFile {
             let sequence = self.sequence + 1;
             self.file.write_at(&encode(&state, sequence), SLOT_LEN * (sequence % 2))?;
             self.file.sync()?;
-            (self.state, self.sequence) = (state, sequence);
+            self.state = state;
+            self.sequence = sequence;
         }
         Ok(())
     }

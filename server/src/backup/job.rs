@@ -51,7 +51,10 @@ pub(crate) fn start(backups: &Arc<Backups>, url: String) -> Result<u64, String> 
     let thread = std::thread::Builder::new().name("backup-job".into()).spawn(move || {
         let error = run(&backups, id, &url).err();
         error.iter().for_each(|error| tracing::warn!(url, error, "a requested backup has failed"));
-        update(&backups, id, |job| (job.is_finished, job.error) = (true, error));
+        update(&backups, id, |job| {
+job.is_finished = true;
+        job.error = error;
+});
     });
     thread.map_err(|error| format!("cannot start a thread: {error}"))?;
     if jobs.len() == JOBS_MAX {
@@ -203,7 +206,8 @@ impl Task {
                 super::publish_error(&backups, group, url, error.clone());
             }
             let mut state = lock(&running.state);
-            (state.is_finished, state.error) = (true, error);
+            state.is_finished = true;
+            state.error = error;
         });
         thread.map(|_| task).map_err(|error| format!("cannot start a thread: {error}"))
     }

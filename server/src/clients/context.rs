@@ -121,7 +121,8 @@ impl Context<'_> {
             return Err(CommandError::other(text));
         }
         state.route.select(self.core, name)?;
-        (state.session.subscriber, state.database) = (None, 0);
+        state.session.subscriber = None;
+        state.database = 0;
         Ok(())
     }
 

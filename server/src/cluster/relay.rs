@@ -373,7 +373,8 @@ fn decode(mut message: &[u8]) -> Option<(Position, &str, &[u8], &[u8])> {
     let mut numbers = [0; 5];
     for number in &mut numbers {
         let (bytes, rest) = message.split_first_chunk()?;
-        (*number, message) = (u64::from_le_bytes(*bytes), rest);
+        *number = u64::from_le_bytes(*bytes);
+        message = rest;
     }
     let [group, index, number, database_len, channel_len] = numbers;
     let (database, rest) = message.split_at_checked(database_len.try_into().ok()?)?;

@@ -112,7 +112,8 @@ impl Batch {
     pub(super) fn mark_maybe_published(&mut self) -> bool {
         let mut has_any = false;
         for item in self.items.iter_mut().filter(|item| matches!(item.role, Role::Publish(_))) {
-            (item.role, has_any) = (Role::MaybePublished, true);
+            item.role = Role::MaybePublished;
+            has_any = true;
         }
         has_any
     }

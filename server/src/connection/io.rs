@@ -140,11 +140,15 @@ impl Connection {
 
             let reads = !has_ended && self.input.pending_len() < UNREAD_LEN_MAX;
             if moved >= READ_LEN {
-                (moved, deadline) = (0, Instant::now() + stalled);
+                moved = 0;
+                deadline = Instant::now() + stalled;
             }
             let next_check = deadline.min(Instant::now() + POLL_INTERVAL);
             match tokio::time::timeout_at(next_check, self.transfer(sent, reads)).await {
-                Ok(Ok(Transfer::Sent(len))) => (sent, moved) = (sent + len, READ_LEN),
+                Ok(Ok(Transfer::Sent(len))) => {
+sent += len;
+                moved = READ_LEN;
+}
                 Ok(Ok(Transfer::Received(len))) => {
                     has_ended = len == 0;
                     moved += len;

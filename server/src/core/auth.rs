@@ -132,7 +132,8 @@ impl Users {
     /// Takes the replicated users from this state machine, once it has caught up.
     pub(crate) fn read_from(&self, machine: Arc<Shared>) {
         self.change_local(|local| {
-            (local.machine, local.is_machine_current) = (Some(machine), false)
+            local.machine = Some(machine);
+            local.is_machine_current = false;
         });
     }
 

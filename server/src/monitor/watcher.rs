@@ -318,7 +318,8 @@ mod tests {
                     fault(&mut own, &mut member);
                 }
                 let mut snapshot = snapshot(1, Some(1), &[]);
-                (snapshot.nodes[0].report, snapshot.groups[0].members) = (Some(own), vec![member]);
+                snapshot.nodes[0].report = Some(own);
+                snapshot.groups[0].members = vec![member];
                 snapshot.problems = problems::find(&snapshot, Vec::new());
                 for event in watcher.tick(&snapshot, &events.open()) {
                     names.push(event.name());

@@ -215,7 +215,9 @@ impl Visitor<'_> {
             })?;
             // A slot that is visited twice would change a sum or a list, but not the lowest count.
             if self.is_read && self.countdown.is_none() && !slots.is_disjoint(&covered) {
-                (replies, covered, restarts) = (Vec::new(), SlotSet::default(), restarts + 1);
+                replies = Vec::new();
+                covered = SlotSet::default();
+                restarts += 1;
             }
             if restarts > RESTARTS_MAX {
                 return Err(encode_error(UNSETTLED));

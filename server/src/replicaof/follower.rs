@@ -186,7 +186,8 @@ pub fn run(core: &Core, store: &StandaloneStore) {
     let mut epoch = u64::MAX;
     while let Some(assignment) = replication.wait_for_assignment() {
         if epoch != assignment.epoch {
-            (epoch, pause) = (assignment.epoch, Duration::ZERO);
+            epoch = assignment.epoch;
+            pause = Duration::ZERO;
         }
         let began = Instant::now();
         let Err(ended) = Attempt { core, store, replication, assignment: &assignment }.follow();

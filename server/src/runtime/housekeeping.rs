@@ -63,7 +63,8 @@ impl Writes {
         let applied = db.applied();
         let flushed = db.flushed();
         if applied != self.applied {
-            (self.applied, self.since) = (applied, Instant::now());
+            self.applied = applied;
+            self.since = Instant::now();
         } else if self.since.elapsed() > IDLE_FLUSH_AFTER {
             self.since = Instant::now();
             if db.stats().0.active_bytes >= IDLE_FLUSH_BYTES_MIN {
@@ -72,7 +73,8 @@ impl Writes {
         }
         let is_long = log_bytes - self.log_bytes > FLUSHED_WITHIN;
         if flushed != self.flushed || is_long {
-            (self.flushed, self.log_bytes) = (flushed, log_bytes);
+            self.flushed = flushed;
+            self.log_bytes = log_bytes;
         }
         if is_long && flushed < applied {
             db.request_flush();
@@ -213,7 +215,8 @@ impl Duties {
             if db.durable() == self.asked {
                 store.group().report_timeout();
             }
-            (self.synced, self.asked) = (Instant::now(), db.durable());
+            self.synced = Instant::now();
+            self.asked = db.durable();
             store.group().drive();
         }
         // A new leader knows none of the blocked clients, and a leaving replica must withdraw them.

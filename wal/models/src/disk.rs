@@ -90,7 +90,8 @@ impl ModelDisk {
     /// Makes the writes with these numbers fail. The next write is number 1.
     pub fn fail(&self, fails: Range<usize>) {
         let mut state = self.state();
-        (state.writes, state.fails) = (0, fails);
+        state.writes = 0;
+        state.fails = fails;
     }
 
     /// Records that everything up to `lsn` was acknowledged, and checks that `lsn` holds `payload`.

@@ -153,7 +153,8 @@ mod tests {
         fn commit(&mut self, len: u64) -> u64 {
             if self.headroom.room < len {
                 assert!(self.headroom.segments >= 2, "an append had to wait for a segment");
-                (self.headroom.room, self.headroom.segments) = (LEN, self.headroom.segments - 1);
+                self.headroom.room = LEN;
+                self.headroom.segments -= 1;
             }
             self.headroom.room -= len;
             self.written += len;
@@ -165,7 +166,8 @@ mod tests {
                 self.left = self.left.saturating_sub(SLICE_LEN as u64);
                 if self.left == 0 {
                     self.headroom.segments += 1;
-                    (self.left, self.throttle) = (LEN, Throttle::default());
+                    self.left = LEN;
+                    self.throttle = Throttle::default();
                 }
             }
             zeros

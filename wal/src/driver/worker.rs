@@ -91,7 +91,8 @@ impl Worker {
             (state.core.needs_marker() || !state.core.is_idle(), state.core.last())
         };
         if last != self.last {
-            (self.last, self.since) = (last, Instant::now());
+            self.last = last;
+            self.since = Instant::now();
         }
 
         // Footers come before preallocation, which can take seconds.

@@ -283,7 +283,8 @@ pub(crate) fn records(
                 Ok((at, record))
             }
             Err(error) => {
-                (rest, found) = (&[], count);
+                rest = &[];
+                found = count;
                 Err(error)
             }
         })

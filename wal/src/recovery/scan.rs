@@ -111,8 +111,10 @@ pub(crate) fn scan_over_corruption(mut scan: Scan, groups: &mut Groups<'_>) -> O
             gap.chain_after?;
         }
         let mut rest = Scan::begin(walk);
-        (rest.offsets, rest.recorded) = (scan.offsets, scan.recorded.max(proven));
-        (rest.misdirected, rest.is_rest) = (scan.misdirected, true);
+        rest.offsets = scan.offsets;
+        rest.recorded = scan.recorded.max(proven);
+        rest.misdirected = scan.misdirected;
+        rest.is_rest = true;
         // Only unreadable blocks after the last corrupt range make the tail uncertain.
         groups.window.forget();
         rest.follow(groups, None);

@@ -76,7 +76,8 @@ impl Window {
 
     /// Discards the buffered data and resets the count of unreadable blocks.
     pub(crate) fn forget(&mut self) {
-        (self.of, self.unreadable) = (None, 0);
+        self.of = None;
+        self.unreadable = 0;
     }
 
     /// Retains the data from `offset` on when the window advances, up to [`KEPT_LEN`] bytes.

@@ -69,7 +69,8 @@ pub(crate) fn scrub(shared: &Shared, bytes: u64) -> Result<Scrub> {
             ScrubRange::at(core, cursor.map_or(Lsn(0), |(_, walk)| walk.next))
         };
         let Some(ScrubRange { segment, header, end, sealed }) = range else {
-            (*cursor, done.finished) = (None, true);
+            *cursor = None;
+            done.finished = true;
             break;
         };
 

@@ -109,7 +109,8 @@ impl SegmentSizer {
     /// Counts `bytes` written to the log.
     pub(super) fn record_write(&mut self, now: Duration, bytes: u64) {
         if now.saturating_sub(self.window_start) > WINDOW {
-            (self.window_start, self.window_bytes) = (now, 0);
+            self.window_start = now;
+            self.window_bytes = 0;
         }
         self.window_bytes += bytes;
         self.is_promised &= bytes < self.size / GROWTH / 2;
@@ -178,7 +179,8 @@ impl SegmentSizer {
     pub(super) fn require(&mut self, len: u64) {
         let needed = self.size_for(len);
         if needed > self.size {
-            (self.target, self.is_required) = (self.target.max(needed), true);
+            self.target = self.target.max(needed);
+            self.is_required = true;
         }
     }
 
@@ -194,13 +196,15 @@ impl SegmentSizer {
         }
         self.is_promised = std::mem::take(&mut self.is_required);
         self.size = self.target;
-        (self.window_start, self.window_bytes) = (now, 0);
+        self.window_start = now;
+        self.window_bytes = 0;
     }
 
     /// Abandons the resize and delays the next optional one. Returns whether an append waited for
     /// it.
     pub(super) fn abort(&mut self, now: Duration) -> bool {
-        (self.target, self.paused_until) = (self.size, now + RETRY_AFTER);
+        self.target = self.size;
+        self.paused_until = now + RETRY_AFTER;
         std::mem::take(&mut self.is_required)
     }
 }

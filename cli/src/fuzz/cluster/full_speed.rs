@@ -189,7 +189,10 @@ fn write(
             let count = workload.queue(open, tag, &mut random);
             match exchange(open, count) {
                 Ok(()) => has_written = true,
-                Err(moved_to) => (address, connection) = (moved_to.unwrap_or(address), None),
+                Err(moved_to) => {
+address = moved_to.unwrap_or(address);
+                connection = None;
+}
             }
         }
         std::thread::sleep(RETRY_PAUSE);

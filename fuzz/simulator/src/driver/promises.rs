@@ -128,7 +128,8 @@ impl Promises {
     ) -> CheckResult {
         let promised = self.promised.entry(id).or_default();
         if promised.lifetime != lifetime {
-            (promised.lifetime, promised.had) = (lifetime, promised.has);
+            promised.lifetime = lifetime;
+            promised.had = promised.has;
         }
         let reason = match promise {
             Promise::HasEntries(term) | Promise::ConfirmsLeader(term) | Promise::Votes(term, _)

@@ -43,7 +43,8 @@ fn minimise_by(swarm: &Swarm, run: &dyn Fn(&Swarm) -> Option<Violation>) -> Opti
             if let Some(found) = run(&swarm.without(&fewer))
                 && found.checker == violation.checker
             {
-                (without, violation) = (fewer, found);
+                without = fewer;
+                violation = found;
             }
         }
         // Repeat until nothing changes, because a class that was needed earlier may not be now.

@@ -134,7 +134,8 @@ fn find_fault(process: &Process, slots: &SlotSet) -> strandline_engine::Result<O
             return Ok(Some(format!("it keeps the foreign key {}", data_key.escape_ascii())));
         }
         let head = Head::decode(value)?;
-        (keys, expires) = (keys + 1, expires + u64::from(head.expire_ms().is_some()));
+        keys += 1;
+        expires += u64::from(head.expire_ms().is_some());
         named.extend(head.elements_id());
     }
     let mut stored = BTreeSet::new();

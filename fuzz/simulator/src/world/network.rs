@@ -176,8 +176,10 @@ impl Network {
     ) -> Vec<Delivery> {
         let mut faults = LinkFaults { reorders: true, ..self.link_faults.clone() };
         if self.loses_datagrams {
-            (faults.loss, faults.duplicates) = (300, 200);
-            (faults.spikes, faults.spike_max) = (200, 400_000);
+            faults.loss = 300;
+            faults.duplicates = 200;
+            faults.spikes = 200;
+            faults.spike_max = 400_000;
         }
         let usual = std::mem::replace(&mut self.link_faults, faults);
         let deliveries = self.send(now, from, to, bytes);

@@ -176,7 +176,10 @@ pub const ALL: &[Profile] = &[
         about: "only datagrams are lost, which must cause no suspicion and no failover",
         others: Off,
         biases: &[(On, &[DatagramLoss]), (Free, &[Chain, CommitAll])],
-        shape: |shape| (shape.replicas, shape.think) = (shape.replicas.max(3), 300_000),
+        shape: |shape| {
+shape.replicas = shape.replicas.max(3);
+        shape.think = 300_000;
+},
     },
     Profile {
         name: "paxos",
@@ -187,7 +190,11 @@ pub const ALL: &[Profile] = &[
             (On, &[Reordering, Loss, Partitions]),
             (Free, &[Duplicates, BrokenOperations, Wipes]),
         ],
-        shape: |shape| (shape.replicas, shape.clients, shape.think) = (3, 2, 100_000),
+        shape: |shape| {
+shape.replicas = 3;
+        shape.clients = 2;
+        shape.think = 100_000;
+},
     },
     Profile {
         name: "in-sync",

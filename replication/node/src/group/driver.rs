@@ -313,7 +313,8 @@ impl Driver {
 
         let log = self.member.replica().db().log();
         if log.last() > log.durable() || self.mailbox.has_stopped.load(Ordering::Acquire) {
-            (self.is_committing, self.busy_at) = (true, Instant::now());
+            self.is_committing = true;
+            self.busy_at = Instant::now();
             self.helpers.commit.iter().for_each(Worker::wake);
         }
     }

@@ -255,7 +255,8 @@ mod tests {
     fn a_failing_or_poisoned_log_is_reported_without_the_stall_check() {
         let (mut health, now) = health(Duration::ZERO);
         let (mut failing, mut poisoned) = (Stats::default(), Stats::default());
-        (failing.is_failing, poisoned.space) = (true, Space::Poisoned);
+        failing.is_failing = true;
+        poisoned.space = Space::Poisoned;
         for log in [failing, poisoned] {
             assert_eq!(health.check(now, IDLE, &log, || PLENTY), Some(Problem::DiskFailing));
         }

@@ -72,7 +72,8 @@ impl ReplayWindow {
         if *place >= counter || self.highest.saturating_sub(counter) >= WINDOW as u64 {
             return false;
         }
-        (*place, self.highest) = (counter, self.highest.max(counter));
+        *place = counter;
+        self.highest = self.highest.max(counter);
         true
     }
 }

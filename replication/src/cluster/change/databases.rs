@@ -250,7 +250,8 @@ pub(super) fn new_group(
         directory: None,
     };
     let mut plan = GroupPlan::new(chosen.iter().map(placement).collect());
-    (plan.database, plan.preferred_leader) = (name.to_owned(), Some(leader));
+    plan.database = name.to_owned();
+    plan.preferred_leader = Some(leader);
     let mode = map.groups_of(name).next().map_or(map.default_mode, |(_, sibling)| sibling.mode());
 
     map.last_group += 1;

@@ -103,7 +103,8 @@ impl GroupPlan {
         if !is_current && !is_late_but_applied {
             return;
         }
-        (self.in_sync, self.in_sync_term) = (change.members.clone(), change.term);
+        self.in_sync = change.members.clone();
+        self.in_sync_term = change.term;
         self.in_sync_epoch += 1;
         self.commit_changed_in.take_if(|_| !change.members.is_empty());
     }
@@ -135,7 +136,8 @@ pub(super) fn set_mode(map: &mut ClusterMap, change: &ModeChange) -> Result<(), 
 
     if database.is_none() {
         let mode = &mut map.default_mode;
-        (mode.route, mode.commit) = (route.unwrap_or(mode.route), commit.unwrap_or(mode.commit));
+        mode.route = route.unwrap_or(mode.route);
+        mode.commit = commit.unwrap_or(mode.commit);
         mode.min_in_sync = min_in_sync.unwrap_or(mode.min_in_sync);
     }
 

@@ -106,7 +106,8 @@ impl MapFile {
             replace_file(&*self.disk, &path, &copy.repeat(2))?;
         }
 
-        (self.record, self.copy_len) = (record, Some(copy.len()));
+        self.record = record;
+        self.copy_len = Some(copy.len());
         Ok(())
     }
 

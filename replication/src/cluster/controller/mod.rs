@@ -544,10 +544,13 @@ impl Controller {
         match attempt.on_reply(from, reply, own_value) {
             Progress::Waiting(attempt) => self.attempt = Some(attempt),
             Progress::Proposed(attempt) => {
-                (self.attempt, self.due.paxos) = (Some(attempt), self.now_us);
+                self.attempt = Some(attempt);
+                self.due.paxos = self.now_us;
             }
             Progress::Finished => {
-                (self.must_finish, self.losses, self.due.paxos) = (false, 0, self.now_us);
+                self.must_finish = false;
+                self.losses = 0;
+                self.due.paxos = self.now_us;
             }
             Progress::Rejected(promised) => {
                 self.round = self.round.max(promised.round);
@@ -596,11 +599,14 @@ impl Controller {
         let map = Arc::from(map);
         let was_competing = self.attempt.take().is_some();
         if self.queue.on_chosen(&map, &mut effects.results) {
-            (self.losses, self.due.paxos) = (0, self.now_us);
+            self.losses = 0;
+            self.due.paxos = self.now_us;
         } else if was_competing {
             self.back_off();
         }
-        (self.round, self.must_finish, self.accepted_before) = (0, false, None);
+        self.round = 0;
+        self.must_finish = false;
+        self.accepted_before = None;
         // The proposer has told every node. Repeating it at once would only add traffic.
         self.due.spread = self.due.spread.max(self.now_us + 2 * HEARTBEAT_US);
         effects.map = Some(Arc::clone(&map));

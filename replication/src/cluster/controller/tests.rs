@@ -470,7 +470,8 @@ fn each_of_fifty_nodes_sends_a_few_kilobytes_of_heartbeats_per_second() {
         controller.step(ControlInput::Tick, &mut effects).unwrap();
         assert_eq!(effects.messages, [], "a quiet cluster needs no TCP");
         for (to, payload) in effects.datagrams {
-            (count, bytes) = (count + 1, bytes + payload.len());
+            count += 1;
+            bytes += payload.len();
             cluster.step(to.0, ControlInput::Datagram(NodeId(50), payload));
         }
         (1..50).for_each(|id| cluster.step(id, ControlInput::Tick));

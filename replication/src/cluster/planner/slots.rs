@@ -135,7 +135,8 @@ impl<'a> Weights<'a> {
         for slot in candidates.clone() {
             let size = self.bytes[usize::from(slot)];
             if weight + self.of_slot(slot) <= amount && bytes + size <= MOVE_BYTES_MAX {
-                (weight, bytes) = (weight + self.of_slot(slot), bytes + size);
+                weight += self.of_slot(slot);
+                bytes += size;
                 chosen.push(slot);
             } else if 2 * weight > amount || 2 * bytes > MOVE_BYTES_MAX {
                 // Filling the rest with scattered small slots would fragment the table.

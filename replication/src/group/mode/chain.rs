@@ -78,7 +78,8 @@ impl Chain {
         if *previous < self.sent.index {
             let known = usize::try_from(self.sent.index.0 - previous.0).unwrap_or(usize::MAX);
             entries.drain(..known.min(entries.len()));
-            (*previous, *previous_term) = (self.sent.index, Term(self.sent.term));
+            *previous = self.sent.index;
+            *previous_term = Term(self.sent.term);
         }
         if entries.is_empty() {
             // It carries the commit index and reveals lost appends. Sent directly, it would
@@ -86,7 +87,8 @@ impl Chain {
             self.empty_append = Some(envelope);
             return None;
         }
-        (self.sent, self.empty_append) = (end, None);
+        self.sent = end;
+        self.empty_append = None;
         ModeMessage::relay(envelope, &self.members)
     }
 

@@ -85,7 +85,8 @@ impl ModeLayer {
     /// Records a newer map. [`review`](Self::review) must follow.
     pub(super) fn set_map(&mut self, map: &ClusterMap) {
         if let Some(plan) = map.groups.get(&self.group) {
-            (self.plan, self.map_version) = (plan.clone(), map.version);
+            self.plan = plan.clone();
+            self.map_version = map.version;
         }
     }
 

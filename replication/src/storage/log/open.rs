@@ -48,7 +48,8 @@ impl Log {
             log.has_holes = true;
             // Continue after the hole. The terms inside it are unused until it is repaired, but its
             // last entry needs one.
-            (log.last, next) = (end - 1, end);
+            log.last = end - 1;
+            next = end;
             let known = log.terms.last().unwrap_or(1);
             log.terms.push(end - 1, known);
             log.cache.clear();

@@ -43,9 +43,11 @@ fn slowed(seed: u64, lag_bytes_max: Option<u64>) -> (u32, u64) {
     let mut cluster = cluster(seed, lag_bytes_max);
     let (leader, slow) = cluster.elect_with_follower();
     cluster.rounds(5);
-    (cluster.slow, cluster.disk_speed) = (slow, 900);
+    cluster.slow = slow;
+    cluster.disk_speed = 900;
     let seen = flood(&mut cluster, leader, slow, 150);
-    (cluster.slow, cluster.disk_speed) = (0, 1000);
+    cluster.slow = 0;
+    cluster.disk_speed = 1000;
     cluster.converge();
     seen
 }

@@ -220,7 +220,8 @@ impl Cluster {
         node.disk.set_stepped(false);
         node.applied = Applied::default();
         node.noted = 0;
-        (node.task, node.result) = (None, None);
+        node.task = None;
+        node.result = None;
         let applied = node.applied.clone();
         let machine = Recorder { applied, count: 0 };
         let mut disk: Arc<dyn Disk> = node.disk.mount();
@@ -249,7 +250,9 @@ impl Cluster {
             true => node.disk.power_cut(),
             false => node.disk.kill(),
         }
-        (node.replica, node.task, node.result) = (None, None, None);
+        node.replica = None;
+        node.task = None;
+        node.result = None;
         node.outcomes.clear();
         // Messages from a killed process are dropped. After a power cut they stay in flight.
         self.queue.retain(|envelope| envelope.from.0 != id || power_cut);

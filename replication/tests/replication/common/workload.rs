@@ -92,7 +92,10 @@ pub fn run(seed: u64) -> (usize, u64) {
         }
     }
     cluster.heal();
-    (cluster.loss, cluster.duplication, cluster.disk_speed, cluster.slow) = (0, 0, 1000, 0);
+    cluster.loss = 0;
+    cluster.duplication = 0;
+    cluster.disk_speed = 1000;
+    cluster.slow = 0;
     for id in down {
         cluster.open(id).unwrap();
     }

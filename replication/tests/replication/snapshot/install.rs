@@ -37,7 +37,9 @@ fn a_snapshot_survives_crashes_of_either_side() {
     let mut installed = 0;
     for seed in (0..40).step_by(common::stride()) {
         let (mut cluster, leader, away) = left_behind(seed, 3);
-        (cluster.loss, cluster.duplication, cluster.reordering) = (100, 100, 500);
+        cluster.loss = 100;
+        cluster.duplication = 100;
+        cluster.reordering = 500;
         let rounds = 5 + seed * 3;
         cluster.rounds(usize::try_from(rounds).unwrap());
         let victim = if seed % 3 == 0 { leader } else { away };
@@ -50,7 +52,9 @@ fn a_snapshot_survives_crashes_of_either_side() {
         cluster.node(victim).replica = None;
         cluster.rounds(5);
         cluster.revive(victim);
-        (cluster.loss, cluster.duplication, cluster.reordering) = (0, 0, 0);
+        cluster.loss = 0;
+        cluster.duplication = 0;
+        cluster.reordering = 0;
         cluster.settle();
         installed += u64::from(cluster.status(away).first.0 > 1);
     }

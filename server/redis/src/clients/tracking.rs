@@ -153,7 +153,8 @@ impl Table {
         };
         let known = self.readers.get_key_value(key);
         let key = known.map_or_else(|| key.into(), |(shared, _)| shared.clone());
-        (self.items, self.len) = (self.items + 1, self.len + key.len() + OVERHEAD);
+        self.items += 1;
+        self.len += key.len() + OVERHEAD;
         member.keys.insert(key.clone());
         self.readers.entry(key).or_default().push(token);
     }
@@ -167,7 +168,8 @@ impl Table {
                 return true;
             }
             let key = member.keys.take(key).expect("a member knows its keys");
-            (self.items, self.len) = (self.items - 1, self.len - key.len() - OVERHEAD);
+            self.items -= 1;
+            self.len -= key.len() + OVERHEAD;
             member.inbox.push(Invalidation::Keys(vec![key]));
             false
         });
@@ -220,7 +222,8 @@ impl Tracking {
     pub fn leave(&self, token: u64) {
         let table = &mut *lock(&self.0);
         for key in table.members.remove(&token).into_iter().flat_map(|member| member.keys) {
-            (table.items, table.len) = (table.items - 1, table.len - key.len() - OVERHEAD);
+            table.items -= 1;
+            table.len -= key.len() + OVERHEAD;
             let tokens = table.readers.get_mut(&key).expect("the key of a member has readers");
             tokens.retain(|other| *other != token);
             if tokens.is_empty() {
@@ -305,7 +308,8 @@ impl Tracking {
             member.inbox.push(Invalidation::All);
         }
         table.readers.clear();
-        (table.items, table.len) = (0, 0);
+        table.items = 0;
+        table.len = 0;
     }
 
     /// Returns the sizes of the table.

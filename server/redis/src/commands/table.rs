@@ -108,7 +108,8 @@ pub static COMMANDS: &[Command] = &{
         let mut row = 0;
         while row < FAMILIES[family].len() {
             all[index] = FAMILIES[family][row];
-            (index, row) = (index + 1, row + 1);
+            index += 1;
+            row += 1;
         }
         family += 1;
     }

@@ -192,7 +192,8 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
             // `SELECT` in a script does not affect its client.
             let database = self.apply.database;
             let result = host.eval(self, command, args, reply);
-            (self.apply.database, self.is_read_only) = (database, false);
+            self.apply.database = database;
+            self.is_read_only = false;
             result
         } else if command.has(Trait::DescribesServer) {
             host.describe(command, args, reply)

@@ -543,7 +543,8 @@ impl Machine for RedisMachine {
             (outlet.restored)(self.counters.round);
         }
         let mut broadcasts = lock(&self.shared.broadcasts);
-        (broadcasts.delivered, broadcasts.last_logged) = (self.counters.round, 0);
+        broadcasts.delivered = self.counters.round;
+        broadcasts.last_logged = 0;
         drop(broadcasts);
 
         // The log may have nothing more to apply, so readers need the databases now.

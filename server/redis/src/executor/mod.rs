@@ -323,7 +323,8 @@ impl RedisExecutor {
         serial: u64,
         time_ms: u64,
     ) -> Result<(), Error> {
-        (self.serial, self.time_ms) = (serial, time_ms);
+        self.serial = serial;
+        self.time_ms = time_ms;
         self.draft.overlay.forget(installed.round);
         self.blocked.installed(installed.round);
 
@@ -868,7 +869,8 @@ fn push_counters(entry: &mut Vec<u8>, before: &Databases, after: &Databases) {
 
 impl Executor for RedisExecutor {
     fn restart(&mut self, first_dropped: Option<u64>) {
-        (self.ended, self.parted_rows) = (None, None);
+        self.ended = None;
+        self.parted_rows = None;
         match first_dropped {
             Some(serial) => self.blocked.undo(serial),
             None => self.blocked = Blocked::default(),
@@ -971,7 +973,8 @@ impl Executor for RedisExecutor {
             return None;
         }
 
-        (self.draft.changes, self.draft.publications) = (0, 0);
+        self.draft.changes = 0;
+        self.draft.publications = 0;
         let mut bytes = Vec::new();
         round::begin(&mut bytes, self.last_round());
         self.draft.effects.drain_into(&mut bytes, &self.draft.state);

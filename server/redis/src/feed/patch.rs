@@ -283,7 +283,8 @@ impl Patch<'_> {
             }
             let mut old = old_start..old_kept.start;
             let mut new = new_start..new_kept.start;
-            (old_start, new_start) = (old_kept.end, new_kept.end);
+            old_start = old_kept.end;
+            new_start = new_kept.end;
 
             // The elements in the leaves of the tree have no rows, and are compared instead. An
             // edit at an end of the list stays there, where it is cheapest.

@@ -138,7 +138,8 @@ impl Mover {
             self.phase,
             Phase::Begin | Phase::Prepare | Phase::Copy | Phase::Seal | Phase::Drain
         ) {
-            (self.phase, self.pending) = (Phase::Abort, None);
+            self.phase = Phase::Abort;
+            self.pending = None;
         }
     }
 

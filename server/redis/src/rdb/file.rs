@@ -113,7 +113,8 @@ impl<'a> Record<'a> {
         let mut len = 0;
         // A value does not say how long it is, so it must be decoded to find the next key.
         let unsupported = value::read(type_byte, input, &mut |element| {
-            (elements, len) = (elements + 1, len + data_len(element));
+            elements += 1;
+            len += data_len(element);
             Ok::<(), CommandError>(())
         })?;
         let value = Value { type_byte, bytes: &rest[..rest.len() - input.len()] };

@@ -221,7 +221,8 @@ impl Overlay {
 
         self.changed.truncate(savepoint.changed_len);
         self.indexed.iter().for_each(|end| end.set(end.get().min(savepoint.changed_len)));
-        (self.round_len, self.writes) = (savepoint.round_len, savepoint.writes);
+        self.round_len = savepoint.round_len;
+        self.writes = savepoint.writes;
     }
 
     /// Returns the last value of each row that the current round has changed, after the first
@@ -240,7 +241,8 @@ impl Overlay {
     pub(crate) fn end_round(&mut self, number: u64) {
         assert!(self.savepoint_stamp.is_none(), "a request is never split between rounds");
         self.stamp += 1;
-        (self.round_stamp, self.round_len) = (self.stamp, 0);
+        self.round_stamp = self.stamp;
+        self.round_len = 0;
         let row_count = self.changed.len() - self.round_start;
         self.round_start = self.changed.len();
         self.ended.push_back(EndedRound { number, next_stamp: self.stamp, row_count });

@@ -229,7 +229,8 @@ impl<'a> ByteString<'a> {
             chunk.resize(old.len().max(offset + part.len()), 0);
             chunk[offset..][..part.len()].copy_from_slice(part);
             put_chunk(apply, rows, number, old, &chunk)?;
-            (at, bytes) = (at + part.len(), rest);
+            at += part.len();
+            bytes = rest;
         }
         Ok(())
     }

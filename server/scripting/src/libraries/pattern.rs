@@ -348,7 +348,9 @@ impl<'a> Matcher<'a> {
             result.extend_from_slice(&self.subject[copied..found.start]);
             self.expand(template, &found, &mut result)?;
             self.captures.clear();
-            (count, copied, from) = (count + 1, found.end, found.end.max(found.start + 1));
+            count += 1;
+            copied = found.end;
+            from = found.end.max(found.start + 1);
         }
         result.extend_from_slice(&self.subject[copied..]);
         Ok((result, count))

@@ -84,7 +84,10 @@ impl Shedder {
     pub(super) fn advance(&mut self, now_us: u64, target_us: u64, backlogged: usize) {
         let length_us = now_us.saturating_sub(self.window.began_us);
         match self.share {
-            _ if target_us == 0 => (self.share, self.crowded_windows) = (None, 0),
+            _ if target_us == 0 => {
+self.share = None;
+            self.crowded_windows = 0;
+}
             None if backlogged >= BACKLOGGED_MIN => self.start(now_us),
             None if length_us >= WATCH_WINDOW_US => {
                 let is_crowded = self.window.slow_us / length_us > CROWD;
@@ -107,7 +110,9 @@ impl Shedder {
     }
 
     fn start(&mut self, now_us: u64) {
-        (self.share, self.crowded_windows, self.shed_at_us) = (Some(SHARE_FIRST), 0, now_us);
+        self.share = Some(SHARE_FIRST);
+        self.crowded_windows = 0;
+        self.shed_at_us = now_us;
     }
 
     /// Returns the factor by which the share should change.

@@ -71,7 +71,8 @@ impl Model {
                 gate.begin_round(now_us, count == read_max);
                 let admitted = (0..count).filter(|_| serve(gate)).count() as u64;
                 now_us += ROUND_US + self.request_us * (8 * admitted + count - admitted) / 8;
-                (*round, *read) = (Some(*read..*read + admitted), *read + count);
+                *round = Some(*read..*read + admitted);
+                *read += count;
                 now_us + if admitted > 0 { self.sync_us } else { 0 }
             };
             ready.push(Reverse((next_us, id)));

@@ -135,7 +135,8 @@ impl ClientState {
             client.inbox.push(Invalidation::Keys(keys));
         }
         tracker.has_exception &= args.is(0, "client");
-        (tracker.queued, tracker.queued_len) = (Vec::new(), 0);
+        tracker.queued = Vec::new();
+        tracker.queued_len = 0;
     }
 
     /// Returns whether the connection can have invalidations that it must pass on.

@@ -70,7 +70,8 @@ impl ReadState {
     pub(crate) fn count_time(&mut self, elapsed: Duration, now_ms: impl FnOnce() -> u64) {
         self.since_clock_read += elapsed;
         if self.since_clock_read >= CLOCK_REFRESH_INTERVAL {
-            (self.now_ms, self.since_clock_read) = (now_ms(), Duration::ZERO);
+            self.now_ms = now_ms();
+            self.since_clock_read = Duration::ZERO;
         }
     }
 

@@ -230,7 +230,8 @@ async fn follow(core: Weak<Core>, node: Node, peer: NodeId) {
             update.subscriptions
         } else {
             // No message reaches the subscribers of a node that cannot be reached.
-            (known, pause) = (Version::default(), RETRY_PAUSE);
+            known = Version::default();
+            pause = RETRY_PAUSE;
             Some(BTreeMap::new())
         };
 

@@ -155,7 +155,8 @@ impl Route {
     /// Releases the store at the end of a pipeline.
     pub fn end(&mut self) {
         self.store.take_if(|store| store.role().removes_stores());
-        (self.checked, self.waiting_since) = (None, None);
+        self.checked = None;
+        self.waiting_since = None;
     }
 
     /// Switches to the database with this name.

@@ -85,7 +85,8 @@ impl Histogram {
                 let width_us = if upper_us == u64::MAX { 0 } else { upper_us - lower_us };
                 return Some(lower_us + width_us.saturating_mul(rank) / count);
             }
-            (rank, lower_us) = (rank - count, upper_us);
+            rank -= count;
+            lower_us = upper_us;
         }
         None
     }

@@ -238,7 +238,8 @@ impl ReplicaReport {
                 if let Some(member) =
                     report.members.iter_mut().find(|member| member.node == hop.to.0)
                 {
-                    (member.upstream, member.hop_lag_bytes) = (Some(hop.from.0), hop.lag_bytes);
+                    member.upstream = Some(hop.from.0);
+                    member.hop_lag_bytes = hop.lag_bytes;
                 }
             }
             if cluster.has_stopped {
@@ -251,7 +252,8 @@ impl ReplicaReport {
 
     fn add_raft(&mut self, status: &Status, is_leader: bool) {
         self.id = (status.participation == Participation::Active).then_some(status.id.0);
-        (self.term, self.committed) = (status.term.0, status.committed.0);
+        self.term = status.term.0;
+        self.committed = status.committed.0;
         self.min_match_index = status.min_match_index.0;
         self.is_catching_up = status.receiving.is_some();
         self.is_changing_members = status.is_changing;

@@ -212,7 +212,8 @@ impl ReplicationState {
         if !password.is_empty() {
             password.clone_into(&mut content.password);
         }
-        (content.follows, content.hands_over) = (Some(target), hands_over);
+        content.follows = Some(target);
+        content.hands_over = hands_over;
         inner.save(content)?;
         inner.discard_for = discard_for;
         inner.end_epoch("not tried yet");

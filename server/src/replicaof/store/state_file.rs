@@ -211,7 +211,8 @@ impl StateFile {
             self.save_failed = !(error.is_full() && is_old());
             return Err(error.into());
         }
-        (self.content, self.save_failed) = (content, false);
+        self.content = content;
+        self.save_failed = false;
         Ok(())
     }
 }

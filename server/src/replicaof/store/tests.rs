@@ -190,7 +190,8 @@ fn histories_describe_the_logs_correctly() {
     let mut diverged = 0;
     for seed in from..from + number("STRANDLINE_SEEDS", 60) {
         let seen = run(seed);
-        (prefixes, diverged) = (prefixes + seen.0, diverged + seen.1);
+        prefixes += seen.0;
+        diverged += seen.1;
     }
     assert!(
         prefixes > 0 && diverged > 0,

@@ -295,7 +295,8 @@ impl IoDepthTuner {
         }
         if is_other {
             // The load has changed, so earlier results are less reliable.
-            (self.depth_pause, self.yield_pause) = (Pause::SHORTEST, Pause::SHORTEST);
+            self.depth_pause = Pause::SHORTEST;
+            self.yield_pause = Pause::SHORTEST;
             self.setting.yields &= rate > self.rate;
         }
         self.rate = rate;
@@ -310,9 +311,13 @@ impl IoDepthTuner {
     /// Restarts the search at the first contention. Results for fewer threads do not apply.
     fn restart_for_contention(&mut self, rate: u64) {
         let depth = if self.is_fixed { self.depth() } else { CONTENDED_DEPTH_INITIAL };
-        (self.setting, self.trial) = (Setting { depth, yields: false }, None);
-        (self.depth_pause, self.yield_pause) = (Pause::SHORTEST, Pause::OVER);
-        (self.rate, self.was_other, self.has_seen_contention) = (rate, false, true);
+        self.setting = Setting { depth, yields: false };
+        self.trial = None;
+        self.depth_pause = Pause::SHORTEST;
+        self.yield_pause = Pause::OVER;
+        self.rate = rate;
+        self.was_other = false;
+        self.has_seen_contention = true;
     }
 
     /// The next candidate, if a trial is due and the last window suggests that it could matter.
@@ -342,7 +347,9 @@ impl IoDepthTuner {
     /// Evaluates a window of the running trial.
     fn continue_trial(&mut self, mut trial: Trial, rate: u64, lasted: Duration) {
         if self.setting == trial.present {
-            (self.setting, self.rate, trial.took) = (trial.other, rate, lasted);
+            self.setting = trial.other;
+            self.rate = rate;
+            trial.took = lasted;
         } else {
             let percent = if trial.other.depth < trial.present.depth { 0 } else { GAIN_PERCENT };
             let has_won = rate > self.rate.saturating_add(self.rate / 100 * percent);
@@ -350,7 +357,10 @@ impl IoDepthTuner {
                 None if rate < self.rate / FAR_PART => return self.end(&trial, Outcome::LostByFar),
                 None => return self.end(&trial, Outcome::Lost),
                 Some(LEAD) => return self.end(&trial, Outcome::Won),
-                Some(lead) => (self.setting, trial.lead) = (trial.present, lead),
+                Some(lead) => {
+self.setting = trial.present;
+                trial.lead = lead;
+}
             }
         }
         self.trial = Some(trial);

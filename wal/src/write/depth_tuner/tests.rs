@@ -166,7 +166,8 @@ fn contention_does_not_change_a_fixed_depth() {
 #[test]
 fn yielding_applies_only_under_contention() {
     let mut tuner = IoDepthTuner::new(16, 0);
-    (tuner.setting.yields, tuner.records) = (true, 64 * PARTS);
+    tuner.setting.yields = true;
+    tuner.records = 64 * PARTS;
     let mut now = Duration::ZERO;
     for write in 0..3 {
         tuner.submitted(now, Load { in_flight: 1, outstanding: 512 });

@@ -92,7 +92,8 @@ impl History {
         let moment = self.moment;
         let call = &mut self.calls[call.0];
         assert!(call.ended.is_none(), "a call ends once");
-        (call.ended, call.result) = (Some(moment), result);
+        call.ended = Some(moment);
+        call.result = result;
     }
 
     /// Returns one call.

@@ -196,7 +196,8 @@ impl Machine for RecordingMachine {
         let (index, term) = (entry.index, entry.header.term);
         let mut record = CommandRecord { term, command: fingerprint(command), reply: 0 };
         if let Some((request, replies)) = operation.split_first_chunk() {
-            (record.command, record.reply) = (u64::from_le_bytes(*request), fingerprint(replies));
+            record.command = u64::from_le_bytes(*request);
+            record.reply = fingerprint(replies);
             let (operation, has_session) = lock(&self.catalog)[&record.command];
             let reply = split_replies(replies, 1).expect("the operation has a reply")[0];
             // Executing a numbered request always writes a row, because its reply is cached.
@@ -223,7 +224,8 @@ impl Machine for RecordingMachine {
             return Err(Error::Malformed { what: "state machine checkpoint", offset: 0, reason });
         };
         self.redis.restore(&state[16..])?;
-        (self.index, self.chain) = (Index(u64::from_le_bytes(*index)), u64::from_le_bytes(*chain));
+        self.index = Index(u64::from_le_bytes(*index));
+        self.chain = u64::from_le_bytes(*chain);
         lock(&self.apply_log).push(ApplyEvent::Restored { index: self.index, chain: self.chain });
         Ok(())
     }

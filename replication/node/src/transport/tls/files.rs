@@ -70,7 +70,8 @@ impl<T: Clone> Reloading<T> {
             match (self.load)() {
                 Ok(value) => {
                     tracing::info!("reloaded the certificate {path}");
-                    (state.value, state.loaded) = (value, current);
+                    state.value = value;
+                    state.loaded = current;
                 }
                 Err(_) if current == state.rejected => {}
                 Err(error) => {

@@ -144,7 +144,8 @@ fn restore_stream(
                 stream.append(apply, id, strings.iter().copied())?;
             }
             (Element::StreamState { last_id, max_deleted_id, entries_added }, ..) => {
-                (stream.last_id, stream.max_deleted_id) = (last_id, max_deleted_id);
+                stream.last_id = last_id;
+                stream.max_deleted_id = max_deleted_id;
                 stream.entries_added = entries_added;
             }
             (Element::Group { name, last_delivered, entries_read }, ..) => {

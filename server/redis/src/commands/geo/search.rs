@@ -154,10 +154,12 @@ impl<'a> Query<'a> {
             self.stores_distance = true;
         } else if let Some(name) = args.take_value("frommember") {
             refuse_if(self.from_position, Syntax)?;
-            (self.centre, self.from_member) = (locate(store, set, name)?, true);
+            self.centre = locate(store, set, name)?;
+            self.from_member = true;
         } else if let Some([longitude, latitude]) = args.take_values("fromlonlat") {
             refuse_if(self.from_member, Syntax)?;
-            (self.centre, self.from_position) = (Some(parse_point(longitude, latitude)?), true);
+            self.centre = Some(parse_point(longitude, latitude)?);
+            self.from_position = true;
         } else if let Some([radius, unit]) = args.take_values("byradius") {
             refuse_if(is_circle == Some(false), Syntax)?;
             self.area = Some(parse_circle(radius, unit)?);

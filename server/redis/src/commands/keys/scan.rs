@@ -103,7 +103,9 @@ pub(super) fn scan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
             break;
         };
 
-        (examined, len, last) = (examined + 1, len + data_key.len() + value.len(), here);
+        examined += 1;
+        len += data_key.len() + value.len();
+        last = here;
         let head = Head::decode(value)?;
         let type_name = head.kind().name().as_bytes();
         if options.type_name.is_none_or(|wanted| wanted.eq_ignore_ascii_case(type_name))

@@ -169,7 +169,8 @@ pub(super) fn xautoclaim(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Repl
             break id;
         }
         claim.attempt(apply, id, &options)?;
-        (attempts, ids) = (attempts - 1, after(id));
+        attempts -= 1;
+        ids = after(id);
     };
 
     reply.array(3);

@@ -114,7 +114,8 @@ impl<'a> Options<'a> {
                 )?;
                 if !rest.is_empty() && matches!(value, b"~" | b"=") {
                     options.is_approximate = value == b"~";
-                    (value, rest) = (rest.at(0), rest.rest(1));
+                    value = rest.at(0);
+                    rest = rest.rest(1);
                 }
                 options.threshold = Some(if is_max_len {
                     Threshold::MaxLen(non_negative(value, "ERR The MAXLEN argument must be >= 0.")?)

@@ -198,7 +198,8 @@ fn sigma(mut x: f64) -> f64 {
         if next == sum {
             return sum;
         }
-        (sum, weight) = (next, 2.0 * weight);
+        sum = next;
+        weight *= 2.0;
     }
 }
 
@@ -215,7 +216,8 @@ fn tau(mut x: f64) -> f64 {
         if next == sum {
             return sum / 3.0;
         }
-        (sum, weight) = (next, 0.5 * weight);
+        sum = next;
+        weight *= 0.5;
     }
 }
 

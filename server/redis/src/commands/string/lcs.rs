@@ -77,7 +77,8 @@ fn walk_back(lengths: &Lengths, one: &[u8], other: &[u8]) -> (Vec<u8>, Vec<Match
     let mut matches: Vec<Match> = Vec::new();
     while i > 0 && j > 0 {
         if one[i - 1] == other[j - 1] {
-            (i, j) = (i - 1, j - 1);
+            i -= 1;
+            j -= 1;
             common.push(one[i]);
             match matches.last_mut() {
                 Some(last) if last.0 == i + 1 && last.1 == j + 1 => *last = (i, j, last.2 + 1),

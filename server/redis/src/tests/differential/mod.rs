@@ -431,7 +431,8 @@ impl Comparison {
     }
 
     fn select(&mut self, database: usize, protocol: Protocol) {
-        (self.fixture.database, self.fixture.protocol) = (database, protocol);
+        self.fixture.database = database;
+        self.fixture.protocol = protocol;
         self.redis.call(&["select", &database.to_string()]);
         self.redis.call(&["hello", if protocol == Protocol::Resp2 { "2" } else { "3" }]);
     }

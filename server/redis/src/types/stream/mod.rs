@@ -172,7 +172,8 @@ impl Stream {
         for number in [self.entries_added, self.last_number, self.generation, len, last_id] {
             push_varint(&mut meta, number);
         }
-        (rows.len, rows.meta) = (self.len, meta);
+        rows.len = self.len;
+        rows.meta = meta;
         Ok(rows)
     }
 

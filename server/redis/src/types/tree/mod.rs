@@ -270,7 +270,8 @@ impl Tree {
                 } else {
                     removed.subtrees.push(entry.child)
                 }
-                (end, count) = (end + 1, count + entry.count);
+                end += 1;
+                count += entry.count;
             }
             if rank > 0 || count == 0 {
                 return Err(Corrupt.into());

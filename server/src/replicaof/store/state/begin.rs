@@ -25,7 +25,8 @@ impl ReplicationState {
         let mut inner = lock(&self.inner);
         let mut content = inner.file.get().clone();
         if content.setting != setting && !setting.is_empty() {
-            (content.follows, content.hands_over) = (Target::parse(setting), false);
+            content.follows = Target::parse(setting);
+            content.hands_over = false;
         }
         setting.clone_into(&mut content.setting);
         if !password.is_empty() {

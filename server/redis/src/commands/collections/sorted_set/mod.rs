@@ -196,7 +196,8 @@ fn zscan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
                 next = here;
                 break;
             };
-            (len, last) = (len + member.name.len(), here);
+            len += member.name.len();
+            last = here;
             members.push(member);
         }
     }
