@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!             Input                                    Effects
-//!   proposals, reads, peer messages, ticks ---> GroupMember  ---> peer messages, results
+//!   proposals, reads, peer messages, ticks ---> GroupMember ----> peer messages, results
 //!                                                |        |
 //!                      registers each proposal   |        | ApplyTask, run on any thread
 //!                                                v        v
