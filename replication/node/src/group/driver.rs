@@ -491,7 +491,7 @@ impl Driver {
         let is_urgent = effects.messages.iter().any(|(_, message)| message.is_urgent());
         let mut unsent = Vec::new();
         for (to, message) in effects.messages.drain(..) {
-            unsent.extend(self.send(to, &message));
+            unsent.extend(self.send(to, message));
         }
         // The rest of a pass on the driver's own thread may wait for the disk.
         if is_urgent {
@@ -550,8 +550,8 @@ impl Driver {
 
     /// Queues a message. Returns the id of a forwarded proposal that could not be queued; all other
     /// messages may be lost without notice.
-    fn send(&mut self, to: NodeId, message: &PeerMessage) -> Option<u64> {
-        let append = large_append(message);
+    fn send(&mut self, to: NodeId, mut message: PeerMessage) -> Option<u64> {
+        let append = large_append(&message);
         let peers = &self.peers;
         // Raft repeats an unanswered append after every heartbeat, which would fill a slow link with
         // copies.
@@ -560,20 +560,22 @@ impl Driver {
             return None;
         }
 
-        let bytes = message.encode(self.group);
-        let len = u64::try_from(bytes.len()).expect("a length fits 64 bits");
-        let kind = match message {
+        let kind = match &message {
             _ if message.is_urgent() => FrameKind::Urgent,
             PeerMessage::ForwardReply { .. } => FrameKind::Reply,
             _ => FrameKind::Data,
         };
 
-        let is_queued = peers.send_corked(to, Frame::new(kind, bytes));
+        let (leading, end) = message.encode_without_copying(self.group);
+        let frame = Frame::of_buffers(kind, leading, end);
+        let len = u64::try_from(frame.len()).expect("a length fits 64 bits");
+
+        let is_queued = peers.send_corked(to, frame);
         if !self.unflushed.contains(&to) {
             self.unflushed.push(to);
         }
         self.bytes_sent += if is_queued { len } else { 0 };
-        match (is_queued, message, append) {
+        match (is_queued, &message, append) {
             (false, PeerMessage::Forward { id, .. }, _) => return Some(*id),
             (true, _, Some(append)) => {
                 self.large_appends.insert(to, (append, peers.queue_end(to)));
