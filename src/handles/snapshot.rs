@@ -17,8 +17,9 @@ use crate::{
     ValueType, View,
 };
 
-/// A number that no keyspace has, so that reading it finds nothing.
-const NOWHERE: KeyspaceId = KeyspaceId(u32::MAX - 1);
+/// A number that no keyspace has, so that reading it finds nothing. The next one is
+/// [`KeyspaceId::FRAGMENTS`].
+const NOWHERE: KeyspaceId = KeyspaceId(u32::MAX - 2);
 
 /// All keyspaces of a store at one point in time. Later writes do not affect it, and its keys do
 /// not expire.
