@@ -8,7 +8,6 @@ use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{Command, Trait, numbered};
 use strandline_redis::resp::Args;
 use strandline_redis::slots::Closed;
-use tokio::time::timeout;
 
 use super::proposal::ELECTION_PAUSE;
 use crate::clients::Next;
@@ -271,9 +270,10 @@ impl Connection {
                 tokio::time::sleep(ELECTION_PAUSE).await;
             }
         };
-        let result = match timeout(self.server.write_timeout(), confirmed).await {
-            Ok(result) => result.map_err(|refusal| refusal_text(&refusal)),
-            Err(_) => Err(error.map_or(UNCONFIRMED.into(), |refusal| refusal_text(&refusal))),
+        let outcome = store.await_read(self.server.write_timeout(), confirmed).await;
+        let result = match outcome {
+            Some(result) => result.map_err(|refusal| refusal_text(&refusal)),
+            None => Err(error.map_or(UNCONFIRMED.into(), |refusal| refusal_text(&refusal))),
         };
 
         // The next command must see the replica's own users, and not the copy in the map.

@@ -3,6 +3,7 @@
 //! A read or a command that the group refuses for a transient reason, such as an election, is
 //! retried until the request timeout. A proposal is never retried.
 
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -20,6 +21,9 @@ use crate::{ClusterStatus, Error, GroupHandle, Result};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
+/// A read waits at most this long beyond its timeout for a group that is busy.
+const READ_EXTENSION_MAX: Duration = Duration::from_secs(60);
+
 /// How long a change is given to take effect before it is checked or sent again. All are
 /// idempotent.
 const REPEAT_INTERVAL: Duration = Duration::from_millis(50);
@@ -31,7 +35,8 @@ impl GroupHandle {
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] if no majority answers within the request timeout.
+    /// [`Error::Refused`] if no majority answers within the request timeout. That is extended by up
+    /// to a minute while a large write is in progress.
     pub fn catch_up(&self, max_age: Duration) -> Result<()> {
         block_on(self.catch_up_async(max_age))
     }
@@ -46,14 +51,33 @@ impl GroupHandle {
             return Ok(());
         }
 
-        let mut deadline = Delay::new(self.inner.request_timeout);
+        let began = Instant::now();
+        let timeout = self.inner.request_timeout;
+        let mut deadline = Delay::new(timeout);
         loop {
-            let confirmed = until(&mut deadline, self.confirm_read()).await;
-            match confirmed.ok_or_else(|| self.explain(Refusal::NoQuorum))? {
+            let mut read = pin!(self.confirm_read());
+            let confirmed = loop {
+                if let Some(confirmed) = until(&mut deadline, &mut read).await {
+                    break confirmed;
+                }
+                let left = self.read_extension(began, timeout);
+                deadline = Delay::new(left.ok_or_else(|| self.explain(Refusal::NoQuorum))?);
+            };
+
+            match confirmed {
                 Ok(()) => return Ok(()),
                 Err(refusal) => self.pause_or_fail(refusal, &mut deadline).await?,
             }
         }
+    }
+
+    /// How much longer a read should wait after its `timeout` has passed, if at all. A read waits
+    /// for the entries before it, and a large one can take longer than that to apply.
+    #[doc(hidden)]
+    pub fn read_extension(&self, began: Instant, timeout: Duration) -> Option<Duration> {
+        let left_max = timeout.saturating_add(READ_EXTENSION_MAX).saturating_sub(began.elapsed());
+        let left = timeout.saturating_sub(self.since_busy()?).min(left_max);
+        (!left.is_zero()).then_some(left)
     }
 
     /// Submits one encoded entry at once. [`Proposed::wait`] returns its outcome.

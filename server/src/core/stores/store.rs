@@ -236,7 +236,25 @@ impl Store {
     /// Waits until this replica has applied every write that has been acknowledged. Returns false
     /// if that is not confirmed within `timeout`.
     pub(crate) async fn catch_up(&self, timeout: Duration) -> bool {
-        matches!(tokio::time::timeout(timeout, self.group.confirm_read()).await, Ok(Ok(())))
+        matches!(self.await_read(timeout, self.group.confirm_read()).await, Some(Ok(())))
+    }
+
+    /// Runs the confirmation of a read until `timeout`, or for longer while the group is busy with a
+    /// large write. Returns `None` if it has not finished by then.
+    pub(crate) async fn await_read<T>(
+        &self,
+        timeout: Duration,
+        read: impl Future<Output = T>,
+    ) -> Option<T> {
+        let began = std::time::Instant::now();
+        let mut read = std::pin::pin!(read);
+        let mut left = timeout;
+        loop {
+            if let Ok(output) = tokio::time::timeout(left, &mut read).await {
+                return Some(output);
+            }
+            left = self.group.read_extension(began, timeout)?;
+        }
     }
 
     /// Waits until the requests that have reached the executor are complete. Returns false if that
