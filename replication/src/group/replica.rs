@@ -713,6 +713,7 @@ impl GroupMember {
 
         if self.fragmenter.is_progressing(&self.replica, steady_us) {
             self.shared.note_busy(steady_us);
+            self.forwarding.postpone(self.term, steady_us);
         }
 
         if let Some(execution) = self.execution() {

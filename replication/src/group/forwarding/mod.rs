@@ -35,6 +35,9 @@ use super::{
 /// A forwarded proposal is reported as unknown after this time, or twice that during an election.
 const FORWARD_TIMEOUT_US: u64 = 60_000_000;
 
+/// A busy group postpones the deadline of a proposal until it is this old.
+const POSTPONED_AGE_US_MAX: u64 = 10 * FORWARD_TIMEOUT_US;
+
 /// After losing the leader, a follower waits this many election timeouts for its own log to reveal
 /// the outcome of forwarded proposals. It waits longer if an election has begun.
 const TRACE_ELECTIONS: u64 = 12;
@@ -145,6 +148,19 @@ impl Forwarding {
             for sent in all.values_mut().filter(|sent| is_lost(sent.leader)) {
                 let elections = if sent.is_traceable { TRACE_ELECTIONS } else { 2 };
                 sent.deadline_us = sent.deadline_us.min(now_us + elections * self.election_us);
+            }
+        });
+    }
+
+    /// Keeps the proposals of `term` from expiring, because the group is busy with large entries.
+    /// Their deadlines stay as near as after a [`hurry`](Self::hurry).
+    pub(super) fn postpone(&self, term: u64, now_us: u64) {
+        let deadline_us = now_us + TRACE_ELECTIONS * self.election_us;
+        self.registry.with_forwarded(|all| {
+            for sent in all.values_mut().filter(|sent| sent.term == term) {
+                if now_us < sent.waiting_since_us + POSTPONED_AGE_US_MAX {
+                    sent.deadline_us = sent.deadline_us.max(deadline_us);
+                }
             }
         });
     }
@@ -275,6 +291,21 @@ mod tests {
             }
         }
         times
+    }
+
+    #[test]
+    fn a_busy_group_postpones_the_deadline_but_not_for_ever() {
+        let mut forwarding = Forwarding::new(Arc::default(), 100_000, [1, 2, 3]);
+        let entries = vec![EntryHeader::of_kind(EntryKind::COMMAND).encode().to_vec()];
+        let proposal = Proposal { entries, waiter: forwarding.waiter(LEADER, 0, 0) };
+        forwarding.send(proposal, (LEADER, 1), true, 0, &mut Effects::default());
+
+        let waits = [FORWARD_TIMEOUT_US, POSTPONED_AGE_US_MAX].map(|now_us| {
+            forwarding.postpone(1, now_us);
+            forwarding.expire(1, true, now_us);
+            forwarding.has_unanswered()
+        });
+        assert_eq!(waits, [true, false]);
     }
 
     #[test]
