@@ -613,7 +613,7 @@ impl Execution {
         proposal.entries.iter().all(|request| (self.is_patient)(request))
     }
 
-    pub(super) fn note_busy(&self, now_us: u64) {
+    fn note_busy(&self, now_us: u64) {
         self.busy_us.fetch_max(now_us, Ordering::Relaxed);
     }
 

@@ -31,7 +31,8 @@ use crate::RaftReplica;
 /// The most fragments that are appended and not committed. A small write waits for at most these.
 const UNCOMMITTED_MAX: usize = 4;
 
-/// Applying a large entry counts as progress for this long, so that a hung disk is still noticed.
+/// Waiting for a large entry to be appended, applied or flushed counts as progress for this long, so
+/// that a hung disk is still noticed.
 const APPLY_US_MAX: u64 = 60_000_000;
 
 /// Proposals from one source are logged in their order.
@@ -80,6 +81,8 @@ pub(super) struct Fragmenter {
     uncommitted: VecDeque<Index>,
     /// The last fragment or join in this replica's log, and when it was first seen there.
     last_seen: (Index, u64),
+    /// The first tick since which it has had something to append, and has appended nothing.
+    waiting_since_us: Option<u64>,
 }
 
 impl Fragmenter {
@@ -91,6 +94,7 @@ impl Fragmenter {
             abandoned_in: None,
             uncommitted: VecDeque::new(),
             last_seen: (Index(0), 0),
+            waiting_since_us: None,
         }
     }
 
@@ -199,6 +203,7 @@ impl Fragmenter {
 
     /// Notes that the entry of the last [`Step::Append`] is in the log at `index`.
     pub(super) fn appended(&mut self, index: Index) {
+        self.waiting_since_us = None;
         if self.abandoned_in.take().is_some() {
             return;
         }
@@ -228,6 +233,8 @@ impl Fragmenter {
     pub(super) fn finish(&mut self) -> (Proposal, Source, bool) {
         let Waiting { mut proposal, source, .. } =
             self.queue.pop_front().expect("one has finished");
+        self.waiting_since_us = None;
+
         let has_fragments = !self.joins.is_empty();
         for (position, join) in self.joins.drain(..) {
             let entry = &mut proposal.entries[position];
@@ -245,6 +252,8 @@ impl Fragmenter {
     /// Returns whether a large entry is making progress on this replica, which may be a follower.
     /// Writes then take longer, and their proposers should not give up. Call it on every tick.
     pub(super) fn is_progressing(&mut self, replica: &RaftReplica, now_us: u64) -> bool {
+        self.waiting_since_us = (!self.is_idle()).then_some(self.waiting_since_us.unwrap_or(now_us));
+
         let last = replica.last_fragmented();
         if last != self.last_seen.0 {
             self.last_seen = (last, now_us);
@@ -252,7 +261,9 @@ impl Fragmenter {
         }
 
         let is_applying = replica.applied() < last.min(replica.committed());
-        is_applying && now_us < self.last_seen.1 + APPLY_US_MAX
+        let is_flushing = replica.db().flushed() < last && replica.db().stalled();
+        let is_waiting = self.waiting_since_us.is_some_and(|since| now_us < since + APPLY_US_MAX);
+        is_waiting || (is_applying || is_flushing) && now_us < self.last_seen.1 + APPLY_US_MAX
     }
 }
 

@@ -110,7 +110,7 @@ pub struct Shared {
     pub(super) registry: Arc<Registry>,
     execution: OnceLock<Arc<Execution>>,
     published: AtomicU64,
-    /// When a large entry last made progress, on the steady clock.
+    /// When a large entry last made progress or the leader reported work, on the steady clock.
     busy_us: AtomicU64,
     failure: OnceLock<String>,
     hook: OnceLock<Hook>,

@@ -711,17 +711,10 @@ impl GroupMember {
             self.send_to_peers(&PeerMessage::Time(wall_ms), effects);
         }
 
-        if self.fragmenter.is_progressing(&self.replica, steady_us) {
-            self.shared.note_busy(steady_us);
-            self.forwarding.postpone(self.term, steady_us);
-        }
-
         if let Some(execution) = self.execution() {
             execution.set_quorum_full(self.replica.is_quorum_full());
-            if execution.check_busy(steady_us) {
-                self.send_to_peers(&PeerMessage::Busy, effects);
-            }
         }
+        self.report_busy(effects);
 
         if self.follower.tick() {
             self.follow_map(effects);
@@ -732,6 +725,25 @@ impl GroupMember {
         if self.handover.is_transfer_due(self.is_leader()) || self.forwarding.is_full() {
             self.step_down(effects);
         }
+    }
+
+    /// Tells the proposers on all nodes to keep waiting, if slow work is in progress.
+    fn report_busy(&mut self, effects: &mut Effects) {
+        let now_us = self.now.steady_us;
+        let is_fragmenting = self.fragmenter.is_progressing(&self.replica, now_us);
+        if is_fragmenting {
+            self.note_busy();
+        }
+
+        let is_executing = self.execution().is_some_and(|execution| execution.check_busy(now_us));
+        if is_executing || is_fragmenting && self.is_leader() {
+            self.send_to_peers(&PeerMessage::Busy, effects);
+        }
+    }
+
+    fn note_busy(&self) {
+        self.shared.note_busy(self.now.steady_us);
+        self.forwarding.postpone(self.term, self.now.steady_us);
     }
 
     fn led_term(&self) -> Option<u64> {
@@ -925,9 +937,7 @@ impl GroupMember {
             PeerMessage::Backlog(backlog) => {
                 self.throttle.receive_backlog(from, backlog, self.now.steady_us);
             }
-            PeerMessage::Busy => {
-                self.execution().inspect(|execution| execution.note_busy(self.now.steady_us));
-            }
+            PeerMessage::Busy => self.note_busy(),
             PeerMessage::Broadcast { .. } | PeerMessage::BroadcastCount { .. } => {
                 let execution = self.shared.execution().map(Arc::as_ref);
                 self.broadcasts.receive(from, message, execution, effects);

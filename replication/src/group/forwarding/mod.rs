@@ -152,7 +152,7 @@ impl Forwarding {
         });
     }
 
-    /// Keeps the proposals of `term` from expiring, because the group is busy with large entries.
+    /// Keeps the proposals of `term` from expiring, because the group is busy with slow work.
     /// Their deadlines stay as near as after a [`hurry`](Self::hurry).
     pub(super) fn postpone(&self, term: u64, now_us: u64) {
         let deadline_us = now_us + TRACE_ELECTIONS * self.election_us;
