@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use strandline_disk::Disk;
 use strandline_disk::reserve::{Reserve, ReservedDisk, Usage, UsageSource};
 
+use crate::types::fragment::Join;
 use crate::types::keyspace_entry::{self, Decoded};
 use crate::{Batch, Db, Engine, Entry, EntryKind, Error, GroupId, Index, OpKind, Options, Result};
 
@@ -117,7 +118,8 @@ impl Db {
         let Some(reserve) = self.reserve() else { return Ok(()) };
         let lengths = payloads.iter().map(|payload| payload.as_ref().len().max(ENTRY_GROWTH_MIN));
         let len = lengths.sum::<usize>();
-        if reserve.admit(len as u64) && self.has_room_for_segments(len) {
+        let joined: usize = payloads.iter().map(|payload| joined_len(payload.as_ref())).sum();
+        if reserve.admit((len + joined) as u64) && self.has_room_for_segments(len) {
             return Ok(());
         }
 
@@ -150,6 +152,15 @@ impl Db {
         let entry = Entry::decode(Index(0), payload);
         entry.map_or(true, |entry| entry.may_grow(&self.inner.claim.growth_check))
     }
+}
+
+/// Returns the length of the command that `payload` executes if it is a `JOIN` entry, or 0.
+fn joined_len(payload: &[u8]) -> usize {
+    if payload.first() != Some(&EntryKind::JOIN.0) {
+        return 0;
+    }
+    let join = Entry::decode(Index(0), payload).and_then(|entry| Join::decode(entry.command));
+    join.map_or(0, |join| join.len as usize)
 }
 
 impl Entry<'_> {

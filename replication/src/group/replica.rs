@@ -582,7 +582,7 @@ impl GroupMember {
                     match self.mode.check_in_sync().and_then(|()| self.prepare(effects)) {
                         Err(refusal) => self.refuse(proposal.waiter, Source::Executor, refusal),
                         Ok(()) if whole_len.is_none() => {
-                            self.queue_fragmented(proposal, Source::Executor);
+                            self.queue_fragmented(proposal, Source::Executor, effects);
                             self.append_fragments(effects);
                         }
                         Ok(()) => _ = self.append_alone(proposal, Source::Executor, effects),
@@ -593,8 +593,9 @@ impl GroupMember {
     }
 
     /// Queues a proposal that has a large entry, or that must stay behind one.
-    fn queue_fragmented(&mut self, proposal: Proposal, source: Source) {
+    fn queue_fragmented(&mut self, proposal: Proposal, source: Source, effects: &mut Effects) {
         if let Err(refusal) = self.replica.check_proposal(&proposal.entries) {
+            effects.is_disk_full |= refusal == Refusal::DiskFull;
             self.refuse(proposal.waiter, source, refusal);
         } else if self.replica.is_too_much_waiting(self.fragmenter.len()) {
             self.refuse(proposal.waiter, source, Refusal::Overloaded);
@@ -977,7 +978,7 @@ impl GroupMember {
             }
             let Some(proposal) = self.route(queued, effects) else { continue };
             if is_fragmented {
-                self.queue_fragmented(proposal, source);
+                self.queue_fragmented(proposal, source, effects);
                 continue;
             }
 

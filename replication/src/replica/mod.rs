@@ -194,9 +194,9 @@ impl RaftReplica {
             .inspect_err(|error| self.failure = Some(error.to_string()))
     }
 
-    /// Checks entries that a client proposes, as far as that does not depend on the moment.
+    /// Checks that entries are valid and that the disks have room for them, without appending them.
     pub(crate) fn check_proposal(&self, entries: &[Vec<u8>]) -> Result<(), Refusal> {
-        proposal::check_entries(&self.core, entries)
+        proposal::check_entries(&self.core, &self.full_disks, entries)
     }
 
     /// Whether [`offer`](Self::offer) would refuse any proposal as overloaded.
