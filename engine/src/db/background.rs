@@ -364,6 +364,19 @@ impl Background {
         Ok(true)
     }
 
+    /// Like [`reclaim_space`](Self::reclaim_space) in a replica, whose applied entries are durable,
+    /// but never waits. If an entry is being applied, a later call seals the memtable.
+    pub(crate) fn reclaim_space_if_idle(&self) {
+        let engine = &self.engine;
+        if engine.state().sealed.is_empty() {
+            if !engine.wants_seal() && !engine.is_flush_worthwhile() {
+                return;
+            }
+            self.committer.seal_if_idle();
+        }
+        self.wake();
+    }
+
     pub(crate) fn note_failure(&self, error: Error) {
         let flushed = self.engine.flushed();
         let mut state = self.lock();

@@ -347,6 +347,15 @@ impl Committer {
         applier.seal(&self.engine);
         Ok(())
     }
+
+    /// Like [`seal`](Self::seal), but does nothing if that would wait for an entry or fail.
+    pub(crate) fn seal_if_idle(&self) {
+        if let Ok(mut applier) = self.applier.try_lock()
+            && !applier.is_mid_entry
+        {
+            applier.seal(&self.engine);
+        }
+    }
 }
 
 impl Applier {

@@ -13,7 +13,7 @@ use strandline_disk::reserve::{Reserve, ReservedDisk, Usage, UsageSource};
 
 use crate::types::fragment::Join;
 use crate::types::keyspace_entry::{self, Decoded};
-use crate::{Batch, Db, Engine, Entry, EntryKind, Error, GroupId, Index, OpKind, Options, Result};
+use crate::{Batch, Commit, Db, Engine, Entry, EntryKind, Error, GroupId, Index, OpKind, Options, Result};
 
 /// Returns whether a state machine's command may add data. See
 /// [`StateMachine::growth_check`](crate::StateMachine::growth_check).
@@ -127,8 +127,13 @@ impl Db {
         let second = self.inner.engine.storage.disk.now().as_secs();
         if self.inner.claim.asked_at.swap(second, Ordering::Relaxed) != second {
             self.inner.background.trim();
-            // A failure of the store is reported when the entries are appended.
-            let _ = self.reclaim_space();
+            if self.inner.commit == Commit::WhenDurable {
+                // A failure of the store is reported when the entries are appended.
+                let _ = self.reclaim_space();
+            } else {
+                // The caller sends the heartbeats of a replica, and a large entry applies slowly.
+                self.inner.background.reclaim_space_if_idle();
+            }
         }
 
         if payloads.iter().any(|payload| self.may_grow(payload.as_ref())) {
