@@ -15,6 +15,7 @@ use super::delivery::Delivery;
 use super::failures::{FailureLog, Subject};
 use super::{Direction, EXHAUSTED_PAUSE, PeerEvent, Route, Security, Transport, pass_on_panic};
 use crate::sync::lock;
+use crate::transport::Frame;
 use crate::transport::calls::{self, Greeter};
 use crate::transport::link::{self, Identity, Link};
 
@@ -109,6 +110,14 @@ impl Incoming {
 /// Reports the end of a peer's connection when it is dropped.
 struct Ended(Arc<Transport>, Route);
 
+impl Ended {
+    /// Passes a frame of the connection to the inbox.
+    fn deliver(&self, frame: Frame) {
+        let Ended(shared, (peer, _)) = self;
+        (shared.inbox)(*peer, PeerEvent::Frame(frame));
+    }
+}
+
 impl Drop for Ended {
     fn drop(&mut self) {
         self.0.has_ended(self.1, Direction::From);
@@ -150,16 +159,14 @@ pub(super) async fn answer(
 
 /// Runs on the thread of the link's stripe, until the connection ends.
 async fn receive(mut link: Link, ended: Ended) -> link::Error {
-    let Ended(shared, (peer, _)) = &ended;
     if !link.stripe.is_first()
         && let Err(error) = link.move_to_this_thread()
     {
         return error;
     }
 
-    let transport = shared.clone();
-    let peer = *peer;
-    let delivery = Delivery::new(move |frame| (transport.inbox)(peer, PeerEvent::Frame(frame)));
+    // The callback owns the guard, so that no frame follows the news of the connection's end.
+    let delivery = Delivery::new(move |frame| ended.deliver(frame));
     link.receive_into(|frame| delivery.push(frame)).await
 }
 

@@ -5,6 +5,7 @@
 //! overtake it, as they do at the sender, and all others wait behind it.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use crate::sync::lock;
@@ -13,15 +14,16 @@ use crate::transport::Frame;
 /// Further frames are dropped while this many bytes wait, as a full mailbox would drop them.
 const WAITING_LEN_MAX: usize = 256 << 20;
 
-/// Dropping it drops the frames that still wait, which are then lost with their connection.
+/// Dropping it drops the frames that still wait, which are then lost with their connection. It does
+/// not wait for a frame that is being delivered. The callback is dropped after its last call, so it
+/// can own a guard that reports the end of the connection.
 pub(super) struct Delivery(Arc<Shared>);
 
 struct Shared {
     deliver: Box<dyn Fn(Frame) + Send + Sync>,
     waiting: Mutex<Waiting>,
-    /// Whether the connection has ended. It is locked while a waiting frame is delivered, so that no
-    /// frame follows the news of that end.
-    has_ended: Mutex<bool>,
+    /// Whether the connection has ended.
+    has_ended: AtomicBool,
 }
 
 #[derive(Default)]
@@ -35,7 +37,7 @@ struct Waiting {
 impl Delivery {
     pub(super) fn new(deliver: impl Fn(Frame) + Send + Sync + 'static) -> Self {
         let deliver = Box::new(deliver);
-        Self(Arc::new(Shared { deliver, waiting: Mutex::default(), has_ended: Mutex::new(false) }))
+        Self(Arc::new(Shared { deliver, waiting: Mutex::default(), has_ended: AtomicBool::new(false) }))
     }
 
     /// Delivers a frame, now or later. It must be called on a runtime.
@@ -61,7 +63,7 @@ impl Delivery {
 
 impl Drop for Delivery {
     fn drop(&mut self) {
-        *lock(&self.0.has_ended) = true;
+        self.0.has_ended.store(true, Ordering::Release);
     }
 }
 
@@ -69,10 +71,10 @@ impl Shared {
     fn drain(&self) {
         while let Some(frame) = self.next() {
             let frame = frame.into_contiguous();
-            let has_ended = lock(&self.has_ended);
-            if !*has_ended {
-                (self.deliver)(frame);
+            if self.has_ended.load(Ordering::Acquire) {
+                return;
             }
+            (self.deliver)(frame);
         }
     }
 
@@ -91,6 +93,27 @@ mod tests {
 
     use super::*;
     use crate::transport::FrameKind::{Data, Urgent};
+
+    #[tokio::test]
+    async fn the_end_of_a_connection_does_not_wait_for_a_long_frame() {
+        let (report, reports) = mpsc::channel();
+        let (resume, resumed) = mpsc::channel::<()>();
+        let resumed = Mutex::new(resumed);
+        let delivery = Delivery::new(move |_| {
+            report.send("began").unwrap();
+            lock(&resumed).recv().unwrap();
+            report.send("delivered").unwrap();
+        });
+
+        delivery.push(Frame::of_buffers(Data, vec![b"long ".into()], b"frame".into()));
+        delivery.push(Frame::new(Data, "lost"));
+        assert_eq!(reports.recv(), Ok("began"));
+        drop(delivery);
+        resume.send(()).unwrap();
+
+        // The channel closes when the callback is dropped.
+        assert_eq!(Vec::from_iter(reports), ["delivered"]);
+    }
 
     #[tokio::test]
     async fn only_urgent_frames_overtake_a_long_frame_that_is_being_decoded() {
