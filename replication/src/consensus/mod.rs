@@ -40,7 +40,6 @@ use strandline_engine::Index;
 pub use self::commit_gate::CommitGate;
 use self::commit_gate::GateState;
 use self::members::{conf_change, conf_state};
-use self::peers::CATCHING_UP_MAX;
 pub(crate) use self::peers::Progress;
 pub(crate) use self::pipeline::Pipeline;
 use self::store::{Store, snapshot};
@@ -88,6 +87,8 @@ pub(crate) struct Consensus {
     recently_active: Vec<u64>,
     /// The limit on unacknowledged appends to a peer that keeps up.
     in_flight_max: usize,
+    /// The lower limit for a peer whose entries must be read from disk.
+    catching_up_max: usize,
     gate: GateState,
 }
 
@@ -130,6 +131,7 @@ impl Consensus {
     ) -> Result<Self> {
         let applied = log.db().applied().0;
         let in_flight_max = options.in_flight_messages_max as usize;
+        let catching_up_max = peers::catching_up_window(options);
         let config = Config {
             id: options.id.0,
             election_tick: options.election_ticks as usize,
@@ -138,7 +140,7 @@ impl Consensus {
             applied,
             max_size_per_msg: u64::from(options.message_len_max),
             // `update_peers` raises this for peers that keep up.
-            max_inflight_msgs: in_flight_max.min(CATCHING_UP_MAX),
+            max_inflight_msgs: catching_up_max,
             check_quorum: true,
             pre_vote: true,
             ..Config::default()
@@ -171,6 +173,7 @@ impl Consensus {
             last_led_term: hard.term.0,
             recently_active: Vec::new(),
             in_flight_max,
+            catching_up_max,
             gate: GateState::default(),
         };
 

@@ -4,11 +4,18 @@ use raft::{ProgressState, StateRole};
 
 use super::Consensus;
 use crate::message::Message;
-use crate::{PeerState, ReplicaId, Result};
+use crate::{Options, PeerState, ReplicaId, Result};
 
-/// The limit on unacknowledged appends to a peer whose entries must be read from disk. These
+/// The limits on unacknowledged appends to a peer whose entries must be read from disk. These
 /// appends have the maximum size. Reading a full window of them in one step would delay heartbeats.
-pub(super) const CATCHING_UP_MAX: usize = 16;
+const CATCHING_UP_MAX: usize = 16;
+const CATCHING_UP_LEN_MAX: usize = 4 << 20;
+
+/// Returns the number of appends that may be in flight to a peer that is catching up.
+pub(super) fn catching_up_window(options: &Options) -> usize {
+    let fitting = CATCHING_UP_LEN_MAX / options.message_len_max.max(1) as usize;
+    fitting.clamp(1, CATCHING_UP_MAX).min(options.in_flight_messages_max as usize)
+}
 
 /// The replication progress of one member.
 #[derive(Clone, Copy, Debug)]
@@ -123,8 +130,8 @@ impl Consensus {
         }
         for (_, progress) in raft.mut_prs().iter_mut() {
             let keeps_up = is_leader && progress.matched + 1 >= in_memory;
-            let most = if keeps_up { usize::MAX } else { CATCHING_UP_MAX };
-            progress.ins.set_cap(self.in_flight_max.min(most));
+            let most = if keeps_up { self.in_flight_max } else { self.catching_up_max };
+            progress.ins.set_cap(most);
         }
     }
 }
