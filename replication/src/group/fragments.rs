@@ -108,6 +108,16 @@ impl Fragmenter {
         self.queue.is_empty() && self.abandoned_in.is_none()
     }
 
+    /// Whether the next entry to append discards the fragments of a proposal that was given up.
+    pub(super) fn is_discarding(&self) -> bool {
+        self.abandoned_in.is_some()
+    }
+
+    /// Whether nothing could be appended for so long that the waiting proposals must be given up.
+    pub(super) fn is_stuck(&self, now_us: u64) -> bool {
+        self.waiting_since_us.is_some_and(|since| now_us >= since + APPLY_US_MAX)
+    }
+
     /// Whether a proposal from `source` waits here.
     pub(super) fn has_source(&self, source: Source) -> bool {
         self.queue.iter().any(|waiting| waiting.source == source)
@@ -218,7 +228,7 @@ impl Fragmenter {
         self.uncommitted.push_back(index);
     }
 
-    /// Removes the first proposal, because the entry of the last [`Step::Append`] was refused.
+    /// Removes the first proposal, because its next fragment was refused or has waited too long.
     pub(super) fn give_up(&mut self) -> Option<(Proposal, Source)> {
         let Waiting { proposal, source, term, .. } = self.queue.pop_front()?;
         if self.joins.drain(..).any(|(_, join)| join.count > 0) {

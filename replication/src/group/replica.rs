@@ -626,6 +626,8 @@ impl GroupMember {
                 Step::Wait => return,
                 Step::Append(entry) => match self.append(vec![entry], effects) {
                     Ok(position) => self.fragmenter.appended(position.index),
+                    // The discard belongs to no waiting proposal, and the next pass repeats it.
+                    Err(_) if self.fragmenter.is_discarding() => return,
                     Err(refusal) => {
                         let Some((proposal, source)) = self.fragmenter.give_up() else { return };
                         self.refuse(proposal.waiter, source, refusal);
@@ -647,8 +649,25 @@ impl GroupMember {
             }
         }
 
-        if !self.append_alone(proposal, source, effects) && has_fragments {
+        // The in-sync set may have shrunk since the proposal was queued.
+        let is_appended = match self.mode.check_in_sync() {
+            Ok(()) => self.append_alone(proposal, source, effects),
+            Err(refusal) => {
+                self.refuse(proposal.waiter, source, refusal);
+                false
+            }
+        };
+        if !is_appended && has_fragments {
             self.fragmenter.abandon(self.term);
+        }
+    }
+
+    /// Refuses the proposals that wait for their fragments, if none could be appended for too long.
+    fn refuse_stuck_fragmented(&mut self) {
+        while self.fragmenter.is_stuck(self.now.steady_us)
+            && let Some((proposal, source)) = self.fragmenter.give_up()
+        {
+            self.refuse(proposal.waiter, source, Refusal::Overloaded);
         }
     }
 
@@ -716,6 +735,7 @@ impl GroupMember {
             execution.set_quorum_full(self.replica.is_quorum_full());
         }
         self.report_busy(effects);
+        self.refuse_stuck_fragmented();
 
         if self.follower.tick() {
             self.follow_map(effects);
