@@ -117,6 +117,8 @@ pub struct ChangeFeed<K = Bytes, V = Bytes> {
     /// The fragments of a replicated store's large commits that the feed has passed, by index. They
     /// are kept because the WAL may be trimmed before the commit is complete.
     fragments: BTreeMap<Index, Vec<u8>>,
+    /// The term in which they were logged.
+    fragments_term: u64,
     store: Arc<Store>,
     /// The keyspace to which the feed is limited.
     only: Option<KeyspaceId>,
@@ -161,7 +163,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         let end = is_dropped.then(|| Position(store.applied().0));
         let entries = VecDeque::new();
         let fragments = BTreeMap::new();
-        Ok(Self { position, entries, fragments, store, only, end, types: PhantomData })
+        Ok(Self { position, entries, fragments, fragments_term: 0, store, only, end, types: PhantomData })
     }
 
     /// Returns the position after which the feed continues.
@@ -195,6 +197,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
             let entry = Entry::decode(index, entry)?;
             let changes = match entry.header.kind {
                 EntryKind::FRAGMENT => {
+                    self.fragments_term = entry.header.term;
                     self.fragments.insert(index, engine::decode_fragment(entry.command)?.to_vec());
                     Vec::new()
                 }
@@ -204,6 +207,8 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
                     self.fragments.clear();
                     changes
                 }
+                // Only the first entry of a later term ends a commit that is in progress.
+                EntryKind::NOOP if entry.header.term <= self.fragments_term => Vec::new(),
                 // A leader has given the commit up, or has been deposed.
                 EntryKind::DISCARD | EntryKind::NOOP => {
                     self.fragments.clear();
