@@ -11,7 +11,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use strandline_disk::{Disk, Lock, OpenMode, replace_file};
-use strandline_engine::{
+use strandline_engine::{KeyspaceId, Range, Read, discard_entry, 
     Db, DbOptions, Durability, Entry, EntryHeader, EntryKind, GroupId, Index, InstallProgress,
     RESTORING_FILE, StateMachine,
 };
@@ -170,6 +170,7 @@ impl Restore {
             let (digest, time_ms) = replay.run(&last)?;
             let time_ms = if let Point::Time(time_ms) = point { *time_ms } else { time_ms };
             let index = db.applied();
+            discard_fragments(&db)?;
             close_flushed(&db)?;
             Ok(Restored { group, backup: backup.clone(), index, time_ms, digest })
         };
@@ -252,6 +253,15 @@ fn remove_files(disk: &dyn Disk, path: &Path) -> Result<()> {
     let Ok(names) = disk.list(path) else { return Ok(disk.remove(path)?) };
     names.iter().try_for_each(|name| remove_files(disk, &path.join(name)))?;
     Ok(disk.sync_dir(path)?)
+}
+
+/// Deletes the fragments of a large entry that was still incomplete at the restored point.
+fn discard_fragments(db: &Db) -> Result<()> {
+    let first = db.view().range(KeyspaceId::FRAGMENTS, Range::all()).next().transpose()?;
+    if first.is_some() {
+        db.wait(db.append(&[&discard_entry()[..]], Durability::Disk)?)?;
+    }
+    Ok(())
 }
 
 /// Chooses the backup from which `point` is reached.
