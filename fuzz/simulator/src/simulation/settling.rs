@@ -166,8 +166,12 @@ impl Simulation {
     /// Reads the state of corrupt disks and returns true if one of them still needs to be replaced.
     fn has_unrepaired_state(&self) -> bool {
         self.nodes.values().filter(|node| node.health.is_corrupt).any(|node| {
-            let is_unreadable =
-                node.replica().is_some_and(|replica| replica.db().digest().is_err());
+            let is_unreadable = node.replica().is_some_and(|replica| {
+                // The digest covers only the keyspaces that have names.
+                let view = replica.db().view();
+                view.digest().is_err()
+                    || view.range(KeyspaceId::FRAGMENTS, Range::all()).any(|row| row.is_err())
+            });
             is_unreadable && node.has_corrupt_state()
         })
     }
