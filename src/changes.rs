@@ -163,7 +163,16 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         let end = is_dropped.then(|| Position(store.applied().0));
         let entries = VecDeque::new();
         let fragments = BTreeMap::new();
-        Ok(Self { position, entries, fragments, fragments_term: 0, store, only, end, types: PhantomData })
+        Ok(Self {
+            position,
+            entries,
+            fragments,
+            fragments_term: 0,
+            store,
+            only,
+            end,
+            types: PhantomData,
+        })
     }
 
     /// Returns the position after which the feed continues.

@@ -11,9 +11,9 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use strandline_disk::{Disk, Lock, OpenMode, replace_file};
-use strandline_engine::{KeyspaceId, Range, Read, discard_entry, 
+use strandline_engine::{
     Db, DbOptions, Durability, Entry, EntryHeader, EntryKind, GroupId, Index, InstallProgress,
-    RESTORING_FILE, StateMachine,
+    KeyspaceId, RESTORING_FILE, Range, Read, StateMachine, discard_entry,
 };
 
 use crate::format::{self, Base, Invalid, Manifest, SegmentName};

@@ -13,7 +13,9 @@ use strandline_disk::reserve::{Reserve, ReservedDisk, Usage, UsageSource};
 
 use crate::types::fragment::Join;
 use crate::types::keyspace_entry::{self, Decoded};
-use crate::{Batch, Commit, Db, Engine, Entry, EntryKind, Error, GroupId, Index, OpKind, Options, Result};
+use crate::{
+    Batch, Commit, Db, Engine, Entry, EntryKind, Error, GroupId, Index, OpKind, Options, Result,
+};
 
 /// Returns whether a state machine's command may add data. See
 /// [`StateMachine::growth_check`](crate::StateMachine::growth_check).

@@ -31,8 +31,8 @@ use crate::RaftReplica;
 /// The most fragments that are appended and not committed. A small write waits for at most these.
 const UNCOMMITTED_MAX: usize = 4;
 
-/// Waiting for a large entry to be appended, applied or flushed counts as progress for this long, so
-/// that a hung disk is still noticed.
+/// Waiting for a large entry to be appended, applied or flushed counts as progress for this long,
+/// so that a hung disk is still noticed.
 const APPLY_US_MAX: u64 = 60_000_000;
 
 /// Proposals from one source are logged in their order.
@@ -262,7 +262,8 @@ impl Fragmenter {
     /// Returns whether a large entry is making progress on this replica, which may be a follower.
     /// Writes then take longer, and their proposers should not give up. Call it on every tick.
     pub(super) fn is_progressing(&mut self, replica: &RaftReplica, now_us: u64) -> bool {
-        self.waiting_since_us = (!self.is_idle()).then_some(self.waiting_since_us.unwrap_or(now_us));
+        self.waiting_since_us =
+            (!self.is_idle()).then_some(self.waiting_since_us.unwrap_or(now_us));
 
         let last = replica.last_fragmented();
         if last != self.last_seen.0 {

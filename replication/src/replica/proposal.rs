@@ -155,7 +155,11 @@ fn validate(entries: &[Vec<u8>], len_max: usize) -> Result<(), String> {
 }
 
 /// Checks entries that will be logged in fragments, as [`propose`] would check them whole.
-pub(super) fn check_entries(core: &Core, full_disks: &FullDisks, entries: &[Vec<u8>]) -> Result<(), Refusal> {
+pub(super) fn check_entries(
+    core: &Core,
+    full_disks: &FullDisks,
+    entries: &[Vec<u8>],
+) -> Result<(), Refusal> {
     validate(entries, core.options.db.wal.payload_len_max()).map_err(Refusal::Invalid)?;
     if lacks_space(core, full_disks, entries) { Err(Refusal::DiskFull) } else { Ok(()) }
 }

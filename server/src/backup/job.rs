@@ -52,9 +52,9 @@ pub(crate) fn start(backups: &Arc<Backups>, url: String) -> Result<u64, String> 
         let error = run(&backups, id, &url).err();
         error.iter().for_each(|error| tracing::warn!(url, error, "a requested backup has failed"));
         update(&backups, id, |job| {
-job.is_finished = true;
-        job.error = error;
-});
+            job.is_finished = true;
+            job.error = error;
+        });
     });
     thread.map_err(|error| format!("cannot start a thread: {error}"))?;
     if jobs.len() == JOBS_MAX {

@@ -146,9 +146,9 @@ impl Connection {
             let next_check = deadline.min(Instant::now() + POLL_INTERVAL);
             match tokio::time::timeout_at(next_check, self.transfer(sent, reads)).await {
                 Ok(Ok(Transfer::Sent(len))) => {
-sent += len;
-                moved = READ_LEN;
-}
+                    sent += len;
+                    moved = READ_LEN;
+                }
                 Ok(Ok(Transfer::Received(len))) => {
                     has_ended = len == 0;
                     moved += len;

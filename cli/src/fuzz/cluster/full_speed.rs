@@ -190,9 +190,9 @@ fn write(
             match exchange(open, count) {
                 Ok(()) => has_written = true,
                 Err(moved_to) => {
-address = moved_to.unwrap_or(address);
-                connection = None;
-}
+                    address = moved_to.unwrap_or(address);
+                    connection = None;
+                }
             }
         }
         std::thread::sleep(RETRY_PAUSE);

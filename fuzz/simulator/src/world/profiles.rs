@@ -177,9 +177,9 @@ pub const ALL: &[Profile] = &[
         others: Off,
         biases: &[(On, &[DatagramLoss]), (Free, &[Chain, CommitAll])],
         shape: |shape| {
-shape.replicas = shape.replicas.max(3);
-        shape.think = 300_000;
-},
+            shape.replicas = shape.replicas.max(3);
+            shape.think = 300_000;
+        },
     },
     Profile {
         name: "paxos",
@@ -191,10 +191,10 @@ shape.replicas = shape.replicas.max(3);
             (Free, &[Duplicates, BrokenOperations, Wipes]),
         ],
         shape: |shape| {
-shape.replicas = 3;
-        shape.clients = 2;
-        shape.think = 100_000;
-},
+            shape.replicas = 3;
+            shape.clients = 2;
+            shape.think = 100_000;
+        },
     },
     Profile {
         name: "in-sync",

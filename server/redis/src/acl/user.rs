@@ -269,13 +269,13 @@ impl User {
             "allchannels" | "&*" => self.channels = vec!["*".into()],
             "resetchannels" => self.channels.clear(),
             "allcommands" | "+@all" => {
-self.allows_all = true;
-            self.commands = Vec::new();
-}
+                self.allows_all = true;
+                self.commands = Vec::new();
+            }
             "nocommands" | "-@all" => {
-self.allows_all = false;
-            self.commands = Vec::new();
-}
+                self.allows_all = false;
+                self.commands = Vec::new();
+            }
             "reset" => *self = Self::new(&self.name, self.created),
             "clearselectors" => self.selectors.clear(),
             "alldbs" => self.databases = None,
@@ -356,9 +356,9 @@ self.allows_all = false;
     fn add_keys(&mut self, pattern: &str, read: bool, write: bool) {
         match self.keys.iter_mut().find(|known| known.pattern == pattern) {
             Some(known) => {
-known.read = known.read || read;
-            known.write = known.write || write;
-}
+                known.read = known.read || read;
+                known.write = known.write || write;
+            }
             None => self.keys.push(KeyPattern { pattern: pattern.to_owned(), read, write }),
         }
     }

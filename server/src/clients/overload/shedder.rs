@@ -85,9 +85,9 @@ impl Shedder {
         let length_us = now_us.saturating_sub(self.window.began_us);
         match self.share {
             _ if target_us == 0 => {
-self.share = None;
-            self.crowded_windows = 0;
-}
+                self.share = None;
+                self.crowded_windows = 0;
+            }
             None if backlogged >= BACKLOGGED_MIN => self.start(now_us),
             None if length_us >= WATCH_WINDOW_US => {
                 let is_crowded = self.window.slow_us / length_us > CROWD;

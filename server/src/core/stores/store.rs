@@ -239,8 +239,8 @@ impl Store {
         matches!(self.await_read(timeout, self.group.confirm_read()).await, Some(Ok(())))
     }
 
-    /// Runs the confirmation of a read until `timeout`, or for longer while the group is busy with a
-    /// large write. Returns `None` if it has not finished by then.
+    /// Runs the confirmation of a read until `timeout`, or for longer while the group is busy with
+    /// a large write. Returns `None` if it has not finished by then.
     pub(crate) async fn await_read<T>(
         &self,
         timeout: Duration,

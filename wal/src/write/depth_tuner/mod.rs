@@ -358,9 +358,9 @@ impl IoDepthTuner {
                 None => return self.end(&trial, Outcome::Lost),
                 Some(LEAD) => return self.end(&trial, Outcome::Won),
                 Some(lead) => {
-self.setting = trial.present;
-                trial.lead = lead;
-}
+                    self.setting = trial.present;
+                    trial.lead = lead;
+                }
             }
         }
         self.trial = Some(trial);

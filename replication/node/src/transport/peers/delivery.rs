@@ -37,7 +37,11 @@ struct Waiting {
 impl Delivery {
     pub(super) fn new(deliver: impl Fn(Frame) + Send + Sync + 'static) -> Self {
         let deliver = Box::new(deliver);
-        Self(Arc::new(Shared { deliver, waiting: Mutex::default(), has_ended: AtomicBool::new(false) }))
+        Self(Arc::new(Shared {
+            deliver,
+            waiting: Mutex::default(),
+            has_ended: AtomicBool::new(false),
+        }))
     }
 
     /// Delivers a frame, now or later. It must be called on a runtime.
