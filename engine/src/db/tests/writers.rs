@@ -66,7 +66,7 @@ fn a_full_memtable_waits_for_its_rows_unless_other_entries_overfill_it() {
         let mut deletion = Batch::new();
         deletion.delete_range(KEYSPACE, &Range::prefix(b"x")).unwrap();
         if is_overfilled {
-            deletion.put(KEYSPACE, b"large", &[0; 50_000]).unwrap();
+            deletion.put(KEYSPACE, b"large", &[0; 15_000]).unwrap();
         }
         for _ in 0..2 {
             db.append_batch(&deletion, Disk, |_| ()).unwrap().finish().unwrap();
@@ -77,6 +77,7 @@ fn a_full_memtable_waits_for_its_rows_unless_other_entries_overfill_it() {
             last = append(u8::try_from(key).unwrap()).unwrap();
         }
         db.log().sync().unwrap();
+        assert_eq!(db.flushed(), Index(0), "the first sealed memtable is still in memory");
         let first_sealed = db.inner.engine.state().sealed.last().unwrap().last;
         assert_eq!(first_sealed, if is_overfilled { Index(2) } else { last });
     }
