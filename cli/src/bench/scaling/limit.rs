@@ -30,7 +30,6 @@ pub(crate) struct Shares {
     pub throttled_by_flushes: f64,
     pub throttled_by_compaction: f64,
     /// Waiting for room in the WAL.
-    #[serde(default)]
     pub wal: f64,
     /// Waiting for a sync of the WAL.
     pub syncs: f64,
@@ -98,7 +97,6 @@ pub(crate) enum Limit {
     Wal,
     Processors,
     Contention,
-    #[serde(alias = "threads")]
     TooFewThreads,
     Syncs,
     SerialPart,
