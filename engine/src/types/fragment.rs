@@ -143,6 +143,7 @@ impl Join {
 }
 
 /// The rows are in the order of the log. The term tells whether their leader was deposed.
+#[expect(clippy::big_endian_bytes, reason = "keys must sort by index")]
 fn row_key(index: Index, term: u64) -> Vec<u8> {
     [index.0.to_be_bytes(), term.to_be_bytes()].concat()
 }
@@ -165,7 +166,7 @@ pub(crate) fn discard(batch: &mut Batch) -> Result<()> {
 pub(crate) fn discard_abandoned(state: &dyn Read, term: u64, batch: &mut Batch) -> Result<()> {
     // Every term starts with this call, so the stored fragments are all from one term.
     match state.range(KeyspaceId::FRAGMENTS, Range::all()).next().transpose()? {
-        Some((key, _)) if !key.ends_with(&term.to_be_bytes()) => discard(batch),
+        Some((key, _)) if !key.ends_with(&row_key(Index(0), term)[size_of::<Index>()..]) => discard(batch),
         _ => Ok(()),
     }
 }

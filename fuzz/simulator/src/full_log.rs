@@ -136,7 +136,7 @@ impl World {
 
         let mut batch = Batch::new();
         batch.put(KeyspaceId::DEFAULT, b"large", &value).expect("the value is small");
-        batch.put(KeyspaceId::DEFAULT, &token.to_be_bytes(), b"x").expect("the value is small");
+        batch.put(KeyspaceId::DEFAULT, &token.to_le_bytes(), b"x").expect("the value is small");
         self.submit(leader.id, token, vec![batch.as_entry().to_vec()])
     }
 

@@ -823,7 +823,8 @@ impl GroupMember {
             None => {}
             Some(Probe::Start(token)) => self.reads.push(token),
             Some(Probe::Overdue) => {
-                if self.handover.decide_redial(self.duties(), &self.replica.status()) {
+                let is_needed = self.handover.decide_redial(self.duties(), &self.replica.status());
+                if is_needed {
                     effects.redial = successor;
                 }
             }

@@ -87,13 +87,14 @@ pub(super) fn scan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
     range.start = Bound::Included(key::cursor_start(epoch, cursor));
 
     let mut found = Vec::new();
-    // Expired keys count as examined. Otherwise one call could run through all of them.
-    let mut examined = 0;
     let mut len = 0;
     let mut last = 0;
     let mut next = 0;
     let ranges = reader.held_ranges(range).into_iter();
-    for row in ranges.flat_map(|range| range_bounded(reader.view(), DATA, range)) {
+    let rows = ranges.flat_map(|range| range_bounded(reader.view(), DATA, range));
+
+    // Expired keys count as examined. Otherwise one call could run through all of them.
+    for (examined, row) in rows.enumerate() {
         let (data_key, value) = row?;
         let here = key::cursor_of(&data_key);
         let is_full = examined >= options.count || ScanOptions::is_full(len);
@@ -103,7 +104,6 @@ pub(super) fn scan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
             break;
         };
 
-        examined += 1;
         len += data_key.len() + value.len();
         last = here;
         let head = Head::decode(value)?;
