@@ -266,7 +266,7 @@ impl World {
             digests.insert(db.digest().map_err(unreadable)?);
             for token in &self.state.acknowledged {
                 let found =
-                    db.get(KeyspaceId::DEFAULT, &token.to_be_bytes()).map_err(unreadable)?;
+                    db.get(KeyspaceId::DEFAULT, &token.to_le_bytes()).map_err(unreadable)?;
                 ensure!(found.is_some(), Durability, "replica {node} lacks write {token}");
             }
         }
