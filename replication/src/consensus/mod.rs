@@ -35,6 +35,7 @@ use bytes::Bytes;
 use raft::eraftpb::{Entry, HardState, Message as Raw, MessageType};
 use raft::{Config, RaftState, RawNode, SnapshotStatus, StateRole};
 use strandline_disk::canary;
+use strandline_disk::random::mix;
 use strandline_engine::Index;
 
 pub use self::commit_gate::CommitGate;
@@ -110,11 +111,7 @@ fn timeout_jitter(seed: u64, term: u64, role: StateRole) -> u64 {
         StateRole::Candidate => 2,
         StateRole::Leader => 3,
     };
-    let mut mixed = seed ^ term.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ (role << 56);
-    for multiplier in [0xbf58_476d_1ce4_e5b9_u64, 0x94d0_49bb_1331_11eb] {
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(multiplier);
-    }
-    mixed ^ (mixed >> 31)
+    mix(seed ^ term.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ (role << 56))
 }
 
 fn raft_error(error: &raft::Error) -> Error {

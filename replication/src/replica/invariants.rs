@@ -15,6 +15,7 @@
 //!
 //! The saved term has no exception. A replica keeps it even when it takes a new id.
 
+use strandline_disk::canary;
 use strandline_engine::Index;
 
 use crate::Term;
@@ -74,7 +75,10 @@ pub(super) fn assert_store(core: &Core, is_log_corrupt: bool) {
     let first = core.db().log().first().0;
     let flushed = core.db().flushed();
     let applied = core.db().applied();
-    assert!(first <= flushed.0 + 1, "the log starts at {first}, but only {flushed} is flushed");
+
+    // The canary must show that the simulator finds the loss itself, without this assertion.
+    let is_trimming_safe = first <= flushed.0 + 1 || canary::is_on(canary::LOG_TRIMMED_TOO_FAR);
+    assert!(is_trimming_safe, "the log starts at {first}, but only {flushed} is flushed");
     assert!(flushed <= applied, "entry {flushed} is flushed, but only {applied} is applied");
 }
 

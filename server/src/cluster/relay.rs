@@ -43,6 +43,9 @@ const AFTER_ENTRY: u64 = u64::MAX;
 /// The interval at which a node repeats the number of its last message.
 const COUNT_INTERVAL: Duration = Duration::from_millis(200);
 
+/// While nothing changes, the reports are repeated only once in this many intervals.
+const IDLE_INTERVALS: u32 = 10;
+
 /// The first number of a notification that has reports. A message has its group there.
 const REPORTS: u64 = u64::MAX;
 
@@ -173,6 +176,8 @@ fn notify(node: &Node, peer: NodeId, count: Count, message: &[u8]) {
 /// Reveals the losses that no later message would: of this node's last messages, and of the last
 /// messages of the leaders that it has replaced.
 async fn reveal_losses(cluster: Weak<ClusterState>, node: Node) {
+    let mut reported = Vec::new();
+    let mut skipped_intervals = 0;
     loop {
         tokio::time::sleep(COUNT_INTERVAL).await;
         let Some(cluster) = cluster.upgrade() else { return };
@@ -190,7 +195,15 @@ async fn reveal_losses(cluster: Weak<ClusterState>, node: Node) {
         for (group, _) in &led {
             sender.announce_skipped(&node, *group);
         }
-        sender.report(&node, &led);
+
+        // Otherwise each node of an idle cluster would wake all others five times a second.
+        let has_published = sender.counts.values().any(|[_, sent]| *sent > 0);
+        skipped_intervals += 1;
+        if has_published || led != reported || skipped_intervals >= IDLE_INTERVALS {
+            sender.report(&node, &led);
+            reported = led;
+            skipped_intervals = 0;
+        }
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Instant;
 use rustix::process::Signal;
 
 use super::harness::Cluster;
+use crate::common::process::await_true;
 
 #[test]
 fn any_node_counts_the_replicas_that_have_a_write() {
@@ -42,21 +43,19 @@ fn any_node_counts_the_replicas_that_have_a_write() {
     cluster.leader_among(&followers);
     assert_eq!(client.ask("wait 1 0"), "1");
 
-    // Without a leader the reply is an error, not a count. On a loaded machine the queried node may
-    // win the election first, so retry.
-    for _ in 0..100 {
-        let leader = cluster.leader_among(&followers);
-        let other = followers[usize::from(followers[0] == leader)];
-        let mut client = cluster.client(other);
-        client.await_answer("set last 2", "OK");
-        assert_eq!(client.ask("wait 2 50"), "1");
-        cluster.signal(leader, Signal::STOP);
+    // Without a leader the reply is an error, not a count. If the queried node has just won an
+    // election, it still has the count until it notices that it has no quorum.
+    let leader = cluster.leader_among(&followers);
+    let other = followers[usize::from(followers[0] == leader)];
+    let mut client = cluster.client(other);
+    client.await_answer("set last 2", "OK");
+    assert_eq!(client.ask("wait 2 50"), "1");
+
+    cluster.signal(leader, Signal::STOP);
+    await_true("an error", || {
         let answer = client.ask("wait 1 1000");
-        cluster.signal(leader, Signal::CONT);
-        if answer.starts_with("-CLUSTERDOWN") {
-            return;
-        }
-        assert_eq!(answer, "1");
-    }
-    panic!("the queried node always won the election");
+        assert!(answer == "1" || answer.starts_with("-CLUSTERDOWN"), "{answer}");
+        answer != "1"
+    });
+    cluster.signal(leader, Signal::CONT);
 }

@@ -72,10 +72,9 @@ pub const CANARIES: &[Canary] = &[
     canary(13, "snapshot's metadata newer than its data")
         .within(500, "snapshots")
         .by(&[Agreement, Durability]),
-    // A replica asserts that only flushed entries are trimmed.
     canary(14, "log trimmed beyond the slowest durable checkpoint")
         .within(500, "snapshots")
-        .by(&[Agreement, Durability, Opening, Liveness, Panic]),
+        .by(&[Agreement, Durability, Opening, Liveness]),
     // A bounded-staleness read falls back to the same path when its node is not fresh.
     canary(15, "stale read on a deposed leader")
         .within(50, "reads")

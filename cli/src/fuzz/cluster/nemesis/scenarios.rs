@@ -13,9 +13,6 @@ use crate::fuzz::cluster::check::Anomaly;
 use crate::fuzz::cluster::name;
 use crate::fuzz::cluster::nodes::Nodes;
 
-/// A stall of the machine can cause an election that spoils a scenario. A missing reaction is
-/// therefore reported only if it repeats. A wrong answer is reported at once.
-const ATTEMPTS: usize = 3;
 /// The duration of a fault that does not end with the cluster's reaction.
 const DURATION: Duration = Duration::from_secs(2);
 /// How long a node needs to notice a dead peer, and strace needs to attach.
@@ -23,26 +20,6 @@ const MOMENT: Duration = Duration::from_millis(500);
 
 impl Nemesis<'_> {
     pub(super) fn run_scenario(&mut self, fault: Fault) -> Step {
-        // The size of a write must have no effect on leadership, and a repetition would hide one.
-        if matches!(fault, Fault::LargeValues | Fault::Lag | Fault::Corrupt) {
-            return self.attempt(fault);
-        }
-
-        for _ in 1..ATTEMPTS {
-            match self.attempt(fault) {
-                Err(Stop::Found(Anomaly::NotHandled, _)) => {}
-                result => return result,
-            }
-
-            // A node that has lost its disk recovers only with a restart.
-            self.nodes.ids().into_iter().try_for_each(|id| self.nodes.kill(id))?;
-            self.repair();
-            self.await_health()?;
-        }
-        self.attempt(fault)
-    }
-
-    fn attempt(&mut self, fault: Fault) -> Step {
         let leader = self.await_leader(None)?;
         let follower = self.nodes.data_ids().into_iter().find(|id| *id != leader);
         let follower = follower.expect("a cluster has two data nodes");
@@ -169,25 +146,39 @@ impl Nemesis<'_> {
     fn miss_follower(&mut self, leader: u64, follower: u64) -> Step {
         let followers = self.nodes.data_ids().len() as i64 - 1;
         let mut connection = self.connect(leader)?;
-        let mut copies_after = |timeout_ms| -> Step<Reply> {
-            require(ask(&mut connection, "SET waited 1")?.is_ok(), "the leader refuses a write")?;
-            ask(&mut connection, &format!("WAIT {followers} {timeout_ms}"))
+        let mut expect_copies = |this: &mut Self, count: i64| {
+            let copies = this.wait(Anomaly::NotHandled, |_| {
+                let mut ask = |words: &[&[u8]]| connection.ask(words).map_err(|e| e.to_string());
+                let written = ask(&[b"SET", b"waited", b"1"])?;
+                match ask(&[b"WAIT", followers.to_string().as_bytes(), b"1000"])? {
+                    Reply::Integer(copies) if written.is_ok() && copies >= count => Ok(copies),
+                    copies => Err(format!("SET and WAIT answer {written:?} and {copies:?}")),
+                }
+            })?;
+            require(copies == count, "WAIT counts a node that is down")
         };
-        let index = |nodes: &Nodes<'_>, name| nodes.info(leader, name).ok()?.parse::<u64>().ok();
+
+        // A stall of the machine can move the leadership, so this asks whichever node has it.
+        let indexes = |nodes: &Nodes<'_>| -> Result<[u64; 2], String> {
+            let leader = nodes.data_ids().into_iter().find(|id| nodes.leads(*id));
+            let leader = leader.ok_or("no node leads")?;
+            let index = |name| nodes.info(leader, name)?.parse::<u64>().map_err(|e| e.to_string());
+            Ok([index("min_match_index")?, index("committed")?])
+        };
 
         self.nodes.kill(follower)?;
         self.sleep(MOMENT)?;
-        let matched = index(&self.nodes, "min_match_index");
-        require(copies_after(1000)? == Reply::Integer(followers - 1), "WAIT miscounts a loss")?;
-        require(index(&self.nodes, "min_match_index") == matched, "min_match_index has moved")?;
-        let committed = index(&self.nodes, "committed");
-        require(committed > matched, "the commit index has not moved")?;
+        let [_, committed_before] = self.wait(Anomaly::NotHandled, |nodes| indexes(nodes))?;
+        expect_copies(self, followers - 1)?;
+        let [matched, committed] = self.wait(Anomaly::NotHandled, |nodes| indexes(nodes))?;
+        require(matched <= committed_before, "min_match_index has moved")?;
+        require(committed > committed_before, "the commit index has not moved")?;
 
         self.nodes.start(follower)?;
-        require(copies_after(10_000)? == Reply::Integer(followers), "WAIT misses a return")?;
+        expect_copies(self, followers)?;
         self.wait(Anomaly::NotHandled, |nodes| {
-            let has_moved = index(nodes, "min_match_index") >= committed;
-            has_moved.then_some(()).ok_or("min_match_index stays behind".into())
+            let [matched, _] = indexes(nodes)?;
+            (matched >= committed).then_some(()).ok_or("min_match_index stays behind".into())
         })
     }
 

@@ -68,8 +68,8 @@ impl Incoming {
     }
 
     /// Records that a connection has authenticated, and calls `start` to receive on it. The older
-    /// connection on that route is closed first, so none of its frames arrives after a newer one.
-    /// That holds because both are read by the stripe's one thread. Queries of forwards rely on it.
+    /// connection on that route is closed first. A long frame of it that is still being decoded,
+    /// and the frames behind that one, may be delivered after those of the new connection.
     fn prove<T>(
         &self,
         number: u64,

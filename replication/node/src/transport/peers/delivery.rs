@@ -5,7 +5,6 @@
 //! overtake it, as they do at the sender, and all others wait behind it.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use crate::sync::lock;
@@ -14,16 +13,14 @@ use crate::transport::Frame;
 /// Further frames are dropped while this many bytes wait, as a full mailbox would drop them.
 const WAITING_LEN_MAX: usize = 256 << 20;
 
-/// Dropping it drops the frames that still wait, which are then lost with their connection. It does
-/// not wait for a frame that is being delivered. The callback is dropped after its last call, so it
-/// can own a guard that reports the end of the connection.
+/// The frames that wait are still delivered after it is dropped, because they include the last
+/// replies of a node that has stopped. The callback is dropped after its last call, so it can own a
+/// guard that reports the end of the connection.
 pub(super) struct Delivery(Arc<Shared>);
 
 struct Shared {
     deliver: Box<dyn Fn(Frame) + Send + Sync>,
     waiting: Mutex<Waiting>,
-    /// Whether the connection has ended.
-    has_ended: AtomicBool,
 }
 
 #[derive(Default)]
@@ -37,11 +34,7 @@ struct Waiting {
 impl Delivery {
     pub(super) fn new(deliver: impl Fn(Frame) + Send + Sync + 'static) -> Self {
         let deliver = Box::new(deliver);
-        Self(Arc::new(Shared {
-            deliver,
-            waiting: Mutex::default(),
-            has_ended: AtomicBool::new(false),
-        }))
+        Self(Arc::new(Shared { deliver, waiting: Mutex::default() }))
     }
 
     /// Delivers a frame, now or later. It must be called on a runtime.
@@ -65,20 +58,10 @@ impl Delivery {
     }
 }
 
-impl Drop for Delivery {
-    fn drop(&mut self) {
-        self.0.has_ended.store(true, Ordering::Release);
-    }
-}
-
 impl Shared {
     fn drain(&self) {
         while let Some(frame) = self.next() {
-            let frame = frame.into_contiguous();
-            if self.has_ended.load(Ordering::Acquire) {
-                return;
-            }
-            (self.deliver)(frame);
+            (self.deliver)(frame.into_contiguous());
         }
     }
 
@@ -99,7 +82,7 @@ mod tests {
     use crate::transport::FrameKind::{Data, Urgent};
 
     #[tokio::test]
-    async fn the_end_of_a_connection_does_not_wait_for_a_long_frame() {
+    async fn the_frames_behind_a_long_frame_are_delivered_after_the_connection_has_ended() {
         let (report, reports) = mpsc::channel();
         let (resume, resumed) = mpsc::channel::<()>();
         let resumed = Mutex::new(resumed);
@@ -110,13 +93,14 @@ mod tests {
         });
 
         delivery.push(Frame::of_buffers(Data, vec![b"long ".into()], b"frame".into()));
-        delivery.push(Frame::new(Data, "lost"));
+        delivery.push(Frame::new(Data, "last"));
         assert_eq!(reports.recv(), Ok("began"));
         drop(delivery);
         resume.send(()).unwrap();
+        resume.send(()).unwrap();
 
         // The channel closes when the callback is dropped.
-        assert_eq!(Vec::from_iter(reports), ["delivered"]);
+        assert_eq!(Vec::from_iter(reports), ["delivered", "began", "delivered"]);
     }
 
     #[tokio::test]
