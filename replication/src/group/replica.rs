@@ -752,7 +752,12 @@ impl GroupMember {
     fn report_busy(&mut self, effects: &mut Effects) {
         let now_us = self.now.steady_us;
         let is_fragmenting = self.fragmenter.is_progressing(&self.replica, now_us);
-        if is_fragmenting {
+
+        // The leader's replies share a connection with its appends. A slow follower gets them only
+        // after the megabytes that were sent earlier, although their writes are long committed.
+        let is_reply_queued =
+            self.throttle.has_applied_bulk(&self.replica) && self.forwarding.has_unanswered();
+        if is_fragmenting || is_reply_queued {
             self.note_busy();
         }
 

@@ -41,6 +41,10 @@ const RATE_MIN: u64 = 1 << 20;
 /// wait for that much, and so does the group if it loses a faster voter.
 const LAG_TARGET_MAX: u64 = 32 << 20;
 
+/// A follower that applies this many bytes within a write's timeout is working through a backlog.
+/// That holds at a third of [`RATE_MIN`].
+const BULK_LEN: u64 = 256 << 10;
+
 /// Each measurement of a replica's speed has this fraction of the weight, as a divisor.
 const SMOOTHING: u64 = 16;
 
@@ -138,6 +142,8 @@ pub(super) struct GroupThrottle {
     /// A number that changes with any background work of the store, and when it last did.
     work: (u64, u64),
     applied: Position,
+    /// The applied index when [`has_applied_bulk`](Self::has_applied_bulk) last returned true.
+    bulk_end: Index,
     /// On a follower, the last rate from the leader and when it arrived.
     granted: Option<(u64, u64)>,
     /// On a leader, the last message of each follower and when it arrived.
@@ -155,6 +161,18 @@ impl GroupThrottle {
     /// Records the message of the leader.
     pub(super) fn receive_rate(&mut self, rate: u64, now_us: u64) {
         self.granted = Some((rate, now_us));
+    }
+
+    /// Whether the replica has applied another [`BULK_LEN`] bytes. Call it on every tick.
+    pub(super) fn has_applied_bulk(&mut self, replica: &RaftReplica) -> bool {
+        let applied = replica.applied();
+        let len = replica.bytes_after(self.bulk_end).saturating_sub(replica.bytes_after(applied));
+        if len < BULK_LEN {
+            return false;
+        }
+
+        self.bulk_end = applied;
+        true
     }
 
     /// Updates the limit of the store and sends the messages, if a review is due.

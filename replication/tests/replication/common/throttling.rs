@@ -91,6 +91,30 @@ fn lag_of_node_3(groups: &Groups) -> u64 {
     peers.iter().find(|peer| NodeId::hosting(peer.id) == NodeId(3)).unwrap().lag_bytes
 }
 
+/// Checks that a slow voter keeps its own proposers waiting, until it hangs.
+pub fn wait_behind_the_appends_to_a_slow_voter() {
+    let mut groups = start(&[], 4 << 20);
+    let mut load = Load::default();
+    let busy_us = |groups: &Groups| groups.running[&3].shared().busy_us();
+
+    load.run(&mut groups, 100, 2);
+    assert_eq!(busy_us(&groups), 0, "nobody waits on node 3");
+
+    // The link would have the reply behind its appends, so it does not arrive during this test.
+    groups.drops = Box::new(|_, _, message| matches!(message, PeerMessage::ForwardReply { .. }));
+    groups.propose(3, &[b"slow"]);
+    for _ in 0..3 {
+        let before = busy_us(&groups);
+        load.run(&mut groups, 20, 2);
+        assert!(groups.running[&3].has_forwarded_proposals() && busy_us(&groups) > before);
+    }
+
+    load.run(&mut groups, 10, 0);
+    let before = busy_us(&groups);
+    load.run(&mut groups, 50, 0);
+    assert_eq!(busy_us(&groups), before);
+}
+
 /// Checks that writers get the speed of a slow voter, until that voter hangs.
 pub fn follow_a_slow_voter() {
     let mut groups = start(&[], 4 << 20);

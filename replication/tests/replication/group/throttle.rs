@@ -2,11 +2,18 @@
 
 use strandline_replication::group::{Backlog, Input, NodeId, PeerMessage};
 
-use crate::common::throttling::{ENTRY_LEN, MIB, follow_a_slow_voter, rates, start};
+use crate::common::throttling::{
+    ENTRY_LEN, MIB, follow_a_slow_voter, rates, start, wait_behind_the_appends_to_a_slow_voter,
+};
 
 #[test]
 fn writers_follow_a_slow_voter_but_not_one_that_hangs() {
     follow_a_slow_voter();
+}
+
+#[test]
+fn a_write_through_a_slow_voter_does_not_time_out_while_that_voter_makes_progress() {
+    wait_behind_the_appends_to_a_slow_voter();
 }
 
 #[test]
