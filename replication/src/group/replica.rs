@@ -34,6 +34,10 @@ const OFFER_LEN_MAX: usize = 64 << 10;
 /// A step appends no further proposal after this many bytes, so that it cannot delay a heartbeat.
 const STEP_LEN_MAX: usize = 4 << 20;
 
+/// A step appends no further fragment after this many bytes. Each is also copied for every peer
+/// before the next heartbeat leaves, and a large write keeps all processors busy meanwhile.
+const STEP_FRAGMENTS_LEN_MAX: usize = 1 << 20;
+
 /// This bit marks the token of a read that confirms a round. The other bits are its serial number.
 const ROUND_TOKEN: u64 = 1 << 62;
 
@@ -615,6 +619,7 @@ impl GroupMember {
             // A large write often fills the memtables itself, so it must outlast the stall.
             let (count, len) = self.fragmenter.next_size();
             if self.fragmenter.is_idle()
+                || self.appended_len >= STEP_FRAGMENTS_LEN_MAX
                 || self.is_changing_members()
                 || self.replica.is_overloaded()
                 || !self.may_append(count, len)

@@ -127,7 +127,10 @@ impl<S: Scenario> World<S> {
             duration = 2 * MILLISECOND;
         }
 
-        let late = self.swarm.scaled(FaultClass::LateWork, 50 * MILLISECOND, 1000 * MILLISECOND);
+        // This fault ends with the others. The clients ignore throttling and repeat what times out,
+        // so they could otherwise keep a store overloaded for ever.
+        let latest = if self.has_faults { 1000 * MILLISECOND } else { 50 * MILLISECOND };
+        let late = self.swarm.scaled(FaultClass::LateWork, 50 * MILLISECOND, latest);
         let duration = duration + self.random.below(late + duration);
         self.schedule_in(id, duration, ProcessEvent::Work);
 

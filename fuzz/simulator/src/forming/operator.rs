@@ -176,12 +176,24 @@ impl World {
             let is_lost = |cluster| viable.iter().all(|place| place.cluster != cluster);
             let is_surplus = directory.has_data && founder != Some(host);
             let is_useless = directory.is_fenced || directory.cluster.is_some_and(is_lost);
-            if is_useless || is_surplus || self.has_address_of_another(host) {
+            if is_useless
+                || is_surplus
+                || self.is_lone_stranger(host)
+                || self.has_address_of_another(host)
+            {
                 self.trace(|| format!("the operator empties {host}"));
                 self.wipe(host)?;
             }
         }
         Ok(())
+    }
+
+    /// Whether `host` has an unrelated cluster that no listed node has joined. The node at the reused
+    /// address then waits, and asks the operator to deal with that cluster.
+    fn is_lone_stranger(&self, host: Host) -> bool {
+        let directory = |host: Host| &self.state.machines[&host].directory;
+        directory(host).join != LISTED
+            && LISTED.into_iter().all(|listed| directory(listed).cluster.is_none())
     }
 
     /// Whether a copied directory runs at another member's address, which it therefore cannot record.
