@@ -36,6 +36,8 @@ pub(super) enum Cause {
 pub(super) struct Audit {
     maps: BTreeMap<ClusterId, Maps>,
     last_writes: BTreeMap<ClusterId, Time>,
+    /// The same, for the writes on machines that have the common list.
+    last_listed_writes: BTreeMap<ClusterId, Time>,
     /// The directories that were rolled back or cloned.
     copied: BTreeSet<DirectoryId>,
     /// The directories that each cluster has had as acceptors.
@@ -69,11 +71,20 @@ impl Audit {
         self.maps.entry(map.cluster).or_default().adopted(node, map)
     }
 
-    pub(super) fn acknowledged(&mut self, cluster: ClusterId, now: Time) -> CheckResult {
+    /// Checks that only one cluster takes writes. A stranger's own machine may go on beside it.
+    pub(super) fn acknowledged(
+        &mut self,
+        cluster: ClusterId,
+        is_stranger: bool,
+        now: Time,
+    ) -> CheckResult {
         self.last_writes.insert(cluster, now);
+        if !is_stranger {
+            self.last_listed_writes.insert(cluster, now);
+        }
         let Some(heard_from) = self.heard_from else { return Ok(()) };
 
-        let writing = self.last_writes.iter().filter(|(_, time)| **time >= heard_from);
+        let writing = self.last_listed_writes.iter().filter(|(_, time)| **time >= heard_from);
         let writing: Vec<_> = writing.map(|(cluster, _)| cluster.0).collect();
         ensure!(writing.len() < 2, Split, "the clusters {writing:?} write and reach each other");
         Ok(())

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use strandline_replication::cluster::joining::{
     Admission, Affiliation, Answer, Call, ClusterSettings, Decision, FOUNDING_DELAY_US,
-    Introduction, NoReply, Purpose, Standing, Trigger, Verdict, admit, check_link,
+    Introduction, NoReply, Purpose, Sighting, Standing, Trigger, Verdict, admit, check_link,
     decide_when_called, first_map, must_yield,
 };
 use strandline_replication::cluster::{ClusterMap, ControlInput, NodeEntry};
@@ -102,7 +102,8 @@ impl World {
     fn dial(&mut self, host: Host) {
         let member = self.state.machines[&host].member().expect("the node is a member");
         let peers = member.controller.map().nodes.iter().map(|(id, entry)| {
-            (member.located.get(id).copied().unwrap_or(host_at(&entry.peer_address)), *id)
+            let seen = member.locations.get(*id).map(|peer| &peer.peer_address);
+            (host_at(seen.unwrap_or(&entry.peer_address)), *id)
         });
         let peers: Vec<_> = peers.filter(|(_, id)| *id != member.controller.own()).collect();
 
@@ -212,7 +213,8 @@ impl World {
         if let Some(objection) = objection {
             return Ok(objection);
         }
-        member.locate(place.node, caller);
+        member.locations.record(Sighting::Linked(from.entry.info(place.node)));
+        member.review_locations();
 
         self.displace_twin(caller, place.node, host, has_moved)?;
         Ok(Verdict::Linked(
@@ -260,15 +262,17 @@ impl World {
         let starts = self.state.machines[&call.host].directory.starts.clone();
         let Some(member) = self.member(call.host) else { return Ok(()) };
         let (cluster, _) = member.identity();
-        let Some(place) = from.affiliation().filter(|place| place.cluster == cluster) else {
-            return Ok(());
-        };
-        let Purpose::Link(id) = call.purpose else {
-            if member.controller.liveness().suspected.contains(&place.node) {
-                member.locate(place.node, peer);
-            }
-            return Ok(());
-        };
+        let place = from.affiliation().filter(|place| place.cluster == cluster);
+        if let Purpose::Link(id) = call.purpose
+            && place.is_none_or(|place| place.node != id)
+        {
+            member.locations.record(Sighting::Absent(id, address(peer)));
+        }
+
+        let Some(place) = place else { return Ok(()) };
+        member.locations.record(Sighting::Answered(from.entry.info(place.node)));
+        member.review_locations();
+        let Purpose::Link(id) = call.purpose else { return Ok(()) };
 
         // A lost call has no event here, so a second without an answer stands for its timeout.
         for (other, answered) in &member.answered {

@@ -108,20 +108,21 @@ impl World {
     /// Delivers one input to the controller on `host`, if there is one, and handles its effects.
     pub(super) fn control(&mut self, host: Host, input: ControlInput) -> CheckResult {
         let now = self.queue.now();
+        let is_stranger = self.state.machines[&host].directory.is_stranger();
         let Some(member) = self.member(host) else { return Ok(()) };
         let (cluster, own) = member.identity();
         let mut effects = ControlEffects::default();
         member.controller.step(input, &mut effects).expect("links stay within a cluster");
 
+        member.review_locations();
         member.is_writing &= effects.results.is_empty();
         if effects.results.iter().any(|(_, result)| result.is_ok()) {
             member.last_write = Some(now);
             self.stats.acknowledged += 1;
-            self.state.audit.acknowledged(cluster, now)?;
+            self.state.audit.acknowledged(cluster, is_stranger, now)?;
         }
         if let Some(map) = effects.map {
             self.state.audit.adopted(own, &map)?;
-            self.member(host).expect("the node is a member").forget_recorded_addresses();
         }
 
         for (to, bytes) in effects.messages {

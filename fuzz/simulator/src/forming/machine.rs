@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use strandline_disk::SimulatedDisk;
 use strandline_replication::cluster::joining::{
-    Affiliation, Applicant, Duplicates, Introduction, PeerPositions, Position, Processes, Replies,
-    Standing, Starts,
+    Affiliation, Applicant, Duplicates, Introduction, Locations, PeerPositions, Position,
+    Processes, Replies, Standing, Starts,
 };
 use strandline_replication::cluster::{
     ClusterMap, ControlConfig, Controller, DirectoryId, NodeEntry,
@@ -47,6 +47,11 @@ pub(super) struct Directory {
 }
 
 impl Directory {
+    /// Whether its node has another list than the other machines.
+    pub(super) fn is_stranger(&self) -> bool {
+        self.join != LISTED
+    }
+
     pub(super) fn empty(id: u64) -> Directory {
         Directory {
             disk: SimulatedDisk::new(id),
@@ -105,8 +110,7 @@ pub(super) struct Member {
     pub(super) controller: Controller,
     pub(super) at_start: Position,
     pub(super) processes: Processes,
-    /// The peers that have called from another address than that in the map.
-    pub(super) located: BTreeMap<NodeId, Host>,
+    pub(super) locations: Locations,
     pub(super) duplicates: Duplicates,
     /// The last time that each peer has answered a request for a link.
     pub(super) answered: BTreeMap<NodeId, Time>,
@@ -122,15 +126,8 @@ impl Member {
         Position { group: Position::MAP, directory: controller.directory(), index }
     }
 
-    pub(super) fn locate(&mut self, peer: NodeId, host: Host) {
-        self.located.insert(peer, host);
-        self.forget_recorded_addresses();
-    }
-
-    pub(super) fn forget_recorded_addresses(&mut self) {
-        let nodes = &self.controller.map().nodes;
-        self.located
-            .retain(|id, at| nodes.get(id).is_some_and(|one| one.peer_address != address(*at)));
+    pub(super) fn review_locations(&mut self) {
+        self.locations.review(self.controller.map(), &self.controller.liveness().suspected);
     }
 
     pub(super) fn identity(&self) -> (ClusterId, NodeId) {
@@ -219,7 +216,7 @@ impl World {
             at_start: Member::position(&controller),
             controller,
             processes: Processes::default(),
-            located: BTreeMap::new(),
+            locations: Locations::default(),
             duplicates: Duplicates::default(),
             answered: BTreeMap::new(),
             is_writing: false,

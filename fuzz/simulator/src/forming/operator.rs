@@ -188,12 +188,12 @@ impl World {
         Ok(())
     }
 
-    /// Whether `host` has an unrelated cluster that no listed node has joined. The node at the reused
-    /// address then waits, and asks the operator to deal with that cluster.
+    /// Whether `host` has an unrelated cluster that no listed node has joined. It never joins the
+    /// others, and the node at the reused address may be waiting for the operator to deal with it.
     fn is_lone_stranger(&self, host: Host) -> bool {
         let directory = |host: Host| &self.state.machines[&host].directory;
-        directory(host).join != LISTED
-            && LISTED.into_iter().all(|listed| directory(listed).cluster.is_none())
+        directory(host).is_stranger()
+            && LISTED.into_iter().all(|listed| directory(listed).cluster != directory(host).cluster)
     }
 
     /// Whether a copied directory runs at another member's address, which it therefore cannot record.

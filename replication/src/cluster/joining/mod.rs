@@ -20,12 +20,14 @@
 //! | `founding` | what a waiting node does next, and the first map |
 //! | `admission` | the id that a member gives to a waiting node |
 //! | `evidence` | what proves a member wrong: a second cluster, a rollback or a clone |
+//! | `locations` | where a member dials a peer that has moved |
 //!
 //! Nothing here uses a clock, a thread or a socket. `docs/internals/joining.md` has the reasoning.
 
 mod admission;
 mod evidence;
 mod founding;
+mod locations;
 #[cfg(test)]
 mod tests;
 
@@ -45,6 +47,7 @@ pub use evidence::{
 pub use founding::{
     Decision, FOUNDING_DELAY_US, NoReply, Replies, Trigger, decide, decide_when_called, first_map,
 };
+pub use locations::{Locations, Sighting};
 
 /// A node's description of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -227,6 +227,33 @@ fn a_process_at_another_address_waits_longer_for_a_silent_one() {
 }
 
 #[test]
+fn a_peer_is_dialled_where_it_was_seen_only_until_that_is_disproved() {
+    let map = three_nodes();
+    let id = NodeId(2);
+    let at = |address: &str| {
+        NodeEntry { peer_address: address.into(), ..map.nodes[&id].clone() }.info(id)
+    };
+    let absent = |address: &str| Some(Sighting::Absent(id, address.into()));
+    let mut locations = Locations::default();
+
+    // The columns are a sighting, whether the peer is suspected, and the address to dial.
+    for (sighting, is_suspected, expected) in [
+        (Some(Sighting::Linked(at("moved:1"))), false, Some("moved:1")),
+        (Some(Sighting::Answered(at("clone:1"))), true, Some("clone:1")),
+        (None, false, Some("moved:1")),
+        (absent("clone:1"), false, Some("moved:1")),
+        (absent("moved:1"), true, None),
+        (Some(Sighting::Linked(map.nodes[&id].info(id))), false, None),
+    ] {
+        if let Some(sighting) = sighting.clone() {
+            locations.record(sighting);
+        }
+        locations.review(&map, &is_suspected.then_some(id).into_iter().collect());
+        assert_eq!(locations.get(id), expected.map(at).as_ref(), "{sighting:?}");
+    }
+}
+
+#[test]
 fn only_an_unbroken_series_of_refusals_shows_a_clone() {
     let peer = NodeId(2);
     let mut duplicates = Duplicates::default();

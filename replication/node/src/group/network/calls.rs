@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use strandline_replication::cluster::joining::{
     self, Admission, Affiliation, Answer, Applicant, Call, Duplicates, Introduction, Processes,
-    Purpose, Standing, Verdict,
+    Purpose, Sighting, Standing, Verdict,
 };
 use strandline_replication::cluster::{ChangeError, ClusterMap, ControlInput, Health};
 use strandline_replication::group::{NodeId, NodeInfo};
@@ -131,7 +131,7 @@ impl Calls {
         };
 
         if member.node != self.own && self.control.liveness().suspected.contains(&member.node) {
-            self.control.locate(other.entry.info(member.node));
+            self.control.locate(Sighting::Answered(other.entry.info(member.node)));
         }
     }
 
@@ -239,7 +239,7 @@ impl Calls {
         }
 
         // The peer cannot record a new address in the map before some nodes reach it there.
-        self.control.locate(from.entry.info(peer));
+        self.control.locate(Sighting::Linked(from.entry.info(peer)));
         Verdict::Linked(self.positions.of_earlier_runs(peer, from.run))
     }
 
@@ -345,6 +345,10 @@ impl Greeter for Calls {
             let Answer { from, verdict } =
                 answer.inspect_err(|_| lock(&self.duplicates).forget(peer.id))?;
 
+            let identity = from.affiliation().map(|other| (other.cluster, other.node));
+            if identity != Some((own.cluster, peer.id)) {
+                self.control.locate(Sighting::Absent(peer.id, peer.peer_address.clone()));
+            }
             if let Verdict::Refused(reason) = verdict {
                 return Err(Error::Call(reason));
             }

@@ -16,11 +16,12 @@ use std::time::{Duration, Instant};
 
 use crossbeam::channel::{self, Receiver, Sender};
 use strandline_disk::{RealDisk, SyncMethod, replace_file};
+use strandline_replication::cluster::joining::{Locations, Sighting};
 use strandline_replication::cluster::{
     ChangeError, ClusterMap, ControlEffects, ControlInput, Controller, DirectoryId, Health,
     Liveness, MAP_LEN_MAX, MapChange, MapError,
 };
-use strandline_replication::group::{NodeId, NodeInfo, NodeList};
+use strandline_replication::group::NodeList;
 use tokio::sync::{oneshot, watch};
 
 use super::{Network, Routes};
@@ -59,8 +60,7 @@ pub(super) enum Request {
     Step(ControlInput),
     Change(MapChange, oneshot::Sender<ChangeResult>),
     Force(Box<ClusterMap>, oneshot::Sender<ChangeResult>),
-    /// A peer has announced its addresses.
-    Locate(NodeInfo),
+    Locate(Sighting),
     Fence,
     Stop,
 }
@@ -131,7 +131,7 @@ impl Control {
         routes.publish_map(controller.map());
         let mut driver = Driver {
             dir: dir.to_owned(),
-            located: BTreeMap::new(),
+            locations: Locations::default(),
             controller,
             control: control.clone(),
             nodes: Arc::new(nodes),
@@ -153,9 +153,9 @@ impl Control {
         let _ = self.send(Request::Step(input));
     }
 
-    /// Makes the node dial a peer at the addresses that it has announced.
-    pub(crate) fn locate(&self, peer: NodeInfo) {
-        let _ = self.send(Request::Locate(peer));
+    /// Reports where a peer is or is not, which decides where the node dials it.
+    pub(crate) fn locate(&self, sighting: Sighting) {
+        let _ = self.send(Request::Locate(sighting));
     }
 
     /// Stops the node from serving, for good. The first cause is kept.
@@ -255,8 +255,7 @@ impl Control {
 
 struct Driver {
     dir: PathBuf,
-    /// The peers that have announced other addresses than the map has for them.
-    located: BTreeMap<NodeId, NodeInfo>,
+    locations: Locations,
     controller: Controller,
     control: Arc<Control>,
     nodes: Arc<NodeList>,
@@ -283,7 +282,10 @@ impl Driver {
                         let token = self.register(responder);
                         self.step(ControlInput::Force { token, map });
                     }
-                    Request::Locate(peer) => self.locate(peer),
+                    Request::Locate(sighting) => {
+                        self.locations.record(sighting);
+                        self.update_peers();
+                    }
                     Request::Fence => return self.isolate(),
                     Request::Stop => return,
                 }
@@ -297,26 +299,24 @@ impl Driver {
         }
     }
 
-    fn locate(&mut self, peer: NodeInfo) {
-        if self.nodes.get(peer.id).is_some_and(|known| *known != peer) {
-            tracing::info!(
-                peer = peer.id.0,
-                address = peer.peer_address,
-                "a node has a new address"
-            );
-            self.located.insert(peer.id, peer);
-            self.update_peers();
-        }
-    }
-
-    /// Gives the transport the nodes of the newest map.
+    /// Gives the transport the nodes of the newest map, at the addresses where they were seen.
     fn update_peers(&mut self) {
-        let mut nodes = self.nodes.after(self.controller.map());
-        self.located.retain(|id, peer| nodes.get(*id).is_some_and(|known| known != peer));
-        self.located.values().for_each(|peer| nodes.relocate(peer));
+        let map = self.controller.map();
+        self.locations.review(map, &self.controller.liveness().suspected);
 
-        self.nodes = Arc::new(nodes);
-        self.peers.update(self.nodes.clone());
+        let mut nodes = self.nodes.after(map);
+        for peer in map.nodes.keys().filter_map(|id| self.locations.get(*id)) {
+            if self.nodes.get(peer.id) != Some(peer) {
+                let address = &peer.peer_address;
+                tracing::info!(peer = peer.id.0, address, "a node has a new address");
+            }
+            nodes.relocate(peer);
+        }
+
+        if nodes != *self.nodes {
+            self.nodes = Arc::new(nodes);
+            self.peers.update(self.nodes.clone());
+        }
     }
 
     /// Closes all links of a fenced node, and keeps it from starting again.
@@ -402,10 +402,11 @@ impl Driver {
         }
     }
 
-    fn publish_liveness(&self, liveness: Arc<Liveness>) {
+    fn publish_liveness(&mut self, liveness: Arc<Liveness>) {
         let before = self.control.liveness.send_replace(liveness.clone());
         if before.suspected != liveness.suspected {
             self.routes.publish_suspected(&liveness.suspected);
+            self.update_peers();
         }
         for (id, health) in &liveness.nodes {
             if *health != before.nodes.get(id).copied().unwrap_or(Health::Up) {
