@@ -5,6 +5,9 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_TERM_COLOR=never RUST_BACKTRACE=1
 
+# Splitting a crate helps a machine with idle processors. Here it only repeats the work on shared code.
+export CARGO_PROFILE_DEV_CODEGEN_UNITS=${CARGO_PROFILE_DEV_CODEGEN_UNITS:-1}
+
 have() {
     command -v "$1" >/dev/null 2>&1
 }
