@@ -253,7 +253,9 @@ fn deposed_reader(seed: u64) {
     let (mut cluster, leader) = idle_cluster(seed);
     cluster.isolate(leader);
     let others = cluster.others(leader);
-    for _ in 0..60 {
+
+    // The two others split their votes in one election of ten, and each split doubles the timeout.
+    for _ in 0..200 {
         for id in others.iter().copied() {
             cluster.step(id, Event::Tick);
         }
@@ -440,6 +442,8 @@ fn every_canary_is_caught_within_its_budget() {
         }
     }
 
+    let _ = std::panic::take_hook();
+
     // Without a canary all of them pass. The other test program shows that for the scripts.
     let checkers: [Checker; 18] = [
         random,
@@ -464,6 +468,5 @@ fn every_canary_is_caught_within_its_budget() {
     for checker in checkers {
         (1..=5).for_each(checker);
     }
-    let _ = std::panic::take_hook();
     assert!(missed.is_empty(), "missed, with their budgets: {missed:?}");
 }

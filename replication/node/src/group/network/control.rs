@@ -290,6 +290,7 @@ impl Driver {
                     Request::Stop => return,
                 }
             }
+
             let now = Instant::now();
             if now >= next_tick {
                 next_tick = now + CONTROL_TICK;
