@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use strandline_client::{split_array, split_replies};
 use strandline_engine::{ENTRY_HEADER_LEN, EntryHeader};
+use strandline_redis::acl::Denied;
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::request::{self, Envelope};
 use strandline_redis::resp::{Args, Protocol, Reply};
@@ -54,6 +55,8 @@ struct Item {
     header: EntryHeader,
     role: Role,
     is_muted: bool,
+    /// The permission for it that the user has lost since it was added.
+    denied: Option<Box<Denied>>,
 }
 
 /// The requests that have no reply yet, in order.
@@ -95,7 +98,7 @@ impl Batch {
         let start = self.requests.len();
         request::encode(&mut self.requests, &header, envelope, arguments);
         let bytes = start..self.requests.len();
-        self.items.push_back(Item { bytes, output_len, header, role, is_muted });
+        self.items.push_back(Item { bytes, output_len, header, role, is_muted, denied: None });
     }
 
     pub(super) fn roles(&self) -> impl Iterator<Item = &Role> {
@@ -104,8 +107,46 @@ impl Batch {
 
     /// Returns the encoded requests that can be proposed next.
     pub(super) fn requests(&self) -> Vec<&[u8]> {
-        let items = self.items.iter().take_while(|item| !matches!(item.role, Role::MaybePublished));
-        items.map(|item| &self.requests[item.bytes.clone()]).collect()
+        let may_go =
+            |item: &&Item| !matches!(item.role, Role::MaybePublished) && item.denied.is_none();
+        self.items
+            .iter()
+            .take_while(may_go)
+            .map(|item| &self.requests[item.bytes.clone()])
+            .collect()
+    }
+
+    /// Applies a change of the client's permissions. `check` gets the opcode, the database and the
+    /// arguments of each request, and `user` replaces the rules that scripts run with.
+    pub(super) fn review(
+        &mut self,
+        user: &[u8],
+        check: impl Fn(u16, usize, Args<'_>) -> Result<(), Denied>,
+    ) {
+        let before = std::mem::take(&mut self.requests);
+        let mut spans = Vec::new();
+        for item in &mut self.items {
+            let encoded = &before[item.bytes.clone()];
+            let bytes = &encoded[ENTRY_HEADER_LEN..];
+            let envelope = request::decode(bytes, &mut spans).expect("this batch has encoded it");
+            let args = Args::new(bytes, &spans);
+            item.denied =
+                check(envelope.opcode, item.header.database.into(), args).err().map(Box::new);
+
+            let start = self.requests.len();
+            if matches!(item.role, Role::Script | Role::Transaction { has_scripts: true, .. }) {
+                let arguments = [user].into_iter().chain(args.from(2));
+                request::encode(&mut self.requests, &item.header, envelope, arguments);
+            } else {
+                self.requests.extend_from_slice(encoded);
+            }
+            item.bytes = start..self.requests.len();
+        }
+    }
+
+    /// Returns the permission that [`review`](Self::review) has found the first request to lack.
+    pub(super) fn first_denial(&self) -> Option<Denied> {
+        self.items[0].denied.as_deref().cloned()
     }
 
     /// Marks each `PUBLISH` as one that must not be repeated, and returns whether there was one.

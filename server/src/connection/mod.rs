@@ -37,6 +37,7 @@ pub use server::Server;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use strandline_engine::Error;
@@ -169,6 +170,8 @@ pub struct Connection {
     /// Since when they have exceeded the soft limit of `client-output-buffer-limit`.
     over_soft_limit_since: Option<Instant>,
     batch: Batch,
+    /// The version of the login whose permissions the whole batch satisfies.
+    reviewed_version: u64,
     proposer: Proposer,
     last_writes: LastWrites,
     reads: ReadState,
@@ -200,6 +203,7 @@ impl Connection {
             client,
             slot,
             stream,
+            reviewed_version: state.login.version(),
             open_pipe: Rc::new(move |core| forwarding::open_pipe(core, &inbox)),
             state,
             input: Input::default(),
@@ -297,6 +301,9 @@ impl Connection {
                 }
             };
 
+            if !self.is_collecting() {
+                self.reviewed_version = self.state.login.version();
+            }
             let step = self.track_request().unwrap_or_else(|| self.step());
             match self.complete(step).await {
                 Outcome::Done => {}
@@ -433,7 +440,8 @@ impl Connection {
         true
     }
 
-    /// Sends the earlier replies, and lets `stream` use the socket until it ends or the node stops.
+    /// Sends the earlier replies, and lets `stream` use the socket until it ends, the node stops or
+    /// the user may no longer run the current request.
     async fn hand_over(&mut self, stream: Box<dyn Takeover>) {
         // The receiver's acknowledgements keep `timeout` from closing it.
         self.slot.idle.set(true);
@@ -447,7 +455,20 @@ impl Connection {
                 route: &self.state.route,
                 stream: &mut self.stream,
             };
-            stream.run(socket).await
+            let mut running = stream.run(socket);
+
+            // The stream sends only when it is polled, so this check precedes everything it sends.
+            let args = self.input.args();
+            let command = CommandId::of(args.at(0)).command();
+            let login = &mut self.state.login;
+            std::future::poll_fn(|context| {
+                login.refresh(&self.server.users, &self.client);
+                if !login.allows(command, args, self.state.database) {
+                    return Poll::Ready(Err("its user has lost the permission".into()));
+                }
+                running.as_mut().poll(context)
+            })
+            .await
         };
         let ended = tokio::select! {
             ended = streaming => ended,
@@ -530,7 +551,6 @@ impl Connection {
 
         // `CLIENT PAUSE` holds a transaction at its `EXEC`, so it does not delay queuing.
         if self.state.session.queues(command) {
-            self.audit(id);
             return transaction::enqueue(self, id);
         }
         let writes = command.may_write()
@@ -707,16 +727,16 @@ impl Connection {
     fn count_call(&self, id: CommandId) {
         self.client.last_command.store(id.index() + 1, Ordering::Relaxed);
         self.server.stats.count_call(id.index());
-        self.audit(id);
+        self.audit(id.command(), self.input.args());
     }
 
-    /// Logs the current request if it is destructive or administrative.
-    fn audit(&self, id: CommandId) {
-        let command = id.command();
+    /// Logs a command that is about to run, if it copies or destroys data or is administrative.
+    fn audit(&self, command: &Command, args: Args<'_>) {
         if audit::may_log(command) {
-            let sender = Some((&*self.client, self.state.route.database()));
-            let args = self.input.args();
-            audit::log(&self.server.stores, sender, command, args);
+            let user = self.state.login.user().map_or("", |user| user.name());
+            let database = self.state.route.database();
+            let sender = audit::Sender { user, client: &self.client.address, database };
+            audit::log(&self.server.stores, &sender, command, args);
         }
     }
 

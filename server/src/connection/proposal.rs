@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use strandline_engine::{EntryHeader, EntryKind, Pause};
 use strandline_node::{Completion, Failure, Refusal};
+use strandline_redis::acl::Denied;
 use strandline_redis::clients::OwnedArgs;
-use strandline_redis::commands::{BlockingRequest, Command, Handler, table};
+use strandline_redis::commands::{BlockingRequest, Command, Handler, Trait, table};
 use strandline_redis::encoding::slot::slot_of;
-use strandline_redis::executor::{OPCODE_COMMAND, Stop, take_written};
+use strandline_redis::executor::{self, OPCODE_COMMAND, OPCODE_WATCH, Stop, take_written};
 use strandline_redis::request::Envelope;
 use strandline_redis::resp::Args;
 use strandline_redis::slots::Closed;
@@ -21,6 +22,8 @@ use super::commands::forwarding;
 use super::parts::failed;
 use super::routing::UNCONFIRMED;
 use super::{Connection, OUTPUT_LEN_MAX, Step};
+use crate::clients::state::transaction::{DISCARDED, selected_by};
+use crate::core::CommandId;
 use crate::core::routing::{UNKNOWN, refusal_text};
 use crate::core::scripts::NO_SCRIPT;
 use crate::proxy::encode_error;
@@ -64,7 +67,13 @@ impl Connection {
 
         let slot = command.key_positions(args).next().map_or(0, |at| slot_of(args.at(at)));
         let start = self.request_start(OPCODE_COMMAND, command.is_brief(args), slot, seed);
-        let user = if command.runs_script() { self.state.login.description() } else { &[] };
+        let user = match role {
+            Role::Script => self.state.login.description(),
+            // A waiter and a session outlive the request, so the executor must know their owner.
+            Role::Blocking { .. } => self.state.login.identity(),
+            _ if command.has(Trait::Numbered) => self.state.login.identity(),
+            _ => &[],
+        };
         let arguments = [user].into_iter().chain(args.from(0));
         self.batch.push(start, arguments, role, (self.output.len(), is_muted));
         self.collected()
@@ -148,6 +157,12 @@ impl Connection {
         if matches!(self.batch.first_role(), Role::MaybePublished) {
             return self.fail_as_unknown();
         }
+        if !self.review_batch() {
+            return self.close().await;
+        }
+        if let Some(denied) = self.batch.first_denial() {
+            return self.deny_first(denied);
+        }
 
         let started = Instant::now();
         let mut turn = None;
@@ -190,6 +205,40 @@ impl Connection {
                 }
             }
         }
+    }
+
+    /// Checks the batch again if the user may have changed. It can wait for any length of time,
+    /// behind a blocked command or a pause. Returns false if the user has been deleted.
+    fn review_batch(&mut self) -> bool {
+        let login = &mut self.state.login;
+        login.refresh(&self.server.users, &self.client);
+        if std::mem::replace(&mut self.reviewed_version, login.version()) == login.version() {
+            return true;
+        }
+        let Some(user) = login.user() else { return false };
+
+        self.batch.review(login.description(), |opcode, mut database, args| {
+            if opcode == OPCODE_WATCH {
+                // The flag stands in the place of the name.
+                return user.check(CommandId::of(b"watch").command(), args.rest(1), database);
+            }
+            executor::commands(opcode, args).try_for_each(|args| {
+                let command = CommandId::of(args.at(0)).command();
+                database = selected_by(command, args).unwrap_or(database);
+                user.check(command, args, database)
+            })
+        });
+        true
+    }
+
+    /// Answers the first request, for which the user has lost a permission.
+    fn deny_first(&mut self, denied: Denied) {
+        let error = self.state.login.deny(denied, &self.server.users, &self.client);
+        let text = match self.batch.first_role() {
+            Role::Transaction { .. } => format!("{DISCARDED}: {error}"),
+            _ => error.to_string(),
+        };
+        self.fail_first(&text);
     }
 
     /// Delays the replies to writes while the store throttles its writers.
@@ -296,6 +345,13 @@ impl Connection {
         if let Err(text) = self.make_readable().await {
             return self.fail_first(&text);
         }
+        if !self.review_batch() {
+            return self.close().await;
+        }
+        if let Some(denied) = self.batch.first_denial() {
+            return self.deny_first(denied);
+        }
+
         let command = self.batch.first_command();
         let database = self.batch.first_header().database;
         let reply = self.read_together(&[(database.into(), command.args())], false).await.replies;
@@ -407,6 +463,11 @@ impl Connection {
         let retry_until = began + timeout * 2 / 3;
         let mut full_refusals = 0;
         loop {
+            // The caller checks the batch again, and then proposes what is still allowed.
+            if self.state.login.users_version() != self.server.users.version() {
+                return (failed(Failure::Refused(Refusal::Deferred)), None);
+            }
+
             let wait = may_block.then(|| blocking::begin_wait(self));
             let group = self.state.route.store().group();
             let protocol = self.state.protocol;

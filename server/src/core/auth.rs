@@ -19,7 +19,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use strandline_node::clock;
 use strandline_redis::acl::{self, DEFAULT_USER, Denied, SharedUsers, User, UserTable};
-use strandline_redis::commands::Command;
+use strandline_redis::clients::OwnedArgs;
+use strandline_redis::commands::{Command, table};
 use strandline_redis::error::CommandError;
 use strandline_redis::executor::machine::Shared;
 use strandline_redis::resp::Args;
@@ -163,6 +164,13 @@ impl Users {
         lock(&self.local).table()
     }
 
+    /// Returns a text that is equal on two nodes if they have the same replicated users.
+    pub(crate) fn digest(&self) -> String {
+        let mut encoded = Vec::new();
+        self.table().encode(&mut encoded);
+        acl::hash_password(&encoded)
+    }
+
     /// Takes the `encoded` users of a `version` of the cluster map. `is_copy` says whether that map
     /// gives this node a replica with the original.
     pub(crate) fn follow_map(&self, version: u64, encoded: &[u8], is_copy: bool) {
@@ -199,14 +207,14 @@ impl Users {
     }
 
     /// Returns a number that increases whenever any user may have changed.
-    fn version(&self) -> u64 {
+    pub(crate) fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
     /// Applies `requirepass`, `rename-command` and `acllog-max-len`.
     pub(crate) fn configure(&self, config: &Config) {
         let password = config.requirepass.as_deref();
-        strandline_redis::commands::table::rename(config.new_names());
+        table::rename(config.new_names());
         self.change_local(|local| {
             local.password_rule =
                 password.map(|password| format!("#{}", acl::hash_password(password.as_bytes())));
@@ -291,7 +299,7 @@ impl Users {
 
     /// Returns the current version of `user`, or `None` if it was deleted, even if another user now
     /// has its name.
-    fn current(&self, user: &User) -> Option<Arc<User>> {
+    pub(crate) fn current(&self, user: &User) -> Option<Arc<User>> {
         self.get(user.name()).filter(|current| current.created() == user.created())
     }
 
@@ -366,7 +374,9 @@ pub struct Login {
     is_verified: bool,
     /// How well the node knew the replicated users at `version`.
     knowledge: Knowledge,
-    /// The description of `user`, once a script has needed it.
+    /// The number of times that `user` was replaced.
+    changes: u64,
+    /// The description of `user`, once a request has needed it.
     description: OnceLock<String>,
 }
 
@@ -382,8 +392,20 @@ impl Login {
         self.description.get_or_init(describe).as_bytes()
     }
 
-    /// Returns a number that changes whenever the user's permissions may have changed.
+    /// Returns the start of the [description](Self::description), which identifies the user.
+    pub(crate) fn identity(&self) -> &[u8] {
+        let description = self.description();
+        let words = description.split(|byte| *byte == b' ').take(2);
+        &description[..words.map(<[u8]>::len).sum::<usize>() + 1]
+    }
+
+    /// Returns a number that increases whenever the user or its permissions may have changed.
     pub(crate) fn version(&self) -> u64 {
+        self.changes
+    }
+
+    /// Returns the [version](Users::version) of the users at which the user was looked up.
+    pub(crate) fn users_version(&self) -> u64 {
         self.version
     }
 
@@ -412,6 +434,18 @@ impl Login {
     /// Returns the missing permission, to be passed to [`deny`](Self::deny).
     pub fn check(&self, command: &Command, args: Args<'_>, database: usize) -> Result<(), Denied> {
         self.user.as_ref().map_or(Ok(()), |user| user.check(command, args, database))
+    }
+
+    /// Like [`check`](Self::check), but allows nothing if the connection has lost its user.
+    pub(crate) fn allows(&self, command: &Command, args: Args<'_>, database: usize) -> bool {
+        self.user.as_ref().is_some_and(|user| user.check(command, args, database).is_ok())
+    }
+
+    /// Returns whether the user may still run a command without keys, whose effect lasts.
+    pub(crate) fn allows_words(&self, words: &[&str]) -> bool {
+        let words = OwnedArgs::new(words.iter().map(|word| word.as_bytes()));
+        let command = table::find(words.args().at(0)).expect("the command is in the table");
+        self.allows(command, words.args(), 0)
     }
 
     /// Records a denial in the ACL log and returns the `NOPERM` reply.
@@ -464,5 +498,11 @@ impl Login {
         client.is_known.store(user.is_some(), Ordering::Relaxed);
         client.identity().user.clone_from(&user);
         self.user = user;
+        self.changes += 1;
+
+        let no_evict = &client.no_evict;
+        if no_evict.load(Ordering::Relaxed) && !self.allows_words(&["client", "no-evict", "on"]) {
+            no_evict.store(false, Ordering::Relaxed);
+        }
     }
 }

@@ -46,6 +46,8 @@ pub struct Activity {
     pub tracking: Option<TrackingOptions>,
     /// Set while it is blocked.
     pub waiter: Option<Arc<Waiter>>,
+    /// The last version of the users that was found to allow its blocked command.
+    pub allowed_version: u64,
 }
 
 impl Activity {
@@ -108,6 +110,11 @@ impl Client {
     /// Locks the client's names.
     pub fn identity(&self) -> MutexGuard<'_, Identity> {
         lock(&self.identity)
+    }
+
+    /// Returns whether the client has authenticated as `user`.
+    pub(crate) fn is_logged_in_as(&self, user: &User) -> bool {
+        self.identity().user.as_ref().is_some_and(|own| own.name() == user.name())
     }
 
     /// Locks the client's special states.

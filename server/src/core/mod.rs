@@ -495,7 +495,6 @@ impl Core {
 
         // As in Redis, a script is reported as slow, but not the commands that it calls.
         if sender == Sender::Script {
-            crate::core::audit::log(&self.stores, None, &COMMANDS[place], args);
             return;
         }
         error.inspect(|error| self.stats.count_error(&error.to_string()));

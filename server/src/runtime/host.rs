@@ -4,6 +4,7 @@ use std::any::Any;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use strandline_redis::acl::User;
 use strandline_redis::commands::Command;
 use strandline_redis::error::{CommandError, Result};
 use strandline_redis::executor::machine::Shared;
@@ -13,6 +14,7 @@ use strandline_redis::resp::{Args, Reply};
 use crate::clients::Audience;
 use crate::connection::dispatch::describe_commands;
 use crate::connection::{Server, admission};
+use crate::core::audit;
 use crate::core::memory::UNCOUNTED_LEN;
 use crate::monitor::info::info_text;
 
@@ -60,6 +62,24 @@ impl Host for ServerHost {
             server.stats.count_call(executed.place);
         }
         server.record(executed);
+    }
+
+    fn audit(&self, user: Option<&User>, command: &Command, args: Args<'_>) {
+        let Some(server) = self.server.upgrade() else { return };
+        let user = user.map_or("", User::name);
+        let sender = audit::Sender { user, client: &"script", database: &self.database };
+        audit::log(&server.stores, &sender, command, args);
+    }
+
+    fn still_allows(
+        &self,
+        user: &User,
+        command: &Command,
+        args: Args<'_>,
+        database: usize,
+    ) -> bool {
+        let current = self.server.upgrade().and_then(|server| server.users.current(user));
+        current.is_some_and(|user| user.check(command, args, database).is_ok())
     }
 
     fn count_error(&self, text: &str) {

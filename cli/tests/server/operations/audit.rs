@@ -30,6 +30,19 @@ fn credentials_in_a_url_are_refused_and_not_logged() {
 }
 
 #[test]
+#[cfg(feature = "lua")]
+fn the_leader_names_the_user_of_a_forwarded_script() {
+    let cluster = crate::cluster::harness::Cluster::start_with(3, |_| "logfile = \"log\"");
+    let leader = cluster.leader();
+    let mut client = cluster.client((leader + 1) % 3);
+    client.await_answer("acl setuser ann on nopass +@all", "OK");
+    client.run(&["auth ann any", "eval \"redis.call('flushdb')\" 0"]);
+
+    let line = r#"command="flushdb" user="ann" client=script"#;
+    await_file(&cluster.nodes[leader].dir.sibling("log"), line);
+}
+
+#[test]
 fn a_client_without_a_password_cannot_flood_the_log() {
     let server = Node::standalone("--logfile log --requirepass tide");
     (0..50).for_each(|_| assert!(server.client().ask("POST / HTTP/1.1").contains("no answer")));

@@ -6,6 +6,7 @@ mod buffers;
 mod listening;
 mod monitoring;
 mod rate_limits;
+mod restricted_users;
 mod service;
 mod settings;
 #[cfg(feature = "tls")]

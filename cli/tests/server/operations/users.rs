@@ -1,7 +1,10 @@
 //! ACL users on one node, in a cluster and over `REPLICAOF`.
 
+use std::io::BufRead;
+
 use crate::cluster::harness::Cluster;
-use crate::common::client::{Client, field};
+use crate::common::client::{Client, encode, field};
+use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{await_answer, await_true, clean_command, is_available, run};
 
@@ -37,6 +40,43 @@ fn a_user_is_restricted_on_every_node_and_after_a_restart() {
     for client in &mut clients {
         let closed = client.take().unwrap_err();
         assert_eq!(closed.kind(), std::io::ErrorKind::UnexpectedEof, "idle connections are closed");
+    }
+}
+
+#[test]
+fn acl_load_on_a_follower_ends_a_wait_that_the_leader_would_serve() {
+    let dir = Directory::new();
+    let file = dir.sibling("users.acl");
+    std::fs::write(&file, "user worker on nopass ~jobs +blpop\n").unwrap();
+    let cluster = Cluster::start_with(3, |_| format!("aclfile = {file:?}"));
+    let follower = (cluster.leader() + 1) % 3;
+    let [mut admin, mut worker] = [follower; 2].map(|index| cluster.client(index));
+
+    worker.run(&["auth worker any"]);
+    worker.send("blpop jobs 0");
+    await_true("the wait", || admin.info("blocked_clients") == 1);
+
+    std::fs::write(&file, "user worker on nopass +blpop\n").unwrap();
+    admin.check(&[("acl load", "OK"), ("rpush jobs secret", "1"), ("llen jobs", "1")]);
+    assert!(worker.reply().starts_with("-NOPERM"));
+}
+
+#[test]
+fn a_stream_of_all_data_ends_when_its_user_loses_the_command() {
+    let server = Node::standalone("");
+    server.run("acl setuser copier on nopass +sync");
+    let mut copier = server.client();
+    copier.run(&["auth copier any"]);
+    copier.send("sync");
+    let mut header = String::new();
+    copier.0.read_line(&mut header).unwrap();
+    assert!(header.starts_with("$EOF:"), "{header}");
+    copier.send_raw(encode("replconf ack 0"));
+
+    server.run("acl setuser copier -sync");
+    server.run("set key confidential");
+    for line in copier.0.split(b'\n').map_while(Result::ok) {
+        assert!(!String::from_utf8_lossy(&line).contains("confidential"));
     }
 }
 

@@ -56,6 +56,11 @@ fn slow_commands_are_timed_and_stopped() {
 }
 
 #[test]
+fn what_outlives_a_command_follows_the_rights_of_its_user() {
+    everywhere(&["rights"], &[]);
+}
+
+#[test]
 fn sessions_work_on_a_replica() {
     transcript::run("session", "replicas");
 }

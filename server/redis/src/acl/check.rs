@@ -1,16 +1,10 @@
 //! Decides whether a user may run a command.
 
 use super::user::User;
-use crate::commands::{Command, Trait, numbered, numbers, pattern_matches, table};
+use crate::commands::categories::is_in_category;
+use crate::commands::{Command, Trait, numbered, numbers, pattern_matches};
 use crate::error::CommandError;
 use crate::resp::Args;
-
-/// Subcommands that every client library uses, although their command is administrative.
-const ORDINARY_SUBCOMMANDS: [(&str, &str); 3] = [
-    ("acl", "cat genpass help whoami"),
-    ("client", "caching getname getredir help id info reply setinfo setname tracking trackinginfo"),
-    ("cluster", "countkeysinslot getkeysinslot help info keyslot myid nodes shards slots"),
-];
 
 /// Writes that do not return or copy stored data, so that write access to their keys is enough.
 /// Any write that is not listed also needs read access, which is the safe default.
@@ -100,7 +94,6 @@ impl User {
 
     fn check_command(&self, command: &Command, args: Args<'_>) -> Result<(), Denied> {
         let matches = |target: &str| match (target.strip_prefix('@'), target.split_once('|')) {
-            (Some("write"), _) if command.changes_functions(args) => true,
             (Some(category), _) => is_in_category(command, args.get(1), category),
             (None, Some((name, first))) => name == command.name && args.is(1, first),
             (None, None) => target == command.name,
@@ -131,6 +124,9 @@ impl User {
             "copy" => {
                 let targets = (4..args.len()).filter(|at| args.is(at - 1, "db")).map(named);
                 targets.chain([Some(selected)]).collect()
+            }
+            "cluster" if args.is(1, "getkeysinslot") || args.is(1, "countkeysinslot") => {
+                vec![Some(selected)]
             }
             _ if command.has(Trait::Publishes) => return Ok(()),
             _ if command.has_data() || command.has(Trait::Watches) => vec![Some(selected)],
@@ -178,8 +174,22 @@ impl User {
         }
     }
 
-    /// Returns whether this user has read access to a key.
+    /// Returns whether this user has read access to a key in some numbered database.
     pub fn may_read_key(&self, key: &[u8]) -> bool {
+        self.rule_sets().any(|set| set.has_readable_key(key))
+    }
+
+    /// Returns whether this user has read access to a key in all numbered databases.
+    pub fn may_read_key_everywhere(&self, key: &[u8]) -> bool {
+        self.rule_sets().any(|set| set.databases.is_none() && set.has_readable_key(key))
+    }
+
+    /// Returns the user's own rules and its selectors.
+    fn rule_sets(&self) -> impl Iterator<Item = &User> {
+        [self].into_iter().chain(&self.selectors)
+    }
+
+    fn has_readable_key(&self, key: &[u8]) -> bool {
         let mut readable = self.keys.iter().filter(|grant| grant.read);
         readable.any(|grant| pattern_matches(grant.pattern.as_bytes(), key, false))
     }
@@ -187,7 +197,7 @@ impl User {
     /// Returns whether this user may use a channel. A pattern of `PSUBSCRIBE` must equal one of the
     /// user's patterns, because matching one pattern against another could widen the access.
     pub fn may_use_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
-        [self].into_iter().chain(&self.selectors).any(|set| set.has_channel(channel, is_pattern))
+        self.rule_sets().any(|set| set.has_channel(channel, is_pattern))
     }
 
     fn has_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
@@ -212,20 +222,4 @@ fn required_access(command: &Command, args: Args<'_>, index: usize) -> (bool, bo
         name if STORES.contains(&name) => (index != 0, index == 0),
         name => (!WRITE_ONLY.contains(&name), true),
     }
-}
-
-fn is_in_category(command: &Command, subcommand: Option<&[u8]>, category: &str) -> bool {
-    let container = ORDINARY_SUBCOMMANDS.iter().find(|(name, _)| *name == command.name);
-    match (container, subcommand) {
-        (Some((_, ordinary)), Some(subcommand)) if matches!(category, "admin" | "dangerous") => {
-            !ordinary.split(' ').any(|name| name.as_bytes().eq_ignore_ascii_case(subcommand))
-        }
-        _ => command.is_in_category(category),
-    }
-}
-
-/// Returns the names of the commands in a category.
-pub fn commands_in_category(category: &str) -> Vec<&'static str> {
-    let commands = table::COMMANDS.iter().filter(|one| is_in_category(one, None, category));
-    commands.map(|command| command.name).collect()
 }

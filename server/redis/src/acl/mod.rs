@@ -16,7 +16,7 @@ mod table;
 mod tests;
 mod user;
 
-pub use check::{Denied, commands_in_category};
+pub use check::Denied;
 pub use table::{OPCODE_DELETE_USERS, OPCODE_SET_USER, SharedUsers, UserTable};
 pub use user::{
     DEFAULT_USER, RuleError, User, hash_password, normalize_name, normalize_rule, normalize_rules,

@@ -10,6 +10,7 @@
 #[macro_use]
 pub mod table;
 
+pub mod categories;
 pub(crate) mod collections;
 pub(crate) mod dump;
 pub mod functions;
@@ -23,6 +24,7 @@ mod stream;
 mod string;
 mod traits;
 
+pub use categories::CATEGORIES;
 pub use keys::object;
 pub use session::{BlockingRequest, describe_subscribers};
 pub use traits::Trait;
@@ -39,31 +41,6 @@ pub use crate::state::reader::ReadHandler;
 pub type CheckHandler = fn(Args<'_>) -> Result<(), CommandError>;
 /// Executes a write command. If it fails, the caller rolls back its writes and its reply.
 pub type ApplyHandler = fn(&mut Apply<'_>, Args<'_>, &mut Reply<'_>) -> Result;
-
-/// The ACL categories of Redis 7.0, without the leading `@`.
-pub const CATEGORIES: [&str; 21] = [
-    "keyspace",
-    "read",
-    "write",
-    "set",
-    "sortedset",
-    "list",
-    "hash",
-    "string",
-    "bitmap",
-    "hyperloglog",
-    "geo",
-    "stream",
-    "pubsub",
-    "admin",
-    "fast",
-    "slow",
-    "blocking",
-    "dangerous",
-    "connection",
-    "transaction",
-    "scripting",
-];
 
 /// How a command is executed.
 #[derive(Clone, Copy, Debug)]
@@ -286,42 +263,8 @@ impl Command {
         matches!(self.handler, Handler::Write { .. })
     }
 
-    /// Returns the ACL [categories](CATEGORIES) of the command.
-    pub fn categories(&self) -> impl Iterator<Item = &'static str> + '_ {
-        CATEGORIES.into_iter().filter(|category| self.is_in_category(category))
-    }
-
-    /// Returns whether the command belongs to an ACL category, given without the leading `@`.
-    pub fn is_in_category(&self, category: &str) -> bool {
-        let has = |flag| self.flags.contains(&flag);
-        match category {
-            "read" => has("readonly"),
-            "slow" => !has("fast"),
-            "write" | "admin" | "fast" | "blocking" => has(category),
-            "dangerous" => {
-                has("admin")
-                    || matches!(self.name, "keys" | "flushdb" | "flushall" | "swapdb" | "info")
-                    || matches!(self.name, "lastsave" | "sort" | "sort_ro" | "restore")
-            }
-            _ if matches!(self.name, "sort" | "sort_ro") => {
-                matches!(category, "set" | "sortedset" | "list")
-            }
-            _ => category == self.group_category(),
-        }
-    }
-
-    /// Returns the category that follows from the group, or an empty string if there is none.
-    fn group_category(&self) -> &'static str {
-        match (self.name, self.group) {
-            ("dbsize" | "flushdb" | "flushall" | "swapdb", _) => "keyspace",
-            ("command" | "wait" | "waitaof" | "readonly" | "readwrite" | "asking", _) => {
-                "connection"
-            }
-            (_, "generic") => "keyspace",
-            (_, "sorted-set") => "sortedset",
-            (_, "transactions") => "transaction",
-            (_, "server" | "cluster") => "",
-            (_, group) => group,
-        }
+    /// Returns whether the command empties or swaps whole databases.
+    pub fn replaces_databases(&self) -> bool {
+        matches!(self.name, "flushall" | "flushdb" | "swapdb")
     }
 }

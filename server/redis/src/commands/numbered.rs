@@ -9,16 +9,22 @@
 //! numbers were executed. It writes each reply in the same round as the command's changes. If it no
 //! longer knows about a request, the client gets `EXPIRED`.
 //!
+//! A session belongs to the user and the numbered database that have opened it. For any other user
+//! it does not exist, so they can neither read its replies nor use up its numbers.
+//!
 //! In a sharded database a session belongs to one group, whose id is part of the session's. Any
 //! other group answers `EXPIRED`.
 
+use sha2::{Digest, Sha256};
+use strandline_engine::Read;
 use strandline_replication::group::RequestState;
 use strandline_replication::{Request, SESSION_WINDOW};
 
 use super::{Handler, Trait, table};
 use crate::commands::numbers::integer;
 use crate::commands::prelude::*;
-use crate::error::Failure;
+use crate::encoding::REPLIES;
+use crate::error::{Failure, malformed};
 use crate::resp::Protocol;
 
 /// An upper bound on the bytes that one argument adds to a batch besides its own.
@@ -59,6 +65,49 @@ const NUMBERED_KEYS: Keys = Keys::range(0, 0, 0).and(|args| match parse(args) {
 enum Subcommand<'a> {
     Open,
     Do { request: Request, command: &'static Command, args: Args<'a> },
+}
+
+/// The row that says to whom a session belongs.
+struct Owner {
+    database: u8,
+    /// Makes the digests of the session's commands unpredictable.
+    salt: [u8; 8],
+    /// The creation and the name of the user. A later user with the same name is another one.
+    user: Vec<u8>,
+}
+
+impl Owner {
+    /// Returns the owner of a session that the current request would open.
+    fn of_request(apply: &mut Apply<'_>) -> Self {
+        let user = apply.user.as_ref();
+        let user =
+            user.map(|user| [&user.created().to_le_bytes(), user.name().as_bytes()].concat());
+        Self {
+            database: u8::try_from(apply.database).expect("there are 16 databases"),
+            salt: apply.random.next_u64().to_le_bytes(),
+            user: user.unwrap_or_default(),
+        }
+    }
+
+    /// The row takes the place of the reply to a request number that no client can send. The cache
+    /// therefore deletes it with the session, and not before.
+    #[expect(clippy::big_endian_bytes, reason = "it sorts with the replies of the session")]
+    fn key(session: u64) -> Vec<u8> {
+        [session.to_be_bytes(), u64::MAX.to_be_bytes()].concat()
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        [&[self.database][..], &self.salt, &self.user].concat()
+    }
+
+    /// Returns the owner of a session, or `None` if that is not open.
+    fn load(apply: &Apply<'_>, session: u64) -> Result<Option<Self>> {
+        let Some(row) = apply.changes.get(REPLIES, &Self::key(session))? else { return Ok(None) };
+        let Some((&[database, salt @ ..], user)) = row.split_first_chunk::<9>() else {
+            return Err(malformed("owner of a session", "it is truncated").into());
+        };
+        Ok(Some(Self { database, salt, user: user.to_vec() }))
+    }
 }
 
 fn parse(args: Args<'_>) -> Result<Subcommand<'_>, CommandError> {
@@ -114,8 +163,12 @@ pub(super) fn apply(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>
     let prefix = apply.ownership().map_or(0, |ownership| ownership.group.0 << SESSION_INDEX_BITS);
     let (request, command, args) = match subcommand {
         Subcommand::Open => {
+            let owner = Owner::of_request(apply).encode();
             let stamp = apply.stamp_session(None);
-            apply.with_sessions(|sessions, rows| sessions.open_session(stamp, rows))?;
+            apply.with_sessions(|sessions, rows| {
+                sessions.open_session(stamp, rows)?;
+                rows.put(REPLIES, &Owner::key(stamp.0), &owner)
+            })?;
             reply.integer(i64::try_from(prefix ^ stamp.0).unwrap_or(i64::MAX));
             return Ok(());
         }
@@ -127,8 +180,21 @@ pub(super) fn apply(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>
     let Request { session, number } = request;
     let named = request;
     let request = Request { session: prefix ^ session, number };
-    let digest = digest(args);
 
+    let sender = Owner::of_request(apply);
+    let owner = Owner::load(apply, request.session)?.filter(|owner| owner.user == sender.user);
+    let Some(Owner { database, salt, .. }) = owner else {
+        reply.error(&expired(named, false));
+        return Ok(());
+    };
+    if database != sender.database {
+        return refuse(format!(
+            "ERR session {session} belongs to database {database}; request {number} was not \
+             executed now"
+        ));
+    }
+
+    let digest = digest(salt, args);
     let stamp = apply.stamp_session(Some(request));
     match apply.with_sessions(|sessions, rows| sessions.begin(stamp, request, digest, rows))? {
         RequestState::New => {
@@ -154,16 +220,20 @@ pub(super) fn apply(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>
     Ok(())
 }
 
-/// Returns a checksum of the lower-case command name and the arguments.
-fn digest(args: Args<'_>) -> u32 {
-    let mut crc = crc32fast::Hasher::new();
-    crc.update(&args.at(0).to_ascii_lowercase());
+/// Returns a digest of the lower-case command name and the arguments.
+///
+/// A user who has lost the permission for a command must not be able to find an allowed one with
+/// the same digest, and so get the cached reply. That is easy with a CRC or without a secret salt.
+fn digest(salt: [u8; 8], args: Args<'_>) -> u32 {
+    let mut hash = Sha256::new();
+    hash.update(salt);
+    hash.update(args.at(0).to_ascii_lowercase());
     for argument in args.from(1) {
         let len = u64::try_from(argument.len()).unwrap_or(u64::MAX);
-        crc.update(&len.to_le_bytes());
-        crc.update(argument);
+        hash.update(len.to_le_bytes());
+        hash.update(argument);
     }
-    crc.finalize()
+    u32::from_le_bytes(*hash.finalize().first_chunk().expect("the hash has 32 bytes"))
 }
 
 /// Executes the command and returns its reply. The reply is stored, so it is always in RESP2 and

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use strandline_disk::canary;
 use strandline_replication::group::NodeId;
 
+use crate::acl::User;
 use crate::clients::OwnedArgs;
 use crate::commands::{BlockingRequest, Command};
 use crate::encoding::databases::DATABASE_COUNT;
@@ -25,6 +26,8 @@ pub(super) struct Waiter {
     pub(super) origin: Option<NodeId>,
     /// The id of the client on its node.
     pub(super) client: u64,
+    /// Identifies the client's user, whose permissions are looked up before it is served.
+    pub(super) user: Option<Arc<User>>,
     /// The position of the command in its proposal.
     pub(super) position: usize,
     pub(super) protocol: Protocol,

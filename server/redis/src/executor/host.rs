@@ -38,6 +38,22 @@ pub trait Host: Send + Sync {
     /// Counts a command that was executed, and its error unless a script has sent it.
     fn record(&self, _executed: &Executed<'_>) {}
 
+    /// Logs a command that [replaces databases](Command::replaces_databases), which a script of
+    /// `user` is about to run.
+    fn audit(&self, _user: Option<&User>, _command: &Command, _args: Args<'_>) {}
+
+    /// Returns whether the present permissions of `user` allow a command that has been blocked.
+    /// Only the name and the creation of `user` are meaningful.
+    fn still_allows(
+        &self,
+        _user: &User,
+        _command: &Command,
+        _args: Args<'_>,
+        _database: usize,
+    ) -> bool {
+        true
+    }
+
     /// Counts an error that a script has received or returned.
     fn count_error(&self, _text: &str) {}
 
@@ -128,8 +144,6 @@ pub struct Executed<'a> {
 pub struct Calls<'r, 'a, 'h> {
     pub(super) apply: &'r mut Apply<'a>,
     pub(super) host: &'h dyn Host,
-    /// The user whose permissions apply to scripts. The connection has checked all other commands.
-    user: Option<&'r User>,
     /// Set if the client has turned tracking on.
     reads: Option<&'r mut UndeclaredReads>,
     /// Whether the running script may only read.
@@ -139,6 +153,8 @@ pub struct Calls<'r, 'a, 'h> {
     /// The last error of a command of the running script. It is not counted yet, because it must
     /// count only once if the script passes it on.
     uncounted_error: Option<String>,
+    /// The positions in the table of the commands that were passed to [`Host::audit`].
+    audited: Vec<usize>,
 }
 
 impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
@@ -151,19 +167,11 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
         Calls {
             apply,
             host,
-            user: None,
             reads,
             is_read_only: false,
             is_proxied,
             uncounted_error: None,
-        }
-    }
-
-    /// Returns the same context with the user whose permissions apply to scripts.
-    pub(super) fn with_user<'u>(&'u mut self, user: Option<&'u User>) -> Calls<'u, 'a, 'h> {
-        Calls {
-            user,
-            ..Calls::new(self.apply, self.host, self.reads.as_deref_mut(), self.is_proxied)
+            audited: Vec::new(),
         }
     }
 
@@ -247,11 +255,23 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
     /// If the script must be aborted.
     pub fn call(&mut self, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
         match self.check(args) {
-            Ok(place) => self.execute(place, args, Sender::Script, reply),
+            Ok(place) => {
+                self.audit(place, args);
+                self.execute(place, args, Sender::Script, reply)
+            }
             Err(error) => {
                 self.defer_error(&error);
                 reply_with_error(Err(error.into()), reply)
             }
+        }
+    }
+
+    /// Reports each destructive command once for a request, so that a loop cannot flood the log.
+    fn audit(&mut self, place: usize, args: Args<'_>) {
+        let command = &table::COMMANDS[place];
+        if command.replaces_databases() && !self.audited.contains(&place) {
+            self.audited.push(place);
+            self.host.audit(self.apply.user.as_deref(), command, args);
         }
     }
 
@@ -266,7 +286,7 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
         if command.flags.contains(&"noscript") && !computes_slot {
             return refuse("ERR This Redis command is not allowed from script");
         }
-        if let Some(user) = self.user {
+        if let Some(user) = &self.apply.user {
             user.check(command, args, self.apply.database)?;
         }
         if self.is_proxied && command.has(Trait::SpansSlots) {
@@ -281,7 +301,8 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
     /// Returns whether the user may run a command, or `None` if there is no such command.
     pub fn is_allowed(&self, args: Args<'_>) -> Option<bool> {
         let command = table::find_for_client(args.at(0)).filter(|found| found.takes(args.len()))?;
-        Some(self.user.is_none_or(|user| user.check(command, args, self.apply.database).is_ok()))
+        let user = self.apply.user.as_ref();
+        Some(user.is_none_or(|user| user.check(command, args, self.apply.database).is_ok()))
     }
 
     /// Returns the rows that the request sees, for [`functions::find`].

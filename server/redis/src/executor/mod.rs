@@ -41,7 +41,7 @@ use machine::{Counters, Shared};
 use protocol::Step;
 pub use protocol::{
     OPCODE_COMMAND, OPCODE_RELEASE, OPCODE_TRANSACTION, OPCODE_WATCH, REPORTS_WRITTEN, Stop,
-    Transaction, take_written,
+    Transaction, commands, take_written,
 };
 pub use slots::run_without_rows;
 use watches::{WatchedKey, Watches};
@@ -293,7 +293,7 @@ pub struct RedisExecutor {
     parted_rows: Option<usize>,
     blocked: Blocked,
     watches: Watches,
-    /// The users of recent scripts, by their description.
+    /// The users of recent requests, by their description.
     users: HashMap<Vec<u8>, Arc<User>>,
     /// A reusable buffer for the positions of a request's arguments.
     spans: Vec<Span>,
@@ -522,8 +522,8 @@ impl RedisExecutor {
         let start = replies.len();
         let reply = &mut Reply::new(replies, request.protocol);
         let result = self.change(base, &request.header, reply, |calls, _, reply| {
-            let mut calls = calls.with_user(user.as_deref());
-            execute_declared(&mut calls, place, args, request.sender(), reply)
+            calls.apply.user.clone_from(&user);
+            execute_declared(calls, place, args, request.sender(), reply)
         });
         let is_read = matches!(command.handler, Handler::Read(_));
         if is_read && matches!(result, Err(Failure::Refused(CommandError::OverBudget { .. }))) {
@@ -549,6 +549,7 @@ impl RedisExecutor {
             ticket,
             origin: request.origin,
             client: request.envelope.client,
+            user,
             position: request.position,
             protocol: request.protocol,
             database: request.header.database.into(),
@@ -583,7 +584,7 @@ impl RedisExecutor {
                 return Ok(());
             }
             calls.apply.start_request();
-            let mut calls = calls.with_user(user.as_deref());
+            calls.apply.user = user;
 
             reply.array(steps.len());
             for step in steps {
@@ -592,7 +593,7 @@ impl RedisExecutor {
                     Step::Command(args) => {
                         let place = table::index_of(args.at(0)).ok_or_else(malformed_request)?;
                         let writes = calls.apply.changes.overlay.writes();
-                        execute_declared(&mut calls, place, args, request.sender(), reply)?;
+                        execute_declared(calls, place, args, request.sender(), reply)?;
                         if canary::is_on(canary::TRANSACTION_HALF_APPLIED)
                             && writes == calls.apply.changes.overlay.writes()
                         {
@@ -719,8 +720,9 @@ impl RedisExecutor {
                 self.blocked.discard(waiter.ticket);
                 continue;
             }
-            // The round that had sent it back was dropped.
-            if waiter.is_evicted.load(Ordering::Relaxed) {
+            // The round that had sent it back was dropped, or its user has lost a permission. The
+            // waiter's own node then refuses the command.
+            if waiter.is_evicted.load(Ordering::Relaxed) || !self.is_still_allowed(&waiter) {
                 self.deliver(&waiter, &[]);
                 continue;
             }
@@ -730,6 +732,13 @@ impl RedisExecutor {
             }
         }
         Ok(())
+    }
+
+    fn is_still_allowed(&self, waiter: &Waiter) -> bool {
+        let host = self.draft.shared.host();
+        let args = waiter.args.args();
+        let allows = |user: &User| host.still_allows(user, waiter.command, args, waiter.database);
+        waiter.user.as_deref().is_none_or(allows)
     }
 
     /// Returns the type of a key, or `None` if it is absent or its slot is closed.

@@ -7,9 +7,9 @@
 //! | [`OPCODE_WATCH`] | whether the watch is new (1 byte), key ... | the watch |
 //! | [`OPCODE_RELEASE`] | | the wait or the watch |
 //!
-//! The user is empty unless the request has a script. In a transaction, a length is 4 bytes. A
-//! length of 0 is followed by a finished reply, for a command that the connection has answered
-//! itself.
+//! The user has its rules if the request has a script, and none if the command is numbered or may
+//! block. Otherwise it is empty. In a transaction, a length is 4 bytes. A length of 0 is followed
+//! by a finished reply, for a command that the connection has answered itself.
 
 use crate::resp::Args;
 use crate::slots::Closed;
@@ -73,7 +73,7 @@ pub(super) fn steps(mut args: Args<'_>) -> Option<Vec<Step<'_>>> {
 
 /// Returns the commands in a request, whose `args` start with an empty name. A malformed request
 /// has none.
-pub(super) fn commands(opcode: u16, args: Args<'_>) -> impl Iterator<Item = Args<'_>> {
+pub fn commands(opcode: u16, args: Args<'_>) -> impl Iterator<Item = Args<'_>> {
     let steps = match opcode {
         OPCODE_COMMAND => vec![Step::Command(args.rest(2))],
         OPCODE_TRANSACTION => steps(args.rest(2)).unwrap_or_default(),

@@ -9,6 +9,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 
 use strandline_disk::canary;
 use strandline_disk::random::Random;
@@ -27,6 +28,7 @@ use super::events::{Event, EventClass, Events};
 use super::overlay::{Layered, ROW_OVERHEAD};
 use super::reader::{Lookups, Reader, Source};
 use super::round::Change;
+use crate::acl::User;
 use crate::clients::{Broker, Message, Topic};
 use crate::encoding::databases::Databases;
 use crate::encoding::head::{self, Head, Kind};
@@ -133,6 +135,8 @@ pub struct Apply<'a> {
     pub random: Random,
     /// The subscribers that `PUBLISH` counts in its reply.
     pub broker: Option<&'a Broker>,
+    /// The user who has sent the request, if that has a script, is numbered or may block.
+    pub(crate) user: Option<Arc<User>>,
     /// Whether requests that may add data are refused.
     pub(crate) is_disk_full: bool,
     /// The most consecutive rows of garbage that are deleted one by one, and not as a range.
@@ -216,6 +220,7 @@ impl<'a> Apply<'a> {
             time_ms: header.time_ms,
             random: Random::new(header.seed),
             broker: None,
+            user: None,
             is_disk_full: false,
             single_deletions: 0,
             cache,

@@ -1,18 +1,28 @@
 //! `ACL`: inspects and changes users.
 
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
 use strandline_node::clock;
 use strandline_redis::acl::{self, DEFAULT_USER, Denied, User};
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
-use strandline_redis::commands::{CATEGORIES, numbers, table};
+use strandline_redis::commands::{CATEGORIES, categories, numbers, table};
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
 
 use crate::clients::{Context, Next, Result, error};
 use crate::core::Core;
 use crate::core::auth::{self, Users};
+use crate::core::client::Client;
 
 /// The maximum total size of the arguments of `SETUSER` and `DELUSER`, in bytes.
 const CHANGE_LEN_MAX: usize = 256 << 10;
+
+/// The interval at which `ACL LOAD` looks whether the blocked clients have seen the change.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+const STILL_BLOCKED: &str = "UNKNOWN the file is loaded, but a blocked command may still run with \
+     its old permissions; repeat the command";
 
 const HELP: &[&str] = &[
     "ACL <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
@@ -69,13 +79,13 @@ pub(crate) fn acl(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'
             if !CATEGORIES.contains(&category.as_str()) {
                 return Err(error(format!("Unknown category '{category}'")));
             }
-            strings(reply, acl::commands_in_category(&category).iter());
+            strings(reply, categories::names_in_category(&category).iter());
         }
         ("genpass", 2 | 3) => reply.bulk(generate_password(args)?.as_bytes()),
         ("dryrun", 4..) => dry_run(users, args, context.state.database, reply)?,
         ("load", 2) => {
             load(context.core)?;
-            reply.ok();
+            return Ok(Next::ok_later(await_blocked_clients(context.core.clone())));
         }
         ("log", 2 | 3) => log(users, args, reply)?,
         ("save", 2) => {
@@ -214,6 +224,26 @@ fn load(core: &Core) -> Result<()> {
     core.users.load_file(&config).map_err(error)
 }
 
+/// Waits until the blocked clients that have lost a permission have withdrawn their commands. Their
+/// leader may be another node, which does not know this node's file and would still serve them.
+async fn await_blocked_clients(core: Arc<Core>) -> Result<(), String> {
+    let version = core.users.version();
+    let deadline = Instant::now() + core.job_timeout();
+    core.stores().iter().for_each(|store| store.redis().waiters.wake_all());
+
+    let is_unchecked = |client: &Arc<Client>| {
+        let activity = client.activity();
+        activity.waiter.is_some() && activity.allowed_version < version
+    };
+    while core.clients.all().iter().any(is_unchecked) {
+        if Instant::now() >= deadline {
+            return Err(STILL_BLOCKED.into());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
 fn log(users: &Users, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
     let mut log = users.log();
     if args.is(2, "reset") {
@@ -240,7 +270,7 @@ fn log(users: &Users, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
             reply.bulk(value);
         }
 
-        let age = std::time::Duration::from_millis(clock::now_ms().saturating_sub(denial.time_ms));
+        let age = Duration::from_millis(clock::now_ms().saturating_sub(denial.time_ms));
         reply.bulk(b"age-seconds");
         reply.double(age.as_secs_f64());
         reply.bulk(b"client-info");

@@ -176,23 +176,18 @@ impl ClientState {
         };
         tracker.has_sent = true;
 
-        // A prefix can match keys whose names the user must not learn.
-        if tracker.options.is_broadcast {
-            self.login.refresh(&core.users, client);
-            let user = self.login.user();
-            own.retain_mut(|message| {
-                let Invalidation::Keys(keys) = message else { return true };
-                keys.retain(|key| user.is_some_and(|user| user.may_read_key(key)));
-                !keys.is_empty()
-            });
-        }
+        self.login.refresh(&core.users, client);
+        let Some(user) = self.login.user() else { return };
+        tracker.hide_forbidden_keys(user, &client.inbox, &mut own);
+
         let Some(id) = tracker.options.redirect else {
             return own
                 .iter()
                 .filter(|_| is_resp3)
                 .for_each(|message| write_invalidation(reply, message));
         };
-        if !core.clients.get(id).is_some_and(|target| target.inbox.redirect(own)) {
+        let target = core.clients.get(id).filter(|target| target.is_logged_in_as(user));
+        if !target.is_some_and(|target| target.inbox.redirect(own)) {
             tracker.options.is_broken = true;
             self.session.report(client);
             if is_resp3 {

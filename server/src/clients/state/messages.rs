@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::sync::atomic::Ordering;
 
 use strandline_node::clock;
-use strandline_redis::clients::{OwnedArgs, Topic};
+use strandline_redis::clients::Topic;
 use strandline_redis::commands::{Command, Trait, table};
 use strandline_redis::resp::{Args, Reply};
 
@@ -29,34 +29,42 @@ impl ClientState {
     ) -> bool {
         self.take_invalidations(core, client, output);
 
-        let ClientState { session, login, protocol, .. } = self;
-        let Some(subscriber) = &mut session.subscriber else { return true };
+        let Some(subscriber) = &self.session.subscriber else { return true };
         if subscriber.has_overflowed() {
             evict_subscriber(core, client);
             return false;
         }
-
-        login.refresh(&core.users, client);
-        if std::mem::replace(&mut session.checked_version, login.version()) != login.version() {
-            let is_allowed = |topic| {
-                let mut names = subscriber.names(topic).iter();
-                login.user().is_some_and(|user| {
-                    names.all(|name| user.may_use_channel(name, topic == Topic::Pattern))
-                })
-            };
-            if subscriber.is_subscribed() && !Topic::ALL.into_iter().all(is_allowed) {
-                return false;
-            }
-
-            let monitor = table::find(b"monitor").expect("MONITOR is in the table");
-            let args = OwnedArgs::new([&b"monitor"[..]]);
-            if session.is_monitor && login.check(monitor, args.args(), 0).is_err() {
-                return false;
-            }
+        if !self.may_receive_messages(core, client) {
+            return false;
         }
 
-        subscriber.take(&mut Reply::new(output, *protocol), len_max);
-        !subscriber.is_cut_off()
+        self.session.subscriber.as_mut().is_none_or(|subscriber| {
+            subscriber.take(&mut Reply::new(output, self.protocol), len_max);
+            !subscriber.is_cut_off()
+        })
+    }
+
+    /// Returns whether the user may still use all subscribed channels, and `MONITOR` if that is on.
+    /// This must hold whenever messages are taken from the queue.
+    pub(crate) fn may_receive_messages(&mut self, core: &Core, client: &Client) -> bool {
+        let ClientState { session, login, .. } = self;
+        let Some(subscriber) = &session.subscriber else { return true };
+        login.refresh(&core.users, client);
+        if session.checked_version == login.version() {
+            return true;
+        }
+
+        let has_channels = Topic::ALL.into_iter().all(|topic| {
+            let mut names = subscriber.names(topic).iter();
+            login.user().is_some_and(|user| {
+                names.all(|name| user.may_use_channel(name, topic == Topic::Pattern))
+            })
+        });
+        let is_allowed = has_channels && (!session.is_monitor || login.allows_words(&["monitor"]));
+        if is_allowed {
+            session.checked_version = login.version();
+        }
+        is_allowed
     }
 
     /// For `PUBLISH` and `SPUBLISH`, returns the number of subscribers to report. It replaces the

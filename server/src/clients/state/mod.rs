@@ -28,7 +28,7 @@ pub struct Session {
     pub(crate) tracker: Option<Box<tracking::Tracker>>,
     /// The tracking token of the client for which a proxy has opened this connection, or 0.
     pub(crate) proxied_token: u64,
-    /// The version of the users against which the subscriptions were last checked.
+    /// The version of the login against which the subscriptions were last checked.
     pub(crate) checked_version: u64,
 }
 

@@ -94,6 +94,10 @@ pub(crate) fn unsubscribe(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
+    if !context.state.may_receive_messages(context.core, context.client) {
+        return Ok(Next::Close);
+    }
+
     let (topic, command) = topic_of(args);
     let subscriber = context.subscriber();
     let names: Vec<Vec<u8>> = match args.len() {

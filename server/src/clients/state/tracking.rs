@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use strandline_node::clock::Randomness;
-use strandline_redis::clients::{Broker, Inbox};
+use strandline_redis::acl::User;
+use strandline_redis::clients::{Broker, Inbox, Invalidation};
 use strandline_redis::commands::numbers;
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply, parse_unsigned};
@@ -28,6 +29,8 @@ pub(crate) struct Tracker {
     pub(crate) broker: Arc<Broker>,
     pub(crate) token: u64,
     pub(crate) options: TrackingOptions,
+    /// The user, with the permissions under which the keys in the table were read.
+    user: Option<Arc<User>>,
     pub(crate) prefixes: BTreeSet<Vec<u8>>,
     /// The sum of their lengths.
     prefixes_len: usize,
@@ -47,6 +50,36 @@ impl Tracker {
     pub(crate) fn caches(&self) -> bool {
         let TrackingOptions { is_broadcast, is_opt_in, .. } = self.options;
         !is_broadcast && is_opt_in == self.has_exception
+    }
+
+    /// Removes what `user` must not learn from the `messages` that were taken from `inbox`.
+    pub(crate) fn hide_forbidden_keys(
+        &mut self,
+        user: &Arc<User>,
+        inbox: &Arc<Inbox>,
+        messages: &mut Vec<Invalidation>,
+    ) {
+        if self.options.is_broadcast {
+            return messages.retain_mut(|message| {
+                let Invalidation::Keys(keys) = message else { return true };
+                keys.retain(|key| user.may_read_key(key));
+                if keys.iter().all(|key| user.may_read_key_everywhere(key)) {
+                    return !keys.is_empty();
+                }
+                // A change does not say in which numbered database it has happened.
+                *message = Invalidation::All;
+                true
+            });
+        }
+
+        // The client may have lost keys that it has read, so it starts again with an empty cache.
+        if self.user.replace(user.clone()).as_ref() != Some(user) {
+            let table = self.broker.tracking();
+            table.leave(self.token);
+            inbox.take_own();
+            table.join(self.token, inbox, self.options.ignores_own, &[]);
+            *messages = vec![Invalidation::All];
+        }
     }
 
     /// Returns the bytes of the prefixes, of which the table has a copy, and of the queued keys.
@@ -104,6 +137,7 @@ pub(crate) fn tracking(
             broker: state.route.broker(core).clone(),
             token: Randomness::new().draw().max(1),
             options,
+            user: state.login.user().cloned(),
             prefixes: BTreeSet::new(),
             prefixes_len: 0,
             has_exception: false,
@@ -158,9 +192,12 @@ fn parse(context: &Context<'_>, args: Args<'_>) -> Result<(TrackingOptions, Vec<
                     return Err(error("A client can only redirect to a single other client"));
                 }
                 let id = u64::try_from(numbers::integer(id)?).ok();
-                let id = id.filter(|id| context.core.clients.get(*id).is_some());
                 let missing = || error("The client ID you want redirect to does not exist");
-                options.redirect = Some(id.ok_or_else(missing)?);
+                let target = id.and_then(|id| context.core.clients.get(id)).ok_or_else(missing)?;
+                if !context.state.login.user().is_some_and(|user| target.is_logged_in_as(user)) {
+                    return Err(coded_error("NOPERM the client to redirect to has another user"));
+                }
+                options.redirect = Some(target.id);
             }
             _ => return Err(CommandError::Syntax.into()),
         }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use strandline_redis::acl::User;
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{Command, Trait, numbers, table};
 use strandline_redis::resp::{Args, Reply};
@@ -62,6 +63,8 @@ pub(crate) fn selected_by(command: &Command, args: Args<'_>) -> Option<usize> {
 #[derive(Debug, Default)]
 pub(crate) struct Watches {
     pub(crate) claim: Option<Arc<Claim>>,
+    /// The user, with its permissions at the first `WATCH`.
+    pub(crate) user: Option<Arc<User>>,
     /// The slot of the first key, and whether another key is in a different one.
     pub(crate) slot: Option<u16>,
     pub(crate) spans_slots: bool,

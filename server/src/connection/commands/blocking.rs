@@ -198,6 +198,8 @@ fn reason_to_end(
         let error = login.deny(denied, &connection.server.users, &connection.client);
         return Some(End::Error(error.to_string()));
     }
+    connection.client.activity().allowed_version = login.users_version();
+
     match ticket.interrupt() {
         Some(Interrupt::Error) => Some(End::Error(UNBLOCKED.into())),
         Some(Interrupt::Timeout) => Some(End::Timeout),

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use strandline_redis::commands::{Command, Handler, functions, table};
 use strandline_redis::encoding::key;
-use strandline_redis::error::CommandError;
 use strandline_redis::executor::OPCODE_COMMAND;
 use strandline_redis::resp::{Args, Reply, parse_unsigned};
 use strandline_redis::slots::Ownership;
@@ -20,8 +19,8 @@ use crate::connection::admission::READ_ONLY;
 use crate::connection::parts::LastWrites;
 use crate::connection::routing::{WAIT_SLICE, moving_text, spans_slots};
 use crate::connection::{Connection, admission, dispatch};
+use crate::core::Store;
 use crate::core::routing::{Need, peers};
-use crate::core::{Store, audit};
 use crate::proxy::{OK, encode_error, scan_page};
 
 /// The reply to `CLIENT PAUSE` or `CLIENT UNPAUSE` if it may not be in effect everywhere.
@@ -89,8 +88,7 @@ async fn execute_in_slot(connection: &mut Connection, args: Args<'_>) -> Result<
     let Some(before) = settled_slots(&store, slot) else { return Err(moving) };
 
     // Anyone can send `INSLOT`, so its command is logged only after it has passed the checks.
-    let sender = Some((&*connection.client, connection.state.route.database()));
-    audit::log(&connection.server.stores, sender, command, args.rest(2));
+    connection.audit(command, args.rest(2));
     let result = match command.handler {
         Handler::Server => match execute_unsealed(connection, store.clone(), args.rest(2)).await {
             // The proxy must also visit the other groups after an error of the command itself.
@@ -158,8 +156,10 @@ fn check_in_slot(
     )?;
 
     admission::admit(command, inner, &connection.state).map_err(|error| error.to_string())?;
-    let permitted = connection.state.login.check(command, inner, connection.state.database);
-    permitted.map_err(|denied| CommandError::from(denied).to_string())?;
+    let login = &connection.state.login;
+    let deny = |denied| login.deny(denied, &connection.server.users, &connection.client);
+    let permitted = login.check(command, inner, connection.state.database);
+    permitted.map_err(|denied| deny(denied).to_string())?;
 
     let writes = command.is_write() || command.changes_functions(inner);
     let need = if writes { Need::Write } else { Need::Leader };

@@ -59,6 +59,11 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
         return Some(Step::Paused);
     }
 
+    // The nodes that execute the command log it too, but only this one knows the client's address.
+    if !proxy.in_transaction() {
+        connection.audit(command, args);
+    }
+
     connection.client.last_command.store(id.index() + 1, Ordering::Relaxed);
     let mut proxy = connection.state.proxy.take()?;
     proxy.add(&cluster(connection), command, args);

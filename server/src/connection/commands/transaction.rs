@@ -104,6 +104,9 @@ pub(in crate::connection) fn collect_watch(connection: &mut Connection) -> Step 
     watches.spans_slots |= args.from(1).any(|key| slot_of(key) != first);
 
     let is_first = watches.claim.is_none();
+    if is_first {
+        watches.user = connection.state.login.user().cloned();
+    }
     let claim = watches.claim.get_or_insert_with(|| Claim::new(store, ticket).into()).clone();
     watches.is_broken |= !claim.is_in(store);
     envelope.ticket = claim.ticket();
@@ -124,6 +127,7 @@ pub(in crate::connection) fn collect_exec(connection: &mut Connection) -> Step {
     for (id, args) in &queue.commands {
         connection.server.stats.count_call(id.index());
         connection.show_to_monitors(args.args());
+        connection.audit(id.command(), args.args());
     }
     connection.show_to_monitors(connection.input.args());
     let is_muted = connection.state.take_muting();
@@ -157,7 +161,11 @@ fn check_transaction(connection: &Connection, queue: &Queue, watches: &Watches) 
     }
     let Some(store) = connection.state.route.get() else { return error(NO_REPLICA) };
     let is_elsewhere = watches.claim.as_ref().is_some_and(|claim| !claim.is_in(store));
-    (watches.is_broken || is_elsewhere).then(|| connection.encode_reply(|reply| reply.null_array()))
+
+    // The outcome would tell a user who has lost a watched key whether that has changed.
+    let has_other_user = !watches.is_empty() && watches.user.as_ref() != login.user();
+    (watches.is_broken || is_elsewhere || has_other_user)
+        .then(|| connection.encode_reply(|reply| reply.null_array()))
 }
 
 /// Adds the request for a transaction to the batch.
@@ -225,7 +233,12 @@ fn resolve_script(
 /// Executes the open transaction by itself. Returns false if the connection must close.
 pub(in crate::connection) async fn execute_transaction(connection: &mut Connection) -> bool {
     let (queue, watches) = connection.state.session.end_transaction(&connection.client);
-    let (replies, is_from_executor) = match check_transaction(connection, &queue, &watches) {
+    let refusal = check_transaction(connection, &queue, &watches);
+    if refusal.is_none() {
+        queue.commands().for_each(|(command, args)| connection.audit(command, args));
+    }
+
+    let (replies, is_from_executor) = match refusal {
         Some(reply) => (reply, false),
         None => match read_transaction(connection, &queue, &watches).await {
             Some(replies) => (replies, false),

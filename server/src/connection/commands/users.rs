@@ -6,9 +6,10 @@ use strandline_replication::cluster::DEFAULT_DATABASE;
 use super::encode_failure;
 use crate::cluster::commands;
 use crate::connection::Connection;
-use crate::core::routing::NO_REPLICA;
+use crate::core::routing::{NO_REPLICA, peers};
 
-/// Changes the replicated users with a request of `ACL`, and appends the reply.
+/// Changes the replicated users with a request of `ACL`, and appends the reply. That waits for the
+/// other nodes, because one of them may execute the next command of a user who has lost a right.
 pub(in crate::connection) async fn change_users(
     connection: &mut Connection,
     opcode: u16,
@@ -21,6 +22,7 @@ pub(in crate::connection) async fn change_users(
         let reply = changed.unwrap_or_else(|failure| encode_failure(&connection.server, failure));
         if !reply.starts_with(b"-") {
             connection.state.login.mark_verified();
+            peers::await_same_users(&connection.server).await;
         }
         return connection.output.extend_from_slice(&reply);
     }
@@ -36,6 +38,7 @@ pub(in crate::connection) async fn change_users(
     // permission is already gone here. A failure does not undo the change.
     if connection.confirm_read().await.is_ok() && !reply.starts_with(b"-") {
         connection.state.login.mark_verified();
+        peers::await_same_users(&connection.server).await;
     }
     connection.state.route.begin(&connection.server);
 }

@@ -1,7 +1,7 @@
 //! `COMMAND`: describes the command table to clients.
 
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
-use strandline_redis::commands::{Command, numbered, pattern, table};
+use strandline_redis::commands::{CATEGORIES, Command, categories, numbered, pattern, table};
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
 
@@ -58,40 +58,61 @@ fn enabled() -> impl Iterator<Item = &'static Command> {
     table::COMMANDS.iter().filter(|command| table::client_name(command).is_some())
 }
 
-/// Writes the `COMMAND INFO` reply for one command.
-fn describe(command: &Command, reply: &mut Reply<'_>) {
+/// Writes the `COMMAND INFO` reply for one command, or for one of its subcommands. That has its own
+/// categories, and otherwise the properties of the command.
+fn describe(command: &Command, subcommand: Option<&str>, reply: &mut Reply<'_>) {
     reply.array(10);
-    reply.bulk(command.name.as_bytes());
-    reply.integer(command.arity.into());
-    let movable = command.keys.movable.map(|_| "movablekeys");
-    reply.set(command.flags.len() + usize::from(movable.is_some()));
-    for flag in command.flags.iter().copied().chain(movable) {
-        reply.simple(flag);
+    match subcommand {
+        Some(name) => reply.bulk(format!("{}|{name}", command.name).as_bytes()),
+        None => reply.bulk(command.name.as_bytes()),
     }
+    reply.integer(command.arity.into());
+
+    let categories = categories::categories_of(command, subcommand);
+    let applies = |flag: &&str| *flag != "admin" || categories.contains(&"admin");
+    let movable = command.keys.movable.map(|_| "movablekeys");
+    let flags = command.flags.iter().copied().filter(applies).chain(movable);
+    reply.set(flags.clone().count());
+    flags.for_each(|flag| reply.simple(flag));
+
     let (first, last, step) = command.keys.fixed;
     for number in [first, last, step] {
         reply.integer(number.into());
     }
-    reply.set(command.categories().count());
-    for category in command.categories() {
+    reply.set(categories.len());
+    for category in categories {
         reply.simple(&format!("@{category}"));
     }
+
+    // Tips and key specifications are omitted. The key positions above replace the latter.
     reply.array(0);
-    // Key specifications and subcommands are omitted. The key positions above replace them.
     reply.array(0);
-    reply.array(0);
+
+    let names: Vec<_> = categories::subcommands(command).filter(|_| subcommand.is_none()).collect();
+    reply.array(names.len());
+    names.into_iter().for_each(|name| describe(command, Some(name), reply));
+}
+
+/// Finds a command, or a subcommand in the form `config|get`.
+fn find(name: &[u8]) -> Option<(&'static Command, Option<&'static str>)> {
+    let mut parts = name.splitn(2, |byte| *byte == b'|');
+    let command = table::find_for_client(parts.next()?)?;
+    let Some(wanted) = parts.next() else { return Some((command, None)) };
+
+    let is_wanted = |name: &&str| name.as_bytes().eq_ignore_ascii_case(wanted);
+    Some((command, Some(categories::subcommands(command).find(is_wanted)?)))
 }
 
 fn info(args: Args<'_>, reply: &mut Reply<'_>) {
     if args.len() <= 2 {
         reply.array(enabled().count());
-        enabled().for_each(|command| describe(command, reply));
+        enabled().for_each(|command| describe(command, None, reply));
         return;
     }
     reply.array(args.len() - 2);
     for name in args.from(2) {
-        match table::find_for_client(name) {
-            Some(command) => describe(command, reply),
+        match find(name) {
+            Some((command, subcommand)) => describe(command, subcommand, reply),
             None => reply.null_array(),
         }
     }
@@ -204,7 +225,13 @@ fn list(args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
         Some(b"pattern") => {
             commands.retain(|one| pattern::matches(args.at(4), one.name.as_bytes(), true))
         }
-        Some(b"aclcat") => commands.retain(|one| one.categories().any(|name| args.is(4, name))),
+        Some(b"aclcat") => {
+            let category = CATEGORIES.into_iter().find(|category| args.is(4, category));
+            let names = category.map(categories::names_in_category).unwrap_or_default();
+            reply.array(names.len());
+            names.iter().for_each(|name| reply.bulk(name.as_bytes()));
+            return Ok(());
+        }
         Some(b"module") => commands.clear(),
         Some(_) => return Err(CommandError::Syntax.into()),
     }

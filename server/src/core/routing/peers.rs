@@ -62,6 +62,8 @@ enum Request {
     Pause(u64),
     /// Asks for the commit index of this group, if the node leads it.
     Committed(u64),
+    /// Asks for a digest of the replicated users that the node enforces.
+    Users,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -161,6 +163,7 @@ async fn answer(core: Weak<Core>, request: Vec<u8>) -> Result<Vec<u8>, String> {
             let status = led.and_then(|store| store.group().status().cluster);
             postcard::to_stdvec(&status.map(|status| status.replica.committed.0))
         }
+        Request::Users => postcard::to_stdvec(&upgrade()?.users.digest()),
         Request::Pause(timeout_ms) => {
             let core = upgrade()?;
             core.pause.set(timeout_ms, false);
@@ -312,6 +315,23 @@ pub(crate) async fn pause_others(core: &Core, timeout_ms: u64) -> bool {
     core.routing().groups().is_some_and(|groups| groups.iter().all(|id| paused.contains(&id.0)))
 }
 
+/// Waits until the other running nodes enforce the same replicated users as this one, but not for
+/// longer than [`ANSWER_MAX`]. A node that lags or hangs must not keep an operator from revoking.
+pub(crate) async fn await_same_users(core: &Core) {
+    let agreed = async {
+        let mut pause = Duration::from_millis(1);
+        loop {
+            let answers = ask_all::<String>(core, &Request::Users).await;
+            if answers.iter().all(|(_, digest)| *digest == core.users.digest()) {
+                return;
+            }
+            sleep(pause).await;
+            pause = RETRY_PAUSE.min(2 * pause);
+        }
+    };
+    let _ = timeout(ANSWER_MAX, agreed).await;
+}
+
 /// Returns the lines of `CLIENT LIST` from the other nodes, each with whether it is a subscriber's.
 pub(crate) async fn clients(core: &Core) -> Vec<(String, bool)> {
     let mut all = Vec::new();
@@ -367,10 +387,11 @@ mod tests {
             Request::Totals("d".into()),
             Request::Pause(9),
             Request::Committed(6),
+            Request::Users,
         ];
         assert_eq!(
             postcard::to_stdvec(&requests).unwrap(),
-            b"\0\x01p\x07\x01\x01\x02\x01d\x03\x09\x04\x06"
+            b"\0\x01p\x07\x01\x01\x02\x01d\x03\x09\x04\x06\x05"
         );
 
         let counts = [[(b"c".to_vec(), 3)].into(), BTreeMap::new(), BTreeMap::new()];

@@ -6,6 +6,7 @@
 //!
 //! `STRANDLINE_DIFF_COMMANDS` sets the number of commands and `STRANDLINE_SEED` the seed.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
@@ -16,6 +17,7 @@ use strandline_disk::random::Random;
 
 use super::fixture::Fixture;
 use super::runner::expand;
+use crate::commands::{CATEGORIES, categories, table};
 use crate::encoding::ELEMENTS;
 use crate::rdb::{self, Family};
 use crate::resp::{Protocol, encode_strings};
@@ -496,6 +498,26 @@ fn later_commands_behave_as_in_redis_8() {
 #[test]
 fn later_commands_behave_as_in_valkey_9() {
     compare_random_commands(Oracle::Valkey9, &[CURRENT_TEMPLATES, VALKEY_TEMPLATES]);
+}
+
+#[test]
+fn acl_categories_equal_those_of_valkey_9() {
+    let Some(mut server) = Server::start(Oracle::Valkey9) else { return };
+    let mut valkey = server.connect();
+    assert_eq!(valkey.call(&["acl", "cat"]).strings(), CATEGORIES);
+
+    let known = valkey.call(&["command", "list"]).strings();
+    let is_shared = |name: &String| {
+        let command = name.split('|').next().unwrap();
+        table::find(command.as_bytes()).is_some() && known.iter().any(|known| known == command)
+    };
+    for category in CATEGORIES {
+        let theirs = valkey.call(&["acl", "cat", category]).strings();
+        let [ours, theirs] = [categories::names_in_category(category), theirs]
+            .map(|names| names.into_iter().filter(is_shared).collect::<BTreeSet<_>>());
+        let differences: Vec<_> = ours.symmetric_difference(&theirs).collect();
+        assert!(!theirs.is_empty() && differences.is_empty(), "@{category}: {differences:?}");
+    }
 }
 
 fn compare_random_commands(oracle: Oracle, templates: &[&str]) {
