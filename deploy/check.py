@@ -60,7 +60,7 @@ def ask(host, command, port=6379):
 def compose_nodes(yaml):
     """Yields the host name, arguments, environment and health check of each node."""
     for name, service in yaml.safe_load((HERE / "compose.yaml").read_text())["services"].items():
-        environment = {**service["environment"], "STRANDLINE_REQUIREPASS": PASSWORD}
+        environment = {**service["environment"], "STRANDLINE_REQUIREPASS": PASSWORD, "STRANDLINE_CLUSTER_NAME": "check"}
         yield name, ["serve"], environment, service["healthcheck"]["test"][1:]
 
 
@@ -69,13 +69,14 @@ def kubernetes_nodes(yaml):
     documents = yaml.safe_load_all((HERE / "kubernetes.yaml").read_text())
     spec = next(one for one in documents if one["kind"] == "StatefulSet")["spec"]
     container = spec["template"]["spec"]["containers"][0]
-    pod_name, password = (variable["name"] for variable in container["env"])
+    pod_name, namespace, password = (variable["name"] for variable in container["env"])
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     requests = [container[f"{kind}Probe"]["httpGet"] for kind in ("startup", "liveness", "readiness")]
     urls = [f"http://127.0.0.1:{ports[request['port']]}{request['path']}" for request in requests]
     probe = ["curl", "--fail", "--fail-early", *urls]
     for pod in (f"strandline-{ordinal}" for ordinal in range(spec["replicas"])):
         arguments = [argument.replace(f"$({pod_name})", pod) for argument in container["args"]]
+        arguments = [argument.replace(f"$({namespace})", "default") for argument in arguments]
         yield f"{pod}.{spec['serviceName']}", arguments, {pod_name: pod, password: PASSWORD}, probe
 
 

@@ -13,6 +13,8 @@ x-node: &node
 
 x-settings: &settings
   STRANDLINE_JOIN: node1:6379,node2:6379,node3:6379
+  # Give each copy of this file its own name, so that the clusters never mistake each other's nodes.
+  STRANDLINE_CLUSTER_NAME: ${CLUSTER_NAME:-strandline}
   STRANDLINE_CLUSTER_SECRET_FILE: /run/secrets/cluster-secret
   STRANDLINE_HTTP: 0.0.0.0:9121
   STRANDLINE_REQUIREPASS: ${PASSWORD:?set PASSWORD to the password for clients}

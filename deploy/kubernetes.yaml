@@ -81,6 +81,8 @@ spec:
             - --dir=/data/node
             - --join=strandline-0.strandline-peers:6379,strandline-1.strandline-peers:6379,strandline-2.strandline-peers:6379
             - --cluster-announce-ip=$(POD_NAME).strandline-peers
+            # Copies of this manifest in other namespaces have the same host names.
+            - --cluster-name=strandline.$(POD_NAMESPACE)
             - --cluster-secret-file=/run/secrets/cluster-secret
             - --election-ms=1000
             - --forward-port=6380
@@ -91,6 +93,10 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
+            - name: POD_NAMESPACE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.namespace
             - name: STRANDLINE_REQUIREPASS
               valueFrom:
                 secretKeyRef:

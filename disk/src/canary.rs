@@ -288,6 +288,14 @@ pub const DEAD_CLUSTER_CAPTURES_NODE: u8 = 236;
 pub const STRANGER_CAPTURES_NODE: u8 = 237;
 /// A process at another address takes the place of one that has been silent only briefly.
 pub const STALLED_PROCESS_DISPLACED: u8 = 238;
+/// A call counts as evidence although its sender has dialled another address.
+pub const RELAYED_CALL_COUNTS: u8 = 239;
+/// Any answer at a caller's address confirms the caller.
+pub const CALL_BACK_UNCHECKED: u8 = 240;
+/// A node yields to a cluster that has only copied its list.
+pub const COPIED_LIST_FENCES: u8 = 241;
+/// A cluster of several nodes yields to an unrelated one that has had one of its addresses.
+pub const STRANGER_FENCES: u8 = 242;
 
 #[cfg(any(feature = "canary", debug_assertions))]
 static ON: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);

@@ -141,11 +141,12 @@ impl Node {
     fn new(
         address: &str,
         join: &str,
+        cluster_name: &str,
         secret_file: Option<PathBuf>,
         init: bool,
         request_timeout: f64,
     ) -> Result<Self> {
-        let mut node = NodeOptions::new(address, join).init(init);
+        let mut node = NodeOptions::new(address, join).cluster_name(cluster_name).init(init);
         if let Some(path) = secret_file {
             node = node.secret_file(path);
         }

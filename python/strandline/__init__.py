@@ -371,7 +371,8 @@ class Node:
     With `init=True` the node founds a cluster alone, unless a listed node belongs to one.
 
     Nodes that other machines can reach need the same `secret_file`, or `tls`: the files of the node's
-    certificate, its key and the authority. `request_timeout` is in seconds.
+    certificate, its key and the authority. A node talks only to peers with the same `cluster_name`.
+    `request_timeout` is in seconds.
     """
 
     def __init__(
@@ -379,12 +380,13 @@ class Node:
         address: str,
         join: str,
         *,
+        cluster_name: str = "",
         secret_file: str | PathLike[str] | None = None,
         tls: tuple[str | PathLike[str], str | PathLike[str], str | PathLike[str]] | None = None,
         init: bool = False,
         request_timeout: float = 10.0,
     ) -> None:
-        self._node = _native.Node(address, join, secret_file, init, request_timeout)
+        self._node = _native.Node(address, join, cluster_name, secret_file, init, request_timeout)
         if tls is not None:
             self._node = self._node.with_tls(*tls)
 

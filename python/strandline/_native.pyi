@@ -45,7 +45,7 @@ class Transaction(_Reads, _Writes):
 
 class Node:
     def __init__(
-        self, address: str, join: str, secret_file: _Path | None, init: bool, request_timeout: float
+        self, address: str, join: str, cluster_name: str, secret_file: _Path | None, init: bool, request_timeout: float
     ) -> None: ...
     def with_tls(self, certificate: _Path, key: _Path, authority: _Path) -> Node: ...
 

@@ -60,6 +60,12 @@ impl NodeOptions {
         Self { join_timeout: timeout, ..self }
     }
 
+    /// Names the cluster. The node talks only to peers with the same name, which keeps clusters
+    /// apart that share a secret or a certificate authority. By default a cluster has no name.
+    pub fn cluster_name(self, name: impl Into<String>) -> Self {
+        self.with(|node| node.security.cluster_name = name.into())
+    }
+
     /// Authenticates peers with the shared secret in this file. Traffic is not encrypted. A secret
     /// or TLS is required unless all nodes have loopback addresses.
     pub fn secret_file(self, path: impl Into<PathBuf>) -> Self {

@@ -105,7 +105,8 @@ impl Caller {
 
         let request = |local| {
             self.learn_host(local);
-            let mut call = Call { from: self.introduce(standing()), purpose, proof: Vec::new() };
+            let from = self.introduce(standing());
+            let mut call = Call { from, purpose, proof: Vec::new(), dialled: address.to_owned() };
             if let Some(password) = self.password_for(&call) {
                 call.proof = password.sign(&[call.from.entry.peer_address.as_bytes()]).to_vec();
             }

@@ -9,8 +9,9 @@ use crate::error::{Error, Result};
 
 const TLS_SETTINGS: [&str; 3] = ["cluster-tls-cert", "cluster-tls-key", "cluster-tls-ca"];
 
-/// Adds the configured credentials to the options of a node.
+/// Adds the cluster name and the credentials to the options of a node.
 pub(crate) fn add(mut options: NodeOptions, config: &Config) -> Result<NodeOptions> {
+    options.security.cluster_name.clone_from(&config.cluster_name);
     options.security.secret = config.cluster_secret()?;
     options.password = config.requirepass.as_deref().map(Secret::of_password);
 

@@ -352,6 +352,10 @@ table! {
         "Address to listen on for peers. The default is the host in `bind` with the advertised \
          peer port.")
         .only(Scope::CLUSTER) => peer_listen: Option<String>,
+    startup("cluster-name", Text, "",
+        "Name of the cluster. A node talks only to peers with the same name, so give each cluster \
+         its own.")
+        .only(Scope::CLUSTER) => cluster_name: String,
     startup("cluster-secret-file", Path, "", "File with the secret that authenticates peers.")
         .only(Scope::CLUSTER) => cluster_secret_file: Option<PathBuf>,
     startup("cluster-other-secret-file", Path, "",

@@ -1,9 +1,13 @@
 //! A node that has evidence of being wrong stops serving, and the rightful nodes go on.
 
 use std::fs;
+use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::harness::{Cluster, await_member};
-use crate::common::process::{assert_has, await_true, copy_directory};
+use super::harness::{Cluster, await_member, node_list};
+use crate::common::process::{assert_has, await_true, copy_directory, own_port};
+use crate::common::relay::{pass_through, relay};
 
 fn start() -> Cluster {
     let cluster = Cluster::start(3);
@@ -125,4 +129,95 @@ fn a_second_cluster_is_fenced_when_the_first_returns() {
     cluster.wipe(0);
     cluster.await_answer(0, "get a", "1");
     assert_undisturbed(&cluster);
+}
+
+/// A relay that counts the connections which have ended.
+struct CountingRelay(Arc<AtomicUsize>);
+
+impl CountingRelay {
+    fn start(from: &str, to: &str) -> Self {
+        let ended = Arc::<AtomicUsize>::default();
+        let counter = ended.clone();
+        let back = move |node: &TcpStream, dialer: &TcpStream| {
+            let result = pass_through(node, dialer);
+            counter.fetch_add(1, Ordering::SeqCst);
+            result
+        };
+
+        relay(TcpListener::bind(from).unwrap(), to.parse().unwrap(), pass_through, back);
+        Self(ended)
+    }
+
+    /// Puts a relay in front of the peer port of a node that is down.
+    fn in_front_of(cluster: &Cluster, index: usize) -> Self {
+        let hidden = format!("127.0.0.1:{}", own_port());
+        cluster.configure(index, &format!("peer-listen = '{hidden}'"));
+        Self::start(&cluster.peer_address(index), &hidden)
+    }
+
+    /// Waits for several more calls, and checks that node 0 of `cluster` still takes writes.
+    fn assert_harmless(&self, cluster: &Cluster) {
+        let before = self.0.load(Ordering::SeqCst);
+        await_true("calls through the relay", || self.0.load(Ordering::SeqCst) >= before + 6);
+        assert_eq!(cluster.client(0).ask("set b 1"), "OK");
+    }
+}
+
+/// Regression: a node took the call for another address as proof that it was listed there.
+#[test]
+fn a_relay_on_the_port_of_another_cluster_neither_fences_nor_adds_a_node() {
+    let mut staging = start();
+    let production = Cluster::start(1);
+    staging.kill(2);
+    staging.await_answer(0, "set a 2", "OK");
+
+    let relay = CountingRelay::start(&staging.peer_address(2), &production.peer_address(0));
+    relay.assert_harmless(&production);
+
+    staging.kill(1);
+    staging.wipe(0);
+    staging.await_summary(0, "does not lead to another cluster");
+    assert_eq!(production.status(0)["nodes"].as_array().unwrap().len(), 1);
+}
+
+/// Regression: the same `join` in a larger cluster fenced all nodes of the listed one.
+#[test]
+fn a_cluster_with_a_copy_of_the_list_fences_nobody() {
+    let (ports, list) = node_list(1);
+    let production = Cluster::prepare((ports, list.clone()));
+    let relay = CountingRelay::in_front_of(&production, 0);
+    let production = production.found();
+    production.await_answer(0, "set a 1", "OK");
+
+    let mut staging = start();
+    let peer_address = staging.peer_address(0);
+    let (_, peer_port) = peer_address.rsplit_once(':').unwrap();
+    staging.kill(0);
+    staging.configure(0, &format!("join = '{list}'\ncluster-port = {peer_port}"));
+    staging.restart(0);
+    staging.await_answer(0, "set a 2", "OK");
+
+    relay.assert_harmless(&production);
+}
+
+#[test]
+fn a_cluster_with_another_name_neither_fences_nor_admits_a_node() {
+    let cluster = Cluster::prepare(node_list(3));
+    (0..3).for_each(|index| cluster.configure(index, "cluster-name = 'staging'"));
+    let relay = CountingRelay::in_front_of(&cluster, 0);
+    let mut cluster = cluster.found();
+    cluster.await_well(0);
+
+    cluster.configure(0, "cluster-name = 'production'");
+    cluster.wipe(0);
+    assert!(cluster.await_summary(0, "different cluster-name")["cluster_id"].is_null());
+
+    // With equal names, this would be a second cluster.
+    (1..3).for_each(|index| cluster.kill(index));
+    cluster.run(0, "init");
+    cluster.await_answer(0, "set a 1", "OK");
+    (1..3).for_each(|index| cluster.restart(index));
+    cluster.await_answer(1, "set a 2", "OK");
+
+    relay.assert_harmless(&cluster);
 }

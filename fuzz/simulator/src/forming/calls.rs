@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use strandline_replication::cluster::joining::{
     Admission, Affiliation, Answer, Call, ClusterSettings, Decision, FOUNDING_DELAY_US,
-    Introduction, NoReply, Purpose, Sighting, Standing, Trigger, Verdict, admit, check_link,
-    decide_when_called, first_map, must_yield,
+    Introduction, NoReply, Purpose, Rivalry, Sighting, Standing, Trigger, Verdict, admit,
+    check_destination, check_link, decide_when_called, find_rivalry, first_map, must_yield,
 };
 use strandline_replication::cluster::{ClusterMap, ControlInput, NodeEntry};
 use strandline_replication::group::ClusterId;
@@ -126,7 +126,7 @@ impl World {
 
         let from = self.introduce(host);
         let call = Sent { host, run: from.run, time: self.queue.now(), purpose: purpose.clone() };
-        let bytes = Call { from, purpose, proof: Vec::new() }.encode();
+        let bytes = Call { from, purpose, proof: Vec::new(), dialled: address(to) }.encode();
         self.transmit(host, to, Event::Call { call, to, bytes });
     }
 
@@ -139,10 +139,13 @@ impl World {
             return Ok(());
         }
 
-        let Call { from, purpose, .. } = Call::decode(bytes).expect("the call is intact");
-        self.yield_to(host, &from, matches!(purpose, Purpose::Link(_)))?;
-        let verdict = self.judge(host, &from, &purpose)?;
+        let request = Call::decode(bytes).expect("the call is intact");
+        let verdict = match self.judge_rival(host, &request)? {
+            Some(verdict) => verdict,
+            None => self.judge(host, &request)?,
+        };
         self.trace(|| {
+            let purpose = &request.purpose;
             format!("{} calls {host} for {purpose:?}: {:.60}", call.host, format!("{verdict:?}"))
         });
 
@@ -153,26 +156,57 @@ impl World {
         Ok(())
     }
 
-    fn judge(
-        &mut self,
-        host: Host,
-        from: &Introduction,
-        purpose: &Purpose,
-    ) -> CheckResult<Verdict> {
+    /// Returns the verdict about a call from a rival cluster, or `None` for any other call.
+    pub(super) fn judge_rival(&mut self, host: Host, call: &Call) -> CheckResult<Option<Verdict>> {
+        let Some(rivalry) = find_rivalry(&self.introduce(host), call) else { return Ok(None) };
+        if !self.call_back(host, call).is_some_and(|answered| call.is_confirmed_by(&answered)) {
+            return Ok(Some(Verdict::Noted));
+        }
+
+        match rivalry {
+            Rivalry::CalleeYields => {
+                self.yield_to(host, &call.from, true).map(|()| Some(Verdict::Noted))
+            }
+            Rivalry::CallerYields => Ok(Some(Verdict::Outranked)),
+        }
+    }
+
+    /// Returns the node that answers at a caller's announced address. This takes no time.
+    fn call_back(&self, host: Host, call: &Call) -> Option<Introduction> {
+        let announced = &call.from.entry.peer_address;
+        let Some(other) = HOSTS.into_iter().find(|other| address(*other) == *announced) else {
+            // An outsider with an address of its own can always be reached there.
+            return Some(call.from.clone());
+        };
+
+        let is_cut = self.network.is_cut(host, other) || self.network.is_cut(other, host);
+        (!is_cut && self.state.machines[&other].process.is_some()).then(|| self.introduce(other))
+    }
+
+    fn judge(&mut self, host: Host, call: &Call) -> CheckResult<Verdict> {
+        let Call { from, purpose, .. } = call;
         let now = self.queue.now();
+        let callee = self.introduce(host);
         let caller = host_at(&from.entry.peer_address);
         let Some(member) = self.member(host) else {
             if let (Some(waiting), Some(place), Purpose::Link(id)) =
                 (self.waiting(host), from.affiliation(), purpose)
+                && call.has_dialled(&callee.entry)
             {
                 waiting.contact = Some((caller, (place.cluster, *id), now));
             }
             return Ok(Verdict::Noted);
         };
 
+        if let Some(refusal) = check_destination(&callee, call) {
+            return Ok(refusal);
+        }
+
         let map = member.controller.map().clone();
         match (&from.standing, purpose) {
-            (Standing::Member(place), Purpose::Link(_)) if place.cluster == map.cluster => {
+            (Standing::Member(place), Purpose::Link(_))
+                if place.cluster == map.cluster && call.has_dialled_member(&callee, &map) =>
+            {
                 check_link(&map, from, place).map_or_else(|| self.judge_link(host, from, place), Ok)
             }
             (Standing::Waiting(applicant), Purpose::Join) => {
@@ -226,7 +260,9 @@ impl World {
         let host = call.host;
         let Answer { from, verdict } = Answer::decode(bytes).expect("the answer is intact");
         let Some(waiting) = self.waiting(host) else {
-            self.yield_to(host, &from, false)?;
+            if verdict == Verdict::Outranked {
+                self.yield_to(host, &from, false)?;
+            }
             return self.heed(&call, peer, &from, verdict);
         };
 
@@ -295,7 +331,12 @@ impl World {
         }
     }
 
-    fn yield_to(&mut self, host: Host, other: &Introduction, is_listed: bool) -> CheckResult {
+    pub(super) fn yield_to(
+        &mut self,
+        host: Host,
+        other: &Introduction,
+        is_listed: bool,
+    ) -> CheckResult {
         match other.affiliation() {
             Some(rival) if must_yield(&self.introduce(host), other, is_listed) => {
                 self.fence(host, Cause::SecondCluster(*rival))

@@ -12,6 +12,7 @@
 //! | `calls` | what waiting nodes and members do in calls, as the `node` crate does it |
 //! | `links` | drives the controllers, and carries their messages |
 //! | `operator` | faults, mistakes and repairs |
+//! | `outsiders` | the mistakes of unrelated clusters, which must fence nobody |
 //! | `audit` | what has really happened, and the checks against it |
 
 mod audit;
@@ -19,6 +20,7 @@ mod calls;
 mod links;
 mod machine;
 mod operator;
+mod outsiders;
 
 use std::collections::BTreeMap;
 

@@ -72,6 +72,8 @@ impl World {
 
     pub(super) fn strike(&mut self) -> CheckResult {
         self.queue.after(self.random.below(2 * SECOND), Event::Fault);
+        self.meet_outsiders()?;
+
         let host = self.pick(&LISTED);
         let is_on = |class| self.swarm.has(class);
         let [cuts, kills, mistakes] =

@@ -280,6 +280,10 @@ pub const CANARIES: &[Canary] = &[
     canary(238, "a clone takes the place of a node that has stalled")
         .within(200, "forming")
         .by(&[Identity]),
+    canary(239, "a relayed call fences a node").within(20, "forming").by(&[Fencing]),
+    canary(240, "any answer confirms a caller").within(20, "forming").by(&[Fencing]),
+    canary(241, "a copied list fences a node").within(20, "forming").by(&[Fencing]),
+    canary(242, "a stranger fences a cluster").within(20, "forming").by(&[Fencing]),
 ];
 
 /// The result of searching for one canary.

@@ -346,9 +346,10 @@ impl Waiting {
             return refusal;
         }
 
+        let is_dialled = call.has_dialled(&self.caller.entry());
         let Call { from, purpose, .. } = call;
         match (from.standing, purpose) {
-            (Standing::Member(member), Purpose::Link(id)) => {
+            (Standing::Member(member), Purpose::Link(id)) if is_dialled => {
                 let expects = Some((member.cluster, id));
                 let contact =
                     Contact { address: from.entry.peer_address, expects, time: Instant::now() };

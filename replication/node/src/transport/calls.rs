@@ -1,7 +1,8 @@
 //! Calls: one request and one response, on a connection of their own.
 //!
-//! A call has the handshake of a link, but names neither a cluster nor a recipient. It proves only
-//! that both ends have the credential, so nodes can use it before they have ids.
+//! A call has the handshake of a link, but without the ids of a cluster and a recipient. It proves
+//! only that both ends have the same cluster name and credential, so nodes can use it before they
+//! have ids.
 
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;

@@ -67,6 +67,9 @@ pub type Inbox = Box<dyn Fn(NodeId, PeerEvent<'_>) + Send + Sync>;
 /// How nodes authenticate each other.
 #[derive(Clone, Debug, Default)]
 pub struct Security {
+    /// Nodes talk only to peers with the same name, which keeps clusters apart that share a
+    /// credential. It is empty for a cluster without a name.
+    pub cluster_name: String,
     /// The cluster secret.
     pub secret: Option<Secret>,
     /// The certificate, key and authority for mutual TLS.

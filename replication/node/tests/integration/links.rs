@@ -154,7 +154,7 @@ fn frames_arrive_once_and_in_order_on_every_link() {
         Security::default(),
         with_secret(SECRET),
         #[cfg(feature = "tls")]
-        Security { secret: None, tls: Some(crate::cluster::tls()) },
+        Security { tls: Some(crate::cluster::tls()), ..Security::default() },
     ] {
         let cluster =
             places::<3>().map(|place| place.start_with(security.clone(), |_| ()).unwrap());

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Applicant, Purpose, yes_or_no};
+use super::{Applicant, Call, Introduction, Purpose, Verdict, yes_or_no};
 use crate::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange, MapError, NodeEntry, RoleChange};
 use crate::ids::NodeId;
 
@@ -14,6 +14,25 @@ pub enum Admission {
     Replace(NodeId),
     /// This change adds it. Asking again with the resulting map returns its id as `Replace`.
     Add(MapChange),
+}
+
+/// Returns the objection of the member `own` to a request for admission that was meant for another
+/// cluster, if any. The new voter would otherwise be missed here when that cluster is shut down.
+///
+/// A node may reach a member under any name, such as that of a load balancer. But one that lists
+/// itself has the list of a whole cluster, in which each node has its announced address.
+pub fn check_destination(own: &Introduction, call: &Call) -> Option<Verdict> {
+    let Call { from, purpose, dialled, .. } = call;
+    let has_other_list = from.join.contains(&from.entry.peer_address) && !from.has_same_list(own);
+    if *purpose != Purpose::Join || !has_other_list || call.has_dialled(&own.entry) {
+        return None;
+    }
+
+    Some(Verdict::Refused(format!(
+        "the node at {dialled} announces {} and has another list in join; list the addresses that \
+         the nodes announce, and check that {dialled} does not lead to another cluster",
+        own.entry.peer_address
+    )))
 }
 
 /// Decides how the node with `entry` is admitted to the cluster of `map`. `avoid` has the nodes that

@@ -10,6 +10,10 @@
 //!
 //! A member calls a peer before each link, and sends it nothing until the answer shows no such
 //! evidence. Only the node that is wrong acts on it, so the others are not disturbed.
+//!
+//! Unrelated clusters may share a credential, and an address may lead to another node than it
+//! names. A second cluster therefore counts only after each of the two nodes has dialled the
+//! address that the other announces, and has reached that very process. See [`find_rivalry`].
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -17,7 +21,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use strandline_disk::canary;
 
-use super::{Affiliation, Introduction, Verdict};
+use super::{Affiliation, Call, Introduction, Purpose, Verdict};
 use crate::cluster::controller::codec;
 use crate::cluster::{ClusterMap, DirectoryId};
 use crate::ids::NodeId;
@@ -33,8 +37,32 @@ pub const DUPLICATE_US: u64 = 2_000_000;
 /// address.
 const STALL_MAX_US: u64 = 5_000_000;
 
-/// Returns whether the member `own` must stop serving because of `other`, with which it has just
-/// exchanged a call. `is_listed` is whether the other node's map has a member at this one's address,
+/// The side of a call that must stop serving, if the two are members of rival clusters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rivalry {
+    /// The caller's map has a member at the callee's address. The callee fences itself.
+    CalleeYields,
+    /// The callee answers [`Verdict::Outranked`].
+    CallerYields,
+}
+
+/// Returns the side that yields because of a `call` to the member `own`. That member must call
+/// back before it acts, and the answer must [confirm](Call::is_confirmed_by) the caller.
+pub fn find_rivalry(own: &Introduction, call: &Call) -> Option<Rivalry> {
+    if !call.has_dialled(&own.entry) {
+        return None;
+    }
+
+    // A node that has to yield because of its list learns that from its own calls to that list. If
+    // the callee acted on it too, the two nodes would call each other back without end.
+    if matches!(call.purpose, Purpose::Link(_)) && must_yield(own, &call.from, true) {
+        return Some(Rivalry::CalleeYields);
+    }
+    must_yield(&call.from, own, false).then_some(Rivalry::CallerYields)
+}
+
+/// Returns whether the member `own` must stop serving because of `other`, once each has reached the
+/// other. `is_listed` is whether the other node's map has a member at this one's address,
 /// although this one has never moved. One that has moved may just have been given a used address.
 ///
 /// The cluster with fewer nodes yields, or the younger of two equal ones, so that they do not both stop.
@@ -49,9 +77,19 @@ pub fn must_yield(own: &Introduction, other: &Introduction, is_listed: bool) -> 
     }
 
     // A list that only one side has may be a typing error, or name a machine that has been reused.
+    // The other side may also have copied this one's, so the node's own list must name its rival.
     let names = |one: &Introduction, two: &Introduction| one.join.contains(&two.entry.peer_address);
-    let is_meant_as_one =
-        is_listed || own.has_same_list(other) || names(own, other) && names(other, own);
+    let is_named = names(own, other) || canary::is_on(canary::COPIED_LIST_FENCES);
+    let do_lists_agree = is_named && (own.has_same_list(other) || names(other, own));
+
+    // Several nodes with a list of their own are no accident of `cluster init`. The other cluster
+    // has only failed to remove a node whose address was reused.
+    let is_stranger = ours.nodes > 1
+        && !names(own, other)
+        && other.join.iter().any(|address| !own.join.contains(address))
+        && !canary::is_on(canary::STRANGER_FENCES);
+
+    let is_meant_as_one = do_lists_agree || is_listed && !is_stranger;
     is_meant_as_one && !canary::is_on(canary::YOUNGER_CLUSTER_SERVES)
 }
 

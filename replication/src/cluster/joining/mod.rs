@@ -2,7 +2,8 @@
 //!
 //! Every node is given the same list of addresses. Nodes talk about membership in *calls*: one
 //! [`Call`] and one [`Answer`] on a connection of their own, each with the sender's
-//! [`Introduction`]. A call needs only the cluster's credential, so it works before a node has an id.
+//! [`Introduction`]. A call needs only the cluster's name and credential, so it works before a node
+//! has an id.
 //!
 //! ```text
 //!              all listed nodes agree, or `cluster init`
@@ -34,15 +35,17 @@ mod tests;
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use strandline_disk::canary;
 
 use super::controller::codec;
 use super::{Balancing, ClusterMap, Mode, NodeEntry, RecoveryHistory, SlotSet};
 use crate::ids::{ClusterId, NodeId};
 use crate::{Error, Result};
 
-pub use admission::{Admission, admit};
+pub use admission::{Admission, admit, check_destination};
 pub use evidence::{
-    DUPLICATE_US, Duplicates, PeerPositions, Position, Processes, Starts, check_link, must_yield,
+    DUPLICATE_US, Duplicates, PeerPositions, Position, Processes, Rivalry, Starts, check_link,
+    find_rivalry, must_yield,
 };
 pub use founding::{
     Decision, FOUNDING_DELAY_US, NoReply, Replies, Trigger, decide, decide_when_called, first_map,
@@ -158,6 +161,8 @@ pub struct Call {
     /// In a request for admission without a credential, the proof that the caller has the same
     /// password for its clients. Otherwise it is empty.
     pub proof: Vec<u8>,
+    /// The peer address that the caller has dialled, before it was resolved.
+    pub dialled: String,
 }
 
 /// The reason for a [`Call`].
@@ -208,6 +213,9 @@ pub enum Verdict {
     Refused(String),
     /// The caller comes from a separate recovery of the cluster, which has been superseded.
     Superseded,
+    /// The caller belongs to a second cluster that [must yield](must_yield), and the node that was
+    /// called has reached it at its own address.
+    Outranked,
 }
 
 impl Introduction {
@@ -240,6 +248,25 @@ impl Introduction {
 }
 
 impl Call {
+    /// Whether the caller has dialled the peer address of `callee`. Otherwise a relay or an
+    /// outdated DNS record may have brought a call that was meant for another node.
+    pub fn has_dialled(&self, callee: &NodeEntry) -> bool {
+        self.dialled == callee.peer_address || canary::is_on(canary::RELAYED_CALL_COUNTS)
+    }
+
+    /// Like [`has_dialled`](Self::has_dialled), for a caller from the cluster of `callee`. It may
+    /// also use the address in `map`, because it can be needed to record a new one there.
+    pub fn has_dialled_member(&self, callee: &Introduction, map: &ClusterMap) -> bool {
+        let recorded = callee.affiliation().and_then(|place| map.nodes.get(&place.node));
+        self.has_dialled(&callee.entry) || recorded.is_some_and(|entry| self.has_dialled(entry))
+    }
+
+    /// Whether the node that has `answered` at the caller's announced address is the caller. Equal
+    /// addresses do not show that, because two networks can use the same ones.
+    pub fn is_confirmed_by(&self, answered: &Introduction) -> bool {
+        answered.run == self.from.run || canary::is_on(canary::CALL_BACK_UNCHECKED)
+    }
+
     /// Encodes the call as a record of `docs/format/cluster-map.md`.
     pub fn encode(&self) -> Vec<u8> {
         codec::encode(self)

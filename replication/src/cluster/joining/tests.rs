@@ -136,11 +136,27 @@ fn an_empty_node_replaces_the_member_at_its_address_or_gets_the_next_id() {
 }
 
 #[test]
+fn a_founder_of_another_cluster_is_not_admitted_through_a_relay() {
+    let own = member("a", "abc", 7, true);
+    for (join, dialled, is_refused) in
+        [("xy", "y:1", true), ("y", "y:1", false), ("ax", "a:1", false)]
+    {
+        let from = waiting("x", join);
+        let call =
+            Call { from, purpose: Purpose::Join, proof: Vec::new(), dialled: dialled.into() };
+        assert_eq!(check_destination(&own, &call).is_some(), is_refused, "{join}");
+    }
+}
+
+#[test]
 fn only_the_younger_of_two_clusters_that_were_meant_as_one_yields() {
     let own = member("a", "ab", 8, true);
     for (other, is_listed, expected) in [
         (member("b", "ab", 7, true), false, true),
-        (member("c", "c", 7, true), true, true),
+        (member("b", "bc", 7, true), true, true),
+        (member("c", "a", 7, true), true, true),
+        (member("c", "ac", 7, true), true, false),
+        (member("c", "ab", 7, true), false, false),
         (member("b", "abc", 7, true), false, true),
         (member("b", "bc", 7, true), false, false),
         (member("c", "ac", 7, true), false, false),
@@ -149,6 +165,42 @@ fn only_the_younger_of_two_clusters_that_were_meant_as_one_yields() {
         (member("b", "ab", 8, true), true, false),
     ] {
         assert_eq!(must_yield(&own, &other, is_listed), expected, "{other:?}");
+    }
+}
+
+#[test]
+fn a_lone_node_yields_to_any_cluster_that_has_a_member_at_its_address() {
+    let mut own = member("a", "ab", 8, true);
+    own.standing = Standing::Member(Affiliation { nodes: 1, ..*own.affiliation().unwrap() });
+
+    assert!(must_yield(&own, &member("c", "c", 7, true), true));
+}
+
+#[test]
+fn a_call_shows_a_rival_only_to_the_node_that_was_dialled() {
+    let [older, younger] = [member("a", "ab", 7, true), member("b", "ab", 8, true)];
+    let link = || Purpose::Link(NodeId(2));
+
+    for (from, purpose, dialled, callee, expected) in [
+        (&older, link(), "b:1", &younger, Some(Rivalry::CalleeYields)),
+        (&older, link(), "relay:1", &younger, None),
+        (&older, Purpose::Look, "b:1", &younger, None),
+        (&younger, Purpose::Look, "a:1", &older, Some(Rivalry::CallerYields)),
+        (&younger, link(), "a:1", &older, Some(Rivalry::CallerYields)),
+        (&younger, link(), "relay:1", &older, None),
+    ] {
+        let call = Call { from: from.clone(), purpose, proof: Vec::new(), dialled: dialled.into() };
+        assert_eq!(find_rivalry(callee, &call), expected, "{call:?}");
+    }
+}
+
+#[test]
+fn a_member_is_dialled_at_its_announced_or_its_recorded_address() {
+    let moved = member("d", "abc", 7, true);
+    for (dialled, expected) in [("d:1", true), ("a:1", true), ("b:1", false)] {
+        let (from, purpose) = (member("c", "abc", 7, true), Purpose::Link(NodeId(1)));
+        let call = Call { from, purpose, proof: Vec::new(), dialled: dialled.into() };
+        assert_eq!(call.has_dialled_member(&moved, &three_nodes()), expected, "{dialled}");
     }
 }
 
@@ -317,7 +369,8 @@ fn a_run_that_has_been_forgotten_shows_no_rollback() {
 #[test]
 fn calls_have_a_fixed_encoding() {
     let position = Position { group: 1, directory: DirectoryId(5), index: 100 };
-    let call = Call { from: waiting("a", "ab"), purpose: Purpose::Join, proof: Vec::new() };
+    let from = waiting("a", "ab");
+    let call = Call { from, purpose: Purpose::Join, proof: Vec::new(), dialled: "b:1".into() };
     let answer =
         Answer { from: member("b", "ab", 7, true), verdict: Verdict::Linked(vec![(1, position)]) };
     let mut positions = PeerPositions::default();
@@ -327,7 +380,8 @@ fn calls_have_a_fixed_encoding() {
     starts.begin(1, position);
 
     let samples = [call.encode(), answer.encode(), positions.encode(), starts.encode()];
-    golden::assert_matches(codec::FORMAT, "calls.txt", &samples);
+    golden::assert_matches(golden::PEER_PROTOCOL, "calls.txt", &samples[..2]);
+    golden::assert_matches(codec::FORMAT, "positions.txt", &samples[2..]);
     assert_eq!(Call::decode(&samples[0]).unwrap(), call);
     assert_eq!(Answer::decode(&samples[1]).unwrap(), answer);
     assert!(Call::decode(&samples[1]).is_err());

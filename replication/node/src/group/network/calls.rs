@@ -4,14 +4,13 @@
 //! can bring the evidence on which it fences itself. The rules are in
 //! [`joining`](strandline_replication::cluster::joining).
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use strandline_replication::cluster::joining::{
     self, Admission, Affiliation, Answer, Applicant, Call, Duplicates, Introduction, Processes,
-    Purpose, Sighting, Standing, Verdict,
+    Purpose, Rivalry, Sighting, Standing, Verdict,
 };
 use strandline_replication::cluster::{ChangeError, ClusterMap, ControlInput, Health};
 use strandline_replication::group::{NodeId, NodeInfo};
@@ -118,7 +117,9 @@ impl Calls {
     ) -> Result<Answer, Error> {
         let answer =
             self.caller.call(address, self.own, purpose, within, || self.standing()).await?;
-        self.yield_to(&answer.from, false);
+        if answer.verdict == Verdict::Outranked {
+            self.yield_to(&answer.from, false);
+        }
         Ok(answer)
     }
 
@@ -167,7 +168,7 @@ impl Calls {
         // A node that has moved may have been given a used address, which old maps and lists name.
         let has_moved = self.former_address.is_some()
             || self.control.map().is_some_and(|map| map.moved.contains(&self.own));
-        if has_moved && BTreeSet::from_iter(&own.join) != BTreeSet::from_iter(&other.join) {
+        if has_moved && !own.has_same_list(other) {
             return;
         }
 
@@ -191,27 +192,51 @@ impl Calls {
         }
 
         let Call { from, purpose, .. } = call;
-        self.yield_to(from, matches!(purpose, Purpose::Link(_)));
+        let own = self.caller.introduce(self.standing());
+        if let Some(rivalry) = joining::find_rivalry(&own, call) {
+            return self.judge_rival(call, rivalry).await;
+        }
+        if let Some(refusal) = joining::check_destination(&own, call) {
+            return refusal;
+        }
         let Some(map) = self.control.map() else { return Verdict::Noted };
 
         match (&from.standing, purpose) {
-            (Standing::Member(place), Purpose::Link(callee)) if place.cluster == map.cluster => {
-                self.judge_link(&map, from, place, *callee).await
+            (Standing::Member(place), Purpose::Link(callee))
+                if place.cluster == map.cluster && call.has_dialled_member(&own, &map) =>
+            {
+                self.judge_link(&map, call, place, *callee).await
             }
             (Standing::Waiting(applicant), Purpose::Join | Purpose::Meet) => {
-                self.admit(map, from, applicant, purpose).await.unwrap_or_else(|refusal| refusal)
+                self.admit(map, call, applicant).await.unwrap_or_else(|refusal| refusal)
             }
             _ => Verdict::Noted,
+        }
+    }
+
+    async fn judge_rival(&self, call: &Call, rivalry: Rivalry) -> Verdict {
+        if let Err(reason) = self.check_address(call).await {
+            tracing::debug!(caller = call.from.label(), reason, "ignored another cluster's call");
+            return Verdict::Noted;
+        }
+
+        match rivalry {
+            Rivalry::CalleeYields => {
+                self.yield_to(&call.from, true);
+                Verdict::Noted
+            }
+            Rivalry::CallerYields => Verdict::Outranked,
         }
     }
 
     async fn judge_link(
         &self,
         map: &ClusterMap,
-        from: &Introduction,
+        call: &Call,
         place: &Affiliation,
         callee: NodeId,
     ) -> Verdict {
+        let from = &call.from;
         let peer = place.node;
         if let Some(objection) = joining::check_link(map, from, place) {
             return objection;
@@ -226,7 +251,7 @@ impl Calls {
         // A mistyped address would be recorded in the map, and could belong to another member.
         let known = map.nodes.get(&peer);
         let has_moved = known.is_some_and(|known| known.peer_address != from.entry.peer_address);
-        if has_moved && let Err(reason) = self.check_address(from).await {
+        if has_moved && let Err(reason) = self.check_address(call).await {
             return Verdict::Refused(reason);
         }
 
@@ -246,17 +271,17 @@ impl Calls {
     async fn admit(
         &self,
         mut map: Arc<ClusterMap>,
-        from: &Introduction,
+        call: &Call,
         applicant: &Applicant,
-        purpose: &Purpose,
     ) -> Result<Verdict, Verdict> {
+        let Call { from, purpose, .. } = call;
         let avoid = self.control.liveness().suspected.clone();
         let admission = |map: &ClusterMap| {
             let admission = joining::admit(map, &from.entry, applicant, purpose, &avoid);
             admission.map_err(|error| Verdict::Refused(error.to_string()))
         };
         let mut admitted = admission(&map)?;
-        self.check_address(from).await.map_err(Verdict::Refused)?;
+        self.check_address(call).await.map_err(Verdict::Refused)?;
 
         if let Admission::Add(change) = admitted {
             map = self.control.change(change).await.map_err(|error| match error {
@@ -276,12 +301,13 @@ impl Calls {
         Ok(Verdict::Admitted { node, map: Box::new(ClusterMap::clone(&map)) })
     }
 
-    /// Checks that the address which a node announces leads to that very node. A wrong one
-    /// would add a member that nobody reaches, or displace the member that has it.
-    async fn check_address(&self, from: &Introduction) -> Result<(), String> {
-        let address = &from.entry.peer_address;
+    /// Checks that the address which a caller announces leads to that very node. A wrong one would
+    /// add a member that nobody reaches, displace the member that has it, or let a node of another
+    /// network fence this one.
+    async fn check_address(&self, call: &Call) -> Result<(), String> {
+        let address = &call.from.entry.peer_address;
         let problem = match self.call(address, Purpose::Look, LOOK_TIMEOUT).await {
-            Ok(answer) if answer.from.run == from.run => return Ok(()),
+            Ok(answer) if call.is_confirmed_by(&answer.from) => return Ok(()),
             Ok(_) => "another node answers there".to_owned(),
             Err(error) => error.to_string(),
         };
@@ -385,6 +411,7 @@ mod tests {
 
     use super::*;
     use crate::transport::Security;
+    use crate::transport::peers::answer_calls;
     use crate::{ClusterId, GroupId, NodeOptions};
 
     const OWN: NodeId = NodeId(1);
@@ -413,7 +440,9 @@ mod tests {
         let (control, _) = Control::new(&controller.unwrap(), false);
         control.set_liveness(liveness);
 
-        let caller = Caller::new(&NodeOptions::new(address, join).unwrap(), Security::default());
+        let mut options = NodeOptions::new(address, address).unwrap();
+        options.join = join.split_terminator(',').map(str::to_owned).collect();
+        let caller = Caller::new(&options, Security::default());
         let positions = Positions::open(dir, caller.run(), position);
         Calls::new(OWN, Arc::new(caller), control, positions)
     }
@@ -449,6 +478,42 @@ mod tests {
 
             calls.yield_to(&older, true);
             assert_eq!(calls.control.fenced().is_some(), is_fenced, "{address} {moved:?} {join}");
+        }
+    }
+
+    #[test]
+    fn a_node_without_a_list_that_has_moved_yields_to_nobody() {
+        let dir = tempfile::tempdir().unwrap();
+        let older = member(dir.path(), map(1), "b:1", "");
+        assert!(lock(&older.processes).accept(NodeId(2), 0, u64::MAX));
+        let older = older.caller.introduce(older.standing());
+
+        for (address, is_fenced) in [("a:1", true), ("d:1", false)] {
+            let calls = member(dir.path(), map(2), address, "");
+            calls.yield_to(&older, true);
+            assert_eq!(calls.control.fenced().is_some(), is_fenced, "{address}");
+        }
+    }
+
+    /// Two networks have the same addresses, so the call back reaches a member of the own cluster.
+    #[tokio::test]
+    async fn a_rival_counts_only_if_it_answers_at_its_address() {
+        let dir = tempfile::tempdir().unwrap();
+        for (cluster_there, is_fenced) in [(1, true), (2, false)] {
+            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+            let address = listener.local_addr().unwrap().to_string();
+            let [rival, neighbour] =
+                [1, 2].map(|cluster| Arc::new(member(dir.path(), map(cluster), &address, "a:1")));
+            assert!(lock(&rival.processes).accept(NodeId(2), 0, u64::MAX));
+
+            let from = rival.caller.introduce(rival.standing());
+            let there = if cluster_there == 1 { rival } else { neighbour };
+            tokio::spawn(answer_calls(listener, Security::default(), there));
+
+            let calls = member(dir.path(), map(2), "a:1", "a:1");
+            let purpose = Purpose::Link(OWN);
+            calls.judge(&Call { from, purpose, proof: Vec::new(), dialled: "a:1".into() }).await;
+            assert_eq!(calls.control.fenced().is_some(), is_fenced);
         }
     }
 }

@@ -58,6 +58,16 @@ pub enum Error {
         /// This node's cluster id.
         expected: u64,
     },
+    /// The nodes have different cluster names, or only one has a name.
+    #[error(
+        "the peer has a different cluster-name than this node, which has {}; give all nodes of a \
+         cluster the same one, or correct the address if it leads to another cluster",
+        if own.is_empty() { "none".to_owned() } else { format!("{own:?}") }
+    )]
+    ClusterName {
+        /// The name that this node has.
+        own: String,
+    },
     /// A different node answers at a node's address.
     #[error("node {found} answers at the last known address of node {expected}")]
     Node {

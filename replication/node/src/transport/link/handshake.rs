@@ -16,7 +16,7 @@
 use std::sync::{Arc, Mutex};
 
 use hmac::{Hmac, Mac};
-use sha2::Sha256;
+use sha2::{Digest, Sha256};
 use strandline_replication::cluster::NodeEntry;
 use strandline_replication::group::{ClusterId, NodeId, NodeList};
 
@@ -26,7 +26,7 @@ use crate::transport::secret::{self, MAC_LEN, Secret};
 use crate::transport::{Security, Stripe};
 
 /// The newest version of the handshake, the frames and the group messages.
-pub(crate) const VERSION: u16 = 8;
+pub(crate) const VERSION: u16 = 9;
 /// The number of versions before [`VERSION`] that this release also speaks. Two nodes connect if they
 /// share a version, which lets a cluster run two releases during a rolling upgrade.
 const OLDER_VERSIONS: u8 = 0;
@@ -38,6 +38,9 @@ pub(crate) const ANSWER_LEN: usize = ANSWER_PROOF + MAC_LEN;
 pub(crate) const PROOF_LEN: usize = MAC_LEN;
 /// The length of a nonce, which makes a collision practically impossible.
 pub(crate) const NONCE_LEN: usize = 32;
+/// The length of the digest of a cluster's name. It detects mistakes, and the credential stops
+/// attackers, so it can be short.
+const NAME_LEN: usize = 4;
 
 /// The cluster in the hellos of a [call](crate::transport::calls). No cluster has this id.
 pub(super) const NO_CLUSTER: u64 = 0;
@@ -49,8 +52,8 @@ const PROTECTION: usize = ROLE + 1;
 const STATUS: usize = PROTECTION + 1;
 const OLDER: usize = STATUS + 1;
 const STRIPE: usize = OLDER + 1;
-const RESERVED: usize = STRIPE + 2;
-const CLUSTER: usize = RESERVED + 4;
+const NAME: usize = STRIPE + 2;
+const CLUSTER: usize = NAME + NAME_LEN;
 const FROM: usize = CLUSTER + 8;
 const TO: usize = FROM + 8;
 const NONCE: usize = TO + 8;
@@ -90,6 +93,7 @@ pub(crate) enum HelloStatus {
     Protection = 5,
     Secret = 6,
     Certificate = 7,
+    ClusterName = 8,
 }
 
 impl HelloStatus {
@@ -102,6 +106,7 @@ impl HelloStatus {
             Error::Protection { .. } => HelloStatus::Protection,
             Error::Secret => HelloStatus::Secret,
             Error::Certificate => HelloStatus::Certificate,
+            Error::ClusterName { .. } => HelloStatus::ClusterName,
             _ => HelloStatus::UnknownPeer,
         }
     }
@@ -119,7 +124,17 @@ impl HelloStatus {
 
     fn decode(number: u8) -> Result<HelloStatus> {
         use HelloStatus::*;
-        let all = [Accepted, Version, Cluster, Node, UnknownPeer, Protection, Secret, Certificate];
+        let all = [
+            Accepted,
+            Version,
+            Cluster,
+            Node,
+            UnknownPeer,
+            Protection,
+            Secret,
+            Certificate,
+            ClusterName,
+        ];
         let status = all.into_iter().find(|status| *status as u8 == number);
         status.ok_or(Error::Hello { reason: "the status is unknown" })
     }
@@ -136,6 +151,8 @@ pub(crate) struct Hello {
     pub(crate) role: Role,
     pub(crate) is_protected: bool,
     pub(crate) status: HelloStatus,
+    /// The digest of the sender's cluster name.
+    pub(crate) name: [u8; NAME_LEN],
     pub(crate) cluster: u64,
     pub(crate) from: NodeId,
     pub(crate) to: NodeId,
@@ -151,7 +168,8 @@ impl Hello {
         bytes[PROTECTION] = u8::from(self.is_protected);
         bytes[STATUS] = self.status as u8;
         bytes[OLDER] = self.older_versions;
-        bytes[STRIPE..RESERVED].copy_from_slice(&self.stripe.encode());
+        bytes[STRIPE..NAME].copy_from_slice(&self.stripe.encode());
+        bytes[NAME..CLUSTER].copy_from_slice(&self.name);
         bytes[CLUSTER..FROM].copy_from_slice(&self.cluster.to_le_bytes());
         bytes[FROM..TO].copy_from_slice(&self.from.0.to_le_bytes());
         bytes[TO..NONCE].copy_from_slice(&self.to.0.to_le_bytes());
@@ -186,9 +204,6 @@ impl Hello {
             1 => true,
             _ => return Err(Error::Hello { reason: "the protection is unknown" }),
         };
-        if bytes[RESERVED..CLUSTER].iter().any(|byte| *byte != 0) {
-            return Err(Error::Hello { reason: "a reserved byte is not zero" });
-        }
 
         let stripe = Stripe::new(bytes[STRIPE], bytes[STRIPE + 1]);
         let hello = Hello {
@@ -198,6 +213,7 @@ impl Hello {
             role,
             is_protected,
             status: HelloStatus::decode(bytes[STATUS])?,
+            name: array_at(bytes, NAME),
             cluster: number_at(bytes, CLUSTER),
             from: NodeId(number_at(bytes, FROM)),
             to: NodeId(number_at(bytes, TO)),
@@ -234,6 +250,17 @@ impl Identity {
         self.security.secret.as_ref()
     }
 
+    fn name_digest(&self) -> [u8; NAME_LEN] {
+        array_at(&Sha256::digest(self.security.cluster_name.as_bytes()), 0)
+    }
+
+    fn check_name(&self, hello: &Hello) -> Result<()> {
+        if hello.name != self.name_digest() {
+            return Err(Error::ClusterName { own: self.security.cluster_name.clone() });
+        }
+        Ok(())
+    }
+
     /// Builds this node's hello.
     pub(crate) fn hello(
         &self,
@@ -249,6 +276,7 @@ impl Identity {
             role,
             is_protected: self.secret().is_some(),
             status,
+            name: self.name_digest(),
             cluster: self.cluster,
             from: self.own,
             to,
@@ -258,6 +286,7 @@ impl Identity {
 
     /// Checks that the dialer means this node and is allowed to connect.
     pub(crate) fn check_dialer(&self, hello: &Hello) -> Result<()> {
+        self.check_name(hello)?;
         if hello.cluster != NO_CLUSTER {
             self.check_member(hello)?;
         }
@@ -283,6 +312,7 @@ impl Identity {
     /// Checks that the acceptor is the dialed node and has accepted. The dialer's own checks come
     /// first, because the acceptor's status is not authenticated.
     pub(crate) fn check_acceptor(&self, hello: &Hello, called: NodeId) -> Result<()> {
+        self.check_name(hello)?;
         if hello.cluster != self.cluster {
             return Err(Error::Cluster { found: hello.cluster, expected: self.cluster });
         }

@@ -115,6 +115,27 @@ async fn both_ends_report_why_the_handshake_failed() {
 }
 
 #[tokio::test]
+async fn links_and_calls_need_the_same_cluster_name() {
+    let named = |mut identity: Identity, name: &str| {
+        identity.security.cluster_name = name.into();
+        identity
+    };
+    let production = named(identity(2, Some(SECRET)), "production");
+
+    for name in ["production", "staging", ""] {
+        let member = named(identity(1, Some(SECRET)), name);
+        let caller = Identity::without_cluster(NodeId(1), member.security.clone());
+        for (dialer, called) in [(&member, 2), (&caller, 0)] {
+            if name == "production" {
+                assert!(handshake(dialer, called, &production).await.iter().all(Result::is_ok));
+            } else {
+                assert_refused!(handshake(dialer, called, &production), Error::ClusterName { .. });
+            }
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_caller_with_another_protocol_gets_no_answer() {
     let mut wrong_role = hello(1, Role::Acceptor, [0; NONCE_LEN]);
     let request = [&b"GET / HTTP/1.1\r\n"[..], &[b'x'; HELLO_LEN]].concat();
@@ -198,7 +219,7 @@ async fn a_replayed_handshake_is_rejected() {
 
 /// Returns the sections of the golden file by title.
 fn golden() -> BTreeMap<&'static str, Vec<u8>> {
-    let text = include_str!("../../../testdata/format/v8/link.txt");
+    let text = include_str!("../../../testdata/format/v9/link.txt");
     let mut sections = BTreeMap::new();
     let mut title = "";
     for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
@@ -265,7 +286,8 @@ mod with_tls {
         std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
         let certificate = dir.join(format!("{files}.pem"));
         let tls = Tls::load(&certificate, &key, &dir.join(authority)).unwrap();
-        Identity { security: Security { secret: None, tls: Some(tls) }, ..identity(own, None) }
+        let security = Security { tls: Some(tls), ..Security::default() };
+        Identity { security, ..identity(own, None) }
     }
 
     fn valid(own: u64) -> Identity {
