@@ -21,15 +21,17 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! All calls block, and none starts a thread. To back up on a schedule, keep the [`Archiver`] on a
-//! thread of your own. [`Archiver::archive`] leads to listing, verification and pruning.
+//! All calls block, and no thread outlives a call. To back up on a schedule, keep the [`Archiver`]
+//! on a thread of your own. [`Archiver::archive`] leads to listing, verification and pruning.
+//!
+//! With the feature `encryption`, [`Target::with_key`] encrypts the backups.
 
 use std::path::Path;
 use std::sync::Arc;
 
 pub use strandline_backup::{
-    Archive, Archiver, Backup, Catalog, Created, Error, Point, Progress, Pruned, Restored, Result,
-    Target, Verified,
+    Archive, Archiver, Backup, Catalog, Created, Error, GapMonitor, Key, Point, Progress, Pruned,
+    Restored, Result, Target, Verified,
 };
 use strandline_backup::{EMBEDDED, Embedded, Restore, standalone_name};
 use strandline_disk::RealDisk;

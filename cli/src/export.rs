@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use strandline_node::backup::{self, Point};
+use strandline_node::backup::Point;
 use strandline_redis::feed::Feed;
 use strandline_redis::rdb::{Family, Format, Writer};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_server::backup::restore;
 
-use crate::backup::with_progress;
+use crate::backup::{open_target, with_progress};
 use crate::cluster::Target;
 use crate::error::{self, Error, Result};
 use crate::harness::{interrupt, temp_dir};
@@ -50,6 +50,9 @@ pub(crate) struct ExportArgs {
     /// Export the backup in this directory or at s3://BUCKET/PREFIX, instead of --node.
     #[arg(long, value_name = "URL", conflicts_with_all = ["follow", "node", "user"])]
     backup: Option<String>,
+    /// The file with the key of an encrypted backup. The export itself is not encrypted.
+    #[arg(long, value_name = "FILE", requires = "backup")]
+    backup_key_file: Option<PathBuf>,
     /// The state of the backup, as for `strandline restore`. The default is the latest.
     #[arg(long, value_name = "TIME|INDEX|BACKUP", requires = "backup")]
     at: Option<Point>,
@@ -169,7 +172,8 @@ fn read_backup(args: &ExportArgs, url: &str) -> Result<Snapshot> {
     std::fs::create_dir(&store).map_err(failed)?;
     let point = args.at.as_ref().unwrap_or(&Point::Latest);
     let outcome = with_progress("restoring", args.from.json, |progress| {
-        restore::run(&backup::Target::open(url)?.only_store()?, &store, point, progress)
+        let target = open_target(url, args.backup_key_file.as_deref())?;
+        restore::run(&target.only_store()?, &store, point, progress)
     })?;
 
     let name = args.database.as_deref().unwrap_or(DEFAULT_DATABASE);

@@ -56,6 +56,7 @@ tests:
       - {series: 'strandline_wal_sync_duration_seconds_bucket{job="strandline", le="+Inf"}', values: 0+9x40}
       - {series: 'strandline_throttled_commands_total{job="strandline", reason="overload"}', values: 0+9x40}
       - {series: 'strandline_backup_failed{job="strandline", instance="a"}', values: 1x40}
+      - {series: 'strandline_backup_gap{job="strandline", instance="a"}', values: 1x40}
       - {series: 'strandline_backup_last_success_timestamp_seconds{job="strandline"}', values: -200000x40}
       - {series: 'strandline_connections{job="strandline", instance="a"}', values: 9500x40}
       - {series: 'strandline_connections_max{job="strandline", instance="a"}', values: 10000x40}
@@ -64,4 +65,4 @@ tests:
     promql_expr_test:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 15m
-        exp_samples: [{labels: "{}", value: 20}]
+        exp_samples: [{labels: "{}", value: 21}]

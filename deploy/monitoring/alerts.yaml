@@ -88,6 +88,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Backups fail. Check that the target is reachable and has space."
+      - alert: StrandlineBackupGap
+        expr: max by (job) (strandline_backup_gap) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The log archive has a gap. New writes cannot be restored until a backup succeeds."
       - alert: StrandlineBackupOld
         # Adjust the age to backup-every.
         expr: time() - max by (job) (strandline_backup_last_success_timestamp_seconds != 0) > 2 * 86400

@@ -16,7 +16,7 @@ use pyo3::exceptions::{PyException, PyFileNotFoundError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 use pyo3::types::{PyBytes, PyMemoryView};
-use strandline::backup::{Point, Progress, Target};
+use strandline::backup::{Key, Point, Progress, Target};
 use strandline::replicated::{self, NodeOptions, Tls};
 use strandline::{Change, Db, Durability, Error, MemoryBudget, Position, Readable};
 use strandline_disk::sync::lock;
@@ -370,9 +370,11 @@ impl Store {
         self.call(py, |db| db.checkpoint(path).map(drop))
     }
 
-    fn backup(&self, py: Python<'_>, target: String) -> Result<()> {
-        let back_up =
-            move |db: Db| db.archiver(&Target::open(&target)?)?.backup(&Progress::default());
+    fn backup(&self, py: Python<'_>, target: String, key: Option<&[u8]>) -> Result<()> {
+        let key = key.map(Key::new).transpose()?;
+        let back_up = move |db: Db| {
+            db.archiver(&Target::open(&target)?.with_key(key))?.backup(&Progress::default())
+        };
         self.call(py, move |db| Ok(back_up(db).map(drop)))?.map_err(Failure::from)
     }
 
@@ -423,9 +425,16 @@ impl Store {
 }
 
 #[pyfunction]
-fn restore(py: Python<'_>, target: &str, path: PathBuf, is_replicated: bool) -> Result<()> {
+fn restore(
+    py: Python<'_>,
+    target: &str,
+    path: PathBuf,
+    is_replicated: bool,
+    key: Option<&[u8]>,
+) -> Result<()> {
+    let key = key.map(Key::new).transpose()?;
     let restored = py.detach(|| {
-        let target = Target::open(target)?;
+        let target = Target::open(target)?.with_key(key);
         if is_replicated {
             replicated::restore(&target, path, &Point::Latest).map(drop)
         } else {

@@ -334,9 +334,12 @@ class Db(Keyspace):
         """Writes a consistent copy of the store to an empty directory."""
         self._source.checkpoint(path)
 
-    def backup(self, target: str | PathLike[str]) -> None:
-        """Adds an incremental backup to the directory `target`. See `restore`."""
-        self._source.backup(os.fspath(target))
+    def backup(self, target: str | PathLike[str], *, key: bytes | None = None) -> None:
+        """Adds an incremental backup to the directory `target`. See `restore`.
+
+        A `key` encrypts it. Pass the contents of a key file, which has at least 32 random characters.
+        """
+        self._source.backup(os.fspath(target), key)
 
     def statistics(self) -> dict[str, int]:
         """Returns sizes in bytes, and counts of the work done since the store was opened."""
@@ -421,9 +424,11 @@ def open(
     return Db(store, store.default_keyspace())
 
 
-def restore(target: str | PathLike[str], path: str | PathLike[str], *, replicated: bool = False) -> None:
-    """Restores the latest backup in `target` into the empty directory `path`.
+def restore(
+    target: str | PathLike[str], path: str | PathLike[str], *, replicated: bool = False, key: bytes | None = None
+) -> None:
+    """Restores the latest backup in `target` into the empty directory `path`. An encrypted one needs its `key`.
 
     Pass `replicated=True` for the backup of a replicated store, and open it as the only node of a new cluster.
     """
-    _native.restore(os.fspath(target), path, replicated)
+    _native.restore(os.fspath(target), path, replicated, key)

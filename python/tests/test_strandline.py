@@ -158,6 +158,14 @@ class Store(Case):
         strandline.restore(target, path)
         self.assertEqual(dict(self.open(path, create=False)), {b"key": b"value"})
 
+    def test_an_encrypted_backup_needs_its_key(self):
+        db, target, path, key = self.open(), self.directory(), self.directory(), b"k" * 32
+        db[b"key"] = b"value"
+        db.backup(target, key=key)
+        self.assertRaisesRegex(strandline.BackupError, "no key", strandline.restore, target, self.directory())
+        strandline.restore(target, path, key=key)
+        self.assertEqual(dict(self.open(path, create=False)), {b"key": b"value"})
+
     def test_a_pickled_handle_reads_in_a_worker_process(self):
         moons = self.open().keyspace("moons")
         pickle.loads(pickle.dumps(moons))[b"io"] = b"hot"

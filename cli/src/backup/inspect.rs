@@ -4,9 +4,7 @@ use clap::Args;
 use indicatif::HumanBytes;
 use serde_json::json;
 use strandline_backup::format_time;
-use strandline_node::backup::{
-    self, Archive, Backup, Catalog, Layout, Point, Progress, Target, Verified,
-};
+use strandline_node::backup::{self, Archive, Backup, Catalog, Layout, Point, Progress, Verified};
 
 use super::{TargetArgs, with_progress};
 use crate::error::Result;
@@ -31,7 +29,7 @@ fn for_each_archive<T: Send>(
     operation: impl Fn(&Archive, &Progress) -> backup::Result<T> + Sync,
 ) -> Result<Vec<(Archive, T)>> {
     with_progress(activity, args.json, |progress| {
-        let archives = Target::open(&args.url)?.stores()?.into_iter().flatten();
+        let archives = args.open()?.stores()?.into_iter().flatten();
         archives
             .map(|archive| operation(&archive, progress).map(|result| (archive, result)))
             .collect()
@@ -46,7 +44,8 @@ pub(super) fn list(args: &TargetArgs) -> Result<bool> {
     } else {
         catalogs.iter().for_each(|(archive, catalog)| print(archive, catalog))
     }
-    Ok(catalogs.iter().all(|(_, catalog)| catalog.damaged.is_empty()))
+    let has_backup = catalogs.iter().any(|(_, catalog)| !catalog.backups.is_empty());
+    Ok(has_backup && catalogs.iter().all(|(_, catalog)| catalog.damaged.is_empty()))
 }
 
 fn describe(archive: &Archive, catalog: &Catalog) -> serde_json::Value {
@@ -82,17 +81,17 @@ fn print(archive: &Archive, catalog: &Catalog) {
     catalog.damaged.iter().for_each(|(_, error)| outln!("  {error}"));
     if let Some((index, time_ms)) = catalog.latest().map(|backup| catalog.archived_until(backup)) {
         outln!("  the log is archived until {}, index {index}", format_time(time_ms));
+    } else {
+        outln!("  there is no complete backup");
     }
 }
 
 pub(super) fn verify(args: &TargetArgs) -> Result<bool> {
     let results = for_each_archive(args, "verifying", Archive::verify)?;
     let stores = results.chunk_by(|(one, _), (next, _)| one.store_url() == next.store_url());
-    let missing: Vec<String> = stores.flat_map(missing_groups).collect();
+    let problems = stores.map(problems_of_store).collect::<Result<Vec<_>>>()?.concat();
 
     let results = || results.iter().map(|(_, verified)| verified);
-    let damage = results().flat_map(|verified| &verified.problems).map(ToString::to_string);
-    let problems: Vec<String> = damage.chain(missing).collect();
     let backups: usize = results().map(|verified| verified.backups).sum();
     let objects: usize = results().map(|verified| verified.objects).sum();
     if args.json {
@@ -108,22 +107,29 @@ pub(super) fn verify(args: &TargetArgs) -> Result<bool> {
     Ok(problems.is_empty())
 }
 
-/// Describes the groups that a restore of one store would need, and that have no backup.
-fn missing_groups(results: &[(Archive, Verified)]) -> Vec<String> {
+/// Describes the damage to one store's archives, and the groups that a restore would lack.
+fn problems_of_store(results: &[(Archive, Verified)]) -> Result<Vec<String>> {
+    let problems = || results.iter().flat_map(|(_, verified)| &verified.problems);
     let archives: Vec<Archive> = results.iter().map(|(archive, _)| archive.clone()).collect();
-    // An embedded store has no layout, and an unreadable one has been reported.
-    let Ok(Some(layout)) = Layout::at(&archives, &Point::Latest) else { return Vec::new() };
+    let layout = match Layout::at(&archives, &Point::Latest) {
+        Err(error) if error.is_damage() && problems().next().is_some() => None,
+        layout => layout?,
+    };
+    // An embedded store has no layout, and neither has a store without any backup.
+    let Some(layout) = layout else { return Ok(problems().map(ToString::to_string).collect()) };
+
+    // The layout says which groups need a backup. One may have been removed before its first.
+    let damage = problems().filter(|problem| problem.is_damage()).map(ToString::to_string);
 
     let has_backup = |group| {
         results.iter().any(|(archive, verified)| archive.group() == group && verified.backups > 0)
     };
     let url = archives[0].store_url();
     let missing = layout.groups().map(|(group, _)| group).filter(|group| !has_backup(*group));
-    missing
-        .map(|group| {
-            format!("{url} has no backup of group {group}; all nodes must share the target")
-        })
-        .collect()
+    let missing = missing.map(|group| {
+        format!("{url} has no backup of group {group}; all nodes must share the target")
+    });
+    Ok(damage.chain(missing).collect())
 }
 
 pub(super) fn prune(args: &PruneArgs) -> Result<bool> {

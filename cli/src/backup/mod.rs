@@ -6,11 +6,12 @@ mod create;
 mod inspect;
 mod restore;
 
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use strandline_node::backup::{self, Progress};
+use strandline_node::backup::{self, Progress, Target};
 
 use super::error::{self, Error, Result};
 use super::harness::{interrupt, progress_bar};
@@ -41,12 +42,26 @@ pub(crate) enum Command {
 pub(crate) struct TargetArgs {
     /// A directory, or s3://BUCKET/PREFIX with the usual AWS_ environment variables.
     url: String,
+    /// The file with the key of encrypted backups.
+    #[arg(long, value_name = "FILE")]
+    backup_key_file: Option<PathBuf>,
     /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
-/// Runs a subcommand. Exits with 1 if it finds a corrupt or missing object.
+impl TargetArgs {
+    fn open(&self) -> backup::Result<Target> {
+        open_target(&self.url, self.backup_key_file.as_deref())
+    }
+}
+
+/// Opens a target whose backups are encrypted with the key in `key_file`, if there is one.
+pub(crate) fn open_target(url: &str, key_file: Option<&Path>) -> backup::Result<Target> {
+    Ok(Target::open(url)?.with_key(key_file.map(backup::read_key).transpose()?))
+}
+
+/// Runs a subcommand. Exits with 1 if it finds a corrupt or missing object, or no complete backup.
 pub(crate) fn run(command: &Command) -> ExitCode {
     match command {
         Command::Create(args) => error::exit("backup create", create::run(args)),

@@ -6,7 +6,7 @@ use std::time::Instant;
 use clap::Args;
 use serde_json::json;
 use strandline_backup::format_time;
-use strandline_node::backup::{Point, Restored, Target};
+use strandline_node::backup::{Point, Restored};
 use strandline_server::backup::restore::{self, Outcome};
 use strandline_server::config::quoted;
 
@@ -72,7 +72,7 @@ pub(super) fn drill(args: &DrillArgs) -> Result<bool> {
 fn restore_into(args: &SourceArgs, dir: &Path) -> Result<(Outcome, f64)> {
     let started = Instant::now();
     let outcome = with_progress("restoring", args.target.json, |progress| {
-        restore::run(&Target::open(&args.target.url)?.only_store()?, dir, &args.at, progress)
+        restore::run(&args.target.open()?.only_store()?, dir, &args.at, progress)
     })?;
     Ok((outcome, started.elapsed().as_secs_f64()))
 }

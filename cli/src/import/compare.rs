@@ -30,7 +30,7 @@ const ABSENT: i64 = -2;
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Comparison {
     compared: u64,
-    pub(super) different: u64,
+    different: u64,
     /// The keys that exist on both sides but exceed the limit of `DUMP`.
     too_large: u64,
     examples: Vec<String>,
@@ -40,6 +40,12 @@ impl fmt::Display for Comparison {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Comparison { compared, different, too_large, examples } = self;
         match different {
+            0 if *compared == 0 && *too_large == 0 => {
+                write!(out, "nothing was compared: the source has no lasting keys")?;
+            }
+            0 if *compared == 0 => {
+                write!(out, "nothing could be compared; add --no-compare to accept that")?;
+            }
             0 => write!(out, "compared {compared} keys with the source: all are equal")?,
             _ => write!(out, "compared {compared} keys with the source: {different} differ")?,
         }
@@ -77,7 +83,8 @@ impl Digest {
 
 /// A key as the source has it.
 struct Expected {
-    digest: Digest,
+    /// `None` if the key exceeds the limit of `DUMP`.
+    digest: Option<Digest>,
     expire_ms: i64,
     /// The uncertainty of `expire_ms`.
     tolerance_ms: u64,
@@ -88,6 +95,11 @@ fn is_expiring(expire_ms: i64) -> bool {
 }
 
 impl Comparison {
+    /// Returns whether no key differs, and that is not just because none could be compared.
+    pub(super) fn has_passed(&self) -> bool {
+        self.different == 0 && (self.compared > 0 || self.too_large == 0)
+    }
+
     fn differs(&mut self, key: &[u8], reason: &str) {
         self.different += 1;
         if self.examples.len() < EXAMPLES_MAX {
@@ -98,7 +110,6 @@ impl Comparison {
     /// Reads the keys that still exist in a running source. Before Redis 7.0, only their remaining
     /// time can be read.
     fn read_source(
-        &mut self,
         source: &mut Destination,
         keys: &[Vec<u8>],
         is_old: bool,
@@ -109,11 +120,11 @@ impl Comparison {
 
         let mut batch = Vec::new();
         for ((key, time), value) in keys.iter().zip(times).zip(source.read(b"DUMP", keys)?) {
-            if matches!(&value, Reply::Error(text) if text.contains("over the limit")) {
-                self.too_large += 1;
-                continue;
-            }
-            let Some(digest) = digest_of(&value)? else { continue };
+            let digest = match &value {
+                Reply::Error(text) if text.contains("over the limit") => None,
+                Reply::Null => continue,
+                value => digest_of(value)?,
+            };
             let (expire_ms, tolerance_ms) = match time {
                 ABSENT => continue,
                 0.. if is_old => (started_ms + time, uncertainty_ms),
@@ -136,15 +147,19 @@ impl Comparison {
         let now_ms = now_ms();
 
         for (((key, expected), time), value) in keys.iter().zip(expected).zip(times).zip(values) {
-            let sum = expected.digest.at(now_ms);
+            let sum = expected.digest.as_ref().map(|digest| digest.at(now_ms));
             match value {
-                Reply::Null if is_expiring(expected.expire_ms) || sum == 0 => continue,
+                Reply::Null if is_expiring(expected.expire_ms) || sum == Some(0) => continue,
                 Reply::Null => self.differs(key, "is missing"),
                 Reply::Error(text) if text.contains("over the limit") => {
                     self.too_large += 1;
                     continue;
                 }
-                ref value if digest_of(value)?.map(|digest| digest.at(now_ms)) != Some(sum) => {
+                _ if sum.is_none() => {
+                    self.too_large += 1;
+                    continue;
+                }
+                ref value if digest_of(value)?.map(|digest| digest.at(now_ms)) != sum => {
                     self.differs(key, "has another value");
                 }
                 _ if integer(time)?.abs_diff(expected.expire_ms) > expected.tolerance_ms => {
@@ -177,7 +192,8 @@ pub(super) fn with_snapshot(
         }
         let expire_ms = record.expire_ms.map_or(PERSISTENT, |time| time.max(0));
         if record.unsupported.is_none() && record.elements > 0 && !is_expiring(expire_ms) {
-            let expected = Expected { digest: digest(record.value)?, expire_ms, tolerance_ms: 0 };
+            let digest = Some(digest(record.value)?);
+            let expected = Expected { digest, expire_ms, tolerance_ms: 0 };
             batch.push((record.key.into_owned(), expected));
             len += record.len;
         }
@@ -224,7 +240,7 @@ pub(super) fn with_source(
         destination.select(database)?;
 
         lister.scan(|_, keys| {
-            let mut batch = comparison.read_source(&mut reader, keys, is_old)?;
+            let mut batch = Comparison::read_source(&mut reader, keys, is_old)?;
             comparison.check(&mut batch, destination)?;
             bar.set_message(format!("compared {} keys", comparison.compared));
             Ok(())
@@ -313,4 +329,18 @@ fn digest(value: Value<'_>) -> Result<Digest> {
         Ok::<(), CommandError>(())
     })?;
     Ok(digest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_comparison_of_no_keys_does_not_claim_that_they_are_equal() {
+        for (compared, too_large, has_passed) in [(0, 0, true), (0, 1, false), (1, 1, true)] {
+            let comparison = Comparison { compared, too_large, ..Comparison::default() };
+            assert_eq!(comparison.has_passed(), has_passed);
+            assert_eq!(comparison.to_string().contains("all are equal"), compared > 0);
+        }
+    }
 }

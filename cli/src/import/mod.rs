@@ -512,7 +512,7 @@ fn now_ms() -> i64 {
 
 /// Prints the report, and returns whether no difference was found.
 pub(crate) fn print(report: &Report, verb: &str, is_json: bool) -> bool {
-    let is_equal = report.comparison.as_ref().is_none_or(|comparison| comparison.different == 0);
+    let is_equal = report.comparison.as_ref().is_none_or(Comparison::has_passed);
     if is_json {
         outln!("{}", serde_json::json!(report));
         return is_equal;

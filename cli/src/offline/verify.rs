@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use strandline_backup::RESTORED_FILE;
 use strandline_disk::Disk;
-use strandline_engine::{ENTRY_HEADER_LEN, inspect_manifest, keyspace_create_entry};
+use strandline_engine::{Db, ENTRY_HEADER_LEN, inspect_manifest, keyspace_create_entry};
 use strandline_redis::state::apply::KEYSPACES;
 use strandline_server::replicaof::store::state_file;
 use strandline_wal::Tail;
@@ -124,7 +124,10 @@ impl Corruption {
 }
 
 fn verify(args: &StoreArgs) -> Result<Report> {
-    verify_store(&OfflineStore::open(args)?)
+    let store = OfflineStore::open(args)?;
+    // The part that has been restored is valid, and may be empty.
+    Db::refuse_incomplete_restore(&*store.disk, &store.dir)?;
+    verify_store(&store)
 }
 
 /// Reads and checks every file of a locked store.
@@ -291,8 +294,9 @@ impl Report {
             return;
         }
 
-        // The log is created before the manifest and always has at least one segment.
-        let is_gone = has_manifest && self.segments == 0;
+        // The log is created before the manifest and always has at least one segment. Empty
+        // directories must not pass for a valid store.
+        let is_gone = self.segments == 0;
         self.is_short = last < flushed && !is_replica;
         // A corrupt log has already been reported.
         if !self.log_corruptions.is_empty() || !(is_gone || self.is_short || first > flushed + 1) {
@@ -409,7 +413,7 @@ mod tests {
     use super::*;
     use crate::error::Error;
     use std::os::unix::fs::FileExt;
-    use strandline_engine::{Db, DbOptions, GroupId, KeyspaceId, state_dir};
+    use strandline_engine::{DbOptions, GroupId, KeyspaceId, state_dir};
     use strandline_wal::Lsn;
     use tempfile::TempDir;
 
@@ -503,6 +507,17 @@ mod tests {
             report.json(temp.path())["corruptions"][0]["file"],
             report.other_corruptions[0].file
         );
+    }
+
+    #[test]
+    fn empty_directories_and_an_unfinished_restore_do_not_pass() {
+        let temp = tempfile::tempdir().unwrap();
+        fs::create_dir_all(GroupId::FIRST.log_dir(temp.path())).unwrap();
+        assert!(verify(&temp).unwrap().text(&args(&temp)).contains("no log: files are missing"));
+
+        let temp = store();
+        fs::write(temp.path().join(strandline_engine::RESTORING_FILE), "").unwrap();
+        assert!(verify(&temp).is_err());
     }
 
     #[test]

@@ -135,9 +135,17 @@ impl Target {
     pub fn stores(&self) -> Result<Vec<Vec<Archive>>> {
         let names = self.list("")?;
         let mut stores = vec![self.groups_among(&names)];
-        for name in
-            names.iter().filter(|name| name.starts_with("store-") || name.starts_with("cluster-"))
-        {
+        let is_store = |name: &str| name.starts_with("store-") || name.starts_with("cluster-");
+        let has_name = self.url().rsplit('/').next().is_some_and(is_store);
+        if self.is_encrypted() && !stores[0].is_empty() && !has_name {
+            return Err(Error::InvalidInput(format!(
+                "encrypted backups are bound to the name of their directory, so {} must end with \
+                 the original store-ID or cluster-ID",
+                self.url()
+            )));
+        }
+
+        for name in names.iter().filter(|name| is_store(name)) {
             let store = self.child(name);
             stores.push(store.groups_among(&store.list("")?));
         }
@@ -210,7 +218,8 @@ impl Archive {
     ///
     /// # Errors
     ///
-    /// [`Error::Target`], or [`Error::Incompatible`] for another version of the format.
+    /// [`Error::Target`], [`Error::WrongKey`], or [`Error::Incompatible`] for another version of
+    /// the format.
     pub fn catalog(&self) -> Result<Catalog> {
         let mut catalog = Catalog::default();
         for name in self.target.list(BACKUPS)? {
@@ -223,6 +232,10 @@ impl Archive {
                 Err(error) => return Err(error),
             }
         }
+        if catalog.backups.is_empty() && !catalog.damaged.is_empty() {
+            self.check_key()?;
+        }
+
         catalog.backups.sort_by_key(|backup| (backup.0.era, backup.time_ms(), backup.index()));
         for Backup(Manifest { timeline, .. }) in &catalog.backups {
             if !catalog.heads.contains_key(timeline)
@@ -234,14 +247,32 @@ impl Archive {
         Ok(catalog)
     }
 
-    pub(crate) fn invalid(&self, key: &str, invalid: Invalid) -> Error {
-        let url = self.target.url_of(key);
-        match invalid {
-            Invalid::Corrupt(reason) => Error::Corrupt { url, reason },
-            Invalid::Version(version) => Error::Incompatible(format!(
-                "{url} has format version {version}; use the version of Strandline that wrote it"
-            )),
+    /// Fails if all manifests were written with another key. If only some were, those are damaged.
+    fn check_key(&self) -> Result<()> {
+        let mut result = Ok(());
+        for name in self.target.list(BACKUPS)?.iter().filter(|name| name.ends_with(".json")) {
+            match self.target.check_key(&format!("{BACKUPS}/{name}")) {
+                Err(Error::Missing { .. }) => {}
+                mismatch @ Err(Error::WrongKey { .. }) => result = mismatch,
+                checked => return checked,
+            }
         }
+        result
+    }
+
+    /// Fails if another group of the store is backed up with another key. A restore needs one key
+    /// for all groups, and a node that lacks the key must not go on writing plain objects.
+    pub(crate) fn check_key_of_other_groups(&self) -> Result<()> {
+        let archives = self.store.groups_among(&self.store.list("")?);
+        archives.iter().filter(|other| other.group != self.group).try_for_each(Archive::check_key)
+    }
+
+    pub(crate) fn no_backup(&self) -> Error {
+        Error::NoBackup(format!("{} holds no complete backup", self.url()))
+    }
+
+    pub(crate) fn invalid(&self, key: &str, invalid: Invalid) -> Error {
+        invalid.at(self.target.url_of(key))
     }
 
     pub(crate) fn read_json<T: serde::de::DeserializeOwned>(&self, key: &str) -> Result<T> {
@@ -273,7 +304,7 @@ impl Archive {
     pub(crate) fn read_chunk(&self, hash: &str) -> Result<Vec<u8>> {
         let key = format!("{CHUNKS}/{hash}");
         let bytes = self.target.get(&key)?;
-        if format::hash(&bytes) == hash {
+        if self.target.chunk_name(&bytes) == hash {
             Ok(bytes)
         } else {
             Err(self.invalid(&key, format::checksum_mismatch()))

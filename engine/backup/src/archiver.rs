@@ -8,6 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use strandline_disk::{Disk, OpenMode, replace_file};
@@ -21,10 +23,13 @@ use crate::format::{
     SegmentName,
 };
 use crate::lease::{Holder, Lease};
+use crate::snapshot::Snapshot;
 use crate::{Archive, Backup, Catalog, Error, Progress, Result, now_ms, random_id};
 
 /// A base is kept until the log after it has this fraction of its size. This bounds the replay.
 const LOG_PER_BASE_DIVISOR: u64 = 4;
+/// The log is archived early once this fraction of the space that may be kept for it is used.
+const EARLY_ARCHIVE_DIVISOR: u64 = 4;
 /// How long applied entries may take to become readable in the log.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// An entry is assumed to be committed within this many milliseconds after its time.
@@ -157,10 +162,29 @@ enum Tables {
     Local(Checkpoint),
 }
 
+/// Shows a gap in the archive to another thread, even while the [`Archiver`] hangs in its target.
+#[derive(Clone, Debug)]
+pub struct GapMonitor {
+    /// The last entry that can be restored, or `u64::MAX` if none is known.
+    restorable: Arc<AtomicU64>,
+}
+
+impl GapMonitor {
+    /// Returns the last entry that can be restored, if the log of `db` no longer has the next one.
+    /// The next complete backup ends the gap.
+    pub fn gap(&self, db: &Db) -> Option<Index> {
+        // The log is read first, because it is trimmed after its entries have been archived.
+        let first = db.log().first().0;
+        let last = self.restorable.load(Ordering::Acquire);
+        (first > last.saturating_add(1)).then_some(Index(last))
+    }
+}
+
 /// Backs up one store to one archive.
 ///
-/// While it exists, the store keeps the log entries that are not archived yet, up to 4 GiB. Call
-/// [`archive_log`](Archiver::archive_log) regularly to allow restores to any point.
+/// While it exists, the store keeps the log entries that are not archived yet, up to 4 GiB or about
+/// half of the free disk space. Call [`archive_log`](Archiver::archive_log) regularly to allow
+/// restores to any point.
 pub struct Archiver {
     source: Box<dyn Source>,
     archive: Archive,
@@ -168,7 +192,10 @@ pub struct Archiver {
     /// The details that this archiver has last saved with the log.
     details: serde_json::Value,
     hold: LogHold,
+    monitor: GapMonitor,
     archived_at: Instant,
+    /// The bytes that the WAL had written at that time.
+    written_at_archive: u64,
     /// The latest times of the store's clock and of an entry in the era of the timeline.
     clock_ms: u64,
     entry_ms: u64,
@@ -187,13 +214,16 @@ impl Archiver {
     /// Creates an archiver. It does no I/O yet.
     pub fn new(source: impl Source + 'static, archive: Archive) -> Archiver {
         let hold = source.db().hold_log(Index(0));
+        let written_at_archive = source.db().log().stats().device_bytes;
         Archiver {
             source: Box::new(source),
             archive,
             timeline: None,
             details: serde_json::Value::Null,
             hold,
+            monitor: GapMonitor { restorable: Arc::new(AtomicU64::new(u64::MAX)) },
             archived_at: Instant::now(),
+            written_at_archive,
             clock_ms: 0,
             entry_ms: 0,
             other_heads: BTreeMap::new(),
@@ -207,6 +237,19 @@ impl Archiver {
     /// also happens during a long backup. Another thread can use it to notice that nothing moves.
     pub fn on_archived(&mut self, call: impl Fn() + Send + 'static) {
         self.on_archived = Box::new(call);
+    }
+
+    /// Returns a monitor for gaps in this archiver's log.
+    pub fn gap_monitor(&self) -> GapMonitor {
+        self.monitor.clone()
+    }
+
+    /// Returns whether the log grows so fast that it should be archived before the
+    /// [interval](Archiver::LOG_INTERVAL) has passed. The disk may have no room to keep it.
+    pub fn is_log_urgent(&self) -> bool {
+        let db = self.source.db();
+        let written = db.log().stats().device_bytes.saturating_sub(self.written_at_archive);
+        written > db.reader_share() / EARLY_ARCHIVE_DIVISOR
     }
 
     /// The archive to which this archiver writes.
@@ -264,6 +307,10 @@ impl Archiver {
     }
 
     fn resume_from(&mut self, catalog: &Catalog) -> Result<()> {
+        if self.times_ms().is_none() {
+            self.archive.check_key_of_other_groups()?;
+        }
+
         let Some(Backup(latest)) = catalog.latest() else { return Ok(()) };
         let Some(head) = catalog.heads.get(&latest.timeline) else { return Ok(()) };
         let id = latest.timeline.clone();
@@ -330,13 +377,17 @@ impl Archiver {
     ///
     /// # Errors
     ///
-    /// If the target or the store fails. Earlier backups are not affected.
+    /// If the target or the store fails, or with [`Error::TooSlow`]. Earlier backups are not
+    /// affected.
     pub fn backup(&mut self, progress: &Progress) -> Result<Created> {
         self.source.confirm().map_err(Error::Unavailable)?;
         let uploaded_before = self.uploaded_bytes;
         let catalog = self.archive.catalog()?;
         self.resume_from(&catalog)?;
-        let tables = self.choose_tables(&catalog)?;
+        let (archived, checkpoint) = match self.choose_tables(&catalog)? {
+            Tables::Archived(base) => (Some(base), None),
+            Tables::Local(checkpoint) => (None, Some(checkpoint)),
+        };
         let view = self.source.db().view();
         let index = view.index().0;
         let time_ms = self.source.now_ms();
@@ -349,17 +400,15 @@ impl Archiver {
             self.details = serde_json::Value::Null;
         }
 
+        let snapshot = Snapshot::new(self.source.db(), view, checkpoint)?;
         let mut lease = Lease::take(&self.archive, Holder::Backup, progress)?;
-        let pacer = self.source.db().pacer();
-        let digest = view.digest_paced(pacer, || self.keep_up(&mut lease, progress, 0))?;
-        drop(view);
-
-        let base = match tables {
-            Tables::Archived(base) => base,
-            Tables::Local(checkpoint) => {
-                self.upload(&checkpoint, &catalog, &mut lease, progress)?
-            }
+        let digest = snapshot.digest(|| self.keep_up(&mut lease, progress, 0))?;
+        let base = match archived {
+            Some(base) => base,
+            None => self.upload(&snapshot, &catalog, &mut lease, progress)?,
         };
+        drop(snapshot);
+
         self.archive_entries(&mut || lease.keep(progress))?;
         let timeline = self.timeline.as_ref().ok_or(Error::Gap(Index(index)))?.id.clone();
         let program = self.source.program().to_owned();
@@ -369,7 +418,13 @@ impl Archiver {
         self.check_complete(&manifest).inspect_err(|_| self.timeline = None)?;
         let key = format!("{BACKUPS}/{}.json", manifest.name());
         self.archive.target.put(&key, format::encode_json(&manifest))?;
+
+        // Of two groups that take their first backups at once, at least one sees the other here.
+        if self.times_ms().is_none() {
+            self.archive.check_key_of_other_groups()?;
+        }
         self.timeline.iter_mut().for_each(|timeline| timeline.backup_time_ms = Some(time_ms));
+        self.note_restorable();
         let uploaded_bytes = self.uploaded_bytes - uploaded_before;
         Ok(Created { backup: Backup(manifest), uploaded_bytes })
     }
@@ -384,6 +439,11 @@ impl Archiver {
         if let Some(base) = self.reusable_base(catalog)? {
             return Ok(Tables::Archived(base));
         }
+
+        // The store may have released the hold, and a new timeline needs the log after its base.
+        if self.timeline.is_none() {
+            self.hold.set(self.source.db().flushed());
+        }
         self.source.flush()?;
         let checkpoint = self.source.db().checkpoint();
         if self.timeline.is_none() {
@@ -394,6 +454,7 @@ impl Archiver {
             self.entry_ms = 0;
             self.timeline =
                 Some(Timeline { id: random_id(), head, backup_time_ms: None, written: None });
+            self.set_head(head);
         }
         Ok(Tables::Local(checkpoint))
     }
@@ -419,7 +480,7 @@ impl Archiver {
     /// Uploads the chunks of the checkpoint that the archive lacks.
     fn upload(
         &mut self,
-        checkpoint: &Checkpoint,
+        snapshot: &Snapshot,
         catalog: &Catalog,
         lease: &mut Lease,
         progress: &Progress,
@@ -430,7 +491,10 @@ impl Archiver {
         let complete = tables.filter(|file| file.chunks.iter().all(|hash| present.contains(hash)));
         let known: BTreeMap<&str, &File> = complete.map(|file| (&*file.name, file)).collect();
 
-        let listed = checkpoint.files();
+        let (listed, index, replication_state_len) = snapshot.with_checkpoint(|checkpoint| {
+            let state_len = self.source.replication_state_len(checkpoint.machine_state());
+            (checkpoint.files(), checkpoint.index().0, state_len)
+        })?;
         let mut files = Vec::new();
         let new = listed.iter().filter(|file| !known.contains_key(&*file.name));
         progress.expect(new.map(|file| file.len).sum());
@@ -445,9 +509,10 @@ impl Archiver {
             let mut chunks = Vec::new();
             for offset in (0..file.len).step_by(CHUNK_LEN as usize) {
                 let len = (file.len - offset).min(CHUNK_LEN) as usize;
-                let bytes = pacer.wait_and_run(len, || checkpoint.read(position, offset, len))?;
+                let read = |checkpoint: &Checkpoint| checkpoint.read(position, offset, len);
+                let bytes = pacer.wait_and_run(len, || snapshot.with_checkpoint(read))??;
                 let bytes = bytes.expect("the chunk is within the file");
-                let hash = format::hash(&bytes);
+                let hash = self.archive.target.chunk_name(&bytes);
                 lease.keep(progress)?;
                 if present.insert(hash.clone()) {
                     self.put(&format!("{CHUNKS}/{hash}"), bytes.to_vec())?;
@@ -458,8 +523,7 @@ impl Archiver {
             files.push(File { name: file.name.clone(), len: file.len, chunks });
         }
 
-        let replication_state_len = self.source.replication_state_len(checkpoint.machine_state());
-        Ok(Base { index: checkpoint.index().0, replication_state_len, files })
+        Ok(Base { index, replication_state_len, files })
     }
 
     /// Reports `done` more bytes of a long backup, renews its lease, and archives the log if that
@@ -467,7 +531,7 @@ impl Archiver {
     fn keep_up(&mut self, lease: &mut Lease, progress: &Progress, done: u64) -> Result<()> {
         progress.advance(done)?;
         lease.keep(progress)?;
-        if self.archived_at.elapsed() >= Self::LOG_INTERVAL {
+        if self.archived_at.elapsed() >= Self::LOG_INTERVAL || self.is_log_urgent() {
             self.archive_entries(&mut || lease.keep(progress))?;
         }
         Ok(())
@@ -484,22 +548,23 @@ impl Archiver {
     ///
     /// # Errors
     ///
-    /// If the target cannot be read. After [damage](Error::is_damage), take a new backup.
+    /// [`Error::NoBackup`] if there is no backup to check, or if the target cannot be read. After
+    /// [damage](Error::is_damage), take a new backup.
     pub fn check_objects(&self) -> Result<usize> {
         let Some(Timeline { head, backup_time_ms: Some(time_ms), .. }) = &self.timeline else {
-            return Ok(0);
+            return Err(self.archive.no_backup());
         };
         let prefix = format!("{time_ms:013}-");
         let find = || -> Result<Option<String>> {
             let mut names = self.archive.target.list(BACKUPS)?.into_iter();
             Ok(names.find(|name| name.starts_with(&prefix) && name.ends_with(".json")))
         };
-        let Some(name) = find()? else { return Ok(0) };
+        let Some(name) = find()? else { return Err(self.archive.no_backup()) };
 
         let manifest = self.archive.read_json::<Manifest>(&format!("{BACKUPS}/{name}"));
         match manifest.and_then(|manifest| self.check_listed(&manifest, head.index)) {
             // The backup has been pruned meanwhile, which `archive_log` deals with.
-            Err(error) if error.is_damage() && find()?.is_none() => Ok(0),
+            Err(error) if error.is_damage() && find()?.is_none() => Err(self.archive.no_backup()),
             checked => checked,
         }
     }
@@ -552,6 +617,7 @@ impl Archiver {
 
     fn archive_entries(&mut self, before_upload: &mut dyn FnMut() -> Result<()>) -> Result<()> {
         self.archived_at = Instant::now();
+        self.written_at_archive = self.source.db().log().stats().device_bytes;
         let Some(Timeline { id, mut head, written, .. }) = self.timeline.clone() else {
             return Err(Error::Gap(self.source.db().applied()));
         };
@@ -648,9 +714,16 @@ impl Archiver {
 
     fn set_head(&mut self, head: Head) {
         self.timeline.iter_mut().for_each(|timeline| timeline.head = head);
+        self.note_restorable();
         // The last archived entry is kept too, because it proves that the log continues the
         // archive.
         self.hold.set(Index(head.index));
+    }
+
+    fn note_restorable(&self) {
+        if let Some(Timeline { head, backup_time_ms: Some(_), .. }) = &self.timeline {
+            self.monitor.restorable.store(head.index, Ordering::Release);
+        }
     }
 
     /// Reads one segment's worth of the entries after `head`, at least one and at most up to
@@ -696,8 +769,23 @@ impl Archiver {
     }
 
     fn put(&mut self, key: &str, bytes: Vec<u8>) -> Result<()> {
+        self.check_room(key, bytes.len() as u64)?;
         self.uploaded_bytes += bytes.len() as u64;
         self.archive.target.put(key, bytes)
+    }
+
+    /// Keeps a target on the store's own disk from filling it. A target is there by accident if its
+    /// volume is not mounted.
+    fn check_room(&self, key: &str, len: u64) -> Result<()> {
+        let Some(reserve) = self.source.db().reserve() else { return Ok(()) };
+        let is_short = reserve.is_low() || reserve.spare() < reserve.working_space() + len;
+        if is_short && self.archive.target.shares_volume(reserve.dir()) {
+            let url = self.archive.target.url_of(key);
+            let reason =
+                "it is on the same disk as the data, which needs the remaining space".into();
+            return Err(Error::Target { operation: "write", url, reason });
+        }
+        Ok(())
     }
 
     /// Returns the fingerprint of a committed entry, or 0 if the log does not have it.

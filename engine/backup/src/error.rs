@@ -38,6 +38,17 @@ pub enum Error {
         /// The mismatch.
         reason: String,
     },
+    /// The backups are encrypted with another key, or only one of them and the target has a key.
+    #[error(
+        "cannot use {url}: {reason}; use the key file with which these backups were taken, on \
+         every node, and use an empty target to change the key"
+    )]
+    WrongKey {
+        /// A manifest.
+        url: String,
+        /// The difference.
+        reason: String,
+    },
     /// An object that a backup needs does not exist.
     #[error("{url} is missing; restore an earlier point, or take a new backup")]
     Missing {
@@ -77,6 +88,12 @@ pub enum Error {
     /// The store's log no longer continues the archive. The next backup starts a new timeline.
     #[error("the log no longer continues the archive after index {0}; take a new backup")]
     Gap(Index),
+    /// The backup was given up, because it would have filled the store's disk.
+    #[error(
+        "the data disk has no room to keep replaced tables until they are uploaded; check the \
+         speed of the backup target, or enlarge the disk"
+    )]
+    TooSlow,
     /// The store cannot confirm that its state is current.
     #[error("the store cannot be backed up at present: {0}")]
     Unavailable(String),

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! backups/<time>-<index>.json           a manifest
-//! chunks/<sha256>                       up to 8 MiB of a table or value file
+//! chunks/<hash>                         up to 8 MiB of a table or value file
 //! log/<timeline>-<first>-<last>-<len>   a segment of consecutive log entries
 //! heads/<timeline>.json                 the end of a timeline; the only object that is replaced
 //! details/<time>.json                   the details of the source, when they have changed
@@ -12,6 +12,8 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+
+use crate::Error;
 
 pub(crate) const BACKUPS: &str = "backups";
 pub(crate) const CHUNKS: &str = "chunks";
@@ -29,6 +31,9 @@ pub(crate) const CHUNK_LEN: u64 = 8 << 20;
 /// A segment ends once it has this many bytes.
 pub(crate) const SEGMENT_LEN: usize = 16 << 20;
 
+/// The first bytes of a manifest, a head or details.
+pub(crate) const JSON_START: &[u8] = b"{\"sha256\":\"";
+
 const SEGMENT_MAGIC: &[u8; 4] = b"SLBL";
 const HASH_LEN: usize = 32;
 
@@ -37,6 +42,18 @@ const HASH_LEN: usize = 32;
 pub(crate) enum Invalid {
     Corrupt(String),
     Version(u32),
+}
+
+impl Invalid {
+    /// Returns the error for the object at `url`.
+    pub(crate) fn at(self, url: String) -> Error {
+        match self {
+            Invalid::Corrupt(reason) => Error::Corrupt { url, reason },
+            Invalid::Version(version) => Error::Incompatible(format!(
+                "{url} has format version {version}; use the version of Strandline that wrote it"
+            )),
+        }
+    }
 }
 
 fn corrupt(reason: &str) -> Invalid {
@@ -53,7 +70,11 @@ pub(crate) fn other_history() -> Invalid {
 
 /// Returns the SHA-256 hash of `bytes` in hexadecimal.
 pub(crate) fn hash(bytes: &[u8]) -> String {
-    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
+    hex(&Sha256::digest(bytes))
+}
+
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Identifies a log entry by the first 8 bytes of its hash. It is never 0, which means "unknown".
@@ -158,7 +179,7 @@ pub(crate) fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Invali
     struct Envelope<T> {
         content: T,
     }
-    let parts = bytes.strip_prefix(b"{\"sha256\":\"").and_then(|rest| rest.split_at_checked(64));
+    let parts = bytes.strip_prefix(JSON_START).and_then(|rest| rest.split_at_checked(64));
     if parts.is_none_or(|(expected, rest)| hash(rest).as_bytes() != expected) {
         return Err(checksum_mismatch());
     }
@@ -175,7 +196,7 @@ pub(crate) struct SegmentName {
     pub(crate) timeline: String,
     pub(crate) first: u64,
     pub(crate) last: u64,
-    /// The length of the object in bytes.
+    /// The length of the object in bytes, before any encryption.
     pub(crate) len: u64,
 }
 
@@ -269,7 +290,7 @@ impl<'a> Segment<'a> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
     const HEAD: Head = Head { index: 7, fingerprint: 9, era: 0, time_ms: 1000, details_ms: 900 };
@@ -280,7 +301,7 @@ mod tests {
     }
 
     /// Compares with a golden file, or writes it if `UPDATE_GOLDEN` is set.
-    fn check_golden(name: &str, bytes: &[u8]) {
+    pub(crate) fn check_golden(name: &str, bytes: &[u8]) {
         let path = format!("{}/testdata/v{VERSION}/{name}", env!("CARGO_MANIFEST_DIR"));
         if std::env::var_os("UPDATE_GOLDEN").is_some() {
             std::fs::write(&path, bytes).unwrap();

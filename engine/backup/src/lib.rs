@@ -19,7 +19,8 @@
 //! starts a new one. A [`Restore`] installs a base and replays the timeline up to the chosen
 //! [`Point`].
 //!
-//! All calls block and run on the caller's thread. `docs/format/backup.md` describes the objects.
+//! All calls block, and use the target only on the caller's thread. `docs/format/backup.md`
+//! describes the objects.
 
 mod archive;
 mod archiver;
@@ -31,17 +32,18 @@ mod lease;
 mod progress;
 mod prune;
 mod restore;
+mod snapshot;
 mod target;
 mod verify;
 
 pub use archive::{Archive, Backup, Catalog};
-pub use archiver::{Archiver, Created, EMBEDDED, Embedded, Source, standalone_name};
+pub use archiver::{Archiver, Created, EMBEDDED, Embedded, GapMonitor, Source, standalone_name};
 pub use details::details_at;
 pub use error::{Error, Result};
 pub use progress::Progress;
 pub use prune::Pruned;
 pub use restore::{Point, RESTORED_FILE, Restore, Restored};
-pub use target::Target;
+pub use target::{Key, Target};
 pub use verify::Verified;
 
 use std::hash::{BuildHasher, Hasher};

@@ -294,12 +294,12 @@ fn choose(archive: &Archive, mut catalog: Catalog, point: &Point) -> Result<Back
         archive.check_heads(&catalog)?;
     }
 
+    let oldest = oldest.ok_or_else(|| archive.no_backup())?;
     chosen.ok_or_else(|| {
         let url = archive.url();
-        Error::NoBackup(match (oldest, point) {
-            (None, _) => format!("{url} holds no complete backup"),
-            (_, Point::Backup(name)) => format!("{url} holds no backup named {name}"),
-            (Some(oldest), _) => format!(
+        Error::NoBackup(match point {
+            Point::Backup(name) => format!("{url} holds no backup named {name}"),
+            _ => format!(
                 "the oldest backup in {url} is at index {} and time {}; choose a later point",
                 oldest.index(),
                 format_time(oldest.time_ms())

@@ -14,7 +14,8 @@ pub struct Verified {
     pub backups: usize,
     /// The number of objects that were checked.
     pub objects: usize,
-    /// One error for each corrupt or missing object. The archive is intact if this is empty.
+    /// One error for each corrupt or missing object, and [`Error::NoBackup`] if there is no backup.
+    /// The archive can be restored if this is empty.
     pub problems: Vec<Error>,
 }
 
@@ -41,6 +42,7 @@ impl Archive {
         let problems: Vec<Error> = catalog.damaged.drain(..).map(|(_, error)| error).collect();
         let backups = catalog.backups.len() + problems.len();
         let mut verified = Verified { backups, objects: backups, problems };
+        verified.problems.extend((backups == 0).then(|| self.no_backup()));
 
         // Unused objects are checked too, because a later backup may adopt them.
         let manifests = || catalog.backups.iter().map(|Backup(manifest)| manifest);

@@ -12,7 +12,9 @@ use strandline_backup::{
 };
 use strandline_disk::simulated::{Fault, Random};
 use strandline_disk::{Disk, SimulatedDisk, replace_file};
-use strandline_engine::{Batch, Db, DbOptions, Durability, GroupId, Index, KeyspaceId, Range};
+use strandline_engine::{
+    Batch, Db, DbOptions, Durability, GroupId, Index, KeyspaceId, Range, with_reserve,
+};
 
 const DIR: &str = "/store";
 
@@ -577,5 +579,210 @@ fn a_clock_that_was_wrong_for_a_moment_misleads_neither_restores_nor_pruning() {
         let kept: Vec<_> = archive.catalog().unwrap().backups.iter().map(Backup::time_ms).collect();
         assert_eq!(kept, [START, START + 40_000]);
         assert_eq!(restore(archive, &Point::Latest).unwrap(), digests[5]);
+    }
+}
+
+#[test]
+fn an_archive_without_a_backup_passes_no_check() {
+    let (db, target, backups) = history();
+    for backup in backups {
+        let path = format!("/backups/store-1/group-1/backups/{}.json", backup.name());
+        target.remove(Path::new(&path)).unwrap();
+    }
+
+    let problems = archive(&target).verify(&Progress::default()).unwrap().problems;
+    assert!(matches!(problems[..], [Error::NoBackup(_)]), "{problems:?}");
+    assert!(matches!(archiver(&db, &target).check_objects(), Err(Error::NoBackup(_))));
+}
+
+/// Opens a store on a disk of 16 MiB.
+fn open_small(disk: &Arc<SimulatedDisk>) -> Db {
+    disk.set_capacity(Some(16 << 20));
+    let dir = Path::new(DIR);
+    Db::open_on_disk(with_reserve(disk.clone(), dir), dir, options()).unwrap()
+}
+
+/// Writes 256 KiB of incompressible values for each number in `parts`, and flushes them.
+fn write_parts(db: &Db, parts: impl Iterator<Item = u64>) {
+    let mut value = vec![0; 8 << 10];
+    for part in parts {
+        for key in part * 32..part * 32 + 32 {
+            Random::new(db.applied().0).fill(&mut value);
+            let mut batch = Batch::new();
+            batch.put(KeyspaceId::DEFAULT, format!("{key:06}").as_bytes(), &value).unwrap();
+            db.write(&batch, Durability::Disk).unwrap();
+        }
+        db.flush().unwrap();
+    }
+}
+
+/// Regression: the log was kept for the archive until the disk was full.
+#[test]
+fn the_log_of_a_stuck_archiver_is_given_up_before_the_disk_is_full() {
+    let db = open_small(&SimulatedDisk::new(1));
+    let targets = [2, 3].map(SimulatedDisk::new);
+    let [mut stuck, mut healthy] = targets.each_ref().map(|target| archiver(&db, target));
+    write(&db, 0..1);
+    let index = stuck.backup(&Progress::default()).unwrap().backup.index();
+    healthy.backup(&Progress::default()).unwrap();
+
+    for _ in 0..80 {
+        write_parts(&db, 0..1);
+        db.compact_range(KeyspaceId::DEFAULT, &Range::all()).unwrap();
+        if healthy.is_log_urgent() {
+            healthy.archive_log().unwrap();
+        }
+    }
+    assert_eq!(healthy.gap_monitor().gap(&db), None);
+    assert_eq!(stuck.gap_monitor().gap(&db), Some(index));
+
+    stuck.backup(&Progress::default()).unwrap();
+    assert_eq!(stuck.gap_monitor().gap(&db), None);
+    assert_eq!(restore(stuck.archive(), &Point::Latest).unwrap(), db.digest().unwrap());
+}
+
+/// Regression: a backup that hung kept the space of all its tables.
+#[test]
+fn a_backup_that_hangs_gives_up_the_tables_that_have_been_replaced() {
+    let disk = SimulatedDisk::new(1);
+    let db = open_small(&disk);
+    write_parts(&db, 0..36);
+
+    // A backup waits in its target for as long as this lease exists.
+    let target = SimulatedDisk::new(2);
+    let leases = Path::new("/backups/store-1/group-1/leases");
+    let lease = leases.join(format!("prune-{}-1", Embedded(db.clone()).now_ms() + 300_000));
+    target.create_dir_all(leases).unwrap();
+    replace_file(&*target, &lease, b"").unwrap();
+    let mut archiver = archiver(&db, &target);
+    let backup = std::thread::spawn(move || archiver.backup(&Progress::default()));
+    let await_true = |condition: &dyn Fn() -> bool| {
+        while !condition() {
+            assert!(!backup.is_finished());
+            std::thread::sleep(std::time::Duration::from_millis(10));
+        }
+    };
+    await_true(&|| target.list(leases).unwrap().len() > 1);
+
+    let mut batch = Batch::new();
+    batch.delete_range(KeyspaceId::DEFAULT, &Range::all()).unwrap();
+    db.write(&batch, Durability::Disk).unwrap();
+    await_true(&|| {
+        db.compact_range(KeyspaceId::DEFAULT, &Range::all()).unwrap();
+        disk.used() < 8 << 20
+    });
+
+    target.remove(&lease).unwrap();
+    assert!(matches!(backup.join().unwrap(), Err(Error::TooSlow)));
+}
+
+/// Regression: a target whose volume was not mounted filled the data disk.
+#[test]
+fn a_target_on_the_data_disk_leaves_room_for_the_data() {
+    // The store is simulated, but its directory also exists beside the target.
+    let temp = tempfile::tempdir().unwrap();
+    std::fs::create_dir(GroupId::parent_dir(temp.path())).unwrap();
+    let disk = SimulatedDisk::new(1);
+    let db = Db::open_on_disk(with_reserve(disk.clone(), temp.path()), temp.path(), options());
+    let db = db.unwrap();
+    let target = Target::open(temp.path().join("backups").to_str().unwrap()).unwrap();
+    let archive = target.archive("store-1", GroupId::FIRST);
+    let mut archiver = Archiver::new(Embedded(db.clone()), archive);
+    archiver.backup(&Progress::default()).unwrap();
+
+    write(&db, 0..1);
+    disk.set_capacity(Some(disk.used() + (64 << 10)));
+    db.reserve().unwrap().measure();
+    assert!(archiver.archive_log().unwrap_err().to_string().contains("same disk"));
+}
+
+#[cfg(feature = "encryption")]
+mod encryption {
+    use strandline_backup::Key;
+
+    use super::*;
+
+    /// Returns a target with the key that consists of `letter`.
+    fn keyed(disk: &Arc<SimulatedDisk>, letter: Option<u8>) -> Target {
+        let key = letter.map(|letter| Key::new(&[letter; 32]).unwrap());
+        Target::on_disk(disk.clone(), Path::new("/backups")).with_key(key)
+    }
+
+    fn back_up(db: &Db, target: &Target, group: u64) -> Result<Archiver> {
+        let archive = target.archive("store-1", GroupId(group));
+        let mut archiver = Archiver::new(Controlled::counting(db, Embedded::now_ms), archive);
+        archiver.backup(&Progress::default()).map(|_| archiver)
+    }
+
+    /// A store, and a target that has objects of every kind.
+    fn encrypted() -> (Db, Arc<SimulatedDisk>) {
+        let db = open(&SimulatedDisk::new(1));
+        let disk = SimulatedDisk::new(2);
+        db.put(KeyspaceId::DEFAULT, b"secret", b"table").unwrap();
+        let mut archiver = back_up(&db, &keyed(&disk, Some(b'a')), 1).unwrap();
+        db.put(KeyspaceId::DEFAULT, b"secret", b"log").unwrap();
+        archiver.archive_log().unwrap();
+        (db, disk)
+    }
+
+    fn objects(disk: &SimulatedDisk) -> Vec<(PathBuf, Vec<u8>)> {
+        let paths = disk.files().into_iter().map(|file| file.path);
+        let paths = paths.filter(|path| disk.exists(path).unwrap());
+        paths.map(|path| (path.clone(), disk.visible_content(&path).unwrap())).collect()
+    }
+
+    #[test]
+    fn the_target_sees_no_contents_and_only_the_key_restores_them() {
+        let (db, disk) = encrypted();
+        let before = objects(&disk);
+        for (path, bytes) in &before {
+            let text = String::from_utf8_lossy(bytes);
+            assert!(text.starts_with("SLBE"), "{path:?}");
+            assert!(!text.contains("secret") && !text.contains("sha256"), "{path:?}");
+        }
+
+        for (letter, reason) in [(None, "no key was given"), (Some(b'b'), "another key")] {
+            let target = keyed(&disk, letter);
+            let archive = &target.only_store().unwrap()[0];
+            for error in [
+                restore(archive, &Point::Latest).unwrap_err(),
+                archive.verify(&Progress::default()).unwrap_err(),
+                archive.prune(1, false, &Progress::default()).unwrap_err(),
+                back_up(&db, &target, 1).unwrap_err(),
+                back_up(&db, &target, 2).unwrap_err(),
+            ] {
+                assert!(matches!(error, Error::WrongKey { .. }), "{error}");
+                assert!(error.to_string().contains(reason), "{error}");
+            }
+        }
+        assert_eq!(objects(&disk), before);
+
+        let key = Key::new(&[b'a'; 32]).unwrap();
+        let store = Target::on_disk(disk, Path::new("/backups/store-1/")).with_key(key);
+        let archive = &store.only_store().unwrap()[0];
+        assert_eq!(restore(archive, &Point::Latest).unwrap(), db.digest().unwrap());
+    }
+
+    #[test]
+    fn an_object_that_is_swapped_truncated_or_plain_is_never_accepted() {
+        let (db, disk) = encrypted();
+        let plain = SimulatedDisk::new(3);
+        back_up(&db, &keyed(&plain, None), 1).unwrap();
+        let catalog = keyed(&plain, Some(b'a')).only_store().unwrap()[0].catalog();
+        assert!(catalog.unwrap_err().to_string().contains("is not encrypted"));
+
+        let all = [objects(&disk), objects(&plain)].concat();
+        for (path, own) in objects(&disk) {
+            let others = all.iter().map(|(_, bytes)| &bytes[..]).filter(|bytes| **bytes != own[..]);
+            for forged in others.chain([&own[..own.len() - 1], &[]]) {
+                let disk = disk.fork(1);
+                replace_file(&*disk, &path, forged).unwrap();
+                let archive = &keyed(&disk, Some(b'a')).only_store().unwrap()[0];
+                match archive.verify(&Progress::default()) {
+                    Ok(verified) => assert!(!verified.problems.is_empty(), "{path:?}"),
+                    Err(error) => assert!(matches!(error, Error::WrongKey { .. }), "{error}"),
+                }
+            }
+        }
     }
 }

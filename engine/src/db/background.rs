@@ -144,7 +144,7 @@ impl Background {
     fn unneeded_through(&self, last: Lsn) -> Lsn {
         let kept = self.kept.load(Ordering::Acquire);
         let last = Index(self.engine.trimmable().0.min(kept.saturating_sub(1)).min(last.0));
-        let last = self.holds.limit(last, &self.wal);
+        let last = self.holds.limit(last, &self.wal, &self.engine);
         let is_closing = self.is_closing.load(Ordering::Acquire);
         Lsn(if is_closing { self.holds.limit_at_close(last) } else { last }.0)
     }

@@ -5,11 +5,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use strandline_wal::{Space, Wal};
 
-use crate::{Db, Index};
+use crate::{Db, Engine, Index};
 
-/// Holds are ignored while the WAL is larger than this, so that a stuck reader cannot fill the
-/// disk.
+/// The most WAL that is kept for a reader, however large the disk is.
 const HELD_BYTES_MAX: u64 = 4 << 30;
+
+/// The position of a hold that keeps nothing.
+const RELEASED: u64 = u64::MAX;
 
 /// Keeps the WAL from an index on until it is dropped. See [`Db::hold_log`].
 #[derive(Debug)]
@@ -51,26 +53,50 @@ impl LogHolds {
     }
 
     /// Lowers `last`, the last entry to be trimmed, so that the held entries are kept.
-    pub(crate) fn limit(&self, last: Index, wal: &Wal) -> Index {
-        let holds = self.lock();
-        let held = holds.all.iter().map(|hold| hold.load(Ordering::Acquire));
-        let Some(first) = held.min().filter(|first| *first <= last.0) else { return last };
-        drop(holds);
-
-        let log = wal.stats();
-        if log.space == Space::Full || log.live_bytes > HELD_BYTES_MAX {
+    pub(crate) fn limit(&self, last: Index, wal: &Wal, engine: &Engine) -> Index {
+        let mut first = self.oldest();
+        if first > last.0 {
             return last;
         }
-        Index(first.saturating_sub(1))
+
+        let log = wal.stats();
+        if log.space == Space::Full {
+            return last;
+        }
+        if log.live_bytes > HELD_BYTES_MAX.min(reader_share(engine)) {
+            // Only the slowest reader loses its entries. Later ones are of no use to it.
+            for hold in &self.lock().all {
+                let _ = hold.compare_exchange(first, RELEASED, Ordering::AcqRel, Ordering::Acquire);
+            }
+            first = self.oldest();
+        }
+        last.min(Index(first.saturating_sub(1)))
     }
+
+    fn oldest(&self) -> u64 {
+        self.lock().all.iter().map(|hold| hold.load(Ordering::Acquire)).min().unwrap_or(RELEASED)
+    }
+}
+
+fn reader_share(engine: &Engine) -> u64 {
+    // A volume of unknown size has no share.
+    let reserve = engine.reserve().filter(|reserve| reserve.spare() != u64::MAX);
+    reserve.map_or(u64::MAX, |reserve| reserve.log_share())
 }
 
 impl Db {
     /// Keeps the WAL from `first` on, in a standalone store or a replica. Writes take priority: the
-    /// WAL is trimmed anyway when the disk is full or the WAL exceeds 4 GiB.
+    /// WAL is trimmed anyway when the disk is full. When the WAL exceeds 4 GiB or the
+    /// [reader's share](Db::reader_share), the oldest hold keeps nothing until it is set again.
     pub fn hold_log(&self, first: Index) -> LogHold {
         let hold = Arc::new(AtomicU64::new(first.0));
         self.inner.background.holds.lock().all.push(Arc::clone(&hold));
         LogHold(hold)
+    }
+
+    /// Returns the bytes that this store may keep for a slow reader. It is the store's part of the
+    /// space that is still free, or `u64::MAX` if that is unknown.
+    pub fn reader_share(&self) -> u64 {
+        reader_share(&self.inner.engine)
     }
 }

@@ -84,7 +84,7 @@ impl Db {
     /// Trims the WAL up to `index`, but not beyond the flushed index or a [hold](Db::hold_log).
     pub fn trim(&self, index: Index) {
         let Inner { wal, engine, background, .. } = &*self.inner;
-        wal.trim(Lsn(background.holds.limit(index.min(engine.trimmable()), wal).0));
+        wal.trim(Lsn(background.holds.limit(index.min(engine.trimmable()), wal, engine).0));
     }
 
     /// Starts a flush of all memtables in the background.

@@ -3,6 +3,7 @@
 //! Any node with a copy of the data can take the backups. Prefer the same one each time, because
 //! the tables differ between replicas and another node may have to upload all of its own.
 
+use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,11 +16,12 @@ use strandline_engine::{Db, Index, StateMachine};
 use strandline_replication::group::GroupMachine;
 
 use crate::sync::until;
+use crate::transport::secret::open_private;
 use crate::{GroupHandle, Machine, Node};
 
 pub use strandline_backup::{
-    Archive, Archiver, Backup, Catalog, Created, Error, Point, Progress, Pruned, Restored, Result,
-    Target, Verified,
+    Archive, Archiver, Backup, Catalog, Created, Error, GapMonitor, Key, Point, Progress, Pruned,
+    Restored, Result, Target, Verified,
 };
 
 #[doc(hidden)]
@@ -30,6 +32,22 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a backup waits for a flush. After that it uses older tables and more of the log.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Reads the key for backups from a file that other users cannot access.
+///
+/// # Errors
+///
+/// [`Error::InvalidInput`] if the file cannot be read, is not private or holds no valid key.
+pub fn read_key(path: &Path) -> Result<Key> {
+    let file = open_private(path).map_err(|error| Error::InvalidInput(error.to_string()))?;
+    let invalid =
+        |error: &dyn std::fmt::Display| Error::InvalidInput(format!("{}: {error}", path.display()));
+
+    // Read beyond the maximum to allow for white space and to detect a long key.
+    let mut secret = Vec::new();
+    file.take(2 * Key::LEN_MAX as u64).read_to_end(&mut secret).map_err(|error| invalid(&error))?;
+    Key::new(&secret).map_err(|error| invalid(&error))
+}
 
 /// Leaves the directory `dir` of the standalone store `db` as a restore would, ready to found a
 /// cluster. The caller closes the store. Until the cluster is founded, it can be opened as before.

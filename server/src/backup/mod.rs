@@ -27,7 +27,7 @@ use strandline_node::{GroupId, Node, NodeId, clock, service};
 use strandline_replication::cluster::Health;
 
 use crate::backup::state::{Backups, Reporters, SharedArchiver, Status};
-use crate::core::events::Event;
+use crate::core::events::{Event, Record};
 use crate::sync::lock;
 use job::Poll;
 
@@ -55,6 +55,9 @@ impl Message {
 /// Returns the status of the group that is furthest behind, or `None` without `backup-to`.
 pub fn status(backups: &Backups) -> Option<Status> {
     configured_url(backups)?;
+    let is_gap = |record: &Record| matches!(record.event, Event::BackupGap { .. });
+    let has_gap = backups.core.events.open().iter().any(is_gap);
+
     let groups = groups(backups);
     let known = lock(&backups.groups);
     let all: Vec<Status> =
@@ -63,6 +66,7 @@ pub fn status(backups: &Backups) -> Option<Status> {
         last_backup_ms: all.iter().map(|status| status.last_backup_ms).min().unwrap_or(0),
         last_archive_ms: all.iter().map(|status| status.last_archive_ms).min().unwrap_or(0),
         awaits_first_backup: all.iter().any(|status| status.last_backup_ms == 0),
+        has_gap,
         error: all.into_iter().find_map(|status| status.error),
     })
 }
@@ -127,7 +131,9 @@ fn open_archiver<'a>(
     let store = backups.core.store(group).ok_or_else(absent)?;
     let dir = backups.core.config().dir.clone();
     let node = backups.core.node();
-    let mut archiver = backup::archiver(node, store.group(), &dir, PROGRAM, &Target::open(url)?)?;
+    let key = backups.core.config().backup_key()?;
+    let target = Target::open(url)?.with_key(key);
+    let mut archiver = backup::archiver(node, store.group(), &dir, PROGRAM, &target)?;
 
     let backups = Arc::downgrade(backups);
     let url = url.to_owned();

@@ -69,6 +69,7 @@ pub(crate) fn review(backups: &Arc<Backups>) {
         let worker = workers.entry(store.id()).or_insert_with(|| start(backups, &store, &url));
         announce_backup(backups, store.id(), worker);
         check_stalled(backups, store.id(), worker);
+        check_gap(backups, &store, worker);
         check_overdue(backups, store.id(), worker);
     }
     check_unreported(backups);
@@ -171,6 +172,7 @@ fn start(backups: &Arc<Backups>, store: &Arc<Store>, url: &str) -> Worker {
         started,
         announced: started,
         is_stalled: false,
+        gap: None,
         newest: Age::default(),
         progress,
         thread,
@@ -195,6 +197,16 @@ fn check_stalled(backups: &Backups, group: GroupId, worker: &mut Worker) {
         backups.core.events.emit(Event::BackupFailed { group: group.0, reason: STALLED.into() });
     }
     worker.is_stalled = is_stalled;
+}
+
+/// Reports that the store has given up log entries that were not archived. Each gap is reported
+/// once, because a node that stands in for this one may still have the entries.
+fn check_gap(backups: &Backups, store: &Store, worker: &mut Worker) {
+    let gap = worker.archiver.gaps.get().and_then(|gaps| gaps.gap(store.db()));
+    if let Some(index) = gap.filter(|_| gap != worker.gap) {
+        backups.core.events.emit(Event::BackupGap { group: store.id().0, after_index: index.0 });
+    }
+    worker.gap = gap;
 }
 
 fn check_overdue(backups: &Backups, group: GroupId, worker: &mut Worker) {
@@ -226,6 +238,8 @@ fn lacks_objects(
             *next_check = Instant::now() + CHECK_INTERVAL * intervals;
             Ok(false)
         }
+        // The backup has just been pruned, which the next round of archiving notices.
+        Err(Error::NoBackup(_)) => Ok(false),
         Err(error) if error.is_damage() => {
             let group = archiver.archive().group().0;
             backups.core.events.emit(Event::BackupFailed { group, reason: error.to_string() });
@@ -282,6 +296,7 @@ impl Schedule {
     fn work(&mut self) -> backup::Result<bool> {
         let mut slot = lock(&self.shared.archiver);
         let archiver = open_archiver(&self.backups, &mut slot, self.group, &self.url)?;
+        self.shared.gaps.get_or_init(|| archiver.gap_monitor());
         if self.shared.has_spare_backup.load(Ordering::Relaxed)
             && have_others_caught_up(&self.backups, archiver)
         {
@@ -293,7 +308,8 @@ impl Schedule {
             let age = |(time_ms, _)| self.newest.age(time_ms, clock::now_ms());
             archiver.times_ms().and_then(age).is_none_or(|age| age >= every)
         };
-        let is_log_due = self.archived.is_none_or(|at| at.elapsed() >= Archiver::LOG_INTERVAL);
+        let is_log_due = self.archived.is_none_or(|at| at.elapsed() >= Archiver::LOG_INTERVAL)
+            || archiver.is_log_urgent();
         if is_backup_due(archiver) {
             // An earlier run of this node or another node may have taken one.
             archiver.resume()?;
@@ -302,10 +318,10 @@ impl Schedule {
         }
         let started = Instant::now();
         match archiver.archive_log() {
-            Err(Error::Gap(index)) if self.archived.is_some() => tracing::warn!(
-                group = self.group.0,
-                "the log archive has a gap after index {index}, so a new backup is taken"
-            ),
+            Err(Error::Gap(index)) if self.archived.is_some() => {
+                let gap = Event::BackupGap { group: self.group.0, after_index: index.0 };
+                self.backups.core.events.emit(gap);
+            }
             Err(Error::Gap(_)) => {}
             archived => archived?,
         }
@@ -317,6 +333,8 @@ impl Schedule {
             self.newest = Age::since(created.backup.time_ms(), started);
         }
         self.archived = Some(started);
+        self.backups.core.events.emit_change(Event::BackupGapEnded { group: self.group.0 });
+
         if !self.backups.core.role.shares_archives() {
             archiver.look_for_rival()?;
         }

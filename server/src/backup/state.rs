@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use strandline_node::backup::{Archiver, Progress};
+use strandline_engine::Index;
+use strandline_node::backup::{Archiver, GapMonitor, Progress};
 use strandline_node::{GroupId, NodeId};
 
 use crate::core::{Core, Store};
@@ -46,6 +47,9 @@ pub struct Status {
     /// Whether there is a group for which no node has reported a backup.
     #[serde(skip)]
     pub awaits_first_backup: bool,
+    /// Whether the later writes of some group cannot be restored until it has a new backup.
+    #[serde(skip)]
+    pub has_gap: bool,
 }
 
 impl Backups {
@@ -175,6 +179,8 @@ impl Age {
 pub(crate) struct SharedArchiver {
     /// It is `None` until it has been opened.
     pub(crate) archiver: Mutex<Option<Archiver>>,
+    /// The schedule sets this when it has opened the archiver.
+    pub(crate) gaps: OnceLock<GapMonitor>,
     pub(crate) is_backing_up: AtomicBool,
     /// Whether a backup that has expired is still kept for the sake of other groups.
     pub(crate) has_spare_backup: AtomicBool,
@@ -242,6 +248,8 @@ pub(crate) struct Worker {
     pub(crate) announced: Instant,
     /// Whether the other nodes have been told that the archive makes no progress.
     pub(crate) is_stalled: bool,
+    /// The gap that the archive had at the last review.
+    pub(crate) gap: Option<Index>,
     pub(crate) newest: Age,
     pub(crate) progress: Arc<Progress>,
     pub(crate) thread: Option<JoinHandle<()>>,

@@ -455,6 +455,11 @@ impl Config {
         })
     }
 
+    /// Reads the key that encrypts the backups, if there is one.
+    pub(crate) fn backup_key(&self) -> strandline_backup::Result<Option<strandline_backup::Key>> {
+        self.backup_key_file.as_deref().map(strandline_node::backup::read_key).transpose()
+    }
+
     /// Builds the error that rejects the current value of a setting.
     pub fn invalid(&self, name: &str, reason: impl Into<String>) -> ConfigError {
         let setting = find(name).expect("the setting is in the table");

@@ -433,7 +433,10 @@ table! {
         .needs(Need::BACKUP_TO) => backup_every: Duration,
     live("backup-keep", Number(1, 100_000), "7",
         "Backups that are kept. Any point after the oldest one can be restored.")
-        .needs(Need::BACKUP_TO) => backup_keep: usize;
+        .needs(Need::BACKUP_TO) => backup_keep: usize,
+    startup("backup-key-file", Path, "",
+        "File with the key that encrypts all backups. Use the same key on all nodes.")
+        => backup_key_file: Option<PathBuf>;
 }
 
 #[rustfmt::skip]

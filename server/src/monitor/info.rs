@@ -185,11 +185,12 @@ fn scrubbing(core: &Core, out: &mut String) -> std::fmt::Result {
 fn backups(backups: &Backups, out: &mut String) -> std::fmt::Result {
     let status = crate::backup::status(backups);
     write!(out, "backup_enabled:{}\r\n", u8::from(status.is_some()))?;
-    let crate::backup::state::Status { last_backup_ms, last_archive_ms, error, .. } =
+    let crate::backup::state::Status { last_backup_ms, last_archive_ms, error, has_gap, .. } =
         status.unwrap_or_default();
     let result = if error.is_some() { "err" } else { "ok" };
     let error = error.unwrap_or_default().replace(['\r', '\n'], " ");
     write!(out, "backup_archived_time:{}\r\n", last_archive_ms / 1000)?;
+    write!(out, "backup_gap:{}\r\n", u8::from(has_gap))?;
     write!(out, "backup_last_error:{error}\r\n")?;
     write!(out, "rdb_bgsave_in_progress:{}\r\n", u8::from(backups.is_job_running()))?;
     write!(out, "rdb_last_save_time:{}\r\n", last_backup_ms / 1000)?;

@@ -97,6 +97,7 @@ impl Watcher {
             | Event::ReplicaCaughtUp { .. }
             | Event::CopiesMissing { .. }
             | Event::BackupResumed { .. }
+            | Event::BackupGapEnded { .. }
             | Event::DiskLow { .. }
             | Event::DiskNoLongerLow { .. }
             | Event::DiskSlow { .. }
@@ -178,14 +179,17 @@ fn may_end(record: &Record, snapshot: &Snapshot) -> bool {
 /// Returns the ending of a backup problem that no later backup will end, because the group has been
 /// removed or its backups have been turned off.
 fn abandoned_backup(record: &Record, snapshot: &Snapshot) -> Option<Event> {
-    let (Event::BackupFailed { group, .. } | Event::BackupOverdue { group, .. }) = record.event
-    else {
-        return None;
+    let (group, ending) = match record.event {
+        Event::BackupFailed { group, .. } | Event::BackupOverdue { group, .. } => {
+            (group, Event::BackupResumed { group })
+        }
+        Event::BackupGap { group, .. } => (group, Event::BackupGapEnded { group }),
+        _ => return None,
     };
 
     let is_removed = snapshot.map_version.is_some() && leads(snapshot, group).is_none();
     let is_turned_off = snapshot.backup.is_none() && may_end(record, snapshot);
-    (is_removed && is_reporter(snapshot) || is_turned_off).then_some(Event::BackupResumed { group })
+    (is_removed && is_reporter(snapshot) || is_turned_off).then_some(ending)
 }
 
 #[cfg(test)]

@@ -52,6 +52,7 @@ pub fn start(config: Config) -> Result<RunningServer> {
 fn start_on(config: Config, listeners: Vec<Listener>) -> Result<RunningServer> {
     config.validate()?;
     monitor::Setup::check(&config)?;
+    check_backup_key(&config)?;
     if config.deployment() == Deployment::Standalone {
         let options = db_options(&config);
         return start_standalone(config, listeners, |dir| Ok(StandaloneStore::open(dir, options)?));
@@ -138,12 +139,18 @@ fn db_options(config: &Config) -> DbOptions {
 pub fn check(config: &Config) -> Result<()> {
     listener::check(config)?;
     monitor::Setup::check(config)?;
+    check_backup_key(config)?;
     if config.deployment() == Deployment::Standalone {
         return Ok(());
     }
 
     let endpoints = net::addresses::endpoints(config)?;
     check_node(config, &endpoints.iter().map(|endpoint| endpoint.address).collect::<Vec<_>>())
+}
+
+fn check_backup_key(config: &Config) -> Result<()> {
+    let key = config.backup_key();
+    key.map(drop).map_err(|error| config.invalid("backup-key-file", error.to_string()).into())
 }
 
 /// Checks the settings of a cluster node that listens for clients on `bound`.

@@ -28,7 +28,7 @@ DEPLOY = HERE.parents[2] / "deploy" / "monitoring"
 WAIT_MAX_S = 60
 # The metrics in deploy/ that this cluster lacks, because it has no certificates, primary or backups.
 ABSENT = {"strandline_certificate_expiry_timestamp_seconds", "strandline_replicaof_link_up",
-          "strandline_backup_last_success_timestamp_seconds", "strandline_backup_failed"}
+          "strandline_backup_last_success_timestamp_seconds", "strandline_backup_failed", "strandline_backup_gap"}
 MEMORY_BYTES_MAX = 1 << 30
 RATE_LIMIT = 200
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Backs up real servers under load, destroys them, and checks what is restored.
 
-  cluster   three nodes and an S3 server (moto): incremental size, random points, a new cluster
+  cluster   three nodes and an S3 server (moto), encrypted: incremental size, random points, a new cluster
   faults    kill -9 of backup, prune and restore; flipped bytes; an unreachable bucket
   sharded   a sharded cluster whose slots move during the backup
   layout    users and databases that change after the last backup
@@ -151,7 +151,10 @@ def use_endpoint(endpoint):
 
 def cluster(run):
     url, keys = start_s3(run), run.parsed.keys
-    nodes = run.cluster(3, "--backup-to", url, "--backup-keep", "100")
+    key = ["--backup-key-file", run.path("key")]
+    with open(os.open(key[1], os.O_WRONLY | os.O_CREAT, 0o600), "w") as file:
+        file.write(os.urandom(32).hex())
+    nodes = run.cluster(3, "--backup-to", url, "--backup-keep", "100", *key)
     create = lambda: run.cli("backup", "create", "--node", address(nodes[1]))
     client = nodes[2].connect()
     wait_for("the first scheduled backup", lambda: client.ask("LASTSAVE") > 0)
@@ -178,8 +181,9 @@ def cluster(run):
     wait_for("the log archive", lambda: archived() > stopped)
     run.destroy(*nodes)
 
-    run.cli("backup", "verify", url)
-    latest = run.cli("restore", url, run.path("latest"))["groups"][0]
+    assert "no key was given" in run.cli("backup", "verify", url, code=3)
+    run.cli("backup", "verify", url, *key)
+    latest = run.cli("restore", url, run.path("latest"), *key)["groups"][0]
     assert latest["digest"] == expected, (latest, expected)
     first_index = incremental["groups"][0]["index"]
     for number in range(run.parsed.points):
@@ -192,7 +196,7 @@ def cluster(run):
             at = datetime.datetime.fromtimestamp(moment, datetime.timezone.utc).isoformat()[:-6] + "Z"
             least = sum(ended < moment for _, ended in load.times)
             most = sum(started <= moment + 0.001 for started, _ in load.times)
-        restored = run.cli("restore", url, run.path("point"), "--at", str(at))["groups"][0]
+        restored = run.cli("restore", url, run.path("point"), "--at", str(at), *key)["groups"][0]
         server = run.serve("point")
         steps = [int(n) for n in server.connect().ask("LRANGE", "steps", 0, -1)]
         assert steps == list(range(1, len(steps) + 1)) and least <= len(steps) <= most, (at, least, most, steps)

@@ -248,6 +248,10 @@ fn test(
     if let Some((anomaly, text)) = failure {
         findings.add(anomaly, text, &[]);
     }
+    if findings.is_empty() && !check::has_acknowledged_write(&operations) {
+        let text = "no write was acknowledged, so the history proves nothing".into();
+        findings.add(Anomaly::NodeFailed, text, &[]);
+    }
     for text in nemesis.nodes.terms_with_two_leaders() {
         findings.add(Anomaly::TwoLeaders, text, &[]);
     }

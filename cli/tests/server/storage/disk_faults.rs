@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use strandline_disk::{
     Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, SimulatedDisk, Submitted,
     WriteQueue, WriterThreads,
@@ -14,6 +15,7 @@ use strandline_server::runtime::start::{RunningServer, start_with};
 use strandline_wal::Result;
 
 use crate::common::client::{Client, encode};
+use crate::common::directory::Directory;
 use crate::common::in_process::{config, connect};
 use crate::common::process::await_answer;
 
@@ -369,4 +371,40 @@ fn a_full_disk_and_a_failed_log_are_reported_and_the_mode_follows() {
     client.await_reply("incr recent", |reply| reply.starts_with('-'));
     await_event(&node, "group 1 has stopped on this server");
     assert!(node.finish().is_err());
+}
+
+/// Regression: the log was kept for the backups until the disk was full.
+#[test]
+fn a_failing_backup_target_leaves_a_reported_gap_and_refuses_no_write() {
+    // The store is simulated, but the name of its backups is kept in the real directory.
+    let dir = Directory::new();
+    std::fs::create_dir(&dir.0).unwrap();
+    let target = dir.sibling("backups");
+    let disk = SimulatedDisk::new(1);
+    disk.set_capacity(Some(32 << 20));
+    let config = config(&dir.0, &[("backup-to", target.to_str().unwrap())]);
+    let open = |dir: &Path| {
+        let disk = strandline_engine::with_reserve(disk, dir);
+        Ok(StandaloneStore::open_on(disk, dir, DbOptions::default())?)
+    };
+    let node = start_with(config, open).unwrap();
+    let mut client = connect(&node);
+    client.await_backup();
+
+    // A file takes the target's place in one step, or the server could create the directory again.
+    let other = dir.sibling("other");
+    std::fs::write(&other, "").unwrap();
+    let exchange = || renameat_with(CWD, &target, CWD, &other, RenameFlags::EXCHANGE).unwrap();
+    exchange();
+    let set = encode(&format!("set key {}", "v".repeat(64 << 10)));
+    for _ in 0..640 {
+        client.send_raw(&set);
+        assert_eq!(client.reply(), "OK");
+    }
+    client.await_word("info persistence", "backup_gap:1");
+    client.await_reply("status", |status| status.contains("has a gap after index"));
+
+    exchange();
+    client.await_word("info persistence", "backup_gap:0");
+    client.await_word("info persistence", "rdb_last_bgsave_status:ok");
 }

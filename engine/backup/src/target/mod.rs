@@ -1,16 +1,20 @@
 //! The places where backups are kept: a directory, or a prefix in an S3 bucket.
 
 mod directory;
+mod encryption;
 #[cfg(feature = "s3")]
 mod s3;
 
 use std::fmt::Debug;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
 use strandline_disk::{Disk, RealDisk, SyncMethod};
 
-use crate::{Error, Result};
+use crate::{Error, Result, format};
+
+pub use encryption::Key;
 
 /// No object is larger: a log segment ends after 16 MiB, and its last entry has at most 140 MiB.
 const OBJECT_LEN_MAX: u64 = 192 << 20;
@@ -40,6 +44,7 @@ pub struct Target {
     /// The key of this target within `objects`.
     prefix: String,
     url: String,
+    encryption: Option<Arc<Key>>,
 }
 
 impl Target {
@@ -60,7 +65,7 @@ impl Target {
                 .map_err(|reason| Error::InvalidInput(format!("cannot use {url}: {reason}")))?;
             let prefix = prefix.trim_matches('/').into();
             let url = url.trim_end_matches('/').into();
-            return Ok(Target { objects: Arc::new(objects), prefix, url });
+            return Ok(Target { objects: Arc::new(objects), prefix, url, encryption: None });
         }
         let dir = Path::new(url);
         // Plain fsync works on every file system, including those on a network.
@@ -86,7 +91,15 @@ impl Target {
     pub fn on_disk(disk: Arc<dyn Disk>, dir: &Path) -> Target {
         let objects = Arc::new(directory::Directory::new(disk, dir));
         let url = dir.display().to_string().trim_end_matches('/').to_owned();
-        Target { objects, prefix: String::new(), url }
+        Target { objects, prefix: String::new(), url, encryption: None }
+    }
+
+    /// With a key, encrypts every object that is written, and accepts only objects that were
+    /// written with that key under the same name. All backups of one store must have the same key,
+    /// or none. Operations on others fail with [`Error::WrongKey`].
+    #[must_use]
+    pub fn with_key(self, key: impl Into<Option<Key>>) -> Target {
+        Target { encryption: key.into().map(Arc::new), ..self }
     }
 
     /// Returns the URL of the target.
@@ -95,7 +108,7 @@ impl Target {
     }
 
     pub(crate) fn child(&self, name: &str) -> Target {
-        Target { objects: self.objects.clone(), prefix: self.key(name), url: self.url_of(name) }
+        Target { prefix: self.key(name), url: self.url_of(name), ..self.clone() }
     }
 
     pub(crate) fn url_of(&self, name: &str) -> String {
@@ -111,11 +124,49 @@ impl Target {
         move |reason| Error::Target { operation, url, reason }
     }
 
-    pub(crate) fn put(&self, name: &str, bytes: Vec<u8>) -> Result<()> {
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.encryption.is_some()
+    }
+
+    /// Returns whether this is a directory on the same file system as `dir`.
+    pub(crate) fn shares_volume(&self, dir: &Path) -> bool {
+        let device = |path: &Path| std::fs::metadata(path).ok().map(|found| found.dev());
+        device(dir).is_some_and(|own| device(Path::new(&self.url)) == Some(own))
+    }
+
+    /// Returns the name of the chunk with these contents.
+    pub(crate) fn chunk_name(&self, bytes: &[u8]) -> String {
+        self.encryption.as_ref().map_or_else(|| format::hash(bytes), |key| key.chunk_name(bytes))
+    }
+
+    /// Returns `STORE/group-N/DIR/NAME` for an object of an archive. Encryption binds the object to
+    /// this path. It leaves out the rest of the URL, so that backups can be copied elsewhere.
+    fn path_of(&self, name: &str) -> String {
+        let url = self.url_of(name);
+        url.rmatch_indices('/').nth(3).map_or(&*url, |(at, _)| &url[at + 1..]).to_owned()
+    }
+
+    pub(crate) fn put(&self, name: &str, mut bytes: Vec<u8>) -> Result<()> {
+        if let Some(key) = &self.encryption {
+            bytes =
+                key.encrypt(&self.path_of(name), &bytes).map_err(self.failed("encrypt", name))?;
+        }
         self.objects.put(&self.key(name), bytes).map_err(self.failed("write", name))
     }
 
     pub(crate) fn get(&self, name: &str) -> Result<Vec<u8>> {
+        let stored = self.get_stored(name)?;
+        let Some(key) = &self.encryption else { return Ok(stored) };
+        key.decrypt(&self.path_of(name), stored).map_err(|invalid| invalid.at(self.url_of(name)))
+    }
+
+    /// Fails with [`Error::WrongKey`] if this manifest was written with another key.
+    pub(crate) fn check_key(&self, name: &str) -> Result<()> {
+        let mismatch = encryption::mismatch(self.encryption.as_deref(), &self.get_stored(name)?);
+        mismatch.map_or(Ok(()), |reason| Err(Error::WrongKey { url: self.url_of(name), reason }))
+    }
+
+    fn get_stored(&self, name: &str) -> Result<Vec<u8>> {
         let found = self.objects.get(&self.key(name)).map_err(self.failed("read", name))?;
         found.ok_or_else(|| Error::Missing { url: self.url_of(name) })
     }

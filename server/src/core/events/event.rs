@@ -71,6 +71,10 @@ pub enum Event {
     BackupCompleted { group: u64, name: String },
     /// The log is archived again after a failure.
     BackupResumed { group: u64 },
+    /// The log entries after an index were given up before they could be archived.
+    BackupGap { group: u64, after_index: u64 },
+    /// New writes can be restored again, or the group is no longer backed up.
+    BackupGapEnded { group: u64 },
     /// A certificate expires soon, or has expired if `days_left` is negative.
     CertificateExpiring { node: u64, path: String, days_left: i64 },
     /// The certificate has been replaced.
@@ -160,6 +164,7 @@ impl Event {
             | Event::DiskLow { .. }
             | Event::BackupFailed { .. }
             | Event::BackupOverdue { .. }
+            | Event::BackupGap { .. }
             | Event::CertificateExpiring { .. } => Severity::Warning,
             // The causes of the other modes have their own events.
             Event::ModeChanged { mode: Mode::Shedding, .. } => Severity::Warning,
@@ -204,6 +209,9 @@ impl Event {
             | BackupOverdue { group, .. }
             | BackupCompleted { group, .. }
             | BackupResumed { group } => format!("backup/group-{group}"),
+            BackupGap { group, .. } | BackupGapEnded { group } => {
+                format!("backup-gap/group-{group}")
+            }
             CertificateExpiring { node, path, .. } | CertificateRenewed { node, path } => {
                 format!("certificate/node-{node}/{path}")
             }
@@ -268,6 +276,9 @@ impl Event {
             }
             Event::BackupFailed { .. } | Event::BackupOverdue { .. } => {
                 "Check that the backup target is reachable, has space and is shared by all nodes."
+            }
+            Event::BackupGap { .. } => {
+                "Repair the backup target. The server then takes a new backup by itself."
             }
             Event::CertificateExpiring { .. } => "Replace the file. No restart is needed.",
             _ => return None,
@@ -361,6 +372,14 @@ impl fmt::Display for Event {
                 write!(out, "backup {name} of group {group} is complete")
             }
             BackupResumed { group } => write!(out, "group {group} no longer has a backup problem"),
+            BackupGap { group, after_index } => write!(
+                out,
+                "the log archive of group {group} has a gap after index {after_index}, so later \
+                 writes cannot be restored until a new backup is complete"
+            ),
+            BackupGapEnded { group } => {
+                write!(out, "the gap in the log archive of group {group} has ended")
+            }
             CertificateExpiring { node, path, days_left: ..0 } => {
                 write!(out, "certificate {path} of {} has expired", name(node))
             }

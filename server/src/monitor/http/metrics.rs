@@ -117,6 +117,8 @@ impl Metrics {
                 "Time before which all acknowledged writes can be restored.");
             self.gauge("backup_failed", backup.error.is_some(),
                 "Whether the last attempt to back up or archive has failed.");
+            self.gauge("backup_gap", backup.has_gap,
+                "Whether new writes cannot be restored until the next backup is complete.");
         }
 
         let alerts = &monitor.alerts;

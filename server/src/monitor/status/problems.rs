@@ -79,8 +79,12 @@ pub(in crate::monitor) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Pr
         }
     }
     // Only the node that takes the backups observes these.
-    let is_backup =
-        |event: &Event| matches!(event, Event::BackupFailed { .. } | Event::BackupOverdue { .. });
+    let is_backup = |event: &Event| {
+        matches!(
+            event,
+            Event::BackupFailed { .. } | Event::BackupOverdue { .. } | Event::BackupGap { .. }
+        )
+    };
     events.extend(open.into_iter().map(|record| record.event).filter(is_backup));
 
     events.sort_by_key(|event| std::cmp::Reverse(event.severity()));

@@ -16,7 +16,7 @@ mod tests;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
-use super::history::{Action, Operation, Outcome, Value};
+use super::history::{Action, Operation, Outcome, Step, Value};
 
 /// One bug usually causes many anomalies, so only the first of each kind are kept.
 const EXAMPLES_MAX: usize = 2;
@@ -122,6 +122,16 @@ pub(super) fn check(operations: &[Operation]) -> Findings {
         findings.add(anomaly, text.into(), &[operation]);
     }
     findings
+}
+
+/// Returns whether the history has a write whose loss the checkers would notice.
+pub(super) fn has_acknowledged_write(operations: &[Operation]) -> bool {
+    let mut done = operations.iter().filter(|operation| operation.is_done());
+    done.any(|operation| match &operation.action {
+        Action::Lists { steps } => steps.iter().any(|step| !matches!(step, Step::Read { .. })),
+        Action::Transfer { .. } | Action::Push { .. } | Action::Store { .. } => true,
+        _ => false,
+    })
 }
 
 /// The operations that tried to append to one list, by their values.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::Anomaly::{self, *};
-use super::check;
+use super::{check, has_acknowledged_write};
 use crate::fuzz::cluster::history::{Action, Operation, Outcome, Record, Step, Value};
 
 fn done(begin: u64, end: u64, action: Action) -> Operation {
@@ -52,6 +52,12 @@ fn concurrent_and_unknown_transactions_may_take_any_order() {
     expect(&[unknown(0, lists("1+1 2+2")), txn(5, 6, "1= 2="), txn(7, 8, "1=1 2=2")], &[]);
     expect(&[unknown(0, lists("1+1")), txn(5, 6, "1+2"), txn(7, 8, "1=2,1")], &[]);
     expect(&[refused(0, lists("1+1")), unknown(1, lists("1+2 1=")), txn(5, 6, "1=")], &[]);
+}
+
+#[test]
+fn reads_and_failed_writes_alone_prove_nothing() {
+    assert!(!has_acknowledged_write(&[refused(0, lists("1+1")), txn(2, 3, "1=")]));
+    assert!(has_acknowledged_write(&[txn(0, 1, "1+1")]));
 }
 
 #[test]

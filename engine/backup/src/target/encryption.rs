@@ -1,0 +1,247 @@
+//! Encrypts and authenticates objects with XChaCha20-Poly1305. See `docs/format/backup.md`.
+//!
+//! ```text
+//! | SLBE | version | key ID | nonce | ciphertext | tag |
+//!    4        4        8       24                   16
+//! ```
+//!
+//! Each object is one message, so it cannot be truncated or reordered. The tag also covers its
+//! path, so it cannot take the place of another. Nonces are random, because several nodes write
+//! with one key. They are long enough never to repeat.
+
+use std::fmt;
+
+use hmac::{Hmac, KeyInit, Mac};
+use sha2::Sha256;
+
+use crate::format::{Invalid, JSON_START, hex};
+use crate::{Error, Result};
+
+const MAGIC: &[u8; 4] = b"SLBE";
+const VERSION: u32 = 1;
+const ID_LEN: usize = 8;
+const NONCE_LEN: usize = 24;
+const TAG_LEN: usize = 16;
+/// The magic number, the version and the key ID.
+const PREFIX_LEN: usize = 8 + ID_LEN;
+const HEADER_LEN: usize = PREFIX_LEN + NONCE_LEN;
+
+/// The key with which backups are encrypted. It needs the feature `encryption`. See
+/// [`Target::with_key`](crate::Target::with_key).
+#[derive(Clone)]
+pub struct Key {
+    cipher: [u8; 32],
+    /// Names chunks. A plain hash would let the target confirm a guess of their contents.
+    names: [u8; 32],
+    /// Tells a wrong key from a damaged object.
+    id: [u8; ID_LEN],
+}
+
+impl fmt::Debug for Key {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "Key({})", hex(&self.id))
+    }
+}
+
+fn hmac(key: &[u8], message: &[u8]) -> [u8; 32] {
+    let mut hmac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts keys of any length");
+    hmac.update(message);
+    hmac.finalize().into_bytes().into()
+}
+
+impl Key {
+    /// The length of the shortest secret, in bytes.
+    pub const LEN_MIN: usize = 32;
+    /// The length of the longest secret, in bytes.
+    pub const LEN_MAX: usize = 1024;
+
+    /// Derives a key from the contents of a key file, without surrounding white space. They must be
+    /// random, because a reader of the target can try passwords at full speed.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidInput`] if the secret is too short or too long, or if this build or this
+    /// processor cannot encrypt.
+    pub fn new(secret: &[u8]) -> Result<Key> {
+        let secret = secret.trim_ascii();
+        if !(Self::LEN_MIN..=Self::LEN_MAX).contains(&secret.len()) {
+            return Err(Error::InvalidInput(format!(
+                "a backup key needs {} to {} bytes; generate one with: head -c 32 /dev/urandom | \
+                 base64",
+                Self::LEN_MIN,
+                Self::LEN_MAX
+            )));
+        }
+        cipher::check_support().map_err(|reason| Error::InvalidInput(reason.into()))?;
+
+        let id = hmac(secret, b"strandline backup key id");
+        Ok(Key {
+            cipher: hmac(secret, b"strandline backup cipher"),
+            names: hmac(secret, b"strandline backup chunk names"),
+            id: *id.first_chunk().expect("a hash is longer than an ID"),
+        })
+    }
+
+    pub(super) fn chunk_name(&self, bytes: &[u8]) -> String {
+        hex(&hmac(&self.names, bytes))
+    }
+
+    /// Encrypts the object at `path`. Fails if the system has no random numbers.
+    pub(super) fn encrypt(&self, path: &str, bytes: &[u8]) -> super::Outcome<Vec<u8>> {
+        Ok(self.encrypt_with(&cipher::random_nonce()?, path, bytes))
+    }
+
+    fn encrypt_with(&self, nonce: &[u8; NONCE_LEN], path: &str, bytes: &[u8]) -> Vec<u8> {
+        let prefix = [&MAGIC[..], &VERSION.to_le_bytes(), &self.id].concat();
+        let mut object = [&prefix[..], nonce, bytes, &[0; TAG_LEN]].concat();
+
+        let (text, tag) = object[HEADER_LEN..].split_last_chunk_mut().expect("it has a tag");
+        let associated = [&prefix[..], path.as_bytes()].concat();
+        cipher::encrypt(self.cipher, nonce, &associated, text, tag);
+        object
+    }
+
+    /// Authenticates and decrypts the object at `path`.
+    pub(super) fn decrypt(
+        &self,
+        path: &str,
+        mut object: Vec<u8>,
+    ) -> std::result::Result<Vec<u8>, Invalid> {
+        if let Some(reason) = mismatch(Some(self), &object) {
+            return Err(Invalid::Corrupt(reason));
+        }
+
+        let mut is_authentic = || {
+            let (prefix, rest) = object.split_first_chunk_mut::<PREFIX_LEN>()?;
+            let (nonce, rest) = rest.split_first_chunk_mut::<NONCE_LEN>()?;
+            let (text, tag) = rest.split_last_chunk_mut::<TAG_LEN>()?;
+            let associated = [&prefix[..], path.as_bytes()].concat();
+            Some(cipher::decrypt(self.cipher, nonce, &associated, text, tag))
+        };
+        if is_authentic() != Some(true) {
+            let reason = "it fails authentication, so it has been changed, truncated or moved";
+            return Err(Invalid::Corrupt(reason.into()));
+        }
+
+        let version =
+            u32::from_le_bytes(*object[MAGIC.len()..].first_chunk().expect("it is whole"));
+        if version != VERSION {
+            return Err(Invalid::Version(version));
+        }
+        object.truncate(object.len() - TAG_LEN);
+        object.drain(..HEADER_LEN);
+        Ok(object)
+    }
+}
+
+/// Describes the difference if `object` was evidently written with another key than `key`.
+pub(super) fn mismatch(key: Option<&Key>, object: &[u8]) -> Option<String> {
+    let id = object.get(PREFIX_LEN - ID_LEN..PREFIX_LEN).filter(|_| object.starts_with(MAGIC));
+    match (key, id) {
+        (None, Some(_)) => Some("it is encrypted, but no key was given".into()),
+        (Some(key), Some(id)) if id != key.id => Some(format!(
+            "it is encrypted with another key, whose ID is {} and not {}",
+            hex(id),
+            hex(&key.id)
+        )),
+        (Some(_), None) if object.starts_with(JSON_START) => {
+            Some("it is not encrypted, but a key was given".into())
+        }
+        _ => None,
+    }
+}
+
+#[cfg(feature = "encryption")]
+mod cipher {
+    use graviola::aead::XChaCha20Poly1305;
+
+    use super::{NONCE_LEN, TAG_LEN};
+
+    pub(super) fn check_support() -> Result<(), &'static str> {
+        let reason = "this processor lacks the instructions that the encryption of backups needs";
+        if graviola::util::is_cpu_supported() { Ok(()) } else { Err(reason) }
+    }
+
+    pub(super) fn random_nonce() -> Result<[u8; NONCE_LEN], String> {
+        let mut nonce = [0; NONCE_LEN];
+        graviola::random::fill(&mut nonce).map_err(|error| error.to_string())?;
+        Ok(nonce)
+    }
+
+    pub(super) fn encrypt(
+        key: [u8; 32],
+        nonce: &[u8; NONCE_LEN],
+        associated: &[u8],
+        text: &mut [u8],
+        tag: &mut [u8; TAG_LEN],
+    ) {
+        XChaCha20Poly1305::new(key).encrypt(nonce, associated, text, tag);
+    }
+
+    pub(super) fn decrypt(
+        key: [u8; 32],
+        nonce: &[u8; NONCE_LEN],
+        associated: &[u8],
+        text: &mut [u8],
+        tag: &[u8; TAG_LEN],
+    ) -> bool {
+        XChaCha20Poly1305::new(key).decrypt(nonce, associated, text, tag).is_ok()
+    }
+}
+
+/// `graviola` compiles only for x86-64 and ARM64. Without it, no [`Key`] can be created.
+#[cfg(not(feature = "encryption"))]
+mod cipher {
+    use super::{NONCE_LEN, TAG_LEN};
+
+    const UNSUPPORTED: &str = "this program was built without the encryption of backups";
+
+    pub(super) fn check_support() -> Result<(), &'static str> {
+        Err(UNSUPPORTED)
+    }
+
+    pub(super) fn random_nonce() -> Result<[u8; NONCE_LEN], String> {
+        Err(UNSUPPORTED.into())
+    }
+
+    pub(super) fn encrypt(_: [u8; 32], _: &[u8], _: &[u8], _: &mut [u8], _: &mut [u8; TAG_LEN]) {
+        unreachable!("{UNSUPPORTED}")
+    }
+
+    pub(super) fn decrypt(_: [u8; 32], _: &[u8], _: &[u8], _: &mut [u8], _: &[u8]) -> bool {
+        false
+    }
+}
+
+#[cfg(all(test, feature = "encryption"))]
+mod tests {
+    use super::*;
+    use crate::format::tests::check_golden;
+
+    const PATH: &str = "store-1/group-1/heads/ab.json";
+
+    fn key() -> Key {
+        Key::new(b"0123456789abcdef0123456789abcdef\n").unwrap()
+    }
+
+    #[test]
+    fn an_encrypted_object_matches_its_golden_file() {
+        check_golden("encrypted", &key().encrypt_with(&[7; NONCE_LEN], PATH, b"content"));
+    }
+
+    #[test]
+    fn only_the_whole_object_at_its_own_path_is_accepted() {
+        let key = key();
+        let object = key.encrypt(PATH, b"content").unwrap();
+        assert_eq!(key.decrypt(PATH, object.clone()).unwrap(), b"content");
+        assert_ne!(key.encrypt(PATH, b"content").unwrap(), object);
+
+        assert!(key.decrypt("store-2/group-1/heads/ab.json", object.clone()).is_err());
+        for at in 0..object.len() {
+            let mut changed = object.clone();
+            changed[at] ^= 1;
+            assert!(key.decrypt(PATH, changed).is_err(), "byte {at}");
+            assert!(key.decrypt(PATH, object[..at].to_vec()).is_err(), "{at} bytes");
+        }
+    }
+}
