@@ -24,6 +24,11 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Group {{ $labels.group }} has no leader and refuses writes. Start a majority of its nodes."
+      - alert: StrandlineExecutorStalled
+        expr: strandline_executor_stalled == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "One request holds up the writes of group {{ $labels.group }}. Send SCRIPT KILL to its leader."
       - alert: StrandlineFrequentElections
         expr: max by (job, group) (changes(strandline_raft_term[15m])) > 4
         labels: {severity: warning}

@@ -78,6 +78,10 @@ pub enum CommandError {
         /// The unit of the limit, such as "bytes read".
         unit: &'static str,
     },
+    /// The request needs more steps than a connection's thread may take. This error rolls back the
+    /// whole request, which is usually executed again on another thread.
+    #[error("ERR the command needs too much work; split it into smaller commands")]
+    NotBrief,
     /// The slot of a key is not open in this group. This error rolls back the whole request.
     #[error(transparent)]
     Closed(#[from] Closed),
@@ -85,7 +89,7 @@ pub enum CommandError {
     /// request.
     #[error("CROSSSLOT Keys in request don't hash to the same slot")]
     CrossSlot,
-    /// A script was stopped or a command panicked. This error rolls back the whole request. The
+    /// A request was stopped or a command panicked. This error rolls back the whole request. The
     /// text starts with the error code.
     #[error("{0}")]
     Aborted(String),
@@ -104,7 +108,11 @@ impl CommandError {
     pub fn aborts_request(&self) -> bool {
         matches!(
             self,
-            Self::OverBudget { .. } | Self::Closed(_) | Self::CrossSlot | Self::Aborted(_)
+            Self::OverBudget { .. }
+                | Self::NotBrief
+                | Self::Closed(_)
+                | Self::CrossSlot
+                | Self::Aborted(_)
         )
     }
 }

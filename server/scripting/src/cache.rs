@@ -31,6 +31,15 @@ impl Cache {
         self.by_sha.len()
     }
 
+    /// Removes a script that was added a moment ago, and has turned out to be invalid.
+    pub(crate) fn remove(&mut self, script: &Script) {
+        if self.by_sha.remove(script.sha()).is_some() {
+            let position = self.oldest_first.iter().rposition(|one| one.sha() == script.sha());
+            self.oldest_first.remove(position.expect("both have the same scripts"));
+            self.len -= script.source().len() + OVERHEAD;
+        }
+    }
+
     pub(crate) fn insert(&mut self, script: &Script) {
         if self.by_sha.contains_key(script.sha()) {
             return;

@@ -6,10 +6,8 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::ThreadId;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use strandline_disk::sync::lock;
 use strandline_engine::Read;
@@ -19,10 +17,10 @@ use strandline_redis::commands::{Command, functions};
 use strandline_redis::error::{CommandError, Failure, Result, refuse, refuse_if};
 use strandline_redis::executor::Calls;
 use strandline_redis::resp::{Args, Reply, parse_integer};
+use strandline_redis::state::kill_switch::{Cause, KillSwitch};
 
 use crate::cache::Cache;
-use crate::run::{Cause, TIME_MAX};
-use crate::{Error, Host, Interpreter, KillSwitch, Script};
+use crate::{Error, Host, Interpreter, Script};
 
 /// The reply to `EVALSHA` with a digest that is not in the cache.
 pub const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
@@ -49,11 +47,6 @@ const FUNCTION_HELP: [&str; 9] = [
 
 const WRITE_FLAG: &str = "ERR Can not execute a script with write flag using *_ro command.";
 
-/// The longest time that a script may run while its node is shutting down.
-const SHUTDOWN_TIME_MAX: Duration = Duration::from_secs(1);
-/// The interval at which a node that is closing its groups looks for such scripts.
-const SHUTDOWN_POLL: Duration = Duration::from_millis(10);
-
 thread_local! {
     static INTERPRETER: RefCell<Option<Interpreter>> = const { RefCell::new(None) };
 }
@@ -62,23 +55,19 @@ fn error(text: impl Into<CommandError>) -> Failure {
     Failure::Refused(text.into())
 }
 
-/// Runs `action` with this thread's interpreter. After a panic, the next call gets a new one.
-fn with_interpreter<T>(action: impl FnOnce(&mut Interpreter) -> Result<T>) -> Result<T> {
-    let existing = INTERPRETER.take().map_or_else(Interpreter::new, Ok);
-    let mut interpreter = existing.map_err(|failed| error(failed.to_string()))?;
-    let result = action(&mut interpreter);
-    INTERPRETER.set(Some(interpreter));
-    result
+fn failure_of(failed: Error) -> Failure {
+    match failed {
+        Error::Aborted(text) => CommandError::Aborted(text).into(),
+        other => error(other.to_string()),
+    }
 }
 
 /// The scripts of one node.
 #[derive(Debug, Default)]
 pub struct Scripts {
     cache: Mutex<Cache>,
-    /// The scripts that are running, by thread.
+    /// The scripts that are running or being compiled, by thread.
     running: Mutex<HashMap<ThreadId, Progress>>,
-    /// Whether no further script may start.
-    is_closed: AtomicBool,
 }
 
 /// A script or function that is running.
@@ -106,60 +95,58 @@ impl Scripts {
         lock(&self.cache).get(sha).map(|script| script.source().to_vec())
     }
 
-    /// Adds a script to the cache, unless it is invalid.
+    /// Adds a script that is about to be sent to the executor to the cache. Only the executor
+    /// compiles it, because that can take long.
     pub fn remember(&self, source: &[u8]) {
         // Running the script reports the error.
-        let _ = self.load(source);
-    }
-
-    /// Stops the scripts that have run for too long. Call it about once a second.
-    pub fn stop_slow(&self, is_shutting_down: bool) {
-        self.stop_slow_at(Instant::now(), is_shutting_down);
-    }
-
-    /// Returns whether a script was stopped.
-    fn stop_slow_at(&self, now: Instant, is_shutting_down: bool) -> bool {
-        let (limit, cause) = if is_shutting_down {
-            (SHUTDOWN_TIME_MAX, Cause::Shutdown)
-        } else {
-            (TIME_MAX, Cause::TooSlow)
-        };
-        let running = lock(&self.running);
-        let slow = running.values().filter(|progress| now - progress.began >= limit);
-        slow.inspect(|progress| progress.switch.stop(cause)).count() > 0
-    }
-
-    /// Calls `close`, which closes the node's groups, and keeps scripts from holding it up.
-    ///
-    /// A leader executes the scripts of other nodes' clients until it has handed over, so short
-    /// scripts still run. After one has had to be stopped, all further scripts are refused.
-    pub fn stop_slow_during<T>(&self, close: impl FnOnce() -> T) -> T {
-        let (closing, closed) = mpsc::channel::<()>();
-        std::thread::scope(|scope| {
-            scope.spawn(move || {
-                while closed.recv_timeout(SHUTDOWN_POLL) == Err(RecvTimeoutError::Timeout) {
-                    if self.stop_slow_at(Instant::now(), true) {
-                        self.is_closed.store(true, Ordering::Relaxed);
-                    }
-                }
-            });
-
-            let _closing = closing;
-            close()
-        })
-    }
-
-    fn load(&self, source: &[u8]) -> Result<Script> {
-        let invalid = |reason: Error| error(reason.to_string());
-        let script = Script::parse(source).map_err(invalid)?;
-        if !self.contains(script.sha().as_bytes()) {
-            with_interpreter(|interpreter| interpreter.check(&script).map_err(invalid))?;
+        if let Ok(script) = Script::parse(source) {
             lock(&self.cache).insert(&script);
         }
+    }
+
+    /// Compiles a script, and removes it from the cache if that fails.
+    fn compile(&self, source: &[u8], switch: &KillSwitch) -> Result<Script> {
+        let script = Script::parse(source).map_err(failure_of)?;
+        self.with_interpreter(switch.clone(), None, |interpreter| {
+            interpreter.check(&script).map_err(failure_of)
+        })
+        .inspect_err(|_| lock(&self.cache).remove(&script))?;
         Ok(script)
     }
 
-    /// `EVAL script numkeys [key ...] [argument ...]`, `FCALL`, their variants, and `FUNCTION`.
+    /// Compiles a script, adds it to the cache and returns its digest.
+    ///
+    /// # Errors
+    ///
+    /// If the script is invalid, or `switch` or `SCRIPT KILL` has stopped the compiler.
+    pub fn load(&self, source: &[u8], switch: &KillSwitch) -> Result<String> {
+        Ok(self.compile_and_keep(source, switch)?.sha().to_owned())
+    }
+
+    fn compile_and_keep(&self, source: &[u8], switch: &KillSwitch) -> Result<Script> {
+        self.compile(source, switch).inspect(|script| lock(&self.cache).insert(script))
+    }
+
+    /// Runs `action` with this thread's interpreter, which `switch` and `SCRIPT KILL` can stop.
+    /// After a panic, the next call gets a new interpreter.
+    fn with_interpreter<T>(
+        &self,
+        switch: KillSwitch,
+        call: Option<OwnedArgs>,
+        action: impl FnOnce(&mut Interpreter) -> Result<T>,
+    ) -> Result<T> {
+        let existing = INTERPRETER.take().map_or_else(Interpreter::new, Ok);
+        let mut interpreter = existing.map_err(|failed| error(failed.to_string()))?;
+        interpreter.set_kill_switch(switch.clone());
+
+        let _running = Running::new(self, switch, call);
+        let result = action(&mut interpreter);
+        INTERPRETER.set(Some(interpreter));
+        result
+    }
+
+    /// `EVAL script numkeys [key ...] [argument ...]`, `FCALL`, their variants, `FUNCTION`, and
+    /// `SCRIPT LOAD` in a transaction.
     ///
     /// # Errors
     ///
@@ -171,7 +158,14 @@ impl Scripts {
         args: Args<'_>,
         reply: &mut Reply<'_>,
     ) -> Result {
+        let switch = calls.kill_switch();
         match command.name {
+            // The node of the client has added it to its cache.
+            "script" => {
+                refuse_if(!command.loads_script(args), CommandError::Syntax)?;
+                reply.bulk(self.compile(args.at(2), &switch)?.sha().as_bytes());
+                return Ok(());
+            }
             "function" => return self.change_functions(calls, args, reply),
             "fcall" | "fcall_ro" => return self.call_function(calls, command, args, reply),
             _ => {}
@@ -180,7 +174,7 @@ impl Scripts {
         let script = if command.names_script() {
             lock(&self.cache).get(args.at(1)).ok_or_else(|| error(NO_SCRIPT))?
         } else {
-            self.load(args.at(1))?
+            self.compile_and_keep(args.at(1), &switch)?
         };
         if let Some(text) = calls.write_refusal().filter(|_| script.declares_writes()) {
             return refuse(text);
@@ -190,8 +184,7 @@ impl Scripts {
         let values: Vec<&[u8]> = args.from(3).collect();
         let (keys, arguments) = values.split_at(key_count);
         let mut host = Commands { calls, failure: None };
-        with_interpreter(|interpreter| {
-            let _running = Running::new(self, interpreter.kill_switch(), None)?;
+        self.with_interpreter(switch, None, |interpreter| {
             let outcome = interpreter.run(&script, keys, arguments, &mut host, reply);
             outcome.map_err(|failed| host.explain(failed))
         })
@@ -218,10 +211,9 @@ impl Scripts {
 
         let values: Vec<&[u8]> = args.from(3).collect();
         let lists = values.split_at(key_count).into();
+        let switch = calls.kill_switch();
         let mut host = Commands { calls, failure: None };
-        with_interpreter(|interpreter| {
-            let call = Some(OwnedArgs::new(args.from(0)));
-            let _running = Running::new(self, interpreter.kill_switch(), call)?;
+        self.with_interpreter(switch, Some(OwnedArgs::new(args.from(0))), |interpreter| {
             if !interpreter.has_function(&function) {
                 let code = functions::code(host.calls.rows(), &function.library)?;
                 interpreter.load_library(&code).map_err(|failed| host.explain(failed))?;
@@ -241,11 +233,8 @@ impl Scripts {
         if !functions::needs_executor(args) {
             return self.manage_functions(Some(calls.rows()), args, reply);
         }
-        with_interpreter(|interpreter| {
-            let _running = Running::new(self, interpreter.kill_switch(), None)?;
-            let mut compile = |code: &[u8]| {
-                interpreter.load_library(code).map_err(|failed| error(failed.to_string()))
-            };
+        self.with_interpreter(calls.kill_switch(), None, |interpreter| {
+            let mut compile = |code: &[u8]| interpreter.load_library(code).map_err(failure_of);
             calls.manage_functions(args, &mut compile, reply)
         })
     }
@@ -296,7 +285,7 @@ impl Scripts {
 
     fn kill(&self) -> Result {
         let running = lock(&self.running);
-        running.values().for_each(|progress| progress.switch.kill());
+        running.values().for_each(|progress| progress.switch.stop_current(Cause::Killed));
         Ok(refuse_if(running.is_empty(), "NOTBUSY No scripts in execution right now.")?)
     }
 
@@ -309,7 +298,7 @@ impl Scripts {
         let name = args.at(1);
         let name = String::from_utf8_lossy(&name[..name.len().min(128)]).to_lowercase();
         match (name.as_str(), args.len()) {
-            ("load", 3) => reply.bulk(self.load(args.at(2))?.sha().as_bytes()),
+            ("load", 3) => reply.bulk(self.load(args.at(2), &KillSwitch::default())?.as_bytes()),
             ("exists", 3..) => {
                 reply.array(args.len() - 2);
                 args.from(2).for_each(|sha| reply.integer(self.contains(sha).into()));
@@ -346,14 +335,10 @@ fn count_keys(args: Args<'_>) -> Result<usize> {
 struct Running<'a>(&'a Scripts);
 
 impl<'a> Running<'a> {
-    fn new(scripts: &'a Scripts, switch: KillSwitch, call: Option<OwnedArgs>) -> Result<Self> {
-        let mut running = lock(&scripts.running);
-        if scripts.is_closed.load(Ordering::Relaxed) {
-            return Err(CommandError::Aborted(Cause::Shutdown.to_string()).into());
-        }
+    fn new(scripts: &'a Scripts, switch: KillSwitch, call: Option<OwnedArgs>) -> Self {
         let progress = Progress { switch, began: Instant::now(), call };
-        running.insert(std::thread::current().id(), progress);
-        Ok(Self(scripts))
+        lock(&scripts.running).insert(std::thread::current().id(), progress);
+        Self(scripts)
     }
 }
 
@@ -373,12 +358,8 @@ struct Commands<'s, 'r, 'a, 'c> {
 impl Commands<'_, '_, '_, '_> {
     /// Returns the failure of a run that has ended with `failed`.
     fn explain(&mut self, failed: Error) -> Failure {
-        match failed {
-            Error::Aborted(text) => {
-                self.failure.take().unwrap_or(CommandError::Aborted(text).into())
-            }
-            other => error(other.to_string()),
-        }
+        let cause = self.failure.take().filter(|_| matches!(failed, Error::Aborted(_)));
+        cause.unwrap_or_else(|| failure_of(failed))
     }
 }
 
@@ -397,41 +378,5 @@ impl Host for Commands<'_, '_, '_, '_> {
 
     fn note_returned_error(&mut self, text: &str) {
         self.calls.count_returned_error(text);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::run::Run;
-
-    #[test]
-    fn a_script_is_stopped_once_it_has_run_for_too_long() {
-        let (scripts, run) = (Scripts::default(), Run::default());
-        run.start(1);
-        let before = Instant::now();
-        let _running = Running::new(&scripts, run.kill_switch.clone(), None).unwrap();
-        scripts.stop_slow_at(before + TIME_MAX / 2, false);
-        assert!(run.spend(0).is_ok());
-
-        scripts.stop_slow_at(Instant::now() + TIME_MAX, false);
-        assert!(run.spend(0).is_err());
-        assert!(run.finish().unwrap().contains("60 seconds"));
-    }
-
-    #[test]
-    fn a_closing_node_runs_scripts_until_one_is_slow() {
-        let (scripts, run) = (Scripts::default(), Run::default());
-        run.start(1);
-
-        scripts.stop_slow_during(|| {
-            let _running = Running::new(&scripts, run.kill_switch.clone(), None).unwrap();
-            while run.spend(0).is_ok() {
-                std::thread::sleep(SHUTDOWN_POLL);
-            }
-        });
-
-        assert!(run.finish().unwrap().contains("shutting down"));
-        assert!(Running::new(&scripts, KillSwitch::default(), None).is_err());
     }
 }

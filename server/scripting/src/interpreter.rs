@@ -3,17 +3,17 @@
 use std::collections::HashMap;
 use std::rc::Rc;
 
-use mlua::chunk::ChunkMode;
 use mlua::{Function, Lua, LuaOptions, StdLib, Table, Value};
 use strandline_redis::commands::functions;
 use strandline_redis::resp::Reply;
+use strandline_redis::state::kill_switch::KillSwitch;
 
 use crate::convert::Converter;
 use crate::libraries::{self, JsonSettings};
 use crate::library::Library;
 use crate::run::Run;
 use crate::stack::{self, Buffers};
-use crate::{Error, KillSwitch, Script};
+use crate::{Error, Script};
 
 /// The most Lua instructions that one run may execute. This takes a few seconds. A step of matching
 /// a string pattern counts as an instruction.
@@ -108,7 +108,7 @@ impl Interpreter {
         let run = Rc::new(Run::default());
         let json_settings = Rc::new(JsonSettings::default());
         let native = libraries::load(&lua, &run, &json_settings)?;
-        stack::install(&lua, &native.get("redis")?)?;
+        stack::install(&lua, &native)?;
         add_error_handling(&lua, &native, &run)?;
         let note_error_line: Function = native.get("note_error_line")?;
         let (environment, runner, globals, read_only): (Table, Function, Table, Function) =
@@ -136,16 +136,16 @@ impl Interpreter {
         })
     }
 
-    /// Returns the switch that stops this interpreter's scripts.
-    pub fn kill_switch(&self) -> KillSwitch {
-        self.run.kill_switch.clone()
+    /// Sets the switch that stops this interpreter while it compiles or runs a script.
+    pub fn set_kill_switch(&mut self, switch: KillSwitch) {
+        self.run.kill_switch.replace(switch);
     }
 
     /// Checks the syntax of a script without running it.
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] with the compiler's message.
+    /// [`Error::Invalid`] with the compiler's message, or [`Error::Aborted`] if it was stopped.
     pub fn check(&mut self, script: &Script) -> Result<(), Error> {
         self.compile(script).map(drop)
     }
@@ -155,16 +155,22 @@ impl Interpreter {
             return Ok(function.clone());
         }
         let environment = self.environment.clone();
-        let function = self.compile_chunk(script.code(), CHUNK_NAME, environment);
-        let function = function.map_err(|error| {
-            Error::Invalid(format!("Error compiling script (new function): {}", message(&error)))
+        let function = self.compile_chunk(script.code(), CHUNK_NAME, environment)?;
+        let function = function.map_err(|text| {
+            Error::Invalid(format!("Error compiling script (new function): {text}"))
         })?;
         self.compiled.insert(script.sha().to_owned(), function.clone());
         Ok(function)
     }
 
-    /// Compiles code that the caller will keep, and makes room for it.
-    fn compile_chunk(&mut self, code: &[u8], name: &str, globals: Table) -> mlua::Result<Function> {
+    /// Compiles code that the caller will keep, and makes room for it. The inner error is the
+    /// compiler's message.
+    fn compile_chunk(
+        &mut self,
+        code: &[u8],
+        name: &str,
+        globals: Table,
+    ) -> Result<Result<Function, String>, Error> {
         // The fixed part bounds the number of tiny scripts, since each holds a slot in Lua's stack.
         let len = code.len() + 4096;
         if self.compiled_len + len > COMPILED_LEN_MAX {
@@ -172,12 +178,19 @@ impl Interpreter {
         }
         self.compiled_len += len;
 
-        // Lua 5.1's parser does not protect the chunk's name from the collector (CVE-2025-49844).
-        self.lua.gc_stop();
-        let chunk = self.lua.load(code).set_name(name).set_mode(ChunkMode::Text);
-        let function = chunk.set_environment(globals).into_function();
-        self.lua.gc_restart();
-        function
+        self.run.start(self.instructions_max);
+        let compiled = stack::compile(&self.lua, code, name, &self.run).and_then(|function| {
+            function.set_environment(globals)?;
+            Ok(function)
+        });
+        if compiled.is_err() && self.lua.used_memory() > MEMORY_MAX / 4 {
+            let _ = self.lua.gc_collect();
+        }
+
+        match self.run.finish() {
+            Some(text) => Err(Error::Aborted(text)),
+            None => Ok(compiled.map_err(|error| message(&error))),
+        }
     }
 
     fn discard_compiled(&mut self) {
@@ -193,10 +206,9 @@ impl Interpreter {
     ) -> Result<Vec<functions::Function>, Error> {
         let library = Library::parse(source)?;
         let environment = self.libraries.environment.clone();
-        let chunk = self.compile_chunk(library.code, LIBRARY_CHUNK_NAME, environment);
-        let chunk = chunk.map_err(|error| {
-            Error::Invalid(format!("Error compiling function: {}", message(&error)))
-        })?;
+        let chunk = self.compile_chunk(library.code, LIBRARY_CHUNK_NAME, environment)?;
+        let chunk =
+            chunk.map_err(|text| Error::Invalid(format!("Error compiling function: {text}")))?;
 
         self.run.start(self.instructions_max.min(LOAD_INSTRUCTIONS_MAX));
         let callees = [&self.libraries.loader, &chunk];

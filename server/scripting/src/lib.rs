@@ -48,7 +48,6 @@ mod tests;
 
 pub use eval::{NO_SCRIPT, Scripts};
 pub use interpreter::{Host, INSTRUCTIONS_MAX, Interpreter, MEMORY_MAX};
-pub use run::KillSwitch;
 pub use script::Script;
 
 /// The longest reply of a script, and the longest string that an encoder builds, in bytes.

@@ -264,14 +264,7 @@ end
 
 function globals.loadstring(text, name)
     text, name = concat({ text }), name and concat({ name })
-    -- Lua does not verify bytecode, so the result of string.dump must never be loaded.
-    if sub(text, 1, 1) == "\27" then
-        return nil, "attempt to load a binary chunk"
-    end
-    -- Lua 5.1's parser does not protect the chunk's name from the collector (CVE-2025-49844).
-    collectgarbage("stop")
-    local chunk, problem = loadstring(text, name)
-    collectgarbage("restart")
+    local chunk, problem = native.load(text, name or text)
     if not chunk then
         return nil, problem
     end

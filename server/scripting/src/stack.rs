@@ -1,4 +1,5 @@
-//! The parts of a run that use Lua's C API: calling the script, `redis.call` and the limit hook.
+//! The parts of a run that use Lua's C API: compiling and calling the script, `redis.call` and the
+//! limit hook.
 //!
 //! They are on the path of every command, where `mlua`'s protected call for each value costs more
 //! than most commands do.
@@ -10,20 +11,25 @@
 #![expect(unsafe_code, reason = "this module is the boundary to Lua's C API")]
 
 use std::cell::Cell;
-use std::ffi::{CStr, c_int};
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::ptr::NonNull;
 
-use mlua::{Function, Lua, Table, Value, ffi, lua_State};
+use mlua::{Function, Lua, LuaString, Table, Value, ffi, lua_State};
 use strandline_redis::resp::{Protocol, Reply, format_double, parse_integer};
 
 use crate::run::{Run, Stop};
 use crate::{Host, OUTPUT_LEN_MAX};
 
 /// The number of instructions between two checks of the limit and of the kill switch. It is small
-/// because one instruction can call a function that works through a string of many megabytes.
+/// because one instruction can copy a string of many megabytes. The switch is also checked before
+/// each call, since a function of Lua's libraries can work for a second.
 const CHECK_INTERVAL: c_int = 100;
+
+/// The bytes of source between two such checks. A token can take as long to compile as all earlier
+/// ones together, for example in a chain of `or`.
+const PIECE_LEN: usize = 128;
 
 /// Buffers that have grown beyond this many bytes are freed after the run.
 const KEPT_LEN_MAX: usize = 256 << 10;
@@ -61,8 +67,12 @@ unsafe fn context<'a>() -> Option<&'a mut Context<'a>> {
     CONTEXT.get().map(|context| unsafe { context.cast().as_mut() })
 }
 
-/// Installs the hook, and adds the functions that reach the host to the `redis` library.
-pub(crate) fn install(lua: &Lua, redis: &Table) -> mlua::Result<()> {
+/// Installs the hook, and adds `load` and the functions that reach the host to the libraries.
+pub(crate) fn install(lua: &Lua, native: &Table) -> mlua::Result<()> {
+    // SAFETY: It follows the rules of the C API, as explained there.
+    native.set("load", unsafe { lua.create_c_function(load_string) }?)?;
+
+    let redis: Table = native.get("redis")?;
     let functions: [(_, ffi::lua_CFunction); 3] =
         [("call", call::<true>), ("pcall", call::<false>), ("acl_check_cmd", acl_check_cmd)];
     for (name, function) in functions {
@@ -72,8 +82,91 @@ pub(crate) fn install(lua: &Lua, redis: &Table) -> mlua::Result<()> {
     // SAFETY: Setting a hook does not touch the stack.
     unsafe {
         lua.exec_raw((), |state| {
-            ffi::lua_sethook(state, Some(check_limits), ffi::LUA_MASKCOUNT, CHECK_INTERVAL);
+            let events = ffi::LUA_MASKCOUNT | ffi::LUA_MASKCALL;
+            ffi::lua_sethook(state, Some(check_limits), events, CHECK_INTERVAL);
         })
+    }
+}
+
+/// The source that the compiler has yet to read.
+struct Source<'a> {
+    rest: &'a [u8],
+    run: &'a Run,
+}
+
+/// Gives the compiler the next piece of a [`Source`]. The source ends early if the run must stop.
+unsafe extern "C-unwind" fn read_piece(
+    _: *mut lua_State,
+    source: *mut c_void,
+    len: *mut usize,
+) -> *const c_char {
+    // SAFETY: `load` passes a source that nothing else uses meanwhile, and Lua a valid length.
+    let (source, len) = unsafe { (&mut *source.cast::<Source<'_>>(), &mut *len) };
+    *len = source.rest.len().min(PIECE_LEN);
+    if source.run.spend(*len as u64).is_err() {
+        (source.rest, *len) = (&[], 0);
+    }
+
+    let (piece, rest) = source.rest.split_at(*len);
+    source.rest = rest;
+    piece.as_ptr().cast()
+}
+
+/// Compiles source code, and pushes the function, or `nil` and the compiler's message. Returns the
+/// number of these values. It raises an error if the run must stop.
+///
+/// # Safety
+///
+/// As for [`push_bytes`], with three free slots.
+unsafe fn load(state: *mut lua_State, code: &[u8], name: &CStr, run: &Run) -> c_int {
+    // SAFETY: The source outlives `lua_load`, which raises no error. This frame owns nothing.
+    unsafe {
+        // Lua does not verify bytecode, so the result of `string.dump` must never be loaded.
+        if code.starts_with(b"\x1b") {
+            ffi::lua_pushnil(state);
+            push_bytes(state, b"attempt to load a binary chunk");
+            return 2;
+        }
+
+        // Lua 5.1's parser does not protect the chunk's name from the collector (CVE-2025-49844).
+        ffi::lua_gc(state, ffi::LUA_GCSTOP, 0);
+        let mut source = Source { rest: code, run };
+        let status = ffi::lua_load(state, read_piece, (&raw mut source).cast(), name.as_ptr());
+        ffi::lua_gc(state, ffi::LUA_GCRESTART, 0);
+
+        // The part that was read may be a valid script by itself.
+        if run.is_aborted() {
+            raise(state, "the script was stopped");
+        }
+        if status == 0 {
+            return 1;
+        }
+        ffi::lua_pushnil(state);
+        ffi::lua_insert(state, -2);
+        2
+    }
+}
+
+/// Compiles source code within the limits of `run`. Each byte counts as an instruction.
+pub(crate) fn compile(lua: &Lua, code: &[u8], name: &str, run: &Run) -> mlua::Result<Function> {
+    let name = CString::new(name).map_err(mlua::Error::external)?;
+    // SAFETY: The closure runs in a protected call, where Lua guarantees 20 slots. It owns nothing.
+    let (function, problem): (Option<Function>, Option<LuaString>) =
+        unsafe { lua.exec_raw((), |state| _ = load(state, code, &name, run)) }?;
+    function.ok_or_else(|| {
+        mlua::Error::runtime(problem.map(|text| text.to_string_lossy()).unwrap_or_default())
+    })
+}
+
+/// `load(source, name)`, on which `sandbox.lua` builds `loadstring`
+unsafe extern "C-unwind" fn load_string(state: *mut lua_State) -> c_int {
+    // SAFETY: As in `call`. The stack keeps both strings alive, and Lua ends each with a zero byte.
+    unsafe {
+        let Some(context) = context() else { raise(state, "no script is running") };
+        let mut len = 0;
+        let code = ffi::luaL_checklstring(state, 1, &raw mut len);
+        let name = CStr::from_ptr(ffi::luaL_checklstring(state, 2, std::ptr::null_mut()));
+        load(state, std::slice::from_raw_parts(code.cast(), len), name, context.run)
     }
 }
 
@@ -103,6 +196,7 @@ pub(crate) fn call_script(
             for list in lists {
                 ffi::lua_createtable(state, c_int::try_from(list.len()).unwrap_or(0), 0);
                 for (position, item) in (1..).zip(list) {
+                    raise_if_stopped(state, run);
                     push_bytes(state, item);
                     ffi::lua_rawseti(state, -2, position);
                 }
@@ -119,12 +213,26 @@ pub(crate) fn call_script(
     results
 }
 
-unsafe extern "C-unwind" fn check_limits(state: *mut lua_State, _: *mut ffi::lua_Debug) {
-    // SAFETY: This is a callback, and a count hook may raise an error.
+unsafe extern "C-unwind" fn check_limits(state: *mut lua_State, event: *mut ffi::lua_Debug) {
+    // SAFETY: This is a callback with a valid event, and a hook may raise an error.
     unsafe {
-        if context().is_some_and(|context| context.run.spend(CHECK_INTERVAL as u64).is_err()) {
+        let instructions = if (*event).event == ffi::LUA_HOOKCOUNT { CHECK_INTERVAL } else { 0 };
+        if context().is_some_and(|context| context.run.spend(instructions as u64).is_err()) {
             raise(state, "the script was stopped");
         }
+    }
+}
+
+/// Checks the kill switch in a loop that creates strings. That takes quadratic time if a client has
+/// chosen strings with the same hash.
+///
+/// # Safety
+///
+/// As for [`push_bytes`].
+unsafe fn raise_if_stopped(state: *mut lua_State, run: &Run) {
+    if run.spend(0).is_err() {
+        // SAFETY: The caller allows the jump.
+        unsafe { raise(state, "the script was stopped") }
     }
 }
 
@@ -142,7 +250,7 @@ unsafe extern "C-unwind" fn call<const RAISES: bool>(state: *mut lua_State) -> c
         // The arguments may have filled the stack.
         ffi::lua_settop(state, 0);
         let reply = &context.buffers.reply[..];
-        if push_reply(state, &mut { reply }).is_none() {
+        if push_reply(state, context.run, &mut { reply }).is_none() {
             raise(state, "the command returned an invalid reply");
         }
         if RAISES && reply.starts_with(b"-") {
@@ -253,7 +361,7 @@ fn push_number(word: &mut Vec<u8>, number: f64) {
 /// # Safety
 ///
 /// `state` must be that of the current callback, whose frames must own nothing.
-unsafe fn push_reply(state: *mut lua_State, bytes: &mut &[u8]) -> Option<()> {
+unsafe fn push_reply(state: *mut lua_State, run: &Run, bytes: &mut &[u8]) -> Option<()> {
     let end = bytes.iter().position(|byte| *byte == b'\r')?;
     let (&kind, line) = bytes[..end].split_first()?;
     *bytes = bytes.get(end + 2..)?;
@@ -263,6 +371,7 @@ unsafe fn push_reply(state: *mut lua_State, bytes: &mut &[u8]) -> Option<()> {
     // SAFETY: The stack has room for a table, a key and a value, and this frame owns nothing.
     unsafe {
         ffi::luaL_checkstack(state, 4, c"the reply is nested too deeply".as_ptr());
+        raise_if_stopped(state, run);
         match kind {
             b'$' | b'*' if line == b"-1" => ffi::lua_pushboolean(state, 0),
             b'_' => ffi::lua_pushnil(state),
@@ -291,16 +400,16 @@ unsafe fn push_reply(state: *mut lua_State, bytes: &mut &[u8]) -> Option<()> {
                 let len = len()?;
                 ffi::lua_createtable(state, len, 0);
                 for position in 1..=len {
-                    push_reply(state, bytes)?;
+                    push_reply(state, run, bytes)?;
                     ffi::lua_rawseti(state, -2, position.into());
                 }
             }
             b'%' | b'~' => {
                 ffi::lua_createtable(state, 0, len()?);
                 for _ in 0..len()? {
-                    push_reply(state, bytes)?;
+                    push_reply(state, run, bytes)?;
                     match kind {
-                        b'%' => push_reply(state, bytes)?,
+                        b'%' => push_reply(state, run, bytes)?,
                         _ => ffi::lua_pushboolean(state, 1),
                     }
                     ffi::lua_rawset(state, -3);

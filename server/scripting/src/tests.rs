@@ -1,7 +1,8 @@
 use strandline_redis::resp::{Protocol, Reply};
+use strandline_redis::state::kill_switch::{Cause, KillSwitch};
 use strandline_test_script::{Test, fits, parse};
 
-use crate::{Error, Host, Interpreter, KillSwitch, Script};
+use crate::{Error, Host, Interpreter, Script};
 
 /// Answers `RAW bytes` with those bytes, and `ECHO ...` with its arguments.
 struct TestHost(KillSwitch);
@@ -15,7 +16,7 @@ impl Host for TestHost {
                 command[1..].iter().for_each(|argument| reply.bulk(argument));
             }
             b"KILL" => {
-                self.0.kill();
+                self.0.stop_current(Cause::Killed);
                 reply.ok();
             }
             b"ABORT" => return Err("ERR aborted by the host".into()),
@@ -26,6 +27,9 @@ impl Host for TestHost {
     }
 
     fn is_allowed(&self, command: &[Vec<u8>]) -> Option<bool> {
+        if command[0] == b"KILL" {
+            self.0.stop_current(Cause::Killed);
+        }
         Some(command[0] == b"ECHO")
     }
 }
@@ -38,7 +42,8 @@ fn interpreter() -> Interpreter {
 
 /// Returns the RESP3 reply with a space in place of each CRLF.
 fn run(interpreter: &mut Interpreter, source: &str) -> Result<String, Error> {
-    let mut host = TestHost(interpreter.kill_switch());
+    let mut host = TestHost(KillSwitch::default());
+    interpreter.set_kill_switch(host.0.clone());
     let mut out = Vec::new();
     let script = Script::parse(source.as_bytes())?;
     let mut reply = Reply::new(&mut out, Protocol::Resp3);
@@ -92,6 +97,33 @@ fn encoding_many_tables_counts_against_the_limit() {
             other => panic!("{result}: {other:.80?}"),
         }
     }
+}
+
+#[test]
+fn compiling_is_stopped_and_counts_against_the_limit() {
+    let mut interpreter = interpreter();
+    let switch = KillSwitch::default();
+    switch.stop_current(Cause::Killed);
+    interpreter.set_kill_switch(switch);
+    let stopped = interpreter.check(&Script::parse(b"return 1").unwrap());
+    assert_eq!(stopped, Err(Error::Aborted(Cause::Killed.to_string())));
+
+    // The part before the limit would be a valid script.
+    interpreter.instructions_max = 5_000;
+    let long = format!("return 1{}+ 1", " ".repeat(10_000));
+    for source in [&long, "return pcall(loadstring, (' '):rep(10000))"] {
+        match run(&mut interpreter, source) {
+            Err(Error::Aborted(text)) if text.contains("instructions") => {}
+            other => panic!("{other:.80?}"),
+        }
+    }
+}
+
+#[test]
+fn a_killed_script_calls_no_further_function() {
+    // The run would end before the instructions are counted again.
+    let stopped = run(&mut interpreter(), "redis.acl_check_cmd('KILL') return #('a'):upper()");
+    assert_eq!(stopped, Err(Error::Aborted(Cause::Killed.to_string())));
 }
 
 /// Lua's own functions are the reference. They exist in a state without the sandbox.

@@ -204,7 +204,6 @@ impl EventLoop {
                 _ = tick.tick() => {
                     server.monitor.heartbeat();
                     self.end_idle();
-                    server.scripts.stop_slow(false);
                     server.users.disconnect_deleted(&server.clients);
                 }
                 () = &mut asked => break,
@@ -309,7 +308,7 @@ impl EventLoop {
     async fn drain(self: &Rc<Self>) {
         let deadline = Instant::now() + DRAIN_MAX;
         loop {
-            self.server.scripts.stop_slow(true);
+            self.server.stores.stop_slow_requests();
             let is_late = Instant::now() > deadline;
             for task in self.connections.borrow().values() {
                 task.slot.dismiss();

@@ -356,6 +356,34 @@ impl Connection {
     }
 }
 
+/// Limits the time for which the commands of one pipeline or transaction keep their thread.
+#[derive(Debug, Default)]
+pub(super) struct TimeSlice {
+    began: Option<std::time::Instant>,
+    commands: u32,
+}
+
+impl TimeSlice {
+    /// The length of a slice.
+    const TIME_MAX: std::time::Duration = std::time::Duration::from_millis(10);
+    /// The clock is read once for this many commands.
+    const COMMANDS: u32 = 8;
+
+    /// Counts a command, and returns whether the other connections must get a turn now.
+    pub(super) fn is_over(&mut self) -> bool {
+        self.commands = (self.commands + 1) % Self::COMMANDS;
+        if self.commands != 0 {
+            return false;
+        }
+        let now = std::time::Instant::now();
+        let is_over = now - *self.began.get_or_insert(now) >= Self::TIME_MAX;
+        if is_over {
+            self.began = None;
+        }
+        is_over
+    }
+}
+
 /// Lets the thread's other ready connections run first.
 ///
 /// Replies of many connections then leave together, so a client that waits on several of them is

@@ -40,7 +40,6 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use strandline_engine::Error;
 use strandline_node::LogId;
 use strandline_node::clock::{self, Randomness};
 use strandline_redis::clients::OwnedArgs;
@@ -48,6 +47,7 @@ use strandline_redis::commands::{BlockingRequest, Command, Handler, Trait};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
 use strandline_redis::resp::{Args, Limits, Parsed, Reply};
+use strandline_redis::state::budget::Budget;
 use strandline_redis::state::reader::Lookups;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
@@ -64,8 +64,10 @@ use crate::core::{CommandId, audit};
 use crate::net::socket;
 use crate::proxy::{OpenPipe, encode_error};
 use batch::{Batch, Role};
-use commands::{ReadJob, Reads, blocking, copies, everywhere, forwarding, transaction, users};
-use io::yield_to_others;
+use commands::{
+    Obstacle, ReadJob, Reads, blocking, copies, everywhere, forwarding, transaction, users,
+};
+use io::{TimeSlice, yield_to_others};
 use parts::{Input, LastWrites, Proposer, ReadOutcome, ReadState};
 
 /// Replies are sent once they reach this size. The output buffer exceeds it by at most one reply.
@@ -129,8 +131,8 @@ enum Step {
     ConfirmFirst,
     /// It must be retried after this delay, which a rate limit imposes.
     Delay(Duration),
-    /// It is this read, and needs the disk.
-    Cold(CommandId),
+    /// It is this read, and needs the disk or takes long.
+    Cold(CommandId, Obstacle),
     /// It is a read that may block.
     Block(BlockingRequest),
     /// It needs a further action. `is_muted` suppresses that action's reply.
@@ -270,6 +272,7 @@ impl Connection {
 
         let mut stays_open = self.take_messages();
         let mut requests = 0;
+        let mut slice = TimeSlice::default();
         while stays_open {
             if self.output.len() > OUTPUT_LEN_MAX && self.send_in_between().await.is_err() {
                 return false;
@@ -317,6 +320,9 @@ impl Connection {
             self.input.advance(len);
             self.gate.finish_request(len);
             requests += 1;
+            if slice.is_over() {
+                tokio::task::yield_now().await;
+            }
         }
         self.commit_batch().await;
         if stays_open {
@@ -339,8 +345,8 @@ impl Connection {
                 self.commit_batch().await;
                 return Outcome::Done;
             }
-            Step::Cold(id) => {
-                if Box::pin(self.read_cold(id)).await {
+            Step::Cold(id, obstacle) => {
+                if Box::pin(self.read_cold(id, obstacle)).await {
                     return Outcome::Done;
                 }
             }
@@ -800,7 +806,11 @@ impl Connection {
         match outcome.as_ref().map(|outcome| &outcome.result) {
             // The slot has left since the read was routed. Routing it again finds out where to.
             Some(Err(Failure::Refused(CommandError::Closed(_)))) => return Step::Wait,
-            Some(Err(Failure::Store(Error::NotInMemory(_)))) => return Step::Cold(id),
+            Some(Err(failure)) => {
+                if let Some(obstacle) = Obstacle::of(failure) {
+                    return Step::Cold(id, obstacle);
+                }
+            }
             _ => {}
         }
         if self.server.client_memory.must_wait(self.output.len() - before) {
@@ -827,14 +837,14 @@ impl Connection {
         Step::Done
     }
 
-    /// Executes the current request, which is a read that needs the disk. Returns false if it must
-    /// be routed again.
-    async fn read_cold(&mut self, id: CommandId) -> bool {
+    /// Executes the current request, which is a read that needs another thread. Returns false if it
+    /// must be routed again.
+    async fn read_cold(&mut self, id: CommandId, obstacle: Obstacle) -> bool {
         self.send_what_fits();
         self.reads.release_view();
         let command = OwnedArgs::new(self.input.args().from(0));
         let commands = [(self.state.database, command.args())];
-        let reads = ReadJob::run_on_disk_thread(self, &commands, false).await;
+        let reads = ReadJob::run_elsewhere(self, &commands, false, obstacle).await;
         self.reads.set_clock(self.state.route.now_ms());
         if reads.closed.is_some() {
             self.wait_for_route().await;
@@ -859,9 +869,9 @@ impl Connection {
     /// Executes read commands, each with its database, against one view. The replies follow the
     /// header of an array if `is_array`.
     async fn read_together(&mut self, commands: &[(usize, Args<'_>)], is_array: bool) -> Reads {
-        match ReadJob::new(self, is_array).run(commands, false) {
-            Some(reads) => reads,
-            None => ReadJob::run_on_disk_thread(self, commands, is_array).await,
+        match ReadJob::new(self, is_array).run(commands, false, &Budget::brief()) {
+            Ok(reads) => reads,
+            Err(obstacle) => ReadJob::run_elsewhere(self, commands, is_array, obstacle).await,
         }
     }
 

@@ -12,6 +12,7 @@ pub mod memory;
 pub mod routing;
 pub mod scripts;
 pub mod shutdown;
+pub(crate) mod slow;
 pub mod stats;
 pub mod stores;
 
@@ -384,7 +385,7 @@ impl Core {
     /// blocks meanwhile. Clients are served until then, so no slot waits for them to leave.
     pub fn stop(&self) {
         // A group cannot be handed over while its executor is busy.
-        self.scripts.stop_slow(true);
+        self.stores.stop_slow_requests();
         let election_ms = self.config().election_ms;
         let timeout = Duration::from_millis(2 * election_ms).max(HAND_OVER_TIMEOUT_MIN);
         if self.node().is_some_and(|node| node.hand_over(timeout)) {

@@ -11,6 +11,7 @@ mod without_lua {
     use strandline_redis::error::{CommandError, Result};
     use strandline_redis::executor::Calls;
     use strandline_redis::resp::{Args, Reply};
+    use strandline_redis::state::kill_switch::KillSwitch;
 
     /// The reply to every scripting command.
     pub const NO_SCRIPT: &str =
@@ -35,10 +36,8 @@ mod without_lua {
 
         pub(crate) fn remember(&self, _: &[u8]) {}
 
-        pub(crate) fn stop_slow(&self, _: bool) {}
-
-        pub(crate) fn stop_slow_during<T>(&self, close: impl FnOnce() -> T) -> T {
-            close()
+        pub(crate) fn load(&self, _: &[u8], _: &KillSwitch) -> Result<String> {
+            Err(CommandError::other(NO_SCRIPT).into())
         }
 
         pub(crate) fn eval(

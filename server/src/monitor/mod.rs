@@ -11,6 +11,7 @@
 
 pub mod alerts;
 mod backlogs;
+mod executors;
 pub mod history;
 pub mod http;
 pub(crate) mod info;
@@ -95,6 +96,7 @@ impl Setup {
             if monitor.core.config().forward_port != 0 {
                 runtime.spawn(ports::watch(monitor.clone()));
             }
+            runtime.spawn(executors::watch(monitor.core.clone()));
             runtime.spawn(announce(monitor.clone(), own_events));
             runtime.block_on(async {
                 tokio::select! {

@@ -59,8 +59,13 @@ impl Monitor {
         self.observed().heartbeats.insert(std::thread::current().id(), Instant::now());
     }
 
-    pub(crate) fn is_stuck(&self) -> bool {
-        self.observed().heartbeats.values().any(|beat| beat.elapsed() > STUCK_AFTER)
+    /// Returns the kind of thread that is stuck, if one is.
+    pub(crate) fn stuck_thread(&self) -> Option<&'static str> {
+        if self.observed().heartbeats.values().any(|beat| beat.elapsed() > STUCK_AFTER) {
+            return Some("a connection thread");
+        }
+        let mut seen = self.core.stores().into_iter().filter_map(|store| store.look_at_executor());
+        seen.any(|seen| seen.is_stuck()).then_some("an executor")
     }
 
     pub(crate) fn observed(&self) -> MutexGuard<'_, Observed> {

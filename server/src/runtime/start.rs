@@ -325,9 +325,9 @@ impl RunningServer {
     ///
     /// If not everything could be made durable, or a thread had panicked.
     pub fn finish(self) -> Result<()> {
-        // The script of another node's client, or of one that has left, can run until the end.
+        // The request of another node's client, or of one that has left, can run until the end.
         let server = self.server.clone();
-        server.scripts.stop_slow_during(|| self.close())
+        server.stores.stop_slow_requests_during(|| self.close())
     }
 
     fn close(mut self) -> Result<()> {

@@ -3,6 +3,7 @@
 mod audit;
 mod backups;
 mod buffers;
+mod hostile;
 mod listening;
 mod monitoring;
 mod rate_limits;

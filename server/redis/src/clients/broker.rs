@@ -14,11 +14,12 @@ use strandline_engine::Index;
 use strandline_replication::cluster::SlotSet;
 
 use super::events::{Event, Events};
+use super::patterns::Patterns;
 use super::{NotifyFlags, lock};
 use crate::encoding::slot::slot_of;
 use crate::error::{CommandError, refuse, refuse_if};
-use crate::parse::pattern::matches as pattern_matches;
 use crate::resp::{Protocol, Reply, encode_strings};
+use crate::state::budget::{Budget, COMPARISON_STEPS};
 
 /// The maximum length of a channel name or pattern in bytes. Patterns are matched while entries are
 /// applied, so this bounds the delay that one of them can cause.
@@ -83,7 +84,8 @@ struct Queue {
     frames: VecDeque<Arc<[u8]>>,
     len: usize,
     has_overflowed: bool,
-    /// Whether this node has missed messages of the database, or has stopped receiving them.
+    /// Whether this node has missed messages of the database, has stopped receiving them, or has
+    /// given up a pattern of the client.
     is_cut_off: bool,
     /// The shard channels whose slots have left, and whose subscriptions must be cancelled.
     moved: BTreeSet<Vec<u8>>,
@@ -124,6 +126,15 @@ fn send(recipients: &Recipients, frame: &Arc<[u8]>, queue_len_max: Option<usize>
     }
 }
 
+/// Ends the messages of these clients, whose connections then close.
+fn cut_off(recipients: &Recipients) {
+    for queue in recipients.values() {
+        let mut queue = lock(queue);
+        queue.is_cut_off = true;
+        queue.wake();
+    }
+}
+
 /// Encodes a message for the subscribers of its channel, or of `pattern`.
 fn encode_message(
     topic: Topic,
@@ -160,36 +171,54 @@ impl std::fmt::Debug for Observer {
 }
 
 impl Registry {
+    /// Starts a delivery of messages of this kind.
+    fn patterns(&self, topic: Topic) -> Patterns<'_, Recipients> {
+        let patterns = self.topics[Topic::Pattern as usize].iter();
+        Patterns::new(patterns.take_while(|_| topic == Topic::Channel))
+    }
+
     /// Calls `visit` for the subscribers of a channel, and for those of each matching pattern.
-    /// Returns the number of subscriptions.
+    /// Returns the number of subscriptions. `len` is that of the payload.
     fn visit(
         &self,
+        patterns: &mut Patterns<'_, Recipients>,
         topic: Topic,
-        channel: &[u8],
+        (channel, len): (&[u8], usize),
         mut visit: impl FnMut(Option<&[u8]>, &Recipients),
     ) -> usize {
-        let direct = self.topics[topic as usize].get(channel).map(|recipients| (None, recipients));
-        let patterns = self.topics[Topic::Pattern as usize]
-            .iter()
-            .take_while(|_| topic == Topic::Channel)
-            .filter(|(pattern, _)| pattern_matches(pattern, channel, false))
-            .map(|(pattern, recipients)| (Some(&pattern[..]), recipients));
         let mut count = 0;
-        for (pattern, recipients) in direct.into_iter().chain(patterns) {
+        let mut visit = |pattern: Option<&[u8]>, recipients: &Recipients| {
             visit(pattern, recipients);
             count += recipients.len();
+        };
+
+        if let Some(recipients) = self.topics[topic as usize].get(channel) {
+            visit(None, recipients);
+        }
+        if topic == Topic::Channel {
+            patterns.visit(
+                (channel, len),
+                |name, recipients| visit(Some(name), recipients),
+                cut_off,
+            );
         }
         count
     }
 
-    fn publish(&self, topic: Topic, channel: &[u8], payload: &[u8]) -> usize {
-        self.visit(topic, channel, |pattern, recipients| {
+    fn publish(
+        &self,
+        patterns: &mut Patterns<'_, Recipients>,
+        topic: Topic,
+        channel: &[u8],
+        payload: &[u8],
+    ) -> usize {
+        self.visit(patterns, topic, (channel, payload.len()), |pattern, recipients| {
             let frame = encode_message(topic, pattern, channel, payload);
             send(recipients, &frame, self.queue_len_max);
         })
     }
 
-    fn notify(&self, event: Event<'_>) {
+    fn notify(&self, patterns: &mut Patterns<'_, Recipients>, event: Event<'_>) {
         if !self.flags.includes(event.class) {
             return;
         }
@@ -200,7 +229,8 @@ impl Registry {
         {
             if self.flags.has(letter) {
                 let prefix = format!("__key{kind}@{}__:", event.database);
-                self.publish(Topic::Channel, &[prefix.as_bytes(), suffix].concat(), payload);
+                let channel = [prefix.as_bytes(), suffix].concat();
+                self.publish(patterns, Topic::Channel, &channel, payload);
             }
         }
     }
@@ -234,23 +264,54 @@ impl Broker {
 
     /// Sends a message to this node's subscribers only, and returns their number.
     pub fn publish(&self, topic: Topic, channel: &[u8], payload: &[u8]) -> usize {
-        lock(&self.registry).publish(topic, channel, payload)
+        let registry = lock(&self.registry);
+        registry.publish(&mut registry.patterns(topic), topic, channel, payload)
     }
 
     /// Sends a message to those of this node's subscribers whose client ids are in `clients`.
     pub fn publish_to(&self, clients: &BTreeSet<u64>, channel: &[u8], payload: &[u8]) {
         let registry = lock(&self.registry);
-        registry.visit(Topic::Channel, channel, |pattern, recipients| {
-            let mut chosen = recipients.clone();
-            chosen.retain(|id, _| clients.contains(id));
-            let frame = encode_message(Topic::Channel, pattern, channel, payload);
-            send(&chosen, &frame, registry.queue_len_max);
-        });
+        let patterns = &mut registry.patterns(Topic::Channel);
+        registry.visit(
+            patterns,
+            Topic::Channel,
+            (channel, payload.len()),
+            |pattern, recipients| {
+                let mut chosen = recipients.clone();
+                chosen.retain(|id, _| clients.contains(id));
+                let frame = encode_message(Topic::Channel, pattern, channel, payload);
+                send(&chosen, &frame, registry.queue_len_max);
+            },
+        );
     }
 
     /// Returns the number of subscriptions that a message to `channel` would reach.
     pub fn reach(&self, topic: Topic, channel: &[u8]) -> usize {
-        lock(&self.registry).visit(topic, channel, |_, _| {})
+        self.measure_reach(topic, channel).0
+    }
+
+    /// Returns [`reach`](Self::reach), and the comparisons that it has taken.
+    fn measure_reach(&self, topic: Topic, channel: &[u8]) -> (usize, usize) {
+        let registry = lock(&self.registry);
+        let mut patterns = registry.patterns(topic);
+        let count = registry.visit(&mut patterns, topic, (channel, 0), |_, _| {});
+        (count, patterns.comparisons())
+    }
+
+    /// Returns the reply to `PUBLISH`, and charges `budget` for the patterns. That also limits the
+    /// work of delivering the messages of one request.
+    pub(crate) fn count_receivers(
+        &self,
+        topic: Topic,
+        channel: &[u8],
+        covers_all_nodes: bool,
+        budget: &Budget,
+    ) -> Result<usize, CommandError> {
+        let own = self.measure_reach(topic, channel);
+        let remote =
+            if covers_all_nodes { self.measure_remote_reach(topic, channel) } else { (0, 0) };
+        budget.count_steps((own.1 + remote.1) * COMPARISON_STEPS)?;
+        Ok(own.0 + remote.0)
     }
 
     /// Returns the number of clients that have subscribed to exactly this name.
@@ -313,15 +374,25 @@ impl Broker {
 
     /// Like [`reach`](Self::reach), for the other nodes.
     pub fn remote_reach(&self, topic: Topic, channel: &[u8]) -> usize {
-        let direct = self.remote_subscribers(topic, channel);
+        self.measure_remote_reach(topic, channel).0
+    }
+
+    fn measure_remote_reach(&self, topic: Topic, channel: &[u8]) -> (usize, usize) {
+        let mut count = self.remote_subscribers(topic, channel);
         if topic != Topic::Channel {
-            return direct;
+            return (count, 0);
         }
 
         let remote = lock(&self.remote);
         let patterns = remote.values().flat_map(|counts| &counts[Topic::Pattern as usize]);
-        let matching = patterns.filter(|(pattern, _)| pattern_matches(pattern, channel, false));
-        direct + matching.map(|(_, count)| count).sum::<usize>()
+        let mut patterns = Patterns::new(patterns);
+        patterns.visit((channel, 0), |_, subscribers| count += subscribers, |_| {});
+        (count, patterns.comparisons())
+    }
+
+    /// Returns the length of [`remote_names`](Self::remote_names).
+    pub(crate) fn remote_name_count(&self, topic: Topic) -> usize {
+        lock(&self.remote).values().map(|counts| counts[topic as usize].len()).sum()
     }
 
     /// Like [`names`](Self::names), for the other nodes. A name can occur once for each.
@@ -368,27 +439,29 @@ impl Broker {
     /// messages of the database or no longer receives them. They get no later message.
     pub fn cut_off(&self) {
         let registry = lock(&self.registry);
-        for queue in registry.topics.iter().flat_map(BTreeMap::values).flat_map(BTreeMap::values) {
-            let mut queue = lock(queue);
-            queue.is_cut_off = true;
-            queue.wake();
-        }
+        registry.topics.iter().flat_map(BTreeMap::values).for_each(cut_off);
     }
 
     /// Sends the notifications and messages of entries that have become visible, in log order.
     pub(crate) fn deliver(&self, events: &Events, messages: &[Message]) {
         let registry = lock(&self.registry);
-        if registry.topics.iter().all(BTreeMap::is_empty) {
+        let has_nothing = messages.is_empty() && registry.flags == NotifyFlags::default();
+        if has_nothing || registry.topics.iter().all(BTreeMap::is_empty) {
             return;
         }
+
+        let patterns = &mut registry.patterns(Topic::Channel);
         let mut events = events.iter();
         let mut position = 0;
         for message in messages {
-            events.by_ref().take(message.position - position).for_each(|one| registry.notify(one));
+            events
+                .by_ref()
+                .take(message.position - position)
+                .for_each(|one| registry.notify(patterns, one));
             position = message.position;
-            registry.publish(message.topic, &message.channel, &message.payload);
+            registry.publish(patterns, message.topic, &message.channel, &message.payload);
         }
-        events.for_each(|event| registry.notify(event));
+        events.for_each(|event| registry.notify(patterns, event));
     }
 }
 

@@ -7,6 +7,7 @@
 mod broker;
 pub mod events;
 mod owned;
+mod patterns;
 mod relay;
 #[cfg(test)]
 mod tests;

@@ -87,3 +87,17 @@ fn blocking_requests_name_their_keys_and_timeout() {
         assert_eq!(request.map(|request| (request.keys, request.timeout_ms)), expected, "{line}");
     }
 }
+
+#[test]
+fn a_subscriber_whose_pattern_is_too_complex_for_a_message_is_cut_off_alone() {
+    let mut fixture = Fixture::default();
+    let [hostile, other] = [(1, "*<2000*a>b*"), (2, "*a")].map(|(id, pattern)| {
+        let mut subscriber = Subscriber::new(fixture.shared.broker.clone(), id);
+        subscriber.subscribe(Topic::Pattern, expand(pattern).as_bytes());
+        subscriber
+    });
+
+    check(&mut fixture, &[("publish <4000*a> m", ":1")]);
+    assert!(hostile.is_cut_off());
+    assert!(!other.is_cut_off() && other.queued_len() > 0);
+}

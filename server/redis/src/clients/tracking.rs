@@ -285,9 +285,13 @@ impl Tracking {
         for (key, writer) in changes {
             table.invalidate(key, |token, member| is_told(*writer, token, member));
         }
+
+        // Comparing each prefix with each key would take the product of their numbers.
+        let mut sorted: Vec<_> = changes.iter().filter(|_| !table.listeners.is_empty()).collect();
+        sorted.sort_unstable_by_key(|(key, _)| *key);
         for (prefix, tokens) in &table.listeners {
-            let matching: Vec<_> =
-                changes.iter().filter(|(key, _)| key.starts_with(prefix)).collect();
+            let rest = &sorted[sorted.partition_point(|(key, _)| *key < &prefix[..])..];
+            let matching = &rest[..rest.partition_point(|(key, _)| key.starts_with(prefix))];
             for token in tokens.iter().take_while(|_| !matching.is_empty()) {
                 let member = &table.members[token];
                 let told = matching.iter().filter(|(_, writer)| is_told(*writer, *token, member));

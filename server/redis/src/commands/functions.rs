@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 use strandline_engine::{Range, Read};
 
 use super::object::{subcommand_arity, unknown_subcommand};
-use super::pattern_matches;
 use crate::commands::prelude::*;
 use crate::encoding::{ELEMENTS, key};
 use crate::error::malformed;
 use crate::rdb::input::{Input, push_string};
 use crate::rdb::{self, FUNCTION};
+use crate::state::budget::Budget;
 
 /// The most bytes in the rows of all libraries. They must fit in the last piece of a slot move.
 pub const LEN_MAX: usize = 8 << 20;
@@ -113,7 +113,7 @@ pub(crate) fn execute(
     reply: &mut Reply<'_>,
 ) -> Result {
     if !is_change(args) {
-        return inspect(Some(&apply.changes), args, reply);
+        return inspect(Some(&apply.changes), apply.budget(), args, reply);
     }
     // The mover reads the libraries after the seal, and the target must not miss a change.
     apply.check_none_sealed()?;
@@ -121,9 +121,9 @@ pub(crate) fn execute(
     let mut catalog = Catalog::read(&apply.changes)?;
     let mut loaded = None;
     match (&args.at(1).to_ascii_lowercase()[..], args.len()) {
-        (b"load", 3..) => loaded = Some(catalog.load(args, compile)?),
-        (b"restore", 3 | 4) => catalog.restore(args, compile)?,
-        (b"delete", 3) if catalog.remove(args.at(2))? => {}
+        (b"load", 3..) => loaded = Some(catalog.load(apply.budget(), args, compile)?),
+        (b"restore", 3 | 4) => catalog.restore(apply.budget(), args, compile)?,
+        (b"delete", 3) if catalog.remove(apply.budget(), args.at(2))? => {}
         (b"delete", 3) => return refuse(LIBRARY_NOT_FOUND),
         (b"flush", 3) if !args.is(2, "sync") && !args.is(2, "async") => {
             return refuse("ERR FUNCTION FLUSH only supports SYNC|ASYNC option");
@@ -155,11 +155,18 @@ pub(crate) fn execute(
 /// # Errors
 ///
 /// The reply for the client.
-pub fn inspect(rows: Option<&dyn Read>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub fn inspect(
+    rows: Option<&dyn Read>,
+    budget: &Budget,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
     let libraries = rows.map(libraries).transpose()?.unwrap_or_default();
+    libraries.values().flatten().try_for_each(|_| budget.count_row(0))?;
+
     let code_of = |name: &str| rows.map_or(Ok(Vec::new()), |rows| code(rows, name));
     if args.is(1, "list") {
-        return list(libraries, code_of, args, reply);
+        return list(libraries, code_of, budget, args, reply);
     }
     refuse_if(!args.is(1, "dump"), unknown_subcommand(args))?;
     refuse_if(args.len() != 2, subcommand_arity(args))?;
@@ -181,8 +188,9 @@ pub fn payload(codes: &[Vec<u8>]) -> Vec<u8> {
 
 /// `FUNCTION LIST [LIBRARYNAME pattern] [WITHCODE]`
 fn list(
-    mut libraries: BTreeMap<String, Vec<Function>>,
+    all: BTreeMap<String, Vec<Function>>,
     code_of: impl Fn(&str) -> Result<Vec<u8>>,
+    budget: &Budget,
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
@@ -199,9 +207,12 @@ fn list(
             return refuse(format!("ERR Unknown argument {}", shown(rest.at(0))));
         }
     }
-    libraries.retain(|name, _| {
-        pattern.is_none_or(|pattern| pattern_matches(pattern, name.as_bytes(), true))
-    });
+    let mut libraries = BTreeMap::new();
+    for (name, functions) in all {
+        if budget.matches(pattern.unwrap_or(b"*"), name.as_bytes(), true)? {
+            libraries.insert(name, functions);
+        }
+    }
     let codes = libraries.keys().map(|name| has_code.then(|| code_of(name)).transpose());
     let codes: Vec<_> = codes.collect::<Result<_>>()?;
 
@@ -265,13 +276,14 @@ impl Catalog {
     }
 
     /// Removes a library, and returns whether it existed.
-    fn remove(&mut self, name: &[u8]) -> Result<bool> {
+    fn remove(&mut self, budget: &Budget, name: &[u8]) -> Result<bool> {
         if self.rows.remove(&row_key(LIBRARY_ROW, name)).is_none() {
             return Ok(false);
         }
         let prefix = row_key(FUNCTION_ROW, &[]);
         let mut removed = BTreeSet::new();
         for (key, value) in self.rows.iter().filter(|(key, _)| key.starts_with(&prefix)) {
+            budget.count_row(value.len())?;
             if decode(value)?.library.as_bytes() == name {
                 removed.insert(key.clone());
             }
@@ -297,31 +309,43 @@ impl Catalog {
     }
 
     /// `FUNCTION LOAD [REPLACE] code`. Returns the name of the library.
-    fn load(&mut self, args: Args<'_>, compile: Compile<'_>) -> Result<String> {
+    fn load(&mut self, budget: &Budget, args: Args<'_>, compile: Compile<'_>) -> Result<String> {
         let last = args.len() - 1;
         if let Some(at) = (2..last).find(|at| !args.is(*at, "replace")) {
             return refuse(format!("ERR Unknown option given: {}", shown(args.at(at))));
         }
         let functions = compile(args.at(last))?;
         let name = functions[0].library.clone();
-        if self.remove(name.as_bytes())? && last == 2 {
+        if self.remove(budget, name.as_bytes())? && last == 2 {
             return refuse(format!("ERR Library '{name}' already exists"));
         }
         self.add(args.at(last), &functions).map(|()| name)
     }
 
     /// `FUNCTION RESTORE payload [FLUSH | APPEND | REPLACE]`
-    fn restore(&mut self, args: Args<'_>, compile: Compile<'_>) -> Result {
+    fn restore(&mut self, budget: &Budget, args: Args<'_>, compile: Compile<'_>) -> Result {
         refuse_if(
             args.len() == 4 && !["flush", "append", "replace"].iter().any(|name| args.is(3, name)),
             "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.",
         )?;
         let mut input = Input::for_entry(rdb::unseal(args.at(2)).ok_or(rdb::DAMAGED)?);
         let mut libraries = Vec::new();
+        let mut len = 0;
         while !input.is_empty() {
             refuse_if(input.byte()? != FUNCTION, "ERR given type is not a function")?;
             let code = input.string()?;
-            libraries.push((compile(&code)?, code));
+            let functions = compile(&code)?;
+
+            // A short library can register many functions with long descriptions.
+            let size = |Function { name, library, description, .. }: &Function| {
+                ELEMENT_OVERHEAD
+                    + name.len()
+                    + library.len()
+                    + description.as_ref().map_or(0, Vec::len)
+            };
+            len += code.len() + functions.iter().map(size).sum::<usize>();
+            check_size(len, LEN_MAX, "bytes in all function libraries")?;
+            libraries.push((functions, code));
         }
 
         // All go first, because a function may have moved from one library to another.
@@ -329,7 +353,7 @@ impl Catalog {
             self.rows.clear();
         } else if args.is(3, "replace") {
             for (functions, _) in &libraries {
-                self.remove(functions[0].library.as_bytes())?;
+                self.remove(budget, functions[0].library.as_bytes())?;
             }
         }
         libraries.iter().try_for_each(|(functions, code)| self.add(code, functions))

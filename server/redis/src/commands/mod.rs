@@ -42,6 +42,16 @@ pub type CheckHandler = fn(Args<'_>) -> Result<(), CommandError>;
 /// Executes a write command. If it fails, the caller rolls back its writes and its reply.
 pub type ApplyHandler = fn(&mut Apply<'_>, Args<'_>, &mut Reply<'_>) -> Result;
 
+/// The most arguments of a command that the server handles itself, unless it runs a script or
+/// lists keys or channels. Their handlers have no budget. `CLUSTER ADDSLOTSRANGE` can need 32,770.
+pub const SERVER_ARGS_MAX: usize = 40_000;
+
+/// A write with more arguments, or a transaction with more commands, is never brief.
+pub const BRIEF_ARGS_MAX: usize = 256;
+
+/// A longer script is not compiled on a connection's thread, because that can take quadratic time.
+const BRIEF_SCRIPT_LEN_MAX: usize = 16 << 10;
+
 /// How a command is executed.
 #[derive(Clone, Copy, Debug)]
 pub enum Handler {
@@ -143,6 +153,9 @@ impl Command {
         if !self.takes(args.len()) {
             return Err(CommandError::Arity(self.name.to_owned()));
         }
+        if args.len() > SERVER_ARGS_MAX && !self.takes_long_lists() {
+            return Err(format!("ERR the command has more than {SERVER_ARGS_MAX} arguments").into());
+        }
         if args.from(1).all(|argument| argument.len() <= USER_KEY_LEN_MAX) {
             return Ok(());
         }
@@ -152,6 +165,12 @@ impl Command {
             Some(len) => Err(CommandError::KeyTooLong { len }),
             None => Ok(()),
         }
+    }
+
+    /// Returns whether the command is exempt from [`SERVER_ARGS_MAX`].
+    pub fn takes_long_lists(&self) -> bool {
+        let lists = [Trait::Subscribes, Trait::Unsubscribes, Trait::Watches];
+        self.has_data() || lists.into_iter().any(|one| self.has(one))
     }
 
     /// Executes the command as part of the request of `apply`.
@@ -192,6 +211,7 @@ impl Command {
     /// Returns whether the command need not wait for the earlier writes of its pipeline.
     pub fn is_immediate(&self, args: Args<'_>) -> bool {
         self.traits.iter().any(|one| match one {
+            Trait::ImmediateFor(_) if self.loads_long_script(args) => false,
             Trait::ImmediateFor(subcommands) => subcommands.iter().any(|name| args.is(1, name)),
             // Each request carries the number of its database, but a name selects another group.
             Trait::Selects => numbers::database(args.at(1)).is_ok(),
@@ -207,6 +227,16 @@ impl Command {
     /// Returns whether the first argument is the source of a script.
     pub fn carries_script(&self) -> bool {
         self.has(Trait::CarriesScript)
+    }
+
+    /// Returns whether this is `SCRIPT LOAD` with a script.
+    pub fn loads_script(&self, args: Args<'_>) -> bool {
+        self.has(Trait::ManagesScripts) && args.is(1, "load") && args.len() == 3
+    }
+
+    /// Returns whether this is `SCRIPT LOAD` with a script that another thread must compile.
+    pub fn loads_long_script(&self, args: Args<'_>) -> bool {
+        self.loads_script(args) && args.at(2).len() > BRIEF_SCRIPT_LEN_MAX
     }
 
     /// Returns whether this is a `FUNCTION` command that changes the libraries.
@@ -229,9 +259,11 @@ impl Command {
         self.is_write() || self.runs_script() && !self.flags.contains(&"readonly")
     }
 
-    /// Returns whether the time of the command follows from the size of its arguments.
+    /// Returns whether the command is likely to take so little time that a connection's thread may
+    /// try it, with a [brief](crate::state::budget::Budget::brief) budget.
     pub fn is_brief(&self, args: Args<'_>) -> bool {
         match self.name {
+            _ if args.len() > BRIEF_ARGS_MAX => false,
             // Redis calls these fast, however many elements they take. Two digits allow for 99.
             "lpop" | "rpop" | "spop" | "zpopmin" | "zpopmax" => {
                 args.get(2).is_none_or(|count| count.len() <= 2)

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use crate::clients::{Broker, Topic, check_channel};
 use crate::commands::collections::blocking;
 use crate::commands::object::{help, subcommand_arity, unknown_subcommand};
-use crate::commands::pattern_matches;
 use crate::commands::prelude::*;
 use crate::commands::table::row::Flags;
 use crate::encoding::slot::slot_of;
+use crate::state::budget::{Budget, ROW_STEPS};
 
 const CONTROL: Flags = &["noscript", "loading", "stale", "fast", "allow_busy"];
 const EXEC: Flags = &["noscript", "loading", "stale", "skip_slowlog"];
@@ -44,9 +44,11 @@ fn publish(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>, topic: 
     if topic == Topic::Shard {
         apply.admit(args.at(1))?;
     }
-    let remote = apply.broker.filter(|_| apply.ownership().is_none());
-    let remote = remote.map_or(0, |broker| broker.remote_reach(topic, args.at(1)));
-    reply.count(apply.broker.map_or(0, |broker| broker.reach(topic, args.at(1))) + remote);
+    let covers_all_nodes = apply.ownership().is_none();
+    let count = |broker: &Broker| {
+        broker.count_receivers(topic, args.at(1), covers_all_nodes, apply.budget())
+    };
+    reply.count(apply.broker.map_or(Ok(0), count)?);
     apply.publish(topic, args.at(1), args.at(2));
     Ok(())
 }
@@ -56,27 +58,34 @@ fn publish(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>, topic: 
 ///
 /// # Errors
 ///
-/// If the subcommand or the number of its arguments is invalid.
+/// If the subcommand or the number of its arguments is invalid, or `budget` is used up.
 pub fn describe_subscribers(
     broker: &Broker,
     covers_all_nodes: bool,
+    budget: &Budget,
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
     let subcommand = args.at(1).to_ascii_lowercase();
     let topic = if subcommand.starts_with(b"shard") { Topic::Shard } else { Topic::Channel };
     let remote = covers_all_nodes.then_some(broker);
-    let names = |topic| -> BTreeSet<Vec<u8>> {
+    let names = |topic| -> Result<BTreeSet<Vec<u8>>> {
+        let count = broker.name_count(topic) + broker.remote_name_count(topic);
+        budget.count_steps(count * ROW_STEPS)?;
+
         let remote = remote.into_iter().flat_map(|broker| broker.remote_names(topic));
-        broker.names(topic).into_iter().chain(remote).collect()
+        Ok(broker.names(topic).into_iter().chain(remote).collect())
     };
 
     match (&subcommand[..], args.len()) {
         (b"channels" | b"shardchannels", 2 | 3) => {
-            let mut names = names(topic);
-            names.retain(|name| args.get(2).is_none_or(|glob| pattern_matches(glob, name, false)));
-            reply.array(names.len());
-            names.iter().for_each(|name| reply.bulk(name));
+            let glob = args.get(2).unwrap_or(b"*");
+            let mut matching = Vec::new();
+            for name in names(topic)? {
+                matching.extend(budget.matches(glob, &name, false)?.then_some(name));
+            }
+            reply.array(matching.len());
+            matching.iter().for_each(|name| reply.bulk(name));
         }
         (b"numsub" | b"shardnumsub", len) => {
             reply.array(2 * (len - 2));
@@ -86,7 +95,7 @@ pub fn describe_subscribers(
                 reply.count(broker.subscribers(topic, name) + remote);
             }
         }
-        (b"numpat", 2) => reply.count(names(Topic::Pattern).len()),
+        (b"numpat", 2) => reply.count(names(Topic::Pattern)?.len()),
         (b"help", 2) => help(reply, HELP),
         (b"channels" | b"shardchannels" | b"numpat" | b"help", _) => {
             return refuse(subcommand_arity(args));
@@ -132,7 +141,8 @@ pub(crate) fn execute_in_entry(
         ("pubsub", _) => {
             let covers_all_nodes = apply.ownership().is_none();
             let unused = Broker::default();
-            describe_subscribers(apply.broker.unwrap_or(&unused), covers_all_nodes, args, reply)?
+            let broker = apply.broker.unwrap_or(&unused);
+            describe_subscribers(broker, covers_all_nodes, apply.budget(), args, reply)?
         }
         ("time", _) => {
             reply.array(2);

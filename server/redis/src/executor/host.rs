@@ -13,6 +13,8 @@ use crate::commands::{Command, Trait, functions, table};
 use crate::error::{CommandError, Failure, Result, refuse};
 use crate::resp::{Args, Reply};
 use crate::state::apply::{Apply, Effects};
+use crate::state::budget::{BYTES_PER_STEP, Store};
+use crate::state::kill_switch::KillSwitch;
 use crate::state::reader::Lookups;
 use crate::state::round::Change;
 
@@ -81,7 +83,7 @@ pub trait Host: Send + Sync {
         refuse("TRYAGAIN the server is starting")
     }
 
-    /// Executes `EVAL`, `FCALL`, one of their variants, or `FUNCTION`.
+    /// Executes `EVAL`, `FCALL`, one of their variants, `FUNCTION` or `SCRIPT LOAD`.
     ///
     /// # Errors
     ///
@@ -186,6 +188,8 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
     ) -> Result {
         let command = &table::COMMANDS[place];
         let host = self.host;
+        let len: usize = args.from(0).map(|argument| argument.len() + BYTES_PER_STEP).sum();
+        self.apply.budget().count_row(len)?;
         if let Some(reads) = &mut self.reads {
             let keys = command.key_positions(args).map(|at| args.at(at));
             if command.runs_script() {
@@ -196,13 +200,17 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
         }
 
         let began = host.elapsed();
-        let result = if command.runs_script() || command.has(Trait::ManagesFunctions) {
+        let result = if command.is_scripting() {
             // `SELECT` in a script does not affect its client.
             let database = self.apply.database;
             let result = host.eval(self, command, args, reply);
             self.apply.database = database;
             self.is_read_only = false;
-            result
+            match result {
+                Err(Failure::Store(_)) => result,
+                // A library reports a stop as an ordinary error, which would not undo the request.
+                _ => self.apply.budget().count_steps(0).map_err(Failure::from).and(result),
+            }
         } else if command.has(Trait::DescribesServer) {
             host.describe(command, args, reply)
         } else if let Some(text) =
@@ -217,7 +225,10 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
         let error = match &result {
             Ok(()) => None,
             // These requests are sent again or answered by the connection.
-            Err(Failure::Store(_) | Failure::Refused(CommandError::Closed(_))) => return result,
+            Err(
+                Failure::Store(_)
+                | Failure::Refused(CommandError::Closed(_) | CommandError::NotBrief),
+            ) => return result,
             Err(Failure::Refused(error)) => Some(error),
         };
         let lookups = if command.is_write() { Lookups::default() } else { lookups };
@@ -303,6 +314,11 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
         let command = table::find_for_client(args.at(0)).filter(|found| found.takes(args.len()))?;
         let user = self.apply.user.as_ref();
         Some(user.is_none_or(|user| user.check(command, args, self.apply.database).is_ok()))
+    }
+
+    /// Returns the switch that stops the request, and with it its scripts.
+    pub fn kill_switch(&self) -> KillSwitch {
+        self.apply.budget().kill_switch().cloned().unwrap_or_default()
     }
 
     /// Returns the rows that the request sees, for [`functions::find`].

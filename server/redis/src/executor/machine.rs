@@ -28,6 +28,7 @@ use crate::state::apply::{KEYSPACES, State};
 use crate::state::cache::{Cache, Write};
 use crate::state::changed::{LIBRARIES, Listeners};
 use crate::state::events::Events;
+use crate::state::kill_switch::KillSwitch;
 use crate::state::round::{self, Change};
 
 /// The state that the machine shares with readers and with the executor.
@@ -65,6 +66,8 @@ pub struct Shared {
     pub(crate) listeners: Listeners,
     /// The sizes at which the executor ends and divides rounds.
     pub limits: RoundLimits,
+    /// Shows the request that the executor is running, and stops it.
+    pub kill_switch: KillSwitch,
     sessions: Sessions,
     /// Locked while messages are delivered, which keeps them in order.
     broadcasts: Mutex<Broadcasts>,

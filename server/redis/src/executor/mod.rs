@@ -59,7 +59,7 @@ use crate::request::{self, Envelope};
 use crate::resp::{Args, Protocol, Reply, Span};
 use crate::slots::{Closed, Shard};
 use crate::state::apply::{Apply, Effects, State};
-use crate::state::budget::ENTRY_WRITE_LEN_MAX;
+use crate::state::budget::{BRIEF_STEPS_MAX, Budget, ENTRY_WRITE_LEN_MAX, Store};
 use crate::state::overlay::{Layered, Overlay};
 use crate::state::round::{self, Change};
 use crate::types::{ByteString, Hash};
@@ -70,6 +70,9 @@ const REPLIES_LEN_MAX: usize = 1 << 20;
 /// A proposal stops after a slow request once it has run for this long. A pipeline of scripts would
 /// otherwise keep the other clients waiting until they are refused.
 const PROPOSAL_TIME_MAX: Duration = Duration::from_millis(50);
+
+/// A brief request counts as slow for that purpose if it has taken more steps than this.
+const UNTIMED_STEPS_MAX: usize = BRIEF_STEPS_MAX / 64;
 
 /// The reply to a waiter is logged. If it is longer, the waiter's node sends the command again.
 const DELIVERY_LEN_MAX: usize = 1 << 20;
@@ -173,6 +176,18 @@ impl<'a> Request<'a> {
             && !self.is_command_with(Trait::Numbered)
     }
 
+    /// Returns its budget. A brief request may be running on a connection's thread, unless it
+    /// `must_wait`.
+    fn budget(&self, must_wait: bool, shared: &Shared) -> Budget {
+        match self.envelope.opcode {
+            _ if self.envelope.is_brief && !must_wait => Budget::brief(),
+            OPCODE_COMMAND | OPCODE_TRANSACTION | OPCODE_WATCH => {
+                Budget::stopped_by(&shared.kill_switch)
+            }
+            _ => Budget::default(),
+        }
+    }
+
     /// Whether its messages need an entry. When the leader fails, a follower repeats the requests
     /// that its log does not show. It leaves out a `PUBLISH`, but cannot tell what a script did.
     fn must_log_messages(&self) -> bool {
@@ -211,6 +226,10 @@ struct Draft {
     is_disk_full: bool,
     /// The envelope of the request that is being executed, or the default between requests.
     envelope: Envelope,
+    /// The budget for the next call of [`run`](Self::run).
+    budget: Budget,
+    /// The steps that the last call has taken.
+    steps: usize,
 }
 
 impl Draft {
@@ -225,6 +244,8 @@ impl Draft {
             publications: 0,
             is_disk_full,
             envelope: Envelope::default(),
+            budget: Budget::default(),
+            steps: 0,
         }
     }
 
@@ -237,12 +258,14 @@ impl Draft {
         action: impl FnOnce(&mut Calls<'_, '_, '_>, &mut Reply<'_>) -> Result,
     ) -> Result {
         let Envelope { tracker, is_proxied, .. } = self.envelope;
+        let budget = std::mem::take(&mut self.budget);
         let Self { shared, state, overlay, effects, .. } = self;
         let host = shared.host();
         // On a replica, the cache can be ahead of the view.
         let may_write = host.refusal(true).is_none();
         let cache = may_write.then_some(&shared.cache);
-        let mut apply = Apply::new(Layered { overlay, base }, state, effects, cache, header);
+        let mut apply =
+            Apply::new(Layered { overlay, base }, state, effects, cache, header, budget);
         apply.broker = Some(&shared.broker);
         apply.is_disk_full = self.is_disk_full;
         apply.single_deletions = shared.limits.single_deletions;
@@ -262,6 +285,7 @@ impl Draft {
             }
             Ok(())
         })?;
+        self.steps = apply.budget().steps();
         match reads {
             Some(reads) if may_write => reads.log(tracker, first_event, effects),
             Some(reads) => reads.give_up(tracker, shared.broker.tracking()),
@@ -338,12 +362,27 @@ impl RedisExecutor {
             self.watches = Watches::default();
             self.ended = Some(installed);
         }
-        self.serve_waiters(base)
+
+        self.draft.shared.kill_switch.begin(0);
+        let served = self.serve_waiters(base);
+        self.draft.shared.kill_switch.end();
+        served
     }
 
     /// Executes the first requests of a proposal. `in_memory` is `base`, except that it may fail
     /// instead of waiting for the disk. Returns what the next request has missed in that case.
     pub(crate) fn work(
+        &mut self,
+        views: [&dyn Read; 2],
+        work: Work<'_>,
+        reply: ReplyBuffer<'_>,
+    ) -> Result<(Progress, Option<Miss>), Error> {
+        let result = self.execute_requests(views, work, reply);
+        self.draft.shared.kill_switch.end();
+        result
+    }
+
+    fn execute_requests(
         &mut self,
         [base, in_memory]: [&dyn Read; 2],
         work: Work<'_>,
@@ -361,14 +400,24 @@ impl RedisExecutor {
             let is_brief = decoded.is_some_and(|request| request.envelope.is_brief);
             let result = decoded.ok_or_else(malformed_request).and_then(|request| {
                 let must_wait = work.must_wait && position == 0 || !request.can_be_repeated();
+                let client = request.origin.map_or(request.envelope.client, |_| 0);
+                self.draft.shared.kill_switch.begin(client);
+                self.draft.budget = request.budget(must_wait, &self.draft.shared);
                 self.draft.envelope = request.envelope;
                 self.execute_request(if must_wait { base } else { in_memory }, request, bytes)
             });
             self.draft.envelope = Envelope::default();
+            self.draft.budget = Budget::default();
+            let is_slow = !is_brief || self.draft.steps > UNTIMED_STEPS_MAX;
 
             let stop = match result {
                 Ok(stop) => stop,
                 Err(Failure::Refused(CommandError::Closed(closed))) => Some(Stop::Closed(closed)),
+                // The group parks the proposal as for a load. After a few such attempts it runs on
+                // the executor's own thread, with `must_wait`.
+                Err(Failure::Refused(CommandError::NotBrief)) => {
+                    return Ok((Progress { load: Some(Box::new(|_| {})), ..progress }, None));
+                }
                 Err(Failure::Refused(error)) => {
                     Reply::new(bytes, protocol).error(&error.to_string());
                     None
@@ -390,7 +439,7 @@ impl RedisExecutor {
                 break;
             }
             let is_late =
-                !is_brief && self.draft.shared.host().elapsed() >= began + PROPOSAL_TIME_MAX;
+                is_slow && self.draft.shared.host().elapsed() >= began + PROPOSAL_TIME_MAX;
             if self.is_full() || bytes.len() >= REPLIES_LEN_MAX || is_late {
                 break;
             }
@@ -605,8 +654,10 @@ impl RedisExecutor {
             Ok(())
         });
 
-        // A transaction that needs the disk runs again, and must find its watch then.
-        if ticket != 0 && !matches!(result, Err(Failure::Store(_))) {
+        // A transaction that needs the disk or more steps runs again, and must find its watch then.
+        let runs_again =
+            matches!(result, Err(Failure::Store(_) | Failure::Refused(CommandError::NotBrief)));
+        if ticket != 0 && !runs_again {
             self.end_watch(ticket);
         }
         result?;
@@ -768,6 +819,8 @@ impl RedisExecutor {
         let began = self.draft.shared.host().elapsed();
         let mut unlogged = Vec::new();
         let reply = &mut Reply::new(&mut bytes, waiter.protocol);
+        // The request that has woken it may be running on a connection's thread.
+        self.draft.budget = Budget::brief();
         let result = self.change(base, &header, reply, |calls, _, reply| {
             if canary::is_on(canary::WAITER_SERVED_OUTSIDE_ROUND) {
                 let reply = &mut Reply::new(&mut unlogged, waiter.protocol);

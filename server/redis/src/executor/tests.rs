@@ -8,6 +8,7 @@ use strandline_replication::group::Machine;
 use super::*;
 use crate::clients::Ticket;
 use crate::commands::Command;
+use crate::state::kill_switch::{Cause, KillSwitch};
 use crate::tests::fixture::{Fixture, check, flatten, request, with_args};
 
 #[test]
@@ -204,4 +205,52 @@ fn a_full_disk_refuses_only_the_requests_that_add_data() {
 
     fixture.executor.set_disk_full(false);
     assert!(grows(&fixture.round(&[request("multi 0 set b 1")]).1[0]));
+}
+
+/// Stops each request as soon as it has executed a command.
+struct Impatient(KillSwitch);
+
+impl Host for Impatient {
+    fn record(&self, _: &Executed<'_>) {
+        self.0.stop_current(Cause::TooSlow);
+    }
+}
+
+#[test]
+fn a_transaction_that_is_stopped_is_undone_and_the_next_request_runs() {
+    let mut fixture = Fixture::default();
+    let switch = fixture.shared.kill_switch.clone();
+    fixture.shared.host.set(Box::new(Impatient(switch.clone()))).unwrap();
+
+    let replies = fixture.submit(&["multi 0 incr n, incr n", "incr other"].map(request));
+    assert_eq!(flatten(&replies), format!("-{} :1", Cause::TooSlow));
+    assert_eq!(switch.running(), None);
+    check(&mut fixture, &[("get n", "$-1")]);
+}
+
+#[test]
+fn a_brief_request_that_needs_many_steps_waits_for_the_executors_thread() {
+    let mut fixture = Fixture::default();
+    fixture.run("set long <1000000*a>");
+    let words = [&b""[..], b"strlen", b"long"];
+    let mut transaction = Transaction::default();
+    (0..100).for_each(|_| transaction.push(words[1..].iter().copied()));
+
+    let mut bytes = Vec::new();
+    let envelope = Envelope { is_brief: true, ..Envelope::internal(OPCODE_TRANSACTION) };
+    let arguments = [words[0]].into_iter().chain(transaction.arguments());
+    crate::request::encode(
+        &mut bytes,
+        &EntryHeader::of_kind(EntryKind::COMMAND),
+        envelope,
+        arguments,
+    );
+    let requests = [bytes];
+
+    for must_wait in [false, true] {
+        let work = Work { requests: &requests, origin: None, time_ms: fixture.now_ms, must_wait };
+        let reply = ReplyBuffer { bytes: &mut Vec::new(), format: 0 };
+        let (progress, _) = fixture.executor.work([&fixture.map; 2], work, reply).unwrap();
+        assert_eq!((progress.executed == 1, progress.load.is_none()), (must_wait, must_wait));
+    }
 }

@@ -1,31 +1,73 @@
 //! The glob patterns of Redis: `*`, `?`, `[a-z]`, `[^a]`, and `\` to escape any byte.
 
-/// Returns whether `text` matches `pattern`.
+use crate::error::{CommandError, refuse_if};
+
+/// A match may take this many comparisons, and [`COMPARISONS_PER_BYTE`] for each byte of its text.
+const COMPARISONS_MIN: usize = 64 << 10;
+/// Only a pattern with a longer part between two stars can need more.
+const COMPARISONS_PER_BYTE: usize = 64;
+/// The comparisons are reported in portions of about this size.
+const PORTION: usize = 4096;
+
+const TOO_COMPLEX: &str = "ERR the pattern needs too much backtracking; use a shorter one";
+
+/// Like [`try_matches`], for a pattern that grants access. One that is too complex grants none.
+pub fn matches(pattern: &[u8], text: &[u8], ignores_case: bool) -> bool {
+    try_matches(pattern, text, ignores_case, |_| Ok(())).unwrap_or(false)
+}
+
+/// Returns whether `text` matches `pattern`, and reports the comparisons to `charge` as it goes.
 ///
-/// The algorithm backtracks only to the last star, so its cost is at most the product of the two
-/// lengths.
-pub fn matches(mut pattern: &[u8], mut text: &[u8], ignores_case: bool) -> bool {
+/// The algorithm backtracks only to the last star. That could still take the product of the two
+/// lengths, so it gives up when its work is out of proportion to the text.
+///
+/// # Errors
+///
+/// If it gives up, or `charge` fails.
+pub fn try_matches(
+    mut pattern: &[u8],
+    mut text: &[u8],
+    ignores_case: bool,
+    mut charge: impl FnMut(usize) -> Result<(), CommandError>,
+) -> Result<bool, CommandError> {
     let fold = |byte: u8| if ignores_case { byte.to_ascii_lowercase() } else { byte };
+    let mut left = COMPARISONS_MIN + COMPARISONS_PER_BYTE * text.len();
+    let mut comparisons = 0;
     // The pattern after the last star, and the text after the part that this star matches.
     let mut star = None;
-    while !text.is_empty() || !pattern.is_empty() {
-        if let [b'*', rest @ ..] = pattern {
-            pattern = rest;
-            star = Some((pattern, text));
-        } else if let Some(byte) = text.first()
-            && let (true, rest) = match_one(pattern, fold(*byte), fold)
-        {
-            pattern = rest;
-            text = &text[1..];
-        } else if let Some((after, [_, rest @ ..])) = star {
-            pattern = after;
-            text = rest;
-            star = Some((pattern, text));
-        } else {
-            return false;
+
+    let is_match = loop {
+        if comparisons >= PORTION {
+            charge(comparisons)?;
+            refuse_if(comparisons > left, TOO_COMPLEX)?;
+            left -= std::mem::take(&mut comparisons);
         }
-    }
-    true
+        comparisons += 1;
+
+        match (pattern, text) {
+            ([], []) | ([b'*'], _) => break true,
+            ([b'*', rest @ ..], _) => {
+                pattern = rest;
+                star = Some((pattern, text));
+                continue;
+            }
+            (_, [byte, after @ ..]) => {
+                let (is_same, rest) = match_one(pattern, fold(*byte), fold);
+                comparisons += (pattern.len() - rest.len()).saturating_sub(1);
+                if is_same {
+                    (pattern, text) = (rest, after);
+                    continue;
+                }
+            }
+            // Backtracking would only leave less text for the same pattern.
+            (_, []) => break false,
+        }
+
+        let Some((after, [_, rest @ ..])) = star else { break false };
+        (pattern, text) = (after, rest);
+        star = Some((pattern, text));
+    };
+    charge(comparisons).map(|()| is_match)
 }
 
 /// Matches the first element of `pattern` against a byte that has passed through `fold`. Returns
@@ -94,6 +136,24 @@ mod tests {
     #[test]
     fn many_stars_do_not_cause_exponential_backtracking() {
         let pattern = "*a".repeat(50) + "b";
-        assert!(!matches(pattern.as_bytes(), &[b'a'; 10_000], false));
+        assert_eq!(try_matches(pattern.as_bytes(), &[b'a'; 10_000], false, |_| Ok(())), Ok(false));
+    }
+
+    #[test]
+    fn the_work_of_a_match_is_proportional_to_its_text() {
+        let text = [b'a'; 10_000];
+        let long = "a".repeat(5_000);
+        for pattern in [format!("*{long}b*"), format!("*[^{long}]")] {
+            let mut total = 0;
+            let result = try_matches(pattern.as_bytes(), &text, false, |more| {
+                total += more;
+                Ok(())
+            });
+            assert_eq!(result, Err(TOO_COMPLEX.into()));
+            assert!(total < 100 * text.len(), "{total}");
+        }
+
+        // An ACL rule that would match in the end grants nothing.
+        assert!(!matches(format!("*{long}").as_bytes(), &text, false));
     }
 }

@@ -20,7 +20,8 @@ use strandline_replication::Request;
 use strandline_replication::group::ReplyCache;
 
 use super::budget::{
-    Budget, ENTRY_REPLY_LEN_MAX, ENTRY_WRITE_LEN_MAX, NEW_ROWS_LEN_MAX, Slice, Store,
+    Budget, ELEMENT_OVERHEAD, ENTRY_REPLY_LEN_MAX, ENTRY_WRITE_LEN_MAX, NEW_ROWS_LEN_MAX, Slice,
+    Store,
 };
 use super::cache::{Cache, Found};
 use super::collection::Collection;
@@ -208,6 +209,7 @@ impl<'a> Apply<'a> {
         effects: &'a mut Effects,
         cache: Option<&'a Cache>,
         header: &EntryHeader,
+        budget: Budget,
     ) -> Self {
         effects.new_ids.clear();
         Self {
@@ -225,7 +227,7 @@ impl<'a> Apply<'a> {
             single_deletions: 0,
             cache,
             slot: Cell::new(None),
-            budget: Budget::default(),
+            budget,
             expired: RefCell::default(),
             long_strings: Vec::new(),
             field_slice: Slice::default(),
@@ -284,7 +286,7 @@ impl<'a> Apply<'a> {
     }
 
     /// Runs `action` with a reader that sees the writes of this request.
-    pub fn read<T>(&mut self, action: impl FnOnce(&mut Reader<'_>) -> T) -> T {
+    pub fn read<T>(&mut self, action: impl FnOnce(&mut Reader<'_>) -> Result<T>) -> Result<T> {
         let database = *self.state.databases.get(self.database);
         let seed = self.random.next_u64();
         let mut scratch = Vec::new();
@@ -297,8 +299,14 @@ impl<'a> Apply<'a> {
         self.slot.set(reader.slot());
         self.lookups = reader.lookups;
         let in_database = |key| (self.database, key);
-        self.expired.get_mut().extend(reader.expired.take().into_iter().map(in_database));
-        self.long_strings.extend(reader.long_string.take().map(in_database));
+        let (expired, long_string) = (reader.expired.take(), reader.long_string.take());
+        let noted = expired.iter().chain(&long_string);
+        let noted_len = noted.map(|key| key.len() + ELEMENT_OVERHEAD).sum();
+        self.expired.get_mut().extend(expired.into_iter().map(in_database));
+        self.long_strings.extend(long_string.map(in_database));
+
+        // A script can come across the same keys any number of times.
+        self.budget.count_bytes(noted_len)?;
         result
     }
 
@@ -381,6 +389,7 @@ impl<'a> Apply<'a> {
         }
         self.round_len_max += self.changes.overlay.round_len().saturating_sub(before);
         self.expired.get_mut().clear();
+        self.long_strings.clear();
         Ok(result)
     }
 
@@ -396,7 +405,7 @@ impl<'a> Apply<'a> {
 
     /// Starts a slice of background deletion. It keeps nothing that earlier slices have read.
     pub(crate) fn start_slice(&mut self) -> Slice {
-        self.budget = Budget::default();
+        self.budget.release_bytes();
         Slice::default()
     }
 
@@ -459,8 +468,12 @@ impl<'a> Apply<'a> {
         self.check_database(database)?;
         self.admit_slot(|| key::slot_in(&data_key))?;
         let stored = self.find_head(&data_key)?;
+        self.budget
+            .count_row(user_key.len() + stored.as_ref().map_or(0, |head| head.encoded().len()))?;
+
         let is_expired = stored.as_ref().is_some_and(|head| head.is_expired(self.time_ms));
         if is_expired {
+            self.budget.count_bytes(user_key.len() + ELEMENT_OVERHEAD)?;
             self.expired.borrow_mut().push((database, user_key.to_vec()));
         }
         Ok(KeyState { database, data_key, stored, is_expired })
@@ -721,8 +734,14 @@ impl<'a> Apply<'a> {
     /// A row that the engine refuses would stop every replica, so its limits are checked here.
     fn write_row(&mut self, keyspace: KeyspaceId, key: &[u8], value: Option<[&[u8]; 2]>) -> Result {
         check_size(key.len(), KEY_LEN_MAX, "bytes in one row key")?;
+        self.budget
+            .count_row(key.len() + value.map_or(0, |parts| parts[0].len() + parts[1].len()))?;
+
         let before = self.changes.overlay.round_len();
         self.changes.overlay.write(keyspace, key, value);
+        if self.changes.overlay.round_len() > before {
+            self.budget.note_progress();
+        }
         if self.effects.is_new(keyspace, key) {
             self.new_rows_len = self.new_rows_len + self.changes.overlay.round_len() - before;
         }

@@ -1,15 +1,23 @@
-//! Limits on the memory of one request.
+//! Limits on the memory and the work of one request.
+//!
+//! Work is counted in *steps*, of which one takes about a nanosecond. Reading and writing rows
+//! charges them, so a handler need do that only for a loop that touches no row and is not linear in
+//! its arguments. Each charge also looks at the request's [`KillSwitch`].
+//! `docs/internals/bounded-work.md` lists the loops.
 //!
 //! Only the leader executes writes, so these limits are its own policy and no part of the log
 //! format.
 
 use std::cell::Cell;
+use std::ops::Bound;
 
 use strandline_disk::canary;
-use strandline_engine::{KeyspaceId, Pair, Range, Read, ScanItem, Value};
+use strandline_engine::{Direction, KeyspaceId, Pair, Range, Read, ScanItem, Value};
 
+use super::kill_switch::KillSwitch;
 use crate::encoding::ELEMENTS;
-use crate::error::{CommandError, Result, check_size};
+use crate::error::{CommandError, Result, check_size, refuse_if};
+use crate::parse::pattern;
 
 /// The maximum number of bytes that one request writes to collections that it has created. They are
 /// held in memory, and logged in several entries.
@@ -29,26 +37,168 @@ pub const READ_LEN_MAX: usize = 512 << 20;
 /// The number of tombstones after which a scan call returns, even if it has found nothing.
 pub const TOMBSTONES_MAX: usize = 2_000;
 
-/// Counts the bytes that a command or request has read.
-#[derive(Debug, Default)]
+/// The most steps of one request. They allow for 67 million rows.
+pub const STEPS_MAX: usize = 1 << 34;
+/// The most steps that a request takes on a connection's thread. They take a few milliseconds.
+pub const BRIEF_STEPS_MAX: usize = 1 << 22;
+/// The steps for reading or writing one row, apart from its bytes.
+pub(crate) const ROW_STEPS: usize = 256;
+/// The bytes that are copied or scanned in one step.
+pub(crate) const BYTES_PER_STEP: usize = 16;
+/// The steps for comparing a byte with an element of a pattern.
+pub(crate) const COMPARISON_STEPS: usize = 4;
+/// A scan charges its budget after it has skipped this many tombstones.
+const CHARGED_TOMBSTONES: usize = 256;
+
+/// The memory that an element takes in a list or a table, in addition to its bytes.
+pub(crate) const ELEMENT_OVERHEAD: usize = 48;
+
+/// Counts the bytes that a command or request has read, and the steps that it has taken.
+///
+/// The default has no limit on steps. It is for the server's own work, which comes in slices.
+#[derive(Debug)]
 pub struct Budget {
     bytes: Cell<usize>,
+    steps: Cell<usize>,
+    steps_max: usize,
+    switch: Option<KillSwitch>,
+}
+
+impl Default for Budget {
+    fn default() -> Self {
+        Self::with_steps(usize::MAX)
+    }
 }
 
 impl Budget {
-    /// Creates a budget of which only `len` bytes are left.
+    pub(crate) fn with_steps(steps_max: usize) -> Self {
+        Self { bytes: Cell::new(0), steps: Cell::new(0), steps_max, switch: None }
+    }
+
+    /// Creates the budget of a request on a thread that others wait for. When it is used up, the
+    /// request fails with [`CommandError::NotBrief`].
+    pub fn brief() -> Self {
+        Self::with_steps(BRIEF_STEPS_MAX)
+    }
+
+    /// Creates the budget of a request that may take long, and that `switch` stops.
+    pub fn stopped_by(switch: &KillSwitch) -> Self {
+        Self { switch: Some(switch.clone()), ..Self::with_steps(STEPS_MAX) }
+    }
+
+    /// Creates a brief budget of which only `len` bytes are left.
     pub(crate) fn with_room_for(len: usize) -> Self {
-        Self { bytes: Cell::new(READ_LEN_MAX - len) }
+        Self { bytes: Cell::new(READ_LEN_MAX - len), ..Self::brief() }
+    }
+
+    /// Returns the switch that stops the request, if it has one.
+    pub(crate) fn kill_switch(&self) -> Option<&KillSwitch> {
+        self.switch.as_ref()
+    }
+
+    /// Returns the steps so far.
+    pub(crate) fn steps(&self) -> usize {
+        self.steps.get()
+    }
+
+    /// Forgets the bytes, which are no longer held, and returns their number. The steps stay.
+    pub fn release_bytes(&self) -> usize {
+        self.bytes.take()
     }
 
     /// Counts `len` bytes that a command has read or holds in memory.
     ///
     /// # Errors
     ///
-    /// [`CommandError::OverBudget`] if the limit is exceeded.
+    /// [`CommandError::OverBudget`] if the limit is exceeded, or as for
+    /// [`count_steps`](Self::count_steps).
     pub fn count_bytes(&self, len: usize) -> Result<(), CommandError> {
         self.bytes.set(self.bytes.get() + len);
-        check_size(self.bytes.get(), READ_LEN_MAX, "bytes read")
+        check_size(self.bytes.get(), READ_LEN_MAX, "bytes read")?;
+        if len > 0 {
+            self.note_progress();
+        }
+        self.count_steps(len / BYTES_PER_STEP)
+    }
+
+    /// Notes that the request has used more of something that has a size limit.
+    pub(super) fn note_progress(&self) {
+        self.switch.iter().for_each(KillSwitch::note_progress);
+    }
+
+    /// Counts work.
+    ///
+    /// # Errors
+    ///
+    /// If the request has no steps left, or has been stopped.
+    #[inline]
+    pub fn count_steps(&self, steps: usize) -> Result<(), CommandError> {
+        let total = self.steps.get().saturating_add(steps);
+        self.steps.set(total);
+        if total > self.steps_max {
+            refuse_if(self.steps_max < STEPS_MAX, CommandError::NotBrief)?;
+            return check_size(total, self.steps_max, "steps of work");
+        }
+        self.switch.as_ref().and_then(KillSwitch::cause).map_or(Ok(()), |cause| Err(cause.into()))
+    }
+
+    /// Counts the work of reading or writing a row of `len` bytes.
+    #[inline]
+    pub(crate) fn count_row(&self, len: usize) -> Result<(), CommandError> {
+        self.count_steps(ROW_STEPS + len / BYTES_PER_STEP)
+    }
+
+    /// Returns whether `text` matches the glob pattern `wanted`.
+    ///
+    /// # Errors
+    ///
+    /// As for [`pattern::try_matches`] and [`count_steps`](Self::count_steps).
+    pub fn matches(
+        &self,
+        wanted: &[u8],
+        text: &[u8],
+        ignores_case: bool,
+    ) -> Result<bool, CommandError> {
+        let charge = |comparisons| self.count_steps(comparisons * COMPARISON_STEPS);
+        pattern::try_matches(wanted, text, ignores_case, charge)
+    }
+
+    /// Scans a range, and counts the steps for its rows and for the tombstones between them.
+    pub(crate) fn rows<'a>(
+        &'a self,
+        view: &'a dyn Read,
+        keyspace: KeyspaceId,
+        mut range: Range,
+    ) -> impl Iterator<Item = Result<Pair>> + 'a {
+        let mut items = view.range_bounded(keyspace, range.clone(), CHARGED_TOMBSTONES);
+        let mut next = move || -> Result<Option<Pair>> {
+            loop {
+                // This comes first, because a scan that finds nothing takes time too.
+                self.count_row(0)?;
+                let resume_at = match items.next().transpose()? {
+                    None => return Ok(None),
+                    Some(ScanItem::Pair((key, value))) => {
+                        self.count_steps((key.len() + value.len()) / BYTES_PER_STEP)?;
+                        return Ok(Some((key, value)));
+                    }
+                    Some(ScanItem::Paused { resume_at }) => Bound::Included(resume_at),
+                };
+
+                match range.direction {
+                    Direction::Forward => range.start = resume_at,
+                    Direction::Backward => range.end = resume_at,
+                }
+                items = view.range_bounded(keyspace, range.clone(), CHARGED_TOMBSTONES);
+                self.count_steps(CHARGED_TOMBSTONES * ROW_STEPS)?;
+            }
+        };
+
+        let mut has_failed = false;
+        std::iter::from_fn(move || {
+            let row = if has_failed { None } else { next().transpose() }?;
+            has_failed = row.is_err();
+            Some(row)
+        })
     }
 }
 
@@ -78,6 +228,7 @@ pub trait Store {
     /// Reads one row of the `elements` keyspace.
     fn element(&self, key: &[u8]) -> Result<Option<Value>> {
         let value = self.view().get(ELEMENTS, key)?;
+        self.budget().count_row(0)?;
         self.budget().count_bytes(key.len() + value.as_ref().map_or(0, |value| value.len()))?;
         Ok(value)
     }
@@ -85,7 +236,7 @@ pub trait Store {
     /// Reads a range of the `elements` keyspace.
     fn elements(&self, range: Range) -> Rows<'_> {
         let budget = self.budget();
-        Box::new(self.view().range(ELEMENTS, range).map(move |row| {
+        Box::new(budget.rows(self.view(), ELEMENTS, range).map(move |row| {
             let (key, value) = row?;
             budget.count_bytes(key.len() + value.len())?;
             Ok((key, value))

@@ -110,6 +110,12 @@ impl Collection {
         matches!(self.storage, Storage::Packed(_))
     }
 
+    /// Returns the bytes of memory that it takes, for a command that holds many collections.
+    pub(crate) fn size(&self) -> usize {
+        let packed = if let Storage::Packed(packed) = &self.storage { packed.len() } else { 0 };
+        size_of::<Self>() + self.meta.len() + packed
+    }
+
     /// Returns the class of the events that commands report for this data type.
     pub(crate) fn event_class(&self) -> EventClass {
         match self.kind {
@@ -126,6 +132,7 @@ impl Collection {
     pub fn get(&self, store: &dyn Store, row_key: &[u8]) -> Result<Option<Value>> {
         match &self.storage {
             Storage::Packed(packed) => {
+                store.budget().count_row(0)?;
                 let row = packed_rows(packed).find(|row| row.key == row_key);
                 Ok(row.map(|row| row.value.to_vec().into()))
             }
@@ -158,6 +165,7 @@ impl Collection {
                     rows.reverse();
                 }
                 Box::new(rows.into_iter().map(|row| {
+                    store.budget().count_row(0)?;
                     store.budget().count_bytes(row.0.len() + row.1.len())?;
                     Ok(row)
                 }))
@@ -205,6 +213,7 @@ impl Collection {
         };
         Box::new(range_bounded(store.view(), ELEMENTS, element_range(id, range)).map(|row| {
             let (mut row_key, value) = row?;
+            store.budget().count_row(value.as_ref().map_or(0, |value| value.len()))?;
             row_key.drain(..key::ID_LEN);
             Ok((row_key, value))
         }))
@@ -220,6 +229,7 @@ impl Collection {
                 });
             }
         };
+        apply.budget().count_row(value.len())?;
         let mut row = Vec::with_capacity(row_key.len() + value.len() + 4);
         push_sized(&mut row, row_key);
         push_sized(&mut row, value);
@@ -278,8 +288,8 @@ impl Collection {
     }
 }
 
-/// Reads element rows without counting them against the budget. It is for a command that a client
-/// cannot split, and that does not keep the rows that it reads.
+/// Reads element rows without counting their bytes against the budget. It is for a command that a
+/// client cannot split, and that does not keep the rows that it reads. Their steps still count.
 pub struct Unmetered<'a>(pub &'a dyn Store);
 
 impl Store for Unmetered<'_> {
@@ -292,11 +302,13 @@ impl Store for Unmetered<'_> {
     }
 
     fn element(&self, key: &[u8]) -> Result<Option<Value>> {
-        Ok(self.view().get(ELEMENTS, key)?)
+        let value = self.view().get(ELEMENTS, key)?;
+        self.budget().count_row(value.as_ref().map_or(0, |value| value.len()))?;
+        Ok(value)
     }
 
     fn elements(&self, range: Range) -> Rows<'_> {
-        Box::new(self.view().range(ELEMENTS, range).map(|row| Ok(row?)))
+        Box::new(self.budget().rows(self.view(), ELEMENTS, range))
     }
 }
 

@@ -9,6 +9,7 @@ pub mod budget;
 pub mod cache;
 pub(crate) mod changed;
 pub mod collection;
+pub mod kill_switch;
 pub mod overlay;
 pub mod reader;
 pub mod round;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use strandline_disk::random::Random;
 use strandline_engine::{Db, Range, Read, View};
 
-use super::budget::{Budget, READ_REPLY_LEN_MAX, Store};
+use super::budget::{Budget, ELEMENT_OVERHEAD, READ_REPLY_LEN_MAX, Store};
 use super::cache::{Cache, Found};
 use super::collection::Collection;
 use super::overlay::key_of;
@@ -103,7 +103,7 @@ impl<'a> Reader<'a> {
             may_wait: true,
             view: OnceCell::new(),
             entry_budget: None,
-            own_budget: Budget::default(),
+            own_budget: Budget::brief(),
             scratch,
         }
     }
@@ -121,6 +121,12 @@ impl<'a> Reader<'a> {
     #[must_use]
     pub fn without_waiting(self) -> Self {
         Self { may_wait: false, ..self }
+    }
+
+    /// Counts all reads against `budget`. Without this, a reader has a [brief](Budget::brief) one.
+    #[must_use]
+    pub fn within(self, budget: &'a Budget) -> Self {
+        Self { entry_budget: Some(budget), ..self }
     }
 
     /// Counts all reads against the budget of the enclosing request, whose request uses `slot`.
@@ -158,7 +164,10 @@ impl<'a> Reader<'a> {
     ) -> Result {
         let mark = reply.mark();
         reply.set_limit(READ_REPLY_LEN_MAX);
-        let result = handler(self, args, reply).and_then(|()| Ok(reply.check_limit()?));
+        // This also limits a transaction of commands that read nothing.
+        let result = self.budget().count_row(0).map_err(Into::into);
+        let result = result.and_then(|()| handler(self, args, reply));
+        let result = result.and_then(|()| Ok(reply.check_limit()?));
         if result.is_err() {
             reply.rewind(mark);
         }
@@ -184,6 +193,9 @@ impl<'a> Reader<'a> {
             }
             _ => self.find_in_view()?,
         };
+        self.budget()
+            .count_row(user_key.len() + head.as_ref().map_or(0, |head| head.encoded().len()))?;
+
         let head = head.filter(|head| self.is_live(user_key, head));
         match head {
             Some(_) => self.lookups.hits += 1,
@@ -263,12 +275,12 @@ impl Store for Reader<'_> {
 pub fn keys_in_slot(reader: &Reader<'_>, slot: u16, count: usize) -> Result<Vec<Vec<u8>>> {
     let mut keys = Vec::new();
     for range in reader.held_ranges(key::head_range(reader.database.epoch, slot..=slot)) {
-        for row in reader.view().range(DATA, range) {
+        for row in reader.budget().rows(reader.view(), DATA, range) {
             if keys.len() == count {
                 break;
             }
             let (data_key, value) = row?;
-            reader.budget().count_bytes(data_key.len())?;
+            reader.budget().count_bytes(data_key.len() + ELEMENT_OVERHEAD)?;
             if !Head::decode(value)?.is_expired(reader.now_ms) {
                 keys.push(key::user_key(&data_key).to_vec());
             }

@@ -26,7 +26,8 @@ use crate::executor::{
 };
 use crate::request::{self as requests, Envelope};
 use crate::resp::{Args, Limits, Parsed, Parser, Protocol, Reply};
-use crate::state::budget::SLICE_KEYS_MAX;
+use crate::state::budget::{Budget, SLICE_KEYS_MAX};
+use crate::state::kill_switch::KillSwitch;
 use crate::state::overlay::key_of;
 use crate::state::reader::{Reader, Source};
 
@@ -277,6 +278,7 @@ impl Fixture {
                 let source = Source::View(&self.map);
                 let database = self.shared.directory.get(self.database);
                 let mut scratch = Vec::new();
+                let budget = Budget::stopped_by(&KillSwitch::default());
                 let mut reader = Reader::new(
                     source,
                     database,
@@ -284,7 +286,8 @@ impl Fixture {
                     self.random.next_u64(),
                     &mut scratch,
                 )
-                .owning(self.shared.slots.ownership());
+                .owning(self.shared.slots.ownership())
+                .within(&budget);
                 let result = reader.execute(handler, args, &mut reply);
                 self.needs_upkeep = reader.needs_upkeep();
                 result

@@ -7,6 +7,7 @@ mod documentation;
 mod dump;
 mod field_expiry;
 pub(crate) mod fixture;
+mod hostile;
 mod keys;
 mod lists;
 mod patches;

@@ -166,8 +166,13 @@ impl<'a> ByteString<'a> {
 
         match &self.0 {
             _ if range.is_empty() => {}
-            Storage::Whole(bytes) => _ = visit(0, bytes),
+            Storage::Whole(bytes) => {
+                store.budget().count_row(range.len())?;
+                _ = visit(0, bytes);
+            }
             Storage::Chunked { rows, .. } => {
+                // A packed string can be without any row in the range.
+                store.budget().count_row(0)?;
                 let numbers =
                     (range.start / CHUNK_LEN) as u64..range.end.div_ceil(CHUNK_LEN) as u64;
                 for row in rows.numbered(&Unmetered(store), numbers, Direction::Forward) {

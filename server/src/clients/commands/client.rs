@@ -173,7 +173,7 @@ pub(crate) fn list(
         let has_type = parse_type(args.at(3))?;
         clients.retain(|client| has_type(client));
     } else if args.len() > 3 && args.is(2, "id") {
-        let ids: Option<Vec<u64>> = args.from(3).map(unsigned).collect();
+        let ids: Option<std::collections::BTreeSet<u64>> = args.from(3).map(unsigned).collect();
         let ids = ids.ok_or_else(|| error("Invalid client ID"))?;
         clients.retain(|client| ids.contains(&client.id));
     } else if args.len() != 2 {

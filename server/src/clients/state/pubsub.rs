@@ -2,12 +2,15 @@
 
 use std::task::Poll;
 
-use strandline_redis::clients::{Subscriber, Topic, listed_len};
+use strandline_redis::clients::{OwnedArgs, Subscriber, Topic, listed_len};
 use strandline_redis::commands::{describe_subscribers, table};
+use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
+use strandline_redis::state::budget::Budget;
 
 use super::Session;
 use crate::clients::{Context, Next, Result, coded_error, error};
+use crate::core::slow;
 
 /// The reply to a client of the proxy whose node does not get the messages of its channels.
 pub(crate) const NO_MESSAGES: &str =
@@ -124,7 +127,21 @@ pub(crate) fn unsubscribe(
 /// `PUBSUB subcommand ...`, which covers all nodes unless the client sees a Redis Cluster.
 pub(crate) fn pubsub(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let broker = context.state.route.broker(context.core);
-    describe_subscribers(broker, context.covers_all_nodes(), args, reply).map(|()| Next::Continue)
+    let covers_all_nodes = context.covers_all_nodes();
+    match describe_subscribers(broker, covers_all_nodes, &Budget::brief(), args, reply) {
+        Err(Failure::Refused(CommandError::NotBrief)) => {}
+        result => return result.map(|()| Next::Continue),
+    }
+
+    let (broker, args, protocol) = (broker.clone(), OwnedArgs::new(args.from(0)), reply.protocol());
+    let described = slow::run(move |switch| {
+        let mut bytes = Vec::new();
+        let reply = &mut Reply::new(&mut bytes, protocol);
+        let budget = Budget::stopped_by(switch);
+        let result = describe_subscribers(&broker, covers_all_nodes, &budget, args.args(), reply);
+        result.map(|()| bytes).map_err(|failure| failure.to_string())
+    });
+    Ok(Next::reply_later(described, |reply, bytes| reply.raw(&bytes)))
 }
 
 /// `MONITOR`

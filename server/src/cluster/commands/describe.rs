@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 
 use strandline_node::NodeId;
 use strandline_redis::resp::{Args, Reply, parse_integer};
+use strandline_redis::state::budget::Budget;
 use strandline_redis::state::reader::{Reader, Source, keys_in_slot};
 use strandline_replication::cluster::{Health, NodeEntry, SLOT_COUNT, SlotSet};
 
@@ -13,8 +14,8 @@ use super::{Result, coded_error, error, member, slot};
 use crate::clients::Context;
 use crate::cluster::state::ClusterState;
 use crate::config::split_address;
-use crate::core::Store;
 use crate::core::stores::with_view;
+use crate::core::{Store, slow};
 
 /// A node as Redis Cluster clients see it.
 #[derive(Debug)]
@@ -291,14 +292,24 @@ pub(super) async fn keys(
     let store = if is_migrating { None } else { store_of(context, slot).await? };
     let keys = match store {
         None => Vec::new(),
-        Some(store) => with_view(&store, |view| {
-            let redis = store.redis();
-            let mut scratch = Vec::new();
-            let source = Source::View(view);
-            let database = redis.directory.get(0);
-            let reader = Reader::new(source, database, store.now_ms(), 0, &mut scratch);
-            keys_in_slot(&reader.owning(redis.slots.ownership()), slot, count)
-        })?,
+        Some(store) => {
+            slow::run(move |switch| {
+                let budget = Budget::stopped_by(switch);
+                with_view(&store, |view| {
+                    let redis = store.redis();
+                    let mut scratch = Vec::new();
+                    let source = Source::View(view);
+                    let database = redis.directory.get(0);
+                    let reader = Reader::new(source, database, store.now_ms(), 0, &mut scratch);
+                    keys_in_slot(
+                        &reader.owning(redis.slots.ownership()).within(&budget),
+                        slot,
+                        count,
+                    )
+                })
+            })
+            .await?
+        }
     };
     reply.array(keys.len());
     keys.iter().for_each(|key| reply.bulk(key));

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use strandline_redis::commands::functions;
 use strandline_redis::resp::Args;
+use strandline_redis::state::budget::Budget;
 
 use super::{encode_failure, everywhere};
 use crate::connection::Connection;
@@ -54,7 +55,7 @@ pub(super) async fn manage_functions(
 fn manage_without_slots(connection: &Connection, args: Args<'_>) -> Vec<u8> {
     connection.encode_reply(|reply| {
         if !functions::is_change(args) {
-            functions::inspect(None, args, reply)
+            functions::inspect(None, &Budget::default(), args, reply)
                 .unwrap_or_else(|failure| reply.raw(&encode_failure(&connection.server, failure)))
         } else if args.is(1, "flush") || args.is(1, "restore") {
             // `redis-cli --cluster add-node` restores the libraries of the cluster on a new node.

@@ -25,6 +25,7 @@ use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
 use strandline_redis::resp::{Args, Protocol, Reply};
 use strandline_redis::slots::Closed;
+use strandline_redis::state::budget::Budget;
 use strandline_redis::state::reader::{Reader, Source};
 use tokio::sync::oneshot;
 
@@ -32,7 +33,7 @@ use self::look_ahead::LookAhead;
 use super::Connection;
 use crate::connection::Server;
 use crate::core::stores::with_view;
-use crate::core::{CommandId, Core, Store};
+use crate::core::{CommandId, Core, Store, slow};
 use crate::proxy::encode_error;
 
 /// The result of a [`ReadJob`].
@@ -44,6 +45,25 @@ pub(super) struct Reads {
     pub(super) needs_upkeep: bool,
     /// The first slot that was not open. The reply of its command is an error.
     pub(super) closed: Option<Closed>,
+}
+
+/// The reason why a read cannot be finished on the thread that has tried it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Obstacle {
+    /// It needs the disk.
+    Disk,
+    /// It needs more than a [brief](Budget::brief) budget.
+    Work,
+}
+
+impl Obstacle {
+    pub(super) fn of(failure: &Failure) -> Option<Self> {
+        match failure {
+            Failure::Store(Error::NotInMemory(_)) => Some(Self::Disk),
+            Failure::Refused(CommandError::NotBrief) => Some(Self::Work),
+            _ => None,
+        }
+    }
 }
 
 /// Read commands and everything that they need, so that any thread can execute them.
@@ -69,32 +89,60 @@ impl ReadJob {
         }
     }
 
-    /// Executes the commands on a thread that may wait for the disk. That thread first loads what
-    /// they and the later reads of the pipeline need. The other connections of this thread continue
-    /// meanwhile.
-    pub(super) async fn run_on_disk_thread(
+    /// Executes the commands on a thread on which they do not meet `obstacle`.
+    pub(super) async fn run_elsewhere(
         connection: &mut Connection,
         commands: &[(usize, Args<'_>)],
         is_array: bool,
+        obstacle: Obstacle,
     ) -> Reads {
+        if obstacle == Obstacle::Disk
+            && let Ok(reads) = Self::run_on_disk_thread(connection, commands, is_array).await
+        {
+            return reads;
+        }
+
+        let job = ReadJob::new(connection, is_array);
+        let owned = copy_commands(commands);
+        let reads = slow::run(move |switch| job.run_copied(&owned, &Budget::stopped_by(switch)));
+        reads.await.expect("a read that may wait and take long ends with a reply")
+    }
+
+    /// Executes the commands on a thread that may wait for the disk. That thread first loads what
+    /// they and the later reads of the pipeline need. The other connections of this thread continue
+    /// meanwhile.
+    async fn run_on_disk_thread(
+        connection: &mut Connection,
+        commands: &[(usize, Args<'_>)],
+        is_array: bool,
+    ) -> Result<Reads, Obstacle> {
         let job = ReadJob::new(connection, is_array);
         let look_ahead = LookAhead::new(connection, commands);
-        let copy = |(database, args): &(usize, Args<'_>)| (*database, OwnedArgs::new(args.from(0)));
-        let owned: Vec<_> = commands.iter().map(copy).collect();
+        let owned = copy_commands(commands);
 
         let (sender, receiver) = oneshot::channel();
         disk_reads::spawn(move || {
             job.server.stats.cold_read_rounds.add(look_ahead.load());
-            let commands: Vec<_> =
-                owned.iter().map(|(database, args)| (*database, args.args())).collect();
             // The client may have left.
-            let _ = sender.send(job.run(&commands, true));
+            let _ = sender.send(job.run_copied(&owned, &Budget::brief()));
         });
-        receiver.await.ok().flatten().expect("a read that may wait ends with a reply")
+        receiver.await.expect("a read does not panic")
     }
 
-    /// Returns `None` if a command needs the disk and `may_wait` is false.
-    pub(super) fn run(&self, commands: &[(usize, Args<'_>)], may_wait: bool) -> Option<Reads> {
+    fn run_copied(&self, owned: &[(usize, OwnedArgs)], budget: &Budget) -> Result<Reads, Obstacle> {
+        let commands: Vec<_> =
+            owned.iter().map(|(database, args)| (*database, args.args())).collect();
+        self.run(&commands, true, budget)
+    }
+
+    /// Fails if a command needs the disk and `may_wait` is false, or if `budget` is a brief one
+    /// that is not enough for all commands.
+    pub(super) fn run(
+        &self,
+        commands: &[(usize, Args<'_>)],
+        may_wait: bool,
+        budget: &Budget,
+    ) -> Result<Reads, Obstacle> {
         let redis = self.store.redis();
         let now_ms = self.store.now_ms();
         let mut scratch = Vec::new();
@@ -114,13 +162,16 @@ impl ReadJob {
                 let database = redis.directory.get(database);
                 let seed = self.seed ^ number;
                 let mut reader = Reader::new(source, database, now_ms, seed, &mut scratch)
-                    .owning(redis.slots.ownership());
+                    .owning(redis.slots.ownership())
+                    .within(budget);
+                budget.release_bytes();
 
                 let started = Instant::now();
-                let error = match reader.execute(handler, args, &mut reply) {
-                    Err(Failure::Store(Error::NotInMemory(_))) => return None,
-                    result => result.err().map(|failure| self.server.error_of(failure)),
-                };
+                let failure = reader.execute(handler, args, &mut reply).err();
+                if let Some(obstacle) = failure.as_ref().and_then(Obstacle::of) {
+                    return Err(obstacle);
+                }
+                let error = failure.map(|failure| self.server.error_of(failure));
                 let sender = Sender::Client(self.client);
                 let error = error.as_ref();
                 let elapsed = started.elapsed();
@@ -135,9 +186,13 @@ impl ReadJob {
                 }
                 reads.needs_upkeep |= reader.needs_upkeep();
             }
-            Some(reads)
+            Ok(reads)
         })
     }
+}
+
+fn copy_commands(commands: &[(usize, Args<'_>)]) -> Vec<(usize, OwnedArgs)> {
+    commands.iter().map(|(database, args)| (*database, OwnedArgs::new(args.from(0)))).collect()
 }
 
 /// Returns the encoded reply to a failed command.

@@ -5,11 +5,12 @@
 //! such as `INFO` touch no data, so they run afterwards, and their replies are merged in at the
 //! right positions.
 
-use std::time::Instant;
+use std::collections::HashSet;
+use std::time::{Duration, Instant};
 
 use strandline_client::split_array;
 use strandline_redis::clients::OwnedArgs;
-use strandline_redis::commands::{Command, Trait, numbers};
+use strandline_redis::commands::{BRIEF_ARGS_MAX, Command, Trait, numbers};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::{CommandError, Result};
 use strandline_redis::executor::{Executed, OPCODE_TRANSACTION, OPCODE_WATCH, Sender, Transaction};
@@ -22,6 +23,7 @@ use crate::clients::state::Claim;
 use crate::clients::state::transaction::{DISCARDED, Queue, Watches, selected_by};
 use crate::clients::{Context, Next, Wait};
 use crate::connection::batch::{Role, append_reply};
+use crate::connection::io::TimeSlice;
 use crate::connection::proposal::with_source;
 use crate::connection::routing::moving_text;
 use crate::connection::{Connection, Step, admission, dispatch};
@@ -36,6 +38,20 @@ const WATCHES_LEN_MAX: usize = 8 << 20;
 const WATCH_OVERHEAD: usize = 64;
 /// The maximum size of the queued commands in bytes.
 const QUEUE_LEN_MAX: usize = 40 << 20;
+
+/// A transaction carries the source for each `EVALSHA` up to this many bytes in all. After that it
+/// carries each script only once, and relies on the leader's cache.
+const SOURCES_LEN_MAX: usize = 16 << 20;
+/// The time for counting the receivers of a transaction's messages on this node. The replies to its
+/// later messages keep the count of the leader.
+const COUNTING_TIME_MAX: Duration = Duration::from_millis(100);
+
+/// The scripts that have replaced their digests in one transaction.
+#[derive(Default)]
+struct Sources {
+    digests: HashSet<Vec<u8>>,
+    len: usize,
+}
 
 /// Returns whether the store answers a command of a transaction, and not the connection.
 fn needs_store(command: &Command) -> bool {
@@ -176,7 +192,12 @@ fn push_transaction(
     delivery: Delivery,
 ) {
     let is_whole = delivery != Delivery::Merged;
-    let receivers = queue.commands().enumerate().filter(|_| is_whole);
+    let began = Instant::now();
+    let publishes = queue
+        .commands()
+        .enumerate()
+        .filter(|(_, (command, _))| is_whole && command.has(Trait::Publishes));
+    let receivers = publishes.take_while(|_| began.elapsed() < COUNTING_TIME_MAX);
     let receivers = receivers.filter_map(|(at, (command, args))| {
         Some((at, connection.state.local_receivers(&connection.server, command, args)?))
     });
@@ -184,8 +205,9 @@ fn push_transaction(
 
     // The script cache belongs to this node, so it is consulted here and in order.
     let commands = queue.commands().filter(|(command, _)| is_whole || is_in_request(command));
-    let steps: Vec<_> =
-        commands.map(|(command, args)| (args, resolve_script(connection, command, args))).collect();
+    let mut sources = Sources::default();
+    let resolve = |(command, args)| (args, resolve_script(connection, &mut sources, command, args));
+    let steps: Vec<_> = commands.map(resolve).collect();
     let mut transaction = Transaction::default();
     for (args, resolved) in &steps {
         match resolved {
@@ -195,7 +217,8 @@ fn push_transaction(
         }
     }
 
-    let is_brief = queue.commands().all(|(command, args)| command.is_brief(args));
+    let is_brief = queue.len() <= BRIEF_ARGS_MAX
+        && queue.commands().all(|(command, args)| command.is_brief(args));
     let seed = connection.randomness.draw();
     let (header, mut envelope) = connection.request_start(OPCODE_TRANSACTION, is_brief, 0, seed);
     envelope.ticket = watches.claim.as_ref().map_or(0, |claim| claim.ticket());
@@ -210,16 +233,28 @@ fn push_transaction(
 /// Returns the command that replaces a scripting command of a transaction, or else its reply.
 fn resolve_script(
     connection: &Connection,
+    sources: &mut Sources,
     command: &Command,
     args: Args<'_>,
 ) -> Option<Result<OwnedArgs, Vec<u8>>> {
     let scripts = &connection.server.scripts;
     if command.names_script() {
-        let resolved = scripts.source(args.at(1)).map(|source| with_source(args, &source));
-        return Some(resolved.ok_or_else(|| encode_error(NO_SCRIPT)));
+        let digest = args.at(1).to_ascii_lowercase();
+        if sources.len > SOURCES_LEN_MAX && sources.digests.contains(&digest) {
+            return None;
+        }
+        let Some(source) = scripts.source(&digest) else {
+            return Some(Err(encode_error(NO_SCRIPT)));
+        };
+        sources.len += source.len();
+        sources.digests.insert(digest);
+        return Some(Ok(with_source(args, &source)));
     }
     if command.carries_script() {
         scripts.remember(args.at(1));
+    } else if command.loads_script(args) {
+        // The executor compiles it, because all scripts of a transaction together can take long.
+        scripts.remember(args.at(2));
     } else if command.has(Trait::ManagesScripts) {
         return Some(Err(connection.encode_reply(|reply| {
             let managed = scripts.manage(args, reply);
@@ -305,8 +340,12 @@ async fn merge_replies(
     Reply::new(&mut connection.output, connection.state.protocol).array(queue.len());
     let mut data_replies = data_replies.into_iter();
     let mut stays_open = true;
+    let mut slice = TimeSlice::default();
 
     for (id, args) in &queue.commands {
+        if slice.is_over() {
+            tokio::task::yield_now().await;
+        }
         connection.server.stats.count_call(id.index());
         connection.show_to_monitors(args.args());
 

@@ -1,9 +1,10 @@
 //! `COMMAND`: describes the command table to clients.
 
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
-use strandline_redis::commands::{CATEGORIES, Command, categories, numbered, pattern, table};
+use strandline_redis::commands::{CATEGORIES, Command, categories, numbered, table};
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
+use strandline_redis::state::budget::Budget;
 
 use crate::clients::{Context, Next, Result, error};
 
@@ -223,7 +224,13 @@ fn list(args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
     match filter.as_deref() {
         None => {}
         Some(b"pattern") => {
-            commands.retain(|one| pattern::matches(args.at(4), one.name.as_bytes(), true))
+            let budget = Budget::brief();
+            for command in std::mem::take(&mut commands) {
+                // A script can call this, and must not be executed again for such an error.
+                let is_match = budget.matches(args.at(4), command.name.as_bytes(), true);
+                let is_match = is_match.map_err(|error| CommandError::from(error.to_string()))?;
+                commands.extend(is_match.then_some(command));
+            }
         }
         Some(b"aclcat") => {
             let category = CATEGORIES.into_iter().find(|category| args.is(4, category));

@@ -1,9 +1,11 @@
 //! `CONFIG`: reads and changes the current settings.
 
+use std::collections::HashSet;
+
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
-use strandline_redis::commands::pattern;
 use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Reply};
+use strandline_redis::state::budget::Budget;
 
 use crate::clients::{Next, Result, error};
 use crate::config::{ConfigError, Origin};
@@ -14,7 +16,7 @@ pub(super) fn config(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> 
     let subcommand = args.at(1).to_ascii_lowercase();
 
     match (subcommand.as_slice(), args.len()) {
-        (b"get", 3..) => get(server, args, reply),
+        (b"get", 3..) => get(server, args, reply)?,
         (b"set", 4..) if args.len().is_multiple_of(2) => set(server, args).map(|()| reply.ok())?,
         (b"resetstat", 2) => {
             server.stats.reset();
@@ -55,28 +57,36 @@ const HIDDEN: [&str; 1] = ["key-load-delay"];
 /// These show the current primary, which `REPLICAOF` may have changed since start-up.
 const FOLLOWS: [&str; 2] = ["replicaof", "slaveof"];
 
-fn get(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) {
+fn get(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
     let config = server.config();
     let known = config.all().map(|(name, value, _)| (name, value));
     let known = known.filter(|(name, _)| !FOLLOWS.contains(name));
     let target = server.replicaof.primary();
     let target = target.map_or(String::new(), |target| target.as_words());
     let follows = FOLLOWS.iter().map(|name| (*name, target.clone()));
-    let is_wanted = |name: &str| {
-        args.from(2).any(|wanted| {
-            if HIDDEN.contains(&name) {
+
+    let budget = Budget::brief();
+    let mut found = Vec::new();
+    for (name, value) in known.chain(follows) {
+        for wanted in args.from(2) {
+            let is_wanted = if HIDDEN.contains(&name) {
                 wanted.eq_ignore_ascii_case(name.as_bytes())
             } else {
-                pattern::matches(wanted, name.as_bytes(), true)
+                budget.matches(wanted, name.as_bytes(), true)?
+            };
+            if is_wanted {
+                found.push((name, value));
+                break;
             }
-        })
-    };
-    let found: Vec<_> = known.chain(follows).filter(|(name, _)| is_wanted(name)).collect();
+        }
+    }
+
     reply.map(found.len());
     for (name, value) in found {
         reply.bulk(name.as_bytes());
         reply.bulk(value.as_bytes());
     }
+    Ok(())
 }
 
 fn set(server: &Server, args: Args<'_>) -> Result<()> {
@@ -87,8 +97,9 @@ fn set(server: &Server, args: Args<'_>) -> Result<()> {
     }
     let changes: Vec<(String, String)> =
         (2..args.len()).step_by(2).map(|at| (text(at), text(at + 1))).collect();
-    for (at, (name, _)) in changes.iter().enumerate() {
-        if changes[..at].iter().any(|(other, _)| other.eq_ignore_ascii_case(name)) {
+    let mut names = HashSet::new();
+    for (name, _) in &changes {
+        if !names.insert(name.to_ascii_lowercase()) {
             return Err(failed(name, "duplicate parameter"));
         }
     }

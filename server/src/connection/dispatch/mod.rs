@@ -120,9 +120,6 @@ fn plain_handler(name: &str) -> Option<PlainHandler> {
         "wait" | "waitaof" => {
             |context, args, _| roles::parse_wait(context.core, args).map(Next::Replicas)
         }
-        "script" => {
-            |context, args, reply| context.core.scripts.manage(args, reply).map(|()| Next::Continue)
-        }
         "function" => server::function,
         _ => return None,
     })
@@ -133,6 +130,7 @@ fn feature_handler(name: &str) -> Option<FeatureHandler> {
         "client" => {
             |server, context, args, reply| client::client(&server.feeds, context, args, reply)
         }
+        "script" => |server, _, args, reply| server::script(server, args, reply),
         "config" => |server, _, args, reply| config::config(server, args, reply),
         "debug" => |server, context, args, reply| server::debug(server, context, args, reply),
         "info" => |server, context, args, reply| info::info(&server.monitor, context, args, reply),

@@ -8,13 +8,15 @@ use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcomm
 use strandline_redis::commands::{functions, numbers};
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
+use strandline_redis::state::kill_switch::Cause;
 
 use crate::clients::commands::connection::REDIS_VERSION;
 use crate::clients::{Context, Next, Result, error};
 use crate::config::DebugAccess;
 use crate::connection::Server;
-use crate::core::Store;
 use crate::core::stats::Stats;
+use crate::core::stores::Sighting;
+use crate::core::{CommandId, Store, slow};
 use crate::net::is_public;
 
 /// The longest `DEBUG SLEEP`, in seconds.
@@ -177,8 +179,13 @@ pub(super) fn debug(
             return Ok(Next::reply_later(sleep, |_, ()| {}));
         }
         (b"digest", 2) => {
-            let digest = context.state.route.require()?.db().digest()?;
-            reply.simple(&format!("{digest:040x}"));
+            let (core, db) = (server.core.clone(), context.state.route.require()?.db().clone());
+            let digest = slow::run(move |_| {
+                db.digest().map_err(|error| core.error_of(error.into()).to_string())
+            });
+            return Ok(Next::reply_later(digest, |reply, digest| {
+                reply.simple(&format!("{digest:040x}"))
+            }));
         }
         (b"set-active-expire", 3) => {
             let value = if args.at(2) == b"0" { "no" } else { "yes" };
@@ -297,6 +304,26 @@ pub(super) fn module(_: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>)
             return Err(error("this server cannot load Redis modules"));
         }
         _ => return Err(unknown_subcommand(args).into()),
+    }
+    Ok(Next::Continue)
+}
+
+/// `SCRIPT subcommand ...`
+pub(super) fn script(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    if CommandId::of(args.at(0)).command().loads_long_script(args) {
+        let (core, source) = (server.core.clone(), args.at(2).to_vec());
+        let loaded = slow::run(move |switch| {
+            core.scripts.load(&source, switch).map_err(|failure| core.error_of(failure).to_string())
+        });
+        return Ok(Next::reply_later(loaded, |reply, sha| reply.bulk(sha.as_bytes())));
+    }
+
+    // The `BUSY` reply advises this, whatever kind of request holds up the executor.
+    let is_kill = args.is(1, "kill") && args.len() == 2;
+    let has_stopped = is_kill && server.stores.stop_requests(Cause::Killed, Sighting::is_stalled);
+    match server.scripts.manage(args, reply) {
+        Err(_) if has_stopped => reply.ok(),
+        result => result?,
     }
     Ok(Next::Continue)
 }

@@ -53,6 +53,10 @@ pub enum Event {
     StorageFailed { group: u64, node: u64, reason: String },
     /// The replica runs again.
     StorageRecovered { group: u64, node: u64 },
+    /// One request has occupied the executor of a group for so long that other writes are refused.
+    ExecutorStalled { group: u64, node: u64 },
+    /// That request has ended.
+    ExecutorResumed { group: u64, node: u64 },
     /// A checksum does not match, or a replica differs from its leader.
     CorruptionFound { group: u64, node: u64, reason: String },
     /// The corrupt data has been replaced.
@@ -154,6 +158,7 @@ impl Event {
             | Event::PortUnreachable { .. }
             | Event::DiskFull { .. }
             | Event::StorageFailed { .. }
+            | Event::ExecutorStalled { .. }
             | Event::CorruptionFound { .. } => Severity::Critical,
             Event::NodeDown { .. }
             | Event::ReplicaDown { .. }
@@ -201,6 +206,9 @@ impl Event {
             StorageFailed { group, node, .. } | StorageRecovered { group, node } => {
                 format!("storage/group-{group}/node-{node}")
             }
+            ExecutorStalled { group, node } | ExecutorResumed { group, node } => {
+                format!("executor/group-{group}/node-{node}")
+            }
             CorruptionFound { group, node, .. } | CorruptionRepaired { group, node } => {
                 format!("corruption/group-{group}/node-{node}")
             }
@@ -235,6 +243,7 @@ impl Event {
             DiskLow { node, .. } => DiskNoLongerLow { node },
             DiskFull { node } => DiskSpaceAvailable { node },
             StorageFailed { group, node, .. } => StorageRecovered { group, node },
+            ExecutorStalled { group, node } => ExecutorResumed { group, node },
             CorruptionFound { group, node, .. } => CorruptionRepaired { group, node },
             CertificateExpiring { node, path, .. } => CertificateRenewed { node, path },
             _ => return None,
@@ -268,6 +277,9 @@ impl Event {
             Event::DiskLow { .. } => "Enlarge the disk, delete keys or free other space.",
             Event::DiskFull { .. } => "Delete keys or free space. Writes resume without a restart.",
             Event::StorageFailed { .. } => "Check the node's log and disk, then restart it.",
+            Event::ExecutorStalled { .. } => {
+                "Send `SCRIPT KILL` to that node. If that fails, check its disk and restart it."
+            }
             Event::CorruptionFound { .. } => {
                 "Check the disk. A cluster repairs itself; a single node needs `strandline repair`."
             }
@@ -349,6 +361,12 @@ impl fmt::Display for Event {
             }
             StorageRecovered { group, node } => {
                 write!(out, "group {group} runs again on {}", name(node))
+            }
+            ExecutorStalled { group, node } => {
+                write!(out, "the executor of group {group} is stalled on {}", name(node))
+            }
+            ExecutorResumed { group, node } => {
+                write!(out, "the executor of group {group} is no longer stalled on {}", name(node))
             }
             CorruptionFound { group, node, reason } => {
                 write!(out, "{} has corrupt data in group {group}: {reason}", name(node))

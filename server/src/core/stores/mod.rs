@@ -2,12 +2,16 @@
 
 mod role;
 mod store;
+mod watchdog;
 
 use std::collections::BTreeMap;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, RwLock};
+use std::time::Duration;
 
 use strandline_engine::View;
 use strandline_node::GroupId;
+use strandline_redis::state::kill_switch::Cause;
 
 use crate::sync::{read, write};
 
@@ -15,6 +19,11 @@ pub(crate) use role::Role;
 pub use role::admission_flags;
 pub(crate) use store::release_request;
 pub use store::{Deletion, Store};
+use watchdog::GRACE_TIME;
+pub(crate) use watchdog::{Sighting, Situation};
+
+/// The interval at which a node that is closing its groups looks for slow requests.
+const SHUTDOWN_POLL: Duration = Duration::from_millis(10);
 
 /// One store for each group of which this node has a replica. A cluster node may have none.
 #[derive(Debug, Default)]
@@ -40,7 +49,48 @@ impl Stores {
 
     /// Removes the store of a replica that is about to be closed.
     pub fn remove(&self, id: GroupId) {
-        write(&self.all).remove(&id);
+        // Closing waits for the running request, which nothing would stop from now on.
+        if let Some(store) = write(&self.all).remove(&id) {
+            store.redis().kill_switch.stop_current(Cause::Abandoned);
+        }
+    }
+
+    /// Stops the requests that hold up the shutdown.
+    pub(crate) fn stop_slow_requests(&self) {
+        self.stop_requests(Cause::Shutdown, |seen| seen.age >= GRACE_TIME);
+    }
+
+    /// Calls `close`, which closes the node's groups, and keeps requests from holding it up.
+    ///
+    /// A leader executes the requests of other nodes' clients until it has handed over, so short
+    /// ones still run. After one has had to be stopped, the others get no time.
+    pub(crate) fn stop_slow_requests_during<T>(&self, close: impl FnOnce() -> T) -> T {
+        let (closing, closed) = mpsc::channel::<()>();
+        std::thread::scope(|scope| {
+            scope.spawn(move || {
+                let mut allowed = GRACE_TIME;
+                while closed.recv_timeout(SHUTDOWN_POLL) == Err(RecvTimeoutError::Timeout) {
+                    if self.stop_requests(Cause::Shutdown, |seen| seen.age >= allowed) {
+                        allowed = SHUTDOWN_POLL;
+                    }
+                }
+            });
+
+            let _closing = closing;
+            close()
+        })
+    }
+
+    /// Stops the running requests for which `is_due` holds, and returns whether there were any.
+    pub(crate) fn stop_requests(&self, cause: Cause, is_due: impl Fn(&Sighting) -> bool) -> bool {
+        let mut has_stopped = false;
+        for store in self.all() {
+            if let Some(seen) = store.look_at_executor().filter(&is_due) {
+                store.redis().kill_switch.stop(seen.running.request, cause);
+                has_stopped = true;
+            }
+        }
+        has_stopped
     }
 
     /// Passes the submitted proposals of every store on to its log.

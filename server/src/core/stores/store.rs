@@ -15,6 +15,7 @@ use strandline_redis::executor::machine::Shared;
 use strandline_redis::request::{self, Envelope};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::watchdog::{Sighting, Watchdog};
 use super::{Role, admission_flags};
 use crate::sync::lock;
 
@@ -65,6 +66,7 @@ pub struct Store {
     exports: Mutex<Vec<Weak<AtomicU64>>>,
     /// One permit for each byte of [`LARGE_BATCHES_LEN_MAX`].
     large_batches: Arc<Semaphore>,
+    watchdog: Watchdog,
 }
 
 impl Store {
@@ -80,7 +82,24 @@ impl Store {
         let deletions = Mutex::new((Vec::new(), Instant::now()));
         let exports = Mutex::default();
         let large_batches = Arc::new(Semaphore::new(LARGE_BATCHES_LEN_MAX as usize));
-        Store { group, database, redis, role, disk, dir, deletions, exports, large_batches }
+        let watchdog = Watchdog::default();
+        Store {
+            group,
+            database,
+            redis,
+            role,
+            disk,
+            dir,
+            deletions,
+            exports,
+            large_batches,
+            watchdog,
+        }
+    }
+
+    /// Returns the request that the executor is running, and how long it has been seen.
+    pub(crate) fn look_at_executor(&self) -> Option<Sighting> {
+        self.watchdog.look(self.redis.kill_switch.running(), Instant::now())
     }
 
     /// Waits until a large batch of `len` bytes may be proposed.

@@ -226,6 +226,8 @@ impl Metrics {
             self.gauge("disk_full", replica.is_disk_full, "Whether the disk is full.");
             self.gauge("storage_failed", replica.failure.is_some(),
                 "Whether an error has stopped the replica.");
+            self.gauge("executor_stalled", replica.is_executor_stalled,
+                "Whether one request has held up the group's writes for five seconds.");
             self.gauge("corrupt", replica.corruption.is_some(),
                 "Whether the replica has corruption that is not repaired.");
             self.counter("repairs", replica.repairs, "Repairs of corrupt data.");

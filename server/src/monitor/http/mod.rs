@@ -194,10 +194,9 @@ async fn history(State(site): State<Arc<Site>>, uri: Uri) -> Response {
 }
 
 async fn livez(State(site): State<Arc<Site>>) -> impl IntoResponse {
-    if site.monitor.is_stuck() {
-        (StatusCode::SERVICE_UNAVAILABLE, "a connection thread is stuck\n")
-    } else {
-        (StatusCode::OK, "ok\n")
+    match site.monitor.stuck_thread() {
+        Some(thread) => (StatusCode::SERVICE_UNAVAILABLE, format!("{thread} is stuck\n")),
+        None => (StatusCode::OK, "ok\n".to_owned()),
     }
 }
 

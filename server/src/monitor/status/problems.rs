@@ -112,6 +112,8 @@ fn of_node(node: u64, report: &NodeReport, now_ms: u64, events: &mut Vec<Event>)
         let failure = replica.failure.clone();
         let corruption = replica.corruption.clone();
         events.extend(failure.map(|reason| Event::StorageFailed { group, node, reason }));
+        events
+            .extend(replica.is_executor_stalled.then_some(Event::ExecutorStalled { group, node }));
         events.extend(corruption.map(|reason| Event::CorruptionFound { group, node, reason }));
     }
 
@@ -219,13 +221,14 @@ impl Snapshot {
     ///
     /// Overload and a full disk do not fail a check. They usually affect all nodes at once, and
     /// taking every node out of service would also stop the requests that still succeed.
-    pub fn readiness(&self, monitor: &Monitor) -> [(&'static str, Option<&'static str>); 5] {
+    pub fn readiness(&self, monitor: &Monitor) -> [(&'static str, Option<&'static str>); 6] {
         let own = self.own();
         let fails = |is_failing: bool, reason| is_failing.then_some(reason);
         let is_broken = own.replicas.iter().any(|replica| {
             // A standalone server has no other copy, so it keeps serving its intact files.
             replica.failure.is_some() || replica.corruption.is_some() && self.cluster_id.is_some()
         });
+        let is_stalled = own.replicas.iter().any(|replica| replica.is_executor_stalled);
         let has_leader = match &own.replicas[..] {
             [] => self.groups.iter().any(|group| group.leadership.leader_id.is_some()),
             replicas => replicas.iter().any(|replica| replica.leader.is_some()),
@@ -240,6 +243,7 @@ impl Snapshot {
 
         [
             ("storage", fails(is_broken, "a replica on this node has stopped or is corrupt")),
+            ("executor", fails(is_stalled, "one request is holding up the writes of a group")),
             ("leader", fails(!has_leader, "this node knows no leader")),
             ("data", fails(is_copying, "this node is copying its data or has lost its primary")),
             ("start", fails(is_behind, "this node has not caught up since it started")),

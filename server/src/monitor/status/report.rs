@@ -93,6 +93,9 @@ pub struct ReplicaReport {
     pub is_disk_full: bool,
     /// Whether this leader refuses to add data because too many followers have a full disk.
     pub is_quorum_full: bool,
+    /// Whether its executor has been running one request for so long that it refuses others.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_executor_stalled: bool,
     /// The error that has stopped the replica.
     pub failure: Option<String>,
     /// The corruption that has not been repaired yet.
@@ -225,6 +228,7 @@ impl ReplicaReport {
             keys: store.key_count(),
             stored_bytes: engine.stored_bytes() + log.live_bytes,
             is_disk_full: log.space == Space::Full,
+            is_executor_stalled: store.look_at_executor().is_some_and(|seen| seen.is_stalled()),
             failure: store.group().failure().map(str::to_owned),
             corruption,
             repairs: u64::from(store.db().rebuilt().is_some()) + engine.scrub_repairs,

@@ -119,6 +119,8 @@ fn lpos(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resul
     let found = find(&list, &store, if rank > 0 { Left } else { Right }, args.at(2), len_max);
     let mut skipped = 1..rank.unsigned_abs();
     let found = found.filter(|index| index.is_err() || skipped.next().is_none());
+    let found = found
+        .map(|index| store.budget().count_bytes(size_of::<u64>()).map_err(Into::into).and(index));
     let found: Vec<_> = found.take(zero_as_unlimited(count.unwrap_or(1))).collect::<Result<_>>()?;
 
     match count {

@@ -59,7 +59,7 @@ fn scan_dictionary(
         }
         let item = dictionary.at(reader, position)?;
         len += item.name().len() + item.value().len();
-        if options.matches(item.name()) && !is_hidden(item.name())? {
+        if options.matches(reader, item.name())? && !is_hidden(item.name())? {
             items.push(item);
         }
     }

@@ -98,7 +98,12 @@ fn evaluate<'a>(
     operation: Operation,
     mut visit: impl FnMut(Item) -> ControlFlow<()>,
 ) -> Result {
-    let mut sets: Vec<_> = keys.map(|name| read(reader, name)).collect::<Result<_>>()?;
+    let mut sets = Vec::new();
+    for name in keys {
+        let set = read(reader, name)?;
+        reader.budget().count_bytes(set.rows.size())?;
+        sets.push(set);
+    }
     if operation == Intersection {
         sets.sort_by_key(Dictionary::len);
     }
@@ -112,8 +117,11 @@ fn evaluate<'a>(
                 continue 'members;
             }
         }
-        if (sources.len() == 1 || seen.insert(item.name().to_vec())) && visit(item).is_break() {
-            break;
+        if sources.len() == 1 || seen.insert(item.name().to_vec()) {
+            reader.budget().count_bytes(ELEMENT_OVERHEAD)?;
+            if visit(item).is_break() {
+                break;
+            }
         }
     }
     Ok(())
@@ -243,7 +251,7 @@ fn pop_most(
             reply.bulk(item.name());
             reply.check_limit()?;
         } else {
-            apply.budget().count_bytes(item.name().len())?;
+            apply.budget().count_bytes(item.name().len() + ELEMENT_OVERHEAD)?;
             kept.push(item);
         }
         unseen -= 1;

@@ -4,7 +4,6 @@ use std::ops::Bound;
 
 use strandline_engine::Range;
 
-use crate::commands::pattern;
 use crate::commands::prelude::*;
 use crate::encoding::{DATA, key};
 use crate::resp::parse_unsigned;
@@ -59,8 +58,8 @@ impl<'a> ScanOptions<'a> {
     }
 
     /// Returns whether a key, field or member matches the pattern.
-    pub(crate) fn matches(&self, name: &[u8]) -> bool {
-        self.pattern.is_none_or(|wanted| pattern::matches(wanted, name, false))
+    pub(crate) fn matches(&self, store: &dyn Store, name: &[u8]) -> Result<bool, CommandError> {
+        self.pattern.map_or(Ok(true), |wanted| store.budget().matches(wanted, name, false))
     }
 
     /// Returns whether a call that has read `len` bytes must end.
@@ -104,12 +103,13 @@ pub(super) fn scan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
             break;
         };
 
+        reader.budget().count_row(data_key.len() + value.len())?;
         len += data_key.len() + value.len();
         last = here;
         let head = Head::decode(value)?;
         let type_name = head.kind().name().as_bytes();
         if options.type_name.is_none_or(|wanted| wanted.eq_ignore_ascii_case(type_name))
-            && options.matches(key::user_key(&data_key))
+            && options.matches(reader, key::user_key(&data_key))?
             && reader.is_live(key::user_key(&data_key), &head)
         {
             found.push(data_key);
@@ -125,7 +125,7 @@ fn stored_keys<'a>(
     range: Range,
 ) -> impl Iterator<Item = Result<(Vec<u8>, Head)>> + 'a {
     let ranges = reader.held_ranges(range).into_iter();
-    ranges.flat_map(|range| reader.view().range(DATA, range)).map(|row| {
+    ranges.flat_map(|range| reader.budget().rows(reader.view(), DATA, range)).map(|row| {
         let (data_key, value) = row?;
         Ok((data_key, Head::decode(value)?))
     })
@@ -140,8 +140,8 @@ pub(super) fn keys(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
         let (data_key, head) = row?;
         let name = key::user_key(&data_key);
         // The reply says nothing about a key that does not match, so that need not be deleted.
-        if (wanted == b"*" || pattern::matches(wanted, name, false)) && reader.is_live(name, &head)
-        {
+        if reader.budget().matches(wanted, name, false)? && reader.is_live(name, &head) {
+            reader.budget().count_bytes(data_key.len() + KEY_OVERHEAD)?;
             len += data_key.len() + KEY_OVERHEAD;
             found.push(data_key);
         }
@@ -190,6 +190,7 @@ fn following(reader: &Reader<'_>, prefix: &[u8], start: Vec<u8>) -> Result<Optio
             return Ok(Some(data_key));
         }
         if expired.len() <= EXPIRED_KEYS_MAX {
+            reader.budget().count_bytes(data_key.len() + KEY_OVERHEAD)?;
             expired.push(data_key);
         }
     }

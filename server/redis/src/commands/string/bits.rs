@@ -228,7 +228,13 @@ fn combine(
     sources: &[ByteString<'_>],
     range: Range<usize>,
 ) -> Result<Vec<u8>> {
-    let mut result = if operation == "not" { vec![0xff; range.len()] } else { Vec::new() };
+    let mut result = Vec::new();
+    if operation == "not" {
+        // The gaps of a sparse source have no rows that would pay for this.
+        store.budget().count_row(range.len())?;
+        result = vec![0xff; range.len()];
+    }
+
     for (index, source) in sources.iter().enumerate() {
         let intersects = operation == "and" && index > 0;
         let mut end = 0;

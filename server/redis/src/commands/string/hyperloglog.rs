@@ -43,6 +43,8 @@ const SPARSE_LEN_MAX: usize = 3000;
 const SPARSE_VALUE_MAX: u8 = 32;
 /// `PFADD` reads and writes dense registers together if they are less than this far apart.
 const NEAR_REGISTERS: usize = 1024;
+/// The steps of work for hashing a short element.
+const HASH_STEPS: usize = 8;
 /// The bit that marks the cached count as stale.
 const STALE: u64 = 1 << 63;
 
@@ -132,6 +134,7 @@ impl Sketch {
         let string = ByteString::open(head)?;
         let (is_dense, _) = read_header(store, &string)?;
         store.budget().count_bytes(REGISTERS)?;
+        store.budget().count_steps(REGISTERS)?;
         self.merge_encoded(is_dense, &string.read(store, HEADER_LEN..string.len())?)
     }
 
@@ -333,6 +336,7 @@ fn add_sparse(
 /// `PFCOUNT key [key ...]`. It is a pure read, so it uses a cached count but never stores one.
 fn pfcount(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let mut sketch = Sketch::new();
+    reader.budget().count_steps(REGISTERS)?;
     for name in args.from(1) {
         let Some(head) = reader.find(name)? else { continue };
         let (_, cached) = read_header(reader, &ByteString::open(Some(&head))?)?;
@@ -377,6 +381,8 @@ fn pfdebug(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
             if name == "todense" {
                 reply.integer((!sketch.is_dense).into());
             } else {
+                // Integers do not count toward the limit of a reply by themselves.
+                reply.charge(REGISTERS * b":0\r\n".len());
                 reply.array(REGISTERS);
                 sketch.registers.iter().for_each(|register| reply.integer((*register).into()));
             }
@@ -407,10 +413,11 @@ fn describe_runs(mut runs: &[u8]) -> String {
 
 /// `PFSELFTEST`: checks that both encodings keep the registers, and that the estimate is within six
 /// standard errors.
-fn pfselftest(_: &mut Reader<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn pfselftest(reader: &mut Reader<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let mut sketch = Sketch::new();
     let mut added = 0_u64;
     for count in [10, 100, 1_000, 10_000, 100_000] {
+        reader.budget().count_steps(count as usize * HASH_STEPS)?;
         (std::mem::replace(&mut added, count)..count)
             .for_each(|n| sketch.raise(locate(&n.to_le_bytes())));
         let mut decoded = Sketch::new();

@@ -1,10 +1,14 @@
 //! `LCS`: the longest common subsequence of two strings.
 
 use crate::commands::prelude::*;
+use crate::state::budget::Budget;
 use crate::types::ByteString;
 
-/// The maximum number of cells in the dynamic programming table, which then takes 256 MiB.
+/// The maximum number of cells in the dynamic programming table, which then takes 8 MiB.
 const CELLS_MAX: usize = 64 << 20;
+
+/// The steps of work for one cell.
+const CELL_STEPS: usize = 2;
 
 /// The options of `LCS`.
 #[derive(Default)]
@@ -36,33 +40,44 @@ fn parse(args: Args<'_>) -> Result<Options, CommandError> {
     Ok(options)
 }
 
-/// The length of the longest common subsequence for each pair of prefixes.
-struct Lengths {
-    cells: Vec<u32>,
+/// For each pair of prefixes, one bit that says which of them to shorten if their last bytes
+/// differ.
+struct Table {
+    bits: Vec<u8>,
     width: usize,
 }
 
-impl Lengths {
-    fn new(one: &[u8], other: &[u8]) -> Result<Self, CommandError> {
-        let width = other.len() + 1;
-        let cells = width.saturating_mul(one.len() + 1);
+impl Table {
+    fn new(budget: &Budget, one: &[u8], other: &[u8]) -> Result<Self, CommandError> {
+        let width = other.len();
         let message = "ERR Insufficient memory, transient memory for LCS exceeds the limit";
-        refuse_if(cells > CELLS_MAX, message)?;
-        let mut lengths = Self { cells: vec![0; cells], width };
-        for i in 1..=one.len() {
-            for j in 1..=other.len() {
-                lengths.cells[i * width + j] = if one[i - 1] == other[j - 1] {
-                    lengths.at(i - 1, j - 1) + 1
-                } else {
-                    lengths.at(i - 1, j).max(lengths.at(i, j - 1))
-                };
+        refuse_if((width + 1).saturating_mul(one.len() + 1) > CELLS_MAX, message)?;
+        let bits_len = (width * one.len()).div_ceil(8);
+        budget.count_bytes(bits_len + width * size_of::<u16>())?;
+
+        // One row of the lengths of the subsequences. The shorter string has less than 2^13 bytes.
+        let mut lengths = vec![0_u16; width];
+        let mut bits = vec![0; bits_len];
+        for (i, byte) in one.iter().enumerate() {
+            budget.count_steps((width + 1) * CELL_STEPS)?;
+            let mut left = 0;
+            let mut diagonal = 0;
+            for (j, length) in lengths.iter_mut().enumerate() {
+                let above = *length;
+                let cell = i * width + j;
+                bits[cell / 8] |= u8::from(above > left) << (cell % 8);
+                left = if *byte == other[j] { diagonal + 1 } else { above.max(left) };
+                diagonal = above;
+                *length = left;
             }
         }
-        Ok(lengths)
+        Ok(Self { bits, width })
     }
 
-    fn at(&self, i: usize, j: usize) -> u32 {
-        self.cells[i * self.width + j]
+    /// Returns the bit for the prefixes of `i` and `j` bytes.
+    fn shortens_first(&self, i: usize, j: usize) -> bool {
+        let cell = (i - 1) * self.width + j - 1;
+        self.bits[cell / 8] >> (cell % 8) & 1 == 1
     }
 }
 
@@ -70,7 +85,7 @@ impl Lengths {
 type Match = (usize, usize, usize);
 
 /// Returns the subsequence, and its contiguous matches from the last to the first.
-fn walk_back(lengths: &Lengths, one: &[u8], other: &[u8]) -> (Vec<u8>, Vec<Match>) {
+fn walk_back(table: &Table, one: &[u8], other: &[u8]) -> (Vec<u8>, Vec<Match>) {
     let mut i = one.len();
     let mut j = other.len();
     let mut common = Vec::new();
@@ -84,7 +99,7 @@ fn walk_back(lengths: &Lengths, one: &[u8], other: &[u8]) -> (Vec<u8>, Vec<Match
                 Some(last) if last.0 == i + 1 && last.1 == j + 1 => *last = (i, j, last.2 + 1),
                 _ => matches.push((i, j, 1)),
             }
-        } else if lengths.at(i - 1, j) > lengths.at(i, j - 1) {
+        } else if table.shortens_first(i, j) {
             i -= 1;
         } else {
             j -= 1;
@@ -105,8 +120,8 @@ pub(super) fn lcs(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>
 
     let one = &ByteString::load(reader, one.as_ref())?.unwrap_or_default();
     let other = &ByteString::load(reader, other.as_ref())?.unwrap_or_default();
-    let lengths = Lengths::new(one, other)?;
-    let (common, matches) = walk_back(&lengths, one, other);
+    let table = Table::new(reader.budget(), one, other)?;
+    let (common, matches) = walk_back(&table, one, other);
 
     if options.len {
         reply.count(common.len());
@@ -140,7 +155,8 @@ mod tests {
     #[test]
     fn the_longest_common_subsequence_is_found() {
         let (one, other) = (b"ohmytext", b"mynewtext");
-        let (common, matches) = walk_back(&Lengths::new(one, other).unwrap(), one, other);
+        let (common, matches) =
+            walk_back(&Table::new(&Budget::brief(), one, other).unwrap(), one, other);
         assert_eq!(common, b"mytext");
         assert_eq!(matches, [(4, 5, 4), (2, 0, 2)]);
     }

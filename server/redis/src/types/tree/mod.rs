@@ -378,6 +378,9 @@ pub(super) struct Cursor<'a> {
 impl Cursor<'_> {
     /// Returns the entry that covers `rank`, as its key and its ranks.
     pub(super) fn entry_at(&mut self, rank: u64) -> Result<(Vec<u8>, Range<u64>)> {
+        // A page holds many entries, so the rows alone would not pay for the work on them.
+        self.store.budget().count_row(0)?;
+
         let (ranks, leaf) = self.seek(rank)?;
         let (at, within) = leaf.find_rank(rank - ranks.start)?;
         let entry = leaf.entry(Some(at).filter(|at| *at < leaf.len()).ok_or(Corrupt)?)?;

@@ -33,6 +33,9 @@ impl Input {
         refuse_if(count >= args.len(), Syntax)?;
         let inputs = args.from(1).take(count).map(|key| {
             let head = reader.find(key)?;
+            let len = head.as_ref().map_or(0, |head| head.payload().len());
+            reader.budget().count_bytes(size_of::<Self>() + len)?;
+
             let set = match head.as_ref() {
                 Some(head) if head.kind() == Kind::Set => {
                     Set::Plain(Collection::open(Some(head), Kind::Set)?.into())
@@ -120,7 +123,9 @@ fn union(store: &dyn Store, inputs: &[Input], aggregate: Aggregate) -> Result<Ve
     let mut scores = HashMap::new();
     for member in inputs.iter().flat_map(|input| input.iter(store)) {
         let Member { name, score } = member?;
+        let before = scores.len();
         scores.entry(name).and_modify(|sum| *sum = aggregate(*sum, score)).or_insert(score);
+        store.budget().count_bytes((scores.len() - before) * ELEMENT_OVERHEAD)?;
     }
     Ok(scores.into_iter().map(|(name, score)| Member { name, score }).collect())
 }

@@ -202,7 +202,11 @@ fn zscan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
         }
     }
 
-    members.retain(|member| options.matches(&member.name));
+    let mut matching = Vec::new();
+    for member in members {
+        matching.extend(options.matches(reader, &member.name)?.then_some(member));
+    }
+    let members = matching;
     let scores: Vec<_> = members.iter().map(|member| format_double(member.score)).collect();
     let pairs = members.iter().zip(&scores).map(|(member, score)| [&member.name, score.as_bytes()]);
     write_page(reply, next.into(), &pairs.flatten().collect::<Vec<_>>())

@@ -1,0 +1,65 @@
+//! Stops the requests that hold up an executor, and hands over a group whose executor is stuck.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use strandline_node::AdminCommand;
+use strandline_redis::state::kill_switch::Cause;
+
+use super::TICK;
+use crate::core::stores::{Sighting, Situation};
+use crate::core::{Core, Store};
+
+/// The least time between two attempts to hand over a group.
+const HAND_OVER_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Looks at all executors once in each tick. It never returns, and waits for no other thread.
+pub(super) async fn watch(core: Arc<Core>) {
+    let mut attempts = BTreeMap::new();
+    loop {
+        tokio::time::sleep(TICK).await;
+        attempts.retain(|_, began: &mut Instant| began.elapsed() < HAND_OVER_INTERVAL);
+
+        for store in core.stores() {
+            let Some(seen) = store.look_at_executor() else { continue };
+            let situation = situation_of(&core, &store, &seen);
+            if let Some(cause) = seen.cause(situation) {
+                stop(&store, &seen, cause);
+            }
+
+            if seen.needs_hand_over(situation) && !attempts.contains_key(&store.id()) {
+                attempts.insert(store.id(), Instant::now());
+                tokio::spawn(hand_over(store));
+            }
+        }
+    }
+}
+
+fn situation_of(core: &Core, store: &Store, seen: &Sighting) -> Situation {
+    // A connection waits for its writes even if the client has closed it, so it has been killed.
+    let is_killed = seen.running.client.is_some_and(|id| core.clients.get(id).is_none());
+    let is_leader = store.is_leader();
+    Situation {
+        is_abandoned: is_killed || !is_leader,
+        may_hand_over: is_leader && store.voters() > 1 && core.config().stall_max_ms > 0,
+    }
+}
+
+fn stop(store: &Store, seen: &Sighting, cause: Cause) {
+    let switch = &store.redis().kill_switch;
+    if switch.cause().is_none() {
+        tracing::warn!(group = store.id().0, ?cause, age = ?seen.age, "stopping a slow request");
+        switch.stop(seen.running.request, cause);
+    }
+}
+
+async fn hand_over(store: Arc<Store>) {
+    let group = store.id().0;
+    tracing::warn!(group, "this node is transferring leadership, because its executor is stuck");
+
+    let step_down = store.group().admin(AdminCommand::StepDown);
+    if let Ok(Err(refusal)) = tokio::time::timeout(HAND_OVER_INTERVAL, step_down).await {
+        tracing::warn!(group, %refusal, "the leadership cannot be transferred");
+    }
+}
