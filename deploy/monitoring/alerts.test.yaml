@@ -60,6 +60,7 @@ tests:
       - {series: 'strandline_backup_last_success_timestamp_seconds{job="strandline"}', values: -200000x40}
       - {series: 'strandline_connections{job="strandline", instance="a"}', values: 9500x40}
       - {series: 'strandline_connections_max{job="strandline", instance="a"}', values: 10000x40}
+      - {series: 'strandline_failed_logins_total{job="strandline", instance="a"}', values: 0+9x40}
       - {series: 'strandline_certificate_expiry_timestamp_seconds{job="strandline", path="a.pem"}', values: 86400x40}
       - {series: 'strandline_alerts_total{job="strandline", instance="a", result="dropped"}', values: 0+1x40}
     promql_expr_test:

@@ -131,6 +131,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is close to maxclients. Look for a connection leak."
+      - alert: StrandlineLoginsFailing
+        expr: increase(strandline_failed_logins_total[5m]) > 50
+        labels: {severity: warning}
+        annotations:
+          summary: "Many logins fail on {{ $labels.instance }}. Its log and ACL LOG name the clients."
       - alert: StrandlineCertificateExpiring
         expr: strandline_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}

@@ -16,6 +16,10 @@ pub(crate) struct CertificatesArgs {
     /// The name of the certificate's files. All nodes can use the same certificate.
     #[arg(long, default_value = "node", value_parser = parse_name)]
     name: String,
+    /// The host names and IP addresses with which clients reach the nodes.
+    #[arg(long, value_name = "NAME", num_args = 1..)]
+    #[arg(default_values = ["localhost", "127.0.0.1", "::1"])]
+    host: Vec<String>,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -32,7 +36,8 @@ fn parse_name(name: &str) -> Result<String> {
 }
 
 pub(super) fn make(args: &CertificatesArgs) -> Result<bool> {
-    let made = make_in(&args.dir, &args.name)?;
+    let hosts: Vec<&str> = args.host.iter().map(String::as_str).collect();
+    let made = make_in(&args.dir, &args.name, &hosts)?;
     let names: Vec<String> = made.iter().map(|path| path.display().to_string()).collect();
     if args.json {
         outln!("{}", serde_json::json!({ "files": names }));
@@ -50,17 +55,17 @@ pub(super) fn make(args: &CertificatesArgs) -> Result<bool> {
     Ok(true)
 }
 
-/// Generates the certificate `name` in `dir` and returns the paths of the files.
+/// Generates the certificate `name` for `hosts` in `dir` and returns the paths of the files.
 #[cfg(feature = "tls")]
-pub(crate) fn make_in(dir: &Path, name: &str) -> Result<Vec<PathBuf>> {
+pub(crate) fn make_in(dir: &Path, name: &str, hosts: &[&str]) -> Result<Vec<PathBuf>> {
     std::fs::create_dir_all(dir).map_err(Error::path("create directory", dir))?;
     let now_s = strandline_node::clock::now_ms() / 1000;
-    let made = strandline_node::transport::tls::make_certificates(dir, name, now_s);
+    let made = strandline_node::transport::tls::make_certificates(dir, name, hosts, now_s);
     made.map_err(|error| Error::Refused { reason: error.to_string() })
 }
 
 /// Fails, because this build has no TLS support.
 #[cfg(not(feature = "tls"))]
-pub(crate) fn make_in(_: &Path, _: &str) -> Result<Vec<PathBuf>> {
+pub(crate) fn make_in(_: &Path, _: &str, _: &[&str]) -> Result<Vec<PathBuf>> {
     Err(Error::Refused { reason: "this program was built without TLS".into() })
 }

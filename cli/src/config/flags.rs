@@ -1,6 +1,6 @@
 //! Turns every setting into a flag, written as for redis-server: `--name value ...`.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 
@@ -30,19 +30,10 @@ const COMMON_SETTINGS: [&str; 12] = [
 const OTHER_SETTINGS: &str = "These are the common settings. `strandline config show` lists the \
     others, and docs/reference/configuration.md is their reference.";
 
-/// Flags whose value is a password, and the environment variable that replaces each.
-const SECRET_FLAGS: [(&str, &str); 5] = [
-    ("--notify-webhook", "STRANDLINE_NOTIFY_WEBHOOK"),
-    ("--requirepass", "STRANDLINE_REQUIREPASS"),
-    ("--masterauth", "STRANDLINE_MASTERAUTH"),
-    ("--primaryauth", "STRANDLINE_MASTERAUTH"),
-    ("--password", "STRANDLINE_REQUIREPASS"),
-];
-
-/// Holds an argument that is a URL with a password, followed by the number of that argument. The
-/// prefix of settings is avoided, because the server would reject the name.
-const HIDDEN_URL: &str = "_STRANDLINE_ARGUMENT_";
-/// Takes the place of the credentials in such an argument.
+/// Holds an argument that contains a secret, followed by the number of that argument. The prefix
+/// of settings is avoided, because the server would reject the name.
+const HIDDEN_ARGUMENT: &str = "_STRANDLINE_ARGUMENT_";
+/// Takes the place of the secret in such an argument.
 const HIDDEN: &str = "***";
 
 /// The configuration file and the settings named on the command line.
@@ -145,8 +136,7 @@ fn flag(setting: &Setting) -> Arg {
 /// As in redis-server, a value extends to the next `--`, and its words may start with a single
 /// hyphen, as in `--bind * -::*`. Clap cannot express that.
 pub(crate) fn join_values(arguments: Vec<OsString>) -> Vec<OsString> {
-    if !arguments.get(1).is_some_and(|name| name == "serve" || name == "config" || name == "notify")
-    {
+    if !takes_settings(&arguments) {
         return arguments;
     }
     let is_value = |word: &OsString| !word.as_encoded_bytes().starts_with(b"--");
@@ -169,55 +159,93 @@ pub(crate) fn join_values(arguments: Vec<OsString>) -> Vec<OsString> {
     joined
 }
 
-/// Returns an argument without its credentials, if it is or ends with a URL that has any.
-fn without_credentials(argument: &str) -> Option<String> {
-    let (start, rest) = argument.split_once("://")?;
-    // A password that is not percent-encoded can contain any character.
-    let (credentials, host) = rest.rsplit_once('@')?;
-    (credentials != HIDDEN).then(|| format!("{start}://{HIDDEN}@{host}"))
+fn takes_settings(arguments: &[OsString]) -> bool {
+    arguments.get(1).is_some_and(|name| name == "serve" || name == "config" || name == "notify")
 }
 
-/// If the arguments contain a password, executes this program again with the password in the
-/// environment instead. Every user can read a process's arguments, but not its environment.
+/// Returns `argument` without its secret, if it has one. It comes after the `earlier` arguments.
+fn without_secret(earlier: &[OsString], argument: &OsStr) -> Option<OsString> {
+    // Outside the settings, `--user` is only a name.
+    let is_secret = |flag: &str| {
+        let name = flag.strip_prefix("--").unwrap_or_default();
+        name == "password" || takes_settings(earlier) && config::is_secret(name)
+    };
+
+    let text = argument.to_string_lossy();
+    let public = if earlier.last().is_some_and(|flag| flag == "--password") {
+        HIDDEN.to_owned()
+    } else if let Some((flag, _)) = text.split_once('=').filter(|(flag, _)| is_secret(flag)) {
+        format!("{flag}={HIDDEN}")
+    } else {
+        let (start, rest) = text.split_once("://")?;
+        // A password that is not percent-encoded can contain any character.
+        let (_, host) = rest.rsplit_once('@')?;
+        format!("{start}://{HIDDEN}@{host}")
+    };
+    (public != text).then(|| public.into())
+}
+
+/// If the arguments, after [`join_values`], contain secrets, executes this program again with those
+/// in the environment instead. Every user can read a process's arguments, but not its environment.
 ///
-/// Returns only if there is no password or the program cannot be executed. The result has the URLs
+/// Returns only if there is no secret or the program cannot be executed. The result has the secrets
 /// again that an earlier call has hidden.
 pub(crate) fn hide_secrets(arguments: &[OsString]) -> Result<Vec<OsString>> {
-    let mut public = Vec::new();
+    let mut public = arguments.to_vec();
+    let mut revealed = arguments.to_vec();
     let mut secrets = Vec::new();
-    let mut rest = arguments.iter().skip(1).peekable();
-    while let Some(argument) = rest.next() {
-        let text = argument.to_str().unwrap_or_default();
-        let (flag, inline) = text.split_once('=').map_or((text, None), |(a, b)| (a, Some(b)));
-        let Some((_, variable)) = SECRET_FLAGS.iter().find(|(name, _)| *name == flag) else {
-            let hidden = without_credentials(text).map(OsString::from);
-            if hidden.is_some() {
-                secrets.push((format!("{HIDDEN_URL}{}", public.len() + 1), text));
-            }
-            public.push(hidden.unwrap_or_else(|| argument.clone()));
-            continue;
-        };
-
-        // A missing or invalid value is left for the argument parser to report.
-        let is_value = |word: &&OsString| word.to_str().is_some_and(|word| !word.starts_with("--"));
-        match inline.or_else(|| rest.next_if(is_value)?.to_str()) {
-            Some(password) => secrets.push(((*variable).to_owned(), password)),
-            None => public.push(argument.clone()),
+    for (number, argument) in arguments.iter().enumerate().skip(1) {
+        let variable = format!("{HIDDEN_ARGUMENT}{number}");
+        let hide = |argument: &OsStr| without_secret(&arguments[..number], argument);
+        if let Some(hidden) = hide(argument) {
+            public[number] = hidden;
+            secrets.push((variable, argument));
+        } else if let Some(secret) = std::env::var_os(variable)
+            && hide(&secret).as_ref() == Some(argument)
+        {
+            revealed[number] = secret;
         }
     }
     if secrets.is_empty() {
-        return Ok(arguments.iter().enumerate().map(reveal).collect());
+        return Ok(revealed);
     }
 
     let program = program()?;
     let mut command = std::process::Command::new(&program);
-    let source = command.arg0(&arguments[0]).args(public).envs(secrets).exec();
+    let source = command.arg0(&arguments[0]).args(&public[1..]).envs(secrets).exec();
     Err(Error::Spawn { program, source })
 }
 
-/// Returns the URL that an argument stands for, or else the argument.
-fn reveal((number, argument): (usize, &OsString)) -> OsString {
-    let url = std::env::var(format!("{HIDDEN_URL}{number}")).ok();
-    let url = url.filter(|url| without_credentials(url).is_some_and(|hidden| *argument == *hidden));
-    url.map_or_else(|| argument.clone(), OsString::from)
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn listed(line: &str) -> String {
+        let words = join_values(line.split(' ').map(OsString::from).collect());
+        let public =
+            |at: usize| without_secret(&words[..at], &words[at]).unwrap_or(words[at].clone());
+        (0..words.len()).map(public).collect::<Vec<_>>().join(" ".as_ref()).into_string().unwrap()
+    }
+
+    #[test]
+    fn no_secret_stays_in_the_arguments() {
+        let names = config::settings().map(|setting| setting.name);
+        let names = names.chain(OLD_NAMES.map(|(old, _)| old));
+        for name in names.filter(|name| config::is_secret(name) || name.ends_with("pass")) {
+            for line in [format!("s serve --{name} tide"), format!("s serve --{name}=tide")] {
+                assert_eq!(listed(&line), format!("s serve --{name}=***"));
+            }
+        }
+
+        for (line, expected) in [
+            ("s serve --user ann on >tide +@all --port 1", "s serve --user=*** --port=1"),
+            ("s config check --rename-command config tide", "s config check --rename-command=***"),
+            ("s export a --user ann --password -tide", "s export a --user ann --password ***"),
+            ("s export a --user=ann --password=tide", "s export a --user=ann --password=***"),
+            ("s import rediss://ann:ti@de@db:1", "s import rediss://***@db:1"),
+        ] {
+            assert_eq!(listed(line), expected);
+            assert_eq!(listed(expected), expected, "the program would execute itself for ever");
+        }
+    }
 }

@@ -1,9 +1,10 @@
 //! The flags with which a subcommand gets access to a running server.
 
+use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use clap::Args;
-use strandline_client::{ConnectError, Connection, Login, Options, Tls, TlsFiles};
+use strandline_client::{ConnectError, Connection, Login, NameCheck, Options, Tls, TlsFiles};
 
 use crate::error::{Error, Result};
 
@@ -14,7 +15,12 @@ pub(crate) struct Access {
     #[arg(long)]
     user: Option<String>,
     /// The user's password.
-    #[arg(long, env = "STRANDLINE_REQUIREPASS", hide_env_values = true)]
+    #[arg(
+        long,
+        env = "STRANDLINE_REQUIREPASS",
+        hide_env_values = true,
+        allow_hyphen_values = true
+    )]
     password: Option<String>,
     /// Connect with TLS.
     #[arg(long)]
@@ -23,7 +29,7 @@ pub(crate) struct Access {
     pub(crate) certificates: Certificates,
 }
 
-/// The PEM files for TLS.
+/// The PEM files for TLS, and how to check the server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 pub(crate) struct Certificates {
     /// The authorities that sign the server's certificate. The default is those of the system.
@@ -35,6 +41,9 @@ pub(crate) struct Certificates {
     /// The private key of that certificate.
     #[arg(long, value_name = "FILE", requires = "cert")]
     pub(crate) key: Option<PathBuf>,
+    /// Accept a server whose certificate does not name its host. Its authority is still checked.
+    #[arg(long)]
+    pub(crate) insecure: bool,
 }
 
 impl Access {
@@ -42,7 +51,8 @@ impl Access {
     pub(crate) fn options(&self) -> Result<Options> {
         // Ignoring the files would send the password in plain text.
         if !self.tls && self.certificates != Certificates::default() {
-            return Err(Error::Usage { reason: "--cacert, --cert and --key need --tls".into() });
+            let reason = "--cacert, --cert, --key and --insecure need --tls".into();
+            return Err(Error::Usage { reason });
         }
 
         let tls = self.tls.then(|| self.certificates.load()).transpose()?;
@@ -66,12 +76,17 @@ impl Certificates {
             certificate: self.cert.as_deref(),
             key: self.key.as_deref(),
         };
-        Tls::load(files).map_err(|error| Error::Usage { reason: error.to_string() })
+        let names = if self.insecure { NameCheck::Off } else { NameCheck::Host };
+        Tls::load(files, names).map_err(|error| Error::Usage { reason: error.to_string() })
     }
 }
 
 pub(crate) fn connect(address: &str, options: &Options) -> Result<Connection> {
     Connection::connect(address, options).map_err(|error| match error {
+        // The server is running, but its certificate names another host.
+        ConnectError::Io(source) if source.kind() == ErrorKind::PermissionDenied => {
+            Error::Refused { reason: format!("the connection to {address} failed: {source}") }
+        }
         ConnectError::Io(source) => Error::Connection { address: address.into(), source },
         ConnectError::Login(text) => Error::Refused {
             reason: format!("{address} replied to AUTH with: {text}; check the user and password"),

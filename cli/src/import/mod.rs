@@ -61,8 +61,8 @@ const DOWNLOADS_MAX: u32 = 60;
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
     /// An RDB file, an append-only file or its directory, or redis://[[USER]:PASSWORD@]HOST[:PORT]. With rediss:// the source is reached
-    /// with TLS, using --cacert, --cert and --key unless the URL ends with
-    /// ?cacert=FILE&cert=FILE&key=FILE.
+    /// with TLS, using --cacert, --cert, --key and --insecure unless the URL ends with
+    /// ?cacert=FILE&cert=FILE&key=FILE&insecure=yes, or with some of those.
     source: String,
     /// Read the password for the URL from this file, which keeps it out of the list of processes.
     /// The URL can still name a user, as redis://USER@HOST.

@@ -95,6 +95,10 @@ impl Endpoint {
                 "cacert" => &mut files.cacert,
                 "cert" => &mut files.cert,
                 "key" => &mut files.key,
+                "insecure" if path == "yes" => {
+                    files.insecure = true;
+                    continue;
+                }
                 _ => return Err(invalid()),
             };
             *file = (!path.is_empty()).then(|| path.into_owned().into());
@@ -483,7 +487,7 @@ mod tests {
             "redis://db:70000",
             "redis://u:12#3@db",
             "redis://db?cacert=a",
-            "rediss://db?insecure=yes",
+            "rediss://db?insecure=maybe",
         ] {
             assert!(matches!(parse(url), Err(Error::Usage { .. })), "{url}");
         }

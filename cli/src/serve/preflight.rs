@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 
 use strandline_engine::Durability;
-use strandline_server::config::{self, Config, Deployment, Kind, Origin};
+use strandline_server::config::{Config, Deployment};
 
 use crate::error::{Error, Result};
 
@@ -48,14 +48,10 @@ fn check_redis_files(config: &Config) -> Result<()> {
 }
 
 fn warn_about_readable_passwords(config: &Config) {
-    for (name, value, origin) in config.all() {
-        if let Origin::File { path, .. } = origin
-            && config::find(name).is_some_and(|setting| matches!(setting.kind, Kind::Secret))
-            && !value.is_empty()
-            && path.metadata().is_ok_and(|file| file.permissions().mode() & 0o004 != 0)
-        {
+    for path in config.password_files() {
+        if path.metadata().is_ok_and(|file| file.permissions().mode() & 0o004 != 0) {
             let path = path.display();
-            tracing::warn!("{path} contains {name} and is readable by all users: chmod o-r it");
+            tracing::warn!("{path} contains a password and is readable by all users: chmod o-r it");
         }
     }
 }

@@ -11,6 +11,7 @@ use strandline_replication::cluster::joining::{
 use strandline_replication::group::NodeId;
 
 use crate::clock::Randomness;
+use crate::logins::Attempt;
 use crate::sync::lock;
 use crate::transport::link::Error;
 use crate::transport::{Security, calls};
@@ -123,9 +124,17 @@ impl Caller {
     }
 
     /// Returns the refusal of a request for admission that lacks the proof of this node's password.
-    pub(crate) fn check_password(&self, call: &Call) -> Option<Verdict> {
+    pub(crate) async fn check_password(&self, call: &Call) -> Option<Verdict> {
         let password = self.password_for(call)?;
         let is_proved = password.verify(&[call.from.entry.peer_address.as_bytes()], &call.proof);
+
+        // This is a way to guess the password of `default`. Without a credential, the port is on
+        // loopback, where no attempt is refused unchecked.
+        let address = Ipv4Addr::LOCALHOST.into();
+        let attempt = Attempt { port: "peer", address, name: b"default", is_user: true };
+        let (_, delay) = self.security.logins.judge(attempt, is_proved);
+        tokio::time::sleep(delay).await;
+
         let reason = "it requires a password; start both nodes with the same requirepass, or with a \
                       cluster secret";
         (!is_proved).then(|| Verdict::Refused(reason.into()))

@@ -49,6 +49,8 @@ mod group;
 mod introduction;
 mod joining;
 #[doc(hidden)]
+pub mod logins;
+#[doc(hidden)]
 pub mod memory;
 mod node;
 mod options;

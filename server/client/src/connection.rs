@@ -134,7 +134,12 @@ impl Connection {
             None => Box::new(socket),
             Some(tls) => tls.connect(host, socket).map_err(|error| {
                 let error = explain(error);
-                let advice = "check that the port has TLS and that its authority is trusted";
+                let advice = if error.kind() == ErrorKind::PermissionDenied {
+                    "use a host name that the certificate has, or skip this check with --insecure \
+                     (in a server's settings, tls-verify-hostname no)"
+                } else {
+                    "check that the port has TLS and that its authority is trusted"
+                };
                 io::Error::new(error.kind(), format!("the TLS handshake failed: {error}; {advice}"))
             })?,
         };

@@ -22,4 +22,4 @@ pub use connection::{ConnectError, Connection, Login, Options, wait};
 pub use failure::{Cause, Failure};
 pub use reply::Reply;
 pub use scanner::{REPLY_LEN_MAX, Scanner, split_array, split_replies};
-pub use tls::{Tls, TlsError, TlsFiles};
+pub use tls::{NameCheck, Tls, TlsError, TlsFiles};

@@ -1,7 +1,9 @@
 //! The state of a connection that its commands read and change.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use strandline_node::logins::{Attempt, Verdict};
 use strandline_redis::commands::{Command, Trait};
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::Protocol;
@@ -37,6 +39,8 @@ pub(crate) struct ClientState {
     pub(crate) protocol: Protocol,
     /// The user that it has authenticated as.
     pub(crate) login: auth::Login,
+    /// How long the reply to the current request must be withheld, if that is a login.
+    pub(crate) login_delay: Option<Duration>,
     /// Set by `CLIENT REPLY`.
     pub(crate) reply_mode: ReplyMode,
     /// Whether `READONLY` has allowed bounded-stale reads.
@@ -55,6 +59,15 @@ impl ClientState {
     /// Returns whether the client sees a Redis Cluster, and not what looks like a single server.
     pub(crate) fn shows_shards(&self) -> bool {
         self.route.is_sharded() && self.proxy.is_none()
+    }
+
+    /// Returns the kind of port that the client is connected to.
+    fn port(&self) -> &'static str {
+        match self.proxy {
+            Some(_) => "forward",
+            None if self.is_sentinel => "sentinel",
+            None => "client",
+        }
     }
 
     /// Returns whether the client is between `MULTI` and `EXEC`, here or in its proxy.
@@ -132,10 +145,23 @@ impl Context<'_> {
         let users = &self.core.users;
         let login = std::str::from_utf8(name).ok().map(|name| users.split_login(name));
         let user = login.and_then(|(name, _)| users.get(name));
-        let Some(user) = user.filter(|user| user.accepts(password)) else {
+        let attempt = Attempt {
+            port: self.state.port(),
+            address: self.client.address.ip(),
+            name: login.map_or(name, |(name, _)| name.as_bytes()),
+            is_user: user.is_some(),
+        };
+        let user = user.filter(|user| user.accepts(password));
+        let (verdict, delay) = self.core.logins.judge(attempt, user.is_some());
+        self.state.login_delay = Some(delay).filter(|delay| !delay.is_zero());
+
+        let Some(user) = user.filter(|_| verdict == Verdict::Accepted) else {
             users.record("auth", b"AUTH", name, self.client);
-            let text = "WRONGPASS invalid username-password pair or user is disabled.";
-            return Err(CommandError::other(text));
+            return Err(CommandError::other(if verdict == Verdict::Refused {
+                "THROTTLED too many failed logins from this address; try again later"
+            } else {
+                "WRONGPASS invalid username-password pair or user is disabled."
+            }));
         };
         if let Some((_, Some(database))) = login {
             self.select_named(database)?;

@@ -27,7 +27,7 @@ use std::fmt;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 
-use strandline_client::{Tls, TlsError, TlsFiles};
+use strandline_client::{NameCheck, Tls, TlsError, TlsFiles};
 use strandline_engine::VALUE_LEN_MAX;
 use strandline_node::Secret;
 
@@ -200,8 +200,8 @@ pub fn is_setting(name: &str) -> bool {
     find(name).is_some()
 }
 
-/// Returns whether logs must not show the value of the setting with this name.
-pub(crate) fn is_secret(name: &str) -> bool {
+/// Returns whether logs and the list of processes must not show the value of this setting.
+pub fn is_secret(name: &str) -> bool {
     // The rules of `user` can contain passwords, and a command's new name is a secret.
     find(name).is_some_and(|setting| {
         matches!(setting.kind, Kind::Secret) || matches!(setting.name, "user" | "rename-command")
@@ -318,7 +318,12 @@ impl Config {
             ("join", "") if matches!(origin, Origin::Flag(_) | Origin::Environment(_)) => {
                 return Err(invalid("it must list the nodes of the cluster".into()));
             }
-            ("user", text) => return self.definitions.add_user(text).map_err(invalid),
+            ("user", text) => {
+                if let Origin::File { path, .. } = &origin {
+                    self.definitions.note_password(path, text);
+                }
+                return self.definitions.add_user(text).map_err(invalid);
+            }
             ("rename-command", text) => return self.definitions.add_rename(text).map_err(invalid),
             ("client-output-buffer-limit", text) => {
                 let expected = "it must be normal, replica or pubsub, two sizes and seconds";
@@ -434,11 +439,19 @@ impl Config {
     /// Reads the files with which this node connects to another server's TLS port. It is called for
     /// each connection, so that renewed certificates are used.
     pub(crate) fn outgoing_tls(&self) -> std::result::Result<Tls, TlsError> {
-        Tls::load(TlsFiles {
+        let files = TlsFiles {
             authorities: self.tls_ca_cert_file.as_deref(),
             certificate: self.tls_cert_file.as_deref(),
             key: self.tls_key_file.as_deref(),
-        })
+        };
+        let names = match self.deployment() {
+            _ if !self.tls_verify_hostname => NameCheck::Off,
+            // A node connects only to the nodes of its cluster, whose addresses can change.
+            #[cfg(feature = "tls")]
+            Deployment::Cluster => NameCheck::HostOr(strandline_node::transport::tls::NODE_NAME),
+            _ => NameCheck::Host,
+        };
+        Tls::load(files, names)
     }
 
     /// Returns whether the nodes authenticate each other, with a secret or with certificates.

@@ -226,6 +226,9 @@ table! {
     startup("tls-protocols", Text, "TLSv1.2 TLSv1.3",
         "Versions offered to clients. `TLSv1` and `TLSv1.1` are accepted, but never offered.")
         .needs(Need::TLS_PORT) => tls_protocols: String,
+    startup("tls-verify-hostname", Switch, "yes",
+        "Whether the certificate of a server that this one connects to must name its host.")
+        .needs(Need::TLS) => tls_verify_hostname: bool,
     startup("enable-debug-command", Choice(DebugAccess::WORDS), "yes",
         "Whether clients may run `DEBUG`.") => enable_debug_command: DebugAccess;
 

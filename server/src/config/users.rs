@@ -1,21 +1,31 @@
 //! The settings that define users and rename commands: `user`, `rename-command` and `aclfile`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
 use strandline_redis::acl::{self, RuleError, User};
 use strandline_redis::commands::table::{self, Rename};
 
 use super::file::read_text;
-use super::{Config, ConfigError, Result};
+use super::{Config, ConfigError, Kind, Origin, Result, find};
 
 /// The users and names that the repeatable settings have added so far.
 #[derive(Clone, Default)]
 pub(super) struct Definitions {
     users: BTreeMap<String, User>,
     new_names: Vec<Rename>,
+    /// The files in which a user has a password in clear.
+    password_files: BTreeSet<PathBuf>,
 }
 
 impl Definitions {
+    /// Remembers the file if these rules from it contain a password.
+    pub(super) fn note_password(&mut self, path: &Path, rules: &str) {
+        if rules.split_whitespace().any(|rule| rule.starts_with('>')) {
+            self.password_files.insert(path.to_owned());
+        }
+    }
+
     /// Adds `NAME RULE ...`. An error is its description.
     pub(super) fn add_user(&mut self, text: &str) -> std::result::Result<(), String> {
         let mut words = text.split_whitespace();
@@ -93,6 +103,25 @@ impl Config {
             added.map_err(|reason| ConfigError::Malformed { path: path.into(), line, reason })
         }))?;
         Ok(definitions.users)
+    }
+
+    /// Returns the configuration files that contain a password in clear, including `aclfile`.
+    pub fn password_files(&self) -> BTreeSet<PathBuf> {
+        let mut definitions = self.definitions.clone();
+        if let Some(path) = &self.aclfile {
+            // Loading the users reports a file that cannot be read.
+            definitions.note_password(path, &read_text(path).unwrap_or_default());
+        }
+
+        for (name, (value, origin)) in &self.texts {
+            if let Origin::File { path, .. } = origin
+                && find(name).is_some_and(|setting| matches!(setting.kind, Kind::Secret))
+                && !value.is_empty()
+            {
+                definitions.password_files.insert(path.clone());
+            }
+        }
+        definitions.password_files
     }
 
     /// Returns the commands that `rename-command` has renamed or disabled.

@@ -278,7 +278,13 @@ impl EventLoop {
                 };
                 match established {
                     Ok(stream) => Connection::new(server, inbox, client, slot, stream).run().await,
-                    Err(error) => tracing::debug!(client = client.id, %error, "handshake failed"),
+                    Err(error) => {
+                        #[cfg(feature = "tls")]
+                        if strandline_node::transport::tls::rejects_certificate(&error) {
+                            server.logins.fail("tls", client.address.ip());
+                        }
+                        tracing::debug!(client = client.id, %error, "handshake failed");
+                    }
                 }
             }
         });

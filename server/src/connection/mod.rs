@@ -131,6 +131,8 @@ enum Step {
     ConfirmFirst,
     /// It must be retried after this delay, which a rate limit imposes.
     Delay(Duration),
+    /// It is a login, whose reply starts at `start` in the output and must wait for `delay`.
+    Withhold { start: usize, delay: Duration },
     /// It is this read, and needs the disk or takes long.
     Cold(CommandId, Obstacle),
     /// It is a read that may block.
@@ -353,6 +355,9 @@ impl Connection {
             Step::Block(request) => {
                 self.reads.release_view();
                 return Outcome::after(Box::pin(blocking::read_blocking(self, request)).await);
+            }
+            Step::Withhold { start, delay } => {
+                return Box::pin(self.withhold_reply(start, delay)).await;
             }
             Step::Next { next, is_muted } => {
                 return Outcome::after(self.perform_alone(next, is_muted).await);
@@ -706,6 +711,28 @@ impl Connection {
         self.forget_state();
     }
 
+    /// Sends the replies before `start`, and keeps the rest and the next request back for `delay`.
+    async fn withhold_reply(&mut self, start: usize, delay: Duration) -> Outcome {
+        let reply = self.output.split_off(start);
+        self.gate.skip_timing();
+        self.reads.release_view();
+        if self.send().await.is_err() {
+            return Outcome::Abandoned;
+        }
+
+        // A stranger must keep neither a replica open nor the node from stopping.
+        self.state.route.end();
+        tokio::select! {
+            () = tokio::time::sleep(delay) => {}
+            () = self.server.shutdown.asked() => return Outcome::Abandoned,
+        }
+        self.state.route.begin(&self.server);
+
+        self.output.extend_from_slice(&reply);
+        self.forget_state();
+        Outcome::Done
+    }
+
     /// Adds the current script to the batch. The cache that decides `NOSCRIPT` is this node's.
     fn collect_script(&mut self, command: &Command) -> Step {
         let script = self.input.args().at(1);
@@ -776,6 +803,10 @@ impl Connection {
         }
         if mode == ReplyMode::SkipNext {
             self.state.take_muting();
+        }
+        if let Some(delay) = self.state.login_delay.take() {
+            assert!(matches!(next, None | Some(Next::Refresh)), "a login has no further action");
+            return Step::Withhold { start: before, delay };
         }
         match next {
             None | Some(Next::Continue) => Step::Done,

@@ -26,6 +26,7 @@ use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockReadGuard, Weak};
 use std::time::{Duration, Instant};
 
 use strandline_node::clock::{self, Randomness};
+use strandline_node::logins::Logins;
 use strandline_node::{GroupId, Joining, Node};
 use strandline_redis::clients::Broker;
 use strandline_redis::commands::table::COMMANDS;
@@ -161,6 +162,8 @@ pub struct Core {
     pub live: Live,
     /// The users and their permissions.
     pub users: Users,
+    /// The failed logins on all ports.
+    pub(crate) logins: Arc<Logins>,
     /// The script cache.
     pub scripts: Scripts,
     /// The connected clients.
@@ -213,6 +216,7 @@ impl Core {
             broker: redis.as_ref().map(|redis| redis.broker.clone()).unwrap_or_default(),
             brokers: Mutex::default(),
             users: Users::new(redis),
+            logins: joining.as_ref().map(|joining| joining.logins()).unwrap_or_default(),
             stores,
             role,
             node: OnceLock::new(),

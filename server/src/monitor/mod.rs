@@ -155,6 +155,7 @@ async fn watch(monitor: &Arc<Monitor>) {
         monitor.core.stats.calls_per_second.store(activity.commands_per_s, Ordering::Relaxed);
         monitor.overload.tick(clock::steady_us(), activity.sync_p50_us);
         report_mode(monitor, &snapshot, &mut debounce);
+        report_logins(monitor, snapshot.node_id);
         let due = watcher.tick(&snapshot, &monitor.core.events.open());
         // Before reporting, and when nodes come into reach, learn what the others have reported.
         let answering = snapshot.nodes.iter().filter(|node| node.is_up).count();
@@ -177,6 +178,20 @@ fn report_mode(monitor: &Monitor, snapshot: &Snapshot, debounce: &mut mode::Debo
     } else if mode != Mode::Shedding {
         // This node may have been shedding when it last stopped.
         monitor.core.events.emit_change(event(Mode::Shedding));
+    }
+}
+
+/// Failed logins are an event, but not a problem in the status. Otherwise any stranger could keep
+/// `cluster status --wait` from returning.
+fn report_logins(monitor: &Monitor, node: u64) {
+    let events = &monitor.core.events;
+    if let Some(address) = monitor.core.logins.alarm() {
+        return events.emit_change(Event::LoginsFailing { node, address: address.to_string() });
+    }
+
+    // The condition may have begun before the node had an id.
+    for node in [0, node] {
+        events.emit_change(Event::LoginsNoLongerFailing { node });
     }
 }
 

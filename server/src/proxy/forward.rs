@@ -4,6 +4,7 @@
 //! connection breaks after it was sent, a read is repeated too, but a write gets `UNKNOWN`. A node
 //! that stops or leaves says so before it closes, and its unanswered requests are repeated.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use strandline_client::{Cause, Failure, split_replies};
-use strandline_node::NodeId;
+use strandline_node::{NodeId, logins};
 use strandline_redis::commands::{Command, Trait};
 use strandline_redis::resp::Protocol;
 use strandline_replication::cluster::{DEFAULT_DATABASE, Health};
@@ -472,18 +473,29 @@ impl Forwarder {
         }
 
         let mut replies = Vec::new();
+        let has_answered = Cell::new(false);
         let connecting = async {
             let stream =
                 if is_own { (cluster.open_pipe)(core) } else { dial(core, address, is_tls).await };
             let mut upstream = Upstream::new(stream?);
             let bytes = self.handshake.concat();
-            let counts = self.handshake.iter().map(|_| 1);
+            // The count for a command is taken when those before it have been answered.
+            let counts = (0..self.handshake.len()).inspect(|at| has_answered.set(*at > 0));
+            let counts = counts.map(|_| 1);
             let recall = std::future::pending();
             upstream.exchange(core, &bytes, counts, &mut replies, |_| false, recall).await?;
             io::Result::Ok(upstream)
         };
 
-        let connected = timeout(core.write_timeout(), connecting).await;
+        // A node that delays a login is up. Otherwise one client with an old password could open
+        // the breaker for all.
+        let connected = {
+            let mut connecting = std::pin::pin!(connecting);
+            match timeout(core.write_timeout(), &mut connecting).await {
+                Err(_) if has_answered.get() => timeout(logins::DELAY_MAX, connecting).await,
+                connected => connected,
+            }
+        };
         let connected = connected.unwrap_or_else(|elapsed| Err(elapsed.into()));
         cluster.breakers.record(address, is_tls, is_own || connected.is_ok());
         let upstream = connected.map_err(|cause| unreachable_node(address, &cause))?;

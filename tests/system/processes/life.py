@@ -172,9 +172,10 @@ class Site:
         # The settings that all nodes of the current cluster have, beyond those of a single server.
         self.settings = ""
 
-        self.run("strandline cluster certificates --dir certificates")
+        hosts = " ".join(f"10.0.0.{node}" for node in range(1, 7))
+        self.run(f"strandline cluster certificates --dir certificates --host 127.0.0.1 {hosts}")
         self.serving = [self.new_machine(1)]
-        # The certificates name no host.
+        # The certificate does not name the machines that are added or moved later.
         self.tls = ssl.create_default_context(cafile=self.directory / "certificates/authority.pem")
         self.tls.check_hostname = False
 

@@ -1,5 +1,6 @@
 //! Running the real binary as a service: settings, sockets, signals, secrets, TLS and users.
 
+mod attacks;
 mod audit;
 mod backups;
 mod buffers;

@@ -14,7 +14,7 @@ use crate::common::process::{
 };
 
 /// Returns the status code and the body. `headers` are complete lines.
-fn get(port: u16, path: &str, headers: &str) -> (u16, String) {
+pub(super) fn get(port: u16, path: &str, headers: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.write_all(format!("GET {path} HTTP/1.0\r\n{headers}\r\n").as_bytes()).unwrap();
     let response = std::io::read_to_string(stream).unwrap();
@@ -27,7 +27,7 @@ fn await_page(port: u16, path: &str, expected: &str) -> String {
 
 /// Creates a script that runs in its own directory. A child writes it, because a descriptor of this
 /// process could leak into another test's child and make the file busy.
-fn script(dir: &Directory, body: &str) -> PathBuf {
+pub(super) fn script(dir: &Directory, body: &str) -> PathBuf {
     let (path, text) = (dir.sibling("script"), format!("#!/bin/sh\ncd \"${{0%/*}}\"\n{body}\n"));
     let write = ["-c", "printf %s \"$1\" >\"$0\"; chmod +x \"$0\"", path.to_str().unwrap(), &text];
     assert!(clean_command("sh").args(write).status().unwrap().success());

@@ -6,14 +6,14 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Stdio;
 
-use strandline_client::{Connection, Login, Options, Reply, Tls, TlsFiles};
+use strandline_client::{Connection, Login, NameCheck, Options, Reply, Tls, TlsFiles};
 
 use crate::common::client::Client;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{
-    assert_exit, await_answer, await_file, binary, clean_command, is_available, own_port, run,
-    strandline,
+    assert_exit, assert_has, await_answer, await_file, binary, clean_command, is_available,
+    own_port, run, strandline,
 };
 
 const FILES: &str = "--cacert tls/authority.pem --cert tls/node.pem --key tls/node.key";
@@ -33,6 +33,13 @@ impl Site {
                      user replica on >ebb +follow +replicaof\n";
         fs::write(dir.sibling("users"), users).unwrap();
         Site(dir)
+    }
+
+    /// Like `new`, but the certificate in `tls/` names another host than this one.
+    fn elsewhere() -> Site {
+        let site = Site::new();
+        assert_exit(strandline(&site.0, "cluster certificates --dir tls --host db.example"), 0, "");
+        site
     }
 
     /// Returns the flags that give Strandline or Redis only this TLS port.
@@ -64,7 +71,8 @@ impl Site {
             key: Some(&key),
         };
         let login = Some(Login { user: Some("admin".into()), password: "tide".into() });
-        let options = Options { tls: Some(Tls::load(files).unwrap()), login, ..Options::default() };
+        let tls = Some(Tls::load(files, NameCheck::Off).unwrap());
+        let options = Options { tls, login, ..Options::default() };
         Connection::connect(&format!("127.0.0.1:{port}"), &options).ok()
     }
 
@@ -145,6 +153,67 @@ fn every_subcommand_connects_with_tls_and_a_user() {
 }
 
 #[test]
+fn a_certificate_for_another_host_is_refused_unless_the_check_is_off() {
+    const REFUSAL: &str = "not valid for name \"127.0.0.1\"";
+    let site = Site::elsewhere();
+    let (server, plain) = (site.start(""), Node::standalone(""));
+    let address = format!("127.0.0.1:{}", server.port);
+
+    let url = format!("rediss://admin:tide@{address}");
+    for subcommand in [
+        format!("cluster status --node {address} --tls {LOGIN}"),
+        format!("import {url} --node 127.0.0.1:{}", plain.port),
+        format!("export {url} --node 127.0.0.1:{}", plain.port),
+    ] {
+        let output = assert_exit(strandline(&site.0, &format!("{subcommand} {FILES}")), 3, REFUSAL);
+        assert_has(output, "--insecure");
+    }
+
+    let status = format!("cluster status --node {address} --tls {LOGIN} --insecure");
+    assert_exit(strandline(&site.0, &format!("{status} {FILES}")), 0, "");
+    let untrusted = format!("{status} --cacert other/authority.pem");
+    assert_exit(strandline(&site.0, &untrusted), 3, "invalid peer certificate");
+    let query = "cacert=tls/authority.pem&cert=tls/node.pem&key=tls/node.key&insecure=yes";
+    assert_exit(
+        strandline(&site.0, &format!("import {url}?{query} --node 127.0.0.1:{}", plain.port)),
+        0,
+        "",
+    );
+
+    for (setting, expected) in [("", REFUSAL), ("--tls-verify-hostname no", "OK")] {
+        let flags = "--tls-replication yes --masteruser replica --masterauth ebb";
+        let replica = site.start(&format!("{flags} {setting}"));
+        assert_has(site.ask(replica.port, &format!("replicaof {}", server.address())), expected);
+    }
+
+    // The HTTP clients trust the system's authorities, which this variable replaces.
+    let over_https = |arguments: &str| {
+        let mut command = binary();
+        command.env("SSL_CERT_FILE", site.0.sibling("tls/authority.pem")).env("NO_PROXY", "*");
+        command.envs([("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "key")]);
+        run(command.env("AWS_ENDPOINT_URL", format!("https://{address}")), arguments)
+    };
+    assert_exit(
+        over_https(&format!("notify test --notify-webhook https://{address}/")),
+        1,
+        REFUSAL,
+    );
+    if cfg!(feature = "s3") {
+        assert_exit(over_https("backup list s3://bucket"), 3, REFUSAL);
+    }
+}
+
+#[test]
+fn a_client_certificate_of_another_authority_is_a_failed_login() {
+    let site = Site::new();
+    let server = site.start("--logfile log");
+    let flags = "--tls --cacert tls/authority.pem --cert other/node.pem --key other/node.key";
+    let status = format!("cluster status --node 127.0.0.1:{} {flags}", server.port);
+    assert_exit(strandline(&site.0, &status), 3, "");
+    await_file(&server.dir.sibling("log"), "port=\"tls\" client=127.0.0.1");
+}
+
+#[test]
 fn a_replica_follows_and_takes_over_with_tls_and_a_user() {
     let site = Site::new();
     let flags = "--tls-replication yes --masteruser replica --masterauth ebb";
@@ -173,7 +242,8 @@ fn a_replica_follows_and_takes_over_with_tls_and_a_user() {
 
 #[test]
 fn every_port_has_tls_and_redirections_fit_the_connection() {
-    let site = Site::new();
+    // The proxy needs only the name that every node has.
+    let site = Site::elsewhere();
     let [plain, forward, sentinel, http] = [(); 4].map(|()| own_port());
     let node = |peer_port: u16, flags: String| {
         let common = "--cluster-enabled yes --election-ms 1000 --stall-max-ms 0";

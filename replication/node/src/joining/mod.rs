@@ -122,6 +122,12 @@ impl Joining {
         Ok(Joining { caller, result, waiting: Some(waiting), thread })
     }
 
+    /// Returns the record of failed logins, which the owner's other ports share.
+    #[doc(hidden)]
+    pub fn logins(&self) -> Arc<crate::logins::Logins> {
+        self.caller.security().logins.clone()
+    }
+
     /// Returns the node, after waiting for at most `timeout` until it belongs to a cluster.
     ///
     /// # Errors

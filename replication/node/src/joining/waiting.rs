@@ -342,7 +342,7 @@ impl Waiting {
     }
 
     async fn judge(&self, call: Call) -> Verdict {
-        if let Some(refusal) = self.caller.check_password(&call) {
+        if let Some(refusal) = self.caller.check_password(&call).await {
             return refusal;
         }
 

@@ -121,6 +121,7 @@ impl Link {
         identity: &Identity,
         caller: &mut Option<NodeId>,
     ) -> Result<Link> {
+        let remote = stream.peer_addr().map_err(io_error("set up the connection"))?;
         let mut stream = set_up(stream, Role::Acceptor, identity).await?;
         let dialer: [u8; HELLO_LEN] = read(&mut stream, "read a hello").await?;
         let hello = match Hello::decode(&dialer, Role::Dialer) {
@@ -158,6 +159,10 @@ impl Link {
             |secret: &&Secret| transcript.verify(Some(secret), Role::Dialer, &proof).is_ok();
         let secret = identity.secret().map(|own| own.accepted().find(is_proved).unwrap_or(own));
         let verified = transcript.verify(secret, Role::Dialer, &proof);
+        if matches!(verified, Err(Error::Secret)) {
+            tokio::time::sleep(identity.security.logins.fail("peer", remote.ip())).await;
+        }
+
         let answer = match &verified {
             Ok(()) => {
                 encode_answer(HelloStatus::Accepted, &transcript.proof(secret, Role::Acceptor))

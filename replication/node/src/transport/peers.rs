@@ -75,6 +75,9 @@ pub struct Security {
     /// The certificate, key and authority for mutual TLS.
     #[cfg(feature = "tls")]
     pub tls: Option<super::tls::Tls>,
+    /// The failed logins, of the peer port and of the owner's other ports.
+    #[doc(hidden)]
+    pub logins: Arc<crate::logins::Logins>,
 }
 
 impl Security {

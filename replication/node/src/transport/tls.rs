@@ -29,7 +29,7 @@ pub use expiry::expiry;
 use files::{Reloading, read_authorities, read_certificates, read_key};
 
 /// The name in the certificate of every node.
-const NODE_NAME: &str = "node.strandline";
+pub const NODE_NAME: &str = "node.strandline";
 
 /// The reason why TLS cannot be set up.
 #[derive(Debug, thiserror::Error)]
@@ -203,6 +203,13 @@ impl ClientAcceptor {
     ) -> io::Result<tokio_rustls::server::TlsStream<TcpStream>> {
         TlsAcceptor::from(self.0.get()).accept(stream).await
     }
+}
+
+/// Returns whether a handshake has failed because the other end has no valid certificate.
+pub fn rejects_certificate(error: &io::Error) -> bool {
+    use rustls::Error::{InvalidCertificate, NoCertificatesPresented};
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
+    matches!(cause, Some(InvalidCertificate(_) | NoCertificatesPresented))
 }
 
 /// Makes our cryptography the default of the process, which HTTP clients use. A default that the

@@ -1,15 +1,8 @@
 //! TLS to a server's client port.
 //!
-//! The server is verified in one of two ways:
-//!
-//! | trusted authorities | check |
-//! |---|---|
-//! | from a file | One of them has signed the certificate. The name is not checked. |
-//! | of the system | One of them has signed the certificate, and it names the host. |
-//!
-//! The first is what Redis and redis-cli do, so certificates that were made for them often name no
-//! host. Those of `strandline cluster certificates` name a node id. A public authority signs
-//! anybody's certificate, so there the name is essential.
+//! A trusted authority, from a file or of the system, must have signed the server's certificate.
+//! An authority can sign those of many servers, so the certificate must also name the host, unless
+//! [`NameCheck`] says otherwise.
 
 #[cfg(feature = "tls")]
 mod session;
@@ -29,6 +22,17 @@ pub struct TlsFiles<'a> {
     pub certificate: Option<&'a Path>,
     /// The private key of that certificate.
     pub key: Option<&'a Path>,
+}
+
+/// The name that the server's certificate must have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NameCheck {
+    /// That of the host to which the client connects.
+    Host,
+    /// That of the host, or this one.
+    HostOr(&'static str),
+    /// Any name, or none. Every server of the same authority can then pose as this one.
+    Off,
 }
 
 /// The reason why TLS cannot be set up.
@@ -68,7 +72,7 @@ pub enum Tls {}
 #[cfg(not(feature = "tls"))]
 impl Tls {
     /// Always fails.
-    pub fn load(_: TlsFiles<'_>) -> Result<Tls, TlsError> {
+    pub fn load(_: TlsFiles<'_>, _: NameCheck) -> Result<Tls, TlsError> {
         Err(TlsError::Unusable("this program was built without the feature tls".into()))
     }
 

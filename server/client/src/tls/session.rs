@@ -15,7 +15,7 @@ use rustls::{
     StreamOwned,
 };
 
-use super::{Stream, TlsError, TlsFiles};
+use super::{NameCheck, Stream, TlsError, TlsFiles};
 
 /// The trusted authorities and the client's own certificate, for TLS 1.2 and 1.3.
 #[derive(Clone, Debug)]
@@ -27,7 +27,7 @@ impl Tls {
     /// # Errors
     ///
     /// Fails if a file is unreadable or invalid, or the processor is too old.
-    pub fn load(files: TlsFiles<'_>) -> Result<Tls, TlsError> {
+    pub fn load(files: TlsFiles<'_>, names: NameCheck) -> Result<Tls, TlsError> {
         if !graviola::util::is_cpu_supported() {
             return Err(unusable("this processor lacks the instructions; use an encrypted tunnel"));
         }
@@ -37,16 +37,15 @@ impl Tls {
         let builder = builder.with_safe_default_protocol_versions().map_err(unusable)?;
 
         let mut roots = RootCertStore::empty();
-        let builder = if let Some(path) = files.authorities {
+        if let Some(path) = files.authorities {
             for authority in read_certificates("authority", path)? {
                 roots.add(authority).map_err(|error| unreadable("authority", path, error))?;
             }
-            let verifier = Arc::new(AnyName { roots, algorithms });
-            builder.dangerous().with_custom_certificate_verifier(verifier)
         } else {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            builder.with_root_certificates(roots)
-        };
+        }
+        let verifier = Arc::new(Verifier { roots, names, algorithms });
+        let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
 
         let config = match (files.certificate, files.key) {
             (None, None) => builder.with_no_client_auth(),
@@ -66,12 +65,13 @@ impl Tls {
         self.0.clone()
     }
 
-    /// Performs the handshake with the server named `host`.
+    /// Performs the handshake with the server named `host`. A certificate for another host gives
+    /// [`io::ErrorKind::PermissionDenied`].
     pub(crate) fn connect(&self, host: &str, mut socket: TcpStream) -> io::Result<Box<dyn Stream>> {
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let mut session = ClientConnection::new(self.0.clone(), name).map_err(io::Error::other)?;
         while session.is_handshaking() {
-            session.complete_io(&mut socket)?;
+            session.complete_io(&mut socket).map_err(mark_wrong_name)?;
         }
         Ok(Box::new(StreamOwned::new(session, socket)))
     }
@@ -80,6 +80,16 @@ impl Tls {
 impl Stream for StreamOwned<ClientConnection, TcpStream> {
     fn socket(&self) -> &TcpStream {
         &self.sock
+    }
+}
+
+fn mark_wrong_name(error: io::Error) -> io::Error {
+    use rustls::CertificateError::{NotValidForName, NotValidForNameContext};
+    match error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) {
+        Some(rustls::Error::InvalidCertificate(
+            NotValidForName | NotValidForNameContext { .. },
+        )) => io::Error::new(io::ErrorKind::PermissionDenied, error),
+        _ => error,
     }
 }
 
@@ -101,29 +111,39 @@ fn read_certificates(
         .map_err(|error| unreadable(what, path, error))
 }
 
-/// Accepts every valid server certificate that one of `roots` has signed.
+/// Accepts a valid server certificate that one of `roots` has signed, and that satisfies `names`.
 #[derive(Debug)]
-struct AnyName {
+struct Verifier {
     roots: RootCertStore,
+    names: NameCheck,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for AnyName {
+impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
+        host: &ServerName<'_>,
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        let certificate = ParsedCertificate::try_from(certificate)?;
         rustls::client::verify_server_cert_signed_by_trust_anchor(
-            &ParsedCertificate::try_from(certificate)?,
+            &certificate,
             &self.roots,
             intermediates,
             now,
             self.algorithms.all,
         )?;
+
+        let verify = |name: &ServerName<'_>| rustls::client::verify_server_name(&certificate, name);
+        let has = |name: &str| ServerName::try_from(name).is_ok_and(|name| verify(&name).is_ok());
+        match self.names {
+            NameCheck::Off => {}
+            NameCheck::HostOr(name) if has(name) => {}
+            NameCheck::Host | NameCheck::HostOr(_) => verify(host)?,
+        }
         Ok(ServerCertVerified::assertion())
     }
 

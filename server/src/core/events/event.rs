@@ -83,6 +83,10 @@ pub enum Event {
     CertificateExpiring { node: u64, path: String, days_left: i64 },
     /// The certificate has been replaced.
     CertificateRenewed { node: u64, path: String },
+    /// Many logins fail on a node. `address` is the source of the last one.
+    LoginsFailing { node: u64, address: String },
+    /// They no longer do.
+    LoginsNoLongerFailing { node: u64 },
     /// `strandline notify test` was run.
     Test,
 }
@@ -167,6 +171,7 @@ impl Event {
             | Event::BacklogStalled { .. }
             | Event::DiskSlow { .. }
             | Event::DiskLow { .. }
+            | Event::LoginsFailing { .. }
             | Event::BackupFailed { .. }
             | Event::BackupOverdue { .. }
             | Event::BackupGap { .. }
@@ -212,6 +217,9 @@ impl Event {
             CorruptionFound { group, node, .. } | CorruptionRepaired { group, node } => {
                 format!("corruption/group-{group}/node-{node}")
             }
+            LoginsFailing { node, .. } | LoginsNoLongerFailing { node } => {
+                format!("logins/node-{node}")
+            }
             ModeChanged { node, .. } => format!("overload/node-{node}"),
             BackupFailed { group, .. }
             | BackupOverdue { group, .. }
@@ -228,7 +236,7 @@ impl Event {
     }
 
     /// Returns the event that ends the condition which this one begins. It is `None` if the ending
-    /// needs more information, as for a backup or a mode.
+    /// needs more information, as for a backup, a mode or failed logins.
     pub fn ending(&self) -> Option<Event> {
         use Event::*;
         Some(match self.clone() {
@@ -291,6 +299,9 @@ impl Event {
             }
             Event::BackupGap { .. } => {
                 "Repair the backup target. The server then takes a new backup by itself."
+            }
+            Event::LoginsFailing { .. } => {
+                "See the node's log and `ACL LOG`. Correct the client's password, or block it."
             }
             Event::CertificateExpiring { .. } => "Replace the file. No restart is needed.",
             _ => return None,
@@ -373,6 +384,12 @@ impl fmt::Display for Event {
             }
             CorruptionRepaired { group, node } => {
                 write!(out, "{} has repaired its data in group {group}", name(node))
+            }
+            LoginsFailing { node, address } => {
+                write!(out, "{} has many failed logins, the last from {address}", name(node))
+            }
+            LoginsNoLongerFailing { node } => {
+                write!(out, "{} no longer has many failed logins", name(node))
             }
             ModeChanged { node, mode: Mode::Normal, .. } => {
                 write!(out, "{} is back in mode normal", name(node))

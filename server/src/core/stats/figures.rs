@@ -35,6 +35,7 @@ pub(crate) const COUNTERS: &[Figure] = &[
     ("total_commands_processed", |core| core.stats.calls()),
     ("total_connections_received", |core| load(&core.stats.connections)),
     ("rejected_connections", |core| load(&core.stats.rejected_connections)),
+    ("acl_access_denied_auth", |core| core.logins.failures()),
     ("total_net_input_bytes", |core| core.stats.input_bytes.sum()),
     ("total_net_output_bytes", |core| core.stats.output_bytes.sum()),
     ("expired_keys", |core| load(&core.stats.expired_keys)),

@@ -73,9 +73,10 @@ impl Script {
 
     fn spawn(&self, record: &Record) -> std::io::Result<Child> {
         let mut command = Command::new(&self.0);
-        // The server's settings include passwords.
+        // The server's settings include passwords, and so do its hidden arguments, whose variables
+        // have the same prefix after an underscore.
         for (name, _) in std::env::vars_os() {
-            if name.as_encoded_bytes().starts_with(ENV_PREFIX.as_bytes()) {
+            if name.to_string_lossy().trim_start_matches('_').starts_with(ENV_PREFIX) {
                 command.env_remove(name);
             }
         }

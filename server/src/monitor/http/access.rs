@@ -1,10 +1,9 @@
 //! Decides who may read the HTTP pages: anyone on this machine, and users who may run `INFO`.
-//! An address that keeps sending wrong passwords gets one attempt per second.
 
-use std::collections::HashMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use axum::Extension;
 use axum::extract::{Request, State};
@@ -14,81 +13,48 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
-use strandline_redis::acl::DEFAULT_USER;
+use strandline_node::logins::{Attempt, Verdict};
+use strandline_redis::acl::{DEFAULT_USER, User};
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::table;
 
 use super::Site;
-use crate::core::auth::Users;
+use crate::core::Core;
 use crate::net::addresses::allows_open_access;
-use crate::sync::lock;
 
-/// Each failed login counts against its address for this long, after the earlier ones.
-const PENALTY: Duration = Duration::from_secs(1);
-/// An address with a longer penalty than this may not try to log in.
-const PENALTY_MAX: Duration = Duration::from_secs(10);
-/// The most addresses whose failures are remembered.
-const ADDRESSES_MAX: usize = 4096;
-
-/// The time at which the penalty of each address ends.
-#[derive(Debug, Default)]
-pub(super) struct Penalties(HashMap<IpAddr, Instant>);
-
-impl Penalties {
-    /// Returns the result of `log_in`, or `None` without calling it if `address` has failed too
-    /// often. A delay would not do, because an attacker need not wait for a refusal.
-    fn attempt(
-        &mut self,
-        address: IpAddr,
-        now: Instant,
-        log_in: impl FnOnce() -> bool,
-    ) -> Option<bool> {
-        // One machine usually has a whole /64 network.
-        let address = match address.to_canonical() {
-            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-            address => address,
-        };
-        let end = self.0.get(&address).map_or(now, |end| now.max(*end));
-        if end > now + PENALTY_MAX {
-            return None;
-        }
-        if log_in() {
-            return Some(true);
-        }
-
-        self.0.insert(address, end + PENALTY);
-        if self.0.len() > ADDRESSES_MAX {
-            let mildest = self.0.iter().min_by_key(|(_, end)| **end).map(|(address, _)| *address);
-            self.0.remove(&mildest.expect("the table is full"));
-        }
-        Some(false)
-    }
+/// The client of one connection.
+#[derive(Debug)]
+pub(super) struct Visitor {
+    pub(super) address: IpAddr,
+    /// Whether it has presented a right password.
+    pub(super) is_known: AtomicBool,
 }
 
 /// Answers 401 or 429 unless the request may proceed.
 pub(super) async fn require(
     State(site): State<Arc<Site>>,
-    Extension(remote): Extension<IpAddr>,
+    Extension(visitor): Extension<Arc<Visitor>>,
     request: Request,
     next: Next,
 ) -> Response {
     let monitor = &site.monitor;
     let headers = request.headers();
     let is_open = allows_open_access(&monitor.core.config()) && !monitor.core.needs_password();
-    let is_allowed = if is_open || !site.is_public && names_this_machine(headers) {
-        Some(true)
-    } else if headers.contains_key(AUTHORIZATION) {
-        let mut penalties = lock(&site.penalties);
-        penalties.attempt(remote, Instant::now(), || has_login(&monitor.core.users, headers))
-    } else {
-        Some(false)
-    };
+    if is_open || !site.is_public && names_this_machine(headers) {
+        return next.run(request).await;
+    }
+    if !headers.contains_key(AUTHORIZATION) {
+        return challenge();
+    }
 
-    match is_allowed {
-        Some(true) => next.run(request).await,
-        Some(false) => challenge(),
-        None => {
-            let text = "too many failed logins from this address; try again in a second\n";
+    let (verdict, delay) = log_in(&monitor.core, visitor.address, headers);
+    visitor.is_known.store(verdict == Verdict::Accepted, Ordering::Relaxed);
+    tokio::time::sleep(delay).await;
+    match verdict {
+        Verdict::Accepted => next.run(request).await,
+        Verdict::Wrong if delay.is_zero() => challenge(),
+        Verdict::Wrong | Verdict::Refused => {
+            let text = "too many failed logins from this address; check the password\n";
             (StatusCode::TOO_MANY_REQUESTS, [(RETRY_AFTER, "1")], text).into_response()
         }
     }
@@ -110,16 +76,23 @@ fn names_this_machine(headers: &HeaderMap) -> bool {
     })
 }
 
-fn has_login(users: &Users, headers: &HeaderMap) -> bool {
-    let Some((name, password)) = basic_credentials(headers) else { return false };
-    let name = if name.is_empty() { DEFAULT_USER } else { &name };
+fn log_in(core: &Core, address: IpAddr, headers: &HeaderMap) -> (Verdict, Duration) {
+    let credentials = basic_credentials(headers);
+    let name = credentials.as_ref().map_or("", |(name, _)| name);
+    let name = if name.is_empty() { DEFAULT_USER } else { name };
+    let user = core.users.get(name);
+
+    let attempt = Attempt { port: "http", address, name: name.as_bytes(), is_user: user.is_some() };
+    let pair = user.zip(credentials.as_ref());
+    core.logins.judge(attempt, pair.is_some_and(|(user, (_, password))| may_read(&user, password)))
+}
+
+fn may_read(user: &User, password: &[u8]) -> bool {
     let info = table::find(b"info").expect("INFO is in the table");
-    users.get(name).is_some_and(|user| {
-        user.passwords().is_some()
-            && user.accepts(&password)
-            && table::client_name(info).is_some()
-            && user.check(info, OwnedArgs::new([&b"info"[..]]).args(), 0).is_ok()
-    })
+    user.passwords().is_some()
+        && user.accepts(password)
+        && table::client_name(info).is_some()
+        && user.check(info, OwnedArgs::new([&b"info"[..]]).args(), 0).is_ok()
 }
 
 /// Returns the user name and the password of HTTP Basic authentication (RFC 7617).
@@ -129,24 +102,4 @@ fn basic_credentials(headers: &HeaderMap) -> Option<(String, Vec<u8>)> {
     let (name, rest) = decoded.split_at(decoded.iter().position(|byte| *byte == b':')?);
     let name = String::from_utf8(name.to_vec()).ok()?;
     scheme.eq_ignore_ascii_case("basic").then(|| (name, rest[1..].to_vec()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn failures_lock_out_only_their_own_network_and_only_for_a_while() {
-        let (mut penalties, now) = (Penalties::default(), Instant::now());
-        let mut attempt = |address: &str, now, is_right| {
-            penalties.attempt(address.parse().unwrap(), now, || is_right)
-        };
-        (0..11).for_each(|_| assert_eq!(attempt("2001:db8::1", now, false), Some(false)));
-        assert_eq!(attempt("2001:db8::2", now, true), None);
-        assert_eq!(attempt("2001:db8:1::1", now, true), Some(true));
-
-        assert_eq!(attempt("2001:db8::1", now + PENALTY, true), Some(true));
-        assert_eq!(attempt("2001:db8::1", now + PENALTY, false), Some(false));
-        assert_eq!(attempt("2001:db8::1", now + PENALTY, false), None);
-    }
 }

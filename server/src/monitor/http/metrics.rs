@@ -163,6 +163,7 @@ impl Metrics {
         for (name, counter, help) in counters {
             self.counter(name, counter.load(Relaxed), help);
         }
+        self.counter("failed_logins", monitor.core.logins.failures(), "Failed logins on all ports.");
         self.counter("network_received_bytes", stats.input_bytes.sum(), "Bytes read from clients.");
         self.counter("network_sent_bytes", stats.output_bytes.sum(), "Bytes written to clients.");
         self.counter("keyspace_hits", stats.hits.sum(), "Lookups that found their key.");

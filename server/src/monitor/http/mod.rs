@@ -5,7 +5,8 @@ mod metrics;
 
 use std::collections::VecDeque;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::extract::State;
@@ -33,9 +34,10 @@ use crate::net;
 use crate::net::addresses::allows_open_access;
 use crate::net::socket::Stream;
 use crate::net::tls::ClientTls;
+use access::Visitor;
 
-/// The most connections at once. A new one replaces the oldest, so idle connections cannot lock out
-/// a probe.
+/// The most connections at once. A new one replaces the oldest that has not logged in, so idle
+/// connections and guesses lock out neither a probe nor a user.
 const CONNECTIONS_MAX: usize = 64;
 /// The time for one request and its response. A connection carries only one.
 const REQUEST_MAX: Duration = Duration::from_secs(10);
@@ -65,7 +67,6 @@ struct Site {
     /// Whether other machines can reach the port.
     is_public: bool,
     gathers: Semaphore,
-    penalties: Mutex<access::Penalties>,
 }
 
 /// Resolves `http`, and refuses a public address that no password would protect.
@@ -102,22 +103,24 @@ pub(super) async fn serve(monitor: Arc<Monitor>, listener: TcpListener, tls: Opt
 
     let is_public = address.is_none_or(|address| net::is_public(address.ip()));
     let gathers = Semaphore::new(GATHERS_MAX);
-    let penalties = Mutex::default();
-    let router = router(Arc::new(Site { monitor, is_public, gathers, penalties }));
+    let router = router(Arc::new(Site { monitor, is_public, gathers }));
 
-    let mut connections: VecDeque<JoinHandle<()>> = VecDeque::new();
+    let mut connections: VecDeque<(JoinHandle<()>, Arc<Visitor>)> = VecDeque::new();
     loop {
         let Ok((stream, remote)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_RETRY).await;
             continue;
         };
 
-        connections.retain(|task| !task.is_finished());
+        connections.retain(|(task, _)| !task.is_finished());
         if connections.len() >= CONNECTIONS_MAX {
-            connections.pop_front().inspect(|oldest| oldest.abort());
+            let stranger =
+                connections.iter().position(|(_, one)| !one.is_known.load(Ordering::Relaxed));
+            connections.remove(stranger.unwrap_or(0)).inspect(|(task, _)| task.abort());
         }
 
-        let service = TowerToHyperService::new(router.clone().layer(Extension(remote.ip())));
+        let visitor = Arc::new(Visitor { address: remote.ip(), is_known: false.into() });
+        let service = TowerToHyperService::new(router.clone().layer(Extension(visitor.clone())));
         let mut tls = tls.clone();
         let allows_plain = !is_tls_only || !net::is_public(remote.ip());
         tls.iter_mut().for_each(|tls| tls.is_optional = allows_plain);
@@ -134,10 +137,11 @@ pub(super) async fn serve(monitor: Arc<Monitor>, listener: TcpListener, tls: Opt
             serving.await.ok()
         };
 
-        connections.push_back(tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             // A client that is slow or disconnects concerns nobody else.
             let _ = tokio::time::timeout(REQUEST_MAX, connection).await;
-        }));
+        });
+        connections.push_back((task, visitor));
         // Let the new connection run before a flood of others can replace it.
         tokio::task::yield_now().await;
     }

@@ -122,7 +122,7 @@ impl<'a> Nodes<'a> {
         let words = preset.flags.iter().copied().flat_map(str::split_whitespace);
         let mut settings: Vec<String> = words.map(str::to_owned).collect();
         if topology == Topology::Tls {
-            make_certificates(sandbox.path(), "node")?;
+            make_certificates(sandbox.path(), "node", &[])?;
             for (flag, file) in [("cert", "node.pem"), ("key", "node.key"), ("ca", "authority.pem")]
             {
                 settings

@@ -187,7 +187,7 @@ impl Calls {
     }
 
     async fn judge(&self, call: &Call) -> Verdict {
-        if let Some(refusal) = self.caller.check_password(call) {
+        if let Some(refusal) = self.caller.check_password(call).await {
             return refusal;
         }
 

@@ -143,6 +143,16 @@ impl Error {
         )
     }
 
+    /// Whether an acceptor has rejected a dialer that has no secret or no valid certificate.
+    pub(crate) fn lacks_credential(&self) -> bool {
+        match self {
+            Error::Protection { is_ours: true } | Error::Certificate => true,
+            #[cfg(feature = "tls")]
+            Error::Io { source, .. } => crate::transport::tls::rejects_certificate(source),
+            _ => false,
+        }
+    }
+
     /// Whether the error is expected when a node stops or the network fails, as opposed to a
     /// misconfiguration.
     pub fn is_ordinary(&self) -> bool {

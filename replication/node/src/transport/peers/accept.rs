@@ -179,7 +179,13 @@ async fn accept_link(
     caller: &mut Option<NodeId>,
 ) -> link::Result<Option<Link>> {
     let local = calls::local_ip(&stream)?;
-    let link = Link::accept(stream, identity, caller).await?;
+    let remote = stream.peer_addr().map_err(link::io_error("set up the connection"))?;
+    let link = Link::accept(stream, identity, caller).await.inspect_err(|error| {
+        // Unlike a wrong secret, this is no guess whose answer needs a delay.
+        if error.lacks_credential() {
+            identity.security.logins.fail("peer", remote.ip());
+        }
+    })?;
     if link.is_call {
         calls::serve(link, local, greeter).await.map(|()| None)
     } else {

@@ -34,17 +34,21 @@ const BUFFER_LEN: usize = 512;
 const POINT_LEN: usize = 65;
 
 /// Generates the node certificate `NAME.pem` with its key in `dir`, and an authority if there is none.
-/// An existing certificate is replaced. `now_s` is the Unix time. Returns the paths of the written files.
+/// An existing certificate is replaced. It also names `hosts`, which are DNS names or IP addresses.
+/// `now_s` is the Unix time. Returns the paths of the written files.
 ///
 /// # Errors
 ///
-/// Fails if a file cannot be read or written, or the processor is too old.
-pub fn make(dir: &Path, name: &str, now_s: u64) -> Result<Vec<PathBuf>, Error> {
+/// Fails if a host is invalid, a file cannot be read or written, or the processor is too old.
+pub fn make(dir: &Path, name: &str, hosts: &[&str], now_s: u64) -> Result<Vec<PathBuf>, Error> {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '-' | '_');
     if name.is_empty() || name == "authority" || !name.chars().all(is_plain) {
         let rule = "its name has letters, digits, hyphens and underscores, and is not `authority`";
         return Err(Error::Generate(rule.into()));
     }
+
+    let names = [NODE_NAME].iter().chain(hosts).map(|host| alternative_name(host));
+    let names = names.collect::<Result<Vec<_>, _>>()?;
 
     provider()?;
     let mut written = Vec::new();
@@ -62,13 +66,25 @@ pub fn make(dir: &Path, name: &str, now_s: u64) -> Result<Vec<PathBuf>, Error> {
 
     let key = Key::generate()?;
     let mut params = key.params(NODE_NAME, now_s, NODE_DAYS)?;
-    params.subject_alt_names = vec![rcgen::SanType::DnsName(NODE_NAME.try_into().map_err(failed)?)];
+    params.subject_alt_names = names;
     params.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     params.use_authority_key_identifier_extension = true;
     let certificate = params.signed_by(&key, &issuer).map_err(failed)?;
     written.extend(save(&dir.join(name), &certificate, &key)?);
     Ok(written)
+}
+
+fn alternative_name(host: &str) -> Result<rcgen::SanType, Error> {
+    if let Ok(address) = host.parse() {
+        return Ok(rcgen::SanType::IpAddress(address));
+    }
+
+    if rustls::pki_types::DnsName::try_from(host.strip_prefix("*.").unwrap_or(host)).is_err() {
+        let reason = format!("{host:?} is not a host name or an IP address; leave out any port");
+        return Err(Error::Generate(reason));
+    }
+    Ok(rcgen::SanType::DnsName(host.try_into().map_err(failed)?))
 }
 
 /// An ECDSA P-256 key pair.
@@ -167,9 +183,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let now_s = crate::clock::now_ms() / 1000;
-        assert_eq!(make(dir, "node-1", now_s).unwrap().len(), 4);
+        assert_eq!(make(dir, "node-1", &[], now_s).unwrap().len(), 4);
         let authority = fs::read(dir.join("authority.pem")).unwrap();
-        assert_eq!(make(dir, "node-2", now_s).unwrap().len(), 2);
+        assert_eq!(make(dir, "node-2", &["*.db", "::1"], now_s).unwrap().len(), 2);
         assert_eq!(fs::read(dir.join("authority.pem")).unwrap(), authority);
         let load = |certificate: &str, key: &str| {
             Tls::load(&dir.join(certificate), &dir.join(key), &dir.join("authority.pem"))
@@ -178,5 +194,6 @@ mod tests {
             load(&format!("node-{id}.pem"), &format!("node-{id}.key")).unwrap();
         }
         assert!(load("node-1.pem", "node-2.key").is_err());
+        assert!(make(dir, "node-3", &["db:6379"], now_s).is_err());
     }
 }

@@ -42,7 +42,7 @@ mod tests {
         // The second certificate expires after 2049, when the format changes.
         for now_s in [1_800_000_123, 2_600_000_123] {
             let dir = tempfile::tempdir().unwrap();
-            make_certificates(dir.path(), "node-1", now_s).unwrap();
+            make_certificates(dir.path(), "node-1", &[], now_s).unwrap();
             let path = dir.path().join("node-1.pem");
             assert_eq!(expiry(&path), Some(now_s + 730 * 86_400));
             let der = read_certificates("certificate", &path).unwrap().remove(0);
