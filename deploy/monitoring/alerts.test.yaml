@@ -48,6 +48,7 @@ tests:
       - {series: 'strandline_disk_size_bytes{job="strandline", instance="a"}', values: 100x40}
       - {series: 'strandline_slow_commands_total{job="strandline", instance="a"}', values: 0+90x40}
       - {series: 'strandline_backlog_stalled{job="strandline", instance="a", backlog="log"}', values: 1x40}
+      - {series: 'strandline_executor_stalled{job="strandline", instance="a", group="1"}', values: 1x40}
       - {series: 'strandline_disk_full{job="strandline", instance="a", group="1"}', values: 1x40}
       - {series: 'strandline_storage_failed{job="strandline", instance="a", group="1"}', values: 1x40}
       - {series: 'strandline_repairs_total{job="strandline", instance="a", group="1"}', values: 0x9 1x30}
@@ -66,4 +67,4 @@ tests:
     promql_expr_test:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 15m
-        exp_samples: [{labels: "{}", value: 21}]
+        exp_samples: [{labels: "{}", value: 23}]
