@@ -14,12 +14,14 @@ use strandline_redis::rdb::{Element, Record, Value};
 use super::destination::{Destination, quote, successful};
 use super::source::Endpoint;
 use super::{Options, Snapshot, now_ms, refused};
-use crate::error::Result;
-use crate::harness::progress_bar;
+use crate::error::{Error, Result};
+use crate::harness::{progress_bar, temp_dir};
 
 /// Keys are compared in batches of at most this many keys or bytes.
 const BATCH_KEYS: usize = 500;
 const BATCH_LEN: usize = 4 << 20;
+/// A larger value of a snapshot is compared through a file.
+const VALUE_LEN_MAX: usize = 16 << 20;
 const EXAMPLES_MAX: usize = 10;
 /// A key that expires within this time may be gone on one side, because the clocks differ.
 const CLOCK_SKEW_MS: i64 = 2000;
@@ -88,6 +90,37 @@ struct Expected {
     expire_ms: i64,
     /// The uncertainty of `expire_ms`.
     tolerance_ms: u64,
+    /// Whether the value is too large to be held in memory.
+    is_large: bool,
+}
+
+/// A value as a server has it.
+enum Found {
+    Missing,
+    /// It exceeds the limit of `DUMP`.
+    TooLarge,
+    Value(Digest),
+}
+
+impl Found {
+    /// Interprets a reply to `DUMP`.
+    fn of(reply: &Reply) -> Result<Found> {
+        if matches!(reply, Reply::Error(text) if text.contains("over the limit")) {
+            return Ok(Found::TooLarge);
+        }
+        Ok(digest_of(reply)?.map_or(Found::Missing, Found::Value))
+    }
+
+    /// Reads a large value through a temporary file.
+    fn download(server: &mut Destination, key: &[u8]) -> Result<Found> {
+        let dir = temp_dir(None, "compare")?;
+        let path = dir.path().join("payload");
+        let mut file = std::fs::File::create(&path).map_err(Error::path("create", &path))?;
+        if let Some(reply) = server.dump_to(key, &mut file)? {
+            return Found::of(&reply);
+        }
+        digest_of_payload(&Snapshot::open(&path, "a value")?.bytes).map(Found::Value)
+    }
 }
 
 fn is_expiring(expire_ms: i64) -> bool {
@@ -120,17 +153,18 @@ impl Comparison {
 
         let mut batch = Vec::new();
         for ((key, time), value) in keys.iter().zip(times).zip(source.read(b"DUMP", keys)?) {
-            let digest = match &value {
-                Reply::Error(text) if text.contains("over the limit") => None,
-                Reply::Null => continue,
-                value => digest_of(value)?,
+            let digest = match Found::of(&value)? {
+                Found::Missing => continue,
+                Found::TooLarge => None,
+                Found::Value(digest) => Some(digest),
             };
             let (expire_ms, tolerance_ms) = match time {
                 ABSENT => continue,
                 0.. if is_old => (started_ms + time, uncertainty_ms),
                 _ => (time, 0),
             };
-            batch.push((key.clone(), Expected { digest, expire_ms, tolerance_ms }));
+            batch
+                .push((key.clone(), Expected { digest, expire_ms, tolerance_ms, is_large: false }));
         }
         Ok(batch)
     }
@@ -143,15 +177,22 @@ impl Comparison {
     ) -> Result<()> {
         let (keys, expected): (Vec<Vec<u8>>, Vec<Expected>) = batch.drain(..).unzip();
         let times = destination.read(b"PEXPIRETIME", &keys)?;
-        let values = destination.read(b"DUMP", &keys)?;
+        let small = keys.iter().zip(&expected).filter(|(_, expected)| !expected.is_large);
+        let small: Vec<_> = small.map(|(key, _)| key.clone()).collect();
+        let mut replies = destination.read(b"DUMP", &small)?.into_iter();
+        let find = |(key, expected): (&Vec<u8>, &Expected)| match expected.is_large {
+            true => Found::download(destination, key),
+            false => Found::of(&replies.next().expect("each key has a reply")),
+        };
+        let values: Vec<Found> = keys.iter().zip(&expected).map(find).collect::<Result<_>>()?;
         let now_ms = now_ms();
 
         for (((key, expected), time), value) in keys.iter().zip(expected).zip(times).zip(values) {
             let sum = expected.digest.as_ref().map(|digest| digest.at(now_ms));
             match value {
-                Reply::Null if is_expiring(expected.expire_ms) || sum == Some(0) => continue,
-                Reply::Null => self.differs(key, "is missing"),
-                Reply::Error(text) if text.contains("over the limit") => {
+                Found::Missing if is_expiring(expected.expire_ms) || sum == Some(0) => continue,
+                Found::Missing => self.differs(key, "is missing"),
+                Found::TooLarge => {
                     self.too_large += 1;
                     continue;
                 }
@@ -159,7 +200,7 @@ impl Comparison {
                     self.too_large += 1;
                     continue;
                 }
-                ref value if digest_of(value)?.map(|digest| digest.at(now_ms)) != sum => {
+                Found::Value(digest) if Some(digest.at(now_ms)) != sum => {
                     self.differs(key, "has another value");
                 }
                 _ if integer(time)?.abs_diff(expected.expire_ms) > expected.tolerance_ms => {
@@ -193,7 +234,8 @@ pub(super) fn with_snapshot(
         let expire_ms = record.expire_ms.map_or(PERSISTENT, |time| time.max(0));
         if record.unsupported.is_none() && record.elements > 0 && !is_expiring(expire_ms) {
             let digest = Some(digest(record.value)?);
-            let expected = Expected { digest, expire_ms, tolerance_ms: 0 };
+            let is_large = record.len > VALUE_LEN_MAX;
+            let expected = Expected { digest, expire_ms, tolerance_ms: 0, is_large };
             batch.push((record.key.into_owned(), expected));
             len += record.len;
         }
@@ -280,8 +322,12 @@ fn digest_of(reply: &Reply) -> Result<Option<Digest>> {
     let Some(payload) = reply.bytes() else {
         return successful("DUMP", reply.clone()).map(|_| None);
     };
+    digest_of_payload(payload).map(Some)
+}
+
+fn digest_of_payload(payload: &[u8]) -> Result<Digest> {
     let value = Value::from_payload(payload);
-    digest(value.ok_or_else(|| refused("a reply to DUMP has an unknown format".into()))?).map(Some)
+    digest(value.ok_or_else(|| refused("a reply to DUMP has an unknown format".into()))?)
 }
 
 /// Adds up the hashes of the elements, so that their order matters only in a list. The times and

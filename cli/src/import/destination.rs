@@ -439,6 +439,30 @@ impl Destination {
         self.read_all(keys.iter().map(|key| command(&[name, key])).collect())
     }
 
+    /// Writes the payload of `DUMP key` to `out` as it arrives. Returns the reply instead if it has
+    /// none.
+    pub(super) fn dump_to(
+        &mut self,
+        key: &[u8],
+        out: &mut impl io::Write,
+    ) -> Result<Option<Reply>> {
+        let slot = if self.is_sharded { slot_of(key) } else { 0 };
+        let started = Instant::now();
+        loop {
+            let address = self.routes.get(&slot).cloned().unwrap_or_else(|| self.seed.to_string());
+            let copied = copy_payload(self.connection(&address)?, key, out);
+            match copied.map_err(broken(&address))? {
+                Some(reply)
+                    if started.elapsed() < RETRY_TIMEOUT
+                        && self.should_retry(slot, std::slice::from_ref(&reply)) =>
+                {
+                    std::thread::sleep(RETRY_PAUSE);
+                }
+                reply => return Ok(reply),
+            }
+        }
+    }
+
     /// Sends commands whose first argument is their key, and returns the replies.
     pub(super) fn read_all(&mut self, commands: Vec<Command>) -> Result<Vec<Reply>> {
         self.flush()?;
@@ -660,6 +684,40 @@ fn receive(connection: &mut Connection, count: usize) -> io::Result<Vec<Reply>> 
         (Some(reason), _) | (None, reason @ Reply::Error(_)) => Ok(vec![reason]),
         (None, _) => Err(io::Error::other("it did not execute a transaction")),
     }
+}
+
+/// Runs `DUMP key` and copies its payload to `out`. Returns the reply instead if it has none.
+fn copy_payload(
+    connection: &mut Connection,
+    key: &[u8],
+    out: &mut impl io::Write,
+) -> io::Result<Option<Reply>> {
+    connection.queue(&[b"DUMP", key]);
+    connection.send()?;
+    let header_len = loop {
+        match connection.received().iter().position(|byte| *byte == b'\n') {
+            Some(end) => break end + 1,
+            None => connection.fill()?,
+        }
+    };
+    let header = connection.received()[..header_len].trim_ascii_end();
+    let Some(len) = header.strip_prefix(b"$").and_then(parse_unsigned) else {
+        return connection.reply().map(Some);
+    };
+    connection.consume(header_len);
+
+    // A line end follows the payload.
+    let mut left = (len as usize).saturating_add(2);
+    while left > 0 {
+        if connection.received().is_empty() {
+            connection.fill()?;
+        }
+        let count = left.min(connection.received().len());
+        out.write_all(&connection.received()[..count.min(left.saturating_sub(2))])?;
+        connection.consume(count);
+        left -= count;
+    }
+    Ok(None)
 }
 
 pub(super) fn broken(address: &str) -> impl Fn(io::Error) -> Error {

@@ -119,6 +119,14 @@ impl Scanner {
         Ok(Some(std::mem::replace(self, Scanner::new(self.len_max)).next))
     }
 
+    /// After [`scan`](Self::scan) has returned `None` for `len` bytes, returns how many of them it
+    /// no longer needs. The caller must remove those from the start of its input.
+    pub fn release(&mut self, len: usize) -> usize {
+        let released = self.next.min(len);
+        self.next -= released;
+        released
+    }
+
     fn check_len(&self, len: usize) -> io::Result<()> {
         if len > self.len_max {
             return Err(malformed(&format!("a reply is longer than {} bytes", self.len_max)));

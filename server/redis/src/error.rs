@@ -8,6 +8,7 @@ use std::fmt;
 
 use crate::encoding::key::USER_KEY_LEN_MAX;
 pub use crate::encoding::malformed;
+use crate::state::budget::READ_REPLY_LEN_MAX;
 
 /// The reply to a write when too many writes are in flight. The client may retry after a pause.
 pub const THROTTLED: &str =
@@ -16,6 +17,9 @@ pub const THROTTLED: &str =
 /// The reply to a write when the disk is full.
 pub const DISK_FULL: &str =
     "MISCONF the disk is full; nothing was written; delete keys or free space, and writes resume";
+
+/// The unit of the limit on the size of a reply.
+pub(crate) const REPLY_UNIT: &str = "bytes in one reply";
 
 /// The result of a command handler.
 pub type Result<T = (), E = Failure> = std::result::Result<T, E>;
@@ -102,6 +106,14 @@ impl CommandError {
     /// Creates an error that has no variant of its own. The text starts with the error code.
     pub const fn other(text: &'static str) -> Self {
         CommandError::Other(Cow::Borrowed(text))
+    }
+
+    /// Whether a read that was given little memory may succeed with more.
+    pub fn needs_more_memory(&self) -> bool {
+        match self {
+            Self::OverBudget { limit, unit: REPLY_UNIT } => *limit < READ_REPLY_LEN_MAX,
+            error => matches!(error, Self::OverBudget { unit: "bytes read", .. }),
+        }
     }
 
     /// Whether the error ends a transaction or script, and not just one of its commands.

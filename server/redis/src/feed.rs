@@ -27,7 +27,7 @@ use crate::encoding::{DATA, key};
 use crate::error::Failure;
 use crate::executor::machine::Shared;
 use crate::rdb::{self, Writer};
-use crate::resp::encode_strings;
+use crate::resp::{Protocol, Reply, encode_strings};
 use crate::state::changed::{CHANGED_LEN_MAX, Changed, ChangedKeys, LIBRARIES};
 use crate::types::{Collection, Unmetered};
 use patch::Patch;
@@ -341,21 +341,43 @@ impl Feed {
         };
 
         let mut checksum = rdb::CHECKSUM.digest();
+        let mut measured_len = 0;
         let mut spill = |piece: &mut Vec<u8>| -> Result {
-            if self.marker.is_some() {
-                checksum.update(piece);
-                out.send(database, &[b"REPLCONF", b"PIECE", piece])?;
-                piece.clear();
+            checksum.update(piece);
+            match self.marker {
+                Some(_) => out.send(database, &[b"REPLCONF", b"PIECE", piece])?,
+                None => measured_len += piece.len(),
             }
+            piece.clear();
             Ok(())
         };
-        let (mut last, version) = dump::export(&self.sent.view, &head, now_ms, &mut spill)?;
-        last.extend(version.to_le_bytes());
-        checksum.update(&last);
-        last.extend(checksum.finalize().to_le_bytes());
+        let (last, version) = dump::export(&self.sent.view, &head, now_ms, &mut spill)?;
+        let last = rdb::seal_last(last, version, checksum);
 
         let time = head.expire_ms().unwrap_or(0).to_string();
-        out.send(database, &[b"RESTORE", name, time.as_bytes(), &last, b"REPLACE", b"ABSTTL"])
+        let time = time.as_bytes();
+        if measured_len == 0 {
+            return out.send(database, &[b"RESTORE", name, time, &last, b"REPLACE", b"ABSTTL"]);
+        }
+
+        // Redis needs the payload as one argument. Now that its length is known, it is encoded
+        // again, straight into the stream.
+        out.select(database)?;
+        let mut start = Vec::new();
+        let mut command = Reply::new(&mut start, Protocol::Resp2);
+        command.array(6);
+        [&b"RESTORE"[..], name, time].into_iter().for_each(|word| command.bulk(word));
+        command.begin_bulk(measured_len + last.len());
+        out.out.write_all(&start)?;
+
+        let mut write = |piece: &mut Vec<u8>| -> Result {
+            out.out.write_all(piece)?;
+            piece.clear();
+            Ok(())
+        };
+        dump::export(&self.sent.view, &head, now_ms, &mut write)?;
+        out.out.write_all(&last)?;
+        Ok(out.out.write_all(b"\r\n$7\r\nREPLACE\r\n$6\r\nABSTTL\r\n")?)
     }
 }
 
@@ -367,10 +389,15 @@ struct Commands<'a> {
 
 impl Commands<'_> {
     fn send(&mut self, database: usize, arguments: &[&[u8]]) -> Result {
-        if self.database.replace(database) != Some(database) {
-            self.send(database, &[b"SELECT", database.to_string().as_bytes()])?;
-        }
+        self.select(database)?;
         Ok(write_command(self.out, arguments)?)
+    }
+
+    fn select(&mut self, database: usize) -> Result {
+        if self.database.replace(database) != Some(database) {
+            write_command(self.out, &[b"SELECT", database.to_string().as_bytes()])?;
+        }
+        Ok(())
     }
 }
 

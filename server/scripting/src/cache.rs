@@ -7,7 +7,8 @@ use std::collections::{HashMap, VecDeque};
 
 use crate::Script;
 
-/// The oldest scripts are evicted when all of them together exceed this many bytes.
+/// The oldest scripts are evicted when all of them together exceed this many bytes, or a lower
+/// limit that the server has set.
 const LEN_MAX: usize = 64 << 20;
 
 /// The approximate memory that a script needs beyond its source.
@@ -18,6 +19,7 @@ pub(crate) struct Cache {
     by_sha: HashMap<String, Script>,
     oldest_first: VecDeque<Script>,
     len: usize,
+    len_max: Option<usize>,
 }
 
 impl Cache {
@@ -40,18 +42,41 @@ impl Cache {
         }
     }
 
+    pub(crate) fn held_len(&self) -> usize {
+        self.len
+    }
+
+    pub(crate) fn set_len_max(&mut self, len: usize) {
+        self.len_max = Some(len.min(LEN_MAX));
+        self.evict();
+    }
+
+    /// Returns whether the cache can hold this script at all.
+    pub(crate) fn fits(&self, source: &[u8]) -> bool {
+        source.len() + OVERHEAD <= self.len_max.unwrap_or(LEN_MAX)
+    }
+
+    pub(crate) fn clear(&mut self) {
+        *self = Self { len_max: self.len_max, ..Self::default() };
+    }
+
+    /// Adds a script, unless it is larger than the cache.
     pub(crate) fn insert(&mut self, script: &Script) {
-        if self.by_sha.contains_key(script.sha()) {
+        if self.by_sha.contains_key(script.sha()) || !self.fits(script.source()) {
             return;
         }
         self.len += script.source().len() + OVERHEAD;
-        while self.len > LEN_MAX
+        self.by_sha.insert(script.sha().to_owned(), script.clone());
+        self.oldest_first.push_back(script.clone());
+        self.evict();
+    }
+
+    fn evict(&mut self) {
+        while self.len > self.len_max.unwrap_or(LEN_MAX)
             && let Some(oldest) = self.oldest_first.pop_front()
         {
             self.len -= oldest.source().len() + OVERHEAD;
             self.by_sha.remove(oldest.sha());
         }
-        self.by_sha.insert(script.sha().to_owned(), script.clone());
-        self.oldest_first.push_back(script.clone());
     }
 }

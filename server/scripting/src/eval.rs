@@ -85,6 +85,16 @@ impl Scripts {
         lock(&self.cache).count()
     }
 
+    /// Returns the bytes that the cache holds.
+    pub fn cached_len(&self) -> usize {
+        lock(&self.cache).held_len()
+    }
+
+    /// Limits the cache to `len` bytes, if that is less than its own limit.
+    pub fn limit_cache(&self, len: usize) {
+        lock(&self.cache).set_len_max(len);
+    }
+
     /// Returns whether the script with this digest is in the cache.
     pub fn contains(&self, sha: &[u8]) -> bool {
         lock(&self.cache).get(sha).is_some()
@@ -118,8 +128,12 @@ impl Scripts {
     ///
     /// # Errors
     ///
-    /// If the script is invalid, or `switch` or `SCRIPT KILL` has stopped the compiler.
+    /// If the script is invalid or larger than the cache, or `switch` or `SCRIPT KILL` has stopped
+    /// the compiler.
     pub fn load(&self, source: &[u8], switch: &KillSwitch) -> Result<String> {
+        if !lock(&self.cache).fits(source) {
+            return refuse("OOM the script is larger than the cache; raise maxmemory-clients");
+        }
         Ok(self.compile_and_keep(source, switch)?.sha().to_owned())
     }
 
@@ -307,7 +321,7 @@ impl Scripts {
                 if len > 3 || len == 3 && !args.is(2, "sync") && !args.is(2, "async") {
                     return refuse("ERR SCRIPT FLUSH only support SYNC|ASYNC option");
                 }
-                *lock(&self.cache) = Cache::default();
+                lock(&self.cache).clear();
                 reply.ok();
             }
             ("kill", 2) => self.kill().map(|()| reply.ok())?,

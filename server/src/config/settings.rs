@@ -259,8 +259,8 @@ table! {
     live("cache-bytes", BytesOrPercent, "12%",
         "Cache for recently used values, in bytes or percent of the budget.") => cache_bytes: Share,
     live("maxmemory-clients", BytesOrPercent, "25%",
-        "Buffers of clients. Above it, stalled clients that hold over 64 KiB are disconnected. 0 is \
-         unlimited.") => maxmemory_clients: Share,
+        "Buffers, transactions, subscriptions and scripts of clients. Above it, commands get `OOM` \
+         and stalled clients are disconnected. 0 is unlimited.") => maxmemory_clients: Share,
     live("client-output-buffer-limit", Text,
         "normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60",
         "For each class of client: a hard limit, a soft limit and its seconds.")

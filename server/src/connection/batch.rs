@@ -83,6 +83,20 @@ impl Batch {
         self.requests.len() + self.later_replies.len()
     }
 
+    /// Returns the bytes that the batch has allocated.
+    pub(super) fn capacity(&self) -> usize {
+        let buffers = [&self.requests, &self.later_replies, &self.spare_replies];
+        buffers.map(Vec::capacity).iter().sum::<usize>() + self.items.capacity() * size_of::<Item>()
+    }
+
+    /// Frees the memory that is kept for later requests.
+    pub(super) fn shrink(&mut self) {
+        for buffer in [&mut self.requests, &mut self.later_replies, &mut self.spare_replies] {
+            buffer.shrink_to_fit();
+        }
+        self.items.shrink_to_fit();
+    }
+
     pub(super) fn is_full(&self) -> bool {
         self.items.len() >= REQUESTS_MAX || self.requests.len() >= LEN_MAX
     }
@@ -189,6 +203,11 @@ impl Batch {
 
     pub(super) fn first_role(&mut self) -> &mut Role {
         &mut self.items[0].role
+    }
+
+    /// Returns whether the client wants no reply to the first request.
+    pub(super) fn is_first_muted(&self) -> bool {
+        self.items[0].is_muted
     }
 
     pub(super) fn first_header(&self) -> EntryHeader {

@@ -39,6 +39,8 @@ use crate::sync::lock;
 const TURNS_MAX: u32 = 4;
 /// The interval between checks for idle connections.
 const TICK: Duration = Duration::from_secs(1);
+/// The seconds in which a client must log in.
+const LOGIN_MAX_S: u64 = 15;
 /// The time that connections get to finish at shutdown.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 
@@ -72,6 +74,9 @@ pub struct Slot {
     pub idle: Cell<bool>,
     /// Whether the thread is shutting down.
     is_dismissed: Cell<bool>,
+    /// The number of ticks since the connection began, and whether it waits for the next.
+    age_s: Cell<u64>,
+    awaits_tick: Cell<bool>,
 }
 
 impl Slot {
@@ -96,6 +101,28 @@ impl Slot {
             if self.is_dismissed.get() { Poll::Ready(()) } else { self.wake_later(context) }
         })
         .await;
+    }
+
+    /// Returns the age of the connection in whole seconds. It reads no clock.
+    pub fn age_s(&self) -> u64 {
+        self.age_s.get()
+    }
+
+    /// Waits until the age changes. Unlike a timer, this is cheap enough for every request.
+    pub async fn next_second(&self) {
+        let age_s = self.age_s();
+        self.awaits_tick.set(true);
+        std::future::poll_fn(|context| {
+            if self.age_s() > age_s { Poll::Ready(()) } else { self.wake_later(context) }
+        })
+        .await;
+    }
+
+    fn tick(&self) {
+        self.age_s.set(self.age_s() + 1);
+        if self.awaits_tick.take() {
+            self.wake();
+        }
     }
 
     fn wake_later<T>(&self, context: &Context<'_>) -> Poll<T> {
@@ -203,6 +230,7 @@ impl EventLoop {
                 () = self.woken() => self.take_inbox(),
                 _ = tick.tick() => {
                     server.monitor.heartbeat();
+                    self.age_connections();
                     self.end_idle();
                     server.users.disconnect_deleted(&server.clients);
                 }
@@ -290,6 +318,18 @@ impl EventLoop {
         });
 
         client.set_abort(handle.abort_handle());
+    }
+
+    /// Adds a second to the age of each connection, and closes those whose login is overdue.
+    fn age_connections(&self) {
+        // Without a password, a silent client of a port with optional TLS is not known either.
+        let needs_password = self.server.needs_password();
+        for Task { slot, client } in self.connections.borrow().values() {
+            slot.tick();
+            if needs_password && slot.age_s() > LOGIN_MAX_S && !client.has_logged_in() {
+                client.kill();
+            }
+        }
     }
 
     /// Closes connections that have been idle for longer than the `timeout` setting.

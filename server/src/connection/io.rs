@@ -9,22 +9,20 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
+use super::memory::LOGIN_LEN;
 use super::parts::{Input, READ_LEN};
 use super::{Connection, KEPT_LEN_MAX, OUTPUT_LEN_MAX, PAUSE_SLICE};
 use crate::clients::state::messages::evict_subscriber;
 use crate::config::OutputLimit;
-use crate::core::memory::UNCOUNTED_LEN;
 use crate::proxy::FAREWELL;
 
 /// The most request bytes buffered for a client that is not reading its replies.
 const UNREAD_LEN_MAX: usize = 256 << 20;
 /// The interval between checks of the memory that all clients hold.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A client counts as reading while it takes at least [`PROGRESS_LEN`] bytes in this time.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-const PROGRESS_LEN: usize = 256 << 10;
-/// A client counts as sending a request until it has been silent for this long.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+pub(super) const PROGRESS_LEN: usize = 256 << 10;
 /// The time that a client may keep sending after the last reply.
 const LINGER_MAX: Duration = Duration::from_secs(5);
 /// The same during a shutdown.
@@ -65,8 +63,14 @@ impl Connection {
         Ok(())
     }
 
+    /// Sends the replies so far, and a piece of a reply that is streamed.
+    pub(super) async fn send_piece(&mut self, piece: &[u8]) -> io::Result<()> {
+        self.output.extend_from_slice(piece);
+        self.send().await
+    }
+
     /// Fails if `unsent` bytes and the queued messages violate `client-output-buffer-limit`.
-    fn check_output_limit(&mut self, unsent: usize) -> io::Result<()> {
+    pub(super) fn check_output_limit(&mut self, unsent: usize) -> io::Result<()> {
         let limits = self.server.output_limits();
         let (limit, len) = match self.state.session.queued_len() {
             // The broker enforces the hard limit, and lets a single message of any size pass.
@@ -86,7 +90,7 @@ impl Connection {
     }
 
     /// Reports that the client is being disconnected because of this setting.
-    fn evict(&self, setting: &str) -> io::Error {
+    pub(super) fn evict(&self, setting: &str) -> io::Error {
         self.server.stats.evicted_clients.fetch_add(1, Ordering::Relaxed);
         tracing::warn!(client = self.client.id, "disconnected a client that exceeds {setting}");
         ErrorKind::OutOfMemory.into()
@@ -101,6 +105,8 @@ impl Connection {
         self.send().await?;
         yield_to_others().await;
         self.forget_state();
+        self.count_memory();
+        self.reads.limit_replies(self.server.client_memory.reply_len_max());
         // A client that keeps sending may never let the pipeline end, so compact the input here.
         self.input.compact();
         Ok(())
@@ -115,8 +121,8 @@ impl Connection {
         // A client that sends occasionally but never reads also counts as stalled.
         let mut moved = 0;
         let mut deadline = Instant::now() + stalled;
-        let mut share = self.server.client_memory.share();
         let mut progress = (0, Instant::now());
+        self.holdings.end_turn();
 
         while sent < self.output.len() || self.stream.needs_flush() {
             if sent >= progress.0 + PROGRESS_LEN {
@@ -125,11 +131,11 @@ impl Connection {
 
             let queued = self.state.session.queued_len().unwrap_or(0);
             self.client.unsent_len.store(self.output.len() - sent + queued, Ordering::Relaxed);
-            if !self.client.no_evict.load(Ordering::Relaxed) {
-                let unsent = self.output.len() + queued + self.client.inbox.queued_len();
-                share.set(unsent + self.input.capacity() + self.held_len());
-            }
-            if share.must_leave(progress.1.elapsed() < PROGRESS_INTERVAL) {
+            // Queued messages are shared, so only a client that has stalled is to blame for them.
+            let is_reading = progress.1.elapsed() < PROGRESS_INTERVAL;
+            let messages_len = if is_reading { 0 } else { queued + self.client.inbox.queued_len() };
+            self.count_memory_with(messages_len);
+            if self.must_leave(is_reading) {
                 return Err(self.evict("maxmemory-clients"));
             }
             self.check_output_limit(self.output.len() - sent)?;
@@ -138,7 +144,9 @@ impl Connection {
                 return Err(ErrorKind::OutOfMemory.into());
             }
 
-            let reads = !has_ended && self.input.pending_len() < UNREAD_LEN_MAX;
+            let memory = &self.server.client_memory;
+            let lacks_room = self.input.must_grow() && memory.must_wait(self.input.capacity());
+            let reads = !has_ended && !lacks_room && self.input.pending_len() < UNREAD_LEN_MAX;
             if moved >= READ_LEN {
                 moved = 0;
                 deadline = Instant::now() + stalled;
@@ -197,12 +205,13 @@ impl Connection {
     /// the connection, and the client could lose the error that explains why it was closed.
     pub(super) async fn part(&mut self) {
         self.input = Input::default();
+        self.prepare_to_wait();
         self.slot.idle.set(true);
         if self.stream.shutdown().await.is_err() {
             return;
         }
         let is_over = async {
-            let mut dropped = vec![0; READ_LEN];
+            let mut dropped = vec![0; LOGIN_LEN];
             while self.stream.read(&mut dropped).await.is_ok_and(|len| len > 0) {}
         };
         let is_late = async {
@@ -248,7 +257,7 @@ impl Connection {
     }
 
     /// Waits for input or for a message. Returns false if the client has closed the connection.
-    async fn receive_or_message(&mut self) -> std::io::Result<bool> {
+    pub(super) async fn receive_or_message(&mut self) -> std::io::Result<bool> {
         let invalidated = self.state.invalidation_ready(&self.client);
         if self.state.session.subscriber.is_none() {
             return tokio::select! {
@@ -278,28 +287,6 @@ impl Connection {
         self.state.take_invalidations(&self.server, &self.client, &mut self.output);
     }
 
-    /// Returns the bytes that the client's earlier requests still hold.
-    fn held_len(&self) -> usize {
-        let forwarded = self.state.proxy.as_ref().map_or(0, |proxy| proxy.transaction_len());
-        self.state.session.held_len() + self.batch.held_len() + forwarded
-    }
-
-    /// Counts all that a blocked client holds against `maxmemory-clients`, for as long as the
-    /// returned future exists. The future ends when the client must be disconnected.
-    pub(super) fn count_while_blocked(&self) -> impl Future<Output = ()> + use<> {
-        let len = self.input.len() + self.held_len();
-        let is_counted = len > UNCOUNTED_LEN && !self.client.no_evict.load(Ordering::Relaxed);
-        let mut share = is_counted.then(|| self.server.client_memory.share());
-        share.iter_mut().for_each(|share| share.set(len));
-
-        async move {
-            let Some(share) = share else { return std::future::pending().await };
-            while !share.must_leave(false) {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        }
-    }
-
     /// Disconnects a blocked client for which [`count_while_blocked`](Self::count_while_blocked)
     /// has ended. It never returns.
     pub(super) async fn evict_blocked(&self) {
@@ -312,31 +299,11 @@ impl Connection {
         if self.server.shutdown.is_asked() {
             self.leave().await;
         }
+        self.prepare_to_wait();
         tokio::select! {
             () = tokio::time::sleep(PAUSE_SLICE) => {}
             () = self.count_while_blocked() => self.evict_blocked().await,
         }
-    }
-
-    /// Waits for input or for a message. Meanwhile, an incomplete request, an open transaction and
-    /// the subscriptions count against `maxmemory-clients`. Returns false if the client has closed
-    /// the connection.
-    pub(super) async fn receive_within_budget(&mut self) -> io::Result<bool> {
-        let len = self.input.len() + self.held_len();
-        if len <= UNCOUNTED_LEN || self.client.no_evict.load(Ordering::Relaxed) {
-            return self.receive_or_message().await;
-        }
-
-        let mut share = self.server.client_memory.share();
-        let began = Instant::now();
-        share.set(len);
-        while !share.must_leave(began.elapsed() < SILENCE_MAX) {
-            let received = tokio::time::timeout(POLL_INTERVAL, self.receive_or_message());
-            if let Ok(result) = Box::pin(received).await {
-                return result;
-            }
-        }
-        Err(self.evict("maxmemory-clients"))
     }
 
     /// Waits for more input. Returns the number of bytes read, or 0 if the client has closed.

@@ -11,6 +11,8 @@
 //! none become free in time. A client that stops reading is eventually disconnected. While the store
 //! throttles writers, the replies to a batch are delayed in proportion to what it has written.
 //!
+//! What the connection holds is counted in `memory`. A reply that does not fit is streamed.
+//!
 //! Finished replies are sent before the connection waits for anything else. Otherwise a client
 //! could time out and repeat a write that has already succeeded.
 //!
@@ -27,6 +29,7 @@ pub mod event_loop;
 mod io;
 pub mod listener;
 mod mailbox;
+mod memory;
 mod parts;
 pub(crate) mod proposal;
 mod routing;
@@ -57,6 +60,7 @@ use crate::clients::takeover::{Socket, Takeover};
 use crate::clients::{ClientState, Context, Next, ReplyMode};
 use crate::connection::event_loop::{Inbox, Slot};
 use crate::core::client::Client;
+use crate::core::memory::NO_ROOM;
 use crate::core::routing::Route;
 use crate::core::scripts::NO_SCRIPT;
 use crate::core::stores::admission_flags::READ_ONLY;
@@ -64,10 +68,12 @@ use crate::core::{CommandId, audit};
 use crate::net::socket;
 use crate::proxy::{OpenPipe, encode_error};
 use batch::{Batch, Role};
+use commands::long_reads::LongReply;
 use commands::{
     Obstacle, ReadJob, Reads, blocking, copies, everywhere, forwarding, transaction, users,
 };
 use io::{TimeSlice, yield_to_others};
+use memory::{Holdings, LOGIN_LEN};
 use parts::{Input, LastWrites, Proposer, ReadOutcome, ReadState};
 
 /// Replies are sent once they reach this size. The output buffer exceeds it by at most one reply.
@@ -76,9 +82,6 @@ const OUTPUT_LEN_MAX: usize = 256 << 10;
 const KEPT_LEN_MAX: usize = 256 << 10;
 /// The interval at which a paused command checks whether the pause has ended.
 const PAUSE_SLICE: Duration = Duration::from_millis(5);
-
-/// The interval at which a large read is tried again while other replies hold too much memory.
-const MEMORY_PAUSE: Duration = Duration::from_millis(250);
 
 /// The way in which a connection treats a command outside a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,7 +136,7 @@ enum Step {
     Delay(Duration),
     /// It is a login, whose reply starts at `start` in the output and must wait for `delay`.
     Withhold { start: usize, delay: Duration },
-    /// It is this read, and needs the disk or takes long.
+    /// It is this read, and needs the disk, much time or much memory.
     Cold(CommandId, Obstacle),
     /// It is a read that may block.
     Block(BlockingRequest),
@@ -176,6 +179,7 @@ pub struct Connection {
     batch: Batch,
     /// The version of the login whose permissions the whole batch satisfies.
     reviewed_version: u64,
+    holdings: Holdings,
     proposer: Proposer,
     last_writes: LastWrites,
     reads: ReadState,
@@ -203,6 +207,7 @@ impl Connection {
         Self {
             gate: Gate::new(server.overload.clone(), client.id),
             proposer: Proposer::new(server.core.clone(), mailbox, slot.clone(), client.id),
+            holdings: Holdings::new(server.client_memory.share()),
             server,
             client,
             slot,
@@ -272,6 +277,8 @@ impl Connection {
         self.reads.set_clock(self.state.route.now_ms());
         self.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
 
+        self.reads.limit_replies(self.server.client_memory.reply_len_max());
+
         let mut stays_open = self.take_messages();
         let mut requests = 0;
         let mut slice = TimeSlice::default();
@@ -289,6 +296,9 @@ impl Connection {
                     ..Limits::AFTER_AUTH
                 }
             } else {
+                if self.output.len() > LOGIN_LEN && self.send_in_between().await.is_err() {
+                    return false;
+                }
                 Limits::BEFORE_AUTH
             };
             let len = match self.input.parse(&limits) {
@@ -334,8 +344,15 @@ impl Connection {
         }
         self.forget_state();
         self.state.route.end();
-        let may_grow = self.state.login.is_authenticated();
+        let may_grow = self.state.login.is_authenticated() && !self.server.client_memory.is_tight();
         self.input.end_pipeline(requests, may_grow, self.gate.read_len());
+        if requests > 0 {
+            self.end_requests();
+        }
+        // The other connections run before these replies are sent.
+        if self.output.len() > LOGIN_LEN {
+            self.count_memory();
+        }
         stays_open
     }
 
@@ -397,6 +414,7 @@ impl Connection {
     async fn perform_alone(&mut self, next: Next, is_muted: bool) -> bool {
         if !matches!(next, Next::Exec | Next::Refresh) {
             self.gate.skip_timing();
+            self.prepare_to_wait();
         }
         self.send_what_fits();
         self.reads.release_view();
@@ -436,10 +454,23 @@ impl Connection {
                 self.output.extend_from_slice(&reply);
             }
             Next::Replicas(wait) => {
-                let counted = if self.state.is_proxied {
-                    copies::count_copies_for_proxy(self, wait).await
-                } else {
-                    copies::count_copies(self, wait, &self.last_writes).await
+                self.prepare_to_wait();
+                let over_budget = self.count_while_blocked();
+                let counting = async {
+                    if self.state.is_proxied {
+                        copies::count_copies_for_proxy(self, wait).await
+                    } else {
+                        copies::count_copies(self, wait, &self.last_writes).await
+                    }
+                };
+                let counted = tokio::select! {
+                    biased;
+                    counted = counting => Some(counted),
+                    () = over_budget => None,
+                };
+                let Some(counted) = counted else {
+                    self.evict_blocked().await;
+                    return false;
                 };
                 self.output.extend(counted.unwrap_or_else(|text| encode_error(&text)));
             }
@@ -796,6 +827,7 @@ impl Connection {
         let is_push =
             done.is_ok() && (command.has(Trait::Subscribes) || command.has(Trait::Unsubscribes));
         let next = self.finish(id, done, (before, started), Lookups::default());
+        self.count_memory();
         // The new mode already applies to the reply of `CLIENT REPLY` itself.
         let is_muted = self.state.reply_mode != ReplyMode::On;
         if is_muted && !is_push {
@@ -821,6 +853,12 @@ impl Connection {
         let args = self.input.args();
         let blocking = BlockingRequest::parse(command, args);
         let is_single = command.key_positions(args).count() == 1;
+        let blocked_len = blocking.as_ref().map(|request| request.held_len(args));
+        if blocked_len.is_some_and(|len| !self.reserve_for_blocking(len)) {
+            return self.reject(id, NO_ROOM);
+        }
+
+        let args = self.input.args();
         match self.reads.confirmation() {
             _ if blocking.is_some() => {}
             None if !self.is_readable() => return Step::ConfirmFirst,
@@ -839,15 +877,13 @@ impl Connection {
             Some(Err(Failure::Refused(CommandError::Closed(_)))) => return Step::Wait,
             Some(Err(failure)) => {
                 if let Some(obstacle) = Obstacle::of(failure) {
+                    if obstacle == Obstacle::Memory {
+                        self.output.shrink_to_fit();
+                    }
                     return Step::Cold(id, obstacle);
                 }
             }
             _ => {}
-        }
-        if self.server.client_memory.must_wait(self.output.len() - before) {
-            self.output.truncate(before);
-            self.output.shrink_to(KEPT_LEN_MAX);
-            return Step::Delay(MEMORY_PAUSE);
         }
         self.count_call(id);
         self.show_to_monitors(self.input.args());
@@ -875,15 +911,11 @@ impl Connection {
         self.reads.release_view();
         let command = OwnedArgs::new(self.input.args().from(0));
         let commands = [(self.state.database, command.args())];
-        let reads = ReadJob::run_elsewhere(self, &commands, false, obstacle).await;
+        let (reads, long) = ReadJob::run_elsewhere(self, &commands, false, obstacle).await;
         self.reads.set_clock(self.state.route.now_ms());
         if reads.closed.is_some() {
+            drop(long);
             self.wait_for_route().await;
-            return false;
-        }
-        if self.server.client_memory.must_wait(reads.replies.len()) {
-            drop(reads);
-            self.wait_for_rate_limit(MEMORY_PAUSE).await;
             return false;
         }
 
@@ -891,6 +923,10 @@ impl Connection {
         self.show_to_monitors(command.args());
         if reads.needs_upkeep && self.may_do_upkeep() {
             self.collect(id.command());
+        } else if let Some(long) = long {
+            if !self.state.take_muting() {
+                long.send(self).await;
+            }
         } else {
             self.respond(|reply| reply.raw(&reads.replies));
         }
@@ -898,10 +934,23 @@ impl Connection {
     }
 
     /// Executes read commands, each with its database, against one view. The replies follow the
-    /// header of an array if `is_array`.
+    /// header of an array if `is_array`. One error replaces them if they do not fit into memory.
     async fn read_together(&mut self, commands: &[(usize, Args<'_>)], is_array: bool) -> Reads {
+        let (mut reads, long) = self.read_or_stream(commands, is_array).await;
+        if let Some(long) = long {
+            reads.replies = Box::pin(long.collect(self)).await;
+        }
+        reads
+    }
+
+    /// Like [`read_together`](Self::read_together), but returns long replies as a stream.
+    async fn read_or_stream(
+        &mut self,
+        commands: &[(usize, Args<'_>)],
+        is_array: bool,
+    ) -> (Reads, Option<LongReply>) {
         match ReadJob::new(self, is_array).run(commands, false, &Budget::brief()) {
-            Ok(reads) => reads,
+            Ok(reads) => (reads, None),
             Err(obstacle) => ReadJob::run_elsewhere(self, commands, is_array, obstacle).await,
         }
     }

@@ -24,6 +24,7 @@ use super::routing::UNCONFIRMED;
 use super::{Connection, OUTPUT_LEN_MAX, Step};
 use crate::clients::state::transaction::{DISCARDED, selected_by};
 use crate::core::CommandId;
+use crate::core::memory::NO_ROOM;
 use crate::core::routing::{UNKNOWN, refusal_text};
 use crate::core::scripts::NO_SCRIPT;
 use crate::proxy::encode_error;
@@ -51,11 +52,18 @@ pub(super) fn with_source(args: Args<'_>, source: &[u8]) -> OwnedArgs {
 impl Connection {
     /// Adds the current request, which is a data command or a script, to the batch.
     pub(super) fn collect(&mut self, command: &Command) -> Step {
+        let args = self.input.args();
+        let blocking = BlockingRequest::parse(command, args);
+        let blocked_len = blocking.as_ref().map(|request| request.held_len(args));
+        if blocked_len.is_some_and(|len| !self.reserve_for_blocking(len)) {
+            return self.refuse(NO_ROOM);
+        }
+
         let is_muted = self.state.take_muting();
         let seed = self.randomness.draw();
         let args = self.input.args();
         let receivers = self.state.local_receivers(&self.server, command, args);
-        let role = match BlockingRequest::parse(command, args) {
+        let role = match blocking {
             Some(BlockingRequest { timeout_ms, .. }) => {
                 Role::Blocking { timeout_ms, deadline: None }
             }
@@ -112,6 +120,7 @@ impl Connection {
         }
         self.forget_state();
         self.batch.hold_back(&mut self.output);
+        self.count_memory();
         while !self.batch.is_empty() {
             self.send_what_fits();
             if self.output.len() > OUTPUT_LEN_MAX && self.send().await.is_err() {
@@ -119,6 +128,7 @@ impl Connection {
             }
             self.advance().await;
         }
+        self.holdings.blocked_len = 0;
         self.forget_state();
     }
 
@@ -354,8 +364,11 @@ impl Connection {
 
         let command = self.batch.first_command();
         let database = self.batch.first_header().database;
-        let reply = self.read_together(&[(database.into(), command.args())], false).await.replies;
-        self.batch.answer(1, &reply, &mut self.output);
+        let (reads, long) = self.read_or_stream(&[(database.into(), command.args())], false).await;
+        if let Some(long) = long.filter(|_| !self.batch.is_first_muted()) {
+            long.send(self).await;
+        }
+        self.batch.answer(1, &reads.replies, &mut self.output);
     }
 
     /// Answers the requests of a proposal that has failed.

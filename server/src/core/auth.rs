@@ -495,7 +495,7 @@ impl Login {
 
     pub(crate) fn set(&mut self, user: Option<Arc<User>>, client: &Client) {
         self.description.take();
-        client.is_known.store(user.is_some(), Ordering::Relaxed);
+        client.is_known.fetch_or(user.is_some(), Ordering::Relaxed);
         client.identity().user.clone_from(&user);
         self.user = user;
         self.changes += 1;

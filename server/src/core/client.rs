@@ -87,7 +87,7 @@ pub struct Client {
     pub no_evict: AtomicBool,
     /// The bytes of replies and messages that wait because the client does not read them.
     pub unsent_len: AtomicUsize,
-    /// Whether the client has authenticated or needs no password.
+    /// Whether the client has authenticated at some time, or needs no password.
     pub is_known: AtomicBool,
     /// The invalidations that its connection has yet to send.
     pub inbox: Arc<Inbox>,
@@ -115,6 +115,11 @@ impl Client {
     /// Returns whether the client has authenticated as `user`.
     pub(crate) fn is_logged_in_as(&self, user: &User) -> bool {
         self.identity().user.as_ref().is_some_and(|own| own.name() == user.name())
+    }
+
+    /// Returns [`is_known`](Self::is_known).
+    pub fn has_logged_in(&self) -> bool {
+        self.is_known.load(Ordering::Relaxed)
     }
 
     /// Locks the client's special states.
@@ -226,9 +231,7 @@ impl Clients {
     ) -> Option<Arc<Client>> {
         let mut by_id = lock(&self.by_id);
         if by_id.len() >= count_max {
-            let is_unauthenticated =
-                |client: &&Arc<Client>| !client.is_known.load(Ordering::Relaxed);
-            let evicted_id = by_id.values().find(is_unauthenticated)?.id;
+            let evicted_id = by_id.values().find(|client| !client.has_logged_in())?.id;
             by_id.remove(&evicted_id)?.kill();
         }
 

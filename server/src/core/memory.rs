@@ -1,41 +1,108 @@
-//! Counts unsent replies and messages, incomplete and blocked requests, open transactions,
-//! subscriptions and the tables of client tracking against `maxmemory-clients`.
+//! Counts what clients make the server hold against `maxmemory-clients`.
 //!
-//! A reply may be larger than the whole budget, and a client that reads it promptly holds it only
-//! briefly. The pressure therefore has three steps:
+//! There are two kinds of memory. *Kept* memory stays for as long as its client likes: open
+//! transactions, watches, subscriptions and blocked commands. It is checked before it is allocated,
+//! and the command that does not fit gets [`NO_ROOM`]. *Buffers* hold requests and replies on their
+//! way. A request may be larger than the whole budget, so buffers get backpressure instead:
 //!
-//! | held | consequence for the clients that hold the most |
+//! | held in all | consequence |
 //! |---|---|
-//! | more than the budget | Those that have stopped reading or sending are disconnected. |
-//! | twice the budget, by others | A large read waits. The proxy refuses the rest of a pipeline. |
-//! | four times the budget, by others | They are disconnected, even if they read. |
+//! | half of the budget | Connections free their spare buffers. |
+//! | the budget | The largest clients that have stopped reading or sending are disconnected. |
+//! | twice the budget | Large requests are received one at a time. So are long replies sent. |
+//! | four times the budget, by others | The largest clients are disconnected, even if they read. |
 //!
-//! A blocked or paused client counts as one that has stopped. The tables of client tracking belong
-//! to no single client. They invalidate keys to stay within half of the budget. A leader cannot
-//! disconnect the clients of other nodes, so it refuses their blocking commands above the budget.
+//! A blocked or paused client counts as one that has stopped. The tables of client tracking and the
+//! script cache belong to no single client. They drop entries to stay within a half and a quarter
+//! of the budget. A leader also counts the watches and the blocked commands of other nodes'
+//! clients. A connection that has not logged in is no part of the budget, so it cannot use it up.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// A client that holds at most this many bytes is left alone. `maxclients` bounds their sum.
-pub const UNCOUNTED_LEN: usize = 64 << 10;
-/// A client that holds at most this many bytes is left alone while it reads or sends.
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// The reply to a command that would keep more than the budget has room for.
+pub const NO_ROOM: &str = "OOM clients hold too much memory, so the command was not executed; send \
+     less at once, or raise maxmemory-clients";
+
+/// A client may keep this many bytes, and have as many in buffers, without being counted.
+/// `maxclients` bounds their sum.
+pub const UNCOUNTED_LEN: usize = 16 << 10;
+/// A client that holds at most this many bytes is left alone, unless it has stalled with buffers.
+const SPARED_LEN: usize = 64 << 10;
+/// A reply of this many bytes may be in memory as a whole, unless large replies must wait.
 const SMALL_LEN: usize = 1 << 20;
+/// The proxy may gather this many bytes for one client even if the budget is small. The longest
+/// reply to a write fits, because refusing that would hide the outcome of the write.
+const GATHERED_LEN_MIN: usize = 64 << 20;
+
+/// A client may take only this share of the free memory for a reply, and must leave as much of what
+/// it keeps free for smaller clients.
+const FAIR_DIVISOR: usize = 8;
+
+/// The most replies that are streamed at once. Each has a thread.
+const STREAMS_MAX: usize = 128;
+/// The most connections that receive a long request before they have logged in.
+const LONG_LOGINS_MAX: usize = 32;
 
 /// The memory that all clients hold.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct ClientMemory {
     /// `maxmemory-clients`, in bytes, or 0 for no limit.
     budget: AtomicUsize,
+    /// The sum of the [shares](MemoryShare), and the number of those that are not empty.
     total: AtomicUsize,
     holders: AtomicUsize,
+    /// The part of `total` that is kept.
+    kept: AtomicUsize,
     /// The part of `total` that is in [shares for gathering](Self::share_for_gathering).
     gathered: AtomicUsize,
-    /// The bytes in the tables of client tracking. They are not part of `total`, which decides who
-    /// is among the largest clients.
-    tracked: AtomicUsize,
+    /// The bytes in the tables of client tracking and in the script cache. They are not part of
+    /// `total`, which decides who is among the largest clients.
+    cached: AtomicUsize,
     /// The bytes in [reservations](Self::reserve), which are not part of `total` either.
     reserved: AtomicUsize,
+    /// The bytes in [grants](Self::grant).
+    granted: AtomicUsize,
+    /// The turns of clients and of proxies. A proxy needs the second while it has the first.
+    request_turns: [Arc<Semaphore>; 2],
+    reply_turn: Arc<Semaphore>,
+    streams: Arc<Semaphore>,
+    long_logins: Arc<Semaphore>,
+}
+
+impl Default for ClientMemory {
+    fn default() -> Self {
+        let permits = |count| Arc::new(Semaphore::new(count));
+        Self {
+            budget: AtomicUsize::new(0),
+            total: AtomicUsize::new(0),
+            holders: AtomicUsize::new(0),
+            kept: AtomicUsize::new(0),
+            gathered: AtomicUsize::new(0),
+            cached: AtomicUsize::new(0),
+            reserved: AtomicUsize::new(0),
+            granted: AtomicUsize::new(0),
+            request_turns: [permits(1), permits(1)],
+            reply_turn: permits(1),
+            streams: permits(STREAMS_MAX),
+            long_logins: permits(LONG_LOGINS_MAX),
+        }
+    }
+}
+
+fn load(number: &AtomicUsize) -> usize {
+    number.load(Ordering::Relaxed)
+}
+
+fn change(sum: &AtomicUsize, before: usize, after: usize) {
+    sum.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
+}
+
+async fn acquire(semaphore: &Arc<Semaphore>) -> OwnedSemaphorePermit {
+    semaphore.clone().acquire_owned().await.expect("the semaphore is never closed")
 }
 
 impl ClientMemory {
@@ -44,30 +111,58 @@ impl ClientMemory {
         self.budget.store(bytes, Ordering::Relaxed);
     }
 
-    /// Returns the most bytes that the tables of client tracking may hold together.
-    pub fn tracked_len_max(&self) -> usize {
-        match self.budget.load(Ordering::Relaxed) {
+    /// Returns the budget in bytes, which is `usize::MAX` if there is no limit.
+    pub fn budget(&self) -> usize {
+        match load(&self.budget) {
             0 => usize::MAX,
-            budget => budget / 2,
+            budget => budget,
         }
     }
 
-    /// Sets the bytes that the tables of client tracking hold.
-    pub fn set_tracked(&self, len: usize) {
-        self.tracked.store(len, Ordering::Relaxed);
+    /// Returns the bytes that count against the budget.
+    pub fn held_len(&self) -> usize {
+        load(&self.total) + load(&self.cached) + load(&self.reserved)
     }
 
-    /// Reserves `len` bytes for a client of another node, unless that exceeds the budget.
+    /// Returns the most bytes that the tables of client tracking may hold together.
+    pub fn tracked_len_max(&self) -> usize {
+        self.budget() / 2
+    }
+
+    /// Returns the most bytes that the script cache may hold.
+    pub fn scripts_len_max(&self) -> usize {
+        self.budget() / 4
+    }
+
+    /// Returns the most bytes of messages that may wait for the subscribers of one database.
+    pub fn messages_len_max(&self) -> usize {
+        self.times_budget(2)
+    }
+
+    /// Sets the bytes that the tables of client tracking and the script cache hold.
+    pub fn set_cached(&self, len: usize) {
+        self.cached.store(len, Ordering::Relaxed);
+    }
+
+    /// Returns whether a client that keeps `own` bytes may keep `len` more. Buffers do not count
+    /// here, so that one client's large reply cannot make another's transaction fail.
+    pub fn may_keep(&self, own: usize, len: usize) -> bool {
+        let kept = load(&self.kept) + load(&self.cached) + load(&self.reserved);
+        own + len <= UNCOUNTED_LEN || kept + len + (own + len) / FAIR_DIVISOR <= self.budget()
+    }
+
+    /// Reserves `len` bytes for a client of another node, if it [may keep](Self::may_keep) them.
     pub(crate) fn reserve(self: &Arc<Self>, len: usize) -> Option<Reservation> {
-        self.reserved.fetch_add(len, Ordering::Relaxed);
-        let reservation = Reservation { memory: self.clone(), len };
-        (!self.exceeds(1, 0)).then_some(reservation)
+        self.may_keep(0, len).then(|| {
+            self.reserved.fetch_add(len, Ordering::Relaxed);
+            Reservation { memory: self.clone(), len }
+        })
     }
 
     /// Returns an empty share for one client.
     pub fn share(self: &Arc<Self>) -> MemoryShare {
-        self.holders.fetch_add(1, Ordering::Relaxed);
-        MemoryShare { memory: self.clone(), len: 0, is_gathering: false }
+        let (len, kept) = Default::default();
+        MemoryShare { memory: self.clone(), len, kept, is_gathering: false }
     }
 
     /// Returns an empty share for the replies that the proxy gathers. They are sent only when the
@@ -78,18 +173,72 @@ impl ClientMemory {
         share
     }
 
-    /// Returns whether a new reply of `len` bytes should wait until others have been sent.
+    /// Returns whether connections should free their spare buffers.
+    pub fn is_tight(&self) -> bool {
+        self.held_len() > self.budget() / 2
+    }
+
+    /// Returns whether a buffer must wait before it grows by `len` bytes.
     pub fn must_wait(&self, len: usize) -> bool {
-        len > SMALL_LEN && self.exceeds(2, self.gathered.load(Ordering::Relaxed))
+        (self.held_len() + len).saturating_sub(load(&self.gathered)) > self.times_budget(2)
+    }
+
+    /// Returns whether a reply that cannot be streamed may take `len` bytes.
+    pub fn may_buffer(&self, len: usize) -> bool {
+        len <= SMALL_LEN || !self.must_wait(len)
+    }
+
+    /// Returns the bytes that a reply may have now without being streamed.
+    pub fn reply_len_max(&self) -> usize {
+        if self.must_wait(0) {
+            return SPARED_LEN;
+        }
+        let free = self.budget().saturating_sub(self.held_len() + load(&self.granted));
+        (free / FAIR_DIVISOR).max(SMALL_LEN)
+    }
+
+    /// Sets [`reply_len_max`](Self::reply_len_max) bytes aside, but at most `len_max`. Many reads
+    /// can wait for the disk at once, and they must not all count on the same free memory.
+    pub(crate) fn grant(&self, len_max: usize) -> Grant<'_> {
+        let len = self.reply_len_max().min(len_max);
+        self.granted.fetch_add(len, Ordering::Relaxed);
+        Grant { memory: self, len }
+    }
+
+    /// Waits for the right to receive a request although buffers [must wait](Self::must_wait).
+    /// Incomplete requests that fill the memory could otherwise wait for each other for ever.
+    pub(crate) async fn request_turn(&self, is_proxied: bool) -> OwnedSemaphorePermit {
+        acquire(&self.request_turns[usize::from(is_proxied)]).await
+    }
+
+    /// Waits for the right to execute a read whose need for memory is large and not yet known.
+    pub(crate) async fn reply_turn(&self) -> OwnedSemaphorePermit {
+        acquire(&self.reply_turn).await
+    }
+
+    /// Returns the right to stream a reply, if there is memory for that or no other stream.
+    pub(crate) fn try_stream(&self) -> Option<OwnedSemaphorePermit> {
+        let is_first = self.streams.available_permits() == STREAMS_MAX;
+        (is_first || !self.must_wait(0)).then(|| self.streams.clone().try_acquire_owned().ok())?
+    }
+
+    /// Returns whether streams that have stalled are in the way of new ones.
+    pub(crate) fn lacks_streams(&self) -> bool {
+        self.streams.available_permits() == 0 || self.must_wait(0)
+    }
+
+    /// Returns the right to receive a long request before logging in, unless too many have it.
+    pub(crate) fn try_long_login(&self) -> Option<OwnedSemaphorePermit> {
+        self.long_logins.clone().try_acquire_owned().ok()
     }
 
     /// Returns whether more than `times` the budget is held, apart from `own` bytes.
-    fn exceeds(&self, times: usize, own: usize) -> bool {
-        let budget = self.budget.load(Ordering::Relaxed);
-        let sums = [&self.total, &self.tracked, &self.reserved];
-        let held: usize = sums.iter().map(|sum| sum.load(Ordering::Relaxed)).sum();
-        let others = held.saturating_sub(own);
-        budget != 0 && others > budget.saturating_mul(times)
+    pub(crate) fn exceeds(&self, times: usize, own: usize) -> bool {
+        self.held_len().saturating_sub(own) > self.times_budget(times)
+    }
+
+    fn times_budget(&self, times: usize) -> usize {
+        self.budget().saturating_mul(times)
     }
 }
 
@@ -106,50 +255,115 @@ impl Drop for Reservation {
     }
 }
 
+/// The memory that a running read may use for its reply. Dropping it releases the bytes.
+#[derive(Debug)]
+pub(crate) struct Grant<'a> {
+    memory: &'a ClientMemory,
+    pub(crate) len: usize,
+}
+
+impl Drop for Grant<'_> {
+    fn drop(&mut self) {
+        self.memory.granted.fetch_sub(self.len, Ordering::Relaxed);
+    }
+}
+
 /// The memory that one client holds. Dropping it releases the share.
 #[derive(Debug)]
 pub struct MemoryShare {
     memory: Arc<ClientMemory>,
-    len: usize,
+    len: Cell<usize>,
+    /// The part of `len` that is kept.
+    kept: Cell<usize>,
     is_gathering: bool,
 }
 
 impl MemoryShare {
-    /// Sets the share to `len` bytes.
-    pub fn set(&mut self, len: usize) {
-        let before = std::mem::replace(&mut self.len, len);
-        if len == before {
+    /// Sets the bytes that the client has in buffers, and those that it keeps. A client with few
+    /// bytes writes to no memory that the threads share.
+    pub fn set(&self, buffered: usize, kept: usize) {
+        let counted = |len| if len > UNCOUNTED_LEN { len } else { 0 };
+        let kept = counted(kept);
+        let len = counted(buffered) + kept;
+        let (len_before, kept_before) = (self.len.replace(len), self.kept.replace(kept));
+        if (len_before, kept_before) == (len, kept) {
             return;
         }
 
-        let ClientMemory { total, gathered, .. } = &*self.memory;
-        for sum in [total].into_iter().chain(self.is_gathering.then_some(gathered)) {
-            sum.fetch_add(len, Ordering::Relaxed);
-            sum.fetch_sub(before, Ordering::Relaxed);
+        let memory = &*self.memory;
+        change(&memory.total, len_before, len);
+        change(&memory.kept, kept_before, kept);
+        change(&memory.holders, (len_before > 0).into(), (len > 0).into());
+        if self.is_gathering {
+            change(&memory.gathered, len_before, len);
         }
     }
 
-    /// Returns whether the client must not be given more.
-    pub fn must_stop_growing(&self) -> bool {
-        self.len > SMALL_LEN && self.is_among_largest() && self.memory.exceeds(2, self.len)
+    /// Returns whether the client holds too little to be counted.
+    pub fn is_empty(&self) -> bool {
+        self.len.get() == 0
     }
 
-    /// Returns whether the client must be disconnected.
-    pub fn must_leave(&self, is_reading: bool) -> bool {
-        let (spared_len, times, own) =
-            if is_reading { (SMALL_LEN, 4, self.len) } else { (UNCOUNTED_LEN, 1, 0) };
-        self.len > spared_len && self.is_among_largest() && self.memory.exceeds(times, own)
+    /// Returns whether the proxy must not gather more for the client.
+    pub fn must_stop_growing(&self) -> bool {
+        let len = self.len.get();
+        len > self.memory.times_budget(2).max(GATHERED_LEN_MIN)
+            || len > SMALL_LEN && self.is_among_largest() && self.memory.exceeds(2, len)
+    }
+
+    /// Returns whether the client must be disconnected. `is_active` says that it reads or sends.
+    pub fn must_leave(&self, is_active: bool) -> bool {
+        let len = self.len.get();
+        let is_large = len > SPARED_LEN || !is_active && len > self.kept.get();
+        let (times, own) = if is_active { (4, len) } else { (1, 0) };
+        is_large && self.is_among_largest() && self.memory.exceeds(times, own)
     }
 
     fn is_among_largest(&self) -> bool {
-        let holders = self.memory.holders.load(Ordering::Relaxed);
-        self.len.saturating_mul(holders) >= self.memory.total.load(Ordering::Relaxed)
+        self.len.get().saturating_mul(load(&self.memory.holders)) >= load(&self.memory.total)
     }
 }
 
 impl Drop for MemoryShare {
     fn drop(&mut self) {
-        self.set(0);
-        self.memory.holders.fetch_sub(1, Ordering::Relaxed);
+        self.set(0, 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn memory(budget: usize) -> Arc<ClientMemory> {
+        let memory = Arc::<ClientMemory>::default();
+        memory.set_budget(budget);
+        memory
+    }
+
+    #[test]
+    fn the_largest_keeper_leaves_room_for_others_and_buffers_take_none() {
+        let memory = memory(90 * MIB);
+        let (keeper, reader) = (memory.share(), memory.share());
+        reader.set(500 * MIB, 0);
+        assert!(memory.may_keep(0, 80 * MIB));
+
+        keeper.set(0, 80 * MIB);
+        assert!(!memory.may_keep(80 * MIB, MIB));
+        assert!(memory.may_keep(0, 8 * MIB) && !memory.may_keep(0, 9 * MIB));
+
+        drop((keeper, reader));
+        assert_eq!((memory.held_len(), load(&memory.holders), load(&memory.kept)), (0, 0, 0));
+    }
+
+    #[test]
+    fn reads_that_run_at_once_share_the_free_memory() {
+        let memory = memory(256 * MIB);
+        let grants: Vec<_> = (0..64).map(|_| memory.grant(usize::MAX)).collect();
+        assert!(grants.iter().map(|grant| grant.len).sum::<usize>() <= 256 * MIB + 64 * SMALL_LEN);
+
+        drop(grants);
+        assert_eq!(memory.reply_len_max(), 32 * MIB);
     }
 }

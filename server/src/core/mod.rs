@@ -168,7 +168,7 @@ pub struct Core {
     pub scripts: Scripts,
     /// The connected clients.
     pub clients: Clients,
-    /// The memory that their unsent replies hold.
+    /// The memory that they hold.
     pub client_memory: Arc<ClientMemory>,
     /// The ports and the clients of the other nodes.
     pub(crate) peers: Peers,
@@ -377,7 +377,11 @@ impl Core {
     fn limit_queues(&self, broker: &Broker) {
         let OutputLimits { pubsub, replica, .. } = self.output_limits();
         let len_max = |hard| if hard == 0 { usize::MAX } else { hard };
-        broker.limit_queues(len_max(pubsub.hard), len_max(replica.hard));
+        broker.limit_queues(
+            len_max(pubsub.hard),
+            len_max(replica.hard),
+            self.client_memory.messages_len_max(),
+        );
     }
 
     /// Returns the cluster node, or `None` if this server is not a member of a cluster.
@@ -451,6 +455,7 @@ impl Core {
         *write(&live.output_limits) = config.client_output_buffer_limit;
 
         self.client_memory.set_budget(config.bytes_of(config.maxmemory_clients));
+        self.scripts.limit_cache(self.client_memory.scripts_len_max());
         self.brokers().iter().for_each(|(_, broker)| self.limit_queues(broker));
         self.users.configure(config);
         self.configure_stores(config);

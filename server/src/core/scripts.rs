@@ -26,6 +26,12 @@ mod without_lua {
             0
         }
 
+        pub(crate) fn cached_len(&self) -> usize {
+            0
+        }
+
+        pub(crate) fn limit_cache(&self, _: usize) {}
+
         pub(crate) fn contains(&self, _: &[u8]) -> bool {
             false
         }

@@ -30,20 +30,26 @@ pub(crate) async fn run<T: Send + 'static>(
 ) -> T {
     let turn = TURNS.with(Arc::clone).acquire_owned().await.expect("it is never closed");
     let switch = KillSwitch::default();
-    let stop = StopOnDrop(switch.clone());
-    let mut task = tokio::task::spawn_blocking(move || {
+    let watched = switch.clone();
+    let task = tokio::task::spawn_blocking(move || {
         let _turn = turn;
-        job(&switch)
+        job(&watched)
     });
 
-    let result = match tokio::time::timeout(TIME_MAX, &mut task).await {
+    watch(switch, task).await.expect("the job does not panic")
+}
+
+/// Waits for the result of a job on another thread. Stops it through `switch` if it takes too long,
+/// or if this future is dropped.
+pub(crate) async fn watch<T>(switch: KillSwitch, mut task: impl Future<Output = T> + Unpin) -> T {
+    let stop = StopOnDrop(switch);
+    match tokio::time::timeout(TIME_MAX, &mut task).await {
         Ok(result) => result,
         Err(_) => {
             stop.0.stop_current(Cause::TooSlow);
             task.await
         }
-    };
-    result.expect("the job does not panic")
+    }
 }
 
 #[cfg(test)]

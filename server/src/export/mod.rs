@@ -50,6 +50,12 @@ const APPLIED_WITHIN: Duration = Duration::from_secs(3);
 /// The bytes that are handed from the reading thread to the connection at a time.
 const PIECE_LEN: usize = 256 << 10;
 
+/// A receiver sends only short requests, with at most one key.
+const REQUEST_LIMITS: Limits =
+    Limits { args_max: 16, request_len_max: 128 << 10, ..Limits::AFTER_AUTH };
+/// The most bytes of requests that are taken before they are answered.
+const RECEIVED_LEN_MAX: usize = 1 << 20;
+
 const UNCONFIRMED: &str = "TRYAGAIN this node cannot confirm that its data is up to date";
 
 const PING: &[u8] = b"*1\r\n$4\r\nPING\r\n";
@@ -322,7 +328,9 @@ impl Exporter<'_> {
         requests: &mut Requests,
     ) -> Result<bool, Ended> {
         let end = tokio::time::Instant::now() + time;
+        let mut received_len = 0;
         while tokio::time::Instant::now() < end
+            && received_len < RECEIVED_LEN_MAX
             && let Ok(read) = tokio::time::timeout_at(end, self.socket.stream.read_buf(bytes)).await
         {
             if !read.is_ok_and(|len| len > 0) {
@@ -335,7 +343,7 @@ impl Exporter<'_> {
 
             loop {
                 let mut parser = Parser::new();
-                let parsed = parser.parse(bytes, &Limits::AFTER_AUTH);
+                let parsed = parser.parse(bytes, &REQUEST_LIMITS);
                 let len = match parsed.map_err(|error| error.to_string())? {
                     Parsed::Incomplete => break,
                     Parsed::Nothing(len) => len,
@@ -345,6 +353,7 @@ impl Exporter<'_> {
                     }
                 };
                 bytes.drain(..len);
+                received_len += len;
             }
         }
 

@@ -148,6 +148,7 @@ fn memory(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Re
     for (name, bytes) in figures::added_up(MEMORY, audience.core, audience.others) {
         write!(out, "{name}:{bytes}\r\n{name}_human:{}M\r\n", bytes >> 20)?;
     }
+    write!(out, "mem_clients_normal:{}\r\n", audience.core.client_memory.held_len())?;
     write!(out, "maxmemory_policy:noeviction\r\n")?;
     write!(out, "active_defrag_running:0\r\nlazyfree_pending_objects:0\r\n")
 }

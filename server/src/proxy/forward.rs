@@ -16,6 +16,7 @@ use strandline_node::{NodeId, logins};
 use strandline_redis::commands::{Command, Trait};
 use strandline_redis::resp::Protocol;
 use strandline_replication::cluster::{DEFAULT_DATABASE, Health};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::resp::{OK, encode_error};
@@ -228,6 +229,8 @@ pub(super) struct Forwarder {
     /// The commands with which every connection began.
     handshake: Vec<Vec<u8>>,
     watch: Option<Watch>,
+    /// Takes the start of a long reply, if the batch is a single read.
+    pub(super) relay: Option<mpsc::Sender<Vec<u8>>>,
 }
 
 impl Forwarder {
@@ -441,10 +444,13 @@ impl Forwarder {
         let recall = async {
             if is_blocking { core.shutdown.leaving().await } else { std::future::pending().await }
         };
+        upstream.set_relay(self.relay.clone());
         let result = upstream.exchange(core, &bytes, counts, &mut replies, gives_up, recall).await;
 
         let mut replies = replies.into_iter();
         let outcome = |request: &&Request| match (replies.next(), &result) {
+            // The client has the start of this reply, so the request cannot be repeated.
+            (end, _) if upstream.has_relayed() => Outcome::Final(end.unwrap_or_default()),
             (Some(replies), _) => request.judge(replies),
             (None, _) if upstream.is_dismissed() => Outcome::Dismissed,
             (None, Err(cause)) if request.is_read && cause.kind() == ErrorKind::OutOfMemory => {

@@ -30,6 +30,7 @@ use std::ops::Range;
 use strandline_redis::commands::{Command, Handler, Trait};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::resp::{Args, Protocol, Reply};
+use tokio::sync::mpsc;
 
 use crate::core::routing::CROSS_SLOT;
 use forward::{Forwarder, Request};
@@ -154,14 +155,40 @@ impl Proxy {
         self.transaction.is_some()
     }
 
-    /// Returns the bytes of the commands of the open transaction.
-    pub fn transaction_len(&self) -> usize {
-        self.transaction.as_ref().map_or(0, |transaction| transaction.commands.len())
+    /// Returns the bytes of the open transaction, and of the credentials with their copy in the
+    /// handshake.
+    pub fn kept_len(&self) -> usize {
+        let credentials = self.credentials.as_ref().map(|(user, secret)| user.len() + secret.len());
+        let queued = self.transaction.as_ref().map(|transaction| transaction.commands.len());
+        2 * credentials.unwrap_or(0) + queued.unwrap_or(0)
+    }
+
+    /// Returns the bytes of the batch, which is copied once more when it is forwarded.
+    pub fn buffered_len(&self) -> usize {
+        2 * self.batch_len
+    }
+
+    /// Returns whether a command would be kept in the open transaction.
+    pub fn queues(&self, command: &Command) -> bool {
+        self.transaction.as_ref().is_some_and(|transaction| !transaction.has_failed)
+            && !command.has(Trait::NotQueued)
+    }
+
+    /// Returns whether the batch is one read, whose reply can be passed on while it arrives.
+    pub fn is_single_read(&self) -> bool {
+        matches!(&self.batch[..], [Plan::Single(request)] if request.is_read && !request.is_blocking)
+    }
+
+    /// Makes [`forward`](Self::forward) pass the start of a long reply to `relay` in pieces, and
+    /// return only its end. That is empty if the reply has broken off.
+    pub fn set_relay(&mut self, relay: Option<mpsc::Sender<Vec<u8>>>) {
+        assert!(relay.is_none() || self.is_single_read(), "only one reply can be relayed");
+        self.forwarder.relay = relay;
     }
 
     /// Makes an open transaction fail, because one of its commands was refused.
     pub fn abort_transaction(&mut self) {
-        self.transaction.iter_mut().for_each(|transaction| transaction.has_failed = true);
+        self.transaction.iter_mut().for_each(Transaction::fail);
     }
 
     /// Returns whether any command waits to be forwarded.
@@ -229,7 +256,10 @@ impl Proxy {
             {
                 Plan::Unwatch(encode_error(CROSS_SLOT))
             }
-            ("exec", Some(transaction)) => Plan::Exec(transaction.into_request()),
+            ("exec", Some(transaction)) => {
+                self.batch_len += transaction.commands.len();
+                Plan::Exec(transaction.into_request())
+            }
             ("discard", Some(_)) | ("unwatch", None) => Plan::Unwatch(OK.to_vec()),
             (_, Some(transaction)) => {
                 Plan::Reply(self.transaction.insert(transaction).queue(cluster, command, args))
@@ -344,6 +374,12 @@ fn may_notify(command: &Command) -> bool {
 }
 
 impl Transaction {
+    /// Makes `EXEC` fail, and frees the commands.
+    fn fail(&mut self) {
+        self.has_failed = true;
+        self.commands = Vec::new();
+    }
+
     /// Adds a command and returns its reply.
     fn queue(&mut self, cluster: &Cluster<'_>, command: &Command, args: Args<'_>) -> Vec<u8> {
         let needs_all_keys =
@@ -361,6 +397,7 @@ impl Transaction {
             _ if self.commands.len() + bytes.len() > strandline_redis::COMMAND_LEN_MAX => {
                 "ERR the transaction is too large"
             }
+            _ if self.has_failed => return b"+QUEUED\r\n".to_vec(),
             _ => {
                 self.slots.extend(slot_of_command(command, args));
                 self.commands.extend_from_slice(&bytes);
@@ -370,7 +407,7 @@ impl Transaction {
                 return b"+QUEUED\r\n".to_vec();
             }
         };
-        self.has_failed = true;
+        self.fail();
         encode_error(refusal)
     }
 

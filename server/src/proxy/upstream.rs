@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use strandline_client::Scanner;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use crate::core::Core;
@@ -13,6 +14,9 @@ use crate::net::socket::Stream;
 
 /// The most bytes of replies that one exchange may buffer. The largest single reply has 256 MiB.
 const REPLIES_LEN_MAX: usize = 320 << 20;
+
+/// A reply that may be relayed is passed on whenever this many of its bytes have arrived.
+const RELAYED_LEN: usize = 256 << 10;
 
 /// The minimum size of one read, and the capacity that an idle connection keeps.
 const READ_LEN: usize = 4 << 10;
@@ -33,11 +37,25 @@ pub(super) struct Upstream {
     stream: Stream,
     input: Vec<u8>,
     is_dismissed: bool,
+    relay: Option<mpsc::Sender<Vec<u8>>>,
+    has_relayed: bool,
 }
 
 impl Upstream {
     pub(super) fn new(stream: Stream) -> Self {
-        Self { stream, input: Vec::new(), is_dismissed: false }
+        Self { stream, input: Vec::new(), is_dismissed: false, relay: None, has_relayed: false }
+    }
+
+    /// Makes the next [`exchange`](Self::exchange), which must have a single reply, pass the start
+    /// of that reply to `relay` if it is long.
+    pub(super) fn set_relay(&mut self, relay: Option<mpsc::Sender<Vec<u8>>>) {
+        self.relay = relay;
+        self.has_relayed = false;
+    }
+
+    /// Returns whether the last exchange has passed anything to its relay.
+    pub(super) fn has_relayed(&self) -> bool {
+        self.has_relayed
     }
 
     /// Returns whether the node has closed an idle connection. A write sent on it would needlessly
@@ -69,8 +87,9 @@ impl Upstream {
         recall: impl Future<Output = ()>,
     ) -> io::Result<()> {
         let (mut reader, mut writer) = tokio::io::split(&mut self.stream);
-        let mut share = core.client_memory.share_for_gathering();
+        let share = core.client_memory.share_for_gathering();
         let input = &mut self.input;
+        let (relay, has_relayed) = (self.relay.take(), &mut self.has_relayed);
         let mut end = 0;
         let send = async {
             writer.write_all(requests).await?;
@@ -91,8 +110,17 @@ impl Upstream {
                         missing -= 1;
                         continue;
                     }
+                    if let Some(relay) = relay.as_ref().filter(|_| input.len() >= RELAYED_LEN)
+                        && let len @ 1.. = scanner.release(input.len())
+                    {
+                        *has_relayed = true;
+                        let piece = input.drain(..len).collect();
+                        relay.send(piece).await.map_err(|_| ErrorKind::BrokenPipe)?;
+                        heard = Instant::now();
+                    }
+
                     // The complete replies have been copied.
-                    share.set(input.len() + start);
+                    share.set(input.len() + start, 0);
                     if input.len() > REPLIES_LEN_MAX || share.must_stop_growing() {
                         return Err(ErrorKind::OutOfMemory.into());
                     }

@@ -14,8 +14,8 @@ use crate::core::{Core, Store};
 /// long. The caches are emptied whenever it has been behind for as long again.
 const LAG_MAX: Duration = Duration::from_secs(1);
 
-/// Applies the limits to the tracking tables of all databases, and counts them against
-/// `maxmemory-clients`. The tables that have clients get equal parts.
+/// Applies the limits to the tracking tables of all databases, and counts them and the script cache
+/// against `maxmemory-clients`. The tables that have clients get equal parts.
 pub(super) fn limit_tables(core: &Core) {
     let brokers = core.brokers();
     let tables = || brokers.iter().map(|(_, broker)| broker.tracking());
@@ -23,7 +23,8 @@ pub(super) fn limit_tables(core: &Core) {
 
     let keys_max = core.config().tracking_table_max_keys;
     let len_max = core.client_memory.tracked_len_max() / in_use.max(1);
-    core.client_memory.set_tracked(tables().map(|table| table.limit(keys_max, len_max)).sum());
+    let tracked: usize = tables().map(|table| table.limit(keys_max, len_max)).sum();
+    core.client_memory.set_cached(tracked + core.scripts.cached_len());
 }
 
 /// The state that is kept between the checks of one store.

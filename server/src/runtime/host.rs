@@ -19,8 +19,7 @@ use crate::core::memory::UNCOUNTED_LEN;
 use crate::monitor::info::info_text;
 
 const SHUTTING_DOWN: &str = "TRYAGAIN this node is shutting down; the command was not executed";
-const NO_ROOM: &str =
-    "OOM the command cannot block, because the leader is at its maxmemory-clients";
+const NO_ROOM: &str = "OOM the leader is at its maxmemory-clients, so the command was not executed";
 
 struct ServerHost {
     server: Weak<Server>,
@@ -90,7 +89,7 @@ impl Host for ServerHost {
         self.server.upgrade().is_some_and(|server| server.scripts.contains(sha))
     }
 
-    fn reserve_for_waiter(&self, len: usize) -> Result<Option<Box<dyn Any + Send + Sync>>> {
+    fn reserve_for_peer(&self, len: usize) -> Result<Option<Box<dyn Any + Send + Sync>>> {
         let Some(server) = self.server.upgrade().filter(|_| len > UNCOUNTED_LEN) else {
             return Ok(None);
         };

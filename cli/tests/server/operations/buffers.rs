@@ -3,11 +3,11 @@
 use crate::cluster::harness::Cluster;
 use crate::common::client::{Client, encode};
 use crate::common::node::Node;
-use crate::common::process::own_port;
+use crate::common::process::{await_true, own_port};
 
 /// Starts a node that has all slots and this `maxmemory-clients`. Returns it with a client and its
 /// forward port.
-fn start_with_proxy(budget: &str) -> (Node, Client, u16) {
+pub(super) fn start_with_proxy(budget: &str) -> (Node, Client, u16) {
     let port = own_port();
     let server = Node::sole_master(&format!("--maxmemory-clients {budget} --forward-port {port}"));
     let mut admin = server.client();
@@ -60,21 +60,14 @@ fn the_budget_drops_stalled_clients_but_not_a_prompt_reader() {
 }
 
 #[test]
-fn the_budget_covers_transactions_subscriptions_and_short_requests() {
-    let (server, mut admin, port) = start_with_proxy("200kb");
-
-    // Each of these clients exceeds the budget alone, and then falls silent.
-    let (long, forwarded) = ("x".repeat(4000), Client::connect(port).unwrap());
-    let (mut queuers, mut subscriber) = ([server.client(), forwarded], server.client());
-    for queuer in &mut queuers {
-        assert_eq!(queuer.ask("multi"), "OK");
-        (0..100).for_each(|_| assert_eq!(queuer.ask(&format!("set a {long}")), "QUEUED"));
-    }
-    (0..100).for_each(|number| drop(subscriber.ask(&format!("subscribe {number}{long}"))));
-    let mut sender = server.client();
-    sender.send(&format!("*2\r\n$4\r\necho\r\n$500000\r\n{}", long.repeat(100)));
-
-    admin.await_word("info stats", "evicted_clients:4\r");
+fn the_budget_covers_short_requests_even_if_they_trickle_in() {
+    let server = Node::standalone("--maxmemory-clients 200kb");
+    let (mut admin, mut sender) = (server.client(), server.client());
+    sender.send(&format!("*2\r\n$4\r\necho\r\n$5000000\r\n{}", "x".repeat(400_000)));
+    await_true("the eviction", || {
+        sender.send("");
+        admin.info("evicted_clients") == 1
+    });
 }
 
 #[test]
@@ -89,13 +82,18 @@ fn the_budget_covers_blocked_clients() {
     let read = encode(&format!("xread block 0 streams {keys} 0 0 0 0"));
     for request in [&pop, &read] {
         let mut client = server.client();
-        client.send(request.trim_end());
-        assert!(client.take().is_err());
+        assert!(client.ask(request.trim_end()).starts_with("-OOM"));
     }
     let mut forwarded = Client::connect(port).unwrap();
-    forwarded.send(pop.trim_end());
-    assert!(forwarded.take().is_err());
-    admin.await_word("info stats", "evicted_clients:3\r");
+    assert!(forwarded.ask(pop.trim_end()).starts_with("-OOM"));
+
+    // These commands are small, but the requests behind them are not.
+    for line in ["blpop other 0", "xread block 0 streams other 0"] {
+        let mut client = server.client();
+        client.send(&format!("{line}\r\n{}", "ping\r\n".repeat(100_000)));
+        assert!(client.take().is_err());
+    }
+    admin.await_word("info stats", "evicted_clients:2\r");
 
     assert_eq!(admin.ask("rpush list job"), "1");
     assert_eq!(modest.take().unwrap(), "list job");
@@ -128,6 +126,8 @@ fn the_budget_of_a_leader_covers_the_blocked_clients_of_other_nodes() {
     second.await_word("info clients", "blocked_clients:1\r");
     assert!(second.ask(&brief).starts_with("-OOM"));
     assert_eq!(second.ask("blpop short 0.01"), "(nil)");
+    assert!(second.ask(&format!("watch {key}")).starts_with("-OOM"));
+    assert_eq!(second.transact(&["set a 1"]), "(nil)");
 
     assert_eq!(second.ask(&format!("rpush {key} job")), "1");
     assert!(first.take().unwrap().ends_with(" job"));

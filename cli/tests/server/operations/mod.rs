@@ -6,6 +6,7 @@ mod backups;
 mod buffers;
 mod hostile;
 mod listening;
+mod memory;
 mod monitoring;
 mod rate_limits;
 mod restricted_users;

@@ -32,6 +32,18 @@ const SUBSCRIPTIONS_LEN_MAX: usize = 64 << 20;
 /// The memory that a queued message or a subscription takes in addition to its bytes.
 const OVERHEAD: usize = 64;
 
+/// The further memory of a subscription, whose entry in the registry has a tree node of its own.
+const ENTRY_OVERHEAD: usize = 192;
+/// A queue may hold this many bytes even while all queues together are at their limit.
+const SPARED_LEN: usize = 1 << 20;
+/// The number of messages for which an empty queue keeps room.
+const FRAMES_KEPT: usize = 256;
+
+/// Returns about how many bytes subscriptions to these names take. Each is kept twice.
+pub fn subscribed_len<'a>(names: impl Iterator<Item = &'a [u8]>) -> usize {
+    names.map(|name| 2 * (name.len() + OVERHEAD) + ENTRY_OVERHEAD).sum()
+}
+
 /// Checks the length of a channel name or pattern.
 ///
 /// # Errors
@@ -77,11 +89,33 @@ pub struct Message {
     pub(crate) payload: Vec<u8>,
 }
 
+/// An encoded message, which the queues of its recipients share.
+#[derive(Debug)]
+pub struct Frame {
+    bytes: Vec<u8>,
+    /// The bytes in all frames of the broker.
+    total: Arc<AtomicUsize>,
+}
+
+impl std::ops::Deref for Frame {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for Frame {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes.len(), Ordering::Relaxed);
+    }
+}
+
 /// The messages that wait for one connection.
 #[derive(Debug, Default)]
 struct Queue {
     /// Each message in RESP2.
-    frames: VecDeque<Arc<[u8]>>,
+    frames: VecDeque<Arc<Frame>>,
     len: usize,
     has_overflowed: bool,
     /// Whether this node has missed messages of the database, has stopped receiving them, or has
@@ -106,26 +140,6 @@ type Recipients = BTreeMap<u64, Arc<Mutex<Queue>>>;
 /// For each [`Topic`], the number of subscribers of each name.
 pub type Counts = [BTreeMap<Vec<u8>, usize>; 3];
 
-/// Queues a message. An empty queue accepts one of any size.
-fn send(recipients: &Recipients, frame: &Arc<[u8]>, queue_len_max: Option<usize>) {
-    let len_max = queue_len_max.unwrap_or(QUEUE_LEN_MAX);
-    for queue in recipients.values() {
-        let mut queue = lock(queue);
-        if queue.is_cut_off {
-            continue;
-        }
-
-        queue.has_overflowed |= queue.len > 0 && queue.len + frame.len() > len_max;
-        if queue.has_overflowed {
-            queue.frames = VecDeque::new();
-        } else {
-            queue.len += frame.len() + OVERHEAD;
-            queue.frames.push_back(frame.clone());
-        }
-        queue.wake();
-    }
-}
-
 /// Ends the messages of these clients, whose connections then close.
 fn cut_off(recipients: &Recipients) {
     for queue in recipients.values() {
@@ -136,18 +150,13 @@ fn cut_off(recipients: &Recipients) {
 }
 
 /// Encodes a message for the subscribers of its channel, or of `pattern`.
-fn encode_message(
-    topic: Topic,
-    pattern: Option<&[u8]>,
-    channel: &[u8],
-    payload: &[u8],
-) -> Arc<[u8]> {
+fn encode_message(topic: Topic, pattern: Option<&[u8]>, channel: &[u8], payload: &[u8]) -> Vec<u8> {
     let parts: &[&[u8]] = match (pattern, topic) {
         (Some(pattern), _) => &[b"pmessage", pattern, channel, payload],
         (None, Topic::Shard) => &[b"smessage", channel, payload],
         (None, _) => &[b"message", channel, payload],
     };
-    encode_strings(parts).into()
+    encode_strings(parts)
 }
 
 #[derive(Debug, Default)]
@@ -159,6 +168,9 @@ struct Registry {
     flags: NotifyFlags,
     queue_len_max: Option<usize>,
     replica_queue_len_max: Option<usize>,
+    /// The bytes in all frames, and their limit.
+    frames_len: Arc<AtomicUsize>,
+    frames_len_max: Option<usize>,
 }
 
 /// Is called after each change of the subscriptions.
@@ -175,6 +187,32 @@ impl Registry {
     fn patterns(&self, topic: Topic) -> Patterns<'_, Recipients> {
         let patterns = self.topics[Topic::Pattern as usize].iter();
         Patterns::new(patterns.take_while(|_| topic == Topic::Channel))
+    }
+
+    /// Queues a message. An empty queue accepts one of any size, unless all queues together are at
+    /// their limit.
+    fn send(&self, recipients: &Recipients, bytes: Vec<u8>, queue_len_max: Option<usize>) {
+        let len_max = queue_len_max.unwrap_or(QUEUE_LEN_MAX);
+        let others_len = self.frames_len.fetch_add(bytes.len(), Ordering::Relaxed);
+        let is_full = self.frames_len_max.is_some_and(|len_max| others_len > len_max);
+        let frame = Arc::new(Frame { bytes, total: self.frames_len.clone() });
+
+        for queue in recipients.values() {
+            let mut queue = lock(queue);
+            if queue.is_cut_off {
+                continue;
+            }
+
+            let len = queue.len + frame.len();
+            queue.has_overflowed |= queue.len > 0 && len > len_max || is_full && len > SPARED_LEN;
+            if queue.has_overflowed {
+                queue.frames = VecDeque::new();
+            } else {
+                queue.len = len + OVERHEAD;
+                queue.frames.push_back(frame.clone());
+            }
+            queue.wake();
+        }
     }
 
     /// Calls `visit` for the subscribers of a channel, and for those of each matching pattern.
@@ -214,7 +252,7 @@ impl Registry {
     ) -> usize {
         self.visit(patterns, topic, (channel, payload.len()), |pattern, recipients| {
             let frame = encode_message(topic, pattern, channel, payload);
-            send(recipients, &frame, self.queue_len_max);
+            self.send(recipients, frame, self.queue_len_max);
         })
     }
 
@@ -280,7 +318,7 @@ impl Broker {
                 let mut chosen = recipients.clone();
                 chosen.retain(|id, _| clients.contains(id));
                 let frame = encode_message(Topic::Channel, pattern, channel, payload);
-                send(&chosen, &frame, registry.queue_len_max);
+                registry.send(&chosen, frame, registry.queue_len_max);
             },
         );
     }
@@ -334,9 +372,11 @@ impl Broker {
         lock(&self.registry).topics[topic as usize].keys().cloned().collect()
     }
 
-    /// Sets the most bytes of messages that are queued for one subscriber, and for one replica.
-    pub fn limit_queues(&self, subscriber_len_max: usize, replica_len_max: usize) {
+    /// Sets the most bytes of messages that are queued for one subscriber, for one replica, and for
+    /// all of them together. A message with several recipients counts once towards the last.
+    pub fn limit_queues(&self, subscriber_len_max: usize, replica_len_max: usize, len_max: usize) {
         let mut registry = lock(&self.registry);
+        registry.frames_len_max = Some(len_max);
         registry.queue_len_max = Some(subscriber_len_max);
         registry.replica_queue_len_max = Some(replica_len_max.min(QUEUE_LEN_MAX));
     }
@@ -408,16 +448,17 @@ impl Broker {
 
     /// Sends a line of text to the clients that have run `MONITOR`.
     pub fn send_to_monitors(&self, line: &str) {
-        let len_max = lock(&self.registry).queue_len_max;
-        send(&lock(&self.monitors), &format!("+{line}\r\n").into_bytes().into(), len_max);
+        let bytes = format!("+{line}\r\n").into_bytes();
+        let registry = lock(&self.registry);
+        registry.send(&lock(&self.monitors), bytes, registry.queue_len_max);
     }
 
     /// Queues a broadcast for the streams to `REPLICAOF` replicas.
     pub(crate) fn send_to_replicas(&self, broadcast: &[u8]) {
-        let len_max = lock(&self.registry).replica_queue_len_max;
+        let registry = lock(&self.registry);
         let replicas = lock(&self.replicas);
         if !replicas.is_empty() {
-            send(&replicas, &broadcast.into(), len_max);
+            registry.send(&replicas, broadcast.to_vec(), registry.replica_queue_len_max);
         }
     }
 
@@ -529,7 +570,7 @@ impl ReplicaFeed {
 
     /// Removes the queued broadcasts. Returns `None` if some were dropped because the replica is too
     /// slow.
-    pub fn take(&self) -> Option<VecDeque<Arc<[u8]>>> {
+    pub fn take(&self) -> Option<VecDeque<Arc<Frame>>> {
         let mut queue = lock(&self.0.queue);
         queue.len = 0;
         (!queue.has_overflowed).then(|| std::mem::take(&mut queue.frames))
@@ -569,9 +610,9 @@ impl Subscriber {
         self.names_len > 0
     }
 
-    /// Returns the memory that the subscriptions take, in bytes.
-    pub fn names_len(&self) -> usize {
-        self.names_len
+    /// Returns the [`subscribed_len`] of the subscriptions.
+    pub fn held_len(&self) -> usize {
+        2 * self.names_len + ENTRY_OVERHEAD * self.names.iter().map(BTreeSet::len).sum::<usize>()
     }
 
     /// Returns the count in the confirmation of a change to a subscription of this kind.
@@ -662,7 +703,7 @@ impl Subscriber {
     /// Is ready when a message is queued, the queue has overflowed or the client is cut off.
     pub fn poll_ready(&self, context: &Context<'_>) -> Poll<()> {
         let mut queue = lock(&self.queue);
-        if queue.len > 0 || !queue.moved.is_empty() || queue.is_cut_off {
+        if queue.len > 0 || queue.has_overflowed || !queue.moved.is_empty() || queue.is_cut_off {
             return Poll::Ready(());
         }
         queue.waker = Some(context.waker().clone());
@@ -682,20 +723,11 @@ impl Subscriber {
             frames.push(frame);
         }
         let moved = if queue.len == 0 { std::mem::take(&mut queue.moved) } else { BTreeSet::new() };
-        drop(queue);
-
-        for name in moved {
-            if self.names(Topic::Shard).contains(&name) {
-                self.unsubscribe(Topic::Shard, &name);
-                let mut frame = Vec::new();
-                let mut notice = Reply::new(&mut frame, Protocol::Resp2);
-                notice.array(3);
-                notice.bulk(b"sunsubscribe");
-                notice.bulk(&name);
-                notice.count(self.count(Topic::Shard));
-                frames.push(frame.into());
-            }
+        if queue.frames.is_empty() {
+            // A burst must not leave a large queue behind.
+            queue.frames.shrink_to(FRAMES_KEPT);
         }
+        drop(queue);
 
         for frame in frames {
             match (reply.protocol(), frame.strip_prefix(b"*")) {
@@ -704,6 +736,16 @@ impl Subscriber {
                     reply.raw(rest);
                 }
                 _ => reply.raw(&frame),
+            }
+        }
+
+        for name in moved {
+            if self.names(Topic::Shard).contains(&name) {
+                self.unsubscribe(Topic::Shard, &name);
+                reply.push(3);
+                reply.bulk(b"sunsubscribe");
+                reply.bulk(&name);
+                reply.count(self.count(Topic::Shard));
             }
         }
     }

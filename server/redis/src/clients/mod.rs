@@ -15,8 +15,8 @@ mod tracking;
 mod waiters;
 
 pub use broker::{
-    Broker, CHANNEL_LEN_MAX, Counts, Message, Outlet, ReplicaFeed, Subscriber, Topic,
-    check_channel, listed_len,
+    Broker, CHANNEL_LEN_MAX, Counts, Frame, Message, Outlet, ReplicaFeed, Subscriber, Topic,
+    check_channel, listed_len, subscribed_len,
 };
 pub use events::NotifyFlags;
 pub use owned::OwnedArgs;

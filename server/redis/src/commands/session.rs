@@ -192,6 +192,15 @@ impl BlockingRequest {
         Some(Self { kind, keys, group: None, timeout_ms })
     }
 
+    /// Returns about how many bytes the wait of the command `args` takes in the executor.
+    pub fn held_len(&self, args: Args<'_>) -> usize {
+        /// The entry of a key in the index of waiters has two tree nodes of its own.
+        const KEY_OVERHEAD: usize = 768;
+        let overhead = KEY_OVERHEAD + self.group.map_or(0, |at| args.at(at).len());
+        let keys = self.keys.clone().map(|at| args.at(at).len() + overhead);
+        args.from(0).map(<[u8]>::len).chain(keys).sum()
+    }
+
     /// Parses `[option ...] STREAMS key [key ...] id [id ...]`.
     fn parse_stream_read(args: Args<'_>) -> Option<Self> {
         let mut at = 1;

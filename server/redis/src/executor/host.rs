@@ -64,13 +64,13 @@ pub trait Host: Send + Sync {
         true
     }
 
-    /// Reserves `len` bytes for the blocked command of another node's client, until the returned
-    /// value is dropped.
+    /// Reserves `len` bytes for the blocked command or the watch of another node's client, until
+    /// the returned value is dropped.
     ///
     /// # Errors
     ///
     /// If clients hold too much memory already.
-    fn reserve_for_waiter(&self, _len: usize) -> Result<Option<Box<dyn Any + Send + Sync>>> {
+    fn reserve_for_peer(&self, _len: usize) -> Result<Option<Box<dyn Any + Send + Sync>>> {
         Ok(None)
     }
 

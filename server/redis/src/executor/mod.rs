@@ -44,6 +44,7 @@ pub use protocol::{
     Transaction, commands, take_written,
 };
 pub use slots::run_without_rows;
+pub use watches::watched_len;
 use watches::{WatchedKey, Watches};
 
 use crate::acl::{self, User, UserTable};
@@ -588,11 +589,9 @@ impl RedisExecutor {
         };
         replies.truncate(start);
 
-        // The keys are kept a second time, to find the waiters of each.
-        let keys_len: usize = blocking.keys.clone().map(|at| args.at(at).len()).sum();
         let host = self.draft.shared.host();
+        let reservation = request.origin.map(|_| host.reserve_for_peer(blocking.held_len(args)));
         let args = OwnedArgs::new(args.from(0));
-        let reservation = request.origin.map(|_| host.reserve_for_waiter(args.size() + keys_len));
         let reservation = reservation.transpose()?.flatten();
         self.blocked.add(Waiter {
             ticket,
@@ -696,6 +695,14 @@ impl RedisExecutor {
 
     fn watch(&mut self, base: &dyn Read, request: Request<'_>, reply: &mut Reply<'_>) -> Result {
         let is_first = request.args.get(1).ok_or_else(malformed_request)? == [1];
+        let ticket = request.envelope.ticket;
+        let reservation = request.origin.map(|_| {
+            let len = self.watches.release(ticket) + watched_len(request.args.from(2));
+            self.draft.shared.host().reserve_for_peer(len).map(|reserved| (len, reserved))
+        });
+        // The client may not look at the error before it sends `EXEC`.
+        let reservation = reservation.transpose().inspect_err(|_| self.end_watch(ticket))?;
+
         let mut keys = Vec::new();
         self.change(base, &request.header, reply, |Calls { apply, .. }, _, reply| {
             let database = apply.database;
@@ -715,7 +722,6 @@ impl RedisExecutor {
         // This comes last, because deleting a key that has already expired must not break the
         // watch.
         let shared = &self.draft.shared;
-        let ticket = request.envelope.ticket;
         let is_replica = shared.host().refusal(true).is_some();
         if is_replica && request.origin.is_none() && self.draft.state.shard.is_none() {
             lock(&shared.replica_watches).add(self.last_round(), ticket, is_first, keys.clone());
@@ -724,6 +730,9 @@ impl RedisExecutor {
             lock(&shared.replica_watches).watches.remove(ticket);
         }
         self.watches.add((ticket, request.origin), is_first, keys);
+        if let Some(reservation) = reservation {
+            self.watches.hold(ticket, reservation);
+        }
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 //! A watch lives only in the memory of one executor. `EXEC` fails if the executor does not know its
 //! watch, so a change of leader can never hide a change of a key.
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use strandline_disk::canary;
@@ -25,10 +26,22 @@ pub(super) struct WatchedKey {
     pub(super) has_expired_fields: bool,
 }
 
+/// Returns about how many bytes a watch on these keys takes in the executor.
+pub fn watched_len<'a>(keys: impl Iterator<Item = &'a [u8]>) -> usize {
+    /// Each key is kept twice, and its entry in the index has a tree node of its own.
+    const OVERHEAD: usize = 256;
+    keys.map(|key| 2 * key.len() + OVERHEAD).sum()
+}
+
+/// A number of bytes, and the value that counts them against the memory of clients.
+type Reservation = (usize, Option<Box<dyn Any + Send + Sync>>);
+
 #[derive(Debug)]
 struct Watch {
     origin: Option<NodeId>,
     keys: Vec<WatchedKey>,
+    /// Counts the keys, if no connection on this node does.
+    reservation: Reservation,
 }
 
 /// The watches whose keys have not changed, by ticket. A change removes the watch.
@@ -51,13 +64,31 @@ impl Watches {
         keys: Vec<WatchedKey>,
     ) {
         if is_first {
-            self.intact.entry(ticket).or_insert(Watch { origin, keys: Vec::new() });
+            self.intact.entry(ticket).or_insert(Watch {
+                origin,
+                keys: Vec::new(),
+                reservation: (0, None),
+            });
         }
         let Some(watch) = self.intact.get_mut(&ticket) else { return };
         for key in keys {
             if self.by_key[key.database].entry(key.key.clone()).or_default().insert(ticket) {
                 watch.keys.push(key);
             }
+        }
+    }
+
+    /// Ends the reservation of a watch, which a larger one will replace, and returns its size.
+    pub(super) fn release(&mut self, ticket: u64) -> usize {
+        let Some(Watch { reservation, .. }) = self.intact.get_mut(&ticket) else { return 0 };
+        reservation.1 = None;
+        reservation.0
+    }
+
+    /// Keeps a reservation for as long as the watch is intact.
+    pub(super) fn hold(&mut self, ticket: u64, reservation: Reservation) {
+        if let Some(watch) = self.intact.get_mut(&ticket) {
+            watch.reservation = reservation;
         }
     }
 
@@ -75,7 +106,7 @@ impl Watches {
 
     /// Adds a watch to `other`, unless it is broken.
     pub(super) fn copy_to(&self, ticket: u64, other: &mut Self) {
-        if let Some(Watch { origin, keys }) = self.intact.get(&ticket) {
+        if let Some(Watch { origin, keys, .. }) = self.intact.get(&ticket) {
             other.add((ticket, *origin), true, keys.clone());
         }
     }

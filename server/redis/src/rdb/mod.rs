@@ -19,7 +19,7 @@ mod writer;
 
 use std::borrow::Cow;
 
-use crc::{CRC_64_REDIS, Crc};
+use crc::{CRC_64_REDIS, Crc, Digest};
 
 pub use file::{File, FileError, Record};
 pub use hash::Family;
@@ -39,6 +39,9 @@ const VALKEY_VERSION: u16 = 80;
 /// The opcode that precedes the code of a function library.
 pub(crate) const FUNCTION: u8 = 0xf5;
 
+/// The bytes that [`seal`] appends.
+pub(crate) const SEAL_LEN: usize = 10;
+
 pub(crate) static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
 const MALFORMED: CommandError = CommandError::other("ERR Bad data format");
@@ -56,10 +59,16 @@ fn decimal(number: i64) -> Cow<'static, [u8]> {
 }
 
 /// Turns a type byte and a value into a payload of `DUMP`, by appending a version and a checksum.
-pub(crate) fn seal(mut payload: Vec<u8>, version: u16) -> Vec<u8> {
-    payload.extend(version.to_le_bytes());
-    payload.extend(CHECKSUM.checksum(&payload).to_le_bytes());
-    payload
+pub(crate) fn seal(payload: Vec<u8>, version: u16) -> Vec<u8> {
+    seal_last(payload, version, CHECKSUM.digest())
+}
+
+/// Like [`seal`], for the last piece of a payload. `checksum` covers the earlier pieces.
+pub(crate) fn seal_last(mut last: Vec<u8>, version: u16, mut checksum: Digest<'_, u64>) -> Vec<u8> {
+    last.extend(version.to_le_bytes());
+    checksum.update(&last);
+    last.extend(checksum.finalize().to_le_bytes());
+    last
 }
 
 /// Returns the type byte and the value in a payload, if its version and checksum are right.

@@ -1,7 +1,7 @@
 //! The size limits of requests, before and after authentication.
 //!
 //! An unauthenticated client gets the small limits of Redis, so it cannot make the server buffer
-//! more than about 1 MiB.
+//! more than about 160 KiB.
 
 use strandline_engine::VALUE_LEN_MAX;
 

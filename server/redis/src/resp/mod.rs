@@ -11,9 +11,11 @@ mod inline;
 mod limits;
 mod reply;
 mod request;
+mod spill;
 
 pub use args::{Args, Span};
 pub use limits::Limits;
 pub use reply::{Mark, Protocol, Reply, format_double};
 pub(crate) use reply::{encode_strings, push_decimal};
 pub use request::{Parsed, Parser, ProtocolError, parse_integer, parse_unsigned};
+pub use spill::Spill;

@@ -3,7 +3,8 @@
 //! Types that RESP2 lacks are written as Redis writes them: a map as a flat array, a double as a
 //! bulk string, null as the null bulk string, and a boolean as 0 or 1.
 
-use crate::error::{CommandError, check_size};
+use super::Spill;
+use crate::error::{CommandError, REPLY_UNIT, check_size};
 
 /// The version of the protocol that a client speaks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,6 +39,8 @@ pub struct Reply<'a> {
     data_len: usize,
     /// Strings are dropped once `data_len` exceeds this limit.
     data_len_max: usize,
+    /// Takes the bytes of a long reply out of `out` while it is written.
+    spill: Option<&'a mut Spill>,
 }
 
 /// A position to which a [`Reply`] can be rewound.
@@ -53,7 +56,18 @@ const STRING_OVERHEAD: usize = 8;
 impl<'a> Reply<'a> {
     /// Creates a writer that appends to `out` and has no size limit.
     pub fn new(out: &'a mut Vec<u8>, protocol: Protocol) -> Self {
-        Self { out, protocol, data_len: 0, data_len_max: usize::MAX }
+        Self { out, protocol, data_len: 0, data_len_max: usize::MAX, spill: None }
+    }
+
+    /// Like [`new`](Self::new), but only the end of the reply stays in `out`. What `spill` has
+    /// taken cannot be [rewound](Self::rewind).
+    pub fn spilling(out: &'a mut Vec<u8>, protocol: Protocol, spill: &'a mut Spill) -> Self {
+        Self { spill: Some(spill), ..Self::new(out, protocol) }
+    }
+
+    /// Like [`set_limit`](Self::set_limit), but keeps a limit that is lower.
+    pub(crate) fn lower_limit(&mut self, len: usize) {
+        self.data_len_max = self.data_len_max.min(len);
     }
 
     /// Limits the data in the reply to about `len` bytes. Strings beyond the limit are dropped, so
@@ -68,7 +82,12 @@ impl<'a> Reply<'a> {
     ///
     /// [`CommandError::OverBudget`] if it has exceeded its limit.
     pub fn check_limit(&self) -> Result<(), CommandError> {
-        check_size(self.data_len, self.data_len_max, "bytes in one reply")
+        self.check_room(0)
+    }
+
+    /// Checks that `len` more bytes are within the limit.
+    pub(crate) fn check_room(&self, len: usize) -> Result<(), CommandError> {
+        check_size(self.data_len + len, self.data_len_max, REPLY_UNIT)
     }
 
     /// Counts a value of `len` bytes toward the limit. Only bulk strings count by themselves.
@@ -178,9 +197,35 @@ impl<'a> Reply<'a> {
         if !self.admit(bytes.len()) {
             return;
         }
-        self.out.reserve(bytes.len() + 16);
+        match &mut self.spill {
+            None => self.out.reserve(bytes.len() + 16),
+            Some(spill) => spill.note_string(bytes.len()),
+        }
         self.length(b'$', bytes.len());
-        self.out.extend_from_slice(bytes);
+        self.bulk_part(bytes);
+        self.line_end();
+    }
+
+    /// Starts a bulk string of `len` bytes, and returns whether they are needed. If so, write them
+    /// with [`bulk_part`](Self::bulk_part), and then call [`end_bulk`](Self::end_bulk).
+    pub(crate) fn begin_bulk(&mut self, len: usize) -> bool {
+        if !self.admit(len) || self.spill.as_mut().is_some_and(|spill| spill.discards(len)) {
+            return false;
+        }
+        self.length(b'$', len);
+        true
+    }
+
+    #[inline]
+    pub(crate) fn bulk_part(&mut self, bytes: &[u8]) {
+        let Some(spill) = &mut self.spill else { return self.out.extend_from_slice(bytes) };
+        if !spill.write(self.out, bytes) {
+            // The client has left, so the command may stop at its next check of the limit.
+            self.data_len_max = 0;
+        }
+    }
+
+    pub(crate) fn end_bulk(&mut self) {
         self.line_end();
     }
 

@@ -114,6 +114,20 @@ impl Parser {
         self.bulk_len = None;
     }
 
+    /// Returns the bytes that the parser has allocated.
+    pub fn held_len(&self) -> usize {
+        self.spans.capacity() * size_of::<Span>() + self.inline.capacity()
+    }
+
+    /// Frees the memory that is kept for later requests.
+    pub fn shrink(&mut self) {
+        // A request that is still growing would be copied again after each read.
+        if self.spans.len() < SPANS_KEPT {
+            self.spans.shrink_to_fit();
+        }
+        self.inline.shrink_to_fit();
+    }
+
     /// Continues parsing the request at the start of `buffer`. After [`Parsed::Request`] or
     /// [`Parsed::Nothing`], call [`Parser::reset`] and remove those bytes from the buffer.
     ///

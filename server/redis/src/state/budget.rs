@@ -27,8 +27,8 @@ pub const NEW_ROWS_LEN_MAX: usize = 2 << 30;
 pub const ENTRY_WRITE_LEN_MAX: usize = crate::COMMAND_LEN_MAX - (2 << 20);
 /// The maximum number of bytes of data in the reply to one request.
 pub const ENTRY_REPLY_LEN_MAX: usize = 48 << 20;
-/// The maximum number of bytes of data in the reply to a read command. The server holds the reply
-/// in memory until the client has received it.
+/// The maximum number of bytes of data in the reply to a read command. The server keeps the
+/// command's view of the store until the client has received the reply.
 pub const READ_REPLY_LEN_MAX: usize = 256 << 20;
 /// The maximum number of bytes of element rows that one read command or request reads. This
 /// bounds the memory of commands such as `SUNION` that collect their input.
@@ -199,6 +199,18 @@ impl Budget {
             has_failed = row.is_err();
             Some(row)
         })
+    }
+
+    /// Lets a new budget allow only what a read needs for a reply of `reply_len` bytes.
+    pub fn limit_for_reply(&self, reply_len: usize) {
+        // The keys of the rows count too, and so do rows that are not part of the reply.
+        let len = reply_len.saturating_mul(2).clamp(1 << 20, READ_LEN_MAX);
+        self.bytes.set(READ_LEN_MAX - len);
+    }
+
+    /// Returns the bytes that have been counted.
+    pub fn counted_len(&self) -> usize {
+        self.bytes.get()
     }
 }
 

@@ -163,7 +163,7 @@ impl<'a> Reader<'a> {
         reply: &mut Reply<'_>,
     ) -> Result {
         let mark = reply.mark();
-        reply.set_limit(READ_REPLY_LEN_MAX);
+        reply.lower_limit(READ_REPLY_LEN_MAX);
         // This also limits a transaction of commands that read nothing.
         let result = self.budget().count_row(0).map_err(Into::into);
         let result = result.and_then(|()| handler(self, args, reply));

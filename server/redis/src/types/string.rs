@@ -19,6 +19,7 @@ use super::{Collection, Unmetered};
 use crate::encoding::head::{CHUNK_LEN, Head, Kind};
 use crate::encoding::number::{ordered, push_varint, take_varint};
 use crate::error::{CommandError, Result, check_size, refuse_if};
+use crate::resp::Reply;
 use crate::state::apply::{Apply, KeyState};
 use crate::state::budget::{READ_REPLY_LEN_MAX, Store};
 use crate::state::reader::Reader;
@@ -108,6 +109,36 @@ impl<'a> ByteString<'a> {
         Ok(bytes.into())
     }
 
+    /// Writes a range of bytes as a bulk string, without holding all of their chunks at once.
+    pub(crate) fn reply_with(
+        &self,
+        store: &dyn Store,
+        range: Range<usize>,
+        reply: &mut Reply<'_>,
+    ) -> Result {
+        const PIECE_LEN: usize = 256 << 10;
+        if matches!(self.0, Storage::Whole(_)) || range.len() <= PIECE_LEN {
+            reply.bulk(&self.read(store, range)?);
+            return Ok(());
+        }
+
+        check_size(range.len(), READ_REPLY_LEN_MAX, "bytes in one reply")?;
+        store.budget().count_bytes(range.len())?;
+        if !reply.begin_bulk(range.len()) {
+            return Ok(());
+        }
+
+        let mut piece = Vec::new();
+        for first in range.clone().step_by(PIECE_LEN) {
+            piece.clear();
+            self.append_to(store, first..range.end.min(first + PIECE_LEN), &mut piece)?;
+            reply.bulk_part(&piece);
+            reply.check_limit()?;
+        }
+        reply.end_bulk();
+        Ok(())
+    }
+
     /// Appends a range of bytes to `out`. They do not count against the budget.
     pub fn append_to(&self, store: &dyn Store, range: Range<usize>, out: &mut Vec<u8>) -> Result {
         let start = out.len();
@@ -126,10 +157,16 @@ impl<'a> ByteString<'a> {
         key: &[u8],
         range: Range<usize>,
     ) -> Result<Cow<'_, [u8]>> {
-        if matches!(self.0, Storage::Whole(_)) && self.len() > range.len() + UNWANTED_LEN_MAX {
+        self.note_part(reader, key, range.len());
+        self.read(reader, range)
+    }
+
+    /// Asks for the string to be divided into chunks, if it is far longer than the `len` bytes that
+    /// a read command on `key` needs.
+    pub(crate) fn note_part(&self, reader: &mut Reader<'_>, key: &[u8], len: usize) {
+        if matches!(self.0, Storage::Whole(_)) && self.len() > len + UNWANTED_LEN_MAX {
             reader.long_string = Some(key.to_vec());
         }
-        self.read(reader, range)
     }
 
     /// Divides a long string into chunks without reporting an event, unless the disk is full.

@@ -15,6 +15,10 @@ use crate::clients::{Context, Next, ReplyMode, Result, error};
 use crate::core::client::{Client, redirection};
 use crate::net::socket::Address;
 
+/// The most bytes in a client's name, and in the name and the version of its library. The slow log
+/// and the ACL log keep copies of them.
+const NAME_LEN_MAX: usize = 1024;
+
 /// Validates a client name, which must not contain spaces, newlines or special characters.
 pub(crate) fn checked_name(name: &[u8]) -> Result<String> {
     printable(name, "Client names")
@@ -22,6 +26,9 @@ pub(crate) fn checked_name(name: &[u8]) -> Result<String> {
 
 /// Returns `value` as text, unless it would break a line of `CLIENT LIST`.
 fn printable(value: &[u8], subject: &str) -> Result<String> {
+    if value.len() > NAME_LEN_MAX {
+        return Err(error(format!("{subject} cannot be longer than {NAME_LEN_MAX} bytes.")));
+    }
     if !value.iter().all(u8::is_ascii_graphic) {
         let reason = "cannot contain spaces, newlines or special characters.";
         return Err(error(format!("{subject} {reason}")));

@@ -11,9 +11,25 @@ pub(crate) mod transaction;
 
 pub(crate) use claim::Claim;
 
+use std::sync::atomic::Ordering;
+
 use strandline_redis::clients::{Subscriber, Topic};
 
+use crate::clients::ClientState;
+use crate::core::Core;
 use crate::core::client::Client;
+
+impl ClientState {
+    /// Returns the bytes that the client's earlier commands have left in its session or its proxy.
+    pub(crate) fn kept_len(&self) -> usize {
+        self.session.held_len() + self.proxy.as_ref().map_or(0, |proxy| proxy.kept_len())
+    }
+
+    /// Returns whether the client may keep `len` more bytes.
+    pub(crate) fn may_keep(&self, core: &Core, client: &Client, len: usize) -> bool {
+        client.no_evict.load(Ordering::Relaxed) || core.client_memory.may_keep(self.kept_len(), len)
+    }
+}
 
 /// The transaction and the subscriptions of one connection.
 #[derive(Debug, Default)]
@@ -51,7 +67,7 @@ impl Session {
     /// Returns the bytes that the transaction, the watches, the subscriptions and the tracker hold.
     pub(crate) fn held_len(&self) -> usize {
         self.transaction_len()
-            + self.subscriber.as_ref().map_or(0, Subscriber::names_len)
+            + self.subscriber.as_ref().map_or(0, Subscriber::held_len)
             + self.tracker.as_ref().map_or(0, |tracker| tracker.held_len())
     }
 

@@ -2,7 +2,7 @@
 
 use std::task::Poll;
 
-use strandline_redis::clients::{OwnedArgs, Subscriber, Topic, listed_len};
+use strandline_redis::clients::{OwnedArgs, Subscriber, Topic, listed_len, subscribed_len};
 use strandline_redis::commands::{describe_subscribers, table};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
@@ -10,6 +10,7 @@ use strandline_redis::state::budget::Budget;
 
 use super::Session;
 use crate::clients::{Context, Next, Result, coded_error, error};
+use crate::core::memory::NO_ROOM;
 use crate::core::slow;
 
 /// The reply to a client of the proxy whose node does not get the messages of its channels.
@@ -83,6 +84,13 @@ pub(crate) fn subscribe(
 
     let subscriber = context.subscriber();
     subscriber.check_room(args.from(1))?;
+    let new = args.from(1).filter(|name| !subscriber.names(topic).contains(*name));
+    let len = subscribed_len(new);
+    if len > 0 && !context.state.may_keep(context.core, context.client, len) {
+        return Err(coded_error(NO_ROOM));
+    }
+
+    let subscriber = context.subscriber();
     for name in args.from(1) {
         subscriber.subscribe(topic, name);
         confirm(reply, &command, Some(name), subscriber.count(topic));

@@ -13,11 +13,14 @@ use strandline_redis::resp::{Args, Reply, parse_unsigned};
 use crate::clients::state::feeds::{self, FeedRegistry, Feeds};
 use crate::clients::{Context, Next, Result, coded_error, error};
 use crate::core::client::{TrackingOptions, redirection};
+use crate::core::memory::NO_ROOM;
 use crate::core::routing::NO_REPLICA;
 
 /// The most prefixes of one client, and their greatest length. Every change is compared with them.
 const PREFIXES_MAX: usize = 1024;
 const PREFIX_LEN_MAX: usize = 4 << 10;
+/// The memory that a prefix takes in addition to its two copies.
+const PREFIX_OVERHEAD: usize = 256;
 
 /// The most bytes of keys that are remembered for a transaction. One that reads more invalidates
 /// everything.
@@ -84,7 +87,9 @@ impl Tracker {
 
     /// Returns the bytes of the prefixes, of which the table has a copy, and of the queued keys.
     pub(crate) fn held_len(&self) -> usize {
-        2 * self.prefixes_len + self.queued_len.min(QUEUED_LEN_MAX)
+        2 * self.prefixes_len
+            + PREFIX_OVERHEAD * self.prefixes.len()
+            + self.queued_len.min(QUEUED_LEN_MAX)
     }
 }
 
@@ -122,6 +127,10 @@ pub(crate) fn tracking(
     let core = context.core;
     let state = &mut *context.state;
     let prefixes = check(options, prefixes, state.session.tracker.as_deref())?;
+    let len: usize = prefixes.iter().map(|prefix| 2 * prefix.len() + PREFIX_OVERHEAD).sum();
+    if len > 0 && !state.may_keep(core, context.client, len) {
+        return Err(coded_error(NO_ROOM));
+    }
 
     // The changes must come from the other nodes, or from a store that has the whole database.
     let needs_feeds = state.proxy.is_some() || !state.route.is_sharded();

@@ -16,6 +16,9 @@ use crate::core::routing::{CROSS_SLOT, Miss, slot_of_command};
 /// The start of the reply to an `EXEC` that was itself refused.
 pub(crate) const DISCARDED: &str = "EXECABORT Transaction discarded because of";
 
+/// The spare capacity that a queued command takes in addition to its size.
+const QUEUED_OVERHEAD: usize = 96;
+
 /// The commands of an open transaction.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
@@ -69,6 +72,8 @@ pub(crate) struct Watches {
     pub(crate) slot: Option<u16>,
     pub(crate) spans_slots: bool,
     pub(crate) size: usize,
+    /// The memory that they take in the executor.
+    pub(crate) held_len: usize,
     /// Whether a key may not have been registered, so that `EXEC` must fail.
     pub(crate) is_broken: bool,
 }
@@ -82,7 +87,8 @@ impl Watches {
 impl Session {
     /// Returns the bytes of the queued commands and of the watched keys.
     pub(crate) fn transaction_len(&self) -> usize {
-        self.queue.as_ref().map_or(0, |queue| queue.size) + self.watches.size
+        let queued = self.queue.as_ref().map(|queue| queue.size + QUEUED_OVERHEAD * queue.len());
+        queued.unwrap_or(0) + self.watches.held_len
     }
 
     /// Returns the slot of the open transaction and of the watched keys, in a sharded database.

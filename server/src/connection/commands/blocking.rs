@@ -178,6 +178,7 @@ fn begin_blocking(connection: &mut Connection, ticket: &Ticket, command: &OwnedA
     connection.client.last_command.store(id.index() + 1, Ordering::Relaxed);
     connection.client.activity().waiter = Some(ticket.waiter().clone());
     connection.gate.skip_timing();
+    connection.prepare_to_wait();
     connection.input.len() + INPUT_LEN_MAX
 }
 
@@ -275,6 +276,7 @@ pub(in crate::connection) async fn read_blocking(
         Err(text) => Err(text),
     };
     connection.client.activity().waiter = None;
+    connection.holdings.blocked_len = 0;
     connection.forget_state();
     let outcome = outcome.unwrap_or_else(|text| Some(encode_error(&text)));
     outcome.map(|bytes| connection.respond(|reply| reply.raw(&bytes))).is_some()

@@ -9,10 +9,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_client::{Cause, Failure};
+use strandline_redis::commands::BlockingRequest;
+use tokio::sync::mpsc;
 
+use crate::clients::ReplyMode;
 use crate::connection::batch::Role;
 use crate::connection::event_loop::Inbox;
 use crate::connection::{Connection, Step, admission};
+use crate::core::memory::NO_ROOM;
 use crate::core::routing::refusal_text;
 use crate::core::{CommandId, Core};
 use crate::net::socket::{Accepted, Address, Pipe, Stream};
@@ -58,6 +62,20 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
     if proxy.writes(command, args).is_some_and(|writes| connection.server.is_paused(writes)) {
         return Some(Step::Paused);
     }
+    let kept_len = if proxy.queues(command) {
+        Some(connection.input.request_len())
+    } else {
+        let blocking = runs_alone.then(|| BlockingRequest::parse(command, args)).flatten();
+        blocking.map(|request| request.held_len(args))
+    };
+    if kept_len.is_some_and(|len| !connection.may_keep(len)) {
+        // The error must follow the replies of the batch.
+        return Some(if proxy.has_batch() {
+            Step::CommitFirst
+        } else {
+            connection.refuse(NO_ROOM)
+        });
+    }
 
     // The nodes that execute the command log it too, but only this one knows the client's address.
     if !proxy.in_transaction() {
@@ -69,6 +87,7 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
     proxy.add(&cluster(connection), command, args);
     let is_full = runs_alone || proxy.is_full();
     connection.state.proxy = Some(proxy);
+    connection.count_memory();
     Some(if is_full { Step::DoneThenCommit } else { Step::Done })
 }
 
@@ -149,10 +168,12 @@ pub(in crate::connection) fn open_pipe(core: &Core, inbox: &Inbox) -> io::Result
 }
 
 async fn forward_until_closed(connection: &mut Connection, proxy: &mut Proxy) -> Vec<Vec<u8>> {
-    if !proxy.is_blocking() {
+    let may_relay = proxy.is_single_read() && connection.state.reply_mode == ReplyMode::On;
+    if !proxy.is_blocking() && !may_relay {
         return proxy.forward(&cluster(connection)).await;
     }
-    // A blocked client receives invalidations, so the command must not borrow the connection.
+    // A blocked client receives invalidations, and a long reply is sent while it arrives, so the
+    // command must not borrow the connection.
     let server = connection.server.clone();
     let database = connection.state.route.database().to_owned();
     let open_pipe = connection.open_pipe.clone();
@@ -166,6 +187,11 @@ async fn forward_until_closed(connection: &mut Connection, proxy: &mut Proxy) ->
         protocol,
         is_tls,
     };
+
+    if may_relay {
+        return relay_read(connection, proxy, &cluster).await;
+    }
+    connection.prepare_to_wait();
 
     // A client that has closed its end may still read the reply of `WAIT`.
     let is_counting = proxy.is_counting_copies();
@@ -204,6 +230,39 @@ async fn forward_until_closed(connection: &mut Connection, proxy: &mut Proxy) ->
     // As in Redis, the command gets no reply. A worker would report an error as a failure.
     connection.leave().await;
     Vec::new()
+}
+
+/// Forwards a single read. If its reply is long, this sends its start, and returns only the end.
+async fn relay_read(
+    connection: &mut Connection,
+    proxy: &mut Proxy,
+    cluster: &Cluster<'_>,
+) -> Vec<Vec<u8>> {
+    let (relay, mut pieces) = mpsc::channel::<Vec<u8>>(1);
+    proxy.set_relay(Some(relay));
+    let forwarding = async {
+        let replies = proxy.forward(cluster).await;
+        proxy.set_relay(None);
+        replies
+    };
+    let sending = async {
+        let mut len = 0;
+        while let Some(piece) = pieces.recv().await {
+            len += piece.len();
+            connection.gate.note_prepaid(piece.len());
+            if connection.check_output_limit(len).is_err()
+                || connection.send_piece(&piece).await.is_err()
+            {
+                connection.close().await;
+            }
+        }
+    };
+
+    let (replies, ()) = tokio::join!(forwarding, sending);
+    if replies.iter().any(Vec::is_empty) {
+        connection.close().await;
+    }
+    replies
 }
 
 async fn await_close(connection: &Connection, linger: Option<Duration>) {

@@ -10,6 +10,7 @@ pub(super) mod copies;
 pub(super) mod everywhere;
 pub(super) mod forwarding;
 mod functions;
+pub(super) mod long_reads;
 mod look_ahead;
 pub(super) mod transaction;
 pub(super) mod users;
@@ -25,10 +26,11 @@ use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
 use strandline_redis::resp::{Args, Protocol, Reply};
 use strandline_redis::slots::Closed;
-use strandline_redis::state::budget::Budget;
+use strandline_redis::state::budget::{Budget, READ_REPLY_LEN_MAX};
 use strandline_redis::state::reader::{Reader, Source};
 use tokio::sync::oneshot;
 
+use self::long_reads::LongReply;
 use self::look_ahead::LookAhead;
 use super::Connection;
 use crate::connection::Server;
@@ -54,6 +56,8 @@ pub(super) enum Obstacle {
     Disk,
     /// It needs more than a [brief](Budget::brief) budget.
     Work,
+    /// It needs more memory than is free, so its reply must be streamed.
+    Memory,
 }
 
 impl Obstacle {
@@ -61,6 +65,7 @@ impl Obstacle {
         match failure {
             Failure::Store(Error::NotInMemory(_)) => Some(Self::Disk),
             Failure::Refused(CommandError::NotBrief) => Some(Self::Work),
+            Failure::Refused(error) if error.needs_more_memory() => Some(Self::Memory),
             _ => None,
         }
     }
@@ -89,23 +94,30 @@ impl ReadJob {
         }
     }
 
-    /// Executes the commands on a thread on which they do not meet `obstacle`.
+    /// Executes the commands on a thread on which they do not meet `obstacle`. Long replies are
+    /// returned as a stream.
     pub(super) async fn run_elsewhere(
         connection: &mut Connection,
         commands: &[(usize, Args<'_>)],
         is_array: bool,
         obstacle: Obstacle,
-    ) -> Reads {
-        if obstacle == Obstacle::Disk
-            && let Ok(reads) = Self::run_on_disk_thread(connection, commands, is_array).await
-        {
-            return reads;
+    ) -> (Reads, Option<LongReply>) {
+        let mut outcome = Err(obstacle);
+        if obstacle == Obstacle::Disk {
+            outcome = Self::run_on_disk_thread(connection, commands, is_array).await;
         }
 
-        let job = ReadJob::new(connection, is_array);
-        let owned = copy_commands(commands);
-        let reads = slow::run(move |switch| job.run_copied(&owned, &Budget::stopped_by(switch)));
-        reads.await.expect("a read that may wait and take long ends with a reply")
+        if matches!(outcome, Err(Obstacle::Work)) {
+            let job = ReadJob::new(connection, is_array);
+            let owned = copy_commands(commands);
+            let run = move |switch: &_| job.run_copied(&owned, &Budget::stopped_by(switch));
+            outcome = slow::run(run).await;
+        }
+
+        match outcome {
+            Ok(reads) => (reads, None),
+            Err(_) => Box::pin(long_reads::begin(connection, commands, is_array)).await,
+        }
     }
 
     /// Executes the commands on a thread that may wait for the disk. That thread first loads what
@@ -135,8 +147,8 @@ impl ReadJob {
         self.run(&commands, true, budget)
     }
 
-    /// Fails if a command needs the disk and `may_wait` is false, or if `budget` is a brief one
-    /// that is not enough for all commands.
+    /// Fails if a command needs the disk and `may_wait` is false, if `budget` is a brief one that
+    /// is not enough for all commands, or if they need more memory than is free.
     pub(super) fn run(
         &self,
         commands: &[(usize, Args<'_>)],
@@ -146,11 +158,13 @@ impl ReadJob {
         let redis = self.store.redis();
         let now_ms = self.store.now_ms();
         let mut scratch = Vec::new();
+        let grant = self.server.client_memory.grant(READ_REPLY_LEN_MAX);
         with_view(&self.store, |view| {
             let in_memory = (!may_wait).then(|| view.without_waiting());
             let source = Source::View(in_memory.as_ref().unwrap_or(view));
             let mut reads = Reads::default();
             let mut reply = Reply::new(&mut reads.replies, self.protocol);
+            reply.set_limit(grant.len);
             if self.is_array {
                 reply.array(commands.len());
             }
@@ -164,7 +178,7 @@ impl ReadJob {
                 let mut reader = Reader::new(source, database, now_ms, seed, &mut scratch)
                     .owning(redis.slots.ownership())
                     .within(budget);
-                budget.release_bytes();
+                budget.limit_for_reply(grant.len);
 
                 let started = Instant::now();
                 let failure = reader.execute(handler, args, &mut reply).err();

@@ -5,7 +5,6 @@
 //! such as `INFO` touch no data, so they run afterwards, and their replies are merged in at the
 //! right positions.
 
-use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use strandline_client::split_array;
@@ -13,7 +12,9 @@ use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{BRIEF_ARGS_MAX, Command, Trait, numbers};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::{CommandError, Result};
-use strandline_redis::executor::{Executed, OPCODE_TRANSACTION, OPCODE_WATCH, Sender, Transaction};
+use strandline_redis::executor::{
+    Executed, OPCODE_TRANSACTION, OPCODE_WATCH, Sender, Transaction, watched_len,
+};
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 
@@ -26,8 +27,9 @@ use crate::connection::batch::{Role, append_reply};
 use crate::connection::io::TimeSlice;
 use crate::connection::proposal::with_source;
 use crate::connection::routing::moving_text;
-use crate::connection::{Connection, Step, admission, dispatch};
+use crate::connection::{Connection, OUTPUT_LEN_MAX, Step, admission, dispatch};
 use crate::core::CommandId;
+use crate::core::memory::NO_ROOM;
 use crate::core::routing::NO_REPLICA;
 use crate::core::scripts::NO_SCRIPT;
 use crate::proxy::encode_error;
@@ -39,19 +41,12 @@ const WATCH_OVERHEAD: usize = 64;
 /// The maximum size of the queued commands in bytes.
 const QUEUE_LEN_MAX: usize = 40 << 20;
 
-/// A transaction carries the source for each `EVALSHA` up to this many bytes in all. After that it
-/// carries each script only once, and relies on the leader's cache.
-const SOURCES_LEN_MAX: usize = 16 << 20;
 /// The time for counting the receivers of a transaction's messages on this node. The replies to its
 /// later messages keep the count of the leader.
 const COUNTING_TIME_MAX: Duration = Duration::from_millis(100);
 
-/// The scripts that have replaced their digests in one transaction.
-#[derive(Default)]
-struct Sources {
-    digests: HashSet<Vec<u8>>,
-    len: usize,
-}
+const SCRIPTS_TOO_LARGE: &str =
+    "ERR the transaction is too large with the sources of its scripts; nothing was executed";
 
 /// Returns whether the store answers a command of a transaction, and not the connection.
 fn needs_store(command: &Command) -> bool {
@@ -85,6 +80,10 @@ pub(in crate::connection) fn enqueue(connection: &mut Connection, id: CommandId)
     if leaves_group || !command.fits_transaction(args) {
         return connection.refuse("ERR Command not allowed inside a transaction");
     }
+    let is_kept = connection.state.session.queue.as_ref().is_some_and(|queue| !queue.is_aborted);
+    if is_kept && !connection.may_keep(connection.input.request_len()) {
+        return connection.refuse(NO_ROOM);
+    }
     if let Some(queue) = connection.state.session.queue.as_mut().filter(|queue| !queue.is_aborted) {
         let args = OwnedArgs::new(args.from(0));
         queue.size += args.size();
@@ -98,6 +97,7 @@ pub(in crate::connection) fn enqueue(connection: &mut Connection, id: CommandId)
         queue.selected = selected_by(command, args.args()).or(queue.selected);
         queue.commands.push((id, args));
         connection.state.session.report(&connection.client);
+        connection.count_memory();
     }
     connection.respond(|reply| reply.simple("QUEUED"))
 }
@@ -106,6 +106,8 @@ pub(in crate::connection) fn enqueue(connection: &mut Connection, id: CommandId)
 pub(in crate::connection) fn collect_watch(connection: &mut Connection) -> Step {
     let ticket = connection.draw_ticket();
     let args = connection.input.args();
+    let held_len = watched_len(args.from(1));
+    let has_room = connection.may_keep(held_len);
     let (header, mut envelope) =
         connection.request_start(OPCODE_WATCH, true, slot_of(args.at(1)), 0);
     let watches = &mut connection.state.session.watches;
@@ -115,7 +117,13 @@ pub(in crate::connection) fn collect_watch(connection: &mut Connection) -> Step 
         let text = format!("ERR the watched keys are over the limit of {WATCHES_LEN_MAX} bytes");
         return connection.refuse(&text);
     }
+    if !has_room {
+        // The client may not look at the reply before it sends `EXEC`.
+        watches.is_broken = true;
+        return connection.refuse(NO_ROOM);
+    }
     watches.size += size;
+    watches.held_len += held_len;
     let first = *watches.slot.get_or_insert(header.slot);
     watches.spans_slots |= args.from(1).any(|key| slot_of(key) != first);
 
@@ -131,6 +139,7 @@ pub(in crate::connection) fn collect_watch(connection: &mut Connection) -> Step 
     let role = Role::Watch { claim, is_first };
     let is_muted = connection.state.take_muting();
     connection.batch.push((header, envelope), arguments, role, (connection.output.len(), is_muted));
+    connection.count_memory();
     connection.collected()
 }
 
@@ -205,9 +214,29 @@ fn push_transaction(
 
     // The script cache belongs to this node, so it is consulted here and in order.
     let commands = queue.commands().filter(|(command, _)| is_whole || is_in_request(command));
-    let mut sources = Sources::default();
-    let resolve = |(command, args)| (args, resolve_script(connection, &mut sources, command, args));
-    let steps: Vec<_> = commands.map(resolve).collect();
+    let is_muted = delivery == Delivery::Whole { is_muted: true };
+    let mut steps = Vec::new();
+    let mut sources_len = 0;
+    for (command, args) in commands {
+        // Each short `EVALSHA` is replaced by the whole source of its script.
+        let resolved = resolve_script(connection, command, args);
+        if let Some(Ok(command)) = &resolved {
+            sources_len += command.args().at(1).len();
+            let text = match sources_len {
+                len if len > QUEUE_LEN_MAX => Some(SCRIPTS_TOO_LARGE),
+                len => (!connection.may_keep(len)).then_some(NO_ROOM),
+            };
+            if let Some(text) = text {
+                connection.server.stats.count_error(text);
+                if !is_muted {
+                    connection.answer_error(text);
+                }
+                return;
+            }
+        }
+        steps.push((args, resolved));
+    }
+
     let mut transaction = Transaction::default();
     for (args, resolved) in &steps {
         match resolved {
@@ -226,28 +255,20 @@ fn push_transaction(
     let arguments = [user].into_iter().chain(transaction.arguments());
     let role =
         Role::Transaction { has_scripts: queue.has_scripts, watch: watches.claim, receivers };
-    let is_muted = delivery == Delivery::Whole { is_muted: true };
     connection.batch.push((header, envelope), arguments, role, (connection.output.len(), is_muted));
 }
 
 /// Returns the command that replaces a scripting command of a transaction, or else its reply.
 fn resolve_script(
     connection: &Connection,
-    sources: &mut Sources,
     command: &Command,
     args: Args<'_>,
 ) -> Option<Result<OwnedArgs, Vec<u8>>> {
     let scripts = &connection.server.scripts;
     if command.names_script() {
-        let digest = args.at(1).to_ascii_lowercase();
-        if sources.len > SOURCES_LEN_MAX && sources.digests.contains(&digest) {
-            return None;
-        }
-        let Some(source) = scripts.source(&digest) else {
+        let Some(source) = scripts.source(&args.at(1).to_ascii_lowercase()) else {
             return Some(Err(encode_error(NO_SCRIPT)));
         };
-        sources.len += source.len();
-        sources.digests.insert(digest);
         return Some(Ok(with_source(args, &source)));
     }
     if command.carries_script() {
@@ -378,6 +399,9 @@ async fn merge_replies(
 
 fn run_server_command(connection: &mut Connection, id: CommandId, args: Args<'_>) -> Next {
     let is_over_limit = connection.output.len() > READ_REPLY_LEN_MAX;
+    connection.count_memory();
+    let lacks_room =
+        connection.output.len() > OUTPUT_LEN_MAX && connection.server.client_memory.must_wait(0);
     let mut reply = Reply::new(&mut connection.output, connection.state.protocol);
     // `SELECT` runs even when the reply is too large. The data commands queued after it have
     // already run in the new database, so the connection must switch to it too.
@@ -387,6 +411,11 @@ fn run_server_command(connection: &mut Connection, id: CommandId, args: Args<'_>
         reply.error(&CommandError::OverBudget { limit, unit }.to_string());
         return Next::Continue;
     }
+    if lacks_room && !id.command().has(Trait::Selects) {
+        reply.error(NO_ROOM);
+        return Next::Continue;
+    }
+
     let server = &connection.server;
     let mark = reply.mark();
     let mut context =

@@ -39,6 +39,11 @@ impl Input {
         self.request_len == self.pending_len()
     }
 
+    /// Returns the length of the current request.
+    pub(crate) fn request_len(&self) -> usize {
+        self.request_len
+    }
+
     /// Returns the current request.
     pub(crate) fn args(&self) -> Args<'_> {
         self.parser.args(&self.bytes[self.taken..])
@@ -92,6 +97,27 @@ impl Input {
 
     pub(crate) fn is_full(&self) -> bool {
         self.bytes.len() == self.bytes.capacity()
+    }
+
+    /// Returns the bytes that the buffer and the parser have allocated.
+    pub(crate) fn held_len(&self) -> usize {
+        self.bytes.capacity() + self.parser.held_len()
+    }
+
+    /// Returns whether [`make_room`](Self::make_room) would double a buffer that is already large
+    /// enough for ordinary requests.
+    pub(crate) fn must_grow(&self) -> bool {
+        let capacity = self.bytes.capacity();
+        capacity >= READ_LEN && capacity - self.bytes.len() < READ_LEN / 2
+    }
+
+    /// Frees the memory that the pending input is far from needing.
+    pub(crate) fn shrink(&mut self) {
+        self.compact();
+        self.parser.shrink();
+        if self.bytes.capacity() > READ_LEN.max(4 * self.bytes.len()) {
+            self.bytes.shrink_to((2 * self.bytes.len()).max(READ_LEN));
+        }
     }
 
     /// Makes room for one more read.

@@ -6,6 +6,7 @@ use strandline_engine::View;
 use strandline_redis::commands::ReadHandler;
 use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Reply};
+use strandline_redis::state::budget::Store as _;
 use strandline_redis::state::reader::{Lookups, Reader, Source};
 
 use crate::clients::ClientState;
@@ -35,6 +36,8 @@ pub(crate) struct ReadState {
     now_ms: u64,
     /// The time spent executing commands since then.
     since_clock_read: Duration,
+    /// A longer reply fails, and must be streamed instead.
+    reply_len_max: usize,
     scratch: Vec<u8>,
 }
 
@@ -59,6 +62,11 @@ impl ReadState {
 
     pub(crate) fn confirm(&mut self, confirmation: Result<(), String>) {
         self.confirmation = Some(confirmation);
+    }
+
+    /// Sets the most bytes that a reply may take in the output.
+    pub(crate) fn limit_replies(&mut self, len: usize) {
+        self.reply_len_max = len;
     }
 
     /// Sets the time by which keys expire.
@@ -115,7 +123,9 @@ impl ReadState {
             let mut reader = Reader::new(source, database, self.now_ms, seed, &mut self.scratch)
                 .owning(ownership)
                 .without_waiting();
+            reader.budget().limit_for_reply(self.reply_len_max);
             let mut reply = Reply::new(output, state.protocol);
+            reply.set_limit(self.reply_len_max);
             let result = reader.execute(handler, args, &mut reply);
             if !is_single || store.is_unmoved(moves) {
                 let needs_upkeep = reader.needs_upkeep();

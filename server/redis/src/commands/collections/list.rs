@@ -89,6 +89,7 @@ fn lrange(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
     reply.array((indexes.end - indexes.start) as usize);
     for element in list.range(reader, indexes, Direction::Forward) {
         reply.bulk(&element?);
+        reply.check_limit()?;
     }
     Ok(())
 }

@@ -66,6 +66,7 @@ fn smembers(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
     reply.set(set.len() as usize);
     for item in set.iter(reader) {
         reply.bulk(item?.name());
+        reply.check_limit()?;
     }
     Ok(())
 }

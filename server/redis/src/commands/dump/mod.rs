@@ -14,14 +14,14 @@ mod restore;
 use strandline_engine::Direction::Forward;
 
 use crate::commands::prelude::*;
-use crate::error::Failure;
+use crate::error::{Failure, REPLY_UNIT};
 use crate::rdb::hash::Layout;
 use crate::rdb::input::{push_len, push_string};
 use crate::rdb::packed::Builder;
 use crate::rdb::stream::{SAME_FIELDS, UNKNOWN};
 use crate::rdb::value::{HASH, LIST, SET, SORTED_SET, STREAM_2, STRING};
 use crate::rdb::{self, Family};
-use crate::state::budget::Budget;
+use crate::state::budget::{Budget, READ_REPLY_LEN_MAX};
 use crate::types::{
     ByteString, Collection, Dictionary, End, Group, Hash, List, SortedSet, Stream, StreamEntry,
     StreamId, Unmetered,
@@ -52,19 +52,43 @@ fn dump(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resul
     };
 
     let hash = (head.kind() == Kind::Hash).then(|| Hash::read(reader, args.at(1), Some(&head)));
-    let keep: Spill<'_, Failure> = &mut |_| Ok(());
-    let mut encoder = Encoder { store: reader, out: Vec::new(), version: VERSION, spill: keep };
-    match hash {
-        Some(hash) => encoder.hash(&hash?)?,
-        // This refuses a string that is longer than a reply may be.
-        None if head.kind().is_string() => {
-            let string = ByteString::load(reader, Some(&head))?.unwrap_or_default();
-            encoder.out.push(STRING);
-            push_string(&mut encoder.out, &string);
+    let hash = hash.transpose()?;
+    let now_ms = reader.now_ms;
+    let encode = |store: &dyn Store, spill: Spill<'_, Failure>| -> Result<(Vec<u8>, u16)> {
+        let spill: Spill<'_, Failure> =
+            &mut |out| if out.len() < PIECE_LEN { Ok(()) } else { spill(out) };
+        let mut encoder = Encoder { store, out: Vec::new(), version: VERSION, spill };
+        match &hash {
+            Some(hash) => encoder.hash(hash)?,
+            None => encoder.value(&head, now_ms)?,
         }
-        None => encoder.value(&head, reader.now_ms)?,
+        Ok((encoder.out, encoder.version))
+    };
+
+    // The length precedes the payload, so one of several pieces is measured first.
+    let mut measured_len = 0;
+    let (last, version) = encode(&*reader, &mut |piece| {
+        measured_len += piece.len();
+        piece.clear();
+        check_size(measured_len, READ_REPLY_LEN_MAX, REPLY_UNIT)?;
+        Ok(reply.check_room(measured_len)?)
+    })?;
+    if measured_len == 0 {
+        reply.bulk(&rdb::seal(last, version));
+        return Ok(());
     }
-    reply.bulk(&rdb::seal(encoder.out, encoder.version));
+
+    if reply.begin_bulk(measured_len + last.len() + rdb::SEAL_LEN) {
+        let mut checksum = rdb::CHECKSUM.digest();
+        let (last, version) = encode(&Unmetered(&*reader), &mut |piece| {
+            checksum.update(piece);
+            reply.bulk_part(piece);
+            piece.clear();
+            Ok(reply.check_limit()?)
+        })?;
+        reply.bulk_part(&rdb::seal_last(last, version, checksum));
+        reply.end_bulk();
+    }
     Ok(())
 }
 

@@ -52,8 +52,17 @@ pub(crate) const COMMANDS: &[Command] = commands! {
 /// `GET key`
 fn get(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let head = reader.find(args.at(1))?;
-    reply.bulk_or_null(ByteString::load(reader, head.as_ref())?.as_deref());
-    Ok(())
+    write_string(reader, head.as_ref(), reply)
+}
+
+/// Writes the string in `head`, or null if there is no head.
+fn write_string(reader: &Reader<'_>, head: Option<&Head>, reply: &mut Reply<'_>) -> Result {
+    if head.is_none() {
+        reply.null();
+        return Ok(());
+    }
+    let string = ByteString::open(head)?;
+    string.reply_with(reader, 0..string.len(), reply)
 }
 
 /// `MGET key [key ...]`
@@ -61,7 +70,7 @@ fn mget(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resul
     reply.array(args.len() - 1);
     for key in args.from(1) {
         let head = reader.find(key)?.filter(|head| head.kind().is_string());
-        reply.bulk_or_null(ByteString::load(reader, head.as_ref())?.as_deref());
+        write_string(reader, head.as_ref(), reply)?;
         reply.check_limit()?;
     }
     Ok(())
@@ -79,8 +88,9 @@ fn getrange(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
     let end = numbers::integer(args.at(3))?;
     let head = reader.find(args.at(1))?;
     let string = ByteString::open(head.as_ref())?;
-    reply.bulk(&string.read_part(reader, args.at(1), inclusive_range(string.len(), start, end))?);
-    Ok(())
+    let range = inclusive_range(string.len(), start, end);
+    string.note_part(reader, args.at(1), range.len());
+    string.reply_with(reader, range, reply)
 }
 
 /// Converts inclusive offsets, of which negative ones count from the end, to a half-open range. As

@@ -100,6 +100,7 @@ fn hgetall(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Re
         let item = item?;
         reply.bulk(item.name());
         reply.bulk(item.value());
+        reply.check_limit()?;
     }
     Ok(())
 }
@@ -115,6 +116,7 @@ fn list(
     reply.array(hash.len() as usize);
     for item in hash.iter(reader) {
         reply.bulk(part(&item?));
+        reply.check_limit()?;
     }
     Ok(())
 }

@@ -190,6 +190,7 @@ pub(super) fn read(
     begin_members(reply, (ranks.end - ranks.start) as usize, query.with_scores);
     for member in set.range(reader, ranks, query.direction) {
         write_member(reply, &member?, query.with_scores);
+        reply.check_limit()?;
     }
     Ok(())
 }
