@@ -180,11 +180,15 @@ impl Comparison {
         let small = keys.iter().zip(&expected).filter(|(_, expected)| !expected.is_large);
         let small: Vec<_> = small.map(|(key, _)| key.clone()).collect();
         let mut replies = destination.read(b"DUMP", &small)?.into_iter();
-        let find = |(key, expected): (&Vec<u8>, &Expected)| match expected.is_large {
-            true => Found::download(destination, key),
-            false => Found::of(&replies.next().expect("each key has a reply")),
-        };
-        let values: Vec<Found> = keys.iter().zip(&expected).map(find).collect::<Result<_>>()?;
+
+        let mut values = Vec::new();
+        for (key, expected) in keys.iter().zip(&expected) {
+            if expected.is_large {
+                values.push(Found::download(destination, key)?);
+            } else {
+                values.push(Found::of(&replies.next().expect("each key has a reply"))?);
+            }
+        }
         let now_ms = now_ms();
 
         for (((key, expected), time), value) in keys.iter().zip(expected).zip(times).zip(values) {

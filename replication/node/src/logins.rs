@@ -135,7 +135,8 @@ impl Logins {
         // A slow log must not hold up other logins.
         drop(state);
         if let Some(user) = line {
-            let (port, client) = (attempt.port, attempt.address.to_canonical());
+            let port = attempt.port;
+            let client = attempt.address.to_canonical();
             tracing::warn!(port, %client, user, total, "failed login: authentication was refused");
         }
         (verdict, delay)

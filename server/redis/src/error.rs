@@ -8,7 +8,6 @@ use std::fmt;
 
 use crate::encoding::key::USER_KEY_LEN_MAX;
 pub use crate::encoding::malformed;
-use crate::state::budget::READ_REPLY_LEN_MAX;
 
 /// The reply to a write when too many writes are in flight. The client may retry after a pause.
 pub const THROTTLED: &str =
@@ -106,14 +105,6 @@ impl CommandError {
     /// Creates an error that has no variant of its own. The text starts with the error code.
     pub const fn other(text: &'static str) -> Self {
         CommandError::Other(Cow::Borrowed(text))
-    }
-
-    /// Whether a read that was given little memory may succeed with more.
-    pub fn needs_more_memory(&self) -> bool {
-        match self {
-            Self::OverBudget { limit, unit: REPLY_UNIT } => *limit < READ_REPLY_LEN_MAX,
-            error => matches!(error, Self::OverBudget { unit: "bytes read", .. }),
-        }
     }
 
     /// Whether the error ends a transaction or script, and not just one of its commands.

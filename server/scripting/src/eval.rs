@@ -6,6 +6,7 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::ThreadId;
 use std::time::Instant;
 
@@ -66,6 +67,8 @@ fn failure_of(failed: Error) -> Failure {
 #[derive(Debug, Default)]
 pub struct Scripts {
     cache: Mutex<Cache>,
+    /// The bytes that an interpreter may hold, or 0 for its own limit.
+    heap_len_max: AtomicUsize,
     /// The scripts that are running or being compiled, by thread.
     running: Mutex<HashMap<ThreadId, Progress>>,
 }
@@ -93,6 +96,11 @@ impl Scripts {
     /// Limits the cache to `len` bytes, if that is less than its own limit.
     pub fn limit_cache(&self, len: usize) {
         lock(&self.cache).set_len_max(len);
+    }
+
+    /// Limits each interpreter to `len` bytes, if that is less than its own limit.
+    pub fn limit_heap(&self, len: usize) {
+        self.heap_len_max.store(len, Ordering::Relaxed);
     }
 
     /// Returns whether the script with this digest is in the cache.
@@ -152,6 +160,9 @@ impl Scripts {
         let existing = INTERPRETER.take().map_or_else(Interpreter::new, Ok);
         let mut interpreter = existing.map_err(|failed| error(failed.to_string()))?;
         interpreter.set_kill_switch(switch.clone());
+        if let len @ 1.. = self.heap_len_max.load(Ordering::Relaxed) {
+            interpreter.limit_memory(len);
+        }
 
         let _running = Running::new(self, switch, call);
         let result = action(&mut interpreter);

@@ -120,6 +120,7 @@ impl Interpreter {
             Libraries { environment, loader, runner, loaded: HashMap::new() }
         };
         lua.set_memory_limit(MEMORY_MAX)?;
+        run.memory_max.set(MEMORY_MAX);
 
         Ok(Self {
             converter: Converter::new(&lua, run.clone())?,
@@ -139,6 +140,15 @@ impl Interpreter {
     /// Sets the switch that stops this interpreter while it compiles or runs a script.
     pub fn set_kill_switch(&mut self, switch: KillSwitch) {
         self.run.kill_switch.replace(switch);
+    }
+
+    /// Limits this interpreter to `len` bytes, or to [`MEMORY_MAX`] if that is less.
+    pub fn limit_memory(&mut self, len: usize) {
+        let len = len.min(MEMORY_MAX);
+        if self.run.memory_max.replace(len) != len {
+            self.free_memory();
+            self.lua.set_memory_limit(len).expect("the interpreter has its own allocator");
+        }
     }
 
     /// Checks the syntax of a script without running it.
@@ -183,7 +193,7 @@ impl Interpreter {
             function.set_environment(globals)?;
             Ok(function)
         });
-        if compiled.is_err() && self.lua.used_memory() > MEMORY_MAX / 4 {
+        if compiled.is_err() && self.lua.used_memory() > self.run.memory_max.get() / 4 {
             let _ = self.lua.gc_collect();
         }
 
@@ -300,7 +310,7 @@ impl Interpreter {
                 must_stop(&self.run, &problem);
                 Err(Error::Raised(self.describe(&problem, names)))
             }
-            Err(mlua::Error::MemoryError(_)) => Err(Error::Aborted(out_of_memory())),
+            Err(mlua::Error::MemoryError(_)) => Err(Error::Aborted(out_of_memory(&self.run))),
             Err(error) => Err(Error::Aborted(format!("ERR {}", message(&error)))),
         };
         let outcome = self.run.finish().map_or(outcome, |text| Err(Error::Aborted(text)));
@@ -318,10 +328,10 @@ impl Interpreter {
     /// Lua 5.1 does not collect when an allocation fails, so garbage could fail the next script. So
     /// could the data that libraries keep in their local variables.
     fn free_memory(&mut self) {
-        if self.lua.used_memory() > MEMORY_MAX / 4 {
+        if self.lua.used_memory() > self.run.memory_max.get() / 4 {
             let _ = self.lua.gc_collect();
         }
-        if self.lua.used_memory() > MEMORY_MAX / 2 {
+        if self.lua.used_memory() > self.run.memory_max.get() / 2 {
             self.discard_compiled();
             let _ = self.lua.gc_collect();
         }
@@ -339,7 +349,7 @@ impl Interpreter {
 /// Returns whether the run must end, given an error that the script has raised.
 fn must_stop(run: &Run, problem: &Value) -> bool {
     if error_text(problem).is_some_and(|text| text.ends_with("not enough memory")) {
-        run.abort(out_of_memory());
+        run.abort(out_of_memory(run));
     }
     run.is_aborted()
 }
@@ -373,8 +383,8 @@ fn add_error_handling(lua: &Lua, native: &Table, run: &Rc<Run>) -> mlua::Result<
 /// The number of stack frames that are searched for the script's line after an error.
 const DEPTH_SEARCHED: usize = 16;
 
-fn out_of_memory() -> String {
-    let mebibytes = MEMORY_MAX >> 20;
+fn out_of_memory(run: &Run) -> String {
+    let mebibytes = run.memory_max.get() >> 20;
     format!("ERR the script exceeded the memory limit of {mebibytes} MiB; nothing was written")
 }
 

@@ -22,6 +22,8 @@ impl From<Stop> for mlua::Error {
 pub(crate) struct Run {
     pub(crate) kill_switch: RefCell<KillSwitch>,
     instructions_left: Cell<u64>,
+    /// The bytes that the interpreter may hold.
+    pub(crate) memory_max: Cell<usize>,
     abort_reason: RefCell<Option<String>>,
     /// A panic of the host, which continues after Lua has unwound.
     pub(crate) panic: RefCell<Option<Box<dyn Any + Send>>>,

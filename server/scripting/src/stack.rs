@@ -104,7 +104,8 @@ unsafe extern "C-unwind" fn read_piece(
     let (source, len) = unsafe { (&mut *source.cast::<Source<'_>>(), &mut *len) };
     *len = source.rest.len().min(PIECE_LEN);
     if source.run.spend(*len as u64).is_err() {
-        (source.rest, *len) = (&[], 0);
+        source.rest = &[];
+        *len = 0;
     }
 
     let (piece, rest) = source.rest.split_at(*len);

@@ -66,6 +66,7 @@ fn logged_words(command: &Command, args: Args<'_>) -> Option<Vec<usize>> {
         "sentinel" => is_one_of(&["failover"]),
         _ => false,
     };
+
     is_logged.then(|| (0..args.len()).collect())
 }
 

@@ -52,6 +52,8 @@ const LONG_LOGINS_MAX: usize = 32;
 pub struct ClientMemory {
     /// `maxmemory-clients`, in bytes, or 0 for no limit.
     budget: AtomicUsize,
+    /// `maxmemory`, in bytes.
+    running_len_max: AtomicUsize,
     /// The sum of the [shares](MemoryShare), and the number of those that are not empty.
     total: AtomicUsize,
     holders: AtomicUsize,
@@ -78,6 +80,7 @@ impl Default for ClientMemory {
         let permits = |count| Arc::new(Semaphore::new(count));
         Self {
             budget: AtomicUsize::new(0),
+            running_len_max: AtomicUsize::new(usize::MAX),
             total: AtomicUsize::new(0),
             holders: AtomicUsize::new(0),
             kept: AtomicUsize::new(0),
@@ -117,6 +120,17 @@ impl ClientMemory {
             0 => usize::MAX,
             budget => budget,
         }
+    }
+
+    /// Sets the result of [`running_len_max`](Self::running_len_max).
+    pub fn set_running_len_max(&self, len: usize) {
+        self.running_len_max.store(len, Ordering::Relaxed);
+    }
+
+    /// Returns the most bytes that one write or one long read may hold while it runs. They can be
+    /// more than the budget, because an executor and the long reads run one request at a time.
+    pub fn running_len_max(&self) -> usize {
+        load(&self.running_len_max)
     }
 
     /// Returns the bytes that count against the budget.
@@ -285,7 +299,8 @@ impl MemoryShare {
         let counted = |len| if len > UNCOUNTED_LEN { len } else { 0 };
         let kept = counted(kept);
         let len = counted(buffered) + kept;
-        let (len_before, kept_before) = (self.len.replace(len), self.kept.replace(kept));
+        let len_before = self.len.replace(len);
+        let kept_before = self.kept.replace(kept);
         if (len_before, kept_before) == (len, kept) {
             return;
         }

@@ -455,7 +455,10 @@ impl Core {
         *write(&live.output_limits) = config.client_output_buffer_limit;
 
         self.client_memory.set_budget(config.bytes_of(config.maxmemory_clients));
+        let memory_max = usize::try_from(config.memory_budget()).unwrap_or(usize::MAX);
+        self.client_memory.set_running_len_max(memory_max);
         self.scripts.limit_cache(self.client_memory.scripts_len_max());
+        self.scripts.limit_heap(memory_max / 2);
         self.brokers().iter().for_each(|(_, broker)| self.limit_queues(broker));
         self.users.configure(config);
         self.configure_stores(config);

@@ -32,6 +32,8 @@ mod without_lua {
 
         pub(crate) fn limit_cache(&self, _: usize) {}
 
+        pub(crate) fn limit_heap(&self, _: usize) {}
+
         pub(crate) fn contains(&self, _: &[u8]) -> bool {
             false
         }

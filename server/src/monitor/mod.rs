@@ -83,6 +83,7 @@ impl Setup {
         let subscribe = |channel| (channel, monitor.core.events.subscribe());
         let channels: Vec<_> = self.channels.into_iter().map(subscribe).collect();
         let own_events = monitor.core.events.subscribe();
+
         move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             let _entered = runtime.enter();
@@ -98,6 +99,7 @@ impl Setup {
             }
             runtime.spawn(executors::watch(monitor.core.clone()));
             runtime.spawn(announce(monitor.clone(), own_events));
+
             runtime.block_on(async {
                 tokio::select! {
                     () = watch(&monitor) => {}

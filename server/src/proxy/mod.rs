@@ -266,6 +266,7 @@ impl Proxy {
             }
             (_, None) => Plan::new(cluster, command, args),
         };
+
         self.batch_len += args.from(0).map(<[u8]>::len).sum::<usize>();
         self.is_counting_copies = Gather::of(command) == Some(Gather::Wait);
         self.batch.push(plan);

@@ -89,7 +89,8 @@ impl Upstream {
         let (mut reader, mut writer) = tokio::io::split(&mut self.stream);
         let share = core.client_memory.share_for_gathering();
         let input = &mut self.input;
-        let (relay, has_relayed) = (self.relay.take(), &mut self.has_relayed);
+        let relay = self.relay.take();
+        let has_relayed = &mut self.has_relayed;
         let mut end = 0;
         let send = async {
             writer.write_all(requests).await?;

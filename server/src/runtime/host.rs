@@ -89,6 +89,10 @@ impl Host for ServerHost {
         self.server.upgrade().is_some_and(|server| server.scripts.contains(sha))
     }
 
+    fn memory_max(&self) -> usize {
+        self.server.upgrade().map_or(usize::MAX, |server| server.client_memory.running_len_max())
+    }
+
     fn reserve_for_peer(&self, len: usize) -> Result<Option<Box<dyn Any + Send + Sync>>> {
         let Some(server) = self.server.upgrade().filter(|_| len > UNCOUNTED_LEN) else {
             return Ok(None);

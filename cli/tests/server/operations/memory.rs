@@ -93,6 +93,26 @@ fn scripts_count_in_the_cache_and_in_transactions() {
 }
 
 #[test]
+fn a_running_request_holds_no_more_than_maxmemory() {
+    let server = Node::standalone("--maxmemory 16mb");
+    let mut client = server.client();
+    for number in 0..20 {
+        ask_long(&mut client, &format!("rpush list {number}{}", "x".repeat(1 << 20)));
+    }
+
+    for line in ["copy list other", "sort list alpha store other", "sort_ro list alpha"] {
+        assert!(client.ask(line).starts_with("-OOM"), "{line}");
+    }
+    let script = "eval return(#string.rep('x',9e6)) 0";
+    assert!(ask_long(&mut client, script).contains("memory limit of 8 MiB"));
+    assert_eq!(client.ask("exists other"), "0");
+
+    assert_eq!(client.ask("config set maxmemory 128mb"), "OK");
+    assert_eq!(client.ask("copy list other"), "1");
+    assert_eq!(ask_long(&mut client, script), "9000000");
+}
+
+#[test]
 fn the_messages_of_all_subscribers_have_one_bound() {
     let server = Node::standalone("--maxmemory-clients 1mb");
     let (mut publisher, mut subscriber) = (server.client(), server.client());

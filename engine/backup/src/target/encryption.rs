@@ -221,7 +221,7 @@ mod tests {
     const PATH: &str = "store-1/group-1/heads/ab.json";
 
     fn key() -> Key {
-        Key::new(b"0123456789abcdef0123456789abcdef\n").unwrap()
+        Key::new(b"0123456789abcdef0123456789abcdef\n").expect("it is long enough")
     }
 
     #[test]

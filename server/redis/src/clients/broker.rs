@@ -19,7 +19,6 @@ use super::{NotifyFlags, lock};
 use crate::encoding::slot::slot_of;
 use crate::error::{CommandError, refuse, refuse_if};
 use crate::resp::{Protocol, Reply, encode_strings};
-use crate::state::budget::{Budget, COMPARISON_STEPS};
 
 /// The maximum length of a channel name or pattern in bytes. Patterns are matched while entries are
 /// applied, so this bounds the delay that one of them can cause.
@@ -336,20 +335,17 @@ impl Broker {
         (count, patterns.comparisons())
     }
 
-    /// Returns the reply to `PUBLISH`, and charges `budget` for the patterns. That also limits the
-    /// work of delivering the messages of one request.
+    /// Returns the reply to `PUBLISH`, and the comparisons that the patterns have taken.
     pub(crate) fn count_receivers(
         &self,
         topic: Topic,
         channel: &[u8],
         covers_all_nodes: bool,
-        budget: &Budget,
-    ) -> Result<usize, CommandError> {
+    ) -> (usize, usize) {
         let own = self.measure_reach(topic, channel);
         let remote =
             if covers_all_nodes { self.measure_remote_reach(topic, channel) } else { (0, 0) };
-        budget.count_steps((own.1 + remote.1) * COMPARISON_STEPS)?;
-        Ok(own.0 + remote.0)
+        (own.0 + remote.0, own.1 + remote.1)
     }
 
     /// Returns the number of clients that have subscribed to exactly this name.

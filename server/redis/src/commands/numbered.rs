@@ -79,13 +79,10 @@ struct Owner {
 impl Owner {
     /// Returns the owner of a session that the current request would open.
     fn of_request(apply: &mut Apply<'_>) -> Self {
-        let user = apply.user.as_ref();
-        let user =
-            user.map(|user| [&user.created().to_le_bytes(), user.name().as_bytes()].concat());
         Self {
             database: u8::try_from(apply.database).expect("there are 16 databases"),
             salt: apply.random.next_u64().to_le_bytes(),
-            user: user.unwrap_or_default(),
+            user: apply.user_id.clone(),
         }
     }
 

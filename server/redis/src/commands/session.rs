@@ -9,7 +9,7 @@ use crate::commands::object::{help, subcommand_arity, unknown_subcommand};
 use crate::commands::prelude::*;
 use crate::commands::table::row::Flags;
 use crate::encoding::slot::slot_of;
-use crate::state::budget::{Budget, ROW_STEPS};
+use crate::state::budget::{Budget, COMPARISON_STEPS, ROW_STEPS};
 
 const CONTROL: Flags = &["noscript", "loading", "stale", "fast", "allow_busy"];
 const EXEC: Flags = &["noscript", "loading", "stale", "skip_slowlog"];
@@ -45,10 +45,12 @@ fn publish(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>, topic: 
         apply.admit(args.at(1))?;
     }
     let covers_all_nodes = apply.ownership().is_none();
-    let count = |broker: &Broker| {
-        broker.count_receivers(topic, args.at(1), covers_all_nodes, apply.budget())
-    };
-    reply.count(apply.broker.map_or(Ok(0), count)?);
+    let count = |broker: &Broker| broker.count_receivers(topic, args.at(1), covers_all_nodes);
+    let (receivers, comparisons) = apply.broker.map(count).unwrap_or_default();
+
+    // This also limits the work of delivering the messages of one request.
+    apply.budget().count_steps(comparisons * COMPARISON_STEPS)?;
+    reply.count(receivers);
     apply.publish(topic, args.at(1), args.at(2));
     Ok(())
 }

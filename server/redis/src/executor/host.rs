@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_engine::Read;
@@ -58,6 +59,11 @@ pub trait Host: Send + Sync {
 
     /// Counts an error that a script has received or returned.
     fn count_error(&self, _text: &str) {}
+
+    /// Returns the most bytes that one request may hold while it runs.
+    fn memory_max(&self) -> usize {
+        usize::MAX
+    }
 
     /// Returns whether `EVALSHA` would find the script with this digest.
     fn has_script(&self, _sha: &[u8]) -> bool {
@@ -146,6 +152,8 @@ pub struct Executed<'a> {
 pub struct Calls<'r, 'a, 'h> {
     pub(super) apply: &'r mut Apply<'a>,
     pub(super) host: &'h dyn Host,
+    /// The user whose permissions apply to scripts. The connection has checked all other commands.
+    user: Option<Arc<User>>,
     /// Set if the client has turned tracking on.
     reads: Option<&'r mut UndeclaredReads>,
     /// Whether the running script may only read.
@@ -169,12 +177,21 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
         Calls {
             apply,
             host,
+            user: None,
             reads,
             is_read_only: false,
             is_proxied,
             uncounted_error: None,
             audited: Vec::new(),
         }
+    }
+
+    /// Names the user who has sent the request.
+    pub(super) fn set_user(&mut self, user: Option<Arc<User>>) {
+        let id =
+            |user: &Arc<User>| [&user.created().to_le_bytes(), user.name().as_bytes()].concat();
+        self.apply.user_id = user.as_ref().map(id).unwrap_or_default();
+        self.user = user;
     }
 
     /// Executes and times a command or script. An error that does not abort the request becomes the
@@ -282,7 +299,7 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
         let command = &table::COMMANDS[place];
         if command.replaces_databases() && !self.audited.contains(&place) {
             self.audited.push(place);
-            self.host.audit(self.apply.user.as_deref(), command, args);
+            self.host.audit(self.user.as_deref(), command, args);
         }
     }
 
@@ -297,7 +314,7 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
         if command.flags.contains(&"noscript") && !computes_slot {
             return refuse("ERR This Redis command is not allowed from script");
         }
-        if let Some(user) = &self.apply.user {
+        if let Some(user) = &self.user {
             user.check(command, args, self.apply.database)?;
         }
         if self.is_proxied && command.has(Trait::SpansSlots) {
@@ -312,7 +329,7 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
     /// Returns whether the user may run a command, or `None` if there is no such command.
     pub fn is_allowed(&self, args: Args<'_>) -> Option<bool> {
         let command = table::find_for_client(args.at(0)).filter(|found| found.takes(args.len()))?;
-        let user = self.apply.user.as_ref();
+        let user = self.user.as_ref();
         Some(user.is_none_or(|user| user.check(command, args, self.apply.database).is_ok()))
     }
 

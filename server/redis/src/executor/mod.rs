@@ -183,7 +183,7 @@ impl<'a> Request<'a> {
         match self.envelope.opcode {
             _ if self.envelope.is_brief && !must_wait => Budget::brief(),
             OPCODE_COMMAND | OPCODE_TRANSACTION | OPCODE_WATCH => {
-                Budget::stopped_by(&shared.kill_switch)
+                Budget::stopped_by(&shared.kill_switch).holding_at_most(shared.host().memory_max())
             }
             _ => Budget::default(),
         }
@@ -572,7 +572,7 @@ impl RedisExecutor {
         let start = replies.len();
         let reply = &mut Reply::new(replies, request.protocol);
         let result = self.change(base, &request.header, reply, |calls, _, reply| {
-            calls.apply.user.clone_from(&user);
+            calls.set_user(user.clone());
             execute_declared(calls, place, args, request.sender(), reply)
         });
         let is_read = matches!(command.handler, Handler::Read(_));
@@ -632,7 +632,7 @@ impl RedisExecutor {
                 return Ok(());
             }
             calls.apply.start_request();
-            calls.apply.user = user;
+            calls.set_user(user);
 
             reply.array(steps.len());
             for step in steps {

@@ -55,7 +55,8 @@ pub fn try_matches(
                 let (is_same, rest) = match_one(pattern, fold(*byte), fold);
                 comparisons += (pattern.len() - rest.len()).saturating_sub(1);
                 if is_same {
-                    (pattern, text) = (rest, after);
+                    pattern = rest;
+                    text = after;
                     continue;
                 }
             }
@@ -64,7 +65,8 @@ pub fn try_matches(
         }
 
         let Some((after, [_, rest @ ..])) = star else { break false };
-        (pattern, text) = (after, rest);
+        pattern = after;
+        text = rest;
         star = Some((pattern, text));
     };
     charge(comparisons).map(|()| is_match)

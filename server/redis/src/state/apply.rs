@@ -9,7 +9,6 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 
 use strandline_disk::canary;
 use strandline_disk::random::Random;
@@ -29,7 +28,6 @@ use super::events::{Event, EventClass, Events};
 use super::overlay::{Layered, ROW_OVERHEAD};
 use super::reader::{Lookups, Reader, Source};
 use super::round::Change;
-use crate::acl::User;
 use crate::clients::{Broker, Message, Topic};
 use crate::encoding::databases::Databases;
 use crate::encoding::head::{self, Head, Kind};
@@ -136,8 +134,9 @@ pub struct Apply<'a> {
     pub random: Random,
     /// The subscribers that `PUBLISH` counts in its reply.
     pub broker: Option<&'a Broker>,
-    /// The user who has sent the request, if that has a script, is numbered or may block.
-    pub(crate) user: Option<Arc<User>>,
+    /// The creation and the name of the user who has sent the request, if that has a script, is
+    /// numbered or may block. Otherwise it is empty.
+    pub(crate) user_id: Vec<u8>,
     /// Whether requests that may add data are refused.
     pub(crate) is_disk_full: bool,
     /// The most consecutive rows of garbage that are deleted one by one, and not as a range.
@@ -212,6 +211,7 @@ impl<'a> Apply<'a> {
         budget: Budget,
     ) -> Self {
         effects.new_ids.clear();
+
         Self {
             new_rows_len: 0,
             round_len_max: changes.overlay.round_len() + effects.len() + ENTRY_WRITE_LEN_MAX,
@@ -222,7 +222,7 @@ impl<'a> Apply<'a> {
             time_ms: header.time_ms,
             random: Random::new(header.seed),
             broker: None,
-            user: None,
+            user_id: Vec::new(),
             is_disk_full: false,
             single_deletions: 0,
             cache,
@@ -299,7 +299,8 @@ impl<'a> Apply<'a> {
         self.slot.set(reader.slot());
         self.lookups = reader.lookups;
         let in_database = |key| (self.database, key);
-        let (expired, long_string) = (reader.expired.take(), reader.long_string.take());
+        let expired = reader.expired.take();
+        let long_string = reader.long_string.take();
         let noted = expired.iter().chain(&long_string);
         let noted_len = noted.map(|key| key.len() + ELEMENT_OVERHEAD).sum();
         self.expired.get_mut().extend(expired.into_iter().map(in_database));
@@ -750,6 +751,8 @@ impl<'a> Apply<'a> {
 
     fn check_round_len(&self) -> Result<(), CommandError> {
         check_size(self.new_rows_len, NEW_ROWS_LEN_MAX, "bytes in new collections")?;
+        self.budget.check_held(self.new_rows_len)?;
+
         let len = self.changes.overlay.round_len() + self.effects.len();
         let error = CommandError::OverBudget { limit: ENTRY_WRITE_LEN_MAX, unit: "bytes written" };
         refuse_if(len > self.round_len_max + self.new_rows_len, error)

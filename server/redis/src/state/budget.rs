@@ -16,7 +16,7 @@ use strandline_engine::{Direction, KeyspaceId, Pair, Range, Read, ScanItem, Valu
 
 use super::kill_switch::KillSwitch;
 use crate::encoding::ELEMENTS;
-use crate::error::{CommandError, Result, check_size, refuse_if};
+use crate::error::{CommandError, REPLY_UNIT, Result, check_size, refuse_if};
 use crate::parse::pattern;
 
 /// The maximum number of bytes that one request writes to collections that it has created. They are
@@ -33,6 +33,10 @@ pub const READ_REPLY_LEN_MAX: usize = 256 << 20;
 /// The maximum number of bytes of element rows that one read command or request reads. This
 /// bounds the memory of commands such as `SUNION` that collect their input.
 pub const READ_LEN_MAX: usize = 512 << 20;
+
+/// The reply to a request that would hold more than the server's whole memory budget.
+const NO_MEMORY: &str = "OOM the command needs more than maxmemory; nothing was changed, so split \
+     it into smaller commands or raise maxmemory";
 
 /// The number of tombstones after which a scan call returns, even if it has found nothing.
 pub const TOMBSTONES_MAX: usize = 2_000;
@@ -53,6 +57,14 @@ const CHARGED_TOMBSTONES: usize = 256;
 /// The memory that an element takes in a list or a table, in addition to its bytes.
 pub(crate) const ELEMENT_OVERHEAD: usize = 48;
 
+/// Returns whether a read that was given little memory, and has failed, may succeed with more.
+pub fn needs_more_memory(error: &CommandError) -> bool {
+    match error {
+        CommandError::OverBudget { limit, unit: REPLY_UNIT } => *limit < READ_REPLY_LEN_MAX,
+        error => matches!(error, CommandError::OverBudget { unit: "bytes read", .. }),
+    }
+}
+
 /// Counts the bytes that a command or request has read, and the steps that it has taken.
 ///
 /// The default has no limit on steps. It is for the server's own work, which comes in slices.
@@ -61,6 +73,10 @@ pub struct Budget {
     bytes: Cell<usize>,
     steps: Cell<usize>,
     steps_max: usize,
+    /// The most bytes that the request may hold in memory, whatever the fixed limits allow.
+    held_len_max: usize,
+    /// Whether the command holds everything that it reads.
+    is_collecting: Cell<bool>,
     switch: Option<KillSwitch>,
 }
 
@@ -72,7 +88,14 @@ impl Default for Budget {
 
 impl Budget {
     pub(crate) fn with_steps(steps_max: usize) -> Self {
-        Self { bytes: Cell::new(0), steps: Cell::new(0), steps_max, switch: None }
+        Self {
+            bytes: Cell::new(0),
+            steps: Cell::new(0),
+            steps_max,
+            held_len_max: usize::MAX,
+            is_collecting: Cell::new(false),
+            switch: None,
+        }
     }
 
     /// Creates the budget of a request on a thread that others wait for. When it is used up, the
@@ -84,6 +107,26 @@ impl Budget {
     /// Creates the budget of a request that may take long, and that `switch` stops.
     pub fn stopped_by(switch: &KillSwitch) -> Self {
         Self { switch: Some(switch.clone()), ..Self::with_steps(STEPS_MAX) }
+    }
+
+    /// Lets the request hold at most `len` bytes in new collections, or in what it
+    /// [collects](Self::set_collecting).
+    #[must_use]
+    pub fn holding_at_most(self, len: usize) -> Self {
+        Self { held_len_max: len, ..self }
+    }
+
+    /// Says whether the next command holds everything that it reads until it has replied.
+    pub fn set_collecting(&self, is_collecting: bool) {
+        self.is_collecting.set(is_collecting);
+    }
+
+    /// Fails with [`NO_MEMORY`] if the request may not hold `len` bytes.
+    pub(crate) fn check_held(&self, len: usize) -> Result<(), CommandError> {
+        if len > self.held_len_max {
+            return Err(CommandError::Aborted(NO_MEMORY.into()));
+        }
+        Ok(())
     }
 
     /// Creates a brief budget of which only `len` bytes are left.
@@ -115,6 +158,10 @@ impl Budget {
     pub fn count_bytes(&self, len: usize) -> Result<(), CommandError> {
         self.bytes.set(self.bytes.get() + len);
         check_size(self.bytes.get(), READ_LEN_MAX, "bytes read")?;
+        if self.is_collecting.get() {
+            self.check_held(self.bytes.get())?;
+        }
+
         if len > 0 {
             self.note_progress();
         }

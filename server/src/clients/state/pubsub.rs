@@ -141,7 +141,9 @@ pub(crate) fn pubsub(context: &mut Context<'_>, args: Args<'_>, reply: &mut Repl
         result => return result.map(|()| Next::Continue),
     }
 
-    let (broker, args, protocol) = (broker.clone(), OwnedArgs::new(args.from(0)), reply.protocol());
+    let broker = broker.clone();
+    let args = OwnedArgs::new(args.from(0));
+    let protocol = reply.protocol();
     let described = slow::run(move |switch| {
         let mut bytes = Vec::new();
         let reply = &mut Reply::new(&mut bytes, protocol);

@@ -287,6 +287,7 @@ pub(super) async fn keys(
     let (Ok(slot @ ..SLOT_COUNT), Some(count)) = (slot(args.at(2)), count) else {
         return Err(error("Invalid slot or number of keys"));
     };
+
     // `redis-cli` migrates the listed keys one by one. With none, it goes on to `SETSLOT NODE`.
     let is_migrating = cluster.hints().migrating.contains(slot);
     let store = if is_migrating { None } else { store_of(context, slot).await? };
@@ -311,6 +312,7 @@ pub(super) async fn keys(
             .await?
         }
     };
+
     reply.array(keys.len());
     keys.iter().for_each(|key| reply.bulk(key));
     Ok(())

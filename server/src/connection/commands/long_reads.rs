@@ -101,7 +101,9 @@ fn run(
     measured: oneshot::Sender<(Reads, LongReply)>,
 ) {
     let state = State::take(job, commands);
-    let Measurement { reads, errors, len, held_len } = state.measure(&Budget::stopped_by(switch));
+    let len_max = job.server.client_memory.running_len_max();
+    let budget = Budget::stopped_by(switch).holding_at_most(len_max);
+    let Measurement { reads, errors, len, held_len } = state.measure(&budget);
 
     let (sender, pieces) = mpsc::channel(1);
     if measured.send((reads, LongReply { pieces, len, held_len, turn: Some(turn) })).is_err() {
@@ -188,15 +190,19 @@ impl<'a> State<'a> {
     fn measure(&self, budget: &Budget) -> Measurement {
         let server = &self.job.server;
         let mut found = Measurement::default();
-        let (mut out, mut spill) = (Vec::new(), Spill::default());
+        let mut out = Vec::new();
+        let mut spill = Spill::default();
         let mut reply = Reply::spilling(&mut out, self.job.protocol, &mut spill);
 
         for (at, &(_, args)) in self.commands.iter().enumerate() {
             let id = CommandId::of(args.at(0));
+            let is_collecting = !INCREMENTAL.contains(&id.command().name);
+            budget.set_collecting(is_collecting);
+
             let started = Instant::now();
             let (result, lookups) = self.execute(at, budget, &mut reply, |reader, result| {
                 found.reads.needs_upkeep |= reader.needs_upkeep();
-                if result.is_ok() && !INCREMENTAL.contains(&id.command().name) {
+                if result.is_ok() && is_collecting {
                     found.held_len = found.held_len.max(budget.counted_len());
                 }
                 (result, reader.lookups)
@@ -206,7 +212,8 @@ impl<'a> State<'a> {
             if let Some(CommandError::Closed(closed)) = &error {
                 found.reads.closed.get_or_insert(*closed);
             }
-            let (place, sender) = (id.index(), Sender::Client(self.job.client));
+            let place = id.index();
+            let sender = Sender::Client(self.job.client);
             let elapsed = started.elapsed();
             let executed =
                 Executed { place, args, sender, elapsed, lookups, error: error.as_ref() };

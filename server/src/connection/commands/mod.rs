@@ -26,7 +26,7 @@ use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
 use strandline_redis::resp::{Args, Protocol, Reply};
 use strandline_redis::slots::Closed;
-use strandline_redis::state::budget::{Budget, READ_REPLY_LEN_MAX};
+use strandline_redis::state::budget::{Budget, READ_REPLY_LEN_MAX, needs_more_memory};
 use strandline_redis::state::reader::{Reader, Source};
 use tokio::sync::oneshot;
 
@@ -65,7 +65,7 @@ impl Obstacle {
         match failure {
             Failure::Store(Error::NotInMemory(_)) => Some(Self::Disk),
             Failure::Refused(CommandError::NotBrief) => Some(Self::Work),
-            Failure::Refused(error) if error.needs_more_memory() => Some(Self::Memory),
+            Failure::Refused(error) if needs_more_memory(error) => Some(Self::Memory),
             _ => None,
         }
     }

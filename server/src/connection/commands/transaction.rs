@@ -80,6 +80,7 @@ pub(in crate::connection) fn enqueue(connection: &mut Connection, id: CommandId)
     if leaves_group || !command.fits_transaction(args) {
         return connection.refuse("ERR Command not allowed inside a transaction");
     }
+
     let is_kept = connection.state.session.queue.as_ref().is_some_and(|queue| !queue.is_aborted);
     if is_kept && !connection.may_keep(connection.input.request_len()) {
         return connection.refuse(NO_ROOM);

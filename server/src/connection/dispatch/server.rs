@@ -179,7 +179,8 @@ pub(super) fn debug(
             return Ok(Next::reply_later(sleep, |_, ()| {}));
         }
         (b"digest", 2) => {
-            let (core, db) = (server.core.clone(), context.state.route.require()?.db().clone());
+            let core = server.core.clone();
+            let db = context.state.route.require()?.db().clone();
             let digest = slow::run(move |_| {
                 db.digest().map_err(|error| core.error_of(error.into()).to_string())
             });
@@ -311,7 +312,8 @@ pub(super) fn module(_: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>)
 /// `SCRIPT subcommand ...`
 pub(super) fn script(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     if CommandId::of(args.at(0)).command().loads_long_script(args) {
-        let (core, source) = (server.core.clone(), args.at(2).to_vec());
+        let core = server.core.clone();
+        let source = args.at(2).to_vec();
         let loaded = slow::run(move |switch| {
             core.scripts.load(&source, switch).map_err(|failure| core.error_of(failure).to_string())
         });

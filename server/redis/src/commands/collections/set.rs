@@ -108,6 +108,7 @@ fn evaluate<'a>(
     if operation == Intersection {
         sets.sort_by_key(Dictionary::len);
     }
+
     let mut seen = std::collections::HashSet::new();
     let reader = &*reader;
     let (sources, others) = sets.split_at(if operation == Union { sets.len() } else { 1 });
