@@ -212,7 +212,7 @@ impl Connection {
             client,
             slot,
             stream,
-            reviewed_version: state.login.version(),
+            reviewed_version: state.login.changes(),
             open_pipe: Rc::new(move |core| forwarding::open_pipe(core, &inbox)),
             state,
             input: Input::default(),
@@ -317,7 +317,7 @@ impl Connection {
             };
 
             if !self.is_collecting() {
-                self.reviewed_version = self.state.login.version();
+                self.reviewed_version = self.state.login.changes();
             }
             let step = self.track_request().unwrap_or_else(|| self.step());
             match self.complete(step).await {

@@ -222,7 +222,7 @@ impl Connection {
     fn review_batch(&mut self) -> bool {
         let login = &mut self.state.login;
         login.refresh(&self.server.users, &self.client);
-        if std::mem::replace(&mut self.reviewed_version, login.version()) == login.version() {
+        if std::mem::replace(&mut self.reviewed_version, login.changes()) == login.changes() {
             return true;
         }
         let Some(user) = login.user() else { return false };

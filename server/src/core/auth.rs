@@ -400,7 +400,7 @@ impl Login {
     }
 
     /// Returns a number that increases whenever the user or its permissions may have changed.
-    pub(crate) fn version(&self) -> u64 {
+    pub(crate) fn changes(&self) -> u64 {
         self.changes
     }
 

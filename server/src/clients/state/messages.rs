@@ -50,7 +50,7 @@ impl ClientState {
         let ClientState { session, login, .. } = self;
         let Some(subscriber) = &session.subscriber else { return true };
         login.refresh(&core.users, client);
-        if session.checked_version == login.version() {
+        if session.checked_version == login.changes() {
             return true;
         }
 
@@ -62,7 +62,7 @@ impl ClientState {
         });
         let is_allowed = has_channels && (!session.is_monitor || login.allows_words(&["monitor"]));
         if is_allowed {
-            session.checked_version = login.version();
+            session.checked_version = login.changes();
         }
         is_allowed
     }
