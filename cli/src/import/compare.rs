@@ -1,7 +1,8 @@
 //! Compares the destination with a snapshot or with a running source.
 //!
 //! Both sides serialize a key with `DUMP`. Their encodings and the order of unordered elements
-//! differ, so the payloads are decoded and compared by a digest of their elements.
+//! differ, so the payloads are decoded and compared by a digest of their elements. Of a value that
+//! exceeds the limit of `DUMP`, only the length is compared.
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -33,7 +34,7 @@ const ABSENT: i64 = -2;
 pub(super) struct Comparison {
     compared: u64,
     different: u64,
-    /// The keys that exist on both sides but exceed the limit of `DUMP`.
+    /// The compared keys that exceed the limit of `DUMP`.
     too_large: u64,
     examples: Vec<String>,
 }
@@ -42,17 +43,20 @@ impl fmt::Display for Comparison {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Comparison { compared, different, too_large, examples } = self;
         match different {
-            0 if *compared == 0 && *too_large == 0 => {
+            0 if *compared == 0 => {
                 write!(out, "nothing was compared: the source has no lasting keys")?;
             }
-            0 if *compared == 0 => {
-                write!(out, "nothing could be compared; add --no-compare to accept that")?;
+            0 if *too_large > 0 => {
+                write!(out, "compared {compared} keys with the source: found no difference")?;
             }
             0 => write!(out, "compared {compared} keys with the source: all are equal")?,
             _ => write!(out, "compared {compared} keys with the source: {different} differ")?,
         }
         if *too_large > 0 {
-            write!(out, "\n{too_large} more keys are too large to be compared")?;
+            write!(
+                out,
+                "\n{too_large} of them are so large that only their lengths were compared"
+            )?;
         }
         examples.iter().try_for_each(|example| write!(out, "\n  {example}"))?;
         if *different > 0 {
@@ -69,6 +73,8 @@ struct Digest {
     sum: u64,
     /// The time and the hash of each expiring hash field.
     expiring: Vec<(u64, u64)>,
+    /// The bytes of a string, or the elements of a collection that do not expire by themselves.
+    len: u64,
 }
 
 impl Digest {
@@ -85,8 +91,7 @@ impl Digest {
 
 /// A key as the source has it.
 struct Expected {
-    /// `None` if the key exceeds the limit of `DUMP`.
-    digest: Option<Digest>,
+    value: Found,
     expire_ms: i64,
     /// The uncertainty of `expire_ms`.
     tolerance_ms: u64,
@@ -94,32 +99,58 @@ struct Expected {
     is_large: bool,
 }
 
-/// A value as a server has it.
+/// A value as a server or a file has it.
 enum Found {
-    Missing,
-    /// It exceeds the limit of `DUMP`.
-    TooLarge,
+    /// The length of a value that exceeds the limit of `DUMP`.
+    TooLarge(u64),
     Value(Digest),
 }
 
 impl Found {
-    /// Interprets a reply to `DUMP`.
-    fn of(reply: &Reply) -> Result<Found> {
-        if matches!(reply, Reply::Error(text) if text.contains("over the limit")) {
-            return Ok(Found::TooLarge);
+    /// Interprets the reply of `server` to `DUMP key`. Returns `None` if the key does not exist.
+    fn of(server: &mut Destination, key: &[u8], reply: &Reply) -> Result<Option<Found>> {
+        if !matches!(reply, Reply::Error(text) if text.contains("over the limit")) {
+            return Ok(digest_of(reply)?.map(Found::Value));
         }
-        Ok(digest_of(reply)?.map_or(Found::Missing, Found::Value))
+
+        let keys = [key.to_vec()];
+        let Reply::Status(kind) = server.read(b"TYPE", &keys)?.remove(0) else {
+            return Err(refused(format!("cannot find the type of {}", quote(key))));
+        };
+        let name: &[u8] = match kind.as_str() {
+            "list" => b"LLEN",
+            "set" => b"SCARD",
+            "zset" => b"ZCARD",
+            "hash" => b"HLEN",
+            "stream" => b"XLEN",
+            _ => b"STRLEN",
+        };
+        let len = read_integers(server, name, &keys)?.remove(0);
+        Ok(Some(Found::TooLarge(len.unsigned_abs())))
+    }
+
+    /// Returns whether nothing that is known of the two values differs at `now_ms`.
+    fn matches(&self, other: &Found, now_ms: i64) -> bool {
+        match (self, other) {
+            (Found::Value(one), Found::Value(other)) => one.at(now_ms) == other.at(now_ms),
+            (Found::TooLarge(one), Found::TooLarge(other)) => one == other,
+            (Found::Value(digest), Found::TooLarge(len))
+            | (Found::TooLarge(len), Found::Value(digest)) => {
+                (digest.len..=digest.len + digest.expiring.len() as u64).contains(len)
+            }
+        }
     }
 
     /// Reads a large value through a temporary file.
-    fn download(server: &mut Destination, key: &[u8]) -> Result<Found> {
+    fn download(server: &mut Destination, key: &[u8]) -> Result<Option<Found>> {
         let dir = temp_dir(None, "compare")?;
         let path = dir.path().join("payload");
         let mut file = std::fs::File::create(&path).map_err(Error::path("create", &path))?;
         if let Some(reply) = server.dump_to(key, &mut file)? {
-            return Found::of(&reply);
+            return Found::of(server, key, &reply);
         }
-        digest_of_payload(&Snapshot::open(&path, "a value")?.bytes).map(Found::Value)
+        let digest = digest_of_payload(&Snapshot::open(&path, "a value")?.bytes)?;
+        Ok(Some(Found::Value(digest)))
     }
 }
 
@@ -128,9 +159,9 @@ fn is_expiring(expire_ms: i64) -> bool {
 }
 
 impl Comparison {
-    /// Returns whether no key differs, and that is not just because none could be compared.
+    /// Returns whether no key differs.
     pub(super) fn has_passed(&self) -> bool {
-        self.different == 0 && (self.compared > 0 || self.too_large == 0)
+        self.different == 0
     }
 
     fn differs(&mut self, key: &[u8], reason: &str) {
@@ -153,18 +184,13 @@ impl Comparison {
 
         let mut batch = Vec::new();
         for ((key, time), value) in keys.iter().zip(times).zip(source.read(b"DUMP", keys)?) {
-            let digest = match Found::of(&value)? {
-                Found::Missing => continue,
-                Found::TooLarge => None,
-                Found::Value(digest) => Some(digest),
-            };
+            let Some(value) = Found::of(source, key, &value)? else { continue };
             let (expire_ms, tolerance_ms) = match time {
                 ABSENT => continue,
                 0.. if is_old => (started_ms + time, uncertainty_ms),
                 _ => (time, 0),
             };
-            batch
-                .push((key.clone(), Expected { digest, expire_ms, tolerance_ms, is_large: false }));
+            batch.push((key.clone(), Expected { value, expire_ms, tolerance_ms, is_large: false }));
         }
         Ok(batch)
     }
@@ -186,25 +212,26 @@ impl Comparison {
             if expected.is_large {
                 values.push(Found::download(destination, key)?);
             } else {
-                values.push(Found::of(&replies.next().expect("each key has a reply"))?);
+                let reply = replies.next().expect("each key has a reply");
+                values.push(Found::of(destination, key, &reply)?);
             }
         }
         let now_ms = now_ms();
 
         for (((key, expected), time), value) in keys.iter().zip(expected).zip(times).zip(values) {
-            let sum = expected.digest.as_ref().map(|digest| digest.at(now_ms));
+            let has_no_lasting_fields =
+                matches!(&expected.value, Found::Value(digest) if digest.at(now_ms) == 0);
+            if matches!(
+                (&value, &expected.value),
+                (Some(Found::TooLarge(_)), _) | (Some(_), Found::TooLarge(_))
+            ) {
+                self.too_large += 1;
+            }
+
             match value {
-                Found::Missing if is_expiring(expected.expire_ms) || sum == Some(0) => continue,
-                Found::Missing => self.differs(key, "is missing"),
-                Found::TooLarge => {
-                    self.too_large += 1;
-                    continue;
-                }
-                _ if sum.is_none() => {
-                    self.too_large += 1;
-                    continue;
-                }
-                Found::Value(digest) if Some(digest.at(now_ms)) != sum => {
+                None if is_expiring(expected.expire_ms) || has_no_lasting_fields => continue,
+                None => self.differs(key, "is missing"),
+                Some(value) if !value.matches(&expected.value, now_ms) => {
                     self.differs(key, "has another value");
                 }
                 _ if integer(time)?.abs_diff(expected.expire_ms) > expected.tolerance_ms => {
@@ -237,9 +264,9 @@ pub(super) fn with_snapshot(
         }
         let expire_ms = record.expire_ms.map_or(PERSISTENT, |time| time.max(0));
         if record.unsupported.is_none() && record.elements > 0 && !is_expiring(expire_ms) {
-            let digest = Some(digest(record.value)?);
+            let value = Found::Value(digest(record.value)?);
             let is_large = record.len > VALUE_LEN_MAX;
-            let expected = Expected { digest, expire_ms, tolerance_ms: 0, is_large };
+            let expected = Expected { value, expire_ms, tolerance_ms: 0, is_large };
             batch.push((record.key.into_owned(), expected));
             len += record.len;
         }
@@ -343,6 +370,16 @@ fn digest(value: Value<'_>) -> Result<Digest> {
     let mut consumer = Vec::new();
 
     value.decode(|element| {
+        digest.len += match &element {
+            Element::String(bytes) => bytes.len() as u64,
+            Element::ListElement(_)
+            | Element::SetMember(_)
+            | Element::HashField(_, _, None)
+            | Element::SortedSetMember(..)
+            | Element::StreamEntry(..) => 1,
+            _ => 0,
+        };
+
         let mut hasher = DefaultHasher::new();
         let out = &mut hasher;
         std::mem::discriminant(&element).hash(out);
@@ -386,11 +423,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_comparison_of_no_keys_does_not_claim_that_they_are_equal() {
-        for (compared, too_large, has_passed) in [(0, 0, true), (0, 1, false), (1, 1, true)] {
+    fn a_comparison_calls_only_the_keys_equal_that_it_has_read() {
+        for (compared, too_large, are_equal) in [(0, 0, false), (1, 1, false), (1, 0, true)] {
             let comparison = Comparison { compared, too_large, ..Comparison::default() };
-            assert_eq!(comparison.has_passed(), has_passed);
-            assert_eq!(comparison.to_string().contains("all are equal"), compared > 0);
+            assert_eq!(comparison.to_string().contains("all are equal"), are_equal);
+        }
+    }
+
+    #[test]
+    fn a_value_that_is_too_large_is_compared_by_its_length() {
+        // The expiring field may or may not be gone.
+        let hash = Found::Value(Digest { sum: 1, expiring: vec![(5, 1)], len: 10 });
+        for (len, is_match) in [(9, false), (10, true), (11, true), (12, false)] {
+            assert_eq!(Found::TooLarge(len).matches(&hash, 0), is_match);
+            assert_eq!(Found::TooLarge(len).matches(&Found::TooLarge(10), 0), len == 10);
         }
     }
 }
