@@ -12,7 +12,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::Connection;
 use super::io::{POLL_INTERVAL, PROGRESS_LEN};
 use super::parts::READ_LEN;
-use crate::core::memory::MemoryShare;
+use crate::core::memory::{MemoryShare, UNCOUNTED_LEN};
 
 /// The size of the buffers of a connection that has not logged in. Only a few of them at a time may
 /// receive a longer request.
@@ -64,10 +64,15 @@ impl Connection {
             return share.set(0, 0);
         }
 
+        let kept = self.state.kept_len() + blocked_len;
+        if kept > UNCOUNTED_LEN {
+            share.set_account(self.state.account());
+        }
+
         let forwarded = self.state.proxy.as_ref().map_or(0, |proxy| proxy.buffered_len());
         let input = self.input.held_len().saturating_sub(READ_LEN);
         let own = input + self.output.capacity() + self.batch.capacity();
-        share.set(own + forwarded + streamed_len + queued, self.state.kept_len() + blocked_len);
+        share.set(own + forwarded + streamed_len + queued, kept);
     }
 
     /// Returns whether the client may keep `len` more bytes.

@@ -18,6 +18,7 @@
 //! clients. A connection that has not logged in is no part of the budget, so it cannot use it up.
 
 use std::cell::Cell;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -42,10 +43,25 @@ const GATHERED_LEN_MIN: usize = 64 << 20;
 /// it keeps free for smaller clients.
 const FAIR_DIVISOR: usize = 8;
 
+/// The connections of one user together must leave this share of what they keep free for others.
+const USER_DIVISOR: usize = 16;
+
 /// The most replies that are streamed at once. Each has a thread.
 const STREAMS_MAX: usize = 128;
 /// The most connections that receive a long request before they have logged in.
 const LONG_LOGINS_MAX: usize = 32;
+
+/// The counter for the memory that a user keeps. It is a hash of the name, so that the counters need
+/// no upkeep. Two users with the same hash count as one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Account(u8);
+
+impl Account {
+    /// Returns the account of the user with this name.
+    pub fn of(name: &str) -> Self {
+        Self(BuildHasherDefault::<DefaultHasher>::new().hash_one(name).to_le_bytes()[0])
+    }
+}
 
 /// The memory that all clients hold.
 #[derive(Debug)]
@@ -59,6 +75,8 @@ pub struct ClientMemory {
     holders: AtomicUsize,
     /// The part of `total` that is kept.
     kept: AtomicUsize,
+    /// The part of `kept` of each [`Account`].
+    kept_by_account: [AtomicUsize; 256],
     /// The part of `total` that is in [shares for gathering](Self::share_for_gathering).
     gathered: AtomicUsize,
     /// The bytes in the tables of client tracking and in the script cache. They are not part of
@@ -84,6 +102,7 @@ impl Default for ClientMemory {
             total: AtomicUsize::new(0),
             holders: AtomicUsize::new(0),
             kept: AtomicUsize::new(0),
+            kept_by_account: [const { AtomicUsize::new(0) }; 256],
             gathered: AtomicUsize::new(0),
             cached: AtomicUsize::new(0),
             reserved: AtomicUsize::new(0),
@@ -165,6 +184,17 @@ impl ClientMemory {
         own + len <= UNCOUNTED_LEN || kept + len + (own + len) / FAIR_DIVISOR <= self.budget()
     }
 
+    /// Returns whether the connections of a user may keep `len` more bytes, and still leave room
+    /// for other users.
+    pub fn may_user_keep(&self, account: Account, len: usize) -> bool {
+        let kept = load(&self.kept) + load(&self.cached) + load(&self.reserved);
+        kept + len + (load(self.kept_by(account)) + len) / USER_DIVISOR <= self.budget()
+    }
+
+    fn kept_by(&self, account: Account) -> &AtomicUsize {
+        &self.kept_by_account[usize::from(account.0)]
+    }
+
     /// Reserves `len` bytes for a client of another node, if it [may keep](Self::may_keep) them.
     pub(crate) fn reserve(self: &Arc<Self>, len: usize) -> Option<Reservation> {
         self.may_keep(0, len).then(|| {
@@ -175,8 +205,8 @@ impl ClientMemory {
 
     /// Returns an empty share for one client.
     pub fn share(self: &Arc<Self>) -> MemoryShare {
-        let (len, kept) = Default::default();
-        MemoryShare { memory: self.clone(), len, kept, is_gathering: false }
+        let (len, kept, account) = Default::default();
+        MemoryShare { memory: self.clone(), len, kept, account, is_gathering: false }
     }
 
     /// Returns an empty share for the replies that the proxy gathers. They are sent only when the
@@ -289,10 +319,20 @@ pub struct MemoryShare {
     len: Cell<usize>,
     /// The part of `len` that is kept.
     kept: Cell<usize>,
+    account: Cell<Account>,
     is_gathering: bool,
 }
 
 impl MemoryShare {
+    /// Counts what the client keeps against `account` from now on.
+    pub fn set_account(&self, account: Account) {
+        let before = self.account.replace(account);
+        if before != account {
+            change(self.memory.kept_by(before), self.kept.get(), 0);
+            change(self.memory.kept_by(account), 0, self.kept.get());
+        }
+    }
+
     /// Sets the bytes that the client has in buffers, and those that it keeps. A client with few
     /// bytes writes to no memory that the threads share.
     pub fn set(&self, buffered: usize, kept: usize) {
@@ -308,6 +348,7 @@ impl MemoryShare {
         let memory = &*self.memory;
         change(&memory.total, len_before, len);
         change(&memory.kept, kept_before, kept);
+        change(memory.kept_by(self.account.get()), kept_before, kept);
         change(&memory.holders, (len_before > 0).into(), (len > 0).into());
         if self.is_gathering {
             change(&memory.gathered, len_before, len);

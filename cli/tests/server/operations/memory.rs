@@ -54,6 +54,26 @@ fn the_command_that_would_keep_too_much_gets_the_error() {
 }
 
 #[test]
+fn the_connections_of_one_user_leave_room_for_other_users() {
+    let server = Node::standalone("--maxmemory-clients 4mb");
+    let mut admin = server.client();
+    admin.run(&["acl setuser greedy on nopass ~* +@all"]);
+
+    // Each connection takes what the earlier ones have left.
+    let mut holders = Vec::new();
+    for _ in 0..6 {
+        let mut holder = server.client();
+        holder.run(&["auth greedy any"]);
+        let mut watch = |number| holder.ask(&format!("watch {number:04}{}", "x".repeat(10_000)));
+        assert!((0..300).any(|number| watch(number).starts_with("-OOM")));
+        holders.push(holder);
+    }
+
+    let set = format!("set a {}", "x".repeat(10_000));
+    assert_eq!(admin.transact(&[&*set; 10]), ["OK"; 10].join(" "));
+}
+
+#[test]
 fn many_short_keys_count_with_their_index() {
     let server = Node::standalone("--maxmemory-clients 200kb");
     let keys: Vec<_> = (0..1000).map(|number| number.to_string()).collect();

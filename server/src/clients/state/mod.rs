@@ -18,6 +18,7 @@ use strandline_redis::clients::{Subscriber, Topic};
 use crate::clients::ClientState;
 use crate::core::Core;
 use crate::core::client::Client;
+use crate::core::memory::{Account, UNCOUNTED_LEN};
 
 impl ClientState {
     /// Returns the bytes that the client's earlier commands have left in its session or its proxy.
@@ -27,7 +28,18 @@ impl ClientState {
 
     /// Returns whether the client may keep `len` more bytes.
     pub(crate) fn may_keep(&self, core: &Core, client: &Client, len: usize) -> bool {
-        client.no_evict.load(Ordering::Relaxed) || core.client_memory.may_keep(self.kept_len(), len)
+        let own = self.kept_len();
+        if own + len <= UNCOUNTED_LEN || client.no_evict.load(Ordering::Relaxed) {
+            return true;
+        }
+
+        let memory = &core.client_memory;
+        memory.may_keep(own, len) && memory.may_user_keep(self.account(), len)
+    }
+
+    /// Returns the account of the connection's user.
+    pub(crate) fn account(&self) -> Account {
+        Account::of(self.login.user().map_or("", |user| user.name()))
     }
 }
 

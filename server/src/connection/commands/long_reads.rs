@@ -31,7 +31,7 @@ use crate::core::{CommandId, slow};
 use crate::proxy::encode_error;
 
 /// The memory of a stream's thread, of its iterators and of the pieces on their way.
-const STREAM_LEN: usize = 2 << 20;
+const STREAM_LEN: usize = 4 << 20;
 
 /// The commands that write each element as they read it. All others are assumed to collect what
 /// they read first, and to hold it until their reply has been sent.
@@ -102,8 +102,15 @@ fn run(
 ) {
     let state = State::take(job, commands);
     let len_max = job.server.client_memory.running_len_max();
-    let budget = Budget::stopped_by(switch).holding_at_most(len_max);
-    let Measurement { reads, errors, len, held_len } = state.measure(&budget);
+    let measure = || state.measure(&Budget::stopped_by(switch).holding_at_most(len_max));
+
+    // The first run can fill the whole block cache. The allocator reuses that memory only when its
+    // thread allocates again or ends, and this one will mostly wait for the client.
+    let measurement = std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().name("long-read".into());
+        thread.spawn_scoped(scope, measure).ok()?.join().ok()
+    });
+    let Some(Measurement { reads, errors, len, held_len }) = measurement else { return };
 
     let (sender, pieces) = mpsc::channel(1);
     if measured.send((reads, LongReply { pieces, len, held_len, turn: Some(turn) })).is_err() {
