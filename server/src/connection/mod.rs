@@ -11,7 +11,7 @@
 //! none become free in time. A client that stops reading is eventually disconnected. While the store
 //! throttles writers, the replies to a batch are delayed in proportion to what it has written.
 //!
-//! What the connection holds is counted in `memory`. A reply that does not fit is streamed.
+//! `memory` counts the bytes of the connection. A reply that does not fit is streamed.
 //!
 //! Finished replies are sent before the connection waits for anything else. Otherwise a client
 //! could time out and repeat a write that has already succeeded.

@@ -130,7 +130,7 @@ fn run(
     }
 }
 
-/// What the first run has found.
+/// The result of the first run.
 #[derive(Default)]
 struct Measurement {
     reads: Reads,
