@@ -201,7 +201,11 @@ impl Machine for RecordingMachine {
             let (operation, has_session) = lock(&self.catalog)[&record.command];
             let reply = split_replies(replies, 1).expect("the operation has a reply")[0];
             // Executing a numbered request always writes a row, because its reply is cached.
-            let is_cached = |change| matches!(change, Ok(Change::Row(REPLIES, _, Some(_))));
+            // The same round can open a session, whose owner is a row with the highest number.
+            let is_cached = |change| match change {
+                Ok(Change::Row(REPLIES, key, Some(_))) => !key.ends_with(&[u8::MAX; 8]),
+                _ => false,
+            };
             if has_session && !round::decode(command)?.1.any(is_cached) {
                 let is_expired = registers::is_expired(reply);
                 let reason = if is_expired { Skipped::Expired } else { Skipped::Repeated };
