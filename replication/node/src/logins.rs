@@ -42,7 +42,7 @@ const WINDOW_US: u64 = 60_000_000;
 const LINES_MAX: usize = 10;
 /// The number of failures that raises the alarm.
 const ALARM_FAILURES: u64 = 10;
-/// How long the alarm lasts after that. Two windows keep a steady attack from raising it anew.
+/// How long the alarm lasts after that. Two windows keep a steady attack from raising it again.
 const ALARM_US: u64 = 2 * WINDOW_US;
 
 /// An attempt to log in.

@@ -1,7 +1,7 @@
 //! The addresses at which a member dials the peers that are not where the map has them.
 //!
 //! A peer that has moved cannot record its address before a majority reaches it there. A member
-//! therefore uses what it has [seen](Sighting) itself. What it has seen may have been a clone that is
+//! therefore uses what it has [seen](Sighting) itself. That process may have been a clone that is
 //! long gone, so no sighting outlasts the evidence against it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use crate::cluster::ClusterMap;
 use crate::cluster::nodes::NodeInfo;
 use crate::ids::NodeId;
 
-/// What a call has shown about the place of a peer.
+/// The address of a peer, as a call has shown it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Sighting {
     /// This member has accepted a link from the peer, which has announced these addresses.
