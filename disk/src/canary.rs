@@ -188,6 +188,8 @@ pub const WAITER_SERVED_OUTSIDE_ROUND: u8 = 119;
 pub const HEAD_IN_PART: u8 = 120;
 /// A round with changes replies before its entry is committed.
 pub const REPLY_BEFORE_COMMIT: u8 = 121;
+/// The first attempt at a request is executed although its repetition has left a receipt.
+pub const LATE_ATTEMPT_EXECUTED: u8 = 122;
 /// Background deletion removes only a few rows with each request.
 pub const DELETION_SLOWED: u8 = 160;
 /// A collection is deleted as a range while a mover is copying its rows.

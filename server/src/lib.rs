@@ -11,6 +11,7 @@
 //! | [`runtime`] | start, shutdown, housekeeping and the wiring of the parts |
 //! | [`connection`] | sockets, the pipeline, the batch and the dispatch of commands |
 //! | [`monitor`] | the status, metrics, the dashboard, alerts and `INFO` |
+//! | `fanout` | the server commands that the forward port executes on all nodes |
 //! | [`cluster`], [`replicaof`], `sentinel`, [`backup`], `export` | one feature each, with its state, commands and tasks |
 //! | [`clients`] | logins, transactions, subscriptions, tracking and overload control |
 //! | [`proxy`] | the forwarding of commands to the nodes that own their slots |
@@ -34,6 +35,7 @@ pub mod connection;
 pub mod core;
 pub mod error;
 mod export;
+mod fanout;
 #[cfg(test)]
 mod fixture;
 pub mod monitor;

@@ -58,7 +58,15 @@ fn preset(args: &DemoArgs) -> Result<Preset> {
         flags.insert(CHAIN_FLAGS);
     }
     // No demo cuts a link, and relays would lower the throughput that it reports.
-    Ok(Preset { topology, node_count: node_count.into(), flags, has_relays: false, canary: None })
+    Ok(Preset {
+        topology,
+        node_count: node_count.into(),
+        flags,
+        has_relays: false,
+        has_probes: false,
+        has_hanging_disks: false,
+        canary: None,
+    })
 }
 
 /// Waits for a leader and returns its id. A single node counts as the leader.

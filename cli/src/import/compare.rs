@@ -1,8 +1,8 @@
 //! Compares the destination with a snapshot or with a running source.
 //!
 //! Both sides serialize a key with `DUMP`. Their encodings and the order of unordered elements
-//! differ, so the payloads are decoded and compared by a digest of their elements. Of a value that
-//! exceeds the limit of `DUMP`, only the length is compared.
+//! differ, so the payloads are decoded and compared by a digest of their elements. A value that
+//! exceeds the limit of `DUMP` is read in [pieces](super::pieces) instead.
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -14,7 +14,7 @@ use strandline_redis::rdb::{Element, Record, Value};
 
 use super::destination::{Destination, quote, successful};
 use super::source::Endpoint;
-use super::{Options, Snapshot, now_ms, refused};
+use super::{Options, Snapshot, now_ms, pieces, refused};
 use crate::error::{Error, Result};
 use crate::harness::{progress_bar, temp_dir};
 
@@ -34,29 +34,18 @@ const ABSENT: i64 = -2;
 pub(super) struct Comparison {
     compared: u64,
     different: u64,
-    /// The compared keys that exceed the limit of `DUMP`.
-    too_large: u64,
     examples: Vec<String>,
 }
 
 impl fmt::Display for Comparison {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Comparison { compared, different, too_large, examples } = self;
+        let Comparison { compared, different, examples } = self;
         match different {
             0 if *compared == 0 => {
                 write!(out, "nothing was compared: the source has no lasting keys")?;
             }
-            0 if *too_large > 0 => {
-                write!(out, "compared {compared} keys with the source: found no difference")?;
-            }
             0 => write!(out, "compared {compared} keys with the source: all are equal")?,
             _ => write!(out, "compared {compared} keys with the source: {different} differ")?,
-        }
-        if *too_large > 0 {
-            write!(
-                out,
-                "\n{too_large} of them are so large that only their lengths were compared"
-            )?;
         }
         examples.iter().try_for_each(|example| write!(out, "\n  {example}"))?;
         if *different > 0 {
@@ -73,11 +62,83 @@ struct Digest {
     sum: u64,
     /// The time and the hash of each expiring hash field.
     expiring: Vec<(u64, u64)>,
-    /// The bytes of a string, or the elements of a collection that do not expire by themselves.
-    len: u64,
+    /// The number of elements so far.
+    position: u64,
+    /// The names of the last consumer group and of its last consumer.
+    group: Vec<u8>,
+    consumer: Vec<u8>,
 }
 
 impl Digest {
+    /// Interprets the reply of `server` to `DUMP key`. Returns `None` if the key does not exist.
+    fn of(server: &mut Destination, key: &[u8], reply: &Reply) -> Result<Option<Digest>> {
+        match reply {
+            Reply::Error(text) if text.contains("over the limit") => Self::of_pieces(server, key),
+            reply => digest_of(reply),
+        }
+    }
+
+    /// Reads a value without `DUMP`.
+    fn of_pieces(server: &mut Destination, key: &[u8]) -> Result<Option<Digest>> {
+        let mut digest = Digest::default();
+        let exists = pieces::read(server, key, &mut |element| digest.add(element))?;
+        Ok(exists.then_some(digest))
+    }
+
+    /// Reads a large value through a temporary file.
+    fn download(server: &mut Destination, key: &[u8]) -> Result<Option<Digest>> {
+        let dir = temp_dir(None, "compare")?;
+        let path = dir.path().join("payload");
+        let mut file = std::fs::File::create(&path).map_err(Error::path("create", &path))?;
+        if let Some(reply) = server.dump_to(key, &mut file)? {
+            return Digest::of(server, key, &reply);
+        }
+        digest_of_payload(&Snapshot::open(&path, "a value")?.bytes).map(Some)
+    }
+
+    /// Adds the hash of an element, so that the order matters only in a list and among the pieces
+    /// of a string. The times and counters of consumers are left out, because Redis does not
+    /// replicate all of them exactly.
+    fn add(&mut self, element: Element<'_>) {
+        let mut hasher = DefaultHasher::new();
+        let out = &mut hasher;
+        std::mem::discriminant(&element).hash(out);
+        match element {
+            // Only Redis caches the count in the header of a HyperLogLog.
+            Element::String(bytes)
+                if self.position == 0 && bytes.len() >= 16 && bytes.starts_with(b"HYLL") =>
+            {
+                (&bytes[..8], &bytes[16..]).hash(out);
+            }
+            Element::SetMember(bytes) => bytes.hash(out),
+            Element::String(bytes) | Element::ListElement(bytes) => {
+                (self.position, bytes).hash(out)
+            }
+            Element::HashField(field, value, None) => (field, value).hash(out),
+            Element::HashField(field, value, Some(time)) => {
+                (field, value, time).hash(out);
+                self.expiring.push((time, hasher.finish()));
+                return;
+            }
+            // Adding zero turns -0 into 0.
+            Element::SortedSetMember(name, score) => (name, (score + 0.0).to_bits()).hash(out),
+            Element::StreamEntry(id, strings) => (id.ms, id.seq, strings).hash(out),
+            Element::StreamState { last_id: id, .. } => (id.ms, id.seq).hash(out),
+            Element::Group { name, last_delivered: id, .. } => {
+                self.group = name.to_vec();
+                (name, id.ms, id.seq).hash(out);
+            }
+            Element::Consumer { name, .. } => {
+                self.consumer = name.to_vec();
+                return;
+            }
+            Element::Pending { id, .. } => (&self.group, &self.consumer, id.ms, id.seq).hash(out),
+        }
+
+        self.sum = self.sum.wrapping_add(hasher.finish());
+        self.position += 1;
+    }
+
     /// Returns the sum for the elements that neither server can have expired at `now_ms`. It is 0
     /// if there are none.
     fn at(&self, now_ms: i64) -> u64 {
@@ -91,67 +152,12 @@ impl Digest {
 
 /// A key as the source has it.
 struct Expected {
-    value: Found,
+    value: Digest,
     expire_ms: i64,
     /// The uncertainty of `expire_ms`.
     tolerance_ms: u64,
     /// Whether the value is too large to be held in memory.
     is_large: bool,
-}
-
-/// A value as a server or a file has it.
-enum Found {
-    /// The length of a value that exceeds the limit of `DUMP`.
-    TooLarge(u64),
-    Value(Digest),
-}
-
-impl Found {
-    /// Interprets the reply of `server` to `DUMP key`. Returns `None` if the key does not exist.
-    fn of(server: &mut Destination, key: &[u8], reply: &Reply) -> Result<Option<Found>> {
-        if !matches!(reply, Reply::Error(text) if text.contains("over the limit")) {
-            return Ok(digest_of(reply)?.map(Found::Value));
-        }
-
-        let keys = [key.to_vec()];
-        let Reply::Status(kind) = server.read(b"TYPE", &keys)?.remove(0) else {
-            return Err(refused(format!("cannot find the type of {}", quote(key))));
-        };
-        let name: &[u8] = match kind.as_str() {
-            "list" => b"LLEN",
-            "set" => b"SCARD",
-            "zset" => b"ZCARD",
-            "hash" => b"HLEN",
-            "stream" => b"XLEN",
-            _ => b"STRLEN",
-        };
-        let len = read_integers(server, name, &keys)?.remove(0);
-        Ok(Some(Found::TooLarge(len.unsigned_abs())))
-    }
-
-    /// Returns whether nothing that is known of the two values differs at `now_ms`.
-    fn matches(&self, other: &Found, now_ms: i64) -> bool {
-        match (self, other) {
-            (Found::Value(one), Found::Value(other)) => one.at(now_ms) == other.at(now_ms),
-            (Found::TooLarge(one), Found::TooLarge(other)) => one == other,
-            (Found::Value(digest), Found::TooLarge(len))
-            | (Found::TooLarge(len), Found::Value(digest)) => {
-                (digest.len..=digest.len + digest.expiring.len() as u64).contains(len)
-            }
-        }
-    }
-
-    /// Reads a large value through a temporary file.
-    fn download(server: &mut Destination, key: &[u8]) -> Result<Option<Found>> {
-        let dir = temp_dir(None, "compare")?;
-        let path = dir.path().join("payload");
-        let mut file = std::fs::File::create(&path).map_err(Error::path("create", &path))?;
-        if let Some(reply) = server.dump_to(key, &mut file)? {
-            return Found::of(server, key, &reply);
-        }
-        let digest = digest_of_payload(&Snapshot::open(&path, "a value")?.bytes)?;
-        Ok(Some(Found::Value(digest)))
-    }
 }
 
 fn is_expiring(expire_ms: i64) -> bool {
@@ -184,7 +190,7 @@ impl Comparison {
 
         let mut batch = Vec::new();
         for ((key, time), value) in keys.iter().zip(times).zip(source.read(b"DUMP", keys)?) {
-            let Some(value) = Found::of(source, key, &value)? else { continue };
+            let Some(value) = Digest::of(source, key, &value)? else { continue };
             let (expire_ms, tolerance_ms) = match time {
                 ABSENT => continue,
                 0.. if is_old => (started_ms + time, uncertainty_ms),
@@ -210,28 +216,20 @@ impl Comparison {
         let mut values = Vec::new();
         for (key, expected) in keys.iter().zip(&expected) {
             if expected.is_large {
-                values.push(Found::download(destination, key)?);
+                values.push(Digest::download(destination, key)?);
             } else {
                 let reply = replies.next().expect("each key has a reply");
-                values.push(Found::of(destination, key, &reply)?);
+                values.push(Digest::of(destination, key, &reply)?);
             }
         }
         let now_ms = now_ms();
 
         for (((key, expected), time), value) in keys.iter().zip(expected).zip(times).zip(values) {
-            let has_no_lasting_fields =
-                matches!(&expected.value, Found::Value(digest) if digest.at(now_ms) == 0);
-            if matches!(
-                (&value, &expected.value),
-                (Some(Found::TooLarge(_)), _) | (Some(_), Found::TooLarge(_))
-            ) {
-                self.too_large += 1;
-            }
-
+            let has_no_lasting_fields = expected.value.at(now_ms) == 0;
             match value {
                 None if is_expiring(expected.expire_ms) || has_no_lasting_fields => continue,
                 None => self.differs(key, "is missing"),
-                Some(value) if !value.matches(&expected.value, now_ms) => {
+                Some(value) if value.at(now_ms) != expected.value.at(now_ms) => {
                     self.differs(key, "has another value");
                 }
                 _ if integer(time)?.abs_diff(expected.expire_ms) > expected.tolerance_ms => {
@@ -264,7 +262,7 @@ pub(super) fn with_snapshot(
         }
         let expire_ms = record.expire_ms.map_or(PERSISTENT, |time| time.max(0));
         if record.unsupported.is_none() && record.elements > 0 && !is_expiring(expire_ms) {
-            let value = Found::Value(digest(record.value)?);
+            let value = digest(record.value)?;
             let is_large = record.len > VALUE_LEN_MAX;
             let expected = Expected { value, expire_ms, tolerance_ms: 0, is_large };
             batch.push((record.key.into_owned(), expected));
@@ -361,58 +359,16 @@ fn digest_of_payload(payload: &[u8]) -> Result<Digest> {
     digest(value.ok_or_else(|| refused("a reply to DUMP has an unknown format".into()))?)
 }
 
-/// Adds up the hashes of the elements, so that their order matters only in a list. The times and
-/// counters of consumers are left out, because Redis does not replicate all of them exactly.
 fn digest(value: Value<'_>) -> Result<Digest> {
     let mut digest = Digest::default();
-    let mut position = 0_u64;
-    let mut group = Vec::new();
-    let mut consumer = Vec::new();
-
     value.decode(|element| {
-        digest.len += match &element {
-            Element::String(bytes) => bytes.len() as u64,
-            Element::ListElement(_)
-            | Element::SetMember(_)
-            | Element::HashField(_, _, None)
-            | Element::SortedSetMember(..)
-            | Element::StreamEntry(..) => 1,
-            _ => 0,
-        };
-
-        let mut hasher = DefaultHasher::new();
-        let out = &mut hasher;
-        std::mem::discriminant(&element).hash(out);
         match element {
-            // Only Redis caches the count in the header of a HyperLogLog.
-            Element::String(bytes) if bytes.len() >= 16 && bytes.starts_with(b"HYLL") => {
-                (&bytes[..8], &bytes[16..]).hash(out);
+            Element::String(bytes) if !bytes.is_empty() => {
+                let pieces = bytes.chunks(pieces::PIECE_LEN);
+                pieces.for_each(|piece| digest.add(Element::String(piece)));
             }
-            Element::String(bytes) | Element::SetMember(bytes) => bytes.hash(out),
-            Element::ListElement(bytes) => (position, bytes).hash(out),
-            Element::HashField(field, value, None) => (field, value).hash(out),
-            Element::HashField(field, value, Some(time)) => {
-                (field, value, time).hash(out);
-                digest.expiring.push((time, hasher.finish()));
-                return Ok(());
-            }
-            // Adding zero turns -0 into 0.
-            Element::SortedSetMember(name, score) => (name, (score + 0.0).to_bits()).hash(out),
-            Element::StreamEntry(id, strings) => (id.ms, id.seq, strings).hash(out),
-            Element::StreamState { last_id: id, .. } => (id.ms, id.seq).hash(out),
-            Element::Group { name, last_delivered: id, .. } => {
-                group = name.to_vec();
-                (name, id.ms, id.seq).hash(out);
-            }
-            Element::Consumer { name, .. } => {
-                consumer = name.to_vec();
-                return Ok(());
-            }
-            Element::Pending { id, .. } => (&group, &consumer, id.ms, id.seq).hash(out),
+            element => digest.add(element),
         }
-
-        digest.sum = digest.sum.wrapping_add(hasher.finish());
-        position += 1;
         Ok::<(), CommandError>(())
     })?;
     Ok(digest)
@@ -420,23 +376,64 @@ fn digest(value: Value<'_>) -> Result<Digest> {
 
 #[cfg(test)]
 mod tests {
+    use strandline_server::config::{Config, Origin};
+    use strandline_server::runtime::start::start;
+
     use super::*;
+    use crate::harness::access::Certificates;
 
     #[test]
     fn a_comparison_calls_only_the_keys_equal_that_it_has_read() {
-        for (compared, too_large, are_equal) in [(0, 0, false), (1, 1, false), (1, 0, true)] {
-            let comparison = Comparison { compared, too_large, ..Comparison::default() };
+        for (compared, are_equal) in [(0, false), (1, true)] {
+            let comparison = Comparison { compared, ..Comparison::default() };
             assert_eq!(comparison.to_string().contains("all are equal"), are_equal);
         }
     }
 
     #[test]
-    fn a_value_that_is_too_large_is_compared_by_its_length() {
-        // The expiring field may or may not be gone.
-        let hash = Found::Value(Digest { sum: 1, expiring: vec![(5, 1)], len: 10 });
-        for (len, is_match) in [(9, false), (10, true), (11, true), (12, false)] {
-            assert_eq!(Found::TooLarge(len).matches(&hash, 0), is_match);
-            assert_eq!(Found::TooLarge(len).matches(&Found::TooLarge(10), 0), len == 10);
+    fn a_value_that_is_read_in_pieces_has_the_digest_of_its_dump() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = Config::default();
+        for (name, value) in [("port", "0"), ("dir", dir.path().to_str().unwrap())] {
+            config.set(name, value, Origin::Command).unwrap();
         }
+        let running = start(config).unwrap();
+        let url = format!("redis://{}", running.addresses()[0]);
+        let endpoint = Endpoint::parse(&url, &Certificates::default(), None).unwrap().unwrap();
+        let mut server = Destination::connect(&endpoint).unwrap();
+
+        // Each line is sent for 20 values of N.
+        let long = "x".repeat(100);
+        let mut digests = std::collections::BTreeSet::new();
+        for (key, line) in [
+            ("string", "setrange string 10N000 X"),
+            ("list", "rpush list NX"),
+            ("set", "sadd set NX"),
+            ("sorted", "zadd sorted -0.N NX inf N"),
+            ("hash", "hset hash NX N"),
+            ("hash", "hsetex hash pxat 41024448000N fields 1 N v"),
+            ("stream", "xadd stream 1-N field N"),
+            ("stream", "xgroup create stream groupN 0"),
+            ("stream", "xreadgroup group group10 reader streams stream >"),
+            ("stream", "xreadgroup group group11 readerN count 1 streams stream >"),
+        ] {
+            for number in 10..30 {
+                let line = line.replace('N', &number.to_string()).replace('X', &long);
+                server.write(line.split(' ').map(Vec::from).collect(), 0).unwrap();
+            }
+
+            let key = key.as_bytes();
+            let dump = server.read(b"DUMP", &[key.to_vec()]).unwrap().remove(0);
+            let whole = digest_of(&dump).unwrap().unwrap().at(0);
+            assert_eq!(
+                Digest::of_pieces(&mut server, key).unwrap().unwrap().at(0),
+                whole,
+                "{line}"
+            );
+            assert!(digests.insert(whole), "{line}");
+        }
+
+        assert!(Digest::of_pieces(&mut server, b"absent").unwrap().is_none());
+        running.finish().unwrap();
     }
 }

@@ -474,6 +474,13 @@ impl Destination {
         Ok(self.execute(&requests)?.into_iter().flatten().collect())
     }
 
+    /// Sends a command that reads `key`, and returns the reply.
+    pub(super) fn read_key(&mut self, key: &[u8], command: Command) -> Result<Reply> {
+        self.flush()?;
+        let slot = if self.is_sharded { slot_of(key) } else { 0 };
+        Ok(self.execute(&[Request { slot, commands: vec![command] }])?.remove(0).remove(0))
+    }
+
     /// Selects each database that has keys, and passes its number and batches of keys to `each`.
     pub(super) fn scan_databases(
         &mut self,

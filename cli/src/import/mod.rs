@@ -21,6 +21,7 @@ mod extensions;
 mod files;
 mod follow;
 mod keys;
+mod pieces;
 mod source;
 mod spool;
 mod translate;

@@ -51,6 +51,7 @@ fn slots_move_between_groups_without_loss() {
     let stats = run("sharded", 1..4);
     assert!(stats.slot_moves > 0 && stats.slot_moves_cancelled > 0 && stats.kills > 0, "{stats:?}");
     assert!(stats.scripts > 0 && stats.transactions > 0 && stats.news > 0, "{stats:?}");
+    assert!(stats.replayed > 0, "{stats:?}");
 }
 
 #[test]

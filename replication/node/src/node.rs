@@ -1,5 +1,6 @@
 //! [`Node`]: one process's membership in a cluster.
 
+mod departure;
 mod host;
 pub(crate) mod layout;
 mod named;
@@ -18,8 +19,8 @@ use strandline_disk::{Disk, RealDisk};
 use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId, keyspace_create_entry, with_reserve};
 use strandline_replication::cluster::joining::{Answer, ClusterSettings, Purpose};
 use strandline_replication::cluster::{
-    ClusterMap, Controller, DEFAULT_DATABASE, Health, Liveness, MapChange, NODE_REPLICAS_MAX,
-    NodeEntry,
+    ChangeError, ClusterMap, Controller, DEFAULT_DATABASE, Health, Liveness, MapChange,
+    NODE_REPLICAS_MAX, NodeEntry,
 };
 use strandline_replication::group::{
     ClusterId, Failure, GroupConfig, GroupId, GroupMember, Machine, NodeId, NodeList, Refusal,
@@ -186,7 +187,12 @@ impl Node {
     /// [`Error::Map`], after at most 10 s. The change can still take effect only after
     /// [`ChangeError::Unknown`](crate::cluster::ChangeError::Unknown).
     pub async fn change_map(&self, change: MapChange) -> Result<Arc<ClusterMap>> {
-        Ok(self.inner.network.control.change(change).await?)
+        let warned = departure::announce(self, &change).await;
+        let changed = self.inner.network.control.change(change).await;
+        if let Some(warned) = warned.filter(|_| matches!(changed, Err(ChangeError::Refused(_)))) {
+            departure::call_off(self, warned);
+        }
+        Ok(changed?)
     }
 
     /// Changes the route, the commit rule or the minimum of replicas in sync, and blocks until the
@@ -218,6 +224,12 @@ impl Node {
     /// Returns a receiver that is notified whenever [`liveness`](Node::liveness) changes.
     pub fn watch_liveness(&self) -> watch::Receiver<Arc<Liveness>> {
         self.inner.network.control.watch_liveness()
+    }
+
+    /// The peers to which this node cannot connect because a setting such as the cluster name or
+    /// the secret differs, each with a description of the difference.
+    pub fn mismatches(&self) -> BTreeMap<NodeId, String> {
+        self.inner.network.peers.mismatches()
     }
 
     /// The counts of the heartbeat datagrams that were sent, accepted and rejected.
@@ -392,10 +404,33 @@ impl Node {
         self.inner.network.services.request(peer, service, body).await
     }
 
+    /// Like [`request`](Node::request), but the request arrives after everything that this node's
+    /// replica of `group` has sent to `peer` so far.
+    ///
+    /// # Errors
+    ///
+    /// As for [`request`](Node::request).
+    #[doc(hidden)]
+    pub async fn request_behind(
+        &self,
+        group: GroupId,
+        peer: NodeId,
+        service: u8,
+        body: Vec<u8>,
+    ) -> std::result::Result<Vec<u8>, RequestError> {
+        self.inner.network.services.request_behind(group, peer, service, body).await
+    }
+
     /// Like [`request`](Node::request), without a response and without waiting. Notifications
     /// arrive in order, but any may be lost. Returns false if this one certainly is.
     pub fn notify(&self, peer: NodeId, service: u8, body: Vec<u8>) -> bool {
         self.inner.network.services.notify(peer, service, body)
+    }
+
+    /// Returns a future that ends when a connection with `peer` ends after this call. Notifications
+    /// in either direction may have been lost then.
+    pub fn interruption(&self, peer: NodeId) -> impl Future<Output = ()> + Send + use<> {
+        self.inner.network.services.interruption(peer)
     }
 
     /// Runs a task on the Tokio runtime of the node's `services` thread. The task must not block,

@@ -1,5 +1,6 @@
 //! The settings of a node and of its group.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,6 +31,8 @@ pub struct NodeOptions {
     pub is_host_unknown: bool,
     /// The peer addresses of the listed nodes.
     pub join: Vec<String>,
+    /// The client address of each listed server, by its peer address.
+    pub servers: BTreeMap<String, String>,
     /// A secret or TLS is required unless all nodes have loopback addresses. Only TLS encrypts.
     pub security: Security,
     /// The file from which the shared secret is loaded, in place of the one in `security`.
@@ -92,8 +95,10 @@ impl NodeOptions {
     /// Creates the options of a node with the addresses, role and name in `entry`. With an empty
     /// list, the node waits until it [meets](crate::Joining::meet) another.
     pub fn of_entry(entry: NodeEntry, join: &[Listed]) -> Self {
+        let servers = join.iter().filter(|node| !node.address.is_empty());
+        let servers = servers.map(|one| (one.peer_address.clone(), one.address.clone())).collect();
         let join = join.iter().map(|node| node.peer_address.clone()).collect();
-        Self { entry, join, ..Self::default() }
+        Self { entry, join, servers, ..Self::default() }
     }
 
     /// Checks the options without opening a node.

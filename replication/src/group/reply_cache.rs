@@ -77,6 +77,22 @@ impl ReplyCache {
         }
     }
 
+    /// Returns the open sessions, least recently used first.
+    pub fn sessions(&self) -> impl ExactSizeIterator<Item = u64> {
+        self.sessions.by_use()
+    }
+
+    /// Closes a session and deletes its replies. A caller that does this whenever the table is full
+    /// chooses for itself which sessions are evicted.
+    ///
+    /// # Errors
+    ///
+    /// If the store cannot be read.
+    pub fn close_session(&mut self, session: u64, changes: &mut Changes<'_>) -> Result<()> {
+        self.sessions.close(session);
+        self.delete(session, 0, u64::MAX, changes)
+    }
+
     /// Returns whether the request's session is open, and has not reached the previous number.
     pub fn leaves_gap(&self, request: Request) -> bool {
         let previous = request.number.saturating_sub(1);
@@ -140,6 +156,11 @@ impl ReplyCache {
         } else {
             self.sessions.open(index.0);
         }
+    }
+
+    /// Repeats what [`close_session`](Self::close_session) did to the table on a leader.
+    pub fn replay_close(&mut self, session: u64) {
+        self.sessions.close(session);
     }
 
     /// Appends the table of sessions to a state machine's state.

@@ -69,6 +69,18 @@ impl Sessions {
         Some(least)
     }
 
+    /// Closes a session, if it is open.
+    pub(super) fn close(&mut self, id: u64) {
+        if let Some(session) = self.open.remove(&id) {
+            self.by_use.remove(&(session.used, id));
+        }
+    }
+
+    /// Returns the open sessions, least recently used first.
+    pub(super) fn by_use(&self) -> impl ExactSizeIterator<Item = u64> {
+        self.by_use.iter().map(|(_, id)| *id)
+    }
+
     /// The highest number that a session has executed, or `None` if it is not open.
     pub(super) fn highest(&self, session: u64) -> Option<u64> {
         self.open.get(&session).map(|session| session.highest)

@@ -7,7 +7,7 @@
 //! | [`Failure`] | says whether a command that got an error was executed |
 //! | [`Connection`] | a blocking, pipelined connection, with [`Tls`] and a [`Login`] if needed |
 //!
-//! The first three do no I/O. The proxy uses them with its own asynchronous sockets.
+//! The first three do no I/O. The proxy uses them on its lanes.
 //!
 //! A server is not trusted. The size and the nesting of its replies, and the time that it takes to
 //! send them, are limited, so connecting to the wrong address gives an error and nothing worse.

@@ -85,6 +85,10 @@ pub enum CommandError {
     /// whole request, which is usually executed again on another thread.
     #[error("ERR the command needs too much work; split it into smaller commands")]
     NotBrief,
+    /// Too many earlier messages are still on their way to other nodes. This error rolls back the
+    /// whole request, which its connection sends again later.
+    #[error("TRYAGAIN too many messages are waiting for other nodes")]
+    Congested,
     /// The slot of a key is not open in this group. This error rolls back the whole request.
     #[error(transparent)]
     Closed(#[from] Closed),
@@ -113,6 +117,7 @@ impl CommandError {
             self,
             Self::OverBudget { .. }
                 | Self::NotBrief
+                | Self::Congested
                 | Self::Closed(_)
                 | Self::CrossSlot
                 | Self::Aborted(_)

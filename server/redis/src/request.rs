@@ -7,6 +7,8 @@
 //! +--------+---------+-------+-------+--------+--------+---------+--------+----------+
 //! ```
 //!
+//! If the request has a [`Receipt`], its 16 bytes stand between the tracker and the arguments.
+//!
 //! Requests travel from a connection to the leader of its group. They are never logged.
 
 use strandline_engine::{ENTRY_HEADER_LEN, EntryHeader, EntryKind, Error, Result};
@@ -19,11 +21,23 @@ const CLIENT_AT: usize = 8;
 const TICKET_AT: usize = 16;
 const TRACKER_AT: usize = 24;
 const HEADER_LEN: usize = 32;
+const RECEIPT_LEN: usize = 16;
 const LENGTH_LEN: usize = 4;
 
 // The flags.
 const BRIEF: u8 = 1;
 const PROXIED: u8 = 2;
+const HAS_RECEIPT: u8 = 4;
+const REPEATED: u8 = 8;
+
+/// Identifies a request that its sender may repeat. A group executes it at most once.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Receipt {
+    /// A random number, which is never 0.
+    pub id: u64,
+    /// The Unix time at which the request was first sent. It is the same in every repetition.
+    pub sent_ms: u64,
+}
 
 /// The fixed part of a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,6 +54,10 @@ pub struct Envelope {
     pub ticket: u64,
     /// The token of the client in its node's tracking table, or 0.
     pub tracker: u64,
+    /// Identifies the request, if its sender may repeat it.
+    pub receipt: Option<Receipt>,
+    /// Whether it was sent with this receipt before, and the outcome is unknown to the sender.
+    pub is_repeated: bool,
 }
 
 impl Envelope {
@@ -58,10 +76,14 @@ pub fn encode<'a>(
 ) {
     let sizes = |(count, len), argument: &[u8]| (count + 1, len + LENGTH_LEN + argument.len());
     let (count, body_len) = arguments.clone().fold((0_u32, 0), sizes);
-    into.reserve(ENTRY_HEADER_LEN + HEADER_LEN + body_len);
+    let receipt_len = envelope.receipt.map_or(0, |_| RECEIPT_LEN);
+    into.reserve(ENTRY_HEADER_LEN + HEADER_LEN + receipt_len + body_len);
 
     let flag = |is_set: bool, bit: u8| if is_set { bit } else { 0 };
-    let flags = flag(envelope.is_brief, BRIEF) | flag(envelope.is_proxied, PROXIED);
+    let flags = flag(envelope.is_brief, BRIEF)
+        | flag(envelope.is_proxied, PROXIED)
+        | flag(envelope.receipt.is_some(), HAS_RECEIPT)
+        | flag(envelope.is_repeated, REPEATED);
     into.extend_from_slice(&header.encode());
     into.extend_from_slice(&envelope.opcode.to_le_bytes());
     into.extend_from_slice(&[FORMAT_VERSION, flags]);
@@ -69,6 +91,11 @@ pub fn encode<'a>(
     into.extend_from_slice(&envelope.client.to_le_bytes());
     into.extend_from_slice(&envelope.ticket.to_le_bytes());
     into.extend_from_slice(&envelope.tracker.to_le_bytes());
+    if let Some(Receipt { id, sent_ms }) = envelope.receipt {
+        into.extend_from_slice(&id.to_le_bytes());
+        into.extend_from_slice(&sent_ms.to_le_bytes());
+    }
+
     for argument in arguments {
         let len = u32::try_from(argument.len()).expect("the protocol bounds the length");
         into.extend_from_slice(&len.to_le_bytes());
@@ -112,10 +139,17 @@ pub fn decode(request: &[u8], spans: &mut Vec<Span>) -> Result<Envelope> {
         return Err(malformed(0, "the header is truncated"));
     };
     check_version(header[2].into())?;
-    if header[FLAGS_AT] & !(BRIEF | PROXIED) != 0 {
+    if header[FLAGS_AT] & !(BRIEF | PROXIED | HAS_RECEIPT | REPEATED) != 0 {
         return Err(malformed(FLAGS_AT, "a flag is unknown"));
     }
-    let word = |at: usize| u64::from_le_bytes(*header[at..].first_chunk().expect("it is in range"));
+    let has_receipt = header[FLAGS_AT] & HAS_RECEIPT != 0;
+    let mut at = if has_receipt { HEADER_LEN + RECEIPT_LEN } else { HEADER_LEN };
+    if request.len() < at {
+        return Err(malformed(HEADER_LEN, "the receipt is truncated"));
+    }
+
+    let word =
+        |at: usize| u64::from_le_bytes(*request[at..].first_chunk().expect("it is in range"));
     let envelope = Envelope {
         opcode: u16::from_le_bytes([header[0], header[1]]),
         is_brief: header[FLAGS_AT] & BRIEF != 0,
@@ -123,12 +157,14 @@ pub fn decode(request: &[u8], spans: &mut Vec<Span>) -> Result<Envelope> {
         client: word(CLIENT_AT),
         ticket: word(TICKET_AT),
         tracker: word(TRACKER_AT),
+        receipt: has_receipt
+            .then(|| Receipt { id: word(HEADER_LEN), sent_ms: word(HEADER_LEN + 8) }),
+        is_repeated: header[FLAGS_AT] & REPEATED != 0,
     };
 
     let count = u32::from_le_bytes([header[4], header[5], header[6], header[7]]);
     spans.clear();
     spans.push(Span::default());
-    let mut at = HEADER_LEN;
     for _ in 0..count {
         let Some(length) = request[at..].first_chunk::<LENGTH_LEN>() else {
             return Err(malformed(at, "the length of an argument is truncated"));
@@ -175,5 +211,25 @@ mod tests {
             assert!(decode(&request[..end], &mut spans).is_err(), "cut at {end}");
         }
         assert!(decode(&[request, b"x"].concat(), &mut spans).is_err());
+    }
+
+    #[test]
+    fn a_receipt_follows_the_fixed_part() {
+        let mut bytes = Vec::new();
+        let receipt = Some(Receipt { id: 5, sent_ms: 6 });
+        let envelope = Envelope { receipt, is_repeated: true, ..Envelope::internal(1024) };
+        let header = EntryHeader::of_kind(EntryKind::COMMAND);
+        encode(&mut bytes, &header, envelope, [&b"v"[..]].into_iter());
+
+        let request = &bytes[ENTRY_HEADER_LEN..];
+        let start = [0, 4, FORMAT_VERSION, 12, 1, 0, 0, 0];
+        let words = [0_u64, 0, 0, 5, 6].map(u64::to_le_bytes).concat();
+        assert_eq!(request, [&start[..], &words, b"\x01\0\0\0v"].concat());
+
+        let mut spans = Vec::new();
+        assert_eq!(decode(request, &mut spans).unwrap(), envelope);
+        for end in 0..request.len() {
+            assert!(decode(&request[..end], &mut spans).is_err(), "cut at {end}");
+        }
     }
 }

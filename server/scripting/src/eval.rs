@@ -5,8 +5,8 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, OnceLock};
 use std::thread::ThreadId;
 use std::time::Instant;
 
@@ -28,10 +28,10 @@ pub const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
 const SCRIPT_HELP: [&str; 5] = [
     "SCRIPT <subcommand> [<arg> ...]. Subcommands are:",
-    "EXISTS <sha1> [<sha1> ...]: say which scripts are in this node's cache.",
-    "FLUSH [ASYNC|SYNC]: empty this node's cache.",
-    "KILL: stop the scripts that are running on this node, and discard their writes.",
-    "LOAD <script>: compile a script and add it to this node's cache.",
+    "EXISTS <sha1> [<sha1> ...]: say which scripts are in the cache.",
+    "FLUSH [ASYNC|SYNC]: empty the cache.",
+    "KILL: stop the scripts that are running, and discard their writes.",
+    "LOAD <script>: compile a script and add it to the cache.",
 ];
 
 const FUNCTION_HELP: [&str; 9] = [
@@ -39,11 +39,11 @@ const FUNCTION_HELP: [&str; 9] = [
     "DELETE <library>: delete a library with its functions.",
     "DUMP: return a payload with all libraries.",
     "FLUSH [ASYNC|SYNC]: delete all libraries.",
-    "KILL: stop the functions that are running on this node, and discard their writes.",
+    "KILL: stop the functions that are running, and discard their writes.",
     "LIST [LIBRARYNAME <pattern>] [WITHCODE]: describe the libraries.",
     "LOAD [REPLACE] <code>: add a library, whose code starts with '#!lua name=<library>'.",
     "RESTORE <payload> [APPEND|FLUSH|REPLACE]: add the libraries of a payload of DUMP.",
-    "STATS: show the function that is running on this node, and count the libraries.",
+    "STATS: show the function that is running, and count the libraries.",
 ];
 
 const WRITE_FLAG: &str = "ERR Can not execute a script with write flag using *_ro command.";
@@ -63,10 +63,36 @@ fn failure_of(failed: Error) -> Failure {
     }
 }
 
+/// An event in the cache that the other nodes of a cluster should hear of.
+#[derive(Clone, Copy, Debug)]
+pub enum CacheChange<'a> {
+    /// A script that another node may lack.
+    Added {
+        /// When it was added, in Unix microseconds.
+        time_us: u64,
+        /// Its source.
+        source: &'a [u8],
+    },
+    /// A script that does not compile.
+    Invalid {
+        /// Its digest.
+        sha: &'a str,
+    },
+}
+
+struct Observer(Box<dyn Fn(CacheChange<'_>) + Send + Sync>);
+
+impl std::fmt::Debug for Observer {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Observer").finish_non_exhaustive()
+    }
+}
+
 /// The scripts of one node.
 #[derive(Debug, Default)]
 pub struct Scripts {
     cache: Mutex<Cache>,
+    observer: OnceLock<Observer>,
     /// The bytes that an interpreter may hold, or 0 for its own limit.
     heap_len_max: AtomicUsize,
     /// The scripts that are running or being compiled, by thread.
@@ -110,7 +136,68 @@ impl Scripts {
 
     /// Returns the source of the script with this digest.
     pub fn source(&self, sha: &[u8]) -> Option<Vec<u8>> {
-        lock(&self.cache).get(sha).map(|script| script.source().to_vec())
+        self.dated_source(sha).map(|(_, source)| source)
+    }
+
+    /// Like [`source`](Self::source), with the time at which the script was added.
+    pub fn dated_source(&self, sha: &[u8]) -> Option<(u64, Vec<u8>)> {
+        lock(&self.cache).get(sha).map(|(time_us, script)| (*time_us, script.source().to_vec()))
+    }
+
+    /// Returns the digests of all scripts in the cache.
+    pub fn digests(&self) -> Vec<Vec<u8>> {
+        lock(&self.cache).digests()
+    }
+
+    /// Returns whether the cache has lost a script for lack of room since it was flushed.
+    pub fn has_evicted(&self) -> bool {
+        lock(&self.cache).has_evicted()
+    }
+
+    /// Returns the time of the last flush in Unix microseconds, or 0.
+    pub fn flushed_us(&self) -> u64 {
+        lock(&self.cache).flushed_us()
+    }
+
+    /// Applies the flush of another node: removes and refuses the scripts up to that time.
+    pub fn flush_until(&self, time_us: u64) {
+        lock(&self.cache).flush_until(time_us);
+    }
+
+    /// Adds a script that another node has added at `time_us`, unless it has been flushed since.
+    pub fn adopt(&self, source: &[u8], time_us: u64) {
+        if let Ok(script) = Script::parse(source) {
+            lock(&self.cache).insert_at(&script, time_us);
+        }
+    }
+
+    /// Removes a script that another node has found to be invalid.
+    pub fn discard(&self, sha: &[u8]) {
+        lock(&self.cache).remove(sha);
+    }
+
+    /// Calls `observer` for each [`CacheChange`]. Only the first observer is kept.
+    pub fn on_change(&self, observer: impl Fn(CacheChange<'_>) + Send + Sync + 'static) {
+        self.observer.get_or_init(|| Observer(Box::new(observer)));
+    }
+
+    fn report(&self, change: CacheChange<'_>) {
+        self.observer.get().inspect(|observer| (observer.0)(change));
+    }
+
+    /// Like [`source`](Self::source), for a script that a leader lacks. It is reported as added, so
+    /// that the leader gets it for later calls.
+    pub fn source_for_leader(&self, sha: &[u8]) -> Option<Vec<u8>> {
+        let (time_us, source) = self.dated_source(sha)?;
+        self.report(CacheChange::Added { time_us, source: &source });
+        Some(source)
+    }
+
+    fn keep(&self, script: &Script) {
+        let added_us = lock(&self.cache).insert(script);
+        if let Some(time_us) = added_us {
+            self.report(CacheChange::Added { time_us, source: script.source() });
+        }
     }
 
     /// Adds a script that is about to be sent to the executor to the cache. Only the executor
@@ -118,17 +205,21 @@ impl Scripts {
     pub fn remember(&self, source: &[u8]) {
         // Running the script reports the error.
         if let Ok(script) = Script::parse(source) {
-            lock(&self.cache).insert(&script);
+            self.keep(&script);
         }
     }
 
-    /// Compiles a script, and removes it from the cache if that fails.
+    /// Compiles a script, and removes it from the cache if it is invalid.
     fn compile(&self, source: &[u8], switch: &KillSwitch) -> Result<Script> {
         let script = Script::parse(source).map_err(failure_of)?;
         self.with_interpreter(switch.clone(), None, |interpreter| {
-            interpreter.check(&script).map_err(failure_of)
-        })
-        .inspect_err(|_| lock(&self.cache).remove(&script))?;
+            let checked = interpreter.check(&script);
+            if matches!(checked, Err(Error::Invalid(_))) {
+                self.discard(script.sha().as_bytes());
+                self.report(CacheChange::Invalid { sha: script.sha() });
+            }
+            checked.map_err(failure_of)
+        })?;
         Ok(script)
     }
 
@@ -142,11 +233,10 @@ impl Scripts {
         if !lock(&self.cache).fits(source) {
             return refuse("OOM the script is larger than the cache; raise maxmemory-clients");
         }
-        Ok(self.compile_and_keep(source, switch)?.sha().to_owned())
-    }
 
-    fn compile_and_keep(&self, source: &[u8], switch: &KillSwitch) -> Result<Script> {
-        self.compile(source, switch).inspect(|script| lock(&self.cache).insert(script))
+        let script = self.compile(source, switch)?;
+        self.keep(&script);
+        Ok(script.sha().to_owned())
     }
 
     /// Runs `action` with this thread's interpreter, which `switch` and `SCRIPT KILL` can stop.
@@ -197,9 +287,10 @@ impl Scripts {
         }
         let key_count = count_keys(args)?;
         let script = if command.names_script() {
-            lock(&self.cache).get(args.at(1)).ok_or_else(|| error(NO_SCRIPT))?
+            lock(&self.cache).get(args.at(1)).ok_or_else(|| error(NO_SCRIPT))?.1.clone()
         } else {
-            self.compile_and_keep(args.at(1), &switch)?
+            // The node of the client has added it. Doing that here could undo a later flush.
+            self.compile(args.at(1), &switch)?
         };
         if let Some(text) = calls.write_refusal().filter(|_| script.declares_writes()) {
             return refuse(text);
@@ -285,7 +376,17 @@ impl Scripts {
         Ok(())
     }
 
-    fn write_stats(&self, rows: Option<&dyn Read>, reply: &mut Reply<'_>) -> Result {
+    /// Returns whether a function is running on this node.
+    pub fn is_running_function(&self) -> bool {
+        lock(&self.running).values().any(|progress| progress.call.is_some())
+    }
+
+    /// Writes this node's reply to `FUNCTION STATS`. `rows` has the libraries.
+    ///
+    /// # Errors
+    ///
+    /// If the libraries cannot be read.
+    pub fn write_stats(&self, rows: Option<&dyn Read>, reply: &mut Reply<'_>) -> Result {
         let libraries = rows.map(functions::libraries).transpose()?.unwrap_or_default();
         reply.map(2);
         reply.field("running_script");
@@ -308,7 +409,12 @@ impl Scripts {
         Ok(())
     }
 
-    fn kill(&self) -> Result {
+    /// Stops the scripts and functions that are running on this node.
+    ///
+    /// # Errors
+    ///
+    /// If there are none.
+    pub fn kill(&self) -> Result {
         let running = lock(&self.running);
         running.values().for_each(|progress| progress.switch.stop_current(Cause::Killed));
         Ok(refuse_if(running.is_empty(), "NOTBUSY No scripts in execution right now.")?)
@@ -332,7 +438,7 @@ impl Scripts {
                 if len > 3 || len == 3 && !args.is(2, "sync") && !args.is(2, "async") {
                     return refuse("ERR SCRIPT FLUSH only support SYNC|ASYNC option");
                 }
-                lock(&self.cache).clear();
+                lock(&self.cache).flush();
                 reply.ok();
             }
             ("kill", 2) => self.kill().map(|()| reply.ok())?,

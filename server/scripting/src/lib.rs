@@ -46,7 +46,7 @@ mod stack;
 #[cfg(test)]
 mod tests;
 
-pub use eval::{NO_SCRIPT, Scripts};
+pub use eval::{CacheChange, NO_SCRIPT, Scripts};
 pub use interpreter::{Host, INSTRUCTIONS_MAX, Interpreter, MEMORY_MAX};
 pub use script::Script;
 

@@ -5,6 +5,7 @@
 //! archives its log once more. All archives then cover one common moment, at which a restore can
 //! find the groups in agreement even if slots were moving.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -14,8 +15,9 @@ use strandline_node::clock::Randomness;
 use strandline_node::{GroupId, NodeId, service};
 
 use super::{Message, back_up, candidates, configured_url, groups, open_archiver, schedule};
-use crate::backup::state::{Backups, JobState, Summary, Task, TaskState};
+use crate::backup::state::{Backups, JobState, SharedArchiver, Summary, Task, TaskState};
 use crate::config::backup_url;
+use crate::core::events::Event;
 use crate::sync::lock;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -47,6 +49,7 @@ pub(crate) fn start(backups: &Arc<Backups>, url: String) -> Result<u64, String> 
         return Err("Background save already in progress".into());
     }
     let id = Randomness::new().draw() >> 1;
+    let is_running = &backups.core.stats.is_backing_up;
     let backups = backups.clone();
     let thread = std::thread::Builder::new().name("backup-job".into()).spawn(move || {
         let error = run(&backups, id, &url).err();
@@ -54,6 +57,7 @@ pub(crate) fn start(backups: &Arc<Backups>, url: String) -> Result<u64, String> 
         update(&backups, id, |job| {
             job.is_finished = true;
             job.error = error;
+            backups.core.stats.is_backing_up.store(false, Ordering::Relaxed);
         });
     });
     thread.map_err(|error| format!("cannot start a thread: {error}"))?;
@@ -61,6 +65,7 @@ pub(crate) fn start(backups: &Arc<Backups>, url: String) -> Result<u64, String> 
         jobs.pop_front();
     }
     jobs.push_back((id, JobState::default()));
+    is_running.store(true, Ordering::Relaxed);
     Ok(id)
 }
 
@@ -200,7 +205,18 @@ impl Task {
         let thread = std::thread::Builder::new().name("backup".into()).spawn(move || {
             let group = GroupId(poll.group);
             let url = &poll.url;
-            let error = running.run(&backups, group, url).err().map(|error| error.to_string());
+            let scheduled = schedule::archiver_of(&backups, group, url);
+            let error = running.run(&backups, &scheduled.clone().unwrap_or_default(), group, url);
+            let error = error.err();
+            // The schedule may not run into the same problem. It ends the alert when it succeeds.
+            if let Some(error @ Error::Target { .. }) =
+                error.as_ref().filter(|_| scheduled.is_some())
+            {
+                let reason = error.to_string();
+                backups.core.events.emit(Event::BackupFailed { group: group.0, reason });
+            }
+
+            let error = error.map(|error| error.to_string());
             if error.is_some() {
                 // Scripts that use `BGSAVE` look for the failure in `INFO`.
                 super::publish_error(&backups, group, url, error.clone());
@@ -212,11 +228,16 @@ impl Task {
         thread.map(|_| task).map_err(|error| format!("cannot start a thread: {error}"))
     }
 
-    fn run(&self, backups: &Arc<Backups>, group: GroupId, url: &str) -> backup::Result<()> {
-        let shared = schedule::archiver_of(backups, group, url).unwrap_or_default();
+    fn run(
+        &self,
+        backups: &Arc<Backups>,
+        shared: &SharedArchiver,
+        group: GroupId,
+        url: &str,
+    ) -> backup::Result<()> {
         let mut slot = lock(&shared.archiver);
         let archiver = open_archiver(backups, &mut slot, group, url)?;
-        let created = back_up(backups, &shared, archiver, url, &self.progress)?;
+        let created = back_up(backups, shared, archiver, url, &self.progress)?;
         lock(&self.state).backup = Some(Summary {
             group: group.0,
             url: archiver.archive().store_url().into(),

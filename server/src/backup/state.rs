@@ -66,11 +66,6 @@ impl Backups {
         }
     }
 
-    /// Whether `BGSAVE` or `BACKUP CREATE` is running on this node.
-    pub fn is_job_running(&self) -> bool {
-        lock(&self.jobs).iter().any(|(_, job)| !job.is_finished)
-    }
-
     /// Discards the status, because `backup-to` has changed.
     pub(crate) fn forget_status(&self) {
         lock(&self.groups).clear();

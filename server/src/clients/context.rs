@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use strandline_node::NodeId;
 use strandline_node::logins::{Attempt, Verdict};
 use strandline_redis::commands::{Command, Trait};
 use strandline_redis::error::CommandError;
@@ -14,7 +15,7 @@ use crate::core::routing::Route;
 use crate::core::routing::peers::KeyCounts;
 use crate::core::stats::figures::Figures;
 use crate::core::{Core, auth};
-use crate::proxy::Proxy;
+use crate::proxy::{Proxy, Stamp};
 
 /// Whether a client wants replies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,6 +27,31 @@ pub(crate) enum ReplyMode {
     Off,
     /// Skip the next reply.
     SkipNext,
+}
+
+/// The state of a connection that is a lane of a proxy.
+#[derive(Debug, Default)]
+pub(crate) struct LaneState {
+    /// The node of its client, if that is another one.
+    pub(crate) peer: Option<NodeId>,
+    /// The stamp of the current request.
+    pub(crate) stamp: Option<Stamp>,
+    /// Whether any of its requests has been a repetition.
+    pub(crate) has_repeated: bool,
+    /// Whether it must end before its next request, because the last one has left no receipt.
+    pub(crate) must_end: bool,
+}
+
+impl LaneState {
+    /// Returns whether its client is on another node.
+    pub(crate) fn is_remote(&self) -> bool {
+        self.peer.is_some()
+    }
+
+    /// Returns whether an earlier attempt at the current request may have been executed.
+    pub(crate) fn is_repeated(&self) -> bool {
+        self.stamp.is_some_and(|stamp| stamp.is_repeated)
+    }
 }
 
 /// The settings that a client has chosen for its connection.
@@ -49,8 +75,10 @@ pub(crate) struct ClientState {
     pub(crate) session: Session,
     /// The proxy, for a client of `forward-port`.
     pub(crate) proxy: Option<Box<Proxy>>,
-    /// Whether a proxy has opened this connection for one of its clients, and has sent `PROXIED`.
+    /// Whether the connection is a lane, which a proxy has opened for one of its clients.
     pub(crate) is_proxied: bool,
+    /// The further state of a lane.
+    pub(crate) lane: LaneState,
     /// Whether the client is connected to `sentinel-port`.
     pub(crate) is_sentinel: bool,
 }
@@ -59,6 +87,11 @@ impl ClientState {
     /// Returns whether the client sees a Redis Cluster, and not what looks like a single server.
     pub(crate) fn shows_shards(&self) -> bool {
         self.route.is_sharded() && self.proxy.is_none()
+    }
+
+    /// Returns whether the client uses the forward port of this node or of another one.
+    pub(crate) fn uses_forward_port(&self) -> bool {
+        self.proxy.is_some() || self.is_proxied
     }
 
     /// Returns the kind of port that the client is connected to.
@@ -74,6 +107,12 @@ impl ClientState {
     pub(crate) fn is_in_transaction(&self) -> bool {
         self.session.in_transaction()
             || self.proxy.as_ref().is_some_and(|proxy| proxy.in_transaction())
+    }
+
+    /// Returns the numbered database of the next command, which a queued `SELECT` has changed.
+    pub(crate) fn next_database(&self) -> usize {
+        let selected = self.proxy.as_ref().and_then(|proxy| proxy.selected());
+        selected.unwrap_or_else(|| self.session.database(self.database))
     }
 
     /// Returns whether the reply to the current request must be dropped.
@@ -167,7 +206,6 @@ impl Context<'_> {
             self.select_named(database)?;
         }
         self.state.login.set(Some(user), self.client);
-        self.state.proxy.iter_mut().for_each(|proxy| proxy.log_in(name, password));
         Ok(())
     }
 
@@ -187,6 +225,8 @@ pub(crate) struct Audience<'a> {
     pub(crate) is_tls: bool,
     /// Whether it is connected to `forward-port`, which looks like one standalone master.
     pub(crate) is_forwarded: bool,
+    /// Whether it is connected to `sentinel-port`, which alone describes itself as a Sentinel.
+    pub(crate) is_sentinel: bool,
     /// The sums of the other nodes' figures, if they are to be added to those of this node.
     pub(crate) others: Option<&'a Figures>,
     /// The numbers of keys in the whole database, if they are to replace those of this node.
@@ -196,12 +236,21 @@ pub(crate) struct Audience<'a> {
 impl<'a> Audience<'a> {
     /// Describes a script, or a client of the ordinary port without TLS.
     pub(crate) fn plain(core: &'a Core, database: &'a str) -> Self {
-        Self { core, database, is_tls: false, is_forwarded: false, others: None, keys: None }
+        Self {
+            core,
+            database,
+            is_tls: false,
+            is_forwarded: false,
+            is_sentinel: false,
+            others: None,
+            keys: None,
+        }
     }
 
     pub(crate) fn of(context: &'a Context<'_>) -> Self {
-        let ClientState { route, proxy, .. } = &*context.state;
-        let plain = Self::plain(context.core, route.database());
+        let ClientState { route, proxy, is_sentinel, .. } = &*context.state;
+        let plain =
+            Self { is_sentinel: *is_sentinel, ..Self::plain(context.core, route.database()) };
         Self { is_tls: route.is_tls(), is_forwarded: proxy.is_some(), ..plain }
     }
 

@@ -7,10 +7,11 @@
 
 pub(crate) mod commands;
 mod context;
+pub(crate) mod message_feeds;
 mod next;
 pub mod overload;
 pub mod state;
 pub(crate) mod takeover;
 
-pub(crate) use context::{Audience, ClientState, Context, ReplyMode};
+pub(crate) use context::{Audience, ClientState, Context, LaneState, ReplyMode};
 pub(crate) use next::{Next, Result, Wait, coded_error, error};

@@ -57,14 +57,22 @@ pub(crate) enum Next {
     Exec,
     /// Executes a command that reads the connection's state while it waits for other nodes.
     Cluster(OwnedArgs),
+    /// Executes a server command on all nodes, for a client of the forward port.
+    AllNodes(OwnedArgs),
+    /// Waits for the future before the reply, which has been written, is sent. The earlier writes
+    /// of the pipeline may still be in the batch.
+    Hold(Pin<Box<dyn Future<Output = ()>>>),
     /// Executes a command that concerns all groups that the node leads, or all nodes.
     Everywhere(OwnedArgs),
+    /// Executes a subscription command once the feeds that it needs are open.
+    Subscribe(OwnedArgs),
     /// Passes a pause of this many milliseconds, or its end, to the other nodes, and replies.
     Pause(u64),
     /// Waits until enough replicas have the client's writes, and replies with their number.
     Replicas(Wait),
-    /// Changes the replicated users with this request, and sends the reply.
-    Propose { opcode: u16, arguments: Vec<String> },
+    /// Changes the replicated users or settings with this request, and sends the reply. If that
+    /// succeeds, it also applies the changes in `own` to this node's settings.
+    Propose { opcode: u16, arguments: Vec<String>, own: Vec<(String, String)> },
 }
 
 impl Next {

@@ -52,18 +52,13 @@ const REPORTS: u64 = u64::MAX;
 /// The run of a sender, which differs after each start, and the messages that it has sent to a node.
 type Count = [u64; 2];
 
-/// Sends a message to the subscribers on all nodes. Returns the number of those on this node.
-pub(crate) fn publish(
-    cluster: &ClusterState,
-    database: &str,
-    channel: &[u8],
-    payload: &[u8],
-) -> usize {
+/// Sends a message to the subscribers on all nodes.
+pub(crate) fn publish(cluster: &ClusterState, database: &str, channel: &[u8], payload: &[u8]) {
     if let Some(node) = cluster.core.node() {
         let message = encode([0; 3], [database.as_bytes(), channel, payload]);
         lock(&cluster.relay).send(node, &message, false);
     }
-    cluster.core.broker_of(database).publish(Topic::Channel, channel, payload)
+    cluster.core.broker_of(database).publish(Topic::Channel, channel, payload);
 }
 
 /// The sending side of a node. Its lock keeps the messages in the order of their numbers.

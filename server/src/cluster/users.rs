@@ -14,7 +14,7 @@ const CONFIRM_MAX: Duration = Duration::from_millis(500);
 /// Returns whether a node has the users in its replica of the first group. A sharded cluster keeps
 /// them in the map instead. An unsharded one has a copy there for witnesses, proxies and nodes that
 /// are catching up.
-fn stores_users(core: &Core, map: &ClusterMap, node: NodeId) -> bool {
+pub(crate) fn stores_users(core: &Core, map: &ClusterMap, node: NodeId) -> bool {
     !core.is_sharded(DEFAULT_DATABASE)
         && map.hosts(GroupId::FIRST, node)
         && map.nodes.get(&node).is_some_and(|entry| !entry.is_witness)
@@ -26,7 +26,7 @@ pub(crate) fn take_users(core: &Core, node: &Node, map: &ClusterMap) {
 }
 
 /// Returns the store whose state machine holds the users, if this node has it.
-fn user_store(core: &Core) -> Option<Arc<Store>> {
+pub(crate) fn user_store(core: &Core) -> Option<Arc<Store>> {
     core.main_store().filter(|_| !core.is_sharded(DEFAULT_DATABASE))
 }
 
@@ -42,6 +42,11 @@ pub(crate) async fn catch_up(core: &Core) {
 /// Returns the change that updates the copy in the map, if this node leads the first group.
 pub(crate) async fn users_for_map(core: &Core, map: &ClusterMap) -> Option<MapChange> {
     let store = user_store(core).filter(|store| store.is_leader() && store.has_data())?;
+    copy_for_map(&store, map).await
+}
+
+/// Returns the change that copies the users of `store` to `map`, unless they are the same.
+pub(crate) async fn copy_for_map(store: &Store, map: &ClusterMap) -> Option<MapChange> {
     let change = || {
         let mut after = Vec::new();
         store.redis().users.table().encode(&mut after);

@@ -1,9 +1,9 @@
 //! The server's settings and their sources.
 //!
 //! Later sources override earlier ones: the defaults, a file, the environment, the flags and
-//! `CONFIG SET`. Each value is stored as normalized text together with its [`Origin`], so an error
-//! can name the line, variable or flag to fix. An unknown name is an error, because a typo must not
-//! silently select a default.
+//! `CONFIG SET`, for this node or for its cluster. Each value is stored as normalized text together
+//! with its [`Origin`], so an error can name the line, variable or flag to fix. An unknown name is
+//! an error, because a typo must not silently select a default.
 //!
 //! Other code never looks a setting up by name. It reads the typed fields of [`Values`], such as
 //! `config.tls_port`, which are parsed from the text whenever that changes.
@@ -13,6 +13,7 @@ mod deployment;
 mod file;
 pub mod logging;
 mod output_limits;
+mod replicated;
 mod settings;
 mod shell;
 mod target;
@@ -33,7 +34,7 @@ use strandline_node::Secret;
 
 pub use deployment::Deployment;
 pub use output_limits::{OutputLimit, OutputLimits};
-pub use settings::{Effect, SECTIONS, Section, Setting, Values, settings};
+pub use settings::{Effect, Owner, SECTIONS, Section, Setting, Values, settings};
 pub use shell::quoted;
 pub use target::Target;
 pub use typed::{
@@ -73,6 +74,8 @@ pub enum Origin {
     Flag(&'static str),
     /// `CONFIG SET` on the running server.
     Command,
+    /// `CONFIG SET` for the whole cluster.
+    Cluster,
 }
 
 impl fmt::Display for Origin {
@@ -83,6 +86,7 @@ impl fmt::Display for Origin {
             Origin::Environment(name) => write!(out, "environment variable {name}"),
             Origin::Flag(name) => write!(out, "flag --{name}"),
             Origin::Command => out.write_str("CONFIG SET"),
+            Origin::Cluster => out.write_str("the cluster's settings"),
         }
     }
 }
@@ -215,6 +219,8 @@ pub struct Config {
     values: Values,
     definitions: users::Definitions,
     include_depth: usize,
+    /// The settings for which the cluster has a value.
+    replicated: HashMap<&'static str, replicated::Replicated>,
 }
 
 impl Deref for Config {
@@ -241,6 +247,7 @@ impl Default for Config {
             texts,
             definitions: Default::default(),
             include_depth: 0,
+            replicated: HashMap::new(),
         }
     }
 }
@@ -482,7 +489,8 @@ impl Config {
         ConfigError::Invalid { name: setting.name, value, expected: reason.into(), origin }
     }
 
-    fn get(&self, name: &str) -> &str {
+    /// Returns the normal form of the setting with exactly this name.
+    pub(crate) fn get(&self, name: &str) -> &str {
         &self.texts[name].0
     }
 

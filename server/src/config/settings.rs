@@ -33,6 +33,8 @@ pub struct Setting {
     pub default: &'static str,
     /// Whether and when the setting takes effect.
     pub effect: Effect,
+    /// Whether a cluster can have one value for all of its nodes.
+    pub owner: Owner,
     /// The description. For an unsupported setting, it names the alternative.
     pub help: &'static str,
     /// The deployments in which it may differ from its default.
@@ -65,6 +67,15 @@ pub enum Effect {
     Unsupported,
 }
 
+/// Whose setting it is, in a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Owner {
+    /// Clients can observe it, so `CONFIG SET` on the forward port changes it on all nodes.
+    Cluster,
+    /// It is fixed at start-up, depends on the machine, or is a credential of one node.
+    Node,
+}
+
 /// A group of related settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Section {
@@ -76,20 +87,28 @@ pub struct Section {
 
 type Str = &'static str;
 
-const fn live(name: Str, kind: Kind, default: Str, help: Str) -> Setting {
-    Setting { name, kind, default, effect: Effect::Live, help, scope: Scope::ANY, need: None }
+/// A live setting of the cluster.
+const fn shared(name: Str, kind: Kind, default: Str, help: Str) -> Setting {
+    Setting { owner: Owner::Cluster, ..own(name, kind, default, help) }
+}
+
+/// A live setting that is a node's own.
+const fn own(name: Str, kind: Kind, default: Str, help: Str) -> Setting {
+    let effect = Effect::Live;
+    Setting { name, kind, default, effect, owner: Owner::Node, help, scope: Scope::ANY, need: None }
 }
 
 const fn startup(name: Str, kind: Kind, default: Str, help: Str) -> Setting {
-    Setting { effect: Effect::Startup, ..live(name, kind, default, help) }
+    Setting { effect: Effect::Startup, ..own(name, kind, default, help) }
 }
 
 const fn unsupported(name: Str, kind: Kind, default: Str, help: Str) -> Setting {
-    Setting { effect: Effect::Unsupported, ..live(name, kind, default, help) }
+    Setting { effect: Effect::Unsupported, ..own(name, kind, default, help) }
 }
 
+/// `CONFIG GET` shows such a setting, so it is the cluster's too.
 const fn no_effect(name: Str, kind: Kind, default: Str) -> Setting {
-    Setting { effect: Effect::None, ..live(name, kind, default, "Accepted, but has no effect.") }
+    Setting { effect: Effect::None, ..shared(name, kind, default, "Accepted, but has no effect.") }
 }
 
 const COUNT: Kind = Number(0, i64::MAX);
@@ -148,7 +167,7 @@ table! {
     startup("logfile", Path, "",
         "File for log messages, instead of standard error. SIGHUP reopens it.")
         => logfile: Option<PathBuf>,
-    live("loglevel", Choice(LogLevel::WORDS), "notice",
+    own("loglevel", Choice(LogLevel::WORDS), "notice",
         "Lowest severity that is logged. SIGHUP reloads it.") => loglevel: LogLevel,
     startup("log-format", Choice(LogFormat::WORDS), "text",
         "Format of log messages. `legacy` is Valkey's name for `text`.") => log_format: LogFormat;
@@ -168,48 +187,48 @@ table! {
         => unixsocketperm: Permissions,
     startup("io-threads", Number(0, 128), "0", "Connection threads. 0 uses half of the cores.")
         => io_threads: usize,
-    live("maxclients", Number(1, 1_000_000), "10000", "Maximum number of connections.")
-        => maxclients: usize,
-    live("timeout", SECONDS, "0", "Seconds before an idle client is disconnected. 0 disables it.")
+    shared("maxclients", Number(1, 1_000_000), "10000",
+        "Maximum number of connections to each node.") => maxclients: usize,
+    shared("timeout", SECONDS, "0", "Seconds before an idle client is disconnected. 0 disables it.")
         => timeout: u64,
-    live("stall-timeout-ms", Number(1, HOUR_MS), "60000",
+    shared("stall-timeout-ms", Number(1, HOUR_MS), "60000",
         "Time before a client that does not read its replies is disconnected.")
         => stall_timeout_ms: u64,
-    live("proto-max-bulk-len", Bytes, "33554432",
+    shared("proto-max-bulk-len", Bytes, "33554432",
         "Maximum length of an argument, at least 1 MiB. A value above 32 MiB is lowered to that.")
         => proto_max_bulk_len: usize,
-    live("tcp-keepalive", SECONDS, "300", "Seconds between keepalive probes. 0 disables them.")
+    shared("tcp-keepalive", SECONDS, "300", "Seconds between keepalive probes. 0 disables them.")
         => tcp_keepalive: u64,
     startup("tcp-backlog", Number(1, 65535), "511", "Length of the accept queue.")
         => tcp_backlog: i32,
-    live("slowlog-log-slower-than", ANY, "10000",
+    shared("slowlog-log-slower-than", ANY, "10000",
         "Slow log threshold in microseconds. A negative value disables it.")
         => slowlog_log_slower_than: i64,
-    live("slowlog-max-len", COUNT, "128", "Number of slow log entries kept.")
+    shared("slowlog-max-len", COUNT, "128", "Number of slow log entries kept.")
         => slowlog_max_len: usize,
-    live("latency-monitor-threshold", COUNT, "0",
+    shared("latency-monitor-threshold", COUNT, "0",
         "Milliseconds from which `LATENCY` records a command. 0 disables that.")
         => latency_monitor_threshold: u64,
-    live("tracking-table-max-keys", COUNT, "1000000",
+    shared("tracking-table-max-keys", COUNT, "1000000",
         "Keys that client tracking remembers before it invalidates some. 0 leaves only the limit of `maxmemory-clients`.")
         => tracking_table_max_keys: usize,
-    live("notify-keyspace-events", Events, "",
+    shared("notify-keyspace-events", Events, "",
         "Keyspace events published to this node's subscribers, in the letters of Redis.")
         => notify_keyspace_events: NotifyFlags;
 
     "Security":
-    live("requirepass", Secret, "", "Password of the user `default`.")
+    shared("requirepass", Secret, "", "Password of the user `default`.")
         => requirepass: Option<String>,
     startup("aclfile", Path, "", "File that defines users. `ACL LOAD` reads it again.")
         => aclfile: Option<PathBuf>,
     startup("user", Text, "", "Defines a user, like a line of `aclfile`. Can be repeated."),
     startup("rename-command", Text, "",
         "`NAME NEW` renames a command, and `NAME \"\"` disables it. Can be repeated."),
-    live("acllog-max-len", Number(0, 10_000), "128", "Number of `ACL LOG` entries kept.")
+    shared("acllog-max-len", Number(0, 10_000), "128", "Number of `ACL LOG` entries kept.")
         => acllog_max_len: usize,
     startup("insecure", Switch, "no", "Allows a non-loopback address without a password.")
         => insecure: bool,
-    live("protected-mode", Switch, "yes", "`no` has the same effect as `insecure yes`.")
+    own("protected-mode", Switch, "yes", "`no` has the same effect as `insecure yes`.")
         => protected_mode: bool,
     startup("tls-port", PORT, "0", "Port for TLS clients. 0 disables it.") => tls_port: u16,
     startup("tls-cert-file", Path, "",
@@ -235,17 +254,17 @@ table! {
     "Storage":
     startup("dir", Path, "strandline-data", "Data directory. It is created if it is missing.")
         => dir: PathBuf,
-    live("durability", Choice(&["disk", "memory"]), "disk",
+    own("durability", Choice(&["disk", "memory"]), "disk",
         "When writes are acknowledged. With `memory`, a crash loses acknowledged writes.")
         .needs(Need::STANDALONE) => durability: Durability,
     startup("wal-sync-method", SYNC_METHODS, "auto", "How the WAL makes writes durable.")
         => wal_sync_method: Option<SyncMethod>,
-    live("write-timeout-ms", Number(1, HOUR_MS), "900",
+    shared("write-timeout-ms", Number(1, HOUR_MS), "900",
         "Time after which a write is answered with `UNKNOWN`. Scripts and blocking pops wait ten times as long.")
         => write_timeout_ms: u64,
-    live("active-expire", Switch, "yes", "Deletes expired keys in the background.")
+    shared("active-expire", Switch, "yes", "Deletes expired keys in the background.")
         => active_expire: bool,
-    live("slot-move-rate", Bytes, "33554432",
+    shared("slot-move-rate", Bytes, "33554432",
         "Bytes per second that each slot move copies, not counting rows that clients change meanwhile. 0 is unlimited.")
         .needs(Need::CLUSTER) => slot_move_rate: u64,
     startup("retention-bytes-max", Bytes, "1073741824",
@@ -253,15 +272,15 @@ table! {
         => retention_bytes_max: u64;
 
     "Memory":
-    live("maxmemory", Bytes, "0",
+    own("maxmemory", Bytes, "0",
         "Budget for memtables, caches and buffers; it does not limit the data. 0 derives it from \
          the cgroup limit.") => maxmemory: u64,
-    live("cache-bytes", BytesOrPercent, "12%",
+    own("cache-bytes", BytesOrPercent, "12%",
         "Cache for recently used values, in bytes or percent of the budget.") => cache_bytes: Share,
-    live("maxmemory-clients", BytesOrPercent, "25%",
+    own("maxmemory-clients", BytesOrPercent, "25%",
         "Buffers, transactions, subscriptions and scripts of clients. Above it, commands get `OOM` \
          and stalled clients are disconnected. 0 is unlimited.") => maxmemory_clients: Share,
-    live("client-output-buffer-limit", Text,
+    shared("client-output-buffer-limit", Text,
         "normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60",
         "For each class of client: a hard limit, a soft limit and its seconds.")
         => client_output_buffer_limit: OutputLimits,
@@ -270,12 +289,12 @@ table! {
         => in_flight_bytes_max: Share;
 
     "Overload":
-    live("user-rate-limits", Kind::RateLimits, "",
-        "Commands and bytes per second of ACL users on this node: `app=1000 etl=0/5mb`. 0 is \
+    shared("user-rate-limits", Kind::RateLimits, "",
+        "Commands and bytes per second of ACL users on each node: `app=1000 etl=0/5mb`. 0 is \
          unlimited.") => user_rate_limits: Rates,
-    live("database-rate-limits", Kind::RateLimits, "", "The same for databases, by number or name.")
-        => database_rate_limits: Rates,
-    live("admission-target-ms", Number(0, 10_000), "20",
+    shared("database-rate-limits", Kind::RateLimits, "",
+        "The same for databases, by number or name.") => database_rate_limits: Rates,
+    shared("admission-target-ms", Number(0, 10_000), "20",
         "Queueing time that an overloaded node maintains by shedding load. 0 disables shedding.")
         => admission_target_ms: u64;
 
@@ -297,9 +316,9 @@ table! {
     startup("replicaof", Primary, "",
         "Primary to follow. If it is empty, the last `REPLICAOF` command applies.")
         .only(Scope::REPLICAOF) => replicaof: String,
-    live("masterauth", Secret, "", "Password of the primary.")
+    own("masterauth", Secret, "", "Password of the primary.")
         .needs(Need::STANDALONE) => masterauth: String,
-    live("masteruser", Text, "", "User on the primary, instead of `default`. It needs `+follow`.")
+    own("masteruser", Text, "", "User on the primary, instead of `default`. It needs `+follow`.")
         .needs(Need::STANDALONE) => masteruser: Option<String>,
     startup("tls-replication", Switch, "no",
         "Connects to the primary with TLS, using the `tls-*` files, and announces `tls-port`.")
@@ -309,13 +328,13 @@ table! {
         .only(Scope::REPLICAOF_ADDRESS) => replica_announce_ip: Option<String>,
     startup("replica-announce-port", PORT, "0", "Port under which it is listed. 0 means its own.")
         .only(Scope::REPLICAOF_ADDRESS) => replica_announce_port: u16,
-    live("min-replicas-to-write", COUNT, "0",
+    own("min-replicas-to-write", COUNT, "0",
         "Rejects writes while fewer replicas are connected.")
         .only(Scope::REPLICAOF) => min_replicas_to_write: usize,
-    live("min-replicas-max-lag", COUNT, "10",
+    own("min-replicas-max-lag", COUNT, "10",
         "Seconds without an acknowledgement before a replica stops counting as connected.")
         .needs(Need::STANDALONE) => min_replicas_max_lag: u64,
-    live("replica-serve-stale-data", Switch, "yes", "Lets a disconnected replica serve reads.")
+    own("replica-serve-stale-data", Switch, "yes", "Lets a disconnected replica serve reads.")
         .needs(Need::STANDALONE) => replica_serve_stale_data: bool;
 
     "Cluster":
@@ -335,7 +354,7 @@ table! {
     startup("forward-port", PORT, "0",
         "Port of the proxy, for clients that do not speak Redis Cluster. 0 disables it.")
         .only(Scope::CLUSTER) => forward_port: u16,
-    live("forward-split-mset", Switch, "no",
+    shared("forward-split-mset", Switch, "no",
         "Lets the proxy split an `MSET` whose keys are in several slots, which is not atomic.")
         .needs(Need::new("with forward-port", |config| config.forward_port != 0))
         => forward_split_mset: bool,
@@ -394,7 +413,7 @@ table! {
     startup("lease-drift-per-mille", Number(0, 500), "50",
         "Assumed maximum difference in clock rates, in thousandths.")
         .needs(Need::new("with leases yes", |config| config.leases)) => lease_drift_per_mille: u16,
-    live("stale-read-max-ms", Number(0, HOUR_MS), "500",
+    shared("stale-read-max-ms", Number(0, HOUR_MS), "500",
         "Maximum staleness after `READONLY`. 0 makes all reads linearizable.")
         .needs(Need::CLUSTER) => stale_read_max_ms: u64,
     startup("scrub-rate", Bytes, "1048576",
@@ -413,7 +432,7 @@ table! {
     startup("cluster-copies", Number(1, 9), "3",
         "Replicas of each slot in a new cluster, and the default for `DATABASE CREATE`.")
         .needs(Need::CLUSTER) => cluster_copies: u8,
-    live("cluster-require-full-coverage", Switch, "yes",
+    shared("cluster-require-full-coverage", Switch, "yes",
         "Refuses all keys while some slots are not assigned to a node.")
         .needs(Need::CLUSTER) => cluster_require_full_coverage: bool,
     startup("cluster-port", PORT, "0",
@@ -426,15 +445,20 @@ table! {
         .only(Scope::CLUSTER) => cluster_announce_port: u16,
     startup("cluster-announce-bus-port", PORT, "0",
         "Peer port that it announces. 0 means `cluster-port`.")
-        .only(Scope::CLUSTER) => cluster_announce_bus_port: u16;
+        .only(Scope::CLUSTER) => cluster_announce_bus_port: u16,
+    startup("cluster-check-addresses", Switch, "yes",
+        "Whether the status checks the announced addresses. Set `no` if only clients reach them.")
+        .only(Scope::CLUSTER) => cluster_check_addresses: bool;
 
+    // These are a node's own because backups contain the cluster's settings. A restored copy must
+    // not write to the target of the original.
     "Backups":
-    live("backup-to", Kind::BackupUrl, "",
+    own("backup-to", Kind::BackupUrl, "",
         "Directory or `s3://BUCKET/PREFIX` for scheduled backups and the log archive. Use the same \
          value on all nodes.") => backup_to: Option<String>,
-    live("backup-every", Kind::Interval, "1d", "Interval between backups, such as `15m` or `6h`.")
+    own("backup-every", Kind::Interval, "1d", "Interval between backups, such as `15m` or `6h`.")
         .needs(Need::BACKUP_TO) => backup_every: Duration,
-    live("backup-keep", Number(1, 100_000), "7",
+    own("backup-keep", Number(1, 100_000), "7",
         "Backups that are kept. Any point after the oldest one can be restored.")
         .needs(Need::BACKUP_TO) => backup_keep: usize,
     startup("backup-key-file", Path, "",

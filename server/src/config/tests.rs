@@ -190,20 +190,25 @@ fn reference() -> std::result::Result<String, fmt::Error> {
         writeln!(text, "\n## {title}\n")?;
         match settings[0].effect {
             Effect::None => {
+                assert!(settings.iter().all(|setting| setting.owner == Owner::Cluster));
+                writeln!(text, "In a cluster, these belong to the cluster.\n")?;
                 for row in settings.chunks(3) {
                     let names: Vec<_> = row.iter().map(|one| format!("`{}`", one.name)).collect();
                     writeln!(text, "{}", names.join(" "))?;
                 }
                 continue;
             }
-            Effect::Unsupported => writeln!(text, "| Setting | Only value | Live | Alternative |")?,
-            _ => writeln!(text, "| Setting | Default | Live | Meaning |")?,
+            Effect::Unsupported => {
+                writeln!(text, "| Setting | Only value | Live | Belongs to | Alternative |")?;
+            }
+            _ => writeln!(text, "| Setting | Default | Live | Belongs to | Meaning |")?,
         }
-        writeln!(text, "|---|---|---|---|")?;
-        for Setting { name, kind, default, effect, help, .. } in *settings {
+        writeln!(text, "|---|---|---|---|---|")?;
+        for Setting { name, kind, default, effect, owner, help, .. } in *settings {
             let default = if default.is_empty() { "none".into() } else { format!("`{default}`") };
             let live = if *effect == Effect::Live { "yes " } else { "" };
-            write!(text, "| `{name}` | {default} | {live}| {help}")?;
+            let owner = if *owner == Owner::Cluster { "cluster" } else { "node" };
+            write!(text, "| `{name}` | {default} | {live}| {owner} | {help}")?;
             if let Kind::Choice(words) = kind {
                 write!(text, " One of `{}`.", words.join("`, `"))?;
             }

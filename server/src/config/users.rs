@@ -82,7 +82,7 @@ fn parse_user<'a>(
     rules: impl Iterator<Item = &'a str>,
 ) -> std::result::Result<User, RuleError> {
     let mut user = User::new(acl::normalize_name(name.as_bytes())?, 0);
-    acl::normalize_rules(rules.map(str::as_bytes))?.iter().try_for_each(|rule| user.apply(rule))?;
+    user.apply_all(acl::normalize_rules(rules.map(str::as_bytes))?)?;
     Ok(user)
 }
 

@@ -14,6 +14,7 @@ use strandline_redis::resp::Args;
 
 use crate::clients::ClientState;
 use crate::config;
+use crate::core::Core;
 use crate::core::stores::admission_flags;
 
 /// An upper bound on the overhead of one key in a write batch: two prefixes and two operation
@@ -26,6 +27,17 @@ pub(super) const NO_AUTH: &str = "NOAUTH Authentication required.";
 /// The reply to an administrative command on a node that does not know the users yet.
 pub(super) const NO_USERS: &str = "CLUSTERDOWN this node has not received the cluster's users yet; the \
      command was not executed. Try again, or log in as a user from aclfile.";
+
+/// The reply to a client that wants to listen on a node that sends its waiting clients away.
+pub(super) const NOT_SERVING: &str =
+    "CLUSTERDOWN this node cannot serve at present; connect to another one";
+
+/// Answers `ISNODE cluster node`, by which a peer checks where an announced address leads. It needs
+/// no login, because it tells nothing to a client that does not know the cluster's random id.
+pub(super) fn is_node(core: &Core, args: Args<'_>) -> bool {
+    let is = |at: usize, id: u64| args.get(at) == Some(id.to_string().as_bytes());
+    core.node().is_some_and(|node| is(1, node.cluster_id().0) && is(2, node.id().0))
+}
 
 /// Checks a request as far as is possible without reading data.
 pub(super) fn admit(

@@ -210,6 +210,11 @@ impl Batch {
         self.items[0].is_muted
     }
 
+    /// Returns whether the first request has a receipt.
+    pub(super) fn has_first_receipt(&self) -> bool {
+        self.decode(0, |envelope, _| envelope.receipt.is_some())
+    }
+
     pub(super) fn first_header(&self) -> EntryHeader {
         self.items[0].header
     }

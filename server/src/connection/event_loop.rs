@@ -24,15 +24,17 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use strandline_node::{Completion, clock};
+use strandline_node::{Completion, NodeId, clock};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::task::LocalSet;
 
+use crate::connection::commands::lanes;
 use crate::connection::mailbox::Mailbox;
 use crate::connection::{Connection, Server};
 use crate::core::client::Client;
-use crate::net::socket::Accepted;
+use crate::net::socket::{Accepted, Pipe};
+use crate::proxy::{Opening, Tunnel};
 use crate::sync::lock;
 
 /// A busy thread flushes its appends after this many turns. A turn handles a few dozen requests.
@@ -50,13 +52,32 @@ pub struct Inbox {
     /// Completed write batches. Its wake-up also announces new connections.
     pub mailbox: Arc<Mailbox>,
     /// New connections.
-    connections: Mutex<Vec<(Accepted, Arc<Client>)>>,
+    connections: Mutex<Vec<Arrival>>,
+}
+
+/// A connection that a thread has yet to serve.
+#[derive(Debug)]
+struct Arrival {
+    stream: Accepted,
+    client: Arc<Client>,
+    /// Set for a lane of a proxy, with the node of that proxy if it is another one.
+    lane: Option<(Box<Opening>, Option<NodeId>)>,
 }
 
 impl Inbox {
     /// Hands a new connection to the thread.
     pub fn connect(&self, stream: Accepted, client: Arc<Client>) {
-        lock(&self.connections).push((stream, client));
+        self.push(Arrival { stream, client, lane: None });
+    }
+
+    /// Hands a new lane of this node's proxy to the thread.
+    pub(super) fn connect_lane(&self, pipe: Pipe, client: Arc<Client>, opening: Opening) {
+        let lane = Some((Box::new(opening), None));
+        self.push(Arrival { stream: Accepted::Pipe(pipe), client, lane });
+    }
+
+    fn push(&self, arrival: Arrival) {
+        lock(&self.connections).push(arrival);
         self.mailbox.notify.notify_one();
     }
 }
@@ -72,7 +93,7 @@ pub struct Slot {
     waker: RefCell<Option<Waker>>,
     /// Whether the connection is waiting for input with no request outstanding.
     pub idle: Cell<bool>,
-    /// Whether the thread is shutting down.
+    /// Whether the connection must end, because the node is stopping or cannot serve.
     is_dismissed: Cell<bool>,
     /// The number of ticks since the connection began, and whether it waits for the next.
     age_s: Cell<u64>,
@@ -95,7 +116,12 @@ impl Slot {
         .await
     }
 
-    /// Waits until the thread shuts down. Unlike a wait for the server's flag, it takes no lock.
+    /// Returns whether the connection must end.
+    pub fn is_dismissed(&self) -> bool {
+        self.is_dismissed.get()
+    }
+
+    /// Waits until the connection must end. Unlike a wait for the server's flag, it takes no lock.
     pub async fn dismissed(&self) {
         std::future::poll_fn(|context| {
             if self.is_dismissed.get() { Poll::Ready(()) } else { self.wake_later(context) }
@@ -166,6 +192,7 @@ fn flush_if_requested(server: &Server, mailbox: &Mailbox) {
 struct Task {
     slot: Rc<Slot>,
     client: Arc<Client>,
+    is_lane: bool,
 }
 
 /// The state of one connection thread.
@@ -224,6 +251,8 @@ impl EventLoop {
         let server = self.server.clone();
         let asked = server.shutdown.asked();
         tokio::pin!(asked);
+        tokio::task::spawn_local(self.clone().accept_lanes());
+
         loop {
             tokio::select! {
                 biased;
@@ -232,12 +261,34 @@ impl EventLoop {
                     server.monitor.heartbeat();
                     self.age_connections();
                     self.end_idle();
+                    self.dismiss_waiting();
                     server.users.disconnect_deleted(&server.clients);
                 }
                 () = &mut asked => break,
             }
         }
         self.drain().await;
+    }
+
+    /// Serves this thread's share of the lanes that other nodes open.
+    async fn accept_lanes(self: Rc<Self>) {
+        loop {
+            let (opening, tunnel) = self.server.tunnels.accept().await;
+            self.begin_remote_lane(opening, tunnel);
+        }
+    }
+
+    fn begin_remote_lane(self: &Rc<Self>, opening: Box<Opening>, tunnel: Tunnel) {
+        let client = self.server.clients.admit_lane(opening.address.clone());
+        let [near, far] = Pipe::pair();
+        let lane = Some((opening, Some(tunnel.peer())));
+        self.begin(Arrival { stream: Accepted::Pipe(far), client: client.clone(), lane });
+
+        // A request that is still running or blocked must not outlast its client.
+        tokio::task::spawn_local(async move {
+            tunnel.pump(near).await;
+            client.kill();
+        });
     }
 
     /// Waits for a delivery or a finished log write. After a log write it applies the newly durable
@@ -281,14 +332,14 @@ impl EventLoop {
         }
 
         let connections = std::mem::take(&mut *lock(&self.inbox.connections));
-        for (stream, client) in connections {
-            self.begin(stream, client);
+        for arrival in connections {
+            self.begin(arrival);
         }
     }
 
-    fn begin(self: &Rc<Self>, stream: Accepted, client: Arc<Client>) {
+    fn begin(self: &Rc<Self>, Arrival { stream, client, lane }: Arrival) {
         let slot = Rc::new(Slot::default());
-        let task = Task { slot: slot.clone(), client: client.clone() };
+        let task = Task { slot: slot.clone(), client: client.clone(), is_lane: lane.is_some() };
         self.connections.borrow_mut().insert(client.id, task);
         let registration = Registration { event_loop: self.clone(), id: client.id };
 
@@ -305,7 +356,13 @@ impl EventLoop {
                     () = slot.dismissed() => return,
                 };
                 match established {
-                    Ok(stream) => Connection::new(server, inbox, client, slot, stream).run().await,
+                    Ok(stream) => {
+                        let mut connection = Connection::new(server, inbox, client, slot, stream);
+                        if let Some((opening, peer)) = lane {
+                            Box::pin(lanes::begin(&mut connection, &opening, peer)).await;
+                        }
+                        connection.run().await;
+                    }
                     Err(error) => {
                         #[cfg(feature = "tls")]
                         if strandline_node::transport::tls::rejects_certificate(&error) {
@@ -324,7 +381,7 @@ impl EventLoop {
     fn age_connections(&self) {
         // Without a password, a silent client of a port with optional TLS is not known either.
         let needs_password = self.server.needs_password();
-        for Task { slot, client } in self.connections.borrow().values() {
+        for Task { slot, client, .. } in self.connections.borrow().values() {
             slot.tick();
             if needs_password && slot.age_s() > LOGIN_MAX_S && !client.has_logged_in() {
                 client.kill();
@@ -342,10 +399,31 @@ impl EventLoop {
         for task in self.connections.borrow().values() {
             let idle_ms = now_ms.saturating_sub(task.client.active_ms.load(Ordering::Relaxed));
             if task.slot.idle.get()
+                && !task.is_lane
                 && idle_ms > timeout_s.saturating_mul(1000)
                 && !task.client.activity().is_waiting()
             {
                 task.client.kill();
+            }
+        }
+    }
+
+    /// Ends the connections that wait for the server, while the node cannot serve. A client of the
+    /// Sentinel port stays, because it waits for news of just such failures.
+    fn dismiss_waiting(&self) {
+        if !self.server.shutdown.is_letting_go() {
+            return;
+        }
+
+        let sentinel_port = self.server.config().sentinel_port;
+        // A lane is withdrawn by its client's connection, which may be on a healthy node.
+        for Task { slot, client, .. } in
+            self.connections.borrow().values().filter(|one| !one.is_lane)
+        {
+            let activity = client.activity();
+            let is_waiting = activity.is_waiting() || activity.tracking.is_some();
+            if is_waiting && !client.local_address.has_port(sentinel_port) {
+                slot.dismiss();
             }
         }
     }

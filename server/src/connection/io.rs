@@ -14,7 +14,7 @@ use super::parts::{Input, READ_LEN};
 use super::{Connection, KEPT_LEN_MAX, OUTPUT_LEN_MAX, PAUSE_SLICE};
 use crate::clients::state::messages::evict_subscriber;
 use crate::config::OutputLimit;
-use crate::proxy::FAREWELL;
+use crate::proxy::{LEAVING, farewell};
 
 /// The most request bytes buffered for a client that is not reading its replies.
 const UNREAD_LEN_MAX: usize = 256 << 20;
@@ -71,6 +71,11 @@ impl Connection {
 
     /// Fails if `unsent` bytes and the queued messages violate `client-output-buffer-limit`.
     pub(super) fn check_output_limit(&mut self, unsent: usize) -> io::Result<()> {
+        // The connection of a lane's client applies the limit.
+        if self.state.is_proxied {
+            return Ok(());
+        }
+
         let limits = self.server.output_limits();
         let (limit, len) = match self.state.session.queued_len() {
             // The broker enforces the hard limit, and lets a single message of any size pass.
@@ -231,8 +236,13 @@ impl Connection {
     /// returns.
     pub(super) async fn leave(&mut self) {
         if self.state.is_proxied {
-            self.output.extend_from_slice(FAREWELL);
+            self.output.extend(farewell(LEAVING));
         }
+        self.depart().await;
+    }
+
+    /// Sends the output and closes the connection. It never returns.
+    pub(super) async fn depart(&mut self) {
         if self.send().await.is_ok() {
             self.part().await;
         }
@@ -252,8 +262,11 @@ impl Connection {
 
     fn count_output(&self, len: usize) {
         self.gate.charge_replies(len);
-        let len = u64::try_from(len).unwrap_or(u64::MAX);
-        self.server.stats.output_bytes.add(len);
+
+        // The bytes of a lane are counted at its client's connection.
+        if !self.state.is_proxied {
+            self.server.stats.output_bytes.add(u64::try_from(len).unwrap_or(u64::MAX));
+        }
     }
 
     /// Waits for input or for a message. Returns false if the client has closed the connection.
@@ -318,8 +331,9 @@ impl Connection {
     }
 
     pub(super) fn count_input(&self, len: usize) {
-        let len = u64::try_from(len).unwrap_or(u64::MAX);
-        self.server.stats.input_bytes.add(len);
+        if !self.state.is_proxied {
+            self.server.stats.input_bytes.add(u64::try_from(len).unwrap_or(u64::MAX));
+        }
     }
 }
 

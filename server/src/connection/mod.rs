@@ -17,8 +17,9 @@
 //! could time out and repeat a write that has already succeeded.
 //!
 //! Every proposed write gets a reply: its result, or `UNKNOWN` after a timeout or a log failure.
-//! The connection is never closed instead. When the node stops or leaves, the connection closes only
-//! between requests, or after it has withdrawn a blocked one; see `Connection::leave`.
+//! Only a lane, whose proxy then asks again, and a worker on a node that cannot serve are closed
+//! instead. When the node stops or leaves, the connection closes only between requests, or after it
+//! has withdrawn a blocked one; see `Connection::leave`.
 
 pub(crate) mod admission;
 mod batch;
@@ -61,16 +62,18 @@ use crate::clients::{ClientState, Context, Next, ReplyMode};
 use crate::connection::event_loop::{Inbox, Slot};
 use crate::core::client::Client;
 use crate::core::memory::NO_ROOM;
-use crate::core::routing::Route;
+use crate::core::routing::{Reach, Route};
 use crate::core::scripts::NO_SCRIPT;
 use crate::core::stores::admission_flags::READ_ONLY;
 use crate::core::{CommandId, audit};
 use crate::net::socket;
-use crate::proxy::{OpenPipe, encode_error};
+use crate::proxy::{OpenLane, encode_error};
 use batch::{Batch, Role};
 use commands::long_reads::LongReply;
+use commands::scripts::{self, Search};
 use commands::{
-    Obstacle, ReadJob, Reads, blocking, copies, everywhere, forwarding, transaction, users,
+    Obstacle, ReadJob, Reads, blocking, copies, everywhere, forwarding, lanes, messages,
+    transaction, users,
 };
 use io::{TimeSlice, yield_to_others};
 use memory::{Holdings, LOGIN_LEN};
@@ -85,7 +88,7 @@ const PAUSE_SLICE: Duration = Duration::from_millis(5);
 
 /// The way in which a connection treats a command outside a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Lane {
+enum Path {
     /// A write or a script, which joins the batch.
     Write,
     /// A read. It joins the batch if there is one, and otherwise uses the committed state.
@@ -102,7 +105,7 @@ enum Lane {
     Barrier,
 }
 
-impl Lane {
+impl Path {
     fn of(command: &Command, args: Args<'_>) -> Self {
         match command.handler {
             Handler::Read(_) => Self::Read,
@@ -128,6 +131,8 @@ enum Step {
     Paused,
     /// It belongs on another node, which the client can reach only by reconnecting.
     Leave,
+    /// It is a request of a lane, which must end for this reason so that the proxy repeats it.
+    Return(String),
     /// It must be retried in a moment, when its slot may have a leader or have finished moving.
     Wait,
     /// It must be retried after the group has confirmed that reads are up to date.
@@ -138,6 +143,8 @@ enum Step {
     Withhold { start: usize, delay: Duration },
     /// It is this read, and needs the disk, much time or much memory.
     Cold(CommandId, Obstacle),
+    /// It must be retried after the other nodes have been asked for the scripts with these digests.
+    FetchScripts(Vec<Vec<u8>>),
     /// It is a read that may block.
     Block(BlockingRequest),
     /// It needs a further action. `is_muted` suppresses that action's reply.
@@ -168,7 +175,7 @@ pub struct Connection {
     client: Arc<Client>,
     slot: Rc<Slot>,
     stream: socket::Stream,
-    open_pipe: Rc<OpenPipe>,
+    open_lane: Rc<OpenLane>,
     state: ClientState,
     gate: Gate,
     input: Input,
@@ -183,6 +190,7 @@ pub struct Connection {
     proposer: Proposer,
     last_writes: LastWrites,
     reads: ReadState,
+    script_search: Search,
     randomness: Randomness,
 }
 
@@ -201,6 +209,9 @@ impl Connection {
         state.route = Route::new(stream.is_tls());
         client.is_tls.store(stream.is_tls(), Ordering::Relaxed);
         state.proxy = is_on(server.config().forward_port).then(Box::default);
+        if state.proxy.is_some() {
+            state.route.set_reach(Reach::Followers);
+        }
         state.is_sentinel = is_on(server.config().sentinel_port);
 
         let mailbox = inbox.mailbox.clone();
@@ -213,7 +224,7 @@ impl Connection {
             slot,
             stream,
             reviewed_version: state.login.changes(),
-            open_pipe: Rc::new(move |core| forwarding::open_pipe(core, &inbox)),
+            open_lane: Rc::new(move |core, opening| forwarding::open_lane(core, &inbox, opening)),
             state,
             input: Input::default(),
             output: Vec::new(),
@@ -221,6 +232,7 @@ impl Connection {
             batch: Batch::default(),
             last_writes: LastWrites::default(),
             reads: ReadState::default(),
+            script_search: Search::default(),
             randomness: Randomness::new(),
         }
     }
@@ -231,10 +243,12 @@ impl Connection {
         loop {
             if !self.input.take_arrival() {
                 self.slot.idle.set(true);
+                let may_expire = self.state.is_proxied && !self.state.session.is_watching();
                 let received = tokio::select! {
                     biased;
                     received = self.receive_within_budget() => received,
                     () = slot.dismissed() => break,
+                    () = lanes::idle_for_long(&slot), if may_expire => break,
                 };
                 match received {
                     Ok(false) => return,
@@ -258,7 +272,7 @@ impl Connection {
             if !stays_open {
                 return self.part().await;
             }
-            if self.server.shutdown.is_asked() {
+            if self.server.shutdown.is_asked() || slot.is_dismissed() {
                 break;
             }
 
@@ -329,6 +343,7 @@ impl Connection {
             if self.state.session.tracker.is_some() {
                 self.state.end_tracked_request(&self.client, self.input.args());
             }
+            self.script_search = Search::NotNeeded;
             self.input.advance(len);
             self.gate.finish_request(len);
             requests += 1;
@@ -376,6 +391,13 @@ impl Connection {
             Step::Withhold { start, delay } => {
                 return Box::pin(self.withhold_reply(start, delay)).await;
             }
+            Step::Next { next: Next::Hold(wait), .. } => {
+                self.gate.skip_timing();
+                self.reads.release_view();
+                wait.await;
+                self.forget_state();
+                return Outcome::Done;
+            }
             Step::Next { next, is_muted } => {
                 return Outcome::after(self.perform_alone(next, is_muted).await);
             }
@@ -389,10 +411,15 @@ impl Connection {
                 self.reads.confirm(confirmation);
                 self.reads.set_clock(self.state.route.now_ms());
             }
+            Step::FetchScripts(digests) => Box::pin(scripts::fetch(self, digests)).await,
             Step::Delay(delay) => self.wait_for_rate_limit(delay).await,
             Step::Leave => {
                 self.commit_batch().await;
                 Box::pin(self.leave()).await;
+            }
+            Step::Return(reason) => {
+                self.commit_batch().await;
+                Box::pin(lanes::end(self, &reason)).await;
             }
             Step::Wait => self.wait_for_route().await,
             Step::Paused => {
@@ -448,7 +475,13 @@ impl Connection {
             }
             Next::Exec => return transaction::execute_transaction(self).await,
             Next::Cluster(args) => everywhere::manage_cluster(self, args.args()).await,
+            Next::AllNodes(args) => {
+                let next = Box::pin(everywhere::visit_nodes(self, args.args())).await;
+                return Box::pin(self.perform(next)).await;
+            }
+            Next::Hold(wait) => wait.await,
             Next::Everywhere(args) => everywhere::execute_everywhere(self, args.args()).await,
+            Next::Subscribe(args) => Box::pin(messages::subscribe(self, args.args())).await,
             Next::Pause(timeout_ms) => {
                 let reply = everywhere::complete_pause(self, timeout_ms).await;
                 self.output.extend_from_slice(&reply);
@@ -472,10 +505,14 @@ impl Connection {
                     self.evict_blocked().await;
                     return false;
                 };
+                if let Err(text) = &counted {
+                    lanes::return_if_needed(self, text).await;
+                }
                 self.output.extend(counted.unwrap_or_else(|text| encode_error(&text)));
+                return !lanes::is_let_go(self);
             }
-            Next::Propose { opcode, arguments } => {
-                users::change_users(self, opcode, &arguments).await
+            Next::Propose { opcode, arguments, own } => {
+                Box::pin(users::change_users(self, opcode, &arguments, &own)).await
             }
         }
 
@@ -555,9 +592,21 @@ impl Connection {
     /// This never waits. It returns what to wait for instead, and is then called again, because
     /// permissions, routes and the role of the node may have changed meanwhile.
     fn step(&mut self) -> Step {
+        if self.state.login.is_early()
+            && let Some(step) = users::hold_until_confirmed(self)
+        {
+            return step;
+        }
+
         // On `forward-port`, the proxy takes the data commands that need more than a local replica.
         if self.state.proxy.is_some()
             && let Some(step) = forwarding::step_proxy(self)
+        {
+            return step;
+        }
+
+        if self.state.is_proxied
+            && let Some(step) = lanes::step_lane(self)
         {
             return step;
         }
@@ -573,10 +622,10 @@ impl Connection {
             return step;
         }
         let command = id.command();
-        let lane = Lane::of(command, self.input.args());
+        let path = Path::of(command, self.input.args());
 
         // Keep the order of the pipeline, choose the store and apply the rate limits.
-        if let Some(step) = self.wait_for_turn(command, lane) {
+        if let Some(step) = self.wait_for_turn(command, path) {
             return step;
         }
         if !self.state.route.is_direct()
@@ -595,6 +644,11 @@ impl Connection {
         if self.state.session.queues(command) {
             return transaction::enqueue(self, id);
         }
+        if lanes::is_let_go(self)
+            && let Some(step) = self.turn_away(id)
+        {
+            return step;
+        }
         let writes = command.may_write()
             || self.state.session.commits_writes(command)
             || command.changes_functions(self.input.args());
@@ -603,22 +657,28 @@ impl Connection {
             return Step::Paused;
         }
 
-        // A read that follows no write needs no executor.
+        // A read that follows no write needs no executor, unless its reply must be recorded.
         let is_collecting = self.is_collecting();
-        if lane == Lane::Read && !is_collecting {
+        if path == Path::Read && !is_collecting && self.state.lane.stamp.is_none() {
             return self.read_now(id);
+        }
+
+        if matches!(command.handler, Handler::Server)
+            && let Some(step) = scripts::check(self, command)
+        {
+            return step;
         }
 
         // Everything else that touches data joins the batch, and `commit_batch` gets its reply.
         self.count_call(id);
-        if lane != Lane::Exec {
+        if path != Path::Exec {
             self.show_to_monitors(self.input.args());
         }
-        match lane {
-            Lane::Write if command.runs_script() => self.collect_script(command),
-            Lane::Write | Lane::Read => self.collect(command),
-            Lane::Watch if !self.state.session.in_transaction() => transaction::collect_watch(self),
-            Lane::Exec if self.state.session.can_collect_exec(is_collecting) => {
+        match path {
+            Path::Write if command.runs_script() => self.collect_script(command),
+            Path::Write | Path::Read => self.collect(command),
+            Path::Watch if !self.state.session.in_transaction() => transaction::collect_watch(self),
+            Path::Exec if self.state.session.can_collect_exec(is_collecting) => {
                 transaction::collect_exec(self)
             }
             _ => self.execute(id),
@@ -635,6 +695,9 @@ impl Connection {
                 Step::CommitFirst
             } else if is_http {
                 Step::Next { next: Next::Close, is_muted: true }
+            } else if args.is(0, "isnode") {
+                let is_meant = admission::is_node(&self.server, args) && !self.state.is_sentinel;
+                self.respond(|reply| reply.integer(is_meant.into()))
             } else if !self.state.login.is_authenticated() {
                 self.refuse(admission::NO_AUTH)
             } else {
@@ -645,8 +708,7 @@ impl Connection {
         let login = &self.state.login;
         let permitted = admission::admit(command, args, &self.state).and_then(|()| {
             let deny = |denied| login.deny(denied, &self.server.users, &self.client);
-            let database = self.state.session.database(self.state.database);
-            login.check(command, args, database).map_err(deny)
+            login.check(command, args, self.state.next_database()).map_err(deny)
         });
         if let Err(refusal) = permitted {
             return Err(self.reject(id, &refusal.to_string()));
@@ -664,36 +726,58 @@ impl Connection {
     }
 
     /// Returns a step if the current request must wait for the batch or for this node to catch up.
-    fn wait_for_turn(&self, command: &Command, lane: Lane) -> Option<Step> {
+    fn wait_for_turn(&self, command: &Command, path: Path) -> Option<Step> {
         let args = self.input.args();
         if self.is_collecting() {
             let session = &self.state.session;
-            let joins = match lane {
-                _ if session.queues(command) && lane != Lane::Barrier => true,
-                Lane::Write | Lane::Watch | Lane::Immediate => true,
-                Lane::Read => BlockingRequest::parse(command, args).is_none(),
+            let joins = match path {
+                _ if session.queues(command) && path != Path::Barrier => true,
+                Path::Write | Path::Watch | Path::Immediate => true,
+                Path::Read => BlockingRequest::parse(command, args).is_none(),
                 // A `WATCH` that fails must be able to make its transaction fail. The executor
                 // sees to that only for the first one.
-                Lane::Exec => {
+                Path::Exec => {
                     let adds_keys =
                         |role: &Role| matches!(role, Role::Watch { is_first: false, .. });
                     session.can_collect_exec(true)
                         && !(session.is_watching() && self.batch.roles().any(adds_keys))
                 }
-                Lane::Subscribe | Lane::Barrier => false,
+                Path::Subscribe | Path::Barrier => false,
             };
             return (!joins).then_some(Step::CommitFirst);
         }
 
         // Catching up keeps older messages from reaching a new subscriber. A node that cannot catch
         // up continues with the users and the messages that it has.
-        let must_catch_up = lane == Lane::Subscribe
-            || lane == Lane::Barrier && self.server.users.needs_catch_up(command, args);
+        let must_catch_up = path == Path::Subscribe
+            || path == Path::Barrier && self.server.users.needs_catch_up(command, args);
         let is_behind = || {
             self.reads.confirmation().is_none()
                 && (self.state.login.is_early() || !self.is_readable())
         };
         (must_catch_up && self.state.route.is_direct() && is_behind()).then_some(Step::ConfirmFirst)
+    }
+
+    /// Ends the connection if the current request would wait on this node, which cannot serve.
+    fn turn_away(&mut self, id: CommandId) -> Option<Step> {
+        let command = id.command();
+        let args = self.input.args();
+        // Workers reconnect after a closed connection, but fail a job after an error.
+        if BlockingRequest::parse(command, args).is_some() {
+            return Some(Step::Leave);
+        }
+
+        let tracks = command.name == "client" && args.is(1, "tracking") && args.is(2, "on");
+        let listens = command.has(Trait::Subscribes) || command.name == "monitor" || tracks;
+        if !listens || self.state.is_sentinel {
+            return None;
+        }
+        if self.is_collecting() {
+            return Some(Step::CommitFirst);
+        }
+
+        self.reject(id, admission::NOT_SERVING);
+        Some(Step::Next { next: Next::Close, is_muted: true })
     }
 
     /// Holds back an administrative command while the node cannot know
@@ -764,12 +848,12 @@ impl Connection {
         Outcome::Done
     }
 
-    /// Adds the current script to the batch. The cache that decides `NOSCRIPT` is this node's.
+    /// Adds the current script to the batch, unless no node has it.
     fn collect_script(&mut self, command: &Command) -> Step {
         let script = self.input.args().at(1);
         if command.carries_script() {
             self.server.scripts.remember(script);
-        } else if command.names_script() && !self.server.scripts.contains(script) {
+        } else if self.script_search != Search::NotNeeded && !self.server.scripts.contains(script) {
             return self.refuse(NO_SCRIPT);
         }
         self.collect(command)
@@ -779,8 +863,11 @@ impl Connection {
     /// message reaches only the replica's own subscribers.
     fn publish_locally(&mut self) -> Step {
         let args = self.input.args();
-        let broker = self.state.route.broker(&self.server);
-        let count = broker.publish(topic_of(args).0, args.at(1), args.at(2));
+        let count = match self.state.count_receivers(&self.server, args, usize::MAX) {
+            Ok(count) => count,
+            Err(error) => return self.refuse(&error.to_string()),
+        };
+        self.state.route.broker(&self.server).publish(topic_of(args).0, args.at(1), args.at(2));
         self.respond(|reply| reply.count(count))
     }
 
@@ -842,7 +929,7 @@ impl Connection {
         }
         match next {
             None | Some(Next::Continue) => Step::Done,
-            Some(next) => Step::Next { next, is_muted },
+            Some(next) => Step::Next { next, is_muted: is_muted && !is_push },
         }
     }
 
@@ -993,6 +1080,10 @@ impl Connection {
 
     /// Replies to the current request with an error, and makes an open transaction fail.
     fn refuse(&mut self, text: &str) -> Step {
+        if lanes::must_return(self, text) {
+            return Step::Return(text.to_owned());
+        }
+
         self.server.stats.count_error(text);
         self.state.proxy.iter_mut().for_each(|proxy| proxy.abort_transaction());
         let args = self.input.args();

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::batch::Role;
 use super::commands::blocking::{self, Wait};
-use super::commands::forwarding;
+use super::commands::{forwarding, lanes};
 use super::parts::failed;
 use super::routing::UNCONFIRMED;
 use super::{Connection, OUTPUT_LEN_MAX, Step};
@@ -27,7 +27,7 @@ use crate::core::CommandId;
 use crate::core::memory::NO_ROOM;
 use crate::core::routing::{UNKNOWN, refusal_text};
 use crate::core::scripts::NO_SCRIPT;
-use crate::proxy::encode_error;
+use crate::proxy::{Stamp, encode_error};
 
 /// How often a batch is proposed again after its whole round was refused for lack of disk space. A
 /// round that is simply too large for the remaining space would be refused for ever.
@@ -67,7 +67,7 @@ impl Connection {
             Some(BlockingRequest { timeout_ms, .. }) => {
                 Role::Blocking { timeout_ms, deadline: None }
             }
-            _ if receivers.is_some() => Role::Publish(receivers),
+            _ if command.has(Trait::Publishes) => Role::Publish(receivers),
             _ if command.runs_script() => Role::Script,
             _ if matches!(command.handler, Handler::Read(_)) => Role::Read,
             _ => Role::Write,
@@ -107,7 +107,17 @@ impl Connection {
         let tracker = self.state.tracking_token();
         let is_plain_client = self.state.is_proxied || self.state.proxy.is_some();
         let is_proxied = is_plain_client && self.state.route.is_sharded();
-        (header, Envelope { opcode, is_brief, is_proxied, client, ticket: 0, tracker })
+        let envelope = Envelope {
+            opcode,
+            is_brief,
+            is_proxied,
+            client,
+            ticket: 0,
+            tracker,
+            receipt: self.state.lane.stamp.map(Stamp::receipt),
+            is_repeated: self.state.lane.is_repeated(),
+        };
+        (header, envelope)
     }
 
     /// Executes the collected requests, and appends their replies to the output.
@@ -136,6 +146,12 @@ impl Connection {
     pub(super) async fn execute_alone(&mut self, push: impl FnOnce(&mut Self)) -> Vec<u8> {
         assert!(self.batch.is_empty(), "the batch is committed before a server command runs");
         self.send_what_fits();
+
+        // A farewell would disown the earlier requests if their replies were still held back.
+        if self.state.is_proxied && self.send().await.is_err() {
+            self.close().await;
+        }
+
         let earlier = std::mem::take(&mut self.output);
         push(self);
         self.commit_batch().await;
@@ -171,7 +187,7 @@ impl Connection {
             return self.close().await;
         }
         if let Some(denied) = self.batch.first_denial() {
-            return self.deny_first(denied);
+            return self.deny_first(denied).await;
         }
 
         let started = Instant::now();
@@ -242,13 +258,13 @@ impl Connection {
     }
 
     /// Answers the first request, for which the user has lost a permission.
-    fn deny_first(&mut self, denied: Denied) {
+    async fn deny_first(&mut self, denied: Denied) {
         let error = self.state.login.deny(denied, &self.server.users, &self.client);
         let text = match self.batch.first_role() {
             Role::Transaction { .. } => format!("{DISCARDED}: {error}"),
             _ => error.to_string(),
         };
-        self.fail_first(&text);
+        self.refuse_first(&text).await;
     }
 
     /// Delays the replies to writes while the store throttles its writers.
@@ -268,21 +284,13 @@ impl Connection {
         // The requests that queue up meanwhile are backpressure, and no reason to shed load.
         self.gate.skip_timing();
 
-        let deadline = self.proxy_deadline(started);
         while let Some(sleep) = pause.next_sleep() {
-            let is_overdue = deadline.is_some_and(|deadline| Instant::now() >= deadline);
-            if is_overdue || self.server.shutdown.is_asked() {
+            if self.server.shutdown.is_asked() {
                 return;
             }
             tokio::time::sleep(sleep).await;
             self.close_if_abandoned(started).await;
         }
-    }
-
-    /// Returns when a proxy's batch stops waiting for its turn or its pause. The proxy takes a node
-    /// for hung after two job timeouts of silence, and the proposal itself may need one of them.
-    fn proxy_deadline(&self, started: Instant) -> Option<Instant> {
-        self.state.is_proxied.then(|| started + self.server.job_timeout() * 2 / 3)
     }
 
     /// Ends the connection if its client has left, because that client may have written again
@@ -298,25 +306,41 @@ impl Connection {
     async fn resolve(&mut self, stop: Stop) {
         match stop {
             Stop::Closed(closed) => {
+                let may_have_published =
+                    self.batch.roles().any(|role| matches!(role, Role::MaybePublished));
                 let waited = match self.batch.first_role() {
                     Role::Unrouted => {
                         self.batch.note_closed(closed);
                         Err(closed.to_string())
                     }
-                    _ if self.state.proxy.is_some() => return forwarding::hand_over(self).await,
+                    _ if self.state.proxy.is_some() && !may_have_published => {
+                        return forwarding::hand_over(self).await;
+                    }
                     _ => self.wait_for_slot(closed.slot).await,
                 };
-                waited.unwrap_or_else(|text| self.fail_first(&text));
+                if let Err(text) = waited {
+                    self.refuse_first(&text).await;
+                }
             }
             Stop::NoScript => {
                 let command = self.batch.first_command();
-                let Some(source) = self.server.scripts.source(command.args().at(1)) else {
-                    return self.fail_first(NO_SCRIPT);
+                let Some(source) = self.server.scripts.source_for_leader(command.args().at(1))
+                else {
+                    return self.refuse_first(NO_SCRIPT).await;
                 };
                 self.batch.replace_first_command(with_source(command.args(), &source).args());
             }
-            Stop::LargeRead => self.read_first().await,
+            Stop::LargeRead => {
+                let is_stamped = self.state.is_proxied && self.batch.has_first_receipt();
+                self.read_first().await;
+
+                // The read has left no receipt, so no later write may run before it is answered.
+                if is_stamped {
+                    self.leave().await;
+                }
+            }
             Stop::Paused => self.wait_for_leaders_pause().await,
+            Stop::Congested => self.wait_for_leaders_window().await,
             Stop::Blocked => unreachable!("the caller waits for the delivery"),
         }
     }
@@ -332,6 +356,23 @@ impl Connection {
             }
             self.sit_out_pause().await;
         }
+    }
+
+    /// Waits until the earlier messages of the group have reached the other nodes.
+    async fn wait_for_leaders_window(&mut self) {
+        self.gate.skip_timing();
+        self.send_what_fits();
+
+        let started = Instant::now();
+        let store = self.state.route.store();
+        self.server.message_feeds.backpressure.wait_for_leader(&self.server, store).await;
+        self.close_if_abandoned(started).await;
+    }
+
+    /// Answers the first request with an error. Neither it nor a later one has been executed.
+    pub(super) async fn refuse_first(&mut self, text: &str) {
+        lanes::return_if_needed(self, text).await;
+        self.fail_first(text);
     }
 
     /// Answers the first request with an error.
@@ -353,13 +394,13 @@ impl Connection {
     /// Executes the first request, which is a read, on the committed state.
     async fn read_first(&mut self) {
         if let Err(text) = self.make_readable().await {
-            return self.fail_first(&text);
+            return self.refuse_first(&text).await;
         }
         if !self.review_batch() {
             return self.close().await;
         }
         if let Some(denied) = self.batch.first_denial() {
-            return self.deny_first(denied);
+            return self.deny_first(denied).await;
         }
 
         let command = self.batch.first_command();
@@ -375,6 +416,9 @@ impl Connection {
     async fn fail_batch(&mut self, failure: &Failure, wait: Option<Wait>) {
         // A blocked command can be served even if the replies of its proposal are lost.
         let delivery = wait.and_then(|wait| wait.abandon(failure));
+        if delivery.is_none() && self.state.is_proxied {
+            lanes::return_failed_batch(self, failure).await;
+        }
         if delivery.is_none() && self.is_sent_away(failure) {
             return self.send_away().await;
         }
@@ -463,11 +507,7 @@ impl Connection {
         let is_large = self.batch.held_len() >= LARGE_BATCH_LEN;
         let mut began = started;
         if is_large {
-            let deadline = self.proxy_deadline(started);
-            *turn = Box::pin(self.take_turn(deadline)).await;
-            if turn.is_none() {
-                return (failed(Failure::Refused(Refusal::Overloaded)), None);
-            }
+            *turn = Box::pin(self.take_turn(None)).await;
             self.close_if_abandoned(started).await;
             began = Instant::now();
         }
@@ -481,6 +521,11 @@ impl Connection {
                 return (failed(Failure::Refused(Refusal::Deferred)), None);
             }
 
+            // The proxy may have given this lane up, and have repeated its requests long ago.
+            if self.state.lane.is_remote() && !self.state.route.store().is_leader() {
+                return (failed(Failure::Refused(Refusal::NoLeader)), None);
+            }
+
             let wait = may_block.then(|| blocking::begin_wait(self));
             let group = self.state.route.store().group();
             let protocol = self.state.protocol;
@@ -492,6 +537,7 @@ impl Connection {
             let may_have_published = completion.failure
                 == Some(Failure::Refused(Refusal::Overwritten))
                 && self.server.role.forwards_writes()
+                && !(self.state.lane.is_remote() || self.state.lane.has_repeated)
                 && self.batch.mark_maybe_published();
             if may_have_published && !wait.as_ref().is_some_and(Wait::is_served) {
                 let failure = Some(Failure::Refused(Refusal::Deferred));

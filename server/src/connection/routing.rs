@@ -11,9 +11,9 @@ use strandline_redis::slots::Closed;
 
 use super::proposal::ELECTION_PAUSE;
 use crate::clients::Next;
-use crate::clients::state::pubsub::NO_MESSAGES;
 use crate::connection::{Connection, Step};
 use crate::core::routing::{Miss, NO_REPLICA, Need, refusal_text, slot_of_command};
+use crate::core::stores::Fault;
 use crate::core::{CommandId, Store};
 
 /// The interval at which a waiting command looks for its slot again.
@@ -41,6 +41,16 @@ enum Target {
 /// Returns whether a command concerns all keys of the node in a sharded database.
 pub(super) fn spans_slots(command: &Command) -> bool {
     command.has(Trait::SpansSlots)
+}
+
+/// Returns the reply to a read that has timed out. It blames the majority only if this replica is
+/// not known to be the cause.
+fn unconfirmed(store: &Store) -> String {
+    let is_full = store.is_disk_full() && !store.is_leader();
+    match store.fitness().fault().or(is_full.then_some(Fault::FullDisk)) {
+        None | Some(Fault::NoLeader) => UNCONFIRMED.into(),
+        Some(fault) => format!("CLUSTERDOWN {}; ask another node", fault.text()),
+    }
 }
 
 pub(super) fn moving_text(slot: u16) -> String {
@@ -83,6 +93,10 @@ impl Connection {
             Ok(match target {
                 Target::Current => None,
                 Target::Slot(slot, need) if route.covers(slot, need) => None,
+                // The group may have executed the request before the slot left it.
+                Target::Slot(slot, need) if self.state.lane.is_repeated() => {
+                    Some((route.find_for_repetition(&self.server, slot, need)?, None))
+                }
                 Target::Slot(slot, need) => {
                     Some((route.find(&self.server, slot, need)?, Some(need)))
                 }
@@ -113,15 +127,13 @@ impl Connection {
                 if command.has(Trait::Commits) {
                     self.state.session.end_transaction(&self.client);
                 }
-                // This is a subscription, and the clients of the proxy cannot follow.
-                let is_stranded = self.state.proxy.is_some() && text.starts_with("MOVED");
-                Some(self.refuse(if is_stranded { NO_MESSAGES } else { &text }))
+                Some(self.refuse(&text))
             }
         }
     }
 
     /// Returns whether a replica on this node can execute the current request, which is a data
-    /// command on `forward-port`. It selects that replica, unless the batch needs another.
+    /// command on `forward-port`. It selects that replica.
     pub(super) fn enter_own_replica(&mut self, command: &Command) -> bool {
         // `READONLY` has no effect on this port, and another node may be able to confirm a read.
         if self.state.reads_stale || matches!(self.reads.confirmation(), Some(Err(_))) {
@@ -130,37 +142,42 @@ impl Connection {
 
         let route = &self.state.route;
         if !route.is_sharded() {
-            return route.is_direct() && route.has_data();
+            return route.is_direct() && route.is_serving();
         }
 
-        // `SPUBLISH` must count its receivers in the same way for every slot.
         let target = self.target(command, self.input.args()).ok();
-        let target = target.filter(|_| !command.has(Trait::Publishes));
         let Some(Target::Slot(slot, need)) = target else { return false };
         if route.covers(slot, need) {
             return true;
         }
 
         let Ok(store) = route.find(&self.server, slot, need) else { return false };
-        if !self.is_collecting() {
-            self.enter(store, Some(need));
+
+        // The proxy uses several groups at once, whereas a connection would use one after another.
+        if route.has_chosen_other(&store) || self.is_collecting() && !route.is_at(&store) {
+            return false;
         }
+        self.enter(store, Some(need));
         true
     }
 
     /// Returns whether this node's replica of an unsharded database has left since the client
     /// connected. Such a client may not follow redirections, but it does reconnect.
     fn prefers_to_reconnect(&self) -> bool {
-        self.state.route.was_direct() && self.state.proxy.is_none()
+        self.state.route.was_direct() && self.state.proxy.is_none() && !self.state.is_proxied
     }
 
     fn target(&self, command: &Command, args: Args<'_>) -> Result<Target, Miss> {
         let route = &self.state.route;
         let session = &self.state.session;
         let is_data = command.has_data();
+        let is_subscription = command.has(Trait::Subscribes) || command.has(Trait::Unsubscribes);
+        // On `forward-port`, feeds bring the messages that no replica on this node does.
+        if is_subscription && self.state.proxy.is_some() {
+            return Ok(Target::Current);
+        }
         if !route.is_sharded() {
-            let needs_store =
-                is_data || command.has(Trait::Subscribes) || command.has(Trait::Unsubscribes);
+            let needs_store = is_data || is_subscription;
             let slot = slot_of_command(command, args).ok().flatten().unwrap_or(0);
             return Ok(if needs_store || command.has(Trait::Watches) {
                 Target::Slot(slot, Need::Replica)
@@ -199,7 +216,8 @@ impl Connection {
             Need::Leader
         };
 
-        let has_data = || writes || !self.server.serving(route.database()).is_empty();
+        let has_data =
+            || writes || self.state.is_proxied || !self.server.serving(route.database()).is_empty();
         Ok(match slot {
             Some(slot) => Target::Slot(slot, need),
             None if is_data || command.has(Trait::Commits) && has_data() => Target::Own(need),
@@ -273,7 +291,7 @@ impl Connection {
         let outcome = store.await_read(self.server.write_timeout(), confirmed).await;
         let result = match outcome {
             Some(result) => result.map_err(|refusal| refusal_text(&refusal)),
-            None => Err(error.map_or(UNCONFIRMED.into(), |refusal| refusal_text(&refusal))),
+            None => Err(error.map_or_else(|| unconfirmed(store), |refusal| refusal_text(&refusal))),
         };
 
         // The next command must see the replica's own users, and not the copy in the map.

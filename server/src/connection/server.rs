@@ -4,13 +4,14 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use crate::backup::state::Backups;
+use crate::clients::message_feeds::MessageFeeds;
 use crate::clients::overload::Overload;
 use crate::clients::state::feeds::FeedRegistry;
 use crate::cluster::state::{ClusterState, Forming};
 use crate::config::{self, ConfigError};
 use crate::core::Core;
 use crate::monitor::state::Monitor;
-use crate::proxy::Breakers;
+use crate::proxy::Tunnels;
 use crate::replicaof::Replicaof;
 
 /// The whole of a server, as its connections see it. It dereferences to its [`Core`].
@@ -23,10 +24,12 @@ pub struct Server {
     pub(crate) replicaof: Replicaof,
     pub(crate) cluster: Arc<ClusterState>,
     pub(crate) backups: Arc<Backups>,
-    /// The circuit breakers of the proxy.
-    pub(crate) breakers: Arc<Breakers>,
+    /// The lanes of the proxy that lead to or come from other nodes.
+    pub(crate) tunnels: Arc<Tunnels>,
     /// The changes that this node follows for its tracking clients.
     pub(crate) feeds: FeedRegistry,
+    /// The events and messages that this node follows for its subscribers, or queues for others.
+    pub(crate) message_feeds: Arc<MessageFeeds>,
     /// Rate limits and load shedding.
     pub(crate) overload: Arc<Overload>,
     pub(crate) monitor: Arc<Monitor>,
@@ -46,7 +49,6 @@ impl Server {
         let core = Arc::new(core);
         let cluster = Arc::new(ClusterState::new(core.clone(), forming));
         let backups = Arc::new(Backups::new(core.clone()));
-        let breakers = Arc::<Breakers>::default();
 
         let overload = Arc::<Overload>::default();
         overload.configure(&core.config());
@@ -56,13 +58,23 @@ impl Server {
             replicaof: replicaof.clone(),
             cluster: cluster.clone(),
             backups: backups.clone(),
-            breakers: breakers.clone(),
             overload: overload.clone(),
             alerts: Default::default(),
             observed: Default::default(),
         });
         let feeds = FeedRegistry::default();
-        Self { core, replicaof, cluster, backups, breakers, feeds, overload, monitor }
+        let message_feeds = Arc::default();
+        Self {
+            core,
+            replicaof,
+            cluster,
+            backups,
+            tunnels: Arc::default(),
+            feeds,
+            message_feeds,
+            overload,
+            monitor,
+        }
     }
 
     /// Applies all changes of a `CONFIG SET` to the core and the features, or none.
@@ -90,6 +102,13 @@ impl Server {
         }
         self.replicaof.refresh_admission(&self.core);
         Ok(())
+    }
+
+    /// Applies the settings that this node has learnt from its cluster.
+    pub(crate) fn follow_cluster_settings(&self) {
+        if self.node().is_some() {
+            self.core.apply_cluster_settings(|config| self.overload.configure(config));
+        }
     }
 }
 

@@ -50,7 +50,7 @@ fn logged_words(command: &Command, args: Args<'_>) -> Option<Vec<usize>> {
         // It can copy all data to any target.
         "backup" => is_one_of(&["create"]),
         "acl" => is_one_of(&["deluser", "load"]) || is_one_of(&["log"]) && args.is(2, "reset"),
-        "config" => is_one_of(&["rewrite", "resetstat"]),
+        "config" => is_one_of(&["rewrite", "resetstat", "unset"]),
         "slowlog" => is_one_of(&["reset"]),
         "client" => is_one_of(&["kill", "pause"]),
         "cluster" => {

@@ -9,13 +9,16 @@
 //! 3. For `default` only, a built-in user that may do everything.
 //!
 //! `requirepass` adds a password to `default`, unless `ACL SETUSER` has set that user's passwords.
+//! In a cluster, `CONFIG SET requirepass` sets them too, in the same table.
 //!
 //! A replica that has just been opened holds the users of its last flush, which may be none. The
 //! map of an unsharded cluster therefore has a copy, which applies until the replica has caught up.
+//! The map on a node's disk can be old too, so the node serves no data until it is confirmed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::{Duration, Instant};
 
 use strandline_node::clock;
 use strandline_redis::acl::{self, DEFAULT_USER, Denied, SharedUsers, User, UserTable};
@@ -53,6 +56,8 @@ struct Local {
     /// Whether `machine` has caught up with its leader since it was opened.
     is_machine_current: bool,
     map: Option<MapUsers>,
+    /// Whether `map` may lack changes that were made while this node was down.
+    is_map_unconfirmed: bool,
     /// The version of [`Users`] at which the server became a cluster node, or 0 if it is none.
     joined_version: u64,
     file: FileUsers,
@@ -76,6 +81,8 @@ struct MapUsers {
 enum Knowledge {
     /// It is a cluster node that has not received a map yet.
     Missing,
+    /// It has a map, but no other node has confirmed that the users in it are recent.
+    Unconfirmed,
     /// Its replica of the first group has not caught up yet.
     Old,
     #[default]
@@ -86,6 +93,7 @@ impl Local {
     fn knowledge(&self) -> Knowledge {
         match &self.map {
             None if self.joined_version != 0 => Knowledge::Missing,
+            Some(_) if self.is_map_unconfirmed => Knowledge::Unconfirmed,
             Some(map) if map.is_copy && !self.is_machine_current => Knowledge::Old,
             _ => Knowledge::Current,
         }
@@ -102,16 +110,23 @@ impl Local {
 }
 
 /// An entry of `ACL LOG`. Repeated denials share one entry.
-#[derive(Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Denial {
     pub(crate) count: usize,
     /// `auth`, `command`, `key`, `channel` or `database`.
-    pub(crate) reason: &'static str,
+    pub(crate) reason: String,
     pub(crate) object: Vec<u8>,
     pub(crate) user: Vec<u8>,
     /// The `CLIENT LIST` line of the latest client.
     pub(crate) client: String,
     pub(crate) time_ms: u64,
+}
+
+impl Denial {
+    /// Returns what repeated denials have in common.
+    pub(crate) fn subject(&self) -> (&str, &[u8], &[u8]) {
+        (&self.reason, &self.object, &self.user)
+    }
 }
 
 impl Users {
@@ -144,6 +159,16 @@ impl Users {
         self.change_local(|local| local.joined_version = self.version() + 1);
     }
 
+    /// Records whether the users in this node's map may be older than an acknowledged change.
+    pub(crate) fn set_map_unconfirmed(&self, is_unconfirmed: bool) {
+        self.change_local(|local| local.is_map_unconfirmed = is_unconfirmed);
+    }
+
+    /// Returns whether neither the first group nor the other nodes have confirmed the users yet.
+    pub(crate) fn is_map_unconfirmed(&self) -> bool {
+        lock(&self.local).is_map_unconfirmed
+    }
+
     /// Returns whether the replicated users may be missing or out of date.
     pub(crate) fn is_catching_up(&self) -> bool {
         lock(&self.local).knowledge() != Knowledge::Current
@@ -154,17 +179,22 @@ impl Users {
     pub(crate) fn note_confirmed(&self, machine: &Arc<Shared>) {
         let mut local = lock(&self.local);
         let has_users = local.machine.as_ref().is_some_and(|own| Arc::ptr_eq(own, machine));
-        if has_users && local.knowledge() == Knowledge::Old {
+        if has_users
+            && !local.is_machine_current
+            && local.map.as_ref().is_some_and(|map| map.is_copy)
+        {
             local.is_machine_current = true;
+            local.is_map_unconfirmed = false;
             self.version.fetch_add(1, Ordering::Release);
         }
     }
 
-    fn table(&self) -> UserTable {
+    /// Returns the replicated users and settings, as far as this node knows them.
+    pub(crate) fn table(&self) -> UserTable {
         lock(&self.local).table()
     }
 
-    /// Returns a text that is equal on two nodes if they have the same replicated users.
+    /// Returns a text that is equal on two nodes if they have the same replicated table.
     pub(crate) fn digest(&self) -> String {
         let mut encoded = Vec::new();
         self.table().encode(&mut encoded);
@@ -227,12 +257,17 @@ impl Users {
         let users = config.read_users()?.into_iter();
         let file = users.map(|(name, user)| (name, Arc::new(user))).collect();
         self.change_local(|local| local.file = file);
+        Ok(())
+    }
+
+    /// Logs a warning if the replicated passwords take the place of this node's `requirepass`.
+    pub(crate) fn warn_about_requirepass(&self) {
         if self.requirepass_rule().is_some() && self.overrides_requirepass() {
             tracing::warn!(
-                "requirepass is ignored: ACL SETUSER has set the default user's passwords"
+                "requirepass is ignored: ACL SETUSER or CONFIG SET has replaced the default \
+                 user's passwords"
             );
         }
-        Ok(())
     }
 
     /// Returns the user with this name.
@@ -243,7 +278,9 @@ impl Users {
             return stored;
         }
         let mut user = stored.map_or_else(User::unrestricted_default, Arc::unwrap_or_clone);
-        if let Some(rule) = self.requirepass_rule() {
+        // The cluster's password also protects a default user from this node's file.
+        let replicated = self.table().password_rule().map(str::to_owned);
+        if let Some(rule) = replicated.or_else(|| self.requirepass_rule()) {
             user.apply(&rule).expect("the hash is valid");
         }
         Some(Arc::new(user))
@@ -292,6 +329,11 @@ impl Users {
             && !self.is_from_file(DEFAULT_USER)
     }
 
+    /// Returns whether this node's file leaves it to `requirepass` to protect the default user.
+    pub(crate) fn is_open_without_requirepass(&self) -> bool {
+        lock(&self.local).file.get(DEFAULT_USER).is_none_or(|user| is_open(user))
+    }
+
     /// Returns the default user if a new connection may use it without authenticating.
     pub(crate) fn anonymous(&self) -> Option<Arc<User>> {
         self.get(DEFAULT_USER).filter(|user| is_open(user))
@@ -306,9 +348,16 @@ impl Users {
     /// Returns whether a client that has logged in as `old`, before this node knew the replicated
     /// users, could also log in as `new`.
     fn confirms_login(&self, old: &User, new: &User) -> bool {
-        if self.is_from_file(new.name()) || self.table().get(new.name()).is_none() {
+        let table = self.table();
+        let is_replicated = if self.is_from_file(new.name()) {
+            new.name() == DEFAULT_USER && table.password_rule().is_some()
+        } else {
+            table.get(new.name()).is_some()
+        };
+        if !is_replicated {
             return true;
         }
+
         let is_kept = |new: &[String]| {
             old.passwords().is_some_and(|old| old.iter().all(|hash| new.contains(hash)))
         };
@@ -341,12 +390,12 @@ impl Users {
         let len_max = lock(&self.local).log_len_max;
         let client = client.line(None);
         let mut log = self.log();
-        let same = |old: &Denial| (old.reason, &*old.object, &*old.user) == (reason, object, user);
+        let same = |old: &Denial| old.subject() == (reason, object, user);
         let earlier = log.iter().position(same).and_then(|index| log.remove(index));
         let count = earlier.map_or(1, |earlier| earlier.count + 1);
         let [object, user] = [object, user].map(<[u8]>::to_vec);
         let time_ms = clock::now_ms();
-        log.push_front(Denial { count, reason, object, user, client, time_ms });
+        log.push_front(Denial { count, reason: reason.into(), object, user, client, time_ms });
         log.truncate(len_max);
     }
 }
@@ -374,6 +423,10 @@ pub struct Login {
     is_verified: bool,
     /// How well the node knew the replicated users at `version`.
     knowledge: Knowledge,
+    /// Whether `user` is that of another node's settings, which this node cannot look up.
+    is_borrowed: bool,
+    /// When a command first had to wait for the node to learn the users.
+    waiting_since: Option<Instant>,
     /// The number of times that `user` was replaced.
     changes: u64,
     /// The description of `user`, once a request has needed it.
@@ -426,6 +479,19 @@ impl Login {
             && self.user.as_ref().is_some_and(|user| !users.is_from_file(user.name()))
     }
 
+    /// Returns whether the login rests on a map that may be out of date. The cluster's
+    /// `requirepass` also applies to a default user from the file.
+    pub(crate) fn is_unconfirmed(&self, users: &Users) -> bool {
+        let is_replicated = |name| name == DEFAULT_USER || !users.is_from_file(name);
+        self.knowledge == Knowledge::Unconfirmed
+            && self.user.as_ref().is_some_and(|user| is_replicated(user.name()))
+    }
+
+    /// Returns how long ago the connection first waited for the node to learn the users.
+    pub(crate) fn time_waited(&mut self) -> Duration {
+        self.waiting_since.get_or_insert_with(Instant::now).elapsed()
+    }
+
     /// Checks that the user may run a command, whose number of arguments is valid, in a numbered
     /// database. Rejecting unauthenticated connections is left to the caller.
     ///
@@ -466,12 +532,19 @@ impl Login {
         self.is_verified = true;
     }
 
+    /// Acts as a user that the client's own node has authenticated and keeps checking.
+    pub(crate) fn borrow_from_peer(&mut self, user: Arc<User>, client: &Client) {
+        self.is_borrowed = true;
+        self.knowledge = Knowledge::Current;
+        self.set(Some(user), client);
+    }
+
     /// Picks up changes to the users. A connection whose user was deleted is closed, and one that
     /// has not authenticated becomes `default` if that needs no password.
     pub(crate) fn refresh(&mut self, users: &Users, client: &Client) {
         let version = users.version();
         let previous = std::mem::replace(&mut self.version, version);
-        if previous == version {
+        if previous == version || self.is_borrowed {
             return;
         }
 

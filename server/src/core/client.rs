@@ -65,7 +65,7 @@ impl Activity {
 /// One connected client.
 #[derive(Debug)]
 pub struct Client {
-    /// A unique id, starting at 1.
+    /// A unique id, which is never 0.
     pub id: u64,
     /// The client's address.
     pub address: Address,
@@ -215,10 +215,22 @@ fn request_len(args: Args<'_>) -> usize {
 #[derive(Debug, Default)]
 pub struct Clients {
     by_id: Mutex<BTreeMap<u64, Arc<Client>>>,
+    /// The connections that execute the requests of a proxy's clients. They are no clients
+    /// themselves, so they are neither listed nor counted.
+    lanes: Mutex<BTreeMap<u64, Arc<Client>>>,
     last_id: AtomicU64,
 }
 
 impl Clients {
+    /// Creates the registry of a cluster node, whose ids start at a place that `random` chooses.
+    ///
+    /// The ids then differ from those of the other nodes and of earlier processes, even before the
+    /// node has joined: two nodes with a billion connections each overlap with a chance of one in
+    /// two million. They stay below 2^53, so JavaScript can represent them.
+    pub(crate) fn of_node(random: u64) -> Self {
+        Self { last_id: AtomicU64::new(random >> 12), ..Self::default() }
+    }
+
     /// Registers a client unless `count_max` are connected. The oldest client that has yet to
     /// present a password or complete a TLS handshake is evicted to make room, so that those cannot
     /// lock others out. `is_known` says that the new one needs to do neither.
@@ -235,9 +247,22 @@ impl Clients {
             by_id.remove(&evicted_id)?.kill();
         }
 
+        let client = self.create(address, local_address, is_known);
+        by_id.insert(client.id, client.clone());
+        Some(client)
+    }
+
+    /// Registers a lane for the client with this address.
+    pub fn admit_lane(&self, address: Address) -> Arc<Client> {
+        let lane = self.create(address, Address::Unix("proxy".into()), true);
+        lock(&self.lanes).insert(lane.id, lane.clone());
+        lane
+    }
+
+    fn create(&self, address: Address, local_address: Address, is_known: bool) -> Arc<Client> {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let now_ms = clock::now_ms();
-        let client = Arc::new(Client {
+        Arc::new(Client {
             id,
             address,
             local_address,
@@ -254,20 +279,29 @@ impl Clients {
             activity: Mutex::default(),
             abort: Mutex::default(),
             is_known: AtomicBool::new(is_known),
-        });
-
-        by_id.insert(id, client.clone());
-        Some(client)
+        })
     }
 
-    /// Unregisters a client.
+    /// Unregisters a client or a lane.
     pub fn remove(&self, id: u64) {
-        lock(&self.by_id).remove(&id);
+        if lock(&self.by_id).remove(&id).is_none() {
+            lock(&self.lanes).remove(&id);
+        }
     }
 
     /// Returns the client with this id.
     pub fn get(&self, id: u64) -> Option<Arc<Client>> {
         lock(&self.by_id).get(&id).cloned()
+    }
+
+    /// Returns the client or the lane with this id.
+    pub fn sender(&self, id: u64) -> Option<Arc<Client>> {
+        self.get(id).or_else(|| lock(&self.lanes).get(&id).cloned())
+    }
+
+    /// Returns all lanes.
+    pub fn lanes(&self) -> Vec<Arc<Client>> {
+        lock(&self.lanes).values().cloned().collect()
     }
 
     /// Returns the number of connected clients.

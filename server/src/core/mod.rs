@@ -62,6 +62,10 @@ const HAND_OVER_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// with the next heartbeat, and a blocked client notices them within half a second.
 const REDIRECT_TIME: Duration = Duration::from_millis(750);
 
+/// The reason why the password of a server that other machines can reach cannot be removed.
+pub(crate) const WOULD_BE_OPEN: &str =
+    "other machines can connect: to allow that, set protected-mode no first";
+
 /// Atomic copies of the settings that are read on hot paths.
 #[derive(Debug, Default)]
 pub struct Live {
@@ -95,7 +99,7 @@ pub struct Pause {
     /// The end of the pause, in milliseconds of a monotonic clock, or 0.
     until_ms: AtomicU64,
     /// Whether reads are paused too.
-    all: AtomicBool,
+    pub(crate) all: AtomicBool,
     /// The time until which writers wait for a replica, like `until_ms`.
     throttled_until_ms: AtomicU64,
 }
@@ -212,6 +216,8 @@ impl Core {
         let permits = (config.bytes_of(config.in_flight_bytes_max) / PERMIT_LEN)
             .clamp(1, Semaphore::MAX_PERMITS);
 
+        let clients = joining.as_ref().map(|_| Clients::of_node(randomness.draw()));
+
         let core = Self {
             broker: redis.as_ref().map(|redis| redis.broker.clone()).unwrap_or_default(),
             brokers: Mutex::default(),
@@ -227,7 +233,7 @@ impl Core {
             config: RwLock::new(config),
             live: Live::default(),
             scripts: Scripts::default(),
-            clients: Clients::default(),
+            clients: clients.unwrap_or_default(),
             client_memory: Arc::default(),
             peers: Peers::default(),
             stats: Stats::default(),
@@ -356,6 +362,7 @@ impl Core {
             let broker = Arc::<Broker>::default();
             self.peers.watch(&broker);
             self.limit_queues(&broker);
+            broker.set_flags(self.broker.flags());
             brokers.insert(database.to_owned(), Arc::downgrade(&broker));
             broker
         })
@@ -438,6 +445,25 @@ impl Core {
         Ok(())
     }
 
+    /// Applies the cluster's settings if they have changed, and then passes all to `configure`.
+    pub(crate) fn apply_cluster_settings(&self, configure: impl FnOnce(&Config)) {
+        if self.config().follows(self.users.table().settings()) {
+            return;
+        }
+
+        // The table is read under the lock, so that older settings never replace newer ones.
+        let mut current = write(&self.config);
+        let may_open = !self.depends_on_requirepass(&current);
+        current.follow(self.users.table().settings(), may_open);
+        self.take_effect(&current);
+        configure(&current);
+    }
+
+    /// Returns whether other machines could use this server if it had no `requirepass`.
+    pub(crate) fn depends_on_requirepass(&self, config: &Config) -> bool {
+        self.is_exposed(config) && self.users.is_open_without_requirepass()
+    }
+
     /// Copies the frequently read settings into [`Live`], and passes the others on.
     fn take_effect(&self, config: &Config) {
         crate::config::logging::set_level(config);
@@ -459,7 +485,12 @@ impl Core {
         self.client_memory.set_running_len_max(memory_max);
         self.scripts.limit_cache(self.client_memory.scripts_len_max());
         self.scripts.limit_heap(memory_max / 2);
-        self.brokers().iter().for_each(|(_, broker)| self.limit_queues(broker));
+        // A new broker copies the flags of the default one, so that must have them first.
+        self.broker.set_flags(config.notify_keyspace_events);
+        for (_, broker) in self.brokers() {
+            self.limit_queues(&broker);
+            broker.set_flags(config.notify_keyspace_events);
+        }
         self.users.configure(config);
         self.configure_stores(config);
     }
@@ -473,18 +504,17 @@ impl Core {
                 budget.set_limit(config.engine_memory());
             }
             store.group().set_durability(config.durability);
-            store.redis().broker.set_flags(config.notify_keyspace_events);
         }
     }
 
     /// Rejects a new `requirepass` that would have no effect or would leave the server open.
     fn check_requirepass(&self, config: &Config) -> Result<(), ConfigError> {
         let reason = if config.requirepass.is_none() {
-            (self.is_exposed(config) && auth::allows_anonymous(config)?)
-                .then_some("other machines can connect: to allow that, set protected-mode no first")
+            (self.is_exposed(config) && auth::allows_anonymous(config)?).then_some(WOULD_BE_OPEN)
         } else {
             let reason = "the user default has its own passwords: change them with ACL SETUSER";
-            self.users.overrides_requirepass().then_some(reason)
+            let is_replicated = self.users.table().password_rule().is_some();
+            (is_replicated || self.users.overrides_requirepass()).then_some(reason)
         };
         reason.map_or(Ok(()), |reason| Err(config.invalid("requirepass", reason)))
     }
@@ -517,7 +547,8 @@ impl Core {
             let event =
                 if COMMANDS[place].flags.contains(&"fast") { "fast-command" } else { "command" };
             let mut spikes = self.stats.spikes();
-            spikes.entry(event).or_default().record(clock::now_ms() / 1000, microseconds / 1000);
+            let history = spikes.entry(event.into()).or_default();
+            history.record(clock::now_ms() / 1000, microseconds / 1000);
         }
         let slower_than_us = self.live.slower_than_us.load(Ordering::Relaxed);
         if !u64::try_from(slower_than_us).is_ok_and(|limit| microseconds >= limit)
@@ -526,13 +557,13 @@ impl Core {
             return;
         }
         let client = match sender {
-            Sender::Client(id) | Sender::Waiter(Some(id)) => self.clients.get(id),
+            Sender::Client(id) | Sender::Waiter(Some(id)) => self.clients.sender(id),
             Sender::Peer | Sender::Script | Sender::Waiter(None) => None,
         };
         let address = client.as_ref().map(|client| client.address.to_string());
         let command = SlowCommand {
             id: 0,
-            time_s: clock::now_ms() / 1000,
+            time_us: clock::now_us(),
             microseconds,
             arguments: SlowLog::keep(args.from(0)),
             address: address.unwrap_or_else(|| "?:0".into()),

@@ -1,9 +1,9 @@
 //! The script cache and the interpreter, or their absence in a server that is built without Lua.
 
 #[cfg(feature = "lua")]
-pub use strandline_scripting::{NO_SCRIPT, Scripts};
+pub use strandline_scripting::{CacheChange, NO_SCRIPT, Scripts};
 #[cfg(not(feature = "lua"))]
-pub use without_lua::{NO_SCRIPT, Scripts};
+pub use without_lua::{CacheChange, NO_SCRIPT, Scripts};
 
 #[cfg(not(feature = "lua"))]
 mod without_lua {
@@ -16,6 +16,14 @@ mod without_lua {
     /// The reply to every scripting command.
     pub const NO_SCRIPT: &str =
         "ERR scripts are not available: this server was built without the feature 'lua'";
+
+    /// Never occurs.
+    #[derive(Clone, Copy, Debug)]
+    #[allow(missing_docs, reason = "it mirrors the type of the interpreter")]
+    pub enum CacheChange<'a> {
+        Added { time_us: u64, source: &'a [u8] },
+        Invalid { sha: &'a str },
+    }
 
     /// Has no scripts, and refuses to run any.
     #[derive(Debug, Default)]
@@ -40,6 +48,50 @@ mod without_lua {
 
         pub(crate) fn source(&self, _: &[u8]) -> Option<Vec<u8>> {
             None
+        }
+
+        pub(crate) fn dated_source(&self, _: &[u8]) -> Option<(u64, Vec<u8>)> {
+            None
+        }
+
+        pub(crate) fn source_for_leader(&self, _: &[u8]) -> Option<Vec<u8>> {
+            None
+        }
+
+        pub(crate) fn digests(&self) -> Vec<Vec<u8>> {
+            Vec::new()
+        }
+
+        pub(crate) fn has_evicted(&self) -> bool {
+            false
+        }
+
+        pub(crate) fn flushed_us(&self) -> u64 {
+            0
+        }
+
+        pub(crate) fn flush_until(&self, _: u64) {}
+
+        pub(crate) fn adopt(&self, _: &[u8], _: u64) {}
+
+        pub(crate) fn discard(&self, _: &[u8]) {}
+
+        pub(crate) fn on_change(&self, _: impl Fn(CacheChange<'_>)) {}
+
+        pub(crate) fn is_running_function(&self) -> bool {
+            false
+        }
+
+        pub(crate) fn kill(&self) -> Result {
+            Err(CommandError::other(NO_SCRIPT).into())
+        }
+
+        pub(crate) fn write_stats(
+            &self,
+            _: Option<&dyn strandline_engine::Read>,
+            _: &mut Reply<'_>,
+        ) -> Result {
+            Err(CommandError::other(NO_SCRIPT).into())
         }
 
         pub(crate) fn remember(&self, _: &[u8]) {}

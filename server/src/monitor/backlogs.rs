@@ -115,6 +115,7 @@ fn deletions(store: &Store) -> [Reading; expiry::Backlog::ALL.len()] {
             expiry::Backlog::Flushes => ("flushes", "bytes"),
             expiry::Backlog::DepartedSlots => ("departed-slots", "slots"),
             expiry::Backlog::Collections => ("collections", "collections"),
+            expiry::Backlog::Receipts => ("receipts", "receipts"),
         };
         let found = deletions.iter().find(|deletion| deletion.backlog == backlog);
         Reading {

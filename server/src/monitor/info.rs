@@ -20,7 +20,7 @@ use crate::clients::commands::connection::REDIS_VERSION;
 use crate::clients::{Audience, Context, Next, Result};
 use crate::cluster::roles;
 use crate::core::routing::peers;
-use crate::core::stats::figures::{self, CLIENTS, COUNTERS, MEMORY};
+use crate::core::stats::figures::{self, BACKUP_JOBS, CLIENTS, COUNTERS, MEMORY};
 use crate::core::{Core, Store};
 use crate::monitor::state::Monitor;
 use crate::monitor::status::Snapshot;
@@ -43,12 +43,13 @@ const SECTIONS: &[(&str, bool, Section)] = &[
     ("Strandline", true, strandline),
     ("Storage", true, storage),
     ("Cluster", true, cluster),
-    ("Sentinel", false, |_, audience, out| crate::sentinel::info(audience, out)),
+    ("Sentinel", true, |_, audience, out| crate::sentinel::info(audience, out)),
     ("Keyspace", true, keyspace),
 ];
 
 /// The sections for which the forward port asks the other nodes.
-const SECTIONS_OF_ALL_NODES: [&str; 5] = ["clients", "memory", "stats", "commandstats", "keyspace"];
+const SECTIONS_OF_ALL_NODES: [&str; 7] =
+    ["clients", "memory", "persistence", "stats", "commandstats", "errorstats", "keyspace"];
 
 /// `INFO [section ...]`
 pub(crate) fn info(
@@ -103,6 +104,7 @@ fn is_asked(args: Args<'_>, section: &str, is_default: bool) -> bool {
 /// Returns the reply to `INFO`.
 pub(crate) fn info_text(monitor: &Monitor, audience: Audience<'_>, args: Args<'_>) -> String {
     let asked = SECTIONS.iter().filter(|(title, is_default, _)| is_asked(args, title, *is_default));
+    let asked = asked.filter(|(title, ..)| crate::sentinel::shows_section(audience, title));
     let sections = asked.map(|(title, _, write)| {
         let mut text = format!("# {title}\r\n");
         write(monitor, audience, &mut text).expect("writing to a string cannot fail");
@@ -113,21 +115,33 @@ pub(crate) fn info_text(monitor: &Monitor, audience: Audience<'_>, args: Args<'_
 
 fn server(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     let core = audience.core;
-    let uptime_s = core.started.elapsed().as_secs();
+
+    // Tools take a change of these for a restart, so the forward ports give those of the cluster.
+    let (run_id, uptime_s) = match core.routing().map().filter(|_| audience.is_forwarded) {
+        Some(map) => {
+            let age_ms = clock::now_ms().saturating_sub(map.founded_ms);
+            (format!("{:040x}", map.cluster.0), age_ms / 1000)
+        }
+        None => (core.run_id.clone(), core.started.elapsed().as_secs()),
+    };
+
     let port = if audience.is_forwarded {
         core.config().forward_port
+    } else if audience.is_sentinel {
+        core.config().sentinel_port
     } else {
         core.addresses().first().map_or(0, |address| address.port())
     };
     write!(out, "redis_version:{REDIS_VERSION}\r\n")?;
     write!(out, "redis_git_sha1:00000000\r\nredis_git_dirty:0\r\nredis_build_id:0\r\n")?;
     let mode = if audience.sees_shards() { "cluster" } else { "standalone" };
+    let mode = if audience.is_sentinel { "sentinel" } else { mode };
     write!(out, "redis_mode:{mode}\r\n")?;
     write!(out, "strandline_version:{}\r\n", env!("CARGO_PKG_VERSION"))?;
     write!(out, "os:{} {}\r\n", std::env::consts::OS, std::env::consts::ARCH)?;
     write!(out, "arch_bits:{}\r\nmultiplexing_api:epoll\r\n", usize::BITS)?;
     write!(out, "process_id:{}\r\nprocess_supervised:no\r\n", std::process::id())?;
-    write!(out, "run_id:{}\r\ntcp_port:{port}\r\n", core.run_id)?;
+    write!(out, "run_id:{run_id}\r\ntcp_port:{port}\r\n")?;
     write!(out, "server_time_usec:{}\r\n", clock::now_us())?;
     write!(out, "uptime_in_seconds:{uptime_s}\r\nuptime_in_days:{}\r\n", uptime_s / 86400)?;
     write!(out, "hz:10\r\nconfigured_hz:10\r\nlru_clock:0\r\nexecutable:\r\nconfig_file:\r\n")?;
@@ -158,7 +172,7 @@ fn persistence(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> s
     let is_failing = |store: &Store| store.group().failure().is_some() || store.is_disk_full();
     let status = if core.stores().iter().any(|store| is_failing(store)) { "err" } else { "ok" };
     write!(out, "loading:0\r\nasync_loading:0\r\nrdb_changes_since_last_save:0\r\n")?;
-    backups(&monitor.backups, out)?;
+    backups(&monitor.backups, audience, out)?;
     write!(out, "aof_enabled:1\r\naof_rewrite_in_progress:0\r\naof_rewrite_scheduled:0\r\n")?;
     write!(out, "aof_last_rewrite_time_sec:-1\r\naof_current_rewrite_time_sec:-1\r\n")?;
     write!(out, "aof_last_bgrewrite_status:ok\r\naof_last_write_status:{status}\r\n")?;
@@ -183,7 +197,7 @@ fn scrubbing(core: &Core, out: &mut String) -> std::fmt::Result {
 }
 
 /// Describes the backups in `backup-to`, partly in the fields that Redis has for RDB files.
-fn backups(backups: &Backups, out: &mut String) -> std::fmt::Result {
+fn backups(backups: &Backups, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     let status = crate::backup::status(backups);
     write!(out, "backup_enabled:{}\r\n", u8::from(status.is_some()))?;
     let crate::backup::state::Status { last_backup_ms, last_archive_ms, error, has_gap, .. } =
@@ -193,7 +207,10 @@ fn backups(backups: &Backups, out: &mut String) -> std::fmt::Result {
     write!(out, "backup_archived_time:{}\r\n", last_archive_ms / 1000)?;
     write!(out, "backup_gap:{}\r\n", u8::from(has_gap))?;
     write!(out, "backup_last_error:{error}\r\n")?;
-    write!(out, "rdb_bgsave_in_progress:{}\r\n", u8::from(backups.is_job_running()))?;
+
+    let jobs = figures::added_up(BACKUP_JOBS, audience.core, audience.others);
+    let is_running = jobs.iter().any(|(_, count)| *count > 0);
+    write!(out, "rdb_bgsave_in_progress:{}\r\n", u8::from(is_running))?;
     write!(out, "rdb_last_save_time:{}\r\n", last_backup_ms / 1000)?;
     write!(out, "rdb_last_bgsave_status:{result}\r\n")
 }
@@ -271,9 +288,9 @@ fn commandstats(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::f
     Ok(())
 }
 
-fn errorstats(monitor: &Monitor, _: Audience<'_>, out: &mut String) -> std::fmt::Result {
-    let codes = monitor.core.stats.error_codes();
-    codes.iter().try_for_each(|(code, count)| write!(out, "errorstat_{code}:count={count}\r\n"))
+fn errorstats(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    let errors = figures::errors(audience.core, audience.others);
+    errors.iter().try_for_each(|(field, count)| write!(out, "{field}:count={count}\r\n"))
 }
 
 /// Writes the fields that have no Redis equivalent.

@@ -17,6 +17,7 @@ pub mod http;
 pub(crate) mod info;
 mod mode;
 mod ports;
+mod readiness;
 pub mod state;
 pub mod status;
 mod watcher;
@@ -89,14 +90,14 @@ impl Setup {
             let _entered = runtime.enter();
             if let Some(listener) = self.listener {
                 runtime.spawn(http::serve(monitor.clone(), listener.try_into()?, self.tls));
+                runtime.spawn(readiness::probe_disk(monitor.clone()));
             }
             for (channel, queue) in channels {
                 let monitor = monitor.clone();
                 runtime.spawn(async move { channel.deliver(queue, &monitor.alerts).await });
             }
-            if monitor.core.config().forward_port != 0 {
-                runtime.spawn(ports::watch(monitor.clone()));
-            }
+            runtime.spawn(ports::watch(monitor.clone()));
+            runtime.spawn(readiness::watch(monitor.clone()));
             runtime.spawn(executors::watch(monitor.core.clone()));
             runtime.spawn(announce(monitor.clone(), own_events));
 
@@ -139,6 +140,7 @@ async fn watch(monitor: &Arc<Monitor>) {
         if let Some(node) = monitor.core.node().filter(|_| !is_serving) {
             monitor.core.events.set_reporter(node.id().0);
             exchange::serve(monitor, node);
+            readiness::serve(monitor, node);
             is_serving = true;
         }
         if tick.is_multiple_of(CERTIFICATE_TICKS) {

@@ -1,12 +1,13 @@
 //! The observations of the [monitor](crate::monitor) thread, which other threads read.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+use strandline_node::NodeId;
 
 use super::history::History;
 use crate::backup::state::Backups;
@@ -14,7 +15,7 @@ use crate::clients::overload::Overload;
 use crate::cluster::state::ClusterState;
 use crate::core::Core;
 use crate::core::events::Mode;
-use crate::proxy::Breakers;
+use crate::core::stores::Fault;
 use crate::replicaof::Replicaof;
 use crate::sync::lock;
 
@@ -28,7 +29,6 @@ pub struct Monitor {
     pub(crate) replicaof: Replicaof,
     pub(crate) cluster: Arc<ClusterState>,
     pub(crate) backups: Arc<Backups>,
-    pub(crate) breakers: Arc<Breakers>,
     pub(crate) overload: Arc<Overload>,
     /// The counters of the alert channels.
     pub(crate) alerts: AlertCounters,
@@ -41,11 +41,31 @@ pub(crate) struct Observed {
     pub(crate) mode: (Mode, String),
     pub(crate) history: History,
     pub(crate) certificates: Vec<Certificate>,
-    /// The nodes whose client ports the proxy cannot reach, each with the error.
-    pub(crate) unreachable: BTreeMap<u64, String>,
+    /// The nodes whose announced addresses have been checked, each with the error if there was one.
+    pub(crate) ports: BTreeMap<(NodeId, String), Option<String>>,
+    pub(crate) service: Service,
+    /// The start of the probe of the disk, while one is running.
+    pub(crate) probing_since: Option<Instant>,
     pub(crate) backlogs: Vec<Backlog>,
     /// When each connection thread last ran.
     heartbeats: HashMap<ThreadId, Instant>,
+}
+
+/// Whether clients can be served through this node.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Service {
+    pub(crate) is_hung: bool,
+    /// Why its clients have been unable to use its groups for longer than an election takes.
+    pub(crate) fault: Option<Fault>,
+    /// The groups that they cannot use at this moment, or `None` without a cluster map.
+    pub(crate) failing: Option<BTreeSet<u64>>,
+}
+
+impl Service {
+    /// Returns why the node cannot serve, if that is so.
+    pub(crate) fn reason(&self) -> Option<Fault> {
+        self.is_hung.then_some(Fault::HungDisk).or(self.fault)
+    }
 }
 
 impl Monitor {

@@ -57,7 +57,7 @@ pub(crate) fn endpoints(config: &Config) -> Result<Vec<Endpoint>> {
     let others = [("forward-port", config.forward_port), ("sentinel-port", config.sentinel_port)];
     for (name, port) in others.into_iter().filter(|(_, port)| *port != 0) {
         if !has_plain && tls == 0 && name == "forward-port" {
-            let reason = "the proxy needs the nodes' ports; set port or tls-port";
+            let reason = "the other nodes know this one by its client port; set port or tls-port";
             return Err(config.invalid(name, reason));
         }
         // These ports accept the kinds of connection that the client ports accept.

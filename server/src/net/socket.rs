@@ -8,6 +8,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use serde::{Deserialize, Serialize};
 use strandline_client::Tls;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, DuplexStream, Interest, ReadBuf, Ready};
 use tokio::net::{TcpStream, UnixStream};
@@ -18,7 +19,7 @@ use super::tls::ClientTls;
 const PIPE_LEN_MAX: usize = 64 << 10;
 
 /// One end of a client connection.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Address {
     /// An IP address and port.
     Tcp(SocketAddr),
@@ -51,7 +52,7 @@ impl fmt::Display for Address {
     }
 }
 
-/// One end of a connection in memory, over which the proxy reaches its own node.
+/// One end of a connection in memory, which carries a lane of the proxy.
 #[derive(Debug)]
 pub struct Pipe {
     stream: DuplexStream,
@@ -74,7 +75,7 @@ pub enum Accepted {
     Tcp(std::net::TcpStream, Option<ClientTls>),
     /// A connection on the Unix socket.
     Unix(std::os::unix::net::UnixStream),
-    /// A connection of this node's proxy.
+    /// A lane of the proxy.
     Pipe(Pipe),
 }
 
@@ -139,9 +140,6 @@ impl Stream {
 
     /// Reads what has arrived, or fails with [`ErrorKind::WouldBlock`].
     pub(crate) fn try_read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        if let Stream::Tcp(stream) = self {
-            return stream.try_read(bytes);
-        }
         match pin!(self.read(bytes)).poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(result) => result,
             Poll::Pending => Err(ErrorKind::WouldBlock.into()),

@@ -1,561 +1,728 @@
-//! Sends requests to the leaders of their slots, and repeats those that were not executed.
+//! Sends requests through the lanes of their groups, and repeats those that have no outcome.
 //!
-//! A request is repeated after `MOVED`, `TRYAGAIN`, `CLUSTERDOWN` or a failure to connect. If the
-//! connection breaks after it was sent, a read is repeated too, but a write gets `UNKNOWN`. A node
-//! that stops or leaves says so before it closes, and its unanswered requests are repeated.
+//! | the node | the lane leads to | after a failure, the outcome comes from |
+//! |---|---|---|
+//! | has a usable replica of the group | that replica, which forwards writes | the replica's own log |
+//! | has none | the leader, over the peer link | the receipt that the group keeps |
+//!
+//! A write to another node has a [`Stamp`]. If its lane breaks, the write is *unsettled*: it is sent
+//! again with the same stamp, and only to the same group, until an executor has answered it or has
+//! found its slot gone. The client gets `UNKNOWN` only if that takes too long.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, ErrorKind};
+use std::future::poll_fn;
+use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use strandline_client::{Cause, Failure, split_replies};
-use strandline_node::{NodeId, logins};
-use strandline_redis::commands::{Command, Trait};
-use strandline_redis::resp::Protocol;
-use strandline_replication::cluster::{DEFAULT_DATABASE, Health};
-use tokio::sync::mpsc;
+use strandline_client::{Cause, Failure};
+use strandline_node::clock::{self, Randomness};
+use strandline_node::{GroupId, NodeId};
+use strandline_redis::acl::User;
+use strandline_redis::commands::Command;
+use strandline_redis::resp::{Protocol, Reply};
+use strandline_replication::cluster::DEFAULT_DATABASE;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::resp::{OK, encode_error};
-use super::upstream::Upstream;
+use super::lane::{End, LEAVING, Lane, Opening, Stamp, WITHDRAWN};
+use super::merge::{Merger, Piece, Shape};
+use super::resp::encode_error;
+use super::tunnel::Tunnels;
 use crate::core::Core;
-use crate::core::routing::{Miss, Routing, UNKNOWN};
-use crate::net::socket::Stream;
-use crate::proxy::{Breakers, dial};
+use crate::core::client::Client;
+use crate::core::memory::MemoryShare;
+use crate::core::routing::{CROSS_SLOT, Miss, Routing, UNKNOWN};
+use crate::net::socket::Pipe;
 
-/// The pause before a request is repeated. The first `MOVED` is followed without one.
+/// The pause before a request is repeated. The first repetition has none.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
+/// The interval at which a silent lane is checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// A former leader that is running gets this many checks to answer or to end the lane itself.
+const DEPOSED_CHECKS_MAX: u32 = 10;
+
 const NO_LEADER: &str = "CLUSTERDOWN the slot has no leader; the command was not executed";
-const NO_MEMORY: &str = "OOM the replies of this pipeline do not fit into maxmemory-clients at \
-     present; send fewer commands at once";
-const REROUTED: &str = "TRYAGAIN the slot's leader has changed; the command was not executed";
+const NO_LINK: &str =
+    "CLUSTERDOWN the leader of the slot cannot be reached; the command was not executed";
+const REROUTED: &str = "TRYAGAIN the slot is moving; the command was not executed";
+pub(super) const NO_MEMORY: &str =
+    "OOM the reply does not fit into maxmemory-clients at present; ask for less at once";
 
-/// Opens a connection to the client's own node that needs no socket.
-pub type OpenPipe = dyn Fn(&Core) -> io::Result<Stream>;
+/// Starts the other end of a lane on the client's own thread.
+pub type OpenLane = dyn Fn(&Core, Opening) -> Option<(Pipe, Arc<Client>)>;
 
-/// The cluster as one client uses it.
-pub struct Cluster<'a> {
-    /// The node that the client is connected to.
-    pub core: &'a Core,
-    /// The nodes that it has failed to reach.
-    pub breakers: &'a Breakers,
-    /// The way to that node itself.
-    pub open_pipe: &'a OpenPipe,
-    /// The name of the client's database.
-    pub database: &'a str,
+/// The state of a client that its lanes share. They are closed when it changes.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Caller {
+    /// Its user, with the present permissions.
+    pub user: Arc<User>,
+    /// The name of its database.
+    pub database: String,
     /// The number of its logical database.
     pub number: usize,
     /// Its RESP version.
     pub protocol: Protocol,
-    /// Whether it uses TLS.
-    pub is_tls: bool,
+    /// The token under which its requests are reported for tracking, or 0.
+    pub tracking_token: u64,
 }
 
-impl Cluster<'_> {
-    pub(super) fn routing(&self) -> Arc<Routing> {
-        self.core.routing()
-    }
+/// The cluster as one client uses it for one batch.
+pub struct Cluster {
+    /// The node that the client is connected to.
+    pub core: Arc<Core>,
+    /// The way to the other nodes.
+    pub(crate) tunnels: Arc<Tunnels>,
+    /// The way to the node itself.
+    pub open_lane: Rc<OpenLane>,
+    /// The client.
+    pub client: Arc<Client>,
+    /// Its state.
+    pub caller: Caller,
+    /// Set to withdraw a blocked command. The batch must be polled afterwards.
+    pub is_recalled: Cell<bool>,
+}
 
-    pub(super) fn is_sharded(&self) -> bool {
-        self.core.is_sharded(self.database)
-    }
+impl Cluster {
+    /// Opens a lane to the replica of `group` on `node`.
+    fn open(&self, group: GroupId, node: NodeId) -> Option<Lane> {
+        let Self { core, client, caller, .. } = self;
+        let opening = Opening {
+            group: group.0,
+            database: caller.database.clone(),
+            number: caller.number,
+            is_resp3: caller.protocol == Protocol::Resp3,
+            tracking_token: caller.tracking_token,
+            user: caller.user.description(),
+            is_local_user: core.users.is_from_file(caller.user.name()),
+            address: client.address.clone(),
+            name: client.identity().name.clone(),
+            no_evict: client.no_evict.load(Ordering::Relaxed),
+        };
 
-    /// Returns the outcome of a request for a slot whose leader is not known.
-    fn without_leader(&self, routing: &Routing) -> Outcome {
-        if let Some(miss) = Miss::of_excluded_node(self.core) {
-            return Outcome::Final(encode_error(&miss.text));
+        if core.node()?.id() == node {
+            let (pipe, other_end) = (self.open_lane)(core, opening)?;
+            return Some(Lane::new(node, pipe, Some(other_end)));
         }
+        Some(Lane::new(node, self.tunnels.open(core, node, opening)?, None))
+    }
 
-        let name = self.database;
+    /// Returns the group of a slot. `left` is a group that has said that it does not have the slot.
+    fn group_of(&self, routing: &Routing, slot: u16, left: Option<GroupId>) -> Option<GroupId> {
+        let database = routing.database(&self.caller.database)?;
+        let owner = database.slots.owner(slot)?;
+
+        // The source of a move gives up a slot before the map records the end of the move.
+        let moving = database.moves.iter().find(|one| one.slots.contains(slot));
+        Some(moving.filter(|_| left == Some(owner)).map_or(owner, |one| one.to))
+    }
+
+    /// Returns the node that should execute the requests of a group.
+    fn node_of(&self, routing: &Routing, group: GroupId, avoids_own: bool) -> Option<NodeId> {
+        let is_serving = self.core.store(group).is_some_and(|store| store.is_serving());
+        let own = self.core.node().map(|node| node.id()).filter(|_| is_serving);
+        let leader = routing.leader(group);
+        if avoids_own || self.core.shutdown.is_asked() { leader.or(own) } else { own.or(leader) }
+    }
+
+    /// Returns the reason why a request has no node to go to.
+    fn miss(&self, routing: &Routing) -> Miss {
+        let name = &self.caller.database;
+        if let Some(miss) = Miss::of_excluded_node(&self.core) {
+            return miss;
+        }
         if name != DEFAULT_DATABASE && routing.database(name).is_none() {
-            return Outcome::Final(encode_error(&format!("ERR database {name} has been dropped")));
+            return Miss::permanent(format!("ERR database {name} has been dropped"));
         }
-        Outcome::Refused(encode_error(NO_LEADER))
-    }
-
-    fn node_at(&self, address: &str) -> Option<NodeId> {
-        self.core.peers.node_at(self.routing().map()?, address)
-    }
-
-    fn is_down(&self, address: &str) -> bool {
-        let routing = self.routing();
-        self.node_at(address).is_none_or(|node| routing.liveness().health(node) == Health::Down)
-    }
-
-    /// Returns the address of this node if it has the data of an unsharded database. Its replica
-    /// learns the outcome of a write even if the leader fails, which a connection to the leader
-    /// would not.
-    pub(super) fn own_replica<'r>(&self, routing: &'r Routing) -> Option<&'r str> {
-        if routing.is_sharded(self.database) {
-            return None;
-        }
-
-        let store = self.core.serving(self.database).pop();
-        store.filter(|store| store.has_data() && !store.group().is_leaving())?;
-        routing.address(self.core.node()?.id())
-    }
-
-    /// Returns the arguments of the `SELECT` commands that lead to the client's database after
-    /// logging in as `user`. A login of the form `user@database` has already selected a database.
-    pub(super) fn selections(&self, user: Option<&str>) -> Vec<String> {
-        let selected = user.and_then(|user| self.core.users.split_login(user).1);
-        let mut names = Vec::new();
-        if self.database != selected.unwrap_or(DEFAULT_DATABASE) {
-            names.push(self.database.to_owned());
-        }
-        if self.number > 0 {
-            names.push(self.number.to_string());
-        }
-        names
+        Miss::transient(NO_LEADER)
     }
 }
 
-/// One or more commands that go to the leader of a slot together.
+/// One or more commands that a group executes together.
 #[derive(Debug, Default)]
 pub(super) struct Request {
+    /// Requests of one slot take effect in their order. It is 0 in an unsharded database.
     pub(super) slot: u16,
     pub(super) bytes: Vec<u8>,
-    pub(super) reply_count: usize,
+    /// The number of replies before the one for the client, which only an error replaces.
+    pub(super) preamble: usize,
     /// Whether executing it twice is harmless.
     pub(super) is_read: bool,
     pub(super) is_blocking: bool,
-    /// Whether it is a script, which can return any error but `MOVED` after it has written.
-    pub(super) is_script: bool,
-    /// Whether it is `WATCH`, whose failure can make the next transaction of a connection fail.
-    pub(super) is_watch: bool,
-    /// Whether it reads a stream from `$`. A second attempt would skip the entries in between.
-    pub(super) waits_for_new_entries: bool,
+    /// Whether it is a transaction that must go to the lane with the client's watch.
+    pub(super) is_watched: bool,
 }
 
 impl Request {
     pub(super) fn write(slot: u16, bytes: Vec<u8>) -> Self {
-        Self { slot, bytes, reply_count: 1, ..Self::default() }
+        Self { slot, bytes, ..Self::default() }
+    }
+
+    pub(super) fn read(slot: u16, bytes: Vec<u8>) -> Self {
+        Self { is_read: true, ..Self::write(slot, bytes) }
     }
 
     pub(super) fn of(command: &Command, slot: u16, bytes: Vec<u8>) -> Self {
-        let is_script = command.is_scripting();
-        let is_read = !command.is_write() && !is_script;
-        let is_watch = command.has(Trait::Watches);
-        Self { is_read, is_script, is_watch, ..Self::write(slot, bytes) }
+        Self { is_read: !command.is_write() && !command.is_scripting(), ..Self::write(slot, bytes) }
     }
+}
 
-    fn judge(&self, replies: Vec<u8>) -> Outcome {
-        let parts = match self.reply_count {
-            1 if !replies.starts_with(b"-") => return Outcome::Final(replies),
-            count => split_replies(&replies, count).unwrap_or_default(),
-        };
-        let Some(first_error) = parts.iter().find(|part| part.starts_with(b"-")) else {
-            return Outcome::Final(replies);
-        };
-        // The other refusals go to the client, which must slow down or learn that writes fail.
-        match Failure::of_encoded(first_error) {
-            Some(Failure::NotExecuted(Cause::Moved(to))) => Outcome::Moved(to.to_owned()),
-            Some(Failure::NotExecuted(Cause::Unavailable)) if !self.is_script => {
-                Outcome::Refused(first_error.to_vec())
+/// A request, and what has become of it so far.
+#[derive(Debug, Default)]
+struct Call {
+    request: Request,
+    /// Whether it must not simply be executed again. That includes a read with a later write in
+    /// its slot, whose effect it could then see.
+    is_once_only: bool,
+    /// The group that has the present attempt.
+    sent_to: Option<GroupId>,
+    /// The stamp of the last attempt.
+    stamp: Option<Stamp>,
+    /// The group that may have executed it.
+    unsettled_in: Option<GroupId>,
+    /// The reply. Unless it `is_final`, the client gets it only if no later attempt succeeds.
+    reply: Vec<u8>,
+    is_final: bool,
+}
+
+impl Call {
+    fn all(requests: Vec<Request>) -> Vec<Self> {
+        let mut calls: Vec<_> =
+            requests.into_iter().map(|request| Self { request, ..Self::default() }).collect();
+
+        let mut written = BTreeSet::new();
+        for Self { request, is_once_only, .. } in calls.iter_mut().rev() {
+            if !request.is_read {
+                written.insert(request.slot);
             }
-            _ => Outcome::Final(replies),
+            *is_once_only = written.contains(&request.slot);
         }
+        calls
+    }
+
+    /// Returns how many calls have no final reply, and how many of those are unsettled.
+    fn count_open(calls: &[Self]) -> (usize, usize) {
+        let open = calls.iter().filter(|call| !call.is_final);
+        (open.clone().count(), open.filter(|call| call.unsettled_in.is_some()).count())
+    }
+
+    /// Chooses the stamp of the next attempt. A local lane needs none, because its replica learns
+    /// the outcome itself.
+    fn stamp(&mut self, is_remote: bool, randomness: &mut Randomness) -> Option<Stamp> {
+        self.stamp = match self.stamp.filter(|_| self.unsettled_in.is_some()) {
+            Some(stamp) => Some(Stamp { is_repeated: true, ..stamp }),
+            None => (is_remote && self.is_once_only).then(|| Stamp {
+                id: randomness.draw().max(1),
+                sent_ms: clock::now_ms(),
+                is_repeated: false,
+                is_watched: self.request.is_watched,
+            }),
+        };
+        self.stamp
+    }
+
+    fn answer(&mut self, reply: Vec<u8>) {
+        self.reply = reply;
+        self.is_final = true;
+    }
+
+    fn refuse(&mut self, miss: &Miss) {
+        self.reply = encode_error(&miss.text);
+        self.is_final = !miss.is_transient && self.unsettled_in.is_none();
+    }
+
+    /// Records that the lane to `group` has ended before the reply. `is_first` says that the lane
+    /// has answered all earlier requests, so that the reason of a farewell concerns this one.
+    fn interrupt(&mut self, group: GroupId, end: &End, is_first: bool) {
+        let End::Farewell(reason) = end else {
+            self.reply = encode_error(NO_LINK);
+            self.unsettled_in = self.stamp.map(|_| group);
+            if self.is_once_only && self.unsettled_in.is_none() {
+                self.answer(encode_error(if self.request.is_read { NO_LINK } else { UNKNOWN }));
+            }
+            return;
+        };
+
+        let cause = Failure::of(reason);
+        let is_moved = matches!(cause, Failure::NotExecuted(Cause::Moved(_)));
+        let is_passing = is_moved || cause == Failure::NotExecuted(Cause::Unavailable);
+
+        // In these cases, the executor has looked for the receipt and found none.
+        if is_first && (is_moved || reason == WITHDRAWN) {
+            self.unsettled_in = None;
+        }
+
+        // The rest of a throttled pipeline would only be sent back one by one.
+        let is_shed = cause == Failure::NotExecuted(Cause::Throttled);
+        let text = if is_moved { REROUTED } else { reason };
+        let is_transient = is_passing || !is_first && !is_shed;
+        self.refuse(&Miss { text: text.to_owned(), is_transient });
+
+        // No later attempt can do better, and the requests behind this one must get their turn.
+        if is_first && !self.is_final && cause == Failure::Final && !reason.starts_with("BUSY") {
+            let has_never_run = self.request.is_read || reason == CROSS_SLOT;
+            self.answer(encode_error(if has_never_run { reason } else { UNKNOWN }));
+        }
+    }
+
+    fn into_reply(self, core: &Core) -> Vec<u8> {
+        if self.is_final || self.unsettled_in.is_none() || self.request.is_read {
+            return self.reply;
+        }
+        core.stats.unknown_outcomes.fetch_add(1, Ordering::Relaxed);
+        encode_error(UNKNOWN)
     }
 }
 
-/// The result of one attempt at a request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Outcome {
-    /// These are the replies for the client.
-    Final(Vec<u8>),
-    /// The request belongs to the node with this address.
-    Moved(String),
-    /// The request had no effect. The client gets this error if the cause does not pass.
-    Refused(Vec<u8>),
-    /// The request had no effect, because its node is stopping or leaving.
-    Dismissed,
-}
-
-impl Outcome {
-    fn into_reply(self) -> Vec<u8> {
-        match self {
-            Self::Final(reply) | Self::Refused(reply) => reply,
-            Self::Moved(_) | Self::Dismissed => encode_error(REROUTED),
-        }
-    }
-}
-
-/// Returns the positions of the requests to repeat.
-///
-/// The requests of one slot must take effect in their order. One that a later write has overtaken is
-/// therefore not repeated, and the reads that follow a repeated one are repeated with it. In an
-/// unsharded database, a request can use keys of any slots, so all count as having the same one.
-fn to_repeat(
-    requests: &[&Request],
-    outcomes: &[Outcome],
-    attempted: &[usize],
-    is_sharded: bool,
-) -> Vec<usize> {
-    let slot_at = |at: usize| if is_sharded { requests[at].slot } else { 0 };
-    let is_final = |at: usize| matches!(outcomes[at], Outcome::Final(_));
-    if attempted.iter().all(|at| is_final(*at)) {
-        return Vec::new();
-    }
-    let writes = attempted.iter().filter(|at| is_final(**at) && !requests[**at].is_read);
-    let last_write: BTreeMap<u16, usize> = writes.map(|at| (slot_at(*at), *at)).collect();
-    let mut slots = BTreeSet::new();
-    let mut repeats = |at: usize| {
-        let slot = slot_at(at);
-        if !is_final(at) && last_write.get(&slot).is_none_or(|last| *last < at) {
-            slots.insert(slot);
-        }
-        slots.contains(&slot)
-    };
-    attempted.iter().copied().filter(|at| repeats(*at)).collect()
+/// The lessons of the failed attempts at one batch.
+#[derive(Debug, Default)]
+struct Detours {
+    /// The groups whose replica on this node has refused a request, and may be unable to serve any.
+    avoided: BTreeSet<GroupId>,
+    /// The group that has last said that it does not have a slot.
+    left: BTreeMap<u16, GroupId>,
 }
 
 /// The keys that the client watches.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Watch {
-    /// They are watched on the connection to this address.
-    At(String),
-    /// That connection is gone, so the transaction must fail.
+    /// They are watched in the lane of this group.
+    At(GroupId),
+    /// That lane is gone, so the transaction must fail.
     Lost,
 }
 
-/// The connections of one client to the nodes.
+/// The lanes of one client.
 #[derive(Debug, Default)]
 pub(super) struct Forwarder {
-    upstreams: BTreeMap<String, Upstream>,
-    /// The commands with which every connection began.
-    handshake: Vec<Vec<u8>>,
+    lanes: BTreeMap<GroupId, Lane>,
+    /// The state with which they were opened.
+    caller: Option<Caller>,
     watch: Option<Watch>,
-    /// Takes the start of a long reply, if the batch is a single read.
-    pub(super) relay: Option<mpsc::Sender<Vec<u8>>>,
+    /// The group that has given the last reply.
+    answered_by: Option<GroupId>,
+    /// The group and the stamp of a blocking command that was given up without an outcome.
+    abandoned: Option<(GroupId, Stamp)>,
 }
 
 impl Forwarder {
-    /// Sets the commands with which connections begin, and closes those that began otherwise.
-    pub(super) fn set_handshake(&mut self, handshake: Vec<Vec<u8>>) {
-        if self.handshake != handshake {
-            self.handshake = handshake;
+    /// Closes the lanes that were opened in another state than the client's present one.
+    pub(super) fn prepare(&mut self, caller: &Caller) {
+        if self.caller.as_ref() != Some(caller) {
+            self.caller = Some(caller.clone());
             self.disconnect();
         }
     }
 
     pub(super) fn disconnect(&mut self) {
-        self.upstreams.clear();
-        self.watch = self.watch.take().map(|_| Watch::Lost);
+        self.lanes.clear();
+        self.watch = self.watch.map(|_| Watch::Lost);
     }
 
-    /// Executes requests, in parallel on different nodes, and returns the replies of each.
-    pub(super) async fn execute(
-        &mut self,
-        cluster: &Cluster<'_>,
-        requests: &[&Request],
-    ) -> Vec<Vec<u8>> {
-        let (outcomes, _) = self.persist(cluster, requests).await;
-        outcomes.into_iter().map(Outcome::into_reply).collect()
-    }
-
-    /// Executes a request once on each of these nodes.
-    pub(super) async fn broadcast(
-        &mut self,
-        cluster: &Cluster<'_>,
-        addresses: &[&str],
-        request: &Request,
-    ) -> Vec<Vec<u8>> {
-        let batches = addresses.iter().map(|address| (*address, vec![request]));
-        let outcomes = self.attempt(cluster, batches.collect()).await;
-        outcomes.into_iter().flatten().map(Outcome::into_reply).collect()
-    }
-
-    /// Executes `WATCH`, and remembers which connection now watches keys.
-    pub(super) async fn watch(&mut self, cluster: &Cluster<'_>, request: &Request) -> Vec<u8> {
-        let (mut outcomes, address) = self.persist(cluster, &[request]).await;
-        let reply = outcomes.remove(0).into_reply();
-        match (&self.watch, address.filter(|_| !reply.starts_with(b"-"))) {
-            // The client may not look at the reply before it sends `EXEC`.
-            (_, None) => {
-                self.unwatch();
-                self.watch = Some(Watch::Lost);
-            }
-            (None, Some(address)) => self.watch = Some(Watch::At(address)),
-            (Some(Watch::At(earlier)), Some(address)) if *earlier == address => {}
-            (Some(_), Some(_)) => self.disconnect(),
-        }
-        reply
-    }
-
-    /// Forgets the watched keys.
-    pub(super) fn unwatch(&mut self) {
-        if let Some(Watch::At(address)) = self.watch.take() {
-            self.upstreams.remove(&address);
-        }
-    }
-
-    /// Executes a transaction. Returns `None` if it did not run because its watches were lost.
-    pub(super) async fn exec(
-        &mut self,
-        cluster: &Cluster<'_>,
-        request: &Request,
-    ) -> Option<Vec<u8>> {
-        self.close_dead_connections();
-        match self.watch.take() {
-            None => self.execute(cluster, &[request]).await.pop(),
-            Some(Watch::Lost) => None,
-            Some(Watch::At(address)) => {
-                let upstream = self.upstreams.remove(&address);
-                let (upstream, mut outcomes) =
-                    self.send(cluster, &address, upstream, &[request]).await;
-                self.upstreams.extend(upstream.map(|upstream| (address, upstream)));
-                match outcomes.pop()? {
-                    Outcome::Final(replies) => Some(replies),
-                    Outcome::Moved(_) | Outcome::Refused(_) | Outcome::Dismissed => None,
-                }
-            }
-        }
-    }
-
-    /// Repeats requests until they are answered or the time is up. Also returns the last address used.
-    async fn persist(
-        &mut self,
-        cluster: &Cluster<'_>,
-        requests: &[&Request],
-    ) -> (Vec<Outcome>, Option<String>) {
-        let mut outcomes = vec![Outcome::Final(Vec::new()); requests.len()];
-        let mut pending: Vec<usize> = (0..requests.len()).collect();
-        let mut redirects = BTreeMap::<u16, String>::new();
-        let mut deadline = None;
-        loop {
-            let routing = cluster.routing();
-            // A replica that has refused a request may be unable to serve any, so retries skip it.
-            let own = cluster.own_replica(&routing).filter(|_| deadline.is_none());
-            let mut by_address: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-            for &at in &pending {
-                let slot = requests[at].slot;
-                let redirect = redirects.get(&slot).map(String::as_str);
-                match redirect.or(own).or_else(|| routing.address_of(cluster.database, slot)) {
-                    Some(address) => by_address.entry(address).or_default().push(at),
-                    None => outcomes[at] = cluster.without_leader(&routing),
-                }
-            }
-            let batches = by_address.iter().map(|(address, positions)| {
-                (*address, positions.iter().map(|at| requests[*at]).collect())
-            });
-            let began = Instant::now();
-            let attempted = self.attempt(cluster, batches.collect()).await.into_iter().flatten();
-            for (at, outcome) in by_address.values().flatten().zip(attempted) {
-                outcomes[*at] = outcome;
-            }
-
-            // The time for which a node has kept a command blocked is not time spent on retries.
-            let was_evicted = |at: &usize| {
-                requests[*at].is_blocking
-                    && matches!(outcomes[*at], Outcome::Moved(_) | Outcome::Dismissed)
-            };
-            if pending.iter().any(was_evicted) && began.elapsed() > cluster.core.write_timeout() {
-                deadline = None;
-            }
-
-            pending =
-                to_repeat(requests, &outcomes, &pending, routing.is_sharded(cluster.database));
-            pending.retain(|at| !requests[*at].waits_for_new_entries);
-            if cluster.core.shutdown.is_leaving() {
-                pending.retain(|at| !requests[*at].is_blocking);
-            }
-
-            // A stopping node has no time to wait for an election, but follows one redirection.
-            let is_late = |deadline| Instant::now() >= deadline || cluster.core.shutdown.is_asked();
-            if pending.is_empty() || deadline.is_some_and(is_late) {
-                return (outcomes, by_address.into_keys().next().map(str::to_owned));
-            }
-            let moved = pending.iter().filter_map(|at| match &outcomes[*at] {
-                // The client's password must go only to the addresses in the map.
-                Outcome::Moved(to) => {
-                    Some((requests[*at].slot, routing.address(cluster.node_at(to)?)?.to_owned()))
-                }
-                _ => None,
-            });
-            redirects = moved.collect();
-            if deadline.is_some() || redirects.is_empty() {
-                sleep(RETRY_PAUSE).await;
-            }
-            deadline.get_or_insert_with(|| Instant::now() + cluster.core.job_timeout());
-        }
-    }
-
-    /// Sends each batch to its node, all at the same time.
-    async fn attempt(
-        &mut self,
-        cluster: &Cluster<'_>,
-        batches: Vec<(&str, Vec<&Request>)>,
-    ) -> Vec<Vec<Outcome>> {
-        self.close_dead_connections();
-        let taken: Vec<_> =
-            batches.iter().map(|(to, _)| self.upstreams.remove_entry(*to)).collect();
-        let this = &*self;
-        let sends = batches.iter().zip(taken).map(|((address, requests), taken)| async move {
-            let (address, upstream) = match taken {
-                Some((address, upstream)) => (address, Some(upstream)),
-                None => ((*address).to_owned(), None),
-            };
-            let (upstream, outcomes) = this.send(cluster, &address, upstream, requests).await;
-            (upstream.map(|upstream| (address, upstream)), outcomes)
-        });
-        let (kept, outcomes): (Vec<_>, Vec<_>) = join_all(sends).await.into_iter().unzip();
-        self.upstreams.extend(kept.into_iter().flatten());
-        self.close_dead_connections();
-        outcomes
-    }
-
-    fn close_dead_connections(&mut self) {
-        self.upstreams.retain(|_, upstream| !upstream.is_closed());
-        if matches!(&self.watch, Some(Watch::At(address)) if !self.upstreams.contains_key(address))
-        {
+    fn close(&mut self, group: GroupId) {
+        self.lanes.remove(&group);
+        if self.watch == Some(Watch::At(group)) {
             self.watch = Some(Watch::Lost);
         }
     }
 
-    /// Sends requests to one node, and returns the connection if it can be used again.
-    async fn send(
-        &self,
-        cluster: &Cluster<'_>,
-        address: &str,
-        upstream: Option<Upstream>,
-        requests: &[&Request],
-    ) -> (Option<Upstream>, Vec<Outcome>) {
-        let mut upstream = match upstream {
-            Some(upstream) => upstream,
-            None => match self.connect(cluster, address).await {
-                Ok(upstream) => upstream,
-                Err(outcome) => return (None, vec![outcome; requests.len()]),
-            },
-        };
-        let core = cluster.core;
-        let is_blocking = requests.iter().any(|request| request.is_blocking);
-        // A running node answers within its own timeouts, unless the command blocks.
-        let gives_up = |silence| {
-            !is_blocking && silence > 2 * core.job_timeout()
-                || silence > core.write_timeout() && cluster.is_down(address)
-        };
-        let bytes = requests.iter().map(|request| &request.bytes[..]).collect::<Vec<_>>().concat();
-        let counts = requests.iter().map(|request| request.reply_count);
-        let mut replies = Vec::new();
-        let recall = async {
-            if is_blocking { core.shutdown.leaving().await } else { std::future::pending().await }
-        };
-        upstream.set_relay(self.relay.clone());
-        let result = upstream.exchange(core, &bytes, counts, &mut replies, gives_up, recall).await;
+    /// Executes `WATCH`, and remembers which lane now watches keys.
+    pub(super) async fn watch(&mut self, cluster: &Cluster, request: Request) -> Vec<u8> {
+        let reply = self.execute_one(cluster, request).await;
 
-        let mut replies = replies.into_iter();
-        let outcome = |request: &&Request| match (replies.next(), &result) {
-            // The client has the start of this reply, so the request cannot be repeated.
-            (end, _) if upstream.has_relayed() => Outcome::Final(end.unwrap_or_default()),
-            (Some(replies), _) => request.judge(replies),
-            (None, _) if upstream.is_dismissed() => Outcome::Dismissed,
-            (None, Err(cause)) if request.is_read && cause.kind() == ErrorKind::OutOfMemory => {
-                Outcome::Final(encode_error(NO_MEMORY))
-            }
-            (None, Err(cause)) if request.is_read => unreachable_node(address, cause),
-            (None, _) => Outcome::Final(encode_error(UNKNOWN)),
-        };
-        let outcomes: Vec<Outcome> = requests.iter().map(outcome).collect();
-
-        let has_failed_watch = requests.iter().zip(&outcomes).any(|(request, outcome)| {
-            request.is_watch && !matches!(outcome, Outcome::Final(reply) if reply == OK)
-        });
-        let is_recalled = is_blocking && core.shutdown.is_leaving();
-        ((result.is_ok() && !has_failed_watch && !is_recalled).then_some(upstream), outcomes)
+        let watch = self.answered_by.filter(|_| !reply.starts_with(b"-")).map(Watch::At);
+        if watch.is_some() && (self.watch.is_none() || self.watch == watch) {
+            self.watch = watch;
+        } else {
+            // The client may not look at the reply before it sends `EXEC`.
+            self.break_watch();
+        }
+        reply
     }
 
-    /// Opens a connection. Its error is the outcome of the requests that needed it.
-    async fn connect(&self, cluster: &Cluster<'_>, address: &str) -> Result<Upstream, Outcome> {
-        let core = cluster.core;
-        // The password and the data of a client with TLS must not travel on without it.
-        let is_tls = cluster.is_tls || core.config().is_tls_only();
-        let is_own = core.node().is_some_and(|own| cluster.node_at(address) == Some(own.id()));
-        if !is_own && !cluster.breakers.allows(address, is_tls) {
-            return Err(unreachable_node(address, &"it has failed repeatedly"));
+    /// Makes the next transaction fail, because a `WATCH` has.
+    pub(super) fn break_watch(&mut self) {
+        self.watch = Some(Watch::Lost);
+        self.disconnect();
+    }
+
+    /// Returns whether the next transaction must fail.
+    pub(super) fn has_lost_watch(&self) -> bool {
+        self.watch == Some(Watch::Lost)
+    }
+
+    pub(super) fn take_abandoned(&mut self) -> Option<(GroupId, Stamp)> {
+        self.abandoned.take()
+    }
+
+    /// Forgets the watched keys. `is_consumed` says that a transaction has been sent to them.
+    pub(super) fn unwatch(&mut self, is_consumed: bool) {
+        if let Some(Watch::At(group)) = self.watch.take().filter(|_| !is_consumed) {
+            self.close(group);
+        }
+    }
+
+    /// Executes a request, and returns its whole reply.
+    pub(super) async fn execute_one(&mut self, cluster: &Cluster, request: Request) -> Vec<u8> {
+        let mut merger = Merger::new(&cluster.core.client_memory, None);
+        merger.expect(Shape::Whole);
+        self.execute(cluster, vec![request], &mut merger).await;
+
+        match merger.into_rest().pop() {
+            Some(Piece::End(reply)) => reply,
+            _ => unreachable!("a reply that is not relayed is whole"),
+        }
+    }
+
+    /// Executes requests, in parallel in different groups, and gives `merger` the reply to each.
+    pub(super) async fn execute(
+        &mut self,
+        cluster: &Cluster,
+        requests: Vec<Request>,
+        merger: &mut Merger<'_>,
+    ) {
+        let core = &*cluster.core;
+        let mut calls = Call::all(requests);
+        let mut detours = Detours::default();
+        let mut deadline = None;
+
+        loop {
+            let began = Instant::now();
+            let open_before = Call::count_open(&calls);
+            self.send(cluster, &mut calls, &detours);
+            calls = self.receive_all(cluster, calls, merger, &mut detours).await;
+            let Some(first) = calls.first() else { return };
+
+            // The time for which a command has been blocked is not time spent on retries, and nor is
+            // that of the requests which have been answered.
+            let is_blocking = first.request.is_blocking;
+            let open = Call::count_open(&calls);
+            if is_blocking && began.elapsed() > core.write_timeout() || open.0 < open_before.0 {
+                deadline = None;
+            }
+
+            // A node that stops or leaves has no time to wait for an election, but tries once more.
+            let is_late = |deadline| Instant::now() >= deadline || core.shutdown.is_leaving();
+            let is_withdrawn =
+                is_blocking && cluster.is_recalled.get() && first.unsettled_in.is_none();
+            if is_withdrawn || deadline.is_some_and(is_late) {
+                break;
+            }
+
+            if deadline.is_some() && open >= open_before {
+                merger.flush().await;
+                sleep(RETRY_PAUSE).await;
+            }
+            deadline.get_or_insert_with(|| Instant::now() + core.job_timeout());
         }
 
-        let mut replies = Vec::new();
-        let has_answered = Cell::new(false);
-        let connecting = async {
-            let stream =
-                if is_own { (cluster.open_pipe)(core) } else { dial(core, address, is_tls).await };
-            let mut upstream = Upstream::new(stream?);
-            let bytes = self.handshake.concat();
-            // The count for a command is taken when those before it have been answered.
-            let counts = (0..self.handshake.len()).inspect(|at| has_answered.set(*at > 0));
-            let counts = counts.map(|_| 1);
-            let recall = std::future::pending();
-            upstream.exchange(core, &bytes, counts, &mut replies, |_| false, recall).await?;
-            io::Result::Ok(upstream)
-        };
-
-        // A node that delays a login is up. Otherwise one client with an old password could open
-        // the breaker for all.
-        let connected = {
-            let mut connecting = std::pin::pin!(connecting);
-            match timeout(core.write_timeout(), &mut connecting).await {
-                Err(_) if has_answered.get() => timeout(logins::DELAY_MAX, connecting).await,
-                connected => connected,
+        for call in calls {
+            if call.request.is_blocking && !call.is_final {
+                self.abandoned = call.unsettled_in.zip(call.stamp);
             }
-        };
-        let connected = connected.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        cluster.breakers.record(address, is_tls, is_own || connected.is_ok());
-        let upstream = connected.map_err(|cause| unreachable_node(address, &cause))?;
+            merger.finish(call.into_reply(core)).await;
+        }
+    }
 
-        match replies.into_iter().find(|reply| reply.starts_with(b"-")) {
-            Some(refusal) => Err(Outcome::Final(refusal)),
-            None => Ok(upstream),
+    /// Queues each unanswered request in the lane of its group.
+    fn send(&mut self, cluster: &Cluster, calls: &mut [Call], detours: &Detours) {
+        let routing = cluster.core.routing();
+        let mut randomness = Randomness::new();
+        let mut groups = BTreeMap::new();
+        let mut misses = BTreeMap::new();
+
+        for call in calls.iter_mut().filter(|call| !call.is_final) {
+            let slot = call.request.slot;
+            let mut bound_to = call.unsettled_in;
+            if call.request.is_watched && bound_to.is_none() {
+                bound_to = self.watching_group();
+                if bound_to.is_none() {
+                    let mut conflict = Vec::new();
+                    Reply::new(&mut conflict, cluster.caller.protocol).null_array();
+                    call.answer(conflict);
+                    continue;
+                }
+            }
+
+            // The later requests of a slot follow an unsettled one, which keeps their order.
+            if let Some(group) = bound_to {
+                groups.insert(slot, group);
+            }
+            let left = detours.left.get(&slot).copied();
+            let group = groups.get(&slot).copied();
+            let Some(group) = group.or_else(|| cluster.group_of(&routing, slot, left)) else {
+                call.refuse(&cluster.miss(&routing));
+                continue;
+            };
+
+            let avoids_own = detours.avoided.contains(&group);
+            let connect = || self.connect(cluster, &routing, group, avoids_own).err();
+            if let Some(miss) = misses.entry(group).or_insert_with(connect) {
+                call.refuse(miss);
+                continue;
+            }
+
+            let lane = self.lanes.get_mut(&group).expect("it has just been opened");
+            let stamp = call.stamp(lane.is_remote(), &mut randomness);
+            lane.push(&call.request.bytes, stamp);
+            call.sent_to = Some(group);
+        }
+    }
+
+    /// Returns the group whose lane still has the client's watch.
+    fn watching_group(&mut self) -> Option<GroupId> {
+        let Watch::At(group) = self.watch? else { return None };
+        self.lanes.get_mut(&group)?.is_usable().then_some(group)
+    }
+
+    /// Makes sure that the client has a lane to the right replica of `group`.
+    fn connect(
+        &mut self,
+        cluster: &Cluster,
+        routing: &Routing,
+        group: GroupId,
+        avoids_own: bool,
+    ) -> Result<(), Miss> {
+        let node = cluster.node_of(routing, group, avoids_own);
+        let has_watch = self.watch == Some(Watch::At(group));
+        let fits = |lane: &mut Lane| (has_watch || Some(lane.node()) == node) && lane.is_usable();
+        if self.lanes.get_mut(&group).is_some_and(fits) {
+            return Ok(());
+        }
+
+        self.close(group);
+        let node = node.ok_or_else(|| cluster.miss(routing))?;
+        let lane = cluster.open(group, node).ok_or_else(|| Miss::transient(NO_LINK))?;
+        self.lanes.insert(group, lane);
+        Ok(())
+    }
+
+    /// Passes the replies on in order, up to the first request that must be repeated. Returns that
+    /// one and all after it.
+    ///
+    /// Only the lane of the next reply is read. The others run ahead as far as their buffers allow.
+    async fn receive_all(
+        &mut self,
+        cluster: &Cluster,
+        calls: Vec<Call>,
+        merger: &mut Merger<'_>,
+        detours: &mut Detours,
+    ) -> Vec<Call> {
+        let share = cluster.core.client_memory.share_for_gathering();
+        let mut rest = Vec::new();
+        let mut rest_len = 0;
+        let mut ended = BTreeSet::new();
+
+        for mut call in calls {
+            if let Some(group) = call.sent_to.take() {
+                let is_next = rest.is_empty();
+                let held = Held { merger, is_next, share: &share, rest_len };
+                match self.receive(cluster, group, &call.request, held).await {
+                    Ok(reply) => {
+                        self.answered_by = Some(group);
+                        call.answer(reply);
+                    }
+                    Err(_) if merger.is_within_part() => merger.break_off().await,
+                    Err(end) => {
+                        let is_first = ended.insert(group);
+                        if is_first {
+                            detours.note(group, call.request.slot, &end);
+                        }
+                        call.interrupt(group, &end, is_first);
+                    }
+                }
+            }
+
+            if call.is_final && rest.is_empty() {
+                merger.finish(call.reply).await;
+            } else {
+                rest_len += call.reply.len();
+                rest.push(call);
+            }
+        }
+
+        let given_up = self.lanes.iter().filter(|(_, lane)| lane.end().is_some());
+        ended.extend(given_up.map(|(group, _)| *group));
+        for group in ended {
+            self.close(group);
+        }
+        for lane in self.lanes.values_mut() {
+            lane.shrink();
+        }
+        rest
+    }
+
+    /// Waits for the reply to the next request of a lane, while all lanes send their requests.
+    async fn receive(
+        &mut self,
+        cluster: &Cluster,
+        group: GroupId,
+        request: &Request,
+        held: Held<'_, '_>,
+    ) -> Result<Vec<u8>, End> {
+        let Held { merger, is_next, share, rest_len } = held;
+        let mut preamble = request.preamble;
+        let mut first_error = None;
+        let mut may_recall = request.is_blocking;
+        let mut deposed_checks = 0;
+
+        loop {
+            let lane = self.lanes.get_mut(&group).expect("a lane is closed after its batch");
+            while let Some(reply) = lane.take_reply() {
+                // The first error explains more than the EXECABORT that follows it.
+                if preamble == 0 {
+                    return Ok(first_error.unwrap_or(reply));
+                }
+                preamble -= 1;
+                if reply.starts_with(b"-") {
+                    first_error.get_or_insert(reply);
+                }
+            }
+            if let Some(end) = lane.end() {
+                return Err(end.clone());
+            }
+
+            if is_next && preamble == 0 && merger.wants(lane.buffered_len()) {
+                merger.start(lane.take_start()).await;
+            }
+            share.set(rest_len + merger.held_len() + lane.buffered_len(), 0);
+
+            // The executor bounds the reply to a write, and discarding it would hide the outcome.
+            let is_kept = is_next && (merger.can_relay() || !request.is_read);
+            if !is_kept && share.must_stop_growing() {
+                // A reply that has only come too early is relayed when it is repeated.
+                lane.give_up();
+                if is_next {
+                    return Ok(encode_error(NO_MEMORY));
+                }
+                continue;
+            }
+
+            let transfer = poll_fn(|context| {
+                if may_recall && cluster.is_recalled.get() {
+                    may_recall = false;
+                    self.lane(group).recall();
+                }
+                for lane in self.lanes.values_mut() {
+                    lane.poll_send(context);
+                }
+                self.lane(group).poll_receive(context)
+            });
+            if timeout(CHECK_INTERVAL, transfer).await.is_err() {
+                merger.flush().await;
+                self.check_leader(cluster, group, &mut deposed_checks);
+            }
+        }
+    }
+
+    fn lane(&mut self, group: GroupId) -> &mut Lane {
+        self.lanes.get_mut(&group).expect("a lane is closed after its batch")
+    }
+
+    /// Gives up a silent lane to a node that has been replaced as the leader. That node may be
+    /// frozen, or have a disk that hangs.
+    fn check_leader(&mut self, cluster: &Cluster, group: GroupId, deposed_checks: &mut u32) {
+        let lane = self.lane(group);
+        if !lane.is_remote() {
+            return;
+        }
+
+        let routing = cluster.core.routing();
+        if routing.leader(group).is_some_and(|leader| leader != lane.node()) {
+            *deposed_checks += 1;
+            let is_suspected = routing.liveness().suspected.contains(&lane.node());
+            if is_suspected || *deposed_checks > DEPOSED_CHECKS_MAX {
+                lane.give_up();
+            }
         }
     }
 }
 
-fn unreachable_node(address: &str, cause: &dyn std::fmt::Display) -> Outcome {
-    let text = format!("CLUSTERDOWN no answer from {address}: {cause}; nothing was written");
-    Outcome::Refused(encode_error(&text))
+/// The replies of a batch that the proxy holds while it waits for another.
+struct Held<'a, 'm> {
+    merger: &'a mut Merger<'m>,
+    /// Whether the awaited reply is the next one for `merger`.
+    is_next: bool,
+    share: &'a MemoryShare,
+    /// The bytes of the replies that wait for an earlier request to be repeated.
+    rest_len: usize,
+}
+
+impl Detours {
+    /// Learns from the end of the lane to `group`, which has left a request in `slot` unanswered.
+    fn note(&mut self, group: GroupId, slot: u16, end: &End) {
+        let End::Farewell(reason) = end else { return };
+        if matches!(Failure::of(reason), Failure::NotExecuted(Cause::Moved(_))) {
+            self.left.insert(slot, group);
+        }
+        if reason != WITHDRAWN && reason != LEAVING {
+            self.avoided.insert(group);
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Each word is a request: its slot, `r` for a read or `w` for a write, and `!` if it was moved.
-    fn repeated(pipeline: &str, is_sharded: bool) -> Vec<usize> {
-        let words: Vec<&str> = pipeline.split(' ').collect();
-        let request = |word: &&str| Request {
-            is_read: word.contains('r'),
-            ..Request::write(word[..1].parse().unwrap(), Vec::new())
-        };
-        let outcome = |word: &&str| match word.ends_with('!') {
-            true => Outcome::Moved(String::new()),
-            false => Outcome::Final(Vec::new()),
-        };
-        let requests: Vec<Request> = words.iter().map(request).collect();
-        let outcomes: Vec<Outcome> = words.iter().map(outcome).collect();
-        let all: Vec<usize> = (0..words.len()).collect();
-        to_repeat(&requests.iter().collect::<Vec<_>>(), &outcomes, &all, is_sharded)
+    const GROUP: GroupId = GroupId(1);
+
+    fn call(is_remote: bool) -> Call {
+        let mut call = Call::all(vec![Request::write(1, Vec::new())]).remove(0);
+        call.stamp(is_remote, &mut Randomness::new());
+        call
+    }
+
+    fn farewell(reason: &str) -> End {
+        End::Farewell(reason.into())
     }
 
     #[test]
-    fn repeating_never_reorders_the_requests_of_a_slot() {
-        assert_eq!(repeated("1w 1w! 2w 1w!", true), [1, 3]);
-        assert_eq!(repeated("1w! 1r 2r", true), [0, 1], "the read must see the write");
-        assert_eq!(repeated("1w! 1r! 1w 1w!", true), [3], "the first two were overtaken");
-        assert_eq!(repeated("1w! 2w 1w! 2r", false), [2, 3], "a request can span slots");
+    fn a_read_is_not_simply_repeated_if_it_could_see_a_later_write() {
+        let request = |(slot, is_read)| Request { is_read, ..Request::write(slot, Vec::new()) };
+        let calls = Call::all([(1, true), (2, true), (1, false), (1, true)].map(request).into());
+        let flags: Vec<_> = calls.iter().map(|call| call.is_once_only).collect();
+        assert_eq!(flags, [true, false, true, false]);
     }
 
     #[test]
-    fn only_errors_that_prove_that_nothing_ran_lead_to_a_retry() {
-        let (write, refusal) = (Request::write(1, Vec::new()), b"-TRYAGAIN later\r\n".to_vec());
-        assert_eq!(write.judge(refusal.clone()), Outcome::Refused(refusal.clone()));
-        assert_eq!(write.judge(encode_error(UNKNOWN)), Outcome::Final(encode_error(UNKNOWN)));
-        let script = Request { is_script: true, ..Request::write(1, Vec::new()) };
-        assert_eq!(script.judge(refusal.clone()), Outcome::Final(refusal));
-        let transaction = Request { reply_count: 3, ..write };
-        let moved = transaction.judge(b"+OK\r\n-MOVED 1 host:7\r\n-EXECABORT\r\n".to_vec());
-        assert_eq!(moved, Outcome::Moved("host:7".into()));
+    fn a_write_stays_unsettled_until_an_executor_has_looked_for_its_receipt() {
+        let mut call = call(true);
+        let first = call.stamp.unwrap();
+        call.interrupt(GROUP, &End::Broken, true);
+
+        for (reason, is_first) in [(NO_LEADER, true), ("MISCONF full", true), ("MOVED 1 a", false)]
+        {
+            let repeated = call.stamp(false, &mut Randomness::new());
+            assert_eq!(repeated, Some(Stamp { is_repeated: true, ..first }));
+            call.interrupt(GROUP, &farewell(reason), is_first);
+            assert_eq!((call.unsettled_in, call.is_final), (Some(GROUP), false), "{reason}");
+        }
+
+        call.interrupt(GROUP, &farewell("MOVED 1 a"), true);
+        assert_eq!((call.unsettled_in, call.is_final), (None, false));
+        assert_ne!(call.stamp(true, &mut Randomness::new()).unwrap().id, first.id);
+    }
+
+    #[test]
+    fn an_unsettled_request_that_is_always_refused_does_not_hold_up_the_others() {
+        for (reason, expected) in [(CROSS_SLOT, CROSS_SLOT), ("NOPERM no", UNKNOWN)] {
+            let mut call = call(true);
+            call.interrupt(GROUP, &End::Broken, true);
+            call.interrupt(GROUP, &farewell(reason), true);
+            assert_eq!((call.is_final, call.reply), (true, encode_error(expected)));
+        }
+    }
+
+    #[test]
+    fn a_write_without_a_stamp_is_repeated_only_after_a_farewell() {
+        let mut call = call(false);
+        call.interrupt(GROUP, &farewell(NO_LEADER), true);
+        assert!(!call.is_final);
+
+        call.interrupt(GROUP, &End::Broken, true);
+        assert!(call.is_final && call.reply.starts_with(b"-UNKNOWN"));
     }
 }

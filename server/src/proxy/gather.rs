@@ -14,7 +14,7 @@ use strandline_redis::encoding::key::{CURSOR_MAX, slot_of_cursor};
 use strandline_redis::resp::{Args, parse_integer};
 use strandline_replication::cluster::SlotSet;
 
-use super::forward::{Cluster, Forwarder, Request};
+use super::forward::{Cluster, Forwarder, NO_MEMORY, Request};
 use super::resp::{
     OK, array, bulk, combine_function_replies, encode, encode_error, integer, scan_page, sum,
 };
@@ -48,8 +48,6 @@ pub(super) enum Gather {
     Functions,
     /// `WAIT` and `WAITAOF` return the lowest counts. The groups share the timeout.
     Wait,
-    /// `SCRIPT` goes to every leader, and returns the lowest numbers.
-    Broadcast,
 }
 
 impl Gather {
@@ -62,20 +60,14 @@ impl Gather {
             "flushdb" | "flushall" => Self::Flush,
             "function" => Self::Functions,
             "wait" | "waitaof" => Self::Wait,
-            "script" => Self::Broadcast,
             _ => return None,
         })
-    }
-
-    /// Returns false if the command can simply be passed to the database's only group.
-    pub(super) fn applies_to(self, cluster: &Cluster<'_>) -> bool {
-        self == Self::Broadcast || cluster.is_sharded()
     }
 
     pub(super) async fn run(
         self,
         forwarder: &mut Forwarder,
-        cluster: &Cluster<'_>,
+        cluster: &Cluster,
         args: Args<'_>,
     ) -> Vec<u8> {
         let is_write = self == Self::Flush || self == Self::Functions && functions::is_change(args);
@@ -84,10 +76,7 @@ impl Gather {
         let result = match self {
             Self::Scan => visitor.scan().await,
             Self::Functions if is_write => visitor.visit_all().await.map(combine_function_replies),
-            Self::Functions if functions::needs_executor(args) => {
-                visitor.visit(0).await.map(|(reply, _)| reply)
-            }
-            Self::Functions | Self::Broadcast => visitor.broadcast().await,
+            Self::Functions => visitor.visit(0).await.map(|(reply, _)| reply),
             _ => visitor.visit_all().await.map(|replies| self.combine(&replies)),
         };
         result.unwrap_or_else(|error| error)
@@ -158,7 +147,7 @@ impl Countdown {
 /// Executes one command on several groups.
 struct Visitor<'a> {
     forwarder: &'a mut Forwarder,
-    cluster: &'a Cluster<'a>,
+    cluster: &'a Cluster,
     args: Args<'a>,
     is_read: bool,
     countdown: Option<Countdown>,
@@ -178,9 +167,11 @@ impl Visitor<'_> {
         let is_read = self.is_read;
         let is_blocking = self.countdown.is_some();
         let request = Request { is_read, is_blocking, ..Request::write(slot, bytes) };
-        let reply = self.forwarder.execute(self.cluster, &[&request]).await.remove(0);
+        let reply = self.forwarder.execute_one(self.cluster, request).await;
         let visited = split_array(&reply).and_then(|parts| {
-            let slots = reported_slots(parts.first()?).filter(|slots| slots.contains(slot))?;
+            // A write has had its effect even if the slot has left meanwhile.
+            let slots =
+                reported_slots(parts.first()?).filter(|slots| slots.contains(slot) || !is_read)?;
             Some((parts.get(1)?.to_vec(), slots))
         });
         let (reply, slots) = visited.ok_or(reply)?;
@@ -192,8 +183,9 @@ impl Visitor<'_> {
     /// Returns the slots that `WAIT` leaves out. This client cannot have written to a slot that the
     /// proxy knows as unassigned. Another client can, so other commands need all slots.
     fn skipped_slots(&self) -> SlotSet {
-        let routing = self.cluster.routing();
-        let database = routing.database(self.cluster.database).filter(|_| self.countdown.is_some());
+        let routing = self.cluster.core.routing();
+        let database = routing.database(&self.cluster.caller.database);
+        let database = database.filter(|_| self.countdown.is_some());
         let assigned =
             database.map(|database| database.slots.assigned()).filter(|slots| !slots.is_empty());
         assigned.map(|slots| slots.complement()).unwrap_or_default()
@@ -205,6 +197,8 @@ impl Visitor<'_> {
         let mut covered = SlotSet::default();
         let mut restarts = 0;
         let skipped = self.skipped_slots();
+        let share = self.cluster.core.client_memory.share_for_gathering();
+
         while let Some(slot) = covered.union(&skipped).complement().iter().next() {
             let (reply, slots) = self.visit(slot).await.map_err(|refusal| {
                 let is_partial = !self.is_read && !covered.is_empty();
@@ -224,6 +218,12 @@ impl Visitor<'_> {
             }
             replies.push(reply);
             covered = covered.union(&slots);
+
+            // The replies are copied once more when they are combined.
+            share.set(2 * replies.iter().map(Vec::len).sum::<usize>(), 0);
+            if self.is_read && share.must_stop_growing() {
+                return Err(encode_error(NO_MEMORY));
+            }
         }
         Ok(replies)
     }
@@ -237,38 +237,6 @@ impl Visitor<'_> {
         let last =
             slots.ranges().find(|range| range.contains(&slot)).map_or(slot, |range| *range.end());
         Ok(scan_page(&reply, last + 1).unwrap_or(reply))
-    }
-
-    async fn broadcast(&mut self) -> Result<Vec<u8>> {
-        let routing = self.cluster.routing();
-        let mut leaders = routing.leaders(self.cluster.database);
-        // The client's writes and scripts go there, if this node has a replica.
-        leaders.extend(self.cluster.own_replica(&routing).filter(|own| !leaders.contains(own)));
-        // After `NOSCRIPT`, clients load the script and try only once more, perhaps on a new leader.
-        if self.args.is(1, "load") {
-            leaders.extend(routing.holders(self.cluster.database));
-            leaders.sort_unstable();
-            leaders.dedup();
-        }
-
-        let is_function = table::own_name(self.args.at(0)) == "function";
-        let request = Request { is_read: true, ..Request::write(0, encode(self.args.from(0))) };
-        let replies = self.forwarder.broadcast(self.cluster, &leaders, &request).await;
-        let (errors, replies): (Vec<_>, Vec<_>) =
-            replies.into_iter().partition(|reply| reply.starts_with(b"-"));
-        // SCRIPT KILL succeeds on the one node that runs a script, and a node that missed SCRIPT LOAD
-        // asks for the script later.
-        let needs_all = !self.args.is(1, "kill") && !self.args.is(1, "load");
-        if let Some(first) = errors.into_iter().next().filter(|_| needs_all || replies.is_empty()) {
-            return Err(first);
-        }
-        let chosen = if is_function {
-            // `FUNCTION STATS` has the longest reply on a node that is running a function.
-            replies.into_iter().max_by_key(Vec::len)
-        } else {
-            replies.into_iter().reduce(|left, right| lowest(&left, &right))
-        };
-        chosen.ok_or_else(|| encode_error("CLUSTERDOWN no group of the database has a leader"))
     }
 }
 

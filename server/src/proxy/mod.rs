@@ -1,120 +1,105 @@
 //! The proxy on `forward-port`, which hides the shards from clients that know nothing about them.
 //!
 //! A connection on that port is an ordinary one for authentication, permissions, pub/sub and
-//! administration. Its data commands go to the client ports of the groups' leaders, as those of a
-//! cluster-aware client would:
+//! administration. A simple data command runs on the node's own replica of its group, as on a
+//! follower of an unsharded cluster, and [bypasses](Proxy::is_bypassed) the proxy. The proxy takes
+//! the rest: pipelines that use several groups, transactions, blocking commands, and commands for
+//! a group that has no usable replica on this node.
 //!
 //! ```text
-//!            +- plan: split by slot -+  +- forward: follow MOVED -+--> leader of group 1
-//! pipeline --+                       +--+                         +--> leader of group 2
-//!  replies <-+- merge, in order -----+  +- gather: visit groups --+--> ...
+//!            +- plan: split by slot -+  +- forward --+--> lane in memory --> own replica of group 1
+//! pipeline --+                       +--+            |
+//!  replies <-+- merge, in order -----+  +- gather ---+--> lane in a tunnel --> leader of group 2
 //! ```
 //!
-//! Each client has its own connections to the leaders. That costs more sockets than sharing them,
-//! but a slow shard or a blocking command delays no other client, and each node checks the client's
-//! own permissions.
-//!
-//! The proxy reaches its own node through a pipe in memory. Simple commands for that node usually
-//! [bypass](Proxy::is_bypassed) the proxy altogether, and run as they do on the client port.
+//! A client has a [lane] for each group that it has used lately, so a slow shard or a blocking
+//! command delays no other client. A lane needs no socket and no login.
 
-mod breakers;
 mod forward;
 mod gather;
+mod lane;
+mod merge;
 mod plan;
 mod resp;
-mod upstream;
+mod transaction;
+mod tunnel;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use strandline_redis::commands::{Command, Handler, Trait};
-use strandline_redis::encoding::slot::slot_of;
-use strandline_redis::resp::{Args, Protocol, Reply};
+use strandline_node::GroupId;
+use strandline_redis::commands::{Command, Handler, Trait, functions};
+use strandline_redis::resp::Args;
 use tokio::sync::mpsc;
 
+use crate::core::Core;
 use crate::core::routing::CROSS_SLOT;
 use forward::{Forwarder, Request};
 use gather::Gather;
-use plan::{Plan, exec_reply, slot_of_command};
+use merge::{Merger, Shape};
+use plan::{Plan, runs, slot_of_command};
 use resp::encode;
+use transaction::{Transaction, may_notify};
 
-pub use breakers::Breakers;
-pub(crate) use breakers::dial;
-pub use forward::{Cluster, OpenPipe};
+pub use forward::{Caller, Cluster, OpenLane};
+pub use lane::{LEAVING, Opening, RECALL, STAMP, Stamp, WITHDRAWN, farewell};
+pub use merge::Piece;
 pub(crate) use resp::{
     OK, combine_function_replies, encode_error, last_entry_id, last_entry_request, scan_page,
 };
-pub use upstream::{FAREWELL, RECALL};
+pub use transaction::OwnCommands;
+pub(crate) use tunnel::{Tunnel, Tunnels};
 
 /// A batch is forwarded when it reaches this many commands or [`BATCH_LEN_MAX`] bytes.
-const BATCH_COMMANDS_MAX: usize = 256;
+const BATCH_COMMANDS_MAX: usize = 1024;
 const BATCH_LEN_MAX: usize = 1 << 20;
 
-/// The replies of a batch are buffered together, so the number of its commands is chosen to make
-/// them about this long, if they are like those of the previous batch.
-const REPLIES_LEN_TARGET: usize = 1 << 20;
-/// The most commands in a client's first batch.
-const FIRST_BATCH_COMMANDS_MAX: usize = 16;
+/// A long `MGET` is executed in parts of this many requests.
+const REQUESTS_MAX: usize = 4096;
 
 const ABORTED: &str = "EXECABORT Transaction discarded because of previous errors.";
-
-/// A transaction that has not been forwarded yet.
-#[derive(Debug, Default)]
-struct Transaction {
-    commands: Vec<u8>,
-    count: usize,
-    /// The slot of the first key of each command.
-    slots: BTreeSet<u16>,
-    has_writes: bool,
-    /// Whether [`may_notify`] holds for one of the commands.
-    may_notify: bool,
-    has_failed: bool,
-}
 
 /// The proxy's state for one client.
 #[derive(Debug, Default)]
 pub struct Proxy {
     forwarder: Forwarder,
-    /// The user name and password with which the client has authenticated.
-    credentials: Option<(Vec<u8>, Vec<u8>)>,
-    /// The command that tells the nodes under which token to report the client's requests.
-    tracking: Option<Vec<u8>>,
+    /// The token under which the nodes report the client's requests, or 0.
+    tracking_token: u64,
     /// The commands that will be forwarded together, and their size in bytes.
     batch: Vec<Plan>,
     batch_len: usize,
+    /// The server commands of the transaction that is the whole batch.
+    own_commands: OwnCommands,
     /// Whether this batch, or else the previous one, has a command that cannot bypass the proxy.
     is_needed: bool,
     /// Whether the last command of the batch is `WAIT` or `WAITAOF`.
     is_counting_copies: bool,
-    /// The mean length of the replies to the previous batch.
-    reply_len: Option<usize>,
     transaction: Option<Transaction>,
     /// The slots of the watched keys.
     watched: BTreeSet<u16>,
 }
 
 impl Proxy {
-    /// Remembers the client's credentials, to present them to the other nodes.
-    pub fn log_in(&mut self, user: &[u8], password: &[u8]) {
-        self.credentials = Some((user.to_vec(), password.to_vec()));
+    /// Has the nodes report the client's requests under its tracking token, or stops that.
+    pub fn set_tracking(&mut self, token: Option<u64>) {
+        self.tracking_token = token.unwrap_or(0);
     }
 
-    /// Has the nodes report the client's requests under its tracking token, or stops that. `name` is
-    /// the name of `CLIENT`, which may have been changed.
-    pub fn set_tracking(&mut self, name: &[u8], token: Option<u64>) {
-        let command = |token: u64| encode([name, b"tracking", b"as", token.to_string().as_bytes()]);
-        self.tracking = token.map(command);
+    /// Returns the token of [`set_tracking`](Self::set_tracking), or 0.
+    pub fn tracking_token(&self) -> u64 {
+        self.tracking_token
     }
 
     /// Returns whether the proxy executes this command, and not the client's own node.
-    pub fn handles(&self, command: &Command, is_sharded: bool) -> bool {
+    pub fn handles(&self, command: &Command, args: Args<'_>, is_sharded: bool) -> bool {
         match command.name {
             "quit" | "reset" => false,
             _ if self.transaction.is_some() => true,
             // In a sharded database, any node can send a message to all others.
             "publish" => !is_sharded,
             "wait" | "waitaof" => true,
-            _ if command.is_scripting() || command.group == "transactions" => true,
+            "function" => functions::needs_executor(args),
+            _ if command.runs_script() || command.group == "transactions" => true,
             _ => !matches!(command.handler, Handler::Server),
         }
     }
@@ -128,7 +113,7 @@ impl Proxy {
     /// could, and `is_last` that the command ends its pipeline.
     ///
     /// A command that needs the proxy must wait for those that have bypassed it, whereas one batch
-    /// runs on all nodes at once. A client whose pipelines need the proxy therefore stays with it.
+    /// runs in all groups at once. A client whose pipelines need the proxy therefore stays with it.
     pub fn is_bypassed(&mut self, is_local: bool, is_last: bool) -> bool {
         if self.has_batch() {
             self.is_needed |= !is_local;
@@ -145,7 +130,7 @@ impl Proxy {
     /// Returns whether a command may write, or `None` if it only joins a transaction.
     pub fn writes(&self, command: &Command, args: Args<'_>) -> Option<bool> {
         match &self.transaction {
-            Some(transaction) => (command.name == "exec").then_some(transaction.has_writes),
+            Some(transaction) => (command.name == "exec").then(|| transaction.has_writes()),
             None => Some(command.may_write() || command.changes_functions(args)),
         }
     }
@@ -155,12 +140,14 @@ impl Proxy {
         self.transaction.is_some()
     }
 
-    /// Returns the bytes of the open transaction, and of the credentials with their copy in the
-    /// handshake.
+    /// Returns the numbered database that a `SELECT` of the open transaction has chosen.
+    pub fn selected(&self) -> Option<usize> {
+        self.transaction.as_ref()?.selected()
+    }
+
+    /// Returns the bytes of the open transaction.
     pub fn kept_len(&self) -> usize {
-        let credentials = self.credentials.as_ref().map(|(user, secret)| user.len() + secret.len());
-        let queued = self.transaction.as_ref().map(|transaction| transaction.commands.len());
-        2 * credentials.unwrap_or(0) + queued.unwrap_or(0)
+        self.transaction.as_ref().map_or(0, Transaction::len)
     }
 
     /// Returns the bytes of the batch, which is copied once more when it is forwarded.
@@ -170,25 +157,15 @@ impl Proxy {
 
     /// Returns whether a command would be kept in the open transaction.
     pub fn queues(&self, command: &Command) -> bool {
-        self.transaction.as_ref().is_some_and(|transaction| !transaction.has_failed)
+        self.transaction.as_ref().is_some_and(|transaction| !transaction.has_failed())
             && !command.has(Trait::NotQueued)
-    }
-
-    /// Returns whether the batch is one read, whose reply can be passed on while it arrives.
-    pub fn is_single_read(&self) -> bool {
-        matches!(&self.batch[..], [Plan::Single(request)] if request.is_read && !request.is_blocking)
-    }
-
-    /// Makes [`forward`](Self::forward) pass the start of a long reply to `relay` in pieces, and
-    /// return only its end. That is empty if the reply has broken off.
-    pub fn set_relay(&mut self, relay: Option<mpsc::Sender<Vec<u8>>>) {
-        assert!(relay.is_none() || self.is_single_read(), "only one reply can be relayed");
-        self.forwarder.relay = relay;
     }
 
     /// Makes an open transaction fail, because one of its commands was refused.
     pub fn abort_transaction(&mut self) {
-        self.transaction.iter_mut().for_each(Transaction::fail);
+        if let Some(transaction) = &mut self.transaction {
+            transaction.fail();
+        }
     }
 
     /// Returns whether any command waits to be forwarded.
@@ -198,26 +175,32 @@ impl Proxy {
 
     /// Returns whether the batch must be forwarded before another command is added.
     pub fn is_full(&self) -> bool {
-        let fitting =
-            self.reply_len.map_or(FIRST_BATCH_COMMANDS_MAX, |len| REPLIES_LEN_TARGET / len);
-        self.batch.len() >= fitting.min(BATCH_COMMANDS_MAX) || self.batch_len >= BATCH_LEN_MAX
+        self.batch.len() >= BATCH_COMMANDS_MAX || self.batch_len >= BATCH_LEN_MAX
     }
 
-    /// Returns whether the batch ends with a command that may wait without a limit.
+    /// Returns whether the batch is one command that may wait without a limit.
     pub fn is_blocking(&self) -> bool {
         self.batch.last().is_some_and(Plan::is_blocking)
     }
 
-    /// Returns whether the batch ends with `WAIT` or `WAITAOF`, which block but remove nothing.
+    /// Returns whether the batch is `WAIT` or `WAITAOF`, which block but remove nothing.
     pub fn is_counting_copies(&self) -> bool {
         self.is_counting_copies
     }
 
+    /// Takes the server commands of the transaction that is the whole batch. The connection must
+    /// run them if the transaction succeeds, and merge their replies in.
+    pub fn take_own_commands(&mut self) -> OwnCommands {
+        std::mem::take(&mut self.own_commands)
+    }
+
     /// Returns whether a command must be the only one in its batch.
     pub fn runs_alone(&self, command: &Command, args: Args<'_>) -> bool {
-        match self.transaction {
-            // Only a transaction with a watch is bound to one connection.
-            Some(_) => matches!(command.name, "exec" | "discard") && !self.watched.is_empty(),
+        match &self.transaction {
+            Some(transaction) => {
+                matches!(command.name, "exec" | "discard")
+                    && (!self.watched.is_empty() || transaction.has_own_commands())
+            }
             None => command.name != "multi" && Plan::runs_alone(command, args),
         }
     }
@@ -226,19 +209,18 @@ impl Proxy {
     /// a write that is still on its way to another shard.
     pub fn must_follow_batch(&self, command: &Command, args: Args<'_>) -> bool {
         let slot = match &self.transaction {
-            Some(transaction) if command.name == "exec" && transaction.may_notify => {
-                transaction.slots.first().copied()
+            Some(transaction) if command.name == "exec" && transaction.may_notify() => {
+                transaction.slots().first().copied()
             }
             None if may_notify(command) => slot_of_command(command, args),
             _ => return false,
         };
 
-        let mut earlier = self.batch.iter().flat_map(Plan::requests);
-        earlier.any(|request| !request.is_read && request.slot != slot.unwrap_or(0))
+        self.batch.iter().flat_map(Plan::written_slots).any(|earlier| earlier != slot.unwrap_or(0))
     }
 
     /// Adds a command of valid shape to the batch.
-    pub fn add(&mut self, cluster: &Cluster<'_>, command: &Command, args: Args<'_>) {
+    pub fn add(&mut self, core: &Core, is_sharded: bool, command: &Command, args: Args<'_>) {
         let plan = match (command.name, self.transaction.take()) {
             ("multi", None) => {
                 self.transaction = Some(Transaction::default());
@@ -246,25 +228,12 @@ impl Proxy {
             }
             ("exec", None) => Plan::Reply(encode_error("ERR EXEC without MULTI")),
             ("discard", None) => Plan::Reply(encode_error("ERR DISCARD without MULTI")),
-            ("exec", Some(Transaction { has_failed: true, .. })) => {
-                Plan::Unwatch(encode_error(ABORTED))
-            }
-            // A node would answer `MOVED` for the slot that it does not lead, and so would the
-            // next.
-            ("exec", Some(transaction))
-                if transaction.slots.union(&self.watched).count() > 1 && cluster.is_sharded() =>
-            {
-                Plan::Unwatch(encode_error(CROSS_SLOT))
-            }
-            ("exec", Some(transaction)) => {
-                self.batch_len += transaction.commands.len();
-                Plan::Exec(transaction.into_request())
-            }
+            ("exec", Some(transaction)) => self.plan_exec(transaction),
             ("discard", Some(_)) | ("unwatch", None) => Plan::Unwatch(OK.to_vec()),
             (_, Some(transaction)) => {
-                Plan::Reply(self.transaction.insert(transaction).queue(cluster, command, args))
+                Plan::Reply(self.transaction.insert(transaction).queue(is_sharded, command, args))
             }
-            (_, None) => Plan::new(cluster, command, args),
+            (_, None) => Plan::new(core, is_sharded, command, args),
         };
 
         self.batch_len += args.from(0).map(<[u8]>::len).sum::<usize>();
@@ -272,149 +241,150 @@ impl Proxy {
         self.batch.push(plan);
     }
 
-    /// Forwards the batch, and returns one reply for each of its commands.
-    pub async fn forward(&mut self, cluster: &Cluster<'_>) -> Vec<Vec<u8>> {
-        let batch = std::mem::take(&mut self.batch);
-        self.batch_len = 0;
-        self.forwarder.set_handshake(self.handshake(cluster));
+    fn plan_exec(&mut self, transaction: Transaction) -> Plan {
+        if transaction.has_failed() {
+            return Plan::Unwatch(encode_error(ABORTED));
+        }
+        let spans_slots = transaction.slots().union(&self.watched).count() > 1;
+        if spans_slots && !self.forwarder.has_lost_watch() {
+            return Plan::Unwatch(encode_error(CROSS_SLOT));
+        }
 
-        let reply = match &batch[..] {
-            [Plan::Exec(request)] if !self.watched.is_empty() => {
-                self.watched.clear();
-                self.exec(cluster, request).await
-            }
-            [Plan::Watch(request)] => {
-                self.watched.insert(request.slot);
-                self.forwarder.watch(cluster, request).await
-            }
-            [Plan::Unwatch(reply)] => {
-                self.watched.clear();
-                self.forwarder.unwatch();
-                reply.clone()
-            }
-            [Plan::Tail(request, args, keys)] => {
-                let resolved = self.resolve_last_ids(cluster, args.args(), keys.clone()).await;
-                let request = resolved.as_ref().unwrap_or(request);
-                self.forwarder.execute(cluster, &[request]).await.remove(0)
-            }
-            [Plan::Gather(kind, args)] => kind.run(&mut self.forwarder, cluster, args.args()).await,
-            _ => {
-                let requests: Vec<&Request> = batch.iter().flat_map(Plan::requests).collect();
-                let mut replies = self.forwarder.execute(cluster, &requests).await.into_iter();
-                let merged: Vec<_> = batch.iter().map(|plan| plan.merge(&mut replies)).collect();
-                let len: usize = merged.iter().map(Vec::len).sum();
-                self.reply_len = len.checked_div(merged.len()).map(|mean| mean.max(1));
-                return merged;
-            }
-        };
-        vec![reply]
+        self.batch_len += transaction.len();
+        let is_empty = transaction.needs_no_group() && self.watched.is_empty();
+        let (request, own_commands) = transaction.into_request(self.watched.pop_first());
+        self.watched.clear();
+        self.own_commands = own_commands;
+        if is_empty { Plan::Reply(b"*0\r\n".to_vec()) } else { Plan::Single(request) }
     }
 
-    /// Closes the connections to the nodes, after [`forward`](Self::forward) was cancelled.
+    /// Forwards the batch. `sender` gets the pieces of the replies when there are many or they are
+    /// long, and the last ones are returned. Without it, each piece is a whole reply.
+    pub async fn forward(
+        &mut self,
+        cluster: &Cluster,
+        sender: Option<&mpsc::Sender<Vec<Piece>>>,
+    ) -> Vec<Piece> {
+        let batch = std::mem::take(&mut self.batch);
+        self.batch_len = 0;
+        self.forwarder.prepare(&cluster.caller);
+        let _running = cluster.tunnels.delay_removal();
+        let is_watched = matches!(&batch[..], [Plan::Single(request)] if request.is_watched);
+
+        let mut merger = Merger::new(&cluster.core.client_memory, sender);
+        let mut requests = Vec::new();
+        for plan in batch {
+            self.begin(cluster, plan, &mut requests, &mut merger).await;
+        }
+        self.forwarder.execute(cluster, requests, &mut merger).await;
+
+        if is_watched {
+            self.forwarder.unwatch(true);
+        }
+        merger.into_rest()
+    }
+
+    /// Adds the requests of a command to `requests`, or executes a command that runs alone.
+    async fn begin(
+        &mut self,
+        cluster: &Cluster,
+        plan: Plan,
+        requests: &mut Vec<Request>,
+        merger: &mut Merger<'_>,
+    ) {
+        let shape = match plan {
+            Plan::Reply(reply) => Shape::Ready(reply),
+            Plan::Single(request) => {
+                requests.push(request);
+                Shape::Whole
+            }
+            Plan::Split(parts) => {
+                let shape = Shape::Sum { parts: parts.len(), is_write: !parts[0].is_read };
+                requests.extend(parts);
+                shape
+            }
+            Plan::Values(args) => {
+                return self.begin_values(cluster, args.args(), requests, merger).await;
+            }
+            Plan::Tail { slot, args, keys } => {
+                match self.resolve_last_ids(cluster, slot, args.args(), keys).await {
+                    Ok(request) => {
+                        requests.push(request);
+                        Shape::Whole
+                    }
+                    Err(reply) => Shape::Ready(reply),
+                }
+            }
+            Plan::Gather(kind, args) => {
+                Shape::Ready(kind.run(&mut self.forwarder, cluster, args.args()).await)
+            }
+            Plan::Watch(request) => {
+                self.watched.insert(request.slot);
+                Shape::Ready(self.forwarder.watch(cluster, request).await)
+            }
+            Plan::FailedWatch(slot) => {
+                self.watched.insert(slot);
+                self.forwarder.break_watch();
+                Shape::Ready(encode_error(CROSS_SLOT))
+            }
+            Plan::Unwatch(reply) => {
+                self.watched.clear();
+                self.forwarder.unwatch(false);
+                Shape::Ready(reply)
+            }
+        };
+
+        merger.expect(shape);
+    }
+
+    /// Adds the requests of an `MGET`. A long one is executed meanwhile, so that its requests do
+    /// not take many times its own size.
+    async fn begin_values(
+        &mut self,
+        cluster: &Cluster,
+        args: Args<'_>,
+        requests: &mut Vec<Request>,
+        merger: &mut Merger<'_>,
+    ) {
+        merger.expect(Shape::Values { parts: runs(args).count(), count: args.len() - 1 });
+
+        for (slot, keys) in runs(args) {
+            let words = [0].into_iter().chain(keys).map(|at| args.at(at));
+            requests.push(Request::read(slot, encode(words)));
+            if requests.len() >= REQUESTS_MAX {
+                self.forwarder.execute(cluster, std::mem::take(requests), merger).await;
+            }
+        }
+    }
+
+    /// Returns the group and the stamp of the last batch, if that was a blocking command which has
+    /// got `UNKNOWN` although the group may have its receipt.
+    pub fn take_abandoned(&mut self) -> Option<(GroupId, Stamp)> {
+        self.forwarder.take_abandoned()
+    }
+
+    /// Closes the lanes. That ends a batch whose [`forward`](Self::forward) was cancelled.
     pub fn disconnect(&mut self) {
         self.forwarder.disconnect();
     }
 
     /// Replaces each `$` of an `XREAD` by the id of the last entry of its stream, so that the command
-    /// can be repeated on another node. Returns `None` if an id cannot be read.
+    /// can be repeated without skipping entries. An error is returned as its encoded reply.
     async fn resolve_last_ids(
         &mut self,
-        cluster: &Cluster<'_>,
+        cluster: &Cluster,
+        slot: u16,
         args: Args<'_>,
         keys: Range<usize>,
-    ) -> Option<Request> {
-        let read =
-            |key: &[u8], bytes| Request { is_read: true, ..Request::write(slot_of(key), bytes) };
+    ) -> Result<Request, Vec<u8>> {
         let mut words: Vec<Vec<u8>> = args.from(0).map(<[u8]>::to_vec).collect();
         for (key_at, id_at) in keys.clone().zip(keys.end..).filter(|(_, at)| args.at(*at) == b"$") {
-            let key = args.at(key_at);
-            let last = read(key, encode(last_entry_request(key)));
-            let reply = self.forwarder.execute(cluster, &[&last]).await.pop()?;
-            words[id_at] = last_entry_id(&reply)?.to_vec();
+            let last = Request::read(slot, encode(last_entry_request(args.at(0), args.at(key_at))));
+            let reply = self.forwarder.execute_one(cluster, last).await;
+            words[id_at] = last_entry_id(&reply).ok_or_else(|| reply.clone())?.to_vec();
         }
 
         let bytes = encode(words.iter().map(Vec::as_slice));
-        Some(Request { is_blocking: true, ..read(args.at(keys.start), bytes) })
-    }
-
-    async fn exec(&mut self, cluster: &Cluster<'_>, request: &Request) -> Vec<u8> {
-        let Some(replies) = self.forwarder.exec(cluster, request).await else {
-            let mut conflict = Vec::new();
-            Reply::new(&mut conflict, cluster.protocol).null_array();
-            return conflict;
-        };
-        exec_reply(request, replies)
-    }
-
-    /// Returns the commands that give a new connection the state of the client's.
-    fn handshake(&self, cluster: &Cluster<'_>) -> Vec<Vec<u8>> {
-        let mut commands = vec![encode([&b"proxied"[..]])];
-        if let Some((user, password)) = &self.credentials {
-            commands.push(encode([&b"auth"[..], user, password]));
-        }
-        if cluster.protocol == Protocol::Resp3 {
-            commands.push(encode([&b"hello"[..], b"3"]));
-        }
-        let user = self.credentials.as_ref().and_then(|(user, _)| std::str::from_utf8(user).ok());
-        for name in cluster.selections(user) {
-            commands.push(encode([&b"select"[..], name.as_bytes()]));
-        }
-        commands.extend(self.tracking.clone());
-        commands
-    }
-}
-
-/// Returns whether a command can hand a job to a waiting client, or a message to a subscriber.
-fn may_notify(command: &Command) -> bool {
-    let adds_to_list = matches!(
-        command.name,
-        "lpush" | "rpush" | "lpushx" | "rpushx" | "linsert" | "lmove" | "rpoplpush"
-    );
-    let adds_job = adds_to_list || matches!(command.name, "xadd" | "zadd" | "zincrby");
-    adds_job || command.has(Trait::Publishes) || command.runs_script()
-}
-
-impl Transaction {
-    /// Makes `EXEC` fail, and frees the commands.
-    fn fail(&mut self) {
-        self.has_failed = true;
-        self.commands = Vec::new();
-    }
-
-    /// Adds a command and returns its reply.
-    fn queue(&mut self, cluster: &Cluster<'_>, command: &Command, args: Args<'_>) -> Vec<u8> {
-        let needs_all_keys =
-            !matches!(Gather::of(command), None | Some(Gather::Broadcast | Gather::Wait));
-        let bytes = encode(args.from(0));
-        let refusal = match command.name {
-            "multi" => return encode_error("ERR MULTI calls can not be nested"),
-            "watch" => return encode_error("ERR WATCH inside MULTI is not allowed"),
-            // It would change only one of the connections that stand for the client.
-            "select" => "ERR SELECT is not allowed inside a transaction on the forward port",
-            _ if !command.fits_transaction(args) => "ERR Command not allowed inside a transaction",
-            _ if needs_all_keys && cluster.is_sharded() => {
-                "ERR a transaction runs on one shard, so send this command outside of it"
-            }
-            _ if self.commands.len() + bytes.len() > strandline_redis::COMMAND_LEN_MAX => {
-                "ERR the transaction is too large"
-            }
-            _ if self.has_failed => return b"+QUEUED\r\n".to_vec(),
-            _ => {
-                self.slots.extend(slot_of_command(command, args));
-                self.commands.extend_from_slice(&bytes);
-                self.count += 1;
-                self.has_writes |= command.may_write() || command.changes_functions(args);
-                self.may_notify |= may_notify(command);
-                return b"+QUEUED\r\n".to_vec();
-            }
-        };
-        self.fail();
-        encode_error(refusal)
-    }
-
-    fn into_request(self) -> Request {
-        let slot = self.slots.first().copied().unwrap_or(0);
-        let bytes = [encode([&b"multi"[..]]), self.commands, encode([&b"exec"[..]])].concat();
-        Request { reply_count: self.count + 2, ..Request::write(slot, bytes) }
+        Ok(Request { is_blocking: true, ..Request::read(slot, bytes) })
     }
 }

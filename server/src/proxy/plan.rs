@@ -1,57 +1,44 @@
-//! Splits a command into requests for single slots, and merges their replies.
+//! Splits a command into requests for single slots.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 
-use strandline_client::{split_array, split_replies};
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{BlockingRequest, Command, Trait};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::resp::Args;
 
-use super::forward::{Cluster, Request};
+use super::forward::Request;
 use super::gather::Gather;
-use super::resp::{OK, array, encode, encode_error, sum};
-use crate::core::routing::CROSS_SLOT;
+use super::resp::{encode, encode_error};
+use crate::core::Core;
 
 const NOT_SPLIT: &str = "CROSSSLOT the keys of MSET are in different slots, so it cannot be atomic; \
      give them one hash tag, or set forward-split-mset yes";
-
-const PARTLY_EXECUTED: &str =
-    "UNKNOWN the command was executed for only some of its keys: read before writing again";
 
 /// The way in which the proxy executes one command.
 #[derive(Debug)]
 pub(super) enum Plan {
     /// It answers by itself.
     Reply(Vec<u8>),
-    /// It passes the command on unchanged.
+    /// It passes the command, or a whole transaction, on unchanged.
     Single(Request),
     /// It passes on an `XREAD` that waits for new entries, after replacing each `$` by an id. The
     /// range has the positions of the keys.
-    Tail(Request, OwnedArgs, Range<usize>),
-    /// It sends one request for each slot. The positions say where the keys of each came from.
-    Split { merge: Merge, requests: Vec<Request>, positions: Vec<Vec<usize>> },
+    Tail { slot: u16, args: OwnedArgs, keys: Range<usize> },
+    /// It sends the [runs] of an `MGET`, whose replies then arrive in the order of the keys.
+    Values(OwnedArgs),
+    /// It sends one request for each slot, and adds up the replies.
+    Split(Vec<Request>),
     /// It visits every group.
     Gather(Gather, OwnedArgs),
     /// It passes on `WATCH`.
     Watch(Request),
-    /// It passes on a whole transaction.
-    Exec(Request),
+    /// It refuses a `WATCH` whose keys are in several slots, of which this is the first.
+    FailedWatch(u16),
     /// It forgets the watched keys and answers by itself.
     Unwatch(Vec<u8>),
-}
-
-/// The way in which the replies of a split command are combined.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Merge {
-    /// `MGET`: the values return to the positions of their keys.
-    Values,
-    /// `DEL`, `UNLINK`, `EXISTS` and `TOUCH`: the counts are added.
-    Sum,
-    /// `MSET`: all replies are `OK`.
-    Ok,
 }
 
 impl Plan {
@@ -63,125 +50,87 @@ impl Plan {
     }
 
     /// Plans a command outside a transaction.
-    pub(super) fn new(cluster: &Cluster<'_>, command: &Command, args: Args<'_>) -> Self {
-        if let Some(gather) = Gather::of(command).filter(|gather| gather.applies_to(cluster)) {
+    pub(super) fn new(core: &Core, is_sharded: bool, command: &Command, args: Args<'_>) -> Self {
+        if let Some(gather) = Gather::of(command).filter(|_| is_sharded) {
             return Self::Gather(gather, OwnedArgs::new(args.from(0)));
         }
 
-        let slot = slot_of_command(command, args).unwrap_or(0);
-        let spans_slots = || {
-            command.key_positions(args).any(|at| slot_of(args.at(at)) != slot)
-                && cluster.is_sharded()
-        };
-        let merge = match command.name {
-            "mget" => Some(Merge::Values),
-            "del" | "unlink" | "exists" | "touch" => Some(Merge::Sum),
-            "mset" if args.len() % 2 == 1 => Some(Merge::Ok),
-            _ => None,
-        };
-        let splits_mset = || cluster.core.live.splits_mset.load(Ordering::Relaxed);
-
-        match merge.filter(|_| spans_slots()) {
-            Some(Merge::Ok) if !splits_mset() => Self::Reply(encode_error(NOT_SPLIT)),
-            Some(merge) => Self::split(merge, command, args),
-            None if command.has(Trait::Watches) && spans_slots() => {
-                Self::Reply(encode_error(CROSS_SLOT))
+        let slot = slot_of_command(command, args).filter(|_| is_sharded).unwrap_or(0);
+        let spans_slots =
+            is_sharded && command.key_positions(args).any(|at| slot_of(args.at(at)) != slot);
+        match command.name {
+            _ if !spans_slots => Self::single(slot, command, args),
+            "mget" => Self::Values(OwnedArgs::new(args.from(0))),
+            "del" | "unlink" | "exists" | "touch" => Self::split(command, args, 1),
+            "mset" if !core.live.splits_mset.load(Ordering::Relaxed) => {
+                Self::Reply(encode_error(NOT_SPLIT))
             }
-            None => {
-                let mut request = Request::of(command, slot, encode(args.from(0)));
-                let blocking = BlockingRequest::parse(command, args);
-                request.is_blocking =
-                    blocking.is_some() || Gather::of(command) == Some(Gather::Wait);
-                request.waits_for_new_entries = request.is_blocking
-                    && command.name == "xread"
-                    && args.from(1).any(|argument| argument == b"$");
-
-                if request.is_watch {
-                    Self::Watch(request)
-                } else if let Some(blocking) = blocking.filter(|_| request.waits_for_new_entries) {
-                    Self::Tail(request, OwnedArgs::new(args.from(0)), blocking.keys)
-                } else {
-                    Self::Single(request)
-                }
-            }
+            "mset" if args.len() % 2 == 1 => Self::split(command, args, 2),
+            _ if command.has(Trait::Watches) => Self::FailedWatch(slot),
+            // The lane refuses it, and counts the error.
+            _ => Self::Single(Request::of(command, slot, encode(args.from(0)))),
         }
     }
 
-    fn split(merge: Merge, command: &Command, args: Args<'_>) -> Self {
+    fn single(slot: u16, command: &Command, args: Args<'_>) -> Self {
+        let blocking = BlockingRequest::parse(command, args);
+        if let Some(BlockingRequest { keys, .. }) = &blocking
+            && command.name == "xread"
+            && args.from(keys.end).any(|id| id == b"$")
+        {
+            return Self::Tail { slot, args: OwnedArgs::new(args.from(0)), keys: keys.clone() };
+        }
+
+        let is_blocking = blocking.is_some() || Gather::of(command) == Some(Gather::Wait);
+        let request = Request { is_blocking, ..Request::of(command, slot, encode(args.from(0))) };
+        if command.has(Trait::Watches) { Self::Watch(request) } else { Self::Single(request) }
+    }
+
+    /// Splits a command in which each key starts `width` arguments.
+    fn split(command: &Command, args: Args<'_>, width: usize) -> Self {
         let mut by_slot: BTreeMap<u16, Vec<usize>> = BTreeMap::new();
         for at in command.key_positions(args) {
             by_slot.entry(slot_of(args.at(at))).or_default().push(at);
         }
-        let width = if merge == Merge::Ok { 2 } else { 1 };
+
         let request = |(slot, keys): (&u16, &Vec<usize>)| {
             let positions = [0].into_iter().chain(keys.iter().flat_map(|at| *at..at + width));
             Request::of(command, *slot, encode(positions.map(|at| args.at(at))))
         };
-        let requests = by_slot.iter().map(request).collect();
-        Self::Split { merge, requests, positions: by_slot.into_values().collect() }
+        Self::Split(by_slot.iter().map(request).collect())
     }
 
     pub(super) fn is_blocking(&self) -> bool {
         match self {
-            Self::Single(request) | Self::Tail(request, ..) => request.is_blocking,
+            Self::Single(request) => request.is_blocking,
+            Self::Tail { .. } => true,
             Self::Gather(gather, _) => *gather == Gather::Wait,
             _ => false,
         }
     }
 
-    /// Returns the requests of a command that shares its batch with others.
-    pub(super) fn requests(&self) -> &[Request] {
-        match self {
-            Self::Single(request) | Self::Exec(request) => std::slice::from_ref(request),
-            Self::Split { requests, .. } => requests,
+    /// Returns the slots in which a command that shares its batch with others may write.
+    pub(super) fn written_slots(&self) -> impl Iterator<Item = u16> {
+        let requests = match self {
+            Self::Single(request) => std::slice::from_ref(request),
+            Self::Split(requests) => requests,
             _ => &[],
-        }
-    }
-
-    /// Takes the replies to the [requests](Self::requests), and returns the reply to the command.
-    pub(super) fn merge(&self, replies: &mut impl Iterator<Item = Vec<u8>>) -> Vec<u8> {
-        match self {
-            // Without a watch, there is nothing to forget.
-            Self::Reply(reply) | Self::Unwatch(reply) => reply.clone(),
-            Self::Exec(request) => {
-                exec_reply(request, replies.next().expect("every request has a reply"))
-            }
-            Self::Single(_) => replies.next().expect("every request has a reply"),
-            Self::Split { merge, requests, positions } => {
-                let parts: Vec<Vec<u8>> = replies.take(requests.len()).collect();
-                let Some(first) = parts.iter().find(|part| part.starts_with(b"-")) else {
-                    return merge.combine(&parts, positions);
-                };
-
-                // Any other error would tell the client that nothing was written.
-                let is_partial = !requests[0].is_read && parts.iter().any(|part| part != first);
-                if is_partial { encode_error(PARTLY_EXECUTED) } else { first.clone() }
-            }
-            _ => unreachable!("the other plans run alone"),
-        }
+        };
+        requests.iter().filter(|request| !request.is_read).map(|request| request.slot)
     }
 }
 
-impl Merge {
-    fn combine(self, parts: &[Vec<u8>], positions: &[Vec<usize>]) -> Vec<u8> {
-        match self {
-            Self::Ok => OK.to_vec(),
-            Self::Sum => sum(parts),
-            Self::Values => {
-                let values = parts.iter().flat_map(|part| split_array(part).unwrap_or_default());
-                let ordered: BTreeMap<_, _> = positions.iter().flatten().zip(values).collect();
-                array(ordered.into_values())
-            }
+/// Returns the positions of the runs of consecutive keys of an `MGET` that share a slot.
+pub(super) fn runs(args: Args<'_>) -> impl Iterator<Item = (u16, Range<usize>)> {
+    let mut slots = args.from(1).map(slot_of).zip(1..).peekable();
+    std::iter::from_fn(move || {
+        let (slot, start) = slots.next()?;
+        let mut end = start + 1;
+        while slots.next_if(|(next, _)| *next == slot).is_some() {
+            end += 1;
         }
-    }
-}
-
-/// Returns the reply to `EXEC`, given the replies to all commands of a transaction.
-pub(super) fn exec_reply(request: &Request, replies: Vec<u8>) -> Vec<u8> {
-    // The first error explains more than the EXECABORT that follows it.
-    let Some(parts) = split_replies(&replies, request.reply_count) else { return replies };
-    let result = parts.iter().find(|part| part.starts_with(b"-")).or(parts.last());
-    result.expect("a transaction has replies").to_vec()
+        Some((slot, start..end))
+    })
 }
 
 /// Returns the slot of a command's first key or shard channel.
@@ -193,29 +142,12 @@ pub(super) fn slot_of_command(command: &Command, args: Args<'_>) -> Option<u16> 
 
 #[cfg(test)]
 mod tests {
-    use strandline_redis::commands::table;
-
     use super::*;
 
-    /// Splits a command whose keys `a` and `{a}2` share a slot that comes after that of `b`.
-    fn merged(merge: Merge, line: &str, replies: [&str; 2]) -> String {
-        let args = OwnedArgs::new(line.split(' ').map(str::as_bytes));
-        let plan = Plan::split(merge, table::find(args.args().at(0)).unwrap(), args.args());
-        let mut replies = replies.into_iter().map(|reply| reply.replace(' ', "\r\n").into_bytes());
-        String::from_utf8(plan.merge(&mut replies)).unwrap().replace("\r\n", " ")
-    }
-
     #[test]
-    fn values_return_to_the_positions_of_their_keys() {
-        let reply = merged(Merge::Values, "mget a b {a}2", ["*1 $1 B ", "*2 $1 A $-1 "]);
-        assert_eq!(reply, "*3 $1 A $1 B $-1 ");
-    }
-
-    #[test]
-    fn a_write_that_fails_for_only_some_keys_is_not_reported_as_refused() {
-        assert_eq!(merged(Merge::Sum, "del a b", [":1 ", ":1 "]), ":2 ");
-        assert_eq!(merged(Merge::Sum, "exists a b", [":1 ", "-CLUSTERDOWN "]), "-CLUSTERDOWN ");
-        assert_eq!(merged(Merge::Sum, "del a b", ["-MISCONF ", "-MISCONF "]), "-MISCONF ");
-        assert!(merged(Merge::Sum, "del a b", [":1 ", "-CLUSTERDOWN "]).starts_with("-UNKNOWN"));
+    fn the_runs_of_an_mget_keep_the_order_of_its_keys() {
+        let args = OwnedArgs::new("mget a {a}2 b a".split(' ').map(str::as_bytes));
+        let [a, b] = [b"a", b"b"].map(|key| slot_of(key));
+        assert_eq!(Vec::from_iter(runs(args.args())), [(a, 1..3), (b, 3..4), (a, 4..5)]);
     }
 }

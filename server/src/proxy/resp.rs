@@ -1,9 +1,9 @@
 //! Builds and takes apart encoded requests and replies.
 //!
-//! The proxy uses these functions to merge the replies of several nodes. A node uses them to merge
-//! the replies of its groups.
+//! The proxy uses these functions to merge the replies of several groups, and so does a node that
+//! leads several.
 
-use strandline_client::split_array;
+use strandline_client::{split_array, split_replies};
 use strandline_redis::commands::functions::LIBRARY_NOT_FOUND;
 use strandline_redis::encoding::key::{CURSOR_MAX, cursor_of_slot};
 use strandline_redis::encoding::slot::slot_of;
@@ -74,17 +74,22 @@ pub(crate) fn scan_page(reply: &[u8], end: u16) -> Option<Vec<u8>> {
     }))
 }
 
-/// Returns the command that reads the last entry of a stream.
-pub(crate) fn last_entry_request(key: &[u8]) -> [&[u8]; 6] {
-    [b"xrevrange", key, b"+", b"-", b"count", b"1"]
+/// Returns the command that reads the last entry of a stream. `xread` is the name of `XREAD`, which
+/// the client is known to be allowed.
+pub(crate) fn last_entry_request<'a>(xread: &'a [u8], key: &'a [u8]) -> [&'a [u8]; 4] {
+    [xread, b"streams", key, b"+"]
 }
 
 /// Returns the id in the reply to a [`last_entry_request`], unless that is an error.
 pub(crate) fn last_entry_id(reply: &[u8]) -> Option<&[u8]> {
-    match split_array(reply)?.first() {
-        Some(entry) => bulk(split_array(entry)?.first()?),
-        None => Some(b"0-0"),
-    }
+    let stream = match reply.strip_prefix(b"%1\r\n") {
+        Some(pair) => split_replies(pair, 2)?,
+        None if matches!(reply, b"*-1\r\n" | b"_\r\n") => return Some(b"0-0"),
+        None => split_array(split_array(reply)?.first()?)?,
+    };
+
+    let entries = split_array(stream.get(1)?)?;
+    bulk(split_array(entries.first()?)?.first()?)
 }
 
 /// Returns the reply to a change of `FUNCTION` that several groups have answered, which is the

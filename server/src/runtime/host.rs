@@ -60,6 +60,9 @@ impl Host for ServerHost {
         if matches!(executed.sender, Sender::Peer | Sender::Script) {
             server.stats.count_call(executed.place);
         }
+        if executed.sender == Sender::Peer {
+            server.stats.count_forwarded(executed.place);
+        }
         server.record(executed);
     }
 
@@ -79,6 +82,11 @@ impl Host for ServerHost {
     ) -> bool {
         let current = self.server.upgrade().and_then(|server| server.users.current(user));
         current.is_some_and(|user| user.check(command, args, database).is_ok())
+    }
+
+    fn has_user(&self, name: &str, created: u64) -> bool {
+        let Some(server) = self.server.upgrade() else { return true };
+        server.users.get(name).is_some_and(|user| user.created() == created)
     }
 
     fn count_error(&self, text: &str) {

@@ -83,12 +83,16 @@ impl Writes {
 }
 
 /// Logs when the log runs out of space and when it recovers.
-fn log_space_change(space: Space, before: &mut Space) {
+fn log_space_change(space: Space, before: &mut Space, has_copies: bool) {
     if std::mem::replace(before, space) == space {
         return;
     }
     match space {
         Space::Normal => tracing::info!("disk space is available again: accepting writes"),
+        Space::Full if has_copies => tracing::warn!(
+            "the disk is full: if the other nodes have space, this one falls behind and stops \
+             serving; enlarge the disk or free other space on it"
+        ),
         Space::Full => tracing::warn!(
             "the disk is full: this node accepts no writes that add data; reads and deletions \
              continue, and writes resume when you delete keys or free other space"
@@ -205,7 +209,7 @@ impl Duties {
         let db = store.db();
         let log = db.log().stats();
         self.writes.check(db, log.device_bytes);
-        log_space_change(log.space, &mut self.space);
+        log_space_change(log.space, &mut self.space, store.voters() > 1);
         if self.full.elapsed() > FULL_PERIOD {
             self.full = Instant::now();
             self.cleanup.expiry.rewind();

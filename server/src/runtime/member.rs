@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use strandline_disk::{Disk, RealDisk};
 use strandline_node::{GroupHandle, GroupId, Hosted, Node};
+use strandline_redis::clients::Window;
 use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE};
 
 use super::start;
-use crate::cluster::relay;
 use crate::cluster::users::{catch_up, take_users, users_for_map};
+use crate::cluster::{agreement, relay};
 use crate::connection::Server;
 use crate::core::Store;
 use crate::error::Result;
@@ -55,6 +56,7 @@ pub(super) fn attach_when_joined(server: &Arc<Server>) -> Result<()> {
 ///
 /// If the directory holds a standalone store, or none of its replicas can be opened.
 fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
+    server.users.set_map_unconfirmed(true);
     server.users.join_cluster();
     server.set_node(node.clone());
     crate::backup::serve(&server.backups, &node);
@@ -87,18 +89,25 @@ fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
         hosted?;
     }
     node.map().inspect(|map| take_users(server, &node, map));
+    let weak = Arc::downgrade(server);
+    agreement::attach(&server.core, &node, move || {
+        weak.upgrade().inspect(|server| server.follow_cluster_settings());
+    });
     node.spawn(follow_map(Arc::downgrade(server), node.clone()));
     relay::listen(&server.cluster, &node);
     crate::cluster::lifecycle::watch(&server.cluster, &node);
     crate::clients::state::feeds::serve(&server.core, &node);
+    server.message_feeds.serve(&server.core, &node);
     crate::core::routing::peers::attach(&server.core, &node);
+    server.tunnels.attach(&server.core, &node);
+    crate::fanout::attach(&server.backups, &node);
     crate::sentinel::attach(&server.core, &node);
     crate::cluster::moves::start(&server.cluster, &node);
     crate::cluster::moves::start_planner(&server.core, &node)?;
     Ok(())
 }
 
-/// Keeps the server's users, hints and subscribers in step with the map.
+/// Keeps the server's users, settings, hints and subscribers in step with the map.
 async fn follow_map(server: Weak<Server>, node: Node) {
     let mut maps = node.watch_map();
     let mut known = node.map();
@@ -114,6 +123,7 @@ async fn follow_map(server: Weak<Server>, node: Node) {
             }
         }
         take_users(&server, &node, &map);
+        server.follow_cluster_settings();
 
         if server.users.is_catching_up() {
             // A newer map can have newer users, which must not wait for a leader.
@@ -121,6 +131,7 @@ async fn follow_map(server: Weak<Server>, node: Node) {
                 () = catch_up(&server) => {}
                 _ = maps.changed() => maps.mark_changed(),
             }
+            server.follow_cluster_settings();
         }
         interval = if server.users.is_catching_up() { CATCH_UP_INTERVAL } else { USERS_INTERVAL };
 
@@ -140,6 +151,7 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
     let is_sharded = map.databases[&database].is_sharded;
     let mut redis = if is_sharded { Shared::sharded(id) } else { Shared::default() };
     redis.is_replicated = true;
+    redis.window = Some(Window::default());
     let holds_users = database == DEFAULT_DATABASE && !is_sharded;
     if let Some(server) = server.upgrade() {
         // No client may reach a store before the users of the map apply.

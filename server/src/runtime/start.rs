@@ -225,8 +225,11 @@ fn serve(
     server.replicaof.refresh_admission(&server.core);
     server.set_addresses(addresses_of(&listeners));
     let mut node = RunningServer { server, threads: Vec::new(), listeners: Vec::new() };
-    let spawned = prepare(&node.server)
-        .and_then(|()| Ok(node.server.users.load_file(&node.server.config())?))
+    let loaded = node.server.users.load_file(&node.server.config());
+    let spawned = loaded
+        .map_err(Error::from)
+        .and_then(|()| prepare(&node.server))
+        .inspect(|()| node.server.users.warn_about_requirepass())
         .and_then(|()| monitor::Setup::new(&node.server.config()))
         .and_then(|monitor| node.spawn_all(listeners, threads, monitor).map_err(Error::System));
     if let Err(error) = spawned {

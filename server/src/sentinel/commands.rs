@@ -30,6 +30,13 @@ pub(crate) const COMMANDS_OF_THE_PORT: [&str; 14] = [
     "unsubscribe",
 ];
 
+/// The sections of `INFO` that `sentinel-port` has. The others describe a data server.
+const SECTIONS_OF_THE_PORT: [&str; 5] = ["Server", "Clients", "Stats", "CPU", "Sentinel"];
+
+/// Starts like the reply of a standalone Redis, by which clients recognise one.
+const NOT_ON_THE_FORWARD_PORT: &str = "unknown command 'sentinel': the forward port is a \
+    standalone server; ask the Sentinel port or the client port";
+
 const HELP: [&str; 9] = [
     "SENTINEL <subcommand> [<arg> ...]. Subcommands are:",
     "CKQUORUM <name>: check that enough nodes are reachable to elect a leader.",
@@ -49,6 +56,10 @@ type Fields = Vec<(&'static str, String)>;
 
 /// `SENTINEL subcommand [name]`
 pub(crate) fn sentinel(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    if context.state.proxy.is_some() {
+        return Err(error(NOT_ON_THE_FORWARD_PORT));
+    }
+
     let subcommand =
         String::from_utf8_lossy(&args.at(1)[..args.at(1).len().min(128)]).to_lowercase();
     if subcommand == "help" {
@@ -56,7 +67,7 @@ pub(crate) fn sentinel(context: &mut Context<'_>, args: Args<'_>, reply: &mut Re
         return Ok(Next::Continue);
     }
     let view = View::of(context.core, context.state.route.is_tls()).ok_or_else(|| {
-        error("this node is not part of a running cluster; see 'strandline cluster init'")
+        error("this node is not part of a running cluster; see 'strandline cluster status'")
     })?;
 
     let master = view.masters.iter().find(|master| args.get(2) == Some(master.name.as_bytes()));
@@ -114,6 +125,12 @@ pub(crate) fn role(core: &Core, reply: &mut Reply<'_>) {
     reply.bulk(b"sentinel");
     reply.array(masters.len());
     masters.iter().for_each(|master| reply.bulk(master.name.as_bytes()));
+}
+
+/// Returns whether the client's port has the section of `INFO` with this title.
+pub(crate) fn shows_section(audience: Audience<'_>, title: &str) -> bool {
+    // Even an empty section would make some clients take a data server for a Sentinel.
+    if audience.is_sentinel { SECTIONS_OF_THE_PORT.contains(&title) } else { title != "Sentinel" }
 }
 
 /// Writes the section `sentinel` of `INFO`.

@@ -56,6 +56,8 @@ fn publish_changes(core: &Core, is_tls: bool, announced: &mut BTreeMap<GroupId, 
 
     let mut clients = core.clients.all();
     clients.retain(|client| client.is_tls.load(Ordering::Relaxed) == is_tls);
+    let forward_port = core.config().forward_port;
+    clients.retain(|client| !client.local_address.has_port(forward_port));
     let ids = clients.iter().map(|client| client.id).collect();
     for (channel, message) in events {
         core.broker.publish_to(&ids, channel.as_bytes(), message.as_bytes());

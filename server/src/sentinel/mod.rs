@@ -12,6 +12,10 @@
 //! | `config-epoch` | the Raft term |
 //! | `s_down`, `o_down` | suspected by this node; down for a majority of the acceptors |
 //!
+//! Only `sentinel-port` describes itself as a Sentinel. The client port answers `SENTINEL`, but is
+//! a data server in `INFO`, `HELLO` and `ROLE`, because clients such as Ray ask the master what it
+//! is. The forward port is a standalone server, and has neither the command nor the events.
+//!
 //! An outdated answer does no harm, because a former leader forwards requests to the new one.
 
 mod commands;
@@ -25,7 +29,7 @@ use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, Health, Live
 
 use crate::core::Core;
 
-pub(crate) use commands::{COMMANDS_OF_THE_PORT, info, role, sentinel};
+pub(crate) use commands::{COMMANDS_OF_THE_PORT, info, role, sentinel, shows_section};
 
 /// An unsharded database, as this node sees it now.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -40,7 +40,7 @@ const BACKLOG_SLACK_MIB: u64 = 256;
 const FILL_TIME: Duration = Duration::from_secs(120);
 /// Deletion gets its largest share of the work at about half of this age.
 const DELETION_AGE_MS_MAX: u64 = 7_000;
-const DELETIONS: [&str; 4] = ["expiry", "flushes", "departed-slots", "collections"];
+const DELETIONS: [&str; 5] = ["expiry", "flushes", "departed-slots", "collections", "receipts"];
 
 #[derive(Clone, Copy, Debug)]
 enum Workload {

@@ -187,6 +187,20 @@ impl Operation {
     }
 }
 
+/// A time in which the machine or one node did not react.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Stall {
+    /// `None` stands for the machine, and so for all nodes.
+    pub(super) node: Option<u64>,
+    pub(super) begin: Duration,
+    pub(super) end: Duration,
+}
+
+impl Stall {
+    /// Two thirds of the default `election-ms`.
+    pub(super) const MIN: Duration = Duration::from_millis(100);
+}
+
 /// The operations of all clients, in the order in which they began.
 #[derive(Debug)]
 pub(super) struct History {

@@ -2,6 +2,8 @@
 //!
 //! ```text
 //! nemesis --faults--> nodes <--requests-- load --> history --> check --> report
+//!                       ^                   |
+//!                       +---- balancer <----+
 //! ```
 //!
 //! The [`load`] runs on one thread per client, and the [`nemesis`] on the main thread. At the end
@@ -29,10 +31,11 @@ use crate::error::{Error, Result};
 use crate::harness::{progress_bar, require_free_space};
 use crate::report::ReportFile;
 use check::Anomaly;
+use check::serving::{Outage, check_unknowns};
 use history::History;
 use load::Load;
-use nemesis::{Fault, Nemesis, Stalls, Step, Stop};
-use nodes::watch_usage;
+use nemesis::{Event, Fault, Nemesis, Stalls, Step, Stop};
+use nodes::{Balancer, check_tracing, watch_usage};
 pub(crate) use nodes::{Endpoints, Nodes, Preset, Sandbox, Topology};
 use report::Report;
 use soak::SoakArgs;
@@ -97,7 +100,7 @@ struct CommonArgs {
     #[arg(long)]
     seed: Option<u64>,
     /// The faults to inject, separated by commas. The default is those up to `misconfigure` that
-    /// the topology allows.
+    /// the topology and this machine allow; a soak test leaves out `hang`.
     #[arg(long, value_enum, value_delimiter = ',')]
     faults: Vec<Fault>,
     /// Where to create the nodes' temporary directory. The default is the system's, or the current
@@ -127,6 +130,20 @@ impl ClusterArgs {
         Ok(if faults.is_empty() { usual.copied().collect() } else { faults.clone() })
     }
 
+    /// Removes hung disks from the default faults if they cannot be injected, and says why.
+    fn leave_out_impossible(&self, faults: &mut Vec<Fault>) -> Result<Option<String>> {
+        let Some(Err(reason)) = faults.contains(&Fault::Hang).then(check_tracing) else {
+            return Ok(None);
+        };
+        if !self.common.faults.is_empty() {
+            let reason = format!("{reason}; the fault hang needs strace and the right to use it");
+            return Err(Error::Refused { reason });
+        }
+
+        faults.retain(|fault| *fault != Fault::Hang);
+        Ok(Some(format!("the fault hang was left out: {reason}")))
+    }
+
     fn preset(&self, faults: &[Fault]) -> Preset {
         let mut flags: BTreeSet<&str> = faults.iter().map(|fault| fault.flags()).collect();
         // The replicas are compared with `DEBUG DIGEST`.
@@ -136,6 +153,8 @@ impl ClusterArgs {
             node_count: self.topology.node_count(),
             flags,
             has_relays: true,
+            has_probes: true,
+            has_hanging_disks: faults.contains(&Fault::Hang),
             canary: self.canary(),
         }
     }
@@ -167,7 +186,13 @@ pub(super) fn run(args: &ClusterArgs) -> Result<bool> {
 }
 
 fn run_with(args: &ClusterArgs, soak: Option<&SoakArgs>) -> Result<bool> {
-    let faults = args.faults()?;
+    let mut faults = args.faults()?;
+    if soak.is_some() && args.common.faults.is_empty() {
+        // A soak test measures the nodes with their default sync method.
+        faults.retain(|fault| *fault != Fault::Hang);
+    }
+    let left_out = args.leave_out_impossible(&mut faults)?;
+
     let page = args.common.report.as_deref().map(ReportFile::prepare).transpose()?;
     let parent = args.common.dir.clone().unwrap_or_else(std::env::temp_dir);
     // A membership change or a copy of a directory needs room for one more node.
@@ -176,6 +201,7 @@ fn run_with(args: &ClusterArgs, soak: Option<&SoakArgs>) -> Result<bool> {
     require_free_space(&parent, soak.map_or(bytes, |soak| soak.space_needed(&faults)))?;
 
     let report = test(args, soak, faults, &Sandbox::create(&parent, "fuzz")?)?;
+    let report = Report { left_out, ..report };
     if args.common.json {
         outln!("{}", report.json())
     } else {
@@ -207,6 +233,8 @@ fn test(
     let seed = args.common.seed.unwrap_or_else(clock_seed);
     let history = &History::new();
     let stalls = &Stalls::default();
+    let balancer = args.topology.is_balanced().then(|| Balancer::new(&endpoints));
+    let balancer = balancer.as_ref();
     let mut random = Random::new(seed);
     let (pace, records) = match (soak, args.topology) {
         (Some(soak), _) => (soak.pace(), soak.record_count()),
@@ -233,7 +261,7 @@ fn test(
         let watch = move || watch_usage(sandbox.path(), history, interval, &stop);
         let watcher = soak.map(|_| scope.spawn(watch));
 
-        let attacked = attack(&mut nemesis, load, soak, time, &probe, &mut random);
+        let attacked = attack(&mut nemesis, load, balancer, soak, time, &probe, &mut random);
         drop(running);
         (
             attacked,
@@ -255,6 +283,11 @@ fn test(
     for text in nemesis.nodes.terms_with_two_leaders() {
         findings.add(Anomaly::TwoLeaders, text, &[]);
     }
+    let unknowns = balancer.map(|balancer| {
+        let outages: Vec<_> = nemesis.events.iter().map(outage).collect();
+        let stalls = [stalls.all(), balancer.stalls()].concat();
+        check_unknowns(&operations, &outages, &stalls, args.topology.is_sharded(), &mut findings)
+    });
 
     let logged = ids.into_iter().filter(|_| !findings.is_empty());
     Ok(Report {
@@ -267,14 +300,22 @@ fn test(
         events: nemesis.events,
         operations,
         samples,
+        unknowns,
+        left_out: None,
         findings,
     })
+}
+
+fn outage(event: &Event) -> Outage<'_> {
+    let time = event.begin..event.healed.unwrap_or(Duration::MAX);
+    Outage { description: &event.description, impact: &event.impact, time }
 }
 
 /// Prepares the cluster, and then runs the clients and injects faults for `time`.
 fn attack(
     nemesis: &mut Nemesis<'_>,
     load: &Load<'_>,
+    balancer: Option<&Balancer<'_>>,
     soak: Option<&SoakArgs>,
     time: Duration,
     probe: &File,
@@ -286,14 +327,22 @@ fn attack(
     }
 
     let stalls = nemesis.stalls;
-    let until = nemesis.history.now() + time;
+    let history = nemesis.history;
+    let until = history.now() + time;
     nemesis.bar.set_length(until.as_secs());
     std::thread::scope(|scope| {
-        let _stop = StopOnDrop(load, stalls);
-        scope.spawn(|| stalls.watch(probe));
-        for (role, random) in load.roles().map(|role| (role, random.split())) {
-            scope.spawn(move || load.run(role, random));
+        let _stop = StopOnDrop(load, stalls, balancer);
+        scope.spawn(|| stalls.watch(probe, history));
+        if let Some(balancer) = balancer {
+            for position in 0..nemesis.nodes.data_ids().len() {
+                scope.spawn(move || balancer.watch(position, history));
+            }
         }
+        for (number, role) in load.roles().enumerate() {
+            let random = random.split();
+            scope.spawn(move || load.run(number, role, balancer, random));
+        }
+
         match soak {
             Some(soak) => soak.attack(nemesis, until),
             None => nemesis.attack(until),
@@ -342,12 +391,15 @@ fn finish(
 }
 
 /// Ends the background threads, so that their scope also ends after a panic.
-struct StopOnDrop<'a>(&'a Load<'a>, &'a Stalls);
+struct StopOnDrop<'a>(&'a Load<'a>, &'a Stalls, Option<&'a Balancer<'a>>);
 
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.stop();
         self.1.stop();
+        if let Some(balancer) = self.2 {
+            balancer.stop();
+        }
     }
 }
 

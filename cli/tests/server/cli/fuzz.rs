@@ -1,9 +1,11 @@
 //! `strandline fuzz`, with fixed seeds and numbers of programs.
 
+use std::path::{Path, PathBuf};
+
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::common::process::{await_true, binary};
+use crate::common::process::{await_true, binary, is_available};
 
 fn run(command_line: &str) -> (Option<i32>, Value) {
     let mut command = binary();
@@ -34,22 +36,57 @@ fn the_printed_command_replays_a_loss_on_a_disk_that_ignores_fsync() {
 #[test]
 fn a_cluster_run_leaves_nothing_behind_however_it_is_stopped() {
     for signal in [Signal::INT, Signal::KILL] {
-        let dir = tempfile::tempdir().unwrap();
-        let mut command = binary();
-        command.args(["fuzz", "cluster", "--topology", "single", "--faults", "pause", "--dir"]);
-        let mut run = command.arg(dir.path()).spawn().unwrap();
-
-        let entries = || std::fs::read_dir(dir.path()).unwrap().flatten();
-        let has_started = || entries().any(|entry| entry.path().join("probe").exists());
-        await_true("the node has started", has_started);
-        kill_process(Pid::from_child(&run), signal).unwrap();
-        assert!(!run.wait().unwrap().success());
-
-        let uses_dir = |process: std::fs::DirEntry| {
-            let arguments = std::fs::read(process.path().join("cmdline")).unwrap_or_default();
-            String::from_utf8_lossy(&arguments).contains(dir.path().to_str().unwrap())
-        };
-        let is_in_use = || std::fs::read_dir("/proc").unwrap().flatten().any(uses_dir);
-        await_true("nothing is left", || entries().count() == 0 && !is_in_use());
+        stop_run("--topology single --faults pause", signal, |dir| {
+            let mut entries = std::fs::read_dir(dir).unwrap().flatten();
+            entries.any(|entry| entry.path().join("probe").exists())
+        });
     }
+}
+
+#[test]
+fn a_run_that_is_killed_while_a_disk_hangs_leaves_nothing_behind() {
+    if !is_available("strace -o /dev/null true") {
+        return;
+    }
+    stop_run("--faults hang", Signal::KILL, |dir| {
+        processes_in(dir).any(|process| {
+            let status = std::fs::read_to_string(process.join("status"));
+            status.is_ok_and(|status| !status.contains("TracerPid:\t0\n"))
+        })
+    });
+}
+
+#[test]
+fn without_strace_a_run_that_names_hung_disks_is_refused() {
+    let mut command = binary();
+    let output =
+        command.args(["fuzz", "cluster", "--faults", "hang"]).env("PATH", "/none").output();
+    let output = output.unwrap();
+
+    assert_eq!(output.status.code(), Some(3));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("the fault hang needs strace"));
+}
+
+/// Sends a signal to a run as soon as it is due, and waits for its files and processes to go.
+fn stop_run(flags: &str, signal: Signal, is_due: impl Fn(&Path) -> bool) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = binary();
+    command.args(["fuzz", "cluster"]).args(flags.split(' ')).arg("--dir");
+    let mut run = command.arg(dir.path()).spawn().unwrap();
+
+    await_true("the run is under way", || is_due(dir.path()));
+    kill_process(Pid::from_child(&run), signal).unwrap();
+    assert!(!run.wait().unwrap().success());
+
+    let has_files = || std::fs::read_dir(dir.path()).unwrap().next().is_some();
+    await_true("nothing is left", || !has_files() && processes_in(dir.path()).next().is_none());
+}
+
+/// Returns the entries in `/proc` of the processes whose arguments name `dir`.
+fn processes_in(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    let processes = std::fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path());
+    processes.filter(move |process| {
+        let arguments = std::fs::read(process.join("cmdline")).unwrap_or_default();
+        String::from_utf8_lossy(&arguments).contains(dir.to_str().unwrap())
+    })
 }

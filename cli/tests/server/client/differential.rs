@@ -6,6 +6,9 @@
 //! connection, and relative times. Its arguments are edge cases, such as empty keys and extreme
 //! integers. The documented differences are either not generated or allowed by [`is_alike`].
 //!
+//! [`compare_through`] makes the same comparison for the forward ports of a cluster, with a new
+//! connection to the next node for each command, and with the server commands.
+//!
 //! `STRANDLINE_DIFF_COMMANDS` sets the number of commands and `STRANDLINE_SEED` the seed.
 
 use std::process::Stdio;
@@ -13,7 +16,11 @@ use std::time::{Duration, Instant};
 
 use strandline_client::{Connection, Options, Reply};
 use strandline_disk::simulated::Random;
+use strandline_redis::clients::OwnedArgs;
+use strandline_redis::commands::table;
+use strandline_redis::encoding::slot::slot_of;
 
+use crate::common::balancer::Balancer;
 use crate::common::client::Client;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
@@ -24,6 +31,17 @@ use crate::common::process::{PATIENCE, await_true, clean_command, is_available, 
 /// `a/b` is a choice of words, and [`Generator::word`] expands `$name`. A line that starts with `~`
 /// is rare.
 const TEMPLATES: &str = include_str!("differential.txt");
+
+/// Server commands and scripts, in the same syntax. Commands that are separated by ` ; ` need one
+/// connection.
+const SERVER_TEMPLATES: &str = include_str!("differential_server.txt");
+
+/// The scripts of `$script`, whose digests are those of `$sha`.
+const SCRIPTS: [&str; 3] = [
+    "return ARGV[1]",
+    "return redis.call('append', KEYS[1], ARGV[1])",
+    "return redis.call('getdel', KEYS[1])",
+];
 
 const PIPELINE_LEN: usize = 40;
 
@@ -63,6 +81,12 @@ impl Generator {
             "$date_ms" => "0/5000/1000000000000/4000000000000/x",
             "$pattern" => "*/?/[ab]/c*/[^a]/\\a/count/[a-c]/*n*/long key/",
             "$name" => "name/two words/",
+            "$sha" => {
+                "098e0f0d1448c0a81dafe820f66d460eb09263da/\
+                 b2f9e208649373dfbe8c03d7e2bb80f97e1b210a/\
+                 b48abff3b314c458dd2a76a19a5bed571a3154e8"
+            }
+            "$script" => return self.pick(SCRIPTS.into_iter()).into(),
             "$max" => "9223372036854775807",
             "$min" => "-9223372036854775808",
             "$overflow" => "9223372036854775808",
@@ -87,14 +111,17 @@ impl Generator {
         self.distinct * 7919 % 100_003 * 10_000 + 2500
     }
 
-    fn command(&mut self) -> Vec<Vec<u8>> {
-        let mut template = self.pick(TEMPLATES.lines());
+    fn template<'a>(&mut self, templates: &'a str) -> &'a str {
+        let mut template = self.pick(templates.lines());
         while template.starts_with('~') && self.random.chance(900) {
-            template = self.pick(TEMPLATES.lines());
+            template = self.pick(templates.lines());
         }
+        template.trim_start_matches('~')
+    }
 
+    fn expand(&mut self, template: &str) -> Vec<Vec<u8>> {
         let mut words = Vec::new();
-        for group in template.trim_start_matches('~').split(", ") {
+        for group in template.split(", ") {
             let (group, repeats) = match group.split_at(group.len() - 1) {
                 (group, "?") => (group, u64::from(self.random.chance(250))),
                 (group, "*") => (group, self.random.below(4)),
@@ -105,6 +132,21 @@ impl Generator {
                 words.extend(alternative.split(' ').map(|word| self.word(word)));
             }
         }
+        words
+    }
+
+    /// Returns the commands for one connection.
+    fn session(&mut self) -> Vec<Vec<Vec<u8>>> {
+        if self.random.chance(600) {
+            return vec![self.command()];
+        }
+        let template = self.template(SERVER_TEMPLATES);
+        template.split(" ; ").map(|command| self.expand(command)).collect()
+    }
+
+    fn command(&mut self) -> Vec<Vec<u8>> {
+        let template = self.template(TEMPLATES);
+        let mut words = self.expand(template);
 
         if self.random.chance(20) {
             words.truncate(1 + self.random.index(words.len()));
@@ -133,8 +175,12 @@ fn is_alike(name: &[u8], ours: &Reply, theirs: &Reply, skew: Duration) -> bool {
     }
 }
 
-/// Starts `redis-server`, and returns it with its port.
-fn start_redis() -> (Node, u16) {
+/// Starts `redis-server` if the right version is installed, and returns it with its port.
+pub(super) fn start_redis() -> Option<(Node, u16)> {
+    if !is_available("redis-server --version | grep -F v=7.0.") {
+        return None;
+    }
+
     let dir = Directory::new();
     let port = own_port();
     let mut redis = clean_command("redis-server");
@@ -143,7 +189,7 @@ fn start_redis() -> (Node, u16) {
 
     let node = Node::adopt(dir, &mut redis);
     await_true("redis-server listens", || Client::connect(port).is_some());
-    (node, port)
+    Some((node, port))
 }
 
 fn connect(port: u16) -> Connection {
@@ -168,13 +214,61 @@ fn number(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).map_or(otherwise, |text| text.parse().unwrap())
 }
 
+/// Returns whether a command needs neither another numbered database nor two shards at once.
+fn suits_shards(words: &[Vec<u8>]) -> bool {
+    let args = OwnedArgs::new(words.iter().map(Vec::as_slice));
+    let args = args.args();
+    let command = table::find(args.at(0)).unwrap();
+    let slots: Vec<_> = command.key_positions(args).map(|at| slot_of(args.at(at))).collect();
+
+    match command.name {
+        "select" | "swapdb" | "move" => false,
+        "copy" if words.iter().any(|word| word == b"DB") => false,
+        "mget" | "del" | "unlink" | "exists" | "touch" => true,
+        _ => slots.iter().all(|slot| *slot == slots[0]),
+    }
+}
+
+/// Compares the servers behind `balancer` with the Redis on `redis_port`. Both must be empty.
+pub(super) fn compare_through(balancer: &Balancer, redis_port: u16, is_sharded: bool) {
+    let seed = number("STRANDLINE_SEED", 1);
+    let mut generator = Generator { random: Random::new(seed), distinct: 0 };
+    let mut history = Vec::new();
+    let mut slowest = Duration::ZERO;
+
+    // Each command has its own connection and its own sync, so there are fewer of them.
+    for _ in 0..number("STRANDLINE_DIFF_COMMANDS", 20_000) / 50 {
+        let commands = generator.session();
+        let needs_lua = |words: &Vec<Vec<u8>>| table::find(&words[0]).unwrap().is_scripting();
+        // In a cluster, this selects a named database.
+        if commands == [[&b"SELECT"[..], b"x"]]
+            || is_sharded && !commands.iter().all(|words| suits_shards(words))
+            || !cfg!(feature = "lua") && commands.iter().any(needs_lua)
+        {
+            continue;
+        }
+
+        let began = Instant::now();
+        let ports = [balancer.next_port(), redis_port];
+        let [ours, theirs] = ports.map(|port| ask_all(&mut connect(port), &commands));
+        slowest = slowest.max(began.elapsed());
+
+        let skew = Duration::from_secs(5) + 2 * slowest;
+        for (words, (ours, theirs)) in commands.iter().zip(ours.iter().zip(&theirs)) {
+            history.push(text(words));
+            assert!(
+                is_alike(&words[0], ours, theirs, skew),
+                "STRANDLINE_SEED={seed}: ours {ours:?}, Redis {theirs:?} for the last of\n{}",
+                history[history.len().saturating_sub(PIPELINE_LEN)..].join("\n")
+            );
+        }
+    }
+}
+
 #[test]
 fn pipelines_of_edge_cases_get_the_replies_of_redis() {
-    if !is_available("redis-server --version | grep -F v=7.0.") {
-        return;
-    }
+    let Some((_redis, redis_port)) = start_redis() else { return };
     let server = Node::standalone("--durability memory");
-    let (_redis, redis_port) = start_redis();
     let mut connections = [server.port, redis_port].map(connect);
 
     let seed = number("STRANDLINE_SEED", 1);

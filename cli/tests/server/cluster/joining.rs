@@ -15,7 +15,7 @@ fn prepare(count: usize) -> Cluster {
 }
 
 /// Gives a node that is down the directory of a standalone server with one key.
-fn give_data(cluster: &Cluster, index: usize, key: &str) {
+pub(super) fn give_data(cluster: &Cluster, index: usize, key: &str) {
     let mut server = Node::standalone("");
     server.run(&format!("set {key} value"));
     server.kill();

@@ -9,6 +9,7 @@ mod links;
 mod missing_directory;
 mod modes;
 mod planned_work;
+mod readiness;
 mod recovery;
 mod removal;
 mod sentinel;

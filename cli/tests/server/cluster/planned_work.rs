@@ -123,7 +123,7 @@ fn a_pause_stops_the_writes_of_all_nodes_and_expiry() {
     assert_eq!(counts, ["1", "2", "3"].map(str::to_owned).into());
 }
 
-fn await_readiness(port: u16, expected: &str) {
+pub(super) fn await_readiness(port: u16, expected: &str) {
     let probe = || {
         let (mut stream, mut page) = (TcpStream::connect(("127.0.0.1", port)).ok()?, String::new());
         stream.write_all(b"GET /readyz HTTP/1.1\r\nHost: localhost\r\n\r\n").ok()?;

@@ -1,5 +1,6 @@
 //! Helpers shared by all tests.
 
+pub(crate) mod balancer;
 pub(crate) mod client;
 pub(crate) mod directory;
 pub(crate) mod in_process;

@@ -91,23 +91,6 @@ fn every_port_of_a_node_counts_and_logs_failed_logins() {
 }
 
 #[test]
-fn the_proxy_waits_for_a_node_that_delays_logins() {
-    let forward = own_port();
-    let owner = Node::sole_master("");
-    let front = Node::sharded(&format!("--proxy-only yes --forward-port {forward}"));
-    assert_eq!(front.meet(&owner), "OK");
-    owner.client().await_answer("acl setuser ann on >tide ~* +@all", "OK");
-    let mut user = Client::connect(forward).unwrap();
-    user.await_answer("auth ann tide", "OK");
-
-    // The owner now delays the proxy's login for longer than the proxy waits for a silent node.
-    front.run("config set write-timeout-ms 200");
-    let _attackers = [(); 10].map(|()| attack(owner.port, "auth ann ebb"));
-    await_true("the attack", || owner.client().info("acl_access_denied_auth") > 15);
-    user.await_answer("get a", "(nil)");
-}
-
-#[test]
 fn no_setting_leaves_a_secret_in_the_list_of_processes_or_with_the_alert_script() {
     let dir = Directory::new();
     script(&dir, "env >environment");

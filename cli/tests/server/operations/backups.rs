@@ -3,7 +3,7 @@
 use crate::common::client::encode;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
-use crate::common::process::{assert_exit, strandline};
+use crate::common::process::{assert_exit, assert_has, shell, strandline};
 
 #[test]
 fn a_backup_started_by_bgsave_restores_the_state_before_a_mistake() {
@@ -26,6 +26,28 @@ fn a_backup_started_by_bgsave_restores_the_state_before_a_mistake() {
         "",
     );
     assert_eq!(Node::standalone_in(restored, "", |_| {}).client().ask("hget user name"), "ada");
+}
+
+/// Regression: the backup never ended, and all later ones were refused.
+#[test]
+fn a_backup_whose_target_hangs_fails_and_blocks_no_later_one() {
+    let server = Node::standalone("--backup-to backups");
+    let mut client = server.client();
+    client.await_backup();
+
+    // Opening a pipe that has no writer hangs, as on a file system whose server is gone.
+    let target = server.dir.sibling("backups");
+    let make_pipe = "cd */group-*/backups && mkfifo 0000000000001-1.json";
+    assert_exit(shell(&target, make_pipe), 0, "");
+    assert_eq!(client.ask("bgsave"), "Background saving started");
+
+    let info = client.await_reply("info persistence", |info| info.contains("bgsave_in_progress:0"));
+    assert_has(info, "has not answered for 30 seconds");
+    client.await_word("status", "backup-failed");
+
+    assert_exit(shell(&target, "rm */group-*/backups/0000000000001-1.json"), 0, "");
+    assert_exit(server.admin("backup create"), 0, "");
+    client.await_word("info persistence", "rdb_last_bgsave_status:ok");
 }
 
 #[test]

@@ -54,8 +54,8 @@ fn the_budget_drops_stalled_clients_but_not_a_prompt_reader() {
     sender.send(&format!("*2\r\n$4\r\necho\r\n$12000000\r\n{}", "x".repeat(10 << 20)));
     admin.await_word("info stats", "evicted_clients:1\r");
     let mut reader = Client::connect(port).unwrap();
-    // After `READONLY`, no read bypasses the proxy, which gathers both replies.
-    reader.send("readonly\r\nget large\r\nget large");
+    // After `READONLY`, nothing bypasses the proxy, and the reply to a write is not streamed.
+    reader.send("readonly\r\ngetset large x");
     admin.await_word("info stats", "evicted_clients:2\r");
 }
 

@@ -3,8 +3,10 @@
 
 use strandline_redis::commands::{SERVER_ARGS_MAX, table};
 
+use crate::cluster::harness::Cluster;
 use crate::common::client::{Client, encode};
 use crate::common::node::Node;
+use crate::common::process::{assert_has, await_file};
 
 /// Lua takes minutes to compile this, because each `or` walks through all earlier ones.
 fn slow_to_compile() -> String {
@@ -101,6 +103,25 @@ fn slow_requests_leave_their_thread_and_end_with_their_client() {
     assert_eq!(client.ask("setrange sparse 1000000 a"), "1000001");
     let digests = client.transact(&[["incr n"].as_slice(), &["digest sparse"; 80]].concat());
     assert_eq!((digests.split(' ').count(), client.ask("get n").as_str()), (81, "1"));
+}
+
+#[test]
+fn a_write_that_a_follower_has_forwarded_ends_with_its_client() {
+    let cluster = Cluster::start_with(2, |_| "logfile = \"log\"");
+    let leader = cluster.leader();
+    let mut client = cluster.client(1 - leader);
+    let mut hostile = cluster.client(1 - leader);
+    let id = hostile.ask("client id");
+
+    // Without the stop, this would go on until its time limit, and other writes would get `BUSY`.
+    let script = "redis.call('set','written',1)\tfor\ti=1,1e7\tdo\tstring.rep('a',1e6)\tend";
+    hostile.send_raw(encode(&format!("eval {script} 0")));
+    client.await_word(&format!("client list id {id}"), "cmd=eval");
+    assert_eq!(client.ask(&format!("client kill id {id}")), "1");
+
+    let log = await_file(&cluster.nodes[leader].dir.sibling("log"), "stopping a slow request");
+    assert_has(log, "Abandoned");
+    client.check(&[("set other 1", "OK"), ("exists written", "0")]);
 }
 
 #[test]

@@ -4,6 +4,7 @@ mod attacks;
 mod audit;
 mod backups;
 mod buffers;
+mod cluster_settings;
 mod hostile;
 mod listening;
 mod memory;

@@ -178,7 +178,7 @@ fn the_status_and_the_metrics_list_every_backlog() {
         assert!(table.contains(&format!("| `{name}` |")), "{name} is not documented");
         assert!(metrics.contains(&format!("backlog=\"{name}\"")), "{name} has no metric");
     }
-    assert_eq!(backlogs.len(), 9, "only the archive is missing");
+    assert_eq!(backlogs.len(), 10, "only the archive is missing");
 }
 
 #[test]

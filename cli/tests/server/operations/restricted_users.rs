@@ -10,7 +10,7 @@ use crate::common::node::Node;
 use crate::common::process::own_port;
 
 /// The commands that every connection may send. `INSLOT` checks the command that it encloses.
-const UNRESTRICTED: [&str; 6] = ["auth", "hello", "inslot", "proxied", "quit", "reset"];
+const UNRESTRICTED: [&str; 5] = ["auth", "hello", "inslot", "quit", "reset"];
 
 /// The commands with which the user `wrapper` encloses others.
 const WRAPPERS: [&str; 4] = ["multi", "discard", "eval", "strandline"];

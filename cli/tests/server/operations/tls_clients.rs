@@ -242,7 +242,6 @@ fn a_replica_follows_and_takes_over_with_tls_and_a_user() {
 
 #[test]
 fn every_port_has_tls_and_redirections_fit_the_connection() {
-    // The proxy needs only the name that every node has.
     let site = Site::elsewhere();
     let [plain, forward, sentinel, http] = [(); 4].map(|()| own_port());
     let node = |peer_port: u16, flags: String| {
@@ -288,24 +287,16 @@ fn every_port_has_tls_and_redirections_fit_the_connection() {
 fn nodes_with_both_ports_keep_a_tls_client_on_tls() {
     let site = Site::new();
     let (plain, forward) = ([own_port(), own_port()], own_port());
+    let sentinel = own_port();
     let entry = |id: usize| format!("127.0.0.1:{}@{}", plain[id - 1], own_port());
     let common = format!("--join {},{} --election-ms 1000 --stall-max-ms 0", entry(1), entry(2));
     let nodes = [
         site.start(&format!("{common} --port {} --forward-port {forward}", plain[0])),
-        site.start(&format!("{common} --port {}", plain[1])),
+        site.start(&format!("{common} --port {} --sentinel-port {sentinel}", plain[1])),
     ];
     site.await_word(forward, "set a 1", "OK");
     assert_eq!(site.ask(forward, "wait 1 0"), "Integer(1)");
-
-    // The proxy passes `SCRIPT LOAD` to the other node, and must use its TLS port.
-    let mut proxied = site.connect(forward).unwrap();
-    let address = format!("laddr=127.0.0.1:{} ", nodes[1].port);
-    let load = || {
-        proxied.ask(&[b"script", b"load", b"return"]).ok()?;
-        site.try_ask(forward, "client list")
-    };
-    let is_proxy = |line: &str| line.contains(&address) && line.contains("cmd=script");
-    await_answer("script load", load, |clients| clients.lines().any(is_proxy));
+    site.await_word(nodes[0].port, "status", "All is well");
 
     // Sentinel names the ports of the kind that the client uses.
     let tls = nodes.each_ref().map(|node| node.port);
@@ -331,7 +322,7 @@ fn nodes_with_both_ports_keep_a_tls_client_on_tls() {
     let [_, _, Reply::Bulk(message)] = message.items() else { panic!("{message:?}") };
     let message = String::from_utf8_lossy(message);
     assert!(tls.iter().all(|port| names(&message, *port)), "{message}");
-    let info = || site.try_ask(tls[0], "info sentinel");
+    let info = || site.try_ask(sentinel, "info sentinel");
     await_answer("info sentinel", info, |info| tls.iter().any(|port| names(info, *port)));
 }
 

@@ -42,8 +42,14 @@ impl Node {
 /// Forms a cluster as `redis-cli --cluster create` does. The keys `b`, `c` and `a` belong to the
 /// first, second and third node.
 pub(crate) fn three_nodes() -> [Node; 3] {
+    three_nodes_with(["", "", ""])
+}
+
+/// Like [`three_nodes`], with flags for each node.
+pub(crate) fn three_nodes_with(flags: [&str; 3]) -> [Node; 3] {
+    let mut flags = flags.into_iter();
     let nodes = ["0 5460", "5461 10922", "10923 16383"].map(|slots| {
-        let node = Node::sharded("");
+        let node = Node::sharded(flags.next().unwrap());
         node.run(&format!("cluster addslotsrange {slots}"));
         node
     });

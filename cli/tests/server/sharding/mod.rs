@@ -1,9 +1,11 @@
 //! Sharded clusters and named databases, with real processes.
 
 mod databases;
+mod events;
 mod forming;
 mod growth;
 pub(crate) mod harness;
+mod lanes;
 mod moves;
 mod protocol;
 mod proxy;

@@ -24,7 +24,7 @@ struct Proxied {
 impl Proxied {
     fn start() -> Self {
         let (nodes, port) = (three_nodes(), own_port());
-        let proxy = Node::sharded(&format!("--forward-port {port} --enable-debug-command local"));
+        let proxy = Node::sharded(&format!("--forward-port {port}"));
         assert_eq!(proxy.meet(&nodes[0]), "OK");
         proxy.client().await_word("cluster info", "cluster_state:ok");
         Self { nodes, proxy, port }
@@ -64,11 +64,11 @@ fn the_memory_of_all_four_nodes_is_added_up(cluster: &Proxied) {
 fn a_waiter_that_closes_its_end_gets_no_error(cluster: &Proxied) {
     let mut waiter = cluster.client();
     waiter.send("bzpopmin {c}marker 0");
-    cluster.nodes[1].client().await_word("info clients", "blocked_clients:1");
+    cluster.nodes[1].client().await_word("info clients", "blocked_lanes:1");
     waiter.0.get_ref().shutdown(Shutdown::Write).unwrap();
 
     assert_eq!(waiter.rest(), "");
-    cluster.nodes[1].client().await_word("info clients", "blocked_clients:0");
+    cluster.nodes[1].client().await_word("info clients", "blocked_lanes:0");
 }
 
 fn a_blocked_client_follows_its_slot_however_long_it_waits(cluster: &Proxied) {
@@ -98,12 +98,6 @@ fn a_proxy_without_a_map_does_not_take_one_shard_for_all(cluster: &Proxied) {
     new.client().await_word("client list", "cmd=dbsize");
     assert_eq!(new.meet(&cluster.nodes[0]), "OK");
     assert_eq!(client.take().unwrap(), cluster.client().ask("dbsize"));
-
-    cluster.nodes[0].client().pipeline(&[
-        ("proxied", "OK"),
-        ("dbsize", "-ERR the proxy"),
-        ("wait 0 0", "-ERR the proxy"),
-    ]);
 }
 
 fn the_proxy_serves_its_own_slots_without_a_socket(cluster: &Proxied) {
@@ -111,17 +105,14 @@ fn the_proxy_serves_its_own_slots_without_a_socket(cluster: &Proxied) {
     move_to(&cluster.proxy);
     cluster.client().await_answer("set own 0", "OK");
 
-    // Only the client's own connection sees a simple command, and a pipe carries the others.
-    for (line, wanted) in [("strlen own", 0), ("blpop {own}list 0.01", 1)] {
+    // Only the client's own connection sees a simple command, and a lane carries the others.
+    for (line, wanted) in [("strlen own", "0"), ("blpop {own}list 0.01", "1")] {
         let attempt = || {
             let mut client = cluster.client();
             client.ask(line);
-            let list = cluster.proxy.ask("client list");
-            let name = format!("cmd={}", line.split(' ').next()?);
-            let seen = list.lines().filter(|line| line.contains(&name)).count();
-            Some(format!("{} {}", seen - 1, list.matches("laddr=proxy:0").count()))
+            Some(cluster.proxy.client().info("proxy_lanes").to_string())
         };
-        await_answer(line, attempt, |counts| counts == format!("{wanted} {wanted}"));
+        await_answer(line, attempt, |count| count == wanted);
     }
 
     let [mut client, mut other] = [(); 2].map(|()| cluster.client());
@@ -150,10 +141,9 @@ fn the_proxy_serves_its_own_slots_without_a_socket(cluster: &Proxied) {
 }
 
 /// The slot of `own` must be on the proxy's node.
-fn the_rules_for_debug_and_byte_limits_cover_the_proxys_own_slots(cluster: &Proxied) {
+fn byte_limits_cover_the_proxys_own_slots(cluster: &Proxied) {
     let mut client = cluster.client();
     client.await_answer("set own 0", "OK");
-    assert_has(client.transact(&["get own", "debug sleep 0"]), "DEBUG command not allowed");
 
     cluster.proxy.run("config set user-rate-limits default=0/10");
     let mut client = cluster.client();
@@ -180,22 +170,22 @@ fn a_plain_client_uses_all_shards() {
     a_blocked_client_follows_its_slot_however_long_it_waits(&cluster);
     a_proxy_without_a_map_does_not_take_one_shard_for_all(&cluster);
     the_proxy_serves_its_own_slots_without_a_socket(&cluster);
-    the_rules_for_debug_and_byte_limits_cover_the_proxys_own_slots(&cluster);
+    byte_limits_cover_the_proxys_own_slots(&cluster);
 }
 
 #[test]
-fn the_status_reports_a_client_port_that_the_proxy_cannot_reach() {
+fn the_status_reports_an_announced_port_that_cannot_be_reached() {
     let announced = own_port();
     let owner = Node::sharded(&format!("--cluster-announce-port {announced}"));
     let node = Node::sharded(&format!("--forward-port {} --proxy-only yes", own_port()));
     owner.run("cluster addslotsrange 0 16383");
     assert_eq!(node.meet(&owner), "OK");
-    node.client().await_word("status", &format!("on node 2 cannot reach 127.0.0.1:{announced}"));
+    node.client().await_word("status", &format!("127.0.0.1:{announced}, but node 2 fails there"));
 
     let listener = TcpListener::bind(("127.0.0.1", announced)).unwrap();
     let (mut stream, _) = listener.accept().unwrap();
-    stream.read_exact(&mut [0; b"PROXIED\r\n".len()]).unwrap();
-    stream.write_all(b"+OK\r\n").unwrap();
+    stream.read_exact(&mut [0; b"ISNODE".len()]).unwrap();
+    stream.write_all(b":1\r\n").unwrap();
     node.client().await_word("status", "\"problems\":[]");
 }
 
@@ -240,7 +230,7 @@ fn clients_of_the_proxy_do_not_notice_planned_changes_of_leader() {
 
     let leaving = &mut cluster.nodes[2];
     waiter.send("blpop {a}list 0");
-    leaving.client().await_word("info clients", "blocked_clients:1");
+    leaving.client().await_word("info clients", "blocked_lanes:1");
     leaving.terminate();
     let mut count = 40;
     while !leaving.has_stopped() {

@@ -126,6 +126,23 @@ fn a_failed_log_answers_everything_and_serves_reads() {
     assert!(node.finish().is_err());
 }
 
+#[test]
+fn all_is_not_well_while_the_disk_hangs() {
+    let disk = StallingDisk::new(1);
+    let node = node(disk.clone(), &[]);
+    let mut client = connect(&node);
+    assert_eq!(client.ask("set a 1"), "OK");
+
+    disk.set_stalled(true);
+    let mut writer = connect(&node);
+    writer.send("set a 2");
+    client.await_word("status", "the disk of this node does not complete writes");
+
+    disk.set_stalled(false);
+    client.await_reply("status", |status| !status.contains("does not complete writes"));
+    node.finish().unwrap();
+}
+
 /// A write that times out gets `UNKNOWN`, and its late reply is not delivered to another request.
 #[test]
 fn a_stalled_write_is_unknown_and_its_late_reply_is_dropped() {

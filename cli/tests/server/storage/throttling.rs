@@ -68,9 +68,9 @@ fn a_command_that_blocks_behind_a_heavy_write_does_not_wait_for_its_pause() {
 }
 
 #[test]
-fn large_writes_keep_their_turn_while_they_pause_and_a_proxy_is_refused_in_time() {
+fn large_writes_keep_their_turn_while_they_pause() {
     with_server(&[], |node| {
-        let [mut light, mut proxy] = [(); 2].map(|()| connect(node));
+        let [mut light, mut third] = [(); 2].map(|()| connect(node));
         let mut heavy = [(); 2].map(|()| connect(node));
         let store = node.server().main_store().unwrap();
         store.db().limit_write_rate(Some(4 << 10));
@@ -81,14 +81,11 @@ fn large_writes_keep_their_turn_while_they_pause_and_a_proxy_is_refused_in_time(
             light.await_answer(&format!("exists {key}"), "1");
         }
 
-        assert_eq!(light.ask("config set write-timeout-ms 200"), "OK");
-        assert_eq!(proxy.ask("proxied"), "OK");
-        proxy.send_raw(encode(&format!("set third {}", "v".repeat(64 << 10))));
-        let reply = proxy.reply();
-        assert!(reply.starts_with("-THROTTLED ") && reply.ends_with("not executed"), "{reply}");
+        third.send_raw(encode(&format!("set third {}", "v".repeat(64 << 10))));
         light.await_answer("set small 1", "OK");
+        assert_eq!(light.ask("exists third"), "0");
 
         store.db().limit_write_rate(None);
-        assert_eq!(light.ask("exists third"), "0");
+        third.receives(&["OK"]);
     });
 }

@@ -1,11 +1,15 @@
 //! Objects as files in a directory.
+//!
+//! The directory may be on a file system that hangs, so every operation has a
+//! [time limit](super::time_limit).
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use strandline_disk::{Disk, OpenMode, Pacer};
 use strandline_wal::{Error, Result};
 
+use super::time_limit::{self, Caller};
 use super::{Objects, Outcome, checked_len};
 use crate::random_id;
 
@@ -13,36 +17,57 @@ use crate::random_id;
 pub(super) struct Directory {
     disk: Arc<dyn Disk>,
     root: PathBuf,
-    /// The directory may be on the device of a store.
-    pacer: Mutex<Pacer>,
+    /// The directory may be on the device of a store. A write takes the pacer out while it runs,
+    /// because one that hangs must not hold the lock.
+    pacer: Mutex<Option<Pacer>>,
 }
 
 impl Directory {
     pub(super) fn new(disk: Arc<dyn Disk>, root: &Path) -> Self {
-        let pacer = Mutex::new(Pacer::new(&*disk));
-        Self { disk, root: root.to_path_buf(), pacer }
+        Self { disk, root: root.to_path_buf(), pacer: Mutex::default() }
     }
 
-    fn write(&self, temporary: &Path, path: &Path, bytes: &[u8]) -> Result<()> {
-        let dir = path.parent().unwrap_or(&self.root);
-        self.disk.create_dir_all(dir)?;
-        let file = self.disk.open(temporary, OpenMode::Create)?;
-
-        // The data is synced before the rename, or the name could survive a power cut without it.
-        // Each slice is synced by itself, so that a commit never queues behind a whole object.
-        let mut pacer = self.pacer.lock().unwrap_or_else(PoisonError::into_inner);
-        for start in (0..bytes.len().max(1)).step_by(Pacer::SLICE_LEN) {
-            let slice = &bytes[start..bytes.len().min(start + Pacer::SLICE_LEN)];
-            pacer.wait_and_run(slice.len(), || {
-                file.write_at(slice, start as u64)?;
-                file.sync()
-            })?;
-        }
-        drop(pacer);
-
-        self.disk.rename(temporary, path)?;
-        self.disk.sync_dir(dir)
+    fn pacer(&self) -> MutexGuard<'_, Option<Pacer>> {
+        self.pacer.lock().unwrap_or_else(PoisonError::into_inner)
     }
+
+    /// Runs `operation` on the path of `key`, within the time limit.
+    fn run<T: Send + 'static>(
+        &self,
+        key: &str,
+        operation: impl FnOnce(&dyn Disk, &Path, &Caller<T>) -> Outcome<T> + Send + 'static,
+    ) -> Outcome<T> {
+        let disk = self.disk.clone();
+        let path = if key.is_empty() { self.root.clone() } else { self.root.join(key) };
+        time_limit::run(&self.root, move |_, caller| operation(&*disk, &path, caller))
+    }
+}
+
+/// Writes a file and renames it to `path`, and then returns the pacer.
+fn write(
+    disk: &dyn Disk,
+    [temporary, path]: [&Path; 2],
+    bytes: &[u8],
+    mut pacer: Pacer,
+    caller: &Caller<Pacer>,
+) -> Outcome<Pacer> {
+    let dir = path.parent().expect("an object is in a directory");
+    disk.create_dir_all(dir).map_err(describe)?;
+    let file = disk.open(temporary, OpenMode::Create).map_err(describe)?;
+
+    // The data is synced before the rename, or the name could survive a power cut without it.
+    // Each slice is synced by itself, so that a commit never queues behind a whole object.
+    for start in (0..bytes.len().max(1)).step_by(Pacer::SLICE_LEN) {
+        let slice = &bytes[start..bytes.len().min(start + Pacer::SLICE_LEN)];
+        let write = || file.write_at(slice, start as u64).and_then(|()| file.sync());
+        pacer.wait_and_run(slice.len(), write).map_err(describe)?;
+
+        // A write that has been given up must not replace a later version of its object.
+        caller.report_progress()?;
+    }
+
+    disk.rename(temporary, path).and_then(|()| disk.sync_dir(dir)).map_err(describe)?;
+    Ok(pacer)
 }
 
 fn describe(error: Error) -> String {
@@ -66,33 +91,47 @@ impl Objects for Directory {
     fn put(&self, key: &str, bytes: Vec<u8>) -> Outcome<()> {
         // Two nodes may write the same object at once, so each needs its own temporary file.
         let temporary = self.root.join(format!("{key}.{}.tmp", random_id()));
-        self.write(&temporary, &self.root.join(key), &bytes).map_err(|error| {
-            // If this fails too, pruning removes the file.
-            let _ = self.disk.remove(&temporary);
-            describe(error)
-        })
+        let pacer = self.pacer().take().unwrap_or_else(|| Pacer::new(&*self.disk));
+        let pacer = self.run(key, move |disk, path, caller| {
+            write(disk, [&temporary, path], &bytes, pacer, caller).inspect_err(|_| {
+                // If this fails too, pruning removes the file.
+                let _ = disk.remove(&temporary);
+            })
+        })?;
+
+        *self.pacer() = Some(pacer);
+        Ok(())
     }
 
     fn get(&self, key: &str) -> Outcome<Option<Vec<u8>>> {
-        let Some(file) = found(self.disk.open(&self.root.join(key), OpenMode::Read))? else {
-            return Ok(None);
-        };
-        let mut bytes = vec![0; checked_len(file.len().map_err(describe)?)?];
-        let len = file.read_at(&mut bytes, 0).map_err(describe)?;
-        bytes.truncate(len);
-        Ok(Some(bytes))
+        self.run(key, |disk, path, caller| {
+            let Some(file) = found(disk.open(path, OpenMode::Read))? else { return Ok(None) };
+            let mut bytes = vec![0; checked_len(file.len().map_err(describe)?)?];
+
+            let mut len = 0;
+            for slice in bytes.chunks_mut(Pacer::SLICE_LEN) {
+                let read = file.read_at(slice, len as u64).map_err(describe)?;
+                len += read;
+                if read < slice.len() {
+                    break;
+                }
+                caller.report_progress()?;
+            }
+
+            bytes.truncate(len);
+            Ok(Some(bytes))
+        })
     }
 
     fn list(&self, dir: &str) -> Outcome<Vec<String>> {
-        let dir = if dir.is_empty() { self.root.clone() } else { self.root.join(dir) };
-        Ok(found(self.disk.list(&dir))?.unwrap_or_default())
+        self.run(dir, |disk, dir, _| Ok(found(disk.list(dir))?.unwrap_or_default()))
     }
 
     fn delete(&self, key: &str) -> Outcome<()> {
-        found(self.disk.remove(&self.root.join(key))).map(drop)
+        self.run(key, |disk, path, _| found(disk.remove(path)).map(drop))
     }
 
     fn sync(&self, dir: &str) -> Outcome<()> {
-        found(self.disk.sync_dir(&self.root.join(dir))).map(drop)
+        self.run(dir, |disk, dir, _| found(disk.sync_dir(dir)).map(drop))
     }
 }

@@ -4,6 +4,7 @@ mod directory;
 mod encryption;
 #[cfg(feature = "s3")]
 mod s3;
+mod time_limit;
 
 use std::fmt::Debug;
 use std::os::unix::fs::MetadataExt;
@@ -69,7 +70,9 @@ impl Target {
         }
         let dir = Path::new(url);
         // Plain fsync works on every file system, including those on a network.
-        Ok(Target::on_disk(Arc::new(RealDisk::open(dir, Some(SyncMethod::PortableFsync))?), dir))
+        let open = |dir: &Path, _: &_| Ok(RealDisk::open(dir, Some(SyncMethod::PortableFsync)));
+        let failed = |reason| Error::Target { operation: "open", url: url.into(), reason };
+        Ok(Target::on_disk(Arc::new(time_limit::run(dir, open).map_err(failed)??), dir))
     }
 
     /// Checks the form of a URL.
@@ -131,7 +134,8 @@ impl Target {
     /// Returns whether this is a directory on the same file system as `dir`.
     pub(crate) fn shares_volume(&self, dir: &Path) -> bool {
         let device = |path: &Path| std::fs::metadata(path).ok().map(|found| found.dev());
-        device(dir).is_some_and(|own| device(Path::new(&self.url)) == Some(own))
+        let target = time_limit::run(Path::new(&self.url), move |dir, _| Ok(device(dir)));
+        device(dir).is_some_and(|own| target == Ok(Some(own)))
     }
 
     /// Returns the name of the chunk with these contents.

@@ -35,9 +35,13 @@ impl Space {
 
     /// Encodes a request to the executor. The leader fills in the time.
     pub(crate) fn request(self, opcode: u16, ticket: u64, arguments: &[&[u8]]) -> Vec<u8> {
+        self.enclose(Envelope { ticket, ..Envelope::internal(opcode) }, arguments)
+    }
+
+    /// Like [`request`](Self::request), with any envelope.
+    pub(super) fn enclose(self, envelope: Envelope, arguments: &[&[u8]]) -> Vec<u8> {
         let database = self.database;
         let header = EntryHeader { database, ..EntryHeader::of_kind(EntryKind::COMMAND) };
-        let envelope = Envelope { ticket, ..Envelope::internal(opcode) };
         let mut payload = Vec::new();
         strandline_redis::request::encode(
             &mut payload,

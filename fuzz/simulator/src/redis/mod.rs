@@ -7,11 +7,13 @@
 //! | `bank` | transactions and scripts are atomic and isolated |
 //! | `jobs` | a blocked consumer gets a job at most once |
 //! | `news` | published messages arrive in order, and after the state that they describe |
+//! | `receipts` | a request with a receipt is executed once, however often it is sent |
 
 mod bank;
 pub(crate) mod commands;
 mod jobs;
 pub(crate) mod news;
+mod receipts;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -32,6 +34,7 @@ use self::bank::Transfer;
 use self::commands::Space;
 use self::jobs::Jobs;
 use self::news::Audience;
+use self::receipts::Receipts;
 use crate::driver::node::Process;
 use crate::driver::{Scenario, World};
 use crate::world::swarm::FaultClass;
@@ -66,6 +69,8 @@ pub(crate) enum Purpose<P> {
     Consume,
     /// It withdraws the consumer with this ticket.
     Withdraw(u64),
+    /// It is a copy of the request whose receipt has this id.
+    Attempt(u64),
     /// No client waits for it.
     Unwatched,
 }
@@ -78,11 +83,18 @@ pub(crate) struct Workloads<A> {
     jobs: Jobs,
     /// The group that has logged each value of the news counter.
     publishers: BTreeMap<u64, GroupId>,
+    /// The requests with receipts, and their replies.
+    receipts: Receipts,
 }
 
 impl<A> Default for Workloads<A> {
     fn default() -> Self {
-        Self { prepared: BTreeMap::new(), jobs: Jobs::default(), publishers: BTreeMap::new() }
+        Self {
+            prepared: BTreeMap::new(),
+            jobs: Jobs::default(),
+            publishers: BTreeMap::new(),
+            receipts: Receipts::default(),
+        }
     }
 }
 
@@ -97,6 +109,8 @@ pub(crate) struct Server<S: Serving> {
     proposals: BTreeMap<u64, (Purpose<S::Purpose>, usize)>,
     /// The tickets of the clients that may be blocked on the list of jobs.
     consumers: VecDeque<Ticket>,
+    /// The same for the copies of requests with receipts, each with the id of its receipt.
+    attempts: VecDeque<(u64, Ticket)>,
     audience: Audience,
 }
 
@@ -110,6 +124,7 @@ impl<S: Serving> Server<S> {
             local,
             proposals: BTreeMap::new(),
             consumers: VecDeque::new(),
+            attempts: VecDeque::new(),
         }
     }
 }
@@ -194,6 +209,7 @@ impl<S: Serving> World<S> {
         all: Vec<Completion>,
     ) -> CheckResult {
         self.read_deliveries(id)?;
+        self.read_served_attempts(id)?;
         self.check_news(id)?;
 
         for completion in all {
@@ -212,6 +228,7 @@ impl<S: Serving> World<S> {
                 Purpose::Withdraw(ticket) => {
                     self.state.workloads().jobs.released(ticket, &completion)
                 }
+                Purpose::Attempt(receipt) => self.finish_attempt(receipt, completion)?,
                 Purpose::Unwatched => {}
             }
         }

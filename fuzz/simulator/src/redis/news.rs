@@ -30,8 +30,13 @@ fn space<S: Serving>() -> Space {
 }
 
 /// Small rounds, so that the long list needs several entries, and is deleted as a range.
-pub(crate) const LIMITS: RoundLimits =
-    RoundLimits { round_len: 6000, entry_len: 6000, part_len: 2500, single_deletions: 4 };
+pub(crate) const LIMITS: RoundLimits = RoundLimits {
+    round_len: 6000,
+    entry_len: 6000,
+    part_len: 2500,
+    single_deletions: 4,
+    receipt_lifetime_ms: 500,
+};
 const LIST_LEN: usize = 12;
 const ELEMENT_LEN: usize = 600;
 

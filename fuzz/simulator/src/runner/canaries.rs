@@ -180,6 +180,9 @@ pub const CANARIES: &[Canary] = &[
     canary(120, "the parts of a large round include the head of the new collection")
         .within(500, "default")
         .by(&[Transactions]),
+    canary(122, "a first attempt is executed after its repetition")
+        .within(50, "sharded")
+        .by(&[ExactlyOnce]),
     canary(127, "a replica delivers a broadcast that a later message has overtaken")
         .within(200, "messages")
         .by(&[Messages]),

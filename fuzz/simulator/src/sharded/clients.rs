@@ -114,6 +114,7 @@ impl World {
         let mut requests = Vec::new();
         self.add_job(jobs, &mut requests)?;
         self.propose_unwatched(jobs, std::mem::take(&mut requests))?;
+        self.add_attempt(jobs)?;
 
         self.add_transfer(bank, &mut requests)?;
         self.propose_unwatched(bank, requests)?;

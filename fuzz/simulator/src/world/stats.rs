@@ -105,6 +105,8 @@ stats! {
     unknown,
     /// Retried requests.
     retries,
+    /// Requests with a receipt that were answered again with their first reply.
+    replayed,
     /// Reads answered.
     reads,
     /// Bounded-staleness reads that a replica answered locally.

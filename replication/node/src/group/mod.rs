@@ -370,6 +370,14 @@ impl GroupHandle {
         }
     }
 
+    /// Makes the executor forget the clients of `node`, as if the connection from it had closed.
+    #[doc(hidden)]
+    pub fn forget_clients(&self, node: NodeId) {
+        if let Some(replicated) = self.replicated() {
+            replicated.mailbox.step(Input::Interrupted(node));
+        }
+    }
+
     /// Makes this replica pass on the leadership whenever it has it, until it is closed.
     pub(crate) fn resign(&self) {
         if let Some(replicated) = self.replicated() {

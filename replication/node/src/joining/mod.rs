@@ -7,6 +7,7 @@
 //! `docs/internals/joining.md` explains the rules.
 
 mod directory;
+mod single_servers;
 mod waiting;
 
 use std::convert::Infallible;
@@ -21,6 +22,7 @@ use strandline_replication::cluster::{NodeEntry, SlotSet};
 use tokio::sync::oneshot;
 
 use self::directory::Directory;
+use self::single_servers::SingleServers;
 use self::waiting::{Outcome, Request, Setback, Waiting};
 use crate::clock::Randomness;
 use crate::introduction::{ADMISSION_TIMEOUT, Caller, LOOK_TIMEOUT};
@@ -94,7 +96,8 @@ impl Joining {
             slots: options.slots.clone(),
             reason: String::new(),
         };
-        let (waiting, requests) = Waiting::new(caller.clone(), applicant);
+        let servers = SingleServers::new(options.servers.clone());
+        let (waiting, requests) = Waiting::new(caller.clone(), applicant, servers);
 
         let (stop, stopped) = oneshot::channel();
         let open = {
@@ -168,7 +171,7 @@ impl Joining {
     /// # Errors
     ///
     /// [`Error::InvalidInput`] if a cluster exists that does not admit this node, or if another listed
-    /// node has data, or is running but does not complete a call.
+    /// node has data, or is running but does not complete a call. That includes a single server.
     pub fn init(&self) -> Result<Node> {
         match self.ask(Request::Init) {
             Some(Setback::Busy(reason) | Setback::Refused(reason)) => {

@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use super::single_servers::SingleServers;
 use crate::clock::{self, Randomness};
 use crate::introduction::{ADMISSION_TIMEOUT, Caller, LOOK_TIMEOUT};
 use crate::sync::lock;
@@ -94,6 +95,7 @@ impl Notes {
 #[derive(Debug)]
 pub(super) struct Waiting {
     caller: Arc<Caller>,
+    servers: SingleServers,
     notes: Mutex<Notes>,
     requests: mpsc::Sender<Request>,
     started: Instant,
@@ -103,13 +105,19 @@ impl Waiting {
     pub(super) fn new(
         caller: Arc<Caller>,
         mut applicant: Applicant,
+        servers: SingleServers,
     ) -> (Arc<Waiting>, mpsc::Receiver<Request>) {
         applicant.reason = "it has not called the listed nodes yet".into();
         let notes = Notes { applicant, contact: None, is_applying: false, must_found: false };
 
         let (requests, received) = mpsc::channel(REQUESTS_MAX);
-        let waiting =
-            Waiting { caller, notes: Mutex::new(notes), requests, started: Instant::now() };
+        let waiting = Waiting {
+            caller,
+            servers,
+            notes: Mutex::new(notes),
+            requests,
+            started: Instant::now(),
+        };
         (Arc::new(waiting), received)
     }
 
@@ -220,6 +228,13 @@ impl Waiting {
             let waited_us = u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX);
             decide_when_called(&own, &replies, trigger, waited_us)
         };
+
+        // The rules know only the peer ports, which a single server does not have.
+        let is_beside_cluster = replies.values().flatten().any(|node| node.affiliation().is_some());
+        if !is_beside_cluster && let Some(reason) = self.servers.objection(&replies, trigger).await
+        {
+            return Err(Setback::Refused(reason));
+        }
 
         match decision {
             Decision::Join(members) => self.join(&members).await,

@@ -302,6 +302,11 @@ impl Peers {
         self.shared.queues().keys().find_map(|(peer, _)| self.shared.failures.fault(*peer))
     }
 
+    /// The misconfiguration of each peer to which this node cannot connect because of one.
+    pub(crate) fn mismatches(&self) -> BTreeMap<NodeId, String> {
+        self.shared.failures.mismatches()
+    }
+
     /// Adopts a new list of nodes. Connects to new and moved nodes, and disconnects from removed ones.
     pub fn update(&self, nodes: Arc<NodeList>) {
         self.replace_queues(&lock(&self.shared.stripes), nodes);

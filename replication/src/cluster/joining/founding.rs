@@ -215,7 +215,7 @@ fn check_reachable_nodes(replies: &Replies) -> Result<(), String> {
 
     Err(format!(
         "cannot talk to {}; a node that is running there may belong to a cluster, so correct the \
-         cause, or take its address out of join",
+         cause; take its address out of join only if that node has no data",
         running.join(", ")
     ))
 }
@@ -231,7 +231,7 @@ fn sole_founder<'a>(
     if let Some(holder) = others.find(|node| has_data(node))
         && !canary::is_on(canary::INIT_IGNORES_DATA)
     {
-        return Err(format!("{} has data; found the cluster there, or empty it", holder.label()));
+        return Err(format!("{} has data; found the cluster there", holder.label()));
     }
     if !holds_data(own) {
         return Err("a witness or a proxy cannot found a cluster alone".into());
@@ -244,7 +244,8 @@ fn agreed_founders<'a>(
     own: &'a Introduction,
     replies: &'a Replies,
 ) -> Result<Vec<&'a Introduction>, String> {
-    const INIT: &str = "if no cluster exists yet, run `strandline cluster init` to found one here";
+    const INIT: &str = "only if no other node has data or has ever belonged to a cluster, run \
+                        `strandline cluster init` to found one here";
 
     let mut founders = Vec::new();
     let mut silent = Vec::new();
@@ -283,7 +284,7 @@ fn agreed_founders<'a>(
         [first, ..] if canary::is_on(canary::FOUNDED_WITH_TWO_STORES) => Some(first),
         [first, second, ..] => {
             return Err(format!(
-                "both {} and {} have data, and only one founder may; empty the directory of one",
+                "both {} and {} have data, and only one founder may; move the directory of one away",
                 first.label(),
                 second.label()
             ));
@@ -304,7 +305,7 @@ fn check_founder<'a>(
     let (Standing::Waiting(ours), Standing::Waiting(theirs)) = (&own.standing, &node.standing)
     else {
         return Err(format!(
-            "{} was removed from a cluster or is fenced; empty its directory, or list a member",
+            "{} was removed from a cluster or is fenced; move its directory away, or list a member",
             node.label()
         ));
     };

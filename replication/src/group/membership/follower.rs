@@ -213,7 +213,6 @@ impl PlanFollower {
         }
 
         let plan = &map.groups[&self.group];
-        let is_sharded = map.databases.get(&plan.database).is_some_and(|one| one.is_sharded);
         let has_additions = changes.iter().any(|change| matches!(change, MembershipChange::Set(_)));
         let may_have_clients = |id: ReplicaId| {
             let peer = status.peers.iter().find(|peer| peer.id == id);
@@ -221,14 +220,11 @@ impl PlanFollower {
                 && plan.placement_on(NodeId::hosting(id)).is_none()
         };
 
-        let Leadership { since, removable_since, .. } = &mut self.leadership;
+        let removable_since = &mut self.leadership.removable_since;
         changes.retain(|change| {
             let began = match *change {
                 MembershipChange::Remove(id) if may_have_clients(id) => {
-                    if is_sharded {
-                        // Only the previous leader of a sharded group can have clients that write.
-                        *since
-                    } else if has_additions {
+                    if has_additions {
                         self.ticks
                     } else {
                         *removable_since.entry(id).or_insert(self.ticks)

@@ -8,7 +8,7 @@
 //!
 //! Users created with `ACL SETUSER` form the [`UserTable`], which is part of the state machine.
 //! They reach other nodes through the log and through snapshots, like data. Passwords are hashed
-//! before they are logged.
+//! before they are logged. The table also carries the settings of a cluster.
 
 mod check;
 mod table;
@@ -17,7 +17,10 @@ mod tests;
 mod user;
 
 pub use check::Denied;
-pub use table::{OPCODE_DELETE_USERS, OPCODE_SET_USER, SharedUsers, UserTable};
+pub use table::{
+    OPCODE_DELETE_USERS, OPCODE_SET_SETTINGS, OPCODE_SET_USER, OPCODE_UNSET_SETTINGS, REQUIREPASS,
+    SharedUsers, StoredSetting, StoredSettings, UserTable,
+};
 pub use user::{
     DEFAULT_USER, RuleError, User, hash_password, normalize_name, normalize_rule, normalize_rules,
 };

@@ -1,7 +1,11 @@
-//! The replicated users, which are part of the machine's state.
+//! The replicated users and the settings of a cluster, which are part of the machine's state.
 //!
-//! The table is encoded as a 32-bit little-endian length and that many bytes of text, with one line
-//! per user: `created name rule ...`. It ends the machine's state, and is omitted if it is empty.
+//! The table is encoded as a 32-bit little-endian length and that many bytes of text. That has one
+//! line per user, `created name rule ...`, and then one per setting, `set name stamp value`. It
+//! ends the machine's state, and is omitted if it is empty.
+//!
+//! The settings are here because one of them is the password of a user, and both must change
+//! together. The table does not interpret any other setting.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,52 +19,124 @@ use crate::resp::{Args, Reply};
 pub const OPCODE_SET_USER: u16 = 1040;
 /// The opcode of the request `name ...`, which deletes users.
 pub const OPCODE_DELETE_USERS: u16 = 1041;
+/// The opcode of the request `name value ...`, which stores settings.
+pub const OPCODE_SET_SETTINGS: u16 = 1042;
+/// The opcode of the request `name ...`, which removes settings.
+pub const OPCODE_UNSET_SETTINGS: u16 = 1043;
+
+/// The setting that replaces the passwords of the default user. Its stored value is `#` and the
+/// hash of the password, or empty for no password.
+pub const REQUIREPASS: &str = "requirepass";
 
 /// The maximum size of the encoded table. It is written to the manifest at every flush.
 const TABLE_LEN_MAX: usize = 256 << 10;
 /// The maximum number of rules in one request.
 const RULES_MAX: usize = 4096;
 
-/// The users created with `ACL SETUSER`. Cloning is cheap.
+const TOO_LARGE: &str = "ERR the users are limited to 256 KiB of rules and settings";
+
+/// The value of a setting for the whole cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredSetting {
+    /// Dates the request that has stored it, so that nodes notice when it is set to the same value.
+    pub stamp: u64,
+    /// The value in its normal form.
+    pub value: String,
+}
+
+/// The settings of a cluster, by name.
+pub type StoredSettings = BTreeMap<String, StoredSetting>;
+
+/// The users created with `ACL SETUSER`, and the settings of the cluster. Cloning is cheap.
 #[derive(Clone, Debug, Default)]
-pub struct UserTable(Arc<BTreeMap<String, Arc<User>>>);
+pub struct UserTable {
+    users: Arc<BTreeMap<String, Arc<User>>>,
+    settings: Arc<StoredSettings>,
+}
 
 impl UserTable {
     /// Returns the user with this name.
     pub fn get(&self, name: &str) -> Option<&Arc<User>> {
-        self.0.get(name)
+        self.users.get(name)
     }
 
     /// Returns the names of all users.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.0.keys().map(String::as_str)
+        self.users.keys().map(String::as_str)
     }
 
-    fn set_user(&mut self, stamp: u64, args: Args<'_>) -> Result<(), CommandError> {
-        let too_large = CommandError::other("ERR the users are limited to 256 KiB of rules");
-        let name = normalize_name(args.get(1).unwrap_or_default())?;
+    /// Returns the settings of the cluster.
+    pub fn settings(&self) -> &StoredSettings {
+        &self.settings
+    }
+
+    /// Returns the rule that adds the cluster's `requirepass`, if that is a password.
+    pub fn password_rule(&self) -> Option<&str> {
+        self.settings.get(REQUIREPASS).map(|stored| &*stored.value).filter(|rule| !rule.is_empty())
+    }
+
+    fn change_user(
+        &mut self,
+        name: &str,
+        stamp: u64,
+        rules: impl IntoIterator<Item = impl AsRef<str>>,
+    ) -> Result<(), CommandError> {
         let mut user = match self.get(name) {
-            _ if args.len() > RULES_MAX => return Err(too_large),
             Some(user) => User::clone(user),
             None if name == DEFAULT_USER => User::unrestricted_default(),
             None => User::new(name, stamp),
         };
-        for rule in args.from(2) {
-            user.apply(&String::from_utf8_lossy(rule))?;
+        user.apply_all(rules)?;
+
+        // A password that a rule has removed must not live on in the setting.
+        let hash = self.password_rule().and_then(|rule| rule.strip_prefix('#'));
+        let is_gone = |hash| !user.passwords().unwrap_or_default().iter().any(|kept| kept == hash);
+        if name == DEFAULT_USER && hash.is_some_and(is_gone) {
+            Arc::make_mut(&mut self.settings).remove(REQUIREPASS);
         }
-        Arc::make_mut(&mut self.0).insert(name.to_owned(), Arc::new(user));
-        refuse_if(self.text().len() > TABLE_LEN_MAX, too_large)
+        Arc::make_mut(&mut self.users).insert(name.to_owned(), Arc::new(user));
+        Ok(())
     }
 
-    fn delete_users(&mut self, args: Args<'_>, reply: &mut Reply<'_>) {
-        let users = Arc::make_mut(&mut self.0);
-        let deleted = args.from(1).filter_map(|name| users.remove(&*String::from_utf8_lossy(name)));
-        reply.count(deleted.count());
+    fn set_user(&mut self, stamp: u64, args: Args<'_>) -> Result<(), CommandError> {
+        let name = normalize_name(args.get(1).unwrap_or_default())?;
+        refuse_if(args.len() > RULES_MAX, CommandError::other(TOO_LARGE))?;
+        self.change_user(name, stamp, args.from(2).map(String::from_utf8_lossy))
+    }
+
+    fn delete_users(&mut self, args: Args<'_>) -> usize {
+        let users = Arc::make_mut(&mut self.users);
+        args.from(1).filter_map(|name| users.remove(&*String::from_utf8_lossy(name))).count()
+    }
+
+    fn set_settings(&mut self, stamp: u64, args: Args<'_>) -> Result<(), CommandError> {
+        for (name, value) in args.from(1).step_by(2).zip(args.from(1).skip(1).step_by(2)) {
+            let name = normalize_name(name)?;
+            let value = String::from_utf8_lossy(value).into_owned();
+            if name == REQUIREPASS {
+                let rule = if value.is_empty() { "nopass" } else { &value };
+                self.change_user(DEFAULT_USER, stamp, ["resetpass", rule])?;
+            }
+            let stored = StoredSetting { stamp, value };
+            Arc::make_mut(&mut self.settings).insert(name.to_owned(), stored);
+        }
+        Ok(())
+    }
+
+    fn unset_settings(&mut self, stamp: u64, args: Args<'_>) -> Result<(), CommandError> {
+        for name in args.from(1).map(String::from_utf8_lossy) {
+            // Without passwords of its own, the user gets the `requirepass` of each node.
+            if name == REQUIREPASS && self.get(DEFAULT_USER).is_some() {
+                self.change_user(DEFAULT_USER, stamp, ["nopass"])?;
+            }
+            Arc::make_mut(&mut self.settings).remove(&*name);
+        }
+        Ok(())
     }
 
     /// Applies the request with this `opcode` to the encoded table `before`, and returns the new
-    /// encoding. `version` dates a new user. It is the stamp of the machine state, or the version
-    /// of the cluster map, in which a sharded cluster keeps its users.
+    /// encoding. `version` dates a new user or setting. It is the stamp of the machine state, or
+    /// the version of the cluster map, in which a sharded cluster keeps its users.
     ///
     /// # Errors
     ///
@@ -73,11 +149,18 @@ impl UserTable {
         reply: &mut Reply<'_>,
     ) -> crate::error::Result<Vec<u8>> {
         let mut table = Self::decode(before)?.0;
-        if opcode == OPCODE_SET_USER {
-            table.set_user(version, args)?;
-            reply.ok();
-        } else {
-            table.delete_users(args, reply);
+        let mut deleted = None;
+        match opcode {
+            OPCODE_SET_USER => table.set_user(version, args)?,
+            OPCODE_SET_SETTINGS => table.set_settings(version, args)?,
+            OPCODE_UNSET_SETTINGS => table.unset_settings(version, args)?,
+            _ => deleted = Some(table.delete_users(args)),
+        }
+        refuse_if(table.text().len() > TABLE_LEN_MAX, CommandError::other(TOO_LARGE))?;
+
+        match deleted {
+            Some(count) => reply.count(count),
+            None => reply.ok(),
         }
 
         let mut after = Vec::new();
@@ -86,12 +169,31 @@ impl UserTable {
     }
 
     fn text(&self) -> String {
-        self.0.values().map(|user| user.description() + "\n").collect()
+        let users = self.users.values().map(|user| user.description() + "\n");
+        let settings = self.settings.iter().map(|(name, StoredSetting { stamp, value })| {
+            format!("set {name} {stamp} {}\n", value.replace('%', "%25").replace('\n', "%0A"))
+        });
+        users.chain(settings).collect()
+    }
+
+    /// Adds a line of [`text`](Self::text). Returns `None` if it is malformed.
+    fn add_line(&mut self, line: &str) -> Option<()> {
+        if let Some(setting) = line.strip_prefix("set ") {
+            let (name, rest) = setting.split_once(' ')?;
+            let (stamp, value) = rest.split_once(' ')?;
+            let value = value.replace("%0A", "\n").replace("%25", "%");
+            let stored = StoredSetting { stamp: stamp.parse().ok()?, value };
+            Arc::make_mut(&mut self.settings).insert(name.to_owned(), stored);
+        } else {
+            let user = User::from_description(line)?;
+            Arc::make_mut(&mut self.users).insert(user.name().to_owned(), Arc::new(user));
+        }
+        Some(())
     }
 
     /// Appends the table to a machine state.
     pub fn encode(&self, bytes: &mut Vec<u8>) {
-        if self.0.is_empty() {
+        if self.users.is_empty() && self.settings.is_empty() {
             return;
         }
         let text = self.text();
@@ -108,15 +210,13 @@ impl UserTable {
         if bytes.is_empty() {
             return Ok((Self::default(), bytes));
         }
-        let decode_user = |line: &str| {
-            let user = User::from_description(line)?;
-            Some((user.name().to_owned(), Arc::new(user)))
-        };
         let decode = || {
             let (len, rest) = bytes.split_first_chunk()?;
             let (text, rest) = rest.split_at_checked(u32::from_le_bytes(*len).try_into().ok()?)?;
-            let users = std::str::from_utf8(text).ok()?.lines().map(decode_user);
-            Some((Self(Arc::new(users.collect::<Option<_>>()?)), rest))
+            let mut table = Self::default();
+            let mut lines = std::str::from_utf8(text).ok()?.split_terminator('\n');
+            lines.try_for_each(|line| table.add_line(line))?;
+            Some((table, rest))
         };
         decode().ok_or_else(|| malformed("machine state", "the user table is invalid"))
     }

@@ -110,3 +110,56 @@ fn the_table_round_trips_and_invalid_changes_fail() {
     assert_eq!(decoded.get("alice").unwrap().to_string(), alice.to_string());
     assert!(UserTable::decode(&bytes[..bytes.len() - 1]).is_err());
 }
+
+#[test]
+fn later_rules_supersede_earlier_ones() {
+    let [one, two] = ["one", "two"].map(|password| hash_password(password.as_bytes()));
+    for (rules, expected) in [
+        ("+get +set -get", "off resetchannels -@all +set -get".to_owned()),
+        ("%R~a ~b %W~a ~b", "off ~a ~b resetchannels -@all".into()),
+        ("&a &b &a", "off resetchannels &a &b -@all".into()),
+        ("&a &* &b", "off &* -@all".into()),
+        (">one >two >one <one >one", format!("off #{two} #{one} resetchannels -@all")),
+        (">one nopass >one >two resetpass >two", format!("off #{two} resetchannels -@all")),
+    ] {
+        let mut at_once = User::new("alice", 0);
+        at_once.apply_all(normalize_rules(rules.split(' ').map(str::as_bytes)).unwrap()).unwrap();
+        assert_eq!(at_once.to_string(), expected, "{rules}");
+        assert_eq!(user(rules).unwrap(), at_once, "{rules}");
+    }
+}
+
+/// If each rule searched the earlier ones, this would take many minutes.
+#[test]
+fn a_user_can_have_very_many_rules() {
+    const COUNT: usize = 100_000;
+    let rules = |n| [format!("~{n}"), format!("&{n}"), format!("+get|{n}"), format!("#{n:064}")];
+    let mut user = User::new("alice", 0);
+    user.apply_all((0..COUNT).flat_map(rules)).unwrap();
+
+    let passwords = user.passwords().unwrap().len();
+    assert_eq!([user.keys.len(), user.channels.len(), user.commands.len(), passwords], [COUNT; 4]);
+}
+
+#[test]
+fn settings_round_trip_and_requirepass_is_the_password_of_default() {
+    let edit = |before: &[u8], opcode, words: &[&str]| {
+        let args = crate::clients::OwnedArgs::new([""].iter().chain(words).map(|it| it.as_bytes()));
+        let mut output = Vec::new();
+        let reply = &mut Reply::new(&mut output, Protocol::Resp2);
+        UserTable::edit(before, 7, opcode, args.args(), reply).unwrap()
+    };
+    let text = |bytes: &[u8]| String::from_utf8(bytes[4..].to_vec()).unwrap();
+    let hash = format!("#{}", hash_password(b"tide"));
+
+    let bytes = edit(&[], OPCODE_SET_USER, &["default", &format!("#{}", hash_password(b"old"))]);
+    let bytes = edit(&bytes, OPCODE_SET_SETTINGS, &["save", "a %0A\n\r", "requirepass", &hash]);
+    let save = "set save 7 a %250A%0A\r\n";
+    let expected = format!("0 default on {hash} ~* &* +@all\nset requirepass 7 {hash}\n{save}");
+    assert_eq!(text(&bytes), expected);
+    assert_eq!(UserTable::decode(&bytes).unwrap().0.settings()["save"].value, "a %0A\n\r");
+
+    let open = format!("0 default on nopass ~* &* +@all\n{save}");
+    assert_eq!(text(&edit(&bytes, OPCODE_SET_USER, &["default", "nopass"])), open);
+    assert_eq!(text(&edit(&bytes, OPCODE_UNSET_SETTINGS, &["requirepass"])), open);
+}

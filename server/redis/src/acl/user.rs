@@ -1,6 +1,6 @@
 //! A user, and the rules that change it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt;
 
 use sha2::{Digest, Sha256};
@@ -156,6 +156,22 @@ fn parse_database(text: &str) -> Result<usize, &'static str> {
     number.ok_or("The provided database ID is out of range")
 }
 
+/// Returns whether a selector may contain this rule.
+fn is_permission(rule: &str) -> bool {
+    let lower = rule.to_ascii_lowercase();
+    rule.starts_with(['+', '-', '~', '%', '&'])
+        || lower.starts_with("all")
+        || lower.starts_with("db=")
+        || ["nocommands", "resetkeys", "resetchannels", "resetdbs"].contains(&&lower[..])
+}
+
+/// Like [`Vec::retain`], but visits the last item first.
+fn retain_from_end<T>(items: &mut Vec<T>, keep: impl FnMut(&T) -> bool) {
+    items.reverse();
+    items.retain(keep);
+    items.reverse();
+}
+
 /// A rule that allows or denies commands.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct CommandRule {
@@ -221,9 +237,7 @@ impl User {
     /// Creates the default user, which needs no password and may do everything.
     pub fn unrestricted_default() -> Self {
         let mut user = Self::new(DEFAULT_USER, 0);
-        for rule in ["on", "nopass", "~*", "&*", "+@all"] {
-            user.apply(rule).expect("the rule is valid");
-        }
+        user.apply_all(["on", "nopass", "~*", "&*", "+@all"]).expect("the rules are valid");
         user
     }
 
@@ -259,6 +273,52 @@ impl User {
     ///
     /// Fails, without a change, if the rule is malformed or removes a password that is not set.
     pub fn apply(&mut self, rule: &str) -> Result<(), RuleError> {
+        self.apply_all([rule])
+    }
+
+    /// Applies rules in order, in a time that is linear in the size of the rules and of the user.
+    ///
+    /// # Errors
+    ///
+    /// As for [`apply`](Self::apply). The rules before the invalid one have been applied.
+    pub fn apply_all(
+        &mut self,
+        rules: impl IntoIterator<Item = impl AsRef<str>>,
+    ) -> Result<(), RuleError> {
+        let mut hashes = self.passwords.iter().flatten().cloned().collect();
+        let applied =
+            rules.into_iter().try_for_each(|rule| self.append(rule.as_ref(), &mut hashes));
+        self.remove_superseded(hashes);
+        applied
+    }
+
+    /// Removes the entries that [`append`](Self::append) has repeated or overruled.
+    fn remove_superseded(&mut self, mut hashes: HashSet<String>) {
+        if let Some(passwords) = &mut self.passwords {
+            retain_from_end(passwords, |hash| hashes.remove(hash));
+        }
+
+        let mut targets = HashSet::new();
+        retain_from_end(&mut self.commands, |rule| targets.insert(rule.target.clone()));
+
+        let mut channels = HashSet::new();
+        self.channels.retain(|pattern| !channels.contains("*") && channels.insert(pattern.clone()));
+
+        let mut places = HashMap::new();
+        for key in std::mem::take(&mut self.keys) {
+            let place = *places.entry(key.pattern.clone()).or_insert(self.keys.len());
+            match self.keys.get_mut(place) {
+                Some(known) => {
+                    known.read |= key.read;
+                    known.write |= key.write;
+                }
+                None => self.keys.push(key),
+            }
+        }
+    }
+
+    /// Applies one rule without searching the lists. `hashes` has the passwords that are valid.
+    fn append(&mut self, rule: &str, hashes: &mut HashSet<String>) -> Result<(), RuleError> {
         match rule.to_ascii_lowercase().as_str() {
             "on" => self.is_enabled = true,
             "off" => self.is_enabled = false,
@@ -287,31 +347,32 @@ impl User {
             }
             // Redis and Valkey write these into their files. The feature does not exist here.
             "sanitize-payload" | "skip-sanitize-payload" => {}
-            _ => self.apply_prefixed(rule).map_err(|reason| invalid(rule, reason))?,
+            _ => self.append_prefixed(rule, hashes).map_err(|reason| invalid(rule, reason))?,
         }
 
+        if !hashes.is_empty() && self.passwords().is_none_or(<[String]>::is_empty) {
+            *hashes = HashSet::new();
+        }
         Ok(())
     }
 
-    fn apply_prefixed(&mut self, rule: &str) -> Result<(), &'static str> {
+    fn append_prefixed(
+        &mut self,
+        rule: &str,
+        hashes: &mut HashSet<String>,
+    ) -> Result<(), &'static str> {
         const SYNTAX: &str = "Syntax error";
 
         match rule.split_at_checked(1).ok_or(SYNTAX)? {
             (sign @ ("+" | "-"), target) => {
                 let target = target.to_ascii_lowercase();
-                self.commands.retain(|earlier| earlier.target != target);
                 self.commands.push(CommandRule { allows: sign == "+", target });
             }
             ("(", rest) => {
+                let rules = rest.strip_suffix(')').ok_or(SYNTAX)?.split_whitespace();
                 let mut selector = Self::new("", 0);
-                for rule in rest.strip_suffix(')').ok_or(SYNTAX)?.split_whitespace() {
-                    let lower = rule.to_ascii_lowercase();
-                    let resets = ["nocommands", "resetkeys", "resetchannels", "resetdbs"];
-                    let is_permission = rule.starts_with(['+', '-', '~', '%', '&'])
-                        || lower.starts_with("all")
-                        || lower.starts_with("db=")
-                        || resets.contains(&&lower[..]);
-                    is_permission.then(|| selector.apply(rule).ok()).flatten().ok_or(SYNTAX)?;
+                if !rules.clone().all(is_permission) || selector.apply_all(rules).is_err() {
+                    return Err(SYNTAX);
                 }
                 self.selectors.push(selector);
             }
@@ -325,11 +386,7 @@ impl User {
                     _ => return Err(SYNTAX),
                 }
             }
-            ("&", pattern) => {
-                if !self.channels.iter().any(|known| known == pattern || known == "*") {
-                    self.channels.push(pattern.to_owned());
-                }
-            }
+            ("&", pattern) => self.channels.push(pattern.to_owned()),
             ("#", hash) => {
                 let is_digit = |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
                 if hash.len() != 64 || !hash.bytes().all(is_digit) {
@@ -338,15 +395,16 @@ impl User {
                                 lowercase hexadecimal characters",
                     );
                 }
-                let passwords = self.passwords.get_or_insert_default();
-                if !passwords.iter().any(|known| known == hash) {
-                    passwords.push(hash.to_owned());
+                if hashes.insert(hash.to_owned()) {
+                    self.passwords.get_or_insert_default().push(hash.to_owned());
                 }
             }
             ("!", hash) => {
-                let missing = "The password you are trying to remove from the user does not exist";
-                let passwords = self.passwords.as_mut().ok_or(missing)?;
-                passwords.remove(passwords.iter().position(|known| known == hash).ok_or(missing)?);
+                if !hashes.remove(hash) {
+                    return Err(
+                        "The password you are trying to remove from the user does not exist",
+                    );
+                }
             }
             _ => return Err(SYNTAX),
         }
@@ -354,13 +412,7 @@ impl User {
     }
 
     fn add_keys(&mut self, pattern: &str, read: bool, write: bool) {
-        match self.keys.iter_mut().find(|known| known.pattern == pattern) {
-            Some(known) => {
-                known.read = known.read || read;
-                known.write = known.write || write;
-            }
-            None => self.keys.push(KeyPattern { pattern: pattern.to_owned(), read, write }),
-        }
+        self.keys.push(KeyPattern { pattern: pattern.to_owned(), read, write });
     }
 
     /// Returns the selectors. Only their permissions have a meaning.
@@ -416,14 +468,13 @@ impl User {
     }
 
     /// Returns the user that `line` describes, or `None` if it is malformed.
-    pub(crate) fn from_description(line: &str) -> Option<Self> {
+    pub fn from_description(line: &str) -> Option<Self> {
         let mut words = line.split(' ');
         let created = words.next()?.parse().ok()?;
         let name = words.next()?;
         let mut user = User::new(name, created);
-        for rule in join_selectors(words.map(str::as_bytes)) {
-            user.apply(str::from_utf8(&rule).ok()?).ok()?;
-        }
+        let rules = join_selectors(words.map(str::as_bytes));
+        user.apply_all(rules.iter().map(|rule| String::from_utf8_lossy(rule))).ok()?;
         Some(user)
     }
 }

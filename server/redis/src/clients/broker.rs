@@ -4,6 +4,9 @@
 //! client. Each subscriber has a bounded queue of encoded messages, which it shares with the other
 //! recipients. A subscriber whose queue overflows receives nothing more and must be disconnected,
 //! so that it cannot miss a message without noticing.
+//!
+//! A subscriber gets what the groups deliver either from this node's replicas, or from
+//! [feeds](super::Notice), which can also come from other nodes. It never gets both.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,9 +16,10 @@ use std::task::{Context, Poll, Waker};
 use strandline_engine::Index;
 use strandline_replication::cluster::SlotSet;
 
-use super::events::{Event, Events};
-use super::patterns::Patterns;
-use super::{NotifyFlags, lock};
+use super::events::{Event, EventClass, Events};
+use super::message_feed::in_order;
+use super::patterns::{self, Patterns};
+use super::{Notice, NotifyFlags, lock};
 use crate::encoding::slot::slot_of;
 use crate::error::{CommandError, refuse, refuse_if};
 use crate::resp::{Protocol, Reply, encode_strings};
@@ -38,6 +42,9 @@ const SPARED_LEN: usize = 1 << 20;
 /// The number of messages for which an empty queue keeps room.
 const FRAMES_KEPT: usize = 256;
 
+/// A request pays for matching the events of a key that is longer than this.
+const UNPAID_KEY_LEN_MAX: usize = 128;
+
 /// Returns about how many bytes subscriptions to these names take. Each is kept twice.
 pub fn subscribed_len<'a>(names: impl Iterator<Item = &'a [u8]>) -> usize {
     names.map(|name| 2 * (name.len() + OVERHEAD) + ENTRY_OVERHEAD).sum()
@@ -58,6 +65,26 @@ pub fn check_channel(name: &[u8]) -> Result<(), CommandError> {
 /// Returns the most bytes that a name and its count take when [`Counts`] are sent to another node.
 pub fn listed_len(name: &[u8]) -> usize {
     name.len() + 8
+}
+
+/// Returns whether a subscription could match the channel of a keyspace event.
+pub fn may_get_events(topic: Topic, name: &[u8]) -> bool {
+    let is_special = |byte: &u8| topic == Topic::Pattern && b"*?[\\".contains(byte);
+    let literal = &name[..name.iter().position(is_special).unwrap_or(name.len())];
+    let fits = |start: &[u8]| {
+        literal.starts_with(start) || literal.len() < name.len() && start.starts_with(literal)
+    };
+    topic != Topic::Shard && (fits(b"__keyspace@") || fits(b"__keyevent@"))
+}
+
+/// Returns whether the request that has caused an event must pay for its delivery.
+fn is_paid(event: &Event<'_>) -> bool {
+    event.key.len() > UNPAID_KEY_LEN_MAX && event.class != EventClass::Expired
+}
+
+/// Returns the channel of an event. `kind` is `space` or `event`.
+fn event_channel(kind: &str, database: usize, suffix: &[u8]) -> Vec<u8> {
+    [format!("__key{kind}@{database}__:").as_bytes(), suffix].concat()
 }
 
 /// The kind of a subscription.
@@ -133,15 +160,32 @@ impl Queue {
     }
 }
 
-/// The queues of some clients, by client id.
-type Recipients = BTreeMap<u64, Arc<Mutex<Queue>>>;
+/// The queues of some clients by client id, each with whether the client uses feeds.
+type Recipients = BTreeMap<u64, (Arc<Mutex<Queue>>, bool)>;
+
+/// The subscribers that a message or a loss concerns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Audience {
+    All,
+    /// Those that this node's replicas serve.
+    OfReplicas,
+    /// Those that feeds serve.
+    OfFeeds,
+}
+
+impl Audience {
+    fn queues(self, recipients: &Recipients) -> impl Iterator<Item = &Arc<Mutex<Queue>>> {
+        let includes = move |uses_feeds| self == Self::All || uses_feeds == (self == Self::OfFeeds);
+        recipients.values().filter(move |one| includes(one.1)).map(|(queue, _)| queue)
+    }
+}
 
 /// For each [`Topic`], the number of subscribers of each name.
 pub type Counts = [BTreeMap<Vec<u8>, usize>; 3];
 
 /// Ends the messages of these clients, whose connections then close.
-fn cut_off(recipients: &Recipients) {
-    for queue in recipients.values() {
+fn cut_off(audience: Audience, recipients: &Recipients) {
+    for queue in audience.queues(recipients) {
         let mut queue = lock(queue);
         queue.is_cut_off = true;
         queue.wake();
@@ -164,6 +208,8 @@ struct Registry {
     topics: [BTreeMap<Vec<u8>, Recipients>; 3],
     /// The sum of the [`listed_len`] of those names.
     names_len: usize,
+    /// The sum of the [costs](patterns::cost_of) of the patterns.
+    patterns_cost: usize,
     flags: NotifyFlags,
     queue_len_max: Option<usize>,
     replica_queue_len_max: Option<usize>,
@@ -182,93 +228,108 @@ impl std::fmt::Debug for Observer {
 }
 
 impl Registry {
-    /// Starts a delivery of messages of this kind.
-    fn patterns(&self, topic: Topic) -> Patterns<'_, Recipients> {
-        let patterns = self.topics[Topic::Pattern as usize].iter();
-        Patterns::new(patterns.take_while(|_| topic == Topic::Channel))
+    /// Starts to deliver messages. Patterns play no part if they are all of the kind `Shard`.
+    fn begin(&self, topic: Topic, audience: Audience) -> Sending<'_> {
+        let all = self.topics[Topic::Pattern as usize].iter();
+        let patterns = all
+            .take_while(|_| topic == Topic::Channel)
+            .filter(|(_, recipients)| audience.queues(recipients).next().is_some());
+        Sending { registry: self, audience, patterns: Patterns::new(patterns), is_charged: true }
     }
 
     /// Queues a message. An empty queue accepts one of any size, unless all queues together are at
     /// their limit.
-    fn send(&self, recipients: &Recipients, bytes: Vec<u8>, queue_len_max: Option<usize>) {
+    ///
+    /// It is encoded only for a queue that is still open, so the limits bound the copies too.
+    fn send<'a>(
+        &self,
+        queues: impl Iterator<Item = &'a Arc<Mutex<Queue>>>,
+        encode: impl Fn() -> Vec<u8>,
+        queue_len_max: Option<usize>,
+    ) {
         let len_max = queue_len_max.unwrap_or(QUEUE_LEN_MAX);
-        let others_len = self.frames_len.fetch_add(bytes.len(), Ordering::Relaxed);
+        let others_len = self.frames_len.load(Ordering::Relaxed);
         let is_full = self.frames_len_max.is_some_and(|len_max| others_len > len_max);
-        let frame = Arc::new(Frame { bytes, total: self.frames_len.clone() });
+        let frame = std::cell::LazyCell::new(|| {
+            let bytes = encode();
+            self.frames_len.fetch_add(bytes.len(), Ordering::Relaxed);
+            Arc::new(Frame { bytes, total: self.frames_len.clone() })
+        });
 
-        for queue in recipients.values() {
+        for queue in queues {
             let mut queue = lock(queue);
-            if queue.is_cut_off {
+            if queue.is_cut_off || queue.has_overflowed {
                 continue;
             }
 
             let len = queue.len + frame.len();
-            queue.has_overflowed |= queue.len > 0 && len > len_max || is_full && len > SPARED_LEN;
+            queue.has_overflowed = queue.len > 0 && len > len_max || is_full && len > SPARED_LEN;
             if queue.has_overflowed {
                 queue.frames = VecDeque::new();
             } else {
                 queue.len = len + OVERHEAD;
-                queue.frames.push_back(frame.clone());
+                queue.frames.push_back(Arc::clone(&frame));
             }
             queue.wake();
         }
     }
+}
 
+/// One delivery of any number of messages.
+struct Sending<'a> {
+    registry: &'a Registry,
+    audience: Audience,
+    patterns: Patterns<'a, Recipients>,
+    /// Whether the requests behind the messages have been charged for this node's patterns.
+    is_charged: bool,
+}
+
+impl Sending<'_> {
     /// Calls `visit` for the subscribers of a channel, and for those of each matching pattern.
-    /// Returns the number of subscriptions. `len` is that of the payload.
     fn visit(
-        &self,
-        patterns: &mut Patterns<'_, Recipients>,
+        &mut self,
         topic: Topic,
-        (channel, len): (&[u8], usize),
+        (channel, is_paid): (&[u8], bool),
         mut visit: impl FnMut(Option<&[u8]>, &Recipients),
-    ) -> usize {
-        let mut count = 0;
-        let mut visit = |pattern: Option<&[u8]>, recipients: &Recipients| {
-            visit(pattern, recipients);
-            count += recipients.len();
-        };
-
-        if let Some(recipients) = self.topics[topic as usize].get(channel) {
+    ) {
+        if let Some(recipients) = self.registry.topics[topic as usize].get(channel) {
             visit(None, recipients);
         }
         if topic == Topic::Channel {
-            patterns.visit(
-                (channel, len),
+            self.patterns.visit(
+                (channel, is_paid && self.is_charged),
                 |name, recipients| visit(Some(name), recipients),
-                cut_off,
+                |recipients| cut_off(self.audience, recipients),
             );
         }
-        count
     }
 
-    fn publish(
-        &self,
-        patterns: &mut Patterns<'_, Recipients>,
-        topic: Topic,
-        channel: &[u8],
-        payload: &[u8],
-    ) -> usize {
-        self.visit(patterns, topic, (channel, payload.len()), |pattern, recipients| {
-            let frame = encode_message(topic, pattern, channel, payload);
-            self.send(recipients, frame, self.queue_len_max);
-        })
+    fn publish(&mut self, topic: Topic, (channel, is_paid): (&[u8], bool), payload: &[u8]) {
+        let Self { registry, audience, .. } = *self;
+        self.visit(topic, (channel, is_paid), |pattern, recipients| {
+            let encode = || encode_message(topic, pattern, channel, payload);
+            registry.send(audience.queues(recipients), encode, registry.queue_len_max);
+        });
     }
 
-    fn notify(&self, patterns: &mut Patterns<'_, Recipients>, event: Event<'_>) {
-        if !self.flags.includes(event.class) {
-            return;
-        }
-        let name = event.name.as_bytes();
-        let key = event.key;
-        for (letter, kind, suffix, payload) in
-            [('K', "space", key, name), ('E', "event", name, key)]
-        {
-            if self.flags.has(letter) {
-                let prefix = format!("__key{kind}@{}__:", event.database);
-                let channel = [prefix.as_bytes(), suffix].concat();
-                self.publish(patterns, Topic::Channel, &channel, payload);
+    fn deliver(&mut self, notice: &Notice<'_>) {
+        let flags = self.registry.flags;
+        match notice {
+            Notice::Message(topic, channel, payload) => {
+                self.publish(*topic, (channel, true), payload);
             }
+            Notice::Event(event) if flags.includes(event.class) => {
+                let name = event.name.as_bytes();
+                if flags.has('K') {
+                    let channel = event_channel("space", event.database, event.key);
+                    self.publish(Topic::Channel, (&channel, is_paid(event)), name);
+                }
+                if flags.has('E') {
+                    let channel = event_channel("event", event.database, name);
+                    self.publish(Topic::Channel, (&channel, false), event.key);
+                }
+            }
+            _ => {}
         }
     }
 }
@@ -299,53 +360,95 @@ impl Broker {
         lock(&self.registry).flags = flags;
     }
 
-    /// Sends a message to this node's subscribers only, and returns their number.
-    pub fn publish(&self, topic: Topic, channel: &[u8], payload: &[u8]) -> usize {
-        let registry = lock(&self.registry);
-        registry.publish(&mut registry.patterns(topic), topic, channel, payload)
+    /// Returns the keyspace events that are published.
+    pub fn flags(&self) -> NotifyFlags {
+        lock(&self.registry).flags
+    }
+
+    /// Sends a message to this node's subscribers only. It must have passed
+    /// [`count_receivers`](Self::count_receivers).
+    pub fn publish(&self, topic: Topic, channel: &[u8], payload: &[u8]) {
+        lock(&self.registry).begin(topic, Audience::All).publish(topic, (channel, true), payload);
     }
 
     /// Sends a message to those of this node's subscribers whose client ids are in `clients`.
     pub fn publish_to(&self, clients: &BTreeSet<u64>, channel: &[u8], payload: &[u8]) {
         let registry = lock(&self.registry);
-        let patterns = &mut registry.patterns(Topic::Channel);
-        registry.visit(
-            patterns,
-            Topic::Channel,
-            (channel, payload.len()),
-            |pattern, recipients| {
-                let mut chosen = recipients.clone();
-                chosen.retain(|id, _| clients.contains(id));
-                let frame = encode_message(Topic::Channel, pattern, channel, payload);
-                registry.send(&chosen, frame, registry.queue_len_max);
-            },
-        );
+        let mut sending = registry.begin(Topic::Channel, Audience::All);
+        sending.visit(Topic::Channel, (channel, false), |pattern, recipients| {
+            let chosen = recipients.iter().filter(|(id, _)| clients.contains(id));
+            let encode = || encode_message(Topic::Channel, pattern, channel, payload);
+            registry.send(chosen.map(|(_, (queue, _))| queue), encode, registry.queue_len_max);
+        });
     }
 
-    /// Returns the number of subscriptions that a message to `channel` would reach.
-    pub fn reach(&self, topic: Topic, channel: &[u8]) -> usize {
-        self.measure_reach(topic, channel).0
-    }
-
-    /// Returns [`reach`](Self::reach), and the comparisons that it has taken.
-    fn measure_reach(&self, topic: Topic, channel: &[u8]) -> (usize, usize) {
-        let registry = lock(&self.registry);
-        let mut patterns = registry.patterns(topic);
-        let count = registry.visit(&mut patterns, topic, (channel, 0), |_, _| {});
-        (count, patterns.comparisons())
-    }
-
-    /// Returns the reply to `PUBLISH`, and the comparisons that the patterns have taken.
-    pub(crate) fn count_receivers(
+    /// Returns the number of subscriptions that a message to `channel` reaches on this node, or on
+    /// all nodes. The comparisons with patterns are reported to `charge`.
+    ///
+    /// # Errors
+    ///
+    /// If the name is too expensive for the patterns of any node, or `charge` fails.
+    pub fn count_receivers(
         &self,
         topic: Topic,
         channel: &[u8],
         covers_all_nodes: bool,
-    ) -> (usize, usize) {
-        let own = self.measure_reach(topic, channel);
-        let remote =
-            if covers_all_nodes { self.measure_remote_reach(topic, channel) } else { (0, 0) };
-        (own.0 + remote.0, own.1 + remote.1)
+        mut charge: impl FnMut(usize) -> Result<(), CommandError>,
+    ) -> Result<usize, CommandError> {
+        let mut own = self.subscribers(topic, channel);
+        let mut others = self.remote_subscribers(topic, channel);
+        if topic == Topic::Channel {
+            let registry = lock(&self.registry);
+            let all = registry.topics[Topic::Pattern as usize].iter();
+            let counted = all.map(|(name, recipients)| (name, recipients.len()));
+            own += patterns::count_matches(counted, channel, &mut charge)?;
+        }
+
+        // The other nodes must deliver the message even if they are not counted.
+        if topic == Topic::Channel && (covers_all_nodes || channel.len() > patterns::ORDINARY_LEN) {
+            for counts in lock(&self.remote).values() {
+                let counted = counts[Topic::Pattern as usize].iter().map(|(name, n)| (name, *n));
+                others += patterns::count_matches(counted, channel, &mut charge)?;
+            }
+        }
+        Ok(if covers_all_nodes { own + others } else { own })
+    }
+
+    /// Like [`count_receivers`](Self::count_receivers), for the events of long keys. Their channels
+    /// are as much the client's choice as that of a message.
+    pub(crate) fn charge_for_events<'a>(
+        &self,
+        events: impl Iterator<Item = Event<'a>>,
+        mut charge: impl FnMut(usize) -> Result<(), CommandError>,
+    ) -> Result<(), CommandError> {
+        for event in events.filter(is_paid) {
+            // Nobody can be refused when the key expires later.
+            let flags = self.flags();
+            let is_reported = flags.includes(event.class) || flags.includes(EventClass::Expired);
+            if is_reported && flags.has('K') {
+                let channel = event_channel("space", event.database, event.key);
+                self.count_receivers(Topic::Channel, &channel, true, &mut charge)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that these patterns can be added to those of this node.
+    ///
+    /// # Errors
+    ///
+    /// If an ordinary channel name could then be too expensive to match.
+    pub fn check_patterns<'a>(
+        &self,
+        names: impl Iterator<Item = &'a [u8]>,
+    ) -> Result<(), CommandError> {
+        let new = names.filter(|name| self.subscribers(Topic::Pattern, name) == 0);
+        let cost: usize = new.map(patterns::cost_of).sum();
+        refuse_if(
+            cost > 0 && lock(&self.registry).patterns_cost + cost > patterns::MESSAGE_COMPARISONS,
+            "ERR the patterns of this node's subscribers would need too much work for each \
+             message; use fewer patterns that continue after a star",
+        )
     }
 
     /// Returns the number of clients that have subscribed to exactly this name.
@@ -408,24 +511,6 @@ impl Broker {
         lock(&self.remote).values().filter_map(|counts| counts[topic as usize].get(name)).sum()
     }
 
-    /// Like [`reach`](Self::reach), for the other nodes.
-    pub fn remote_reach(&self, topic: Topic, channel: &[u8]) -> usize {
-        self.measure_remote_reach(topic, channel).0
-    }
-
-    fn measure_remote_reach(&self, topic: Topic, channel: &[u8]) -> (usize, usize) {
-        let mut count = self.remote_subscribers(topic, channel);
-        if topic != Topic::Channel {
-            return (count, 0);
-        }
-
-        let remote = lock(&self.remote);
-        let patterns = remote.values().flat_map(|counts| &counts[Topic::Pattern as usize]);
-        let mut patterns = Patterns::new(patterns);
-        patterns.visit((channel, 0), |_, subscribers| count += subscribers, |_| {});
-        (count, patterns.comparisons())
-    }
-
     /// Returns the length of [`remote_names`](Self::remote_names).
     pub(crate) fn remote_name_count(&self, topic: Topic) -> usize {
         lock(&self.remote).values().map(|counts| counts[topic as usize].len()).sum()
@@ -444,27 +529,43 @@ impl Broker {
 
     /// Sends a line of text to the clients that have run `MONITOR`.
     pub fn send_to_monitors(&self, line: &str) {
-        let bytes = format!("+{line}\r\n").into_bytes();
+        let encode = || format!("+{line}\r\n").into_bytes();
         let registry = lock(&self.registry);
-        registry.send(&lock(&self.monitors), bytes, registry.queue_len_max);
+        registry.send(Audience::All.queues(&lock(&self.monitors)), encode, registry.queue_len_max);
+    }
+
+    /// Queues the encoded lines of another node for the monitor with this client id.
+    pub fn send_to_monitor(&self, id: u64, lines: &[u8]) {
+        let registry = lock(&self.registry);
+        let monitor = self.monitor(id);
+        registry.send(Audience::All.queues(&monitor), || lines.to_vec(), registry.queue_len_max);
+    }
+
+    /// Marks a monitor as [cut off](Subscriber::is_cut_off), because it has missed lines.
+    pub fn cut_off_monitor(&self, id: u64) {
+        cut_off(Audience::All, &self.monitor(id));
+    }
+
+    fn monitor(&self, id: u64) -> Recipients {
+        lock(&self.monitors).get(&id).map(|queue| (id, queue.clone())).into_iter().collect()
     }
 
     /// Queues a broadcast for the streams to `REPLICAOF` replicas.
     pub(crate) fn send_to_replicas(&self, broadcast: &[u8]) {
         let registry = lock(&self.registry);
         let replicas = lock(&self.replicas);
-        if !replicas.is_empty() {
-            registry.send(&replicas, broadcast.to_vec(), registry.replica_queue_len_max);
-        }
+        let queues = Audience::All.queues(&replicas);
+        registry.send(queues, || broadcast.to_vec(), registry.replica_queue_len_max);
     }
 
     /// Cancels the subscriptions to the shard channels of `slots`, which have moved. As in Redis,
-    /// each client receives `sunsubscribe` and can then subscribe at the new owner.
+    /// each client receives `sunsubscribe` and can then subscribe at the new owner. A subscriber
+    /// that uses feeds follows its slot instead.
     pub fn evict_slots(&self, slots: &SlotSet) {
         let registry = lock(&self.registry);
         let channels = registry.topics[Topic::Shard as usize].iter();
         for (name, recipients) in channels.filter(|(name, _)| slots.contains(slot_of(name))) {
-            for queue in recipients.values() {
+            for queue in Audience::OfReplicas.queues(recipients) {
                 let mut queue = lock(queue);
                 queue.moved.insert(name.clone());
                 queue.wake();
@@ -475,35 +576,63 @@ impl Broker {
     /// Marks all subscribers as [cut off](Subscriber::is_cut_off), because this node has missed
     /// messages of the database or no longer receives them. They get no later message.
     pub fn cut_off(&self) {
+        self.cut_off_where(Audience::All, |_, _| true);
+    }
+
+    /// Like [`cut_off`](Self::cut_off), for the subscribers that this node's replica serves.
+    pub(crate) fn cut_off_from_replica(&self) {
+        self.cut_off_where(Audience::OfReplicas, |_, _| true);
+    }
+
+    /// Like [`cut_off`](Self::cut_off), for the subscribers that depend on the feed of a group. It
+    /// has these `slots` of a sharded database, or else all of an unsharded one.
+    pub fn cut_off_from_feed(&self, slots: Option<&SlotSet>) {
+        let has_events = self.flags() != NotifyFlags::default();
+        self.cut_off_where(Audience::OfFeeds, |topic, name| match slots {
+            None => true,
+            Some(slots) if topic == Topic::Shard => slots.contains(slot_of(name)),
+            Some(slots) => has_events && !slots.is_empty() && may_get_events(topic, name),
+        });
+    }
+
+    fn cut_off_where(&self, audience: Audience, is_affected: impl Fn(Topic, &[u8]) -> bool) {
         let registry = lock(&self.registry);
-        registry.topics.iter().flat_map(BTreeMap::values).for_each(cut_off);
+        for (topic, names) in Topic::ALL.into_iter().zip(&registry.topics) {
+            let affected = names.iter().filter(|(name, _)| is_affected(topic, name));
+            affected.for_each(|(_, recipients)| cut_off(audience, recipients));
+        }
     }
 
     /// Sends the notifications and messages of entries that have become visible, in log order.
-    pub(crate) fn deliver(&self, events: &Events, messages: &[Message]) {
+    /// `is_charged` says that their executor has known this node's patterns.
+    pub(crate) fn deliver(
+        &self,
+        events: &Events,
+        messages: &[Message],
+        is_charged: impl FnOnce() -> bool,
+    ) {
         let registry = lock(&self.registry);
         let has_nothing = messages.is_empty() && registry.flags == NotifyFlags::default();
         if has_nothing || registry.topics.iter().all(BTreeMap::is_empty) {
             return;
         }
 
-        let patterns = &mut registry.patterns(Topic::Channel);
-        let mut events = events.iter();
-        let mut position = 0;
-        for message in messages {
-            events
-                .by_ref()
-                .take(message.position - position)
-                .for_each(|one| registry.notify(patterns, one));
-            position = message.position;
-            registry.publish(patterns, message.topic, &message.channel, &message.payload);
-        }
-        events.for_each(|event| registry.notify(patterns, event));
+        let mut sending = registry.begin(Topic::Channel, Audience::OfReplicas);
+        sending.is_charged = is_charged();
+        in_order(events.iter(), 0, messages).for_each(|notice| sending.deliver(&notice));
+    }
+
+    /// Sends the notifications and messages that have arrived in a feed.
+    pub fn deliver_from_feed(&self, notices: &[Notice<'_>]) {
+        let registry = lock(&self.registry);
+        let mut sending = registry.begin(Topic::Channel, Audience::OfFeeds);
+        notices.iter().for_each(|notice| sending.deliver(notice));
     }
 }
 
 /// The way in which a replica of a sharded database publishes. Its subscribers can be on any node,
 /// and may listen to several nodes, so only the group's leader reports messages and keyspace events.
+/// Feeds have the events of every replica.
 pub struct Outlet {
     /// Returns whether this replica leads its group.
     pub is_leader: Box<dyn Fn() -> bool + Send + Sync>,
@@ -525,12 +654,14 @@ impl Outlet {
         let has_events = lock(&broker.registry).flags != NotifyFlags::default();
         let is_leader = (has_events || !messages.is_empty()) && (self.is_leader)();
         if is_leader {
-            broker.deliver(events, &[]);
+            broker.deliver(events, &[], || true);
         }
         for of_entry in messages.chunk_by(|one, next| one.index == next.index) {
             for (number, Message { index, topic, channel, payload, .. }) in (0..).zip(of_entry) {
                 if *topic == Topic::Shard {
-                    broker.publish(*topic, channel, payload);
+                    let registry = lock(&broker.registry);
+                    let mut sending = registry.begin(*topic, Audience::OfReplicas);
+                    sending.publish(*topic, (channel, true), payload);
                 } else if is_leader {
                     (self.publish)(*index, number, channel, payload);
                 } else if *index != Index(0) {
@@ -555,7 +686,7 @@ impl ReplicaFeed {
     /// Starts to queue broadcasts. `id` must be unique within the broker.
     pub fn new(broker: Arc<Broker>, id: u64) -> Self {
         let subscriber = Subscriber::new(broker, id);
-        lock(&subscriber.broker.replicas).insert(id, subscriber.queue.clone());
+        lock(&subscriber.broker.replicas).insert(id, (subscriber.queue.clone(), false));
         Self(subscriber)
     }
 
@@ -588,12 +719,29 @@ pub struct Subscriber {
     names: [BTreeSet<Vec<u8>>; 3],
     /// The memory that `names` takes.
     names_len: usize,
+    uses_feeds: bool,
 }
 
 impl Subscriber {
     /// Creates a subscriber without subscriptions. `id` must be unique within the broker.
     pub fn new(broker: Arc<Broker>, id: u64) -> Self {
-        Self { broker, id, queue: Arc::default(), names: Default::default(), names_len: 0 }
+        let names = Default::default();
+        Self { broker, id, queue: Arc::default(), names, names_len: 0, uses_feeds: false }
+    }
+
+    /// Returns whether feeds serve the subscriptions, and not this node's replicas.
+    pub fn uses_feeds(&self) -> bool {
+        self.uses_feeds
+    }
+
+    /// Chooses what serves the subscriptions.
+    ///
+    /// # Panics
+    ///
+    /// If that changes it for an existing subscription.
+    pub fn set_uses_feeds(&mut self, uses_feeds: bool) {
+        assert!(!self.is_subscribed() || uses_feeds == self.uses_feeds, "a client has one source");
+        self.uses_feeds = uses_feeds;
     }
 
     /// Returns the names that the client has subscribed to.
@@ -640,12 +788,14 @@ impl Subscriber {
     pub fn subscribe(&mut self, topic: Topic, name: &[u8]) {
         if self.names[topic as usize].insert(name.to_vec()) {
             self.names_len += name.len() + OVERHEAD;
-            let Registry { topics, names_len, .. } = &mut *lock(&self.broker.registry);
+            let Registry { topics, names_len, patterns_cost, .. } =
+                &mut *lock(&self.broker.registry);
             let recipients = topics[topic as usize].entry(name.to_vec()).or_default();
             if recipients.is_empty() {
                 *names_len += listed_len(name);
+                *patterns_cost += if topic == Topic::Pattern { patterns::cost_of(name) } else { 0 };
             }
-            recipients.insert(self.id, self.queue.clone());
+            recipients.insert(self.id, (self.queue.clone(), self.uses_feeds));
             self.broker.report_change();
         }
     }
@@ -656,13 +806,14 @@ impl Subscriber {
             return;
         }
         self.names_len -= name.len() + OVERHEAD;
-        let Registry { topics, names_len, .. } = &mut *lock(&self.broker.registry);
+        let Registry { topics, names_len, patterns_cost, .. } = &mut *lock(&self.broker.registry);
         let names = &mut topics[topic as usize];
         if let Some(recipients) = names.get_mut(name) {
             recipients.remove(&self.id);
             if recipients.is_empty() {
                 names.remove(name);
                 *names_len -= listed_len(name);
+                *patterns_cost -= if topic == Topic::Pattern { patterns::cost_of(name) } else { 0 };
             }
         }
         self.broker.report_change();
@@ -672,7 +823,7 @@ impl Subscriber {
     pub fn set_monitor(&self, is_on: bool) {
         let mut monitors = lock(&self.broker.monitors);
         if is_on {
-            monitors.insert(self.id, self.queue.clone())
+            monitors.insert(self.id, (self.queue.clone(), false))
         } else {
             monitors.remove(&self.id)
         };

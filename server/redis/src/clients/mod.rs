@@ -6,6 +6,7 @@
 
 mod broker;
 pub mod events;
+mod message_feed;
 mod owned;
 mod patterns;
 mod relay;
@@ -13,16 +14,20 @@ mod relay;
 mod tests;
 mod tracking;
 mod waiters;
+mod window;
 
 pub use broker::{
     Broker, CHANNEL_LEN_MAX, Counts, Frame, Message, Outlet, ReplicaFeed, Subscriber, Topic,
-    check_channel, listed_len, subscribed_len,
+    check_channel, listed_len, may_get_events, subscribed_len,
 };
 pub use events::NotifyFlags;
+pub use message_feed::{FeedQueue, Notice};
+pub(crate) use message_feed::{FeedQueues, SlotNotice};
 pub use owned::OwnedArgs;
 pub use relay::{Relay, Relays};
 pub(crate) use tracking::key_changes;
 pub use tracking::{Inbox, Invalidation, Tracking, TrackingCounts};
 pub use waiters::{Delivery, Interrupt, Ticket, Waiter, Waiters};
+pub use window::Window;
 
 pub(crate) use strandline_disk::sync::lock;

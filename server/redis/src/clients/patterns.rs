@@ -1,21 +1,64 @@
 //! Matches messages against the patterns of `PSUBSCRIBE`, within a bound on the work.
 //!
-//! Messages are delivered while entries are installed, where no client can be given an error. A
-//! pattern that is too expensive is therefore given up. The broker disconnects its subscribers, as
-//! it does with those that read too slowly.
+//! Messages are delivered while entries are installed, where no client can be given an error. The
+//! work is therefore limited earlier, for the client that causes it:
 //!
-//! The messages of one delivery share an allowance. Once that is used up, the patterns that have
-//! used more than an equal share are given up. A delivery thus takes at most twice its allowance.
+//! - A subscription is refused if the patterns of its node could then be too expensive for a name
+//!   of [`ORDINARY_LEN`] bytes.
+//! - A publisher is refused if its longer name is too expensive, and otherwise has paid for the
+//!   delivery by matching the same patterns.
+//!
+//! Nobody pays for some messages, such as the events of keys that expire. Those of one delivery
+//! share an allowance. Once that is used up, the patterns that have used more than an equal share
+//! are given up, and the broker disconnects their subscribers like those that read too slowly.
 
 use crate::error::{CommandError, refuse_if};
 use crate::parse::pattern;
 
-/// The comparisons that each message adds to the allowance. They take about 50 ms.
-const MESSAGE_COMPARISONS: usize = 1 << 24;
-/// The largest allowance.
-const COMPARISONS_MAX: usize = 1 << 29;
-/// A message is copied for each pattern that matches. This many bytes count as one comparison.
-const COPIED_PER_COMPARISON: usize = 32;
+/// The most comparisons for one message on one node. They take about 100 ms.
+pub(super) const MESSAGE_COMPARISONS: usize = 1 << 25;
+/// A channel name of up to this many bytes is never too expensive.
+pub(super) const ORDINARY_LEN: usize = 256;
+/// The largest allowance for the messages that nobody has paid for.
+const UNPAID_COMPARISONS_MAX: usize = 1 << 29;
+
+const TOO_EXPENSIVE: &str = "ERR matching this long channel name or key against the patterns of \
+     the subscribers needs too much work; use a shorter one";
+
+/// Returns the most comparisons that a pattern takes for a name of [`ORDINARY_LEN`] bytes.
+pub(super) fn cost_of(pattern: &[u8]) -> usize {
+    pattern::comparisons_max(pattern, ORDINARY_LEN)
+}
+
+/// Adds up the subscribers of those of one node's patterns that match `channel`, and reports the
+/// comparisons to `charge`.
+///
+/// # Errors
+///
+/// If the name is too expensive, or `charge` fails.
+pub(super) fn count_matches<'a>(
+    patterns: impl Iterator<Item = (&'a Vec<u8>, usize)>,
+    channel: &[u8],
+    mut charge: impl FnMut(usize) -> Result<(), CommandError>,
+) -> Result<usize, CommandError> {
+    let mut comparisons = 0;
+    let mut charge = |more: usize| {
+        comparisons += more;
+        refuse_if(
+            comparisons > MESSAGE_COMPARISONS && channel.len() > ORDINARY_LEN,
+            TOO_EXPENSIVE,
+        )?;
+        charge(more)
+    };
+
+    let mut count = 0;
+    for (name, subscribers) in patterns {
+        if pattern::matches_at_any_cost(name, channel, &mut charge)? {
+            count += subscribers;
+        }
+    }
+    Ok(count)
+}
 
 /// The patterns that take part in one delivery. `T` stands for the subscribers of one.
 pub(super) struct Patterns<'a, T> {
@@ -24,49 +67,51 @@ pub(super) struct Patterns<'a, T> {
     /// Their number at the start.
     count: usize,
     comparisons: usize,
+    /// The comparisons that publishers have paid for.
+    paid: usize,
     allowance: usize,
 }
 
 impl<'a, T> Patterns<'a, T> {
     pub(super) fn new(patterns: impl IntoIterator<Item = (&'a Vec<u8>, &'a T)>) -> Self {
         let left: Vec<_> = patterns.into_iter().map(|(name, one)| (&name[..], one, 0)).collect();
-        Self { count: left.len(), left, comparisons: 0, allowance: 0 }
+        Self { count: left.len(), left, comparisons: 0, paid: 0, allowance: 0 }
     }
 
-    /// Returns the work so far.
-    pub(super) fn comparisons(&self) -> usize {
-        self.comparisons
-    }
-
-    /// Calls `visit` for each pattern that matches a message of `len` bytes to `channel`, and
-    /// `give_up` for each that no longer takes part.
+    /// Calls `visit` for each pattern that matches `channel`, and `give_up` for each that no longer
+    /// takes part. `is_paid` says that the message has passed [`count_matches`].
     pub(super) fn visit(
         &mut self,
-        (channel, len): (&[u8], usize),
+        (channel, is_paid): (&[u8], bool),
         mut visit: impl FnMut(&[u8], &T),
         mut give_up: impl FnMut(&T),
     ) {
-        let Self { left, count, comparisons, allowance } = self;
-        *allowance = COMPARISONS_MAX.min(*allowance + MESSAGE_COMPARISONS);
-        let share = *allowance / (*count).max(1);
+        let Self { left, count, comparisons, paid, allowance } = self;
+        if !is_paid {
+            *allowance = UNPAID_COMPARISONS_MAX.min(*allowance + MESSAGE_COMPARISONS);
+        }
+        let limit = *allowance + *paid + if is_paid { MESSAGE_COMPARISONS } else { 0 };
+        let share = limit / (*count).max(1);
+        let before = *comparisons;
 
         left.retain_mut(|(name, subscribers, own)| {
-            let mut charge = |more: usize| {
+            let charge = |more: usize| {
                 *own += more;
                 *comparisons += more;
-                refuse_if(*comparisons > *allowance && *own > share, CommandError::NotBrief)
+                refuse_if(*comparisons > limit && *own > share, CommandError::NotBrief)
             };
-            let is_match = pattern::try_matches(name, channel, false, &mut charge);
+            let is_match = pattern::matches_at_any_cost(name, channel, charge);
             match is_match {
                 Ok(false) => {}
-                Ok(true) if charge(len / COPIED_PER_COMPARISON).is_ok() => visit(name, subscribers),
-                _ => {
-                    give_up(subscribers);
-                    return false;
-                }
+                Ok(true) => visit(name, subscribers),
+                Err(_) => give_up(subscribers),
             }
-            true
+            is_match.is_ok()
         });
+
+        if is_paid {
+            *paid += MESSAGE_COMPARISONS.min(*comparisons - before);
+        }
     }
 }
 
@@ -78,15 +123,19 @@ mod tests {
 
     #[test]
     fn only_the_expensive_patterns_are_given_up_when_the_allowance_ends() {
-        // Each of these would need its own copy of a large message.
-        let mut all: BTreeMap<_, _> = (1..100).map(|len| (vec![b'*'; len], "expensive")).collect();
-        all.insert(b"other:*".to_vec(), "cheap");
+        let expensive = format!("*{}b*", "a".repeat(100)).into_bytes();
+        let all = BTreeMap::from([(expensive, "expensive"), (b"other:*".to_vec(), "cheap")]);
 
-        let mut patterns = Patterns::new(&all);
-        let mut copies = 0;
-        let give_up = |kind: &&str| assert_eq!(*kind, "expensive");
-        patterns.visit((b"channel", 32 << 20), |_, _| copies += 1, give_up);
-        assert!((1..=16).contains(&copies), "{copies}");
-        assert_eq!(patterns.left.len(), copies + 1);
+        for is_paid in [true, false] {
+            // Earlier messages have used up the allowance.
+            let mut patterns = Patterns::new(&all);
+            patterns.allowance = UNPAID_COMPARISONS_MAX;
+            patterns.comparisons = UNPAID_COMPARISONS_MAX;
+            patterns.left[0].2 = UNPAID_COMPARISONS_MAX;
+
+            let give_up = |kind: &&str| assert_eq!(*kind, "expensive");
+            patterns.visit((&[b'a'; 1000], is_paid), |_, _| {}, give_up);
+            assert_eq!(patterns.left.len(), 1 + usize::from(is_paid));
+        }
     }
 }

@@ -89,15 +89,42 @@ fn blocking_requests_name_their_keys_and_timeout() {
 }
 
 #[test]
-fn a_subscriber_whose_pattern_is_too_complex_for_a_message_is_cut_off_alone() {
+fn a_name_that_is_too_expensive_for_the_patterns_is_refused_and_cuts_off_nobody() {
     let mut fixture = Fixture::default();
-    let [hostile, other] = [(1, "*<2000*a>b*"), (2, "*a")].map(|(id, pattern)| {
-        let mut subscriber = Subscriber::new(fixture.shared.broker.clone(), id);
-        subscriber.subscribe(Topic::Pattern, expand(pattern).as_bytes());
-        subscriber
+    fixture.shared.broker.set_flags(NotifyFlags::parse("K$").unwrap());
+    let mut subscriber = Subscriber::new(fixture.shared.broker.clone(), 1);
+    for number in 0..10 {
+        subscriber.subscribe(Topic::Pattern, expand(&format!("*[<1000*b>]{number}")).as_bytes());
+    }
+
+    for line in ["publish <4000*a> m", "set <4000*a> v"] {
+        assert!(fixture.run(line).contains("too much work; use a shorter one"), "{line}");
+    }
+    check(&mut fixture, &[("dbsize", ":0"), ("publish <200*a>b1 m", ":1")]);
+    assert!(!subscriber.is_cut_off() && subscriber.queued_len() > 0);
+}
+
+#[test]
+fn patterns_that_could_make_an_ordinary_name_too_expensive_are_refused() {
+    let broker = std::sync::Arc::<Broker>::default();
+    let mut subscriber = Subscriber::new(broker.clone(), 1);
+    let mut patterns = (0..40).map(|number| expand(&format!("*<4000*?>{number}")).into_bytes());
+    let refused = patterns.find(|pattern| {
+        let checked = broker.check_patterns([&pattern[..]].into_iter());
+        checked.map(|()| subscriber.subscribe(Topic::Pattern, pattern)).is_err()
     });
 
-    check(&mut fixture, &[("publish <4000*a> m", ":1")]);
-    assert!(hostile.is_cut_off());
-    assert!(!other.is_cut_off() && other.queued_len() > 0);
+    drop(subscriber);
+    assert_eq!(broker.check_patterns([&refused.unwrap()[..]].into_iter()), Ok(()));
+}
+
+#[test]
+fn only_some_names_can_get_keyspace_events() {
+    for name in ["*", "_?k*", "[_]*", "__key*__:*", "__keyevent@0__:expired"] {
+        assert!(may_get_events(Topic::Pattern, name.as_bytes()), "{name}");
+    }
+    for name in ["news*", "__key", "__keys:*"] {
+        assert!(!may_get_events(Topic::Pattern, name.as_bytes()), "{name}");
+    }
+    assert!(!may_get_events(Topic::Channel, b"*"));
 }

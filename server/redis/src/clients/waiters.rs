@@ -4,10 +4,13 @@
 //! command when it can succeed. The reply is part of that round's entry, and names the client's
 //! [`Ticket`]. This node hands it over when it installs the entry.
 //!
+//! A node that cannot install entries asks the leader for those replies instead. Every replica
+//! therefore keeps the most recent ones that were meant for other nodes.
+//!
 //! `XREAD` changes nothing, so it needs no leader and works on replicas too. Its ticket lists its
 //! keys, and is woken after an event on one of them is visible. The client then reads again.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
@@ -16,6 +19,12 @@ use strandline_engine::Index;
 use super::events::Events;
 use super::lock;
 use crate::encoding::databases::DATABASE_COUNT;
+
+/// The most bytes of recent replies that a replica keeps. That covers the second or two in which a
+/// node notices that it has fallen behind, at several thousand small jobs a second.
+const RECENT_LEN_MAX: usize = 2 << 20;
+/// A kept reply counts this many bytes beyond its length.
+const RECENT_COST: usize = 64;
 
 /// The way in which `CLIENT UNBLOCK` ends a wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,6 +86,22 @@ struct Registry {
     all: Line,
     /// The waiters that read a stream, by its key.
     readers: [HashMap<Vec<u8>, Line>; DATABASE_COUNT],
+    /// The last replies to the clients of other nodes, oldest first, and their size.
+    recent: VecDeque<(u64, Delivery)>,
+    recent_len: usize,
+}
+
+impl Registry {
+    fn remember(&mut self, id: u64, delivery: Delivery) {
+        self.recent_len += delivery.reply.len() + RECENT_COST;
+        self.recent.push_back((id, delivery));
+
+        while self.recent_len > RECENT_LEN_MAX
+            && let Some((_, oldest)) = self.recent.pop_front()
+        {
+            self.recent_len -= oldest.reply.len() + RECENT_COST;
+        }
+    }
 }
 
 /// All blocked clients of one node.
@@ -113,15 +138,35 @@ impl Waiters {
     /// Hands over the replies of entries that have become visible, and wakes the readers of the
     /// keys that they changed.
     pub(crate) fn deliver(&self, replies: impl Iterator<Item = (u64, Delivery)>, events: &Events) {
-        let registry = lock(&self.0);
+        let mut registry = lock(&self.0);
         for (id, delivery) in replies {
             if let Some(waiter) = registry.all.get(&id) {
                 waiter.wake(|signal| signal.delivery = Some(delivery));
+            } else if !delivery.reply.is_empty() {
+                registry.remember(id, delivery);
             }
         }
         for event in events.iter() {
             let readers = registry.readers[event.database].get(event.key);
             readers.into_iter().flat_map(Line::values).for_each(|waiter| waiter.wake(|_| {}));
+        }
+    }
+
+    /// Returns the ids of the tickets of this node's clients.
+    pub fn tickets(&self) -> Vec<u64> {
+        lock(&self.0).all.keys().copied().collect()
+    }
+
+    /// Returns the committed replies to these `tickets` of another node, as far as they are kept.
+    pub fn recent(&self, tickets: &[u64]) -> Vec<(u64, Delivery)> {
+        let wanted: BTreeSet<_> = tickets.iter().collect();
+        lock(&self.0).recent.iter().filter(|(id, _)| wanted.contains(id)).cloned().collect()
+    }
+
+    /// Hands over a committed reply whose entry this node has not installed.
+    pub fn deliver_early(&self, id: u64, delivery: Delivery) {
+        if let Some(waiter) = lock(&self.0).all.get(&id) {
+            waiter.wake(|signal| signal.delivery = Some(delivery));
         }
     }
 
@@ -190,5 +235,25 @@ impl Drop for Ticket {
                 readers.remove(key);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_replies_for_other_nodes_are_kept_and_can_be_delivered_early() {
+        let [leader, follower] = [(); 2].map(|()| Arc::<Waiters>::default());
+        let ticket = follower.register(3);
+        let reply = vec![0; RECENT_LEN_MAX / 3];
+        let delivery = Delivery { position: 0, reply, index: Index(1) };
+        leader.deliver((1..=3).map(|id| (id, delivery.clone())), &Events::default());
+
+        assert_eq!(leader.recent(&[1]), []);
+        for (id, delivery) in leader.recent(&follower.tickets()) {
+            follower.deliver_early(id, delivery);
+        }
+        assert_eq!(ticket.take_delivery(), Some(delivery));
     }
 }

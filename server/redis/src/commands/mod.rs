@@ -35,6 +35,7 @@ pub use crate::parse::pattern::matches as pattern_matches;
 pub use crate::parse::{numbers, pattern};
 use crate::resp::{Args, Reply, parse_integer};
 use crate::state::apply::Apply;
+use crate::state::budget::Store;
 pub use crate::state::reader::ReadHandler;
 
 /// Rejects a write command whose arguments are invalid.
@@ -185,14 +186,31 @@ impl Command {
         if self.may_grow(args) {
             apply.grow()?;
         }
-        apply.atomically(reply, |apply, reply| match self.handler {
+
+        apply.budget().begin_command(apply.rows_len(), self.collects());
+        let result = apply.atomically(reply, |apply, reply| match self.handler {
             Handler::Write { check, apply: handler } => {
                 check(args)?;
                 handler(apply, args, reply)
             }
             Handler::Read(handler) => apply.read(|reader| handler(reader, args, reply)),
             Handler::Server => session::execute_in_entry(apply, self, args, reply),
-        })
+        });
+        apply.budget().begin_command(apply.rows_len(), false);
+        result
+    }
+
+    /// Returns whether the command is assumed to hold everything that it reads until it has
+    /// replied. That applies to all reads except those that write each element as they read it. A
+    /// write counts what it collects by itself.
+    pub fn collects(&self) -> bool {
+        #[rustfmt::skip]
+        const INCREMENTAL: &[&str] = &[
+            "get", "mget", "getrange", "substr", "dump", "lrange", "hgetall", "hkeys", "hvals",
+            "smembers", "zrange", "zrevrange", "zrangebyscore", "zrevrangebyscore", "zrangebylex",
+            "zrevrangebylex",
+        ];
+        matches!(self.handler, Handler::Read(_)) && !INCREMENTAL.contains(&self.name)
     }
 
     /// Returns whether the command needs this special treatment.

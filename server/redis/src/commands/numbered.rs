@@ -10,15 +10,19 @@
 //! longer knows about a request, the client gets `EXPIRED`.
 //!
 //! A session belongs to the user and the numbered database that have opened it. For any other user
-//! it does not exist, so they can neither read its replies nor use up its numbers.
+//! it does not exist, so they can neither read its replies nor use up its numbers. Nor can they
+//! evict it by opening sessions: a full table takes a session from the user who has the most.
 //!
 //! In a sharded database a session belongs to one group, whose id is part of the session's. Any
 //! other group answers `EXPIRED`.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
 use sha2::{Digest, Sha256};
 use strandline_engine::Read;
 use strandline_replication::group::RequestState;
-use strandline_replication::{Request, SESSION_WINDOW};
+use strandline_replication::{Request, SESSION_WINDOW, SESSIONS_MAX};
 
 use super::{Handler, Trait, table};
 use crate::commands::numbers::integer;
@@ -26,6 +30,7 @@ use crate::commands::prelude::*;
 use crate::encoding::REPLIES;
 use crate::error::{Failure, malformed};
 use crate::resp::Protocol;
+use crate::state::round::Change;
 
 /// An upper bound on the bytes that one argument adds to a batch besides its own.
 const ARGUMENT_LEN: usize = 100;
@@ -160,6 +165,7 @@ pub(super) fn apply(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>
     let prefix = apply.ownership().map_or(0, |ownership| ownership.group.0 << SESSION_INDEX_BITS);
     let (request, command, args) = match subcommand {
         Subcommand::Open => {
+            make_room(apply)?;
             let owner = Owner::of_request(apply).encode();
             let stamp = apply.stamp_session(None);
             apply.with_sessions(|sessions, rows| {
@@ -215,6 +221,40 @@ pub(super) fn apply(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>
         RequestState::Expired { is_open } => reply.error(&expired(named, is_open)),
     }
     Ok(())
+}
+
+/// Evicts a session if the table is full.
+///
+/// It is the least recently used one of a deleted user, or else of the user who would have the most
+/// sessions. In a tie, the user who is opening one loses.
+fn make_room(apply: &mut Apply<'_>) -> Result {
+    if apply.state.replies.sessions().len() < SESSIONS_MAX {
+        return Ok(());
+    }
+
+    let sessions: Vec<u64> = apply.state.replies.sessions().collect();
+    for session in &sessions {
+        if !apply.state.session_users.contains_key(session) {
+            let user = Owner::load(apply, *session)?.map(|owner| owner.user);
+            apply.state.session_users.insert(*session, user.unwrap_or_default());
+        }
+    }
+
+    // Each user's number of sessions, and the position of the least recently used one.
+    let mut users = BTreeMap::new();
+    for (position, session) in sessions.iter().enumerate() {
+        users.entry(&apply.state.session_users[session]).or_insert((0, position)).0 += 1;
+    }
+    let loser = users.into_iter().max_by_key(|&(user, (count, position))| {
+        let is_opening = *user == apply.user_id;
+        (!(apply.has_user)(user), count + usize::from(is_opening), is_opening, Reverse(position))
+    });
+    let (_, (_, position)) = loser.expect("the table is full");
+    let evicted = sessions[position];
+
+    apply.state.session_users.remove(&evicted);
+    apply.effects.log(Change::SessionClosed(evicted));
+    apply.with_sessions(|sessions, rows| sessions.close_session(evicted, rows))
 }
 
 /// Returns a digest of the lower-case command name and the arguments.

@@ -57,7 +57,6 @@ pub(super) const COMMANDS: &[Command] = commands! {
     "member" -2 ADMIN NO_KEYS "server" Server, NoMulti;
     "sentinel" -2 ADMIN NO_KEYS "server" Server, NoMulti;
     "inslot" -3 HANDSHAKE NO_KEYS "cluster" Server, NoMulti;
-    "proxied" 1 HANDSHAKE NO_KEYS "cluster" Server, NoMulti, IgnoresPause;
     "wait" 3 ANY NO_KEYS "generic" Server;
     "waitaof" 4 ANY NO_KEYS "generic" Server;
     "eval" -3 EVAL SCRIPT_KEYS "scripting" Server, RunsScript, CarriesScript;

@@ -9,7 +9,7 @@ use crate::commands::object::{help, subcommand_arity, unknown_subcommand};
 use crate::commands::prelude::*;
 use crate::commands::table::row::Flags;
 use crate::encoding::slot::slot_of;
-use crate::state::budget::{Budget, COMPARISON_STEPS, ROW_STEPS};
+use crate::state::budget::{Budget, ROW_STEPS};
 
 const CONTROL: Flags = &["noscript", "loading", "stale", "fast", "allow_busy"];
 const EXEC: Flags = &["noscript", "loading", "stale", "skip_slowlog"];
@@ -38,18 +38,23 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "monitor" 1 MONITOR NO_KEYS "server" Server, NoMulti;
 };
 
-/// `PUBLISH channel message` and `SPUBLISH`. In a sharded database, the reply counts only the
-/// subscribers of the leader.
+/// `PUBLISH channel message` and `SPUBLISH`. For a client of Redis Cluster, the reply counts only
+/// the subscribers of the leader.
 fn publish(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>, topic: Topic) -> Result {
     if topic == Topic::Shard {
         apply.admit(args.at(1))?;
     }
-    let covers_all_nodes = apply.ownership().is_none();
-    let count = |broker: &Broker| broker.count_receivers(topic, args.at(1), covers_all_nodes);
-    let (receivers, comparisons) = apply.broker.map(count).unwrap_or_default();
+    if apply.window.is_some_and(|window| !window.has_room_for(args.at(2).len())) {
+        return refuse(CommandError::Congested);
+    }
 
     // This also limits the work of delivering the messages of one request.
-    apply.budget().count_steps(comparisons * COMPARISON_STEPS)?;
+    let charge = |more| apply.count_comparisons(more);
+    let count = |broker: &Broker| {
+        broker.count_receivers(topic, args.at(1), apply.covers_all_nodes(), charge)
+    };
+    let receivers = apply.broker.map_or(Ok(0), count)?;
+
     reply.count(receivers);
     apply.publish(topic, args.at(1), args.at(2));
     Ok(())
@@ -141,7 +146,7 @@ pub(crate) fn execute_in_entry(
             reply.ok();
         }
         ("pubsub", _) => {
-            let covers_all_nodes = apply.ownership().is_none();
+            let covers_all_nodes = apply.covers_all_nodes();
             let unused = Broker::default();
             let broker = apply.broker.unwrap_or(&unused);
             describe_subscribers(broker, covers_all_nodes, apply.budget(), args, reply)?

@@ -15,7 +15,8 @@
 //! +---------+------------+---------+--------------+------------+-------+------+---------+
 //! ```
 //!
-//! The last three fields are repeated for each database. All numbers are little-endian.
+//! The last three fields are repeated for each database, and the counters of the receipts follow.
+//! All numbers are little-endian.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -23,16 +24,18 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use strandline_engine::Result;
 
 use super::malformed;
+use super::receipts::ReceiptCounters;
 
 /// The number of databases, which is the default of Redis.
 pub const DATABASE_COUNT: usize = 16;
 
 /// The version of the formats in this module's parent.
-pub const FORMAT_VERSION: u8 = 7;
+pub const FORMAT_VERSION: u8 = 8;
 const HEADER_LEN: usize = 32;
 const DATABASE_LEN: usize = 20;
+const RECEIPTS_AT: usize = HEADER_LEN + DATABASE_COUNT * DATABASE_LEN;
 /// The length of the encoded state in bytes.
-pub const STATE_LEN: usize = HEADER_LEN + DATABASE_COUNT * DATABASE_LEN;
+pub const STATE_LEN: usize = RECEIPTS_AT + 8 * ReceiptCounters::WORDS;
 const _: () = assert!(STATE_LEN.is_multiple_of(8), "a round logs the words that it has changed");
 
 /// One database.
@@ -56,12 +59,19 @@ pub struct Databases {
     next_id: u64,
     /// The occupied positions of the queue of deleted collections.
     pub(crate) garbage: Range<u64>,
+    pub(crate) receipts: ReceiptCounters,
 }
 
 impl Default for Databases {
     fn default() -> Self {
         let list = std::array::from_fn(|at| Database { epoch: at as u32, keys: 0, expires: 0 });
-        Self { list, next_epoch: DATABASE_COUNT as u32, next_id: 1, garbage: 0..0 }
+        Self {
+            list,
+            next_epoch: DATABASE_COUNT as u32,
+            next_id: 1,
+            garbage: 0..0,
+            receipts: ReceiptCounters::default(),
+        }
     }
 }
 
@@ -142,6 +152,9 @@ impl Databases {
             bytes.extend_from_slice(&database.keys.to_le_bytes());
             bytes.extend_from_slice(&database.expires.to_le_bytes());
         }
+        for word in self.receipts.to_words() {
+            bytes.extend_from_slice(&word.to_le_bytes());
+        }
         bytes
     }
 
@@ -158,6 +171,7 @@ impl Databases {
             let reason = format!("expected {STATE_LEN} bytes, found {}", bytes.len());
             return Err(malformed("machine state", reason));
         }
+
         let u32_at = |at: usize| {
             u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
         };
@@ -169,13 +183,17 @@ impl Databases {
         let next_epoch = u32_at(4);
         let next_id = u64_at(8);
         let garbage = u64_at(16)..u64_at(24);
+        let receipts =
+            ReceiptCounters::from_words(std::array::from_fn(|word| u64_at(RECEIPTS_AT + 8 * word)));
+
         if list.iter().any(|database| database.epoch >= next_epoch)
             || next_id == 0
             || garbage.start > garbage.end
+            || receipts.queue.start.max(receipts.due_end) > receipts.queue.end
         {
             return Err(malformed("machine state", "the counters are inconsistent"));
         }
-        Ok(Self { list, next_epoch, next_id, garbage })
+        Ok(Self { list, next_epoch, next_id, garbage, receipts })
     }
 }
 
@@ -307,6 +325,7 @@ mod tests {
         databases.swap(3, 5);
         databases.allocate_id(0);
         databases.garbage = 4..9;
+        databases.receipts = ReceiptCounters::from_words([1, 3, 2, 4, 5, 6, 7]);
         assert_eq!(databases.get(5).epoch, 16);
         assert_eq!(databases.with_epoch(3), None);
         let bytes = databases.encode();

@@ -6,6 +6,7 @@ pub mod databases;
 pub mod head;
 pub mod key;
 pub mod number;
+pub(crate) mod receipts;
 pub mod slot;
 
 use strandline_engine::KeyspaceId;
@@ -14,7 +15,7 @@ use strandline_engine::KeyspaceId;
 pub const DATA: KeyspaceId = KeyspaceId::DEFAULT;
 /// The keyspace that orders keys by expiry time.
 pub const EXPIRY: KeyspaceId = KeyspaceId(1);
-/// The keyspace of the cached replies of numbered requests.
+/// The keyspace of the cached replies of numbered requests, and of receipts.
 pub const REPLIES: KeyspaceId = KeyspaceId(2);
 /// The keyspace of the element rows of large collections, and of the garbage queue.
 pub const ELEMENTS: KeyspaceId = KeyspaceId(3);

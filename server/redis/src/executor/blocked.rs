@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use strandline_disk::canary;
 use strandline_replication::group::NodeId;
 
+use super::receipts::Attempt;
 use crate::acl::User;
 use crate::clients::OwnedArgs;
 use crate::commands::{BlockingRequest, Command};
@@ -35,6 +36,8 @@ pub(super) struct Waiter {
     pub(super) command: &'static Command,
     pub(super) args: OwnedArgs,
     pub(super) request: BlockingRequest,
+    /// Set if its reply must be recorded under a receipt.
+    pub(super) attempt: Option<Attempt>,
     /// The serial number of the round in which it began to wait.
     pub(super) serial: u64,
     /// Counts the waiter against the memory of clients, if no connection on this node does.
@@ -95,6 +98,11 @@ impl Blocked {
     /// Whether a waiter may have to be served or sent back.
     pub(super) fn has_work(&self) -> bool {
         !self.ready.is_empty() || !self.evicted.is_empty()
+    }
+
+    /// Returns the waiter with this ticket, unless it has been served or sent back.
+    pub(super) fn get(&self, ticket: u64) -> Option<&Waiter> {
+        self.arrivals.get(&ticket).map(|arrival| &*self.waiters[arrival])
     }
 
     pub(super) fn add(&mut self, waiter: Waiter) {
@@ -204,6 +212,13 @@ impl Blocked {
         {
             waiter.is_evicted.store(true, Ordering::Relaxed);
         }
+    }
+
+    /// Like [`evict`](Self::evict), for a waiter that [`get`](Self::get) finds.
+    pub(super) fn evict_one(&mut self, ticket: u64) {
+        let arrival = self.arrivals[&ticket];
+        self.waiters[&arrival].is_evicted.store(true, Ordering::Relaxed);
+        self.evicted.insert(arrival);
     }
 
     pub(super) fn next_evicted(&self) -> Option<Arc<Waiter>> {

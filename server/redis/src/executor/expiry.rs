@@ -1,5 +1,5 @@
 //! Active expiry: deletes expired keys and hash fields, the keys of flushed databases, the rows of
-//! slots that have left, and the elements of deleted and trimmed collections.
+//! slots that have left, the elements of deleted and trimmed collections, and old receipts.
 //!
 //! On the leader, [`ActiveExpiry`] searches for such rows and builds one request for each
 //! [`Backlog`]. The caller supplies the time and proposes them. Each request deletes some bounded
@@ -42,6 +42,9 @@ pub const OPCODE_SWEEP: u16 = 1024;
 pub const OPCODE_RECLAIM_KEYS: u16 = 1025;
 /// The opcode that deletes element rows of the collections in the garbage queue.
 pub const OPCODE_RECLAIM_ELEMENTS: u16 = 1027;
+/// The opcode that deletes old receipts. Its first argument is the position in their queue at which
+/// the younger ones start.
+pub const OPCODE_EXPIRE_RECEIPTS: u16 = 1028;
 
 /// When nothing has expired, the next search starts this far in the past, because a delayed write
 /// can create a key that has already expired.
@@ -58,6 +61,8 @@ const REQUEST_LEN_MAX: usize = 8 << 20;
 /// The ages in the garbage queue are recorded to within this time, and at most this many of them.
 const ARRIVAL_STEP_MS: u64 = 100;
 const ARRIVALS_MAX: usize = 1024;
+/// The ages in the queue of receipts are recorded to within this fraction of their lifetime.
+const RECEIPT_STEPS: u64 = 60;
 /// The most expired keys that are counted.
 const COUNTED_KEYS_MAX: usize = 100_000;
 
@@ -72,12 +77,14 @@ pub enum Backlog {
     DepartedSlots,
     /// The elements of deleted and trimmed collections.
     Collections,
+    /// The outcomes of requests with receipts, once they are old.
+    Receipts,
 }
 
 impl Backlog {
     /// All kinds, in the order of their discriminants.
-    pub const ALL: [Self; 4] =
-        [Self::Expiry, Self::Flushes, Self::DepartedSlots, Self::Collections];
+    pub const ALL: [Self; 5] =
+        [Self::Expiry, Self::Flushes, Self::DepartedSlots, Self::Collections, Self::Receipts];
 
     fn opcode(self) -> u16 {
         match self {
@@ -85,6 +92,7 @@ impl Backlog {
             Self::Flushes => OPCODE_RECLAIM_KEYS,
             Self::DepartedSlots => crate::slots::step::OPCODE,
             Self::Collections => OPCODE_RECLAIM_ELEMENTS,
+            Self::Receipts => OPCODE_EXPIRE_RECEIPTS,
         }
     }
 }
@@ -145,6 +153,10 @@ pub struct ActiveExpiry {
     departed_since_ms: Option<u64>,
     /// Ends that the garbage queue has had, oldest first, each with the time when it was seen.
     arrivals: VecDeque<(u64, u64)>,
+    /// The same for the queue of receipts. A node judges their age only by its own clock.
+    receipt_arrivals: VecDeque<(u64, u64)>,
+    /// The positions of the receipts that were old at the last search.
+    old_receipts: std::ops::Range<u64>,
     /// The count of written rows at the last search.
     written: Option<u64>,
 }
@@ -183,6 +195,7 @@ impl ActiveExpiry {
                     note_since(&mut self.departed_since_ms, exists, now_ms)
                 }
                 Backlog::Collections => self.first_garbage_ms(db, shared, now_ms)?,
+                Backlog::Receipts => self.first_old_receipt_ms(shared, now_ms),
             };
             let Some(since_ms) = since_ms else { continue };
 
@@ -196,7 +209,7 @@ impl ActiveExpiry {
     }
 
     /// Returns the size of a backlog that the last search has found: expired keys up to 100,000,
-    /// estimated bytes of flushed keys, slots, or collections.
+    /// estimated bytes of flushed keys, slots, collections or receipts.
     ///
     /// # Errors
     ///
@@ -228,6 +241,7 @@ impl ActiveExpiry {
             }
             Backlog::DepartedSlots => Ok(shared.published.ledger().stale_count()),
             Backlog::Collections => Ok(shared.directory.garbage()),
+            Backlog::Receipts => Ok(self.old_receipts.end - self.old_receipts.start),
         }
     }
 
@@ -309,13 +323,37 @@ impl ActiveExpiry {
         Ok(Some(*seen_ms))
     }
 
-    fn request(&self, backlog: Backlog, slices: u16, now_ms: u64) -> Vec<u8> {
+    /// Returns the time since which the first receipt in the queue has been old.
+    pub(super) fn first_old_receipt_ms(&mut self, shared: &Shared, now_ms: u64) -> Option<u64> {
+        let counters = shared.published.counters().databases.receipts;
+        let queue = counters.queue.start..counters.due_end;
+        let lifetime_ms = shared.limits.receipt_lifetime_ms;
+        let arrivals = &mut self.receipt_arrivals;
+        arrivals.retain(|(end, _)| queue.start < *end && *end <= queue.end);
+
+        // The clock may have been set back.
+        arrivals.iter_mut().for_each(|(_, seen_ms)| *seen_ms = now_ms.min(*seen_ms));
+        let is_news = arrivals.back().map_or(!queue.is_empty(), |(end, seen_ms)| {
+            *end < queue.end && now_ms - seen_ms >= lifetime_ms / RECEIPT_STEPS
+        });
+        if is_news && arrivals.len() < ARRIVALS_MAX {
+            arrivals.push_back((queue.end, now_ms));
+        }
+
+        let (end, _) = arrivals.iter().rfind(|(_, seen_ms)| now_ms - seen_ms >= lifetime_ms)?;
+        self.old_receipts = queue.start..*end;
+        Some(arrivals[0].1 + lifetime_ms)
+    }
+
+    pub(super) fn request(&self, backlog: Backlog, slices: u16, now_ms: u64) -> Vec<u8> {
         let slices = slices.to_le_bytes();
+        let receipts_end = self.old_receipts.end.to_le_bytes();
         let start = match backlog {
             Backlog::Expiry => &self.expired[..],
             Backlog::Flushes => self.flushed.as_deref().expect("there are flushed keys"),
             Backlog::DepartedSlots => return Step::Clear.encode_with(&slices, now_ms),
             Backlog::Collections => &[],
+            Backlog::Receipts => &receipts_end,
         };
         request::internal(backlog.opcode(), &[start, &slices], now_ms)
     }
@@ -337,17 +375,28 @@ fn slices_for(written: u64, age_ms: u64) -> u16 {
     u16::try_from(1 + rows / SLICE_KEYS_MAX as u64).unwrap_or(u16::MAX).min(SLICES_MAX)
 }
 
-/// Calls `delete` for each slice of a request, for as long as it returns that rows are left. The
-/// number of slices is the request's second argument, and 1 without it.
+/// Returns the number of slices of a request. It is the second argument, and 1 without it.
+fn slice_count(args: Args<'_>) -> u16 {
+    let count = args.get(2).and_then(|count| count.try_into().ok()).map_or(1, u16::from_le_bytes);
+    count.min(SLICES_MAX)
+}
+
+/// Returns the position at which a request to delete receipts ends, and the most that it deletes.
+pub(super) fn receipts_extent(args: Args<'_>) -> Option<(u64, u64)> {
+    let end = u64::from_le_bytes(args.get(1)?.try_into().ok()?);
+    // A receipt has two rows.
+    Some((end, u64::from(slice_count(args)) * SLICE_KEYS_MAX as u64 / 2))
+}
+
+/// Calls `delete` for each slice of a request, for as long as it returns that rows are left.
 pub(super) fn in_slices(
     apply: &mut Apply<'_>,
     args: Args<'_>,
     mut delete: impl FnMut(&mut Apply<'_>, &mut Slice) -> Result<bool>,
 ) -> Result {
-    let count = args.get(2).and_then(|count| count.try_into().ok()).map_or(1, u16::from_le_bytes);
     let round_len_max = apply.changes.overlay.round_len() + REQUEST_LEN_MAX;
 
-    for _ in 0..count.min(SLICES_MAX) {
+    for _ in 0..slice_count(args) {
         let mut slice = apply.start_slice();
         if !delete(apply, &mut slice)? || apply.changes.overlay.round_len() >= round_len_max {
             break;

@@ -57,6 +57,11 @@ pub trait Host: Send + Sync {
         true
     }
 
+    /// Returns whether the user with this name and this creation still exists.
+    fn has_user(&self, _name: &str, _created: u64) -> bool {
+        true
+    }
+
     /// Counts an error that a script has received or returned.
     fn count_error(&self, _text: &str) {}
 
@@ -116,6 +121,13 @@ impl std::fmt::Debug for dyn Host {
 pub(super) struct NoHost;
 
 impl Host for NoHost {}
+
+/// Returns whether the user to whom [`Calls::set_user`] has given this id still exists.
+pub(super) fn has_user(host: &dyn Host, id: &[u8]) -> bool {
+    id.split_first_chunk().is_none_or(|(created, name)| {
+        host.has_user(&String::from_utf8_lossy(name), u64::from_le_bytes(*created))
+    })
+}
 
 /// The sender of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -244,7 +256,9 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
             // These requests are sent again or answered by the connection.
             Err(
                 Failure::Store(_)
-                | Failure::Refused(CommandError::Closed(_) | CommandError::NotBrief),
+                | Failure::Refused(
+                    CommandError::Closed(_) | CommandError::NotBrief | CommandError::Congested,
+                ),
             ) => return result,
             Err(Failure::Refused(error)) => Some(error),
         };

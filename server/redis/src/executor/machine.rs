@@ -4,6 +4,7 @@
 //! passes on what clients of this node wait for: events, messages and the replies of blocked
 //! commands.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -19,11 +20,12 @@ use super::watches::ReplicaWatches;
 use super::{Host, RedisExecutor, RoundLimits};
 use crate::acl::{SharedUsers, UserTable};
 use crate::clients::{Broker, Delivery, Message, Outlet, Relays, Waiters, key_changes, lock};
+use crate::clients::{FeedQueue, FeedQueues, Notice, SlotNotice, Window};
 use crate::encoding::databases::{self, Databases, Directory};
 use crate::encoding::head::Head;
 use crate::encoding::{DATA, ELEMENTS, REPLIES, key};
 use crate::error::malformed;
-use crate::slots::{Ledger, RowKey, Shard, SharedSlots};
+use crate::slots::{Ledger, RowKey, Shard, SharedSlots, Stage};
 use crate::state::apply::{KEYSPACES, State};
 use crate::state::cache::{Cache, Write};
 use crate::state::changed::{LIBRARIES, Listeners};
@@ -54,6 +56,10 @@ pub struct Shared {
     pub host: OnceLock<Box<dyn Host>>,
     /// The other nodes that follow this group's changes for their tracking clients.
     pub relays: Relays,
+    /// The nodes that follow this replica's events and messages for their subscribers.
+    pub(crate) feeds: FeedQueues,
+    /// Set by the server on a node of a cluster. The executor stops publishers while it is full.
+    pub window: Option<Window>,
     /// The blocked clients on this node.
     pub waiters: Arc<Waiters>,
     /// The number of times that a snapshot has replaced the state.
@@ -103,12 +109,20 @@ impl Shared {
         if !self.is_replicated {
             return;
         }
+        self.feeds.end();
 
         // In a sharded database, only the messages of shard channels come through the replica.
         match self.slots.ownership() {
             Some(slots) => self.broker.evict_slots(&slots.held()),
-            None => self.broker.cut_off(),
+            None => self.broker.cut_off_from_replica(),
         }
+    }
+
+    /// Starts a feed of everything that this replica delivers from now on.
+    pub fn open_feed(&self) -> Arc<FeedQueue> {
+        // With this lock, the ledger includes all changes of the slots that the feed will not show.
+        let _delivering = lock(&self.broadcasts);
+        self.feeds.open(self.slots.ownership().map(|_| slots_notice(&self.published.ledger())))
     }
 
     /// Takes a broadcast of the leader or the primary. Its messages are delivered once the round
@@ -137,7 +151,7 @@ impl Shared {
         let last = broadcasts.delivered;
         let mut messages = Vec::new();
         broadcasts.take(last, 0, &mut messages);
-        self.deliver(&Events::default(), &messages);
+        self.deliver(&Events::default(), &messages, &[]);
     }
 
     /// Drops the broadcasts that wait for rounds of a primary whose stream has ended. Those rounds
@@ -151,10 +165,17 @@ impl Shared {
         lock(&self.broadcasts).delivered
     }
 
-    fn deliver(&self, events: &Events, messages: &[Message]) {
+    fn deliver(&self, events: &Events, messages: &[Message], slots: &[SlotNotice]) {
+        if self.is_replicated && !self.feeds.is_empty() {
+            let wanted = (self.broker.flags(), self.slots.ownership().is_some());
+            self.feeds.push(wanted, events, messages, slots);
+        }
+
+        // The primary of a `REPLICAOF` replica knows nothing of its patterns.
+        let is_charged = || self.is_replicated || self.host().refusal(true).is_none();
         match self.outlet.get() {
             Some(outlet) => outlet.deliver(&self.broker, events, messages),
-            None => self.broker.deliver(events, messages),
+            None => self.broker.deliver(events, messages, is_charged),
         }
     }
 
@@ -168,10 +189,19 @@ impl Shared {
             shard: counters.shard,
             stamp: counters.stamp,
             usage: self.slots.table().clone(),
+            session_users: BTreeMap::new(),
             replies: lock(&self.sessions.0).clone(),
             users,
         }
     }
+}
+
+/// Describes the slots of a group for its feeds.
+fn slots_notice(ledger: &Ledger) -> Notice<'static> {
+    let sealed = ledger.outgoing().map_or(0, |outgoing| {
+        outgoing.id.saturating_sub((outgoing.stage == Stage::Copying).into())
+    });
+    Notice::Slots { sealed, open: ledger.open().clone() }
 }
 
 /// The sessions of numbered requests.
@@ -262,6 +292,26 @@ struct Pending {
     changed_rows: Vec<RowKey>,
     /// The slots that have left the group.
     left_slots: SlotSet,
+    slot_notices: Vec<SlotNotice>,
+}
+
+impl Pending {
+    /// Tells the feeds how a round has changed the slots. It has been installed, and its events and
+    /// messages begin at `start`.
+    fn note_slots(&mut self, before: &Ledger, after: &Ledger, start: (usize, usize)) {
+        for (source, incoming) in after.incoming() {
+            if incoming.stage == Stage::Moved && before.incoming().get(source) != Some(incoming) {
+                let notice = Notice::Opened { source: *source, id: incoming.id };
+                self.slot_notices.push(SlotNotice { events: start.0, messages: start.1, notice });
+            }
+        }
+
+        let notice = slots_notice(after);
+        if notice != slots_notice(before) {
+            let events = self.events.iter().len();
+            self.slot_notices.push(SlotNotice { events, messages: self.messages.len(), notice });
+        }
+    }
 }
 
 /// Installs the rounds of a [`RedisExecutor`].
@@ -385,6 +435,8 @@ impl Machine for RedisMachine {
         let listeners = self.shared.listeners.begin_round(index, entry.header.time_ms);
         let mut databases = None;
         let first_event = self.pending.events.iter().len();
+        let first_message = self.pending.messages.len();
+        let mut old_ledger = None;
         let mut put_rows = 0;
         for change in round {
             match change? {
@@ -413,6 +465,7 @@ impl Machine for RedisMachine {
                     let Shared { slots, directory, .. } = &*self.shared;
                     let shard =
                         Shard::install(self.counters.shard.as_ref(), bytes, slots, directory)?;
+                    old_ledger = self.counters.shard.as_ref().map(|old| old.ledger.clone());
                     self.replace_shard(Some(shard));
                 }
                 Change::Usage(slot, usage) => self.shared.slots.table().set(slot, usage),
@@ -423,6 +476,9 @@ impl Machine for RedisMachine {
                 Change::Session(stamp, request) => {
                     lock(&self.shared.sessions.0).replay(Index(stamp), request);
                     self.counters.stamp = self.counters.stamp.max(stamp);
+                }
+                Change::SessionClosed(session) => {
+                    lock(&self.shared.sessions.0).replay_close(session);
                 }
                 Change::Growth => {}
                 Change::Writer(token, start, end) => {
@@ -446,12 +502,16 @@ impl Machine for RedisMachine {
                     messages.push(Message { index, position, topic, channel, payload });
                 }
                 Change::Delivery(ticket, position, reply) => {
-                    if self.shared.waiters.contains(ticket) {
+                    // Another node may ask for the reply, if it cannot install this entry.
+                    if self.shared.is_replicated || self.shared.waiters.contains(ticket) {
                         let delivery = Delivery { position, reply: reply.to_vec(), index };
                         self.pending.deliveries.push((ticket, delivery));
                     }
                 }
             }
+        }
+        if let Some((before, after)) = old_ledger.zip(self.counters.shard.as_ref()) {
+            self.pending.note_slots(&before, &after.ledger, (first_event, first_message));
         }
         self.shared.tally.count_writes(put_rows, entry.command.len());
         if let Some(bytes) = databases {
@@ -473,6 +533,7 @@ impl Machine for RedisMachine {
         self.shared.published.publish(&self.counters);
         self.shared.directory.publish(&self.counters.databases);
 
+        let slot_notices = std::mem::take(&mut self.pending.slot_notices);
         let Shared { broker, waiters, directory, restores, .. } = &*self.shared;
         let Pending { events, writers, messages, deliveries, left_slots, .. } = &mut self.pending;
         if broker.tracking().counts().clients > 0 || !self.shared.relays.is_empty() {
@@ -485,7 +546,7 @@ impl Machine for RedisMachine {
         let mut broadcasts = lock(&self.shared.broadcasts);
         broadcasts.delivered = self.counters.round;
         broadcasts.take(self.counters.round, events.iter().len(), messages);
-        self.shared.deliver(events, messages);
+        self.shared.deliver(events, messages, &slot_notices);
         drop(broadcasts);
 
         if !left_slots.is_empty() {
@@ -541,6 +602,7 @@ impl Machine for RedisMachine {
         self.pending.events.truncate(0);
         self.pending.writers.clear();
         self.pending.messages.clear();
+        self.pending.slot_notices.clear();
         lock(&self.shared.replica_watches).restored(self.counters.round);
         if let Some(outlet) = self.shared.outlet.get() {
             (outlet.restored)(self.counters.round);
@@ -554,6 +616,9 @@ impl Machine for RedisMachine {
         self.counters.restores = self.shared.restores.fetch_add(1, Ordering::AcqRel) + 1;
         self.shared.directory.publish(&self.counters.databases);
         self.shared.published.publish(&self.counters);
+
+        // This includes the feeds that were opened meanwhile, and have begun with the old slots.
+        self.shared.feeds.end();
         Ok(())
     }
 }

@@ -12,6 +12,8 @@
 //! A request is atomic. If it exceeds its budget, panics, is killed or needs the disk, it is undone
 //! and the other requests of the round are not affected.
 //!
+//! A request that carries a [receipt](crate::request::Receipt) is executed at most once.
+//!
 //! The executor has no threads and no clock. [`Host`] supplies what it needs from the server.
 
 mod blocked;
@@ -20,6 +22,7 @@ pub mod expiry;
 mod host;
 pub mod machine;
 mod protocol;
+mod receipts;
 mod slots;
 #[cfg(test)]
 mod tests;
@@ -43,6 +46,7 @@ pub use protocol::{
     OPCODE_COMMAND, OPCODE_RELEASE, OPCODE_TRANSACTION, OPCODE_WATCH, REPORTS_WRITTEN, Stop,
     Transaction, commands, take_written,
 };
+use receipts::Attempt;
 pub use slots::run_without_rows;
 pub use watches::watched_len;
 use watches::{WatchedKey, Watches};
@@ -99,6 +103,8 @@ pub struct RoundLimits {
     /// by one, because the engine keeps a range tombstone in memory until its rows are compacted
     /// away.
     pub single_deletions: usize,
+    /// The milliseconds for which the outcome of a request with a receipt is kept.
+    pub receipt_lifetime_ms: u64,
 }
 
 impl Default for RoundLimits {
@@ -108,6 +114,7 @@ impl Default for RoundLimits {
             entry_len: ENTRY_WRITE_LEN_MAX,
             part_len: 1 << 20,
             single_deletions: 128,
+            receipt_lifetime_ms: 60_000,
         }
     }
 }
@@ -227,6 +234,8 @@ struct Draft {
     is_disk_full: bool,
     /// The envelope of the request that is being executed, or the default between requests.
     envelope: Envelope,
+    /// Whether that request [can be repeated](Request::can_be_repeated).
+    is_repeatable: bool,
     /// The budget for the next call of [`run`](Self::run).
     budget: Budget,
     /// The steps that the last call has taken.
@@ -245,6 +254,7 @@ impl Draft {
             publications: 0,
             is_disk_full,
             envelope: Envelope::default(),
+            is_repeatable: false,
             budget: Budget::default(),
             steps: 0,
         }
@@ -258,24 +268,33 @@ impl Draft {
         reply: &mut Reply<'_>,
         action: impl FnOnce(&mut Calls<'_, '_, '_>, &mut Reply<'_>) -> Result,
     ) -> Result {
-        let Envelope { tracker, is_proxied, .. } = self.envelope;
+        let Envelope { opcode, tracker, is_proxied, .. } = self.envelope;
         let budget = std::mem::take(&mut self.budget);
         let Self { shared, state, overlay, effects, .. } = self;
         let host = shared.host();
         // On a replica, the cache can be ahead of the view.
         let may_write = host.refusal(true).is_none();
         let cache = may_write.then_some(&shared.cache);
+        let has_user = |id: &[u8]| host::has_user(host, id);
         let mut apply =
             Apply::new(Layered { overlay, base }, state, effects, cache, header, budget);
+        apply.has_user = &has_user;
         apply.broker = Some(&shared.broker);
+        apply.window = shared.window.as_ref().filter(|_| self.is_repeatable);
+        apply.is_proxied = is_proxied;
         apply.is_disk_full = self.is_disk_full;
         apply.single_deletions = shared.limits.single_deletions;
 
         let mut expired = 0;
         let first_event = apply.effects.events.iter().len();
+        let first_message = apply.effects.messages().len();
         let mut reads = (tracker != 0).then(UndeclaredReads::default);
         apply.atomically(reply, |apply, reply| {
             action(&mut Calls::new(apply, host, reads.as_mut(), is_proxied), reply)?;
+            if matches!(opcode, OPCODE_COMMAND | OPCODE_TRANSACTION) {
+                let events = apply.effects.events.starting_at(first_event);
+                shared.broker.charge_for_events(events, |more| apply.count_comparisons(more))?;
+            }
             if may_write && !host.is_paused() {
                 expired = apply.delete_expired(Hash::delete_expired_in_passing)?;
                 for (database, name) in apply.take_long_strings() {
@@ -287,6 +306,10 @@ impl Draft {
             Ok(())
         })?;
         self.steps = apply.budget().steps();
+        if let Some(window) = &shared.window {
+            let messages = &effects.messages()[first_message..];
+            messages.iter().for_each(|one| window.add(one.channel.len() + one.payload.len()));
+        }
         match reads {
             Some(reads) if may_write => reads.log(tracker, first_event, effects),
             Some(reads) => reads.give_up(tracker, shared.broker.tracking()),
@@ -399,13 +422,24 @@ impl RedisExecutor {
             let publications = self.draft.publications;
             let decoded = Request::decode(work, position, protocol, &mut spans);
             let is_brief = decoded.is_some_and(|request| request.envelope.is_brief);
+            let start = bytes.len();
+            let mut attempt = decoded.and_then(|request| Attempt::of(&request.envelope));
             let result = decoded.ok_or_else(malformed_request).and_then(|request| {
                 let must_wait = work.must_wait && position == 0 || !request.can_be_repeated();
-                let client = request.origin.map_or(request.envelope.client, |_| 0);
-                self.draft.shared.kill_switch.begin(client);
+                let view = if must_wait { base } else { in_memory };
+                // This precedes every check, because the request may have passed them before.
+                if let Some(copy) = attempt
+                    && self.answer_from_receipt(view, request, copy, bytes)?
+                {
+                    attempt = None;
+                    return Ok(None);
+                }
+
+                self.draft.shared.kill_switch.begin_from(request.origin, request.envelope.client);
                 self.draft.budget = request.budget(must_wait, &self.draft.shared);
                 self.draft.envelope = request.envelope;
-                self.execute_request(if must_wait { base } else { in_memory }, request, bytes)
+                self.draft.is_repeatable = request.can_be_repeated();
+                self.execute_request(view, request, bytes)
             });
             self.draft.envelope = Envelope::default();
             self.draft.budget = Budget::default();
@@ -414,6 +448,7 @@ impl RedisExecutor {
             let stop = match result {
                 Ok(stop) => stop,
                 Err(Failure::Refused(CommandError::Closed(closed))) => Some(Stop::Closed(closed)),
+                Err(Failure::Refused(CommandError::Congested)) => Some(Stop::Congested),
                 // The group parks the proposal as for a load. After a few such attempts it runs on
                 // the executor's own thread, with `must_wait`.
                 Err(Failure::Refused(CommandError::NotBrief)) => {
@@ -426,6 +461,10 @@ impl RedisExecutor {
                 Err(Failure::Store(Error::NotInMemory(miss))) => return Ok((progress, Some(miss))),
                 Err(Failure::Store(error)) => return Err(error),
             };
+            if let (Some(attempt), None) = (attempt, stop) {
+                let has_written = before != self.draft.changes;
+                attempt.record(&mut self.draft, &bytes[start..], has_written, self.time_ms);
+            }
             progress.executed += 1;
             progress.has_written |= before != self.draft.changes;
             if self.draft.publications != publications
@@ -447,6 +486,24 @@ impl RedisExecutor {
         }
         self.spans = spans;
         Ok((progress, None))
+    }
+
+    /// Appends the reply and returns true if a request with a receipt must not be executed.
+    fn answer_from_receipt(
+        &mut self,
+        base: &dyn Read,
+        request: Request<'_>,
+        attempt: Attempt,
+        replies: &mut Vec<u8>,
+    ) -> Result<bool, Error> {
+        let reply = &mut Reply::new(replies, request.protocol);
+        let is_answered = attempt.answer(&self.draft, base, &mut self.blocked, reply)?;
+
+        let Envelope { opcode, ticket, .. } = request.envelope;
+        if is_answered && opcode == OPCODE_TRANSACTION && ticket != 0 {
+            self.end_watch(ticket);
+        }
+        Ok(is_answered)
     }
 
     /// Executes one request and appends its reply, unless it returns a stop or an error.
@@ -471,6 +528,14 @@ impl RedisExecutor {
                 self.end_watch(ticket);
                 reply.integer(self.blocked.cancel(ticket).into());
             }
+            expiry::OPCODE_EXPIRE_RECEIPTS => {
+                let extent = expiry::receipts_extent(args).ok_or_else(malformed_request)?;
+                let changes = self.draft.changes;
+                receipts::expire(&mut self.draft, base, &self.blocked, extent, self.time_ms)?;
+                if self.draft.changes != changes {
+                    self.draft.shared.tally.count_progress(expiry::OPCODE_EXPIRE_RECEIPTS);
+                }
+            }
             opcode => {
                 let mut swept = 0;
                 let changes = self.draft.changes;
@@ -483,7 +548,7 @@ impl RedisExecutor {
                         }
                         expiry::OPCODE_RECLAIM_KEYS => expiry::reclaim_keys(apply, args),
                         expiry::OPCODE_RECLAIM_ELEMENTS => expiry::reclaim_elements(apply, args),
-                        acl::OPCODE_SET_USER | acl::OPCODE_DELETE_USERS => {
+                        acl::OPCODE_SET_USER..=acl::OPCODE_UNSET_SETTINGS => {
                             if let Some(text) = calls.host.refusal(true) {
                                 return refuse(text);
                             }
@@ -593,6 +658,10 @@ impl RedisExecutor {
         let reservation = request.origin.map(|_| host.reserve_for_peer(blocking.held_len(args)));
         let args = OwnedArgs::new(args.from(0));
         let reservation = reservation.transpose()?.flatten();
+        let attempt = Attempt::of(&request.envelope);
+        if let Some(attempt) = attempt {
+            attempt.record_wait(&mut self.draft, ticket);
+        }
         self.blocked.add(Waiter {
             ticket,
             origin: request.origin,
@@ -604,6 +673,7 @@ impl RedisExecutor {
             command,
             args,
             request: blocking,
+            attempt,
             serial: self.serial,
             _reservation: reservation,
             is_evicted: false.into(),
@@ -653,9 +723,13 @@ impl RedisExecutor {
             Ok(())
         });
 
-        // A transaction that needs the disk or more steps runs again, and must find its watch then.
-        let runs_again =
-            matches!(result, Err(Failure::Store(_) | Failure::Refused(CommandError::NotBrief)));
+        // A transaction that needs the disk, more steps or room for its messages runs again, and
+        // must find its watch then.
+        let runs_again = matches!(
+            result,
+            Err(Failure::Store(_)
+                | Failure::Refused(CommandError::NotBrief | CommandError::Congested))
+        );
         if ticket != 0 && !runs_again {
             self.end_watch(ticket);
         }
@@ -872,6 +946,9 @@ impl RedisExecutor {
 
     fn deliver(&mut self, waiter: &Waiter, reply: &[u8]) {
         self.draft.effects.log(Change::Delivery(waiter.ticket, waiter.position, reply));
+        if let Some(attempt) = waiter.attempt.filter(|_| !reply.is_empty()) {
+            attempt.record(&mut self.draft, reply, true, self.time_ms);
+        }
         self.draft.changes += 1;
         self.blocked.finish(waiter.ticket, self.serial, self.last_round() + 1);
     }

@@ -100,6 +100,9 @@ pub enum Stop {
     LargeRead,
     /// Nothing was executed, because `CLIENT PAUSE` holds back writes. Send it again later.
     Paused,
+    /// Nothing was executed, because the request publishes and the leader's
+    /// [window](crate::clients::Window) is full. Send it again when that has room.
+    Congested,
 }
 
 impl Stop {
@@ -113,6 +116,7 @@ impl Stop {
             Self::NoScript => replies.push(b'S'),
             Self::LargeRead => replies.push(b'R'),
             Self::Paused => replies.push(b'P'),
+            Self::Congested => replies.push(b'W'),
         }
     }
 
@@ -127,6 +131,7 @@ impl Stop {
             [.., b'S'] => (Self::NoScript, 1),
             [.., b'R'] => (Self::LargeRead, 1),
             [.., b'P'] => (Self::Paused, 1),
+            [.., b'W'] => (Self::Congested, 1),
             _ => return None,
         };
         replies.truncate(replies.len() - len);

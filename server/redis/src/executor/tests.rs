@@ -99,6 +99,23 @@ fn with_scripts() -> Fixture {
 }
 
 #[test]
+fn a_full_window_stops_only_the_requests_that_publish() {
+    let mut shared = Shared::default();
+    shared.window = Some(crate::clients::Window::default());
+    let mut fixture = Fixture::of(shared);
+    check(&mut fixture, &[("publish c <3000000*x>", ":0"), ("publish c short", ":0")]);
+
+    let transaction = request(&format!("multi 7 incr n, publish c {}", "x".repeat(2000)));
+    let mut replies = fixture.submit(&[request("watch 7 k"), transaction.clone()]);
+    assert_eq!(Stop::take(&mut replies), Some(Stop::Congested));
+    check(&mut fixture, &[("incr n", ":1")]);
+
+    let window = fixture.shared.window.as_ref().unwrap();
+    window.confirm(window.end());
+    assert_eq!(flatten(&fixture.submit(&[transaction])), "*2 :2 :0");
+}
+
+#[test]
 fn a_panic_undoes_only_its_request() {
     let mut fixture = with_scripts();
     let lines = ["incr n", "eval panic 0", "incr n", "evalsha x 0", "incr n"];

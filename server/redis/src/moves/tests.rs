@@ -18,7 +18,7 @@ use super::mover::Mover;
 use crate::clients::{Subscriber, Topic};
 use crate::commands::{Handler, table};
 use crate::encoding::slot::slot_of;
-use crate::encoding::{DATA, ELEMENTS, EXPIRY};
+use crate::encoding::{DATA, ELEMENTS, EXPIRY, REPLIES};
 use crate::executor::expiry::ActiveExpiry;
 use crate::executor::machine::{RedisMachine, Shared};
 use crate::executor::{RedisExecutor, Stop};
@@ -26,7 +26,7 @@ use crate::resp::{Protocol, Reply};
 use crate::slots::{Answer, Step, Usage};
 use crate::state::apply::KEYSPACES;
 use crate::state::reader::{Reader, Source, keys_in_slot};
-use crate::tests::fixture::{flatten, request, run_round, with_args};
+use crate::tests::fixture::{copies, flatten, request, run_round, with_args};
 use crate::tests::runner::{self, Subject};
 
 const NOW_MS: u64 = 1_000_000;
@@ -365,6 +365,20 @@ fn blocked_clients_and_shard_subscribers_learn_that_their_slot_has_left() {
     let mut bytes = Vec::new();
     subscriber.take(&mut Reply::new(&mut bytes, Protocol::Resp2), usize::MAX);
     assert_eq!(flatten(&bytes), "*3 $12 sunsubscribe $1 a :1");
+}
+
+#[test]
+fn a_write_is_answered_from_its_receipt_after_its_slot_has_moved() {
+    let (source, target) = pair();
+    let [first, repeated] = copies(1, NOW_MS, "incr a");
+    assert_eq!(flatten(&source.apply(&first)), ":1");
+    assert!(Move::new(5, &source, &target, 1).finish());
+    assert_eq!(flatten(&source.apply(&repeated)), ":1");
+
+    let [_, repeated] = copies(2, NOW_MS, "incr a");
+    assert!(matches!(Stop::take(&mut source.apply(&repeated)), Some(Stop::Closed(_))));
+    assert_eq!(target.db.view().range(REPLIES, Range::all()).count(), 0);
+    target.check(&[("incr a", ":2")]);
 }
 
 #[test]

@@ -25,13 +25,73 @@ pub fn matches(pattern: &[u8], text: &[u8], ignores_case: bool) -> bool {
 ///
 /// If it gives up, or `charge` fails.
 pub fn try_matches(
+    pattern: &[u8],
+    text: &[u8],
+    ignores_case: bool,
+    charge: impl FnMut(usize) -> Result<(), CommandError>,
+) -> Result<bool, CommandError> {
+    let comparisons_max = COMPARISONS_MIN + COMPARISONS_PER_BYTE * text.len();
+    matches_within(pattern, text, ignores_case, comparisons_max, charge)
+}
+
+/// Like [`try_matches`], but only `charge` limits the work.
+pub(crate) fn matches_at_any_cost(
+    pattern: &[u8],
+    text: &[u8],
+    charge: impl FnMut(usize) -> Result<(), CommandError>,
+) -> Result<bool, CommandError> {
+    matches_within(pattern, text, false, usize::MAX, charge)
+}
+
+/// Returns an upper bound on the comparisons of a match with any text of `len` bytes.
+pub(crate) fn comparisons_max(pattern: &[u8], len: usize) -> usize {
+    // The part before the first star is tried only once.
+    let mut rest = pattern;
+    while !matches!(rest, [] | [b'*', ..]) {
+        rest = match_one(rest, 0, |byte| byte).1;
+    }
+
+    let mut per_byte = 0;
+    while let [b'*', part @ ..] = rest {
+        let (comparisons, after) = measure_part(part);
+        per_byte = comparisons.max(per_byte);
+        rest = after;
+    }
+    pattern.len() + 1 + per_byte * len
+}
+
+/// Returns how often the search for the part up to the next star can compare one byte of a text,
+/// and the rest of the pattern.
+///
+/// Each attempt that reaches the byte compares it once. Two attempts overlap only if the later one
+/// starts at a byte that the earlier one has matched with one of its further elements.
+fn measure_part(part: &[u8]) -> (usize, &[u8]) {
+    let first = match part {
+        [] | [b'*', ..] => return (0, part),
+        [b'?' | b'[', ..] => None,
+        [b'\\', literal, ..] | [literal, ..] => Some(*literal),
+    };
+
+    let mut rest = part;
+    let mut attempts = 1;
+    let mut widest = 0;
+    while !matches!(rest, [] | [b'*', ..]) {
+        let (is_same, after) = match_one(rest, first.unwrap_or(0), |byte| byte);
+        attempts += usize::from(is_same || first.is_none());
+        widest = widest.max(rest.len() - after.len());
+        rest = after;
+    }
+    ((attempts * widest).min(part.len() - rest.len() + 1), rest)
+}
+
+fn matches_within(
     mut pattern: &[u8],
     mut text: &[u8],
     ignores_case: bool,
+    mut left: usize,
     mut charge: impl FnMut(usize) -> Result<(), CommandError>,
 ) -> Result<bool, CommandError> {
     let fold = |byte: u8| if ignores_case { byte.to_ascii_lowercase() } else { byte };
-    let mut left = COMPARISONS_MIN + COMPARISONS_PER_BYTE * text.len();
     let mut comparisons = 0;
     // The pattern after the last star, and the text after the part that this star matches.
     let mut star = None;
@@ -133,6 +193,27 @@ mod tests {
         }
         assert!(matches(b"MAX*", b"maxmemory", true));
         assert!(!matches(b"MAX*", b"maxmemory", false));
+    }
+
+    #[test]
+    fn no_text_takes_more_comparisons_than_the_bound_of_its_pattern() {
+        let elements = ["a", "b", "*", "?", "[ab]", "\\a"];
+        let texts = ["a", "ab", "aab", "b"].map(|part| part.repeat(30));
+        for number in 0..elements.len().pow(5) {
+            let element = |at| elements[number / elements.len().pow(at) % elements.len()];
+            let pattern: String = (0..5).map(element).collect();
+            for text in &texts {
+                let mut total = 0;
+                let charge = |more| {
+                    total += more;
+                    Ok(())
+                };
+                matches_at_any_cost(pattern.as_bytes(), text.as_bytes(), charge).unwrap();
+                assert!(total <= comparisons_max(pattern.as_bytes(), text.len()), "{pattern}");
+            }
+        }
+        assert_eq!(comparisons_max(b"user:*", 100), 7);
+        assert_eq!(comparisons_max(b"*:1234:*", 100), 309);
     }
 
     #[test]

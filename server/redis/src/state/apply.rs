@@ -7,7 +7,7 @@
 //! even after it has written rows or part of its reply.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use strandline_disk::canary;
@@ -19,8 +19,8 @@ use strandline_replication::Request;
 use strandline_replication::group::ReplyCache;
 
 use super::budget::{
-    Budget, ELEMENT_OVERHEAD, ENTRY_REPLY_LEN_MAX, ENTRY_WRITE_LEN_MAX, NEW_ROWS_LEN_MAX, Slice,
-    Store,
+    Budget, COMPARISON_STEPS, ELEMENT_OVERHEAD, ENTRY_REPLY_LEN_MAX, ENTRY_WRITE_LEN_MAX,
+    NEW_ROWS_LEN_MAX, PATTERN_COMPARISONS_MAX, Slice, Store,
 };
 use super::cache::{Cache, Found};
 use super::collection::Collection;
@@ -28,7 +28,7 @@ use super::events::{Event, EventClass, Events};
 use super::overlay::{Layered, ROW_OVERHEAD};
 use super::reader::{Lookups, Reader, Source};
 use super::round::Change;
-use crate::clients::{Broker, Message, Topic};
+use crate::clients::{Broker, Message, Topic, Window};
 use crate::encoding::databases::Databases;
 use crate::encoding::head::{self, Head, Kind};
 use crate::encoding::number::{ordered, split_ordered};
@@ -42,6 +42,12 @@ use crate::slots::{Closed, Ownership, Shard, Usage, UsageChange, UsageTable};
 pub const KEYSPACES: [(&str, KeyspaceId); 3] =
     [("expiry", EXPIRY), ("replies", REPLIES), ("elements", ELEMENTS)];
 
+/// The memory that a row takes in the overlay, in addition to its size in the entry.
+const ROW_MEMORY: usize = 160;
+/// [`ROW_MEMORY`] is not counted for this many rows of a request, so that a server with very little
+/// memory still takes a write of a few megabytes.
+const UNCOUNTED_ROWS: usize = 1 << 16;
+
 /// The executor's copy of the replicated state that is kept in memory and not in rows.
 #[derive(Debug)]
 pub struct State {
@@ -52,6 +58,8 @@ pub struct State {
     /// Increases with each use of a session and each change to the users, and dates them.
     pub(crate) stamp: u64,
     pub(crate) usage: UsageTable,
+    /// The [user](Apply::user_id) of each open session whose row has been read for an eviction.
+    pub(crate) session_users: BTreeMap<u64, Vec<u8>>,
     /// The sessions of numbered requests.
     pub(crate) replies: ReplyCache,
     /// The encoded table of users.
@@ -87,6 +95,11 @@ impl Effects {
     /// Returns the part of [`len`](Self::len) that must be logged even if nothing else changes.
     pub(crate) fn durable_len(&self) -> usize {
         self.len() - self.messages_len
+    }
+
+    /// Returns the published messages, in order.
+    pub(crate) fn messages(&self) -> &[Message] {
+        &self.messages
     }
 
     /// Returns whether a row belongs to a collection that the last request has created.
@@ -134,9 +147,17 @@ pub struct Apply<'a> {
     pub random: Random,
     /// The subscribers that `PUBLISH` counts in its reply.
     pub broker: Option<&'a Broker>,
+    /// The window that must have room for the request's messages.
+    pub(crate) window: Option<&'a Window>,
+    /// Whether the client takes a sharded database for one server.
+    pub(crate) is_proxied: bool,
+    /// The comparisons with the patterns of subscribers so far.
+    comparisons: Cell<usize>,
     /// The creation and the name of the user who has sent the request, if that has a script, is
     /// numbered or may block. Otherwise it is empty.
     pub(crate) user_id: Vec<u8>,
+    /// Returns whether the user with such an id still exists.
+    pub(crate) has_user: &'a dyn Fn(&[u8]) -> bool,
     /// Whether requests that may add data are refused.
     pub(crate) is_disk_full: bool,
     /// The most consecutive rows of garbage that are deleted one by one, and not as a range.
@@ -149,6 +170,8 @@ pub struct Apply<'a> {
     /// collections.
     round_len_max: usize,
     new_rows_len: usize,
+    /// The number of rows that this request has added to the round.
+    row_count: usize,
     /// The databases and keys that were found to have expired, or to have expired fields.
     expired: RefCell<Vec<(usize, Vec<u8>)>>,
     /// The databases and keys of long strings that were read in part.
@@ -214,6 +237,7 @@ impl<'a> Apply<'a> {
 
         Self {
             new_rows_len: 0,
+            row_count: 0,
             round_len_max: changes.overlay.round_len() + effects.len() + ENTRY_WRITE_LEN_MAX,
             changes,
             state,
@@ -222,7 +246,11 @@ impl<'a> Apply<'a> {
             time_ms: header.time_ms,
             random: Random::new(header.seed),
             broker: None,
+            window: None,
+            is_proxied: false,
+            comparisons: Cell::new(0),
             user_id: Vec::new(),
+            has_user: &|_| true,
             is_disk_full: false,
             single_deletions: 0,
             cache,
@@ -260,6 +288,7 @@ impl<'a> Apply<'a> {
         let messages_len = self.effects.messages_len;
 
         let new_rows_len = self.new_rows_len;
+        let row_count = self.row_count;
         reply.set_limit(ENTRY_REPLY_LEN_MAX);
         // Everything that a handler can change is restored below, so nothing stays half done.
         let result = catch_unwind(AssertUnwindSafe(|| action(self, reply))).unwrap_or_else(|_| {
@@ -282,6 +311,7 @@ impl<'a> Apply<'a> {
         self.effects.messages.truncate(messages);
         self.effects.messages_len = messages_len;
         self.new_rows_len = new_rows_len;
+        self.row_count = row_count;
         result
     }
 
@@ -340,6 +370,20 @@ impl<'a> Apply<'a> {
         }
         self.expired.get_mut().clear();
         Ok(count)
+    }
+
+    /// Returns whether the subscribers that the client sees are those of all nodes.
+    pub(crate) fn covers_all_nodes(&self) -> bool {
+        self.is_proxied || self.ownership().is_none()
+    }
+
+    /// Charges the request for comparisons with the patterns of subscribers. The delivery of its
+    /// messages repeats them and cannot be stopped, so they have a limit of their own.
+    pub(crate) fn count_comparisons(&self, count: usize) -> Result<(), CommandError> {
+        self.comparisons.set(self.comparisons.get() + count);
+        let unit = "comparisons with the patterns of subscribers";
+        check_size(self.comparisons.get(), PATTERN_COMPARISONS_MAX, unit)?;
+        self.budget.count_steps(count * COMPARISON_STEPS)
     }
 
     /// Publishes a message when the replies of the round are released.
@@ -739,7 +783,9 @@ impl<'a> Apply<'a> {
             .count_row(key.len() + value.map_or(0, |parts| parts[0].len() + parts[1].len()))?;
 
         let before = self.changes.overlay.round_len();
+        let rows_before = self.changes.overlay.round_rows();
         self.changes.overlay.write(keyspace, key, value);
+        self.row_count += self.changes.overlay.round_rows() - rows_before;
         if self.changes.overlay.round_len() > before {
             self.budget.note_progress();
         }
@@ -749,9 +795,15 @@ impl<'a> Apply<'a> {
         Ok(self.check_round_len()?)
     }
 
+    /// Returns the memory of the request's rows. It leaves out the bytes of those outside new
+    /// collections, which have a fixed limit.
+    pub(crate) fn rows_len(&self) -> usize {
+        self.new_rows_len + self.row_count.saturating_sub(UNCOUNTED_ROWS) * ROW_MEMORY
+    }
+
     fn check_round_len(&self) -> Result<(), CommandError> {
         check_size(self.new_rows_len, NEW_ROWS_LEN_MAX, "bytes in new collections")?;
-        self.budget.check_held(self.new_rows_len)?;
+        self.budget.check_held(self.rows_len())?;
 
         let len = self.changes.overlay.round_len() + self.effects.len();
         let error = CommandError::OverBudget { limit: ENTRY_WRITE_LEN_MAX, unit: "bytes written" };

@@ -51,11 +51,17 @@ pub(crate) const ROW_STEPS: usize = 256;
 pub(crate) const BYTES_PER_STEP: usize = 16;
 /// The steps for comparing a byte with an element of a pattern.
 pub(crate) const COMPARISON_STEPS: usize = 4;
+/// The most comparisons of one request with the patterns of subscribers. They take about a second.
+pub(crate) const PATTERN_COMPARISONS_MAX: usize = 1 << 28;
 /// A scan charges its budget after it has skipped this many tombstones.
 const CHARGED_TOMBSTONES: usize = 256;
 
 /// The memory that an element takes in a list or a table, in addition to its bytes.
 pub(crate) const ELEMENT_OVERHEAD: usize = 48;
+
+/// The memory that a collected element takes in addition to its bytes: its entry in a vector or a
+/// hash table that is growing, and the rounding of its allocation.
+const COLLECTED_OVERHEAD: usize = 80;
 
 /// Returns whether a read that was given little memory, and has failed, may succeed with more.
 pub fn needs_more_memory(error: &CommandError) -> bool {
@@ -75,6 +81,8 @@ pub struct Budget {
     steps_max: usize,
     /// The most bytes that the request may hold in memory, whatever the fixed limits allow.
     held_len_max: usize,
+    /// The bytes of the request's rows, and of what its current command has collected.
+    held_len: Cell<usize>,
     /// Whether the command holds everything that it reads.
     is_collecting: Cell<bool>,
     switch: Option<KillSwitch>,
@@ -93,6 +101,7 @@ impl Budget {
             steps: Cell::new(0),
             steps_max,
             held_len_max: usize::MAX,
+            held_len: Cell::new(0),
             is_collecting: Cell::new(false),
             switch: None,
         }
@@ -109,16 +118,62 @@ impl Budget {
         Self { switch: Some(switch.clone()), ..Self::with_steps(STEPS_MAX) }
     }
 
-    /// Lets the request hold at most `len` bytes in new collections, or in what it
-    /// [collects](Self::set_collecting).
+    /// Lets the request hold at most `len` bytes in its rows, and in what a command collects.
     #[must_use]
     pub fn holding_at_most(self, len: usize) -> Self {
         Self { held_len_max: len, ..self }
     }
 
-    /// Says whether the next command holds everything that it reads until it has replied.
-    pub fn set_collecting(&self, is_collecting: bool) {
+    /// Forgets what the last command has collected, and says whether the next one holds everything
+    /// that it reads. The rows of the request take `rows_len` bytes.
+    pub fn begin_command(&self, rows_len: usize, is_collecting: bool) {
+        self.held_len.set(rows_len);
+        self.set_collecting(is_collecting);
+    }
+
+    /// Says whether the command holds everything that it reads from now on. One that keeps only a
+    /// part turns this off, and [holds](Self::hold) that part.
+    pub(crate) fn set_collecting(&self, is_collecting: bool) {
         self.is_collecting.set(is_collecting);
+    }
+
+    /// Counts an element of `len` bytes that the command keeps until it ends, or
+    /// [releases](Self::release) it.
+    pub(crate) fn hold(&self, len: usize) -> Result<(), CommandError> {
+        self.held_len.update(|held_len| held_len + len + COLLECTED_OVERHEAD);
+        self.check_room(0)
+    }
+
+    /// Undoes [`hold`](Self::hold).
+    pub(crate) fn release(&self, len: usize) {
+        self.held_len.update(|held_len| held_len - len - COLLECTED_OVERHEAD);
+    }
+
+    /// Collects and [holds](Self::hold) elements, whose lengths `len_of` returns.
+    ///
+    /// A command that turns them into rows must drop each as it goes. The rows have their own
+    /// check, so both together would take up to twice the limit.
+    pub(crate) fn collect<T>(
+        &self,
+        elements: impl Iterator<Item = Result<T>>,
+        len_of: impl Fn(&T) -> usize,
+    ) -> Result<Vec<T>> {
+        let hold = |element: Result<T>| -> Result<T> {
+            let element = element?;
+            self.hold(len_of(&element))?;
+            Ok(element)
+        };
+        elements.map(hold).collect()
+    }
+
+    /// Returns the bytes that the request holds.
+    pub fn held_len(&self) -> usize {
+        self.held_len.get()
+    }
+
+    /// Fails with [`NO_MEMORY`] if the request may not hold `len` more bytes.
+    pub(crate) fn check_room(&self, len: usize) -> Result<(), CommandError> {
+        self.check_held(self.held_len.get() + len)
     }
 
     /// Fails with [`NO_MEMORY`] if the request may not hold `len` bytes.
@@ -159,7 +214,8 @@ impl Budget {
         self.bytes.set(self.bytes.get() + len);
         check_size(self.bytes.get(), READ_LEN_MAX, "bytes read")?;
         if self.is_collecting.get() {
-            self.check_held(self.bytes.get())?;
+            self.held_len.update(|held_len| held_len + len);
+            self.check_room(0)?;
         }
 
         if len > 0 {
@@ -253,11 +309,6 @@ impl Budget {
         // The keys of the rows count too, and so do rows that are not part of the reply.
         let len = reply_len.saturating_mul(2).clamp(1 << 20, READ_LEN_MAX);
         self.bytes.set(READ_LEN_MAX - len);
-    }
-
-    /// Returns the bytes that have been counted.
-    pub fn counted_len(&self) -> usize {
-        self.bytes.get()
     }
 }
 

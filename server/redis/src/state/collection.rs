@@ -13,7 +13,7 @@
 
 use std::ops::Bound;
 
-use strandline_engine::{Direction, Range, Read, Value};
+use strandline_engine::{Direction, Pair, Range, Read, Value};
 
 use crate::encoding::head::{Head, Kind};
 use crate::encoding::number::{
@@ -281,8 +281,10 @@ impl Collection {
     ) -> Result<Self> {
         let mut copy = Self { len: self.len, meta: self.meta.clone(), ..Self::new(self.kind) };
         for range in ranges {
-            let rows: Vec<_> = self.range(apply, range).collect::<Result<_>>()?;
-            rows.iter().try_for_each(|(row_key, value)| copy.put(apply, row_key, value))?;
+            let len_of = |(row_key, value): &Pair| row_key.len() + value.len();
+            for (row_key, value) in apply.budget().collect(self.range(apply, range), len_of)? {
+                copy.put(apply, &row_key, &value)?;
+            }
         }
         Ok(copy)
     }

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use strandline_replication::group::NodeId;
+
 use crate::error::CommandError;
 
 /// The longest time that a request may run. Limits on steps and instructions do not bound that
@@ -63,6 +65,8 @@ struct Inner {
     is_running: AtomicBool,
     request: AtomicU64,
     client: AtomicU64,
+    /// The id of the client's node, or 0 for this one.
+    origin: AtomicU64,
     progress: AtomicU64,
     /// The number of the last request that was stopped, followed by the cause.
     stop: AtomicU64,
@@ -73,8 +77,10 @@ struct Inner {
 pub struct Running {
     /// A number that no other request of this switch has.
     pub request: u64,
-    /// The id of its client, if that is connected to this node.
+    /// The id of its client on that client's node, if it has one.
     pub client: Option<u64>,
+    /// The node that has forwarded it, unless it comes from this one.
+    pub origin: Option<NodeId>,
     /// A number that changes while the request reads elements or adds data. Both have size limits,
     /// so such a request is getting closer to its end.
     pub progress: u64,
@@ -87,8 +93,14 @@ pub struct KillSwitch(Arc<Inner>);
 impl KillSwitch {
     /// Notes that the next request starts. No client has the id 0.
     pub fn begin(&self, client: u64) {
+        self.begin_from(None, client);
+    }
+
+    /// Like [`begin`](Self::begin), for a client that may be connected to another node.
+    pub(crate) fn begin_from(&self, origin: Option<NodeId>, client: u64) {
         let Inner { is_running, request, .. } = &*self.0;
         self.0.client.store(client, Ordering::Relaxed);
+        self.0.origin.store(origin.map_or(0, |node| node.0), Ordering::Relaxed);
         request.store(request.load(Ordering::Relaxed) + 1, Ordering::Release);
         is_running.store(true, Ordering::Release);
     }
@@ -108,6 +120,7 @@ impl KillSwitch {
         self.0.is_running.load(Ordering::Acquire).then(|| Running {
             request: self.0.request.load(Ordering::Acquire),
             client: Some(self.0.client.load(Ordering::Relaxed)).filter(|client| *client != 0),
+            origin: Some(NodeId(self.0.origin.load(Ordering::Relaxed))).filter(|node| node.0 != 0),
             progress: self.0.progress.load(Ordering::Relaxed),
         })
     }

@@ -37,11 +37,12 @@ struct DeletedRange {
     stamp: u64,
 }
 
-/// The state of a row before a write.
+/// The state of a row before a write. A row that the overlay did not have needs none, because a
+/// rollback finds it among the changed rows.
 #[derive(Debug)]
 struct Undo {
     row: RowId,
-    previous: Option<Version>,
+    previous: Version,
 }
 
 /// The rows of a round that has ended.
@@ -171,7 +172,9 @@ impl Overlay {
                 self.changed.push_back(row.id);
             }
         }
-        if self.savepoint_stamp.is_some_and(|since| is_older(previous.as_ref(), since)) {
+        if let Some(previous) = previous
+            && self.savepoint_stamp.is_some_and(|since| previous.stamp < since)
+        {
             self.undo.push(Undo { row: row.id, previous });
         }
     }
@@ -179,6 +182,11 @@ impl Overlay {
     /// The size of the current round's rows in bytes. A row counts once, however often it changed.
     pub(crate) fn round_len(&self) -> usize {
         self.round_len
+    }
+
+    /// The number of rows that the current round has changed.
+    pub(crate) fn round_rows(&self) -> usize {
+        self.changed.len() - self.round_start
     }
 
     pub(crate) fn writes(&self) -> u64 {
@@ -201,7 +209,7 @@ impl Overlay {
     pub(crate) fn release(&mut self, savepoint: Savepoint) {
         self.savepoint_stamp = savepoint.outer;
         let Some(since) = savepoint.outer else { return self.undo.truncate(savepoint.undo_len) };
-        let is_needed = |undo: &Undo| is_older(undo.previous.as_ref(), since);
+        let is_needed = |undo: &Undo| undo.previous.stamp < since;
         self.undo.extract_if(savepoint.undo_len.., |undo| !is_needed(undo)).for_each(drop);
     }
 
@@ -213,13 +221,12 @@ impl Overlay {
             self.retain_ranges(|stamp| stamp < savepoint.stamp);
         }
         for Undo { row, previous } in self.undo.drain(savepoint.undo_len..).rev() {
-            match previous {
-                Some(version) => self.rows.restore(row, version),
-                None => self.rows.remove_if(row, |_| true),
-            }
+            self.rows.restore(row, previous);
+        }
+        for row in self.changed.drain(savepoint.changed_len..) {
+            self.rows.remove_if(row, |version| version.stamp >= savepoint.stamp);
         }
 
-        self.changed.truncate(savepoint.changed_len);
         self.indexed.iter().for_each(|end| end.set(end.get().min(savepoint.changed_len)));
         self.round_len = savepoint.round_len;
         self.writes = savepoint.writes;
@@ -316,10 +323,6 @@ impl Overlay {
         });
         push_run(&mut runs, keyspace, run);
     }
-}
-
-fn is_older(row: Option<&Version>, stamp: u64) -> bool {
-    row.is_none_or(|row| row.stamp < stamp)
 }
 
 /// Returns the key in a bound of a range, if it has one.

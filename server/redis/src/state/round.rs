@@ -35,6 +35,7 @@ const WRITER: u8 = 13;
 const READ_KEY: u8 = 14;
 const READ_MANY: u8 = 15;
 const RANGE: u8 = 16;
+const SESSION_CLOSED: u8 = 17;
 
 /// One change of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +55,8 @@ pub enum Change<'a> {
     Users(u64, &'a [u8]),
     /// A stamp, and the numbered request that used its session, or `None` if a session was opened.
     Session(u64, Option<Request>),
+    /// A session that was evicted to make room for another.
+    SessionClosed(u64),
     /// A keyspace event.
     Event(Event<'a>),
     /// The kind of channel, the channel and the payload of a published message.
@@ -94,6 +97,7 @@ impl<'a> Change<'a> {
             Self::Session(stamp, Some(Request { session, number })) => {
                 push(SESSION_USED, &[stamp, session, number], &[]);
             }
+            Self::SessionClosed(session) => push(SESSION_CLOSED, &[session], &[]),
             Self::Event(Event { class, database, name, key }) => {
                 push(EVENT, &[class as u64, database as u64], &[name.as_bytes(), key]);
             }
@@ -142,6 +146,7 @@ impl<'a> Change<'a> {
                 take_varint(bytes)?,
                 Some(Request { session: take_varint(bytes)?, number: take_varint(bytes)? }),
             ),
+            SESSION_CLOSED => Self::SessionClosed(take_varint(bytes)?),
             EVENT => Self::Event(Event {
                 class: EventClass::ALL[below(bytes, EventClass::ALL.len())?],
                 database: below(bytes, DATABASE_COUNT)?,
@@ -206,7 +211,7 @@ mod tests {
     #[test]
     fn changes_have_the_documented_layout() {
         let event = Event { class: EventClass::List, database: 1, name: "lpop", key: b"k" };
-        let cases: [(Change<'_>, &[u8]); 16] = [
+        let cases: [(Change<'_>, &[u8]); 17] = [
             (Change::Row(DATA, b"k", Some(b"v")), b"\x01\0\x01k\x01v"),
             (Change::Row(ELEMENTS, b"k", None), b"\x02\x03\x01k"),
             (Change::Counter(4, 300), b"\x03\x04\xac\x02"),
@@ -215,6 +220,7 @@ mod tests {
             (Change::Users(9, b"u"), b"\x06\x09\x01u"),
             (Change::Session(9, None), b"\x07\x09"),
             (Change::Session(9, Some(Request { session: 1, number: 2 })), b"\x08\x09\x01\x02"),
+            (Change::SessionClosed(9), b"\x11\x09"),
             (Change::Event(event), b"\x09\x02\x01\x04lpop\x01k"),
             (Change::Message(Topic::Shard, b"c", b"m"), b"\x0a\x01\x01c\x01m"),
             (Change::Delivery(5, 6, b"r"), b"\x0b\x05\x06\x01r"),

@@ -24,7 +24,7 @@ use crate::executor::machine::{RedisMachine, Shared};
 use crate::executor::{
     OPCODE_COMMAND, OPCODE_RELEASE, OPCODE_TRANSACTION, OPCODE_WATCH, RedisExecutor, Transaction,
 };
-use crate::request::{self as requests, Envelope};
+use crate::request::{self as requests, Envelope, Receipt};
 use crate::resp::{Args, Limits, Parsed, Parser, Protocol, Reply};
 use crate::state::budget::{Budget, SLICE_KEYS_MAX};
 use crate::state::kill_switch::KillSwitch;
@@ -159,6 +159,22 @@ pub(crate) fn request(line: &str) -> Vec<u8> {
     bytes
 }
 
+/// Returns the first attempt at a [`request`] with a receipt, and its repetition.
+pub(crate) fn copies(id: u64, sent_ms: u64, line: &str) -> [Vec<u8>; 2] {
+    let plain = request(line);
+    let command = Entry::decode(Index(0), &plain).unwrap().command;
+    let mut spans = Vec::new();
+    let envelope = requests::decode(command, &mut spans).unwrap();
+
+    [false, true].map(|is_repeated| {
+        let envelope = Envelope { receipt: Some(Receipt { id, sent_ms }), is_repeated, ..envelope };
+        let header = EntryHeader::of_kind(EntryKind::COMMAND);
+        let mut bytes = Vec::new();
+        requests::encode(&mut bytes, &header, envelope, Args::new(command, &spans).from(1));
+        bytes
+    })
+}
+
 /// Runs one round on `base`, and returns its replies and its entries.
 pub(crate) fn run_round(
     executor: &mut RedisExecutor,
@@ -219,7 +235,13 @@ pub(crate) struct Fixture {
 
 impl Default for Fixture {
     fn default() -> Self {
-        let shared = Arc::new(Shared::default());
+        Self::of(Shared::default())
+    }
+}
+
+impl Fixture {
+    pub(crate) fn of(shared: Shared) -> Self {
+        let shared = Arc::new(shared);
         shared.cache.set_len_max(1 << 20);
         Self {
             map: Map::default(),
@@ -238,9 +260,7 @@ impl Default for Fixture {
             random: Random::new(0),
         }
     }
-}
 
-impl Fixture {
     /// Returns a fixture with the same data and time.
     pub(crate) fn duplicate(&self) -> Self {
         let Self { last_index, now_ms, .. } = *self;

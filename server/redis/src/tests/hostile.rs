@@ -111,6 +111,13 @@ unsafe impl GlobalAlloc for CountingAllocator {
     }
 }
 
+/// Calls `action`, and returns the most bytes that it has had allocated.
+pub(super) fn peak_of(action: impl FnOnce()) -> usize {
+    USAGE.set(Usage::default());
+    action();
+    USAGE.get().peak.cast_unsigned()
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     Done,

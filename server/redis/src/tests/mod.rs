@@ -10,6 +10,7 @@ pub(crate) mod fixture;
 mod hostile;
 mod keys;
 mod lists;
+mod memory;
 mod patches;
 pub(crate) mod runner;
 mod scripts;

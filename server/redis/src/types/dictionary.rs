@@ -92,7 +92,16 @@ impl Dictionary {
 
     /// Returns all items.
     pub fn iter<'a>(&'a self, store: &'a dyn Store) -> impl Iterator<Item = Result<Item>> + 'a {
-        let range = Range::half_open(&position_key(0), Some(&position_key(self.len())));
+        self.iter_from(store, 0)
+    }
+
+    /// Returns the items from a position on.
+    pub(crate) fn iter_from<'a>(
+        &'a self,
+        store: &'a dyn Store,
+        position: u64,
+    ) -> impl Iterator<Item = Result<Item>> + 'a {
+        let range = Range::half_open(&position_key(position), Some(&position_key(self.len())));
         let rows = self.rows.range(store, range);
         rows.map(|row| Item::decode(row?.1).ok_or_else(|| self.rows.corrupt()))
     }

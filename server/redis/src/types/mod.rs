@@ -30,6 +30,7 @@ use strandline_engine::Range;
 use crate::encoding::head::Kind;
 use crate::error::Result;
 use crate::state::apply::Apply;
+use crate::state::budget::Store;
 pub use crate::state::collection::{Collection, Unmetered};
 
 /// Returns a copy of a collection with rows of its own. It leaves out the elements that have been
@@ -39,15 +40,18 @@ pub fn duplicate(apply: &mut Apply<'_>, rows: Collection) -> Result<Collection> 
         Kind::List if garbage::is_pending(apply, &rows)? => {
             let list = List::open(rows)?;
             let mut copy = List::default();
-            let elements: Vec<_> = list.iter(apply, End::Left).collect::<Result<_>>()?;
-            elements.iter().try_for_each(|(_, element)| copy.push(apply, End::Right, element))?;
+            let elements = list.iter(apply, End::Left);
+            for (_, element) in apply.budget().collect(elements, |(_, element)| element.len())? {
+                copy.push(apply, End::Right, &element)?;
+            }
             copy.finish(apply)
         }
         Kind::SortedSet if garbage::is_pending(apply, &rows)? => {
             let set = SortedSet::from(rows);
             let mut copy = SortedSet::default();
-            let members: Vec<_> = set.iter(apply).collect::<Result<_>>()?;
-            members.iter().try_for_each(|one| copy.update(apply, &one.name, None, one.score))?;
+            for member in apply.budget().collect(set.iter(apply), |member| member.name.len())? {
+                copy.update(apply, &member.name, None, member.score)?;
+            }
             copy.finish(apply)
         }
         Kind::Stream if garbage::is_pending(apply, &rows)? => {

@@ -150,7 +150,8 @@ impl SortedSet {
         direction: Direction,
     ) -> Result<Vec<Member>> {
         if ranks.end - ranks.start > DIRECT_ROWS_MAX {
-            let members = self.range(apply, ranks.clone(), direction).collect::<Result<_>>()?;
+            let members = self.range(apply, ranks.clone(), direction);
+            let members = apply.budget().collect(members, |member| member.name.len())?;
             self.remove_range(apply, ranks)?;
             return Ok(members);
         }

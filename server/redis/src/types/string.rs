@@ -102,6 +102,7 @@ impl<'a> ByteString<'a> {
 
         // A sparse string can be long without having any rows, so count the result instead.
         check_size(range.len(), READ_REPLY_LEN_MAX, "bytes in one reply")?;
+        store.budget().check_room(range.len())?;
         store.budget().count_bytes(range.len())?;
 
         let mut bytes = Vec::new();

@@ -1,5 +1,6 @@
 //! `ACL`: inspects and changes users.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,7 +13,7 @@ use strandline_redis::resp::{Args, Reply};
 
 use crate::clients::{Context, Next, Result, error};
 use crate::core::Core;
-use crate::core::auth::{self, Users};
+use crate::core::auth::{self, Denial, Users};
 use crate::core::client::Client;
 
 /// The maximum total size of the arguments of `SETUSER` and `DELUSER`, in bytes.
@@ -41,7 +42,7 @@ const HELP: &[&str] = &[
     "LOAD",
     "    Read this node's ACL file again.",
     "LOG [<count> | RESET]",
-    "    Show or clear this node's recent denials.",
+    "    Show or clear the recent denials.",
     "SETUSER <username> [<rule> ...]",
     "    Create or change a user on all nodes.",
     "USERS",
@@ -83,11 +84,17 @@ pub(crate) fn acl(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'
         }
         ("genpass", 2 | 3) => reply.bulk(generate_password(args)?.as_bytes()),
         ("dryrun", 4..) => dry_run(users, args, context.state.database, reply)?,
+        ("load", 2) if context.state.uses_forward_port() => {
+            return Err(error(
+                "each node has its own aclfile, and the forward port stands for all nodes: run \
+                 ACL LOAD on the client port of each node, or use ACL SETUSER",
+            ));
+        }
         ("load", 2) => {
             load(context.core)?;
             return Ok(Next::ok_later(await_blocked_clients(context.core.clone())));
         }
-        ("log", 2 | 3) => log(users, args, reply)?,
+        ("log", 2 | 3) => log(&mut users.log(), args, reply)?,
         ("save", 2) => {
             let text =
                 "the ACL file is never written: ACL SETUSER is already durable and replicated";
@@ -135,7 +142,7 @@ fn set_user(users: &Users, args: Args<'_>) -> Result {
         }
     }
     rules.insert(0, name.to_owned());
-    Ok(Next::Propose { opcode: acl::OPCODE_SET_USER, arguments: rules })
+    Ok(Next::Propose { opcode: acl::OPCODE_SET_USER, arguments: rules, own: Vec::new() })
 }
 
 fn delete_users(users: &Users, args: Args<'_>) -> Result {
@@ -143,7 +150,8 @@ fn delete_users(users: &Users, args: Args<'_>) -> Result {
         DEFAULT_USER => Err(error("The 'default' user cannot be removed")),
         name => Ok(name.to_owned()),
     });
-    Ok(Next::Propose { opcode: acl::OPCODE_DELETE_USERS, arguments: names.collect::<Result<_>>()? })
+    let arguments = names.collect::<Result<_>>()?;
+    Ok(Next::Propose { opcode: acl::OPCODE_DELETE_USERS, arguments, own: Vec::new() })
 }
 
 fn describe(user: &User, reply: &mut Reply<'_>) {
@@ -221,7 +229,9 @@ fn load(core: &Core) -> Result<()> {
     if auth::allows_anonymous(&config).map_err(error)? && core.is_exposed(&config) {
         return Err(error("this file would let other machines connect without a password"));
     }
-    core.users.load_file(&config).map_err(error)
+    core.users.load_file(&config).map_err(error)?;
+    core.users.warn_about_requirepass();
+    Ok(())
 }
 
 /// Waits until the blocked clients that have lost a permission have withdrawn their commands. Their
@@ -244,8 +254,8 @@ async fn await_blocked_clients(core: Arc<Core>) -> Result<(), String> {
     Ok(())
 }
 
-fn log(users: &Users, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
-    let mut log = users.log();
+/// `ACL LOG [count | RESET]`
+pub(crate) fn log(log: &mut VecDeque<Denial>, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
     if args.is(2, "reset") {
         log.clear();
         reply.ok();

@@ -12,6 +12,7 @@ use strandline_redis::resp::{Args, Reply};
 use crate::clients::state::feeds::FeedRegistry;
 use crate::clients::state::tracking;
 use crate::clients::{Context, Next, ReplyMode, Result, error};
+use crate::core::Core;
 use crate::core::client::{Client, redirection};
 use crate::net::socket::Address;
 
@@ -54,8 +55,7 @@ pub(crate) fn client(
     match (subcommand.as_str(), count) {
         ("id", 2) => reply.unsigned(context.client.id),
         ("info", 2) => reply.verbatim(&format!("{}\n", context.client.line(Some(args)))),
-        // An id names a client of this node, so only the other forms ask the other nodes.
-        ("list", _) if context.covers_all_nodes() && (count == 2 || args.is(2, "type")) => {
+        ("list", _) if context.covers_all_nodes() => {
             return Ok(Next::Cluster(strandline_redis::clients::OwnedArgs::new(args.from(0))));
         }
         ("list", _) => list(context, args, &[], reply)?,
@@ -68,7 +68,10 @@ pub(crate) fn client(
             name => reply.bulk(name.as_bytes()),
         },
         ("setinfo", 4) => set_info(context.client, args).map(|()| reply.ok())?,
-        ("kill", 3..) => return kill(context, args, reply),
+        ("kill", 3..) => {
+            check_user(context.core, args)?;
+            return kill_others(context.core, context.client.id, args)?.write(args, reply);
+        }
         ("pause", 3 | 4) => return pause(context, args),
         ("unpause", 2) => {
             context.core.pause.set(0, false);
@@ -80,8 +83,8 @@ pub(crate) fn client(
         }
         ("no-touch", 3) => on_or_off(args.at(2)).map(|_| reply.ok())?,
         ("reply", 3) => set_reply_mode(context, args).map(|()| reply.ok())?,
-        ("unblock", 3 | 4) => reply.integer(i64::from(unblock(context, args)?)),
-        ("tracking", 3..) => return tracking::tracking(feeds, context, args, reply),
+        ("unblock", 3 | 4) => reply.integer(i64::from(unblock(context.core, args)? == Some(true))),
+        ("tracking", 3..) => return tracking::tracking(feeds, context, args, None, reply),
         ("caching", 3) => tracking::caching(context, args).map(|()| reply.ok())?,
         ("trackinginfo", 2) => tracking::describe(context, reply),
         ("getredir", 2) => reply.integer(redirection(context.client.activity().tracking)),
@@ -140,8 +143,9 @@ fn on_or_off(argument: &[u8]) -> Result<bool, CommandError> {
     }
 }
 
-/// `CLIENT UNBLOCK id [TIMEOUT | ERROR]`. Returns whether the client was blocked.
-fn unblock(context: &Context<'_>, args: Args<'_>) -> Result<bool> {
+/// `CLIENT UNBLOCK id [TIMEOUT | ERROR]`. Returns whether the client was blocked, if this node has
+/// it.
+pub(crate) fn unblock(core: &Core, args: Args<'_>) -> Result<Option<bool>> {
     let interrupt = match args.len() {
         4 if args.is(3, "error") => Interrupt::Error,
         4 if !args.is(3, "timeout") => {
@@ -150,9 +154,9 @@ fn unblock(context: &Context<'_>, args: Args<'_>) -> Result<bool> {
         _ => Interrupt::Timeout,
     };
     let id = u64::try_from(numbers::integer(args.at(2))?).ok();
-    let client = id.and_then(|id| context.core.clients.get(id));
-    let waiter = client.and_then(|client| client.activity().waiter.clone());
-    Ok(waiter.is_some_and(|waiter| waiter.interrupt(interrupt)))
+    let Some(client) = id.and_then(|id| core.clients.get(id)) else { return Ok(None) };
+    let waiter = client.activity().waiter.clone();
+    Ok(Some(waiter.is_some_and(|waiter| waiter.interrupt(interrupt))))
 }
 
 /// A test for the type of a client.
@@ -176,27 +180,34 @@ pub(crate) fn list(
     reply: &mut Reply<'_>,
 ) -> Result<()> {
     let mut clients = context.core.clients.all();
+    let mut others: Vec<_> = others.iter().collect();
     if args.len() == 4 && args.is(2, "type") {
         let has_type = parse_type(args.at(3))?;
         clients.retain(|client| has_type(client));
+        others.retain(|(_, is_subscribed)| {
+            args.is(3, if *is_subscribed { "pubsub" } else { "normal" })
+        });
     } else if args.len() > 3 && args.is(2, "id") {
         let ids: Option<std::collections::BTreeSet<u64>> = args.from(3).map(unsigned).collect();
         let ids = ids.ok_or_else(|| error("Invalid client ID"))?;
         clients.retain(|client| ids.contains(&client.id));
+        others.retain(|(line, _)| id_in(line).is_some_and(|id| ids.contains(&id)));
     } else if args.len() != 2 {
         return Err(CommandError::Syntax.into());
     }
 
     let line =
         |client: &Arc<Client>| client.line((client.id == context.client.id).then_some(args)) + "\n";
-    let others = others.iter().filter(|(_, is_subscribed)| {
-        args.len() == 2 || args.is(3, if *is_subscribed { "pubsub" } else { "normal" })
-    });
-    let others = others.map(|(line, _)| format!("{line}\n"));
+    let others = others.iter().map(|(line, _)| format!("{line}\n"));
     let lines: String = clients.iter().map(line).chain(others).collect();
 
     reply.verbatim(&lines);
     Ok(())
+}
+
+/// Returns the id in a line of `CLIENT LIST`.
+fn id_in(line: &str) -> Option<u64> {
+    line.strip_prefix("id=")?.split(' ').next()?.parse().ok()
 }
 
 fn set_info(client: &Client, args: Args<'_>) -> Result<()> {
@@ -226,6 +237,10 @@ struct Filter {
 
 impl Filter {
     fn parse(args: Args<'_>) -> Result<Self> {
+        if is_old_kill(args) {
+            let address = Some(String::from_utf8_lossy(args.at(2)).into_owned());
+            return Ok(Self { address, ..Self::default() });
+        }
         if args.len() % 2 == 1 {
             return Err(CommandError::Syntax.into());
         }
@@ -273,39 +288,51 @@ impl Filter {
     }
 }
 
-fn kill(context: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let own_id = context.client.id;
-    let is_old_form = args.len() == 3;
-    let filter = if is_old_form {
-        let address = Some(String::from_utf8_lossy(args.at(2)).into_owned());
-        Filter { address, ..Filter::default() }
-    } else {
-        Filter::parse(args)?
-    };
+/// Returns whether this is `CLIENT KILL address`.
+fn is_old_kill(args: Args<'_>) -> bool {
+    args.len() == 3
+}
 
-    if let Some(user) = &filter.user
-        && context.core.users.get(user).is_none()
-    {
-        return Err(error(format!("No such user '{user}'")));
+/// The clients that a `CLIENT KILL` has selected.
+pub(crate) struct Killed {
+    pub(crate) count: usize,
+    /// Whether the caller is among them. It is closed after its reply.
+    includes_caller: bool,
+}
+
+impl Killed {
+    /// Replies to the command.
+    pub(crate) fn write(self, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+        match self.count {
+            0 if is_old_kill(args) => return Err(error("No such client")),
+            _ if is_old_kill(args) => reply.ok(),
+            count => reply.count(count),
+        }
+        Ok(if self.includes_caller { Next::Close } else { Next::Continue })
     }
+}
 
-    let mut meant = context.core.clients.all();
-    meant.retain(|client| filter.means(client, own_id));
-    if is_old_form && meant.is_empty() {
-        return Err(error("No such client"));
+/// Refuses a `CLIENT KILL` that names an unknown user.
+pub(crate) fn check_user(core: &Core, args: Args<'_>) -> Result<()> {
+    match Filter::parse(args)?.user {
+        Some(user) if core.users.get(&user).is_none() => {
+            Err(error(format!("No such user '{user}'")))
+        }
+        _ => Ok(()),
     }
+}
 
-    for client in meant.iter().filter(|client| client.id != own_id) {
+/// Closes the clients of this node that a `CLIENT KILL` selects, except for its caller.
+pub(crate) fn kill_others(core: &Core, caller: u64, args: Args<'_>) -> Result<Killed> {
+    let filter = Filter::parse(args)?;
+    let mut meant = core.clients.all();
+    meant.retain(|client| filter.means(client, caller));
+
+    for client in meant.iter().filter(|client| client.id != caller) {
         client.kill();
     }
-
-    if is_old_form {
-        reply.ok();
-    } else {
-        reply.count(meant.len());
-    }
-    let is_own = meant.iter().any(|client| client.id == own_id);
-    Ok(if is_own { Next::Close } else { Next::Continue })
+    let includes_caller = meant.iter().any(|client| client.id == caller);
+    Ok(Killed { count: meant.len(), includes_caller })
 }
 
 fn pause(context: &Context<'_>, args: Args<'_>) -> Result {

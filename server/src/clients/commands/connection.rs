@@ -46,7 +46,6 @@ pub(crate) fn reset(context: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_
     context.state.protocol = Protocol::Resp2;
     context.state.reply_mode = ReplyMode::On;
     context.state.reads_stale = false;
-    context.state.is_proxied = false;
     context.state.session.reset(context.client);
     context.select_named(DEFAULT_DATABASE)?;
     context.log_out();
@@ -73,14 +72,6 @@ pub(crate) fn set_read_mode(
     reply: &mut Reply<'_>,
 ) -> Result {
     context.state.reads_stale = table::own_name(args.at(0)) == "readonly";
-    reply.ok();
-    Ok(Next::Continue)
-}
-
-/// `PROXIED`, with which a proxy begins each connection. The node then refuses commands that would
-/// cover only its own part of a sharded database.
-pub(crate) fn proxied(context: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    context.state.is_proxied = true;
     reply.ok();
     Ok(Next::Continue)
 }
@@ -185,7 +176,9 @@ pub(crate) fn hello(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply
 /// Writes the `HELLO` reply in the newly selected protocol.
 fn greet(context: &Context<'_>, reply: &mut Reply<'_>) {
     reply.set_protocol(context.state.protocol);
-    reply.map(7);
+    // A Sentinel is neither a master nor a replica, and has no field `role`.
+    let is_sentinel = context.state.is_sentinel;
+    reply.map(if is_sentinel { 6 } else { 7 });
     for (name, value) in [("server", "redis"), ("version", REDIS_VERSION)] {
         reply.bulk(name.as_bytes());
         reply.bulk(value.as_bytes());
@@ -196,7 +189,9 @@ fn greet(context: &Context<'_>, reply: &mut Reply<'_>) {
     reply.unsigned(context.client.id);
     let role = if context.core.role.is_copy() { "replica" } else { "master" };
     let mode = if context.state.shows_shards() { "cluster" } else { "standalone" };
-    for (name, value) in [("mode", mode), ("role", role)] {
+    let fields: &[_] =
+        if is_sentinel { &[("mode", "sentinel")] } else { &[("mode", mode), ("role", role)] };
+    for (name, value) in fields {
         reply.bulk(name.as_bytes());
         reply.bulk(value.as_bytes());
     }

@@ -6,7 +6,7 @@
 //! way, and go on to the other connection from there.
 //!
 //! Only a leader knows which keys a script reads, and which client has caused a change. A proxy
-//! therefore sends `CLIENT TRACKING AS token` on the connections that it opens for a tracking client.
+//! therefore opens the lanes of a tracking client with its token.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -186,8 +186,14 @@ impl ClientState {
                 .filter(|_| is_resp3)
                 .for_each(|message| write_invalidation(reply, message));
         };
-        let target = core.clients.get(id).filter(|target| target.is_logged_in_as(user));
-        if !target.is_some_and(|target| target.inbox.redirect(own)) {
+        let is_delivered = match &tracker.remote_target {
+            Some(target) => target.user == user.name() && target.inbox.redirect(own),
+            None => {
+                let target = core.clients.get(id).filter(|target| target.is_logged_in_as(user));
+                target.is_some_and(|target| target.inbox.redirect(own))
+            }
+        };
+        if !is_delivered {
             tracker.options.is_broken = true;
             self.session.report(client);
             if is_resp3 {

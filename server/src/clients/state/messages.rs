@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use strandline_node::clock;
 use strandline_redis::clients::Topic;
 use strandline_redis::commands::{Command, Trait, table};
+use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
 
 use crate::clients::ClientState;
@@ -15,6 +16,10 @@ use crate::core::client::Client;
 
 /// A line of `MONITOR` is cut off at about this many bytes.
 const MONITOR_LINE_LEN_MAX: usize = 1 << 20;
+
+/// The comparisons with patterns that a connection's thread spends on a count that the leader can
+/// provide as well. They take a few milliseconds.
+const BRIEF_COMPARISONS_MAX: usize = 1 << 20;
 
 impl ClientState {
     /// Moves queued messages to the output, until that has `len_max` bytes. Returns false if the
@@ -68,25 +73,38 @@ impl ClientState {
     }
 
     /// For `PUBLISH` and `SPUBLISH`, returns the number of subscribers to report. It replaces the
-    /// count in the reply, which may come from the leader and count its own.
+    /// count in the reply, which comes from the leader. If it needs much work, that count stays.
     pub(crate) fn local_receivers(
         &self,
         core: &Core,
         command: &Command,
         args: Args<'_>,
     ) -> Option<usize> {
-        let broker = self.route.broker(core);
-        command
-            .has(Trait::Publishes)
-            .then(|| broker.reach(topic_of(args).0, args.at(1)) + self.remote_receivers(core, args))
+        let count = || self.count_receivers(core, args, BRIEF_COMPARISONS_MAX).ok();
+        command.has(Trait::Publishes).then(count).flatten()
     }
 
-    /// Returns the subscribers on other nodes that the reply of `PUBLISH` or `SPUBLISH` counts.
-    pub(crate) fn remote_receivers(&self, core: &Core, args: Args<'_>) -> usize {
-        if self.shows_shards() {
-            return 0;
-        }
-        self.route.broker(core).remote_reach(topic_of(args).0, args.at(1))
+    /// Returns the reply to `PUBLISH` or `SPUBLISH`.
+    ///
+    /// # Errors
+    ///
+    /// If the channel is too expensive for the subscribers' patterns, or they need more than
+    /// `comparisons_max` comparisons.
+    pub(crate) fn count_receivers(
+        &self,
+        core: &Core,
+        args: Args<'_>,
+        comparisons_max: usize,
+    ) -> Result<usize, CommandError> {
+        let mut left = comparisons_max;
+        let charge = |more| {
+            left = left.checked_sub(more).ok_or(CommandError::NotBrief)?;
+            Ok(())
+        };
+
+        let covers_all_nodes = self.is_proxied || !self.shows_shards();
+        let broker = self.route.broker(core);
+        broker.count_receivers(topic_of(args).0, args.at(1), covers_all_nodes, charge)
     }
 
     /// Sends a command to the clients that have run `MONITOR`. Administrative commands are left out

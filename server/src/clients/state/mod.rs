@@ -11,11 +11,13 @@ pub(crate) mod transaction;
 
 pub(crate) use claim::Claim;
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use strandline_redis::clients::{Subscriber, Topic};
 
 use crate::clients::ClientState;
+use crate::clients::message_feeds::Feeds;
 use crate::core::Core;
 use crate::core::client::Client;
 use crate::core::memory::{Account, UNCOUNTED_LEN};
@@ -43,6 +45,22 @@ impl ClientState {
     }
 }
 
+/// A task that serves one connection on its thread. Dropping this ends it.
+#[derive(Debug)]
+pub(crate) struct Task(tokio::task::JoinHandle<()>);
+
+impl Task {
+    pub(crate) fn spawn(task: impl Future<Output = ()> + 'static) -> Self {
+        Self(tokio::task::spawn_local(task))
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
 /// The transaction and the subscriptions of one connection.
 #[derive(Debug, Default)]
 pub struct Session {
@@ -51,7 +69,11 @@ pub struct Session {
     pub(crate) watches: transaction::Watches,
     /// `None` until the first subscription or `MONITOR`.
     pub(crate) subscriber: Option<Subscriber>,
+    /// The feeds that the subscriptions need, if any.
+    pub(crate) feeds: Option<Arc<Feeds>>,
     pub(crate) is_monitor: bool,
+    /// Brings the commands of the other nodes to a monitor on the forward port.
+    pub(crate) monitor_feed: Option<Task>,
     /// Set by `CLIENT TRACKING ON`.
     pub(crate) tracker: Option<Box<tracking::Tracker>>,
     /// The tracking token of the client for which a proxy has opened this connection, or 0.

@@ -2,42 +2,42 @@
 
 use std::task::Poll;
 
-use strandline_redis::clients::{OwnedArgs, Subscriber, Topic, listed_len, subscribed_len};
+use strandline_redis::clients::{
+    OwnedArgs, Subscriber, Topic, check_channel, listed_len, subscribed_len,
+};
 use strandline_redis::commands::{describe_subscribers, table};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::state::budget::Budget;
 
 use super::Session;
+use crate::clients::message_feeds::Interest;
 use crate::clients::{Context, Next, Result, coded_error, error};
 use crate::core::memory::NO_ROOM;
 use crate::core::slow;
 
-/// The reply to a client of the proxy whose node does not get the messages of its channels.
-pub(crate) const NO_MESSAGES: &str =
-    "ERR this node has no replica that receives these messages; subscribe on a node that has one";
-
-const NO_EVENTS: &str = "ERR the proxy cannot report the keyspace events of a sharded database; \
-     subscribe on the client port of every node";
-
-/// The beginnings of the channels and patterns that ask for keyspace events.
-const EVENT_PREFIXES: [&[u8]; 3] = [b"__keyspace", b"__keyevent", b"__key*"];
-
 impl Context<'_> {
-    /// Refuses subscriptions that would miss messages, or that the other nodes could not count.
-    fn check_subscriptions(&self, topic: Topic, args: Args<'_>) -> Result<()> {
+    /// Returns whether feeds must serve the client's subscriptions. That is so on `forward-port`,
+    /// unless one replica on this node gets all messages of the database.
+    fn uses_feeds(&self) -> bool {
         let route = &self.state.route;
-        if self.state.proxy.is_some() {
-            let is_event = |name: &[u8]| EVENT_PREFIXES.iter().any(|start| name.starts_with(start));
-            if route.is_sharded() && topic != Topic::Shard && args.from(1).any(is_event) {
-                return Err(coded_error(NO_EVENTS));
-            }
-            if !route.is_sharded() && route.get().is_none_or(|store| !store.has_data()) {
-                return Err(coded_error(NO_MESSAGES));
+        match self.state.session.subscriber.as_ref().filter(|one| one.is_subscribed()) {
+            Some(subscriber) => subscriber.uses_feeds(),
+            None => {
+                self.state.proxy.is_some()
+                    && !(route.is_direct() && route.get().is_some_and(|store| store.has_data()))
             }
         }
+    }
 
-        let broker = route.broker(self.core);
+    /// Refuses subscriptions that would slow all publishers, or that other nodes could not count.
+    fn check_subscriptions(&self, topic: Topic, args: Args<'_>) -> Result<()> {
+        let broker = self.state.route.broker(self.core);
+        if topic == Topic::Pattern {
+            args.from(1).try_for_each(check_channel)?;
+            broker.check_patterns(args.from(1))?;
+        }
+
         let new = args.from(1).filter(|name| broker.subscribers(topic, name) == 0);
         let all = self.core.brokers();
         let lengths = all.iter().map(|(_, one)| one.names_len()).chain(new.map(listed_len));
@@ -79,6 +79,22 @@ pub(crate) fn subscribe(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
+    let uses_feeds = context.uses_feeds();
+    context.subscriber().set_uses_feeds(uses_feeds);
+
+    let is_sharded = context.state.route.is_sharded();
+    if uses_feeds && Interest::of(is_sharded, topic_of(args).0, args).is_some() {
+        return Ok(Next::Subscribe(OwnedArgs::new(args.from(0))));
+    }
+    add_subscriptions(context, args, reply).map(|()| Next::Continue)
+}
+
+/// Completes [`subscribe`], when nothing that is published from now on can be missed.
+pub(crate) fn add_subscriptions(
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<()> {
     let (topic, command) = topic_of(args);
     context.check_subscriptions(topic, args)?;
 
@@ -96,7 +112,7 @@ pub(crate) fn subscribe(
         confirm(reply, &command, Some(name), subscriber.count(topic));
     }
     context.state.session.report(context.client);
-    Ok(Next::Continue)
+    Ok(())
 }
 
 /// `UNSUBSCRIBE [channel ...]`, `PUNSUBSCRIBE` and `SUNSUBSCRIBE`
@@ -127,6 +143,9 @@ pub(crate) fn unsubscribe(
     }
     for (name, count) in names.iter().zip(counts) {
         confirm(reply, &command, Some(name), count);
+    }
+    if !subscriber.is_subscribed() {
+        context.state.session.feeds = None;
     }
     context.state.session.report(context.client);
     Ok(Next::Continue)

@@ -7,9 +7,10 @@ use strandline_node::clock::Randomness;
 use strandline_redis::acl::User;
 use strandline_redis::clients::{Broker, Inbox, Invalidation};
 use strandline_redis::commands::numbers;
-use strandline_redis::error::CommandError;
-use strandline_redis::resp::{Args, Reply, parse_unsigned};
+use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::resp::{Args, Reply};
 
+use crate::clients::state::Task;
 use crate::clients::state::feeds::{self, FeedRegistry, Feeds};
 use crate::clients::{Context, Next, Result, coded_error, error};
 use crate::core::client::{TrackingOptions, redirection};
@@ -25,6 +26,17 @@ const PREFIX_OVERHEAD: usize = 256;
 /// The most bytes of keys that are remembered for a transaction. One that reads more invalidates
 /// everything.
 pub(crate) const QUEUED_LEN_MAX: usize = 8 << 20;
+
+/// The client of `REDIRECT`, if it is connected to another node.
+#[derive(Debug)]
+pub(crate) struct RemoteTarget {
+    pub(crate) id: u64,
+    pub(crate) user: String,
+    /// Stands in for the inbox of that client.
+    pub(crate) inbox: Arc<Inbox>,
+    /// Sends on what arrives there.
+    pub(crate) _task: Task,
+}
 
 /// The tracking of one connection. Dropping it removes the client from the table.
 #[derive(Debug)]
@@ -46,6 +58,14 @@ pub(crate) struct Tracker {
     pub(crate) has_sent: bool,
     /// Brings the changes of the groups that have no replica on this node.
     pub(crate) feeds: Option<Arc<Feeds>>,
+    pub(crate) remote_target: Option<RemoteTarget>,
+}
+
+impl RemoteTarget {
+    fn is_same(&self, other: Option<&Self>) -> bool {
+        let is_open = self.inbox.redirect(Vec::new());
+        is_open && other.is_some_and(|other| other.id == self.id && other.user == self.user)
+    }
 }
 
 impl Tracker {
@@ -104,18 +124,12 @@ pub(crate) fn tracking(
     registry: &FeedRegistry,
     context: &mut Context<'_>,
     args: Args<'_>,
+    remote_target: Option<RemoteTarget>,
     reply: &mut Reply<'_>,
 ) -> Result {
-    if args.is(2, "as") && args.len() == 4 {
-        let token = parse_unsigned(args.at(3)).ok_or(CommandError::Syntax)?;
-        context.state.session.proxied_token = token;
-        reply.ok();
-        return Ok(Next::Continue);
-    }
-
-    let (options, prefixes) = parse(context, args)?;
+    let (options, prefixes) = parse(context, args, remote_target.as_ref())?;
     if args.is(2, "off") {
-        context.state.proxy.iter_mut().for_each(|proxy| proxy.set_tracking(args.at(0), None));
+        context.state.proxy.iter_mut().for_each(|proxy| proxy.set_tracking(None));
         context.state.session.tracker = None;
         context.state.session.report(context.client);
         reply.ok();
@@ -154,15 +168,21 @@ pub(crate) fn tracking(
             queued_len: 0,
             has_sent: false,
             feeds,
+            remote_target: None,
         })
     });
     tracker.options = options;
+    // The task for the same client stays, because it may have invalidations to send.
+    if tracker.remote_target.as_ref().is_none_or(|old| !old.is_same(remote_target.as_ref())) {
+        tracker.remote_target = remote_target;
+    }
+
     let table = tracker.broker.tracking();
     table.join(tracker.token, &context.client.inbox, options.ignores_own, &prefixes);
     tracker.prefixes_len += prefixes.iter().map(Vec::len).sum::<usize>();
     tracker.prefixes.extend(prefixes);
     let token = (options.ignores_own || !options.is_broadcast).then_some(tracker.token);
-    state.proxy.iter_mut().for_each(|proxy| proxy.set_tracking(args.at(0), token));
+    state.proxy.iter_mut().for_each(|proxy| proxy.set_tracking(token));
     let feeds = tracker.feeds.clone();
     state.session.report(context.client);
     if is_new {
@@ -184,7 +204,25 @@ fn start(feeds: Option<Arc<Feeds>>, inbox: Arc<Inbox>) -> Next {
     })
 }
 
-fn parse(context: &Context<'_>, args: Args<'_>) -> Result<(TrackingOptions, Vec<Vec<u8>>)> {
+/// Returns the error for a `REDIRECT` to a client that may not see the keys.
+pub(crate) fn other_user() -> Failure {
+    coded_error("NOPERM the client to redirect to has another user")
+}
+
+/// Returns the argument of the first `REDIRECT`.
+pub(crate) fn redirect_argument(args: Args<'_>) -> Option<&[u8]> {
+    let mut at = 3;
+    while at < args.len() && !args.is(at, "redirect") {
+        at += if args.is(at, "prefix") { 2 } else { 1 };
+    }
+    args.get(at + 1)
+}
+
+fn parse(
+    context: &Context<'_>,
+    args: Args<'_>,
+    remote_target: Option<&RemoteTarget>,
+) -> Result<(TrackingOptions, Vec<Vec<u8>>)> {
     let mut options = TrackingOptions::default();
     let mut prefixes = Vec::new();
     let mut words = args.from(3);
@@ -200,11 +238,16 @@ fn parse(context: &Context<'_>, args: Args<'_>) -> Result<(TrackingOptions, Vec<
                 if options.redirect.is_some() {
                     return Err(error("A client can only redirect to a single other client"));
                 }
+                if let Some(target) = remote_target {
+                    options.redirect = Some(target.id);
+                    continue;
+                }
+
                 let id = u64::try_from(numbers::integer(id)?).ok();
                 let missing = || error("The client ID you want redirect to does not exist");
                 let target = id.and_then(|id| context.core.clients.get(id)).ok_or_else(missing)?;
                 if !context.state.login.user().is_some_and(|user| target.is_logged_in_as(user)) {
-                    return Err(coded_error("NOPERM the client to redirect to has another user"));
+                    return Err(other_user());
                 }
                 options.redirect = Some(target.id);
             }

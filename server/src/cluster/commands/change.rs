@@ -142,7 +142,7 @@ pub(super) async fn init(cluster: &ClusterState, context: &Context<'_>) -> Resul
 
     let (node, map) = member(&cluster.core)?;
     if !map.nodes.contains_key(&node.id()) {
-        return Err(error("this node was removed from its cluster; give it an empty directory"));
+        return Err(error("this node was removed from its cluster; move its directory away"));
     }
 
     settle(&cluster.core, DEFAULT_DATABASE).await;
@@ -337,7 +337,7 @@ async fn forget(cluster: &ClusterState, args: Args<'_>) -> Result {
 async fn reset(cluster: &ClusterState, is_hard: bool) -> Result {
     let found = cluster.forming().and_then(|forming| Some((forming, forming.get()?)));
     let (forming, saved) = found.ok_or_else(|| {
-        error("the setting join names this node's cluster; change it, and empty the directory")
+        error("the setting join names this node's cluster; change it, and move the directory away")
     })?;
     let has_left = || {
         let Ok((node, map)) = member(&cluster.core) else { return false };

@@ -17,6 +17,7 @@ mod set_slot;
 mod transfer;
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use strandline_node::{Node, NodeId};
 use strandline_redis::acl::UserTable;
@@ -80,18 +81,28 @@ fn map_failure(failure: strandline_node::Error) -> Failure {
     }
 }
 
-/// Applies an entry of `ACL` to the users in the cluster map, and returns its reply.
+/// Applies a request of `ACL` or `CONFIG` to the table in the cluster map, and returns its reply.
 pub(crate) async fn change_users(core: &Core, opcode: u16, args: Args<'_>) -> Result<Vec<u8>> {
     let (node, _) = member(core)?;
-    // The change itself does not matter. It returns the newest map.
-    let map = change_map(node, MapChange::ReviewAcceptors).await?;
-    let before = map.users.clone();
-    let mut bytes = Vec::new();
-    let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
-    let after = UserTable::edit(&before, map.version + 1, opcode, args, &mut reply)?;
-    let map = change_map(node, MapChange::SetUsers { before, after }).await?;
-    take_users(core, node, &map);
-    Ok(bytes)
+    let deadline = Instant::now() + core.job_timeout();
+    loop {
+        // The change itself does not matter. It returns the newest map.
+        let map = change_map(node, MapChange::ReviewAcceptors).await?;
+        let before = map.users.clone();
+        let mut bytes = Vec::new();
+        let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
+        let after = UserTable::edit(&before, map.version + 1, opcode, args, &mut reply)?;
+
+        match node.change_map(MapChange::SetUsers { before, after }).await {
+            // Another change came first, as when many clients start and send `CONFIG SET`.
+            Err(strandline_node::Error::Map(ChangeError::Refused(_)))
+                if Instant::now() < deadline => {}
+            changed => {
+                take_users(core, node, &*changed.map_err(map_failure)?);
+                return Ok(bytes);
+            }
+        }
+    }
 }
 
 /// Executes `CLUSTER`, `DATABASE`, or a form of another command that involves all nodes.

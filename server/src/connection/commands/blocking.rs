@@ -3,21 +3,23 @@
 //! A command that takes something waits in the leader's executor, and its reply arrives in a log
 //! entry. To end such a wait for any other reason, the connection first withdraws it from the
 //! executor and makes sure that no reply is on its way. A timeout therefore never loses an element,
-//! and neither does a node that stops or leaves.
+//! and neither does a node that stops or leaves. A node that is cut off cannot withdraw a wait. It
+//! lets the client go, and [puts back](super::put_back) an element that arrives later.
 //!
 //! `XREAD` takes nothing. It reads this node's state again whenever one of its keys has changed.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use strandline_node::{Failure, LogId};
+use strandline_node::{Failure, GroupHandle, LogId};
 use strandline_redis::clients::{Delivery, Interrupt, OwnedArgs, Ticket};
 use strandline_redis::commands::{BlockingRequest, table};
 use strandline_redis::encoding::slot::slot_of;
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::Reads;
+use super::put_back::Abandoned;
+use super::{Reads, lanes};
 use crate::clients::state::Claim;
 use crate::connection::batch::Role;
 use crate::connection::proposal::ELECTION_PAUSE;
@@ -25,17 +27,17 @@ use crate::connection::routing::moving_text;
 use crate::connection::{Connection, admission};
 use crate::core::CommandId;
 use crate::core::stores::{admission_flags, release_request};
-use crate::proxy::{RECALL, encode_error, last_entry_id, last_entry_request};
+use crate::proxy::{RECALL, WITHDRAWN, encode_error, last_entry_id, last_entry_request};
 
 /// The interval at which a blocked client checks its permissions and the role of the node.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The most bytes of further requests that are buffered while a client is blocked.
 const INPUT_LEN_MAX: usize = 1 << 20;
-/// The time that a stopping node spends on withdrawing a wait. It ends before the connections are
-/// aborted, and outlasts an election.
+/// The time that a node spends on withdrawing a wait if it is stopping or cannot serve. It ends
+/// before the connections are aborted, and outlasts an election.
 const LAST_WITHDRAWAL_MAX: Duration = Duration::from_secs(3);
 
-const UNBLOCKED: &str = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
+pub(super) const UNBLOCKED: &str = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
 const CLOSED: &str = "UNBLOCKED the replica on this node has been closed; repeat the command";
 const DEMOTED: &str =
     "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)";
@@ -125,15 +127,29 @@ pub(in crate::connection) async fn await_delivery(
             connection.close().await;
         }
     }
-    let is_settled = wait.is_served() || withdraw(connection, &wait).await;
+    let is_settled = wait.is_served() || withdraw_in_time(connection, &wait).await;
     connection.client.activity().waiter = None;
     connection.state.route.stop_waiting();
 
     match (wait.ticket.take_delivery(), end) {
         (Some(delivery), _) => accept_delivery(connection, &delivery, term),
-        // Workers reconnect after a closed connection, but fail a job after an error.
-        (None, Some(End::Leave)) if !is_settled => connection.close().await,
-        _ if !is_settled => return connection.fail_as_unknown(),
+        (None, end) if !is_settled => {
+            // The proxy gets the element from its receipt, so it must not be put back too.
+            lanes::break_if_stamped(connection).await;
+
+            let group = connection.state.route.store().group().clone();
+            tokio::spawn(settle_later(group, wait, abandon(connection, command)));
+
+            // Workers reconnect after a closed connection, but fail a job after an error.
+            if matches!(end, Some(End::Leave)) || cannot_serve(connection) {
+                connection.close().await;
+            }
+            return connection.fail_as_unknown();
+        }
+        (None, Some(End::Leave)) if connection.state.is_proxied => {
+            wait.claim.forget();
+            lanes::end(connection, WITHDRAWN).await;
+        }
         (None, Some(End::Leave)) => {
             wait.claim.forget();
             connection.leave().await;
@@ -145,7 +161,11 @@ pub(in crate::connection) async fn await_delivery(
         (None, Some(End::Error(text))) => connection.fail_first(&text),
         // The client may have gone to the new leader long ago, without this node noticing. Only
         // a client that is still there follows the redirection.
-        (None, _) if connection.state.route.is_sharded() => {
+        (None, _) if connection.state.lane.is_remote() => {
+            wait.claim.forget();
+            lanes::end(connection, WITHDRAWN).await;
+        }
+        (None, _) if connection.state.route.needs_leader() => {
             let slot = connection.batch.first_header().slot;
             let redirection = connection.wait_for_slot(slot).await.err();
             let text = redirection
@@ -209,13 +229,19 @@ fn reason_to_end(
     }
 }
 
-/// Returns whether this node, its replica or the client's proxy is going away. In a sharded
-/// database, a replica stops leading before it leaves, which redirects the client.
+/// Returns whether this node, its replica or the client's proxy is going away. A replica stops
+/// leading before it leaves, which redirects a client that needs the leader.
 fn must_leave(connection: &Connection) -> bool {
     let route = &connection.state.route;
     connection.server.shutdown.is_asked()
+        || cannot_serve(connection)
         || connection.state.is_proxied && connection.input.ends_with(RECALL)
-        || !route.is_sharded() && route.store().group().is_leaving()
+        || !route.needs_leader() && route.store().group().is_leaving()
+}
+
+/// Returns whether this node or its replica has been unable to serve for too long.
+fn cannot_serve(connection: &Connection) -> bool {
+    connection.slot.is_dismissed() || connection.state.route.store().fitness().is_given_up()
 }
 
 /// Returns the reason why a wait in the executor of `term` cannot continue, if there is one.
@@ -224,12 +250,75 @@ fn reason_to_withdraw(connection: &Connection, wait: &Wait, term: u64) -> Option
         return Some(End::Error(DEMOTED.into()));
     }
     let store = connection.state.route.store();
+
+    // As for the waiters of a follower, no element goes to a node that may be cut off.
+    let is_suspected = |peer| connection.server.routing().liveness().suspected.contains(&peer);
     let is_lost = store.term() > term
+        || connection.state.lane.peer.is_some_and(is_suspected)
         || store.group().is_closed()
         || store.group().failure().is_some()
         || store.redis().restores.load(Ordering::Acquire) != wait.restores
-        || connection.state.route.is_sharded() && !store.is_leader();
+        || connection.state.route.needs_leader() && !store.is_leader();
     is_lost.then_some(End::Lost)
+}
+
+/// Like [`withdraw`], but gives up soon after the node has been found unable to serve.
+async fn withdraw_in_time(connection: &Connection, wait: &Wait) -> bool {
+    let watching = async {
+        let mut left = LAST_WITHDRAWAL_MAX;
+        // The reply can also arrive without the log, which is all that `withdraw` waits for.
+        while !wait.is_served() && !left.is_zero() {
+            sleep(CHECK_INTERVAL).await;
+            if cannot_serve(connection) {
+                left = left.saturating_sub(CHECK_INTERVAL);
+            }
+        }
+        wait.is_served()
+    };
+
+    tokio::select! {
+        biased;
+        is_settled = withdraw(connection, wait) => is_settled,
+        is_served = watching => is_served,
+    }
+}
+
+/// Describes the client's blocking `command`, so that it can be undone after the client has left.
+pub(super) fn abandon(connection: &Connection, command: OwnedArgs) -> Abandoned {
+    Abandoned {
+        core: connection.server.core.clone(),
+        database: connection.state.route.database().to_owned(),
+        number: u16::try_from(connection.state.database).expect("there are 16 databases"),
+        command,
+    }
+}
+
+/// Withdraws the wait of a client that has been given up, however long that takes, and puts back
+/// what the leader has popped for it.
+async fn settle_later(group: GroupHandle, wait: Wait, abandoned: Abandoned) {
+    let request = release_request(wait.claim.ticket());
+    let withdrawn = async {
+        while group.propose(&request).outcome().await.is_err()
+            || group.confirm_read().await.is_err()
+        {
+            sleep(CHECK_INTERVAL).await;
+        }
+    };
+    let ended = async {
+        while !wait.is_served() && !group.is_closed() {
+            sleep(CHECK_INTERVAL).await;
+        }
+    };
+
+    tokio::select! {
+        () = withdrawn => {}
+        () = ended => {}
+    }
+    wait.claim.forget();
+
+    if let Some(delivery) = wait.ticket.take_delivery() {
+        abandoned.put_back(&delivery.reply).await;
+    }
 }
 
 /// Removes a wait from the executor. Returns true if the reply has arrived or never will.
@@ -278,6 +367,10 @@ pub(in crate::connection) async fn read_blocking(
     connection.client.activity().waiter = None;
     connection.holdings.blocked_len = 0;
     connection.forget_state();
+    if let Err(text) = &outcome {
+        lanes::return_if_needed(connection, text).await;
+    }
+
     let outcome = outcome.unwrap_or_else(|text| Some(encode_error(&text)));
     outcome.map(|bytes| connection.respond(|reply| reply.raw(&bytes))).is_some()
 }
@@ -294,7 +387,7 @@ async fn resolve_last_ids(
         if words[id_at] != b"$" {
             continue;
         }
-        let last = OwnedArgs::new(last_entry_request(&words[key_at]));
+        let last = OwnedArgs::new(last_entry_request(b"xread", &words[key_at]));
         let reads =
             connection.read_together(&[(connection.state.database, last.args())], false).await;
         if let Some(closed) = reads.closed {

@@ -2,6 +2,7 @@
 
 use strandline_node::Copies;
 
+use super::lanes;
 use crate::clients::Wait;
 use crate::connection::Connection;
 use crate::connection::parts::LastWrites;
@@ -19,8 +20,11 @@ pub(in crate::connection) async fn count_copies(
 ) -> Result<Vec<u8>, String> {
     let wanted = Copies { replicas: wait.replicas, on_leader: wait.local == Some(true) };
     let store = connection.state.route.get();
+    let shutdown = &connection.server.shutdown;
+    let must_stop = || shutdown.is_asked() || shutdown.is_removed() || lanes::is_let_go(connection);
+    let stream = &connection.stream;
     let counting =
-        writes.wait(&connection.server, store, wanted, wait.timeout_ms, &connection.stream);
+        writes.wait(&connection.server, store, wanted, wait.timeout_ms, stream, must_stop);
     let copies = tokio::select! {
         biased;
         copies = counting => copies,
@@ -31,8 +35,7 @@ pub(in crate::connection) async fn count_copies(
     };
 
     // A shutdown ends the wait early, but a proxy can continue it on the next leader.
-    let copies =
-        copies.filter(|_| !(connection.state.is_proxied && connection.server.shutdown.is_asked()));
+    let copies = copies.filter(|_| !(connection.state.is_proxied && must_stop()));
     Ok(encode_copies(connection, wait, copies.ok_or(NO_LEADER)?))
 }
 

@@ -1,6 +1,7 @@
 //! Executes the commands that concern several groups or all nodes, one group after another.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use strandline_redis::commands::{Command, Handler, functions, table};
 use strandline_redis::encoding::key;
@@ -11,16 +12,16 @@ use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 use strandline_replication::cluster::SlotSet;
 
 use super::functions::manage_functions;
-use super::{copies, encode_failure};
-use crate::clients::Context;
-use crate::cluster::relay;
+use super::{copies, encode_failure, lanes, messages};
+use crate::clients::{Context, Next};
 use crate::cluster::roles::parse_wait;
 use crate::connection::admission::READ_ONLY;
 use crate::connection::parts::LastWrites;
 use crate::connection::routing::{WAIT_SLICE, moving_text, spans_slots};
 use crate::connection::{Connection, admission, dispatch};
 use crate::core::Store;
-use crate::core::routing::{Need, peers};
+use crate::core::routing::{Need, UNKNOWN, peers};
+use crate::fanout::clients;
 use crate::proxy::{OK, encode_error, scan_page};
 
 /// The reply to `CLIENT PAUSE` or `CLIENT UNPAUSE` if it may not be in effect everywhere.
@@ -52,6 +53,28 @@ pub(in crate::connection) async fn manage_cluster(connection: &mut Connection, a
     connection.state.route.begin(&connection.server);
 }
 
+/// Executes a server command on all nodes, and returns what remains to be done.
+pub(in crate::connection) async fn visit_nodes(
+    connection: &mut Connection,
+    args: Args<'_>,
+) -> Next {
+    let mut bytes = Vec::new();
+    let mut reply = Reply::new(&mut bytes, connection.state.protocol);
+    let server = &connection.server;
+    let mut context =
+        Context { core: &server.core, client: &connection.client, state: &mut connection.state };
+    let done = dispatch::execute_on_all_nodes(server, &mut context, args, &mut reply).await;
+
+    let next = done.unwrap_or_else(|failure| {
+        let text = server.error_of(failure).to_string();
+        server.stats.count_error(&text);
+        bytes = encode_error(&text);
+        Next::Continue
+    });
+    connection.output.extend_from_slice(&bytes);
+    next
+}
+
 /// Executes `FUNCTION`, or in a sharded database `PUBLISH` or a command on all keys that this node
 /// serves.
 pub(in crate::connection) async fn execute_everywhere(connection: &mut Connection, args: Args<'_>) {
@@ -59,17 +82,19 @@ pub(in crate::connection) async fn execute_everywhere(connection: &mut Connectio
     let database = connection.state.route.database();
     let stores = connection.server.serving(database);
     let result = match (command.name, command.handler) {
-        ("publish", _) => {
-            let own = relay::publish(&connection.server.cluster, database, args.at(1), args.at(2));
-            let count = own + connection.state.remote_receivers(&connection.server, args);
-            Ok(connection.encode_reply(|reply| reply.count(count)))
-        }
+        ("publish", _) => Ok(messages::publish(connection, args).await),
         (_, Handler::Write { .. }) => flush_stores(connection, stores, args).await,
         ("function", _) => Ok(manage_functions(connection, stores, args).await),
         ("inslot", _) => execute_in_slot(connection, args).await,
         ("scan", _) => scan_stores(connection, stores, args).await,
         (name, _) => read_stores(connection, stores, name, args).await,
     };
+    if let Err([b'-', text @ ..]) = result.as_ref().map_err(Vec::as_slice)
+        && !text.starts_with(b"UNKNOWN")
+    {
+        lanes::return_if_needed(connection, &String::from_utf8_lossy(text.trim_ascii_end())).await;
+    }
+
     let (Ok(reply) | Err(reply)) = result;
     connection.output.extend_from_slice(&reply);
 }
@@ -82,6 +107,11 @@ async fn execute_in_slot(connection: &mut Connection, args: Args<'_>) -> Result<
     if is_wait(command) {
         let counted = wait_in_slot(connection, slot, store, args.rest(2)).await;
         return counted.map_err(|text| encode_error(&text));
+    }
+
+    let writes = command.is_write() || command.changes_functions(args.rest(2));
+    if writes && connection.state.is_proxied {
+        return write_in_slot(connection, command, slot, store, args.rest(2)).await;
     }
 
     let moving = encode_error(&moving_text(slot));
@@ -106,6 +136,36 @@ async fn execute_in_slot(connection: &mut Connection, args: Args<'_>) -> Result<
         return Err(moving);
     }
     Ok(with_slots(connection, &before.open, &result))
+}
+
+/// Executes a flush or a change of functions for a lane. Its replica may be a follower, which knows
+/// the group's slots only after it has caught up.
+async fn write_in_slot(
+    connection: &mut Connection,
+    command: &'static Command,
+    slot: u16,
+    store: Arc<Store>,
+    args: Args<'_>,
+) -> Result<Vec<u8>, Vec<u8>> {
+    connection.enter(store.clone(), None);
+    connection.confirm_read().await.map_err(|text| encode_error(&text))?;
+    let before = store.redis().slots.ownership().expect("the database is sharded");
+    if !connection.state.lane.is_repeated() && settled_slots(&store, slot).is_none() {
+        return Err(encode_error(&moving_text(slot)));
+    }
+
+    // The proxy must also visit the other groups after an error of a function's library.
+    connection.audit(command, args);
+    let reply = execute_unsealed(connection, store.clone(), args).await;
+    if reply.starts_with(b"-") && (command.is_write() || !reply.starts_with(b"-ERR")) {
+        return Err(reply);
+    }
+
+    // The command has had its effect, but only in the slots that the group has had throughout.
+    connection.confirm_read().await.map_err(|_| encode_error(UNKNOWN))?;
+    let after = store.redis().slots.ownership().expect("the database is sharded");
+    let covered = before.open.complement().union(&after.open.complement()).complement();
+    Ok(with_slots(connection, &covered, &reply))
 }
 
 /// Counts the copies of all writes that were acknowledged for the slots of one group.
@@ -163,7 +223,12 @@ fn check_in_slot(
 
     let writes = command.is_write() || command.changes_functions(inner);
     let need = if writes { Need::Write } else { Need::Leader };
-    Ok((command, slot, route.find(&connection.server, slot, need).map_err(|miss| miss.text)?))
+    let found = if connection.state.lane.is_repeated() {
+        route.find_for_repetition(&connection.server, slot, need)
+    } else {
+        route.find(&connection.server, slot, need)
+    };
+    Ok((command, slot, found.map_err(|miss| miss.text)?))
 }
 
 /// Executes a read in one store. An error is returned as its encoded reply.
@@ -291,6 +356,7 @@ pub(in crate::connection) async fn complete_pause(
     timeout_ms: u64,
 ) -> Vec<u8> {
     let route = &connection.state.route;
+    let includes_reads = connection.server.pause.all.load(Ordering::Relaxed);
     let is_complete = if connection.state.shows_shards() {
         timeout_ms == 0 || peers::finish_writes(&connection.server).await.is_some()
     } else {
@@ -299,5 +365,14 @@ pub(in crate::connection) async fn complete_pause(
         peers::pause_others(&connection.server, timeout_ms).await
             && (!must_catch_up || connection.confirm_read().await.is_ok())
     };
+
+    // The leaders enforce a pause of the writes for any node that was not told. Nobody does that
+    // for a pause of the reads, or for the end of a pause.
+    if connection.state.uses_forward_port()
+        && (includes_reads || timeout_ms == 0)
+        && let Err(failure) = clients::pause(&connection.server, timeout_ms, includes_reads).await
+    {
+        return encode_failure(&connection.server, failure);
+    }
     if is_complete { OK.to_vec() } else { encode_error(PAUSE_INCOMPLETE) }
 }

@@ -4,23 +4,28 @@
 //! execute, takes the same path as on the client port. If that replica then refuses it, the proxy
 //! takes over the rest of the connection's batch. Only one of the two has a batch at any time.
 
-use std::io::{self, ErrorKind};
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use strandline_client::{Cause, Failure};
-use strandline_redis::commands::BlockingRequest;
+use strandline_redis::clients::{Interrupt, OwnedArgs, Ticket, Waiters};
+use strandline_redis::commands::{BlockingRequest, Trait};
 use tokio::sync::mpsc;
 
+use super::{blocking, transaction};
 use crate::clients::ReplyMode;
 use crate::connection::batch::Role;
 use crate::connection::event_loop::Inbox;
 use crate::connection::{Connection, Step, admission};
+use crate::core::client::Client;
 use crate::core::memory::NO_ROOM;
 use crate::core::routing::refusal_text;
 use crate::core::{CommandId, Core};
-use crate::net::socket::{Accepted, Address, Pipe, Stream};
-use crate::proxy::{Cluster, Proxy};
+use crate::net::socket::Pipe;
+use crate::proxy::{Caller, Cluster, Opening, OwnCommands, Piece, Proxy, encode_error};
 
 /// The interval at which a blocked client that has sent further requests is checked for having left.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -32,9 +37,9 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
     let proxy = connection.state.proxy.as_deref()?;
     let id = CommandId::for_client(args.at(0)).filter(|id| {
         let command = id.command();
-        proxy.handles(command, connection.state.route.is_sharded())
+        proxy.handles(command, args, connection.state.route.is_sharded())
             && admission::admit(command, args, &connection.state).is_ok()
-            && connection.state.login.check(command, args, connection.state.database).is_ok()
+            && connection.state.login.check(command, args, connection.state.next_database()).is_ok()
             && connection.state.refused_while_listening(command).is_none()
     });
     let Some(id) = id else {
@@ -77,14 +82,14 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
         });
     }
 
-    // The nodes that execute the command log it too, but only this one knows the client's address.
+    // The nodes that execute the command log it too, but this one has the rest of the client's log.
     if !proxy.in_transaction() {
         connection.audit(command, args);
     }
 
     connection.client.last_command.store(id.index() + 1, Ordering::Relaxed);
     let mut proxy = connection.state.proxy.take()?;
-    proxy.add(&cluster(connection), command, args);
+    proxy.add(&connection.server, connection.state.route.is_sharded(), command, args);
     let is_full = runs_alone || proxy.is_full();
     connection.state.proxy = Some(proxy);
     connection.count_memory();
@@ -96,17 +101,21 @@ pub(in crate::connection) async fn forward_batch(connection: &mut Connection) {
     let Some(mut proxy) = connection.state.proxy.take_if(|proxy| proxy.has_batch()) else { return };
     connection.send_what_fits();
     connection.reads.release_view();
-    // The future is large, and most connections never need it.
-    let replies = Box::pin(forward_until_closed(connection, &mut proxy)).await;
+
+    // The futures are large, and most connections never need them.
+    let own = proxy.take_own_commands();
+    if !own.is_empty() {
+        return Box::pin(forward_and_merge(connection, proxy, own)).await;
+    }
+    if proxy.is_blocking() {
+        Box::pin(forward_blocking(connection, &mut proxy)).await;
+    } else {
+        Box::pin(forward(connection, &mut proxy)).await;
+    }
     connection.state.proxy = Some(proxy);
 
     // A later read on this node must see these writes.
     connection.forget_state();
-    let before = connection.output.len();
-    for bytes in replies {
-        connection.respond(|reply| reply.raw(&bytes));
-    }
-    connection.gate.note_prepaid(connection.output.len().saturating_sub(before));
 }
 
 /// Returns whether the connection has a proxy that may repeat its whole batch after `failure`.
@@ -130,22 +139,17 @@ pub(in crate::connection) async fn hand_over(connection: &mut Connection) {
     assert!(!proxy.has_batch(), "no command bypasses a proxy that has a batch");
 
     while !connection.batch.is_empty() {
+        let is_sharded = connection.state.route.is_sharded();
         for words in connection.batch.commands() {
             let args = words.args();
             let command = CommandId::of(args.at(0)).command();
-            if proxy.has_batch() && (proxy.is_full() || proxy.must_follow_batch(command, args)) {
+            if proxy.is_full() || is_sharded && proxy.must_follow_batch(command, args) {
                 break;
             }
-            proxy.add(&cluster(connection), command, args);
+            proxy.add(&connection.server, is_sharded, command, args);
         }
 
-        let replies = proxy.forward(&cluster(connection)).await;
-        let before = connection.output.len();
-        for reply in replies {
-            connection.batch.answer(1, &reply, &mut connection.output);
-        }
-        connection.gate.note_prepaid(connection.output.len() - before);
-
+        forward(connection, &mut proxy).await;
         if connection.send().await.is_err() {
             connection.close().await;
         }
@@ -153,135 +157,261 @@ pub(in crate::connection) async fn hand_over(connection: &mut Connection) {
     connection.state.proxy = Some(proxy);
 }
 
-/// Connects the proxy to its own node. The thread of `inbox` serves the other end.
-pub(in crate::connection) fn open_pipe(core: &Core, inbox: &Inbox) -> io::Result<Stream> {
+/// Opens a lane to this node's own replica. The thread of `inbox` serves the other end.
+pub(in crate::connection) fn open_lane(
+    core: &Core,
+    inbox: &Inbox,
+    opening: Opening,
+) -> Option<(Pipe, Arc<Client>)> {
     if core.shutdown.is_asked() {
-        return Err(ErrorKind::ConnectionRefused.into());
+        return None;
     }
 
-    // A pipe needs no descriptor, and its client has already been admitted.
-    let address = Address::Unix("proxy".into());
-    let client = core.clients.admit(address.clone(), address, usize::MAX, true);
+    let client = core.clients.admit_lane(opening.address.clone());
     let [near, far] = Pipe::pair();
-    inbox.connect(Accepted::Pipe(far), client.expect("there is no limit"));
-    Ok(Stream::Pipe(near))
+    inbox.connect_lane(far, client.clone(), opening);
+    Some((near, client))
 }
 
-async fn forward_until_closed(connection: &mut Connection, proxy: &mut Proxy) -> Vec<Vec<u8>> {
-    let may_relay = proxy.is_single_read() && connection.state.reply_mode == ReplyMode::On;
-    if !proxy.is_blocking() && !may_relay {
-        return proxy.forward(&cluster(connection)).await;
-    }
-    // A blocked client receives invalidations, and a long reply is sent while it arrives, so the
-    // command must not borrow the connection.
-    let server = connection.server.clone();
-    let database = connection.state.route.database().to_owned();
-    let open_pipe = connection.open_pipe.clone();
-    let Cluster { number, protocol, is_tls, .. } = cluster(connection);
-    let cluster = Cluster {
-        core: &server,
-        breakers: &server.breakers,
-        open_pipe: &*open_pipe,
-        database: &database,
-        number,
-        protocol,
-        is_tls,
+/// Forwards a batch that does not block, and sends its replies while they arrive.
+async fn forward(connection: &mut Connection, proxy: &mut Proxy) {
+    let cluster = cluster(connection, proxy).await;
+    let (sender, mut receiver) = mpsc::channel(1);
+    let mut forwarding = std::pin::pin!(proxy.forward(&cluster, Some(&sender)));
+    let mut started_len = 0;
+
+    let last = loop {
+        tokio::select! {
+            biased;
+            Some(pieces) = receiver.recv() => {
+                deliver(connection, pieces, &mut started_len).await;
+                if connection.send().await.is_err() {
+                    connection.close().await;
+                }
+            }
+            last = &mut forwarding => break last,
+            // A client that has left may have written again elsewhere. Do not overwrite that.
+            () = async {
+                tokio::time::sleep(connection.server.write_timeout()).await;
+                await_close(connection).await;
+            } => connection.close().await,
+        }
     };
 
-    if may_relay {
-        return relay_read(connection, proxy, &cluster).await;
+    deliver(connection, receiver.try_recv().unwrap_or_default(), &mut started_len).await;
+    deliver(connection, last, &mut started_len).await;
+}
+
+/// Appends pieces of replies to the output. They answer the connection's own batch if that has been
+/// handed over. `started_len` counts the bytes of an incomplete reply.
+async fn deliver(connection: &mut Connection, pieces: Vec<Piece>, started_len: &mut usize) {
+    for piece in pieces {
+        let before = connection.output.len();
+        match piece {
+            Piece::Start(bytes) => {
+                let is_muted = if connection.is_collecting() {
+                    connection.batch.is_first_muted()
+                } else {
+                    connection.state.reply_mode != ReplyMode::On
+                };
+                if !is_muted {
+                    *started_len += bytes.len();
+                    connection.output.extend_from_slice(&bytes);
+                }
+                if connection.check_output_limit(*started_len).is_err() {
+                    connection.close().await;
+                }
+            }
+            Piece::End(bytes) => {
+                *started_len = 0;
+                if connection.is_collecting() {
+                    connection.batch.answer(1, &bytes, &mut connection.output);
+                } else {
+                    connection.respond(|reply| reply.raw(&bytes));
+                }
+            }
+            Piece::Broken => connection.depart().await,
+        }
+
+        // The lane has charged these bytes to the rate limits.
+        connection.gate.note_prepaid(connection.output.len() - before);
     }
+}
+
+/// Forwards a batch of one command, and returns its whole reply.
+async fn forward_whole(proxy: &mut Proxy, cluster: &Cluster) -> Vec<u8> {
+    match proxy.forward(cluster, None).await.pop() {
+        Some(Piece::End(reply)) => reply,
+        _ => unreachable!("a reply that is not relayed is whole"),
+    }
+}
+
+/// Forwards a transaction, and then runs its server commands.
+async fn forward_and_merge(connection: &mut Connection, mut proxy: Box<Proxy>, own: OwnCommands) {
+    let cluster = cluster(connection, &proxy).await;
+    let reply = forward_whole(&mut proxy, &cluster).await;
+
+    // The lane may now be in another database than the client.
+    let is_select =
+        |args: &OwnedArgs| CommandId::of(args.args().at(0)).command().has(Trait::Selects);
+    if own.iter().any(|(_, args)| is_select(args)) {
+        proxy.disconnect();
+    }
+    connection.state.proxy = Some(proxy);
+    connection.forget_state();
+
+    let is_muted = connection.state.take_muting();
+    let before = connection.output.len();
+    let stays_open = transaction::merge_forwarded(connection, &reply, own).await;
+    if is_muted {
+        connection.output.truncate(before);
+    } else {
+        connection.gate.note_prepaid(reply.len());
+    }
+    if !stays_open {
+        connection.depart().await;
+    }
+}
+
+/// The reason why a blocked command is withdrawn.
+enum Recall {
+    /// The client gets this reply instead.
+    Reply(Vec<u8>),
+    /// The client must reconnect to another node.
+    Leave,
+}
+
+/// Forwards a command that may wait without a limit. Meanwhile the client receives invalidations,
+/// and can leave, be unblocked or lose its permission.
+async fn forward_blocking(connection: &mut Connection, proxy: &mut Proxy) {
+    let cluster = cluster(connection, proxy).await;
+    let ticket = Arc::<Waiters>::default().register(1);
+    connection.client.activity().waiter = Some(ticket.waiter().clone());
+    connection.gate.skip_timing();
     connection.prepare_to_wait();
 
     // A client that has closed its end may still read the reply of `WAIT`.
     let is_counting = proxy.is_counting_copies();
-    let linger = is_counting.then(|| server.write_timeout());
-    let is_withdrawn = |reply: &Vec<u8>| {
-        server.shutdown.is_leaving()
-            && matches!(Failure::of_encoded(reply), Some(Failure::NotExecuted(_)))
-    };
+    let linger = if is_counting { connection.server.write_timeout() } else { Duration::ZERO };
+    let mut closes_at = None;
 
-    let mut forwarding = Box::pin(proxy.forward(&cluster));
-    loop {
+    let mut forwarding = Box::pin(forward_whole(proxy, &cluster));
+    let mut recall = None;
+    let reply = loop {
+        if recall.is_none() {
+            recall = reason_to_recall(connection, &ticket);
+            cluster.is_recalled.set(recall.is_some());
+        }
+        // `WAIT` takes nothing, so it need not be withdrawn.
+        if is_counting && recall.is_some() {
+            break None;
+        }
+        if closes_at.is_some_and(|time| Instant::now() >= time) {
+            recall = Some(Recall::Leave);
+            break None;
+        }
+
         tokio::select! {
             biased;
-            replies = &mut forwarding => {
-                if replies.iter().any(is_withdrawn) {
-                    break;
-                }
-                return replies;
+            reply = &mut forwarding => break Some(reply),
+            () = poll_fn(|context| ticket.poll_woken(context)) => {}
+            () = connection.server.shutdown.leaving(), if recall.is_none() => {}
+            () = await_close(connection), if closes_at.is_none() => {
+                closes_at = Some(Instant::now() + linger);
             }
-            // `WAIT` takes nothing, so it need not be withdrawn.
-            () = server.shutdown.leaving(), if is_counting => break,
-            () = await_close(connection, linger) => break,
             () = connection.state.invalidation_ready(&connection.client) => {}
             () = connection.count_while_blocked() => connection.evict_blocked().await,
+            () = tokio::time::sleep(blocking::CHECK_INTERVAL) => {}
         }
         connection.take_invalidations();
         if connection.send().await.is_err() {
-            break;
+            connection.close().await;
         }
-    }
-
-    // The node would otherwise pop an element for a client that has left.
+    };
     drop(forwarding);
-    proxy.disconnect();
-
-    // As in Redis, the command gets no reply. A worker would report an error as a failure.
-    connection.leave().await;
-    Vec::new()
-}
-
-/// Forwards a single read. If its reply is long, this sends its start, and returns only the end.
-async fn relay_read(
-    connection: &mut Connection,
-    proxy: &mut Proxy,
-    cluster: &Cluster<'_>,
-) -> Vec<Vec<u8>> {
-    let (relay, mut pieces) = mpsc::channel::<Vec<u8>>(1);
-    proxy.set_relay(Some(relay));
-    let forwarding = async {
-        let replies = proxy.forward(cluster).await;
-        proxy.set_relay(None);
-        replies
-    };
-    let sending = async {
-        let mut len = 0;
-        while let Some(piece) = pieces.recv().await {
-            len += piece.len();
-            connection.gate.note_prepaid(piece.len());
-            if connection.check_output_limit(len).is_err()
-                || connection.send_piece(&piece).await.is_err()
-            {
-                connection.close().await;
-            }
-        }
-    };
-
-    let (replies, ()) = tokio::join!(forwarding, sending);
-    if replies.iter().any(Vec::is_empty) {
-        connection.close().await;
+    connection.client.activity().waiter = None;
+    if let Some((group, stamp)) = proxy.take_abandoned() {
+        let command = OwnedArgs::new(connection.input.args().from(0));
+        tokio::spawn(blocking::abandon(connection, command).settle(group, stamp.receipt()));
     }
-    replies
+
+    // The lane can notice before this loop that the node is leaving, or has given its replica up.
+    let failure = reply.as_deref().and_then(Failure::of_encoded);
+    let has_given_up = || connection.server.stores().iter().any(|one| one.fitness().is_given_up());
+    if connection.server.shutdown.is_leaving()
+        || failure == Some(Failure::Unknown) && has_given_up()
+    {
+        recall = Some(Recall::Leave);
+    }
+
+    // A lane would otherwise pop an element for a client that has left.
+    if reply.is_none() {
+        proxy.disconnect();
+    }
+
+    let is_unserved = reply.is_none() || matches!(failure, Some(Failure::NotExecuted(_)));
+    let reply = match recall {
+        // As in Redis, the command gets no reply. A worker would report an error as a failure.
+        Some(Recall::Leave) if is_unserved || failure == Some(Failure::Unknown) => {
+            return connection.leave().await;
+        }
+        Some(Recall::Reply(instead)) if is_unserved => instead,
+        _ => reply.expect("only a recalled command has no reply"),
+    };
+    deliver(connection, vec![Piece::End(reply)], &mut 0).await;
 }
 
-async fn await_close(connection: &Connection, linger: Option<Duration>) {
+/// Returns the reason why the current request, which is blocked in a lane, must be withdrawn.
+fn reason_to_recall(connection: &mut Connection, ticket: &Ticket) -> Option<Recall> {
+    if connection.server.shutdown.is_leaving() {
+        return Some(Recall::Leave);
+    }
+
+    // The leader may be another node, which does not know the users of this node's settings.
+    let args = connection.input.args();
+    let command = CommandId::of(args.at(0)).command();
+    let login = &mut connection.state.login;
+    login.refresh(&connection.server.users, &connection.client);
+    if let Err(denied) = login.check(command, args, connection.state.database) {
+        let error = login.deny(denied, &connection.server.users, &connection.client);
+        return Some(Recall::Reply(encode_error(&error.to_string())));
+    }
+    connection.client.activity().allowed_version = login.users_version();
+
+    Some(Recall::Reply(match ticket.interrupt()? {
+        Interrupt::Timeout if BlockingRequest::parse(command, args).is_some() => {
+            connection.encode_reply(|reply| reply.null_array())
+        }
+        _ => encode_error(blocking::UNBLOCKED),
+    }))
+}
+
+async fn await_close(connection: &Connection) {
     while connection.stream.readable().await.is_ok_and(|ready| !ready.is_read_closed()) {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
-    if let Some(linger) = linger {
-        tokio::time::sleep(linger).await;
-    }
 }
 
-fn cluster(connection: &Connection) -> Cluster<'_> {
-    Cluster {
-        core: &connection.server,
-        breakers: &connection.server.breakers,
-        open_pipe: &*connection.open_pipe,
-        database: connection.state.route.database(),
+/// Describes the client to its proxy. If its user has been deleted, the connection closes instead.
+async fn cluster(connection: &Connection, proxy: &Proxy) -> Cluster {
+    let Some(user) = connection.state.login.user().cloned() else {
+        connection.close().await;
+        unreachable!("a closed connection does not continue");
+    };
+
+    let caller = Caller {
+        user,
+        database: connection.state.route.database().to_owned(),
         number: connection.state.database,
         protocol: connection.state.protocol,
-        is_tls: connection.state.route.is_tls(),
+        tracking_token: proxy.tracking_token(),
+    };
+    Cluster {
+        core: connection.server.core.clone(),
+        tunnels: connection.server.tunnels.clone(),
+        open_lane: connection.open_lane.clone(),
+        client: connection.client.clone(),
+        caller,
+        is_recalled: Cell::new(false),
     }
 }

@@ -10,7 +10,7 @@ use strandline_redis::commands::functions;
 use strandline_redis::resp::Args;
 use strandline_redis::state::budget::Budget;
 
-use super::{encode_failure, everywhere};
+use super::{encode_failure, everywhere, lanes};
 use crate::connection::Connection;
 use crate::connection::admission::READ_ONLY;
 use crate::core::Store;
@@ -36,6 +36,7 @@ pub(super) async fn manage_functions(
         route.check_all(&connection.server, is_change).err().map(|miss| miss.text)
     };
     if let Some(text) = refusal {
+        lanes::return_if_needed(connection, &text).await;
         return encode_error(&text);
     }
     if stores.is_empty() {

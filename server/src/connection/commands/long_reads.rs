@@ -33,14 +33,6 @@ use crate::proxy::encode_error;
 /// The memory of a stream's thread, of its iterators and of the pieces on their way.
 const STREAM_LEN: usize = 4 << 20;
 
-/// The commands that write each element as they read it. All others are assumed to collect what
-/// they read first, and to hold it until their reply has been sent.
-#[rustfmt::skip]
-const INCREMENTAL: &[&str] = &[
-    "get", "mget", "getrange", "substr", "dump", "lrange", "hgetall", "hkeys", "hvals", "smembers",
-    "zrange", "zrevrange", "zrangebyscore", "zrevrangebyscore", "zrangebylex", "zrevrangebylex",
-];
-
 /// The replies of a read whose second run has begun. Dropping this ends the run.
 #[derive(Debug)]
 pub(in crate::connection) struct LongReply {
@@ -203,14 +195,13 @@ impl<'a> State<'a> {
 
         for (at, &(_, args)) in self.commands.iter().enumerate() {
             let id = CommandId::of(args.at(0));
-            let is_collecting = !INCREMENTAL.contains(&id.command().name);
-            budget.set_collecting(is_collecting);
+            budget.begin_command(0, id.command().collects());
 
             let started = Instant::now();
             let (result, lookups) = self.execute(at, budget, &mut reply, |reader, result| {
                 found.reads.needs_upkeep |= reader.needs_upkeep();
-                if result.is_ok() && is_collecting {
-                    found.held_len = found.held_len.max(budget.counted_len());
+                if result.is_ok() {
+                    found.held_len = found.held_len.max(budget.held_len());
                 }
                 (result, reader.lookups)
             });

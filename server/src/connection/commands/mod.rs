@@ -10,8 +10,12 @@ pub(super) mod copies;
 pub(super) mod everywhere;
 pub(super) mod forwarding;
 mod functions;
+pub(super) mod lanes;
 pub(super) mod long_reads;
 mod look_ahead;
+pub(super) mod messages;
+mod put_back;
+pub(super) mod scripts;
 pub(super) mod transaction;
 pub(super) mod users;
 

@@ -18,7 +18,7 @@ use strandline_redis::executor::{
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 
-use super::{copies, encode_failure};
+use super::{copies, encode_failure, lanes, scripts};
 use crate::clients::commands::connection::named_database;
 use crate::clients::state::Claim;
 use crate::clients::state::transaction::{DISCARDED, Queue, Watches, selected_by};
@@ -32,7 +32,8 @@ use crate::core::CommandId;
 use crate::core::memory::NO_ROOM;
 use crate::core::routing::NO_REPLICA;
 use crate::core::scripts::NO_SCRIPT;
-use crate::proxy::encode_error;
+use crate::fanout;
+use crate::proxy::{OK, OwnCommands, encode_error};
 
 /// The maximum size of the watched keys of one connection in bytes.
 const WATCHES_LEN_MAX: usize = 8 << 20;
@@ -47,6 +48,11 @@ const COUNTING_TIME_MAX: Duration = Duration::from_millis(100);
 
 const SCRIPTS_TOO_LARGE: &str =
     "ERR the transaction is too large with the sources of its scripts; nothing was executed";
+
+/// The reply to a transaction whose script may have been evicted, or may be on a silent node. It
+/// would otherwise run without a script that the client has sent.
+const SCRIPT_LOST: &str =
+    "EXECABORT Transaction discarded because of: NOSCRIPT No matching script. Please use EVAL.";
 
 /// Returns whether the store answers a command of a transaction, and not the connection.
 fn needs_store(command: &Command) -> bool {
@@ -148,6 +154,7 @@ pub(in crate::connection) fn collect_watch(connection: &mut Connection) -> Step 
 pub(in crate::connection) fn collect_exec(connection: &mut Connection) -> Step {
     let (queue, watches) = connection.state.session.end_transaction(&connection.client);
     if let Some(reply) = check_transaction(connection, &queue, &watches) {
+        let reply = lanes::refuse_unrecorded(connection, reply);
         return connection.respond(|out| out.raw(&reply));
     }
     for (id, args) in &queue.commands {
@@ -213,7 +220,7 @@ fn push_transaction(
     });
     let receivers = receivers.collect();
 
-    // The script cache belongs to this node, so it is consulted here and in order.
+    // The leader's cache may lack a script, so this node's is consulted here and in order.
     let commands = queue.commands().filter(|(command, _)| is_whole || is_in_request(command));
     let is_muted = delivery == Delivery::Whole { is_muted: true };
     let mut steps = Vec::new();
@@ -221,19 +228,26 @@ fn push_transaction(
     for (command, args) in commands {
         // Each short `EVALSHA` is replaced by the whole source of its script.
         let resolved = resolve_script(connection, command, args);
-        if let Some(Ok(command)) = &resolved {
-            sources_len += command.args().at(1).len();
-            let text = match sources_len {
-                len if len > QUEUE_LEN_MAX => Some(SCRIPTS_TOO_LARGE),
-                len => (!connection.may_keep(len)).then_some(NO_ROOM),
-            };
-            if let Some(text) = text {
-                connection.server.stats.count_error(text);
-                if !is_muted {
-                    connection.answer_error(text);
+        let refusal = match &resolved {
+            Some(Ok(command)) => {
+                sources_len += command.args().at(1).len();
+                match sources_len {
+                    len if len > QUEUE_LEN_MAX => Some(SCRIPTS_TOO_LARGE),
+                    len => (!connection.may_keep(len)).then_some(NO_ROOM),
                 }
-                return;
             }
+            Some(Err(_)) if command.names_script() => {
+                scripts::may_be_lost(connection).then_some(SCRIPT_LOST)
+            }
+            _ => None,
+        };
+        if let Some(text) = refusal {
+            connection.server.stats.count_error(text);
+            let reply = lanes::refuse_unrecorded(connection, encode_error(text));
+            if !is_muted {
+                connection.output.extend(reply);
+            }
+            return;
         }
         steps.push((args, resolved));
     }
@@ -296,7 +310,7 @@ pub(in crate::connection) async fn execute_transaction(connection: &mut Connecti
     }
 
     let (replies, is_from_executor) = match refusal {
-        Some(reply) => (reply, false),
+        Some(reply) => (lanes::refuse_unrecorded(connection, reply), false),
         None => match read_transaction(connection, &queue, &watches).await {
             Some(replies) => (replies, false),
             None => {
@@ -332,7 +346,8 @@ async fn read_transaction(
     queue: &Queue,
     watches: &Watches,
 ) -> Option<Vec<u8>> {
-    if queue.has_writes || queue.has_scripts || !watches.is_empty() {
+    let is_stamped = connection.state.lane.stamp.is_some();
+    if queue.has_writes || queue.has_scripts || !watches.is_empty() || is_stamped {
         return None;
     }
     let commands = queue.data_commands(connection.state.database);
@@ -340,6 +355,7 @@ async fn read_transaction(
         return Some(connection.encode_reply(|reply| reply.array(0)));
     }
     if let Err(text) = connection.make_readable().await {
+        lanes::return_if_needed(connection, &text).await;
         return Some(encode_error(&text));
     }
 
@@ -374,28 +390,94 @@ async fn merge_replies(
         let command = id.command();
         if needs_store(command) {
             let reply = data_replies.next().expect("each has a reply");
+            if command.has(Trait::ManagesScripts) && args.args().is(1, "flush") && reply == OK {
+                let needs_all = connection.state.uses_forward_port();
+                let flush = fanout::scripts::complete_flush(&connection.server, needs_all);
+                if let Err(failure) = Box::pin(flush).await {
+                    connection.output.extend(encode_failure(&connection.server, failure));
+                    continue;
+                }
+            }
+
             let receivers =
                 connection.state.local_receivers(&connection.server, command, args.args());
             append_reply(&mut connection.output, reply, receivers);
             continue;
         }
 
-        let next = match run_server_command(connection, *id, args.args()) {
-            // A transaction cannot wait, and this shard knows nothing about the others.
-            Next::Replicas(wait)
-                if connection.state.is_proxied && connection.state.route.is_sharded() =>
-            {
-                let none =
-                    copies::encode_copies(connection, wait, strandline_node::Copies::default());
-                connection.output.extend_from_slice(&none);
-                Next::Continue
-            }
-            Next::Replicas(wait) => Next::Replicas(Wait { replicas: 0, timeout_ms: 1, ..wait }),
-            next => next,
-        };
-        stays_open &= Box::pin(connection.perform(next)).await;
+        stays_open &= finish_server_command(connection, *id, args.args()).await;
     }
     stays_open
+}
+
+/// Writes the reply of a transaction that the proxy has forwarded without its server commands, and
+/// runs those. Returns false if the connection must close.
+pub(super) async fn merge_forwarded(
+    connection: &mut Connection,
+    reply: &[u8],
+    own: OwnCommands,
+) -> bool {
+    let Some(elements) = split_array(reply) else {
+        connection.output.extend_from_slice(reply);
+        return true;
+    };
+
+    // The group has followed `SELECT` too, but the connection gives its own reply.
+    let id_of = |args: &OwnedArgs| CommandId::of(args.args().at(0));
+    let is_select = |args: &OwnedArgs| id_of(args).command().has(Trait::Selects);
+    let count = elements.len() + own.iter().filter(|(_, args)| !is_select(args)).count();
+    Reply::new(&mut connection.output, connection.state.protocol).array(count);
+
+    let mut elements = elements.into_iter();
+    let mut own = own.into_iter().peekable();
+    let mut stays_open = true;
+    let mut slice = TimeSlice::default();
+    for position in 0..count {
+        let Some((_, args)) = own.next_if(|(at, _)| *at == position) else {
+            connection.output.extend_from_slice(elements.next().unwrap_or_default());
+            continue;
+        };
+        if is_select(&args) {
+            elements.next();
+        }
+        if slice.is_over() {
+            tokio::task::yield_now().await;
+        }
+
+        // The permissions may have changed since the command was queued.
+        let id = id_of(&args);
+        let login = &connection.state.login;
+        if let Err(denied) = login.check(id.command(), args.args(), connection.state.database) {
+            let error = login.deny(denied, &connection.server.users, &connection.client);
+            connection.answer_error(&error.to_string());
+            continue;
+        }
+
+        connection.server.stats.count_call(id.index());
+        connection.show_to_monitors(args.args());
+        connection.audit(id.command(), args.args());
+        stays_open &= finish_server_command(connection, id, args.args()).await;
+    }
+    stays_open
+}
+
+/// Runs a server command of a transaction with its further action. Returns false if the connection
+/// must close.
+async fn finish_server_command(connection: &mut Connection, id: CommandId, args: Args<'_>) -> bool {
+    let route = &connection.state.route;
+    let is_elsewhere = connection.state.proxy.is_some() && !route.is_direct();
+
+    let next = match run_server_command(connection, id, args) {
+        // A transaction cannot wait, and this node may know nothing about the client's writes.
+        Next::Replicas(wait) if is_elsewhere => {
+            let none = copies::encode_copies(connection, wait, strandline_node::Copies::default());
+            connection.output.extend_from_slice(&none);
+            Next::Continue
+        }
+        Next::Replicas(wait) => Next::Replicas(Wait { replicas: 0, timeout_ms: 1, ..wait }),
+        next => next,
+    };
+    Box::pin(connection.perform(next)).await
 }
 
 fn run_server_command(connection: &mut Connection, id: CommandId, args: Args<'_>) -> Next {

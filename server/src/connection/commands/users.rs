@@ -1,44 +1,155 @@
-//! Changes the replicated users for `ACL SETUSER` and `ACL DELUSER`.
+//! Changes the replicated users and settings for `ACL` and `CONFIG`, and holds back commands while
+//! the node may not know of such a change.
 
 use strandline_redis::clients::OwnedArgs;
+use strandline_redis::commands::{Command, Trait};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
 use super::encode_failure;
+use crate::cluster::agreement::{self, Change, NOT_EVERYWHERE};
 use crate::cluster::commands;
-use crate::connection::Connection;
-use crate::core::routing::{NO_REPLICA, peers};
+use crate::config::Deployment;
+use crate::connection::{Connection, Step, admission};
+use crate::core::CommandId;
+use crate::core::routing::NO_REPLICA;
+use crate::proxy::encode_error;
 
-/// Changes the replicated users with a request of `ACL`, and appends the reply. That waits for the
-/// other nodes, because one of them may execute the next command of a user who has lost a right.
+/// The reply of a node that cannot know whether the client would need a password.
+const UNCONFIRMED: &str = "CLUSTERDOWN this node has not reached a majority since it started, so \
+     its users and settings may be out of date; the command was not executed, try again";
+
+/// Holds back the current request if it uses data, and the node may have missed a change of the
+/// users that would lock the client out.
+pub(in crate::connection) fn hold_until_confirmed(connection: &mut Connection) -> Option<Step> {
+    let server = &connection.server;
+    let state = &connection.state;
+    // A node without a map has no store, but its proxy would keep the command until there is one.
+    let is_doubtful = state.login.is_unconfirmed(&server.users) && server.absence().is_none()
+        || state.login.is_assumed(&server.users) && state.proxy.is_some();
+    let id = CommandId::for_client(connection.input.args().at(0)).filter(|_| is_doubtful)?;
+    let command = id.command();
+    if state.is_sentinel || !uses_data(command, state.route.is_sharded()) {
+        return None;
+    }
+    if connection.is_collecting() || state.proxy.as_ref().is_some_and(|proxy| proxy.has_batch()) {
+        return Some(Step::CommitFirst);
+    }
+
+    // These would wait this long for a leader too.
+    let is_patient =
+        state.uses_forward_port() || command.runs_script() || command.flags.contains(&"blocking");
+    Some(match may_wait(connection, is_patient) {
+        Ok(()) => Step::Wait,
+        Err(text) => connection.reject(id, &text),
+    })
+}
+
+fn uses_data(command: &Command, is_sharded: bool) -> bool {
+    command.has_data()
+        || command.has(Trait::Watches)
+        || command.has(Trait::ManagesFunctions)
+        || matches!(command.name, "inslot" | "sync" | "psync")
+        // Elsewhere a subscriber catches up first, and Sentinel clients must not wait for that.
+        || command.has(Trait::Subscribes) && is_sharded
+}
+
+/// Fails with the error for the client once the connection has waited long enough for the users.
+fn may_wait(connection: &mut Connection, is_patient: bool) -> Result<(), String> {
+    let server = &connection.server;
+    let limit = if is_patient { server.job_timeout() } else { server.write_timeout() };
+    if connection.state.login.time_waited() < limit && !server.shutdown.is_asked() {
+        return Ok(());
+    }
+    Err(server.absence().map_or(UNCONFIRMED.into(), |absence| format!("CLUSTERDOWN {absence}")))
+}
+
+/// Changes the replicated users or settings, and appends the reply. That waits for the other nodes,
+/// because one of them may execute the client's next command. `own` has changes of this node's
+/// settings that belong to the same command.
 pub(in crate::connection) async fn change_users(
     connection: &mut Connection,
     opcode: u16,
     arguments: &[String],
+    own: &[(String, String)],
 ) {
-    let arguments: Vec<_> = arguments.iter().map(String::as_bytes).collect();
-    if connection.server.is_sharded(DEFAULT_DATABASE) {
-        let args = OwnedArgs::new([&b""[..]].into_iter().chain(arguments));
-        let changed = commands::change_users(&connection.server, opcode, args.args()).await;
-        let reply = changed.unwrap_or_else(|failure| encode_failure(&connection.server, failure));
-        if !reply.starts_with(b"-") {
-            connection.state.login.mark_verified();
-            peers::await_same_users(&connection.server).await;
-        }
-        return connection.output.extend_from_slice(&reply);
-    }
+    let change = Change { opcode, arguments: arguments.to_vec() };
+    let mut reply = change_everywhere(connection, &change).await;
+    connection.server.follow_cluster_settings();
 
-    let Some(store) = connection.server.main_store() else {
-        return connection.answer_error(NO_REPLICA);
-    };
-    connection.enter(store, None);
-    let (reply, _) = connection.execute_built(opcode, &arguments).await;
-    connection.output.extend_from_slice(&reply);
-
-    // The leader can reply before this node has applied the change. Wait for that, so a revoked
-    // permission is already gone here. A failure does not undo the change.
-    if connection.confirm_read().await.is_ok() && !reply.starts_with(b"-") {
+    let is_stored =
+        reply.as_ref().map_or_else(|text| text == NOT_EVERYWHERE, |bytes| is_success(bytes));
+    if is_stored {
         connection.state.login.mark_verified();
-        peers::await_same_users(&connection.server).await;
     }
+    if is_stored
+        && !own.is_empty()
+        && let Err(error) = connection.server.change_config(own)
+    {
+        reply = Err(format!("ERR only requirepass was changed: {error}"));
+    }
+
+    connection.output.extend(reply.unwrap_or_else(|text| encode_error(&text)));
     connection.state.route.begin(&connection.server);
+}
+
+fn is_success(reply: &[u8]) -> bool {
+    !reply.starts_with(b"-")
+}
+
+/// Returns the encoded reply of the change itself, or the text of an error.
+async fn change_everywhere(
+    connection: &mut Connection,
+    change: &Change,
+) -> Result<Vec<u8>, String> {
+    confirm_login(connection).await?;
+
+    let server = connection.server.clone();
+    // On a client port, a change of users may concern only the nodes whose files lack them.
+    let is_for_all = connection.state.uses_forward_port() && !change.is_of_settings();
+    if is_for_all || change.removes_password() {
+        agreement::check(&server, change).await?;
+    }
+
+    let arguments: Vec<_> = change.arguments.iter().map(String::as_bytes).collect();
+    let is_standalone = server.config().deployment() == Deployment::Standalone;
+    let reply = if server.is_sharded(DEFAULT_DATABASE) {
+        let args = OwnedArgs::new([&b""[..]].into_iter().chain(arguments));
+        let changed = commands::change_users(&server, change.opcode, args.args()).await;
+        changed.unwrap_or_else(|failure| encode_failure(&server, failure))
+    } else if is_standalone || agreement::has_original(&server) {
+        connection.enter(server.main_store().ok_or(NO_REPLICA)?, None);
+        let (reply, _) = connection.execute_built(change.opcode, &arguments).await;
+
+        // The leader can reply before this node has applied the change. Wait for that, so a revoked
+        // permission is already gone here. A failure does not undo the change.
+        if is_success(&reply) && connection.confirm_read().await.is_err() {
+            return if change.is_of_settings() { Err(NOT_EVERYWHERE.into()) } else { Ok(reply) };
+        }
+        reply
+    } else {
+        return agreement::execute_elsewhere(&server, change).await;
+    };
+
+    if is_success(&reply) {
+        agreement::spread(&server, change).await?;
+    }
+    Ok(reply)
+}
+
+/// Waits until the client's login is known to be valid. Otherwise anybody could replace a password
+/// through a node that has missed it.
+async fn confirm_login(connection: &mut Connection) -> Result<(), String> {
+    while connection.state.login.is_unconfirmed(&connection.server.users) {
+        may_wait(connection, false)?;
+        connection.wait_for_route().await;
+
+        let login = &mut connection.state.login;
+        login.refresh(&connection.server.users, &connection.client);
+        let args = connection.input.args();
+        let id = CommandId::for_client(args.at(0)).expect("the command was found before");
+        if !login.allows(id.command(), args, connection.state.database) {
+            return Err(admission::NO_AUTH.into());
+        }
+    }
+    Ok(())
 }

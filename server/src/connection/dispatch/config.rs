@@ -1,26 +1,55 @@
 //! `CONFIG`: reads and changes the current settings.
+//!
+//! On the forward port, `CONFIG SET` changes the cluster's settings and refuses a node's own. On a
+//! client port it changes that node, as the tools for Redis Cluster and Sentinel expect. Only
+//! `requirepass` is the cluster's on every port, because one open node would serve all data.
 
 use std::collections::HashSet;
 
+use strandline_redis::acl::{self, REQUIREPASS};
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
 use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::state::budget::Budget;
 
-use crate::clients::{Next, Result, error};
-use crate::config::{ConfigError, Origin};
+use crate::clients::{Context, Next, Result, error};
+use crate::cluster::agreement;
+use crate::config::{self, ConfigError, Deployment, Effect, Origin, Owner};
 use crate::connection::Server;
+use crate::core::Absence;
 
-/// `CONFIG GET | SET | RESETSTAT | REWRITE | HELP`
-pub(super) fn config(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+const NODES_OWN: &str = "it is a node's own setting, and the forward port stands for all nodes: \
+     set it on the client port or in the file of each node";
+
+/// `CONFIG GET | SET | UNSET | RESETSTAT | REWRITE | HELP`
+pub(super) fn config(
+    server: &Server,
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
     let subcommand = args.at(1).to_ascii_lowercase();
+    let is_for_all =
+        context.state.uses_forward_port() && server.config().deployment() == Deployment::Cluster;
 
     match (subcommand.as_slice(), args.len()) {
         (b"get", 3..) => get(server, args, reply)?,
-        (b"set", 4..) if args.len().is_multiple_of(2) => set(server, args).map(|()| reply.ok())?,
+        (b"set", 4..) if args.len().is_multiple_of(2) => {
+            return set(server, args, is_for_all, reply);
+        }
+        (b"unset", 3..) => return unset(context, args),
+        (b"resetstat", 2) if is_for_all => {
+            return Ok(Next::ok_later(agreement::reset_statistics(server.core.clone())));
+        }
         (b"resetstat", 2) => {
             server.stats.reset();
             reply.ok();
+        }
+        (b"rewrite", 2) if is_for_all => {
+            return Err(error(
+                "The server does not change its configuration file: CONFIG SET on the forward \
+                 port is already durable and replicated",
+            ));
         }
         (b"rewrite", 2) => {
             return Err(error(
@@ -36,13 +65,15 @@ pub(super) fn config(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> 
                 "    Return parameters matching the glob-like <pattern>s and their values.",
                 "SET <directive> <value> [<directive> <value> ...]",
                 "    Set the configuration <directive>s to <value>s.",
+                "UNSET <directive> [<directive> ...]",
+                "    Remove the cluster's values, so that each node uses its own again.",
                 "RESETSTAT",
                 "    Reset statistics reported by the INFO command.",
                 "HELP",
                 "    Print this help.",
             ],
         ),
-        (b"get" | b"set" | b"resetstat" | b"rewrite" | b"help", _) => {
+        (b"get" | b"set" | b"unset" | b"resetstat" | b"rewrite" | b"help", _) => {
             return Err(subcommand_arity(args).into());
         }
         _ => return Err(unknown_subcommand(args).into()),
@@ -58,8 +89,12 @@ const HIDDEN: [&str; 1] = ["key-load-delay"];
 const FOLLOWS: [&str; 2] = ["replicaof", "slaveof"];
 
 fn get(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
+    server.follow_cluster_settings();
     let config = server.config();
-    let known = config.all().map(|(name, value, _)| (name, value));
+    let known = config.all().map(|(name, value, _)| match config.password_hash() {
+        Some(hash) if name == REQUIREPASS => (name, hash.to_owned()),
+        _ => (name, value),
+    });
     let known = known.filter(|(name, _)| !FOLLOWS.contains(name));
     let target = server.replicaof.primary();
     let target = target.map_or(String::new(), |target| target.as_words());
@@ -89,7 +124,7 @@ fn get(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
     Ok(())
 }
 
-fn set(server: &Server, args: Args<'_>) -> Result<()> {
+fn set(server: &Server, args: Args<'_>, is_for_all: bool, reply: &mut Reply<'_>) -> Result {
     let text = |at| String::from_utf8_lossy(args.at(at)).into_owned();
     if let Some(at) = (2..args.len()).find(|at| std::str::from_utf8(args.at(*at)).is_err()) {
         // A lossy conversion would silently change a password.
@@ -104,14 +139,82 @@ fn set(server: &Server, args: Args<'_>) -> Result<()> {
         }
     }
 
-    server.change_config(&changes).map_err(|refusal| match refusal {
+    // A node that waits for `CLUSTER MEET` is still a server of its own.
+    let is_in_cluster = server.config().deployment() == Deployment::Cluster
+        && !matches!(server.absence(), Some(Absence::Unformed(_)));
+    server.follow_cluster_settings();
+    let is_replicated =
+        |name: &str| is_for_all || is_in_cluster && name.eq_ignore_ascii_case(REQUIREPASS);
+    let (replicated, own): (Vec<_>, Vec<_>) =
+        changes.into_iter().partition(|(name, _)| is_replicated(name));
+
+    let arguments = stored_form(server, &replicated)?;
+    if !arguments.is_empty() {
+        server.config().with_changes(&own).map_err(refused)?;
+        return Ok(Next::Propose { opcode: acl::OPCODE_SET_SETTINGS, arguments, own });
+    }
+
+    server.change_config(&own).map_err(refused)?;
+    reply.ok();
+    Ok(Next::Continue)
+}
+
+/// Validates changes for the whole cluster, and returns the names and values to store.
+fn stored_form(server: &Server, changes: &[(String, String)]) -> Result<Vec<String>> {
+    let current = server.config();
+    let settings = || changes.iter().filter_map(|(name, _)| config::find(name));
+    if let Some(own) = settings().find(|one| one.owner == Owner::Node && one.effect == Effect::Live)
+    {
+        return Err(failed(own.name, NODES_OWN));
+    }
+
+    // The other settings of a node accept only the values that they already have.
+    let changed = current.with_changes(changes).map_err(refused)?;
+    let mut arguments = Vec::new();
+    for setting in settings().filter(|setting| setting.owner == Owner::Cluster) {
+        let value = match (setting.name, changed.get(setting.name)) {
+            // Tools write back what they have read, which must not become the password.
+            (REQUIREPASS, text) if current.password_hash() == Some(text) => continue,
+            (REQUIREPASS, text) if !text.is_empty() => {
+                format!("#{}", acl::hash_password(text.as_bytes()))
+            }
+            (_, text) => text.to_owned(),
+        };
+        arguments.extend([setting.name.to_owned(), value]);
+    }
+    Ok(arguments)
+}
+
+fn unset(context: &Context<'_>, args: Args<'_>) -> Result {
+    // Rules that were written for Redis forbid only `SET`.
+    if !context.state.login.allows_words(&["config", "set"]) {
+        return Err(Failure::Refused(acl::Denied::Command("config|set".into()).into()));
+    }
+    if context.core.config().deployment() == Deployment::Standalone {
+        return Err(error(
+            "CONFIG UNSET removes settings of a cluster, but this server is standalone",
+        ));
+    }
+
+    let names = args.from(2).map(|name| {
+        let name = String::from_utf8_lossy(name);
+        let setting = config::find(&name).filter(|setting| setting.owner == Owner::Cluster);
+        let unknown = || error(format!("CONFIG UNSET failed: the cluster has no setting '{name}'"));
+        setting.map(|setting| setting.name.to_owned()).ok_or_else(unknown)
+    });
+    let arguments = Vec::from_iter(names.collect::<Result<HashSet<_>>>()?);
+    Ok(Next::Propose { opcode: acl::OPCODE_UNSET_SETTINGS, arguments, own: Vec::new() })
+}
+
+fn refused(refusal: ConfigError) -> Failure {
+    match refusal {
         ConfigError::Unknown { name, origin: Origin::Command } => {
             error(format!("Unknown option or number of arguments for CONFIG SET - '{name}'"))
         }
         ConfigError::Invalid { name, expected, .. } => failed(name, &expected),
         ConfigError::Fixed { name } => failed(name, "can't set immutable config"),
         refusal => error(refusal),
-    })
+    }
 }
 
 fn failed(name: &str, reason: &str) -> Failure {

@@ -4,6 +4,7 @@
 //! need the connection or the server. Each handler is in the folder of its feature. Those that
 //! concern the whole server, such as `CONFIG` and `SHUTDOWN`, are here.
 
+mod all_nodes;
 mod command;
 mod config;
 mod server;
@@ -24,6 +25,7 @@ use crate::core::routing::peers;
 use crate::monitor::info;
 use crate::{backup, export, replicaof};
 
+pub(crate) use self::all_nodes::execute_on_all_nodes;
 pub(crate) use self::command::describe_commands;
 
 /// Executes a command that needs only the core and the client's state.
@@ -44,6 +46,22 @@ enum Handler {
 ///
 /// If that is a data command.
 pub(crate) fn execute(
+    server: &Server,
+    id: CommandId,
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    if context.state.uses_forward_port()
+        && let Some(result) = all_nodes::divert(server, id.command(), args)
+    {
+        return result;
+    }
+    execute_here(server, id, context, args, reply)
+}
+
+/// Executes the command `id` with its ordinary handler.
+fn execute_here(
     server: &Server,
     id: CommandId,
     context: &mut Context<'_>,
@@ -100,7 +118,6 @@ fn plain_handler(name: &str) -> Option<PlainHandler> {
         "monitor" => pubsub::monitor,
         "readonly" | "readwrite" => connection::set_read_mode,
         "asking" => connection::asking,
-        "proxied" => connection::proxied,
         "cluster" | "database" => |_, args, _| Ok(Next::Cluster(OwnedArgs::new(args.from(0)))),
         "inslot" => |_, args, _| Ok(Next::Everywhere(OwnedArgs::new(args.from(0)))),
         "sentinel" => crate::sentinel::sentinel,
@@ -120,6 +137,7 @@ fn plain_handler(name: &str) -> Option<PlainHandler> {
         "wait" | "waitaof" => {
             |context, args, _| roles::parse_wait(context.core, args).map(Next::Replicas)
         }
+        "script" => server::script,
         "function" => server::function,
         _ => return None,
     })
@@ -130,8 +148,7 @@ fn feature_handler(name: &str) -> Option<FeatureHandler> {
         "client" => {
             |server, context, args, reply| client::client(&server.feeds, context, args, reply)
         }
-        "script" => |server, _, args, reply| server::script(server, args, reply),
-        "config" => |server, _, args, reply| config::config(server, args, reply),
+        "config" => config::config,
         "debug" => |server, context, args, reply| server::debug(server, context, args, reply),
         "info" => |server, context, args, reply| info::info(&server.monitor, context, args, reply),
         "status" => |server, context, _, _| Ok(info::status(&server.monitor, context)),

@@ -1,6 +1,7 @@
 //! Commands about the server as a whole, such as `SLOWLOG`, `DEBUG` and `SHUTDOWN`.
 
-use std::time::{Duration, Instant};
+use std::collections::VecDeque;
+use std::time::Duration;
 
 use strandline_node::clock;
 use strandline_redis::clients::OwnedArgs;
@@ -14,9 +15,11 @@ use crate::clients::commands::connection::REDIS_VERSION;
 use crate::clients::{Context, Next, Result, error};
 use crate::config::DebugAccess;
 use crate::connection::Server;
-use crate::core::stats::Stats;
+use crate::core::stats::SlowCommand;
+use crate::core::stats::latency::Latencies;
 use crate::core::stores::Sighting;
-use crate::core::{CommandId, Store, slow};
+use crate::core::{CommandId, slow};
+use crate::fanout::{saving, scripts};
 use crate::net::is_public;
 
 /// The longest `DEBUG SLEEP`, in seconds.
@@ -33,7 +36,15 @@ pub(super) fn time(_: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> R
 
 /// `SLOWLOG GET | LEN | RESET | HELP`
 pub(super) fn slowlog(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let slow = &mut context.core.stats.slow().entries;
+    use_slow_log(&mut context.core.stats.slow().entries, args, reply).map(|()| Next::Continue)
+}
+
+/// Executes `SLOWLOG` on these entries.
+pub(super) fn use_slow_log(
+    slow: &mut VecDeque<SlowCommand>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<()> {
     match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
         (b"len", 2) => reply.count(slow.len()),
         (b"reset", 2) => {
@@ -50,7 +61,7 @@ pub(super) fn slowlog(context: &mut Context<'_>, args: Args<'_>, reply: &mut Rep
             reply.array(count);
             for command in slow.iter().take(count) {
                 reply.array(6);
-                for number in [command.id, command.time_s, command.microseconds] {
+                for number in [command.id, command.time_us / 1_000_000, command.microseconds] {
                     reply.unsigned(number);
                 }
                 reply.array(command.arguments.len());
@@ -64,19 +75,41 @@ pub(super) fn slowlog(context: &mut Context<'_>, args: Args<'_>, reply: &mut Rep
         _ => return Err(unknown_subcommand(args).into()),
     }
 
-    Ok(Next::Continue)
+    Ok(())
 }
 
 /// `LATENCY`. Its only events are `command` and `fast-command`.
 pub(super) fn latency(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let stats = &context.core.stats;
-    let is_named = |name: &str| args.len() == 2 || (2..args.len()).any(|at| args.is(at, name));
+    if !args.is(1, "reset") {
+        return show_latencies(&stats.latencies(), args, reply).map(|()| Next::Continue);
+    }
+
+    let mut spikes = stats.spikes();
+    let before = spikes.len();
+    spikes.retain(|event, _| !names_event(args, event));
+    reply.count(before - spikes.len());
+    Ok(Next::Continue)
+}
+
+/// Returns whether a subcommand of `LATENCY` concerns this event or command.
+pub(super) fn names_event(args: Args<'_>, name: &str) -> bool {
+    args.len() == 2 || (2..args.len()).any(|at| args.is(at, name))
+}
+
+/// Executes the subcommands of `LATENCY` that change nothing.
+pub(super) fn show_latencies(
+    latencies: &Latencies,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<()> {
+    let spikes = &latencies.spikes;
+    let is_named = |name: &str| names_event(args, name);
 
     match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
         (b"latest", 2) => {
-            let spikes = stats.spikes();
             reply.array(spikes.len());
-            for (event, history) in spikes.iter() {
+            for (event, history) in spikes {
                 let (time_s, duration_ms) = history.samples.back().copied().unwrap_or_default();
                 reply.array(4);
                 reply.bulk(event.as_bytes());
@@ -86,7 +119,6 @@ pub(super) fn latency(context: &mut Context<'_>, args: Args<'_>, reply: &mut Rep
             }
         }
         (b"history", 3) => {
-            let spikes = stats.spikes();
             let history = spikes.iter().filter(|(event, _)| is_named(event));
             let samples: Vec<_> = history.flat_map(|(_, history)| &history.samples).collect();
             reply.array(samples.len());
@@ -96,13 +128,7 @@ pub(super) fn latency(context: &mut Context<'_>, args: Args<'_>, reply: &mut Rep
                 reply.unsigned(*duration_ms);
             }
         }
-        (b"reset", _) => {
-            let mut spikes = stats.spikes();
-            let before = spikes.len();
-            spikes.retain(|event, _| !is_named(event));
-            reply.count(before - spikes.len());
-        }
-        (b"histogram", _) => write_histograms(stats, is_named, reply),
+        (b"histogram", _) => write_histograms(latencies, is_named, reply),
         (b"doctor", 2) => reply
             .verbatim("There is no analysis; see LATENCY LATEST, LATENCY HISTOGRAM and SLOWLOG."),
         (b"graph", _) => {
@@ -125,14 +151,13 @@ pub(super) fn latency(context: &mut Context<'_>, args: Args<'_>, reply: &mut Rep
         _ => return Err(unknown_subcommand(args).into()),
     }
 
-    Ok(Next::Continue)
+    Ok(())
 }
 
 /// Writes the name of each command with its upper bounds and cumulative counts.
-fn write_histograms(stats: &Stats, is_named: impl Fn(&str) -> bool, reply: &mut Reply<'_>) {
-    let named = stats.commands().filter(|(name, _)| is_named(name));
-    let histograms = named.map(|(name, stats)| (name, stats.histogram.cumulative()));
-    let histograms: Vec<_> = histograms.filter(|(_, buckets)| !buckets.is_empty()).collect();
+fn write_histograms(latencies: &Latencies, is_named: impl Fn(&str) -> bool, reply: &mut Reply<'_>) {
+    let named = latencies.histograms.iter().filter(|(name, _)| is_named(name));
+    let histograms: Vec<_> = named.map(|(name, counts)| (name, counts.cumulative())).collect();
 
     reply.map(histograms.len());
     for (name, buckets) in histograms {
@@ -158,7 +183,7 @@ pub(super) fn debug(
 ) -> Result {
     let is_allowed = match context.core.config().enable_debug_command {
         // The address of a proxy says nothing about its client.
-        DebugAccess::Local => !context.state.is_proxied && !is_public(context.client.address.ip()),
+        DebugAccess::Local => !is_public(context.client.address.ip()),
         access => access == DebugAccess::All,
     };
     if !is_allowed {
@@ -252,30 +277,7 @@ pub(super) fn shutdown(_: &mut Context<'_>, args: Args<'_>, _: &mut Reply<'_>) -
 /// `SAVE`: replies when every acknowledged write is on disk. It writes no RDB file.
 pub(super) fn save(context: &mut Context<'_>, _: Args<'_>, _: &mut Reply<'_>) -> Result {
     let core = context.core.clone();
-    Ok(Next::ok_later(async move {
-        for store in core.stores() {
-            let synced = wait_for_disk(&store, core.write_timeout()).await;
-            synced.map_err(|why| format!("ERR not everything is on disk: {why}"))?;
-        }
-        Ok(())
-    }))
-}
-
-/// Waits until everything that has been applied so far is on disk.
-async fn wait_for_disk(store: &Store, timeout: Duration) -> Result<(), String> {
-    let wanted = store.db().applied();
-    let deadline = Instant::now() + timeout;
-    store.group().drive();
-    while store.db().durable() < wanted {
-        if let Some(reason) = store.group().failure() {
-            return Err(reason.to_string());
-        }
-        if Instant::now() >= deadline {
-            return Err("it takes longer than write-timeout-ms; try again".into());
-        }
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
-    Ok(())
+    Ok(Next::ok_later(async move { saving::save_own(&core).await }))
 }
 
 /// `BGREWRITEAOF` is refused, because a backup script that trusted it would copy a file that was
@@ -310,24 +312,43 @@ pub(super) fn module(_: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>)
 }
 
 /// `SCRIPT subcommand ...`
-pub(super) fn script(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn script(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let core = context.core.clone();
     if CommandId::of(args.at(0)).command().loads_long_script(args) {
-        let core = server.core.clone();
         let source = args.at(2).to_vec();
-        let loaded = slow::run(move |switch| {
-            core.scripts.load(&source, switch).map_err(|failure| core.error_of(failure).to_string())
-        });
+        let compiler = core.clone();
+        let compiled = slow::run(move |switch| compiler.scripts.load(&source, switch));
+        let loaded = async move {
+            let sha = compiled.await.map_err(|failure| core.error_of(failure).to_string())?;
+            scripts::await_copy(&core).await;
+            Ok(sha)
+        };
         return Ok(Next::reply_later(loaded, |reply, sha| reply.bulk(sha.as_bytes())));
     }
 
     // The `BUSY` reply advises this, whatever kind of request holds up the executor.
     let is_kill = args.is(1, "kill") && args.len() == 2;
-    let has_stopped = is_kill && server.stores.stop_requests(Cause::Killed, Sighting::is_stalled);
-    match server.scripts.manage(args, reply) {
+    let has_stopped = is_kill && core.stores.stop_requests(Cause::Killed, Sighting::is_stalled);
+    let start = reply.mark();
+    match core.scripts.manage(args, reply) {
         Err(_) if has_stopped => reply.ok(),
         result => result?,
     }
-    Ok(Next::Continue)
+
+    if !core.routing().has_several_nodes() {
+        Ok(Next::Continue)
+    } else if args.is(1, "load") {
+        Ok(Next::Hold(Box::pin(async move { scripts::await_copy(&core).await })))
+    } else if args.is(1, "flush") {
+        reply.rewind(start);
+        let needs_all = context.state.uses_forward_port();
+        Ok(Next::ok_later(async move {
+            let flushed = scripts::complete_flush(&core, needs_all).await;
+            flushed.map_err(|failure| core.error_of(failure).to_string())
+        }))
+    } else {
+        Ok(Next::Continue)
+    }
 }
 
 /// `FUNCTION subcommand ...`

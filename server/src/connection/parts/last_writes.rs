@@ -26,7 +26,7 @@ impl LastWrites {
 
     /// Waits until there are `wanted` copies of the writes and of everything applied so far. A
     /// client without writes waits for its `current` store. A `timeout_ms` of 0 means no timeout.
-    /// Returns `None` if no leader could be asked.
+    /// `must_stop` ends the wait early. Returns `None` if no leader could be asked.
     pub(crate) async fn wait(
         &self,
         core: &Core,
@@ -34,6 +34,7 @@ impl LastWrites {
         wanted: Copies,
         timeout_ms: u64,
         stream: &Stream,
+        must_stop: impl Fn() -> bool,
     ) -> Option<Copies> {
         let written = self.0.iter();
         let mut writes: Vec<_> =
@@ -60,7 +61,7 @@ impl LastWrites {
                 copies.replicas >= wanted.replicas && (copies.on_leader || !wanted.on_leader)
             };
             let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
-            if known.is_some_and(has_come) || is_late || core.shutdown.is_asked() {
+            if known.is_some_and(has_come) || is_late || must_stop() {
                 return known;
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -15,7 +15,7 @@ pub enum Event {
     NodeUp { node: u64, address: String },
     /// A node has found that its directory must not be used, and has stopped serving.
     NodeFenced { node: u64, cause: String },
-    /// The proxy on `node` cannot connect to the client port of a node that is up.
+    /// `node` gives its clients an address at which it does not reach a node that is up.
     PortUnreachable { node: u64, address: String, reason: String },
     /// That is no longer so.
     PortReachable { node: u64, address: String },
@@ -262,19 +262,24 @@ impl Event {
     pub fn advice(&self) -> Option<&'static str> {
         Some(match self {
             Event::NodeDown { node: 0, .. } => {
-                "Restart it, or promote a replica: `REPLICAOF NO ONE`."
+                "Restart it, or restore the network. It may still be accepting writes, so make \
+                 sure that it has stopped before you promote a replica."
             }
             Event::NodeDown { .. } => {
                 "See its log and restart it, or start another and run `strandline cluster remove`."
             }
-            Event::NodeFenced { .. } => "Stop it, move its directory away and start it again.",
+            Event::NodeFenced { .. } => {
+                "Stop it, move its directory away and start it again. Keep that directory, which \
+                 may have writes that the cluster lacks."
+            }
             Event::PortUnreachable { .. } => {
-                "Check the firewall, and the `bind` setting and the announced address of that node."
+                "Check the firewall, and that node's `bind`, announced address and certificate. If \
+                 only clients can reach the address, set `cluster-check-addresses no` on all nodes."
             }
             Event::ReplicaDown { .. } => "Restart it, or see `INFO replication` there.",
             Event::QuorumLost { .. } => {
-                "Start a majority of its nodes, or restore their network. If they are lost for good, \
-                 run `strandline cluster recover`."
+                "Start a majority of its nodes, or restore their network. Ask the other nodes \
+                 too, because they may have a leader that this one does not reach."
             }
             Event::ReplicaLagging { .. } => "Check that node's disk and network.",
             Event::CopiesMissing { .. } => {
@@ -283,13 +288,24 @@ impl Event {
             Event::BacklogStalled { .. } => "Check the node's log and disk, and any slot move.",
             Event::DiskSlow { .. } => "Check the disk with `strandline doctor`.",
             Event::DiskLow { .. } => "Enlarge the disk, delete keys or free other space.",
-            Event::DiskFull { .. } => "Delete keys or free space. Writes resume without a restart.",
+            Event::DiskFull { node: 0 } => {
+                "Delete keys or free space. Writes resume without a restart."
+            }
+            Event::DiskFull { .. } => {
+                "Enlarge the disk or free other space on it. If all nodes are running, deleting \
+                 keys helps too. No restart is needed."
+            }
+            Event::StorageFailed { node: 0, .. } => {
+                "Check the log and the disk. Copy the data out before you restart the server, \
+                 because it may not open again."
+            }
             Event::StorageFailed { .. } => "Check the node's log and disk, then restart it.",
             Event::ExecutorStalled { .. } => {
                 "Send `SCRIPT KILL` to that node. If that fails, check its disk and restart it."
             }
             Event::CorruptionFound { .. } => {
-                "Check the disk. A cluster repairs itself; a single node needs `strandline repair`."
+                "Check the disk. A cluster repairs itself; on a single node, copy the directory \
+                 and then see `strandline repair`."
             }
             Event::ModeChanged { mode: Mode::Shedding, .. } => {
                 "Reduce the load, set rate limits, or add nodes."
@@ -324,10 +340,10 @@ impl fmt::Display for Event {
             NodeUp { node, address } => write!(out, "node {node} at {address} is no longer down"),
             NodeFenced { cause, .. } => write!(out, "this node is fenced: {cause}"),
             PortUnreachable { node, address, reason } => {
-                write!(out, "the proxy on node {node} cannot reach {address}: {reason}")
+                write!(out, "clients are sent to {address}, but node {node} fails there: {reason}")
             }
             PortReachable { node, address } => {
-                write!(out, "the proxy on node {node} no longer fails to reach {address}")
+                write!(out, "node {node} no longer fails to reach {address}")
             }
             ReplicaDown { address } => write!(out, "the replica at {address} is down"),
             ReplicaUp { address } => {

@@ -9,6 +9,8 @@
 //! | unsharded | has a replica, which forwards writes to the leader | `MOVED` |
 //! | sharded | leads the slot's group, or has a replica and may read after `READONLY` | `MOVED` |
 //!
+//! On `forward-port`, any replica executes the commands of a sharded database too; see [`Reach`].
+//!
 //! Routing only guesses. A group checks the slot again when it applies a write or serves a read, and
 //! a command that fails this check has not been executed. While a slot changes hands or a group has
 //! no leader, the command waits briefly before it gets `TRYAGAIN` or `CLUSTERDOWN`.
@@ -20,7 +22,7 @@ pub(crate) mod peers;
 mod route;
 mod table;
 
-pub use route::{CROSS_SLOT, Miss, NO_REPLICA, Need, Route, slot_of_command};
+pub use route::{CROSS_SLOT, Miss, NO_REPLICA, Need, Reach, Route, slot_of_command};
 pub use table::Routing;
 
 /// The reply to a write whose outcome is unknown. Client libraries do not retry on this code.

@@ -36,7 +36,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// a peer whose many subscriptions keep changing.
 const PAUSE_PER_NAME: Duration = Duration::from_micros(20);
 /// How long a command waits for the other nodes. A frozen node is suspected by then.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+pub(crate) const ANSWER_MAX: Duration = Duration::from_secs(2);
 
 /// The ports on which a node listens for clients. A port that it does not have is 0.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -51,7 +51,7 @@ type Version = (String, u64);
 #[derive(Debug, Serialize, Deserialize)]
 enum Request {
     /// Asks for an [`Update`] once it differs from `known`.
-    Follow { known: Version, wants_sharded: bool },
+    Follow { known: Version },
     /// Asks for the lines of `CLIENT LIST`, each with whether the client is a subscriber.
     Clients,
     /// Asks for the [`KeyCounts`] of each group of this database that the node leads, and for the
@@ -62,8 +62,8 @@ enum Request {
     Pause(u64),
     /// Asks for the commit index of this group, if the node leads it.
     Committed(u64),
-    /// Asks for a digest of the replicated users that the node enforces.
-    Users,
+    /// Asks whether the client with this id is still connected.
+    HasClient(u64),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -139,12 +139,12 @@ async fn answer(core: Weak<Core>, request: Vec<u8>) -> Result<Vec<u8>, String> {
     let upgrade = || core.upgrade().ok_or("the server has stopped");
 
     let encoded = match postcard::from_bytes(&request).map_err(|error| error.to_string())? {
-        Request::Follow { known, wants_sharded } => {
+        Request::Follow { known } => {
             let mut changes = upgrade()?.peers.changes.subscribe();
             if upgrade()?.run_id == known.0 {
                 let _ = timeout(POLL_MAX, changes.wait_for(|count| *count != known.1)).await;
             }
-            postcard::to_stdvec(&update(&*upgrade()?, &known, wants_sharded))
+            postcard::to_stdvec(&update(&*upgrade()?, &known))
         }
         Request::Clients => {
             let clients = upgrade()?.clients.all();
@@ -158,12 +158,12 @@ async fn answer(core: Weak<Core>, request: Vec<u8>) -> Result<Vec<u8>, String> {
             let core = upgrade()?;
             postcard::to_stdvec(&(led_keys(&core, &database), figures::all(&core)))
         }
+        Request::HasClient(id) => postcard::to_stdvec(&upgrade()?.clients.sender(id).is_some()),
         Request::Committed(group) => {
             let led = upgrade()?.store(GroupId(group)).filter(|store| store.is_leader());
             let status = led.and_then(|store| store.group().status().cluster);
             postcard::to_stdvec(&status.map(|status| status.replica.committed.0))
         }
-        Request::Users => postcard::to_stdvec(&upgrade()?.users.digest()),
         Request::Pause(timeout_ms) => {
             let core = upgrade()?;
             core.pause.set(timeout_ms, false);
@@ -175,13 +175,11 @@ async fn answer(core: Weak<Core>, request: Vec<u8>) -> Result<Vec<u8>, String> {
     encoded.map_err(|error| error.to_string())
 }
 
-fn update(core: &Core, known: &Version, wants_sharded: bool) -> Update {
+fn update(core: &Core, known: &Version) -> Update {
     // The version is read first, so that a change in between is sent again.
     let version = (core.run_id.clone(), *core.peers.changes.borrow());
     let subscriptions = (version != *known).then(|| {
-        let brokers = core.brokers().into_iter();
-        let wanted = brokers.filter(|(name, _)| wants_sharded || !core.is_sharded(name));
-        wanted.map(|(name, broker)| (name, broker.counts())).collect()
+        core.brokers().into_iter().map(|(name, broker)| (name, broker.counts())).collect()
     });
     Update { version, ports: own_ports(core), subscriptions }
 }
@@ -215,14 +213,12 @@ async fn follow_all(core: Weak<Core>, node: Node) {
 
 /// Keeps what this node knows about `peer` up to date, until the peer leaves the cluster.
 async fn follow(core: Weak<Core>, node: Node, peer: NodeId) {
-    // In a sharded database, only the forward port counts the subscribers of other nodes.
-    let wants_sharded = core.upgrade().is_some_and(|one| one.config().forward_port != 0);
     let mut known = Version::default();
     // A broker exists only while it is used, and must not forget the peer's subscriptions.
     let mut brokers: Vec<Arc<Broker>> = Vec::new();
 
     while node.map().is_some_and(|map| map.nodes.contains_key(&peer)) {
-        let request = Request::Follow { known: known.clone(), wants_sharded };
+        let request = Request::Follow { known: known.clone() };
         let update = ask::<Update>(&node, peer, &request).await;
         let Some(core) = core.upgrade() else { return };
 
@@ -264,7 +260,7 @@ async fn ask<T: DeserializeOwned>(node: &Node, peer: NodeId, request: &Request) 
 }
 
 /// Returns the other nodes that are up.
-fn running_peers(core: &Core) -> Vec<NodeId> {
+pub(crate) fn running_peers(core: &Core) -> Vec<NodeId> {
     let own = core.node().map(Node::id);
     let routing = core.routing();
     let peers = routing.map().into_iter().flat_map(|map| map.nodes.keys().copied());
@@ -278,6 +274,11 @@ async fn ask_all<T: DeserializeOwned>(core: &Core, request: &Request) -> Vec<(No
         Some((peer, timeout(ANSWER_MAX, ask::<T>(node, peer, request)).await.ok()??))
     });
     join_all(answers).await.into_iter().flatten().collect()
+}
+
+/// Asks a node whether one of its clients is still connected. Returns `None` without an answer.
+pub(crate) async fn has_client(core: &Core, peer: NodeId, id: u64) -> Option<bool> {
+    timeout(ANSWER_MAX, ask(core.node()?, peer, &Request::HasClient(id))).await.ok()?
 }
 
 /// Asks the leader of a group for its commit index.
@@ -315,35 +316,10 @@ pub(crate) async fn pause_others(core: &Core, timeout_ms: u64) -> bool {
     core.routing().groups().is_some_and(|groups| groups.iter().all(|id| paused.contains(&id.0)))
 }
 
-/// Waits until the other running nodes enforce the same replicated users as this one, but not for
-/// longer than [`ANSWER_MAX`]. A node that lags or hangs must not keep an operator from revoking.
-pub(crate) async fn await_same_users(core: &Core) {
-    let agreed = async {
-        let mut pause = Duration::from_millis(1);
-        loop {
-            let answers = ask_all::<String>(core, &Request::Users).await;
-            if answers.iter().all(|(_, digest)| *digest == core.users.digest()) {
-                return;
-            }
-            sleep(pause).await;
-            pause = RETRY_PAUSE.min(2 * pause);
-        }
-    };
-    let _ = timeout(ANSWER_MAX, agreed).await;
-}
-
 /// Returns the lines of `CLIENT LIST` from the other nodes, each with whether it is a subscriber's.
 pub(crate) async fn clients(core: &Core) -> Vec<(String, bool)> {
-    let mut all = Vec::new();
-    for (node, lines) in ask_all::<Vec<(String, bool)>>(core, &Request::Clients).await {
-        all.extend(lines.into_iter().filter_map(|(line, is_subscribed)| {
-            // Each node counts from 1. With that id, `CLIENT KILL` would hit a client of this node.
-            let (id, rest) = line.strip_prefix("id=")?.split_once(' ')?;
-            let id = node.0.saturating_mul(10u64.pow(12)).saturating_add(id.parse().ok()?);
-            Some((format!("id={id} {rest}"), is_subscribed))
-        }));
-    }
-    all
+    let answers = ask_all::<Vec<(String, bool)>>(core, &Request::Clients).await;
+    answers.into_iter().flat_map(|(_, lines)| lines).collect()
 }
 
 /// Adds up the keys of all groups of a database whose leaders answer, and the figures of the other
@@ -363,6 +339,7 @@ pub(crate) async fn totals(core: &Core, database: &str) -> (KeyCounts, Figures) 
         }
     }
     groups.extend(led_keys(core, database));
+    figures::subtract_forwarded(core, &mut others);
 
     let mut sums = vec![(0, 0); DATABASE_COUNT];
     for counts in groups.values() {
@@ -380,18 +357,18 @@ mod tests {
     #[test]
     fn requests_and_updates_have_a_fixed_encoding() {
         let version = ("p".to_owned(), 7);
-        let follow = Request::Follow { known: version.clone(), wants_sharded: true };
+        let follow = Request::Follow { known: version.clone() };
         let requests = [
             follow,
             Request::Clients,
             Request::Totals("d".into()),
             Request::Pause(9),
             Request::Committed(6),
-            Request::Users,
+            Request::HasClient(8),
         ];
         assert_eq!(
             postcard::to_stdvec(&requests).unwrap(),
-            b"\0\x01p\x07\x01\x01\x02\x01d\x03\x09\x04\x06\x05"
+            b"\0\x01p\x07\x01\x02\x01d\x03\x09\x04\x06\x05\x08"
         );
 
         let counts = [[(b"c".to_vec(), 3)].into(), BTreeMap::new(), BTreeMap::new()];

@@ -42,6 +42,24 @@ pub enum Need {
     Write,
 }
 
+/// The replicas that a connection uses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Reach {
+    /// That of the client port: in a sharded database, only a leader executes commands.
+    #[default]
+    Leaders,
+    /// That of `forward-port`: a follower executes commands too, and forwards the writes.
+    Followers,
+    /// That of a lane of the proxy, which uses the replica of one group. If its client is on another
+    /// node, only a leader takes its writes, so that a lane which was given up has no late effect.
+    Lane {
+        /// The group.
+        group: GroupId,
+        /// Whether the client is on another node.
+        is_remote: bool,
+    },
+}
+
 /// The reason why a command cannot be executed on this node now.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Miss {
@@ -102,13 +120,14 @@ struct Named {
 pub struct Route {
     named: Option<Named>,
     is_sharded: bool,
+    reach: Reach,
     /// Whether the client uses TLS, and must be sent to ports with TLS.
     is_tls: bool,
     store: Option<Arc<Store>>,
     /// Whether `store` is about to be removed, so that it takes no further data commands.
     is_leaving: bool,
-    /// Whether `store` is a voter with data. That is looked up at most once for each pipeline.
-    has_data: OnceLock<bool>,
+    /// Whether `store` can take new requests. That is looked up at most once for each pipeline.
+    is_serving: OnceLock<bool>,
     /// Whether the route has been [direct](Self::is_direct) since the database was selected.
     was_direct: bool,
     /// The slots of `store`, and the need that it was found to meet. Later commands of the pipeline
@@ -122,6 +141,20 @@ impl Route {
     /// Creates the route of a new connection.
     pub fn new(is_tls: bool) -> Self {
         Self { is_tls, ..Self::default() }
+    }
+
+    /// Sets the replicas that the connection uses.
+    pub fn set_reach(&mut self, reach: Reach) {
+        self.reach = reach;
+    }
+
+    /// Returns whether a follower must not execute the connection's writes.
+    pub fn needs_leader(&self) -> bool {
+        match self.reach {
+            Reach::Leaders => self.is_sharded,
+            Reach::Followers => false,
+            Reach::Lane { is_remote, .. } => is_remote,
+        }
     }
 
     /// Returns whether the client uses TLS.
@@ -145,10 +178,13 @@ impl Route {
             self.named.is_none() && store.database() == DEFAULT_DATABASE && !store.is_sharded()
         });
         self.is_sharded = first.is_none() && core.is_sharded(self.database());
-        self.store = first.or_else(|| core.serving(self.database()).into_iter().next());
+        self.store = match self.reach {
+            Reach::Lane { group, .. } => core.store(group).filter(|store| store.has_data()),
+            _ => first.or_else(|| core.serving(self.database()).into_iter().next()),
+        };
         self.is_leaving = self.get().is_some_and(|store| store.group().is_leaving());
         self.was_direct |= self.is_direct();
-        self.has_data.take();
+        self.is_serving.take();
         self.checked = None;
     }
 
@@ -197,9 +233,9 @@ impl Route {
         !self.is_sharded && self.store.is_some() && !self.is_leaving
     }
 
-    /// Whether the store of an unsharded database [has its data](Store::has_data).
-    pub fn has_data(&self) -> bool {
-        *self.has_data.get_or_init(|| self.get().is_some_and(|store| store.has_data()))
+    /// Whether the store of an unsharded database [can take new requests](Store::is_serving).
+    pub fn is_serving(&self) -> bool {
+        *self.is_serving.get_or_init(|| self.get().is_some_and(|store| store.is_serving()))
     }
 
     /// Whether [`is_direct`](Self::is_direct) has held since the database was selected.
@@ -246,6 +282,11 @@ impl Route {
         checked.is_some_and(|(ownership, met)| need <= *met && ownership.open.contains(slot))
     }
 
+    /// Whether an earlier command of this pipeline has chosen another store than `store`.
+    pub fn has_chosen_other(&self, store: &Arc<Store>) -> bool {
+        self.checked.is_some() && !self.is_at(store)
+    }
+
     /// Makes `store` the current store. It meets `need`, if one is given.
     pub fn enter(&mut self, store: Arc<Store>, need: Option<Need>) {
         self.checked = store.redis().slots.ownership().zip(need);
@@ -282,8 +323,10 @@ impl Route {
         if !routing.is_complete(name) && core.live.needs_all_slots.load(Ordering::Relaxed) {
             return Err(Miss::transient(INCOMPLETE));
         }
-        let local = if database.is_sharded {
-            local_owner(core, name, slot, need)?
+        let local = if let Some(store) = self.find_of_lane(core) {
+            Some(store.and_then(|store| check_slot(store, slot))?)
+        } else if database.is_sharded {
+            local_owner(core, name, slot, need, self.reach)?
         } else {
             core.serving(name).pop().filter(|store| !store.group().is_leaving())
         };
@@ -294,6 +337,31 @@ impl Route {
             Some(store) => Ok(store),
             None => Err(redirect(self, core, &routing, database, slot, owner)),
         }
+    }
+
+    /// Like [`find`](Self::find), for a request that a lane's group may have executed before. Its
+    /// executor must look for the receipt even if the slot has left since.
+    ///
+    /// # Errors
+    ///
+    /// The reason why the group cannot execute the request.
+    pub fn find_for_repetition(
+        &self,
+        core: &Core,
+        slot: u16,
+        need: Need,
+    ) -> Result<Arc<Store>, Miss> {
+        match self.find_of_lane(core) {
+            Some(Ok(store)) if check_slot(store.clone(), slot).is_err() => Ok(store),
+            _ => self.find(core, slot, need),
+        }
+    }
+
+    /// Finds the store of a lane, whichever slots it has. Returns `None` for other connections.
+    fn find_of_lane(&self, core: &Core) -> Option<Result<Arc<Store>, Miss>> {
+        let Reach::Lane { group, .. } = self.reach else { return None };
+        let is_usable = |store: &Arc<Store>| store.has_data() && !store.group().is_leaving();
+        Some(core.store(group).filter(is_usable).ok_or_else(|| Miss::permanent(NO_REPLICA)))
     }
 
     /// Returns the miss for a database that this node's map does not have.
@@ -316,6 +384,10 @@ impl Route {
     ///
     /// If this node serves no slots, or only as a replica and the command writes.
     pub fn find_own(&self, core: &Core, need: Need) -> Result<Arc<Store>, Miss> {
+        if let Some(found) = self.find_of_lane(core) {
+            return found;
+        }
+
         match core.serving(self.database()).into_iter().next() {
             Some(store) if need == Need::Write && !store.is_leader() => {
                 Err(Miss::permanent(DEMOTED))
@@ -367,14 +439,18 @@ fn local_owner(
     database: &str,
     slot: u16,
     need: Need,
+    reach: Reach,
 ) -> Result<Option<Arc<Store>>, Miss> {
+    let may_execute = |store: &Store| match reach {
+        Reach::Followers if need > Need::Replica => store.is_serving(),
+        _ => store.is_leader() || need == Need::Replica && store.has_data(),
+    };
+
     let mut miss = None;
     for store in core.stores().into_iter().filter(|store| store.database() == database) {
         let Some(ownership) = store.redis().slots.ownership() else { continue };
         match ownership.check(slot) {
-            Ok(()) if store.is_leader() || need == Need::Replica && store.has_data() => {
-                return Ok(Some(store));
-            }
+            Ok(()) if may_execute(&store) => return Ok(Some(store)),
             Err(closed) if closed.is_sealed && store.is_leader() => {
                 miss = Some(Miss::transient(closed.to_string()));
             }
@@ -382,6 +458,15 @@ fn local_owner(
         }
     }
     miss.map_or(Ok(None), Err)
+}
+
+/// Returns the store of a lane if `slot` is open in it. The proxy itself finds the slot's new group.
+fn check_slot(store: Arc<Store>, slot: u16) -> Result<Arc<Store>, Miss> {
+    match store.redis().slots.ownership().map_or(Ok(()), |ownership| ownership.check(slot)) {
+        Ok(()) => Ok(store),
+        Err(closed) if closed.is_sealed => Err(Miss::transient(closed.to_string())),
+        Err(_) => Err(Miss::permanent(moved(slot, "elsewhere"))),
+    }
 }
 
 /// Returns the miss for a slot that is not open on this node, and that the map gives to `owner`.

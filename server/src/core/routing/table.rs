@@ -93,30 +93,4 @@ impl Routing {
     pub fn address(&self, node: NodeId) -> Option<&str> {
         Some(&self.map.as_ref()?.nodes.get(&node)?.address)
     }
-
-    /// Returns the client address of the node that leads the group of `slot`, if one is known.
-    pub fn address_of(&self, database: &str, slot: u16) -> Option<&str> {
-        self.address(self.leader(self.database(database)?.slots.owner(slot)?)?)
-    }
-
-    /// Returns the client addresses of the nodes that own slots of the database, in the order of
-    /// their ids. A group without a leader is represented by its [`owner`](Self::owner).
-    pub fn leaders(&self, database: &str) -> Vec<&str> {
-        let groups = self.database(database).map(|database| database.slots.groups());
-        let nodes: BTreeSet<NodeId> =
-            groups.into_iter().flatten().filter_map(|group| self.owner(group)).collect();
-        nodes.into_iter().filter_map(|node| self.address(node)).collect()
-    }
-
-    /// Returns the addresses of the nodes that are up and have a copy of a part of a database.
-    pub fn holders(&self, database: &str) -> Vec<&str> {
-        let plans = self.map().into_iter().flat_map(|map| map.groups.values());
-        let replicas =
-            plans.filter(|plan| plan.database == database).flat_map(|plan| &plan.replicas);
-        let nodes: BTreeSet<NodeId> =
-            replicas.filter(|replica| !replica.is_witness).map(|replica| replica.node()).collect();
-
-        let up = nodes.into_iter().filter(|node| self.liveness().health(*node) == Health::Up);
-        up.filter_map(|node| self.address(node)).collect()
-    }
 }

@@ -19,6 +19,8 @@ pub(crate) const CLIENTS: &[Figure] = &[
     ("maxclients", |core| core.config().maxclients as u64),
     ("blocked_clients", |core| count_clients(core, |activity| activity.waiter.is_some())),
     ("tracking_clients", |core| count_clients(core, |activity| activity.tracking.is_some())),
+    ("proxy_lanes", |core| core.clients.lanes().len() as u64),
+    ("blocked_lanes", count_blocked_lanes),
 ];
 
 /// Amounts of memory, in bytes.
@@ -48,9 +50,16 @@ pub(crate) const COUNTERS: &[Figure] = &[
     ("instantaneous_ops_per_sec", |core| load(&core.stats.calls_per_second)),
 ];
 
+/// The number of nodes that run a backup on demand.
+pub(crate) const BACKUP_JOBS: &[Figure] =
+    &[("backup_jobs", |core| core.stats.is_backing_up.load(Ordering::Relaxed).into())];
+
+/// The start of the names of the figures that count the errors with one code.
+const ERROR_PREFIX: &str = "errorstat_";
+
 /// Returns all figures of this node.
 pub(crate) fn all(core: &Core) -> Figures {
-    let figures = [CLIENTS, MEMORY, COUNTERS].into_iter().flatten();
+    let figures = [CLIENTS, MEMORY, COUNTERS, BACKUP_JOBS].into_iter().flatten();
     let mut all: Figures =
         figures.map(|(name, measure)| ((*name).to_owned(), measure(core))).collect();
 
@@ -58,6 +67,32 @@ pub(crate) fn all(core: &Core) -> Figures {
         let counts = COMMAND_FIELDS.iter().zip(of_command(name, &stats, None));
         let used = counts.filter(|(_, count)| *count > 0);
         all.extend(used.map(|(field, count)| (command_figure(name, field), count)));
+    }
+
+    all.extend(errors(core, None));
+    subtract_forwarded(core, &mut all);
+    all
+}
+
+/// Takes the calls that were forwarded to this node out of `figures`. The nodes of their clients
+/// have counted them too, so a sum would have them twice.
+pub(crate) fn subtract_forwarded(core: &Core, figures: &mut Figures) {
+    for (name, stats) in core.stats.commands().filter(|(_, stats)| stats.forwarded > 0) {
+        for name in [&command_figure(name, "calls"), "total_commands_processed"] {
+            if let Some(calls) = figures.get_mut(name) {
+                *calls = calls.saturating_sub(stats.forwarded);
+            }
+        }
+    }
+}
+
+/// Returns the numbers of errors by their fields: those of this node plus those in `others`.
+pub(crate) fn errors(core: &Core, others: Option<&Figures>) -> Figures {
+    let mut all = others.cloned().unwrap_or_default();
+    all.retain(|name, _| name.starts_with(ERROR_PREFIX));
+
+    for (code, count) in core.stats.error_codes().iter() {
+        *all.entry(format!("{ERROR_PREFIX}{code}")).or_default() += count;
     }
     all
 }
@@ -97,6 +132,10 @@ fn load(counter: &AtomicU64) -> u64 {
 
 fn count_clients(core: &Core, is_counted: fn(&Activity) -> bool) -> u64 {
     core.clients.all().iter().filter(|client| is_counted(&client.activity())).count() as u64
+}
+
+fn count_blocked_lanes(core: &Core) -> u64 {
+    core.clients.lanes().iter().filter(|lane| lane.activity().waiter.is_some()).count() as u64
 }
 
 fn engine_bytes(core: &Core) -> Option<u64> {

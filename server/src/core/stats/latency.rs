@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use serde::{Deserialize, Serialize};
+
 /// The last bucket holds all durations above 2^30 microseconds, which is about 18 minutes.
 pub(super) const BUCKETS: usize = 32;
 
@@ -9,7 +11,7 @@ pub(super) const BUCKETS: usize = 32;
 const SAMPLES_MAX: usize = 160;
 
 /// Counts durations. Bucket `n` holds those of up to 2^n microseconds.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Histogram([u64; BUCKETS]);
 
 impl Histogram {
@@ -36,7 +38,7 @@ impl Histogram {
 }
 
 /// The times at which one kind of event exceeded `latency-monitor-threshold`.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct History {
     /// The Unix time in seconds and the longest duration in that second, oldest first.
     pub(crate) samples: VecDeque<(u64, u64)>,
@@ -60,4 +62,32 @@ impl History {
 }
 
 /// The history of each event, by its name in Redis.
-pub type Spikes = BTreeMap<&'static str, History>;
+pub type Spikes = BTreeMap<String, History>;
+
+/// All that `LATENCY` shows.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Latencies {
+    pub(crate) spikes: Spikes,
+    /// The histograms of the commands that have been used, by name.
+    pub(crate) histograms: BTreeMap<String, Histogram>,
+}
+
+impl Latencies {
+    /// Adds those of another node.
+    pub(crate) fn add(&mut self, other: Latencies) {
+        for (name, histogram) in other.histograms {
+            self.histograms.entry(name).or_default().add(histogram.0);
+        }
+
+        for (event, other) in other.spikes {
+            let history = self.spikes.entry(event).or_default();
+            let mut samples: Vec<_> = history.samples.drain(..).chain(other.samples).collect();
+            samples.sort_unstable();
+
+            history.longest_ms = history.longest_ms.max(other.longest_ms);
+            for (time_s, duration_ms) in samples {
+                history.record(time_s, duration_ms);
+            }
+        }
+    }
+}

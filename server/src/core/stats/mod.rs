@@ -6,14 +6,15 @@ pub mod latency;
 mod per_thread;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use strandline_redis::commands::table::{COMMANDS, own_name};
 use strandline_redis::state::reader::Lookups;
 
-use self::latency::{BUCKETS, Histogram, Spikes};
+use self::latency::{BUCKETS, Histogram, Latencies, Spikes};
 pub use self::per_thread::Counter;
 use self::per_thread::{Count, PerThread};
 use crate::config::{self, backup_url};
@@ -27,6 +28,8 @@ const ERROR_CODES_MAX: usize = 128;
 pub struct CommandStats {
     /// The number of calls.
     pub calls: u64,
+    /// Those of the calls that another node has forwarded, and has counted too.
+    pub forwarded: u64,
     /// The total execution time, excluding waits for the disk.
     pub nanoseconds: u64,
     /// The number of calls refused before execution.
@@ -42,6 +45,7 @@ pub struct CommandStats {
 #[repr(align(128))]
 struct CommandCounts {
     calls: Count,
+    forwarded: Count,
     nanoseconds: Count,
     rejected: Count,
     failed: Count,
@@ -96,6 +100,8 @@ pub struct Stats {
     error_codes: Mutex<BTreeMap<String, u64>>,
     /// Writes whose outcome was not known in time.
     pub unknown_outcomes: AtomicU64,
+    /// Whether `BGSAVE` or `BACKUP CREATE` is running on this node.
+    pub is_backing_up: AtomicBool,
     commands: PerThread<UsedCommands>,
     /// The slow log.
     slow: Mutex<SlowLog>,
@@ -124,8 +130,12 @@ impl Stats {
         for counter in [hits, misses, cold_read_rounds, input_bytes, output_bytes] {
             counter.reset();
         }
-        for CommandCounts { calls, nanoseconds, rejected, failed, histogram } in self.all_counts() {
-            for count in [calls, nanoseconds, rejected, failed].into_iter().chain(histogram) {
+        for counts in self.all_counts() {
+            let CommandCounts { calls, forwarded, nanoseconds, rejected, failed, histogram } =
+                counts;
+            for count in
+                [calls, forwarded, nanoseconds, rejected, failed].into_iter().chain(histogram)
+            {
                 count.reset();
             }
         }
@@ -168,6 +178,11 @@ impl Stats {
         self.own_counts(place).calls.add(1);
     }
 
+    /// Notes that a call has come from another node.
+    pub(crate) fn count_forwarded(&self, place: usize) {
+        self.own_counts(place).forwarded.add(1);
+    }
+
     /// Counts a call that was refused before its execution.
     pub(crate) fn count_rejection(&self, place: usize) {
         self.own_counts(place).rejected.add(1);
@@ -188,6 +203,7 @@ impl Stats {
             let mut sum = CommandStats::default();
             for counts in self.commands.all().filter_map(|used| used.0[place].get()) {
                 sum.calls += counts.calls.get();
+                sum.forwarded += counts.forwarded.get();
                 sum.nanoseconds += counts.nanoseconds.get();
                 sum.rejected += counts.rejected.get();
                 sum.failed += counts.failed.get();
@@ -216,6 +232,13 @@ impl Stats {
         lock(&self.spikes)
     }
 
+    /// Returns a copy of the spikes and of the histograms.
+    pub(crate) fn latencies(&self) -> Latencies {
+        let used = self.commands().filter(|(_, stats)| !stats.histogram.cumulative().is_empty());
+        let histograms = used.map(|(name, stats)| (name.to_owned(), stats.histogram)).collect();
+        Latencies { spikes: self.spikes().clone(), histograms }
+    }
+
     /// Locks the slow log.
     pub fn slow(&self) -> MutexGuard<'_, SlowLog> {
         lock(&self.slow)
@@ -223,12 +246,12 @@ impl Stats {
 }
 
 /// One slow command.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SlowCommand {
     /// A unique id, starting at 0.
     pub id: u64,
-    /// The time of execution, in Unix seconds.
-    pub time_s: u64,
+    /// The time of execution, in Unix microseconds. No two entries of a log have the same.
+    pub time_us: u64,
     /// The execution time.
     pub microseconds: u64,
     /// The truncated arguments.
@@ -255,6 +278,9 @@ impl SlowLog {
     pub fn push(&mut self, mut command: SlowCommand, len_max: usize) {
         command.id = self.next_id;
         self.next_id += 1;
+        let earliest_us = self.entries.front().map_or(0, |newest| newest.time_us + 1);
+        command.time_us = command.time_us.max(earliest_us);
+
         self.entries.push_front(command);
         self.entries.truncate(len_max);
     }

@@ -1,5 +1,6 @@
 //! The stores of one node.
 
+mod fitness;
 mod role;
 mod store;
 mod watchdog;
@@ -15,6 +16,7 @@ use strandline_redis::state::kill_switch::Cause;
 
 use crate::sync::{read, write};
 
+pub(crate) use fitness::Fault;
 pub(crate) use role::Role;
 pub use role::admission_flags;
 pub(crate) use store::release_request;

@@ -15,6 +15,7 @@ use strandline_redis::executor::machine::Shared;
 use strandline_redis::request::{self, Envelope};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::fitness::Fitness;
 use super::watchdog::{Sighting, Watchdog};
 use super::{Role, admission_flags};
 use crate::sync::lock;
@@ -67,6 +68,7 @@ pub struct Store {
     /// One permit for each byte of [`LARGE_BATCHES_LEN_MAX`].
     large_batches: Arc<Semaphore>,
     watchdog: Watchdog,
+    fitness: Fitness,
 }
 
 impl Store {
@@ -94,6 +96,7 @@ impl Store {
             exports,
             large_batches,
             watchdog,
+            fitness: Fitness::default(),
         }
     }
 
@@ -139,6 +142,18 @@ impl Store {
             let own = cluster.replica.membership.get(cluster.replica.id);
             own.is_some_and(|own| own.role == MemberRole::Voter)
         })
+    }
+
+    /// Whether new requests should use this replica. That is not so while it has no data or is
+    /// leaving, or while it follows and is cut off, far behind, or on a hung or full disk. It stays
+    /// true during an ordinary election, and always holds outside a cluster.
+    pub fn is_serving(&self) -> bool {
+        !self.fitness.is_avoided() && !self.group.is_leaving() && self.has_data()
+    }
+
+    /// The monitor's verdict on this replica.
+    pub(crate) fn fitness(&self) -> &Fitness {
+        &self.fitness
     }
 
     /// The number of replicas that vote, including witnesses.

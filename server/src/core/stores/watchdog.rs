@@ -50,6 +50,11 @@ impl Sighting {
         self.age >= STALLED_AFTER
     }
 
+    /// Whether it has run for so long that it is stopped if its client is gone.
+    pub(crate) fn is_past_grace_time(&self) -> bool {
+        self.age >= GRACE_TIME
+    }
+
     /// Whether only a restart will help, because the request has ignored every stop.
     pub(crate) fn is_stuck(&self) -> bool {
         self.age >= 2 * TIME_MAX
@@ -60,7 +65,7 @@ impl Sighting {
         let causes = [
             (self.age >= TIME_MAX, Cause::TooSlow),
             (situation.may_hand_over && self.idle >= IDLE_TIME_MAX, Cause::NoProgress),
-            (situation.is_abandoned && self.age >= GRACE_TIME, Cause::Abandoned),
+            (situation.is_abandoned && self.is_past_grace_time(), Cause::Abandoned),
         ];
         causes.into_iter().find_map(|(holds, cause)| holds.then_some(cause))
     }
@@ -110,7 +115,7 @@ mod tests {
         let (watchdog, start) = (Watchdog::default(), Instant::now());
         (0..200).find(|second| {
             let (request, progress) = running(*second);
-            let running = Running { request, client: None, progress };
+            let running = Running { request, client: None, origin: None, progress };
             is_due(watchdog.look(Some(running), start + Duration::from_secs(*second)).unwrap())
         })
     }
@@ -140,7 +145,7 @@ mod tests {
         assert_eq!(first_second(|second| (second / 3, 0), |seen| seen.is_stalled()), None);
 
         let (watchdog, start) = (Watchdog::default(), Instant::now());
-        let running = Some(Running { request: 1, client: None, progress: 0 });
+        let running = Some(Running { request: 1, client: None, origin: None, progress: 0 });
         watchdog.look(running, start);
         assert!(!watchdog.look(running, start + TIME_MAX).unwrap().is_stalled());
     }

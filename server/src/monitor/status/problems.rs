@@ -8,6 +8,7 @@ use strandline_replication::cluster::SLOT_COUNT;
 
 use super::{Backlog, Member, NodeReport, NodeStatus, Snapshot};
 use crate::core::events::{Event, Mode, Record, Severity};
+use crate::core::stores::Fault;
 use crate::monitor::state::Monitor;
 
 /// A replica that lacks this many bytes lags. Ordinary bursts stay far below it.
@@ -88,7 +89,31 @@ pub(in crate::monitor) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Pr
     events.extend(open.into_iter().map(|record| record.event).filter(is_backup));
 
     events.sort_by_key(|event| std::cmp::Reverse(event.severity()));
-    events.into_iter().map(Problem::from).collect()
+    events.into_iter().map(|event| explain(event, snapshot)).collect()
+}
+
+/// Describes a problem, with what the rest of the snapshot says about its cause and its cure.
+fn explain(event: Event, snapshot: &Snapshot) -> Problem {
+    let mut problem = Problem::from(event);
+    let mut reports = snapshot.nodes.iter().filter_map(|node| node.report.as_ref());
+
+    match problem.event {
+        Event::NodeDown { node, .. } => {
+            if let Some(reason) = reports.find_map(|report| report.mismatches.get(&node)) {
+                problem.description += &format!(", or is running with other settings: {reason}");
+                problem.advice = "Correct the setting, and restart the node that had it wrong.";
+            }
+        }
+        // Deletions need a majority that can store them.
+        Event::DiskFull { .. } | Event::DiskLow { .. }
+            if snapshot.nodes.iter().any(|node| !node.is_up) =>
+        {
+            problem.advice = "Start the nodes that are down, or enlarge this disk. A majority \
+                              must be running and have space, or no write can commit.";
+        }
+        _ => {}
+    }
+    problem
 }
 
 fn of_node(node: u64, report: &NodeReport, now_ms: u64, events: &mut Vec<Event>) {
@@ -195,6 +220,13 @@ fn shortfall(snapshot: &Snapshot) -> Option<String> {
 fn transition(snapshot: &Snapshot) -> Option<String> {
     for NodeStatus { id, report, .. } in &snapshot.nodes {
         let Some(report) = report else { return Some(format!("Node {id} has not answered.")) };
+        if let Some(reason) = &report.unready {
+            let name = if *id == 0 { "This server".into() } else { format!("Node {id}") };
+            return Some(format!("{name} is not ready, and says: {reason}."));
+        }
+        if report.is_checking_addresses {
+            return Some(format!("Node {id} is checking the addresses that it gives to clients."));
+        }
         if let Some(replica) = report.replicas.iter().find(|replica| replica.is_recovering_tail) {
             let group = replica.group;
             return Some(format!("Node {id} is recovering the end of the log of group {group}."));
@@ -219,9 +251,10 @@ fn transition(snapshot: &Snapshot) -> Option<String> {
 impl Snapshot {
     /// Returns each readiness check of this node, with the reason if it fails.
     ///
-    /// Overload and a full disk do not fail a check. They usually affect all nodes at once, and
-    /// taking every node out of service would also stop the requests that still succeed.
-    pub fn readiness(&self, monitor: &Monitor) -> [(&'static str, Option<&'static str>); 6] {
+    /// Overload does not fail a check, and neither does a full disk until the node falls behind.
+    /// They usually affect all nodes at once, and taking every node out of service would also stop
+    /// the requests that still succeed.
+    pub fn readiness(&self, monitor: &Monitor) -> [(&'static str, Option<&'static str>); 7] {
         let own = self.own();
         let fails = |is_failing: bool, reason| is_failing.then_some(reason);
         let is_broken = own.replicas.iter().any(|replica| {
@@ -229,23 +262,25 @@ impl Snapshot {
             replica.failure.is_some() || replica.corruption.is_some() && self.cluster_id.is_some()
         });
         let is_stalled = own.replicas.iter().any(|replica| replica.is_executor_stalled);
-        let has_leader = match &own.replicas[..] {
-            [] => self.groups.iter().any(|group| group.leadership.leader_id.is_some()),
-            replicas => replicas.iter().any(|replica| replica.leader.is_some()),
-        };
+        let service = monitor.observed().service.clone();
+        let has = |fault: Fault| fails(service.reason() == Some(fault), fault.text());
+        let is_unknown = self.cluster_id.is_some() && service.failing.is_none();
         let is_copying = own.primary.as_ref().is_some_and(|link| link.state != "online")
             || !own.replicas.is_empty()
                 && own.replicas.iter().all(|replica| replica.is_catching_up);
         let is_behind =
             self.cluster_id.is_some() && !monitor.cluster.has_caught_up.load(Ordering::Relaxed);
-        let is_leaving = own.mode == Mode::Draining || monitor.core.shutdown.is_leaving();
+        let shutdown = &monitor.core.shutdown;
+        let is_leaving = own.mode == Mode::Draining || shutdown.is_asked() || shutdown.is_removed();
         let is_outside = is_leaving || self.absence.is_some();
+        let copying = fails(is_copying, "this node is copying its data or has lost its primary");
 
         [
-            ("storage", fails(is_broken, "a replica on this node has stopped or is corrupt")),
+            ("storage", fails(is_broken, Fault::Stopped.text()).or(has(Fault::Stopped))),
+            ("disk", has(Fault::HungDisk).or(has(Fault::FullDisk))),
             ("executor", fails(is_stalled, "one request is holding up the writes of a group")),
-            ("leader", fails(!has_leader, "this node knows no leader")),
-            ("data", fails(is_copying, "this node is copying its data or has lost its primary")),
+            ("leader", fails(is_unknown, Fault::NoLeader.text()).or(has(Fault::NoLeader))),
+            ("data", copying.or(has(Fault::Behind))),
             ("start", fails(is_behind, "this node has not caught up since it started")),
             ("membership", fails(is_outside, "this node is not a member, or is leaving")),
         ]
@@ -256,6 +291,15 @@ impl Snapshot {
 mod tests {
     use super::*;
     use crate::monitor::status::{GroupStatus, ReplicaReport};
+
+    #[test]
+    fn deleting_keys_is_not_advised_while_deletions_may_lack_a_majority() {
+        let nodes = vec![NodeStatus { id: 3, is_up: false, ..NodeStatus::default() }];
+        let snapshot = Snapshot { nodes, ..Snapshot::default() };
+
+        let advice = explain(Event::DiskFull { node: 2 }, &snapshot).advice;
+        assert!(advice.starts_with("Start the nodes") && !advice.contains("keys"), "{advice}");
+    }
 
     #[test]
     fn all_is_well_only_if_every_replica_is_at_work() {
@@ -269,7 +313,9 @@ mod tests {
         };
         assert!(summary(&healthy).starts_with("All is well"));
 
-        let changes: [fn(&mut Snapshot); 6] = [
+        let changes: [fn(&mut Snapshot); 8] = [
+            |it| it.nodes[0].report.as_mut().unwrap().unready = Some("it hangs".into()),
+            |it| it.nodes[0].report.as_mut().unwrap().is_checking_addresses = true,
             |it| it.nodes.push(NodeStatus { id: 1, ..NodeStatus::default() }),
             |it| it.nodes[0].report.as_mut().unwrap().replicas[0].is_recovering_tail = true,
             |it| it.groups[0].members[0].state = "offline".into(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use strandline_engine::Stats;
-use strandline_node::{NodeId, PeerStatus, Status, TICK};
+use strandline_node::{Node, NodeId, PeerStatus, Status, TICK};
 use strandline_redis::moves::Progress;
 use strandline_replication::{Participation, RecoveryStatus};
 use strandline_wal::Space;
@@ -15,6 +15,7 @@ use crate::cluster::roles::{peer_state, role_name};
 use crate::core::Store;
 use crate::core::events::Mode;
 use crate::monitor::history::Sample;
+use crate::monitor::ports;
 use crate::monitor::state::{Backlog, Certificate, Monitor};
 use crate::replicaof::Link;
 
@@ -46,8 +47,17 @@ pub struct NodeReport {
     pub slow_sync_ms: Option<u64>,
     /// The certificates that the node presents.
     pub certificates: Vec<Certificate>,
-    /// The nodes whose client ports its proxy cannot reach, each with the error.
+    /// The nodes that it does not reach at their addresses for clients, each with the error.
     pub unreachable: BTreeMap<u64, String>,
+    /// Whether it has yet to check the address of a node.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_checking_addresses: bool,
+    /// The nodes that refuse its peer connections because their settings differ, with the reasons.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub mismatches: BTreeMap<u64, String>,
+    /// Why it cannot serve clients, if that is so.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unready: Option<String>,
     /// The node's replicas.
     pub replicas: Vec<ReplicaReport>,
     /// The progress of the slot moves that the node is carrying out, by their ids.
@@ -174,7 +184,10 @@ pub struct Member {
 impl NodeReport {
     /// Describes this node. It does no I/O other than reading `/proc` and asking for the free space.
     pub fn of(monitor: &Monitor) -> NodeReport {
+        let targets = ports::targets(&monitor.core);
         let observed = monitor.observed();
+        let error_of = |target: &ports::Target| observed.ports.get(target)?.clone();
+        let unreachable = targets.iter().filter_map(|one| Some((one.0.0, error_of(one)?)));
         let (mode, mode_cause) = observed.mode.clone();
         let mut report = NodeReport {
             version: env!("CARGO_PKG_VERSION").into(),
@@ -185,11 +198,15 @@ impl NodeReport {
             slow_sync_ms: observed.history.slow_sync_ms(),
             certificates: observed.certificates.clone(),
             backlogs: observed.backlogs.clone(),
-            unreachable: observed.unreachable.clone(),
+            unreachable: unreachable.collect(),
+            is_checking_addresses: targets.iter().any(|one| !observed.ports.contains_key(one)),
+            unready: observed.service.reason().map(|fault| fault.text().to_owned()),
             ..NodeReport::default()
         };
         drop(observed);
 
+        let mismatches = monitor.core.node().map(Node::mismatches).into_iter().flatten();
+        report.mismatches = mismatches.map(|(peer, reason)| (peer.0, reason)).collect();
         report.moves = monitor.cluster.move_progress();
         report.clients = monitor.core.clients.count();
         report.memory_bytes = crate::core::stats::figures::resident_bytes();

@@ -10,6 +10,7 @@ mod lists;
 mod locks;
 mod queue;
 mod records;
+pub(super) mod serving;
 #[cfg(test)]
 mod tests;
 
@@ -36,6 +37,8 @@ pub(super) enum Anomaly {
     LockHeldTwice,
     TwoLeaders,
     MistakeAccepted,
+    NeedlessUnknown,
+    WrongReadiness,
     NotHandled,
     NodeFailed,
     NotHealed,
@@ -57,6 +60,8 @@ impl Anomaly {
             Anomaly::LockHeldTwice => "lock held twice",
             Anomaly::TwoLeaders => "two leaders in one term",
             Anomaly::MistakeAccepted => "mistake not caught",
+            Anomaly::NeedlessUnknown => "needless UNKNOWN",
+            Anomaly::WrongReadiness => "wrong readiness",
             Anomaly::NotHandled => "fault not handled",
             Anomaly::NodeFailed => "node failed",
             Anomaly::NotHealed => "cluster did not heal",

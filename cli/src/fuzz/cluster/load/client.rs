@@ -4,6 +4,8 @@
 //! is stopped or removed as planned closes the connection, because that node promises to answer
 //! every request that it executes. It never repeats a request after any other failure. A write that
 //! takes effect twice, or a job that is popped for a closed connection, is the server's fault.
+//!
+//! A client of the load balancer has one connection, and gets each new one from the balancer.
 
 use std::collections::HashMap;
 use std::io::ErrorKind;
@@ -14,7 +16,7 @@ use strandline_client::{Cause, Connection, Failure, Options, Reply};
 use strandline_disk::simulated::Random;
 
 use crate::fuzz::cluster::history::{History, Outcome};
-use crate::fuzz::cluster::nodes::Endpoints;
+use crate::fuzz::cluster::nodes::{Balancer, Endpoints};
 
 /// The pause between attempts, after as many as there can be nodes.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -27,6 +29,7 @@ pub(super) type Answer<T> = Result<T, Outcome>;
 
 pub(super) struct Client<'a> {
     endpoints: &'a Endpoints,
+    balancer: Option<&'a Balancer<'a>>,
     history: &'a History,
     options: Options,
     random: Random,
@@ -38,6 +41,7 @@ pub(super) struct Client<'a> {
 impl<'a> Client<'a> {
     pub(super) fn new(
         endpoints: &'a Endpoints,
+        balancer: Option<&'a Balancer<'a>>,
         history: &'a History,
         timeout: Duration,
         random: Random,
@@ -45,6 +49,7 @@ impl<'a> Client<'a> {
         let options = Options { connect_timeout: timeout, timeout, ..Options::default() };
         Client {
             endpoints,
+            balancer,
             history,
             options,
             random,
@@ -53,9 +58,12 @@ impl<'a> Client<'a> {
         }
     }
 
-    /// Sends the next request for each hash tag to a random node.
+    /// Sends the next request for each hash tag to a random node, or to the balancer's next one.
     pub(super) fn forget_routes(&mut self) {
         self.routes.clear();
+        if self.balancer.is_some() {
+            self.connections.clear();
+        }
     }
 
     /// Sends the next request for one hash tag to a random node.
@@ -72,8 +80,14 @@ impl<'a> Client<'a> {
         let began = Instant::now();
         let mut attempts = 0;
         loop {
-            let route = self.routes.remove(&tag);
-            let address = route.unwrap_or_else(|| self.endpoints.pick(&mut self.random));
+            let Some(address) = self.route(tag) else {
+                if began.elapsed() > self.options.timeout {
+                    return (0, Outcome::Refused("cannot connect: no node is ready".into()));
+                }
+                std::thread::sleep(RETRY_PAUSE);
+                continue;
+            };
+
             let (outcome, is_redirected) = match self.take_connection(address) {
                 Ok(mut connection) => {
                     let outcome = request(&mut connection).err().unwrap_or(Outcome::Done);
@@ -103,20 +117,31 @@ impl<'a> Client<'a> {
         }
     }
 
-    fn take_connection(&mut self, address: SocketAddr) -> Result<Connection, String> {
-        // An idle connection is readable only if the server has closed it.
-        let is_open = |connection: &Connection| {
-            let mut ready = Vec::new();
-            let polled =
-                strandline_client::wait([connection].into_iter(), Duration::ZERO, &mut ready);
-            polled.is_ok() && ready == [false]
+    /// Returns where to send a request, unless the balancer has no ready node.
+    fn route(&mut self, tag: u32) -> Option<SocketAddr> {
+        let route = self.routes.remove(&tag);
+        let Some(balancer) = self.balancer else {
+            return Some(route.unwrap_or_else(|| self.endpoints.pick(&mut self.random)));
         };
+
+        self.connections.retain(|_, connection| is_open(connection));
+        self.connections.keys().next().copied().or_else(|| balancer.pick())
+    }
+
+    fn take_connection(&mut self, address: SocketAddr) -> Result<Connection, String> {
         match self.connections.remove(&address).filter(is_open) {
             Some(connection) => Ok(connection),
             None => Connection::connect(&address.to_string(), &self.options)
                 .map_err(|error| error.to_string()),
         }
     }
+}
+
+/// An idle connection is readable only if the server has closed it.
+fn is_open(connection: &Connection) -> bool {
+    let mut ready = Vec::new();
+    let polled = strandline_client::wait([connection].into_iter(), Duration::ZERO, &mut ready);
+    polled.is_ok() && ready == [false]
 }
 
 fn moved_to(outcome: &Outcome) -> Option<SocketAddr> {

@@ -33,7 +33,7 @@ const RELEASE_SCRIPT: &str = "
     return redis.call('DEL', KEYS[1])";
 
 /// Returns the hash tag of the keys of an action.
-pub(super) fn tag_of(action: &Action) -> u32 {
+pub(in crate::fuzz::cluster) fn tag_of(action: &Action) -> u32 {
     let number = match action {
         Action::Lists { steps } => match &steps[0] {
             Step::Append { key, .. } | Step::Read { key, .. } => key,

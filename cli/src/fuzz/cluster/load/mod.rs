@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 use strandline_disk::simulated::Random;
 
 use super::history::{Action, History, Outcome, Record, Step, Value};
-use super::nodes::Endpoints;
+use super::nodes::{Balancer, Endpoints};
 use crate::error::Result;
 use crate::harness::{interrupt, lock};
 use client::Client;
-pub(super) use commands::key_name;
+pub(super) use commands::{key_name, tag_of};
 pub(super) use records::{RECORD_LEN, TIME_TO_LIVE};
 
 /// The number of hash tags, each of which is a slot.
@@ -41,6 +41,10 @@ const STEPS_MAX: usize = 4;
 const LISTS_PER_FINAL_READ: usize = 64;
 /// Reads choose among this many of the newest expiring keys, about half of which have expired.
 const RECENT_EXPIRING_KEYS: u32 = 400;
+
+/// The readers and one in this many other clients bypass the load balancer, because a node that is
+/// not ready must not give wrong answers either.
+const DIRECT_SHARE: usize = 4;
 
 /// The number of clients that write the first data and read the last.
 const BULK_CLIENTS: usize = 8;
@@ -145,10 +149,20 @@ impl<'a> Load<'a> {
         self.perform_all(&actions, patience, random)
     }
 
-    /// Runs one client until [`stop`](Self::stop).
-    pub(super) fn run(&self, role: Role, mut random: Random) {
+    /// Runs the client with this number until [`stop`](Self::stop).
+    pub(super) fn run(
+        &self,
+        number: usize,
+        role: Role,
+        balancer: Option<&Balancer<'_>>,
+        mut random: Random,
+    ) {
+        let is_direct = role == Role::Reader || number.is_multiple_of(DIRECT_SHARE);
+        let balancer = balancer.filter(|_| !is_direct);
         let timeout = if role == Role::Reader { READER_TIMEOUT } else { TIMEOUT };
-        let mut client = Client::new(self.endpoints, self.history, timeout, random.split());
+        let mut client =
+            Client::new(self.endpoints, balancer, self.history, timeout, random.split());
+
         while !self.is_stopped.load(Ordering::Relaxed) {
             if role == Role::Reader || random.chance(20) {
                 client.forget_routes();
@@ -203,7 +217,7 @@ impl<'a> Load<'a> {
         mut random: Random,
     ) -> Result<bool> {
         let perform_share = |first: usize, random: Random| -> Result<bool> {
-            let mut client = Client::new(self.endpoints, self.history, TIMEOUT, random);
+            let mut client = Client::new(self.endpoints, None, self.history, TIMEOUT, random);
             for action in actions.iter().skip(first).step_by(BULK_CLIENTS) {
                 let began = Instant::now();
                 loop {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::{Fault, Nemesis, Step, Stop};
 use crate::error::Error;
 use crate::fuzz::cluster::check::Anomaly;
+use crate::fuzz::cluster::check::serving::Impact;
 use crate::fuzz::cluster::nodes::{CLONE, Nodes};
 
 /// Nodes tell each other their positions twice a second. After this time, the peers can prove that
@@ -17,27 +18,28 @@ impl Nemesis<'_> {
     /// Makes a mistake with the first of `ids`, checks its effect, and cleans up.
     pub(super) fn make_mistake(&mut self, fault: Fault, ids: &[u64]) -> Step {
         let id = ids[0];
+        let impact = Impact::on(&[id]);
+
         match fault {
             Fault::Init => {
                 let description = format!("wipe node {id} and run cluster init on it");
-                self.record(fault, description, |this| this.init_wiped(id))
+                self.record(fault, description, impact, |this| this.init_wiped(id))
             }
             Fault::Remove => {
                 let (down, running) = ids.split_at(ids.len() / 2);
                 let description = format!("kill nodes {down:?} and remove node {}", running[0]);
-                self.record(fault, description, |this| {
+                self.record(fault, description, Impact::Several, |this| {
                     this.remove_needed(down, running[0], running[1])
                 })
             }
-            Fault::Rollback => {
-                self.record(fault, format!("roll back node {id}"), |this| this.roll_back(id))
-            }
+            Fault::Rollback => self
+                .record(fault, format!("roll back node {id}"), impact, |this| this.roll_back(id)),
             Fault::Clone => {
-                self.record(fault, format!("clone node {id}"), |this| this.run_clone(id))
+                self.record(fault, format!("clone node {id}"), impact, |this| this.run_clone(id))
             }
             Fault::Misconfigure => {
                 let description = format!("restart node {id} with the wrong cluster-enabled");
-                self.record(fault, description, |this| this.misconfigure(id))
+                self.record(fault, description, impact, |this| this.misconfigure(id))
             }
             _ => unreachable!("{fault:?} is not a mistake"),
         }

@@ -18,6 +18,7 @@ use strandline_disk::simulated::Random;
 use strandline_redis::encoding::slot::slot_of;
 
 use super::Pace;
+use super::check::serving::{Impact, Readiness, Trial};
 use super::check::{self, Anomaly};
 use super::history::History;
 use super::load::{TAGS, below, key_name};
@@ -39,6 +40,8 @@ pub(super) enum Fault {
     Pause,
     /// Cut links between nodes, in one or both directions.
     Partition,
+    /// Hold every sync of a node with strace, until the node is no longer ready.
+    Hang,
     /// Kill a node and delete its directory.
     Wipe,
     /// Restart a node with SIGTERM.
@@ -88,7 +91,9 @@ impl Fault {
     pub(super) fn applies_to(self, topology: Topology) -> bool {
         match self {
             Fault::Kill | Fault::Pause | Fault::Restart => true,
-            Fault::Partition | Fault::Wipe | Fault::Members => topology != Topology::Single,
+            Fault::Partition | Fault::Hang | Fault::Wipe | Fault::Members => {
+                topology != Topology::Single
+            }
             Fault::Transfer => topology != Topology::Single && !topology.is_sharded(),
             Fault::Move => topology.is_sharded(),
             Fault::Init | Fault::Rollback | Fault::Clone | Fault::Misconfigure => {
@@ -118,7 +123,10 @@ impl Fault {
     }
 
     pub(super) fn ends_a_process(self) -> bool {
-        !matches!(self, Fault::Pause | Fault::Partition | Fault::Transfer | Fault::Move)
+        !matches!(
+            self,
+            Fault::Pause | Fault::Partition | Fault::Hang | Fault::Transfer | Fault::Move
+        )
     }
 
     /// Whether it needs the disk space of one more node.
@@ -136,10 +144,13 @@ impl Fault {
 pub(super) struct Event {
     pub(super) fault: Fault,
     pub(super) description: String,
+    pub(super) impact: Impact,
     pub(super) begin: Duration,
     pub(super) end: Duration,
     /// When the cluster was healthy again.
     pub(super) healed: Option<Duration>,
+    /// When its node stopped being ready, if the fault waited for that.
+    pub(super) withdrawn: Option<Duration>,
     /// The errors that clients got, if this was planned work that no failure disturbed.
     pub(super) planned_errors: Option<usize>,
 }
@@ -208,15 +219,45 @@ impl Nemesis<'_> {
         Ok(())
     }
 
-    /// Waits until all replicas work and all nodes accept writes.
+    /// Waits until all replicas work, and all nodes accept writes and are ready.
     pub(super) fn await_health(&mut self) -> Step {
         // The first answer can describe the cluster as it was before the fault.
         for _ in 0..2 {
             self.wait(Anomaly::NotHealed, |nodes| nodes.check_health())?;
         }
+        self.wait(Anomaly::WrongReadiness, |nodes| {
+            nodes.data_ids().into_iter().try_for_each(|id| nodes.check_ready(id))
+        })?;
+
         let now = self.history.now();
         for event in self.events.iter_mut().rev().take_while(|event| event.healed.is_none()) {
             event.healed = Some(now);
+        }
+        Ok(())
+    }
+
+    /// Waits until the node that the latest fault has hit stops being ready, or shows that it still
+    /// serves.
+    fn await_withdrawal(&mut self, id: u64) -> Step {
+        let mut trials = Vec::new();
+        let readiness = loop {
+            self.sleep(POLL_INTERVAL)?;
+            let time = self.history.now();
+            let write = self.nodes.check_ready(id).ok().map(|()| self.nodes.check_serving(id));
+            trials.push(Trial { time, write });
+            if let Some(readiness) = Readiness::of(&trials) {
+                break readiness;
+            }
+        };
+
+        let event = self.events.last_mut().expect("a fault is in progress");
+        match readiness {
+            Readiness::Withdrawn(time) => event.withdrawn = Some(time),
+            Readiness::Serving => {}
+            Readiness::Misleading(problem) => {
+                let text = format!("after `{}`, node {id} {problem}", event.description);
+                return Err(Stop::Found(Anomaly::WrongReadiness, text));
+            }
         }
         Ok(())
     }
@@ -321,14 +362,22 @@ impl Nemesis<'_> {
         &mut self,
         fault: Fault,
         description: String,
+        impact: Impact,
         work: impl FnOnce(&mut Self) -> Step,
     ) -> Step {
         self.bar.set_message(description.clone());
         let index = self.events.len();
         let begin = self.history.now();
-        let healed = None;
-        let planned_errors = None;
-        self.events.push(Event { fault, description, begin, end: begin, healed, planned_errors });
+        self.events.push(Event {
+            fault,
+            description,
+            impact,
+            begin,
+            end: begin,
+            healed: None,
+            withdrawn: None,
+            planned_errors: None,
+        });
 
         let result = work(self);
         self.events[index].end = self.history.now();

@@ -10,6 +10,7 @@ use strandline_redis::encoding::slot::SLOT_COUNT;
 
 use super::{Fault, Nemesis, POLL_INTERVAL, Step, Stop};
 use crate::fuzz::cluster::check::Anomaly;
+use crate::fuzz::cluster::check::serving::Impact;
 use crate::fuzz::cluster::history::Operation;
 use crate::harness::interrupt;
 
@@ -82,7 +83,7 @@ impl Nemesis<'_> {
     fn restart(&mut self) -> Step {
         let id = self.victims()[0];
         self.history.expect_departure(id);
-        self.record(Fault::Restart, format!("restart node {id}"), |this| {
+        self.record(Fault::Restart, format!("restart node {id}"), Impact::on(&[id]), |this| {
             this.terminate(id)?;
             Ok(this.nodes.start(id)?)
         })
@@ -107,7 +108,7 @@ impl Nemesis<'_> {
 
     fn transfer(&mut self) -> Step {
         let through = self.nodes.data_ids()[0];
-        self.record(Fault::Transfer, "transfer leadership".into(), |this| {
+        self.record(Fault::Transfer, "transfer leadership".into(), Impact::on(&[]), |this| {
             this.administer("transfer", through, None)
         })
     }
@@ -124,7 +125,8 @@ impl Nemesis<'_> {
         let to = targets[self.random.index(targets.len())].id;
         let last = (slot + NEIGHBOURS).min(SLOT_COUNT - 1);
         let slots = format!("{}-{last}", slot.saturating_sub(NEIGHBOURS));
-        self.record(Fault::Move, format!("move slots {slots} to group {to}"), |this| {
+        let description = format!("move slots {slots} to group {to}");
+        self.record(Fault::Move, description, Impact::on(&[]), |this| {
             this.administer(&format!("move {slots} --to {to}"), through, failure)
         })
     }
@@ -141,7 +143,8 @@ impl Nemesis<'_> {
         if failure.is_none() {
             self.history.expect_departure(old);
         }
-        self.record(Fault::Members, format!("replace node {old} with node {new}"), |this| {
+        let description = format!("replace node {old} with node {new}");
+        self.record(Fault::Members, description, Impact::on(&[old]), |this| {
             this.nodes.start(new)?;
             this.await_admission(new, while_adding)?;
             this.nodes.announce(Some(old));

@@ -10,6 +10,7 @@ use super::failures::both_ways;
 use super::{Fault, Nemesis, Step, Stop};
 use crate::error::Error;
 use crate::fuzz::cluster::check::Anomaly;
+use crate::fuzz::cluster::check::serving::Impact;
 use crate::fuzz::cluster::name;
 use crate::fuzz::cluster::nodes::Nodes;
 
@@ -25,7 +26,8 @@ impl Nemesis<'_> {
         let follower = follower.expect("a cluster has two data nodes");
         let all = self.nodes.ids();
 
-        self.record(fault, format!("{} under leader {leader}", name(&fault)), |this| {
+        let description = format!("{} under leader {leader}", name(&fault));
+        self.record(fault, description, Impact::Several, |this| {
             let network = this.nodes.network().clone();
             match fault {
                 Fault::Slow => {
@@ -119,6 +121,7 @@ impl Nemesis<'_> {
 
         self.nodes.network().cut(both_ways(&[leader], &except(leader)));
         self.expect_refusals(leader)?;
+        self.await_withdrawal(leader)?;
         self.nodes.network().heal(false);
         self.wait(Anomaly::NotHealed, |nodes| nodes.check_health())?;
 
@@ -204,7 +207,7 @@ impl Nemesis<'_> {
 
     /// Makes strace inject `effect` into the leader's syncs until another node has taken over.
     fn disturb_syncs(&mut self, leader: u64, effect: &str) -> Step {
-        let mut strace = self.nodes.trace(leader, "pwritev2,fdatasync,fsync", effect)?;
+        let mut strace = self.nodes.trace(leader, effect)?;
         self.sleep(MOMENT)?;
         if strace.has_succeeded().is_some() {
             let reason = format!("strace cannot attach to a node: {}", strace.last_line());

@@ -5,34 +5,43 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crate::fuzz::cluster::history::{History, Stall};
+use crate::harness::lock;
 
 const INTERVAL: Duration = Duration::from_millis(25);
-/// Two thirds of the default `election-ms`.
-const STALL_MIN: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 pub(in crate::fuzz::cluster) struct Stalls {
-    count: AtomicU64,
+    all: Mutex<Vec<Stall>>,
     is_stopped: AtomicBool,
 }
 
 impl Stalls {
-    /// Sleeps and syncs `file` in turns until [`stop`](Self::stop), and counts the slow turns.
-    pub(in crate::fuzz::cluster) fn watch(&self, file: &File) {
+    /// Sleeps and syncs `file` in turns until [`stop`](Self::stop), and records the slow turns.
+    pub(in crate::fuzz::cluster) fn watch(&self, file: &File, history: &History) {
+        let mut begin = history.now();
         while !self.is_stopped.load(Ordering::Relaxed) {
-            let began = Instant::now();
             std::thread::sleep(INTERVAL);
             let is_synced = file.write_all_at(b"x", 0).and_then(|()| file.sync_data()).is_ok();
-            if !is_synced || began.elapsed() > INTERVAL + STALL_MIN {
-                self.count.fetch_add(1, Ordering::Relaxed);
+
+            let end = history.now();
+            if !is_synced || end - begin > INTERVAL + Stall::MIN {
+                lock(&self.all).push(Stall { node: None, begin, end });
             }
+            begin = end;
         }
     }
 
     pub(in crate::fuzz::cluster) fn count(&self) -> u64 {
-        self.count.load(Ordering::Relaxed)
+        lock(&self.all).len() as u64
+    }
+
+    pub(in crate::fuzz::cluster) fn all(&self) -> Vec<Stall> {
+        lock(&self.all).clone()
     }
 
     pub(in crate::fuzz::cluster) fn stop(&self) {

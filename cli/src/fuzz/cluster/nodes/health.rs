@@ -7,12 +7,14 @@ use serde::Deserialize;
 use strandline_client::{Connection, Options, Reply};
 use strandline_server::monitor::status::Snapshot;
 
-use super::{Nodes, Topology};
+use super::{Nodes, Port, Topology};
 use crate::cluster::decode_snapshot;
 use crate::fuzz::cluster::load::{TAGS, key_name};
 use crate::harness::info_field;
 
 const ANSWER_MAX: Duration = Duration::from_secs(5);
+/// Longer than the default `write-timeout-ms`, so that the server normally answers first.
+const WRITE_MAX: Duration = Duration::from_millis(1500);
 /// The default of `cluster-copies`.
 const COPIES: usize = 3;
 
@@ -75,6 +77,29 @@ impl Nodes<'_> {
                     reply if reply.is_ok() => {}
                     reply => return Err(format!("node {id} answers a write with {reply:?}")),
                 }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a node's `/readyz` succeeds.
+    pub(in crate::fuzz::cluster) fn check_ready(&self, id: u64) -> Result<(), String> {
+        let answer = self.endpoints.probe(id).unwrap_or_else(|error| Err(error.to_string()));
+        answer.map_err(|reason| format!("node {id} is not ready: {reason}"))
+    }
+
+    /// Checks that a node's forward port acknowledges a write for each hash tag.
+    pub(in crate::fuzz::cluster) fn check_serving(&self, id: u64) -> Result<(), String> {
+        let address = self.endpoints.address(id, Port::Proxy).to_string();
+        let options = Options { timeout: WRITE_MAX, ..Options::default() };
+        let mut connection = Connection::connect(&address, &options).map_err(|e| e.to_string())?;
+
+        for tag in 0..TAGS {
+            match connection.ask(&[b"SET", key_name(tag, "probe").as_bytes(), b"1"]) {
+                Ok(reply) if reply.is_ok() => {}
+                Ok(Reply::Error(text)) => return Err(text),
+                Ok(reply) => return Err(format!("{reply:?}")),
+                Err(error) => return Err(error.to_string()),
             }
         }
         Ok(())

@@ -1,6 +1,7 @@
 //! The server processes of a run, and the network between them.
 
 mod backups;
+mod balancer;
 mod disks;
 mod health;
 mod mistakes;
@@ -24,6 +25,8 @@ use crate::cluster::make_certificates;
 use crate::error::{Error, Result};
 use crate::harness::lock;
 use crate::harness::process::{self, ServerProcess};
+pub(super) use balancer::Balancer;
+pub(super) use disks::check_tracing;
 pub(super) use mistakes::CLONE;
 pub(super) use network::{Link, Network};
 pub(crate) use sandbox::Sandbox;
@@ -32,7 +35,7 @@ pub(super) use usage::{RESOURCES, Sample, watch_usage};
 
 /// Ports are below the range for outgoing connections, which could take that of a stopped node.
 const PORTS: std::ops::Range<u16> = 10_000..30_000;
-const PORTS_PER_NODE: u16 = 4;
+const PORTS_PER_NODE: u16 = 5;
 /// The number of lines that are kept of each node's log.
 const LOG_LINES: usize = 200;
 
@@ -42,6 +45,7 @@ enum Port {
     Proxy,
     Peer,
     Relay,
+    Http,
 }
 
 /// The addresses of the nodes, and the nodes that clients are told to use.
@@ -104,6 +108,9 @@ pub(crate) struct Nodes<'a> {
     /// Flags for all nodes, beyond those of the topology.
     settings: Vec<String>,
     has_relays: bool,
+    has_probes: bool,
+    /// The flags of the nodes whose disks can be hung, if the run has that fault.
+    hanging_flags: Option<&'static str>,
     network: Network,
     members: BTreeMap<u64, Node>,
     last_id: u64,
@@ -138,6 +145,8 @@ impl<'a> Nodes<'a> {
             canary: preset.canary,
             settings,
             has_relays: preset.has_relays,
+            has_probes: preset.has_probes,
+            hanging_flags: preset.has_hanging_disks.then(|| disks::hanging_flags(sandbox)),
             network,
             members,
             last_id: 0,
@@ -199,9 +208,13 @@ impl<'a> Nodes<'a> {
         if self.is_witness(id) {
             flags += " --witness yes";
         }
-        if self.topology == Topology::Proxy {
+        if self.has_probes {
+            flags += &format!(" --http {}", address(Port::Http));
+        }
+        if self.has_probes && self.topology != Topology::Single && !self.is_witness(id) {
             flags += &format!(" --forward-port {}", address(Port::Proxy).port());
         }
+        flags.extend(self.hanging_flags.filter(|_| self.can_hang(id)));
         flags.split_whitespace().map(str::to_owned).chain(self.settings.iter().cloned()).collect()
     }
 
@@ -213,6 +226,9 @@ impl<'a> Nodes<'a> {
 
         let adjust = |command: &mut Command| {
             self.sandbox.adopt(command);
+            if self.hanging_flags.is_some() {
+                disks::allow_tracing(command);
+            }
             let canary = self.canary.map(|number| number.to_string());
             command.envs(canary.map(|number| (crate::serve::CANARY_VARIABLE, number)));
         };

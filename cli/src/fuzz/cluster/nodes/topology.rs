@@ -14,6 +14,10 @@ pub(crate) struct Preset {
     pub(crate) flags: BTreeSet<&'static str>,
     /// Whether the nodes reach each other through relays. Only then can links be cut or slowed.
     pub(crate) has_relays: bool,
+    /// Whether the nodes serve `/readyz`, and the data nodes of a cluster have forward ports.
+    pub(crate) has_probes: bool,
+    /// Whether most nodes are started in a way that lets strace hang their disks.
+    pub(crate) has_hanging_disks: bool,
     /// The deliberate bug to switch on.
     pub(crate) canary: Option<u8>,
 }
@@ -41,7 +45,7 @@ pub(crate) enum Topology {
     PrimaryBackup,
     /// Four nodes with three copies of each slot, and cluster-aware clients.
     Sharded,
-    /// The same, with plain clients that use the proxy.
+    /// The same, with plain clients that use the proxy. Each node lacks a replica of some slots.
     Proxy,
     /// Three sharded nodes with a memory budget of 256 MiB, as in the soak test.
     Small,
@@ -60,6 +64,11 @@ impl Topology {
 
     pub(in crate::fuzz::cluster) fn is_sharded(self) -> bool {
         matches!(self, Self::Sharded | Self::Proxy | Self::Small)
+    }
+
+    /// Returns whether plain clients use a cluster, through its load balancer.
+    pub(in crate::fuzz::cluster) fn is_balanced(self) -> bool {
+        !matches!(self, Self::Single | Self::Sharded | Self::Small)
     }
 
     /// Returns the flags that all of its nodes have.

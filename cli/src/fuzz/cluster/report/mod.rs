@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::check::Findings;
+use super::check::serving::Reason;
 use super::history::{Action, Operation, Outcome, Record};
 use super::name;
 use super::nemesis::{Event, Fault};
@@ -30,6 +31,10 @@ pub(super) struct Report {
     pub(super) events: Vec<Event>,
     /// The use of resources until the last fault had healed, if this was a soak test.
     pub(super) samples: Vec<Sample>,
+    /// The number of replies `UNKNOWN` for each reason, if plain clients have used a cluster.
+    pub(super) unknowns: Option<BTreeMap<Reason, usize>>,
+    /// Why one of the default faults could not be injected.
+    pub(super) left_out: Option<String>,
     pub(super) findings: Findings,
     /// The last lines of each node's log, if there are findings.
     pub(super) logs: Vec<(u64, Vec<String>)>,
@@ -42,7 +47,8 @@ impl Report {
     pub(super) fn text(&self) -> String {
         let mut text = self.title() + "\n\n";
         let usage = (!self.samples.is_empty()).then(|| self.usage_table());
-        for table in [self.workload_table(), self.fault_table()].into_iter().chain(usage) {
+        let tables = [self.workload_table(), self.fault_table()];
+        for table in tables.into_iter().chain(self.unknown_table()).chain(usage) {
             for row in table {
                 let cells: String = row[1..].iter().map(|cell| format!("{cell:>17}")).collect();
                 text += format!("  {:<13}{cells}", row[0]).trim_end();
@@ -50,7 +56,7 @@ impl Report {
             }
             text.push('\n');
         }
-        text.extend(self.warning().map(|warning| format!("warning: {warning}\n")));
+        text.extend(self.warnings().iter().map(|warning| format!("warning: {warning}\n")));
 
         for (anomaly, finding) in self.findings.iter() {
             text += &format!("FAILED: {} ({})\n", anomaly.name(), finding.count);
@@ -76,6 +82,7 @@ impl Report {
                 "begin_s": event.begin.as_secs_f64(),
                 "end_s": event.end.as_secs_f64(),
                 "healed_s": event.healed.map(|time| time.as_secs_f64()),
+                "not_ready_s": event.withdrawn.map(|time| time.as_secs_f64()),
                 "planned_errors": event.planned_errors,
             })
         });
@@ -94,6 +101,11 @@ impl Report {
             })
         });
 
+        let unknowns = self.unknown_counts().map(|counts| {
+            let names = Reason::ALL.map(|reason| reason.name().replace(' ', "_"));
+            names.into_iter().zip(counts).collect::<BTreeMap<_, _>>()
+        });
+
         json!({
             "topology": name(&self.topology),
             "seed": self.seed,
@@ -103,6 +115,8 @@ impl Report {
             "machine_stalls": self.stalls,
             "workloads": workloads.collect::<BTreeMap<_, _>>(),
             "faults": faults.collect::<Vec<_>>(),
+            "unknown_replies": unknowns,
+            "warnings": self.warnings(),
             "usage": samples.collect::<Vec<_>>(),
             "findings": findings.collect::<Vec<_>>(),
             "replay": self.command,
@@ -113,8 +127,7 @@ impl Report {
         let result =
             if self.findings.is_empty() { format!("passed: {PASSED}") } else { "FAILED".into() };
         let mut body = page::facts(&[("result", result), ("command", self.command.clone())]);
-        body +=
-            &format!("<div class='warnings'>{}", page::elements("p", self.warning().as_slice()));
+        body += &format!("<div class='warnings'>{}", page::elements("p", &self.warnings()));
         for (anomaly, finding) in self.findings.iter() {
             body += &format!("<p><b>{}</b> ({})</p>", anomaly.name(), finding.count);
             body += &page::elements("pre", &finding.examples);
@@ -132,6 +145,10 @@ impl Report {
                  </p>\n";
         body += &timeline::draw(&self.operations, &self.events, self.took);
         body += &format!("<h2>Operations</h2>\n{}", page::table(&self.workload_table()));
+        if let Some(table) = self.unknown_table() {
+            body += "<h2>Reasons for UNKNOWN</h2>\n";
+            body += &page::table(&table);
+        }
         body += &format!("<h2>Faults</h2>\n{}", page::table(&self.event_table()));
         for (id, lines) in &self.logs {
             let lines = escape(&lines.join("\n"));
@@ -157,13 +174,25 @@ impl Report {
         }
     }
 
-    /// Mentions errors during planned work that were too rare to fail the run.
-    fn warning(&self) -> Option<String> {
+    /// Mentions errors during planned work that were too rare to fail the run, and missing faults.
+    fn warnings(&self) -> Vec<String> {
         let errors: usize = self.events.iter().filter_map(|event| event.planned_errors).sum();
         let stalls = self.stalls;
-        (errors > 0).then(|| {
+        let planned = (errors > 0).then(|| {
             format!("client errors during planned work: {errors}; stalls of this machine: {stalls}")
-        })
+        });
+        planned.into_iter().chain(self.left_out.clone()).collect()
+    }
+
+    fn unknown_counts(&self) -> Option<[usize; Reason::ALL.len()]> {
+        let counts = self.unknowns.as_ref()?;
+        Some(Reason::ALL.map(|reason| counts.get(&reason).copied().unwrap_or(0)))
+    }
+
+    fn unknown_table(&self) -> Option<Vec<Vec<String>>> {
+        let counts = self.unknown_counts()?.map(|count| page::count(count as f64));
+        let reasons = Reason::ALL.map(|reason| reason.name().to_owned());
+        Some(vec![row("reason", reasons), row("UNKNOWN", counts)])
     }
 
     /// Counts the [`OUTCOMES`] of each workload.
@@ -208,12 +237,15 @@ impl Report {
         let mut kinds = BTreeMap::<Fault, Vec<&Event>>::new();
         self.events.iter().for_each(|event| kinds.entry(event.fault).or_default().push(event));
 
-        let mut rows = vec![row("fault", ["count", "healed within", "errors"].map(str::to_owned))];
+        let header = ["count", "not ready after", "healed within", "errors"];
+        let mut rows = vec![row("fault", header.map(str::to_owned))];
         for (fault, events) in kinds {
             let healing = events.iter().filter_map(|event| healing_time(event)).max();
             let errors =
                 events.iter().filter_map(|event| event.planned_errors).reduce(|a, b| a + b);
-            let cells = [events.len().to_string(), time(healing), optional(errors)];
+            let withdrawal = events.iter().filter_map(|event| withdrawal_time(event)).max();
+            let cells =
+                [events.len().to_string(), time(withdrawal), time(healing), optional(errors)];
             rows.push(row(&name(&fault), cells));
         }
         rows
@@ -232,15 +264,21 @@ impl Report {
     }
 
     fn event_table(&self) -> Vec<Vec<String>> {
-        let header = ["began at", "lasted", "healed within", "errors of planned work"];
+        let header =
+            ["began at", "lasted", "not ready after", "healed within", "errors of planned work"];
         let rows = self.events.iter().map(|event| {
             let began = format!("{:.1} s", event.begin.as_secs_f64());
             let lasted = time(Some(event.end - event.begin));
             let healing = time(healing_time(event));
-            row(&event.description, [began, lasted, healing, optional(event.planned_errors)])
+            let errors = optional(event.planned_errors);
+            row(&event.description, [began, lasted, time(withdrawal_time(event)), healing, errors])
         });
         [row("fault", header.map(str::to_owned))].into_iter().chain(rows).collect()
     }
+}
+
+fn withdrawal_time(event: &Event) -> Option<Duration> {
+    event.withdrawn.map(|withdrawn| withdrawn - event.begin)
 }
 
 fn healing_time(event: &Event) -> Option<Duration> {

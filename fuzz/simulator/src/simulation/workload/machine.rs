@@ -202,8 +202,11 @@ impl Machine for RecordingMachine {
             let reply = split_replies(replies, 1).expect("the operation has a reply")[0];
             // Executing a numbered request always writes a row, because its reply is cached.
             // The same round can open a session, whose owner is a row with the highest number.
+            // The keys of receipts have other lengths.
             let is_cached = |change| match change {
-                Ok(Change::Row(REPLIES, key, Some(_))) => !key.ends_with(&[u8::MAX; 8]),
+                Ok(Change::Row(REPLIES, key, Some(_))) => {
+                    key.len() == 16 && !key.ends_with(&[u8::MAX; 8])
+                }
                 _ => false,
             };
             if has_session && !round::decode(command)?.1.any(is_cached) {

@@ -119,6 +119,7 @@ impl Simulation {
         self.add_transfer(id, &mut entries)?;
         self.add_job(id, &mut entries)?;
         self.propose(id, token, purpose, entries)?;
+        self.add_attempt(id)?;
         self.add_news(id)
     }
 

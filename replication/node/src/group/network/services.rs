@@ -13,12 +13,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_timer::Delay;
-use strandline_replication::group::NodeId;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use strandline_replication::group::{GroupId, NodeId};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
 use crate::clock::Randomness;
 use crate::sync::{RuntimeThread, lock, until};
-use crate::transport::{Frame, FrameKind, Peers};
+use crate::transport::{Frame, FrameKind, Peers, Stripe};
 
 /// The numbers of the services that nodes offer to each other. See
 /// [`Node::serve`](crate::Node::serve).
@@ -43,6 +43,18 @@ pub mod service {
     pub const FAILOVER: u8 = 8;
     /// Reports a server's ports, subscriptions, clients and numbers of keys.
     pub const CLIENTS: u8 = 9;
+    /// Carries the requests of a server's clients to a group that has no replica on their node.
+    pub const LANES: u8 = 10;
+    /// Changes and compares a server's replicated users and settings.
+    pub const USERS: u8 = 11;
+    /// Executes a server command for the forward port of another node, and shares scripts.
+    pub const COMMANDS: u8 = 12;
+    /// Polls for the events and messages of a group, and applies backpressure to publishers.
+    pub const MESSAGE_FEEDS: u8 = 13;
+    /// Reports the commit indexes of a server's groups, and which groups it cannot serve.
+    pub const READINESS: u8 = 14;
+    /// Tells a node that it is about to be removed. It answers when its requests have finished.
+    pub const DEPARTURE: u8 = 15;
     /// Polls for the keys of a group that have changed, for client tracking.
     pub const INVALIDATIONS: u8 = 16;
 }
@@ -124,6 +136,8 @@ pub(crate) struct Exchange {
     received: mpsc::Sender<Received>,
     serving_bytes: Arc<Semaphore>,
     pending: Mutex<Pending>,
+    /// How often a connection with each peer has ended.
+    interruptions: watch::Sender<BTreeMap<NodeId, u64>>,
 }
 
 /// The requests that wait for a response.
@@ -142,6 +156,7 @@ impl Exchange {
             received,
             serving_bytes: Arc::new(Semaphore::new(SERVING_BYTES_MAX)),
             pending: Mutex::new(Pending { last_number, callers: BTreeMap::new() }),
+            interruptions: watch::Sender::default(),
         };
         (Arc::new(exchange), queue)
     }
@@ -175,6 +190,7 @@ impl Exchange {
     /// Releases the callers that wait for `peer`, because a request or response may have been lost.
     pub(crate) fn interrupt(&self, peer: NodeId) {
         lock(&self.pending).callers.retain(|(asked, _), _| *asked != peer);
+        self.interruptions.send_modify(|counts| *counts.entry(peer).or_default() += 1);
     }
 
     fn register(&self, peer: NodeId, caller: oneshot::Sender<Response>) -> Option<Call<'_>> {
@@ -289,9 +305,40 @@ impl Services {
         response.and_then(Result::ok).unwrap_or(Err(RequestError::Unknown(peer)))
     }
 
+    /// Like [`request`](Self::request), on the stripe of `group`.
+    pub(crate) async fn request_behind(
+        &self,
+        group: GroupId,
+        peer: NodeId,
+        service: u8,
+        body: Vec<u8>,
+    ) -> Response {
+        let Endpoint { own, peers, exchange, .. } = &*self.endpoint;
+        if peer == *own || body.len() > REQUEST_LEN_MAX {
+            return self.request(peer, service, body).await;
+        }
+
+        let (caller, response) = oneshot::channel();
+        let call = exchange.register(peer, caller).ok_or(RequestError::Overloaded)?;
+        let frame = Frame::new(FrameKind::Request, encode(body, call.number, service));
+        if !peers.on_stripe(Stripe::of(group)).send(peer, frame) {
+            return Err(RequestError::Unreachable(peer));
+        }
+        let response = until(&mut Delay::new(REQUEST_TIMEOUT), response).await;
+        response.and_then(Result::ok).unwrap_or(Err(RequestError::Unknown(peer)))
+    }
+
     pub(crate) fn notify(&self, peer: NodeId, service: u8, body: Vec<u8>) -> bool {
         body.len() <= REQUEST_LEN_MAX
             && self.endpoint.send(peer, FrameKind::Request, body, NOTIFICATION, service)
+    }
+
+    pub(crate) fn interruption(&self, peer: NodeId) -> impl Future<Output = ()> + Send + use<> {
+        let mut counts = self.endpoint.exchange.interruptions.subscribe();
+        let before = counts.borrow().get(&peer).copied();
+
+        // An error means that the node has been closed, which ends its connections too.
+        async move { drop(counts.wait_for(|counts| counts.get(&peer).copied() != before).await) }
     }
 
     /// Cancels all tasks and drops the handlers, which may own handles of the node.

@@ -54,6 +54,11 @@ impl FailureLog {
     pub(super) fn report(&self, subject: Subject, error: &Error) {
         let is_new = self.is_new(subject, error);
         if let Subject::To(peer, _) = subject
+            && error.is_unreachable()
+        {
+            // The process that had the wrong settings has ended.
+            lock(&self.faults).remove(&peer);
+        } else if let Subject::To(peer, _) = subject
             && !error.is_ordinary()
         {
             let fault = match error {
@@ -62,6 +67,7 @@ impl FailureLog {
             };
             lock(&self.faults).insert(peer, fault);
         }
+
         match subject {
             Subject::To(peer, stripe) if is_new => {
                 tracing::warn!(%peer, %stripe, "cannot connect to the node: {error}")
@@ -86,6 +92,15 @@ impl FailureLog {
         if let Subject::To(peer, _) = subject {
             lock(&self.faults).remove(&peer);
         }
+    }
+
+    /// Returns what differs, for each peer with which the last handshake has failed.
+    pub(super) fn mismatches(&self) -> BTreeMap<NodeId, String> {
+        let describe = |fault: &PeerFault| match fault {
+            PeerFault::WrongSecret => Error::Secret.to_string(),
+            PeerFault::Mismatch(reason) => reason.clone(),
+        };
+        lock(&self.faults).iter().map(|(peer, fault)| (*peer, describe(fault))).collect()
     }
 
     pub(super) fn fault(&self, peer: NodeId) -> Option<crate::Error> {

@@ -289,6 +289,7 @@ fn lrem(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result 
             Some(last) if last.start == index + 1 => last.start -= 1,
             _ => {
                 store.budget().count_bytes(RANGE_MEMORY)?;
+                store.budget().hold(0)?;
                 ranges.push(index..index + 1);
             }
         }

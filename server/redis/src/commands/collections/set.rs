@@ -1,12 +1,14 @@
 //! Set commands.
 
+use std::collections::HashSet;
 use std::ops::ControlFlow;
+use std::rc::Rc;
 
 use super::Operation::{self, Difference, Intersection, Union};
 use super::{Sample, parse_cardinality_limit, scan_dictionary};
 use crate::commands::keys::scan::ScanOptions;
 use crate::commands::prelude::*;
-use crate::types::{Collection, DIRECT_ROWS_MAX, Dictionary, Item, Unmetered};
+use crate::types::{Collection, DIRECT_ROWS_MAX, Dictionary, Unmetered};
 
 pub(crate) const COMMANDS: &[Command] = commands! {
     "scard" 2 READ_FAST ONE "set" Read(scard);
@@ -92,24 +94,26 @@ fn sscan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
     scan_dictionary(reader, args, reply, cursor, &set, |_| Ok(None), |_| Ok(false))
 }
 
-/// Calls `visit` for each member of the result of an operation on the sets under `keys`.
+/// Calls `visit` for each member that an operation on the sets under `keys` yields. A union yields
+/// a member once for each set that has it.
 fn evaluate<'a>(
     reader: &mut Reader<'_>,
     keys: impl Iterator<Item = &'a [u8]>,
     operation: Operation,
-    mut visit: impl FnMut(Item) -> ControlFlow<()>,
+    mut visit: impl FnMut(&dyn Store, &[u8]) -> Result<ControlFlow<()>>,
 ) -> Result {
+    reader.budget().set_collecting(false);
     let mut sets = Vec::new();
     for name in keys {
         let set = read(reader, name)?;
         reader.budget().count_bytes(set.rows.size())?;
+        reader.budget().hold(set.rows.size())?;
         sets.push(set);
     }
     if operation == Intersection {
         sets.sort_by_key(Dictionary::len);
     }
 
-    let mut seen = std::collections::HashSet::new();
     let reader = &*reader;
     let (sources, others) = sets.split_at(if operation == Union { sets.len() } else { 1 });
     'members: for item in sources.iter().flat_map(|set| set.iter(reader)) {
@@ -119,24 +123,28 @@ fn evaluate<'a>(
                 continue 'members;
             }
         }
-        if sources.len() == 1 || seen.insert(item.name().to_vec()) {
-            reader.budget().count_bytes(ELEMENT_OVERHEAD)?;
-            if visit(item).is_break() {
-                break;
-            }
+        if visit(reader, item.name())?.is_break() {
+            break;
         }
     }
     Ok(())
 }
 
 /// Returns the result of an operation on the sets whose keys are `args`.
-fn collect(reader: &mut Reader<'_>, args: Args<'_>, operation: Operation) -> Result<Vec<Item>> {
-    let mut items = Vec::new();
-    evaluate(reader, args.from(0), operation, |item| {
-        items.push(item);
-        ControlFlow::Continue(())
+fn collect(reader: &mut Reader<'_>, args: Args<'_>, operation: Operation) -> Result<Vec<Rc<[u8]>>> {
+    let may_repeat = operation == Union && args.len() > 1;
+    let mut seen = HashSet::new();
+    let mut members = Vec::new();
+    evaluate(reader, args.from(0), operation, |store, name| {
+        let member = Rc::<[u8]>::from(name);
+        if !may_repeat || seen.insert(member.clone()) {
+            store.budget().count_bytes(ELEMENT_OVERHEAD)?;
+            store.budget().hold(name.len())?;
+            members.push(member);
+        }
+        Ok(ControlFlow::Continue(()))
     })?;
-    Ok(items)
+    Ok(members)
 }
 
 /// `SUNION key [key ...]`, `SINTER` and `SDIFF`
@@ -146,9 +154,9 @@ fn combine(
     reply: &mut Reply<'_>,
     operation: Operation,
 ) -> Result {
-    let items = collect(reader, args.rest(1), operation)?;
-    reply.set(items.len());
-    items.iter().for_each(|item| reply.bulk(item.name()));
+    let members = collect(reader, args.rest(1), operation)?;
+    reply.set(members.len());
+    members.iter().for_each(|member| reply.bulk(member));
     Ok(())
 }
 
@@ -160,10 +168,10 @@ fn store(
     operation: Operation,
     event: &'static str,
 ) -> Result {
-    let items = apply.read(|reader| collect(reader, args.rest(2), operation))?;
+    let members = apply.read(|reader| collect(reader, args.rest(2), operation))?;
     let mut set = Dictionary::from(Collection::new(Kind::Set));
-    items.iter().try_for_each(|item| set.append(apply, item.name(), &[]))?;
-    reply.count(items.len());
+    reply.count(members.len());
+    members.into_iter().try_for_each(|member| set.append(apply, &member, &[]))?;
     apply.store(&apply.find(args.at(1))?, &set.rows, event)
 }
 
@@ -176,9 +184,9 @@ fn sintercard(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) ->
         .ok_or(CommandError::other("ERR Number of keys can't be greater than number of args"))?;
     let limit = parse_cardinality_limit(args.rest(2 + key_count))?;
     let mut count = 0;
-    evaluate(reader, args.from(2).take(key_count), Intersection, |_| {
+    evaluate(reader, args.from(2).take(key_count), Intersection, |_, _| {
         count += 1;
-        if count == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        Ok(if count == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
     reply.unsigned(count);
     Ok(())
@@ -254,6 +262,7 @@ fn pop_most(
             reply.check_limit()?;
         } else {
             apply.budget().count_bytes(item.name().len() + ELEMENT_OVERHEAD)?;
+            apply.budget().hold(item.name().len())?;
             kept.push(item);
         }
         unseen -= 1;
@@ -265,7 +274,7 @@ fn pop_most(
         return apply.delete_and_notify(key);
     }
     let mut rest = Dictionary::from(Collection::new(Kind::Set));
-    kept.iter().try_for_each(|item| rest.append(apply, item.name(), &[]))?;
+    kept.into_iter().try_for_each(|item| rest.append(apply, item.name(), &[]))?;
     apply.save(key, &rest.rows, "spop")
 }
 

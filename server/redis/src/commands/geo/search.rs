@@ -207,6 +207,8 @@ impl<'a> Query<'a> {
         };
         let count = self.count.unwrap_or(usize::MAX);
         let mut found = Vec::new();
+        store.budget().set_collecting(false);
+
         let rank = |score: u64| set.rank_of_score(store, score as f64, false);
         'search: for scores in shape.cover(centre) {
             for member in set.range(store, rank(scores.start)?..rank(scores.end)?, Forward) {
@@ -214,6 +216,7 @@ impl<'a> Query<'a> {
                 let distance = shape.distance_within(centre, Point::from_score(member.score));
                 let Some(distance) = distance else { continue };
                 store.budget().count_bytes(size_of::<(Member, f64)>())?;
+                store.budget().hold(member.name.len())?;
                 found.push((member, distance / unit));
                 if self.takes_any && found.len() == count {
                     break 'search;
@@ -284,5 +287,5 @@ pub(super) fn write(
         score: if query.stores_distance { distance } else { member.score },
         ..member
     });
-    sorted_set::store(apply, destination, &members.collect::<Vec<_>>(), event, reply)
+    sorted_set::store(apply, destination, members.collect(), event, reply)
 }

@@ -3,7 +3,9 @@
 //! The patterns of `BY` and `GET` read keys that the command does not declare. The ACL check
 //! therefore allows them only for users who may read every key.
 
-use strandline_engine::Direction::{Backward, Forward};
+use std::ops::Range;
+
+use strandline_engine::Direction::{self, Backward, Forward};
 
 use crate::commands::prelude::*;
 use crate::commands::table::row::ONE;
@@ -21,6 +23,12 @@ pub(crate) const COMMANDS: &[Command] = commands! {
 
 /// The memory that each collected string counts for in addition to its bytes.
 const STRING_OVERHEAD: usize = 32;
+
+/// The weights are looked up whenever about this many bytes of elements have been read.
+const PAGE_LEN: usize = 64 << 10;
+
+/// An element after its score and its alphabetic weight, in the order in which they are compared.
+type Weighted = (f64, Option<Vec<u8>>, Vec<u8>);
 
 fn store_position(args: Args<'_>) -> Vec<usize> {
     Options::parse(args, true).ok().and_then(|options| options.store_at).into_iter().collect()
@@ -66,7 +74,7 @@ impl<'a> Options<'a> {
     }
 
     /// Returns the indexes that `LIMIT` selects from `len` elements.
-    fn window(&self, len: u64) -> std::ops::Range<u64> {
+    fn window(&self, len: u64) -> Range<u64> {
         let (offset, count) = self.limit.unwrap_or((0, -1));
         let start = u64::try_from(offset).unwrap_or(0).min(len);
         start..u64::try_from(count).map_or(len, |count| len.min(start + count))
@@ -81,16 +89,20 @@ fn evaluate(
 ) -> Result<Vec<Option<Vec<u8>>>> {
     // All keys must be read from one view.
     reader.view();
+    reader.budget().set_collecting(false);
     let Some(head) = reader.find(name)? else { return Ok(Vec::new()) };
     let elements = select(reader, &head, options)?;
     if options.gets.is_empty() {
         return Ok(elements.into_iter().map(Some).collect());
     }
     let mut values = Vec::new();
-    for element in &elements {
+    for element in elements {
         for pattern in &options.gets {
-            values.push(look_up(reader, pattern, element)?);
+            let value = look_up(reader, pattern, &element)?;
+            reader.budget().hold(value.as_ref().map_or(0, Vec::len))?;
+            values.push(value);
         }
+        reader.budget().release(element.len());
     }
     Ok(values)
 }
@@ -105,48 +117,110 @@ fn select(reader: &mut Reader<'_>, head: &Head, options: &Options<'_>) -> Result
     let len = rows.len;
     let window = options.window(rows.len);
     // A set has no order to keep. It is sorted by member, so that the result is reproducible.
-    let keeps_order = options.keeps_order && head.kind() != Kind::Set;
-    let (indexes, direction) = match (keeps_order, options.is_descending) {
-        (false, _) => (0..len, Forward),
-        (true, false) => (window.clone(), Forward),
-        (true, true) => (len - window.end..len - window.start, Backward),
-    };
-
-    let keep = |element: &[u8]| -> Result<Vec<u8>> {
-        reader.budget().count_bytes(STRING_OVERHEAD)?;
-        Ok(element.to_vec())
-    };
-    let elements: Result<Vec<_>> = match head.kind() {
-        Kind::List => {
-            List::open(rows)?.range(reader, indexes, direction).map(|e| keep(&e?)).collect()
+    match (options.keeps_order && head.kind() != Kind::Set, options.is_descending) {
+        (true, false) => read_elements(reader, &rows, window, Forward, usize::MAX),
+        (true, true) => {
+            read_elements(reader, &rows, len - window.end..len - window.start, Backward, usize::MAX)
         }
-        Kind::Set => Dictionary::from(rows).iter(reader).map(|item| keep(item?.name())).collect(),
-        _ => SortedSet::from(rows)
-            .range(reader, indexes, direction)
-            .map(|m| keep(&m?.name))
-            .collect(),
+        (false, _) => {
+            let sorted = first_in_order(reader, &rows, options, window.end as usize)?;
+            Ok(sorted.into_iter().skip(window.start as usize).map(|(.., one)| one).collect())
+        }
+    }
+}
+
+/// Reads and holds the elements at `indexes`, but no further one after `len_max` bytes.
+fn read_elements(
+    store: &dyn Store,
+    rows: &Collection,
+    indexes: Range<u64>,
+    direction: Direction,
+    len_max: usize,
+) -> Result<Vec<Vec<u8>>> {
+    let take = |source: &mut dyn Iterator<Item = Result<Vec<u8>>>| -> Result<Vec<Vec<u8>>> {
+        let mut elements = Vec::new();
+        let mut len = 0;
+        while len < len_max
+            && let Some(element) = source.next().transpose()?
+        {
+            store.budget().count_bytes(STRING_OVERHEAD)?;
+            store.budget().hold(element.len())?;
+            len += STRING_OVERHEAD + element.len();
+            elements.push(element);
+        }
+        Ok(elements)
     };
-    if keeps_order {
-        return elements;
+
+    match rows.kind() {
+        Kind::List => {
+            let list = List::open(rows.clone())?;
+            take(&mut list.range(store, indexes, direction).map(|element| Ok(element?.to_vec())))
+        }
+        Kind::Set => {
+            let set = Dictionary::from(rows.clone());
+            take(&mut set.iter_from(store, indexes.start).map(|item| Ok(item?.name().to_vec())))
+        }
+        _ => {
+            let set = SortedSet::from(rows.clone());
+            take(&mut set.range(store, indexes, direction).map(|member| Ok(member?.name)))
+        }
+    }
+}
+
+/// Returns the first `count` elements in their final order. It holds about twice as many, so a
+/// small `LIMIT` needs little memory however large the collection is.
+fn first_in_order(
+    reader: &mut Reader<'_>,
+    rows: &Collection,
+    options: &Options<'_>,
+    count: usize,
+) -> Result<Vec<Weighted>> {
+    let order = |one: &Weighted, other: &Weighted| {
+        let order = one.partial_cmp(other).expect("scores are not NaN");
+        if options.is_descending { order.reverse() } else { order }
+    };
+
+    let mut first = Vec::new();
+    let mut next = 0;
+    while next < rows.len {
+        let page = read_elements(reader, rows, next..rows.len, Forward, PAGE_LEN)?;
+        if page.is_empty() {
+            return Err(rows.corrupt());
+        }
+        next += page.len() as u64;
+
+        for element in page {
+            first.push(weigh(reader, options, element)?);
+            if first.len() > 2 * count {
+                first.select_nth_unstable_by(count, order);
+                for (_, weight, element) in first.drain(count..) {
+                    weight.iter().for_each(|weight| reader.budget().release(weight.len()));
+                    reader.budget().release(element.len());
+                }
+            }
+        }
     }
 
+    first.sort_unstable_by(order);
+    first.truncate(count);
+    Ok(first)
+}
+
+/// Finds the weight of an element, and holds it if it is a string.
+fn weigh(reader: &mut Reader<'_>, options: &Options<'_>, element: Vec<u8>) -> Result<Weighted> {
     let by = options.by.filter(|_| !options.keeps_order);
-    let mut weighted = Vec::new();
-    for element in elements? {
-        let weight = by.map(|pattern| look_up(reader, pattern, &element)).transpose()?;
-        weighted.push(match weight {
-            _ if options.is_alpha || options.keeps_order => (0.0, weight.flatten(), element),
-            Some(weight) => (parse_score(&weight.unwrap_or_default())?, None, element),
-            None => (parse_score(&element)?, None, element),
-        });
+    let weight = by.map(|pattern| look_up(reader, pattern, &element)).transpose()?;
+    if options.is_alpha || options.keeps_order {
+        let weight = weight.flatten();
+        weight.iter().try_for_each(|weight| reader.budget().hold(weight.len()))?;
+        return Ok((0.0, weight, element));
     }
 
-    weighted.sort_unstable_by(|a, b| a.partial_cmp(b).expect("scores are not NaN"));
-    if options.is_descending {
-        weighted.reverse();
-    }
-    let selected = weighted.drain(window.start as usize..window.end as usize);
-    Ok(selected.map(|(_, _, element)| element).collect())
+    let score = match weight {
+        Some(weight) => parse_score(&weight.unwrap_or_default())?,
+        None => parse_score(&element)?,
+    };
+    Ok((score, None, element))
 }
 
 fn parse_score(bytes: &[u8]) -> Result<f64, CommandError> {
@@ -207,10 +281,10 @@ fn sort(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result 
         return Ok(());
     };
     let mut list = List::default();
-    for value in &values {
-        list.push(apply, End::Right, value.as_deref().unwrap_or_default())?;
-    }
     reply.count(values.len());
+    for value in values {
+        list.push(apply, End::Right, &value.unwrap_or_default())?;
+    }
     let rows = list.finish(apply)?;
     apply.store(&apply.find(args.at(store_at))?, &rows, "sortstore")
 }

@@ -69,7 +69,7 @@ impl<'a> Claim<'a> {
             options.delivered_ms.unwrap_or(apply.time_ms),
             options.deliveries.unwrap_or(deliveries),
         );
-        self.claimed.push(entry);
+        self.claimed.push(super::hold(apply, entry)?);
         self.to.stream.put_pending(apply, &self.to.group, &pending)
     }
 

@@ -211,6 +211,12 @@ fn collect<T>(items: impl Iterator<Item = Result<T>>, count: usize) -> Result<Ve
     Ok(items)
 }
 
+/// Counts an entry that a write keeps for its reply.
+fn hold(store: &dyn Store, entry: StreamEntry) -> Result<StreamEntry> {
+    store.budget().hold(entry.strings().map(<[u8]>::len).sum())?;
+    Ok(entry)
+}
+
 fn write_id(reply: &mut Reply<'_>, id: StreamId) {
     reply.bulk(id.to_string().as_bytes());
 }

@@ -3,7 +3,7 @@
 use strandline_engine::Direction::{Backward, Forward};
 
 use super::{
-    Recipient, after, collect, find, no_key_or_group, open, parse_count, parse_id, save,
+    Recipient, after, collect, find, hold, no_key_or_group, open, parse_count, parse_id, save,
     write_entries, write_entry, write_id,
 };
 use crate::commands::prelude::*;
@@ -187,7 +187,7 @@ fn deliver(
     request: &Request<'_>,
 ) -> Result<Option<Vec<Delivery>>> {
     let unread = to.stream.range(apply, after(to.group.last_delivered), Forward);
-    let entries = collect(unread, request.count)?;
+    let entries = collect(unread.map(|entry| hold(apply, entry?)), request.count)?;
     if entries.is_empty() {
         return Ok(None);
     }
@@ -222,7 +222,7 @@ fn redeliver(
             pending.deliveries = pending.deliveries.saturating_add(1);
             stream.put_pending(apply, group, &pending)?;
         }
-        deliveries.push((pending.id, entry));
+        deliveries.push((pending.id, entry.map(|entry| hold(apply, entry)).transpose()?));
     }
     Ok(deliveries)
 }

@@ -196,7 +196,9 @@ fn bitop(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result
     let mut keys = Vec::new();
     for name in args.from(3) {
         let key = apply.find(name)?;
-        apply.budget().count_bytes(key.live().map_or(0, |head| head.payload().len()))?;
+        let len = key.live().map_or(0, |head| head.payload().len());
+        apply.budget().count_bytes(len)?;
+        apply.budget().hold(len)?;
         keys.push(key);
     }
     let sources: Vec<_> =

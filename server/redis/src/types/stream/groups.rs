@@ -216,7 +216,7 @@ impl Stream {
         consumer: &Consumer,
     ) -> Result<usize> {
         let ids = self.pending_ids(apply, group, Some(consumer), StreamId::ALL)?;
-        let ids: Vec<_> = ids.collect::<Result<_>>()?;
+        let ids = apply.budget().collect(ids, |_| 0)?;
         ids.iter().try_for_each(|id| self.unlink_pending(apply, group, consumer.number, *id))?;
         let prefix = prefix(b'c', group.number);
         self.tree.remove(apply, &[&prefix[..], &consumer.name].concat())?;

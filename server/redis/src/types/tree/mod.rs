@@ -248,6 +248,7 @@ impl Tree {
     ) -> Result<Removed> {
         assert!(ranks.start <= ranks.end && ranks.end <= self.len, "the ranks are in the tree");
         let mut removed = Removed::default();
+        let mut removed_len = 0;
         let mut remaining = ranks.end - ranks.start;
         while remaining > 0 {
             let mut rank = ranks.start;
@@ -266,6 +267,8 @@ impl Tree {
                     break;
                 }
                 if step.node.is_leaf() {
+                    removed_len += entry.key.len();
+                    store.budget().check_room(removed_len)?;
                     removed.entries.push((entry.key.to_vec(), entry.count))
                 } else {
                     removed.subtrees.push(entry.child)

@@ -31,10 +31,13 @@ impl Input {
             return refuse(format!("ERR at least 1 input key is needed for '{name}' command"));
         }
         refuse_if(count >= args.len(), Syntax)?;
+        reader.budget().set_collecting(false);
+
         let inputs = args.from(1).take(count).map(|key| {
             let head = reader.find(key)?;
             let len = head.as_ref().map_or(0, |head| head.payload().len());
             reader.budget().count_bytes(size_of::<Self>() + len)?;
+            reader.budget().hold(len)?;
 
             let set = match head.as_ref() {
                 Some(head) if head.kind() == Kind::Set => {
@@ -123,9 +126,13 @@ fn union(store: &dyn Store, inputs: &[Input], aggregate: Aggregate) -> Result<Ve
     let mut scores = HashMap::new();
     for member in inputs.iter().flat_map(|input| input.iter(store)) {
         let Member { name, score } = member?;
-        let before = scores.len();
-        scores.entry(name).and_modify(|sum| *sum = aggregate(*sum, score)).or_insert(score);
-        store.budget().count_bytes((scores.len() - before) * ELEMENT_OVERHEAD)?;
+        if let Some(sum) = scores.get_mut(&name) {
+            *sum = aggregate(*sum, score);
+        } else {
+            store.budget().count_bytes(ELEMENT_OVERHEAD)?;
+            store.budget().hold(name.len())?;
+            scores.insert(name, score);
+        }
     }
     Ok(scores.into_iter().map(|(name, score)| Member { name, score }).collect())
 }
@@ -169,7 +176,10 @@ fn evaluate(
     }
     let mut members = match operation {
         Operation::Union => union(reader, &inputs, aggregate)?,
-        _ => filter(reader, &inputs, operation, aggregate).collect::<Result<_>>()?,
+        _ => {
+            let members = filter(reader, &inputs, operation, aggregate);
+            reader.budget().collect(members, |member| member.name.len())?
+        }
     };
     // Adding zero turns negative zero into zero.
     members.iter_mut().for_each(|member| member.score += 0.0);
@@ -201,7 +211,7 @@ pub(super) fn store(
     name: &'static str,
 ) -> Result {
     let (members, _) = apply.read(|reader| evaluate(reader, args.rest(2), operation, name))?;
-    super::store(apply, args.at(1), &members, name, reply)
+    super::store(apply, args.at(1), members, name, reply)
 }
 
 /// `ZINTERCARD numkeys key [key ...] [LIMIT limit]`

@@ -70,14 +70,14 @@ fn save(apply: &mut Apply<'_>, key: &KeyState, set: SortedSet, event: &'static s
 pub(crate) fn store(
     apply: &mut Apply<'_>,
     name: &[u8],
-    members: &[Member],
+    members: Vec<Member>,
     event: &'static str,
     reply: &mut Reply<'_>,
 ) -> Result {
     let mut set = SortedSet::default();
-    members.iter().try_for_each(|member| set.update(apply, &member.name, None, member.score))?;
-    let rows = set.finish(apply)?;
     reply.count(members.len());
+    members.into_iter().try_for_each(|one| set.update(apply, &one.name, None, one.score))?;
+    let rows = set.finish(apply)?;
     apply.store(&apply.find(name)?, &rows, event)
 }
 

@@ -200,8 +200,9 @@ pub(super) fn zrangestore(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Rep
     let query = Query::parse(args.rest(3), None, true)?;
     let (_, set) = open(apply, args.at(2))?;
     let ranks = query.ranks(apply, &set)?;
-    let members: Vec<_> = set.range(apply, ranks, Direction::Forward).collect::<Result<_>>()?;
-    store(apply, args.at(1), &members, "zrangestore", reply)
+    let members = set.range(apply, ranks, Direction::Forward);
+    let members = apply.budget().collect(members, |member| member.name.len())?;
+    store(apply, args.at(1), members, "zrangestore", reply)
 }
 
 /// `ZCOUNT key min max` and `ZLEXCOUNT key min max`

@@ -1,0 +1,82 @@
+//! Finds listed servers that are running without a cluster, and so have no peer port.
+//!
+//! Such a server is about to bring its data into the new cluster. One that was founded without it
+//! would refuse that data. An open client port is evidence enough, and needs no password.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
+use std::time::Duration;
+
+use strandline_replication::cluster::joining::{Introduction, Replies, Trigger};
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::sync::lock;
+
+/// The timeout for connecting to a client port.
+const CONNECT_MAX: Duration = Duration::from_secs(3);
+
+/// The client ports of the listed nodes.
+#[derive(Debug)]
+pub(super) struct SingleServers {
+    /// The client address of each listed server, by its peer address.
+    addresses: BTreeMap<String, String>,
+    /// The peer addresses of those that have been found running, and have not answered since.
+    seen: Mutex<BTreeSet<String>>,
+}
+
+impl SingleServers {
+    pub(super) fn new(addresses: BTreeMap<String, String>) -> Self {
+        Self { addresses, seen: Mutex::default() }
+    }
+
+    /// Returns why the node must wait for a server with data, given the peers' `replies`.
+    pub(super) async fn objection(&self, replies: &Replies, trigger: Trigger) -> Option<String> {
+        let is_silent = |peer: &String| {
+            let failure = replies.get(peer).and_then(|reply| reply.as_ref().err());
+            failure.is_some_and(|failure| failure.is_unreachable)
+        };
+
+        let mut probes = JoinSet::new();
+        for (peer, address) in self.addresses.clone().into_iter().filter(|one| is_silent(&one.0)) {
+            probes.spawn(async move {
+                let connected = timeout(CONNECT_MAX, TcpStream::connect(address)).await;
+                matches!(connected, Ok(Ok(_))).then_some(peer)
+            });
+        }
+        let running: BTreeSet<_> = probes.join_all().await.into_iter().flatten().collect();
+
+        let mut seen = lock(&self.seen);
+        seen.retain(is_silent);
+        seen.extend(running.iter().cloned());
+
+        if let Some(peer) = running.first() {
+            return Some(format!(
+                "a server that may have data is running at {}, but its peer port {peer} does not \
+                 answer; restart it with the same join setting, or open that port",
+                self.addresses[peer]
+            ));
+        }
+
+        // The rest only replaces the advice to run `cluster init`, on which the rules decide.
+        let silent = self.addresses.keys().find(|peer| is_silent(peer));
+        let silent = silent.filter(|_| trigger == Trigger::Round)?;
+
+        let has_data = |node: &&Introduction| node.applicant().is_some_and(|one| one.has_data);
+        if let Some(holder) = replies.values().flatten().find(has_data) {
+            return Some(format!(
+                "{} has data, and founds the cluster when all listed nodes answer; there is no \
+                 answer from {silent}",
+                holder.label()
+            ));
+        }
+
+        // The server is probably restarting.
+        let peer = seen.first()?;
+        Some(format!(
+            "no answer from {peer}, where a server that may have data has been running; start it \
+             with the same join setting"
+        ))
+    }
+}

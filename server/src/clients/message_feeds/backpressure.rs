@@ -1,0 +1,107 @@
+//! Slows publishers down to the rate at which the other nodes receive their messages.
+//!
+//! A full queue between two nodes would drop messages, and the receiver would have to disconnect
+//! all its subscribers. A [`Window`] therefore counts the bytes that were published: one for each
+//! group on its leader, and one on each node for the messages that it sends without a group. The
+//! publisher that finds a window full has a *probe* sent to each receiver, behind the messages.
+//! When the probes are answered, the window is empty again.
+//!
+//! Nobody waits for a node that is suspected. It may miss messages, and notices that later.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use strandline_node::{GroupId, Node, service};
+use strandline_redis::clients::Window;
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::{sleep, timeout};
+
+use super::{Request, until_suspected};
+use crate::core::{Core, Store};
+
+/// How long a probe is waited for. It is within the limit of the request that has caused it.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
+/// The most publishers of one node that have a request to a leader in progress.
+const ASKING_MAX: usize = 64;
+/// The pause before the next attempt of a publisher that cannot reach the leader.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// The state of the publishers that wait on one node.
+#[derive(Debug)]
+pub(crate) struct Backpressure {
+    /// The messages of `PUBLISH` in sharded databases.
+    direct: Window,
+    /// Held while probes are on their way, so that one round serves all who wait.
+    probing: Mutex<()>,
+    asking: Semaphore,
+}
+
+impl Default for Backpressure {
+    fn default() -> Self {
+        let asking = Semaphore::new(ASKING_MAX);
+        Self { direct: Window::default(), probing: Mutex::default(), asking }
+    }
+}
+
+impl Backpressure {
+    /// Waits until this node may send a message of `len` bytes to all others, and counts it.
+    pub(crate) async fn admit(&self, core: &Core, len: usize) {
+        let Some(node) = core.node() else { return };
+        while !self.direct.has_room_for(len) {
+            self.drain(node, &self.direct, None).await;
+        }
+        self.direct.add(len);
+    }
+
+    /// Waits until another attempt is worthwhile, after the leader has found its window full.
+    pub(crate) async fn wait_for_leader(&self, core: &Core, store: &Store) {
+        let _turn = self.asking.acquire().await.expect("it is never closed");
+        if let Some((node, leader)) = core.node().zip(store.group().status().leader) {
+            let request = Request::Drain { group: store.id().0 };
+            tokio::select! {
+                answer = request.send(node, leader) => if answer.is_ok() { return },
+                () = until_suspected(node, leader) => {}
+            }
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+
+    /// Empties the window of a group, or that of this node, unless it has room already.
+    pub(super) async fn drain(&self, node: &Node, window: &Window, group: Option<GroupId>) {
+        let _probing = self.probing.lock().await;
+        if window.has_room_for(usize::MAX) {
+            return;
+        }
+
+        let end = window.end();
+        let _ = timeout(PROBE_TIMEOUT, probe(node, group)).await;
+        window.confirm(end);
+    }
+}
+
+/// Waits until the running nodes have received the messages of a group, or those without a group.
+async fn probe(node: &Node, group: Option<GroupId>) {
+    let Some(map) = node.map() else { return };
+    let plan = group.and_then(|group| map.groups.get(&group));
+
+    // A broadcast goes to the replicas on the group's connections. In a sharded database, messages
+    // also go to all nodes on the connections that belong to no group.
+    let replicas = plan.into_iter().flat_map(|plan| &plan.replicas);
+    let is_sharded = plan.is_none_or(|plan| map.databases[&plan.database].is_sharded);
+    let all = map.nodes.keys().filter(|_| is_sharded).map(|peer| (*peer, None));
+    let paths = replicas.map(|replica| (replica.node(), group)).chain(all);
+
+    let probes = paths.map(|(peer, group)| async move {
+        let request = Request::Probe { group: group.map(|group| group.0) };
+        let answered = async {
+            let Some(group) = group else { return request.send(node, peer).await };
+            node.request_behind(group, peer, service::MESSAGE_FEEDS, request.encode()).await
+        };
+        tokio::select! {
+            biased;
+            () = until_suspected(node, peer) => {}
+            _ = answered => {}
+        }
+    });
+    join_all(probes).await;
+}

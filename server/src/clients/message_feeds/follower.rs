@@ -1,0 +1,371 @@
+//! Follows the feeds of all groups of a database, and passes them to this node's subscribers.
+//!
+//! A subscriber depends on a feed only while that is open. A subscription waits for the feeds that
+//! it needs. Whenever a feed opens or fails, the subscribers that depend on it are cut off.
+//!
+//! When slots move, the feed of the target waits until that of the source has delivered everything
+//! about them. That keeps the events of a key in order.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use strandline_node::clock::Randomness;
+use strandline_node::{GroupId, Node, NodeId, RequestError};
+use strandline_redis::clients::{Broker, Notice, NotifyFlags, Topic, may_get_events};
+use strandline_redis::encoding::slot::slot_of;
+use strandline_redis::resp::Args;
+use strandline_replication::cluster::SlotSet;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::source::Polled;
+use super::{Request, until_suspected};
+use crate::core::Core;
+use crate::sync::lock;
+
+/// The pause before a feed is opened or polled again after a failure.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// The interval at which a database without changes is checked for having lost its subscribers.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// A feed fails if its node has not answered for this long, and is suspected or unreachable.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// A feed fails if its replica is not current for this long although another node leads the group,
+/// or if it has waited this long for the source of a move.
+const LAG_MAX: Duration = Duration::from_secs(5);
+/// How long a subscription waits for the feeds of events that are turned off.
+const OPTIONAL_WAIT: Duration = Duration::from_millis(500);
+
+const UNAVAILABLE: &str = "CLUSTERDOWN no replica can send these messages at present, so the \
+     client was not subscribed; try again";
+const DROPPED: &str = "ERR the selected database has been dropped";
+
+/// The part of the feeds that a subscription command needs.
+#[derive(Debug)]
+pub(crate) enum Interest {
+    /// Everything in an unsharded database.
+    Messages,
+    /// The keyspace events of all groups.
+    Events,
+    /// The shard channels in these slots.
+    Slots(SlotSet),
+}
+
+impl Interest {
+    /// Returns `None` if the command needs no feed, because its messages are sent to all nodes.
+    pub(crate) fn of(is_sharded: bool, topic: Topic, args: Args<'_>) -> Option<Self> {
+        match topic {
+            _ if !is_sharded => Some(Self::Messages),
+            Topic::Shard => Some(Self::Slots(args.from(1).map(slot_of).collect())),
+            _ => args.from(1).any(|name| may_get_events(topic, name)).then_some(Self::Events),
+        }
+    }
+}
+
+/// How far an open feed has been delivered.
+#[derive(Clone, Copy, Debug)]
+struct Progress {
+    source: NodeId,
+    token: u64,
+    /// The number of batches.
+    applied: u64,
+    /// See [`Notice::Slots`].
+    sealed: u64,
+}
+
+/// The open feeds of one database.
+type Open = watch::Sender<BTreeMap<GroupId, Progress>>;
+
+/// The databases whose feeds this node follows.
+#[derive(Debug, Default)]
+pub(crate) struct Followed(Mutex<BTreeMap<String, Weak<Feeds>>>);
+
+impl Followed {
+    /// Returns the feeds of a database, which run until the last reference is dropped.
+    pub(crate) fn feeds_of(&self, core: &Arc<Core>, database: &str) -> Arc<Feeds> {
+        let mut all = lock(&self.0);
+        all.retain(|_, feeds| feeds.strong_count() > 0);
+        if let Some(feeds) = all.get(database).and_then(Weak::upgrade) {
+            return feeds;
+        }
+
+        let broker = core.broker_of(database);
+        let feeds = Arc::new(Feeds { database: database.into(), broker, open: Open::default() });
+        all.insert(database.into(), Arc::downgrade(&feeds));
+        tokio::spawn(start(Arc::downgrade(core), Arc::downgrade(&feeds)));
+        feeds
+    }
+
+    /// Returns whether the feed with this token is open.
+    pub(super) fn has(&self, token: u64) -> bool {
+        let all: Vec<_> = lock(&self.0).values().filter_map(Weak::upgrade).collect();
+        all.iter().any(|feeds| feeds.open.borrow().values().any(|feed| feed.token == token))
+    }
+}
+
+/// The feeds of one database.
+#[derive(Debug)]
+pub(crate) struct Feeds {
+    database: String,
+    broker: Arc<Broker>,
+    open: Open,
+}
+
+impl Feeds {
+    /// Waits until the feeds of `interest` are open, and have delivered what was published before.
+    ///
+    /// # Errors
+    ///
+    /// The reply to the client, if that takes longer than the write timeout.
+    pub(crate) async fn catch_up(
+        &self,
+        core: &Core,
+        interest: &Interest,
+    ) -> Result<(), &'static str> {
+        // A group that is down must not refuse a pattern such as `*` while there are no events. If
+        // they are turned on, the subscriber is cut off.
+        let is_optional =
+            matches!(interest, Interest::Events) && self.broker.flags() == NotifyFlags::default();
+        let limit = if is_optional { OPTIONAL_WAIT } else { core.write_timeout() };
+
+        let caught_up = timeout(limit, async {
+            while !core.shutdown.is_asked() {
+                if let Some((node, groups)) = core.node().zip(self.groups_of(core, interest)?) {
+                    let feeds = groups.into_iter().map(|group| self.catch_up_with(node, group));
+                    if join_all(feeds).await.iter().all(Option::is_some) {
+                        return Ok(());
+                    }
+                }
+                sleep(RETRY_PAUSE).await;
+            }
+            Err(UNAVAILABLE)
+        });
+        caught_up.await.unwrap_or(if is_optional { Ok(()) } else { Err(UNAVAILABLE) })
+    }
+
+    /// Returns the groups that `interest` concerns, or `None` if this node has no map yet.
+    fn groups_of(
+        &self,
+        core: &Core,
+        interest: &Interest,
+    ) -> Result<Option<BTreeSet<GroupId>>, &'static str> {
+        let routing = core.routing();
+        let Some(map) = routing.map() else { return Ok(None) };
+        let database = map.databases.get(&self.database).ok_or(DROPPED)?;
+
+        let is_wanted = |slots: &SlotSet| match interest {
+            Interest::Slots(wanted) => !wanted.is_disjoint(slots),
+            Interest::Messages | Interest::Events => true,
+        };
+        let owners = database.slots.ranges().map(|(slots, group)| (SlotSet::range(slots), group));
+        let targets = database.moves.iter().map(|one| (one.slots.clone(), one.to));
+        let wanted = owners.chain(targets).filter(|(slots, _)| is_wanted(slots));
+        Ok(Some(wanted.map(|(_, group)| group).collect()))
+    }
+
+    /// Returns `None` if the feed fails meanwhile, or does not open soon.
+    async fn catch_up_with(&self, node: &Node, group: GroupId) -> Option<()> {
+        let mut open = self.open.subscribe();
+        let opened = timeout(CHECK_INTERVAL, open.wait_for(|open| open.contains_key(&group)));
+        let Progress { source, token, .. } = opened.await.ok()?.ok()?[&group];
+
+        let applied_of = |open: &BTreeMap<GroupId, Progress>| {
+            open.get(&group).filter(|feed| feed.token == token).map(|feed| feed.applied)
+        };
+        let end = tokio::select! {
+            end = Request::End { token }.send(node, source) => end.ok()?,
+            _ = open.wait_for(|open| applied_of(open).is_none()) => return None,
+        };
+
+        let end = u64::from_le_bytes(end.try_into().ok()?);
+        let reached = open.wait_for(|open| applied_of(open).is_none_or(|applied| applied >= end));
+        applied_of(&*reached.await.ok()?).map(drop)
+    }
+}
+
+/// Waits until the server is part of a cluster, and then follows the feeds on the node's thread.
+async fn start(core: Weak<Core>, feeds: Weak<Feeds>) {
+    while let Some(node) = core.upgrade().map(|core| core.node().cloned())
+        && feeds.strong_count() > 0
+    {
+        if let Some(node) = node {
+            return node.spawn(follow_all(core, node.clone(), feeds));
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Follows each group of the database from when it enters the map.
+async fn follow_all(core: Weak<Core>, node: Node, owner: Weak<Feeds>) {
+    let mut maps = node.watch_map();
+    let mut followed = BTreeSet::new();
+    while let Some(feeds) = owner.upgrade() {
+        let map = maps.borrow_and_update().clone();
+        for (group, plan) in map.iter().flat_map(|map| &map.groups) {
+            if plan.database == feeds.database && followed.insert(*group) {
+                let follower = Follower {
+                    core: core.clone(),
+                    node: node.clone(),
+                    owner: owner.clone(),
+                    open: feeds.open.clone(),
+                    group: *group,
+                    slots: SlotSet::default(),
+                    has_lagged: false,
+                };
+                tokio::spawn(follower.run());
+            }
+        }
+
+        drop(feeds);
+        if matches!(timeout(CHECK_INTERVAL, maps.changed()).await, Ok(Err(_))) {
+            return;
+        }
+    }
+}
+
+/// The task that follows one group. It ends with its [`Feeds`] or with the group.
+struct Follower {
+    core: Weak<Core>,
+    node: Node,
+    owner: Weak<Feeds>,
+    open: Open,
+    group: GroupId,
+    /// The slots that the feed has last shown as open.
+    slots: SlotSet,
+    /// Whether the last feed has failed because its replica was behind.
+    has_lagged: bool,
+}
+
+impl Follower {
+    async fn run(mut self) {
+        while self.owner.strong_count() > 0 {
+            if let Some(source) = self.choose_source() {
+                self.follow(source).await;
+            }
+
+            // The target of a move may go on once the subscribers have been cut off.
+            self.cut_off();
+            self.slots = SlotSet::default();
+            self.open.send_if_modified(|open| open.remove(&self.group).is_some());
+
+            if !self.node.map().is_some_and(|map| map.groups.contains_key(&self.group)) {
+                return;
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    fn choose_source(&mut self) -> Option<NodeId> {
+        let core = self.core.upgrade()?;
+        let own = core.store(self.group).filter(|own| own.has_data() && !own.group().is_leaving());
+        let prefers_own = !std::mem::take(&mut self.has_lagged) && own.is_some();
+        if prefers_own { Some(self.node.id()) } else { core.routing().leader(self.group) }
+    }
+
+    /// Opens a feed, and delivers it until it fails. It never returns `Some`.
+    async fn follow(&mut self, source: NodeId) -> Option<()> {
+        let token = Randomness::new().draw();
+        let mut progress = Progress { source, token, applied: 0, sealed: 0 };
+        let mut last_current = Instant::now();
+        loop {
+            let response = self.poll(progress).await?;
+            let Polled { is_current, end, batches } = Polled::decode(&response)?;
+            let notices = Notice::decode(batches)?;
+
+            let leader = self.core.upgrade()?.routing().leader(self.group);
+            if is_current || leader.is_none_or(|leader| leader == source) {
+                last_current = Instant::now();
+            } else if last_current.elapsed() > LAG_MAX {
+                self.has_lagged = true;
+                return None;
+            }
+
+            if progress.applied == 0 {
+                self.begin(notices.first());
+            }
+            self.deliver(&notices, &mut progress).await?;
+            progress.applied = end;
+            self.report(progress);
+        }
+    }
+
+    /// Cuts off the subscribers that have missed the time before the feed's `first` notice.
+    fn begin(&mut self, first: Option<&Notice<'_>>) {
+        if let Some(Notice::Slots { open, sealed }) = first {
+            // The feed of a new group misses nothing if it opens before the first slots do.
+            if open.is_empty() && *sealed == 0 {
+                return;
+            }
+            self.slots = open.clone();
+        }
+        self.cut_off();
+    }
+
+    /// Polls for the next batches. A lost response is asked for again.
+    async fn poll(&self, Progress { source, token, applied, .. }: Progress) -> Option<Vec<u8>> {
+        let request = Request::Poll { group: self.group.0, token, applied };
+        let began = Instant::now();
+        let polling = async {
+            loop {
+                match request.send(&self.node, source).await {
+                    Ok(response) => return Some(response),
+                    Err(RequestError::Failed(_)) => return None,
+                    Err(_) if applied == 0 || began.elapsed() > SILENCE_MAX => return None,
+                    Err(_) => sleep(RETRY_PAUSE).await,
+                }
+            }
+        };
+        let silence = async {
+            sleep(SILENCE_MAX).await;
+            until_suspected(&self.node, source).await;
+        };
+        tokio::select! {
+            biased;
+            response = polling => response,
+            () = silence => None,
+        }
+    }
+
+    async fn deliver(&mut self, notices: &[Notice<'_>], progress: &mut Progress) -> Option<()> {
+        let is_about_slots =
+            |notice: &Notice<'_>| matches!(notice, Notice::Opened { .. } | Notice::Slots { .. });
+        for part in notices.split_inclusive(is_about_slots) {
+            self.owner.upgrade()?.broker.deliver_from_feed(part);
+            match part.last() {
+                Some(Notice::Opened { source, id }) => self.wait_for_seal(*source, *id).await?,
+                Some(Notice::Slots { sealed, open }) => {
+                    self.slots = open.clone();
+                    progress.sealed = *sealed;
+                    self.report(*progress);
+                }
+                _ => {}
+            }
+        }
+        (self.owner.strong_count() > 0).then_some(())
+    }
+
+    /// Waits until the source of a move has delivered everything about its slots, or has failed.
+    async fn wait_for_seal(&self, source: u64, id: u64) -> Option<()> {
+        let mut open = self.open.subscribe();
+        let sealed =
+            open.wait_for(|open| open.get(&GroupId(source)).is_none_or(|feed| feed.sealed >= id));
+        timeout(LAG_MAX, sealed).await.ok()?.ok().map(drop)
+    }
+
+    fn report(&self, progress: Progress) {
+        self.open.send_modify(|open| _ = open.insert(self.group, progress));
+    }
+
+    /// Cuts off the subscribers that depend on this feed.
+    fn cut_off(&self) {
+        let Some((feeds, map)) = self.owner.upgrade().zip(self.node.map()) else { return };
+        let Some(database) = map.databases.get(&feeds.database).filter(|one| one.is_sharded) else {
+            return feeds.broker.cut_off_from_feed(None);
+        };
+
+        // The feed can be behind the map or ahead of it.
+        let slots = database.slots.slots_of(self.group).union(&self.slots);
+        feeds.broker.cut_off_from_feed(Some(&slots));
+    }
+}

@@ -1,0 +1,146 @@
+//! Brings the keyspace events and the messages of all groups to the subscribers on `forward-port`,
+//! and keeps publishers from outrunning the other nodes.
+//!
+//! While a node has such subscribers in a database, it follows one replica of each of its groups:
+//! its own if it has one, and otherwise the leader's. Every replica sees the same events in the
+//! same order, so a change of leader does not concern a feed.
+//!
+//! ```text
+//!   replica --> queue of the feed --long poll--> follower --> broker --> subscribers
+//!               (`source`)                       (`follower`)
+//! ```
+//!
+//! A feed cannot continue on another replica. When it fails, the subscribers that depend on it are
+//! disconnected. That is the difference from the feeds of tracking clients, which start again with
+//! empty caches. See `docs/format/peer-protocol.md` for the encoding.
+
+mod backpressure;
+mod follower;
+mod source;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use strandline_node::{GroupId, Node, NodeId, RequestError, service};
+use strandline_replication::cluster::Health;
+use tokio::time::sleep;
+
+use self::backpressure::Backpressure;
+use self::follower::Followed;
+pub(crate) use self::follower::{Feeds, Interest};
+use self::source::Sources;
+use crate::core::Core;
+
+/// The interval at which a task that waits for another node looks at that node's health.
+const HEALTH_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A feed is named by a random token of its follower.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+enum Request {
+    /// Acknowledges `applied` batches, and waits for more. With 0, it opens the feed.
+    Poll { group: u64, token: u64, applied: u64 },
+    /// Asks for the number of batches in the feed, once its replica has all earlier writes.
+    End { token: u64 },
+    /// Asks whether the node still follows the feed.
+    Follows { token: u64 },
+    /// Waits until the followers of the node's feeds of this group, if any, have caught up.
+    Probe { group: Option<u64> },
+    /// Waits until the window of this group has room.
+    Drain { group: u64 },
+}
+
+impl Request {
+    fn encode(self) -> Vec<u8> {
+        postcard::to_stdvec(&self).expect("a request is plain data")
+    }
+
+    async fn send(self, node: &Node, peer: NodeId) -> Result<Vec<u8>, RequestError> {
+        node.request(peer, service::MESSAGE_FEEDS, self.encode()).await
+    }
+}
+
+/// Waits until `peer` does not seem to run.
+async fn until_suspected(node: &Node, peer: NodeId) {
+    let is_heard = || {
+        let liveness = node.liveness();
+        liveness.health(peer) == Health::Up && !liveness.suspected.contains(&peer)
+    };
+    while peer == node.id() || is_heard() {
+        sleep(HEALTH_INTERVAL).await;
+    }
+}
+
+/// A node's part in the feeds of its cluster.
+#[derive(Debug, Default)]
+pub(crate) struct MessageFeeds {
+    pub(crate) followed: Followed,
+    sources: Sources,
+    pub(crate) backpressure: Backpressure,
+}
+
+impl MessageFeeds {
+    /// Starts to answer the other nodes.
+    pub(crate) fn serve(self: &Arc<Self>, core: &Arc<Core>, node: &Node) {
+        let core = Arc::downgrade(core);
+        let feeds = self.clone();
+        node.serve(service::MESSAGE_FEEDS, move |from, request| {
+            let core = core.clone();
+            let feeds = feeds.clone();
+            async move {
+                let request = postcard::from_bytes(&request).map_err(|error| error.to_string())?;
+                let core = core.upgrade().ok_or("the server has stopped")?;
+                let response = feeds.answer(core, from, request).await;
+                Ok(response.ok_or("this node has no such feed or replica")?)
+            }
+        });
+
+        let feeds = self.clone();
+        node.spawn(async move { feeds.sources.close_idle().await });
+    }
+
+    /// The waits do not hold `core`, which they would keep from being dropped.
+    async fn answer(&self, core: Arc<Core>, from: NodeId, request: Request) -> Option<Vec<u8>> {
+        let node = core.node()?.clone();
+        let store = match request {
+            Request::Poll { group, .. } | Request::Drain { group } => core.store(GroupId(group)),
+            _ => None,
+        };
+        drop(core);
+
+        match request {
+            Request::Poll { token, applied, .. } => {
+                self.sources.poll(store?, (from, token), applied).await
+            }
+            Request::End { token } => Some(self.sources.end(token).await?.to_le_bytes().to_vec()),
+            Request::Follows { token } => Some(vec![self.followed.has(token).into()]),
+            Request::Probe { group } => {
+                self.sources.wait_for_followers(&node, group.map(GroupId)).await;
+                Some(Vec::new())
+            }
+            Request::Drain { group } => {
+                let redis = store?.redis().clone();
+                self.backpressure.drain(&node, redis.window.as_ref()?, Some(GroupId(group))).await;
+                Some(Vec::new())
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_have_a_fixed_encoding() {
+        let requests = [
+            Request::Poll { group: 5, token: 6, applied: 7 },
+            Request::End { token: 6 },
+            Request::Follows { token: 6 },
+            Request::Probe { group: Some(5) },
+            Request::Drain { group: 5 },
+        ];
+        let expected = b"\0\x05\x06\x07\x01\x06\x02\x06\x03\x01\x05\x04\x05";
+        assert_eq!(requests.map(Request::encode).concat(), expected);
+    }
+}

@@ -1,0 +1,161 @@
+//! A transaction that the proxy collects until its `EXEC`.
+//!
+//! Its data commands go to one group. Server commands such as `CLIENT SETNAME` or `INFO` concern the
+//! client's own connection and node, so they run there afterwards.
+
+use std::collections::BTreeSet;
+
+use strandline_redis::clients::OwnedArgs;
+use strandline_redis::commands::{Command, Trait, numbers};
+use strandline_redis::resp::Args;
+
+use super::forward::Request;
+use super::gather::Gather;
+use super::plan::slot_of_command;
+use super::resp::{encode, encode_error};
+
+const QUEUED: &[u8] = b"+QUEUED\r\n";
+
+/// The memory that a server command takes in addition to its size.
+const OWN_OVERHEAD: usize = 96;
+
+/// The server commands of a transaction, each with its position among all commands.
+pub type OwnCommands = Vec<(usize, OwnedArgs)>;
+
+#[derive(Debug, Default)]
+pub(super) struct Transaction {
+    /// The commands for the group, and their number.
+    forwarded: Vec<u8>,
+    forwarded_count: usize,
+    own: OwnCommands,
+    own_len: usize,
+    count: usize,
+    /// The slot of the first key of each command, in a sharded database.
+    slots: BTreeSet<u16>,
+    /// The database of the last valid `SELECT`.
+    selected: Option<usize>,
+    has_writes: bool,
+    /// Whether [`may_notify`] holds for one of the commands.
+    may_notify: bool,
+    has_failed: bool,
+}
+
+impl Transaction {
+    /// Returns the bytes of the commands.
+    pub(super) fn len(&self) -> usize {
+        self.forwarded.len() + self.own_len
+    }
+
+    pub(super) fn slots(&self) -> &BTreeSet<u16> {
+        &self.slots
+    }
+
+    pub(super) fn selected(&self) -> Option<usize> {
+        self.selected
+    }
+
+    pub(super) fn has_writes(&self) -> bool {
+        self.has_writes
+    }
+
+    pub(super) fn may_notify(&self) -> bool {
+        self.may_notify
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.has_failed
+    }
+
+    pub(super) fn has_own_commands(&self) -> bool {
+        !self.own.is_empty()
+    }
+
+    /// Returns whether a group has nothing to execute.
+    pub(super) fn needs_no_group(&self) -> bool {
+        self.forwarded_count == 0
+    }
+
+    /// Makes `EXEC` fail, and frees the commands.
+    pub(super) fn fail(&mut self) {
+        *self = Self { has_failed: true, ..Self::default() };
+    }
+
+    /// Adds a command and returns its reply.
+    pub(super) fn queue(&mut self, is_sharded: bool, command: &Command, args: Args<'_>) -> Vec<u8> {
+        let needs_all_keys = !matches!(Gather::of(command), None | Some(Gather::Wait));
+        let selected = command.has(Trait::Selects).then(|| numbers::database(args.at(1)).ok());
+        // The commands after it would run in a database that the group does not have.
+        let leaves_group = match selected {
+            Some(Some(number)) => number > 0 && is_sharded,
+            Some(None) => args.at(1).first().is_some_and(u8::is_ascii_alphabetic),
+            None => false,
+        };
+        let len: usize = args.from(0).map(<[u8]>::len).sum();
+
+        let refusal = match command.name {
+            "multi" => return encode_error("ERR MULTI calls can not be nested"),
+            "watch" => return encode_error("ERR WATCH inside MULTI is not allowed"),
+            _ if leaves_group || !command.fits_transaction(args) => {
+                "ERR Command not allowed inside a transaction"
+            }
+            _ if needs_all_keys && is_sharded => {
+                "ERR a transaction runs on one shard, so send this command outside of it"
+            }
+            _ if self.len() + len > strandline_redis::COMMAND_LEN_MAX => {
+                "ERR the transaction is too large"
+            }
+            _ if self.has_failed => return QUEUED.to_vec(),
+            _ => {
+                self.selected = selected.flatten().or(self.selected);
+                self.slots.extend(slot_of_command(command, args).filter(|_| is_sharded));
+                self.push(command, args);
+                return QUEUED.to_vec();
+            }
+        };
+        self.fail();
+        encode_error(refusal)
+    }
+
+    fn push(&mut self, command: &Command, args: Args<'_>) {
+        let is_own = !command.has_data()
+            && !command.is_scripting()
+            && !command.has(Trait::Stateless)
+            && command.group != "transactions";
+        if is_own {
+            let args = OwnedArgs::new(args.from(0));
+            self.own_len += args.size() + OWN_OVERHEAD;
+            self.own.push((self.count, args));
+        }
+
+        // The group must follow `SELECT` too.
+        if !is_own || command.has(Trait::Selects) {
+            self.forwarded.extend(encode(args.from(0)));
+            self.forwarded_count += 1;
+        }
+        self.count += 1;
+        self.has_writes |= command.may_write() || command.changes_functions(args);
+        self.may_notify |= may_notify(command);
+    }
+
+    /// Returns the request for the group, and the commands that run after it.
+    pub(super) fn into_request(self, watched: Option<u16>) -> (Request, OwnCommands) {
+        let slot = self.slots.first().copied().or(watched).unwrap_or(0);
+        let bytes = [encode([&b"multi"[..]]), self.forwarded, encode([&b"exec"[..]])].concat();
+        let request = Request {
+            preamble: self.forwarded_count + 1,
+            is_watched: watched.is_some(),
+            ..Request::write(slot, bytes)
+        };
+        (request, self.own)
+    }
+}
+
+/// Returns whether a command can hand a job to a waiting client, or a message to a subscriber.
+pub(super) fn may_notify(command: &Command) -> bool {
+    let adds_to_list = matches!(
+        command.name,
+        "lpush" | "rpush" | "lpushx" | "rpushx" | "linsert" | "lmove" | "rpoplpush"
+    );
+    let adds_job = adds_to_list || matches!(command.name, "xadd" | "zadd" | "zincrby");
+    adds_job || command.has(Trait::Publishes) || command.runs_script()
+}
