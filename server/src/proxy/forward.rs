@@ -399,15 +399,19 @@ impl Forwarder {
             // that of the requests which have been answered.
             let is_blocking = first.request.is_blocking;
             let open = Call::count_open(&calls);
-            if is_blocking && began.elapsed() > core.write_timeout() || open.0 < open_before.0 {
+            let is_recalled = cluster.is_recalled.get();
+            let has_waited = is_blocking && !is_recalled && began.elapsed() > core.write_timeout();
+            if has_waited || open.0 < open_before.0 {
                 deadline = None;
             }
 
             // A node that stops or leaves has no time to wait for an election, but tries once more.
             let is_late = |deadline| Instant::now() >= deadline || core.shutdown.is_leaving();
-            let is_withdrawn =
-                is_blocking && cluster.is_recalled.get() && first.unsettled_in.is_none();
-            if is_withdrawn || deadline.is_some_and(is_late) {
+            let is_withdrawn = is_recalled && first.unsettled_in.is_none();
+
+            // The node will look for the receipt when it can, so its client need not wait for that.
+            let is_let_go = is_recalled && core.shutdown.is_letting_go();
+            if is_withdrawn || is_let_go || deadline.is_some_and(is_late) {
                 break;
             }
 
