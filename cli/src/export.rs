@@ -19,7 +19,7 @@ use crate::backup::{open_target, with_progress};
 use crate::cluster::Target;
 use crate::error::{self, Error, Result};
 use crate::harness::{interrupt, temp_dir};
-use crate::import::{self, Endpoint, Options, Snapshot};
+use crate::import::{self, Endpoint, Options, Progress, Snapshot, databases};
 
 /// Copy data to an RDB file or to a running Redis or Valkey.
 #[derive(Debug, Args)]
@@ -91,16 +91,28 @@ fn export(args: &ExportArgs) -> Result<bool> {
     interrupt::watch()?;
 
     let Some(server) = server else { return export_file(args, &options, &node).map(|()| true) };
-    let mut destination = import::prepare(&options, &server)?;
+    let mut destination = import::connect(&server)?;
+    let mut progress = Progress::default();
+    import::prepare(&options, &progress, &mut destination)?;
     if args.valkey && destination.family() != Family::Valkey {
         let reason = format!("{server} is not Valkey; leave out --valkey");
         return Err(Error::Usage { reason });
     }
     let report = match &args.backup {
-        Some(url) => import::copy(&options, &[read_backup(args, url)?], &mut destination)?,
-        None => import::copy_server(&options, &node, &mut destination)?,
+        Some(url) => {
+            let (snapshot, others) = read_backup(args, url)?;
+            let mut report = import::copy_snapshot(&options, snapshot, &mut destination)?;
+            report.other_databases = others;
+            report
+        }
+        None => import::copy_server(&options, &node, &mut progress, &mut destination)?,
     };
-    Ok(import::print(&report, "exported", options.json))
+    Ok(import::print(&report, "exported", how_to_select(args), options.json))
+}
+
+/// Returns the flag that selects a named database.
+fn how_to_select(args: &ExportArgs) -> &'static str {
+    if args.backup.is_some() { "--database NAME" } else { "--user USER@DATABASE" }
 }
 
 fn export_file(args: &ExportArgs, options: &Options, node: &Endpoint) -> Result<()> {
@@ -111,9 +123,12 @@ fn export_file(args: &ExportArgs, options: &Options, node: &Endpoint) -> Result<
     let file = tempfile::Builder::new().prefix(".strandline-export-").tempfile_in(dir);
     let file = file.map_err(failed)?;
 
-    let snapshots = match &args.backup {
-        Some(url) => vec![read_backup(args, url)?],
-        None => import::fetch(options, node)?,
+    let (snapshots, others) = match &args.backup {
+        Some(url) => read_backup(args, url).map(|(snapshot, others)| (vec![snapshot], others))?,
+        None => {
+            let others = databases::find_others(node)?;
+            (import::fetch(options, node)?, others)
+        }
     };
 
     let format = choose_format(args, options, &snapshots)?;
@@ -135,7 +150,7 @@ fn export_file(args: &ExportArgs, options: &Options, node: &Endpoint) -> Result<
     std::fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
 
     if options.json {
-        outln!("{}", serde_json::json!({ "keys": keys }));
+        outln!("{}", serde_json::json!({ "keys": keys, "other_databases": others }));
         return Ok(());
     }
     outln!("exported {keys} keys to {}", path.display());
@@ -146,6 +161,7 @@ fn export_file(args: &ExportArgs, options: &Options, node: &Endpoint) -> Result<
         };
         outln!("some hash fields have an expiry time, so the file needs {servers}");
     }
+    databases::print_others(&others, how_to_select(args));
     Ok(())
 }
 
@@ -163,8 +179,9 @@ fn choose_format(args: &ExportArgs, options: &Options, snapshots: &[Snapshot]) -
     Ok(if has_field_times { Format::FieldExpiry(family) } else { Format::Redis7 })
 }
 
-/// Restores a backup into a temporary directory, and returns a snapshot of one of its databases.
-fn read_backup(args: &ExportArgs, url: &str) -> Result<Snapshot> {
+/// Restores a backup into a temporary directory. Returns a snapshot of one of its databases, and
+/// the names of the others.
+fn read_backup(args: &ExportArgs, url: &str) -> Result<(Snapshot, Vec<String>)> {
     let dir = temp_dir(args.temp_dir.as_deref(), "export")?;
     let store = dir.path().join("store");
     let path = dir.path().join("snapshot.rdb");
@@ -189,5 +206,8 @@ fn read_backup(args: &ExportArgs, url: &str) -> Result<Snapshot> {
     let mut out = BufWriter::new(std::fs::File::create(&path).map_err(failed)?);
     Feed::write_snapshot(&feeds, time_ms, &mut out).map_err(unreadable)?;
     out.flush().map_err(failed)?;
-    Snapshot::open(&path, "the backup")
+
+    let names = outcome.layout.iter().flat_map(|layout| layout.databases.keys());
+    let others = names.filter(|other| *other != name).cloned().collect();
+    Ok((Snapshot::open(&path, "the backup")?, others))
 }

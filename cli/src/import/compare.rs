@@ -13,19 +13,20 @@ use strandline_redis::error::CommandError;
 use strandline_redis::rdb::{Element, Record, Value};
 
 use super::destination::{Destination, quote, successful};
-use super::source::Endpoint;
-use super::{Options, Snapshot, now_ms, pieces, refused};
+use super::{Options, Snapshot, expiry, now_ms, pieces, refused};
 use crate::error::{Error, Result};
-use crate::harness::{progress_bar, temp_dir};
+use crate::harness::temp_dir;
 
 /// Keys are compared in batches of at most this many keys or bytes.
-const BATCH_KEYS: usize = 500;
-const BATCH_LEN: usize = 4 << 20;
+pub(super) const BATCH_KEYS: usize = 500;
+pub(super) const BATCH_LEN: usize = 4 << 20;
 /// A larger value of a snapshot is compared through a file.
 const VALUE_LEN_MAX: usize = 16 << 20;
+/// A value with more elements than this counts as large.
+const LARGE_LEN: u64 = 1000;
 const EXAMPLES_MAX: usize = 10;
 /// A key that expires within this time may be gone on one side, because the clocks differ.
-const CLOCK_SKEW_MS: i64 = 2000;
+pub(super) const CLOCK_SKEW_MS: i64 = 2000;
 /// The replies of `PEXPIRETIME` and `PTTL` for a key without an expiry time and for a missing key.
 const PERSISTENT: i64 = -1;
 const ABSENT: i64 = -2;
@@ -67,6 +68,7 @@ struct Digest {
     /// The names of the last consumer group and of its last consumer.
     group: Vec<u8>,
     consumer: Vec<u8>,
+    is_stream: bool,
 }
 
 impl Digest {
@@ -90,10 +92,12 @@ impl Digest {
         let dir = temp_dir(None, "compare")?;
         let path = dir.path().join("payload");
         let mut file = std::fs::File::create(&path).map_err(Error::path("create", &path))?;
-        if let Some(reply) = server.dump_to(key, &mut file)? {
-            return Digest::of(server, key, &reply);
+        match server.dump_to(key, &mut file) {
+            Ok(None) => digest_of_payload(&Snapshot::open(&path, "a value")?.bytes).map(Some),
+            // The value is over the limit of `DUMP`, or the key has moved to another node.
+            Ok(Some(_)) | Err(Error::Connection { .. }) => Self::of_pieces(server, key),
+            Err(error) => Err(error),
         }
-        digest_of_payload(&Snapshot::open(&path, "a value")?.bytes).map(Some)
     }
 
     /// Adds the hash of an element, so that the order matters only in a list and among the pieces
@@ -123,7 +127,10 @@ impl Digest {
             // Adding zero turns -0 into 0.
             Element::SortedSetMember(name, score) => (name, (score + 0.0).to_bits()).hash(out),
             Element::StreamEntry(id, strings) => (id.ms, id.seq, strings).hash(out),
-            Element::StreamState { last_id: id, .. } => (id.ms, id.seq).hash(out),
+            Element::StreamState { last_id: id, .. } => {
+                self.is_stream = true;
+                (id.ms, id.seq).hash(out);
+            }
             Element::Group { name, last_delivered: id, .. } => {
                 self.group = name.to_vec();
                 (name, id.ms, id.seq).hash(out);
@@ -160,6 +167,14 @@ struct Expected {
     is_large: bool,
 }
 
+/// The result of comparing one key.
+pub(super) struct Verdict {
+    pub(super) key: Vec<u8>,
+    pub(super) difference: Option<&'static str>,
+    /// Whether the key has so many elements that reading it is expensive.
+    pub(super) is_large: bool,
+}
+
 fn is_expiring(expire_ms: i64) -> bool {
     expire_ms != PERSISTENT && expire_ms <= now_ms() + CLOCK_SKEW_MS
 }
@@ -170,77 +185,101 @@ impl Comparison {
         self.different == 0
     }
 
-    fn differs(&mut self, key: &[u8], reason: &str) {
-        self.different += 1;
-        if self.examples.len() < EXAMPLES_MAX {
-            self.examples.push(format!("{} {reason}", quote(key)));
-        }
-    }
-
-    /// Reads the keys that still exist in a running source. Before Redis 7.0, only their remaining
-    /// time can be read.
-    fn read_source(
-        source: &mut Destination,
-        keys: &[Vec<u8>],
-        is_old: bool,
-    ) -> Result<Vec<(Vec<u8>, Expected)>> {
-        let started_ms = now_ms();
-        let times = read_integers(source, if is_old { b"PTTL" } else { b"PEXPIRETIME" }, keys)?;
-        let uncertainty_ms = (now_ms() - started_ms + CLOCK_SKEW_MS).unsigned_abs();
-
-        let mut batch = Vec::new();
-        for ((key, time), value) in keys.iter().zip(times).zip(source.read(b"DUMP", keys)?) {
-            let Some(value) = Digest::of(source, key, &value)? else { continue };
-            let (expire_ms, tolerance_ms) = match time {
-                ABSENT => continue,
-                0.. if is_old => (started_ms + time, uncertainty_ms),
-                _ => (time, 0),
-            };
-            batch.push((key.clone(), Expected { value, expire_ms, tolerance_ms, is_large: false }));
-        }
-        Ok(batch)
-    }
-
-    /// Compares a batch of keys in the selected database, and empties it.
-    fn check(
-        &mut self,
-        batch: &mut Vec<(Vec<u8>, Expected)>,
-        destination: &mut Destination,
-    ) -> Result<()> {
-        let (keys, expected): (Vec<Vec<u8>>, Vec<Expected>) = batch.drain(..).unzip();
-        let times = destination.read(b"PEXPIRETIME", &keys)?;
-        let small = keys.iter().zip(&expected).filter(|(_, expected)| !expected.is_large);
-        let small: Vec<_> = small.map(|(key, _)| key.clone()).collect();
-        let mut replies = destination.read(b"DUMP", &small)?.into_iter();
-
-        let mut values = Vec::new();
-        for (key, expected) in keys.iter().zip(&expected) {
-            if expected.is_large {
-                values.push(Digest::download(destination, key)?);
-            } else {
-                let reply = replies.next().expect("each key has a reply");
-                values.push(Digest::of(destination, key, &reply)?);
-            }
-        }
-        let now_ms = now_ms();
-
-        for (((key, expected), time), value) in keys.iter().zip(expected).zip(times).zip(values) {
-            let has_no_lasting_fields = expected.value.at(now_ms) == 0;
-            match value {
-                None if is_expiring(expected.expire_ms) || has_no_lasting_fields => continue,
-                None => self.differs(key, "is missing"),
-                Some(value) if value.at(now_ms) != expected.value.at(now_ms) => {
-                    self.differs(key, "has another value");
-                }
-                _ if integer(time)?.abs_diff(expected.expire_ms) > expected.tolerance_ms => {
-                    self.differs(key, "has another expiry time");
-                }
-                _ => {}
-            }
+    pub(super) fn add(&mut self, verdicts: Vec<Verdict>) {
+        for Verdict { key, difference, .. } in verdicts {
             self.compared += 1;
+            let Some(reason) = difference else { continue };
+            self.different += 1;
+            if self.examples.len() < EXAMPLES_MAX {
+                self.examples.push(format!("{} {reason}", quote(&key)));
+            }
         }
-        Ok(())
     }
+
+    pub(super) fn set_compared(&mut self, count: u64) {
+        self.compared = count;
+    }
+}
+
+/// Compares a batch of keys in the selected database, and empties it.
+fn check(
+    args: &Options,
+    batch: &mut Vec<(Vec<u8>, Expected)>,
+    destination: &mut Destination,
+) -> Result<Vec<Verdict>> {
+    let keys: Vec<_> =
+        batch.iter().map(|(key, expected)| (key.clone(), expected.is_large)).collect();
+    let found = read_copies(&keys, destination)?;
+    let now_ms = now_ms();
+
+    let mut verdicts = Vec::new();
+    for ((key, expected), (time, value)) in batch.drain(..).zip(found) {
+        let has_no_lasting_fields = expected.value.at(now_ms) == 0;
+        let time = expiry::original(time).filter(|_| args.postpones).unwrap_or(time);
+        let difference = match value {
+            None if is_expiring(expected.expire_ms) || has_no_lasting_fields => continue,
+            None => Some("is missing"),
+            Some(value) if value.at(now_ms) != expected.value.at(now_ms) => {
+                Some("has another value")
+            }
+            _ if time.abs_diff(expected.expire_ms) > expected.tolerance_ms => {
+                Some("has another expiry time")
+            }
+            _ => None,
+        };
+        verdicts.push(Verdict { key, difference, is_large: expected.value.position > LARGE_LEN });
+    }
+    Ok(verdicts)
+}
+
+/// Returns the expiry time and the digest of each key. Its flag says whether the value is too large
+/// to be held in memory.
+fn read_copies(
+    keys: &[(Vec<u8>, bool)],
+    destination: &mut Destination,
+) -> Result<Vec<(i64, Option<Digest>)>> {
+    let names: Vec<_> = keys.iter().map(|(key, _)| key.clone()).collect();
+    let times = read_integers(destination, b"PEXPIRETIME", &names)?;
+    let small = keys.iter().filter(|(_, is_large)| !is_large);
+    let small: Vec<_> = small.map(|(key, _)| key.clone()).collect();
+    let mut replies = destination.read(b"DUMP", &small)?.into_iter();
+
+    let mut found = Vec::new();
+    for ((key, is_large), time) in keys.iter().zip(times) {
+        let value = if *is_large {
+            Digest::download(destination, key)?
+        } else {
+            Digest::of(destination, key, &replies.next().expect("each key has a reply"))?
+        };
+        found.push((time, value));
+    }
+    Ok(found)
+}
+
+/// For each record whose value the selected database already has, returns its expiry time there.
+pub(super) fn find_copies(
+    records: &[Record<'_>],
+    destination: &mut Destination,
+) -> Result<Vec<Option<Option<i64>>>> {
+    destination.flush()?;
+    let keys: Vec<_> =
+        records.iter().map(|record| (record.key.to_vec(), record.len > VALUE_LEN_MAX)).collect();
+    let found = match read_copies(&keys, destination) {
+        // With `--no-compare`, the user need not be allowed to read.
+        Err(Error::Refused { .. }) => return Ok(vec![None; records.len()]),
+        found => found?,
+    };
+
+    let mut times = Vec::new();
+    for (record, (time, value)) in records.iter().zip(found) {
+        // The digest of a stream leaves out its counters.
+        let is_copied = match value.filter(|value| !value.is_stream && time != ABSENT) {
+            Some(value) => value.at(0) == digest(record.value)?.at(0),
+            None => false,
+        };
+        times.push(is_copied.then_some((time != PERSISTENT).then_some(time)));
+    }
+    Ok(times)
 }
 
 pub(super) fn with_snapshot(
@@ -255,7 +294,7 @@ pub(super) fn with_snapshot(
     destination.select(database)?;
     let mut compare = |record: Record<'_>| {
         if record.database != database || batch.len() >= BATCH_KEYS || len >= BATCH_LEN {
-            comparison.check(&mut batch, destination)?;
+            comparison.add(check(args, &mut batch, destination)?);
             database = record.database;
             len = 0;
             destination.select(database)?;
@@ -274,7 +313,7 @@ pub(super) fn with_snapshot(
     snapshots
         .iter()
         .try_for_each(|snapshot| snapshot.read("comparing", args, &mut compare).map(drop))?;
-    comparison.check(&mut batch, destination)?;
+    comparison.add(check(args, &mut batch, destination)?);
     Ok(comparison)
 }
 
@@ -289,54 +328,51 @@ fn read_integers(server: &mut Destination, name: &[u8], keys: &[Vec<u8>]) -> Res
     server.read(name, keys)?.into_iter().map(integer).collect()
 }
 
+/// Returns those `keys` that a server lacks in its selected database.
+pub(super) fn absent_keys(server: &mut Destination, keys: Vec<Vec<u8>>) -> Result<Vec<Vec<u8>>> {
+    let counts = read_integers(server, b"EXISTS", &keys)?;
+    Ok(keys.into_iter().zip(counts).filter(|(_, count)| *count == 0).map(|(key, _)| key).collect())
+}
+
+/// Compares keys with those of a running source. If that `is_old`, only their remaining time can be
+/// read.
 pub(super) fn with_source(
     args: &Options,
-    source: &Endpoint,
-    destination: &mut Destination,
-) -> Result<Comparison> {
-    let mut comparison = Comparison::default();
-    let bar = progress_bar(args.json);
-    bar.set_message("comparing");
+    (source, destination): (&mut Destination, &mut Destination),
+    is_old: bool,
+    database: u64,
+    keys: &[Vec<u8>],
+) -> Result<Vec<Verdict>> {
+    source.select(database)?;
+    destination.select(database)?;
+    let started_ms = now_ms();
+    let times = read_integers(source, if is_old { b"PTTL" } else { b"PEXPIRETIME" }, keys)?;
+    let uncertainty_ms = (now_ms() - started_ms + CLOCK_SKEW_MS).unsigned_abs();
 
-    // One connection lists the keys, and the other reads them.
-    let mut lister = Destination::of_source(source)?;
-    let mut reader = Destination::of_source(source)?;
-    let is_old = reader.is_old();
-
-    let mut databases = destination.databases()?;
-    databases.extend(lister.databases()?);
-    for database in databases {
-        reader.select(database)?;
-        lister.select(database)?;
-        destination.select(database)?;
-
-        lister.scan(|_, keys| {
-            let mut batch = Comparison::read_source(&mut reader, keys, is_old)?;
-            comparison.check(&mut batch, destination)?;
-            bar.set_message(format!("compared {} keys", comparison.compared));
-            Ok(())
-        })?;
-
-        if !args.merge {
-            destination.scan(|destination, keys| {
-                let exists = keys.iter().zip(read_integers(&mut reader, b"EXISTS", keys)?);
-                let extra: Vec<_> =
-                    exists.filter(|(_, count)| *count == 0).map(|(key, _)| key.clone()).collect();
-                let times = extra.iter().zip(destination.read(b"PEXPIRETIME", &extra)?);
-                for ((key, time), value) in times.zip(destination.read(b"DUMP", &extra)?) {
-                    let has_only_expiring_fields = digest_of(&value)
-                        .is_ok_and(|digest| digest.is_none_or(|digest| digest.at(now_ms()) == 0));
-                    if !is_expiring(integer(time)?) && !has_only_expiring_fields {
-                        comparison.differs(key, "is not in the source");
-                    }
-                }
-                Ok(())
-            })?;
-        }
+    let mut batch = Vec::new();
+    let mut absent = Vec::new();
+    for ((key, time), value) in keys.iter().zip(times).zip(source.read(b"DUMP", keys)?) {
+        let Some(value) = Digest::of(source, key, &value)?.filter(|_| time != ABSENT) else {
+            absent.extend((!args.merge).then(|| (key.clone(), false)));
+            continue;
+        };
+        let (expire_ms, tolerance_ms) =
+            if is_old && time >= 0 { (started_ms + time, uncertainty_ms) } else { (time, 0) };
+        batch.push((key.clone(), Expected { value, expire_ms, tolerance_ms, is_large: false }));
     }
 
-    bar.finish_and_clear();
-    Ok(comparison)
+    let mut verdicts = check(args, &mut batch, destination)?;
+    let found = read_copies(&absent, destination)?;
+    for ((key, _), (time, value)) in absent.into_iter().zip(found) {
+        if !is_expiring(time) && value.is_some_and(|value| value.at(now_ms()) != 0) {
+            verdicts.push(Verdict {
+                key,
+                difference: Some("is not in the source"),
+                is_large: false,
+            });
+        }
+    }
+    Ok(verdicts)
 }
 
 fn integer(reply: Reply) -> Result<i64> {
@@ -381,6 +417,7 @@ mod tests {
 
     use super::*;
     use crate::harness::access::Certificates;
+    use crate::import::Endpoint;
 
     #[test]
     fn a_comparison_calls_only_the_keys_equal_that_it_has_read() {

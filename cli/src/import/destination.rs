@@ -3,14 +3,14 @@
 //!
 //! Writes are collected into *waves*. Within a wave, all commands for one hash slot, or all
 //! commands if the server is not sharded, form one transaction. A refused or redirected transaction
-//! can then be sent again without reordering the writes to any key. Nothing is sent again after an
-//! unknown outcome, because commands such as `INCR` must run exactly once.
+//! can then be sent again without reordering the writes to any key. The [`Router`] does that, and
+//! uses [`Receipts`] so that commands such as `INCR` run exactly once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::{Duration, Instant};
 
-use strandline_client::{Cause, Connection, Failure, Reply};
+use strandline_client::{Connection, Reply};
 use strandline_engine::VALUE_LEN_MAX;
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::table;
@@ -24,7 +24,10 @@ use strandline_redis::resp::parse_unsigned;
 use strandline_redis::types::STRING_LEN_MAX;
 use strandline_replication::cluster::SlotSet;
 
+use super::receipts::{PREFIX_LEN, Receipts};
 use super::refused;
+use super::resume::MARKER;
+use super::router::{Repeat, Request, Route, Router, field_of};
 use super::source::{Endpoint, Part};
 use crate::error::{Error, Result};
 
@@ -32,11 +35,8 @@ use crate::error::{Error, Result};
 pub(super) const WAVE_LEN: usize = 1 << 20;
 /// The bytes that are counted for each argument, in addition to its length.
 const ARGUMENT_OVERHEAD: usize = 64;
-/// How long a request may keep being refused, for example during an election.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// The most bytes of a key that its staging name repeats.
-const STAGING_PREFIX_LEN: usize = 256;
+/// Writes are preceded by a look at the marker if the last one is this old.
+pub(super) const MARKER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of keys that each `SCAN` asks for.
 pub(super) const SCAN_COUNT: &[u8] = b"500";
 
@@ -52,43 +52,71 @@ pub(super) fn len_of(command: &Command) -> usize {
     command.iter().map(|argument| argument.len() + ARGUMENT_OVERHEAD).sum()
 }
 
-/// Commands that succeed or are refused together.
-struct Request {
-    slot: u16,
-    commands: Vec<Command>,
+/// The key that tells a later import that this one is [unfinished](super::resume).
+struct Marker {
+    key: Vec<u8>,
+    value: Vec<u8>,
+    checked: Instant,
+}
+
+/// The position of a scan of all databases.
+#[derive(Clone)]
+pub(super) struct Scan {
+    /// The databases and nodes that are left. The last one is being scanned.
+    parts: Vec<(u64, String)>,
+    cursor: u64,
 }
 
 pub(crate) struct Destination {
-    seed: Endpoint,
+    router: Router,
     /// The text of `INFO`, or nothing if the server refuses that.
     info: String,
     is_sharded: bool,
-    /// The address for each slot, as far as it has been learned from redirections.
-    routes: BTreeMap<u16, String>,
-    /// The connection to each address, and the database that it has selected.
-    connections: BTreeMap<String, (Connection, u64)>,
     database: u64,
     wave: BTreeMap<u16, Vec<Command>>,
     wave_len: usize,
+    receipts: Receipts,
+    marker: Option<Marker>,
 }
 
 impl Destination {
     pub(super) fn connect(seed: &Endpoint) -> Result<Destination> {
-        let mut destination = Destination {
-            seed: seed.clone(),
-            info: String::new(),
-            is_sharded: false,
-            routes: BTreeMap::new(),
-            connections: BTreeMap::new(),
+        let mut router = Router::new(seed);
+        let info = text_of(
+            &router
+                .with_connection(&seed.to_string(), 0, |connection| connection.ask(&[b"INFO"]))?,
+        );
+        let is_sharded = info.contains("cluster_enabled:1");
+
+        Ok(Destination {
+            router,
+            info,
+            is_sharded,
             database: 0,
             wave: BTreeMap::new(),
             wave_len: 0,
+            receipts: Receipts::new(is_sharded),
+            marker: None,
+        })
+    }
+
+    /// Replaces broken connections from now on, and turns to another node if one fails.
+    pub(super) fn enable_failover(&mut self) -> Result<()> {
+        let members = match self.members() {
+            // The import then waits for the node that it knows.
+            Err(Error::Refused { .. }) => BTreeSet::new(),
+            members => members?,
         };
-        let address = seed.to_string();
-        let info = destination.connection(&address)?.ask(&[b"INFO"]).map_err(broken(&address))?;
-        destination.info = text_of(&info);
-        destination.is_sharded = destination.info.contains("cluster_enabled:1");
-        Ok(destination)
+        self.router.enable_failover(&self.info, members);
+        Ok(())
+    }
+
+    pub(super) fn address(&self) -> String {
+        self.router.seed().to_string()
+    }
+
+    pub(super) fn is_sharded(&self) -> bool {
+        self.is_sharded
     }
 
     /// Connects to a source. Each primary of a Redis Cluster is a source of its own.
@@ -104,7 +132,7 @@ impl Destination {
 
     /// Returns a field of `INFO`.
     pub(super) fn field(&self, name: &str) -> Option<&str> {
-        self.info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+        field_of(&self.info, name)
     }
 
     /// Returns the major and minor number in a field of `INFO`.
@@ -134,7 +162,7 @@ impl Destination {
         match self.version("redis_version") {
             Some((major @ ..7, minor)) => Err(refused(format!(
                 "{} runs Redis {major}.{minor}, but the target must run Redis 7.0 or later",
-                self.seed
+                self.router.seed()
             ))),
             _ => Ok(()),
         }
@@ -144,16 +172,16 @@ impl Destination {
     pub(super) fn parts(&mut self) -> Result<Vec<Part>> {
         let nodes = self.nodes()?;
         let is_strandline = self.is_strandline();
-        if self.is_sharded && self.routes.len() != usize::from(SLOT_COUNT) {
-            let reason = format!("{} does not know a node for every slot", self.seed);
+        if self.is_sharded && self.router.routes().len() != usize::from(SLOT_COUNT) {
+            let reason = format!("{} does not know a node for every slot", self.router.seed());
             return Err(Error::Resync { reason });
         }
 
         let part = |address: &String| {
-            let slots = self.routes.iter().filter(|route| route.1 == address);
+            let slots = self.router.routes().iter().filter(|route| route.1 == address);
             let slots: SlotSet = slots.map(|(slot, _)| *slot).collect();
             let slots = slots.ranges().flat_map(|range| [*range.start(), *range.end()]).collect();
-            Part { node: self.seed.at(address), slots, is_strandline }
+            Part { node: self.router.seed().at(address), slots, is_strandline }
         };
         Ok(nodes.iter().map(part).collect())
     }
@@ -164,7 +192,7 @@ impl Destination {
             return Ok(SlotSet::all());
         }
 
-        let reply = text_of(&self.ask_node(&self.seed.to_string(), &[b"CLUSTER", b"NODES"])?);
+        let reply = text_of(&self.ask_any(&[b"CLUSTER", b"NODES"])?);
         own_slots(&reply).ok_or(Error::UnexpectedReply { command: "CLUSTER NODES", reply })
     }
 
@@ -183,21 +211,21 @@ impl Destination {
             let pair = instance.items().chunks_exact(2).find(|pair| text_of(&pair[0]) == name);
             pair.map(|pair| text_of(&pair[1])).unwrap_or_default()
         };
-        let node = self.seed.to_string();
-        let masters = self.ask_node(&node, &[b"SENTINEL", b"MASTERS"])?;
+        let masters = self.ask_any(&[b"SENTINEL", b"MASTERS"])?;
         let name = masters.items().first().map(|master| field(master, "name")).unwrap_or_default();
-        let others = self.ask_node(&node, &[b"SENTINEL", b"SENTINELS", name.as_bytes()])?;
+        let others = self.ask_any(&[b"SENTINEL", b"SENTINELS", name.as_bytes()])?;
         let address = |other| format!("{}:{}", field(other, "ip"), field(other, "port"));
         Ok(others.items().iter().map(address).collect())
     }
 
     /// Checks that the user may run `probes`. An error about a key, such as `MOVED`, is ignored.
     pub(super) fn check_allowed(&mut self, probes: &[&str], advice: &str) -> Result<()> {
-        let address = self.seed.to_string();
+        let address = self.address();
         for probe in probes {
             let words: Vec<&[u8]> = probe.split(' ').map(str::as_bytes).collect();
-            let reply = self.connection(&address)?.ask(&words).map_err(broken(&address))?;
-            self.follow_database(&reply);
+            let reply = self
+                .router
+                .with_connection(&address, self.database, |connection| connection.ask(&words))?;
             if let Reply::Error(text) = reply
                 && (text.contains("to run") || text.contains("unknown"))
             {
@@ -211,23 +239,27 @@ impl Destination {
 
     /// Returns the addresses that together have all keys, and refreshes the routes.
     fn nodes(&mut self) -> Result<BTreeSet<String>> {
-        let node = self.seed.to_string();
         if !self.is_sharded {
-            return Ok([node].into());
+            return Ok([self.address()].into());
         }
-        for range in self.ask_node(&node, &[b"CLUSTER", b"SLOTS"])?.items() {
+        for range in self.ask_any(&[b"CLUSTER", b"SLOTS"])?.items() {
             if let [Reply::Integer(first), Reply::Integer(last), owner, ..] = range.items()
                 && let [host, Reply::Integer(port), ..] = owner.items()
             {
                 let slots = (*first..=*last).map_while(|slot| u16::try_from(slot).ok());
-                self.routes.extend(slots.map(|slot| (slot, format!("{}:{port}", text_of(host)))));
+                let address = format!("{}:{port}", text_of(host));
+                slots.for_each(|slot| self.router.set_route(slot, address.clone()));
             }
         }
-        Ok(self.routes.values().cloned().collect())
+        Ok(self.router.routes().values().cloned().collect())
     }
 
     /// Returns the numbers of the databases that have keys.
     pub(super) fn databases(&mut self) -> Result<BTreeSet<u64>> {
+        if self.has_groups() {
+            return Ok((self.count_selected()? > 0).then_some(0).into_iter().collect());
+        }
+
         let mut databases = BTreeSet::new();
         for node in self.nodes()? {
             // A node's counts can lag behind the leader's until it has served a read.
@@ -237,9 +269,32 @@ impl Destination {
         Ok(databases)
     }
 
+    /// Returns the number of keys in all databases.
+    pub(super) fn count_keys(&mut self) -> Result<u64> {
+        let mut count = 0;
+        for database in self.databases()? {
+            self.select(database)?;
+            count += self.count_selected()?;
+        }
+        Ok(count)
+    }
+
+    fn count_selected(&mut self) -> Result<u64> {
+        let counts = self.ask_everywhere(&[b"DBSIZE"], true)?;
+        let count =
+            |reply| if let Reply::Integer(count) = reply { count.unsigned_abs() } else { 0 };
+        Ok(counts.into_iter().map(count).sum())
+    }
+
     /// Checks that the destination can hold a key of the snapshot.
     pub(super) fn check_record(&self, record: &Record<'_>) -> Result<()> {
         self.check_database(record.database)?;
+        if record.database == 0 && *record.key == *MARKER.as_bytes() {
+            return Err(refused(format!(
+                "the source is the destination of an unfinished import; finish that, or delete the \
+                 key {MARKER} in the source"
+            )));
+        }
         if record.value.has_field_times() {
             self.check_field_expiry(&record.key)?;
         }
@@ -268,14 +323,14 @@ impl Destination {
             "cannot copy key {}: it has fields with an expiry time, and {} is too old for those; \
              use Redis 7.4, Valkey 9 or later, or run HPERSIST in the source",
             quote(key),
-            self.seed
+            self.router.seed()
         )))
     }
 
     /// Returns the name under which a large value is built. It has the slot of `key`, and starts
     /// like it for the sake of the user's key patterns.
     pub(super) fn staging_name(&self, key: &[u8]) -> Vec<u8> {
-        let start = &key[..key.len().min(STAGING_PREFIX_LEN)];
+        let start = &key[..key.len().min(PREFIX_LEN)];
         let slot = slot_of(key);
         (0_u64..)
             .map(|number| [start, format!(":strandline-import:{number}").as_bytes()].concat())
@@ -362,18 +417,46 @@ impl Destination {
 
     /// Runs a command without keys, such as `FLUSHALL`, on every node, after all queued writes.
     pub(super) fn write_everywhere(&mut self, command: &Command) -> Result<()> {
-        self.flush()?;
+        self.remove_receipts()?;
         let arguments: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
-        let nodes = self.nodes()?;
+        let is = |at: usize, word: &str| {
+            arguments.get(at).is_some_and(|found| found.eq_ignore_ascii_case(word.as_bytes()))
+        };
         // A sharded server has one database, and explains that best itself.
-        if !self.has_groups() || command[0].eq_ignore_ascii_case(b"swapdb") {
-            return nodes.iter().try_for_each(|node| self.ask_node(node, &arguments).map(drop));
+        if self.is_sharded && is(0, "swapdb") {
+            return self.ask_any(&arguments).map(drop);
+        }
+        if is(0, "function") {
+            let is_idempotent = (1..4).any(|at| is(at, "replace") || is(at, "flush"));
+            return self.ask_everywhere(&arguments, is_idempotent).map(drop);
         }
 
-        let mut remaining: SlotSet = self.routes.keys().copied().collect();
+        // The command would move or delete the marker.
+        let marker = self.marker.as_ref().map(|marker| (marker.key.clone(), marker.value.clone()));
+        self.remove_marker()?;
+        let result = self.ask_everywhere(&arguments, !is(0, "swapdb"));
+        if let Some((key, value)) = marker {
+            self.set_marker(&key, value)?;
+        }
+        result.map(drop)
+    }
+
+    /// Runs a command without keys on every node or in every group, and returns the replies.
+    fn ask_everywhere(&mut self, arguments: &[&[u8]], is_idempotent: bool) -> Result<Vec<Reply>> {
+        let repeat = || if is_idempotent { Repeat::Always } else { Repeat::Never };
+        let nodes = self.nodes()?;
+        if !self.has_groups() {
+            let ask = |node: &String| self.ask(self.route_to(node), arguments, repeat());
+            return nodes.iter().map(ask).collect();
+        }
+
+        let mut replies = Vec::new();
+        let mut remaining: SlotSet = self.router.routes().keys().copied().collect();
         loop {
-            let Some(slot) = remaining.iter().next() else { return Ok(()) };
-            remaining = remaining.difference(&self.ask_group(slot, &arguments)?.1);
+            let Some(slot) = remaining.iter().next() else { return Ok(replies) };
+            let (reply, slots) = self.ask_group(slot, arguments, repeat())?;
+            remaining = remaining.difference(&slots);
+            replies.push(reply);
         }
     }
 
@@ -385,10 +468,15 @@ impl Destination {
 
     /// Runs a command without keys in the group that has `slot`. Returns the reply, and the slots
     /// that it has covered, which include `slot`.
-    fn ask_group(&mut self, slot: u16, arguments: &[&[u8]]) -> Result<(Reply, SlotSet)> {
+    fn ask_group(
+        &mut self,
+        slot: u16,
+        arguments: &[&[u8]],
+        repeat: Repeat,
+    ) -> Result<(Reply, SlotSet)> {
         let name = String::from_utf8_lossy(arguments[0]);
         let wrapped = [command(&[b"INSLOT", slot.to_string().as_bytes()]), command(arguments)];
-        let request = Request { slot, commands: vec![wrapped.concat()] };
+        let request = Request { to: Route::Slot(slot), commands: vec![wrapped.concat()], repeat };
         let reply = successful(&name, self.execute(&[request])?.remove(0).remove(0))?;
 
         let unexpected =
@@ -417,21 +505,122 @@ impl Destination {
     /// Sends the queued writes and waits until all are acknowledged.
     pub(super) fn flush(&mut self) -> Result<()> {
         self.wave_len = 0;
+        if self.wave.is_empty() {
+            return Ok(());
+        }
+        if self
+            .marker
+            .as_ref()
+            .is_some_and(|marker| marker.checked.elapsed() >= MARKER_CHECK_INTERVAL)
+        {
+            self.check_marker()?;
+        }
+
         let wave = std::mem::take(&mut self.wave).into_iter();
-        let requests: Vec<_> = wave.map(|(slot, commands)| Request { slot, commands }).collect();
+        let request = |(slot, commands)| self.receipts.request(self.database, slot, commands);
+        let requests: Vec<_> = wave.map(request).collect();
         for (request, replies) in requests.iter().zip(self.execute(&requests)?) {
             for (command, reply) in request.commands.iter().zip(replies) {
                 if let Reply::Error(text) = reply {
                     let name = String::from_utf8_lossy(&command[0]);
                     let key = quote(command.get(1).map_or(&[], |key| key));
                     return Err(refused(format!(
-                        "the destination replied to {name} {key} with: {text}; the import is \
-                         incomplete, so empty the destination before you start it again"
+                        "the destination replied to {name} {key} with: {text}; the copy is \
+                         incomplete"
                     )));
                 }
             }
         }
         Ok(())
+    }
+
+    /// Returns the end of the names of this process's receipts.
+    pub(super) fn receipt_suffix(&self) -> &str {
+        self.receipts.suffix()
+    }
+
+    /// Sends the queued writes, and then deletes all receipts.
+    pub(super) fn remove_receipts(&mut self) -> Result<()> {
+        self.flush()?;
+        let selected = self.database;
+        for (database, key) in self.receipts.take() {
+            self.select(database)?;
+            self.write(command(&[b"DEL", &key]), 0)?;
+        }
+
+        self.select(selected)?;
+        self.flush()
+    }
+
+    /// Runs a command on a marker key, which is in database 0. Returns `None` if the user may not.
+    fn ask_marker(&mut self, arguments: &[&[u8]]) -> Result<Option<Reply>> {
+        let request = Request::single(self.route_of(arguments[1]), command(arguments));
+        match self.router.execute(0, &[request])?.remove(0).remove(0) {
+            Reply::Error(text) if text.starts_with("NOPERM") => Ok(None),
+            reply => successful(&String::from_utf8_lossy(arguments[0]), reply).map(Some),
+        }
+    }
+
+    pub(super) fn read_marker(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        Ok(self.ask_marker(&[b"GET", key])?.and_then(|reply| reply.bytes().map(Vec::from)))
+    }
+
+    /// Writes the marker, and returns whether the user may do so. From now on, writes fail if the
+    /// marker has been changed.
+    pub(super) fn set_marker(&mut self, key: &[u8], value: Vec<u8>) -> Result<bool> {
+        if self.marker.as_ref().is_some_and(|marker| marker.value == value) {
+            return Ok(true);
+        }
+
+        self.check_marker()?;
+        if self.ask_marker(&[b"GET", key])?.is_none()
+            || self.ask_marker(&[b"SET", key, &value])?.is_none()
+        {
+            return Ok(false);
+        }
+        self.marker = Some(Marker { key: key.to_vec(), value, checked: Instant::now() });
+
+        // Strandline keeps either all acknowledged writes or, on a new disk, not even the marker.
+        if self.is_strandline() {
+            self.router.allow_restarts();
+        }
+        Ok(true)
+    }
+
+    pub(super) fn has_marker(&self) -> bool {
+        self.marker.is_some()
+    }
+
+    fn check_marker(&mut self) -> Result<()> {
+        let Some(key) = self.marker.as_ref().map(|marker| marker.key.clone()) else {
+            return Ok(());
+        };
+        let found = self.read_marker(&key)?;
+        if let Some(marker) =
+            self.marker.as_mut().filter(|marker| Some(&marker.value) == found.as_ref())
+        {
+            marker.checked = Instant::now();
+            return Ok(());
+        }
+
+        self.marker = None;
+        Err(refused(match found {
+            Some(_) => "another import has taken over the destination".to_owned(),
+            None => format!("the destination has lost the key {}; was it emptied?", quote(&key)),
+        }))
+    }
+
+    pub(super) fn remove_marker(&mut self) -> Result<()> {
+        self.check_marker()?;
+        let Some(marker) = self.marker.take() else { return Ok(()) };
+        let deleted = self.ask_marker(&[b"DEL", &marker.key])?;
+        deleted.map(drop).ok_or_else(|| refused("the user may not run DEL; allow that".into()))
+    }
+
+    /// Returns whether a key is the marker or a receipt of this process.
+    fn is_own(&self, key: &[u8]) -> bool {
+        key.ends_with(self.receipts.suffix().as_bytes())
+            || self.marker.as_ref().is_some_and(|marker| marker.key == key)
     }
 
     /// Sends the command `name KEY` for each key, and returns the replies.
@@ -440,36 +629,22 @@ impl Destination {
     }
 
     /// Writes the payload of `DUMP key` to `out` as it arrives. Returns the reply instead if it has
-    /// none.
+    /// none. Unlike other requests, this is tried only once.
     pub(super) fn dump_to(
         &mut self,
         key: &[u8],
         out: &mut impl io::Write,
     ) -> Result<Option<Reply>> {
-        let slot = if self.is_sharded { slot_of(key) } else { 0 };
-        let started = Instant::now();
-        loop {
-            let address = self.routes.get(&slot).cloned().unwrap_or_else(|| self.seed.to_string());
-            let copied = copy_payload(self.connection(&address)?, key, out);
-            match copied.map_err(broken(&address))? {
-                Some(reply)
-                    if started.elapsed() < RETRY_TIMEOUT
-                        && self.should_retry(slot, std::slice::from_ref(&reply)) =>
-                {
-                    std::thread::sleep(RETRY_PAUSE);
-                }
-                reply => return Ok(reply),
-            }
-        }
+        let address = self.router.address_of(&self.route_of(key));
+        self.router.with_connection(&address, self.database, |connection| {
+            copy_payload(connection, key, out)
+        })
     }
 
     /// Sends commands whose first argument is their key, and returns the replies.
     pub(super) fn read_all(&mut self, commands: Vec<Command>) -> Result<Vec<Reply>> {
         self.flush()?;
-        let request = |command: Command| {
-            let slot = if self.is_sharded { slot_of(&command[1]) } else { 0 };
-            Request { slot, commands: vec![command] }
-        };
+        let request = |command: Command| Request::single(self.route_of(&command[1]), command);
         let requests: Vec<Request> = commands.into_iter().map(request).collect();
         Ok(self.execute(&requests)?.into_iter().flatten().collect())
     }
@@ -477,8 +652,7 @@ impl Destination {
     /// Sends a command that reads `key`, and returns the reply.
     pub(super) fn read_key(&mut self, key: &[u8], command: Command) -> Result<Reply> {
         self.flush()?;
-        let slot = if self.is_sharded { slot_of(key) } else { 0 };
-        Ok(self.execute(&[Request { slot, commands: vec![command] }])?.remove(0).remove(0))
+        Ok(self.execute(&[Request::single(self.route_of(key), command)])?.remove(0).remove(0))
     }
 
     /// Selects each database that has keys, and passes its number and batches of keys to `each`.
@@ -486,158 +660,101 @@ impl Destination {
         &mut self,
         mut each: impl FnMut(&mut Destination, u64, &[Vec<u8>]) -> Result<()>,
     ) -> Result<()> {
-        for database in self.databases()? {
-            self.select(database)?;
-            self.scan(|destination, keys| each(destination, database, keys))?;
+        let mut scan = self.begin_scan()?;
+        while let Some((database, keys)) = self.next_page(&mut scan)? {
+            each(self, database, &keys)?;
         }
-        Ok(())
+        self.flush()
     }
 
-    /// Passes all keys of the selected database to `each`, in batches.
-    pub(super) fn scan(
-        &mut self,
-        mut each: impl FnMut(&mut Destination, &[Vec<u8>]) -> Result<()>,
-    ) -> Result<()> {
-        let nodes = self.nodes()?;
+    pub(super) fn begin_scan(&mut self) -> Result<Scan> {
+        self.flush()?;
+        let mut nodes = self.nodes()?;
         if self.has_groups() {
-            return self.scan_slots(each);
+            nodes = [self.address()].into();
         }
 
-        for node in nodes {
-            let mut next = Some(b"0".to_vec());
-            while let Some(cursor) = next {
-                let reply = self.ask_node(&node, &[b"SCAN", &cursor, b"COUNT", SCAN_COUNT])?;
-                let keys;
-                (next, keys) = scanned(&reply)?;
-                each(self, &keys)?;
-            }
+        let mut parts = Vec::new();
+        for database in self.databases()?.into_iter().rev() {
+            parts.extend(nodes.iter().map(|node| (database, node.clone())));
         }
-        self.flush()
+        Ok(Scan { parts, cursor: 0 })
     }
 
-    /// Scans in the order of the slots, wherever each one is by then. A cursor starts with a slot,
-    /// so it means the same in every group.
-    fn scan_slots(
-        &mut self,
-        mut each: impl FnMut(&mut Destination, &[Vec<u8>]) -> Result<()>,
-    ) -> Result<()> {
-        let mut cursor = 0;
-        while cursor <= CURSOR_MAX
-            && let Some((&slot, _)) = self.routes.range(slot_of_cursor(cursor)..).next()
-        {
-            let from = cursor.max(cursor_of_slot(slot)).to_string();
-            let (reply, slots) =
-                self.ask_group(slot, &[b"SCAN", from.as_bytes(), b"COUNT", SCAN_COUNT])?;
+    /// Returns the next keys and their database, which it selects. It leaves out the marker and the
+    /// receipts.
+    pub(super) fn next_page(&mut self, scan: &mut Scan) -> Result<Option<(u64, Vec<Vec<u8>>)>> {
+        let Some((database, node)) = scan.parts.last().cloned() else { return Ok(None) };
+        self.select(database)?;
 
-            // The page is cut off before the next slot of another group.
-            let last = slots
-                .ranges()
-                .find(|range| range.contains(&slot))
-                .map_or(slot, |range| *range.end());
-            let (next, mut keys) = scanned(&reply)?;
-            let end = cursor_of_slot(last + 1);
-            keys.retain(|key| slot_of(key) <= last);
-            cursor = next.and_then(|next| parse_unsigned(&next)).map_or(end, |next| next.min(end));
-            each(self, &keys)?;
+        let (next, mut keys) = if self.has_groups() {
+            self.scan_slots(scan.cursor)?
+        } else {
+            let cursor = scan.cursor.to_string();
+            let reply =
+                self.ask_node(&node, &[b"SCAN", cursor.as_bytes(), b"COUNT", SCAN_COUNT])?;
+            let (next, keys) = scanned(&reply)?;
+            (next.and_then(|next| parse_unsigned(&next)), keys)
+        };
+        scan.cursor = next.unwrap_or(0);
+        if next.is_none() {
+            scan.parts.pop();
         }
-        self.flush()
+
+        keys.retain(|key| !self.is_own(key));
+        Ok(Some((database, keys)))
     }
 
-    /// Executes independent requests, and returns one reply for each of their commands.
+    /// Reads a page in the order of the slots, wherever each one is by then. A cursor starts with a
+    /// slot, so it means the same in every group. Returns the next cursor, and the keys.
+    fn scan_slots(&mut self, cursor: u64) -> Result<(Option<u64>, Vec<Vec<u8>>)> {
+        // A scan can continue on a new connection.
+        if self.router.routes().len() < usize::from(SLOT_COUNT) {
+            self.nodes()?;
+        }
+        let Some((&slot, _)) = self.router.routes().range(slot_of_cursor(cursor)..).next() else {
+            return Ok((None, Vec::new()));
+        };
+        let from = cursor.max(cursor_of_slot(slot)).to_string();
+        let arguments = [b"SCAN", from.as_bytes(), b"COUNT", SCAN_COUNT];
+        let (reply, slots) = self.ask_group(slot, &arguments, Repeat::Always)?;
+
+        // The page is cut off before the next slot of another group.
+        let last =
+            slots.ranges().find(|range| range.contains(&slot)).map_or(slot, |range| *range.end());
+        let (next, mut keys) = scanned(&reply)?;
+        let end = cursor_of_slot(last + 1);
+        keys.retain(|key| slot_of(key) <= last);
+        let next = next.and_then(|next| parse_unsigned(&next)).map_or(end, |next| next.min(end));
+        Ok(((next <= CURSOR_MAX).then_some(next), keys))
+    }
+
     fn execute(&mut self, requests: &[Request]) -> Result<Vec<Vec<Reply>>> {
-        let mut replies = vec![Vec::new(); requests.len()];
-        let mut waiting: Vec<usize> = (0..requests.len()).collect();
-        let started = Instant::now();
-        let seed = self.seed.to_string();
-
-        while !waiting.is_empty() {
-            let mut by_address: BTreeMap<String, Vec<usize>> = BTreeMap::new();
-            for at in waiting.drain(..) {
-                let address = self.routes.get(&requests[at].slot).unwrap_or(&seed);
-                by_address.entry(address.clone()).or_default().push(at);
-            }
-
-            for (address, positions) in &by_address {
-                let connection = self.connection(address)?;
-                positions.iter().for_each(|at| queue(connection, &requests[*at].commands));
-                connection.send().map_err(broken(address))?;
-            }
-
-            for (address, at) in
-                by_address.iter().flat_map(|(a, all)| all.iter().map(move |at| (a, *at)))
-            {
-                let count = requests[at].commands.len();
-                replies[at] = receive(self.connection(address)?, count).map_err(broken(address))?;
-                let is_late = started.elapsed() > RETRY_TIMEOUT;
-                if !is_late && self.should_retry(requests[at].slot, &replies[at]) {
-                    waiting.push(at);
-                }
-            }
-
-            if !waiting.is_empty() {
-                std::thread::sleep(RETRY_PAUSE);
-            }
-        }
-        Ok(replies)
+        self.router.execute(self.database, requests)
     }
 
-    /// Returns whether the request was not executed and can succeed later. Learns a redirection.
-    fn should_retry(&mut self, slot: u16, replies: &[Reply]) -> bool {
-        // Only a request that was refused as a whole has one reply.
-        let [Reply::Error(text)] = replies else { return false };
-        let Failure::NotExecuted(cause) = Failure::of(text) else { return false };
-        if let Cause::Moved(address) = cause {
-            self.routes.insert(slot, address.to_owned());
-        }
-        true
+    fn route_of(&self, key: &[u8]) -> Route {
+        Route::Slot(if self.is_sharded { slot_of(key) } else { 0 })
     }
 
-    /// Whether this is an unsharded database of Strandline, which may be on other nodes than the seed.
-    fn has_one_group(&self) -> bool {
-        !self.is_sharded && self.is_strandline()
+    /// Any node of Strandline answers a command without keys, or names one that has the database.
+    fn route_to(&self, address: &str) -> Route {
+        if self.is_strandline() { Route::Slot(0) } else { Route::Node(address.to_owned()) }
     }
 
-    /// Learns from a redirection which node has an unsharded database. Its requests all use slot 0.
-    fn follow_database(&mut self, reply: &Reply) {
-        if self.has_one_group()
-            && let Reply::Error(text) = reply
-            && let Failure::NotExecuted(Cause::Moved(address)) = Failure::of(text)
-        {
-            self.routes.insert(0, address.to_owned());
-        }
-    }
-
-    fn connection(&mut self, address: &str) -> Result<&mut Connection> {
-        if !self.connections.contains_key(address) {
-            let connection = self.seed.at(address).connect()?;
-            self.connections.insert(address.to_owned(), (connection, 0));
-        }
-        let (connection, database) = self.connections.get_mut(address).expect("it was inserted");
-        if std::mem::replace(database, self.database) != self.database {
-            let select = connection.ask(&[b"SELECT", database.to_string().as_bytes()]);
-            successful("SELECT", select.map_err(broken(address))?)?;
-        }
-        Ok(connection)
+    /// Runs a command without keys that can be repeated.
+    pub(super) fn ask_any(&mut self, arguments: &[&[u8]]) -> Result<Reply> {
+        self.ask_node(&self.address(), arguments)
     }
 
     fn ask_node(&mut self, address: &str, arguments: &[&[u8]]) -> Result<Reply> {
-        let started = Instant::now();
-        loop {
-            let moved = self.routes.get(&0).filter(|_| self.has_one_group()).cloned();
-            let address = moved.as_deref().unwrap_or(address);
-            let reply = self.connection(address)?.ask(arguments).map_err(broken(address))?;
-            self.follow_database(&reply);
+        self.ask(self.route_to(address), arguments, Repeat::Always)
+    }
 
-            match reply {
-                Reply::Error(text)
-                    if matches!(Failure::of(&text), Failure::NotExecuted(_))
-                        && started.elapsed() < RETRY_TIMEOUT =>
-                {
-                    std::thread::sleep(RETRY_PAUSE);
-                }
-                reply => return successful(&String::from_utf8_lossy(arguments[0]), reply),
-            }
-        }
+    fn ask(&mut self, to: Route, arguments: &[&[u8]], repeat: Repeat) -> Result<Reply> {
+        let request = Request { to, commands: vec![command(arguments)], repeat };
+        let reply = self.execute(&[request])?.remove(0).remove(0);
+        successful(&String::from_utf8_lossy(arguments[0]), reply)
     }
 }
 
@@ -657,39 +774,6 @@ fn stride_of(command: &Command) -> Option<usize> {
         b"del" | b"unlink" => Some(1),
         b"mset" | b"msetnx" => Some(2),
         _ => None,
-    }
-}
-
-fn queue(connection: &mut Connection, commands: &[Command]) {
-    if commands.len() > 1 {
-        connection.queue(&[b"MULTI"]);
-    }
-    for command in commands {
-        connection.queue(&command.iter().map(Vec::as_slice).collect::<Vec<_>>());
-    }
-    if commands.len() > 1 {
-        connection.queue(&[b"EXEC"]);
-    }
-}
-
-/// Reads the replies to a request of `count` commands. If it is refused as a whole, the result is
-/// only the reason.
-fn receive(connection: &mut Connection, count: usize) -> io::Result<Vec<Reply>> {
-    if count == 1 {
-        return Ok(vec![connection.reply()?]);
-    }
-    if !connection.reply()?.is_ok() {
-        return Err(io::Error::other("it refused MULTI"));
-    }
-    let mut refusal = None;
-    for _ in 0..count {
-        refusal =
-            refusal.or(Some(connection.reply()?).filter(|reply| matches!(reply, Reply::Error(_))));
-    }
-    match (refusal, connection.reply()?) {
-        (None, Reply::Array(replies)) if replies.len() == count => Ok(replies),
-        (Some(reason), _) | (None, reason @ Reply::Error(_)) => Ok(vec![reason]),
-        (None, _) => Err(io::Error::other("it did not execute a transaction")),
     }
 }
 

@@ -3,7 +3,7 @@
 //! The destination lags. A key could expire there just before the `PERSIST` or `EXPIRE` arrives
 //! that has saved it in the source, and it would be lost. Every expiry time is therefore postponed
 //! by the same large amount. The source replicates a `DEL` when a key expires, and the real times
-//! are restored at the switch.
+//! are [restored](super::times) before or at the switch.
 //!
 //! The switch recognizes the postponed time of a key by its range. Other times stay as they are:
 //! those that are too distant to need postponing, and those of the keys that `--merge` found.
@@ -71,7 +71,7 @@ pub(super) fn check_record(record: &Record<'_>) -> Result<()> {
 }
 
 /// Returns the real expiry time if this one has been postponed.
-fn original(expire_ms: i64) -> Option<i64> {
+pub(super) fn original(expire_ms: i64) -> Option<i64> {
     POSTPONED_MS.contains(&expire_ms).then(|| expire_ms - POSTPONED_MS.start)
 }
 

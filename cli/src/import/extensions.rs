@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
+use serde::{Deserialize, Serialize};
 use strandline_client::Reply;
 use strandline_redis::feed::EXPIRY_MARGIN_MS;
 use strandline_redis::rdb::Record;
@@ -18,7 +19,7 @@ use crate::error::{Error, Result};
 
 /// How much of the history of each group of the source a copy has. Only the source interprets
 /// these.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub(super) struct Positions(BTreeMap<String, String>);
 
 impl Positions {
@@ -73,6 +74,11 @@ impl Extensions {
         destination: &mut Destination,
         report: &mut Report,
     ) -> Result<()> {
+        // The comparison can select another database between the commands of a patch.
+        if self.patch.is_some() {
+            destination.select(follower.database)?;
+        }
+
         let words: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
 
         match words[..] {

@@ -15,8 +15,10 @@ use strandline_replication::cluster::SlotSet;
 use super::destination::{Command, Destination, command, keys_of, quote};
 use super::expiry;
 use super::follow::{self, Follower};
+use super::load::load;
+use super::resume::{Origin, Progress};
 use super::translate::translate;
-use super::{Options, Report, Snapshot, copy, load, load_libraries, refuse_unsupported, refused};
+use super::{Options, Report, Snapshot, copy, load_libraries, refuse_unsupported, refused, times};
 use crate::error::{Error, Result};
 use crate::harness::{interrupt, progress_bar};
 use crate::output::print_error;
@@ -24,7 +26,13 @@ use crate::output::print_error;
 /// The databases and keys that the destination cannot hold, each with the reason.
 type Unsupported = BTreeMap<(u64, Vec<u8>), String>;
 
-pub(super) fn import(args: &Options, path: &Path, destination: &mut Destination) -> Result<Report> {
+pub(super) fn import(
+    args: &Options,
+    path: &Path,
+    progress: &mut Progress,
+    destination: &mut Destination,
+) -> Result<Report> {
+    let origin = Origin { ids: vec![name_of(path)], ..Origin::default() };
     let open = |path: &PathBuf| Snapshot::open(path, &path.display().to_string());
     let files = list(path)?.iter().map(open).collect::<Result<Vec<_>>>()?;
     let base = files.first().filter(|file| file.is_rdb());
@@ -50,7 +58,7 @@ pub(super) fn import(args: &Options, path: &Path, destination: &mut Destination)
         start = file.offset();
         libraries = file.libraries().to_vec();
         if files.iter().map(|file| file.bytes.len()).sum::<usize>() == start {
-            return copy(args, &files[..1], destination);
+            return copy(args, origin, &files[..1], progress, destination);
         }
 
         // Times are postponed only if commands follow.
@@ -58,6 +66,7 @@ pub(super) fn import(args: &Options, path: &Path, destination: &mut Destination)
     }
     let log = Log { files: &files, start };
     check(args, &log, &mut unsupported, destination)?;
+    progress.check_replay(args)?;
     if args.merge {
         expiry::check_merged(destination, &SlotSet::all(), true)?;
     }
@@ -67,14 +76,12 @@ pub(super) fn import(args: &Options, path: &Path, destination: &mut Destination)
 
     // A key must not expire before the commands that have extended it are applied.
     let args = &Options { postpones: true, ..args.clone() };
-    let mut report = load_libraries(&libraries, destination)?;
+    let bases = &files[..usize::from(base.is_some())];
+    let is_repeated = progress.begin(args, origin, bases, destination)?;
+    let mut report = Report { is_repeated, ..load_libraries(&libraries, destination)? };
     report.unsupported = unsupported.len() as u64;
     let is_wanted = |database, key: &[u8]| !unsupported.contains_key(&(database, key.to_vec()));
-    if let Some(base) = base {
-        load(args, base, destination, &mut report, |record| {
-            is_wanted(record.database, &record.key)
-        })?;
-    }
+    load(args, bases, destination, &mut report, |record| is_wanted(record.database, &record.key))?;
     log.read("copying", args, |database, command| {
         let is_skipped = keys_of(&command).iter().any(|key| !is_wanted(database, key));
         if is_skipped && !is_deletion(&command) {
@@ -83,9 +90,16 @@ pub(super) fn import(args: &Options, path: &Path, destination: &mut Destination)
             Follower { args, database }.apply(command, destination, &mut report)
         }
     })?;
-    destination.flush()?;
-    follow::restore_times(args, None, &SlotSet::all(), destination, &report)?;
+
+    let has_fields = !report.postponed_hashes.is_empty();
+    times::restore_all(args, None, &SlotSet::all(), destination, has_fields)?;
+    destination.remove_receipts()?;
     Ok(report)
+}
+
+/// Returns a name for the files that does not depend on the working directory.
+pub(super) fn name_of(path: &Path) -> String {
+    path.canonicalize().as_deref().unwrap_or(path).display().to_string()
 }
 
 /// Returns the files to load, in order. There is at least one.

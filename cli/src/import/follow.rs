@@ -1,20 +1,28 @@
 //! Applies the source's commands after the snapshot, and switches over.
+//!
+//! Between the commands, [`Times`] and the [`Verifier`] do the work that concerns all keys. The
+//! switch is left with the keys that have changed recently or expire soon.
 
 use std::io::IsTerminal;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use indicatif::ProgressBar;
 use strandline_client::{REPLY_LEN_MAX, Reply, Scanner};
 use strandline_redis::rdb::Record;
 use strandline_redis::resp::parse_integer;
 use strandline_replication::cluster::SlotSet;
 
-use super::destination::{Command, Destination, broken, command, text_of};
+use super::destination::{Command, Destination, WAVE_LEN, broken, text_of};
 use super::extensions::Extensions;
-use super::source::Endpoint;
+use super::places::Change;
+use super::resume::Progress;
+use super::source::{Endpoint, Nodes};
 use super::spool::Spool;
+use super::times::Times;
 use super::translate::translate;
-use super::{Options, Report, compare, expiry, keys, refused};
+use super::verify::Verifier;
+use super::{Options, Report, expiry, keys, refused};
 use crate::error::Result;
 use crate::harness::{interrupt, progress_bar};
 use crate::output::print_error;
@@ -23,6 +31,11 @@ use crate::output::print_error;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Without a terminal, the lag is printed at this interval.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// Until the switch is prepared, it is printed only this long after the snapshot.
+const FIRST_REPORT_DELAY: Duration = Duration::from_secs(60);
+/// The switch is prepared only while the lag is at most this many bytes. More commands could
+/// change more keys than can be remembered.
+const PREPARING_LAG_MAX: u64 = 64 << 20;
 /// Commands that can write much more than their arguments. Each gets a log entry of its own.
 const COPYING: [&str; 12] = [
     "copy",
@@ -58,22 +71,34 @@ impl<'a> Stream<'a> {
         Stream { spool, follower, extensions, scanner, buffer: Vec::new(), is_marked: false }
     }
 
-    /// Applies the next commands, after waiting up to `timeout` for some.
-    fn advance(
-        &mut self,
-        timeout: Duration,
-        destination: &mut Destination,
-        report: &mut Report,
-    ) -> Result<()> {
+    /// Waits up to `timeout` for commands. Returns them, and the offset after them.
+    fn read(&mut self, timeout: Duration) -> Result<(Vec<Command>, u64)> {
         let offset = self.spool.read(&mut self.buffer, timeout)?;
+        let mut commands = Vec::new();
         let mut used = 0;
         while let Some(len) =
             self.scanner.scan(&self.buffer[used..]).map_err(broken("the source"))?
         {
             let reply =
                 Reply::decode(&self.buffer[used..used + len]).map_err(broken("the source"))?;
-            let command: Command =
-                reply.items().iter().filter_map(Reply::bytes).map(Vec::from).collect();
+            commands.push(reply.items().iter().filter_map(Reply::bytes).map(Vec::from).collect());
+            used += len;
+        }
+
+        self.buffer.drain(..used);
+        Ok((commands, offset - self.buffer.len() as u64))
+    }
+
+    /// Applies the next commands, after waiting up to `timeout` for some.
+    fn advance(
+        &mut self,
+        timeout: Duration,
+        switch: &mut Switch<'_>,
+        destination: &mut Destination,
+        report: &mut Report,
+    ) -> Result<()> {
+        let (commands, offset) = self.read(timeout)?;
+        for command in commands {
             if command.starts_with(&[b"REPLCONF".to_vec(), b"ACK".to_vec()]) {
                 // The source sends the missing keys before the next mark.
                 self.is_marked = !self.extensions.has_missing_keys();
@@ -82,60 +107,199 @@ impl<'a> Stream<'a> {
                 }
             }
 
+            switch.note(&Change::of(self.follower.database, &command), report);
             let source = (&mut self.follower, &*self.spool);
             self.extensions.apply(command, source, destination, report)?;
-            used += len;
         }
-        self.buffer.drain(..used);
 
         destination.flush()?;
-        self.spool.set_applied(offset - self.buffer.len() as u64);
+        self.spool.set_applied(offset);
         Ok(())
+    }
+
+    /// Tells `verifier` of the commands that have come too late to be applied. A client that still
+    /// writes to the source is thus noticed.
+    fn note_late(&mut self, verifier: &mut Verifier<'_>) {
+        // The copy is complete, so it no longer matters if the stream has failed.
+        for command in self.read(Duration::ZERO).unwrap_or_default().0 {
+            if !self.follower.select(&command) {
+                verifier.note(&Change::of(self.follower.database, &command));
+            }
+        }
     }
 }
 
-/// Applies commands until a signal arrives and everything that the source had then is applied.
+/// The work that is done ahead of the switch.
+struct Switch<'a> {
+    times: Option<Times<'a>>,
+    verifier: Option<Verifier<'a>>,
+}
+
+impl Switch<'_> {
+    fn note(&mut self, change: &Change, report: &mut Report) {
+        self.times.iter_mut().for_each(|times| times.note(change, report));
+        self.verifier.iter_mut().for_each(|verifier| verifier.note(change));
+    }
+
+    fn is_prepared(&self) -> bool {
+        self.times.iter().all(Times::is_prepared) && self.verifier.iter().all(Verifier::is_prepared)
+    }
+
+    /// Works for about `time`, or takes one step. Returns whether more work is waiting.
+    fn work(
+        &mut self,
+        time: Duration,
+        lag: u64,
+        nodes: &mut Nodes,
+        destination: &mut Destination,
+    ) -> Result<bool> {
+        let started = Instant::now();
+        let has_caught_up = lag <= PREPARING_LAG_MAX;
+        // With more lag, a key that seems quiet has probably changed again.
+        if let Some(verifier) = self.verifier.as_mut().filter(|_| lag <= WAVE_LEN as u64) {
+            verifier.collect_quiet();
+        }
+
+        loop {
+            if let Some(verifier) = self.verifier.as_mut().filter(|_| has_caught_up) {
+                verifier.step(nodes, destination);
+            }
+            if let Some(times) = &mut self.times {
+                times.step(has_caught_up, destination)?;
+            }
+
+            let has_work = !self.times.iter().all(Times::is_prepared)
+                || self.verifier.iter().any(Verifier::has_work);
+            if !has_work || !has_caught_up || started.elapsed() >= time {
+                return Ok(has_work);
+            }
+        }
+    }
+}
+
+/// Applies commands until a signal arrives and everything that the source had then is applied. Then
+/// it restores the expiry times in `slots`, and compares both sides.
 pub(super) fn run(
     args: &Options,
-    source: &Endpoint,
-    is_strandline: bool,
-    streams: &mut [Stream<'_>],
+    (nodes, slots): (&mut Nodes, &SlotSet),
+    mut streams: Vec<Stream<'_>>,
+    progress: &mut Progress,
     destination: &mut Destination,
     report: &mut Report,
 ) -> Result<()> {
-    let bar = progress_bar(args.json);
-    let mut reported = Instant::now();
+    let mut switch = Switch {
+        times: args.postpones.then(|| Times::new(args, nodes.current(), slots)).transpose()?,
+        verifier: (!args.no_compare).then(|| Verifier::new(args)),
+    };
+    apply_all(args, (nodes, &mut streams), &mut switch, progress, destination, report)?;
+
+    if let Some(times) = switch.times {
+        times.finish(nodes.current(), destination, report)?;
+    }
+    destination.remove_receipts()?;
+
+    if let Some(mut verifier) = switch.verifier {
+        streams.iter_mut().for_each(|stream| stream.note_late(&mut verifier));
+        drop(streams);
+        let bar = progress_bar(args.json).with_message("comparing");
+        bar.tick();
+        report.comparison = Some(verifier.finish(nodes, destination)?);
+        bar.finish_and_clear();
+    }
+    Ok(())
+}
+
+/// Applies commands and prepares the switch, until the switch can begin.
+fn apply_all(
+    args: &Options,
+    (nodes, streams): (&mut Nodes, &mut [Stream<'_>]),
+    switch: &mut Switch<'_>,
+    progress: &mut Progress,
+    destination: &mut Destination,
+    report: &mut Report,
+) -> Result<()> {
+    let source = nodes.current().clone();
+    let mut status = Status::new(args, &source);
+    let mut tidied = Instant::now();
     let mut is_switching = false;
     let mut last_offset = u64::MAX;
     let mut timeout = Duration::ZERO;
+
     loop {
-        streams.iter_mut().try_for_each(|stream| stream.advance(timeout, destination, report))?;
+        let started = Instant::now();
+        for stream in streams.iter_mut() {
+            stream.advance(timeout, switch, destination, report)?;
+        }
+        let applied: u64 = streams.iter().map(|stream| stream.spool.applied()).sum();
+        let lag = streams.iter().map(|stream| stream.spool.received()).sum::<u64>() - applied;
+
+        // The preparation gets as much time as the commands, so it ends even if they never pause.
+        // Once the switch has begun, it does only what cannot wait.
+        let assumed_lag = if is_switching { u64::MAX } else { lag };
+        let has_work = switch.work(started.elapsed(), assumed_lag, nodes, destination)?;
 
         if !is_switching && interrupt::is_asked_to_finish()? {
             is_switching = true;
-            if is_strandline {
-                streams.iter().for_each(|stream| stream.spool.request_mark())
+            // Only the times of a Strandline source are not postponed.
+            if args.postpones {
+                last_offset = replication_offset(&source)?;
             } else {
-                last_offset = replication_offset(source)?;
+                streams.iter().for_each(|stream| stream.spool.request_mark());
             }
         }
         if streams.iter().all(|stream| stream.is_marked || stream.spool.applied() >= last_offset) {
-            bar.finish_and_clear();
+            status.bar.finish_and_clear();
             return Ok(());
         }
 
-        let applied: u64 = streams.iter().map(|stream| stream.spool.applied()).sum();
-        let lag = streams.iter().map(|stream| stream.spool.received()).sum::<u64>() - applied;
-        let is_idle = lag == streams.iter().map(|stream| stream.buffer.len() as u64).sum::<u64>();
-        timeout = if is_idle { POLL_INTERVAL / streams.len() as u32 } else { Duration::ZERO };
-        let status = format!("applied {} changes, {lag} bytes behind", report.changes);
-        if !std::io::stderr().is_terminal() && reported.elapsed() >= REPORT_INTERVAL {
-            reported = Instant::now();
-            print_error(format_args!("{status}"));
+        if tidied.elapsed() >= REPORT_INTERVAL {
+            tidied = Instant::now();
+            destination.remove_receipts()?;
+            progress.advance(&report.positions);
+            progress.save(destination)?;
         }
-        bar.set_length(applied + lag);
-        bar.set_position(applied);
-        bar.set_message(status);
+
+        let is_idle = lag == streams.iter().map(|stream| stream.buffer.len() as u64).sum::<u64>()
+            && (is_switching || !has_work);
+        timeout = if is_idle { POLL_INTERVAL / streams.len() as u32 } else { Duration::ZERO };
+        status.show(switch.is_prepared(), report.changes, applied, lag);
+    }
+}
+
+/// Shows the lag, and says when the switch is prepared.
+struct Status<'a> {
+    source: &'a Endpoint,
+    bar: ProgressBar,
+    is_announced: bool,
+    next_report: Instant,
+}
+
+impl<'a> Status<'a> {
+    fn new(args: &Options, source: &'a Endpoint) -> Self {
+        let next_report = Instant::now() + FIRST_REPORT_DELAY;
+        Status { source, bar: progress_bar(args.json), is_announced: false, next_report }
+    }
+
+    fn show(&mut self, is_prepared: bool, changes: u64, applied: u64, lag: u64) {
+        if is_prepared && !std::mem::replace(&mut self.is_announced, true) {
+            self.next_report = Instant::now() + REPORT_INTERVAL;
+            self.bar.suspend(|| {
+                print_error(format_args!(
+                    "following {}; to switch over, stop writing to it and press Ctrl-C",
+                    self.source
+                ));
+            });
+        }
+
+        let stage = if is_prepared { "" } else { "; preparing the switch" };
+        let text = format!("applied {changes} changes, {lag} bytes behind{stage}");
+        if !std::io::stderr().is_terminal() && Instant::now() >= self.next_report {
+            self.next_report = Instant::now() + REPORT_INTERVAL;
+            print_error(format_args!("{text}"));
+        }
+        self.bar.set_length(applied + lag);
+        self.bar.set_position(applied);
+        self.bar.set_message(text);
     }
 }
 
@@ -198,6 +362,16 @@ pub(super) struct Follower<'a> {
 }
 
 impl Follower<'_> {
+    /// Follows a `SELECT`. Returns false for any other command.
+    fn select(&mut self, command: &Command) -> bool {
+        let is_select = command.first().is_some_and(|name| name.eq_ignore_ascii_case(b"select"));
+        if is_select {
+            let database = command.get(1).and_then(|database| parse_integer(database));
+            self.database = database.map_or(u64::MAX, i64::unsigned_abs);
+        }
+        is_select
+    }
+
     pub(super) fn apply(
         &mut self,
         command: Command,
@@ -205,14 +379,12 @@ impl Follower<'_> {
         report: &mut Report,
     ) -> Result<()> {
         check_merge(self.args, &command)?;
+        if self.select(&command) {
+            return Ok(());
+        }
 
         let name = command.first().map(|name| String::from_utf8_lossy(name).to_ascii_lowercase());
         match name.as_deref().unwrap_or("ping") {
-            "select" => {
-                let database = command.get(1).and_then(|database| parse_integer(database));
-                self.database = database.map_or(u64::MAX, i64::unsigned_abs);
-                return Ok(());
-            }
             // These change no keys. A transaction is replicated only once it has succeeded.
             "ping" | "replconf" | "multi" | "exec" | "publish" | "spublish" | "script" => {
                 return Ok(());
@@ -226,8 +398,8 @@ impl Follower<'_> {
                 let extra_len = if COPYING.contains(&name) { usize::MAX / 4 } else { 0 };
                 destination.select(self.database)?;
                 for mut command in translate(command)? {
-                    if self.args.postpones {
-                        report.has_postponed_fields |= expiry::postpone_in(&mut command)?;
+                    if self.args.postpones && expiry::postpone_in(&mut command)? {
+                        report.postponed_hashes.insert((self.database, command[1].clone()));
                     }
                     if let Some(record) = restored(self.database, &command) {
                         destination.check_record(&record)?;
@@ -258,44 +430,4 @@ fn restored(database: u64, command: &Command) -> Option<Record<'_>> {
         return None;
     }
     Record::of_payload(database, key, Some(time).filter(|time| *time != 0), payload)
-}
-
-/// Restores the real expiry times in `slots`. `source` is the server that was followed, if there is
-/// one.
-pub(super) fn restore_times(
-    args: &Options,
-    source: Option<&Endpoint>,
-    slots: &SlotSet,
-    destination: &mut Destination,
-    report: &Report,
-) -> Result<()> {
-    let bar = progress_bar(args.json).with_message("restoring the expiry times");
-    // An old source replicates relative times, which the lag has made late, so it is asked again.
-    let mut old = source.map(Destination::of_source).transpose()?;
-    old.take_if(|client| !client.is_old());
-
-    destination.scan_databases(|destination, database, keys| {
-        let keys = expiry::in_slots(keys, slots);
-        let (postponed, times): (Vec<_>, Vec<_>) =
-            expiry::postponed_keys(destination, &keys)?.into_iter().unzip();
-        let asked = match &mut old {
-            Some(client) => {
-                client.select(database)?;
-                compare::expiry_times(client, &postponed)?
-            }
-            None => vec![None; postponed.len()],
-        };
-        for ((key, time), asked) in postponed.iter().zip(times).zip(asked) {
-            let time = asked.unwrap_or(time).to_string();
-            destination.write(command(&[b"PEXPIREAT", key, time.as_bytes()]), 0)?;
-        }
-
-        if report.has_postponed_fields {
-            expiry::restore_fields(destination, &keys)?;
-        }
-        bar.tick();
-        Ok(())
-    })?;
-    bar.finish_and_clear();
-    Ok(())
 }

@@ -12,21 +12,29 @@
 //! A sharded Strandline sends one snapshot and one stream from each node.
 //!
 //! The whole snapshot is checked before anything is written, and the result is compared with the
-//! source at the end.
+//! source. An interrupted import can [`resume`].
 
 mod compare;
+pub(crate) mod databases;
 mod destination;
 mod expiry;
 mod extensions;
 mod files;
 mod follow;
 mod keys;
+mod load;
 mod pieces;
+mod places;
+mod receipts;
+mod resume;
+mod router;
+mod schedule;
 mod source;
 mod spool;
+mod times;
 mod translate;
+mod verify;
 
-use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -38,7 +46,7 @@ use serde::Serialize;
 use strandline_node::clock;
 use strandline_redis::commands::functions;
 use strandline_redis::error::CommandError;
-use strandline_redis::rdb::{File, FileError, Record, Value};
+use strandline_redis::rdb::{File, FileError, Record};
 use strandline_replication::cluster::SlotSet;
 
 use super::cluster::Target;
@@ -49,13 +57,17 @@ use compare::Comparison;
 use destination::{Destination, command, quote};
 use extensions::Positions;
 use follow::{Follower, Stream};
+use load::load;
+use places::Places;
+use resume::Origin;
+pub(crate) use resume::Progress;
 pub(crate) use source::Endpoint;
 use source::{COPY_IS_KEPT, Nodes};
 use spool::Spool;
 
 /// An error names at most this many unsupported keys.
 const NAMED_KEYS_MAX: usize = 10;
-/// A Strandline source is asked for its snapshots this many times, once a second.
+/// A source is asked for its snapshots this many times, once a second.
 const DOWNLOADS_MAX: u32 = 60;
 
 /// Copy data from an RDB file or from a running Redis or Valkey.
@@ -105,6 +117,8 @@ pub(crate) struct Options {
 pub(crate) struct Report {
     /// The keys copied from the snapshot.
     keys: u64,
+    /// Those of them that the destination already had from an earlier attempt.
+    kept: u64,
     /// The keys of the snapshot that had expired.
     expired: u64,
     /// The keys that were left out because of `--skip-unsupported`.
@@ -114,9 +128,14 @@ pub(crate) struct Report {
     /// The commands applied after the snapshot.
     changes: u64,
     comparison: Option<Comparison>,
-    /// Whether the switch must restore the expiry times of hash fields.
+    /// The named databases of the source that were not copied.
+    pub(crate) other_databases: Vec<String>,
+    /// Whether the destination may have keys from an earlier attempt.
     #[serde(skip)]
-    has_postponed_fields: bool,
+    is_repeated: bool,
+    /// The hashes whose fields may have postponed times.
+    #[serde(skip)]
+    postponed_hashes: Places,
     /// How much of a Strandline source has been copied.
     #[serde(skip)]
     positions: Positions,
@@ -124,7 +143,11 @@ pub(crate) struct Report {
 
 /// Runs the subcommand. Exits with 1 if the result differs from the source.
 pub(crate) fn run(args: &ImportArgs) -> ExitCode {
-    error::exit("import", import(args).map(|report| print(&report, "imported", args.target.json)))
+    let how = "USER%40DATABASE in the URL and --user USER@DATABASE";
+    error::exit(
+        "import",
+        import(args).map(|report| print(&report, "imported", how, args.target.json)),
+    )
 }
 
 fn import(args: &ImportArgs) -> Result<Report> {
@@ -139,21 +162,45 @@ fn import(args: &ImportArgs) -> Result<Report> {
         return Err(Error::Usage { reason });
     }
 
-    let mut destination = prepare(&options, &Endpoint::of_node(&args.target, source.as_ref())?)?;
+    let path = Path::new(&args.source);
+    let name = source.as_ref().map_or_else(|| files::name_of(path), Endpoint::to_string);
+    let mut destination = connect(&Endpoint::of_node(&args.target, source.as_ref())?)?;
+    let mut progress = Progress::find(&options, &name, &mut destination)?;
+    prepare(&options, &progress, &mut destination)?;
     interrupt::watch()?;
-    match source {
-        Some(source) => copy_server(&options, &source, &mut destination),
-        None => files::import(&options, Path::new(&args.source), &mut destination),
+
+    let result = match source {
+        Some(source) => copy_server(&options, &source, &mut progress, &mut destination),
+        None => files::import(&options, path, &mut progress, &mut destination),
+    };
+    match result {
+        Ok(_) => destination.remove_marker()?,
+        Err(_) if destination.has_marker() => print_error(format_args!(
+            "the import is unfinished; run it again to resume it before you use the destination"
+        )),
+        Err(_) => {}
     }
+    result
 }
 
-/// Connects to a destination, and checks that it is empty and allows the commands of the last steps.
-pub(crate) fn prepare(args: &Options, node: &Endpoint) -> Result<Destination> {
+/// Connects to a destination.
+pub(crate) fn connect(node: &Endpoint) -> Result<Destination> {
     let mut destination = Destination::connect(node)?;
     // Without `INFO`, a sharded destination would go unnoticed.
     destination.check_allowed(&["INFO cluster", "DBSIZE"], "")?;
     destination.check_version()?;
-    if !args.merge && !destination.databases()?.is_empty() {
+    destination.enable_failover()?;
+    Ok(destination)
+}
+
+/// Checks that a destination has no other keys, and allows the commands of the last steps.
+pub(crate) fn prepare(
+    args: &Options,
+    progress: &Progress,
+    destination: &mut Destination,
+) -> Result<()> {
+    let node = destination.address();
+    if !args.merge && !progress.has_begun() && !destination.databases()?.is_empty() {
         return Err(refused(format!(
             "{node} already has keys; check that they are not the last copy of your data, and \
              then run FLUSHALL there or add --merge"
@@ -173,18 +220,34 @@ pub(crate) fn prepare(args: &Options, node: &Endpoint) -> Result<Destination> {
     if !args.no_compare {
         destination.check_allowed(&["DUMP k", "PEXPIRETIME k"], ", or add --no-compare")?;
     }
-    Ok(destination)
+    Ok(())
 }
 
 /// Copies a running server or cluster, and follows it if that is wanted.
 pub(crate) fn copy_server(
     args: &Options,
     source: &Endpoint,
+    progress: &mut Progress,
     destination: &mut Destination,
 ) -> Result<Report> {
-    if !args.follow {
-        return copy(args, &fetch(args, source)?, destination);
-    }
+    let other_databases = databases::find_others(source)?;
+
+    let report = if args.follow {
+        copy_and_follow(args, source, progress, destination)?
+    } else {
+        let Download { snapshots, origin, .. } =
+            download(args, &mut Nodes::new(source), progress.copied(args))?;
+        copy(args, origin, &snapshots, progress, destination)?
+    };
+    Ok(Report { other_databases, ..report })
+}
+
+fn copy_and_follow(
+    args: &Options,
+    source: &Endpoint,
+    progress: &mut Progress,
+    destination: &mut Destination,
+) -> Result<Report> {
     follow::check_source(args, source)?;
     // Strandline can send a whole key again, which repairs an early expiry.
     let is_strandline = Destination::of_source(source)?.is_strandline();
@@ -197,48 +260,31 @@ pub(crate) fn copy_server(
     let mut slots = SlotSet::all();
     if args.postpones && args.merge {
         slots = Destination::of_source(source)?.replicated_slots()?;
-        expiry::check_merged(destination, &slots, has_fields)?;
+        // An earlier attempt has checked this, and has then written postponed times itself.
+        if !progress.has_begun() {
+            expiry::check_merged(destination, &slots, has_fields)?;
+        }
     }
 
     let mut nodes = Nodes::new(source);
-    let mut copied = None;
     loop {
-        let Download { snapshots, spools, positions } =
-            download(args, &mut nodes, copied.as_ref())?;
-        let source = nodes.current();
-        if copied.is_some() {
-            delete_stale(args, &snapshots, destination)?;
-        }
+        let Download { snapshots, spools, origin } =
+            download(args, &mut nodes, progress.copied(args))?;
+        let mut report = begin(args, origin, &snapshots, progress, destination)?;
+        let databases = load(args, &snapshots, destination, &mut report, |_| true)?;
+        drop(snapshots);
 
-        let mut report = Report { positions, ..begin(args, &snapshots, destination)? };
-        let mut streams = Vec::new();
-        for (snapshot, spool) in snapshots.into_iter().zip(spools) {
-            let database = load(args, &snapshot, destination, &mut report, |_| true)?;
-            streams.push(Stream::new(spool, Follower { args, database }));
-        }
-
-        print_error(format_args!(
-            "following {source}; to switch over, stop writing to it and press Ctrl-C"
-        ));
-        match follow::run(args, source, is_strandline, &mut streams, destination, &mut report) {
+        let stream = |(spool, database)| Stream::new(spool, Follower { args, database });
+        let streams = spools.into_iter().zip(databases).map(stream).collect();
+        match follow::run(args, (&mut nodes, &slots), streams, progress, destination, &mut report) {
             Err(Error::Resync { reason }) if !args.merge && interrupt::check().is_ok() => {
-                print_error(format_args!("{reason}; copying all keys again"));
-                copied = Some(report.positions);
-                continue;
+                print_error(format_args!(
+                    "{reason}; copying all keys again, unless they are equal"
+                ));
+                progress.advance(&report.positions);
             }
-            result => result?,
+            result => return result.map(|()| report),
         }
-        drop(streams);
-
-        // A node that sends no stream can have failed unnoticed.
-        let source = nodes.reachable()?;
-        if args.postpones {
-            follow::restore_times(args, Some(source), &slots, destination, &report)?;
-        }
-        if !args.no_compare {
-            report.comparison = Some(compare::with_source(args, source, destination)?);
-        }
-        return Ok(report);
     }
 }
 
@@ -247,66 +293,46 @@ pub(crate) fn fetch(args: &Options, source: &Endpoint) -> Result<Vec<Snapshot>> 
     Ok(download(args, &mut Nodes::new(source), None)?.snapshots)
 }
 
-/// Deletes what an earlier copy has and the snapshots lack. The other keys stay until they are
-/// replaced, so the destination never lacks a key that the source has had all along.
-fn delete_stale(
-    args: &Options,
-    snapshots: &[Snapshot],
-    destination: &mut Destination,
-) -> Result<()> {
-    // The names could take too much memory. A collision leaves a key, which the comparison reports.
-    let hasher = RandomState::new();
-    let mut hashes = Vec::new();
-    for snapshot in snapshots {
-        snapshot.read("listing", args, |record| {
-            hashes.push(hasher.hash_one((record.database, &*record.key)));
-            Ok(())
-        })?;
-    }
-    hashes.sort_unstable();
-
-    destination.scan_databases(|destination, database, keys| {
-        let is_stale =
-            |key: &[u8]| hashes.binary_search(&hasher.hash_one((database, key))).is_err();
-        let mut stale = keys.iter().filter(|key| is_stale(key));
-        stale.try_for_each(|key| destination.write(command(&[b"DEL", key]), 0))
-    })?;
-    destination.write_everywhere(&command(&[b"FUNCTION", b"FLUSH"]))
-}
-
 /// The snapshots of a source, and with `--follow` the changes after each.
 #[derive(Default)]
 struct Download {
     snapshots: Vec<Snapshot>,
     spools: Vec<Arc<Spool>>,
-    positions: Positions,
+    origin: Origin,
 }
 
 /// Fetches the snapshots. Fails unless they continue what has been `copied` from the source before.
-fn download(args: &Options, nodes: &mut Nodes, copied: Option<&Positions>) -> Result<Download> {
-    let has_copy = copied.is_some();
-    let copied = &copied.cloned().unwrap_or_default();
+fn download(args: &Options, nodes: &mut Nodes, copied: Option<&Origin>) -> Result<Download> {
+    let positions = &copied.map(|copied| copied.positions.clone()).unwrap_or_default();
     let attempt = |nodes: &mut Nodes| {
-        if args.follow {
-            nodes.discover()?;
-        }
+        nodes.discover()?;
+        let mut node = nodes.connect()?;
 
         // The files stay open after the directory has been removed.
         let dir = temp_dir(args.temp_dir.as_deref(), "import")?;
-        let Download { mut snapshots, mut spools, mut positions } = Download::default();
-        for (number, part) in nodes.connect()?.parts()?.iter().enumerate() {
+        let Download { mut snapshots, mut spools, mut origin } = Download::default();
+        for (number, part) in node.parts()?.iter().enumerate() {
             let path = dir.path().join(format!("{number}.rdb"));
             let link =
-                part.download(&path, copied, &progress_bar(args.json)).map_err(
-                    |error| match error {
+                part.download(&path, positions, &progress_bar(args.json)).map_err(|error| {
+                    match error {
                         // Another node takes over the slots of one that has failed.
                         Error::Connection { .. } if !part.slots.is_empty() => {
                             Error::Resync { reason: error.to_string() }
                         }
                         error => error,
-                    },
-                )?;
-            positions.update(&link.id);
+                    }
+                })?;
+            if part.is_strandline {
+                origin.positions.update(&link.id);
+            } else {
+                // After a failover, the second id is that of the former primary.
+                let ids =
+                    ["run_id", "master_replid", "master_replid2"].map(|name| node.field(name));
+                let ids =
+                    ids.into_iter().flatten().filter(|id| id.bytes().any(|byte| byte != b'0'));
+                origin.ids = ids.chain([link.id.as_str()]).map(str::to_owned).collect();
+            }
 
             // The source drops a replica that does not read, so its changes are spooled from now on.
             if args.follow {
@@ -315,18 +341,21 @@ fn download(args: &Options, nodes: &mut Nodes, copied: Option<&Positions>) -> Re
             snapshots.push(Snapshot::open(&path, "the snapshot")?);
         }
 
-        if !positions.continues(copied) {
+        if copied.is_some_and(|copied| !origin.continues(copied)) {
             let source = nodes.current();
-            return Err(refused(format!("{source} has none of the copied groups; {COPY_IS_KEPT}")));
+            return Err(refused(format!(
+                "{source} is not the source of the keys that were copied, or has restarted \
+                 without its history; {COPY_IS_KEPT}, and to start again, empty the destination"
+            )));
         }
-        Ok(Download { snapshots, spools, positions })
+        Ok(Download { snapshots, spools, origin })
     };
 
     for _ in 1..DOWNLOADS_MAX {
         match attempt(nodes) {
             Err(error) if nodes.fail_over(&error) => {}
             // The only node may be restarting.
-            Err(Error::Connection { .. }) if has_copy => {}
+            Err(Error::Connection { .. }) if copied.is_some() => {}
             result => return result,
         }
         if !nodes.has_met_stranger() {
@@ -337,26 +366,45 @@ fn download(args: &Options, nodes: &mut Nodes, copied: Option<&Positions>) -> Re
     attempt(nodes)
 }
 
-/// Checks, copies and compares snapshots.
-pub(crate) fn copy(
+/// Checks, copies and compares the snapshot of a backup.
+pub(crate) fn copy_snapshot(
     args: &Options,
-    snapshots: &[Snapshot],
+    snapshot: Snapshot,
     destination: &mut Destination,
 ) -> Result<Report> {
-    let mut report = begin(args, snapshots, destination)?;
-    for snapshot in snapshots {
-        load(args, snapshot, destination, &mut report, |_| true)?;
-    }
+    copy(args, Origin::default(), &[snapshot], &mut Progress::default(), destination)
+}
+
+/// Checks, copies and compares snapshots.
+fn copy(
+    args: &Options,
+    origin: Origin,
+    snapshots: &[Snapshot],
+    progress: &mut Progress,
+    destination: &mut Destination,
+) -> Result<Report> {
+    let mut report = begin(args, origin, snapshots, progress, destination)?;
+    load(args, snapshots, destination, &mut report, |_| true)?;
     if !args.no_compare {
         report.comparison = Some(compare::with_snapshot(args, snapshots, destination)?);
     }
     Ok(report)
 }
 
-/// Checks snapshots, and copies their function libraries.
-fn begin(args: &Options, snapshots: &[Snapshot], destination: &mut Destination) -> Result<Report> {
+/// Checks snapshots, prepares the destination for them, and copies their function libraries.
+fn begin(
+    args: &Options,
+    origin: Origin,
+    snapshots: &[Snapshot],
+    progress: &mut Progress,
+    destination: &mut Destination,
+) -> Result<Report> {
     let libraries = snapshots.iter().map(|snapshot| check(args, snapshot, destination));
-    load_libraries(&libraries.collect::<Result<Vec<_>>>()?.concat(), destination)
+    let libraries = libraries.collect::<Result<Vec<_>>>()?.concat();
+
+    let positions = origin.positions.clone();
+    let is_repeated = progress.begin(args, origin, snapshots, destination)?;
+    Ok(Report { positions, is_repeated, ..load_libraries(&libraries, destination)? })
 }
 
 /// The libraries come first, so that no key has been written if the destination refuses one.
@@ -366,48 +414,6 @@ fn load_libraries(libraries: &[Vec<u8>], destination: &mut Destination) -> Resul
         destination.write_everywhere(&command(&[b"FUNCTION", b"RESTORE", &payload, b"REPLACE"]))?;
     }
     Ok(Report { functions: libraries.len(), ..Report::default() })
-}
-
-/// Copies the wanted keys of a snapshot that has been checked. Returns the database in which the
-/// replication stream starts.
-fn load(
-    args: &Options,
-    snapshot: &Snapshot,
-    destination: &mut Destination,
-    report: &mut Report,
-    is_wanted: impl Fn(&Record<'_>) -> bool,
-) -> Result<u64> {
-    let file = snapshot.read("copying", args, |mut record| {
-        if !is_wanted(&record) {
-            return Ok(());
-        }
-        if args.postpones {
-            let postpone = |expire_ms| expiry::postpone(&record.key, expire_ms);
-            record.expire_ms = record.expire_ms.map(postpone).transpose()?;
-        }
-        if record.expire_ms.is_some_and(expiry::has_passed) {
-            report.expired += 1;
-            if args.follow && !args.merge {
-                // An earlier copy can have the key with a later time.
-                destination.select(record.database)?;
-                destination.write(command(&[b"DEL", &record.key]), 0)?;
-            }
-            return Ok(());
-        }
-        if let Some(feature) = record.unsupported {
-            print_error(format_args!("skipped key {}, which has {feature}", quote(&record.key)));
-            report.unsupported += 1;
-            return Ok(());
-        }
-        report.keys += 1;
-
-        let payload = if args.postpones { expiry::postpone_fields(&record)? } else { None };
-        report.has_postponed_fields |= payload.is_some();
-        let value = payload.as_deref().and_then(Value::from_payload).unwrap_or(record.value);
-        keys::write(&Record { value, ..record }, destination)
-    })?;
-    destination.flush()?;
-    Ok(file.stream_database())
 }
 
 /// Checks that the destination can hold every key of a snapshot. Returns its function libraries.
@@ -471,17 +477,29 @@ impl Snapshot {
     }
 
     /// Passes every key to `each`, with a progress bar.
-    pub(crate) fn read(
-        &self,
+    pub(crate) fn read<'a>(
+        &'a self,
         activity: &'static str,
         args: &Options,
-        mut each: impl FnMut(Record<'_>) -> Result<()>,
-    ) -> Result<File<'_>> {
+        mut each: impl FnMut(Record<'a>) -> Result<()>,
+    ) -> Result<File<'a>> {
+        self.read_with_places(activity, args, |record, _, _| each(record))
+    }
+
+    /// Like [`read`](Self::read), and also passes a reader that starts at the key, and the offset
+    /// after the key.
+    fn read_with_places<'a>(
+        &'a self,
+        activity: &'static str,
+        args: &Options,
+        mut each: impl FnMut(Record<'a>, File<'a>, usize) -> Result<()>,
+    ) -> Result<File<'a>> {
         let invalid = |error: FileError| refused(format!("cannot import {}: {error}", self.name));
         let bar = progress_bar(args.json).with_message(activity);
         bar.set_length(self.bytes.len() as u64);
         let mut file = File::open(&self.bytes).map_err(invalid)?;
         loop {
+            let start = file.fork();
             let record = match file.next_record() {
                 // In an append-only file, commands follow.
                 Ok(None) | Err(FileError::Trailing) => break,
@@ -489,7 +507,7 @@ impl Snapshot {
                 Err(error) => return Err(invalid(error)),
             };
             interrupt::check()?;
-            each(record)?;
+            each(record, start, file.offset())?;
             bar.set_position(file.offset() as u64);
         }
         bar.finish_and_clear();
@@ -511,15 +529,19 @@ fn now_ms() -> i64 {
     i64::try_from(clock::now_ms()).unwrap_or(i64::MAX)
 }
 
-/// Prints the report, and returns whether no difference was found.
-pub(crate) fn print(report: &Report, verb: &str, is_json: bool) -> bool {
+/// Prints the report, and returns whether no difference was found. `how` tells how to select a
+/// named database.
+pub(crate) fn print(report: &Report, verb: &str, how: &str, is_json: bool) -> bool {
     let is_equal = report.comparison.as_ref().is_none_or(Comparison::has_passed);
     if is_json {
         outln!("{}", serde_json::json!(report));
         return is_equal;
     }
-    let Report { keys, expired, unsupported, functions, changes, comparison, .. } = report;
+    let Report { keys, kept, expired, unsupported, functions, changes, comparison, .. } = report;
     outln!("{verb} {keys} keys and {changes} later changes; skipped {expired} expired keys");
+    if *kept > 0 {
+        outln!("{kept} of the keys were there from an earlier attempt");
+    }
     if *unsupported > 0 {
         outln!("skipped {unsupported} keys that use unsupported features");
     }
@@ -527,5 +549,6 @@ pub(crate) fn print(report: &Report, verb: &str, is_json: bool) -> bool {
         outln!("{verb} {functions} function libraries");
     }
     comparison.iter().for_each(|comparison| outln!("{comparison}"));
+    databases::print_others(&report.other_databases, how);
     is_equal
 }

@@ -3,8 +3,9 @@
 //! After `PSYNC` the source sends a snapshot and then every write command. A thread copies those
 //! commands to the [`Spool`], acknowledges the applied offset once a second, and continues with a
 //! partial resynchronization if the connection breaks. Strandline has no partial
-//! resynchronization, and its stream ends with [`Error::Resync`] instead. The new snapshot can
-//! come from any of its [`Nodes`] that has the [`Positions`] of the copy.
+//! resynchronization, and its stream ends with [`Error::Resync`] instead, as does one that
+//! Redis cannot continue. The new snapshot can come from any of the [`Nodes`] of a Strandline that
+//! has the [`Positions`] of the copy.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
@@ -137,6 +138,12 @@ impl Endpoint {
         Endpoint { address: address.into(), options: self.options.clone() }
     }
 
+    /// Returns the named database that the login selects, as `USER@DATABASE` does.
+    pub(super) fn database(&self) -> Option<String> {
+        let user = String::from_utf8_lossy(self.options.login.as_ref()?.user.as_ref()?);
+        user.rsplit_once('@').map(|(_, database)| database.to_owned())
+    }
+
     /// Opens an ordinary client connection.
     pub(super) fn connect(&self) -> Result<Connection> {
         access::connect(&self.address, &self.options)
@@ -260,16 +267,15 @@ impl Nodes {
         }
     }
 
-    /// Returns the first node that answers.
-    pub(super) fn reachable(&mut self) -> Result<&Endpoint> {
+    /// Connects to the first node that answers.
+    pub(super) fn reachable(&mut self) -> Result<Destination> {
         for _ in 1..self.endpoints.len() {
             match self.connect() {
-                Ok(_) => break,
                 Err(error) if self.fail_over(&error) => {}
-                Err(error) => return Err(error),
+                result => return result,
             }
         }
-        Ok(self.current())
+        self.connect()
     }
 }
 
@@ -434,11 +440,12 @@ impl Link {
         }
         let (stream, line) = attempt?;
         let Some(id) = line.strip_prefix("+CONTINUE").map(str::trim) else {
-            return Err(refused(format!(
-                "the connection to {} broke and cannot be continued; raise its repl-backlog-size, \
-                 empty the destination and start again",
+            let reason = format!(
+                "the connection to {} broke and cannot be continued, because it has restarted or \
+                 its repl-backlog-size is too small",
                 self.source
-            )));
+            );
+            return Err(Error::Resync { reason });
         };
         if !id.is_empty() {
             self.id = id.to_owned();

@@ -40,7 +40,7 @@ pub(super) fn translate(command: Command) -> Result<Vec<Command>> {
     translated.ok_or_else(|| {
         refused(format!(
             "the source has run {} on key {key}, which is not supported in that form; the import \
-             is incomplete, so stop using that command, empty the destination and start again",
+             is incomplete, so stop using that command and start again",
             name.escape_ascii()
         ))
     })

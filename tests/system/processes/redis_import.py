@@ -6,9 +6,11 @@ The contents are compared twice: by the import itself, and here with ordinary re
 commands are used too. With --nodes 3, the destination is sharded.
 """
 
+import contextlib
 import json
 import os
 import random
+import re
 import shutil
 import signal
 import subprocess
@@ -213,6 +215,54 @@ def merge_primary(run):
         redis.wait()
 
 
+def calls(client, *names):
+    stats = client.ask("INFO", "commandstats").decode()
+    return sum(int(count) for name in names for count in re.findall(rf"cmdstat_{name}:calls=(\d+)", stats))
+
+
+def resume_and_switch(run, port):
+    """Kills an import, resumes it, and makes it lose its stream. Its switch must then read only a few keys."""
+    source, server = wait_for("the source", lambda: Client(("127.0.0.1", port))), run.serve("resumed")
+    destination, time_ms = server.connect(), 4102444800000
+    source.ask_all([("SET", f"key:{n}", n, "PXAT", time_ms) for n in range(600)])
+
+    def start():
+        process = run.spawn("import", f"redis://127.0.0.1:{port}", "--node", address(server), "--follow",
+                            "--temp-dir", run.directory)
+        processes.callback(process.kill)
+        return following(process)
+
+    def following(process):
+        assert any(line.startswith("following") for line in process.stderr)
+        return process
+
+    with contextlib.ExitStack() as processes:
+        start().kill()
+        source.ask_all([("DEL", "key:0"), ("SET", "key:1", "new")])
+        process = start()
+
+        # Another replication id makes the source refuse to continue the stream.
+        source.ask_all([("MULTI",), ("CLIENT", "KILL", "TYPE", "slave"), ("REPLICAOF", "127.0.0.1", 1),
+                        ("REPLICAOF", "NO", "ONE"), ("REPLICAOF", "127.0.0.1", 1), ("REPLICAOF", "NO", "ONE"),
+                        ("DEL", "key:2"), ("EXEC",)])
+        following(process)
+
+        # The time of this key is restored ahead of the switch, and is postponed again when it comes near.
+        soon_ms = int(time.time() * 1000) + 123_000
+        source.ask_all([("PEXPIREAT", "key:3", soon_ms), ("RENAME", "key:4", "renamed"), ("INCR", "counter")])
+        wait_for("the changes", lambda: destination.ask("EXISTS", "counter") and time.time() > soon_ms / 1000 - 120)
+        wait_for("a postponed time", lambda: destination.ask("PEXPIRETIME", "key:3") > time_ms)
+
+        reads = calls(destination, "scan", "dump", "pexpiretime")
+        process.send_signal(signal.SIGINT)
+        output, errors = process.communicate()
+    assert process.returncode == 0 and json.loads(output)["kept"] == 598, output + errors
+    assert calls(destination, "scan", "dump", "pexpiretime") - reads < 50
+    assert sorted(destination.ask("KEYS", "*")) == sorted(source.ask("KEYS", "*"))
+    assert [destination.ask("PEXPIRETIME", key) for key in ("key:3", "renamed", "key:5")] == [soon_ms, time_ms, time_ms]
+    source.ask("FLUSHALL")
+
+
 def work(parsed, directory):
     if not shutil.which(parsed.source):
         harness.skip(f"{parsed.source} is not installed")
@@ -222,6 +272,7 @@ def work(parsed, directory):
     redis = subprocess.Popen(command, stdout=subprocess.DEVNULL)
     try:
         merge_primary(run)
+        resume_and_switch(run, port)
         return scenario(run, port)
     finally:
         redis.kill()

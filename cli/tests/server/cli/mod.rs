@@ -4,6 +4,7 @@ mod bench;
 mod error_advice;
 mod export;
 mod fuzz;
+mod import;
 mod output;
 mod repair;
 

@@ -179,6 +179,12 @@ impl<'a> File<'a> {
         self.bytes.len() - self.input.len()
     }
 
+    /// Returns a second reader at the same position, without the libraries that have been read.
+    pub fn fork(&self) -> Self {
+        let input = Input::new(&self.bytes[self.offset()..]);
+        Self { input, libraries: Vec::new(), ..*self }
+    }
+
     /// The database that is selected where the replication stream continues this snapshot.
     pub fn stream_database(&self) -> u64 {
         self.stream_database
