@@ -670,8 +670,11 @@ impl Connection {
         }
 
         // Everything else that touches data joins the batch, and `commit_batch` gets its reply.
-        self.count_call(id);
-        if path != Path::Exec {
+        let is_wrapper = self.state.is_proxied && command.name == "inslot";
+        if !is_wrapper {
+            self.count_call(id);
+        }
+        if path != Path::Exec && !is_wrapper {
             self.show_to_monitors(self.input.args());
         }
         match path {
@@ -695,7 +698,7 @@ impl Connection {
                 Step::CommitFirst
             } else if is_http {
                 Step::Next { next: Next::Close, is_muted: true }
-            } else if args.is(0, "isnode") {
+            } else if args.is(0, "isnode") && !self.state.is_in_transaction() {
                 let is_meant = admission::is_node(&self.server, args) && !self.state.is_sentinel;
                 self.respond(|reply| reply.integer(is_meant.into()))
             } else if !self.state.login.is_authenticated() {

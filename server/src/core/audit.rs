@@ -59,7 +59,7 @@ fn logged_words(command: &Command, args: Args<'_>) -> Option<Vec<usize>> {
         }
         "database" => is_one_of(&["create", "drop", "nodes", "balance"]),
         "member" => {
-            is_one_of(&["add", "remove", "move", "cancel", "transfer"])
+            is_one_of(&["remove", "keep", "set", "move", "cancel", "transfer"])
                 || is_one_of(&["mode", "recover"]) && args.len() > 2
         }
         "script" => is_one_of(&["flush"]),

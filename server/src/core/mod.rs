@@ -556,9 +556,10 @@ impl Core {
         {
             return;
         }
-        let client = match sender {
-            Sender::Client(id) | Sender::Waiter(Some(id)) => self.clients.sender(id),
-            Sender::Peer | Sender::Script | Sender::Waiter(None) => None,
+        let (client, origin) = match sender {
+            Sender::Client(id) | Sender::Waiter(None, id) => (self.clients.sender(id), None),
+            Sender::Peer(node, id) | Sender::Waiter(Some(node), id) => (None, Some((node, id))),
+            Sender::Script => (None, None),
         };
         let address = client.as_ref().map(|client| client.address.to_string());
         let command = SlowCommand {
@@ -568,9 +569,13 @@ impl Core {
             arguments: SlowLog::keep(args.from(0)),
             address: address.unwrap_or_else(|| "?:0".into()),
             name: client.map(|client| client.identity().name.clone()).unwrap_or_default(),
+            origin,
         };
         self.stats.slow_commands.fetch_add(1, Ordering::Relaxed);
         self.stats.slow().push(command, self.live.slow_len_max.load(Ordering::Relaxed));
+        if origin.is_some() {
+            self.peers.name_slow_clients();
+        }
     }
 
     /// Returns the error that the client gets for a failed command. A read error is logged too.

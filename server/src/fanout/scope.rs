@@ -72,6 +72,7 @@ const SCOPES: &[(&[&str], &[&str], Scope)] = &[
     (&["debug"], &["protocol", "quicklist-packed-threshold", "sleep"], Connection),
     (&["debug"], &[], ONE_NODE),
     (&["member"], &["init", "recover", "transfer"], ONE_NODE),
+    (&["member"], &["list"], Refused("shows only what one node knows, unlike STATUS")),
     (&["member"], &[], AnyNode),
     (&["shutdown"], &[], Refused("would stop whichever node gets it")),
     (&["replicaof", "slaveof", "failover"], &[], CHANGES_ROLE),

@@ -23,7 +23,7 @@ const STALLED_MS: u64 = 3000;
 pub struct Sample {
     /// The Unix time at the end of the second.
     pub time_s: u64,
-    /// Executed commands.
+    /// Commands, without those that another node has forwarded, so that the nodes' rates add up.
     pub commands_per_s: u64,
     /// Commands rejected by a rate limit or because of overload.
     pub throttled_per_s: u64,
@@ -76,7 +76,7 @@ impl Totals {
         let mut totals = Totals {
             time_s: clock::now_ms() / 1000,
             steady_ms: clock::steady_us() / 1000,
-            commands: core.stats.calls(),
+            commands: core.stats.own_calls(),
             throttled: counters.limited.load(Relaxed) + counters.shed.load(Relaxed),
             latency: overload.latency.load(),
             ..Totals::default()
@@ -150,6 +150,14 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_forwarded_command_counts_only_on_the_node_of_its_client() {
+        let core = crate::fixture::core("");
+        (0..3).for_each(|_| core.stats.count_call(0));
+        core.stats.count_forwarded(0);
+        assert_eq!(Totals::of(&core, &Overload::default()).commands, 2);
+    }
 
     #[test]
     fn a_log_that_makes_no_progress_is_a_slow_disk_until_it_moves() {

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use strandline_engine::{LevelStats, Stats, ThrottleCause};
 use strandline_node::{NodeId, clock};
-use strandline_redis::clients::Topic;
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::resp::{Args, Reply};
 use strandline_wal::Space;
@@ -243,14 +242,8 @@ fn stats(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fm
         write!(out, "{name}:{value}\r\n")?;
     }
     write!(out, "evicted_keys:0\r\n")?;
-    let tracked = core.broker.tracking().counts();
-    write!(out, "tracking_total_keys:{}\r\n", tracked.keys)?;
-    write!(out, "tracking_total_items:{}\r\n", tracked.items)?;
-    write!(out, "tracking_total_prefixes:{}\r\n", tracked.prefixes)?;
     monitor.replicaof.write_stats(&core.stats, out)?;
-    let [channels, patterns, shards] = Topic::ALL.map(|topic| core.broker.name_count(topic));
-    write!(out, "pubsub_channels:{channels}\r\npubsub_patterns:{patterns}\r\n")?;
-    write!(out, "pubsubshard_channels:{shards}\r\nlatest_fork_usec:0\r\n")
+    write!(out, "latest_fork_usec:0\r\n")
 }
 
 /// Writes the user and system CPU time in seconds.

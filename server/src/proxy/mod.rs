@@ -104,6 +104,11 @@ impl Proxy {
         }
     }
 
+    /// Returns whether a command that the proxy executes is sent to one group after another.
+    pub fn visits_groups(&self, command: &Command, is_sharded: bool) -> bool {
+        is_sharded && !self.in_transaction() && Gather::of(command).is_some()
+    }
+
     /// Returns whether the next command can bypass the proxy if this node can execute it.
     pub fn may_be_bypassed(&self) -> bool {
         !(self.in_transaction() || self.has_batch() && self.is_needed)

@@ -57,10 +57,10 @@ impl Host for ServerHost {
     fn record(&self, executed: &Executed<'_>) {
         let Some(server) = self.server.upgrade() else { return };
         // The connection of a local client has counted the call.
-        if matches!(executed.sender, Sender::Peer | Sender::Script) {
+        if matches!(executed.sender, Sender::Peer(..) | Sender::Script) {
             server.stats.count_call(executed.place);
         }
-        if executed.sender == Sender::Peer {
+        if matches!(executed.sender, Sender::Peer(..)) {
             server.stats.count_forwarded(executed.place);
         }
         server.record(executed);

@@ -20,8 +20,10 @@ const SCENARIOS: &[fn(&Balancer)] = &[
     a_pause_holds_back_reads,
     a_monitor_sees_each_command_once,
     slow_commands_are_merged,
+    a_slow_write_names_its_client,
     denials_are_merged,
     figures_are_added_up,
+    a_request_of_peers_is_no_command_of_a_transaction,
 ];
 
 const INCREMENT: &str = "\"return redis.call('incr', KEYS[1])\"";
@@ -120,6 +122,17 @@ fn slow_commands_are_merged(balancer: &Balancer) {
     balancer.check(&[("slowlog reset", "OK"), ("slowlog len", "0")]);
 }
 
+fn a_slow_write_names_its_client(balancer: &Balancer) {
+    balancer.check(&[("config set slowlog-log-slower-than 0", "OK")]);
+    for number in 0..3 {
+        let mut client = balancer.client();
+        client.run(&[&format!("client setname writer-{number}"), "set a slow"]);
+        let address = client.0.get_ref().local_addr().unwrap();
+        client.await_word("slowlog get 20", &format!("set a slow {address} writer-{number}"));
+    }
+    balancer.check(&[("config set slowlog-log-slower-than -1", "OK"), ("slowlog reset", "OK")]);
+}
+
 fn denials_are_merged(balancer: &Balancer) {
     (0..3).for_each(|_| balancer.check(&[("auth nobody wrong", "-WRONGPASS")]));
     let log = balancer.ask("acl log");
@@ -132,16 +145,28 @@ fn figures_are_added_up(balancer: &Balancer) {
         balancer.check(&[("hincrby counted field 1", count)]);
     }
 
+    let _subscribers = ["a*", "b*", "c*"].map(|pattern| {
+        let mut client = balancer.client();
+        client.run(&[&format!("psubscribe {pattern}")]);
+        client
+    });
+
     let mut run_ids = BTreeSet::new();
     for _ in 0..3 {
         let mut client = balancer.client();
         let info = client.ask("info all");
         assert_has(info.clone(), "cmdstat_hincrby:calls=3,");
+        assert_has(info.clone(), "pubsub_patterns:3\r");
         assert_has(info.clone(), "errorstat_WRONGPASS:count=3\r");
         run_ids.insert(info.lines().find(|line| line.starts_with("run_id")).unwrap().to_owned());
         assert_has(client.ask("latency histogram hincrby"), "hincrby calls 3 ");
     }
     assert_eq!(run_ids.len(), 1);
+}
+
+fn a_request_of_peers_is_no_command_of_a_transaction(balancer: &Balancer) {
+    let cases = [("multi", "OK"), ("isnode 1 1", "-ERR unknown command"), ("exec", "-EXECABORT")];
+    balancer.client().check(&cases);
 }
 
 /// Runs the comparison and the scenarios against the forward ports of an empty cluster.
@@ -160,7 +185,14 @@ fn behaves_like_redis(balancer: &Balancer, is_sharded: bool) {
     SCENARIOS.iter().for_each(|scenario| scenario(balancer));
 
     balancer.check(&[("save", "OK"), ("backup status 1", "-ERR")]);
-    for line in ["shutdown", "failover", "replicaof no one", "member transfer", "debug digest"] {
+    for line in [
+        "shutdown",
+        "failover",
+        "replicaof no one",
+        "member transfer",
+        "member list",
+        "debug digest",
+    ] {
         balancer.check(&[(line, "-ERR the forward port stands for the whole cluster")]);
     }
 }

@@ -102,7 +102,8 @@ fn a_password_locks_all_nodes(front: &Fronted) {
 
     // A tool may write back what it has read.
     let setting = admin.ask("config get requirepass");
-    admin.check(&[(&format!("config set {setting}"), "OK")]);
+    let restore = format!("config set {setting}");
+    admin.check(&[(&restore, "OK"), ("config set requirepass other", "OK"), (&restore, "OK")]);
     front.check_all(&[
         ("get key", "-NOAUTH"),
         ("auth old", "-WRONGPASS"),
@@ -127,7 +128,18 @@ fn a_node_that_was_down_does_not_serve_without_the_password(front: &mut Fronted)
     front.cluster.restart(1);
     let mut impatient = front.cluster.client(1);
     impatient.check(&[("config set write-timeout-ms 1", "OK")]);
-    assert_has(impatient.ask("get key"), "may be out of date");
+    for line in [
+        "get key",
+        "backup create stolen",
+        "config set hz 10 backup-to stolen",
+        "member remove 3",
+        "member set groups-per-node 2",
+        "monitor",
+    ] {
+        assert_has(impatient.ask(line), "may be out of date");
+    }
+    assert_has(front.client(1).ask("slowlog get"), "may be out of date");
+    assert_has(impatient.ask("status"), "summary");
     impatient.check(&[("config set write-timeout-ms 20000", "OK")]);
 
     let mut waiting = [front.client(1), front.cluster.client(1)].map(|mut client| {

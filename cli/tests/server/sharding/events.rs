@@ -1,13 +1,14 @@
 //! Keyspace events and messages on `forward-port`. The keys `b`, `c` and `a` belong to the first,
 //! second and third node. The fourth has no replica.
 
+use std::fs;
 use std::io::ErrorKind;
 
 use rustix::process::Signal;
 
 use crate::common::client::{Client, encode};
 use crate::common::node::Node;
-use crate::common::process::own_port;
+use crate::common::process::{await_true, own_port};
 
 struct Shards {
     nodes: [Node; 4],
@@ -127,6 +128,34 @@ fn a_burst_reaches_every_subscriber(shards: &Shards, database: &str, kind: &str)
     }
 }
 
+/// The first node gives up its replica of `jobs`, and the fourth gets one.
+fn a_replica_moves_and_its_subscribers_get_everything_once(shards: &Shards) {
+    let mut subscribers = shards.subscribers("jobs", "psubscribe *");
+    let mut writer = shards.client(1);
+    writer.check(&[("select jobs", "OK")]);
+
+    let replicas = || fs::read_dir(shards.nodes[0].dir.0.join("groups")).unwrap().count();
+    let before = replicas();
+    shards.nodes[0].client().await_answer("database nodes jobs 2 3 4", "OK");
+
+    let mut count = 0;
+    await_true("the end of the move", || {
+        let has_moved = replicas() < before;
+        writer.check(&[(&format!("set {count} 1"), "OK")]);
+        assert!(writer.ask(&format!("publish news {count}")).parse::<u64>().is_ok());
+        count += 1;
+        has_moved
+    });
+    for number in 0..count {
+        for subscriber in &mut subscribers {
+            subscriber.receives(&[
+                &format!("pmessage * __keyevent@0__:set {number}"),
+                &format!("pmessage * news {number}"),
+            ]);
+        }
+    }
+}
+
 fn a_frozen_node_ends_only_the_subscriptions_that_depend_on_it(shards: &Shards) {
     let [mut near, mut far] = shards.subscribers("default", "subscribe __keyevent@0__:set");
     shards.nodes[2].signal(Signal::STOP);
@@ -148,5 +177,6 @@ fn subscribers_on_any_forward_port_hear_of_the_whole_cluster() {
 
     shards.nodes[0].client().await_answer("database create jobs nodes 1 2 3", "OK");
     a_burst_reaches_every_subscriber(&shards, "jobs", "");
+    a_replica_moves_and_its_subscribers_get_everything_once(&shards);
     a_frozen_node_ends_only_the_subscriptions_that_depend_on_it(&shards);
 }

@@ -26,6 +26,7 @@ const EVENT: u8 = 0;
 const MESSAGE: u8 = 1;
 const OPENED: u8 = 2;
 const SLOTS: u8 = 3;
+const MARK: u8 = 4;
 
 /// One element of a feed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +49,9 @@ pub enum Notice<'a> {
         /// The slots for which it executes commands.
         open: SlotSet,
     },
+    /// The place at which a follower changes to the feed with this token. It is the same place in
+    /// the feeds of all replicas.
+    Mark(u64),
 }
 
 impl<'a> Notice<'a> {
@@ -73,6 +77,10 @@ impl<'a> Notice<'a> {
                 out.push(SLOTS);
                 push_varint(out, *sealed);
                 push_sized(out, &postcard::to_stdvec(open).expect("slots are plain data"));
+            }
+            Self::Mark(token) => {
+                out.push(MARK);
+                push_varint(out, *token);
             }
         }
     }
@@ -103,12 +111,13 @@ impl<'a> Notice<'a> {
                 sealed: take_varint(bytes)?,
                 open: postcard::from_bytes(take_sized(bytes)?).ok()?,
             },
+            MARK => Self::Mark(take_varint(bytes)?),
             _ => return None,
         })
     }
 }
 
-/// A notice about slots, with the numbers of the events and of the messages that precede it.
+/// A notice about slots or a mark, with the numbers of the events and messages that precede it.
 #[derive(Debug)]
 pub(crate) struct SlotNotice {
     pub(crate) events: usize,
@@ -259,7 +268,7 @@ impl FeedQueues {
         let is_wanted = |notice: &Notice<'_>| match notice {
             Notice::Event(event) => flags.includes(event.class),
             Notice::Message(topic, ..) => !is_sharded || *topic == Topic::Shard,
-            Notice::Opened { .. } | Notice::Slots { .. } => true,
+            Notice::Opened { .. } | Notice::Slots { .. } | Notice::Mark(_) => true,
         };
 
         let mut batch = Vec::new();
@@ -304,7 +313,10 @@ mod tests {
             payload: b"m".to_vec(),
         });
         let opened = Notice::Opened { source: 3, id: 4 };
-        let slots = [SlotNotice { events: 1, messages: 0, notice: opened.clone() }];
+        let slots = [
+            SlotNotice { events: 1, messages: 0, notice: opened.clone() },
+            SlotNotice { events: 2, messages: 2, notice: Notice::Mark(7) },
+        ];
 
         let feeds = FeedQueues::default();
         let first = Notice::Slots { sealed: 9, open: SlotSet::range(1..=2) };
@@ -319,10 +331,10 @@ mod tests {
         let (_, all) = read(0).unwrap();
         let event = Notice::Event(events.iter().next().unwrap());
         let message = Notice::Message(Topic::Shard, b"c", b"m");
-        assert_eq!(Notice::decode(&all).unwrap(), [first, event, opened, message]);
+        assert_eq!(Notice::decode(&all).unwrap(), [first, event, opened, message, Notice::Mark(7)]);
         assert_eq!(Notice::decode(&all[..all.len() - 1]), None);
 
-        let expected = b"\0\x01\x02\x03set\x01a\x02\x03\x04\x01\x02\x01c\x01m";
+        let expected = b"\0\x01\x02\x03set\x01a\x02\x03\x04\x01\x02\x01c\x01m\x04\x07";
         assert_eq!(read(1), Some((2, expected.to_vec())));
         assert_eq!(read(0), None);
         feeds.end();

@@ -22,7 +22,7 @@ const OVERHEAD: usize = 64;
 pub(super) struct Broadcasts {
     /// The last round whose messages were delivered.
     pub(super) delivered: u64,
-    /// The last installed round that has messages.
+    /// The last installed round that has messages or a mark.
     pub(super) last_logged: u64,
     queue: VecDeque<(u64, Vec<u8>)>,
     len: usize,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_engine::Read;
+use strandline_replication::group::NodeId;
 
 use super::reply_with_error;
 use crate::acl::User;
@@ -134,13 +135,13 @@ pub(super) fn has_user(host: &dyn Host, id: &[u8]) -> bool {
 pub enum Sender {
     /// The client of this node with this id.
     Client(u64),
-    /// A client of another node.
-    Peer,
+    /// The client of another node with this id.
+    Peer(NodeId, u64),
     /// A script.
     Script,
-    /// A blocked client that is served, with its id if it is a client of this node. Its call was
-    /// counted when it blocked.
-    Waiter(Option<u64>),
+    /// A blocked client that is served, with its node if that is another one, and its id. Its call
+    /// was counted when it blocked.
+    Waiter(Option<NodeId>, u64),
 }
 
 /// One execution of a command.

@@ -312,6 +312,17 @@ impl Pending {
             self.slot_notices.push(SlotNotice { events, messages: self.messages.len(), notice });
         }
     }
+
+    /// Puts a mark after the round `number`, which has been installed. The same messages must
+    /// precede it on every replica, so earlier broadcasts are taken now, or else dropped.
+    fn note_mark(&mut self, token: u64, number: u64, broadcasts: &mut Broadcasts) {
+        let events = self.events.iter().len();
+        broadcasts.take(number - 1, events, &mut self.messages);
+        broadcasts.last_logged = number;
+
+        let notice = Notice::Mark(token);
+        self.slot_notices.push(SlotNotice { events, messages: self.messages.len(), notice });
+    }
 }
 
 /// Installs the rounds of a [`RedisExecutor`].
@@ -437,6 +448,7 @@ impl Machine for RedisMachine {
         let first_event = self.pending.events.iter().len();
         let first_message = self.pending.messages.len();
         let mut old_ledger = None;
+        let mut marks = Vec::new();
         let mut put_rows = 0;
         for change in round {
             match change? {
@@ -481,6 +493,7 @@ impl Machine for RedisMachine {
                     lock(&self.shared.sessions.0).replay_close(session);
                 }
                 Change::Growth => {}
+                Change::Mark(token) => marks.push(token),
                 Change::Writer(token, start, end) => {
                     self.pending.writers.push((token, first_event + start..first_event + end));
                 }
@@ -512,6 +525,9 @@ impl Machine for RedisMachine {
         }
         if let Some((before, after)) = old_ledger.zip(self.counters.shard.as_ref()) {
             self.pending.note_slots(&before, &after.ledger, (first_event, first_message));
+        }
+        for token in marks {
+            self.pending.note_mark(token, number, &mut lock(&self.shared.broadcasts));
         }
         self.shared.tally.count_writes(put_rows, entry.command.len());
         if let Some(bytes) = databases {

@@ -43,8 +43,8 @@ pub use host::{Calls, Executed, Host, Sender};
 use machine::{Counters, Shared};
 use protocol::Step;
 pub use protocol::{
-    OPCODE_COMMAND, OPCODE_RELEASE, OPCODE_TRANSACTION, OPCODE_WATCH, REPORTS_WRITTEN, Stop,
-    Transaction, commands, take_written,
+    OPCODE_COMMAND, OPCODE_MARK, OPCODE_RELEASE, OPCODE_TRANSACTION, OPCODE_WATCH, REPORTS_WRITTEN,
+    Stop, Transaction, commands, take_written,
 };
 use receipts::Attempt;
 pub use slots::run_without_rows;
@@ -215,7 +215,8 @@ impl<'a> Request<'a> {
     }
 
     fn sender(&self) -> Sender {
-        self.origin.map_or(Sender::Client(self.envelope.client), |_| Sender::Peer)
+        let client = self.envelope.client;
+        self.origin.map_or(Sender::Client(client), |node| Sender::Peer(node, client))
     }
 }
 
@@ -527,6 +528,11 @@ impl RedisExecutor {
             OPCODE_RELEASE => {
                 self.end_watch(ticket);
                 reply.integer(self.blocked.cancel(ticket).into());
+            }
+            OPCODE_MARK => {
+                self.draft.effects.log(Change::Mark(ticket));
+                self.draft.changes += 1;
+                reply.ok();
             }
             expiry::OPCODE_EXPIRE_RECEIPTS => {
                 let extent = expiry::receipts_extent(args).ok_or_else(malformed_request)?;
@@ -936,7 +942,7 @@ impl RedisExecutor {
         host.record(&Executed {
             place: table::index_of(args.at(0)).expect("the command was found before"),
             args,
-            sender: Sender::Waiter(waiter.origin.is_none().then_some(waiter.client)),
+            sender: Sender::Waiter(waiter.origin, waiter.client),
             elapsed: host.elapsed().saturating_sub(began),
             lookups: Default::default(),
             error: error.as_ref(),

@@ -6,6 +6,7 @@
 //! | [`OPCODE_TRANSACTION`] | user, then for each command its length and its words | the watch |
 //! | [`OPCODE_WATCH`] | whether the watch is new (1 byte), key ... | the watch |
 //! | [`OPCODE_RELEASE`] | | the wait or the watch |
+//! | [`OPCODE_MARK`] | | the token of a feed |
 //!
 //! The user has its rules if the request has a script, and none if the command is numbered or may
 //! block. Otherwise it is empty. In a transaction, a length is 4 bytes. A length of 0 is followed
@@ -22,6 +23,8 @@ pub const OPCODE_TRANSACTION: u16 = 2;
 pub const OPCODE_WATCH: u16 = 3;
 /// Ends a wait or a watch. The reply is 1 if a client was still waiting, and 0 otherwise.
 pub const OPCODE_RELEASE: u16 = 4;
+/// Puts a [mark](crate::clients::Notice::Mark) into the feeds of all replicas.
+pub const OPCODE_MARK: u16 = 5;
 
 /// The commands of a transaction, as the arguments of its request.
 #[derive(Debug, Default)]

@@ -36,6 +36,7 @@ const READ_KEY: u8 = 14;
 const READ_MANY: u8 = 15;
 const RANGE: u8 = 16;
 const SESSION_CLOSED: u8 = 17;
+const MARK: u8 = 18;
 
 /// One change of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,6 +73,8 @@ pub enum Change<'a> {
     /// The token of a tracking client, and a key that its script has read without declaring it.
     /// `None` stands for too many keys to list.
     Read(u64, Option<&'a [u8]>),
+    /// The token of a feed that takes the place of another one after this round.
+    Mark(u64),
 }
 
 impl<'a> Change<'a> {
@@ -113,6 +116,7 @@ impl<'a> Change<'a> {
             }
             Self::Read(token, Some(key)) => push(READ_KEY, &[token], &[key]),
             Self::Read(token, None) => push(READ_MANY, &[token], &[]),
+            Self::Mark(token) => push(MARK, &[token], &[]),
         }
     }
 
@@ -167,6 +171,7 @@ impl<'a> Change<'a> {
             }
             READ_KEY => Self::Read(take_varint(bytes)?, Some(take_sized(bytes)?)),
             READ_MANY => Self::Read(take_varint(bytes)?, None),
+            MARK => Self::Mark(take_varint(bytes)?),
             _ => return None,
         })
     }
@@ -211,7 +216,7 @@ mod tests {
     #[test]
     fn changes_have_the_documented_layout() {
         let event = Event { class: EventClass::List, database: 1, name: "lpop", key: b"k" };
-        let cases: [(Change<'_>, &[u8]); 17] = [
+        let cases: [(Change<'_>, &[u8]); 18] = [
             (Change::Row(DATA, b"k", Some(b"v")), b"\x01\0\x01k\x01v"),
             (Change::Row(ELEMENTS, b"k", None), b"\x02\x03\x01k"),
             (Change::Counter(4, 300), b"\x03\x04\xac\x02"),
@@ -229,6 +234,7 @@ mod tests {
             (Change::Read(5, Some(b"k")), b"\x0e\x05\x01k"),
             (Change::Read(5, None), b"\x0f\x05"),
             (Change::Range(b"a", b"b"), b"\x10\x01a\x01b"),
+            (Change::Mark(5), b"\x12\x05"),
         ];
         for (change, expected) in cases {
             let mut command = Vec::new();

@@ -1,13 +1,14 @@
 //! Follows the feeds of all groups of a database, and passes them to this node's subscribers.
 //!
 //! A subscriber depends on a feed only while that is open. A subscription waits for the feeds that
-//! it needs. Whenever a feed opens or fails, the subscribers that depend on it are cut off.
+//! it needs. Whenever a feed opens or fails, the subscribers that depend on it are cut off, unless
+//! it takes the place of another one at a mark.
 //!
 //! When slots move, the feed of the target waits until that of the source has delivered everything
 //! about them. That keeps the events of a key in order.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -21,6 +22,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::source::Polled;
+use super::successor::{self, Successor};
 use super::{Request, until_suspected};
 use crate::core::Core;
 use crate::sync::lock;
@@ -224,6 +226,10 @@ async fn follow_all(core: Weak<Core>, node: Node, owner: Weak<Feeds>) {
     }
 }
 
+fn position_of_mark(notices: &[Notice<'_>], token: u64) -> Option<usize> {
+    notices.iter().position(|notice| *notice == Notice::Mark(token))
+}
+
 /// The task that follows one group. It ends with its [`Feeds`] or with the group.
 struct Follower {
     core: Weak<Core>,
@@ -263,10 +269,31 @@ impl Follower {
         if prefers_own { Some(self.node.id()) } else { core.routing().leader(self.group) }
     }
 
-    /// Opens a feed, and delivers it until it fails. It never returns `Some`.
+    /// Opens a feed, and delivers it and its successors until one fails. It never returns `Some`.
     async fn follow(&mut self, source: NodeId) -> Option<()> {
         let token = Randomness::new().draw();
         let mut progress = Progress { source, token, applied: 0, sealed: 0 };
+        loop {
+            let next = OnceLock::new();
+            let preparing =
+                successor::prepare(self.node.clone(), self.group, progress.source, &next);
+            progress = tokio::select! {
+                biased;
+                continued = self.follow_to_mark(progress, &next) => continued?,
+                never = preparing => match never {},
+            };
+        }
+    }
+
+    /// Delivers a feed up to the mark of the `next` one, and returns where that one begins.
+    async fn follow_to_mark(
+        &mut self,
+        mut progress: Progress,
+        next: &OnceLock<Successor>,
+    ) -> Option<Progress> {
+        let source = progress.source;
+        // A successor is open already, and repeats what has been delivered up to its mark.
+        let mut is_repeating = progress.applied > 0;
         let mut last_current = Instant::now();
         loop {
             let response = self.poll(progress).await?;
@@ -284,7 +311,22 @@ impl Follower {
             if progress.applied == 0 {
                 self.begin(notices.first());
             }
-            self.deliver(&notices, &mut progress).await?;
+
+            let mut new = &notices[..];
+            if is_repeating {
+                let mark = position_of_mark(new, progress.token);
+                is_repeating = mark.is_none();
+                new = mark.map_or(&[], |at| &notices[at + 1..]);
+            }
+
+            if let Some(&Successor { source, token, skipped }) = next.get()
+                && let Some(at) = position_of_mark(new, token)
+            {
+                self.deliver(&new[..at], &mut progress).await?;
+                return Some(Progress { source, token, applied: skipped, ..progress });
+            }
+
+            self.deliver(new, &mut progress).await?;
             progress.applied = end;
             self.report(progress);
         }

@@ -10,13 +10,15 @@
 //!               (`source`)                       (`follower`)
 //! ```
 //!
-//! A feed cannot continue on another replica. When it fails, the subscribers that depend on it are
-//! disconnected. That is the difference from the feeds of tracking clients, which start again with
-//! empty caches. See `docs/format/peer-protocol.md` for the encoding.
+//! Before its replica is moved away, a feed is replaced by that of another one (`successor`). When
+//! a feed fails, the subscribers that depend on it are disconnected. That is the difference from
+//! the feeds of tracking clients, which start again with empty caches. See
+//! `docs/format/peer-protocol.md` for the encoding.
 
 mod backpressure;
 mod follower;
 mod source;
+mod successor;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,6 +50,8 @@ enum Request {
     Probe { group: Option<u64> },
     /// Waits until the window of this group has room.
     Drain { group: u64 },
+    /// Logs a mark with this token in the group.
+    Mark { group: u64, token: u64 },
 }
 
 impl Request {
@@ -103,7 +107,9 @@ impl MessageFeeds {
     async fn answer(&self, core: Arc<Core>, from: NodeId, request: Request) -> Option<Vec<u8>> {
         let node = core.node()?.clone();
         let store = match request {
-            Request::Poll { group, .. } | Request::Drain { group } => core.store(GroupId(group)),
+            Request::Poll { group, .. }
+            | Request::Drain { group }
+            | Request::Mark { group, .. } => core.store(GroupId(group)),
             _ => None,
         };
         drop(core);
@@ -123,6 +129,7 @@ impl MessageFeeds {
                 self.backpressure.drain(&node, redis.window.as_ref()?, Some(GroupId(group))).await;
                 Some(Vec::new())
             }
+            Request::Mark { token, .. } => successor::log_mark(store?, token).await.then(Vec::new),
         }
     }
 }
@@ -139,8 +146,9 @@ mod tests {
             Request::Follows { token: 6 },
             Request::Probe { group: Some(5) },
             Request::Drain { group: 5 },
+            Request::Mark { group: 5, token: 6 },
         ];
-        let expected = b"\0\x05\x06\x07\x01\x06\x02\x06\x03\x01\x05\x04\x05";
+        let expected = b"\0\x05\x06\x07\x01\x06\x02\x06\x03\x01\x05\x04\x05\x05\x05\x06";
         assert_eq!(requests.map(Request::encode).concat(), expected);
     }
 }

@@ -9,6 +9,7 @@ use strandline_redis::commands::{describe_subscribers, table};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::state::budget::Budget;
+use strandline_replication::cluster::DEFAULT_DATABASE;
 
 use super::Session;
 use crate::clients::message_feeds::Interest;
@@ -18,14 +19,16 @@ use crate::core::slow;
 
 impl Context<'_> {
     /// Returns whether feeds must serve the client's subscriptions. That is so on `forward-port`,
-    /// unless one replica on this node gets all messages of the database.
+    /// unless one replica on this node gets all messages of the database. That of a named database
+    /// can be moved away, which only a feed outlasts.
     fn uses_feeds(&self) -> bool {
         let route = &self.state.route;
         match self.state.session.subscriber.as_ref().filter(|one| one.is_subscribed()) {
             Some(subscriber) => subscriber.uses_feeds(),
             None => {
-                self.state.proxy.is_some()
-                    && !(route.is_direct() && route.get().is_some_and(|store| store.has_data()))
+                let has_all =
+                    route.is_direct() && route.get().is_some_and(|store| store.has_data());
+                self.state.proxy.is_some() && !(has_all && route.database() == DEFAULT_DATABASE)
             }
         }
     }

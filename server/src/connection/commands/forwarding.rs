@@ -87,6 +87,12 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
         connection.audit(command, args);
     }
 
+    // The groups see only the `INSLOT` that encloses such a command.
+    if proxy.visits_groups(command, connection.state.route.is_sharded()) {
+        connection.server.stats.count_call(id.index());
+        connection.show_to_monitors(args);
+    }
+
     connection.client.last_command.store(id.index() + 1, Ordering::Relaxed);
     let mut proxy = connection.state.proxy.take()?;
     proxy.add(&connection.server, connection.state.route.is_sharded(), command, args);

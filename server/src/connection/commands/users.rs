@@ -3,32 +3,40 @@
 
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{Command, Trait};
+use strandline_redis::resp::Args;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
 use super::encode_failure;
 use crate::cluster::agreement::{self, Change, NOT_EVERYWHERE};
 use crate::cluster::commands;
-use crate::config::Deployment;
+use crate::config::{self, Deployment};
 use crate::connection::{Connection, Step, admission};
-use crate::core::CommandId;
 use crate::core::routing::NO_REPLICA;
+use crate::core::{CommandId, audit};
+use crate::fanout::scope::{Scope, scope_of};
 use crate::proxy::encode_error;
 
 /// The reply of a node that cannot know whether the client would need a password.
 const UNCONFIRMED: &str = "CLUSTERDOWN this node has not reached a majority since it started, so \
      its users and settings may be out of date; the command was not executed, try again";
 
-/// Holds back the current request if it uses data, and the node may have missed a change of the
-/// users that would lock the client out.
+/// Holds back the current request if it uses data or is administrative, and the node may have
+/// missed a change of the users that would lock the client out.
 pub(in crate::connection) fn hold_until_confirmed(connection: &mut Connection) -> Option<Step> {
     let server = &connection.server;
     let state = &connection.state;
+    let args = connection.input.args();
+    let is_unconfirmed = state.login.is_unconfirmed(&server.users) && server.absence().is_none();
     // A node without a map has no store, but its proxy would keep the command until there is one.
-    let is_doubtful = state.login.is_unconfirmed(&server.users) && server.absence().is_none()
-        || state.login.is_assumed(&server.users) && state.proxy.is_some();
-    let id = CommandId::for_client(connection.input.args().at(0)).filter(|_| is_doubtful)?;
+    let is_doubtful =
+        is_unconfirmed || state.login.is_assumed(&server.users) && state.proxy.is_some();
+    let id = CommandId::for_client(args.at(0)).filter(|_| is_doubtful)?;
     let command = id.command();
-    if state.is_sentinel || !uses_data(command, state.route.is_sharded()) {
+
+    let is_about_data = !state.is_sentinel && uses_data(command, state.route.is_sharded());
+    let is_held =
+        is_about_data || is_unconfirmed && administers(command, args, state.uses_forward_port());
+    if !is_held {
         return None;
     }
     if connection.is_collecting() || state.proxy.as_ref().is_some_and(|proxy| proxy.has_batch()) {
@@ -38,7 +46,7 @@ pub(in crate::connection) fn hold_until_confirmed(connection: &mut Connection) -
     // These would wait this long for a leader too.
     let is_patient =
         state.uses_forward_port() || command.runs_script() || command.flags.contains(&"blocking");
-    Some(match may_wait(connection, is_patient) {
+    Some(match may_wait(connection, is_about_data && is_patient) {
         Ok(()) => Step::Wait,
         Err(text) => connection.reject(id, &text),
     })
@@ -51,6 +59,27 @@ fn uses_data(command: &Command, is_sharded: bool) -> bool {
         || matches!(command.name, "inslot" | "sync" | "psync")
         // Elsewhere a subscriber catches up first, and Sentinel clients must not wait for that.
         || command.has(Trait::Subscribes) && is_sharded
+}
+
+/// Returns whether a command is administrative or reaches the other nodes, and is not needed to
+/// stop, inspect or recover a node that has no majority.
+fn administers(command: &Command, args: Args<'_>, uses_forward_port: bool) -> bool {
+    if uses_forward_port && scope_of(command, args) == Some(Scope::AllNodes) {
+        return true;
+    }
+
+    // These settings would copy or lose data later, when the node serves again.
+    let concerns_data = |name: &[u8]| {
+        let setting = str::from_utf8(name).ok().and_then(config::find);
+        setting.is_some_and(|one| one.name.starts_with("backup-") || one.name == "durability")
+    };
+    match command.name {
+        "shutdown" | "save" => false,
+        "acl" if args.is(1, "load") => false,
+        "member" if args.is(1, "recover") => false,
+        "config" if args.is(1, "set") => args.from(2).step_by(2).any(concerns_data),
+        _ => audit::is_logged(command, args),
+    }
 }
 
 /// Fails with the error for the client once the connection has waited long enough for the users.

@@ -64,6 +64,8 @@ enum Request {
     Committed(u64),
     /// Asks whether the client with this id is still connected.
     HasClient(u64),
+    /// Asks for the [`Names`] of those of these clients that are still connected.
+    Names(BTreeSet<u64>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -74,6 +76,9 @@ struct Update {
     subscriptions: Option<BTreeMap<String, Counts>>,
 }
 
+/// The addresses and the names of clients, by their ids.
+type Names = BTreeMap<u64, (String, String)>;
+
 /// The number of keys, and of keys that expire, in each numbered database.
 pub(crate) type KeyCounts = Vec<(u64, u64)>;
 
@@ -83,6 +88,8 @@ pub(crate) struct Peers {
     ports: Mutex<BTreeMap<NodeId, Ports>>,
     /// Counts the changes to the subscriptions of this node's clients.
     changes: watch::Sender<u64>,
+    /// Changes when the slow log gets a command that another node has forwarded.
+    unnamed: watch::Sender<()>,
 }
 
 impl Peers {
@@ -90,6 +97,12 @@ impl Peers {
     pub(crate) fn watch(&self, broker: &Broker) {
         let changes = self.changes.clone();
         broker.on_change(move || changes.send_modify(|count| *count += 1));
+    }
+
+    /// Starts to ask the other nodes who has sent the new commands in the slow log. A forwarded
+    /// request has only the id of its client, because few requests are slow.
+    pub(crate) fn name_slow_clients(&self) {
+        self.unnamed.send_replace(());
     }
 
     /// Returns whether [`address`](Self::address) knows the ports of a node.
@@ -133,6 +146,7 @@ pub(crate) fn attach(core: &Arc<Core>, node: &Node) {
     let weak = Arc::downgrade(core);
     node.serve(service::CLIENTS, move |_, request| answer(weak.clone(), request));
     node.spawn(follow_all(Arc::downgrade(core), node.clone()));
+    node.spawn(complete_slow_log(Arc::downgrade(core), core.peers.unnamed.subscribe()));
 }
 
 async fn answer(core: Weak<Core>, request: Vec<u8>) -> Result<Vec<u8>, String> {
@@ -159,6 +173,15 @@ async fn answer(core: Weak<Core>, request: Vec<u8>) -> Result<Vec<u8>, String> {
             postcard::to_stdvec(&(led_keys(&core, &database), figures::all(&core)))
         }
         Request::HasClient(id) => postcard::to_stdvec(&upgrade()?.clients.sender(id).is_some()),
+        Request::Names(ids) => {
+            let core = upgrade()?;
+            let names = ids.into_iter().filter_map(|id| {
+                let client = core.clients.sender(id)?;
+                let name = client.identity().name.clone();
+                Some((id, (client.address.to_string(), name)))
+            });
+            postcard::to_stdvec(&names.collect::<Names>())
+        }
         Request::Committed(group) => {
             let led = upgrade()?.store(GroupId(group)).filter(|store| store.is_leader());
             let status = led.and_then(|store| store.group().status().cluster);
@@ -252,6 +275,38 @@ async fn follow(core: Weak<Core>, node: Node, peer: NodeId) {
         sleep(pause).await;
     }
     brokers.iter().for_each(|broker| broker.set_remote(peer.0, None));
+}
+
+/// Adds the addresses and the names of the other nodes' clients to the slow log.
+async fn complete_slow_log(core: Weak<Core>, mut unnamed: watch::Receiver<()>) {
+    let mut first_id = 0;
+    while unnamed.changed().await.is_ok()
+        && let Some(core) = core.upgrade()
+    {
+        let since = first_id;
+        let mut wanted = BTreeMap::<NodeId, BTreeSet<u64>>::new();
+        for command in core.stats.slow().entries.iter().take_while(|one| one.id >= since) {
+            first_id = first_id.max(command.id + 1);
+            if let Some((peer, id)) = command.origin {
+                wanted.entry(peer).or_default().insert(id);
+            }
+        }
+
+        let node = core.node().expect("the task belongs to the node");
+        let answers = wanted.into_iter().map(|(peer, ids)| async move {
+            let names = timeout(ANSWER_MAX, ask::<Names>(node, peer, &Request::Names(ids))).await;
+            Some((peer, names.ok()??))
+        });
+        let names: BTreeMap<_, _> = join_all(answers).await.into_iter().flatten().collect();
+
+        for command in core.stats.slow().entries.iter_mut().take_while(|one| one.id >= since) {
+            let found = command.origin.and_then(|(peer, id)| names.get(&peer)?.get(&id));
+            if let Some((address, name)) = found {
+                command.address.clone_from(address);
+                command.name.clone_from(name);
+            }
+        }
+    }
 }
 
 async fn ask<T: DeserializeOwned>(node: &Node, peer: NodeId, request: &Request) -> Option<T> {
@@ -365,10 +420,11 @@ mod tests {
             Request::Pause(9),
             Request::Committed(6),
             Request::HasClient(8),
+            Request::Names([3].into()),
         ];
         assert_eq!(
             postcard::to_stdvec(&requests).unwrap(),
-            b"\0\x01p\x07\x01\x02\x01d\x03\x09\x04\x06\x05\x08"
+            b"\0\x01p\x07\x01\x02\x01d\x03\x09\x04\x06\x05\x08\x06\x01\x03"
         );
 
         let counts = [[(b"c".to_vec(), 3)].into(), BTreeMap::new(), BTreeMap::new()];

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use strandline_redis::clients::Topic;
+
 use super::CommandStats;
 use crate::core::Core;
 use crate::core::client::Activity;
@@ -48,6 +50,12 @@ pub(crate) const COUNTERS: &[Figure] = &[
     ("unknown_outcomes", |core| load(&core.stats.unknown_outcomes)),
     ("evicted_clients", |core| load(&core.stats.evicted_clients)),
     ("instantaneous_ops_per_sec", |core| load(&core.stats.calls_per_second)),
+    ("tracking_total_keys", |core| core.broker.tracking().counts().keys as u64),
+    ("tracking_total_items", |core| core.broker.tracking().counts().items as u64),
+    ("tracking_total_prefixes", |core| core.broker.tracking().counts().prefixes as u64),
+    ("pubsub_channels", |core| core.broker.name_count(Topic::Channel) as u64),
+    ("pubsub_patterns", |core| core.broker.name_count(Topic::Pattern) as u64),
+    ("pubsubshard_channels", |core| core.broker.name_count(Topic::Shard) as u64),
 ];
 
 /// The number of nodes that run a backup on demand.

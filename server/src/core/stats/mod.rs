@@ -11,6 +11,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use strandline_node::NodeId;
 use strandline_redis::commands::table::{COMMANDS, own_name};
 use strandline_redis::state::reader::Lookups;
 
@@ -218,6 +219,12 @@ impl Stats {
         self.all_counts().map(|counts| counts.calls.get()).sum()
     }
 
+    /// Returns those of the [`calls`](Self::calls) that no other node has counted.
+    pub(crate) fn own_calls(&self) -> u64 {
+        let forwarded = self.all_counts().map(|counts| counts.forwarded.get()).sum();
+        self.calls().saturating_sub(forwarded)
+    }
+
     /// Adds a command's hits and misses.
     pub fn count_lookups(&self, lookups: Lookups) {
         for (counter, count) in [(&self.hits, lookups.hits), (&self.misses, lookups.misses)] {
@@ -260,6 +267,9 @@ pub struct SlowCommand {
     pub address: String,
     /// The client's name.
     pub name: String,
+    /// The node and the id of the client, if another node has forwarded the command.
+    #[serde(skip)]
+    pub origin: Option<(NodeId, u64)>,
 }
 
 /// The slow commands, newest first.

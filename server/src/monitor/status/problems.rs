@@ -181,7 +181,6 @@ pub(super) fn summary(snapshot: &Snapshot) -> String {
 
     let nodes = snapshot.nodes.len();
     match (&snapshot.groups[..], snapshot.first_group.leader_id, &snapshot.own().primary) {
-        ([], ..) => "No slots are assigned yet.".into(),
         (.., Some(primary)) => format!("All is well: this server follows {}.", primary.address),
         ([_], Some(0), _) => "All is well: the server accepts reads and writes.".into(),
         ([_], Some(leader), _) if nodes > 1 => {
@@ -194,6 +193,10 @@ pub(super) fn summary(snapshot: &Snapshot) -> String {
 
 /// Describes what a cluster lacks because it has not been completed: slots or nodes.
 fn shortfall(snapshot: &Snapshot) -> Option<String> {
+    if snapshot.groups.is_empty() {
+        return Some("No slots are assigned yet.".into());
+    }
+
     let mut assigned = BTreeMap::<&str, usize>::new();
     for group in &snapshot.groups {
         let Some(ranges) = &group.slots else { continue };
