@@ -677,7 +677,10 @@ impl Execution {
                 has_broadcast = true;
                 round.answers.insert(0, self.broadcast(round.serial, bytes));
             }
-            round.entry = executed.map(|()| end_round(&mut **executor, &round.answers, time_ms));
+            let is_short_of_space = self.is_quorum_full.load(Ordering::Relaxed)
+                || db.reserve().is_some_and(|reserve| reserve.is_low());
+            round.entry = executed
+                .map(|()| end_round(&mut **executor, &round.answers, time_ms, is_short_of_space));
         }
         let replies = round.answers.iter().map(|answer| answer.waiter.replies.len());
         round.len = size_of::<Held>() + round.entry_len().unwrap_or(0) + replies.sum::<usize>();
@@ -1004,14 +1007,20 @@ impl Running<'_> {
 }
 
 /// Ends a round, and returns its entry if it has one.
-fn end_round(executor: &mut dyn Executor, answers: &[Answered], time_ms: u64) -> Option<Vec<u8>> {
+fn end_round(
+    executor: &mut dyn Executor,
+    answers: &[Answered],
+    time_ms: u64,
+    is_short_of_space: bool,
+) -> Option<Vec<u8>> {
     let forwarded = answers.iter().filter(|answer| answer.is_forwarded && answer.has_written);
     let replies = forwarded.map(|Answered { waiter, executed, .. }| ForwardedReply {
         id: waiter.tag.sequence,
         executed: *executed,
         replies: Some(&waiter.replies),
     });
-    let mut entry = round::begin_entry(time_ms, replies.collect::<Vec<_>>().into_iter());
+    let replies = replies.collect::<Vec<_>>().into_iter();
+    let mut entry = round::begin_entry(time_ms, replies, is_short_of_space);
     executor.end_round(&mut entry).then_some(entry)
 }
 

@@ -15,10 +15,15 @@ use strandline_engine::{EntryHeader, EntryKind, Error, Result};
 /// The kind of these entries.
 pub const ROUND: EntryKind = EntryKind(22);
 
-/// The replies to one proposal are omitted if they are longer than this.
-const REPLIES_LEN_MAX: usize = 64 << 10;
-/// Further replies are omitted once the entry has this length.
-const PREFIX_LEN_MAX: usize = 4 << 20;
+/// The replies to one proposal are omitted if they are longer than this. Its outcome is then
+/// unknown if the leader fails, so a large job that was popped would be lost.
+const REPLIES_LEN_MAX: usize = 4 << 20;
+/// The same while disk space is short. A deletion must not be refused because of its reply.
+const SHORT_REPLIES_LEN_MAX: usize = 64 << 10;
+/// Further long replies are omitted once the entry has this length.
+const LONG_PREFIX_LEN_MAX: usize = 4 << 20;
+/// The same for short replies. Long ones cannot use up their room.
+const PREFIX_LEN_MAX: usize = LONG_PREFIX_LEN_MAX + REPLIES_LEN_MAX + (1 << 20);
 
 const OMITTED: u32 = u32::MAX;
 
@@ -34,14 +39,21 @@ pub(super) struct ForwardedReply<'a> {
 pub(super) fn begin_entry<'a>(
     time_ms: u64,
     forwarded: impl ExactSizeIterator<Item = ForwardedReply<'a>>,
+    is_short_of_space: bool,
 ) -> Vec<u8> {
     let word = |number: u64| u32::try_from(number).expect("proposals are bounded").to_le_bytes();
     let mut entry = EntryHeader { time_ms, ..EntryHeader::of_kind(ROUND) }.encode().to_vec();
     entry.extend_from_slice(&word(forwarded.len() as u64));
 
+    let long_len_max = if is_short_of_space { SHORT_REPLIES_LEN_MAX } else { REPLIES_LEN_MAX };
     for ForwardedReply { id, executed, replies } in forwarded {
-        let fits =
-            |replies: &&[u8]| replies.len() <= REPLIES_LEN_MAX && entry.len() < PREFIX_LEN_MAX;
+        let fits = |replies: &&[u8]| {
+            if replies.len() <= SHORT_REPLIES_LEN_MAX {
+                entry.len() < PREFIX_LEN_MAX
+            } else {
+                replies.len() <= long_len_max && entry.len() < LONG_PREFIX_LEN_MAX
+            }
+        };
         let replies = replies.filter(fits);
         entry.extend_from_slice(&id.to_le_bytes());
         entry.extend_from_slice(&word(executed));
@@ -54,7 +66,7 @@ pub(super) fn begin_entry<'a>(
 /// Returns the start of the entry of a round that answers no forwarded proposal, for a tool that
 /// runs an executor without a group.
 pub fn round_entry(time_ms: u64) -> Vec<u8> {
-    begin_entry(time_ms, std::iter::empty())
+    begin_entry(time_ms, std::iter::empty(), false)
 }
 
 /// Passes the forwarded replies in the bytes after an entry's header to `visit`, and returns the
@@ -97,7 +109,7 @@ mod tests {
         let short = ForwardedReply { id: 7, executed: 2, replies: Some(b"ok") };
         let omitted = ForwardedReply { id: 8, executed: 1, replies: None };
         let forwarded = [short, ForwardedReply { replies: Some(&long), ..omitted }];
-        let entry = begin_entry(5, forwarded.into_iter());
+        let entry = begin_entry(5, forwarded.into_iter(), false);
         let prefix = &entry[ENTRY_HEADER_LEN..];
         let expected = b"\x02\0\0\0\x07\0\0\0\0\0\0\0\x02\0\0\0\x02\0\0\0ok\
                          \x08\0\0\0\0\0\0\0\x01\0\0\0\xff\xff\xff\xff";
@@ -107,5 +119,21 @@ mod tests {
         assert_eq!(split(&bytes, |reply| found.push(reply)).unwrap(), b"command");
         assert_eq!(found, [short, omitted]);
         assert!((0..prefix.len()).all(|len| split(&prefix[..len], drop).is_err()));
+    }
+
+    #[test]
+    fn long_replies_are_logged_unless_space_is_short_and_leave_room_for_short_ones() {
+        let bytes = vec![0; REPLIES_LEN_MAX];
+        let reply = |len| ForwardedReply { id: 7, executed: 1, replies: Some(&bytes[..len]) };
+        let forwarded = [100_000, 4 << 20, 100_000, 64 << 10].map(reply);
+
+        for (is_short_of_space, expected) in
+            [(false, [true, true, false, true]), (true, [false, false, false, true])]
+        {
+            let entry = begin_entry(5, forwarded.into_iter(), is_short_of_space);
+            let mut logged = Vec::new();
+            split(&entry[ENTRY_HEADER_LEN..], |one| logged.push(one.replies.is_some())).unwrap();
+            assert_eq!(logged, expected);
+        }
     }
 }
