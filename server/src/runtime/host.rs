@@ -4,13 +4,15 @@ use std::any::Any;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use strandline_node::GroupId;
 use strandline_redis::acl::User;
 use strandline_redis::commands::Command;
-use strandline_redis::error::{CommandError, Result};
+use strandline_redis::error::{CommandError, DISK_FULL, Result};
 use strandline_redis::executor::machine::Shared;
 use strandline_redis::executor::{Calls, Executed, Host, Sender};
 use strandline_redis::resp::{Args, Reply};
 
+use super::full_disk::{FullDisk, Outlook};
 use crate::clients::Audience;
 use crate::connection::dispatch::describe_commands;
 use crate::connection::{Server, admission};
@@ -26,14 +28,18 @@ struct ServerHost {
     started: Instant,
     /// The name of the database of the store.
     database: String,
+    group: GroupId,
+    full_disk: FullDisk,
 }
 
 /// Makes `server` the host of the executor of a store.
-pub(crate) fn attach(server: &Arc<Server>, redis: &Shared, database: &str) {
+pub(crate) fn attach(server: &Arc<Server>, redis: &Shared, database: &str, group: GroupId) {
     let host = ServerHost {
         server: Arc::downgrade(server),
         started: server.started,
         database: database.to_owned(),
+        group,
+        full_disk: FullDisk::default(),
     };
     redis.host.get_or_init(|| Box::new(host));
 }
@@ -48,6 +54,18 @@ impl Host for ServerHost {
 
     fn is_paused(&self) -> bool {
         self.server.upgrade().is_some_and(|server| server.is_paused(true))
+    }
+
+    fn disk_full_reply(&self) -> Option<&'static str> {
+        let Some(server) = self.server.upgrade() else { return Some(DISK_FULL) };
+        let cluster = server.store(self.group).and_then(|store| store.group().status().cluster);
+        cluster.map_or(Some(DISK_FULL), |cluster| {
+            self.full_disk.reply(
+                Outlook::of(&cluster.replica),
+                Instant::now(),
+                server.write_timeout(),
+            )
+        })
     }
 
     fn elapsed(&self) -> Duration {

@@ -158,7 +158,7 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
         server.node().inspect(|node| take_users(&server, node, map));
         redis.broker = server.broker_of(&database);
         redis.users = server.users.new_table();
-        super::host::attach(&server, &redis, &database);
+        super::host::attach(&server, &redis, &database, id);
     }
 
     let redis = Arc::new(redis);

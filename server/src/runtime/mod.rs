@@ -1,6 +1,7 @@
 //! Starts and stops the server, connects its parts, and runs its housekeeping.
 
 mod caches;
+mod full_disk;
 pub(crate) mod host;
 pub mod housekeeping;
 pub(crate) mod member;

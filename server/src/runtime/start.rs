@@ -264,7 +264,7 @@ impl RunningServer {
 
         let standalone = self.server.replicaof.store().cloned();
         if let Some(store) = &standalone {
-            super::host::attach(&self.server, store.redis(), store.database());
+            super::host::attach(&self.server, store.redis(), store.database(), store.id());
         }
 
         let inboxes: Vec<Arc<Inbox>> = (0..threads).map(|_| Arc::default()).collect();

@@ -12,7 +12,7 @@ use super::reply_with_error;
 use crate::acl::User;
 use crate::clients::Tracking;
 use crate::commands::{Command, Trait, functions, table};
-use crate::error::{CommandError, Failure, Result, refuse};
+use crate::error::{CommandError, DISK_FULL, Failure, Result, refuse};
 use crate::resp::{Args, Reply};
 use crate::state::apply::{Apply, Effects};
 use crate::state::budget::{BYTES_PER_STEP, Store};
@@ -32,6 +32,12 @@ pub trait Host: Send + Sync {
     /// Returns whether `CLIENT PAUSE` holds back writes at present.
     fn is_paused(&self) -> bool {
         false
+    }
+
+    /// Returns the error reply to a write that a full disk has refused. `None` makes the client send
+    /// it again, because a node with space is about to take over.
+    fn disk_full_reply(&self) -> Option<&'static str> {
+        Some(DISK_FULL)
     }
 
     /// Returns the time on a clock that is never set.

@@ -58,7 +58,7 @@ use crate::encoding::databases::{DATABASE_COUNT, Databases};
 use crate::encoding::head::{Head, Kind};
 use crate::encoding::slot::slot_of;
 use crate::encoding::{ELEMENTS, key};
-use crate::error::{CommandError, Failure, Result, refuse};
+use crate::error::{CommandError, DISK_FULL, Failure, Result, refuse};
 use crate::prefetch::Prefetch;
 use crate::request::{self, Envelope};
 use crate::resp::{Args, Protocol, Reply, Span};
@@ -200,6 +200,11 @@ impl<'a> Request<'a> {
     /// that its log does not show. It leaves out a `PUBLISH`, but cannot tell what a script did.
     fn must_log_messages(&self) -> bool {
         self.origin.is_some() && !self.is_command_with(Trait::Publishes)
+    }
+
+    /// Whether it has a client's commands, whose connection can send them again after a stop.
+    fn is_from_client(&self) -> bool {
+        matches!(self.envelope.opcode, OPCODE_COMMAND | OPCODE_TRANSACTION)
     }
 
     /// Whether `CLIENT PAUSE WRITE` holds it back.
@@ -455,6 +460,11 @@ impl RedisExecutor {
                 Err(Failure::Refused(CommandError::NotBrief)) => {
                     return Ok((Progress { load: Some(Box::new(|_| {})), ..progress }, None));
                 }
+                Err(Failure::Refused(CommandError::Aborted(text)))
+                    if text == DISK_FULL && decoded.is_some_and(|one| one.is_from_client()) =>
+                {
+                    self.refuse_growth(&mut Reply::new(bytes, protocol))
+                }
                 Err(Failure::Refused(error)) => {
                     Reply::new(bytes, protocol).error(&error.to_string());
                     None
@@ -487,6 +497,15 @@ impl RedisExecutor {
         }
         self.spans = spans;
         Ok((progress, None))
+    }
+
+    /// Answers a request that a full disk has refused, or returns the stop that postpones it.
+    fn refuse_growth(&self, reply: &mut Reply<'_>) -> Option<Stop> {
+        let Some(text) = self.draft.shared.host().disk_full_reply() else {
+            return Some(Stop::Paused);
+        };
+        reply.error(text);
+        None
     }
 
     /// Appends the reply and returns true if a request with a receipt must not be executed.

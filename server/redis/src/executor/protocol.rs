@@ -101,7 +101,8 @@ pub enum Stop {
     NoScript,
     /// The read is too large for the executor. Execute it on the committed state.
     LargeRead,
-    /// Nothing was executed, because `CLIENT PAUSE` holds back writes. Send it again later.
+    /// Nothing was executed, because `CLIENT PAUSE` holds back writes, or a leader with a full disk
+    /// is about to step aside. Send it again later.
     Paused,
     /// Nothing was executed, because the request publishes and the leader's
     /// [window](crate::clients::Window) is full. Send it again when that has room.

@@ -224,6 +224,27 @@ fn a_full_disk_refuses_only_the_requests_that_add_data() {
     assert!(grows(&fixture.round(&[request("multi 0 set b 1")]).1[0]));
 }
 
+struct SteppingAside;
+
+impl Host for SteppingAside {
+    fn disk_full_reply(&self) -> Option<&'static str> {
+        None
+    }
+}
+
+#[test]
+fn a_full_leader_that_steps_aside_postpones_a_write_and_the_rest_of_its_pipeline() {
+    let mut fixture = Fixture::default();
+    fixture.shared.host.set(Box::new(SteppingAside)).unwrap();
+    fixture.run("set a 1");
+    fixture.executor.set_disk_full(true);
+
+    for line in ["set b 1", "multi 0 del a, set b 1"] {
+        assert_eq!(fixture.round(&[line, "del a"].map(request)), (b"P".to_vec(), Vec::new()));
+    }
+    check(&mut fixture, &[("del a", ":1")]);
+}
+
 /// Stops each request as soon as it has executed a command.
 struct Impatient(KillSwitch);
 
