@@ -8,6 +8,8 @@
 //! A lease expires by itself, so a killed process blocks nobody for long. This assumes that the
 //! clocks of all machines agree to within a minute.
 
+use std::collections::VecDeque;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use crate::format::LEASES;
@@ -20,6 +22,16 @@ const RENEW_AFTER_MS: u64 = 30_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A backup waits this many intervals, which outlasts the lease of a killed process.
 const POLLS_MAX: u32 = 480;
+/// The number of ids in [`LEFT_BEHIND`]. An older lease is waited for until it expires.
+const LEFT_BEHIND_MAX: usize = 1024;
+
+/// The ids of leases that this process has released but could not delete. Otherwise the first
+/// backup after an outage of the target would wait for a pruning that has ended.
+static LEFT_BEHIND: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
+
+fn left_behind() -> std::sync::MutexGuard<'static, VecDeque<String>> {
+    LEFT_BEHIND.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Holder {
@@ -98,16 +110,24 @@ impl Lease {
         let now_ms = now_ms();
         self.renewed_ms = Some(now_ms);
         let key = format!("{LEASES}/{}-{}-{}", self.holder.name(), now_ms + LIFETIME_MS, self.id);
+
+        // A request that fails may still have written the object.
+        self.keys.push(key.clone());
         self.archive.target.put(&key, Vec::new())?;
-        self.keys.push(key);
-        if self.keys.len() > 2 { self.archive.target.delete(&self.keys.remove(0)) } else { Ok(()) }
+
+        while self.keys.len() > 2 {
+            self.archive.target.delete(&self.keys[0])?;
+            self.keys.remove(0);
+        }
+        Ok(())
     }
 
     fn check_others(&self) -> Result<()> {
         for name in self.archive.target.list(LEASES)? {
             let Some((holder, expiry_ms, id)) = parse(&name) else { continue };
             let conflicts = self.holder == Holder::Prune || holder == Holder::Prune.name();
-            if conflicts && id != self.id && !has_expired(&name) {
+            let is_own = id == self.id || left_behind().iter().any(|own| own == id);
+            if conflicts && !is_own && !has_expired(&name) {
                 let url = self.archive.url().into();
                 let until = format_time(expiry_ms);
                 return Err(Error::Busy { url, holder: holder.into(), until });
@@ -134,9 +154,39 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        for key in &self.keys {
-            // A lease that cannot be deleted expires.
-            let _ = self.archive.target.delete(key);
+        // For other processes, a lease that cannot be deleted expires.
+        if self.keys.iter().rev().any(|key| self.archive.target.delete(key).is_err()) {
+            let mut ids = left_behind();
+            if ids.len() == LEFT_BEHIND_MAX {
+                ids.pop_front();
+            }
+            ids.push_back(self.id.clone());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_engine::GroupId;
+
+    use super::*;
+    use crate::Target;
+
+    #[test]
+    fn a_process_does_not_wait_for_a_lease_that_it_could_not_delete() {
+        let temp = tempfile::tempdir().unwrap();
+        let (dir, away) = (temp.path().join("target"), temp.path().join("away"));
+        let target = Target::open(dir.to_str().unwrap()).unwrap();
+        let archive = target.archive("store-1", GroupId::FIRST);
+        let lease = Lease::take(&archive, Holder::Prune, &Progress::default()).unwrap();
+
+        std::fs::rename(&dir, &away).unwrap();
+        std::fs::write(&dir, "not a directory").unwrap();
+        drop(lease);
+        std::fs::remove_file(&dir).unwrap();
+        std::fs::rename(&away, &dir).unwrap();
+
+        assert_eq!(archive.target.list(LEASES).unwrap().len(), 1);
+        Lease::take(&archive, Holder::Prune, &Progress::default()).unwrap();
     }
 }

@@ -3,7 +3,7 @@
 use crate::common::client::encode;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
-use crate::common::process::{assert_exit, assert_has, shell, strandline};
+use crate::common::process::{assert_exit, shell, strandline};
 
 #[test]
 fn a_backup_started_by_bgsave_restores_the_state_before_a_mistake() {
@@ -39,10 +39,7 @@ fn a_backup_whose_target_hangs_fails_and_blocks_no_later_one() {
     let target = server.dir.sibling("backups");
     let make_pipe = "cd */group-*/backups && mkfifo 0000000000001-1.json";
     assert_exit(shell(&target, make_pipe), 0, "");
-    assert_eq!(client.ask("bgsave"), "Background saving started");
-
-    let info = client.await_reply("info persistence", |info| info.contains("bgsave_in_progress:0"));
-    assert_has(info, "has not answered for 30 seconds");
+    assert_exit(server.admin("backup create"), 3, "has not answered for 30 seconds");
     client.await_word("status", "backup-failed");
 
     assert_exit(shell(&target, "rm */group-*/backups/0000000000001-1.json"), 0, "");

@@ -3,6 +3,7 @@
 //! One task makes all outgoing calls and all decisions, so the node cannot end up in two clusters.
 //! The tasks that answer calls only leave notes for it.
 
+use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -417,7 +418,9 @@ impl Setback {
     pub(super) fn of(error: &link::Error) -> Setback {
         let was_interrupted = match error {
             link::Error::Closed { .. } => true,
-            link::Error::Io { source, .. } => source.kind() == std::io::ErrorKind::ConnectionReset,
+            link::Error::Io { source, .. } => {
+                matches!(source.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe)
+            }
             _ => false,
         };
         if was_interrupted {

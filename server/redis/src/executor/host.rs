@@ -34,8 +34,8 @@ pub trait Host: Send + Sync {
         false
     }
 
-    /// Returns the error reply to a write that a full disk has refused. `None` makes the client send
-    /// it again, because a node with space is about to take over.
+    /// Returns the error reply to a write that a full disk has refused. `None` makes the client
+    /// send it again, because a node with space is about to take over.
     fn disk_full_reply(&self) -> Option<&'static str> {
         Some(DISK_FULL)
     }
