@@ -12,7 +12,7 @@
 //!  replies <-+- merge, in order -----+  +- gather ---+--> lane in a tunnel --> leader of group 2
 //! ```
 //!
-//! A client has a [lane] for each group that it has used lately, so a slow shard or a blocking
+//! A client has a lane for each group that it has used lately, so a slow shard or a blocking
 //! command delays no other client. A lane needs no socket and no login.
 
 mod forward;
