@@ -298,6 +298,22 @@ pub const CALL_BACK_UNCHECKED: u8 = 240;
 pub const COPIED_LIST_FENCES: u8 = 241;
 /// A cluster of several nodes yields to an unrelated one that has had one of its addresses.
 pub const STRANGER_FENCES: u8 = 242;
+/// A lookup ignores slot 0 while the keys of its prefix are being relocated.
+pub const RELOCATION_WITHOUT_FALLBACK: u8 = 170;
+/// A collection keeps its id when its head goes to another slot.
+pub const ID_KEPT_ACROSS_SLOTS: u8 = 171;
+/// A block is released before its relocation has ended.
+pub const RELEASED_BEFORE_RELOCATION: u8 = 172;
+/// The home begins a move whatever the stage of the rule is.
+pub const HOME_TRUSTS_PLANNER: u8 = 173;
+/// A block joins the home before all its slots are back.
+pub const JOINED_WHILE_AWAY: u8 = 174;
+/// A group other than the home keeps a rule after the last of its slots has left.
+pub const OLD_RULE_KEPT: u8 = 175;
+/// A rule is removed while its block has keys.
+pub const RULE_REMOVED_WITH_KEYS: u8 = 176;
+/// The home follows rules that are older than those it has seen.
+pub const LATE_RULES_FOLLOWED: u8 = 177;
 
 #[cfg(any(feature = "canary", debug_assertions))]
 static ON: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);

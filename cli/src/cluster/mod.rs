@@ -1,5 +1,6 @@
 //! `strandline cluster`: inspects or changes a running cluster through any of its nodes.
 
+mod candidates;
 mod certificates;
 mod init;
 mod query;
@@ -7,6 +8,7 @@ mod recover;
 mod remove;
 mod set;
 mod slots;
+mod spread;
 mod status;
 mod transfer;
 
@@ -26,6 +28,8 @@ const SECONDS_MAX: u64 = 86_400;
 /// The subcommands of `strandline cluster`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    /// Bring the keys with a prefix back to one group, or cancel `cluster spread`.
+    Gather(spread::GatherArgs),
     /// Found a cluster on a waiting node, without the other nodes in its `join` setting.
     Init(init::InitArgs),
     /// Move slots to another group, or cancel a move.
@@ -38,6 +42,8 @@ pub(crate) enum Command {
     Certificates(certificates::CertificatesArgs),
     /// Change the replication mode, or a setting that all nodes share.
     Set(set::SetArgs),
+    /// Spread the keys with a prefix over more groups, or list the largest prefixes.
+    Spread(spread::SpreadArgs),
     /// Show whether all is well, the nodes, the leaders and the replication lag.
     Status(status::StatusArgs),
     /// Transfer leadership to another node without losing writes.
@@ -63,11 +69,13 @@ pub(crate) fn run(command: &Command) -> ExitCode {
         Command::Certificates(args) => {
             error::exit("cluster certificates", certificates::make(args))
         }
+        Command::Gather(args) => error::exit("cluster gather", spread::gather(args)),
         Command::Init(args) => error::exit("cluster init", init::run(args)),
         Command::Move(args) => error::exit("cluster move", slots::run(args)),
         Command::Recover(args) => error::exit("cluster recover", recover::recover(args)),
         Command::Remove(args) => error::exit("cluster remove", remove::run(args)),
         Command::Set(args) => error::exit("cluster set", set::set(args)),
+        Command::Spread(args) => error::exit("cluster spread", spread::spread(args)),
         Command::Status(args) => error::exit("cluster status", status::run(args)),
         Command::Transfer(args) => error::exit("cluster transfer", transfer::run(args)),
     }

@@ -10,9 +10,9 @@ use indicatif::HumanBytes;
 use serde::Deserialize;
 use strandline_client::Reply;
 use strandline_redis::moves::Progress;
-use strandline_replication::cluster::SlotSet;
+use strandline_replication::cluster::{DEFAULT_DATABASE, RuleStage, SlotSet};
 use strandline_server::monitor::status::{
-    Backlog, GroupStatus, Member, MoveStatus, NodeStatus, Snapshot,
+    Backlog, GroupStatus, Member, MoveStatus, NodeStatus, PrefixStatus, Snapshot,
 };
 
 use super::Target;
@@ -128,6 +128,10 @@ fn lines(snapshot: &Snapshot, problems: &[Problem]) -> Vec<String> {
         }
     }
 
+    for prefix in &snapshot.prefixes {
+        add("prefix", &describe_prefix(prefix));
+    }
+
     for node in &snapshot.nodes {
         let backlogs = node.report.iter().flat_map(|report| &report.backlogs);
         for backlog in backlogs.filter(|backlog| backlog.age_ms >= BACKLOG_SHOWN_FROM_MS) {
@@ -137,6 +141,32 @@ fn lines(snapshot: &Snapshot, problems: &[Problem]) -> Vec<String> {
 
     lines.extend(snapshot.moves.iter().map(move_line));
     lines
+}
+
+/// Describes the stage of a prefix and where its keys are.
+pub(super) fn describe_prefix(status: &PrefixStatus) -> String {
+    let mut line = format!("'{}'", status.prefix);
+    if !status.until.is_empty() {
+        line += &format!(" until '{}'", status.until);
+    }
+    if status.database != DEFAULT_DATABASE {
+        line += &format!(" of {}", status.database);
+    }
+
+    let percent = status.home.as_ref().map_or(0, |home| home.percent);
+    let stage = match status.stage {
+        RuleStage::Trial => return format!("{line}: on trial, {} conflicts", status.conflicts),
+        RuleStage::Relocating => format!("relocating, {percent}%, {} conflicts", status.conflicts),
+        RuleStage::Apart => format!("spread over groups {}", groups_of(status)),
+        RuleStage::Returning => format!("being gathered from groups {}", groups_of(status)),
+        RuleStage::Together => "gathered".to_owned(),
+    };
+    let bytes = HumanBytes(status.groups.iter().map(|share| share.bytes).sum());
+    format!("{line}: {stage}, {} keys, {bytes}", status.keys())
+}
+
+fn groups_of(status: &PrefixStatus) -> String {
+    join(status.groups.iter().map(|share| share.group), ",")
 }
 
 fn describe_backlog(node: u64, backlog: &Backlog) -> String {

@@ -120,9 +120,11 @@ impl State {
             Kind::Import(value) => {
                 (target, Step::Import { piece: piece(0), slots: slot() }, Some((piece(0), value)))
             }
-            Kind::Open(value) => {
-                (target, Step::Open { piece: piece(1), next_id: 0 }, value.map(|it| (piece(1), it)))
-            }
+            Kind::Open(value) => (
+                target,
+                Step::Open { piece: piece(1), next_id: 0, rules: Vec::new() },
+                value.map(|it| (piece(1), it)),
+            ),
             Kind::Refuse => (target, Step::Refuse { source: source as u64, id }, None),
         };
         let group = &mut self.groups[group];

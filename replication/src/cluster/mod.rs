@@ -27,12 +27,13 @@ pub mod planner;
 mod recover;
 
 pub use change::in_sync::{InSyncChange, Mode, ModeChange};
-pub use change::{DatabaseChange, MapChange, MapError, RoleChange};
+pub use change::{DatabaseChange, MapChange, MapError, RoleChange, RuleChange, RuleStep};
 pub use controller::{
     ChangeError, ControlConfig, ControlEffects, ControlInput, Controller, DATAGRAM_PAYLOAD_MAX,
     MAP_FILE, MAP_LOCK_FILE, MESSAGE_LEN_MAX,
 };
 pub use detector::{Health, Leader, Liveness};
+pub use map::rules::{BLOCK_LEN, RULES_MAX, Rule, RuleStage, Rules};
 pub use map::slots::{SLOT_COUNT, SlotSet, SlotTable};
 pub use map::{
     Balancing, ClusterMap, CommitRule, DEFAULT_DATABASE, Database, GroupPlan, Leaving, MAP_LEN_MAX,

@@ -22,12 +22,12 @@ use crate::commands::dump::{self, Standalone};
 use crate::commands::functions;
 use crate::encoding::databases::DATABASE_COUNT;
 use crate::encoding::head::Head;
-use crate::encoding::slot::slot_of;
 use crate::encoding::{DATA, key};
 use crate::error::Failure;
 use crate::executor::machine::Shared;
 use crate::rdb::{self, Writer};
 use crate::resp::{Protocol, Reply, encode_strings};
+use crate::slots::{Location, Ownership};
 use crate::state::changed::{CHANGED_LEN_MAX, Changed, ChangedKeys, LIBRARIES};
 use crate::types::{Collection, Unmetered};
 use patch::Patch;
@@ -71,6 +71,9 @@ pub(crate) type Result<T = ()> = std::result::Result<T, FeedError>;
 struct FeedState {
     view: View,
     epochs: [u32; DATABASE_COUNT],
+    ownership: Arc<Ownership>,
+    /// The number of the ruled database.
+    ruled: usize,
     restores: u64,
     /// See [`Feed::last_entry`].
     last_entry: (Index, Option<u64>),
@@ -80,7 +83,8 @@ impl FeedState {
     fn take(db: &Db, shared: &Shared, slots: &SlotSet) -> Result<FeedState> {
         db.check_running()?;
         let (view, counters) = shared.published.snapshot(db)?;
-        if counters.shard.is_some_and(|shard| !slots.is_subset(&shard.ownership.open)) {
+        let ownership = counters.shard.ownership;
+        if !slots.is_subset(&ownership.open) {
             return Err(FeedError::Moved);
         }
 
@@ -91,12 +95,24 @@ impl FeedState {
             (view.index(), None)
         };
         let epochs = counters.databases.epochs();
-        Ok(FeedState { view, epochs, restores: counters.restores, last_entry })
+        let ruled = counters.databases.ruled();
+        Ok(FeedState { view, epochs, ownership, ruled, restores: counters.restores, last_entry })
+    }
+
+    /// Returns the data key of a key, and its head if it has one.
+    fn find(&self, database: usize, name: &[u8]) -> Result<(Vec<u8>, Option<Head>)> {
+        let Location { slot, may_be_home } = self.ownership.locate(database == self.ruled, name);
+        let mut data_key = key::data_key(self.epochs[database], slot, name);
+        let mut row = self.view.get(DATA, &data_key)?;
+        if row.is_none() && may_be_home {
+            key::set_slot(&mut data_key, 0);
+            row = self.view.get(DATA, &data_key)?;
+        }
+        Ok((data_key, row.map(Head::decode).transpose()?))
     }
 
     fn head(&self, database: usize, name: &[u8]) -> Result<Option<Head>> {
-        let row = self.view.get(DATA, &key::data_key(self.epochs[database], name))?;
-        Ok(row.map(Head::decode).transpose()?)
+        Ok(self.find(database, name)?.1)
     }
 
     /// Passes the name and the head of each key of a database to `visit`.
@@ -143,7 +159,8 @@ pub struct Changes {
 }
 
 impl Feed {
-    /// Starts a feed at the group's present state. An unsharded group has all slots.
+    /// Starts a feed at the group's present state. A home has all slots, apart from those that it
+    /// has given away.
     ///
     /// # Errors
     ///
@@ -218,15 +235,16 @@ impl Feed {
     ///
     /// If the store cannot be read.
     pub fn resend(&self, database: usize, name: &[u8]) -> Result {
-        if database >= DATABASE_COUNT
-            || name.len() > key::USER_KEY_LEN_MAX
-            || !self.slots.contains(slot_of(name))
-        {
+        if database >= DATABASE_COUNT || name.len() > key::USER_KEY_LEN_MAX {
+            return Ok(());
+        }
+        let (data_key, head) = self.sent.find(database, name)?;
+        if !self.slots.contains(key::slot_in(&data_key)) {
             return Ok(());
         }
 
-        self.changed.note(&key::data_key(self.sent.epochs[database], name), Index(0));
-        if let Some(id) = self.sent.head(database, name)?.and_then(|head| head.elements_id()) {
+        self.changed.note(&data_key, Index(0));
+        if let Some(id) = head.and_then(|head| head.elements_id()) {
             self.changed.note_row(&key::element_key(id, &[]), Index(0));
         }
         Ok(())
@@ -283,9 +301,11 @@ impl Feed {
             let Some(database) = database.filter(|number| !is_replaced(number)) else { continue };
 
             let place = (database, key::user_key(data_key));
-            match state.view.get(DATA, data_key)?.map(Head::decode).transpose()? {
-                Some(head) if self.patch(&mut out, changes, place, &head, now_ms)? => {}
-                head => self.replace(&mut out, place, head, now_ms)?,
+            match state.find(database, place.1)? {
+                // A key that has been relocated is sent when the turn of its new place comes.
+                (found, Some(_)) if found != *data_key => {}
+                (_, Some(head)) if self.patch(&mut out, changes, place, &head, now_ms)? => {}
+                (_, head) => self.replace(&mut out, place, head, now_ms)?,
             }
         }
         Ok(())

@@ -11,6 +11,7 @@
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 
 use strandline_engine::{Error, Miss, Read, View};
 
@@ -20,6 +21,7 @@ use crate::encoding::databases::Database;
 use crate::encoding::{DATA, key};
 use crate::error::Failure;
 use crate::resp::{Args, Protocol, Reply};
+use crate::slots::{Location, Ownership};
 use crate::state::budget::Budget;
 use crate::state::reader::{Reader, Source};
 
@@ -49,7 +51,7 @@ enum Probe {
     /// Looks up the head with this data key.
     Head(Vec<u8>),
     /// Executes a read of one key.
-    Read(ReadHandler, Database, OwnedArgs),
+    Read(ReadHandler, Database, Option<Arc<Ownership>>, OwnedArgs),
 }
 
 impl Probe {
@@ -57,7 +59,7 @@ impl Probe {
     fn run(&self, view: &View, now_ms: u64) -> Option<Miss> {
         let result = match self {
             Self::Head(data_key) => view.get(DATA, data_key).map(drop).map_err(Failure::Store),
-            Self::Read(handler, database, args) => {
+            Self::Read(handler, database, ownership, args) => {
                 let budget = Budget::with_room_for(PROBE_READ_LEN_MAX);
                 let mut scratch = Vec::new();
                 let reader = Reader::new(Source::View(view), *database, now_ms, 0, &mut scratch);
@@ -65,7 +67,11 @@ impl Probe {
                 let mut discarded = Vec::new();
                 let mut reply = Reply::new(&mut discarded, Protocol::Resp2);
                 reply.set_limit(PROBE_READ_LEN_MAX);
-                handler(&mut reader.in_entry(&budget, None), args.args(), &mut reply)
+                handler(
+                    &mut reader.owning(ownership.clone()).within(&budget),
+                    args.args(),
+                    &mut reply,
+                )
             }
         };
 
@@ -86,34 +92,45 @@ pub struct Prefetch {
 }
 
 impl Prefetch {
-    /// Adds a command that will run in `database` of the store with the number `store`. For a write
-    /// or a command with several keys, only the heads of its keys are loaded.
-    pub fn add(&mut self, store: usize, database: Database, command: &Command, args: Args<'_>) {
+    /// Adds a command that will run in a database of the store with the number `store`, whose slots
+    /// come with it. For a write or a command with several keys, only the heads are loaded.
+    pub fn add(
+        &mut self,
+        store: usize,
+        (database, ownership): (Database, Option<&Arc<Ownership>>),
+        command: &Command,
+        args: Args<'_>,
+    ) {
         if command.check_shape(args).is_err() {
             return;
         }
 
+        let read = |handler, args| Probe::Read(handler, database, ownership.cloned(), args);
         let has_one_key = command.key_positions(args).count() == 1;
         match command.handler {
             Handler::Read(handler) if command.has(Trait::LooksUpMembers) => {
                 let of_member = |member| OwnedArgs::new([args.at(0), args.at(1), member]);
-                let probe = |member| Probe::Read(handler, database, of_member(member));
+                let probe = |member| read(handler, of_member(member));
                 self.extend(store, args.from(2).map(probe));
             }
             Handler::Read(handler) if has_one_key => {
-                let probe = Probe::Read(handler, database, OwnedArgs::new(args.from(0)));
-                self.extend(store, [probe]);
+                self.extend(store, [read(handler, OwnedArgs::new(args.from(0)))]);
             }
             _ => {
-                let probe = |at| Probe::Head(key::data_key(database.epoch, args.at(at)));
-                self.extend(store, command.key_positions(args).map(probe));
+                for name in command.key_positions(args).map(|at| args.at(at)) {
+                    let location = ownership.map(|slots| slots.locate(database.is_ruled, name));
+                    let Location { slot, may_be_home } = location.unwrap_or_default();
+                    let probe = |slot| Probe::Head(key::data_key(database.epoch, slot, name));
+                    let slots = [slot].into_iter().chain(may_be_home.then_some(0));
+                    self.extend(store, slots.map(probe));
+                }
             }
         }
     }
 
     fn extend(&mut self, store: usize, probes: impl IntoIterator<Item = Probe>) {
         for probe in probes {
-            if let Probe::Read(_, _, args) = &probe {
+            if let Probe::Read(.., args) = &probe {
                 self.len += args.size();
                 if self.probes.len() >= PROBES_MAX || self.len > PROBES_LEN_MAX {
                     return;
@@ -233,7 +250,7 @@ mod tests {
             let find = |args: Args<'_>| table::find(args.at(0)).unwrap();
             let mut prefetch = Prefetch::default();
             for line in &lines {
-                with_args(line, |args| prefetch.add(0, database, find(args), args));
+                with_args(line, |args| prefetch.add(0, (database, None), find(args), args));
             }
 
             let reads_before = disk.counters().reads;
@@ -270,10 +287,10 @@ mod tests {
         let (_disk, db) = cold_copy(&fixture);
 
         let mut prefetch = Prefetch::default();
-        prefetch.extend(0, [Probe::Read(panics, database, OwnedArgs::new([&b"get"[..]]))]);
+        prefetch.extend(0, [Probe::Read(panics, database, None, OwnedArgs::new([&b"get"[..]]))]);
         let get = table::find(b"get").unwrap();
         for name in names.iter().step_by(20) {
-            with_args(&format!("get {name}"), |args| prefetch.add(0, database, get, args));
+            with_args(&format!("get {name}"), |args| prefetch.add(0, (database, None), get, args));
         }
         assert_eq!(prefetch.load(&[db.view()], 0), 1);
     }
@@ -286,7 +303,7 @@ mod tests {
                 let mut prefetch = Prefetch::default();
                 let line = format!("{name}{}", format!(" {key}").repeat(2 * lookups_max));
                 let command = table::find(name.as_bytes()).unwrap();
-                with_args(&line, |args| prefetch.add(0, database, command, args));
+                with_args(&line, |args| prefetch.add(0, (database, None), command, args));
                 prefetch.lookups()
             };
 

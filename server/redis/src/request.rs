@@ -29,6 +29,7 @@ const BRIEF: u8 = 1;
 const PROXIED: u8 = 2;
 const HAS_RECEIPT: u8 = 4;
 const REPEATED: u8 = 8;
+const PART: u8 = 16;
 
 /// Identifies a request that its sender may repeat. A group executes it at most once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,6 +49,8 @@ pub struct Envelope {
     pub is_brief: bool,
     /// Whether its client uses a sharded database through the proxy, and takes it for one server.
     pub is_proxied: bool,
+    /// Whether its sender visits every group, so that a command over all keys covers only this one.
+    pub is_part: bool,
     /// The id of the client on its node, or 0.
     pub client: u64,
     /// The random id of the wait or the watch that the request concerns, or 0.
@@ -83,7 +86,8 @@ pub fn encode<'a>(
     let flags = flag(envelope.is_brief, BRIEF)
         | flag(envelope.is_proxied, PROXIED)
         | flag(envelope.receipt.is_some(), HAS_RECEIPT)
-        | flag(envelope.is_repeated, REPEATED);
+        | flag(envelope.is_repeated, REPEATED)
+        | flag(envelope.is_part, PART);
     into.extend_from_slice(&header.encode());
     into.extend_from_slice(&envelope.opcode.to_le_bytes());
     into.extend_from_slice(&[FORMAT_VERSION, flags]);
@@ -139,7 +143,7 @@ pub fn decode(request: &[u8], spans: &mut Vec<Span>) -> Result<Envelope> {
         return Err(malformed(0, "the header is truncated"));
     };
     check_version(header[2].into())?;
-    if header[FLAGS_AT] & !(BRIEF | PROXIED | HAS_RECEIPT | REPEATED) != 0 {
+    if header[FLAGS_AT] & !(BRIEF | PROXIED | HAS_RECEIPT | REPEATED | PART) != 0 {
         return Err(malformed(FLAGS_AT, "a flag is unknown"));
     }
     let has_receipt = header[FLAGS_AT] & HAS_RECEIPT != 0;
@@ -154,6 +158,7 @@ pub fn decode(request: &[u8], spans: &mut Vec<Span>) -> Result<Envelope> {
         opcode: u16::from_le_bytes([header[0], header[1]]),
         is_brief: header[FLAGS_AT] & BRIEF != 0,
         is_proxied: header[FLAGS_AT] & PROXIED != 0,
+        is_part: header[FLAGS_AT] & PART != 0,
         client: word(CLIENT_AT),
         ticket: word(TICKET_AT),
         tracker: word(TRACKER_AT),

@@ -73,13 +73,14 @@ pub fn run(
         ))
     })?;
 
-    for (group, database) in settled.groups().filter(|(_, database)| database.is_sharded) {
+    let has_ledger = |group: &GroupId| states[&group.0].slots.ownership().is_some();
+    for (group, database) in settled.groups().filter(|(group, _)| has_ledger(group)) {
         let time_ms = groups.iter().map(|group| group.time_ms).max().unwrap_or(0);
         let step = Step::Restart(database.groups[&group.0].clone());
         let mut entry = round_entry(time_ms);
         run_without_rows(&step, states[&group.0].clone(), time_ms, &mut entry)?;
         let options = DbOptions { group, ..DbOptions::default() };
-        restore.append(options, machine(group, true).0, &entry)?;
+        restore.append(options, machine(group, Some(database)).0, &entry)?;
     }
 
     restore.finish(Some(&settled.encode()))?;
@@ -114,9 +115,13 @@ pub fn open_feeds(
     let disk = Arc::new(RealDisk::open(dir, None).map_err(strandline_engine::Error::from)?);
     let open = |(id, slots): (&u64, &SlotSet)| {
         let group = GroupId(*id);
-        let (machine, shared) = machine(group, database.is_sharded);
+        let (machine, shared) = machine(group, Some(database));
         let options = DbOptions { group, ..DbOptions::default() };
-        let slots = if database.is_sharded { slots.clone() } else { SlotSet::all() };
+        let slots = if database.is_sharded || database.is_spread() {
+            slots.clone()
+        } else {
+            SlotSet::all()
+        };
         Feed::open(Db::open_with(disk.clone(), dir, options, machine)?, shared, slots)
     };
     database.groups.iter().map(open).collect()
@@ -145,8 +150,15 @@ fn select<'a>(archives: &'a [Archive], layout: &Layout, point: &Point) -> Result
     layout.groups().map(find).collect()
 }
 
-fn machine(group: GroupId, is_sharded: bool) -> (Box<dyn StateMachine>, Arc<Shared>) {
-    let shared = Arc::new(if is_sharded { Shared::sharded(group) } else { Shared::default() });
+fn machine(
+    group: GroupId,
+    database: Option<&DatabaseLayout>,
+) -> (Box<dyn StateMachine>, Arc<Shared>) {
+    let shared = Arc::new(match database {
+        Some(database) if database.is_sharded => Shared::sharded(group),
+        Some(database) if database.home() != Some(group.0) => Shared::for_prefixes(group),
+        _ => Shared::default(),
+    });
     (replaying(Box::new(RedisMachine::new(shared.clone()))), shared)
 }
 
@@ -160,9 +172,8 @@ fn restore_groups(
     let (mut groups, mut states) = Attempt::default();
     for archive in archives {
         let group = archive.group();
-        let mut sharded =
-            layout.into_iter().flat_map(Layout::groups).filter(|(_, database)| database.is_sharded);
-        let (machine, shared) = machine(group, sharded.any(|(id, _)| id == group));
+        let found = layout.into_iter().flat_map(Layout::groups).find(|(id, _)| *id == group);
+        let (machine, shared) = machine(group, found.map(|(_, database)| database));
         let machine = |backup: &Backup| match backup.program() {
             EMBEDDED => Ok(None),
             PROGRAM => Ok(Some(machine)),
@@ -174,9 +185,9 @@ fn restore_groups(
     Ok((groups, states))
 }
 
-/// Returns the slots of each sharded group.
+/// Returns the slots of each group.
 fn owners(states: &BTreeMap<u64, Arc<Shared>>) -> BTreeMap<u64, Arc<Ownership>> {
-    states.iter().filter_map(|(id, shared)| Some((*id, shared.slots.ownership()?))).collect()
+    states.iter().map(|(id, shared)| (*id, shared.slots.owned())).collect()
 }
 
 /// Gives each slot to the group that has it open, or else to the one that has sealed it. Fails with
@@ -189,7 +200,7 @@ fn settle(
         SlotSet::from_ranges(sets.flat_map(SlotSet::ranges))
     };
     let mut databases = layout.databases.clone();
-    for database in databases.values_mut().filter(|database| database.is_sharded) {
+    for database in databases.values_mut() {
         let assigned = union(&mut database.groups.values());
         let open = union(&mut database.groups.keys().map(|id| &owners[id].open));
         let mut taken = SlotSet::default();
@@ -222,8 +233,12 @@ mod tests {
             let databases = [("default".to_owned(), database)].into();
             let mut layout = Layout { cluster: None, databases, last_group: 2, users: Vec::new() };
             let owner = |id, open, sealed| {
-                let ownership =
-                    Ownership { group: GroupId(id), open: set(open), sealed: set(sealed) };
+                let ownership = Ownership {
+                    group: GroupId(id),
+                    open: set(open),
+                    sealed: set(sealed),
+                    rules: None,
+                };
                 (id, Arc::new(ownership))
             };
             let owners = [owner(1, source[0], source[1]), owner(2, target, &[])].into();

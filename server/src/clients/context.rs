@@ -73,10 +73,14 @@ pub(crate) struct ClientState {
     pub(crate) reads_stale: bool,
     /// The transaction and the subscriptions.
     pub(crate) session: Session,
-    /// The proxy, for a client of `forward-port`.
+    /// Whether the client is connected to `forward-port`.
+    pub(crate) is_forward_port: bool,
+    /// The proxy, for a client of `forward-port` or of a database with spread prefixes.
     pub(crate) proxy: Option<Box<Proxy>>,
     /// Whether the connection is a lane, which a proxy has opened for one of its clients.
     pub(crate) is_proxied: bool,
+    /// Whether the current command is enclosed in `INSLOT`, and so covers only one group.
+    pub(crate) is_in_slot: bool,
     /// The further state of a lane.
     pub(crate) lane: LaneState,
     /// Whether the client is connected to `sentinel-port`.
@@ -86,20 +90,22 @@ pub(crate) struct ClientState {
 impl ClientState {
     /// Returns whether the client sees a Redis Cluster, and not what looks like a single server.
     pub(crate) fn shows_shards(&self) -> bool {
-        self.route.is_sharded() && self.proxy.is_none()
+        self.route.is_sharded() && !self.is_forward_port
     }
 
     /// Returns whether the client uses the forward port of this node or of another one.
     pub(crate) fn uses_forward_port(&self) -> bool {
-        self.proxy.is_some() || self.is_proxied
+        self.is_forward_port || self.is_proxied
     }
 
     /// Returns the kind of port that the client is connected to.
     fn port(&self) -> &'static str {
-        match self.proxy {
-            Some(_) => "forward",
-            None if self.is_sentinel => "sentinel",
-            None => "client",
+        if self.is_forward_port {
+            "forward"
+        } else if self.is_sentinel {
+            "sentinel"
+        } else {
+            "client"
         }
     }
 
@@ -248,10 +254,10 @@ impl<'a> Audience<'a> {
     }
 
     pub(crate) fn of(context: &'a Context<'_>) -> Self {
-        let ClientState { route, proxy, is_sentinel, .. } = &*context.state;
+        let ClientState { route, is_forward_port, is_sentinel, .. } = &*context.state;
         let plain =
             Self { is_sentinel: *is_sentinel, ..Self::plain(context.core, route.database()) };
-        Self { is_tls: route.is_tls(), is_forwarded: proxy.is_some(), ..plain }
+        Self { is_tls: route.is_tls(), is_forwarded: *is_forward_port, ..plain }
     }
 
     pub(crate) fn sees_shards(&self) -> bool {

@@ -11,6 +11,7 @@ use strandline_client::{split_array, split_replies};
 use strandline_engine::{ENTRY_HEADER_LEN, EntryHeader};
 use strandline_redis::acl::Denied;
 use strandline_redis::clients::OwnedArgs;
+use strandline_redis::executor;
 use strandline_redis::request::{self, Envelope};
 use strandline_redis::resp::{Args, Protocol, Reply};
 use strandline_redis::slots::Closed;
@@ -227,6 +228,17 @@ impl Batch {
     /// Returns the name and the arguments of each request. All must be commands.
     pub(super) fn commands(&self) -> impl Iterator<Item = OwnedArgs> {
         (0..self.items.len()).map(|at| self.decode(at, |_, args| OwnedArgs::new(args.from(2))))
+    }
+
+    /// Returns the commands of the first request, which must be a transaction. Returns `None` if
+    /// the reply to one of them has been made in advance.
+    pub(super) fn first_transaction(&self) -> Option<Vec<OwnedArgs>> {
+        self.decode(0, |envelope, args| {
+            let commands: Vec<_> = executor::commands(envelope.opcode, args).collect();
+            let len: usize = commands.iter().map(|command| 1 + command.len()).sum();
+            let copies = commands.iter().map(|command| OwnedArgs::new(command.from(0)));
+            (2 + len == args.len()).then(|| copies.collect())
+        })
     }
 
     /// Replaces the command in the first request.

@@ -191,6 +191,8 @@ pub struct Connection {
     last_writes: LastWrites,
     reads: ReadState,
     script_search: Search,
+    /// Whether the trial of a prefix has looked at the current request.
+    is_tried: bool,
     randomness: Randomness,
 }
 
@@ -208,8 +210,9 @@ impl Connection {
         let is_on = |port| client.local_address.has_port(port);
         state.route = Route::new(stream.is_tls());
         client.is_tls.store(stream.is_tls(), Ordering::Relaxed);
-        state.proxy = is_on(server.config().forward_port).then(Box::default);
-        if state.proxy.is_some() {
+        state.is_forward_port = is_on(server.config().forward_port);
+        if state.is_forward_port {
+            state.proxy = Some(Box::default());
             state.route.set_reach(Reach::Followers);
         }
         state.is_sentinel = is_on(server.config().sentinel_port);
@@ -233,6 +236,7 @@ impl Connection {
             last_writes: LastWrites::default(),
             reads: ReadState::default(),
             script_search: Search::default(),
+            is_tried: false,
             randomness: Randomness::new(),
         }
     }
@@ -344,6 +348,7 @@ impl Connection {
                 self.state.end_tracked_request(&self.client, self.input.args());
             }
             self.script_search = Search::NotNeeded;
+            self.is_tried = false;
             self.input.advance(len);
             self.gate.finish_request(len);
             requests += 1;
@@ -598,7 +603,13 @@ impl Connection {
             return step;
         }
 
-        // On `forward-port`, the proxy takes the data commands that need more than a local replica.
+        if self.state.route.needs_proxy() != self.state.proxy.is_some()
+            && let Some(step) = forwarding::adjust_proxy(self)
+        {
+            return step;
+        }
+
+        // The proxy takes the data commands that need more than a local replica.
         if self.state.proxy.is_some()
             && let Some(step) = forwarding::step_proxy(self)
         {
@@ -964,7 +975,7 @@ impl Connection {
         });
         match outcome.as_ref().map(|outcome| &outcome.result) {
             // The slot has left since the read was routed. Routing it again finds out where to.
-            Some(Err(Failure::Refused(CommandError::Closed(_)))) => return Step::Wait,
+            Some(Err(Failure::Refused(CommandError::Closed(_)))) => return self.route_again(id),
             Some(Err(failure)) => {
                 if let Some(obstacle) = Obstacle::of(failure) {
                     if obstacle == Obstacle::Memory {
@@ -994,6 +1005,17 @@ impl Connection {
         Step::Done
     }
 
+    /// Returns the step for a read that has found a slot closed.
+    fn route_again(&mut self, id: CommandId) -> Step {
+        if self.state.route.is_sharded() {
+            return Step::Wait;
+        }
+
+        // The executor knows best whether the keys have left, and the batch then follows them.
+        self.count_call(id);
+        self.collect(id.command())
+    }
+
     /// Executes the current request, which is a read that needs another thread. Returns false if it
     /// must be routed again.
     async fn read_cold(&mut self, id: CommandId, obstacle: Obstacle) -> bool {
@@ -1003,6 +1025,10 @@ impl Connection {
         let commands = [(self.state.database, command.args())];
         let (reads, long) = ReadJob::run_elsewhere(self, &commands, false, obstacle).await;
         self.reads.set_clock(self.state.route.now_ms());
+        if reads.closed.is_some() && !self.state.route.is_sharded() {
+            self.route_again(id);
+            return true;
+        }
         if reads.closed.is_some() {
             drop(long);
             self.wait_for_route().await;

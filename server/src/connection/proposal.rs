@@ -105,12 +105,12 @@ impl Connection {
             EntryHeader { database, slot, seed, ..EntryHeader::of_kind(EntryKind::COMMAND) };
         let client = self.client.id;
         let tracker = self.state.tracking_token();
-        let is_plain_client = self.state.is_proxied || self.state.proxy.is_some();
-        let is_proxied = is_plain_client && self.state.route.is_sharded();
+        let is_proxied = self.state.uses_forward_port() && self.state.route.is_sharded();
         let envelope = Envelope {
             opcode,
             is_brief,
             is_proxied,
+            is_part: self.state.is_in_slot,
             client,
             ticket: 0,
             tracker,
@@ -305,23 +305,7 @@ impl Connection {
     /// Answers the first request, or prepares it for another attempt.
     async fn resolve(&mut self, stop: Stop) {
         match stop {
-            Stop::Closed(closed) => {
-                let may_have_published =
-                    self.batch.roles().any(|role| matches!(role, Role::MaybePublished));
-                let waited = match self.batch.first_role() {
-                    Role::Unrouted => {
-                        self.batch.note_closed(closed);
-                        Err(closed.to_string())
-                    }
-                    _ if self.state.proxy.is_some() && !may_have_published => {
-                        return forwarding::hand_over(self).await;
-                    }
-                    _ => self.wait_for_slot(closed.slot).await,
-                };
-                if let Err(text) = waited {
-                    self.refuse_first(&text).await;
-                }
-            }
+            Stop::Closed(closed) => self.resolve_closed(closed).await,
             Stop::NoScript => {
                 let command = self.batch.first_command();
                 let Some(source) = self.server.scripts.source_for_leader(command.args().at(1))
@@ -342,6 +326,28 @@ impl Connection {
             Stop::Paused => self.wait_for_leaders_pause().await,
             Stop::Congested => self.wait_for_leaders_window().await,
             Stop::Blocked => unreachable!("the caller waits for the delivery"),
+        }
+    }
+
+    /// Deals with the first request, which was not executed because of a slot that is not open.
+    async fn resolve_closed(&mut self, closed: Closed) {
+        let may_have_published =
+            self.batch.roles().any(|role| matches!(role, Role::MaybePublished));
+        let needs_proxy = !self.state.route.is_sharded() && !self.state.is_proxied;
+
+        let waited = match self.batch.first_role() {
+            Role::Unrouted => {
+                self.batch.note_closed(closed);
+                Err(closed.to_string())
+            }
+            _ if self.state.proxy.is_some() && !may_have_published => {
+                return forwarding::hand_over(self).await;
+            }
+            _ if needs_proxy => return forwarding::hand_over_first(self).await,
+            _ => self.wait_until_open(closed).await,
+        };
+        if let Err(text) = waited {
+            self.refuse_first(&text).await;
         }
     }
 
@@ -406,6 +412,10 @@ impl Connection {
         let command = self.batch.first_command();
         let database = self.batch.first_header().database;
         let (reads, long) = self.read_or_stream(&[(database.into(), command.args())], false).await;
+        if let Some(closed) = reads.closed.filter(|_| !self.state.route.is_sharded()) {
+            drop(long);
+            return Box::pin(self.resolve_closed(closed)).await;
+        }
         if let Some(long) = long.filter(|_| !self.batch.is_first_muted()) {
             long.send(self).await;
         }
@@ -428,6 +438,11 @@ impl Connection {
         let can_read = self.server.role.can_read_after(failure);
 
         for _ in 0..count.min(self.batch.roles().count()) {
+            // A read that has found its slot closed may have handed the whole batch over.
+            if self.batch.is_empty() {
+                return;
+            }
+
             // A client that has left may send its requests again, so these must not run later.
             if forwarding::may_hand_over(self, failure) && !self.stream.has_closed().await {
                 return forwarding::hand_over(self).await;
@@ -456,6 +471,9 @@ impl Connection {
 
     /// Redirects the first request, or in an unsharded database makes the client reconnect.
     async fn send_away(&mut self) {
+        if forwarding::may_borrow_proxy(self) {
+            return forwarding::hand_over_first(self).await;
+        }
         if !self.state.route.is_sharded() {
             return self.leave().await;
         }

@@ -10,9 +10,11 @@ use strandline_redis::resp::Args;
 use strandline_redis::slots::Closed;
 
 use super::proposal::ELECTION_PAUSE;
-use crate::clients::Next;
+use crate::clients::{ClientState, Next};
 use crate::connection::{Connection, Step};
-use crate::core::routing::{Miss, NO_REPLICA, Need, refusal_text, slot_of_command};
+use crate::core::routing::{
+    Miss, NO_REPLICA, Need, moved_elsewhere, refusal_text, slot_of_command,
+};
 use crate::core::stores::Fault;
 use crate::core::{CommandId, Store};
 
@@ -133,25 +135,35 @@ impl Connection {
     }
 
     /// Returns whether a replica on this node can execute the current request, which is a data
-    /// command on `forward-port`. It selects that replica.
+    /// command of a client with a proxy. It selects that replica.
     pub(super) fn enter_own_replica(&mut self, command: &Command) -> bool {
-        // `READONLY` has no effect on this port, and another node may be able to confirm a read.
-        if self.state.reads_stale || matches!(self.reads.confirmation(), Some(Err(_))) {
+        // `READONLY` has no effect on `forward-port`, and another node may be able to confirm a read.
+        let ClientState { route, reads_stale, is_forward_port, database, .. } = &self.state;
+        if *reads_stale && *is_forward_port || matches!(self.reads.confirmation(), Some(Err(_))) {
             return false;
         }
-
-        let route = &self.state.route;
-        if !route.is_sharded() {
+        if !route.division().is_divided() {
             return route.is_direct() && route.is_serving();
         }
 
-        let target = self.target(command, self.input.args()).ok();
+        let args = self.input.args();
+        let target = if route.is_sharded() {
+            self.target(command, args).ok()
+        } else {
+            let slots = route.division().slots_of(*database, command, args);
+            (!slots.are_several).then(|| Target::Slot(slots.first.unwrap_or(0), Need::Replica))
+        };
         let Some(Target::Slot(slot, need)) = target else { return false };
         if route.covers(slot, need) {
             return true;
         }
 
-        let Ok(store) = route.find(&self.server, slot, need) else { return false };
+        let found = if route.is_sharded() {
+            route.find(&self.server, slot, need).ok()
+        } else {
+            route.find_replica(&self.server, slot)
+        };
+        let Some(store) = found else { return false };
 
         // The proxy uses several groups at once, whereas a connection would use one after another.
         if route.has_chosen_other(&store) || self.is_collecting() && !route.is_at(&store) {
@@ -172,13 +184,14 @@ impl Connection {
         let session = &self.state.session;
         let is_data = command.has_data();
         let is_subscription = command.has(Trait::Subscribes) || command.has(Trait::Unsubscribes);
-        // On `forward-port`, feeds bring the messages that no replica on this node does.
+        // With a proxy, feeds bring the messages that no replica on this node does.
         if is_subscription && self.state.proxy.is_some() {
             return Ok(Target::Current);
         }
         if !route.is_sharded() {
             let needs_store = is_data || is_subscription;
-            let slot = slot_of_command(command, args).ok().flatten().unwrap_or(0);
+            let slot = slot_of_command(command, args).ok().flatten();
+            let slot = slot.filter(|_| !route.division().is_spread()).unwrap_or(0);
             return Ok(if needs_store || command.has(Trait::Watches) {
                 Target::Slot(slot, Need::Replica)
             } else {
@@ -270,6 +283,15 @@ impl Connection {
                 Err(miss) => return Err(miss.text),
             }
         }
+    }
+
+    /// Like [`wait_for_slot`](Self::wait_for_slot), after a group has refused a request.
+    pub(super) async fn wait_until_open(&mut self, closed: Closed) -> Result<(), String> {
+        // The slot may well be open, if the request was planned by older rules.
+        if !closed.is_sealed && !self.state.route.is_sharded() {
+            return Err(moved_elsewhere(closed.slot));
+        }
+        self.wait_for_slot(closed.slot).await
     }
 
     /// Waits until this node's state is recent enough for all reads received so far.

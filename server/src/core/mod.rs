@@ -15,6 +15,7 @@ pub mod shutdown;
 pub(crate) mod slow;
 pub mod stats;
 pub mod stores;
+pub mod trials;
 
 pub(crate) use command_id::CommandId;
 pub use stores::{Store, Stores};
@@ -32,7 +33,7 @@ use strandline_redis::clients::Broker;
 use strandline_redis::commands::table::COMMANDS;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
-use strandline_replication::cluster::DEFAULT_DATABASE;
+use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, Rules};
 use tokio::sync::Semaphore;
 
 use crate::config::{Config, ConfigError, OutputLimits};
@@ -40,12 +41,13 @@ use crate::core::auth::Users;
 use crate::core::client::Clients;
 use crate::core::events::Events;
 use crate::core::memory::ClientMemory;
-use crate::core::routing::Routing;
 use crate::core::routing::peers::Peers;
+use crate::core::routing::{Division, Routing};
 use crate::core::scripts::Scripts;
 use crate::core::shutdown::Shutdown;
 use crate::core::stats::{SlowCommand, SlowLog, Stats};
 use crate::core::stores::Role;
+use crate::core::trials::Trials;
 use crate::net::addresses::{allows_open_access, is_reachable};
 use crate::sync::{lock, read, write};
 
@@ -156,6 +158,9 @@ pub struct Core {
     is_cluster_enabled: bool,
     /// The last result of [`routing`](Self::routing).
     routing: Mutex<Arc<Routing>>,
+    /// Whether the default database has ever had a rule. Until then, no request needs `routing`.
+    has_had_rules: AtomicBool,
+    trials: Trials,
     /// The subscriptions of this node's clients in the default database.
     pub broker: Arc<Broker>,
     /// The subscriptions in each of the other databases.
@@ -230,6 +235,8 @@ impl Core {
             has_join_list: config.join.is_some(),
             is_cluster_enabled: config.cluster_enabled,
             routing: Mutex::new(Arc::new(routing)),
+            has_had_rules: AtomicBool::new(false),
+            trials: Trials::default(),
             config: RwLock::new(config),
             live: Live::default(),
             scripts: Scripts::default(),
@@ -270,6 +277,7 @@ impl Core {
 
     /// Returns the stores whose keys clients consider to be this node's. In a sharded database,
     /// those are the groups that it leads, or else those of the node that it was told to replicate.
+    /// In any other, it is the home.
     pub fn serving(&self, database: &str) -> Vec<Arc<Store>> {
         let mut stores = self.stores();
         stores.retain(|store| store.database() == database);
@@ -277,6 +285,7 @@ impl Core {
         let Some(slots) =
             routing.database(database).filter(|entry| entry.is_sharded).map(|entry| &entry.slots)
         else {
+            stores.retain(|store| !store.is_spread());
             stores.retain(|store| database == DEFAULT_DATABASE || store.has_data());
             return stores;
         };
@@ -318,6 +327,31 @@ impl Core {
         match self.node().and_then(Node::map) {
             Some(map) => map.databases.get(database).is_some_and(|database| database.is_sharded),
             None => self.is_cluster_enabled,
+        }
+    }
+
+    /// Returns the way in which the keys of a database are divided.
+    pub fn division(&self, database: &str) -> Division {
+        if self.is_sharded(database) {
+            Division::Cluster
+        } else {
+            self.routing().division(database)
+        }
+    }
+
+    /// Whether the default database has or has had a rule, as far as this node knows.
+    pub(crate) fn has_had_rules(&self) -> bool {
+        self.has_had_rules.load(Ordering::Relaxed)
+    }
+
+    /// Makes the connections follow the rules of `map`, if it has any.
+    pub(crate) fn note_rules(&self, map: &ClusterMap) {
+        if map
+            .databases
+            .get(DEFAULT_DATABASE)
+            .is_some_and(|database| database.rules != Rules::default())
+        {
+            self.has_had_rules.store(true, Ordering::Relaxed);
         }
     }
 

@@ -206,7 +206,7 @@ impl Exporter<'_> {
         copied: Option<&[Position]>,
     ) -> Result<Vec<Source>, String> {
         let route = self.socket.route;
-        if route.is_sharded() && slots.is_none() {
+        if route.division().is_divided() && slots.is_none() {
             return Err("ERR this node has only a part of a sharded database; run `strandline \
                         export` with the client port of any node"
                 .into());

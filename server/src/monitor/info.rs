@@ -58,7 +58,7 @@ pub(crate) fn info(
     reply: &mut Reply<'_>,
 ) -> Result {
     let covers_all_nodes = |section: &&str| is_asked(args, section, true);
-    if context.state.proxy.is_some() && SECTIONS_OF_ALL_NODES.iter().any(covers_all_nodes) {
+    if context.state.is_forward_port && SECTIONS_OF_ALL_NODES.iter().any(covers_all_nodes) {
         return Ok(Next::Cluster(strandline_redis::clients::OwnedArgs::new(args.from(0))));
     }
     reply.verbatim(&info_text(monitor, Audience::of(context), args));

@@ -8,6 +8,9 @@
 //! A write to another node has a [`Stamp`]. If its lane breaks, the write is *unsettled*: it is sent
 //! again with the same stamp, and only to the same group, until an executor has answered it or has
 //! found its slot gone. The client gets `UNKNOWN` only if that takes too long.
+//!
+//! If the rules of the database change meanwhile, the requests that are left may have other slots.
+//! Each is then settled, planned again and executed, one after another.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,14 +29,16 @@ use strandline_redis::resp::{Protocol, Reply};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::execution::Execution;
 use super::lane::{End, LEAVING, Lane, Opening, Stamp, WITHDRAWN};
-use super::merge::{Merger, Piece, Shape};
+use super::merge::{Merger, Shape};
+use super::plan::{Plan, Scope};
 use super::resp::encode_error;
 use super::tunnel::Tunnels;
 use crate::core::Core;
 use crate::core::client::Client;
 use crate::core::memory::MemoryShare;
-use crate::core::routing::{CROSS_SLOT, Miss, Routing, UNKNOWN};
+use crate::core::routing::{CROSS_SLOT, Division, Miss, Routing, UNKNOWN};
 use crate::net::socket::Pipe;
 
 /// The pause before a request is repeated. The first repetition has none.
@@ -143,7 +148,7 @@ impl Cluster {
 /// One or more commands that a group executes together.
 #[derive(Debug, Default)]
 pub(super) struct Request {
-    /// Requests of one slot take effect in their order. It is 0 in an unsharded database.
+    /// Requests of one slot take effect in their order. It is 0 for the keys of a home.
     pub(super) slot: u16,
     pub(super) bytes: Vec<u8>,
     /// The number of replies before the one for the client, which only an error replaces.
@@ -329,8 +334,13 @@ impl Forwarder {
     }
 
     /// Executes `WATCH`, and remembers which lane now watches keys.
-    pub(super) async fn watch(&mut self, cluster: &Cluster, request: Request) -> Vec<u8> {
-        let reply = self.execute_one(cluster, request).await;
+    pub(super) async fn watch(
+        &mut self,
+        cluster: &Cluster,
+        division: &Division,
+        request: Request,
+    ) -> Vec<u8> {
+        let reply = self.execute_one(cluster, Some(division), request).await;
 
         let watch = self.answered_by.filter(|_| !reply.starts_with(b"-")).map(Watch::At);
         if watch.is_some() && (self.watch.is_none() || self.watch == watch) {
@@ -364,36 +374,80 @@ impl Forwarder {
         }
     }
 
-    /// Executes a request, and returns its whole reply.
-    pub(super) async fn execute_one(&mut self, cluster: &Cluster, request: Request) -> Vec<u8> {
+    /// Like [`execute`](Self::execute) for one request. Returns its whole reply.
+    pub(super) async fn execute_one(
+        &mut self,
+        cluster: &Cluster,
+        planned_by: Option<&Division>,
+        request: Request,
+    ) -> Vec<u8> {
         let mut merger = Merger::new(&cluster.core.client_memory, None);
         merger.expect(Shape::Whole);
-        self.execute(cluster, vec![request], &mut merger).await;
-
-        match merger.into_rest().pop() {
-            Some(Piece::End(reply)) => reply,
-            _ => unreachable!("a reply that is not relayed is whole"),
-        }
+        self.execute(cluster, planned_by, vec![request], &mut merger).await;
+        merger.into_rest().pop().expect("the request has a reply").into_whole()
     }
 
     /// Executes requests, in parallel in different groups, and gives `merger` the reply to each.
+    /// `planned_by` has given them their slots, unless those do not depend on rules.
     pub(super) async fn execute(
         &mut self,
         cluster: &Cluster,
+        planned_by: Option<&Division>,
         requests: Vec<Request>,
         merger: &mut Merger<'_>,
     ) {
+        let is_outdated = |routing: &Routing, _: &Call| {
+            let present = || routing.division(&cluster.caller.database).version();
+            planned_by.is_some_and(|division| division.version() != present())
+        };
+        let outdated = self.repeat(cluster, Call::all(requests), merger, is_outdated).await;
+        for call in outdated {
+            Box::pin(self.plan_again(cluster, call, merger)).await;
+        }
+    }
+
+    /// Executes a call that was planned by older rules.
+    async fn plan_again(&mut self, cluster: &Cluster, call: Call, merger: &mut Merger<'_>) {
+        // Only its old group knows whether it has been executed, or whether its watch is intact.
+        let is_free = |_: &Routing, call: &Call| {
+            !call.is_final && call.unsettled_in.is_none() && !call.request.is_watched
+        };
+        let Some(call) = self.repeat(cluster, vec![call], merger, is_free).await.pop() else {
+            return;
+        };
+
+        let division = cluster.core.routing().division(&cluster.caller.database);
+        let scope = Scope::new(&cluster.core, &division, cluster.caller.number);
+        let plan = Plan::again(scope, call.request);
+        for reply in Execution::new(self, cluster, scope).run_whole(vec![(plan, false)]).await {
+            merger.finish(reply).await;
+        }
+    }
+
+    /// Sends the calls until all have a reply for `merger`. If `must_stop` holds for the first one
+    /// before that, it returns those that are left.
+    async fn repeat(
+        &mut self,
+        cluster: &Cluster,
+        mut calls: Vec<Call>,
+        merger: &mut Merger<'_>,
+        must_stop: impl Fn(&Routing, &Call) -> bool,
+    ) -> Vec<Call> {
         let core = &*cluster.core;
-        let mut calls = Call::all(requests);
         let mut detours = Detours::default();
         let mut deadline = None;
 
         loop {
+            let routing = core.routing();
+            if calls.first().is_some_and(|first| must_stop(&routing, first)) {
+                return calls;
+            }
+
             let began = Instant::now();
             let open_before = Call::count_open(&calls);
-            self.send(cluster, &mut calls, &detours);
+            self.send(cluster, &routing, &mut calls, &detours);
             calls = self.receive_all(cluster, calls, merger, &mut detours).await;
-            let Some(first) = calls.first() else { return };
+            let Some(first) = calls.first() else { return calls };
 
             // The time for which a command has been blocked is not time spent on retries, and nor is
             // that of the requests which have been answered.
@@ -428,11 +482,17 @@ impl Forwarder {
             }
             merger.finish(call.into_reply(core)).await;
         }
+        Vec::new()
     }
 
     /// Queues each unanswered request in the lane of its group.
-    fn send(&mut self, cluster: &Cluster, calls: &mut [Call], detours: &Detours) {
-        let routing = cluster.core.routing();
+    fn send(
+        &mut self,
+        cluster: &Cluster,
+        routing: &Routing,
+        calls: &mut [Call],
+        detours: &Detours,
+    ) {
         let mut randomness = Randomness::new();
         let mut groups = BTreeMap::new();
         let mut misses = BTreeMap::new();
@@ -456,13 +516,13 @@ impl Forwarder {
             }
             let left = detours.left.get(&slot).copied();
             let group = groups.get(&slot).copied();
-            let Some(group) = group.or_else(|| cluster.group_of(&routing, slot, left)) else {
-                call.refuse(&cluster.miss(&routing));
+            let Some(group) = group.or_else(|| cluster.group_of(routing, slot, left)) else {
+                call.refuse(&cluster.miss(routing));
                 continue;
             };
 
             let avoids_own = detours.avoided.contains(&group);
-            let connect = || self.connect(cluster, &routing, group, avoids_own).err();
+            let connect = || self.connect(cluster, routing, group, avoids_own).err();
             if let Some(miss) = misses.entry(group).or_insert_with(connect) {
                 call.refuse(miss);
                 continue;

@@ -167,7 +167,7 @@ impl Visitor<'_> {
         let is_read = self.is_read;
         let is_blocking = self.countdown.is_some();
         let request = Request { is_read, is_blocking, ..Request::write(slot, bytes) };
-        let reply = self.forwarder.execute_one(self.cluster, request).await;
+        let reply = self.forwarder.execute_one(self.cluster, None, request).await;
         let visited = split_array(&reply).and_then(|parts| {
             // A write has had its effect even if the slot has left meanwhile.
             let slots =

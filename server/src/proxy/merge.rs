@@ -32,6 +32,16 @@ pub enum Piece {
     Broken,
 }
 
+impl Piece {
+    /// Returns a reply that was not relayed while it arrived.
+    pub fn into_whole(self) -> Vec<u8> {
+        match self {
+            Piece::End(reply) => reply,
+            _ => unreachable!("a reply that is not relayed is whole"),
+        }
+    }
+}
+
 /// The way in which the reply to a command is made from those to its requests.
 #[derive(Debug)]
 pub(super) enum Shape {

@@ -1,6 +1,7 @@
-//! The proxy on `forward-port`, which hides the shards from clients that know nothing about them.
+//! The proxy, which hides the groups of a database from clients that know nothing about them. It
+//! serves `forward-port`, and every port while prefixes are spread.
 //!
-//! A connection on that port is an ordinary one for authentication, permissions, pub/sub and
+//! A connection with a proxy is an ordinary one for authentication, permissions, pub/sub and
 //! administration. A simple data command runs on the node's own replica of its group, as on a
 //! follower of an unsharded cluster, and [bypasses](Proxy::is_bypassed) the proxy. The proxy takes
 //! the rest: pipelines that use several groups, transactions, blocking commands, and commands for
@@ -15,6 +16,7 @@
 //! A client has a lane for each group that it has used lately, so a slow shard or a blocking
 //! command delays no other client. A lane needs no socket and no login.
 
+mod execution;
 mod forward;
 mod gather;
 mod lane;
@@ -24,26 +26,24 @@ mod resp;
 mod transaction;
 mod tunnel;
 
-use std::collections::BTreeSet;
-use std::ops::Range;
-
 use strandline_node::GroupId;
 use strandline_redis::commands::{Command, Handler, Trait, functions};
 use strandline_redis::resp::Args;
 use tokio::sync::mpsc;
 
-use crate::core::Core;
-use crate::core::routing::CROSS_SLOT;
-use forward::{Forwarder, Request};
+use crate::core::routing::{Division, Slots};
+use crate::core::trials::Example;
+use execution::Execution;
+use forward::Forwarder;
 use gather::Gather;
-use merge::{Merger, Shape};
-use plan::{Plan, runs, slot_of_command};
-use resp::encode;
+use merge::Merger;
+use plan::Plan;
 use transaction::{Transaction, may_notify};
 
 pub use forward::{Caller, Cluster, OpenLane};
 pub use lane::{LEAVING, Opening, RECALL, STAMP, Stamp, WITHDRAWN, farewell};
 pub use merge::Piece;
+pub use plan::Scope;
 pub(crate) use resp::{
     OK, combine_function_replies, encode_error, last_entry_id, last_entry_request, scan_page,
 };
@@ -54,10 +54,17 @@ pub(crate) use tunnel::{Tunnel, Tunnels};
 const BATCH_COMMANDS_MAX: usize = 1024;
 const BATCH_LEN_MAX: usize = 1 << 20;
 
-/// A long `MGET` is executed in parts of this many requests.
-const REQUESTS_MAX: usize = 4096;
-
 const ABORTED: &str = "EXECABORT Transaction discarded because of previous errors.";
+
+/// The keys that a client watches.
+#[derive(Clone, Copy, Debug, Default)]
+struct Watched {
+    slots: Slots,
+    /// Their slots after the present trials.
+    tried: Slots,
+    /// The version of the division at the first `WATCH`.
+    version: u64,
+}
 
 /// The proxy's state for one client.
 #[derive(Debug, Default)]
@@ -68,6 +75,11 @@ pub struct Proxy {
     /// The commands that will be forwarded together, and their size in bytes.
     batch: Vec<Plan>,
     batch_len: usize,
+    /// The division by which they were planned.
+    division: Division,
+    /// The slots that they use, and those that they may write.
+    used: Slots,
+    written: Slots,
     /// The server commands of the transaction that is the whole batch.
     own_commands: OwnCommands,
     /// Whether this batch, or else the previous one, has a command that cannot bypass the proxy.
@@ -75,8 +87,7 @@ pub struct Proxy {
     /// Whether the last command of the batch is `WAIT` or `WAITAOF`.
     is_counting_copies: bool,
     transaction: Option<Transaction>,
-    /// The slots of the watched keys.
-    watched: BTreeSet<u16>,
+    watched: Option<Watched>,
 }
 
 impl Proxy {
@@ -105,8 +116,46 @@ impl Proxy {
     }
 
     /// Returns whether a command that the proxy executes is sent to one group after another.
-    pub fn visits_groups(&self, command: &Command, is_sharded: bool) -> bool {
-        is_sharded && !self.in_transaction() && Gather::of(command).is_some()
+    pub fn visits_groups(&self, scope: Scope<'_>, command: &Command, args: Args<'_>) -> bool {
+        !self.in_transaction() && scope.gather_of(command, args).is_some()
+    }
+
+    /// Returns the slots of a request that works now but will be refused if the present trials
+    /// succeed, and its description.
+    pub fn conflict(
+        &self,
+        scope: Scope<'_>,
+        command: &Command,
+        args: Args<'_>,
+    ) -> Option<(Slots, String)> {
+        let Watched { slots: watched, tried, .. } = self.watched.unwrap_or_default();
+        let refused = |scope: Scope<'_>, watched: Slots| {
+            let (slots, is_allowed) = match &self.transaction {
+                Some(transaction) if command.name == "exec" => {
+                    let (slots, is_separable) = transaction.slots(scope);
+                    (slots.and(watched), is_separable && self.watched.is_none())
+                }
+                Some(_) => return None,
+                None if command.has(Trait::Watches) => {
+                    (scope.slots_of(command, args).and(watched), false)
+                }
+                None => {
+                    let slots = scope.slots_of(command, args);
+                    (slots, scope.allows(command, args, slots))
+                }
+            };
+            (slots.are_several && !is_allowed).then_some(slots)
+        };
+
+        let slots = refused(scope.tried()?, tried).filter(|_| refused(scope, watched).is_none())?;
+        let text =
+            self.transaction.as_ref().map_or_else(|| Example::of(args), Transaction::describe);
+        Some((slots, if self.watched.is_some() { format!("WATCH ...; {text}") } else { text }))
+    }
+
+    /// Returns whether the client has sent `WATCH` since its last transaction.
+    pub fn is_watching(&self) -> bool {
+        self.watched.is_some()
     }
 
     /// Returns whether the next command can bypass the proxy if this node can execute it.
@@ -204,28 +253,56 @@ impl Proxy {
         match &self.transaction {
             Some(transaction) => {
                 matches!(command.name, "exec" | "discard")
-                    && (!self.watched.is_empty() || transaction.has_own_commands())
+                    && (self.is_watching() || transaction.has_own_commands())
             }
             None => command.name != "multi" && Plan::runs_alone(command, args),
         }
     }
 
-    /// Returns whether a command must wait for the batch, because it could tell another client about
-    /// a write that is still on its way to another shard.
-    pub fn must_follow_batch(&self, command: &Command, args: Args<'_>) -> bool {
-        let slot = match &self.transaction {
-            Some(transaction) if command.name == "exec" && transaction.may_notify() => {
-                transaction.slots().first().copied()
-            }
-            None if may_notify(command) => slot_of_command(command, args),
-            _ => return false,
-        };
+    /// Returns whether a command must wait for the batch. It could tell another client about a write
+    /// that is still on its way to another group, or change the order of the home's keys and others.
+    pub fn must_follow_batch(&self, scope: Scope<'_>, command: &Command, args: Args<'_>) -> bool {
+        if !scope.division.is_divided() || !self.has_batch() {
+            return false;
+        }
+        let Some(is_write) = self.writes(command, args) else { return false };
 
-        self.batch.iter().flat_map(Plan::written_slots).any(|earlier| earlier != slot.unwrap_or(0))
+        let slots = self.slots_of(scope, command, args);
+        let notifies =
+            self.transaction.as_ref().map_or(may_notify(command), Transaction::may_notify);
+        let overtakes = self.written.first.is_some() && self.written.and(slots).are_several;
+
+        let earlier = if is_write { self.used } else { self.written };
+        let changes_sides =
+            slots.has_home() && earlier.has_blocks() || slots.has_blocks() && earlier.has_home();
+        notifies && overtakes || scope.division.is_spread() && changes_sides
+    }
+
+    /// Returns the slots of the request that a command completes.
+    fn slots_of(&self, scope: Scope<'_>, command: &Command, args: Args<'_>) -> Slots {
+        let slots = match &self.transaction {
+            Some(transaction) => transaction.slots(scope).0,
+            None => scope.slots_of(command, args),
+        };
+        if slots.first.is_some() { slots } else { Slots::of(0) }
     }
 
     /// Adds a command of valid shape to the batch.
-    pub fn add(&mut self, core: &Core, is_sharded: bool, command: &Command, args: Args<'_>) {
+    pub fn add(&mut self, scope: Scope<'_>, command: &Command, args: Args<'_>) {
+        if !self.has_batch() {
+            self.division = scope.division.clone();
+        }
+        assert_eq!(self.division.version(), scope.division.version(), "a batch has one division");
+
+        let is_request = !matches!(command.name, "multi" | "unwatch");
+        if let Some(is_write) = self.writes(command, args).filter(|_| is_request) {
+            let slots = self.slots_of(scope, command, args);
+            self.used = self.used.and(slots);
+            if is_write {
+                self.written = self.written.and(slots);
+            }
+        }
+
         let plan = match (command.name, self.transaction.take()) {
             ("multi", None) => {
                 self.transaction = Some(Transaction::default());
@@ -233,12 +310,16 @@ impl Proxy {
             }
             ("exec", None) => Plan::Reply(encode_error("ERR EXEC without MULTI")),
             ("discard", None) => Plan::Reply(encode_error("ERR DISCARD without MULTI")),
-            ("exec", Some(transaction)) => self.plan_exec(transaction),
-            ("discard", Some(_)) | ("unwatch", None) => Plan::Unwatch(OK.to_vec()),
-            (_, Some(transaction)) => {
-                Plan::Reply(self.transaction.insert(transaction).queue(is_sharded, command, args))
+            ("exec", Some(transaction)) => self.plan_exec(scope, transaction),
+            ("discard", Some(_)) | ("unwatch", None) => {
+                self.watched = None;
+                Plan::Unwatch(OK.to_vec())
             }
-            (_, None) => Plan::new(core, is_sharded, command, args),
+            (_, Some(transaction)) => {
+                Plan::Reply(self.transaction.insert(transaction).queue(scope, command, args))
+            }
+            (_, None) if command.has(Trait::Watches) => self.plan_watch(scope, command, args),
+            (_, None) => Plan::new(scope, command, args),
         };
 
         self.batch_len += args.from(0).map(<[u8]>::len).sum::<usize>();
@@ -246,21 +327,42 @@ impl Proxy {
         self.batch.push(plan);
     }
 
-    fn plan_exec(&mut self, transaction: Transaction) -> Plan {
+    fn plan_watch(&mut self, scope: Scope<'_>, command: &Command, args: Args<'_>) -> Plan {
+        let version = scope.division.version();
+        let watched = self.watched.get_or_insert(Watched { version, ..Watched::default() });
+        watched.slots = watched.slots.and(scope.slots_of(command, args));
+        if let Some(tried) = scope.tried() {
+            watched.tried = watched.tried.and(tried.slots_of(command, args));
+        }
+
+        // Otherwise the client would repeat its transaction for ever, and never learn why.
+        let is_refused = scope.division.is_spread() && watched.slots.are_several;
+        if is_refused && watched.version == version {
+            return Plan::FailedWatch(encode_error(&scope.division.refusal(watched.slots)));
+        }
+        Plan::new(scope, command, args)
+    }
+
+    fn plan_exec(&mut self, scope: Scope<'_>, transaction: Transaction) -> Plan {
+        let watched = self.watched.take();
         if transaction.has_failed() {
             return Plan::Unwatch(encode_error(ABORTED));
         }
-        let spans_slots = transaction.slots().union(&self.watched).count() > 1;
-        if spans_slots && !self.forwarder.has_lost_watch() {
-            return Plan::Unwatch(encode_error(CROSS_SLOT));
+        if watched.is_some_and(|watched| watched.version != scope.division.version()) {
+            self.forwarder.break_watch();
         }
 
         self.batch_len += transaction.len();
-        let is_empty = transaction.needs_no_group() && self.watched.is_empty();
-        let (request, own_commands) = transaction.into_request(self.watched.pop_first());
-        self.watched.clear();
+        let is_empty = transaction.needs_no_group() && watched.is_none();
+        let (request, own_commands) = transaction.into_request(watched.is_some());
         self.own_commands = own_commands;
-        if is_empty { Plan::Reply(b"*0\r\n".to_vec()) } else { Plan::Single(request) }
+        if is_empty {
+            Plan::Reply(b"*0\r\n".to_vec())
+        } else if self.forwarder.has_lost_watch() {
+            Plan::Single(request)
+        } else {
+            transaction::plan(scope, request, watched.unwrap_or_default().slots)
+        }
     }
 
     /// Forwards the batch. `sender` gets the pieces of the replies when there are many or they are
@@ -272,94 +374,24 @@ impl Proxy {
     ) -> Vec<Piece> {
         let batch = std::mem::take(&mut self.batch);
         self.batch_len = 0;
+        self.used = Slots::default();
+        self.written = Slots::default();
         self.forwarder.prepare(&cluster.caller);
         let _running = cluster.tunnels.delay_removal();
         let is_watched = matches!(&batch[..], [Plan::Single(request)] if request.is_watched);
 
         let mut merger = Merger::new(&cluster.core.client_memory, sender);
-        let mut requests = Vec::new();
+        let scope = Scope::new(&cluster.core, &self.division, cluster.caller.number);
+        let mut execution = Execution::new(&mut self.forwarder, cluster, scope);
         for plan in batch {
-            self.begin(cluster, plan, &mut requests, &mut merger).await;
+            execution.add(plan, &mut merger).await;
         }
-        self.forwarder.execute(cluster, requests, &mut merger).await;
+        execution.flush(&mut merger).await;
 
         if is_watched {
             self.forwarder.unwatch(true);
         }
         merger.into_rest()
-    }
-
-    /// Adds the requests of a command to `requests`, or executes a command that runs alone.
-    async fn begin(
-        &mut self,
-        cluster: &Cluster,
-        plan: Plan,
-        requests: &mut Vec<Request>,
-        merger: &mut Merger<'_>,
-    ) {
-        let shape = match plan {
-            Plan::Reply(reply) => Shape::Ready(reply),
-            Plan::Single(request) => {
-                requests.push(request);
-                Shape::Whole
-            }
-            Plan::Split(parts) => {
-                let shape = Shape::Sum { parts: parts.len(), is_write: !parts[0].is_read };
-                requests.extend(parts);
-                shape
-            }
-            Plan::Values(args) => {
-                return self.begin_values(cluster, args.args(), requests, merger).await;
-            }
-            Plan::Tail { slot, args, keys } => {
-                match self.resolve_last_ids(cluster, slot, args.args(), keys).await {
-                    Ok(request) => {
-                        requests.push(request);
-                        Shape::Whole
-                    }
-                    Err(reply) => Shape::Ready(reply),
-                }
-            }
-            Plan::Gather(kind, args) => {
-                Shape::Ready(kind.run(&mut self.forwarder, cluster, args.args()).await)
-            }
-            Plan::Watch(request) => {
-                self.watched.insert(request.slot);
-                Shape::Ready(self.forwarder.watch(cluster, request).await)
-            }
-            Plan::FailedWatch(slot) => {
-                self.watched.insert(slot);
-                self.forwarder.break_watch();
-                Shape::Ready(encode_error(CROSS_SLOT))
-            }
-            Plan::Unwatch(reply) => {
-                self.watched.clear();
-                self.forwarder.unwatch(false);
-                Shape::Ready(reply)
-            }
-        };
-
-        merger.expect(shape);
-    }
-
-    /// Adds the requests of an `MGET`. A long one is executed meanwhile, so that its requests do
-    /// not take many times its own size.
-    async fn begin_values(
-        &mut self,
-        cluster: &Cluster,
-        args: Args<'_>,
-        requests: &mut Vec<Request>,
-        merger: &mut Merger<'_>,
-    ) {
-        merger.expect(Shape::Values { parts: runs(args).count(), count: args.len() - 1 });
-
-        for (slot, keys) in runs(args) {
-            let words = [0].into_iter().chain(keys).map(|at| args.at(at));
-            requests.push(Request::read(slot, encode(words)));
-            if requests.len() >= REQUESTS_MAX {
-                self.forwarder.execute(cluster, std::mem::take(requests), merger).await;
-            }
-        }
     }
 
     /// Returns the group and the stamp of the last batch, if that was a blocking command which has
@@ -371,25 +403,5 @@ impl Proxy {
     /// Closes the lanes. That ends a batch whose [`forward`](Self::forward) was cancelled.
     pub fn disconnect(&mut self) {
         self.forwarder.disconnect();
-    }
-
-    /// Replaces each `$` of an `XREAD` by the id of the last entry of its stream, so that the command
-    /// can be repeated without skipping entries. An error is returned as its encoded reply.
-    async fn resolve_last_ids(
-        &mut self,
-        cluster: &Cluster,
-        slot: u16,
-        args: Args<'_>,
-        keys: Range<usize>,
-    ) -> Result<Request, Vec<u8>> {
-        let mut words: Vec<Vec<u8>> = args.from(0).map(<[u8]>::to_vec).collect();
-        for (key_at, id_at) in keys.clone().zip(keys.end..).filter(|(_, at)| args.at(*at) == b"$") {
-            let last = Request::read(slot, encode(last_entry_request(args.at(0), args.at(key_at))));
-            let reply = self.forwarder.execute_one(cluster, last).await;
-            words[id_at] = last_entry_id(&reply).ok_or_else(|| reply.clone())?.to_vec();
-        }
-
-        let bytes = encode(words.iter().map(Vec::as_slice));
-        Ok(Request { is_blocking: true, ..Request::read(slot, bytes) })
     }
 }

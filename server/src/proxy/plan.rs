@@ -5,17 +5,93 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 use strandline_redis::clients::OwnedArgs;
-use strandline_redis::commands::{BlockingRequest, Command, Trait};
-use strandline_redis::encoding::slot::slot_of;
-use strandline_redis::resp::Args;
+use strandline_redis::commands::{BlockingRequest, Command, Trait, functions};
+use strandline_redis::encoding::key::{CURSOR_MAX, slot_of_cursor};
+use strandline_redis::resp::{Args, parse_unsigned};
 
 use super::forward::Request;
 use super::gather::Gather;
-use super::resp::{encode, encode_error};
-use crate::core::Core;
+use super::resp::{encode, encode_error, for_each_request};
+use super::transaction::{self, may_notify};
+use crate::core::routing::{Division, Slots};
+use crate::core::{CommandId, Core};
 
 const NOT_SPLIT: &str = "CROSSSLOT the keys of MSET are in different slots, so it cannot be atomic; \
      give them one hash tag, or set forward-split-mset yes";
+
+/// Everything that a plan depends on, apart from its command.
+#[derive(Clone, Copy, Debug)]
+pub struct Scope<'a> {
+    pub(super) division: &'a Division,
+    /// The number of the client's logical database.
+    pub(super) number: usize,
+    /// `forward-split-mset`
+    splits_mset: bool,
+}
+
+impl<'a> Scope<'a> {
+    /// Describes the database with this `number`, whose keys are divided in this way.
+    pub fn new(core: &Core, division: &'a Division, number: usize) -> Self {
+        Self { division, number, splits_mset: core.live.splits_mset.load(Ordering::Relaxed) }
+    }
+
+    /// Returns the scope that will hold if the present trials succeed.
+    pub(super) fn tried(self) -> Option<Self> {
+        Some(Self { division: self.division.tried()?, ..self })
+    }
+
+    pub(super) fn slots_of(self, command: &Command, args: Args<'_>) -> Slots {
+        self.division.slots_of(self.number, command, args)
+    }
+
+    /// Returns whether a command with keys in these slots can be executed, whole or in parts.
+    pub(super) fn allows(self, command: &Command, args: Args<'_>, slots: Slots) -> bool {
+        let splits_mset =
+            || self.division.splits(slots) || self.division.is_sharded() && self.splits_mset;
+        match command.name {
+            _ if !slots.are_several => true,
+            "mget" | "del" | "unlink" | "exists" | "touch" => true,
+            "mset" => args.len() % 2 == 1 && splits_mset(),
+            _ => false,
+        }
+    }
+
+    /// Returns the way in which a command visits all groups, if it must.
+    pub(super) fn gather_of(self, command: &Command, args: Args<'_>) -> Option<Gather> {
+        let Self { division, number, .. } = self;
+        Gather::of(command).filter(|gather| match gather {
+            _ if !division.is_spread() => division.is_sharded(),
+            // A group of spread keys ends a page itself where its slots do.
+            Gather::Scan => false,
+            Gather::Keys => division.divides(number, args.get(1)),
+            Gather::Functions => functions::is_change(args),
+            Gather::Wait => true,
+            _ => number == 0 || command.name == "flushall",
+        })
+    }
+
+    /// Returns the slot in which a `SCAN` continues.
+    fn slot_of_scan(self, args: Args<'_>) -> u16 {
+        let options = (2..args.len() - 1).step_by(2);
+        let pattern = options.rev().find(|at| args.is(*at, "match")).map(|at| args.at(at + 1));
+        let cursor = parse_unsigned(args.at(1)).filter(|cursor| *cursor <= CURSOR_MAX);
+        cursor.filter(|_| self.division.divides(self.number, pattern)).map_or(0, slot_of_cursor)
+    }
+
+    /// Returns the positions of the runs of consecutive keys of an `MGET` that share a slot.
+    pub(super) fn runs(self, args: Args<'_>) -> impl Iterator<Item = (u16, Range<usize>)> {
+        let slots = args.from(1).map(move |key| self.division.slot_of(self.number, key));
+        let mut slots = slots.zip(1..).peekable();
+        std::iter::from_fn(move || {
+            let (slot, start) = slots.next()?;
+            let mut end = start + 1;
+            while slots.next_if(|(next, _)| *next == slot).is_some() {
+                end += 1;
+            }
+            Some((slot, start..end))
+        })
+    }
+}
 
 /// The way in which the proxy executes one command.
 #[derive(Debug)]
@@ -27,16 +103,20 @@ pub(super) enum Plan {
     /// It passes on an `XREAD` that waits for new entries, after replacing each `$` by an id. The
     /// range has the positions of the keys.
     Tail { slot: u16, args: OwnedArgs, keys: Range<usize> },
-    /// It sends the [runs] of an `MGET`, whose replies then arrive in the order of the keys.
+    /// It sends the [runs](Scope::runs) of an `MGET`, whose replies then arrive in the order of the
+    /// keys.
     Values(OwnedArgs),
     /// It sends one request for each slot, and adds up the replies.
     Split(Vec<Request>),
+    /// It executes the commands of a transaction as a pipeline. One with the flag waits for all
+    /// before it.
+    Separately(Vec<(Plan, bool)>),
     /// It visits every group.
     Gather(Gather, OwnedArgs),
     /// It passes on `WATCH`.
     Watch(Request),
-    /// It refuses a `WATCH` whose keys are in several slots, of which this is the first.
-    FailedWatch(u16),
+    /// It refuses a `WATCH` with this reply, and makes the transaction fail.
+    FailedWatch(Vec<u8>),
     /// It forgets the watched keys and answers by itself.
     Unwatch(Vec<u8>),
 }
@@ -50,26 +130,49 @@ impl Plan {
     }
 
     /// Plans a command outside a transaction.
-    pub(super) fn new(core: &Core, is_sharded: bool, command: &Command, args: Args<'_>) -> Self {
-        if let Some(gather) = Gather::of(command).filter(|_| is_sharded) {
+    pub(super) fn new(scope: Scope<'_>, command: &Command, args: Args<'_>) -> Self {
+        if let Some(gather) = scope.gather_of(command, args) {
             return Self::Gather(gather, OwnedArgs::new(args.from(0)));
         }
 
-        let slot = slot_of_command(command, args).filter(|_| is_sharded).unwrap_or(0);
-        let spans_slots =
-            is_sharded && command.key_positions(args).any(|at| slot_of(args.at(at)) != slot);
+        let slots = scope.slots_of(command, args);
+        let slot = slots.first.unwrap_or(0);
+        let refusal = || encode_error(&scope.division.refusal(slots));
         match command.name {
-            _ if !spans_slots => Self::single(slot, command, args),
+            "scan" => Self::single(scope.slot_of_scan(args), command, args),
+            _ if !slots.are_several => Self::single(slot, command, args),
             "mget" => Self::Values(OwnedArgs::new(args.from(0))),
-            "del" | "unlink" | "exists" | "touch" => Self::split(command, args, 1),
-            "mset" if !core.live.splits_mset.load(Ordering::Relaxed) => {
-                Self::Reply(encode_error(NOT_SPLIT))
-            }
-            "mset" if args.len() % 2 == 1 => Self::split(command, args, 2),
-            _ if command.has(Trait::Watches) => Self::FailedWatch(slot),
+            _ if scope.allows(command, args, slots) => Self::split(scope, command, args),
+            _ if command.has(Trait::Watches) => Self::FailedWatch(refusal()),
+            _ if !scope.division.is_sharded() => Self::Reply(refusal()),
+            "mset" if !scope.splits_mset => Self::Reply(encode_error(NOT_SPLIT)),
             // The lane refuses it, and counts the error.
             _ => Self::Single(Request::of(command, slot, encode(args.from(0)))),
         }
+    }
+
+    /// Plans a request again that has not been executed, after the rules have changed.
+    pub(super) fn again(scope: Scope<'_>, request: Request) -> Self {
+        if request.preamble > 0 {
+            return transaction::plan(scope, request, Slots::default());
+        }
+
+        let mut plan = None;
+        for_each_request(&request.bytes, |args| {
+            plan = Some(Self::new(scope, CommandId::of(args.at(0)).command(), args));
+        });
+        plan.expect("a request has a command")
+    }
+
+    /// Plans the commands between `MULTI` and `EXEC` in `bytes` one by one.
+    pub(super) fn separately(scope: Scope<'_>, bytes: &[u8]) -> Self {
+        let mut plans = Vec::new();
+        for_each_request(bytes, |args| {
+            if let Some(command) = transaction::inner_command(args) {
+                plans.push((Self::new(scope, command, args), may_notify(command)));
+            }
+        });
+        Self::Separately(plans)
     }
 
     fn single(slot: u16, command: &Command, args: Args<'_>) -> Self {
@@ -86,11 +189,12 @@ impl Plan {
         if command.has(Trait::Watches) { Self::Watch(request) } else { Self::Single(request) }
     }
 
-    /// Splits a command in which each key starts `width` arguments.
-    fn split(command: &Command, args: Args<'_>, width: usize) -> Self {
+    /// Splits a command that has only keys, or keys with their values.
+    fn split(scope: Scope<'_>, command: &Command, args: Args<'_>) -> Self {
+        let width = if command.name == "mset" { 2 } else { 1 };
         let mut by_slot: BTreeMap<u16, Vec<usize>> = BTreeMap::new();
         for at in command.key_positions(args) {
-            by_slot.entry(slot_of(args.at(at))).or_default().push(at);
+            by_slot.entry(scope.division.slot_of(scope.number, args.at(at))).or_default().push(at);
         }
 
         let request = |(slot, keys): (&u16, &Vec<usize>)| {
@@ -108,46 +212,19 @@ impl Plan {
             _ => false,
         }
     }
-
-    /// Returns the slots in which a command that shares its batch with others may write.
-    pub(super) fn written_slots(&self) -> impl Iterator<Item = u16> {
-        let requests = match self {
-            Self::Single(request) => std::slice::from_ref(request),
-            Self::Split(requests) => requests,
-            _ => &[],
-        };
-        requests.iter().filter(|request| !request.is_read).map(|request| request.slot)
-    }
-}
-
-/// Returns the positions of the runs of consecutive keys of an `MGET` that share a slot.
-pub(super) fn runs(args: Args<'_>) -> impl Iterator<Item = (u16, Range<usize>)> {
-    let mut slots = args.from(1).map(slot_of).zip(1..).peekable();
-    std::iter::from_fn(move || {
-        let (slot, start) = slots.next()?;
-        let mut end = start + 1;
-        while slots.next_if(|(next, _)| *next == slot).is_some() {
-            end += 1;
-        }
-        Some((slot, start..end))
-    })
-}
-
-/// Returns the slot of a command's first key or shard channel.
-pub(super) fn slot_of_command(command: &Command, args: Args<'_>) -> Option<u16> {
-    let first =
-        command.key_positions(args).next().or(command.has(Trait::ShardChannels).then_some(1));
-    first.map(|at| slot_of(args.at(at)))
 }
 
 #[cfg(test)]
 mod tests {
+    use strandline_redis::encoding::slot::slot_of;
+
     use super::*;
 
     #[test]
     fn the_runs_of_an_mget_keep_the_order_of_its_keys() {
         let args = OwnedArgs::new("mget a {a}2 b a".split(' ').map(str::as_bytes));
         let [a, b] = [b"a", b"b"].map(|key| slot_of(key));
-        assert_eq!(Vec::from_iter(runs(args.args())), [(a, 1..3), (b, 3..4), (a, 4..5)]);
+        let scope = Scope { division: &Division::Cluster, number: 0, splits_mset: false };
+        assert_eq!(Vec::from_iter(scope.runs(args.args())), [(a, 1..3), (b, 3..4), (a, 4..5)]);
     }
 }

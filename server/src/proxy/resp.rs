@@ -7,7 +7,7 @@ use strandline_client::{split_array, split_replies};
 use strandline_redis::commands::functions::LIBRARY_NOT_FOUND;
 use strandline_redis::encoding::key::{CURSOR_MAX, cursor_of_slot};
 use strandline_redis::encoding::slot::slot_of;
-use strandline_redis::resp::{Protocol, Reply, parse_integer, parse_unsigned};
+use strandline_redis::resp::{Args, Protocol, Reply, Span, parse_integer, parse_unsigned};
 
 pub(crate) const OK: &[u8] = b"+OK\r\n";
 
@@ -25,6 +25,28 @@ pub(super) fn encode<'a>(words: impl IntoIterator<Item = &'a [u8], IntoIter: Clo
         request.array(words.clone().count());
         words.for_each(|word| request.bulk(word));
     })
+}
+
+/// Passes each of the requests that [`encode`] has written one after another to `visit`.
+pub(super) fn for_each_request(bytes: &[u8], mut visit: impl FnMut(Args<'_>)) {
+    // Returns the number in the header at `at`, and the offset after that line.
+    let header = |at: usize| {
+        let end = at + bytes[at..].iter().position(|byte| *byte == b'\r')?;
+        Some((usize::try_from(parse_unsigned(&bytes[at + 1..end])?).ok()?, end + 2))
+    };
+
+    let mut spans = Vec::new();
+    let mut next = 0;
+    while let Some((count, first)) = header(next) {
+        next = first;
+        spans.clear();
+        for _ in 0..count {
+            let (len, start) = header(next).expect("the proxy has encoded the request");
+            spans.push(Span { start, end: start + len });
+            next = start + len + 2;
+        }
+        visit(Args::new(bytes, &spans));
+    }
 }
 
 /// Encodes an error reply.

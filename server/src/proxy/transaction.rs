@@ -3,16 +3,17 @@
 //! Its data commands go to one group. Server commands such as `CLIENT SETNAME` or `INFO` concern the
 //! client's own connection and node, so they run there afterwards.
 
-use std::collections::BTreeSet;
-
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{Command, Trait, numbers};
 use strandline_redis::resp::Args;
 
 use super::forward::Request;
 use super::gather::Gather;
-use super::plan::slot_of_command;
-use super::resp::{encode, encode_error};
+use super::plan::{Plan, Scope};
+use super::resp::{encode, encode_error, for_each_request};
+use crate::core::CommandId;
+use crate::core::routing::Slots;
+use crate::core::trials::Example;
 
 const QUEUED: &[u8] = b"+QUEUED\r\n";
 
@@ -30,8 +31,6 @@ pub(super) struct Transaction {
     own: OwnCommands,
     own_len: usize,
     count: usize,
-    /// The slot of the first key of each command, in a sharded database.
-    slots: BTreeSet<u16>,
     /// The database of the last valid `SELECT`.
     selected: Option<usize>,
     has_writes: bool,
@@ -46,8 +45,16 @@ impl Transaction {
         self.forwarded.len() + self.own_len
     }
 
-    pub(super) fn slots(&self) -> &BTreeSet<u16> {
-        &self.slots
+    /// Returns the slots of the keys, and whether the commands may be executed separately.
+    pub(super) fn slots(&self, scope: Scope<'_>) -> (Slots, bool) {
+        slots_of(scope, &self.forwarded)
+    }
+
+    /// Returns the commands and their keys, for a finding.
+    pub(super) fn describe(&self) -> String {
+        let mut example = Example::default();
+        for_each_request(&self.forwarded, |args| example.push(args));
+        format!("MULTI; {}; EXEC", example.into_text())
     }
 
     pub(super) fn selected(&self) -> Option<usize> {
@@ -81,7 +88,8 @@ impl Transaction {
     }
 
     /// Adds a command and returns its reply.
-    pub(super) fn queue(&mut self, is_sharded: bool, command: &Command, args: Args<'_>) -> Vec<u8> {
+    pub(super) fn queue(&mut self, scope: Scope<'_>, command: &Command, args: Args<'_>) -> Vec<u8> {
+        let is_sharded = scope.division.is_sharded();
         let needs_all_keys = !matches!(Gather::of(command), None | Some(Gather::Wait));
         let selected = command.has(Trait::Selects).then(|| numbers::database(args.at(1)).ok());
         // The commands after it would run in a database that the group does not have.
@@ -107,7 +115,6 @@ impl Transaction {
             _ if self.has_failed => return QUEUED.to_vec(),
             _ => {
                 self.selected = selected.flatten().or(self.selected);
-                self.slots.extend(slot_of_command(command, args).filter(|_| is_sharded));
                 self.push(command, args);
                 return QUEUED.to_vec();
             }
@@ -137,17 +144,54 @@ impl Transaction {
         self.may_notify |= may_notify(command);
     }
 
-    /// Returns the request for the group, and the commands that run after it.
-    pub(super) fn into_request(self, watched: Option<u16>) -> (Request, OwnCommands) {
-        let slot = self.slots.first().copied().or(watched).unwrap_or(0);
+    /// Returns the request, which has no slot yet, and the commands that run after it.
+    pub(super) fn into_request(self, is_watched: bool) -> (Request, OwnCommands) {
         let bytes = [encode([&b"multi"[..]]), self.forwarded, encode([&b"exec"[..]])].concat();
-        let request = Request {
-            preamble: self.forwarded_count + 1,
-            is_watched: watched.is_some(),
-            ..Request::write(slot, bytes)
-        };
-        (request, self.own)
+        let preamble = self.forwarded_count + 1;
+        (Request { preamble, is_watched, ..Request::write(0, bytes) }, self.own)
     }
+}
+
+/// Plans the request of a transaction, whose client has watched keys in the slots `watched`.
+pub(super) fn plan(scope: Scope<'_>, request: Request, watched: Slots) -> Plan {
+    let (slots, is_separable) = slots_of(scope, &request.bytes);
+    let slots = slots.and(watched);
+    if !slots.are_several {
+        Plan::Single(Request { slot: slots.first.unwrap_or(0), ..request })
+    } else if is_separable && !request.is_watched {
+        Plan::separately(scope, &request.bytes)
+    } else {
+        Plan::Unwatch(encode_error(&scope.division.refusal(slots)))
+    }
+}
+
+/// Returns the command of a request in a transaction, unless it is the `MULTI` or the `EXEC`.
+pub(super) fn inner_command(args: Args<'_>) -> Option<&'static Command> {
+    Some(CommandId::of(args.at(0)).command()).filter(|one| !matches!(one.name, "multi" | "exec"))
+}
+
+/// Returns the slots of the commands in `bytes`, and whether those may be executed separately.
+fn slots_of(mut scope: Scope<'_>, bytes: &[u8]) -> (Slots, bool) {
+    let mut slots = Slots::default();
+    if !scope.division.is_divided() {
+        return (slots, false);
+    }
+
+    let mut is_separable = true;
+    for_each_request(bytes, |args| {
+        let Some(command) = inner_command(args) else { return };
+        if command.has(Trait::Selects) {
+            scope.number = numbers::database(args.at(1)).unwrap_or(scope.number);
+        }
+
+        // Outside a transaction, these commands would block or mean something else.
+        let own = scope.slots_of(command, args);
+        is_separable &= scope.allows(command, args, own)
+            && !(command.is_scripting() || command.has(Trait::Selects))
+            && !Plan::runs_alone(command, args);
+        slots = slots.and(own);
+    });
+    (slots, is_separable && scope.division.splits(slots))
 }
 
 /// Returns whether a command can hand a job to a waiting client, or a message to a subscriber.

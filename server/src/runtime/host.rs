@@ -11,6 +11,7 @@ use strandline_redis::error::{CommandError, DISK_FULL, Result};
 use strandline_redis::executor::machine::Shared;
 use strandline_redis::executor::{Calls, Executed, Host, Sender};
 use strandline_redis::resp::{Args, Reply};
+use strandline_replication::cluster::BLOCK_LEN;
 
 use super::full_disk::{FullDisk, Outlook};
 use crate::clients::Audience;
@@ -18,6 +19,8 @@ use crate::connection::dispatch::describe_commands;
 use crate::connection::{Server, admission};
 use crate::core::audit;
 use crate::core::memory::UNCOUNTED_LEN;
+use crate::core::routing::Slots;
+use crate::core::trials::Example;
 use crate::monitor::info::info_text;
 
 const SHUTTING_DOWN: &str = "TRYAGAIN this node is shutting down; the command was not executed";
@@ -109,6 +112,13 @@ impl Host for ServerHost {
 
     fn count_error(&self, text: &str) {
         self.server.upgrade().inspect(|server| server.stats.count_error(text));
+    }
+
+    fn note_conflict(&self, block: u16, args: Args<'_>, sender: Sender) {
+        let Some(server) = self.server.upgrade() else { return };
+        let place = if matches!(sender, Sender::Script) { " (in a script)" } else { "" };
+        let example = || Example::of(args) + place;
+        server.note_conflict(&self.database, Slots::of(block * BLOCK_LEN), example);
     }
 
     fn has_script(&self, sha: &[u8]) -> bool {

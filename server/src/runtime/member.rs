@@ -112,6 +112,7 @@ async fn follow_map(server: Weak<Server>, node: Node) {
     let mut maps = node.watch_map();
     let mut known = node.map();
     let mut interval = CATCH_UP_INTERVAL;
+    let mut feeds = Vec::new();
     loop {
         let _ = tokio::time::timeout(interval, maps.changed()).await;
         let Some(server) = server.upgrade() else { return };
@@ -122,6 +123,8 @@ async fn follow_map(server: Weak<Server>, node: Node) {
                 server.broker_of(name).cut_off();
             }
         }
+        server.note_rules(&map);
+        feeds.splice(.., server.message_feeds.followed.for_spread_keys(&server.core));
         take_users(&server, &node, &map);
         server.follow_cluster_settings();
 
@@ -149,13 +152,21 @@ async fn follow_map(server: Weak<Server>, node: Node) {
 fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterMap) -> Hosted {
     let database = map.groups[&id].database.clone();
     let is_sharded = map.databases[&database].is_sharded;
-    let mut redis = if is_sharded { Shared::sharded(id) } else { Shared::default() };
+    let is_home = map.databases[&database].home() == Some(id);
+    let mut redis = if is_home {
+        Shared::default()
+    } else if is_sharded {
+        Shared::sharded(id)
+    } else {
+        Shared::for_prefixes(id)
+    };
     redis.is_replicated = true;
     redis.window = Some(Window::default());
-    let holds_users = database == DEFAULT_DATABASE && !is_sharded;
+    let holds_users = database == DEFAULT_DATABASE && is_home;
     if let Some(server) = server.upgrade() {
         // No client may reach a store before the users of the map apply.
         server.node().inspect(|node| take_users(&server, node, map));
+        server.note_rules(map);
         redis.broker = server.broker_of(&database);
         redis.users = server.users.new_table();
         super::host::attach(&server, &redis, &database, id);

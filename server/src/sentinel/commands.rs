@@ -56,7 +56,7 @@ type Fields = Vec<(&'static str, String)>;
 
 /// `SENTINEL subcommand [name]`
 pub(crate) fn sentinel(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    if context.state.proxy.is_some() {
+    if context.state.is_forward_port {
         return Err(error(NOT_ON_THE_FORWARD_PORT));
     }
 

@@ -73,10 +73,10 @@ impl View {
         let liveness = node.liveness();
         map.nodes.get(&node.id())?;
 
-        let unsharded = map.groups.iter().filter(|(_, plan)| {
-            map.databases.get(&plan.database).is_some_and(|database| !database.is_sharded)
+        let homes = map.groups.iter().filter(|(group, plan)| {
+            map.databases.get(&plan.database).and_then(|database| database.home()) == Some(**group)
         });
-        let masters = unsharded.map(|(group, plan)| {
+        let masters = homes.map(|(group, plan)| {
             let name = match plan.database.as_str() {
                 DEFAULT_DATABASE => core.config().sentinel_name.clone(),
                 name => name.to_owned(),

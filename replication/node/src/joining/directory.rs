@@ -18,7 +18,7 @@ use strandline_disk::{Disk, Lock, RealDisk, SyncMethod, replace_file};
 use strandline_engine::{Db, with_reserve};
 use strandline_replication::cluster::{
     ClusterMap, ControlConfig, Controller, DEFAULT_DATABASE, Database, DirectoryId, GroupPlan,
-    MAP_LOCK_FILE, MapChange, Placement,
+    MAP_LOCK_FILE, MapChange, Placement, Rules,
 };
 use strandline_replication::{ReplicaId, found_group, stored_replica};
 
@@ -173,10 +173,13 @@ impl Directory {
 
         let replica = ReplicaId::new(own, 0);
         for (name, restored) in layout.databases {
+            let is_divided = restored.is_sharded || restored.is_spread();
+            let home = restored.home();
             let mut database = Database {
                 is_sharded: restored.is_sharded,
-                is_balanced: restored.is_balanced || restored.is_sharded && map.nodes.len() > 1,
+                is_balanced: restored.is_balanced || is_divided && map.nodes.len() > 1,
                 copies: restored.copies,
+                rules: Rules { list: restored.rules, version: 0 },
                 ..Database::default()
             };
             for (id, initial_slots) in restored.groups {
@@ -187,7 +190,7 @@ impl Directory {
                 let plan = GroupPlan {
                     database: name.clone(),
                     initial_slots,
-                    preferred_leader: restored.is_sharded.then_some(own),
+                    preferred_leader: (home != Some(id)).then_some(own),
                     ..GroupPlan::new(vec![Placement { replica, is_witness: false, directory }])
                 };
                 map.groups.insert(group, plan.with_mode(map.default_mode));

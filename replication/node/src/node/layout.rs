@@ -9,7 +9,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use strandline_backup::{Archive, Error, Point, RESTORED_FILE, Result, details_at};
 use strandline_disk::{Disk, RealDisk, SyncMethod};
-use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, SlotSet};
+use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, Rule, SlotSet};
 
 use crate::GroupId;
 
@@ -39,7 +39,7 @@ pub struct Layout {
 /// One database.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatabaseLayout {
-    /// Whether its keys are divided among groups by slot.
+    /// Whether it is a Redis Cluster.
     pub is_sharded: bool,
     /// Whether the planner moves its slots.
     pub is_balanced: bool,
@@ -47,6 +47,22 @@ pub struct DatabaseLayout {
     pub copies: u8,
     /// The slots of each group, by the group's id.
     pub groups: BTreeMap<u64, SlotSet>,
+    /// The prefixes that have slots of their own. A restore takes them from the home's log.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rules: Vec<Rule>,
+}
+
+impl DatabaseLayout {
+    /// Returns the id of the group that has slot 0, unless the database is sharded.
+    pub fn home(&self) -> Option<u64> {
+        let home = self.groups.iter().find(|(_, slots)| slots.contains(0) && !self.is_sharded);
+        home.map(|(id, _)| *id)
+    }
+
+    /// Whether the database is not sharded, but can have keys in other groups than its home.
+    pub fn is_spread(&self) -> bool {
+        self.rules.iter().any(|rule| rule.stage.is_apart())
+    }
 }
 
 impl Layout {
@@ -66,6 +82,7 @@ impl Layout {
                 is_balanced: database.is_balanced,
                 copies: database.copies,
                 groups: groups.collect(),
+                rules: database.rules.list.clone(),
             };
             (name.clone(), layout)
         });
@@ -139,10 +156,12 @@ impl Layout {
             .flat_map(|database| database.groups.keys().map(move |id| (GroupId(*id), database)))
     }
 
-    /// Whether a standalone server can serve everything: there is one database, and it is not
-    /// sharded.
+    /// Whether a standalone server can serve everything: there is one database, and it is neither
+    /// sharded nor spread.
     pub fn is_single(&self) -> bool {
-        self.groups().all(|(id, database)| id == GroupId::FIRST && !database.is_sharded)
+        self.groups().all(|(id, database)| {
+            id == GroupId::FIRST && !database.is_sharded && !database.is_spread()
+        })
     }
 }
 

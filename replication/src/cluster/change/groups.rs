@@ -26,7 +26,7 @@ pub(super) fn drain(
 
     databases::replace_missing_nodes(map, suspected);
     for (name, database) in &map.databases {
-        let is_ordinary = name == DEFAULT_DATABASE && !database.is_sharded;
+        let is_ordinary = name == DEFAULT_DATABASE && !database.is_divided();
         // The group of an ordinary cluster gets no replica in place of one that leaves.
         let is_home = |id: &NodeId| !is_ordinary || map.hosts(GroupId::FIRST, *id);
         let homes = map.nodes_for(database).filter(is_home).filter(|id| !map.nodes[id].is_witness);

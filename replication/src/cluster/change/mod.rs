@@ -10,19 +10,23 @@ pub(super) mod in_sync;
 mod nodes;
 mod replicas;
 mod roles;
+mod rules;
 mod slots;
 
 use std::collections::BTreeSet;
 
 use self::in_sync::{InSyncChange, ModeChange};
 use super::planner::Step;
-use super::{ClusterMap, DirectoryId, MAP_LEN_MAX, MoveIntent, NodeEntry, Placement, SlotSet};
+use super::{
+    ClusterMap, DirectoryId, MAP_LEN_MAX, MoveIntent, NodeEntry, Placement, Rules, SlotSet,
+};
 use crate::ReplicaId;
 use crate::cluster::nodes::NodeInfo;
 use crate::ids::{GroupId, LogId, NodeId};
 
 pub use databases::DatabaseChange;
 pub use roles::RoleChange;
+pub use rules::{RuleChange, RuleStep};
 
 /// An idempotent edit of the [`ClusterMap`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,6 +35,16 @@ pub enum MapChange {
     Database(DatabaseChange),
     /// Changes the role of a node in a sharded database.
     Role(RoleChange),
+    /// Spreads or gathers the keys with a prefix.
+    Rule(RuleChange),
+    /// Records how far a home has followed the rules; see
+    /// [`Database::rules_after`](super::Database::rules_after).
+    FollowHome {
+        /// The name of the database.
+        database: String,
+        /// The rules in the home's log, with the version of the last ones that it has seen.
+        held: Rules,
+    },
     /// Replaces [`ClusterMap::users`], unless they have changed since they were read.
     SetUsers {
         /// The users that were read.
@@ -48,7 +62,7 @@ pub enum MapChange {
     },
     /// Removes a node that has no replicas. Its id cannot be used again.
     RemoveNode(NodeId),
-    /// Adds a node as [`AddNode`](Self::AddNode) does. If the default database is not sharded, the
+    /// Adds a node as [`AddNode`](Self::AddNode) does. If the default database is one group, the
     /// node also gets a replica of it.
     AddMember(NodeInfo),
     /// Starts to remove a node. It is [drained](Self::Drain), and gives up its replica of an
@@ -177,7 +191,7 @@ pub enum MapChange {
         node: NodeId,
     },
 
-    /// Starts to move slots between two groups of a sharded database. It has no effect if the same
+    /// Starts to move slots between two groups of a divided database. It has no effect if the same
     /// move is in progress, or if the slots already belong to `to`.
     StartMove {
         /// The slots, which must not be part of another move.
@@ -278,6 +292,8 @@ impl ClusterMap {
         match change {
             MapChange::Database(change) => databases::edit(self, change),
             MapChange::Role(change) => roles::edit(self, change),
+            MapChange::Rule(change) => rules::edit(self, change),
+            MapChange::FollowHome { database, held } => rules::follow_home(self, database, held),
             MapChange::SetUsers { before, after } if [before, after].contains(&&self.users) => {
                 self.users.clone_from(after);
                 Ok(())

@@ -95,7 +95,7 @@ pub(super) fn add_member(map: &mut ClusterMap, node: &NodeInfo) -> Result<(), Ma
 
     // The operator expects the node to get its share, even if the slots were assigned by hand.
     if let Some(database) = map.databases.get_mut(DEFAULT_DATABASE) {
-        database.is_balanced |= gains_capacity && database.is_sharded;
+        database.is_balanced |= gains_capacity && database.is_divided();
     }
     keep_member(map, node.id)
 }
@@ -216,15 +216,17 @@ pub(super) fn leave_group(
     Ok(())
 }
 
-/// The only group of the default database, unless that is sharded.
+/// The only group of the default database, unless that is sharded or spread.
 fn ordinary_group(map: &ClusterMap) -> Option<GroupId> {
-    map.databases.get(DEFAULT_DATABASE).filter(|database| !database.is_sharded)?.slots.owner(0)
+    map.databases.get(DEFAULT_DATABASE).filter(|database| !database.is_spread())?.home()
 }
 
 fn count_copies(map: &mut ClusterMap, group: GroupId) {
     let copies = u8::try_from(map.groups[&group].replicas.len()).unwrap_or(u8::MAX);
-    let name = map.groups[&group].database.clone();
-    map.databases.entry(name).and_modify(|database| database.copies = copies);
+    let database = map.databases.get_mut(&map.groups[&group].database);
+    if let Some(database) = database.filter(|database| !database.is_spread()) {
+        database.copies = copies;
+    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use strandline_disk::canary;
 
 use super::databases::database_mut;
 use super::{MapError, invalid};
-use crate::cluster::{ClusterMap, Database, MoveIntent, SlotMove, SlotSet};
+use crate::cluster::{ClusterMap, Database, MoveIntent, RuleStage, SlotMove, SlotSet};
 use crate::ids::GroupId;
 
 /// The most moves that one database can have in the map.
@@ -50,7 +50,7 @@ pub(super) fn start(
     Ok(())
 }
 
-/// Returns the sharded database that has both groups of `order`.
+/// Returns the divided database that has both groups of `order`.
 fn database_of<'a>(
     map: &'a mut ClusterMap,
     order: &SlotMove,
@@ -62,8 +62,15 @@ fn database_of<'a>(
     }
 
     let database = database_mut(map, &name)?;
-    if !database.is_sharded {
+    if !database.is_divided() {
         return invalid(format!("database {name} is not sharded"));
+    }
+
+    let may_move = database.is_sharded
+        || database.home() == Some(to)
+        || order.slots.is_subset(&database.rules.slots_in(RuleStage::Apart));
+    if !may_move {
+        return invalid(format!("slots {} do not all belong to spread prefixes", order.slots));
     }
     Ok(database)
 }

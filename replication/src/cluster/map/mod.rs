@@ -5,12 +5,14 @@
 
 mod acceptors;
 mod group_ids;
+pub(super) mod rules;
 pub(super) mod slots;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use self::rules::Rules;
 use self::slots::{SlotSet, SlotTable};
 use super::Mode;
 use crate::cluster::nodes::{NodeInfo, NodeList};
@@ -80,7 +82,7 @@ pub struct ClusterMap {
 /// The settings of automatic repair and balancing, which all nodes share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Balancing {
-    /// The number of groups that each node leads in a sharded database, from 1 to
+    /// The number of groups that each node leads in a divided database, from 1 to
     /// [`NODE_REPLICAS_MAX`]. The default is 1.
     pub groups_per_node: u8,
     /// How long a node must be down before its replicas are rebuilt on other nodes, or 0 for never.
@@ -120,7 +122,7 @@ pub struct NodeEntry {
 /// A set of keys that is stored in one group, or is divided among several by slot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Database {
-    /// Whether the keys are divided among groups.
+    /// Whether it is a Redis Cluster, in which every key has the slot of its hash.
     pub is_sharded: bool,
     /// Whether slots are spread over the nodes automatically. If not, the operator moves them.
     pub is_balanced: bool,
@@ -128,10 +130,12 @@ pub struct Database {
     pub copies: u8,
     /// The nodes that may hold its replicas. An empty set allows all nodes.
     pub nodes: BTreeSet<NodeId>,
-    /// The group of each slot. An unsharded database gives all slots to its only group.
+    /// The group of each slot. An unsharded database starts with all slots in its home group.
     pub slots: SlotTable,
     /// The moves in progress.
     pub moves: Vec<SlotMove>,
+    /// The prefixes that have slots of their own, if it is not sharded.
+    pub rules: Rules,
 }
 
 /// A move of slots from one group to another.
@@ -339,6 +343,7 @@ impl ClusterMap {
             && self.last_generation < u32::MAX
             && self.version > 0
             && self.balancing.groups_per_node > 0
+            && self.databases.values().all(|database| database.rules.is_well_formed())
             && !self.acceptors.is_empty()
             && self.acceptors.keys().all(|id| self.nodes.contains_key(id))
             && self.nodes.len() <= crate::cluster::nodes::NODES_MAX

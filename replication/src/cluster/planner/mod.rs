@@ -16,6 +16,9 @@
 //! | 5 | empty the groups that are not needed, and even out the others | `slots` |
 //! | 6 | spread the replicas over zones and nodes | `replicas` |
 //!
+//! The home of a spread database keeps its copies and takes no share of the slots. Its replicas stay
+//! on the nodes that have had it longest, whose clients may depend on a local copy.
+//!
 //! A group's *owner* is its preferred leader. A group takes part in one change at a time, except
 //! that a lost replica is always replaced at once. The planner only states intentions: a group's
 //! leader adds a new replica before it removes the old one, and slots change hands in the groups'
@@ -33,7 +36,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterMap, DEFAULT_DATABASE, Database, GroupPlan, SlotSet};
+use super::{ClusterMap, DEFAULT_DATABASE, Database, GroupPlan, RuleStage, SlotSet};
 use crate::ReplicaId;
 use crate::ids::{GroupId, NodeId};
 
@@ -192,6 +195,8 @@ struct Scope<'a> {
     cluster: &'a Cluster<'a>,
     name: &'a str,
     database: &'a Database,
+    /// The home, if the database is spread. It is not one of `groups`.
+    home: Option<GroupId>,
     groups: BTreeMap<GroupId, &'a GroupPlan>,
     /// The nodes that may hold its replicas and are not lost.
     nodes: BTreeSet<NodeId>,
@@ -206,7 +211,9 @@ struct Scope<'a> {
 impl<'a> Scope<'a> {
     fn new(cluster: &'a Cluster<'a>, name: &'a str, database: &'a Database) -> Self {
         let map = cluster.map;
-        let groups: BTreeMap<GroupId, &GroupPlan> = map.groups_of(name).collect();
+        let home = database.home().filter(|_| database.is_spread());
+        let groups: BTreeMap<GroupId, &GroupPlan> =
+            map.groups_of(name).filter(|(id, _)| Some(*id) != home).collect();
         let nodes: BTreeSet<NodeId> =
             map.nodes_for(database).filter(|node| !cluster.is_lost(*node)).collect();
         let can_own = |id: &&NodeId| map.nodes[id].can_own();
@@ -214,20 +221,31 @@ impl<'a> Scope<'a> {
         for owner in groups.values().filter_map(|plan| plan.preferred_leader) {
             owners.entry(owner).and_modify(|count| *count += 1);
         }
-        let occupied = database.slots.groups();
+        let mut occupied = database.slots.groups();
+        occupied.retain(|id| Some(*id) != home);
         let surplus = BTreeSet::new();
-        let scope = Scope { cluster, name, database, groups, nodes, owners, occupied, surplus };
+        let scope =
+            Scope { cluster, name, database, home, groups, nodes, owners, occupied, surplus };
         Scope { surplus: groups::surplus(&scope), ..scope }
     }
 
     /// Whether this is the only database of an ordinary cluster, whose replicas the operator places.
     fn is_ordinary(&self) -> bool {
-        self.name == DEFAULT_DATABASE && !self.database.is_sharded
+        self.name == DEFAULT_DATABASE && !self.database.is_divided()
     }
 
     /// Whether the planner decides which groups exist and which slots they have.
     fn is_balanced(&self) -> bool {
-        self.database.is_sharded && self.database.is_balanced
+        let is_apart = |rule: &super::Rule| rule.stage == RuleStage::Apart;
+        let has_slots = self.database.is_sharded || self.database.rules.list.iter().any(is_apart);
+        has_slots && self.database.is_balanced
+    }
+
+    /// Returns its groups and its home.
+    fn all_groups(&self) -> impl Iterator<Item = (GroupId, &'a GroupPlan)> + Clone {
+        let map = self.cluster.map;
+        let ids = self.home.into_iter().chain(self.groups.keys().copied());
+        ids.map(move |id| (id, &map.groups[&id]))
     }
 
     /// Whether `CLUSTER REPLICATE` applies to this database.

@@ -53,8 +53,8 @@ pub fn progress(
     let more = tasks.len().saturating_sub(TASKS_MAX);
     tasks.truncate(TASKS_MAX);
     tasks.extend((more > 0).then(|| format!("and {more} more")));
-    let sharded = map.databases.iter().filter(|(_, database)| database.is_sharded);
-    let owned = sharded.flat_map(|(name, database)| {
+    let divided = map.databases.iter().filter(|(_, database)| database.is_divided());
+    let owned = divided.flat_map(|(name, database)| {
         map.own_groups(name, node).map(|group| database.slots.slots_of(group))
     });
     let slots: usize = owned.map(|slots: SlotSet| slots.len()).sum();

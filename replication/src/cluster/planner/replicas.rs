@@ -18,13 +18,13 @@ const INCOMING_MAX: usize = 2;
 pub(super) fn repair(scope: &Scope<'_>) -> Option<Step> {
     let placer = Placer::new(scope);
     // A group without a leader cannot change its members.
-    let mut led = scope.groups.iter().filter(|(id, _)| scope.cluster.seen.groups.contains_key(id));
+    let mut led = scope.all_groups().filter(|(id, _)| scope.cluster.seen.groups.contains_key(id));
     if scope.is_ordinary() {
-        return led.find_map(|(id, plan)| placer.release_draining(*id, plan));
+        return led.find_map(|(id, plan)| placer.release_draining(id, plan));
     }
-    let mut idle = led.clone().filter(|(id, _)| scope.is_idle(**id) && !scope.surplus.contains(id));
-    let restored = led.find_map(|(id, plan)| placer.restore_copies(*id, plan));
-    restored.or_else(|| idle.find_map(|(id, plan)| placer.conform(*id, plan)))
+    let mut idle = led.clone().filter(|(id, _)| scope.is_idle(*id) && !scope.surplus.contains(id));
+    let restored = led.find_map(|(id, plan)| placer.restore_copies(id, plan));
+    restored.or_else(|| idle.find_map(|(id, plan)| placer.conform(id, plan)))
 }
 
 /// Moves the replica whose move improves the placement most. It waits for slot moves to end, because
@@ -40,8 +40,12 @@ pub(super) fn balance(scope: &Scope<'_>) -> Option<Step> {
     let targets = scope.nodes.iter().copied().filter(|node| placer.may_receive(*node));
     let targets: Vec<NodeId> = targets.filter(|node| placer.takes_share(*node)).collect();
     let is_whole = |plan: &GroupPlan| holders(plan).all(|node| scope.cluster.is_running(node));
-    let groups = scope.groups.iter().filter(|(id, plan)| scope.is_idle(**id) && is_whole(plan));
-    let moves = groups.filter_map(|(id, plan)| Some((placer.best_move(plan, &targets)?, *id)));
+    let groups = scope.all_groups().filter(|(id, plan)| scope.is_idle(*id) && is_whole(plan));
+    let moves = groups.filter_map(|(id, plan)| Some((placer.best_move(plan, &targets)?, id)));
+
+    // A replica of the home moves only to make the group safer.
+    let moves =
+        moves.filter(|((effect, ..), id)| Some(*id) != scope.home || effect[..2] < [0; 2][..]);
     let ((_, from, to), group) = moves.min()?;
     Some(Step::ChangeReplicas { group, add: Some(to), remove: Some(from) })
 }
@@ -52,8 +56,8 @@ type Risk = (isize, isize);
 /// Compares the nodes of one database as places for replicas.
 pub(super) struct Placer<'a> {
     scope: &'a Scope<'a>,
-    /// The replicas on each node that are comparable in size: those of the same sharded database,
-    /// or those of all named databases that are not sharded.
+    /// The replicas on each node that are comparable in size: those of the same divided database,
+    /// or those of all named databases that are one group.
     loads: BTreeMap<NodeId, isize>,
     /// The replicas on each node that do not vote yet.
     incoming: BTreeMap<NodeId, usize>,
@@ -65,10 +69,10 @@ impl<'a> Placer<'a> {
         let seen = scope.cluster.seen;
         let mut placer = Placer { scope, loads: BTreeMap::new(), incoming: BTreeMap::new() };
         for (id, plan) in &map.groups {
-            let is_comparable = if scope.database.is_sharded {
-                plan.database == scope.name && !scope.surplus.contains(id)
+            let is_comparable = if scope.database.is_divided() {
+                scope.groups.contains_key(id) && !scope.surplus.contains(id)
             } else {
-                plan.database != DEFAULT_DATABASE && !map.databases[&plan.database].is_sharded
+                plan.database != DEFAULT_DATABASE && !map.databases[&plan.database].is_divided()
             };
             for placement in &plan.replicas {
                 let report = seen.groups.get(id);
@@ -178,7 +182,8 @@ impl<'a> Placer<'a> {
         let is_over = plan.replicas.len() > usize::from(scope.database.copies);
         let worst = self.movable(plan).filter(|_| is_over).max_by_key(|node| {
             let is_down = !scope.cluster.is_running(*node);
-            (is_down, self.risk(&others(plan, Some(*node)), *node), self.load(*node))
+            let load = if scope.home == Some(group) { 0 } else { self.load(*node) };
+            (is_down, self.risk(&others(plan, Some(*node)), *node), load)
         })?;
         removal(group, plan, worst)
     }

@@ -1,12 +1,15 @@
-//! Decides which slots move between the groups of a sharded database.
+//! Decides which slots move between the groups of a divided database.
 //!
 //! Each slot has a weight, and slots go from groups above the mean weight to groups below it. A new
 //! node therefore receives its share and nothing else moves, as with consistent hashing.
+//!
+//! In a spread database, each prefix is balanced by itself. Prefixes differ in their load, so every
+//! group must get a part of each.
 
 use std::cmp::Reverse;
 
 use super::{Scope, Step};
-use crate::cluster::{SLOT_COUNT, SlotSet};
+use crate::cluster::{Rule, RuleStage, SLOT_COUNT, SlotSet};
 use crate::ids::GroupId;
 
 /// A slot weighs this much more than its data. A small database is thus balanced by the number of
@@ -16,24 +19,53 @@ const EMPTY_SLOT_WEIGHT: u64 = 4 << 10;
 /// The most data in one move of several slots. A cancelled move starts again from the beginning.
 const MOVE_BYTES_MAX: u64 = 1 << 30;
 
+/// A slot with keys weighs this much more if its prefix is spread by a field. Such a slot is a whole
+/// queue, which can be small and busy.
+const FIELD_WEIGHT: u64 = 8 << 20;
+
+/// A move of a prefix takes at most this fraction of its data, or else [`SMALL_MOVE_BYTES`]. Its
+/// source and its target can share a disk that is nearly full, and both hold the data for a while.
+const PREFIX_MOVES: u64 = 32;
+const SMALL_MOVE_BYTES: u64 = 2 << 20;
+
 /// Two groups are in balance if they differ by at most this percentage of the mean weight.
 const TOLERANCE_PERCENT: u64 = 5;
 
 /// A move is not made smaller than this percentage of the mean weight.
 const MOVE_PERCENT_MIN: u64 = 1;
 
-/// Starts a move out of a surplus group, or from a heavy group to a light one.
+/// Starts the next move that the database needs.
 pub(super) fn balance(scope: &Scope<'_>) -> Option<Step> {
     let reports = &scope.cluster.seen.groups;
-    let has_work = scope.is_balanced() || !scope.surplus.is_empty();
-    if !has_work || !scope.groups.keys().all(|id| reports.contains_key(id)) {
+    if !scope.all_groups().all(|(id, _)| reports.contains_key(&id)) {
         return None;
     }
-    let weights = Weights::new(scope);
+
+    let has_work = scope.is_balanced() || !scope.surplus.is_empty();
+    let Some(home) = scope.home else {
+        return has_work.then(|| even_out(scope, &Weights::new(scope, None)))?;
+    };
+    scope.database.rules.list.iter().find_map(|rule| match rule.stage {
+        RuleStage::Apart if has_work => even_out(scope, &Weights::new(scope, Some(rule))),
+        RuleStage::Returning => bring_home(scope, &Weights::new(scope, Some(rule)), home),
+        _ => None,
+    })
+}
+
+/// Starts a move of some slots of a gathered prefix to the home.
+fn bring_home(scope: &Scope<'_>, weights: &Weights<'_>, home: GroupId) -> Option<Step> {
+    let sources = scope.groups.keys().filter(|id| !scope.is_moving(**id) && is_ready(scope, home));
+    let (_, from) = sources.map(|id| (weights.of_group(*id), *id)).max()?;
+    let slots = weights.choose(from, u64::MAX, u64::MAX)?;
+    Some(Step::MoveSlots { slots, from, to: home })
+}
+
+/// Starts a move out of the home or a surplus group, or from a heavy group to a light one.
+fn even_out(scope: &Scope<'_>, weights: &Weights<'_>) -> Option<Step> {
     let mut staying: Vec<(u64, GroupId)> =
         receivers(scope).map(|id| (weights.of_group(id), id)).collect();
     staying.sort_unstable();
-    let total = weights.of(&scope.database.slots.assigned());
+    let total = weights.of(&weights.slots);
     let mean = total.checked_div(staying.len() as u64)?;
     let (target_weight, to) = *staying.iter().find(|(_, id)| is_ready(scope, *id))?;
     let deficit = mean.saturating_sub(target_weight);
@@ -41,7 +73,8 @@ pub(super) fn balance(scope: &Scope<'_>) -> Option<Step> {
     let tolerance = mean * TOLERANCE_PERCENT / 100;
     let is_lightest = to == staying[0].1;
 
-    let mut surplus = scope.surplus.iter().filter(|id| scope.occupied.contains(id));
+    let emptied = scope.surplus.iter().chain(scope.home.iter().filter(|_| scope.is_balanced()));
+    let mut surplus = emptied.filter(|id| !weights.slots_of(**id).is_empty());
     if surplus.clone().next().is_some() {
         let from = *surplus.find(|id| !scope.is_moving(**id))?;
         // A small remainder is not worth another move.
@@ -77,20 +110,25 @@ fn receivers<'a>(scope: &'a Scope<'_>) -> impl Iterator<Item = GroupId> + 'a {
 /// Whether slots can move to the group without losing a copy.
 fn is_ready(scope: &Scope<'_>, group: GroupId) -> bool {
     let is_missing = |node| !scope.cluster.is_running(node) && !scope.cluster.is_lost(node);
-    scope.is_idle(group) && !super::holders(scope.groups[&group]).any(is_missing)
+    scope.is_idle(group) && !super::holders(&scope.cluster.map.groups[&group]).any(is_missing)
 }
 
-/// The weights of a database's slots.
+/// The weights of the slots that are balanced together.
 struct Weights<'a> {
     scope: &'a Scope<'a>,
+    /// All slots of a sharded database, or the block of one prefix.
+    slots: SlotSet,
     /// The size of each slot's data.
     bytes: Vec<u64>,
+    /// The weight that a slot gains with its first key.
+    key_weight: u64,
+    move_bytes_max: u64,
 }
 
 impl<'a> Weights<'a> {
-    fn new(scope: &'a Scope<'a>) -> Self {
+    fn new(scope: &'a Scope<'a>, rule: Option<&Rule>) -> Self {
         let mut bytes = vec![0; usize::from(SLOT_COUNT)];
-        let reports = scope.groups.keys().filter_map(|id| scope.cluster.seen.groups.get(id));
+        let reports = scope.all_groups().filter_map(|(id, _)| scope.cluster.seen.groups.get(&id));
         // Two groups report a slot that is moving, or that moved between their reports.
         for (slot, size) in reports.flat_map(|report| &report.slot_bytes) {
             if let Some(known) = bytes.get_mut(usize::from(*slot)) {
@@ -98,11 +136,22 @@ impl<'a> Weights<'a> {
                 *known = (*size).clamp(*known, 1 << 40);
             }
         }
-        Weights { scope, bytes }
+
+        let slots = rule.map_or_else(|| scope.database.slots.assigned(), Rule::slots);
+        let total: u64 = slots.iter().map(|slot| bytes[usize::from(slot)]).sum();
+        let share = (total / PREFIX_MOVES).clamp(SMALL_MOVE_BYTES, MOVE_BYTES_MAX);
+        let move_bytes_max = rule.map_or(MOVE_BYTES_MAX, |_| share);
+        let key_weight = rule.filter(|rule| !rule.until.is_empty()).map_or(0, |_| FIELD_WEIGHT);
+        Weights { scope, slots, bytes, key_weight, move_bytes_max }
+    }
+
+    fn slots_of(&self, group: GroupId) -> SlotSet {
+        self.scope.database.slots.slots_of(group).intersection(&self.slots)
     }
 
     fn of_slot(&self, slot: u16) -> u64 {
-        EMPTY_SLOT_WEIGHT + self.bytes[usize::from(slot)]
+        let bytes = self.bytes[usize::from(slot)];
+        EMPTY_SLOT_WEIGHT + bytes + if bytes > 0 { self.key_weight } else { 0 }
     }
 
     fn of(&self, slots: &SlotSet) -> u64 {
@@ -120,13 +169,13 @@ impl<'a> Weights<'a> {
                 slots = slots.difference(&moving.slots);
             }
         }
-        self.of(&slots)
+        self.of(&slots.intersection(&self.slots))
     }
 
     /// Chooses slots of `group` that weigh up to `amount`, or else a single slot that weighs up to
     /// `single_max`. Short ranges go first, which keeps the slot table small.
     fn choose(&self, group: GroupId, amount: u64, single_max: u64) -> Option<SlotSet> {
-        let mut ranges: Vec<_> = self.scope.database.slots.slots_of(group).ranges().collect();
+        let mut ranges: Vec<_> = self.slots_of(group).ranges().collect();
         ranges.sort_by_key(|range| (range.len(), Reverse(*range.start())));
         let candidates = ranges.into_iter().flat_map(Iterator::rev);
         let mut chosen = Vec::new();
@@ -134,11 +183,11 @@ impl<'a> Weights<'a> {
         let mut bytes = 0;
         for slot in candidates.clone() {
             let size = self.bytes[usize::from(slot)];
-            if weight + self.of_slot(slot) <= amount && bytes + size <= MOVE_BYTES_MAX {
+            if weight + self.of_slot(slot) <= amount && bytes + size <= self.move_bytes_max {
                 weight += self.of_slot(slot);
                 bytes += size;
                 chosen.push(slot);
-            } else if 2 * weight > amount || 2 * bytes > MOVE_BYTES_MAX {
+            } else if 2 * weight > amount || 2 * bytes > self.move_bytes_max {
                 // Filling the rest with scattered small slots would fragment the table.
                 break;
             }

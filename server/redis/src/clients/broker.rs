@@ -6,7 +6,7 @@
 //! so that it cannot miss a message without noticing.
 //!
 //! A subscriber gets what the groups deliver either from this node's replicas, or from
-//! [feeds](super::Notice), which can also come from other nodes. It never gets both.
+//! [feeds](super::Notice), which can also come from other nodes. It never gets both for one group.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -623,9 +623,13 @@ impl Broker {
     }
 
     /// Sends the notifications and messages that have arrived in a feed.
-    pub fn deliver_from_feed(&self, notices: &[Notice<'_>]) {
+    ///
+    /// `is_spread` says that its group has spread prefixes. No replica delivers for such a group, so
+    /// its feed serves all subscribers.
+    pub fn deliver_from_feed(&self, notices: &[Notice<'_>], is_spread: bool) {
         let registry = lock(&self.registry);
-        let mut sending = registry.begin(Topic::Channel, Audience::OfFeeds);
+        let audience = if is_spread { Audience::All } else { Audience::OfFeeds };
+        let mut sending = registry.begin(Topic::Channel, audience);
         notices.iter().for_each(|notice| sending.deliver(notice));
     }
 }

@@ -116,6 +116,7 @@ pub(crate) fn execute(
         return inspect(Some(&apply.changes), apply.budget(), args, reply);
     }
     // The mover reads the libraries after the seal, and the target must not miss a change.
+    apply.admit_all()?;
     apply.check_none_sealed()?;
 
     let mut catalog = Catalog::read(&apply.changes)?;

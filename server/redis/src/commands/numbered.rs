@@ -162,7 +162,8 @@ pub(super) fn check(args: Args<'_>) -> Result<(), CommandError> {
 /// Opens a session, or executes a request unless it was executed before.
 pub(super) fn apply(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let subcommand = parse(args)?;
-    let prefix = apply.ownership().map_or(0, |ownership| ownership.group.0 << SESSION_INDEX_BITS);
+    let sharded = apply.ownership().filter(|ownership| ownership.is_sharded());
+    let prefix = sharded.map_or(0, |ownership| ownership.group.0 << SESSION_INDEX_BITS);
     let (request, command, args) = match subcommand {
         Subcommand::Open => {
             make_room(apply)?;
@@ -179,7 +180,9 @@ pub(super) fn apply(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>
     };
 
     // This precedes `begin`, which uses up the number even if the request is rolled back.
-    command.key_positions(args).try_for_each(|at| apply.admit(args.at(at)))?;
+    for at in command.key_positions(args) {
+        apply.admit(apply.database, args.at(at))?;
+    }
     let Request { session, number } = request;
     let named = request;
     let request = Request { session: prefix ^ session, number };

@@ -41,8 +41,8 @@ pub(crate) const COMMANDS: &[Command] = commands! {
 /// `PUBLISH channel message` and `SPUBLISH`. For a client of Redis Cluster, the reply counts only
 /// the subscribers of the leader.
 fn publish(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>, topic: Topic) -> Result {
-    if topic == Topic::Shard {
-        apply.admit(args.at(1))?;
+    if topic == Topic::Shard && apply.is_sharded() {
+        apply.admit(0, args.at(1))?;
     }
     if apply.window.is_some_and(|window| !window.has_room_for(args.at(2).len())) {
         return refuse(CommandError::Congested);

@@ -15,8 +15,8 @@
 //! +---------+------------+---------+--------------+------------+-------+------+---------+
 //! ```
 //!
-//! The last three fields are repeated for each database, and the counters of the receipts follow.
-//! All numbers are little-endian.
+//! The last three fields are repeated for each database. The counters of the receipts follow, and
+//! then the number of the ruled database and its keys in blocks. All numbers are little-endian.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -30,12 +30,13 @@ use super::receipts::ReceiptCounters;
 pub const DATABASE_COUNT: usize = 16;
 
 /// The version of the formats in this module's parent.
-pub const FORMAT_VERSION: u8 = 8;
+pub const FORMAT_VERSION: u8 = 9;
 const HEADER_LEN: usize = 32;
 const DATABASE_LEN: usize = 20;
 const RECEIPTS_AT: usize = HEADER_LEN + DATABASE_COUNT * DATABASE_LEN;
+const RULED_AT: usize = RECEIPTS_AT + 8 * ReceiptCounters::WORDS;
 /// The length of the encoded state in bytes.
-pub const STATE_LEN: usize = RECEIPTS_AT + 8 * ReceiptCounters::WORDS;
+pub const STATE_LEN: usize = RULED_AT + 16;
 const _: () = assert!(STATE_LEN.is_multiple_of(8), "a round logs the words that it has changed");
 
 /// One database.
@@ -43,6 +44,9 @@ const _: () = assert!(STATE_LEN.is_multiple_of(8), "a round logs the words that 
 pub struct Database {
     /// The prefix of its data keys.
     pub epoch: u32,
+    /// Whether the rules for prefixes apply to it. That is so for one database: number 0, unless
+    /// `SWAPDB` has taken its keys elsewhere.
+    pub is_ruled: bool,
     /// The number of keys, including expired keys that have not been deleted yet.
     pub keys: u64,
     /// The number of keys that have an expiry time.
@@ -60,17 +64,20 @@ pub struct Databases {
     /// The occupied positions of the queue of deleted collections.
     pub(crate) garbage: Range<u64>,
     pub(crate) receipts: ReceiptCounters,
+    /// The keys of the ruled database that are in the blocks of rules, and not in slot 0.
+    pub(crate) block_keys: u64,
 }
 
 impl Default for Databases {
     fn default() -> Self {
-        let list = std::array::from_fn(|at| Database { epoch: at as u32, keys: 0, expires: 0 });
+        let empty = |at| Database { epoch: at as u32, is_ruled: at == 0, keys: 0, expires: 0 };
         Self {
-            list,
+            list: std::array::from_fn(empty),
             next_epoch: DATABASE_COUNT as u32,
             next_id: 1,
             garbage: 0..0,
             receipts: ReceiptCounters::default(),
+            block_keys: 0,
         }
     }
 }
@@ -95,7 +102,12 @@ impl Databases {
         if self.list[number].keys == 0 {
             return false;
         }
-        self.list[number] = Database { epoch: self.next_epoch, keys: 0, expires: 0 };
+
+        let is_ruled = self.list[number].is_ruled;
+        if is_ruled {
+            self.block_keys = 0;
+        }
+        self.list[number] = Database { epoch: self.next_epoch, is_ruled, keys: 0, expires: 0 };
         self.next_epoch =
             self.next_epoch.checked_add(1).expect("there are fewer than 2^32 flushes");
         true
@@ -104,6 +116,19 @@ impl Databases {
     /// Exchanges two databases.
     pub fn swap(&mut self, one: usize, other: usize) {
         self.list.swap(one, other);
+    }
+
+    /// Returns the number of the [ruled](Database::is_ruled) database.
+    pub fn ruled(&self) -> usize {
+        self.list.iter().position(|database| database.is_ruled).expect("one database is ruled")
+    }
+
+    /// Makes database 0 the ruled one again.
+    pub(crate) fn rule_first(&mut self) {
+        assert_eq!(self.block_keys, 0, "no key depends on the rules");
+        for (number, database) in self.list.iter_mut().enumerate() {
+            database.is_ruled = number == 0;
+        }
     }
 
     /// Returns the epoch of each database.
@@ -116,10 +141,9 @@ impl Databases {
         self.list.iter().position(|database| database.epoch == epoch)
     }
 
-    /// Returns the epochs that database 0 has had before, if it is the only one in use.
-    pub(crate) fn flushed_epochs_of_first(&self) -> impl Iterator<Item = u32> + use<> {
-        let current = self.list[0].epoch;
-        [0].into_iter().chain(DATABASE_COUNT as u32..current).filter(move |epoch| *epoch != current)
+    /// Returns the epochs that flushes have abandoned.
+    pub(crate) fn flushed_epochs(&self) -> impl Iterator<Item = u32> {
+        (0..self.next_epoch).filter(|epoch| self.with_epoch(*epoch).is_none())
     }
 
     /// Returns a collection id that was never used in `slot`.
@@ -152,7 +176,8 @@ impl Databases {
             bytes.extend_from_slice(&database.keys.to_le_bytes());
             bytes.extend_from_slice(&database.expires.to_le_bytes());
         }
-        for word in self.receipts.to_words() {
+        let of_rules = [self.ruled() as u64, self.block_keys];
+        for word in self.receipts.to_words().into_iter().chain(of_rules) {
             bytes.extend_from_slice(&word.to_le_bytes());
         }
         bytes
@@ -178,7 +203,8 @@ impl Databases {
         let u64_at = |at: usize| u64::from(u32_at(at)) | u64::from(u32_at(at + 4)) << 32;
         let list = std::array::from_fn(|number| {
             let at = HEADER_LEN + number * DATABASE_LEN;
-            Database { epoch: u32_at(at), keys: u64_at(at + 4), expires: u64_at(at + 12) }
+            let is_ruled = u64_at(RULED_AT) == number as u64;
+            Database { epoch: u32_at(at), is_ruled, keys: u64_at(at + 4), expires: u64_at(at + 12) }
         });
         let next_epoch = u32_at(4);
         let next_id = u64_at(8);
@@ -187,13 +213,14 @@ impl Databases {
             ReceiptCounters::from_words(std::array::from_fn(|word| u64_at(RECEIPTS_AT + 8 * word)));
 
         if list.iter().any(|database| database.epoch >= next_epoch)
+            || !list.iter().any(|database| database.is_ruled)
             || next_id == 0
             || garbage.start > garbage.end
             || receipts.queue.start.max(receipts.due_end) > receipts.queue.end
         {
             return Err(malformed("machine state", "the counters are inconsistent"));
         }
-        Ok(Self { list, next_epoch, next_id, garbage, receipts })
+        Ok(Self { list, next_epoch, next_id, garbage, receipts, block_keys: u64_at(RULED_AT + 8) })
     }
 }
 
@@ -213,6 +240,7 @@ pub(crate) fn check_version(version: u32) -> Result<()> {
 #[derive(Debug, Default)]
 struct SharedDatabase {
     epoch: AtomicU32,
+    is_ruled: AtomicBool,
     keys: AtomicU64,
     expires: AtomicU64,
 }
@@ -226,6 +254,7 @@ pub struct Directory {
     /// Whether an epoch was changed by an entry that is not visible yet.
     is_ahead: AtomicBool,
     garbage: AtomicU64,
+    block_keys: AtomicU64,
 }
 
 impl Default for Directory {
@@ -236,6 +265,7 @@ impl Default for Directory {
             moves: 0.into(),
             is_ahead: false.into(),
             garbage: 0.into(),
+            block_keys: 0.into(),
         };
         directory.publish(&Databases::default());
         directory
@@ -247,13 +277,17 @@ impl Directory {
     /// visible.
     pub fn publish_moves(&self, databases: &Databases) {
         let pairs = || self.list.iter().zip(&databases.list);
-        if pairs().all(|(shared, database)| shared.epoch.load(Ordering::Relaxed) == database.epoch)
-        {
+        let is_current = |(shared, database): (&SharedDatabase, &Database)| {
+            shared.epoch.load(Ordering::Relaxed) == database.epoch
+                && shared.is_ruled.load(Ordering::Relaxed) == database.is_ruled
+        };
+        if pairs().all(is_current) {
             return;
         }
         self.move_with(|| {
             for (shared, database) in pairs() {
                 shared.epoch.store(database.epoch, Ordering::Release);
+                shared.is_ruled.store(database.is_ruled, Ordering::Release);
             }
         });
     }
@@ -291,6 +325,7 @@ impl Directory {
             shared.expires.store(database.expires, Ordering::Release);
         }
         self.garbage.store(databases.garbage.end - databases.garbage.start, Ordering::Release);
+        self.block_keys.store(databases.block_keys, Ordering::Release);
         self.is_ahead.store(false, Ordering::Release);
     }
 
@@ -299,9 +334,15 @@ impl Directory {
         let shared = &self.list[number];
         Database {
             epoch: shared.epoch.load(Ordering::Acquire),
+            is_ruled: shared.is_ruled.load(Ordering::Acquire),
             keys: shared.keys.load(Ordering::Acquire),
             expires: shared.expires.load(Ordering::Acquire),
         }
+    }
+
+    /// Returns the number of keys that are in the blocks of rules.
+    pub fn block_keys(&self) -> u64 {
+        self.block_keys.load(Ordering::Acquire)
     }
 
     /// Returns the number of deleted collections whose elements have not been reclaimed yet.

@@ -18,12 +18,12 @@
 //! ```
 //!
 //! All numbers are big-endian, so that keys sort numerically. The epoch identifies the
-//! [database](super::databases), and the slot is the hash slot of Redis Cluster. The hash is
-//! SipHash-1-3 with a zero key, which spreads keys evenly for `SCAN` and `RANDOMKEY`.
+//! [database](super::databases). The slot is the hash slot of Redis Cluster in a sharded database,
+//! and elsewhere 0 unless a [rule](crate::slots) gives the key another. The hash is SipHash-1-3
+//! with a zero key, which spreads keys evenly for `SCAN` and `RANDOMKEY`.
 //!
-//! In a sharded database, the upper 14 bits of a collection's id are its slot. A run of slots is
-//! therefore one range of heads and one range of elements. In an unsharded database those bits are
-//! zero, so that `RENAME` can take a collection to another slot without touching its elements.
+//! The upper 14 bits of a collection's id are the slot of its head. A run of slots is therefore one
+//! range of heads and one range of elements.
 //!
 //! A `SCAN` cursor is a position in this order: the 14 bits of the slot, followed by the upper 39
 //! bits of the hash. The server keeps no state between calls. A key that exists during a whole scan
@@ -35,7 +35,7 @@ use siphasher::sip::SipHasher13;
 use strandline_engine::{KeyspaceId, Range};
 
 use super::number::{ordered, split_ordered};
-use super::slot::{SLOT_COUNT, slot_of};
+use super::slot::SLOT_COUNT;
 use super::{DATA, ELEMENTS};
 
 /// The number of bytes in a data key before the user key.
@@ -57,6 +57,9 @@ const COUNTER_BITS: u32 = 50;
 /// garbage. No id has this bit.
 pub const PARTIAL_GARBAGE: u64 = 1 << (COUNTER_BITS - 1);
 
+/// The key of the row that a collection has while some of its rows wait for deletion.
+pub(crate) const TASK_COUNT_KEY: &[u8] = b"x";
+
 /// The number of low hash bits that a cursor omits.
 const CURSOR_HASH_SHIFT: u32 = 25;
 /// The number of hash bits in a cursor.
@@ -66,19 +69,25 @@ const CURSOR_HASH_BITS: u32 = 64 - CURSOR_HASH_SHIFT;
 pub const CURSOR_MAX: u64 = (1 << 53) - 1;
 
 /// Replaces the contents of `into` with the data key of `user_key`.
-pub fn write_data_key(into: &mut Vec<u8>, epoch: u32, user_key: &[u8]) {
+pub fn write_data_key(into: &mut Vec<u8>, epoch: u32, slot: u16, user_key: &[u8]) {
     into.clear();
     into.reserve(PREFIX_LEN + user_key.len());
-    into.extend_from_slice(&slot_prefix(epoch, slot_of(user_key)));
+    into.extend_from_slice(&slot_prefix(epoch, slot));
     into.extend_from_slice(&ordered(hash_of(user_key)));
     into.extend_from_slice(user_key);
 }
 
 /// Returns the data key of `user_key`.
-pub fn data_key(epoch: u32, user_key: &[u8]) -> Vec<u8> {
+pub fn data_key(epoch: u32, slot: u16, user_key: &[u8]) -> Vec<u8> {
     let mut key = Vec::new();
-    write_data_key(&mut key, epoch, user_key);
+    write_data_key(&mut key, epoch, slot, user_key);
     key
+}
+
+/// Replaces the slot in a data key.
+pub(crate) fn set_slot(data_key: &mut [u8], slot: u16) {
+    let prefix = slot_prefix(epoch_of(data_key), slot);
+    data_key[..SLOT_END].copy_from_slice(&prefix);
 }
 
 /// Returns the key of the expiry row for a data key.
@@ -159,7 +168,7 @@ pub fn head_range(epoch: u32, slots: RangeInclusive<u16>) -> Range {
     Range::half_open(&start_of(*slots.start()), Some(&start_of(slots.end() + 1)))
 }
 
-/// Returns the range of the element rows of `slots` in a sharded database.
+/// Returns the range of the element rows of `slots`.
 pub fn element_range(slots: RangeInclusive<u16>) -> Range {
     // Counters start at 1, which leaves out the garbage queue.
     let start_of = |slot| ordered(collection_id(slot, 1));
@@ -183,7 +192,7 @@ pub fn epoch_prefix(epoch: u32) -> Vec<u8> {
 }
 
 /// Returns the prefix of the data keys of one slot.
-fn slot_prefix(epoch: u32, slot: u16) -> [u8; SLOT_END] {
+pub(crate) fn slot_prefix(epoch: u32, slot: u16) -> [u8; SLOT_END] {
     let [_, _, prefix @ ..] = ordered(u64::from(epoch) << 16 | u64::from(slot));
     prefix
 }
@@ -225,7 +234,7 @@ mod tests {
 
     #[test]
     fn data_keys_are_ordered_by_epoch_slot_and_hash() {
-        let key = data_key(0x0102_0304, b"foo");
+        let key = data_key(0x0102_0304, 0x2f96, b"foo");
         assert_eq!(&key[..6], [1, 2, 3, 4, 0x2f, 0x96]);
         assert_eq!((epoch_of(&key), user_key(&key)), (0x0102_0304, &b"foo"[..]));
         let expiry = expiry_key(77, &key);
@@ -235,7 +244,7 @@ mod tests {
     #[test]
     fn a_cursor_leads_back_to_its_key() {
         for number in 0..1000u32 {
-            let key = data_key(3, &number.to_le_bytes());
+            let key = data_key(3, (number * 16) as u16, &number.to_le_bytes());
             let cursor = cursor_of(&key);
             assert!(cursor <= CURSOR_MAX, "some clients store cursors in a double");
             let start = cursor_start(3, cursor);

@@ -12,7 +12,12 @@ static CHECKSUM: Crc<u16> = Crc::<u16>::new(&CRC_16_XMODEM);
 
 /// Returns the hash slot of a user key.
 pub fn slot_of(key: &[u8]) -> u16 {
-    CHECKSUM.checksum(tag(key)) % SLOT_COUNT
+    checksum_of(tag(key)) % SLOT_COUNT
+}
+
+/// Returns the CRC16 of `bytes`.
+pub(crate) fn checksum_of(bytes: &[u8]) -> u16 {
+    CHECKSUM.checksum(bytes)
 }
 
 fn tag(key: &[u8]) -> &[u8] {

@@ -605,10 +605,9 @@ fn reclaim_part(apply: &mut Apply<'_>, id: u64, slice: &mut Slice) -> Result<boo
     // This follows references between rows, so it needs all of them. It waits for a slot that is
     // arriving, and leaves a slot that has gone to its new owner.
     let slot = key::slot_of_id(id);
-    match &apply.state.shard {
-        Some(shard) if !shard.ownership.open.contains(slot) => {
-            Ok(!shard.ledger.incoming().values().any(|incoming| incoming.slots.contains(slot)))
-        }
-        _ => crate::types::reclaim(apply, id, slice),
+    let shard = &apply.state.shard;
+    if !shard.ownership.open.contains(slot) {
+        return Ok(!shard.ledger.incoming().values().any(|incoming| incoming.slots.contains(slot)));
     }
+    crate::types::reclaim(apply, id, slice)
 }

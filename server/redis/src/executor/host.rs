@@ -72,6 +72,9 @@ pub trait Host: Send + Sync {
     /// Counts an error that a script has received or returned.
     fn count_error(&self, _text: &str) {}
 
+    /// Counts a command that would have failed if the rule with this block were apart.
+    fn note_conflict(&self, _block: u16, _args: Args<'_>, _sender: Sender) {}
+
     /// Returns the most bytes that one request may hold while it runs.
     fn memory_max(&self) -> usize {
         usize::MAX
@@ -269,6 +272,9 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
             ) => return result,
             Err(Failure::Refused(error)) => Some(error),
         };
+        if let Some(block) = self.apply.take_conflict() {
+            host.note_conflict(block, args, sender);
+        }
         let lookups = if command.is_write() { Lookups::default() } else { lookups };
         let elapsed = host.elapsed().saturating_sub(began);
         host.record(&Executed { place, args, sender, elapsed, lookups, error });

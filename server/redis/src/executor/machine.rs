@@ -66,7 +66,7 @@ pub struct Shared {
     pub restores: AtomicU64,
     /// The counters and slots as of the entries that are visible.
     pub published: PublishedState,
-    /// The slots of the group, if the database is sharded.
+    /// The slots of the group.
     pub slots: SharedSlots,
     /// The feeds that want to know which keys change.
     pub(crate) listeners: Listeners,
@@ -84,11 +84,18 @@ impl Shared {
     /// Creates the state of a group of a sharded database. It has no slots until its log
     /// [grants](crate::slots::Step::Grant) some or a move brings them.
     pub fn sharded(group: GroupId) -> Self {
-        Self { slots: SharedSlots::sharded(group), ..Self::default() }
+        Self { slots: SharedSlots::beginning_with(group, Ledger::default()), ..Self::default() }
+    }
+
+    /// Creates the state of a group that takes the slots of spread prefixes. The default is the
+    /// state of their home.
+    pub fn for_prefixes(group: GroupId) -> Self {
+        let slots = SharedSlots::beginning_with(group, Ledger::for_prefixes());
+        Self { slots, ..Self::default() }
     }
 
     /// Returns the host that the server has set, or one that does nothing.
-    pub(super) fn host(&self) -> &dyn Host {
+    pub fn host(&self) -> &dyn Host {
         self.host.get().map_or(&NoHost, |host| &**host)
     }
 
@@ -112,9 +119,11 @@ impl Shared {
         self.feeds.end();
 
         // In a sharded database, only the messages of shard channels come through the replica.
-        match self.slots.ownership() {
-            Some(slots) => self.broker.evict_slots(&slots.held()),
-            None => self.broker.cut_off_from_replica(),
+        let slots = self.slots.owned();
+        if slots.is_sharded() {
+            self.broker.evict_slots(&slots.held());
+        } else if slots.is_home() {
+            self.broker.cut_off_from_replica();
         }
     }
 
@@ -167,7 +176,7 @@ impl Shared {
 
     fn deliver(&self, events: &Events, messages: &[Message], slots: &[SlotNotice]) {
         if self.is_replicated && !self.feeds.is_empty() {
-            let wanted = (self.broker.flags(), self.slots.ownership().is_some());
+            let wanted = (self.broker.flags(), self.slots.is_sharded());
             self.feeds.push(wanted, events, messages, slots);
         }
 
@@ -175,7 +184,9 @@ impl Shared {
         let is_charged = || self.is_replicated || self.host().refusal(true).is_none();
         match self.outlet.get() {
             Some(outlet) => outlet.deliver(&self.broker, events, messages),
-            None => self.broker.deliver(events, messages, is_charged),
+            None if self.slots.is_home() => self.broker.deliver(events, messages, is_charged),
+            // What happens to spread keys reaches all subscribers through the feeds.
+            None => {}
         }
     }
 
@@ -224,7 +235,7 @@ pub(crate) struct Counters {
     /// The number of times that a snapshot had replaced the state. It is not saved.
     pub(crate) restores: u64,
     pub(crate) databases: Databases,
-    pub(crate) shard: Option<Shard>,
+    pub(crate) shard: Shard,
 }
 
 /// The machine's counters and slots, as of the entries that are visible.
@@ -239,7 +250,7 @@ struct Published {
 }
 
 impl PublishedState {
-    /// Returns the group's slots and moves. They are empty if the database is not sharded.
+    /// Returns the group's slots, moves and rules.
     pub fn ledger(&self) -> Arc<Ledger> {
         self.slots().1
     }
@@ -247,7 +258,7 @@ impl PublishedState {
     /// Returns the databases and the ledger at the same index.
     pub(crate) fn slots(&self) -> (Databases, Arc<Ledger>) {
         let Counters { databases, shard, .. } = self.counters();
-        (databases, shard.map(|shard| shard.ledger).unwrap_or_default())
+        (databases, shard.ledger)
     }
 
     pub(crate) fn counters(&self) -> Counters {
@@ -362,7 +373,8 @@ impl RedisMachine {
             let head = value.map(|value| Head::check(value).map(|_| value)).transpose()?;
             self.pending.cache_writes.push(self.shared.cache.begin_write(key, head));
         }
-        if let Some(shard) = &self.counters.shard
+        let shard = &self.counters.shard;
+        if shard.ledger.outgoing().is_some()
             && key::slot_of_row(keyspace, key).is_some_and(|slot| shard.is_leaving(slot))
         {
             self.pending.changed_rows.push((keyspace, key.to_vec()));
@@ -371,9 +383,9 @@ impl RedisMachine {
     }
 
     /// Replaces the slots, and notes those that have left.
-    fn replace_shard(&mut self, shard: Option<Shard>) {
-        if let Some((before, after)) = self.counters.shard.as_ref().zip(shard.as_ref()) {
-            let left = before.ownership.held().difference(&after.ownership.held());
+    fn replace_shard(&mut self, shard: Shard) {
+        if shard.ownership.is_sharded() {
+            let left = self.counters.shard.ownership.held().difference(&shard.ownership.held());
             self.pending.left_slots = self.pending.left_slots.union(&left);
         }
         self.counters.shard = shard;
@@ -475,10 +487,9 @@ impl Machine for RedisMachine {
                 }
                 Change::Slots(bytes) => {
                     let Shared { slots, directory, .. } = &*self.shared;
-                    let shard =
-                        Shard::install(self.counters.shard.as_ref(), bytes, slots, directory)?;
-                    old_ledger = self.counters.shard.as_ref().map(|old| old.ledger.clone());
-                    self.replace_shard(Some(shard));
+                    let shard = self.counters.shard.install(bytes, slots, directory)?;
+                    old_ledger = Some(self.counters.shard.ledger.clone());
+                    self.replace_shard(shard);
                 }
                 Change::Usage(slot, usage) => self.shared.slots.table().set(slot, usage),
                 Change::Users(stamp, bytes) => {
@@ -523,8 +534,9 @@ impl Machine for RedisMachine {
                 }
             }
         }
-        if let Some((before, after)) = old_ledger.zip(self.counters.shard.as_ref()) {
-            self.pending.note_slots(&before, &after.ledger, (first_event, first_message));
+        if let Some(before) = old_ledger {
+            let after = &self.counters.shard.ledger;
+            self.pending.note_slots(&before, after, (first_event, first_message));
         }
         for token in marks {
             self.pending.note_mark(token, number, &mut lock(&self.shared.broadcasts));
@@ -585,7 +597,7 @@ impl Machine for RedisMachine {
         bytes.extend_from_slice(&self.counters.round.to_le_bytes());
         bytes.extend_from_slice(&self.counters.stamp.to_le_bytes());
         lock(&self.shared.sessions.0).encode(&mut bytes);
-        Shard::encode(self.counters.shard.as_ref(), &self.shared.slots, &mut bytes);
+        self.counters.shard.encode(&self.shared.slots, &mut bytes);
         self.shared.users.table().encode(&mut bytes);
         bytes
     }
@@ -658,7 +670,7 @@ mod tests {
         let shared = Arc::new(Shared::default());
         shared.cache.set_len_max(1 << 20);
         let mut machine = RedisMachine::new(shared.clone());
-        let data_key = key::data_key(0, b"k");
+        let data_key = key::data_key(0, 0, b"k");
         let cache::Found::Miss(ticket) = shared.cache.find(&data_key) else { panic!() };
         shared.cache.fill(&data_key, ticket, None);
         assert!(matches!(shared.cache.find(&data_key), cache::Found::Hit(None)));

@@ -23,6 +23,7 @@ mod host;
 pub mod machine;
 mod protocol;
 mod receipts;
+mod relocation;
 mod slots;
 #[cfg(test)]
 mod tests;
@@ -53,7 +54,7 @@ use watches::{WatchedKey, Watches};
 
 use crate::acl::{self, User, UserTable};
 use crate::clients::{OwnedArgs, lock};
-use crate::commands::{BlockingRequest, Handler, Trait, table};
+use crate::commands::{BlockingRequest, Handler, Trait, numbers, table};
 use crate::encoding::databases::{DATABASE_COUNT, Databases};
 use crate::encoding::head::{Head, Kind};
 use crate::encoding::slot::slot_of;
@@ -62,7 +63,7 @@ use crate::error::{CommandError, DISK_FULL, Failure, Result, refuse};
 use crate::prefetch::Prefetch;
 use crate::request::{self, Envelope};
 use crate::resp::{Args, Protocol, Reply, Span};
-use crate::slots::{Closed, Shard};
+use crate::slots::{Closed, Extent, Ownership};
 use crate::state::apply::{Apply, Effects, State};
 use crate::state::budget::{BRIEF_STEPS_MAX, Budget, ENTRY_WRITE_LEN_MAX, Store};
 use crate::state::overlay::{Layered, Overlay};
@@ -192,6 +193,10 @@ impl<'a> Request<'a> {
             OPCODE_COMMAND | OPCODE_TRANSACTION | OPCODE_WATCH => {
                 Budget::stopped_by(&shared.kill_switch).holding_at_most(shared.host().memory_max())
             }
+            // A relocation copies whole collections.
+            crate::slots::step::OPCODE => {
+                Budget::default().holding_at_most(shared.host().memory_max())
+            }
             _ => Budget::default(),
         }
     }
@@ -217,6 +222,38 @@ impl<'a> Request<'a> {
         };
         let opcode = self.envelope.opcode;
         opcode == expiry::OPCODE_SWEEP || protocol::commands(opcode, self.args).any(writes)
+    }
+
+    /// Starts it in `apply`, with the keys that it declares.
+    fn declare(&self, apply: &Apply<'_>) -> Result<(), CommandError> {
+        if apply.ownership().is_none_or(Ownership::is_sharded) {
+            apply.start_request();
+            return Ok(());
+        }
+
+        let mut database = apply.database;
+        let mut is_nested = self.envelope.opcode == OPCODE_TRANSACTION;
+        let mut keys = Vec::new();
+        if self.envelope.opcode == OPCODE_WATCH {
+            keys.extend(self.args.from(2).map(|key| (database, key)));
+        }
+        for args in protocol::commands(self.envelope.opcode, self.args) {
+            let command = args.get(0).and_then(table::find);
+            let Some(command) = command.filter(|command| command.takes(args.len())) else {
+                continue;
+            };
+            is_nested |= command.runs_script() || command.has(Trait::Numbered);
+
+            // A numbered request runs where its session is, which is at home.
+            if command.has(Trait::Selects) {
+                database = numbers::database(args.at(1)).unwrap_or(database);
+            } else if !command.has(Trait::Numbered) {
+                keys.extend(command.key_positions(args).map(|at| (database, args.at(at))));
+            }
+        }
+
+        let alone = if self.envelope.is_part { Extent::Part } else { Extent::Alone };
+        apply.declare(if is_nested { Extent::Nested } else { alone }, keys.into_iter())
     }
 
     fn sender(&self) -> Sender {
@@ -604,7 +641,7 @@ impl RedisExecutor {
     ) -> Result {
         let Draft { state, overlay, effects, .. } = &self.draft;
         let epochs = state.databases.epochs();
-        let shard = state.shard.clone();
+        let shard_changes = state.shard.changes;
         let first_event = effects.events.iter().len();
         let before = (overlay.writes(), effects.durable_len());
         let effects_len = effects.len();
@@ -614,10 +651,9 @@ impl RedisExecutor {
         let flushed = Some(epochs[0]).filter(|epoch| *epoch != state.databases.get(0).epoch);
         slots::finish_request(state, effects, flushed);
         let has_moved = epochs != state.databases.epochs();
-        let shards = shard.as_ref().zip(state.shard.as_ref());
         let has_changed = before != (overlay.writes(), effects.durable_len())
             || has_moved
-            || shards.is_some_and(|(before, after)| !before.is_same(after));
+            || shard_changes != state.shard.changes;
         let has_only_published = !has_changed && effects.len() != effects_len;
         *changes += u64::from(has_changed || has_only_published);
         *publications += u64::from(has_only_published);
@@ -633,12 +669,11 @@ impl RedisExecutor {
             self.watches.keep_epochs(state.databases.epochs());
             self.blocked.touch_all();
         }
-        if let Some((before, Shard { ownership: after, .. })) = shards
-            && !Arc::ptr_eq(&before.ownership, after)
-        {
-            self.watches.keep_open(after);
-            self.blocked
-                .evict(|waiter| waiter.keys().any(|key| !after.open.contains(slot_of(key))));
+        if shard_changes.1 != state.shard.changes.1 {
+            let ownership = &state.shard.ownership;
+            let is_ruled = |waiter: &Waiter| state.databases.get(waiter.database).is_ruled;
+            self.watches.keep_open(ownership, &state.databases);
+            self.blocked.evict(|waiter| !ownership.allows(is_ruled(waiter), waiter.keys()));
         }
         Ok(())
     }
@@ -662,6 +697,7 @@ impl RedisExecutor {
         let start = replies.len();
         let reply = &mut Reply::new(replies, request.protocol);
         let result = self.change(base, &request.header, reply, |calls, _, reply| {
+            request.declare(calls.apply)?;
             calls.set_user(user.clone());
             execute_declared(calls, place, args, request.sender(), reply)
         });
@@ -726,7 +762,7 @@ impl RedisExecutor {
                 reply.null_array();
                 return Ok(());
             }
-            calls.apply.start_request();
+            request.declare(calls.apply)?;
             calls.set_user(user);
 
             reply.array(steps.len());
@@ -804,6 +840,7 @@ impl RedisExecutor {
 
         let mut keys = Vec::new();
         self.change(base, &request.header, reply, |Calls { apply, .. }, _, reply| {
+            request.declare(apply)?;
             let database = apply.database;
             let epoch = apply.state.databases.get(database).epoch;
             for key in request.args.from(2) {
@@ -822,7 +859,7 @@ impl RedisExecutor {
         // watch.
         let shared = &self.draft.shared;
         let is_replica = shared.host().refusal(true).is_some();
-        if is_replica && request.origin.is_none() && self.draft.state.shard.is_none() {
+        if is_replica && request.origin.is_none() && self.draft.state.shard.ownership.is_home() {
             lock(&shared.replica_watches).add(self.last_round(), ticket, is_first, keys.clone());
         } else if !is_first {
             // The replica's copy would lack these keys.
@@ -994,7 +1031,8 @@ fn execute_declared(
     reply: &mut Reply<'_>,
 ) -> Result {
     let command = &table::COMMANDS[place];
-    let Some(ownership) = calls.apply.ownership().filter(|_| command.runs_script()) else {
+    let sharded = calls.apply.ownership().filter(|ownership| ownership.is_sharded());
+    let Some(ownership) = sharded.filter(|_| command.runs_script()) else {
         return calls.execute(place, args, sender, reply);
     };
     for at in command.key_positions(args) {
@@ -1010,17 +1048,17 @@ fn execute_declared(
 }
 
 /// Returns the reads that the requests of a proposal will make, from the position `first` on.
-fn prefetch_of(work: Work<'_>, first: usize, databases: &Databases) -> Prefetch {
+fn prefetch_of(work: Work<'_>, first: usize, state: &State) -> Prefetch {
     let mut prefetch = Prefetch::default();
     let mut spans = Vec::new();
     for position in first..work.requests.len() {
         let Some(request) = Request::decode(work, position, Protocol::Resp2, &mut spans) else {
             continue;
         };
-        let database = *databases.get(request.header.database.into());
+        let database = *state.databases.get(request.header.database.into());
         for args in protocol::commands(request.envelope.opcode, request.args) {
             if let Some(command) = args.get(0).and_then(table::find) {
-                prefetch.add(0, database, command, args);
+                prefetch.add(0, (database, state.shard.restriction()), command, args);
             }
         }
     }
@@ -1081,7 +1119,7 @@ impl Executor for RedisExecutor {
         let Some(miss) = miss else { return Ok(progress) };
 
         // The later commands of a pipeline would otherwise stop it again, one after another.
-        let prefetch = prefetch_of(work, progress.executed, &self.draft.state.databases);
+        let prefetch = prefetch_of(work, progress.executed, &self.draft.state);
         let time_ms = work.time_ms;
         let load = move |db: &Db| {
             // The request reports an error when it runs again and waits for the disk itself.
@@ -1189,14 +1227,12 @@ impl Executor for RedisExecutor {
         overlay.end_round(ended.round);
         push_counters(entry, &ended.databases, &state.databases);
         ended.databases.clone_from(&state.databases);
-        if let Some(shard) = &state.shard {
-            if !ended.shard.as_ref().is_some_and(|before| before.is_same(shard)) {
-                Change::Slots(&shard.encode_slots()).push(entry);
-                ended.shard = Some(shard.clone());
-            }
-            for (slot, usage) in state.usage.take_changed() {
-                Change::Usage(slot, usage).push(entry);
-            }
+        if !ended.shard.is_same(&state.shard) {
+            Change::Slots(&state.shard.encode_slots()).push(entry);
+            ended.shard = state.shard.clone();
+        }
+        for (slot, usage) in state.usage.take_changed() {
+            Change::Usage(slot, usage).push(entry);
         }
         effects.drain_into(entry, state);
         true

@@ -1,15 +1,16 @@
-//! Executes the steps of sharding.
+//! Executes the steps that change the slots and the rules of a group.
 
 use std::ops::Bound;
 use std::sync::Arc;
 
 use strandline_engine::{Error, KeyspaceId, Pair, Range, Read, Value};
-use strandline_replication::cluster::SlotSet;
+use strandline_replication::cluster::{Rules, SlotSet};
 use strandline_replication::group::{Executor, ReplyBuffer, Work};
 
 use super::RedisExecutor;
 use super::expiry::{delete_heads, discard_unfinished, in_slices};
 use super::machine::Shared;
+use super::relocation::relocate;
 use crate::commands::functions::Catalog;
 use crate::encoding::head::Head;
 use crate::encoding::number::{ordered, split_ordered};
@@ -17,7 +18,7 @@ use crate::encoding::{ELEMENTS, key};
 use crate::error::{Result, malformed};
 use crate::resp::{Args, Reply};
 use crate::slots::rows::Row;
-use crate::slots::{Clearing, Ledger, Ownership, Stage, Step};
+use crate::slots::{Clearing, Ledger, Ownership, Placement, Stage, Step};
 use crate::state::apply::{Apply, Effects, State};
 use crate::state::budget::Slice;
 use crate::types::delete_rows;
@@ -26,21 +27,23 @@ use crate::types::delete_rows;
 /// `flushed`.
 pub(crate) fn finish_request(state: &mut State, effects: &mut Effects, flushed: Option<u32>) {
     effects.usage.drain(..).for_each(|change| state.usage.change(change));
-    if let Some((shard, epoch)) = state.shard.as_mut().zip(flushed) {
-        let mut ledger = Ledger::clone(&shard.ledger);
-        ledger.flushed(epoch);
-        shard.ledger = Arc::new(ledger);
+    let Some(epoch) = flushed else { return };
+
+    let mut ledger = Ledger::clone(&state.shard.ledger);
+    ledger.flushed(epoch);
+    if ledger != *state.shard.ledger {
+        state.shard = state.shard.with(ledger, state.shard.clearing.clone());
     }
 }
 
 /// Executes a [`Step`].
 pub(crate) fn step(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let step = args.get(1).and_then(|step| postcard::from_bytes::<Step>(step).ok());
-    let (Some(step), Some(rows), Some(before)) = (step, args.get(2), apply.state.shard.clone())
-    else {
-        let reason = "the database is not sharded, or a newer program sent the request";
-        return Err(malformed("slot step", reason).into());
+    let Some((step, rows)) = step.zip(args.get(2)) else {
+        return Err(malformed("slot step", "a newer program may have sent the request").into());
     };
+    let before = apply.state.shard.clone();
+
     // All other steps must go through on a full disk, or a move could leave its slots closed.
     if matches!(step, Step::Import { .. }) {
         apply.grow()?;
@@ -56,6 +59,12 @@ pub(crate) fn step(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>)
             clearing = clear(apply, &mut ledger, clearing.as_deref(), slice)?.map(Arc::new);
             Ok(ledger.first_stale().is_some())
         })?,
+        Step::Follow(ref wanted) => follow(apply.state, &mut ledger, wanted),
+        Step::Relocate => {
+            if let Some(held) = ledger.relocating_mut() {
+                relocate(apply, held, reply)?;
+            }
+        }
         Step::Import { piece, .. } | Step::Open { piece, .. }
             if ledger.has_applied(piece) && !before.ledger.has_applied(piece) =>
         {
@@ -76,9 +85,21 @@ pub(crate) fn step(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>)
     finish_request(apply.state, apply.effects, None);
     transfer_counts(apply.state, &before.ownership, &after.ownership);
     apply.state.usage.forget(&present(&before.ledger).difference(&present(&after.ledger)));
-    apply.state.shard = Some(after);
+    apply.state.shard = after;
     reply.raw(&answer.encode());
     Ok(())
+}
+
+/// Takes the rules of a home towards those of the map.
+fn follow(state: &mut State, ledger: &mut Ledger, wanted: &Rules) {
+    // While no key depends on a rule, it does not matter where `SWAPDB` has taken the keys.
+    let is_unplaced = ledger.held_rules().iter().all(|held| held.placement == Placement::Home);
+    if is_unplaced && ledger.is_home() && state.databases.block_keys == 0 {
+        state.databases.rule_first();
+    }
+
+    let is_swapped = state.databases.ruled() != 0;
+    ledger.follow(wanted, |slots| state.usage.sum(slots).keys > 0, is_swapped);
 }
 
 /// Returns the slots that a group holds or is importing.
@@ -96,6 +117,9 @@ fn transfer_counts(state: &mut State, before: &Ownership, after: &Ownership) {
     let database = state.databases.get_mut(0);
     database.keys = database.keys + gained.keys - lost.keys;
     database.expires = database.expires + gained.expires - lost.expires;
+    if !after.is_sharded() {
+        state.databases.block_keys = state.databases.block_keys + gained.keys - lost.keys;
+    }
 }
 
 /// Writes the rows of a piece, except for the source's function libraries, which it returns.
@@ -199,7 +223,7 @@ fn clear_elements(
 ///
 /// # Errors
 ///
-/// If the store is not sharded.
+/// If the step needs rows.
 pub fn run_without_rows(
     step: &Step,
     shared: Arc<Shared>,

@@ -9,8 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use strandline_disk::canary;
 use strandline_replication::group::NodeId;
 
-use crate::encoding::databases::DATABASE_COUNT;
-use crate::encoding::slot::slot_of;
+use crate::encoding::databases::{DATABASE_COUNT, Databases};
 use crate::error::Result;
 use crate::slots::Ownership;
 use crate::state::apply::Apply;
@@ -120,8 +119,10 @@ impl Watches {
     }
 
     /// Breaks the watches on keys whose slots are not open, since another group may change them.
-    pub(super) fn keep_open(&mut self, ownership: &Ownership) {
-        let is_closed = |key: &WatchedKey| !ownership.open.contains(slot_of(&key.key));
+    pub(super) fn keep_open(&mut self, ownership: &Ownership, databases: &Databases) {
+        let is_closed = |key: &WatchedKey| {
+            !ownership.allows(databases.get(key.database).is_ruled, [&key.key[..]].into_iter())
+        };
         self.remove_if(|watch| watch.keys.iter().any(is_closed));
     }
 

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use strandline_engine::{Db, GroupId, Result};
-use strandline_replication::cluster::{ClusterMap, MapChange, MoveIntent};
+use strandline_replication::cluster::{ClusterMap, Database, MapChange, MoveIntent, SlotSet};
 
 use super::Progress;
 use super::mover::{Mover, RETRY_MS};
 use crate::executor::machine::Shared;
-use crate::slots::{Stage, Step};
+use crate::slots::{Answer, HeldRule, Ledger, Stage, Step};
 
 /// The next thing that the driver of a [`SlotManager`] must do.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,11 +23,13 @@ pub enum Action {
     Idle,
 }
 
-/// The duties of the leader of one group of a sharded database:
+/// The duties of the leader of one group:
 ///
 /// - It logs the slots that the map has given to the group directly.
 /// - It refuses an import whose move has left the map, so that its rows are deleted.
 /// - It carries out the moves out of the group.
+/// - In a home, it logs the rules of the map, relocates their keys, and tells the map how far they
+///   have come.
 ///
 /// It does no I/O other than reading the group's store, and has one proposal in flight at a time.
 /// Drop it when the replica stops leading. Two managers of one group are harmless.
@@ -39,13 +41,15 @@ pub struct SlotManager {
     mover: Option<Mover>,
     /// Whether the last action was a proposal that is not the mover's.
     has_proposed: bool,
+    /// Whether such a proposal has just failed.
+    has_failed: bool,
 }
 
 impl SlotManager {
     /// Creates the manager for the replica whose machine has `shared`. `token` must be a new random
     /// number.
     pub fn new(group: GroupId, shared: Arc<Shared>, token: u64) -> SlotManager {
-        SlotManager { group, shared, token, mover: None, has_proposed: false }
+        SlotManager { group, shared, token, mover: None, has_proposed: false, has_failed: false }
     }
 
     /// Returns the id and the progress of the move that is running.
@@ -70,6 +74,35 @@ impl SlotManager {
                 Action::Propose(self.group, step.encode(now_ms).into())
             });
         }
+
+        // Clients wait for a sealed move, so the other duties get only its pauses.
+        let action = self.next_of_mover(map, db, now_ms, rate)?;
+        let has_failed = std::mem::take(&mut self.has_failed);
+        if !matches!(action, Action::Wait(_) | Action::Idle) || has_failed {
+            return Ok(action);
+        }
+
+        let ledger = self.shared.published.ledger();
+        let held = ledger.rules();
+        if let Some((name, database)) = self.database_at_home(map)
+            && database.rules_after(&held).is_some()
+        {
+            return Ok(Action::ChangeMap(MapChange::FollowHome { database: name.clone(), held }));
+        }
+        if ledger.held_rules().iter().any(HeldRule::is_relocating) {
+            self.has_proposed = true;
+            return Ok(Action::Propose(self.group, Step::Relocate.encode(now_ms).into()));
+        }
+        Ok(action)
+    }
+
+    fn next_of_mover(
+        &mut self,
+        map: &ClusterMap,
+        db: &Db,
+        now_ms: u64,
+        rate: u64,
+    ) -> Result<Action> {
         let Some(order) = map.next_move_from(self.group) else {
             self.mover = None;
             return Ok(Action::Idle);
@@ -85,9 +118,27 @@ impl SlotManager {
 
     /// Takes the reply to the last proposal, or `None` if it was refused or its outcome is unknown.
     pub fn answered(&mut self, reply: Option<&[u8]>) {
-        if let Some(mover) = self.mover.as_mut().filter(|_| !self.has_proposed) {
+        if self.has_proposed {
+            self.has_failed = reply.and_then(Answer::decode).is_none();
+        } else if let Some(mover) = &mut self.mover {
             mover.answered(reply);
         }
+    }
+
+    /// Returns the database of which the group is the home, with its name.
+    fn database_at_home<'a>(&self, map: &'a ClusterMap) -> Option<(&'a String, &'a Database)> {
+        let found = map.databases.get_key_value(&map.groups.get(&self.group)?.database);
+        found.filter(|(_, database)| database.home() == Some(self.group))
+    }
+
+    /// Returns the step that takes the rules of a home further, if it would have an effect.
+    fn rules_step(&self, map: &ClusterMap, ledger: &Ledger) -> Option<Step> {
+        let wanted = &self.database_at_home(map)?.1.rules;
+        let has_keys = |slots: &SlotSet| self.shared.slots.total(slots).keys > 0;
+
+        let mut next = ledger.clone();
+        next.follow(wanted, has_keys, !self.shared.directory.get(0).is_ruled);
+        (next != *ledger).then(|| Step::Follow(wanted.clone()))
     }
 
     /// Returns a step that the map calls for and that is not in the group's state yet.
@@ -97,6 +148,10 @@ impl SlotManager {
         if !plan.initial_slots.is_subset(ledger.granted()) {
             return Some(Step::Grant(plan.initial_slots.clone()));
         }
+        if let Some(step) = self.rules_step(map, &ledger) {
+            return Some(step);
+        }
+
         // A move's id is the version that started it, so an older map says nothing about it.
         let has_ended = |id| id <= map.version && map.moves().all(|order| order.id != id);
         let mut imports = ledger.incoming().iter();

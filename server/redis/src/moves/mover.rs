@@ -236,7 +236,7 @@ impl Mover {
         // deletion, so wait until active expiry has put them in the garbage queue.
         let view = db.view();
         let slots = &self.order.slots;
-        for epoch in databases.flushed_epochs_of_first() {
+        for epoch in databases.flushed_epochs() {
             for range in slots.ranges() {
                 if view.range(DATA, key::head_range(epoch, range)).next().transpose()?.is_some() {
                     return Ok(Some(Action::Wait(RETRY_MS)));
@@ -307,7 +307,10 @@ impl Mover {
     fn send(&mut self, rows: &Rows, next_id: Option<u64>, now_ms: u64) -> Action {
         let piece = Piece { source: self.order.from.0, id: self.order.id, number: self.pieces };
         let step = match next_id {
-            Some(next_id) => Step::Open { piece, next_id },
+            Some(next_id) => {
+                let rules = self.shared.published.ledger().rules_of(&self.order.slots);
+                Step::Open { piece, next_id, rules }
+            }
             None if self.pieces == 0 => Step::Import { piece, slots: self.order.slots.clone() },
             None => Step::Import { piece, slots: SlotSet::default() },
         };

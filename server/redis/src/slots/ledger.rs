@@ -7,10 +7,12 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use strandline_disk::canary;
 use strandline_engine::GroupId;
-use strandline_replication::cluster::SlotSet;
+use strandline_replication::cluster::{Rule, RuleStage, Rules, SlotSet};
 
-use super::{Answer, Ownership, Piece, Step};
+use super::prefixes::{Facts, Prefixes};
+use super::{Answer, HeldRule, Ownership, Piece, Step};
 
 /// How far a move has come in one group's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -51,7 +53,7 @@ pub struct Incoming {
     pub stage: Stage,
 }
 
-/// The slots and moves of one group.
+/// The slots, moves and rules of one group. The default is a new group of a sharded database.
 ///
 /// ```
 /// use strandline_redis::slots::{Answer, Ledger, Step};
@@ -75,9 +77,67 @@ pub struct Ledger {
     /// The slots whose leftover rows must be deleted, by the database epoch that prefixes the keys
     /// of their heads. A flush starts a new epoch.
     stale: BTreeMap<u32, SlotSet>,
+    /// `None` in a sharded database.
+    prefixes: Option<Prefixes>,
 }
 
 impl Ledger {
+    /// Returns the ledger of a new home, which has all slots.
+    pub fn of_home() -> Ledger {
+        Ledger { open: SlotSet::all(), granted: SlotSet::all(), ..Ledger::for_prefixes() }
+    }
+
+    /// Returns the ledger of a new group that will take slots from a home.
+    pub fn for_prefixes() -> Ledger {
+        Ledger { prefixes: Some(Prefixes::default()), ..Ledger::default() }
+    }
+
+    /// Whether the group is the home of a database that is not sharded.
+    pub fn is_home(&self) -> bool {
+        self.prefixes.is_some() && self.open.contains(0)
+    }
+
+    /// Returns the rules for prefixes, with the progress of their relocations.
+    pub fn held_rules(&self) -> &[HeldRule] {
+        self.prefixes.as_ref().map_or(&[], |prefixes| &prefixes.list)
+    }
+
+    /// Returns the rules, with the version of the last ones of the map that the home has followed.
+    pub fn rules(&self) -> Rules {
+        let list = self.held_rules().iter().map(|held| held.rule.clone()).collect();
+        Rules { list, version: self.prefixes.as_ref().map_or(0, |prefixes| prefixes.version) }
+    }
+
+    /// Returns the rules whose blocks have some of `slots`.
+    pub fn rules_of(&self, slots: &SlotSet) -> Vec<Rule> {
+        let mut rules = self.rules().list;
+        rules.retain(|rule| !rule.slots().is_disjoint(slots));
+        rules
+    }
+
+    /// Returns the rule whose relocation continues next.
+    pub(crate) fn relocating_mut(&mut self) -> Option<&mut HeldRule> {
+        self.prefixes.as_mut()?.list.iter_mut().find(|held| held.is_relocating())
+    }
+
+    /// Applies [`Step::Follow`]. `has_keys` says whether any of some slots has keys, and `is_swapped`
+    /// whether the ruled database is not number 0.
+    pub fn follow(
+        &mut self,
+        wanted: &Rules,
+        has_keys: impl Fn(&SlotSet) -> bool,
+        is_swapped: bool,
+    ) {
+        let leaving = self.outgoing.as_ref().map(|outgoing| outgoing.slots.clone());
+        let settled = self.open.difference(&leaving.unwrap_or_default());
+        let blocks = self.held_rules().iter().map(|held| held.rule.slots()).filter(has_keys);
+        let occupied = blocks.fold(SlotSet::default(), |all, block| all.union(&block));
+
+        if let Some(prefixes) = self.prefixes.as_mut().filter(|_| self.open.contains(0)) {
+            prefixes.follow(wanted, &Facts { settled, occupied, is_swapped });
+        }
+    }
+
     /// Returns the slots for which the group executes commands.
     pub fn open(&self) -> &SlotSet {
         &self.open
@@ -122,7 +182,12 @@ impl Ledger {
     pub(crate) fn ownership(&self, group: GroupId) -> Ownership {
         let sealed = self.outgoing.as_ref().filter(|outgoing| outgoing.stage == Stage::Sealed);
         let sealed = sealed.map(|outgoing| outgoing.slots.clone()).unwrap_or_default();
-        Ownership { group, open: self.open.clone(), sealed }
+        let rules = self.prefixes.as_ref().map(|prefixes| {
+            // A lookup does not depend on these, so changing them must not disturb readers.
+            let plain = |rule: &Rule| Rule { version: 0, copies_large: false, ..rule.clone() };
+            prefixes.list.iter().map(|held| (plain(&held.rule), held.placement)).collect()
+        });
+        Ownership { group, open: self.open.clone(), sealed, rules }
     }
 
     /// Whether `piece` belongs to the newest move of its source and was applied.
@@ -132,15 +197,30 @@ impl Ledger {
     }
 
     /// Applies a step while the database has the epoch `epoch`. The caller writes the rows of a
-    /// piece if this makes [`has_applied`](Self::has_applied) true.
+    /// piece if this makes [`has_applied`](Self::has_applied) true, and carries out the steps that
+    /// depend on rows.
     pub fn apply(&mut self, step: &Step, epoch: u32) -> Answer {
+        let answer = self.change_slots(step, epoch);
+
+        let is_home = self.is_home();
+        if let Some(prefixes) = self.prefixes.as_mut().filter(|_| !is_home) {
+            let leaving = self.outgoing.as_ref().map(|outgoing| outgoing.slots.clone());
+            if let (Step::Open { rules, .. }, Answer::Opened) = (step, answer) {
+                prefixes.receive(rules);
+            }
+            prefixes.forget_unused(&self.open.union(&leaving.unwrap_or_default()));
+        }
+        answer
+    }
+
+    fn change_slots(&mut self, step: &Step, epoch: u32) -> Answer {
         match step {
             Step::Grant(slots) => {
                 self.open = self.open.union(&slots.difference(&self.granted));
                 self.granted = self.granted.union(slots);
                 Answer::Done
             }
-            Step::Clear => Answer::Done,
+            Step::Clear | Step::Follow(_) | Step::Relocate => Answer::Done,
             Step::Begin { id, slots, mover } => self.begin(*id, slots, *mover),
             Step::Seal { id } => self.advance(*id, Stage::Copying, Stage::Sealed, epoch),
             Step::Abort { id } => {
@@ -167,6 +247,7 @@ impl Ledger {
         self.open = held.intersection(slots);
         self.granted = self.open.clone();
         self.incoming.clear();
+        self.prefixes.iter_mut().for_each(Prefixes::restart);
         Answer::Done
     }
 
@@ -185,13 +266,20 @@ impl Ledger {
             Some(outgoing) if outgoing.id == id && outgoing.mover != mover => Answer::Taken,
             Some(outgoing) if outgoing.id >= id => self.source_answer(id),
             Some(outgoing) if outgoing.stage == Stage::Sealed => Answer::Busy,
-            _ if !slots.is_subset(&self.open) => Answer::Busy,
+            _ if !slots.is_subset(&self.open) || !self.may_leave(slots) => Answer::Busy,
             _ => {
                 let slots = slots.clone();
                 self.outgoing = Some(Outgoing { id, slots, mover, stage: Stage::Copying });
                 Answer::Done
             }
         }
+    }
+
+    /// Whether the rules allow `slots` to leave. A home keeps all but the blocks that are apart.
+    fn may_leave(&self, slots: &SlotSet) -> bool {
+        !self.is_home()
+            || slots.is_subset(&self.rules().slots_in(RuleStage::Apart))
+            || canary::is_on(canary::HOME_TRUSTS_PLANNER) && !slots.contains(0)
     }
 
     /// Takes the outgoing move `id` to the stage `to` if it is in the stage `from`.

@@ -1,4 +1,8 @@
-//! Sharding: the slots that a group owns, and moving them to another group.
+//! The slots that a group owns, and moving them to another group.
+//!
+//! A sharded database gives every key the slot of its hash. Any other database keeps its keys in
+//! slot 0 of its home group, except for the prefixes that a [rule](HeldRule) has given a block of
+//! slots.
 //!
 //! Ownership is part of the machine state, so only the group's log changes it. Every key lookup
 //! checks it, both in the executor and against the view of a read. A request for a slot
@@ -20,12 +24,12 @@
 //! reopens a slot. A slot is therefore open in at most one group, whichever party crashes.
 //!
 //! The [`Ledger`] holds these rules, the leader [proposes](crate::moves) the [`Step`]s, and
-//! [`SharedSlots`] is what the machine shows to other threads. An unsharded database uses none of
-//! this.
+//! [`SharedSlots`] is what the machine shows to other threads.
 
 mod capture;
 mod ledger;
 mod ownership;
+mod prefixes;
 pub(crate) mod rows;
 mod shard;
 mod shared;
@@ -34,7 +38,9 @@ mod usage;
 
 pub(crate) use capture::{Capture, RowKey};
 pub use ledger::{Incoming, Ledger, Outgoing, Stage};
-pub use ownership::Ownership;
+pub(crate) use ownership::Footprint;
+pub use ownership::{Extent, Location, Ownership};
+pub use prefixes::{HeldRule, Obstacle, Placement, may_match, slot_by_rule, spread_error};
 pub(crate) use shard::Clearing;
 pub use shard::Shard;
 pub use shared::SharedSlots;

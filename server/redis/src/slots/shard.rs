@@ -9,13 +9,17 @@ use super::{Ledger, Ownership, SharedSlots, UsageTable};
 use crate::encoding::databases::Directory;
 use crate::error::malformed;
 
-/// The part of the machine state that only a group of a sharded database has.
+/// The part of the machine state that says which keys the group has. The default is a new home.
 #[derive(Clone, Debug)]
 pub struct Shard {
     pub(crate) ledger: Arc<Ledger>,
     /// Derived from the ledger.
     pub(crate) ownership: Arc<Ownership>,
     pub(crate) clearing: Option<Arc<Clearing>>,
+    /// Whether the ownership [is plain](Ownership::is_plain), which every request asks.
+    is_plain: bool,
+    /// Counts the changes of all this, and those of the ownership. They are not saved.
+    pub(crate) changes: (u64, u64),
 }
 
 /// The row at which the deletion of a stale slot continues, so that it rescans no tombstones.
@@ -27,11 +31,27 @@ pub(crate) struct Clearing {
     pub(crate) key: Vec<u8>,
 }
 
+impl Default for Shard {
+    fn default() -> Self {
+        Shard::new(&SharedSlots::default())
+    }
+}
+
 impl Shard {
-    /// Returns the state of a new group, or `None` if its database is not sharded.
-    pub(crate) fn new(slots: &SharedSlots) -> Option<Shard> {
-        let ownership = Arc::new(Ledger::default().ownership(slots.ownership()?.group));
-        Some(Shard { ledger: Arc::default(), ownership, clearing: None })
+    /// Returns the state of a new group.
+    pub(crate) fn new(slots: &SharedSlots) -> Shard {
+        Shard::of(slots.owned().group, slots.first_ledger(), None)
+    }
+
+    fn of(group: GroupId, ledger: Ledger, clearing: Option<Arc<Clearing>>) -> Shard {
+        let ownership = Arc::new(ledger.ownership(group));
+        let is_plain = ownership.is_plain();
+        Shard { ledger: Arc::new(ledger), ownership, clearing, is_plain, changes: (0, 0) }
+    }
+
+    /// Returns the ownership, unless every key is in slot 0 of this group.
+    pub(crate) fn restriction(&self) -> Option<&Arc<Ownership>> {
+        (!self.is_plain).then_some(&self.ownership)
     }
 
     /// Whether a write to `slot` must be passed to the mover.
@@ -50,18 +70,18 @@ impl Shard {
         postcard::to_stdvec(&fields).expect("the state can always be encoded")
     }
 
-    /// Decodes the result of [`encode_slots`](Self::encode_slots), and shows it to readers.
+    /// Decodes the result of [`encode_slots`](Self::encode_slots), which follows this state, and
+    /// shows it to readers.
     pub(crate) fn install(
-        before: Option<&Shard>,
+        &self,
         bytes: &[u8],
         slots: &SharedSlots,
         directory: &Directory,
     ) -> strandline_engine::Result<Shard> {
-        let before = before.ok_or_else(|| malformed("round", "the database is not sharded"))?;
         let (ledger, clearing) = postcard::from_bytes::<(Ledger, Option<Clearing>)>(bytes)
             .map_err(|error| malformed("round", format!("its slots: {error}")))?;
-        let after = before.with(ledger, clearing.map(Arc::new));
-        if !Arc::ptr_eq(&before.ownership, &after.ownership) {
+        let after = self.with(ledger, clearing.map(Arc::new));
+        if !Arc::ptr_eq(&self.ownership, &after.ownership) {
             after.announce(slots, directory);
         }
         Ok(after)
@@ -69,10 +89,13 @@ impl Shard {
 
     /// Returns the next state. It shares the ownership with this one unless that has changed.
     pub(crate) fn with(&self, ledger: Ledger, clearing: Option<Arc<Clearing>>) -> Shard {
-        let changed =
-            Some(ledger.ownership(self.ownership.group)).filter(|new| *new != *self.ownership);
-        let ownership = changed.map_or_else(|| self.ownership.clone(), Arc::new);
-        Shard { ledger: Arc::new(ledger), ownership, clearing }
+        let mut next = Shard::of(self.ownership.group, ledger, clearing);
+        let has_changed = next.ownership != self.ownership;
+        if !has_changed {
+            next.ownership = self.ownership.clone();
+        }
+        next.changes = (self.changes.0 + 1, self.changes.1 + u64::from(has_changed));
+        next
     }
 
     /// Shows the ownership to readers. Call this before the entry that changed it is visible.
@@ -80,36 +103,34 @@ impl Shard {
         directory.move_with(|| slots.set_ownership(self.ownership.clone()));
     }
 
-    /// Appends the state. An unsharded database has a single zero byte.
-    pub(crate) fn encode(shard: Option<&Shard>, slots: &SharedSlots, out: &mut Vec<u8>) {
+    /// Appends the state.
+    pub(crate) fn encode(&self, slots: &SharedSlots, out: &mut Vec<u8>) {
         let usage = slots.table();
-        let fields = shard.map(|shard| {
-            (shard.ownership.group.0, &*shard.ledger, shard.clearing.as_deref(), &*usage)
-        });
+        let fields = (self.ownership.group.0, &*self.ledger, self.clearing.as_deref(), &*usage);
         out.extend(postcard::to_stdvec(&fields).expect("the state can always be encoded"));
     }
 
-    /// Restores the state at the start of `bytes`, and returns it with the remaining bytes. A
-    /// sharded state makes any machine sharded, so offline tools need not know the kind of a store.
+    /// Restores the state at the start of `bytes`, and returns it with the remaining bytes. The
+    /// machine of a home takes any state, so offline tools need not know the kind of a store.
     pub(crate) fn restore<'a>(
         bytes: &'a [u8],
         slots: &SharedSlots,
         directory: &Directory,
-    ) -> strandline_engine::Result<(Option<Shard>, &'a [u8])> {
-        type Fields = Option<(u64, Ledger, Option<Clearing>, UsageTable)>;
-        let (fields, rest) = postcard::take_from_bytes::<Fields>(bytes)
-            .map_err(|error| malformed("machine state", format!("its slots: {error}")))?;
-        let Some((group, ledger, clearing, usage)) = fields else {
-            return match slots.ownership() {
-                None => Ok((None, rest)),
-                Some(_) => Err(malformed("machine state", "it belongs to an unsharded database")),
-            };
-        };
+    ) -> strandline_engine::Result<(Shard, &'a [u8])> {
+        type Fields = (u64, Ledger, Option<Clearing>, UsageTable);
+        let ((group, ledger, clearing, usage), rest) =
+            postcard::take_from_bytes::<Fields>(bytes)
+                .map_err(|error| malformed("machine state", format!("its slots: {error}")))?;
+        let shard = Shard::of(GroupId(group), ledger, clearing.map(Arc::new));
+        if slots.is_sharded() && !shard.ownership.is_sharded() {
+            return Err(malformed("machine state", "it belongs to an unsharded database"));
+        }
+
         slots.capture().inspect(|capture| capture.invalidate());
         *slots.table() = usage;
-        let ownership = Arc::new(ledger.ownership(GroupId(group)));
-        let shard = Shard { ledger: Arc::new(ledger), ownership, clearing: clearing.map(Arc::new) };
-        shard.announce(slots, directory);
-        Ok((Some(shard), rest))
+        if !shard.is_plain || slots.ownership().is_some() {
+            shard.announce(slots, directory);
+        }
+        Ok((shard, rest))
     }
 }

@@ -3,7 +3,7 @@
 //! A request has two arguments: a [`Step`] in the postcard format, and the rows that it carries.
 
 use serde::{Deserialize, Serialize};
-use strandline_replication::cluster::SlotSet;
+use strandline_replication::cluster::{Rule, Rules, SlotSet};
 
 use crate::request;
 
@@ -59,6 +59,8 @@ pub enum Step {
         piece: Piece,
         /// The source's counter for collection ids, which the target must not fall behind.
         next_id: u64,
+        /// The rules that give the keys of these slots their places.
+        rules: Vec<Rule>,
     },
     /// At the target: rules out opening, unless that has happened.
     Refuse {
@@ -70,6 +72,10 @@ pub enum Step {
     /// After a restore: forgets all moves, whose ids belong to the old cluster, and keeps exactly
     /// these of the slots that the group holds.
     Restart(SlotSet),
+    /// At the home: takes the rules as far towards those of the map as is safe.
+    Follow(Rules),
+    /// At the home: moves a slice of the keys of a rule into its block.
+    Relocate,
 }
 
 /// Names one piece of the rows of a move.
@@ -138,7 +144,8 @@ mod tests {
     fn steps_and_answers_have_the_bytes_of_the_format() {
         let slots = || SlotSet::range(5..=6);
         let piece = Piece { source: 21, id: 22, number: 23 };
-        let steps: [(Step, &[u8]); 10] = [
+        let rules = Rules { list: vec![Rule::new(b"p", b":", 3)], version: 25 };
+        let steps: [(Step, &[u8]); 12] = [
             (Step::Grant(slots()), &[0, 1, 5, 6]),
             (Step::Clear, &[1]),
             (Step::Begin { id: 22, slots: slots(), mover: 300 }, &[2, 22, 1, 5, 6, 0xac, 2]),
@@ -146,9 +153,11 @@ mod tests {
             (Step::Abort { id: 22 }, &[4, 22]),
             (Step::Finish { id: 22, has_moved: true }, &[5, 22, 1]),
             (Step::Import { piece, slots: slots() }, &[6, 21, 22, 23, 1, 5, 6]),
-            (Step::Open { piece, next_id: 24 }, &[7, 21, 22, 23, 24]),
+            (Step::Open { piece, next_id: 24, rules: Vec::new() }, &[7, 21, 22, 23, 24, 0]),
             (Step::Refuse { source: 21, id: 22 }, &[8, 21, 22]),
             (Step::Restart(slots()), &[9, 1, 5, 6]),
+            (Step::Follow(rules), &[10, 1, 1, b'p', 1, b':', 3, 0, 0, 0, 0, 25]),
+            (Step::Relocate, &[11]),
         ];
         for (step, bytes) in steps {
             assert_eq!(postcard::to_stdvec(&step).unwrap(), bytes, "{step:?}");

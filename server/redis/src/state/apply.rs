@@ -13,7 +13,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use strandline_disk::canary;
 use strandline_disk::random::Random;
 use strandline_engine::{
-    Batch, Changes, EntryHeader, Index, KEY_LEN_MAX, KeyspaceId, OpKind, Read, VALUE_LEN_MAX,
+    Batch, Changes, EntryHeader, Index, KEY_LEN_MAX, KeyspaceId, OpKind, Range, Read, VALUE_LEN_MAX,
 };
 use strandline_replication::Request;
 use strandline_replication::group::ReplyCache;
@@ -32,11 +32,12 @@ use crate::clients::{Broker, Message, Topic, Window};
 use crate::encoding::databases::Databases;
 use crate::encoding::head::{self, Head, Kind};
 use crate::encoding::number::{ordered, split_ordered};
-use crate::encoding::slot::slot_of;
 use crate::encoding::{DATA, ELEMENTS, EXPIRY, REPLIES, key};
 use crate::error::{CommandError, Result, check_size, refuse, refuse_if};
 use crate::resp::Reply;
-use crate::slots::{Closed, Ownership, Shard, Usage, UsageChange, UsageTable};
+use crate::slots::{
+    Closed, Extent, Footprint, Location, Ownership, Shard, Usage, UsageChange, UsageTable,
+};
 
 /// The keyspaces that the state machine needs besides the default one, in order of creation.
 pub const KEYSPACES: [(&str, KeyspaceId); 3] =
@@ -53,8 +54,8 @@ const UNCOUNTED_ROWS: usize = 1 << 16;
 pub struct State {
     /// The epochs and counters of the databases.
     pub databases: Databases,
-    /// The slots of the group, if the database is sharded.
-    pub shard: Option<Shard>,
+    /// The slots of the group.
+    pub shard: Shard,
     /// Increases with each use of a session and each change to the users, and dates them.
     pub(crate) stamp: u64,
     pub(crate) usage: UsageTable,
@@ -163,8 +164,10 @@ pub struct Apply<'a> {
     /// The most consecutive rows of garbage that are deleted one by one, and not as a range.
     pub(crate) single_deletions: usize,
     cache: Option<&'a Cache>,
-    /// In a sharded database, the slot of the keys that the current request has used.
-    slot: Cell<Option<u16>>,
+    /// The keys that the current request has used.
+    footprint: Cell<Footprint>,
+    /// The slot of the last head that was looked up, which a new collection probably belongs to.
+    last_slot: Cell<u16>,
     budget: Budget,
     /// The size that the round may reach during this request, apart from the rows of new
     /// collections.
@@ -254,7 +257,8 @@ impl<'a> Apply<'a> {
             is_disk_full: false,
             single_deletions: 0,
             cache,
-            slot: Cell::new(None),
+            footprint: Cell::default(),
+            last_slot: Cell::new(0),
             budget,
             expired: RefCell::default(),
             long_strings: Vec::new(),
@@ -322,11 +326,12 @@ impl<'a> Apply<'a> {
         let mut scratch = Vec::new();
         let source = Source::View(&self.changes);
         let reader = Reader::new(source, database, self.time_ms, seed, &mut scratch);
-        let ownership = self.state.shard.as_ref().map(|shard| shard.ownership.clone());
-        let mut reader = reader.owning(ownership).in_entry(&self.budget, self.slot.get());
+        let reader = reader.owning(self.state.shard.restriction().cloned());
+        let mut reader = reader.in_entry(&self.budget, self.footprint.get());
+        reader.block_keys = self.state.databases.block_keys;
         let result = action(&mut reader);
 
-        self.slot.set(reader.slot());
+        self.footprint.set(reader.footprint());
         self.lookups = reader.lookups;
         let in_database = |key| (self.database, key);
         let expired = reader.expired.take();
@@ -374,7 +379,7 @@ impl<'a> Apply<'a> {
 
     /// Returns whether the subscribers that the client sees are those of all nodes.
     pub(crate) fn covers_all_nodes(&self) -> bool {
-        self.is_proxied || self.ownership().is_none()
+        self.is_proxied || !self.is_sharded()
     }
 
     /// Charges the request for comparisons with the patterns of subscribers. The delivery of its
@@ -438,14 +443,54 @@ impl<'a> Apply<'a> {
         Ok(result)
     }
 
-    /// Returns the slots of the group, if the database is sharded.
+    /// Returns the slots of the group, unless it has every key in slot 0.
     pub(crate) fn ownership(&self) -> Option<&Ownership> {
-        self.state.shard.as_ref().map(|shard| &*shard.ownership)
+        self.state.shard.restriction().map(|ownership| &**ownership)
     }
 
-    /// Starts a request. In a sharded database, all keys of one request must have the same slot.
+    /// Returns whether the database is sharded.
+    pub(crate) fn is_sharded(&self) -> bool {
+        self.state.shard.ownership.is_sharded()
+    }
+
+    /// Starts a request. All its keys must belong to one unit.
     pub(crate) fn start_request(&self) {
-        self.slot.set(None);
+        self.footprint.take();
+    }
+
+    /// Starts the request of a client, which declares these keys, each with its database.
+    pub(crate) fn declare<'k>(
+        &self,
+        extent: Extent,
+        keys: impl Iterator<Item = (usize, &'k [u8])>,
+    ) -> Result<(), CommandError> {
+        self.start_request();
+        self.check_footprint(|ownership, footprint| {
+            footprint.extent = extent;
+            if ownership.is_sharded() {
+                return Ok(());
+            }
+
+            let is_ruled = |database| self.state.databases.get(database).is_ruled;
+            Ok(ownership
+                .declare(keys.map(|(database, key)| (is_ruled(database), key)), footprint)?)
+        })
+    }
+
+    fn check_footprint<T: Default>(
+        &self,
+        check: impl FnOnce(&Ownership, &mut Footprint) -> Result<T, CommandError>,
+    ) -> Result<T, CommandError> {
+        let Some(ownership) = self.ownership() else { return Ok(T::default()) };
+        let mut footprint = self.footprint.get();
+        let result = check(ownership, &mut footprint);
+        self.footprint.set(footprint);
+        result
+    }
+
+    /// Returns the block of a rule on trial under which the last command would have failed, once.
+    pub(crate) fn take_conflict(&mut self) -> Option<u16> {
+        self.footprint.get_mut().conflict.take()
     }
 
     /// Starts a slice of background deletion. It keeps nothing that earlier slices have read.
@@ -454,28 +499,30 @@ impl<'a> Apply<'a> {
         Slice::default()
     }
 
-    /// Checks that the current request may use a key or shard channel.
-    pub(crate) fn admit(&self, name: &[u8]) -> Result<(), CommandError> {
-        self.admit_slot(|| slot_of(name))
+    /// Checks that the current request may use a key of a database, and returns where its head is.
+    pub(crate) fn admit(&self, database: usize, name: &[u8]) -> Result<Location, CommandError> {
+        let is_ruled = self.state.databases.get(database).is_ruled;
+        self.check_footprint(|ownership, footprint| ownership.admit(is_ruled, name, footprint))
     }
 
-    fn admit_slot(&self, slot: impl FnOnce() -> u16) -> Result<(), CommandError> {
-        let Some(ownership) = self.ownership() else { return Ok(()) };
-        let slot = slot();
-        let mut used = self.slot.get();
-        if !(canary::is_on(canary::OWNERSHIP_NOT_CHECKED_AT_APPLY)
-            && ownership.sealed.contains(slot))
-        {
-            ownership.admit(slot, &mut used)?;
-        }
-        self.slot.set(Some(slot));
-        Ok(())
+    /// Checks that the current request may change all keys of the ruled database, or all groups.
+    pub(crate) fn admit_all(&self) -> Result<(), CommandError> {
+        self.check_footprint(|ownership, footprint| ownership.admit_all(None, footprint))
+    }
+
+    /// Checks that the current request may take the keys of the ruled database elsewhere. No proxy
+    /// can do that for keys that are apart.
+    pub(crate) fn admit_swap(&self) -> Result<(), CommandError> {
+        self.check_footprint(|ownership, footprint| {
+            footprint.extent = Extent::Nested;
+            ownership.admit_all(None, footprint)
+        })
     }
 
     /// Checks that the database with this number exists.
     pub(crate) fn check_database(&self, number: usize) -> Result<(), CommandError> {
         let message = "ERR a sharded database has only the DB index 0";
-        refuse_if(number != 0 && self.state.shard.is_some(), message)
+        refuse_if(number != 0 && self.is_sharded(), message)
     }
 
     /// Checks that no slot is sealed, for a change that concerns all slots.
@@ -486,18 +533,25 @@ impl<'a> Apply<'a> {
 
     /// Empties a database. That cancels all slot moves, and so must wait for a sealed one.
     pub(crate) fn flush(&mut self, number: usize) -> Result {
-        self.check_none_sealed()?;
-        if self.state.databases.flush(number) && self.state.shard.is_some() {
+        let is_ruled = self.state.databases.get(number).is_ruled;
+        if is_ruled {
+            self.admit_all()?;
+            self.check_none_sealed()?;
+        }
+        if self.state.databases.flush(number) && is_ruled {
             self.effects.usage.push(UsageChange::Flush);
         }
         Ok(())
     }
 
-    /// Returns an id for a collection in the slot of the current request.
+    /// Returns an id for a collection under the last key that was looked up. If the collection is
+    /// stored in another slot after all, it is copied there.
     pub(crate) fn allocate_id(&mut self) -> u64 {
-        let slot = self.slot.get();
-        assert_eq!(slot.is_some(), self.state.shard.is_some(), "a key is looked up first");
-        let id = self.state.databases.allocate_id(slot.unwrap_or(0));
+        self.allocate_id_in(self.last_slot.get())
+    }
+
+    fn allocate_id_in(&mut self, slot: u16) -> u64 {
+        let id = self.state.databases.allocate_id(slot);
         self.effects.new_ids.insert(id);
         id
     }
@@ -509,10 +563,18 @@ impl<'a> Apply<'a> {
 
     /// Looks up a key in any database.
     pub fn find_in(&self, database: usize, user_key: &[u8]) -> Result<KeyState> {
-        let data_key = key::data_key(self.state.databases.get(database).epoch, user_key);
         self.check_database(database)?;
-        self.admit_slot(|| key::slot_in(&data_key))?;
-        let stored = self.find_head(&data_key)?;
+        let Location { slot, may_be_home } = self.admit(database, user_key)?;
+        let mut data_key = key::data_key(self.state.databases.get(database).epoch, slot, user_key);
+        let mut stored = self.find_head(&data_key)?;
+
+        // A key that the relocation has not reached is changed where it is.
+        if stored.is_none() && may_be_home {
+            key::set_slot(&mut data_key, 0);
+            stored = self.find_head(&data_key)?;
+            key::set_slot(&mut data_key, if stored.is_some() { 0 } else { slot });
+        }
+        self.last_slot.set(key::slot_in(&data_key));
         self.budget
             .count_row(user_key.len() + stored.as_ref().map_or(0, |head| head.encoded().len()))?;
 
@@ -599,7 +661,8 @@ impl<'a> Apply<'a> {
         self.put_head(key, head.kind(), head.payload(), expire_ms)
     }
 
-    /// Moves a live value and its expiry time to a different key. Element rows are not touched.
+    /// Moves a live value and its expiry time to a different key. Element rows are copied only if
+    /// that is in another slot.
     pub fn rename(&mut self, source: &KeyState, target: &KeyState) -> Result {
         let Some(head) = source.live() else { return Ok(()) };
         self.remove_head(source)?;
@@ -628,7 +691,7 @@ impl<'a> Apply<'a> {
         // The collection of a slot that has left is alive in another group and may return.
         let epoch = key::epoch_of(data_key);
         let slot = key::slot_in(data_key);
-        if self.state.shard.as_ref().is_some_and(|shard| shard.ledger.is_stale(epoch, slot)) {
+        if self.state.shard.ledger.is_stale(epoch, slot) {
             return Ok(());
         }
         self.discard_elements(head.elements_id())
@@ -639,6 +702,70 @@ impl<'a> Apply<'a> {
         let old = self.changes.get(DATA, data_key)?.map(Head::decode).transpose()?;
         self.count_usage(data_key, old.as_ref(), || Usage::of_head(data_key, head));
         self.write_hidden_head(data_key, old.as_ref(), head)
+    }
+
+    /// Moves a head of the ruled database from slot 0 to `slot`, with at most `len_max` bytes of
+    /// element rows.
+    pub(crate) fn relocate(
+        &mut self,
+        data_key: &[u8],
+        head: &Head,
+        slot: u16,
+        len_max: usize,
+    ) -> Result {
+        let mut moved_key = data_key.to_vec();
+        key::set_slot(&mut moved_key, slot);
+        let moved = match self.move_elements(head.kind(), head.payload(), slot, len_max)? {
+            Some(payload) => {
+                let header = head::header(head.kind(), head.expire_ms());
+                Head::decode([&header[..], &payload].concat().into())?
+            }
+            None => head.clone(),
+        };
+
+        self.write_hidden_head(data_key, Some(head), None)?;
+        self.write_hidden_head(&moved_key, None, Some(&moved))?;
+        self.count_usage(&moved_key, None, || Usage::of_head(&moved_key, Some(&moved)));
+        self.state.databases.block_keys += 1;
+        Ok(())
+    }
+
+    /// Gives the rows of a collection an id in `slot`, unless they have one, and returns its new
+    /// payload. A slot move would otherwise leave them behind.
+    fn move_elements(
+        &mut self,
+        kind: Kind,
+        payload: &[u8],
+        slot: u16,
+        len_max: usize,
+    ) -> Result<Option<Vec<u8>>> {
+        let old_id = head::elements_id(kind, payload).filter(|id| key::slot_of_id(*id) != slot);
+        let Some(old_id) = old_id.filter(|_| !canary::is_on(canary::ID_KEPT_ACROSS_SLOTS)) else {
+            return Ok(None);
+        };
+
+        let mut rows = Vec::new();
+        let mut len = 0;
+        for row in self.budget.rows(&self.changes, ELEMENTS, Range::prefix(&ordered(old_id))) {
+            let (element_key, value) = row?;
+            len += element_key.len() + value.len();
+            check_size(len, len_max, "bytes in new collections")?;
+            self.budget.check_held(len + rows.len() * ELEMENT_OVERHEAD)?;
+            rows.push((element_key, value));
+        }
+
+        let id = self.allocate_id_in(slot);
+        for (element_key, value) in rows {
+            let row_key = &element_key[key::ID_LEN..];
+            self.put_row(ELEMENTS, &key::element_key(id, row_key), [&value, &[]])?;
+
+            // The copy has the rows that wait for deletion too.
+            if row_key == key::TASK_COUNT_KEY {
+                self.discard_elements(Some(id | key::PARTIAL_GARBAGE))?;
+            }
+        }
+        self.discard_elements(Some(old_id))?;
+        Ok(Some([&id.to_le_bytes()[..], &payload[key::ID_LEN..]].concat()))
     }
 
     /// Replaces a head that no client can reach, with its expiry row. The key is not in the counts
@@ -657,11 +784,16 @@ impl<'a> Apply<'a> {
     }
 
     fn count_usage(&mut self, data_key: &[u8], old: Option<&Head>, after: impl FnOnce() -> Usage) {
-        if self.state.shard.is_some() {
-            let slot = key::slot_in(data_key);
+        let slot = key::slot_in(data_key);
+        if slot != 0 || self.is_sharded() {
             let before = Usage::of_head(data_key, old);
             self.effects.usage.push(UsageChange::Key { slot, before, after: after() });
         }
+    }
+
+    /// Returns 1 for a head in the block of a rule, and otherwise 0.
+    fn block_count(&self, key: &KeyState) -> u64 {
+        u64::from(key::slot_in(&key.data_key) != 0 && !self.is_sharded())
     }
 
     fn put_head(
@@ -682,11 +814,16 @@ impl<'a> Apply<'a> {
             return self.discard_elements(new_id);
         }
 
+        let slot = key::slot_in(&key.data_key);
+        let moved = self.move_elements(kind, payload, slot, NEW_ROWS_LEN_MAX)?;
+        let payload = moved.as_deref().unwrap_or(payload);
+
         let header = head::header(kind, expire_ms);
         let value = [&header[..], payload];
         let is_new = key.stored.is_none();
         self.put_row(DATA, &key.data_key, value)?;
         self.state.databases.get_mut(key.database).keys += u64::from(is_new);
+        self.state.databases.block_keys += u64::from(is_new) * self.block_count(key);
         self.count_usage(&key.data_key, key.stored(), || {
             Usage::of_key(&key.data_key, kind, payload, expire_ms.is_some())
         });
@@ -705,6 +842,7 @@ impl<'a> Apply<'a> {
         }
         self.delete_row(DATA, &key.data_key)?;
         self.state.databases.get_mut(key.database).keys -= 1;
+        self.state.databases.block_keys -= self.block_count(key);
         self.count_usage(&key.data_key, key.stored(), Usage::default);
         self.notify_if_expired(key);
         self.update_expiry(key, None, None)

@@ -16,9 +16,9 @@ use super::overlay::key_of;
 use crate::encoding::databases::Database;
 use crate::encoding::head::{Head, Kind};
 use crate::encoding::{DATA, key};
-use crate::error::Result;
+use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply};
-use crate::slots::Ownership;
+use crate::slots::{Extent, Footprint, Location, Ownership};
 
 /// A read that finds more expired keys than this leaves them to active expiry. Repeating it in the
 /// executor would hold up all writers while it steps over them again.
@@ -65,11 +65,12 @@ pub struct Reader<'a> {
     pub(super) expired: RefCell<Vec<Vec<u8>>>,
     /// The key of a long string that is stored whole and was read in part.
     pub(crate) long_string: Option<Vec<u8>>,
+    /// The number of keys in the blocks of rules, by which `RANDOMKEY` weighs them.
+    pub block_keys: u64,
     source: Source<'a>,
-    /// The slots of the group, if the database is sharded.
+    /// The slots of the group, unless it has every key in slot 0.
     ownership: Option<Arc<Ownership>>,
-    /// In a sharded database, the slot of the keys that were looked up.
-    slot: Option<u16>,
+    footprint: Footprint,
     /// Whether a [`Source::Newest`] may wait for the disk.
     may_wait: bool,
     /// The view that a [`Source::Newest`] has taken.
@@ -97,9 +98,10 @@ impl<'a> Reader<'a> {
             lookups: Lookups::default(),
             expired: RefCell::default(),
             long_string: None,
+            block_keys: 0,
             source,
             ownership: None,
-            slot: None,
+            footprint: Footprint::of_read(),
             may_wait: true,
             view: OnceCell::new(),
             entry_budget: None,
@@ -129,13 +131,65 @@ impl<'a> Reader<'a> {
         Self { entry_budget: Some(budget), ..self }
     }
 
-    /// Counts all reads against the budget of the enclosing request, whose request uses `slot`.
-    pub(crate) fn in_entry(self, budget: &'a Budget, slot: Option<u16>) -> Self {
-        Self { entry_budget: Some(budget), slot, ..self }
+    /// Says in which context a command over all keys runs. Without this, it runs alone.
+    #[must_use]
+    pub fn covering(mut self, extent: Extent) -> Self {
+        self.footprint.extent = extent;
+        self
     }
 
-    pub(super) fn slot(&self) -> Option<u16> {
-        self.slot
+    /// Makes the reads a part of the request that has this budget and footprint.
+    pub(crate) fn in_entry(self, budget: &'a Budget, footprint: Footprint) -> Self {
+        Self { entry_budget: Some(budget), footprint, ..self }
+    }
+
+    pub(super) fn footprint(&self) -> Footprint {
+        self.footprint
+    }
+
+    /// Returns the block of a rule on trial under which the command would have failed.
+    pub fn conflict(&self) -> Option<u16> {
+        self.footprint.conflict
+    }
+
+    /// Says that the keys from now on are not declared, so that no connection has checked them.
+    pub(crate) fn expect_undeclared(&mut self) {
+        self.footprint.is_lenient = false;
+    }
+
+    /// Returns the share of the database's keys that are in slot 0 of a home, unless all are.
+    pub(crate) fn home_share(&self) -> Option<(u64, u64)> {
+        let is_mixed = self.database.is_ruled && self.block_keys > 0;
+        is_mixed.then(|| (self.database.keys.saturating_sub(self.block_keys), self.database.keys))
+    }
+
+    /// Returns a random slot that is open and belongs to the block of a rule.
+    pub(crate) fn random_block_slot(&mut self) -> u16 {
+        let slots = self.ownership.as_ref().map(|ownership| ownership.open_in_blocks());
+        let slots = slots.unwrap_or_default();
+        let at = self.random.below(slots.len().max(1) as u64);
+        slots.iter().nth(at as usize).unwrap_or(1)
+    }
+
+    /// Checks that the group has all keys of the database that match `pattern`.
+    pub(crate) fn admit_all(&mut self, pattern: Option<&[u8]>) -> Result<(), CommandError> {
+        match &self.ownership {
+            Some(slots) if self.database.is_ruled => slots.admit_all(pattern, &mut self.footprint),
+            Some(slots) => Ok(slots.check(0)?),
+            None => Ok(()),
+        }
+    }
+
+    /// Admits a call of `SCAN` that continues in `slot`. Returns the slot at which it must end.
+    pub(crate) fn admit_scan(
+        &mut self,
+        slot: u16,
+        pattern: Option<&[u8]>,
+    ) -> Result<Option<u16>, CommandError> {
+        match self.ownership.as_ref().filter(|_| self.database.is_ruled) {
+            Some(slots) => slots.admit_scan(slot, pattern, &mut self.footprint),
+            None => self.admit_all(pattern).map(|()| None),
+        }
     }
 
     /// Splits a half-open range of heads into the parts whose slots the group holds. The other
@@ -179,11 +233,12 @@ impl<'a> Reader<'a> {
     /// A command that reads keys which it does not declare must call [`Store::view`] first, so that
     /// all lookups see the same state.
     pub fn find(&mut self, user_key: &[u8]) -> Result<Option<Head>> {
-        key::write_data_key(self.scratch, self.database.epoch, user_key);
-        if let Some(ownership) = &self.ownership {
-            ownership.admit(key::slot_in(self.scratch), &mut self.slot)?;
-        }
-        let head = match self.source {
+        let Location { slot, may_be_home } = match &self.ownership {
+            Some(slots) => slots.admit(self.database.is_ruled, user_key, &mut self.footprint)?,
+            None => Location::default(),
+        };
+        key::write_data_key(self.scratch, self.database.epoch, slot, user_key);
+        let mut head = match self.source {
             Source::Newest { cache, db } if self.view.get().is_none() => {
                 match self.newest(cache, db)? {
                     // The head and the element rows must come from the same view.
@@ -193,6 +248,14 @@ impl<'a> Reader<'a> {
             }
             _ => self.find_in_view()?,
         };
+
+        // The key may be relocated at any moment, so one view must show both of its places.
+        for slot in [0, slot].into_iter().filter(|_| may_be_home) {
+            if head.is_none() {
+                key::set_slot(self.scratch, slot);
+                head = self.find_in_view()?;
+            }
+        }
         self.budget()
             .count_row(user_key.len() + head.as_ref().map_or(0, |head| head.encoded().len()))?;
 

@@ -14,7 +14,7 @@ use crate::types::Unmetered;
 const ROUNDS: usize = 60;
 
 fn head(fixture: &Fixture, map: &Map) -> Head {
-    let data_key = key::data_key(fixture.shared.directory.get(0).epoch, b"k");
+    let data_key = key::data_key(fixture.shared.directory.get(0).epoch, 0, b"k");
     Head::decode(map.get(DATA, &data_key).unwrap().unwrap()).unwrap()
 }
 

@@ -20,7 +20,7 @@ use super::list::{self, Run};
 use super::tree::{Corrupt, Tree};
 use super::{Collection, sorted_set};
 use crate::encoding::ELEMENTS;
-use crate::encoding::key::{self, PARTIAL_GARBAGE};
+use crate::encoding::key::{self, PARTIAL_GARBAGE, TASK_COUNT_KEY};
 use crate::encoding::number::{
     ordered, push_signed, push_sized, push_varint, split_ordered, take_signed, take_sized,
     take_varint,
@@ -41,7 +41,6 @@ const RANGE_COST: usize = 16;
 
 /// The most tasks that a command puts on one page. Each slice rewrites one page.
 const PAGE_TASKS_MAX: usize = 256;
-const PAGE_COUNT_KEY: &[u8] = b"x";
 
 /// The rows that the leaves of a subtree refer to. The numbers are part of the stored format.
 #[derive(Clone, Copy, Debug)]
@@ -219,8 +218,7 @@ pub(crate) fn delete_rows(
     let end = end.unwrap_or(&next_id);
 
     // A mover may have copied some of the rows, and passes on only the deletions of single rows.
-    let is_leaving =
-        apply.state.shard.as_ref().is_some_and(|shard| shard.is_leaving(key::slot_of_id(id)));
+    let is_leaving = apply.state.shard.is_leaving(key::slot_of_id(id));
     let is_row_by_row = is_leaving && !canary::is_on(canary::RANGE_DELETED_DURING_MOVE)
         || canary::is_on(canary::DELETION_SLOWED);
 
@@ -256,17 +254,17 @@ pub(crate) fn delete_rows(
 }
 
 fn page_count(store: &dyn Store, rows: &Collection) -> Result<u64> {
-    let Some(row) = rows.get(store, PAGE_COUNT_KEY)? else { return Ok(0) };
+    let Some(row) = rows.get(store, TASK_COUNT_KEY)? else { return Ok(0) };
     take_varint(&mut &row[..]).ok_or_else(|| rows.corrupt())
 }
 
 fn put_page_count(apply: &mut Apply<'_>, rows: &mut Collection, count: u64) -> Result {
     if count == 0 {
-        return rows.delete(apply, PAGE_COUNT_KEY);
+        return rows.delete(apply, TASK_COUNT_KEY);
     }
     let mut row = Vec::new();
     push_varint(&mut row, count);
-    rows.put(apply, PAGE_COUNT_KEY, &row)
+    rows.put(apply, TASK_COUNT_KEY, &row)
 }
 
 fn put_page(apply: &mut Apply<'_>, rows: &mut Collection, page: u64, tasks: &[Task]) -> Result {
@@ -276,5 +274,5 @@ fn put_page(apply: &mut Apply<'_>, rows: &mut Collection, page: u64, tasks: &[Ta
 }
 
 fn page_key(page: u64) -> Vec<u8> {
-    [PAGE_COUNT_KEY, &ordered(page)].concat()
+    [TASK_COUNT_KEY, &ordered(page)].concat()
 }

@@ -99,6 +99,18 @@ impl Followed {
         feeds
     }
 
+    /// Returns the feeds that bring the messages of spread keys to clients which have subscribed
+    /// before there was a rule.
+    pub(crate) fn for_spread_keys(&self, core: &Arc<Core>) -> Vec<Arc<Feeds>> {
+        let routing = core.routing();
+        let mut brokers = core.brokers();
+        brokers.retain(|(name, broker)| {
+            routing.division(name).is_spreading()
+                && Topic::ALL.into_iter().any(|topic| broker.name_count(topic) > 0)
+        });
+        brokers.iter().map(|(name, _)| self.feeds_of(core, name)).collect()
+    }
+
     /// Returns whether the feed with this token is open.
     pub(super) fn has(&self, token: u64) -> bool {
         let all: Vec<_> = lock(&self.0).values().filter_map(Weak::upgrade).collect();
@@ -204,6 +216,7 @@ async fn follow_all(core: Weak<Core>, node: Node, owner: Weak<Feeds>) {
     let mut followed = BTreeSet::new();
     while let Some(feeds) = owner.upgrade() {
         let map = maps.borrow_and_update().clone();
+        let home = map.as_ref().and_then(|map| map.databases.get(&feeds.database)?.home());
         for (group, plan) in map.iter().flat_map(|map| &map.groups) {
             if plan.database == feeds.database && followed.insert(*group) {
                 let follower = Follower {
@@ -212,6 +225,7 @@ async fn follow_all(core: Weak<Core>, node: Node, owner: Weak<Feeds>) {
                     owner: owner.clone(),
                     open: feeds.open.clone(),
                     group: *group,
+                    is_spread: home.is_some_and(|home| home != *group),
                     slots: SlotSet::default(),
                     has_lagged: false,
                 };
@@ -237,6 +251,8 @@ struct Follower {
     owner: Weak<Feeds>,
     open: Open,
     group: GroupId,
+    /// Whether the group has only spread keys. All subscribers then depend on its feed.
+    is_spread: bool,
     /// The slots that the feed has last shown as open.
     slots: SlotSet,
     /// Whether the last feed has failed because its replica was behind.
@@ -373,7 +389,7 @@ impl Follower {
         let is_about_slots =
             |notice: &Notice<'_>| matches!(notice, Notice::Opened { .. } | Notice::Slots { .. });
         for part in notices.split_inclusive(is_about_slots) {
-            self.owner.upgrade()?.broker.deliver_from_feed(part);
+            self.owner.upgrade()?.broker.deliver_from_feed(part, self.is_spread);
             match part.last() {
                 Some(Notice::Opened { source, id }) => self.wait_for_seal(*source, *id).await?,
                 Some(Notice::Slots { sealed, open }) => {
@@ -402,12 +418,18 @@ impl Follower {
     /// Cuts off the subscribers that depend on this feed.
     fn cut_off(&self) {
         let Some((feeds, map)) = self.owner.upgrade().zip(self.node.map()) else { return };
-        let Some(database) = map.databases.get(&feeds.database).filter(|one| one.is_sharded) else {
+        let database = map.databases.get(&feeds.database);
+        let Some(database) = database.filter(|one| one.is_sharded || self.is_spread) else {
             return feeds.broker.cut_off_from_feed(None);
         };
 
         // The feed can be behind the map or ahead of it.
         let slots = database.slots.slots_of(self.group).union(&self.slots);
-        feeds.broker.cut_off_from_feed(Some(&slots));
+        if database.is_sharded {
+            feeds.broker.cut_off_from_feed(Some(&slots));
+        } else if !slots.is_empty() {
+            // A transaction or a script on spread keys can publish on any channel.
+            feeds.broker.cut_off();
+        }
     }
 }

@@ -20,7 +20,7 @@ use crate::core::slow;
 impl Context<'_> {
     /// Returns whether feeds must serve the client's subscriptions. That is so on `forward-port`,
     /// unless one replica on this node gets all messages of the database. That of a named database
-    /// can be moved away, which only a feed outlasts.
+    /// can be moved away, which only a feed outlasts. So can the home of spread prefixes.
     fn uses_feeds(&self) -> bool {
         let route = &self.state.route;
         match self.state.session.subscriber.as_ref().filter(|one| one.is_subscribed()) {
@@ -28,7 +28,8 @@ impl Context<'_> {
             None => {
                 let has_all =
                     route.is_direct() && route.get().is_some_and(|store| store.has_data());
-                self.state.proxy.is_some() && !(has_all && route.database() == DEFAULT_DATABASE)
+                let is_enough = has_all && route.database() == DEFAULT_DATABASE;
+                route.needs_proxy() || self.state.is_forward_port && !is_enough
             }
         }
     }

@@ -147,7 +147,7 @@ pub(crate) fn tracking(
     }
 
     // The changes must come from the other nodes, or from a store that has the whole database.
-    let needs_feeds = state.proxy.is_some() || !state.route.is_sharded();
+    let needs_feeds = state.is_forward_port || !state.route.is_sharded();
     let feeds =
         needs_feeds.then(|| feeds::subscribe(core, registry, state.route.database())).flatten();
     if needs_feeds && feeds.is_none() && state.route.get().is_none_or(|store| store.is_sharded()) {

@@ -1,4 +1,4 @@
-//! `DATABASE`: creates, lists and drops named databases.
+//! `DATABASE`: creates, lists and drops named databases, and spreads the prefixes of any database.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,9 @@ use strandline_node::NodeId;
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply, parse_integer};
-use strandline_replication::cluster::{ClusterMap, Database, DatabaseChange, MapChange};
+use strandline_replication::cluster::{
+    ClusterMap, Database, DatabaseChange, MapChange, RuleChange, RuleStep,
+};
 
 use super::change::settle;
 use super::{Result, change_map, error, member, text};
@@ -20,10 +22,14 @@ const HELP: &[&str] = &[
     "    Create a database with its own replication groups.",
     "DROP <name>",
     "    Delete a database and all its keys.",
+    "GATHER <name> <prefix>",
+    "    Bring the keys with a prefix back to the home group, or end its trial.",
     "LIST",
     "    Describe all databases.",
     "NODES <name> (ALL|<id> [<id> ...])",
     "    Move a database to these nodes.",
+    "SPREAD <name> <prefix> (TRY [UNTIL <text>] [SPLIT]|RELOCATE [LARGE]|RELEASE)",
+    "    Take one step of `strandline cluster spread`.",
     "HELP",
     "    Print this help.",
 ];
@@ -62,7 +68,18 @@ pub(super) async fn execute(
         }
         ("balance", 4) => return Err(CommandError::Syntax.into()),
         ("nodes", 4..) => DatabaseChange::SetNodes { name: existing()?, nodes: parse_nodes(args)? },
-        ("list" | "create" | "drop" | "balance" | "nodes" | "help", _) => {
+        ("spread", 5..) | ("gather", 4) => {
+            let step = parse_step(args, core.config().cluster_copies)?;
+
+            // The change itself does not matter. It returns the newest map.
+            let seen = change_map(node, MapChange::ReviewAcceptors).await?.version;
+            let change =
+                RuleChange { database: existing()?, prefix: args.at(3).into(), seen, step };
+            change_map(node, MapChange::Rule(change)).await?;
+            reply.ok();
+            return Ok(());
+        }
+        ("list" | "create" | "drop" | "balance" | "nodes" | "spread" | "gather" | "help", _) => {
             return Err(subcommand_arity(args).into());
         }
         _ => return Err(unknown_subcommand(args).into()),
@@ -74,6 +91,25 @@ pub(super) async fn execute(
     }
     reply.ok();
     Ok(())
+}
+
+/// Parses `GATHER name prefix` or `SPREAD name prefix step ...`. Spread groups get `copies` replicas.
+fn parse_step(args: Args<'_>, copies: u8) -> Result<RuleStep> {
+    let mut rest = args.rest(4);
+    let step = if args.is(1, "gather") {
+        RuleStep::Gather
+    } else if rest.take("try") {
+        let until = rest.take_value("until").unwrap_or_default().to_vec();
+        RuleStep::Try { until, splits: rest.take("split") }
+    } else if rest.take("relocate") {
+        RuleStep::Relocate { copies_large: rest.take("large") }
+    } else if rest.take("release") {
+        RuleStep::Release { copies }
+    } else {
+        return Err(CommandError::Syntax.into());
+    };
+
+    if rest.is_empty() { Ok(step) } else { Err(CommandError::Syntax.into()) }
 }
 
 /// Parses `NODES name (ALL | id ...)`.
@@ -135,7 +171,7 @@ fn describe(map: &ClusterMap, name: &str, database: &Database, reply: &mut Reply
     reply.map(6);
     reply.bulk(b"name");
     reply.bulk(name.as_bytes());
-    let is_balanced = database.is_sharded && database.is_balanced;
+    let is_balanced = database.is_divided() && database.is_balanced;
     for (field, is_on) in [("sharded", database.is_sharded), ("balanced", is_balanced)] {
         reply.bulk(field.as_bytes());
         reply.bulk(if is_on { b"yes" } else { b"no" });

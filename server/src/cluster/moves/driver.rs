@@ -1,4 +1,4 @@
-//! Runs a [`SlotManager`] for each sharded group that this node leads.
+//! Runs a [`SlotManager`] for each group that this node leads, if it has slots to move or rules.
 //!
 //! The tasks run on the node's `services` thread, and read the store on its blocking pool.
 
@@ -9,7 +9,7 @@ use std::time::Duration;
 use strandline_node::clock::Randomness;
 use strandline_node::{GroupId, Node};
 use strandline_redis::moves::{Action, SlotManager};
-use strandline_replication::cluster::{Liveness, MapChange, MoveIntent};
+use strandline_replication::cluster::{ClusterMap, Liveness, MapChange, MoveIntent};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
@@ -25,20 +25,38 @@ const IDLE_PERIOD: Duration = Duration::from_millis(200);
 const GATHER_PAUSE: Duration = Duration::from_millis(200);
 const SMALL_MOVE_BYTES: u64 = 1 << 20;
 
+/// The time in which the nodes can open the feed of a new group. A feed that begins after the
+/// group's first keys have arrived disconnects all subscribers.
+const FIRST_MOVE_DELAY: Duration = Duration::from_secs(1);
+
 /// Starts the driver. It ends when the node is closed.
 pub(crate) fn start(cluster: &Arc<ClusterState>, node: &Node) {
     node.spawn(supervise(Arc::downgrade(cluster), node.watch_liveness()));
 }
 
-fn is_responsible(store: &Store) -> bool {
-    store.is_sharded() && !store.group().is_closed() && store.is_leader()
+fn is_responsible(store: &Store, map: &ClusterMap) -> bool {
+    let ledger = || store.redis().published.ledger();
+    let has_work = !store.is_home()
+        || map.databases.get(store.database()).is_some_and(|one| !one.rules.list.is_empty())
+        || !ledger().held_rules().is_empty()
+        || ledger().first_stale().is_some();
+    has_work && !store.group().is_closed() && store.is_leader()
+}
+
+/// Returns the next move out of a group if it brings the first spread keys to its target.
+fn first_move(map: &ClusterMap, store: &Store) -> Option<u64> {
+    let database = map.databases.get(store.database()).filter(|one| !one.is_sharded)?;
+    let order = map.next_move_from(store.id())?;
+    database.slots.slots_of(order.to).is_empty().then_some(order.id)
 }
 
 async fn supervise(weak: Weak<ClusterState>, mut leaders: watch::Receiver<Arc<Liveness>>) {
     let mut tasks: BTreeMap<GroupId, JoinHandle<()>> = BTreeMap::new();
-    while let Some(stores) = weak.upgrade().map(|cluster| cluster.core.stores()) {
+    let look = |cluster: Arc<ClusterState>| (cluster.core.stores(), cluster.core.routing());
+    while let Some((mut stores, routing)) = weak.upgrade().map(look) {
         tasks.retain(|_, task| !task.is_finished());
-        for store in stores.into_iter().filter(|store| is_responsible(store)) {
+        stores.retain(|store| routing.map().is_some_and(|map| is_responsible(store, map)));
+        for store in stores {
             tasks.entry(store.id()).or_insert_with(|| tokio::spawn(manage(weak.clone(), store)));
         }
         if let Ok(Err(_closed)) = timeout(IDLE_PERIOD, leaders.changed()).await {
@@ -56,10 +74,18 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
     let mut maps = node.watch_map();
     let mut manager = SlotManager::new(store.id(), store.redis().clone(), Randomness::new().draw());
 
-    while is_responsible(&store)
-        && let Some(map) = node.map()
+    let mut delayed = None;
+
+    while let Some(map) = node.map()
+        && is_responsible(&store, &map)
         && let Some(rate) = weak.upgrade().map(|cluster| cluster.core.config().slot_move_rate)
     {
+        if let Some(id) = first_move(&map, &store).filter(|id| delayed != Some(*id)) {
+            delayed = Some(id);
+            sleep(FIRST_MOVE_DELAY).await;
+            continue;
+        }
+
         let own = store.clone();
         let stepped = spawn_blocking(move || {
             let action = manager.next(&map, own.db(), own.now_ms(), rate);
@@ -75,6 +101,12 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
                 let is_copying = group != store.id()
                     && manager.progress().is_some_and(|(_, progress)| !progress.is_sealed);
                 manager.answered(node.propose_to(group, &entry, is_copying).await.ok().as_deref());
+            }
+            Ok(Action::ChangeMap(change @ MapChange::FollowHome { .. })) => {
+                if let Err(error) = node.change_map(change).await {
+                    tracing::debug!(%error, "cannot record the stage of a prefix yet");
+                    sleep(IDLE_PERIOD).await;
+                }
             }
             Ok(Action::ChangeMap(change)) => {
                 let ended = end_move(&node, change).await;

@@ -1,4 +1,4 @@
-//! Moves slots between the groups of a sharded database.
+//! Moves slots between the groups of a database that is sharded or has spread prefixes.
 //!
 //! The cluster map lists the moves, whether the planner or an operator has asked for them. The
 //! `driver` runs a [`SlotManager`](strandline_redis::moves::SlotManager) for each group that this

@@ -33,7 +33,7 @@ pub(crate) fn role(feature: &Replicaof, context: &Context<'_>, reply: &mut Reply
 
 fn own_role(feature: &Replicaof, context: &Context<'_>) -> RoleReply {
     let lone_master = RoleReply::Master(Index(0), Vec::new());
-    if context.state.proxy.is_some() {
+    if context.state.is_forward_port {
         return lone_master;
     }
     if let Some(store) = feature.store() {

@@ -19,7 +19,7 @@ use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::put_back::Abandoned;
-use super::{Reads, lanes};
+use super::{Reads, forwarding, lanes};
 use crate::clients::state::Claim;
 use crate::connection::batch::Role;
 use crate::connection::proposal::ELECTION_PAUSE;
@@ -152,7 +152,10 @@ pub(in crate::connection) async fn await_delivery(
         }
         (None, Some(End::Leave)) => {
             wait.claim.forget();
-            connection.leave().await;
+            if !forwarding::may_borrow_proxy(connection) {
+                connection.leave().await;
+            }
+            return Box::pin(forwarding::hand_over_first(connection)).await;
         }
         (None, Some(End::Timeout)) => {
             let reply = connection.encode_reply(|reply| reply.null_array());
@@ -391,6 +394,10 @@ async fn resolve_last_ids(
         let reads =
             connection.read_together(&[(connection.state.database, last.args())], false).await;
         if let Some(closed) = reads.closed {
+            // The proxy that takes the command over resolves the remaining ids.
+            if !connection.state.route.is_sharded() && !connection.state.is_proxied {
+                break;
+            }
             return Err(moving_text(closed.slot));
         }
 
@@ -418,6 +425,9 @@ async fn await_entries(
             return Err(text);
         }
         if let Some(End::Leave) = end {
+            if forwarding::may_borrow_proxy(connection) {
+                return Ok(Some(forwarding::forward_read(connection, command).await));
+            }
             connection.leave().await;
         }
         let route = &connection.state.route;
@@ -427,7 +437,14 @@ async fn await_entries(
 
         let Reads { replies: reply, closed, .. } =
             connection.read_together(&[(connection.state.database, command.args())], false).await;
-        if connection.state.route.store().group().is_closed() || closed.is_some() {
+        if let Some(closed) = closed {
+            if !connection.state.route.is_sharded() && !connection.state.is_proxied {
+                return Ok(Some(forwarding::forward_read(connection, command).await));
+            }
+            connection.wait_until_open(closed).await?;
+            continue;
+        }
+        if connection.state.route.store().group().is_closed() {
             connection.wait_for_slot(slot_of(command.args().at(request.keys.start))).await?;
             continue;
         }

@@ -35,8 +35,8 @@ fn is_wait(command: &Command) -> bool {
 
 /// Returns the slots of a store, if they include `slot` and none is being handed over.
 fn settled_slots(store: &Store, slot: u16) -> Option<Arc<Ownership>> {
-    let slots = store.redis().slots.ownership();
-    slots.filter(|slots| slots.sealed.is_empty() && slots.open.contains(slot))
+    Some(store.redis().slots.owned())
+        .filter(|slots| slots.sealed.is_empty() && slots.open.contains(slot))
 }
 
 /// Executes `CLUSTER` or `DATABASE`.
@@ -85,7 +85,12 @@ pub(in crate::connection) async fn execute_everywhere(connection: &mut Connectio
         ("publish", _) => Ok(messages::publish(connection, args).await),
         (_, Handler::Write { .. }) => flush_stores(connection, stores, args).await,
         ("function", _) => Ok(manage_functions(connection, stores, args).await),
-        ("inslot", _) => execute_in_slot(connection, args).await,
+        ("inslot", _) => {
+            connection.state.is_in_slot = true;
+            let result = execute_in_slot(connection, args).await;
+            connection.state.is_in_slot = false;
+            result
+        }
         ("scan", _) => scan_stores(connection, stores, args).await,
         (name, _) => read_stores(connection, stores, name, args).await,
     };
@@ -132,7 +137,7 @@ async fn execute_in_slot(connection: &mut Connection, args: Args<'_>) -> Result<
         }
         _ => read_store(connection, store.clone(), args.rest(2)).await?,
     };
-    if !store.redis().slots.ownership().is_some_and(|after| Arc::ptr_eq(&before, &after)) {
+    if !Arc::ptr_eq(&before, &store.redis().slots.owned()) {
         return Err(moving);
     }
     Ok(with_slots(connection, &before.open, &result))
@@ -149,7 +154,7 @@ async fn write_in_slot(
 ) -> Result<Vec<u8>, Vec<u8>> {
     connection.enter(store.clone(), None);
     connection.confirm_read().await.map_err(|text| encode_error(&text))?;
-    let before = store.redis().slots.ownership().expect("the database is sharded");
+    let before = store.redis().slots.owned();
     if !connection.state.lane.is_repeated() && settled_slots(&store, slot).is_none() {
         return Err(encode_error(&moving_text(slot)));
     }
@@ -163,7 +168,7 @@ async fn write_in_slot(
 
     // The command has had its effect, but only in the slots that the group has had throughout.
     connection.confirm_read().await.map_err(|_| encode_error(UNKNOWN))?;
-    let after = store.redis().slots.ownership().expect("the database is sharded");
+    let after = store.redis().slots.owned();
     let covered = before.open.complement().union(&after.open.complement()).complement();
     Ok(with_slots(connection, &covered, &reply))
 }
@@ -209,7 +214,8 @@ fn check_in_slot(
         table::own_name(inner.at(0)) == "function" && functions::needs_executor(inner);
     let command = table::find_for_client(inner.at(0));
     let is_wide = |command: &&Command| spans_slots(command) || is_wait(command) || is_function;
-    let command = command.filter(is_wide).filter(|_| route.is_sharded());
+    let command =
+        command.filter(is_wide).filter(|_| route.is_sharded() || connection.state.is_proxied);
     let slot = parse_unsigned(args.at(1)).and_then(|slot| u16::try_from(slot).ok());
     let (command, slot) = command.zip(slot).ok_or(
         "ERR INSLOT needs a sharded database, a slot, and a command such as SCAN that has no keys",
@@ -339,10 +345,12 @@ pub(super) async fn execute_unsealed(
     args: Args<'_>,
 ) -> Vec<u8> {
     let arguments: Vec<_> = [&b""[..]].into_iter().chain(args.from(0)).collect();
+    let is_sharded = store.is_sharded();
     connection.enter(store, None);
     loop {
         let (reply, closed) = connection.execute_built(OPCODE_COMMAND, &arguments).await;
-        if closed.is_none() || !connection.state.route.may_wait(&connection.server) {
+        let will_open = closed.is_some_and(|closed| closed.is_sealed || is_sharded);
+        if !will_open || !connection.state.route.may_wait(&connection.server) {
             return reply;
         }
         tokio::time::sleep(WAIT_SLICE).await;

@@ -1,4 +1,7 @@
-//! Hands the data commands of a connection on `forward-port` to its [`Proxy`].
+//! Hands the data commands of a connection to its [`Proxy`].
+//!
+//! A client of `forward-port` always has one. Any other client has one while prefixes are spread or
+//! on trial, and borrows one for a request that was on its way when the keys moved.
 //!
 //! A data command outside a transaction that does not block, and that a replica on this node can
 //! execute, takes the same path as on the client port. If that replica then refuses it, the proxy
@@ -12,7 +15,8 @@ use std::time::{Duration, Instant};
 
 use strandline_client::{Cause, Failure};
 use strandline_redis::clients::{Interrupt, OwnedArgs, Ticket, Waiters};
-use strandline_redis::commands::{BlockingRequest, Trait};
+use strandline_redis::commands::{BlockingRequest, Command, Trait};
+use strandline_redis::resp::Args;
 use tokio::sync::mpsc;
 
 use super::{blocking, transaction};
@@ -22,13 +26,56 @@ use crate::connection::event_loop::Inbox;
 use crate::connection::{Connection, Step, admission};
 use crate::core::client::Client;
 use crate::core::memory::NO_ROOM;
-use crate::core::routing::refusal_text;
+use crate::core::routing::{Division, refusal_text};
 use crate::core::{CommandId, Core};
 use crate::net::socket::Pipe;
-use crate::proxy::{Caller, Cluster, Opening, OwnCommands, Piece, Proxy, encode_error};
+use crate::proxy::{Caller, Cluster, OK, Opening, OwnCommands, Piece, Proxy, Scope, encode_error};
 
 /// The interval at which a blocked client that has sent further requests is checked for having left.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+const KEYS_MOVED: &str = "TRYAGAIN the keys have just moved; the transaction was not executed";
+
+/// Gives a client of the ordinary port a proxy, or takes it away, between two transactions.
+pub(in crate::connection) fn adjust_proxy(connection: &mut Connection) -> Option<Step> {
+    let state = &connection.state;
+    let is_fixed = state.is_forward_port || state.is_proxied || state.is_sentinel;
+    let is_watching = state.session.is_watching()
+        || state.proxy.as_ref().is_some_and(|proxy| proxy.is_watching());
+    if is_fixed || is_watching || state.is_in_transaction() {
+        return None;
+    }
+    if connection.is_collecting() || state.proxy.as_ref().is_some_and(|proxy| proxy.has_batch()) {
+        return Some(Step::CommitFirst);
+    }
+
+    connection.state.proxy = state.route.needs_proxy().then(|| new_proxy(connection));
+    None
+}
+
+fn new_proxy(connection: &Connection) -> Box<Proxy> {
+    let mut proxy = Box::<Proxy>::default();
+    proxy.set_tracking(Some(connection.state.tracking_token()));
+    proxy
+}
+
+/// Returns the way in which the proxy plans the client's present commands.
+fn scope(connection: &Connection) -> Scope<'_> {
+    Scope::new(&connection.server, connection.state.route.division(), connection.state.database)
+}
+
+/// Counts the current request if it would be refused after the trial of a prefix.
+fn try_request(connection: &mut Connection, command: &Command) {
+    let scope = scope(connection);
+    if let Some(proxy) = &connection.state.proxy
+        && !connection.is_tried
+        && let Some((slots, example)) = proxy.conflict(scope, command, connection.input.args())
+    {
+        let database = connection.state.route.database();
+        connection.server.note_conflict(database, slots, || example.clone());
+    }
+    connection.is_tried = true;
+}
 
 /// Adds the current request to the proxy's batch. Returns `None` if this node must execute or
 /// refuse it.
@@ -43,7 +90,16 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
             && connection.state.refused_while_listening(command).is_none()
     });
     let Some(id) = id else {
-        return (proxy.has_batch() || connection.is_collecting()).then_some(Step::CommitFirst);
+        if proxy.has_batch() || connection.is_collecting() {
+            return Some(Step::CommitFirst);
+        }
+
+        // The users, the channels and everything else that server commands need are at home.
+        if connection.state.route.is_away_from_home() {
+            connection.state.route.begin(&connection.server);
+            connection.forget_state();
+        }
+        return None;
     };
     let command = id.command();
     // A removed node no longer learns where the slots are.
@@ -53,6 +109,9 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
 
     let runs_alone = proxy.runs_alone(command, args);
     let is_simple = command.has_data() && !runs_alone && proxy.may_be_bypassed();
+    if connection.state.route.division().tried().is_some() {
+        try_request(connection, command);
+    }
     let is_local = is_simple && connection.enter_own_replica(command);
     if connection.state.proxy.as_mut()?.is_bypassed(is_local, connection.input.is_last()) {
         return None;
@@ -60,7 +119,7 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
 
     let args = connection.input.args();
     let proxy = connection.state.proxy.as_deref()?;
-    let must_follow = connection.state.route.is_sharded() && proxy.must_follow_batch(command, args);
+    let must_follow = proxy.must_follow_batch(scope(connection), command, args);
     if connection.is_collecting() || must_follow || runs_alone && proxy.has_batch() {
         return Some(Step::CommitFirst);
     }
@@ -88,14 +147,14 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
     }
 
     // The groups see only the `INSLOT` that encloses such a command.
-    if proxy.visits_groups(command, connection.state.route.is_sharded()) {
+    if proxy.visits_groups(scope(connection), command, args) {
         connection.server.stats.count_call(id.index());
         connection.show_to_monitors(args);
     }
 
     connection.client.last_command.store(id.index() + 1, Ordering::Relaxed);
     let mut proxy = connection.state.proxy.take()?;
-    proxy.add(&connection.server, connection.state.route.is_sharded(), command, args);
+    proxy.add(scope(connection), command, args);
     let is_full = runs_alone || proxy.is_full();
     connection.state.proxy = Some(proxy);
     connection.count_memory();
@@ -114,7 +173,10 @@ pub(in crate::connection) async fn forward_batch(connection: &mut Connection) {
         return Box::pin(forward_and_merge(connection, proxy, own)).await;
     }
     if proxy.is_blocking() {
-        Box::pin(forward_blocking(connection, &mut proxy)).await;
+        let command = OwnedArgs::new(connection.input.args().from(0));
+        let cluster = cluster(connection, &proxy).await;
+        let reply = Box::pin(forward_blocking(connection, &mut proxy, &cluster, &command)).await;
+        deliver(connection, vec![Piece::End(reply)], &mut 0).await;
     } else {
         Box::pin(forward(connection, &mut proxy)).await;
     }
@@ -141,18 +203,18 @@ pub(in crate::connection) fn may_hand_over(
 
 /// Lets the proxy execute the connection's batch, which has had no effect on this node.
 pub(in crate::connection) async fn hand_over(connection: &mut Connection) {
-    let mut proxy = connection.state.proxy.take().expect("the client is on the forward port");
+    let mut proxy = connection.state.proxy.take().expect("the caller has seen the proxy");
     assert!(!proxy.has_batch(), "no command bypasses a proxy that has a batch");
 
     while !connection.batch.is_empty() {
-        let is_sharded = connection.state.route.is_sharded();
+        let scope = scope(connection);
         for words in connection.batch.commands() {
             let args = words.args();
             let command = CommandId::of(args.at(0)).command();
-            if proxy.is_full() || is_sharded && proxy.must_follow_batch(command, args) {
+            if proxy.is_full() || proxy.must_follow_batch(scope, command, args) {
                 break;
             }
-            proxy.add(&connection.server, is_sharded, command, args);
+            proxy.add(scope, command, args);
         }
 
         forward(connection, &mut proxy).await;
@@ -161,6 +223,71 @@ pub(in crate::connection) async fn hand_over(connection: &mut Connection) {
         }
     }
     connection.state.proxy = Some(proxy);
+}
+
+/// Returns whether a client can stay although its replica is leaving this node, because prefixes
+/// have been spread since it sent its request.
+pub(in crate::connection) fn may_borrow_proxy(connection: &Connection) -> bool {
+    let Connection { server, state, slot, .. } = connection;
+    !state.is_proxied
+        && !server.shutdown.is_leaving()
+        && !slot.is_dismissed()
+        && state.route.get().is_some_and(|store| store.group().is_leaving())
+        && matches!(server.division(state.route.database()), Division::Prefixes(_))
+}
+
+/// Executes the first request of the batch with a borrowed proxy. It has had no effect on this node.
+pub(in crate::connection) async fn hand_over_first(connection: &mut Connection) {
+    let number = connection.batch.first_header().database.into();
+    let commands = match connection.batch.first_role() {
+        // The client repeats its transaction, and has a proxy of its own by then.
+        Role::Watch { claim, .. } => {
+            connection.state.session.break_watch(claim.ticket());
+            return connection.batch.answer(1, OK, &mut connection.output);
+        }
+        Role::Transaction { watch: Some(_), .. } => {
+            let conflict = connection.encode_reply(|reply| reply.null_array());
+            return connection.batch.answer(1, &conflict, &mut connection.output);
+        }
+        Role::Transaction { .. } => {
+            let [multi, exec] = ["multi", "exec"].map(|name| OwnedArgs::new([name.as_bytes()]));
+            let Some(commands) = connection.batch.first_transaction() else {
+                return connection.fail_first(KEYS_MOVED);
+            };
+            [multi].into_iter().chain(commands).chain([exec]).collect()
+        }
+        _ => vec![connection.batch.first_command()],
+    };
+
+    let reply = forward_borrowed(connection, number, &commands).await;
+    connection.batch.answer(1, &reply, &mut connection.output);
+}
+
+/// Continues a blocking read with a borrowed proxy, and returns its reply.
+pub(super) async fn forward_read(connection: &mut Connection, command: &OwnedArgs) -> Vec<u8> {
+    let number = connection.state.database;
+    Box::pin(forward_borrowed(connection, number, std::slice::from_ref(command))).await
+}
+
+/// Forwards one command or one transaction to the database with this `number`.
+async fn forward_borrowed(
+    connection: &mut Connection,
+    number: usize,
+    commands: &[OwnedArgs],
+) -> Vec<u8> {
+    let mut proxy = new_proxy(connection);
+    let division = connection.server.division(connection.state.route.database());
+    let scope = Scope::new(&connection.server, &division, number);
+    for args in commands.iter().map(OwnedArgs::args) {
+        proxy.add(scope, CommandId::of(args.at(0)).command(), args);
+    }
+
+    let mut cluster = cluster(connection, &proxy).await;
+    cluster.caller.number = number;
+    if proxy.is_blocking() {
+        return forward_blocking(connection, &mut proxy, &cluster, &commands[0]).await;
+    }
+    forward_whole(&mut proxy, &cluster).await
 }
 
 /// Opens a lane to this node's own replica. The thread of `inbox` serves the other end.
@@ -244,12 +371,9 @@ async fn deliver(connection: &mut Connection, pieces: Vec<Piece>, started_len: &
     }
 }
 
-/// Forwards a batch of one command, and returns its whole reply.
+/// Forwards the batch, and returns the whole reply to its last command.
 async fn forward_whole(proxy: &mut Proxy, cluster: &Cluster) -> Vec<u8> {
-    match proxy.forward(cluster, None).await.pop() {
-        Some(Piece::End(reply)) => reply,
-        _ => unreachable!("a reply that is not relayed is whole"),
-    }
+    proxy.forward(cluster, None).await.pop().expect("the batch has a command").into_whole()
 }
 
 /// Forwards a transaction, and then runs its server commands.
@@ -289,8 +413,12 @@ enum Recall {
 
 /// Forwards a command that may wait without a limit. Meanwhile the client receives invalidations,
 /// and can leave, be unblocked or lose its permission.
-async fn forward_blocking(connection: &mut Connection, proxy: &mut Proxy) {
-    let cluster = cluster(connection, proxy).await;
+async fn forward_blocking(
+    connection: &mut Connection,
+    proxy: &mut Proxy,
+    cluster: &Cluster,
+    command: &OwnedArgs,
+) -> Vec<u8> {
     let ticket = Arc::<Waiters>::default().register(1);
     connection.client.activity().waiter = Some(ticket.waiter().clone());
     connection.gate.skip_timing();
@@ -301,11 +429,11 @@ async fn forward_blocking(connection: &mut Connection, proxy: &mut Proxy) {
     let linger = if is_counting { connection.server.write_timeout() } else { Duration::ZERO };
     let mut closes_at = None;
 
-    let mut forwarding = Box::pin(forward_whole(proxy, &cluster));
+    let mut forwarding = Box::pin(forward_whole(proxy, cluster));
     let mut recall = None;
     let reply = loop {
         if recall.is_none() {
-            recall = reason_to_recall(connection, &ticket);
+            recall = reason_to_recall(connection, &ticket, command.args());
             cluster.is_recalled.set(recall.is_some());
         }
         // `WAIT` takes nothing, so it need not be withdrawn.
@@ -337,8 +465,7 @@ async fn forward_blocking(connection: &mut Connection, proxy: &mut Proxy) {
     drop(forwarding);
     connection.client.activity().waiter = None;
     if let Some((group, stamp)) = proxy.take_abandoned() {
-        let command = OwnedArgs::new(connection.input.args().from(0));
-        tokio::spawn(blocking::abandon(connection, command).settle(group, stamp.receipt()));
+        tokio::spawn(blocking::abandon(connection, command.clone()).settle(group, stamp.receipt()));
     }
 
     // The lane can notice before this loop that the node is leaving, or has given its replica up.
@@ -356,25 +483,28 @@ async fn forward_blocking(connection: &mut Connection, proxy: &mut Proxy) {
     }
 
     let is_unserved = reply.is_none() || matches!(failure, Some(Failure::NotExecuted(_)));
-    let reply = match recall {
+    match recall {
         // As in Redis, the command gets no reply. A worker would report an error as a failure.
         Some(Recall::Leave) if is_unserved || failure == Some(Failure::Unknown) => {
-            return connection.leave().await;
+            connection.leave().await;
+            unreachable!("a closed connection does not continue")
         }
         Some(Recall::Reply(instead)) if is_unserved => instead,
         _ => reply.expect("only a recalled command has no reply"),
-    };
-    deliver(connection, vec![Piece::End(reply)], &mut 0).await;
+    }
 }
 
-/// Returns the reason why the current request, which is blocked in a lane, must be withdrawn.
-fn reason_to_recall(connection: &mut Connection, ticket: &Ticket) -> Option<Recall> {
+/// Returns the reason why a command that is blocked in a lane must be withdrawn.
+fn reason_to_recall(
+    connection: &mut Connection,
+    ticket: &Ticket,
+    args: Args<'_>,
+) -> Option<Recall> {
     if connection.server.shutdown.is_leaving() {
         return Some(Recall::Leave);
     }
 
     // The leader may be another node, which does not know the users of this node's settings.
-    let args = connection.input.args();
     let command = CommandId::of(args.at(0)).command();
     let login = &mut connection.state.login;
     login.refresh(&connection.server.users, &connection.client);

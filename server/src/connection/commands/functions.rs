@@ -50,7 +50,14 @@ pub(super) async fn manage_functions(
     for store in stores {
         replies.push(everywhere::execute_unsealed(connection, store, args).await);
     }
-    combine_function_replies(replies)
+    let reply = combine_function_replies(replies);
+
+    // The proxy has not known yet that the libraries must go to the groups of spread keys too.
+    if reply.starts_with(b"-TRYAGAIN") && !connection.state.route.is_sharded() {
+        let text = String::from_utf8_lossy(reply[1..].trim_ascii_end());
+        lanes::return_if_needed(connection, &text).await;
+    }
+    reply
 }
 
 fn manage_without_slots(connection: &Connection, args: Args<'_>) -> Vec<u8> {

@@ -180,6 +180,7 @@ impl<'a> State<'a> {
         let source = Source::View(&self.view);
         let mut reader = Reader::new(source, database, self.now_ms, seed, &mut scratch)
             .owning(self.ownership.clone())
+            .covering(self.job.extent)
             .within(budget);
         budget.release_bytes();
         let result = reader.execute(handler, args, reply);

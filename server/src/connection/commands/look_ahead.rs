@@ -13,7 +13,7 @@ use strandline_redis::resp::Args;
 use crate::clients::ClientState;
 use crate::clients::state::transaction::selected_by;
 use crate::connection::Connection;
-use crate::core::routing::{Need, slot_of_command};
+use crate::core::routing::Need;
 use crate::core::{CommandId, Core, Store};
 
 /// The most later requests that are examined. Their replies wait until all of them are loaded.
@@ -33,9 +33,11 @@ impl LookAhead {
         let Connection { server, state, input, .. } = connection;
         let store = state.route.store();
         let mut this = Self { prefetch: Prefetch::default(), stores: vec![store.clone()] };
+        let ownership = store.redis().slots.ownership();
         for &(database, args) in commands {
             let command = CommandId::of(args.at(0)).command();
-            this.prefetch.add(0, store.redis().directory.get(database), command, args);
+            let database = store.redis().directory.get(database);
+            this.prefetch.add(0, (database, ownership.as_ref()), command, args);
         }
 
         let mut database = state.database;
@@ -71,17 +73,21 @@ impl LookAhead {
         if state.login.check(command, args, database).is_err() {
             return;
         }
-        let Some(number) = self.store_of(core, state, command, args) else { return };
+        let Some(number) = self.store_of(core, state, database, command, args) else { return };
         let redis = self.stores[number].redis();
         let database = redis.directory.get(database);
 
-        let mut keys = command.key_positions(args);
-        if let (Some(at), None) = (keys.next(), keys.next())
-            && redis.cache.has_whole_value(&key::data_key(database.epoch, args.at(at)))
+        let ownership = redis.slots.ownership();
+        let slot_of =
+            |key| ownership.as_ref().map_or(0, |one| one.locate(database.is_ruled, key).slot);
+
+        let mut keys = command.key_positions(args).map(|at| args.at(at));
+        if let (Some(key), None) = (keys.next(), keys.next())
+            && redis.cache.has_whole_value(&key::data_key(database.epoch, slot_of(key), key))
         {
             return;
         }
-        self.prefetch.add(number, database, command, args);
+        self.prefetch.add(number, (database, ownership.as_ref()), command, args);
     }
 
     /// Returns the number of the store that will execute a read, if this node has it.
@@ -89,14 +95,17 @@ impl LookAhead {
         &mut self,
         core: &Core,
         state: &ClientState,
+        database: usize,
         command: &Command,
         args: Args<'_>,
     ) -> Option<usize> {
-        if !state.route.is_sharded() {
+        let division = state.route.division();
+        if !division.is_divided() {
             return Some(0);
         }
 
-        let slot = slot_of_command(command, args).ok()??;
+        let slots = division.slots_of(database, command, args);
+        let slot = slots.first.filter(|_| !slots.are_several)?;
         let has_slot = |store: &Arc<Store>| {
             store.redis().slots.ownership().is_some_and(|slots| slots.check(slot).is_ok())
         };
@@ -105,7 +114,11 @@ impl LookAhead {
         }
 
         let need = if state.reads_stale { Need::Replica } else { Need::Leader };
-        let store = state.route.find(core, slot, need).ok()?;
+        let store = if division.is_sharded() {
+            state.route.find(core, slot, need).ok()?
+        } else {
+            state.route.find_replica(core, slot)?
+        };
         self.stores.push(store);
         Some(self.stores.len() - 1)
     }

@@ -29,7 +29,7 @@ use strandline_redis::commands::Handler;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
 use strandline_redis::resp::{Args, Protocol, Reply};
-use strandline_redis::slots::Closed;
+use strandline_redis::slots::{Closed, Extent};
 use strandline_redis::state::budget::{Budget, READ_REPLY_LEN_MAX, needs_more_memory};
 use strandline_redis::state::reader::{Reader, Source};
 use tokio::sync::oneshot;
@@ -83,12 +83,21 @@ pub(super) struct ReadJob {
     protocol: Protocol,
     seed: u64,
     is_array: bool,
+    extent: Extent,
 }
 
 impl ReadJob {
     /// Prepares reads in the current store. The replies follow the header of an array if `is_array`.
     pub(super) fn new(connection: &mut Connection, is_array: bool) -> ReadJob {
+        let extent = if is_array {
+            Extent::Nested
+        } else if connection.state.is_in_slot {
+            Extent::Part
+        } else {
+            Extent::Alone
+        };
         ReadJob {
+            extent,
             server: connection.server.clone(),
             store: connection.state.route.store().clone(),
             client: connection.client.id,
@@ -181,7 +190,9 @@ impl ReadJob {
                 let seed = self.seed ^ number;
                 let mut reader = Reader::new(source, database, now_ms, seed, &mut scratch)
                     .owning(redis.slots.ownership())
+                    .covering(self.extent)
                     .within(budget);
+                reader.block_keys = redis.directory.block_keys();
                 budget.limit_for_reply(grant.len);
 
                 let started = Instant::now();
@@ -201,6 +212,9 @@ impl ReadJob {
                 }
                 if let Some(CommandError::Closed(closed)) = error {
                     reads.closed.get_or_insert(*closed);
+                }
+                if let Some(block) = reader.conflict() {
+                    redis.host().note_conflict(block, args, sender);
                 }
                 reads.needs_upkeep |= reader.needs_upkeep();
             }

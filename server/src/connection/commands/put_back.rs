@@ -15,7 +15,6 @@ use strandline_node::clock::{self, Randomness};
 use strandline_node::{Failure, GroupId};
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{BlockingRequest, table};
-use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::executor::{OPCODE_COMMAND, Stop};
 use strandline_redis::request::{self, Envelope, Receipt};
 use strandline_redis::resp::Args;
@@ -70,12 +69,13 @@ impl Abandoned {
         receipt: Receipt,
     ) -> Option<Vec<u8>> {
         let is_lookup = sent_to.is_some();
-        let slot = slot_of(words[1]);
         let header =
-            EntryHeader { database: self.number, slot, ..EntryHeader::of_kind(EntryKind::COMMAND) };
+            EntryHeader { database: self.number, ..EntryHeader::of_kind(EntryKind::COMMAND) };
         let no_user: &[u8] = &[];
 
         for _ in 0..ATTEMPTS_MAX {
+            let slot = self.core.division(&self.database).slot_of(self.number.into(), words[1]);
+            let header = EntryHeader { slot, ..header };
             let owner = || self.core.routing().database(&self.database)?.slots.owner(slot);
             let group = sent_to.or_else(owner)?;
             let envelope = Envelope {

@@ -465,7 +465,8 @@ pub(super) async fn merge_forwarded(
 /// must close.
 async fn finish_server_command(connection: &mut Connection, id: CommandId, args: Args<'_>) -> bool {
     let route = &connection.state.route;
-    let is_elsewhere = connection.state.proxy.is_some() && !route.is_direct();
+    let is_elsewhere =
+        connection.state.proxy.is_some() && (!route.is_direct() || route.division().is_spread());
 
     let next = match run_server_command(connection, id, args) {
         // A transaction cannot wait, and this node may know nothing about the client's writes.

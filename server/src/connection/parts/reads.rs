@@ -5,6 +5,7 @@ use std::time::Duration;
 use strandline_engine::View;
 use strandline_redis::commands::ReadHandler;
 use strandline_redis::error::Failure;
+use strandline_redis::executor::Sender;
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::state::budget::Store as _;
 use strandline_redis::state::reader::{Lookups, Reader, Source};
@@ -123,11 +124,15 @@ impl ReadState {
             let mut reader = Reader::new(source, database, self.now_ms, seed, &mut self.scratch)
                 .owning(ownership)
                 .without_waiting();
+            reader.block_keys = directory.block_keys();
             reader.budget().limit_for_reply(self.reply_len_max);
             let mut reply = Reply::new(output, state.protocol);
             reply.set_limit(self.reply_len_max);
             let result = reader.execute(handler, args, &mut reply);
             if !is_single || store.is_unmoved(moves) {
+                if let Some(block) = reader.conflict() {
+                    store.redis().host().note_conflict(block, args, Sender::Client(0));
+                }
                 let needs_upkeep = reader.needs_upkeep();
                 return ReadOutcome { result, lookups: reader.lookups, needs_upkeep };
             }

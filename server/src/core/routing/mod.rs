@@ -10,6 +10,7 @@
 //! | sharded | leads the slot's group, or has a replica and may read after `READONLY` | `MOVED` |
 //!
 //! On `forward-port`, any replica executes the commands of a sharded database too; see [`Reach`].
+//! In a database with spread prefixes, every port behaves like that one; see [`Division`].
 //!
 //! Routing only guesses. A group checks the slot again when it applies a write or serves a read, and
 //! a command that fails this check has not been executed. While a slot changes hands or a group has
@@ -18,11 +19,15 @@
 use strandline_node::Refusal;
 use strandline_redis::error::{DISK_FULL, THROTTLED};
 
+mod division;
 pub(crate) mod peers;
 mod route;
 mod table;
 
-pub use route::{CROSS_SLOT, Miss, NO_REPLICA, Need, Reach, Route, slot_of_command};
+pub use division::{Division, Slots};
+pub use route::{
+    CROSS_SLOT, Miss, NO_REPLICA, Need, Reach, Route, moved_elsewhere, slot_of_command,
+};
 pub use table::Routing;
 
 /// The reply to a write whose outcome is unknown. Client libraries do not retry on this code.

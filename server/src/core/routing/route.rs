@@ -13,7 +13,7 @@ use strandline_redis::resp::Args;
 use strandline_redis::slots::{Closed, Ownership};
 use strandline_replication::cluster::{DEFAULT_DATABASE, Database};
 
-use super::Routing;
+use super::{Division, Routing};
 use crate::core::{Absence, Core, Store};
 
 /// The reply to a command that needs a replica on this node when there is none.
@@ -119,7 +119,9 @@ struct Named {
 #[derive(Debug, Default)]
 pub struct Route {
     named: Option<Named>,
-    is_sharded: bool,
+    division: Division,
+    /// Whether the client needs a proxy on any port.
+    needs_proxy: bool,
     reach: Reach,
     /// Whether the client uses TLS, and must be sent to ports with TLS.
     is_tls: bool,
@@ -151,7 +153,7 @@ impl Route {
     /// Returns whether a follower must not execute the connection's writes.
     pub fn needs_leader(&self) -> bool {
         match self.reach {
-            Reach::Leaders => self.is_sharded,
+            Reach::Leaders => self.is_sharded(),
             Reach::Followers => false,
             Reach::Lane { is_remote, .. } => is_remote,
         }
@@ -175,9 +177,10 @@ impl Route {
         }
         // This is a short cut for the default database of an ordinary cluster.
         let first = core.store(GroupId::FIRST).filter(|store| {
-            self.named.is_none() && store.database() == DEFAULT_DATABASE && !store.is_sharded()
+            self.named.is_none() && store.database() == DEFAULT_DATABASE && store.is_home()
         });
-        self.is_sharded = first.is_none() && core.is_sharded(self.database());
+        let is_plain = first.is_some() && !core.has_had_rules();
+        self.division = if is_plain { Division::None } else { core.division(self.database()) };
         self.store = match self.reach {
             Reach::Lane { group, .. } => core.store(group).filter(|store| store.has_data()),
             _ => first.or_else(|| core.serving(self.database()).into_iter().next()),
@@ -186,6 +189,10 @@ impl Route {
         self.was_direct |= self.is_direct();
         self.is_serving.take();
         self.checked = None;
+
+        // After the last prefix has been gathered, this node may have to wait for its replica.
+        self.needs_proxy = matches!(self.division, Division::Prefixes(_))
+            && (self.division.is_spreading() || !self.is_direct() || !self.store().has_data());
     }
 
     /// Releases the store at the end of a pipeline.
@@ -220,7 +227,22 @@ impl Route {
 
     /// Whether the selected database is sharded.
     pub fn is_sharded(&self) -> bool {
-        self.is_sharded
+        self.division.is_sharded()
+    }
+
+    /// The way in which the keys of the selected database were divided when the pipeline began.
+    pub fn division(&self) -> &Division {
+        &self.division
+    }
+
+    /// Whether prefixes are spread, so that a client needs a proxy on any port.
+    pub fn needs_proxy(&self) -> bool {
+        self.needs_proxy
+    }
+
+    /// Whether a data command has chosen a store that has only spread keys.
+    pub fn is_away_from_home(&self) -> bool {
+        self.division.is_spread() && self.get().is_some_and(|store| store.is_spread())
     }
 
     /// The subscriptions of the selected database.
@@ -230,7 +252,7 @@ impl Route {
 
     /// Whether every command uses the current store, so that keys need not be examined.
     pub fn is_direct(&self) -> bool {
-        !self.is_sharded && self.store.is_some() && !self.is_leaving
+        !self.is_sharded() && self.store.is_some() && !self.is_leaving
     }
 
     /// Whether the store of an unsharded database [can take new requests](Store::is_serving).
@@ -289,8 +311,22 @@ impl Route {
 
     /// Makes `store` the current store. It meets `need`, if one is given.
     pub fn enter(&mut self, store: Arc<Store>, need: Option<Need>) {
+        if !self.is_at(&store) && !self.is_sharded() {
+            self.is_leaving = store.group().is_leaving();
+            self.is_serving.take();
+        }
         self.checked = store.redis().slots.ownership().zip(need);
         self.store = Some(store);
+    }
+
+    /// Returns a replica on this node in which `slot` is open, and which can take requests.
+    pub fn find_replica(&self, core: &Core, slot: u16) -> Option<Arc<Store>> {
+        let is_fit = |store: &Arc<Store>| {
+            store.database() == self.database()
+                && store.redis().slots.owned().open.contains(slot)
+                && store.is_serving()
+        };
+        self.store.clone().filter(is_fit).or_else(|| core.stores().into_iter().find(is_fit))
     }
 
     /// Returns whether a command may wait longer for a transient miss to pass. The limit is half of
@@ -465,7 +501,7 @@ fn check_slot(store: Arc<Store>, slot: u16) -> Result<Arc<Store>, Miss> {
     match store.redis().slots.ownership().map_or(Ok(()), |ownership| ownership.check(slot)) {
         Ok(()) => Ok(store),
         Err(closed) if closed.is_sealed => Err(Miss::transient(closed.to_string())),
-        Err(_) => Err(Miss::permanent(moved(slot, "elsewhere"))),
+        Err(_) => Err(Miss::permanent(moved_elsewhere(slot))),
     }
 }
 
@@ -505,6 +541,11 @@ fn redirect(
 
     let text = moved(slot, &route.address(core, leader, address));
     Miss { text, is_transient: is_suspected || is_opening || lacks_port }
+}
+
+/// Returns the farewell with which a lane sends a request back to be routed again.
+pub fn moved_elsewhere(slot: u16) -> String {
+    moved(slot, "elsewhere")
 }
 
 /// Clients expect an IPv6 address without brackets.

@@ -1,10 +1,12 @@
 //! [`Routing`]: which node leads the group of each slot.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use strandline_node::{GroupId, NodeId};
 use strandline_replication::cluster::{ClusterMap, Database, Health, Liveness, SLOT_COUNT};
+
+use super::Division;
 
 /// One version of the cluster map, with this node's current knowledge of the leaders. The default is
 /// the empty table of a node that does not know its cluster.
@@ -14,6 +16,7 @@ pub struct Routing {
     liveness: Arc<Liveness>,
     /// The databases in which some slots have no group.
     incomplete: BTreeSet<String>,
+    divisions: BTreeMap<String, Division>,
     /// The groups that exist, if they are known.
     groups: Option<Vec<GroupId>>,
 }
@@ -24,7 +27,9 @@ impl Routing {
         let incomplete = map.databases.iter().filter(|(_, database)| has_gaps(database));
         let incomplete = incomplete.map(|(name, _)| name.clone()).collect();
         let groups = Some(map.groups.keys().copied().collect());
-        Self { map: Some(map), liveness, incomplete, groups }
+        let divisions = map.databases.iter().map(|(name, one)| (name.clone(), Division::of(one)));
+        let divisions = divisions.collect();
+        Self { map: Some(map), liveness, incomplete, divisions, groups }
     }
 
     /// Returns the table of a server that has the only group, and no other nodes.
@@ -66,6 +71,11 @@ impl Routing {
     /// Whether the database exists and is sharded.
     pub fn is_sharded(&self, database: &str) -> bool {
         self.database(database).is_some_and(|database| database.is_sharded)
+    }
+
+    /// Returns the way in which the keys of a database are divided.
+    pub fn division(&self, database: &str) -> Division {
+        self.divisions.get(database).cloned().unwrap_or_default()
     }
 
     /// Whether every slot of the database has a group.

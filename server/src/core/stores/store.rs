@@ -123,7 +123,17 @@ impl Store {
 
     /// Whether the group belongs to a sharded database.
     pub fn is_sharded(&self) -> bool {
-        self.redis.slots.ownership().is_some()
+        self.redis.slots.is_sharded()
+    }
+
+    /// Whether the group has the keys that no rule has spread, in a database that is not sharded.
+    pub fn is_home(&self) -> bool {
+        self.redis.slots.is_home()
+    }
+
+    /// Whether the group has only spread keys.
+    pub fn is_spread(&self) -> bool {
+        !self.is_home() && !self.is_sharded()
     }
 
     /// Whether this node leads the group.

@@ -61,7 +61,7 @@ impl Replica {
     pub(super) fn is_needed(&self) -> bool {
         let store = &self.store;
         let is_used = store.has_data() || store.database() == DEFAULT_DATABASE;
-        self.is_leader || is_used && !store.is_sharded() && !store.group().is_witness()
+        self.is_leader || is_used && store.is_home() && !store.group().is_witness()
     }
 
     /// Whether the leader may be serving blocked clients whose replies this replica cannot apply.

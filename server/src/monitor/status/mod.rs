@@ -10,6 +10,7 @@
 //! A standalone server appears as node 0, which leads the only group.
 
 pub(super) mod exchange;
+mod prefixes;
 pub(super) mod problems;
 mod report;
 mod view;
@@ -27,6 +28,7 @@ use view::View;
 
 pub use crate::monitor::state::Backlog;
 pub use crate::replicaof::Link;
+pub use prefixes::{BlockReport, PrefixShare, PrefixStatus};
 pub use problems::Problem;
 pub use report::{EngineReport, Member, NodeReport, ReplicaReport};
 
@@ -69,6 +71,8 @@ pub struct Snapshot {
     pub groups: Vec<GroupStatus>,
     /// The slot moves in progress.
     pub moves: Vec<MoveStatus>,
+    /// The prefixes that have rules.
+    pub prefixes: Vec<PrefixStatus>,
     /// The state of the backups, or `None` without `backup-to`.
     pub backup: Option<crate::backup::state::Status>,
     /// The newest events of all nodes, newest first.
@@ -143,7 +147,8 @@ pub struct GroupStatus {
     /// Its leader.
     #[serde(flatten)]
     pub leadership: Leadership,
-    /// The first and last slot of each range that it owns, if its database is sharded.
+    /// The first and last slot of each range that it owns, if its database is sharded or has
+    /// spread prefixes.
     pub slots: Option<Vec<[u16; 2]>>,
     /// The number of keys on the leader.
     pub keys: Option<u64>,
@@ -278,6 +283,7 @@ impl Snapshot {
         }));
 
         self.groups.extend(map.groups.keys().map(|id| GroupStatus::of(*id, view, reports)));
+        self.prefixes = PrefixStatus::all_of(map, self, reports);
         for (name, database) in &map.databases {
             self.moves.extend(database.moves.iter().map(|one| MoveStatus {
                 database: name.clone(),
@@ -351,7 +357,9 @@ impl GroupStatus {
             is_commit_pending: plan.commit_changed_in.is_some(),
             is_changing_members: replicas().any(|(_, replica)| replica.is_changing_members),
             leadership,
-            slots: database.filter(|one| one.is_sharded).map(|one| ranges(&one.slots.slots_of(id))),
+            slots: database
+                .filter(|one| one.is_divided())
+                .map(|one| ranges(&one.slots.slots_of(id))),
             keys: leader.map(|(_, replica)| replica.keys),
             copies_wanted: database.map_or(0, |database| database.copies.into()),
             members,

@@ -11,9 +11,11 @@ use strandline_redis::moves::Progress;
 use strandline_replication::{Participation, RecoveryStatus};
 use strandline_wal::Space;
 
+use super::BlockReport;
 use crate::cluster::roles::{peer_state, role_name};
 use crate::core::Store;
 use crate::core::events::Mode;
+use crate::core::trials::Finding;
 use crate::monitor::history::Sample;
 use crate::monitor::ports;
 use crate::monitor::state::{Backlog, Certificate, Monitor};
@@ -69,6 +71,12 @@ pub struct NodeReport {
     /// The background work that the node has yet to do.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub backlogs: Vec<Backlog>,
+    /// The version of its cluster map, if it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub map_version: Option<u64>,
+    /// What it has seen in the trials of prefixes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub findings: Vec<Finding>,
 }
 
 /// The state of a group on one node.
@@ -118,6 +126,9 @@ pub struct ReplicaReport {
     pub members: Vec<Member>,
     /// The figures that explain the speed of its storage engine.
     pub engine: EngineReport,
+    /// The rules in its log.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub blocks: Vec<BlockReport>,
 }
 
 /// The state of one replica's storage engine. Counters start when the replica is opened.
@@ -208,6 +219,8 @@ impl NodeReport {
         let mismatches = monitor.core.node().map(Node::mismatches).into_iter().flatten();
         report.mismatches = mismatches.map(|(peer, reason)| (peer.0, reason)).collect();
         report.moves = monitor.cluster.move_progress();
+        report.map_version = monitor.core.routing().map().map(|map| map.version);
+        report.findings = monitor.core.findings();
         report.clients = monitor.core.clients.count();
         report.memory_bytes = crate::core::stats::figures::resident_bytes();
         report.slow_commands = monitor.core.stats.slow_commands.load(Ordering::Relaxed);
@@ -250,6 +263,7 @@ impl ReplicaReport {
             corruption,
             repairs: u64::from(store.db().rebuilt().is_some()) + engine.scrub_repairs,
             engine: EngineReport::of(store, &engine),
+            blocks: BlockReport::all_of(store),
             ..ReplicaReport::default()
         };
 

@@ -65,6 +65,7 @@ fn type_of(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Re
 
 /// `DBSIZE`
 fn dbsize(reader: &mut Reader<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    reader.admit_all(None)?;
     reply.unsigned(reader.database.keys);
     Ok(())
 }
@@ -202,6 +203,10 @@ fn parse_swapdb(args: Args<'_>) -> Result<(usize, usize), CommandError> {
 fn swapdb(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (one, other) = parse_swapdb(args)?;
     apply.check_database(one.max(other))?;
+    if one != other && [one, other].contains(&apply.state.databases.ruled()) {
+        apply.admit_swap()?;
+    }
+
     apply.state.databases.swap(one, other);
     reply.ok();
     Ok(())

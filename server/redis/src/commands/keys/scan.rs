@@ -5,6 +5,7 @@ use std::ops::Bound;
 use strandline_engine::Range;
 
 use crate::commands::prelude::*;
+use crate::encoding::slot::SLOT_COUNT;
 use crate::encoding::{DATA, key};
 use crate::resp::parse_unsigned;
 use crate::state::budget::{READ_REPLY_LEN_MAX, range_bounded};
@@ -82,13 +83,15 @@ pub(super) fn scan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
     let cursor = ScanOptions::cursor(args.at(1))?;
     let options = ScanOptions::parse(args.rest(2), None)?;
     let epoch = reader.database.epoch;
-    let mut range = Range::prefix(&key::epoch_prefix(epoch));
+    let end = reader.admit_scan(key::slot_of_cursor(cursor), options.pattern)?;
+    let end = end.unwrap_or(SLOT_COUNT);
+    let mut range = key::head_range(epoch, 0..=end - 1);
     range.start = Bound::Included(key::cursor_start(epoch, cursor));
 
     let mut found = Vec::new();
     let mut len = 0;
     let mut last = 0;
-    let mut next = 0;
+    let mut next = key::cursor_of_slot(end % SLOT_COUNT);
     let ranges = reader.held_ranges(range).into_iter();
     let rows = ranges.flat_map(|range| range_bounded(reader.view(), DATA, range));
 
@@ -134,6 +137,8 @@ fn stored_keys<'a>(
 /// `KEYS pattern`
 pub(super) fn keys(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let wanted = args.at(1);
+    reader.admit_all(Some(wanted))?;
+
     let mut found = Vec::new();
     let mut len = 0;
     for row in stored_keys(reader, Range::prefix(&key::epoch_prefix(reader.database.epoch))) {
@@ -157,12 +162,32 @@ pub(super) fn keys(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
 /// Picks a slot first and then a key in that slot, because keys with one hash tag share a slot and
 /// the first of them would otherwise always be chosen.
 pub(super) fn randomkey(reader: &mut Reader<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    reader.admit_all(None)?;
+
+    // Slot 0 of a home can have any share of the keys. The search for another slot must not wrap
+    // around to it.
     let epoch = reader.database.epoch;
-    let start = key::cursor_start(epoch, reader.random.next_u64() & key::CURSOR_MAX);
+    let mut slots = key::head_range(epoch, 0..=SLOT_COUNT - 1);
+    let mut cursor = reader.random.next_u64() & key::CURSOR_MAX;
+    match reader.home_share() {
+        Some((home, all)) if reader.random.below(all.max(1)) < home => cursor = 0,
+        Some(_) => {
+            slots = key::head_range(epoch, 1..=SLOT_COUNT - 1);
+            cursor = key::cursor_of_slot(reader.random_block_slot());
+        }
+        None => {}
+    }
+
+    let start = key::cursor_start(epoch, cursor);
     // The count avoids a scan over the tombstones of a database whose keys were all deleted.
     let first = match reader.database.keys {
         0 => None,
-        _ => following(reader, &key::epoch_prefix(epoch), start)?,
+        _ => match following(reader, slots, start)? {
+            None if reader.home_share().is_some() => {
+                following(reader, key::head_range(epoch, 0..=0), key::cursor_start(epoch, 0))?
+            }
+            found => found,
+        },
     };
     let Some(first) = first else {
         reply.null();
@@ -170,14 +195,13 @@ pub(super) fn randomkey(reader: &mut Reader<'_>, _: Args<'_>, reply: &mut Reply<
     };
     let slot = &first[..key::SLOT_END];
     let start = [slot, &reader.random.next_u64().to_le_bytes()].concat();
-    let found = following(reader, slot, start)?;
+    let found = following(reader, Range::prefix(slot), start)?;
     reply.bulk(key::user_key(found.as_ref().unwrap_or(&first)));
     Ok(())
 }
 
-/// Returns the first live data key with `prefix` at or after `start`, wrapping around at the end.
-fn following(reader: &Reader<'_>, prefix: &[u8], start: Vec<u8>) -> Result<Option<Vec<u8>>> {
-    let whole = Range::prefix(prefix);
+/// Returns the first live data key in `whole` at or after `start`, wrapping around at the end.
+fn following(reader: &Reader<'_>, whole: Range, start: Vec<u8>) -> Result<Option<Vec<u8>>> {
     let after = Range { start: Bound::Included(start.clone()), ..whole.clone() };
     let before = Range { end: Bound::Excluded(start), ..whole };
     let rows = stored_keys(reader, after)

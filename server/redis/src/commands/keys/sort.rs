@@ -246,6 +246,7 @@ fn look_up(reader: &mut Reader<'_>, pattern: &[u8], element: &[u8]) -> Result<Op
         _ => (rest, None),
     };
     let name = [&pattern[..star], element, suffix].concat();
+    reader.expect_undeclared();
     let head = if name.len() > USER_KEY_LEN_MAX { None } else { reader.find(&name)? };
     let value = match (head, field) {
         (Some(head), None) if head.kind().is_string() => {

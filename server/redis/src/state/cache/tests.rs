@@ -29,7 +29,7 @@ impl Subject for Clients {
         let [name, key, value, reader] = std::array::from_fn(|_| words.next().unwrap_or_default());
         // The key `a+b` is not `a`, but has the same hash.
         let (hashed, suffix) = key.split_once('+').unwrap_or((key, ""));
-        let key = [&data_key(0, hashed.as_bytes()), suffix.as_bytes()].concat();
+        let key = [&data_key(0, 0, hashed.as_bytes()), suffix.as_bytes()].concat();
         let encoded = (value != "absent").then(|| encode_string(value.as_bytes(), None));
         let head = encoded.clone().map(|bytes| Head::decode(bytes.into()).unwrap());
 
@@ -96,7 +96,7 @@ fn a_bulk_load_evicts_nothing() {
 fn a_write_does_not_change_a_head_that_a_reader_holds() {
     let mut clients = Clients::default();
     clients.answer("read a old");
-    let Found::Hit(Some(held)) = clients.cache.find(&data_key(0, b"a")) else { panic!() };
+    let Found::Hit(Some(held)) = clients.cache.find(&data_key(0, 0, b"a")) else { panic!() };
 
     for value in ["one", "two"] {
         clients.answer(&format!("begin a {value}"));

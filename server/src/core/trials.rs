@@ -1,0 +1,117 @@
+//! The requests that would be refused if the prefixes on trial were apart.
+//!
+//! The node of a client counts the requests whose declared keys conflict, and the node that executes
+//! a request counts what it discovers meanwhile. The status adds up the findings of all nodes.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use serde::{Deserialize, Serialize};
+use strandline_redis::commands::table;
+use strandline_redis::resp::Args;
+
+use super::Core;
+use super::routing::Slots;
+use crate::sync::lock;
+
+/// An example shows at most this many commands, keys of a command and bytes of a key.
+const COMMANDS_MAX: usize = 12;
+const KEYS_MAX: usize = 6;
+const KEY_LEN_MAX: usize = 100;
+
+/// What one node has seen in the trial of one rule.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finding {
+    /// The name of the rule's database.
+    pub database: String,
+    /// The rule's block.
+    pub block: u16,
+    /// The rule's version, which a new trial changes.
+    pub version: u64,
+    /// The number of requests that would have been refused.
+    pub count: u64,
+    /// The commands and the keys of the first one.
+    pub example: String,
+}
+
+/// The findings of this node, by database and block.
+#[derive(Debug, Default)]
+pub(crate) struct Trials(Mutex<BTreeMap<(String, u16), Finding>>);
+
+impl Core {
+    /// Counts a request against each rule on trial that has one of `slots`.
+    pub(crate) fn note_conflict(&self, name: &str, slots: Slots, example: impl Fn() -> String) {
+        let routing = self.routing();
+        let rules = routing.database(name).into_iter().flat_map(|database| &database.rules.list);
+        let mut findings = lock(&self.trials.0);
+
+        for rule in rules.filter(|rule| rule.stage.is_on_trial() && slots.include(rule)) {
+            let first = || Finding {
+                database: name.to_owned(),
+                block: rule.block,
+                version: rule.version,
+                count: 0,
+                example: example(),
+            };
+            let finding = findings.entry((name.to_owned(), rule.block)).or_insert_with(first);
+            if finding.version < rule.version {
+                *finding = first();
+            }
+            finding.count += 1;
+        }
+    }
+
+    /// Returns the findings of the trials that are running.
+    pub fn findings(&self) -> Vec<Finding> {
+        let routing = self.routing();
+        let mut findings = lock(&self.trials.0);
+        findings.retain(|(name, block), finding| {
+            let mut rules = routing.database(name).into_iter().flat_map(|one| &one.rules.list);
+            rules.any(|rule| rule.block == *block && rule.version == finding.version)
+        });
+        findings.values().cloned().collect()
+    }
+}
+
+/// The text of an example. It has no values, which may be secret.
+#[derive(Debug, Default)]
+pub(crate) struct Example {
+    commands: Vec<String>,
+    left_out: usize,
+}
+
+impl Example {
+    /// Returns the text for a request of one command.
+    pub(crate) fn of(args: Args<'_>) -> String {
+        let mut example = Example::default();
+        example.push(args);
+        example.into_text()
+    }
+
+    /// Adds a command.
+    pub(crate) fn push(&mut self, args: Args<'_>) {
+        let command = table::find(args.at(0)).filter(|command| command.takes(args.len()));
+        let Some(command) = command.filter(|_| self.commands.len() < COMMANDS_MAX) else {
+            self.left_out += 1;
+            return;
+        };
+
+        let pattern = (command.name == "keys").then_some(1);
+        let mut keys = command.key_positions(args).chain(pattern).map(|at| args.at(at));
+        let mut text = command.name.to_uppercase();
+        for key in keys.by_ref().take(KEYS_MAX) {
+            text += &format!(" {}", key[..key.len().min(KEY_LEN_MAX)].escape_ascii());
+        }
+        if keys.next().is_some() {
+            text += " ...";
+        }
+        self.commands.push(text);
+    }
+
+    pub(crate) fn into_text(mut self) -> String {
+        if self.left_out > 0 {
+            self.commands.push(format!("and {} more", self.left_out));
+        }
+        self.commands.join("; ")
+    }
+}
