@@ -158,7 +158,11 @@ impl Host {
 
         let replica = self.replicas.entry(id).or_default();
         let status = group.as_ref().and_then(|group| group.status().cluster);
-        let is_wanted = map.groups[&id].placement_on(node.id()).is_some();
+
+        // The replica may have been fenced by a later version than `map`, which has deleted its group.
+        let newest = node.map();
+        let plan = newest.as_ref().and_then(|newest| newest.groups.get(&id));
+        let is_wanted = plan.is_some_and(|plan| plan.placement_on(node.id()).is_some());
         match status {
             Some(status) if is_wanted && status.replica.participation == Participation::Fenced => {
                 replica.close(node, id);
