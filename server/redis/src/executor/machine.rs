@@ -184,7 +184,9 @@ impl Shared {
         let is_charged = || self.is_replicated || self.host().refusal(true).is_none();
         match self.outlet.get() {
             Some(outlet) => outlet.deliver(&self.broker, events, messages),
-            None if self.slots.is_home() => self.broker.deliver(events, messages, is_charged),
+            None if self.slots.is_home() || self.slots.is_sharded() => {
+                self.broker.deliver(events, messages, is_charged)
+            }
             // What happens to spread keys reaches all subscribers through the feeds.
             None => {}
         }
