@@ -94,7 +94,11 @@ fn even_out(scope: &Scope<'_>, weights: &Weights<'_>) -> Option<Step> {
         if gap <= tolerance || !scope.is_idle(*from) || !is_quiet && amount <= tolerance / 2 {
             return None;
         }
-        let slots = weights.choose(*from, amount.max(least), gap / 2)?;
+
+        // Two queues in one group must part, although the target then becomes the heavier group.
+        // Any slot that weighs less than the gap narrows it, so the moves still come to an end.
+        let single_max = if weights.key_weight > 0 { gap / 4 * 3 } else { gap / 2 };
+        let slots = weights.choose(*from, amount.max(least), single_max)?;
         Some(Step::MoveSlots { slots, from: *from, to })
     })
 }

@@ -1,5 +1,7 @@
 //! Runs the planner against a model in which replicas and slots move in random order.
 
+mod spreading;
+
 use super::*;
 use crate::cluster::nodes::{NodeList, numbered};
 use crate::cluster::{DatabaseChange, MapChange, MapError, NodeEntry, RoleChange, SLOT_COUNT};
