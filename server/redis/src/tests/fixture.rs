@@ -229,8 +229,9 @@ pub(crate) struct Fixture {
     pub(crate) needs_upkeep: bool,
     /// The number of entries so far.
     pub(crate) last_index: u64,
+    /// The source of the seeds of the requests.
+    pub(crate) random: Random,
     serial: u64,
-    random: Random,
 }
 
 impl Default for Fixture {
@@ -308,6 +309,7 @@ impl Fixture {
                 )
                 .owning(self.shared.slots.ownership())
                 .within(&budget);
+                reader.block_keys = self.shared.directory.block_keys();
                 let result = reader.execute(handler, args, &mut reply);
                 self.needs_upkeep = reader.needs_upkeep();
                 result

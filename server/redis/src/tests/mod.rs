@@ -14,6 +14,7 @@ mod memory;
 mod patches;
 pub(crate) mod runner;
 mod scripts;
+mod spreading;
 
 use strandline_disk::random::Random;
 

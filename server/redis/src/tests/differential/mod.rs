@@ -6,6 +6,8 @@
 //!
 //! `STRANDLINE_DIFF_COMMANDS` sets the number of commands and `STRANDLINE_SEED` the seed.
 
+mod relocation;
+
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io::{BufRead, BufReader, Write};

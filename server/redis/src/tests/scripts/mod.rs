@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use strandline_replication::cluster::RuleStage::{self, Apart, Relocating, Together, Trial};
 use strandline_replication::group::{Executor as _, Machine as _, NodeId};
 
 use super::fixture::{Fixture, flatten, request};
@@ -11,6 +12,7 @@ use super::runner::{Subject, run};
 use crate::clients::Ticket;
 use crate::encoding::{ELEMENTS, REPLIES};
 use crate::executor::Stop;
+use crate::slots::HeldRule;
 
 #[derive(Default)]
 struct Session {
@@ -56,6 +58,18 @@ impl Subject for Session {
             "!entries" => return fixture.last_index.to_string(),
             "!events" => return format!("[{}]", fixture.events.join(", ")),
             "!upkeep" => return fixture.needs_upkeep.to_string(),
+
+            // The rules for prefixes, their relocations, and the number of keys in their blocks.
+            "!rule" => {
+                let (prefix, stage) = argument.split_once(' ').unwrap();
+                let stages = [Trial, Relocating, Apart, Together];
+                let is_named = |one: &RuleStage| format!("{one:?}").eq_ignore_ascii_case(stage);
+                fixture.want(prefix, stages.into_iter().find(is_named).unwrap());
+            }
+            "!rules" => return fixture.held_rules().first().map_or("none".into(), describe),
+            "!relocate-slice" => assert!(fixture.relocate()),
+            "!relocate" => while fixture.relocate() {},
+            "!in-blocks" => return fixture.heads_in_blocks().to_string(),
 
             // A round of requests that are separated by `&`. An unlogged one is never installed.
             "!round" => return self.round(argument, true),
@@ -104,6 +118,10 @@ impl Session {
     }
 }
 
+fn describe(HeldRule { rule, placement, .. }: &HeldRule) -> String {
+    format!("{} {:?} {placement:?}", rule.prefix.escape_ascii(), rule.stage)
+}
+
 /// Takes the reply to a blocked client.
 fn delivery(ticket: &Ticket) -> String {
     match ticket.take_delivery() {
@@ -141,6 +159,11 @@ fn large_values() {
 #[test]
 fn storage_and_budgets() {
     run::<Session>(include_str!("storage.txt"));
+}
+
+#[test]
+fn spread_prefixes() {
+    run::<Session>(include_str!("spreading.txt"));
 }
 
 #[test]
