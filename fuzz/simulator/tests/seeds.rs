@@ -55,6 +55,16 @@ fn slots_move_between_groups_without_loss() {
 }
 
 #[test]
+fn prefixes_are_spread_and_gathered_without_loss() {
+    let stats = run("spread", 1..4);
+    assert!(stats.blocks_released > 0 && stats.blocks_joined > 0 && stats.kills > 0, "{stats:?}");
+    assert!(stats.slot_moves > 0 && stats.renames > 0 && stats.scans > 0, "{stats:?}");
+
+    // A prefix must lose its last key while it is gathered, which takes some luck.
+    assert!((4..30).any(|seed| run("spread", seed..seed + 1).blocks_reused > 0), "no reuse");
+}
+
+#[test]
 fn the_librarys_transfers_keep_their_total_while_leaders_are_killed() {
     let stats = run("library", 1..4);
     assert!(stats.kills > 0 && stats.acknowledged > 0 && stats.refused > 0, "{stats:?}");

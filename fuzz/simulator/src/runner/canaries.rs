@@ -234,6 +234,24 @@ pub const CANARIES: &[Canary] = &[
     canary(161, "a collection is deleted as a range while its slot is being copied")
         .within(200, "sharded")
         .by(&[Ownership]),
+    canary(170, "a lookup ignores slot 0 during a relocation")
+        .within(20, "spread")
+        .by(&[Spreading]),
+    canary(171, "a collection keeps its id in another slot").within(20, "spread").by(&[Spreading]),
+    canary(172, "a block is released before its relocation has ended")
+        .within(20, "spread")
+        .by(&[Spreading]),
+    canary(173, "the home begins any move that it is asked for")
+        .within(20, "spread")
+        .by(&[Spreading]),
+    canary(174, "a block joins the home before its slots are back")
+        .within(20, "spread")
+        .by(&[Spreading]),
+    canary(175, "a group keeps a rule after its slots have left")
+        .within(20, "spread")
+        .by(&[Spreading]),
+    canary(176, "a rule is removed while its block has keys").within(20, "spread").by(&[Spreading]),
+    canary(177, "the home follows rules that arrive late").within(20, "spread").by(&[Spreading]),
     canary(211, "a round overtakes the fragments of an earlier round").within(50, "default").by(&[
         Opening,
         Agreement,

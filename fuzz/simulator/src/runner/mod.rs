@@ -59,7 +59,7 @@ pub fn catch_panics() {
 /// Runs one simulation. A panic is reported as a violation of [`Checker::Panic`].
 pub fn run(swarm: &Swarm, is_traced: bool) -> RunResult {
     let ended = catch_unwind(AssertUnwindSafe(|| match swarm.profile {
-        profiles::SHARDED => driver::run::<Sharded>(swarm, is_traced),
+        profiles::SHARDED | profiles::SPREAD => driver::run::<Sharded>(swarm, is_traced),
         profiles::LIBRARY => driver::run::<Library>(swarm, is_traced),
         profiles::FORMING => driver::run::<Forming>(swarm, is_traced),
         profiles::FULL_LOG => driver::run::<FullLog>(swarm, is_traced),

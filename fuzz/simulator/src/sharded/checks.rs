@@ -10,7 +10,7 @@ use strandline_redis::slots::{Stage, Usage};
 use strandline_replication::cluster::{DEFAULT_DATABASE, SlotSet};
 
 use super::clients::{BULK_KEY, REGISTERS, register_slot};
-use super::{GROUPS, Place, Process, World, unreadable};
+use super::{Place, Process, World, unreadable};
 use crate::simulation::workload::history::{CallKind, CallResult};
 use crate::world::violation::{CheckResult, Checker, Violation, ensure};
 
@@ -36,7 +36,7 @@ impl World {
         Ok(())
     }
 
-    fn processes_of(&self, group: GroupId) -> impl Iterator<Item = (Place, &Process)> {
+    pub(super) fn processes_of(&self, group: GroupId) -> impl Iterator<Item = (Place, &Process)> {
         self.replicas_of(group).into_iter().filter_map(|place| Some((place, self.process(place)?)))
     }
 
@@ -45,13 +45,13 @@ impl World {
         if let Some(order) = self.newest_map().moves().next() {
             return Some(format!("a move does not end: {order:?}"));
         }
-        if self.running().len() < self.nodes.len() {
+        if self.nodes.values().any(|node| !node.is_up() && !node.is_lost) {
             return Some("a replica does not start".into());
         }
         if self.has_calls() {
             return Some("a call does not end".into());
         }
-        for group in GROUPS {
+        for &group in self.newest_map().groups.keys() {
             // A manager starts a tick after the election, when the leader has its first entry.
             let leader = self
                 .processes_of(group)
@@ -63,7 +63,7 @@ impl World {
                 (leader.db().log().last().0, leader.program.redis.published.ledger());
             let is_importing = ledger.incoming().values().any(|one| one.stage == Stage::Copying);
             if self.processes_of(group).any(|(_, process)| process.db().applied().0 != last)
-                || ledger.granted().is_empty()
+                || !self.is_spreading() && ledger.granted().is_empty()
             {
                 return Some(format!("a replica of group {group} lags"));
             }
@@ -85,9 +85,10 @@ impl World {
             return Err(Violation::new(Checker::Ownership, reason));
         }
 
-        let table = self.newest_map().databases[DEFAULT_DATABASE].slots.clone();
+        let map = self.newest_map().clone();
+        let table = &map.databases[DEFAULT_DATABASE].slots;
         let mut values = Vec::new();
-        for group in GROUPS {
+        for &group in map.groups.keys() {
             let (slots, mut digests) = (table.slots_of(group), BTreeSet::new());
             for (place, process) in self.processes_of(group) {
                 let failed = |error| unreadable(place, error);
@@ -95,12 +96,12 @@ impl World {
                     return Err(Violation::new(Checker::Ownership, format!("{place}: {fault}")));
                 }
                 digests.insert(process.db().view().digest().map_err(failed)?);
-                for key in (0..REGISTERS).filter(|key| slots.contains(register_slot(*key))) {
+                for key in (0..REGISTERS).filter(|key| slots.contains(register_slot(&map, *key))) {
                     let value = process.read_register(key);
                     values.push((key, value.map_err(|error| unreadable(place, error))?));
                 }
 
-                if self.state.bulk_len.is_some() && slots.contains(register_slot(0)) {
+                if self.state.bulk_len.is_some() && slots.contains(register_slot(&map, 0)) {
                     let len = process.read_number(&format!("hstrlen {BULK_KEY} 599"));
                     let len = len.map_err(|error| unreadable(place, error))?;
                     ensure!(len > 0, Durability, "the large hash is incomplete");
@@ -123,11 +124,14 @@ impl World {
 /// and counts those keys correctly.
 fn find_fault(process: &Process, slots: &SlotSet) -> strandline_engine::Result<Option<String>> {
     let (redis, view) = (&process.program.redis, process.db().view());
-    let ownership = redis.slots.ownership().expect("the database is sharded");
+    let ownership = redis.slots.owned();
     if ownership.open != *slots || !ownership.sealed.is_empty() {
         return Ok(Some(format!("it has {ownership:?}, but the map gives it {slots}")));
     }
     let (mut keys, mut expires, mut named) = (0, 0, BTreeSet::new());
+
+    // A home counts the keys of slot 0 only with those of the whole database.
+    let mut uncounted = Usage::default();
     for row in view.range(DATA, Range::all()) {
         let (data_key, value) = row?;
         if !slots.contains(key::slot_in(&data_key)) {
@@ -137,6 +141,11 @@ fn find_fault(process: &Process, slots: &SlotSet) -> strandline_engine::Result<O
         keys += 1;
         expires += u64::from(head.expire_ms().is_some());
         named.extend(head.elements_id());
+
+        if ownership.is_home() && key::slot_in(&data_key) == 0 {
+            uncounted.keys += 1;
+            uncounted.expires += u64::from(head.expire_ms().is_some());
+        }
     }
     let mut stored = BTreeSet::new();
     for row in view.range(ELEMENTS, Range::all()) {
@@ -147,8 +156,10 @@ fn find_fault(process: &Process, slots: &SlotSet) -> strandline_engine::Result<O
     }
     let (Usage { keys: in_slots, expires: expiring, .. }, database) =
         (redis.slots.total(slots), redis.directory.get(0));
-    let counted = [(in_slots, expiring), (database.keys, database.expires)];
+    let of_slots = (in_slots + uncounted.keys, expiring + uncounted.expires);
+    let counted = [of_slots, (database.keys, database.expires)];
     let is_right = counted == [(keys, expires); 2]
+        && (ownership.is_sharded() || redis.directory.block_keys() == in_slots)
         && view.range(EXPIRY, Range::all()).count() as u64 == expires;
     Ok((!is_right)
         .then(|| format!("it has {keys} keys and {expires} expiries, but counts {counted:?}")))

@@ -4,14 +4,13 @@
 //! head. Two registers share each slot. A compare-and-swap is a transaction that watches its key.
 
 use strandline_engine::GroupId;
-use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::OPCODE_WATCH;
-use strandline_replication::cluster::DEFAULT_DATABASE;
+use strandline_replication::cluster::ClusterMap;
 use strandline_replication::group::Input;
 
 use super::replicas::{Origin, REFUSED};
-use super::{Event, Place, Process, World, unreadable};
+use super::{Event, Place, Process, World, owner_in, slot_in, unreadable};
 use crate::redis::commands::Space;
 use crate::simulation::workload::history::{CallId, CallKind, CallResult};
 use crate::simulation::workload::operation::Action;
@@ -50,8 +49,8 @@ fn register_name(key: u16) -> String {
     format!("{{{}}}{key}", key / 2)
 }
 
-pub(super) fn register_slot(key: u16) -> u16 {
-    slot_of(register_name(key).as_bytes())
+pub(super) fn register_slot(map: &ClusterMap, key: u16) -> u16 {
+    slot_in(map, &register_name(key))
 }
 
 /// Returns the number that the last line of a reply is or starts with. A null is 0.
@@ -102,9 +101,8 @@ impl World {
     }
 
     fn route(&mut self, client: usize, key: u16) -> Place {
-        let table =
-            &self.state.maps[self.state.clients[client].map_at].databases[DEFAULT_DATABASE].slots;
-        self.any_place(table.owner(register_slot(key)).expect("every slot has a group"))
+        let map = &self.state.maps[self.state.clients[client].map_at];
+        self.any_place(owner_in(map, register_slot(map, key)))
     }
 
     /// Sometimes pushes or takes a job, makes a transfer or publishes news. Each of these workloads
@@ -119,6 +117,10 @@ impl World {
         self.add_transfer(bank, &mut requests)?;
         self.propose_unwatched(bank, requests)?;
 
+        // The messages of spread groups travel in the server's feeds, which do not run here.
+        if self.is_spreading() {
+            return Ok(());
+        }
         self.check_long_list(news)?;
         self.add_news(news)
     }
@@ -146,8 +148,8 @@ impl World {
         let origin = Origin::Client { client, token };
         self.queue.after(TIMEOUT, Event::Reply { origin, reply: None });
         // Like the server, the node turns away a request that its own state rules out.
-        let slot = register_slot(kind.key());
-        let slots = self.process(place).and_then(|process| process.program.redis.slots.ownership());
+        let slot = register_slot(&self.state.maps[self.state.clients[client].map_at], kind.key());
+        let slots = self.process(place).map(|process| process.program.redis.slots.owned());
         if !slots.is_some_and(|slots| slots.open.contains(slot)) {
             self.end_call(client, token, CallResult::Rejected);
             return Ok(());
@@ -179,7 +181,9 @@ impl World {
         let lines = match (value, key % 2, self.random.below(3)) {
             (0, ..) => vec![delete],
             (_, 0, 0) => vec![format!("set {name} {value} ex 100000")],
-            (_, 0, 1) if watch.is_none() => return self.state.scripts.begin(&name, value),
+            (_, 0, 1) if watch.is_none() && !self.is_spreading() => {
+                return self.state.scripts.begin(&name, value);
+            }
             (_, 0, _) => vec![format!("set {name} {value}")],
             (_, _, 0) => vec![delete, fill()],
             _ => vec![fill()],

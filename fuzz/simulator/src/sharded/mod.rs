@@ -1,4 +1,4 @@
-//! The simulation of a sharded database, for the profile `sharded`.
+//! The simulation of a database with several groups, for the profiles `sharded` and `spread`.
 //!
 //! Three groups on four nodes run the real replicas, Redis machines and slot managers. Slots move
 //! all the time while clients use them, nodes crash, and the network fails. Crashes are aimed at
@@ -13,12 +13,14 @@
 //! | `clients` | reads and writes registers through stale routing |
 //! | `messages` | writes through scripts, and checks the messages that they publish |
 //! | `checks` | a slot is open in at most one group, and no row is lost or left behind |
+//! | `spreading` | starts with one group instead, and spreads and gathers prefixes |
 
 mod checks;
 mod clients;
 mod messages;
 mod moves;
 mod replicas;
+mod spreading;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,19 +28,23 @@ use std::sync::Arc;
 
 use strandline_disk::Disk;
 use strandline_engine::{GroupId, Index};
-use strandline_replication::cluster::{ClusterMap, MapChange, SlotSet};
+use strandline_redis::encoding::slot::slot_of;
+use strandline_redis::slots::slot_by_rule;
+use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange, SlotSet};
 use strandline_replication::group::{Completion, Effects};
 use strandline_replication::{Options, ReplicaId};
 
 use self::clients::Client;
 use self::messages::Scripts;
 use self::replicas::{Local, Origin};
+use self::spreading::Spreading;
 use crate::driver::options::node_list;
 use crate::driver::{Address, Launch, Scenario};
 use crate::redis::{Server, Serving, Workloads};
 use crate::simulation::checkers::linearizability;
 use crate::simulation::workload::history::History;
 use crate::world::network::LinkFaults;
+use crate::world::profiles;
 use crate::world::time::{MILLISECOND, SECOND, Time};
 use crate::world::violation::{CheckResult, Checker, Violation};
 
@@ -95,6 +101,7 @@ pub(crate) enum Event {
     ChangeMap(MapChange),
     LearnMap(ReplicaId, Arc<ClusterMap>),
     Operator,
+    Spreading(spreading::Event),
     Fault,
 }
 
@@ -113,6 +120,7 @@ pub(crate) struct Sharded {
     workloads: Workloads<Place>,
     /// The number of fields in the large hash, once it has been written.
     bulk_len: Option<usize>,
+    spreading: Spreading,
 }
 
 impl Scenario for Sharded {
@@ -123,20 +131,19 @@ impl Scenario for Sharded {
     const NAME: &str = "sharded";
 
     fn run(world: &mut World) -> CheckResult {
-        world.found();
-        world.run_until(FAULTS.0)?;
+        if world.is_spreading() {
+            world.spread_and_gather()?;
+        } else {
+            world.found();
+            world.run_until(FAULTS.0)?;
 
-        world.write_bulk();
-        for client in 0..world.swarm.shape.clients {
-            world.queue.after(0, Event::ClientActs(client));
+            world.start_clients_and_faults(Event::Operator);
+            world.run_until(FAULTS.1)?;
+
+            world.settle(World::unsettled)?;
+            world.check_final_state()?;
         }
-        world.network.link_faults = LinkFaults::mild(&world.swarm);
-        world.queue.after(0, Event::Operator);
-        world.queue.after(100 * MILLISECOND, Event::Fault);
-        world.run_until(FAULTS.1)?;
 
-        world.settle(World::unsettled)?;
-        world.check_final_state()?;
         world.state.scripts.check()?;
         linearizability::check(&world.state.history, &mut world.stats)
     }
@@ -151,6 +158,10 @@ impl Scenario for Sharded {
             Event::Reply { origin: Origin::Client { client, token }, reply } => {
                 world.answer_client(client, token, reply.as_deref());
             }
+            Event::Reply { origin: Origin::Spreading(call), reply } => {
+                world.answer_call(call, reply.as_deref())?;
+            }
+            Event::Spreading(event) => world.handle_spreading(event)?,
             Event::ChangeMap(change) => world.change_map(&change),
             Event::LearnMap(node, map) => world.learn_map(node, map),
             Event::ClientActs(_) | Event::Operator | Event::Fault if !world.has_faults => {}
@@ -160,7 +171,7 @@ impl Scenario for Sharded {
             }
             Event::Operator => world.operate(),
             Event::Fault => {
-                let node = world.pick(&NODES);
+                let node = world.pick(world.hosts());
                 world.strike_at(node);
                 world.queue.after(world.random.below(SECOND), Event::Fault);
             }
@@ -175,7 +186,7 @@ impl Scenario for Sharded {
         options: &mut Options,
     ) -> Launch<Server<Self>> {
         world.adapt_to_short_run(place, options);
-        Ok(Some(replicas::launch(place.0)))
+        Ok(Some(replicas::launch(place.0, &world.swarm)))
     }
 
     fn ticked(world: &mut World, place: Place) -> CheckResult {
@@ -185,6 +196,7 @@ impl Scenario for Sharded {
 
     fn completed(world: &mut World, place: Place, all: Vec<Completion>) -> CheckResult {
         world.check_open_slots(place)?;
+        world.check_rules(place)?;
         world.listen(place)?;
         world.serve_completions(place, all)
     }
@@ -223,14 +235,56 @@ impl World {
 
         let map = ClusterMap::founding_sharded(&node_list(NODES[0], 3, &self.swarm), 3);
         assert!(map.groups.keys().eq(&GROUPS));
-        self.state.maps.push(Arc::new(map));
-        self.state.known_maps = NODES.map(|node| (node, self.newest_map().clone())).into();
+        self.begin_with(map);
+    }
+
+    fn begin_with(&mut self, map: ClusterMap) {
+        let map = Arc::new(map);
+        self.state.known_maps = self.hosts().iter().map(|node| (*node, map.clone())).collect();
+        self.state.maps.push(map);
         self.state.clients.resize_with(self.swarm.shape.clients, Client::default);
+    }
+
+    /// `operator` is the event at which the operator first acts.
+    fn start_clients_and_faults(&mut self, operator: Event) {
+        self.write_bulk();
+        for client in 0..self.swarm.shape.clients {
+            self.queue.after(0, Event::ClientActs(client));
+        }
+
+        self.network.link_faults = LinkFaults::mild(&self.swarm);
+        self.queue.after(0, operator);
+        self.queue.after(100 * MILLISECOND, Event::Fault);
+    }
+
+    fn is_spreading(&self) -> bool {
+        self.swarm.profile == profiles::SPREAD
+    }
+
+    fn hosts(&self) -> &'static [ReplicaId] {
+        &NODES[..usize::try_from(self.swarm.shape.replicas).expect("the number is small")]
     }
 
     fn newest_map(&self) -> &Arc<ClusterMap> {
         self.state.maps.last().expect("there is a first version")
     }
+}
+
+/// Returns the slot by which `map` routes a key.
+fn slot_in(map: &ClusterMap, key: &str) -> u16 {
+    let database = &map.databases[DEFAULT_DATABASE];
+    if database.is_sharded {
+        return slot_of(key.as_bytes());
+    }
+
+    let mut apart = database.rules.list.iter().filter(|rule| rule.stage.is_apart());
+    let rule = apart.find(|rule| key.as_bytes().starts_with(&rule.prefix));
+    rule.map_or(0, |rule| slot_by_rule(rule, key.as_bytes()))
+}
+
+/// Returns the group to which `map` gives a slot.
+fn owner_in(map: &ClusterMap, slot: u16) -> GroupId {
+    map.databases[DEFAULT_DATABASE].slots.owner(slot).expect("every slot has a group")
 }
 
 fn unreadable(place: Place, error: impl fmt::Display) -> Violation {

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use strandline_redis::moves::{Action, SlotManager};
-use strandline_redis::slots::Answer;
+use strandline_redis::slots::{Answer, HeldRule};
 use strandline_replication::ReplicaId;
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange, SlotSet};
 
 use super::clients::register_slot;
 use super::replicas::Origin;
-use super::{Event, GROUPS, NODES, Place, Process, World};
+use super::{Event, GROUPS, Place, Process, World};
 use crate::world::time::MILLISECOND;
 use crate::world::violation::CheckResult;
 
@@ -32,7 +32,7 @@ impl World {
             return self.change_map(&MapChange::CancelMove(id));
         }
         let table = &map.databases[DEFAULT_DATABASE].slots;
-        let chosen = [(); 2].map(|()| register_slot(self.pick_register()));
+        let chosen = [(); 2].map(|()| register_slot(&map, self.pick_register()));
         let from = table.owner(chosen[0]).expect("every slot has a group");
         let around = chosen.map(|slot| slot.saturating_sub(1)..=slot + 1);
         let slots = SlotSet::from_ranges(around).intersection(&table.slots_of(from));
@@ -63,8 +63,9 @@ impl World {
             _ => {}
         }
         self.track_promises(change, &map);
+        self.create_groups(&map);
         let map = Arc::new(map);
-        for node in NODES {
+        for &node in self.hosts() {
             let most = if self.random.chance(100) { 300 * MILLISECOND } else { 2 * MILLISECOND };
             self.queue.after(self.random.below(most), Event::LearnMap(node, map.clone()));
         }
@@ -92,6 +93,7 @@ impl World {
 
     pub(super) fn learn_map(&mut self, node: ReplicaId, map: Arc<ClusterMap>) {
         if map.version > self.state.known_maps[&node].version {
+            self.delete_replicas(node, &map);
             self.state.known_maps.insert(node, map);
         }
     }
@@ -124,6 +126,13 @@ impl World {
         };
         manager.answered(reply);
         self.trace(|| format!("{place} gets {:?}", reply.map(Answer::decode)));
+
+        // A relocation of a few slices would otherwise end before anything else could happen.
+        let ledger = self.process(place).expect("it runs").program.redis.published.ledger();
+        if ledger.held_rules().iter().any(HeldRule::is_relocating) {
+            self.queue.after(self.random.below(40 * MILLISECOND), Event::Manage { place, token });
+            return Ok(());
+        }
         self.manage(place, token)
     }
 
@@ -151,6 +160,9 @@ impl World {
                 return Ok(());
             }
             Ok(Action::ChangeMap(change)) => {
+                if matches!(change, MapChange::FollowHome { .. }) {
+                    self.repeat_later(change.clone());
+                }
                 self.queue.after(self.random.below(3 * MILLISECOND), Event::ChangeMap(change));
                 5 * MILLISECOND
             }

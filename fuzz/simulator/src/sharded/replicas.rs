@@ -10,8 +10,11 @@ use strandline_replication::ReplicaId;
 use strandline_replication::group::{Completion, Failure, Machine};
 
 use super::messages::Audience;
+use super::spreading::Call;
 use super::{Event, GROUPS, Place, Sharded, World};
 use crate::redis::{Purpose, Server, news};
+use crate::world::profiles;
+use crate::world::swarm::Swarm;
 use crate::world::violation::CheckResult;
 
 /// The reply that stands for a refusal, after which a proposal has certainly had no effect.
@@ -22,6 +25,7 @@ pub(super) const REFUSED: &[u8] = b"-REFUSED";
 pub(crate) enum Origin {
     Client { client: usize, token: u64 },
     Manager { place: Place, token: u64 },
+    Spreading(Call),
 }
 
 /// The state of a process beside its Redis server.
@@ -35,10 +39,16 @@ pub(crate) struct Local {
     pub(super) audience: Audience,
 }
 
-pub(super) fn launch(group: GroupId) -> (Box<dyn Machine>, Server<Sharded>) {
-    // The first group keeps the server's limits, and the others log large rounds in parts.
-    let mut redis = Shared::sharded(group);
-    if group != GROUPS[0] {
+pub(super) fn launch(group: GroupId, swarm: &Swarm) -> (Box<dyn Machine>, Server<Sharded>) {
+    let mut redis = match swarm.profile {
+        profiles::SPREAD if group == GROUPS[0] => Shared::default(),
+        profiles::SPREAD => Shared::for_prefixes(group),
+        _ => Shared::sharded(group),
+    };
+
+    // The first group keeps the server's limits, and the others log large rounds in parts. So does
+    // the home in half of the runs, because only it relocates keys.
+    if group != GROUPS[0] || swarm.profile == profiles::SPREAD && swarm.seed.is_multiple_of(2) {
         redis.limits = news::LIMITS;
     }
     // The hashes of the clients have two rows, which are thus deleted as a range.
@@ -93,7 +103,7 @@ impl World {
         origin: Origin,
         mut done: Completion,
     ) {
-        let is_client = matches!(origin, Origin::Client { .. });
+        let is_client = !matches!(origin, Origin::Manager { .. });
         let reply = match done.failure {
             // The only reason to stop these requests is a slot that is not open.
             _ if is_client && Stop::take(&mut done.replies).is_some() => Some(REFUSED.to_vec()),

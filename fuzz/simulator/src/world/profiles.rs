@@ -82,6 +82,9 @@ fn short_run(shape: &mut Shape, hosts: u64) {
 /// The name of the profile that simulates a sharded database.
 pub const SHARDED: &str = "sharded";
 
+/// The name of the profile that simulates spreading and gathering prefixes.
+pub const SPREAD: &str = "spread";
+
 /// The name of the profile that simulates the library's replicated store.
 pub const LIBRARY: &str = "library";
 
@@ -91,7 +94,7 @@ pub const FORMING: &str = "forming";
 /// The name of the profile that simulates a follower whose log is full.
 pub const FULL_LOG: &str = "full-log";
 
-/// The optional faults of the profiles `sharded` and `library`.
+/// The optional faults of the profiles `sharded`, `spread` and `library`.
 const SHORT_RUN_FAULTS: &[FaultClass] =
     &[Loss, Duplicates, Delay, Reordering, Partitions, PowerCuts, SmallLogs];
 
@@ -118,6 +121,13 @@ pub const ALL: &[Profile] = &[
         others: Off,
         biases: &[(On, &[Kills, Expiry]), (Strong, &[Transactions]), (Free, SHORT_RUN_FAULTS)],
         shape: |shape| short_run(shape, 4),
+    },
+    Profile {
+        name: SPREAD,
+        about: "prefixes are spread and gathered while nodes crash and the network fails",
+        others: Off,
+        biases: &[(On, &[Kills, Expiry]), (Strong, &[Transactions]), (Free, SHORT_RUN_FAULTS)],
+        shape: |shape| short_run(shape, 3),
     },
     Profile {
         name: FORMING,

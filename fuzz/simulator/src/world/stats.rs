@@ -95,6 +95,16 @@ stats! {
     slot_moves,
     /// Slot moves that were cancelled.
     slot_moves_cancelled,
+    /// Blocks of prefixes that a home has released.
+    blocks_released,
+    /// Blocks that have joined their home again.
+    blocks_joined,
+    /// Blocks that a home has given to another prefix than before.
+    blocks_reused,
+    /// Renames of collections, while prefixes were spread and gathered.
+    renames,
+    /// Whole scans in that time.
+    scans,
     /// Sessions opened.
     sessions,
     /// Writes acknowledged.

@@ -33,6 +33,8 @@ pub enum Checker {
     Messages,
     /// A slot is open in at most one group, and only that group keeps and counts its rows.
     Ownership,
+    /// Each key is where the rules for prefixes put it, and a rule changes only when that is safe.
+    Spreading,
     /// Every member of the in-sync set has every committed entry on disk.
     InSync,
     /// A replica that is stopped on purpose first gives up its leadership and finishes its writes.
