@@ -11,7 +11,7 @@ use strandline_client::{split_array, split_replies};
 use strandline_engine::{ENTRY_HEADER_LEN, EntryHeader};
 use strandline_redis::acl::Denied;
 use strandline_redis::clients::OwnedArgs;
-use strandline_redis::executor;
+use strandline_redis::executor::{self, Step};
 use strandline_redis::request::{self, Envelope};
 use strandline_redis::resp::{Args, Protocol, Reply};
 use strandline_redis::slots::Closed;
@@ -23,6 +23,9 @@ use crate::clients::state::Claim;
 /// A batch is full when it has this many requests or [`LEN_MAX`] bytes.
 const REQUESTS_MAX: usize = 1024;
 const LEN_MAX: usize = 1 << 20;
+
+/// The replies of a transaction that were made in advance, each with its position.
+pub(super) type ReadyReplies = Vec<(usize, Vec<u8>)>;
 
 /// The kind of a request, which decides how the connection treats its outcome.
 #[derive(Debug)]
@@ -230,14 +233,19 @@ impl Batch {
         (0..self.items.len()).map(|at| self.decode(at, |_, args| OwnedArgs::new(args.from(2))))
     }
 
-    /// Returns the commands of the first request, which must be a transaction. Returns `None` if
-    /// the reply to one of them has been made in advance.
-    pub(super) fn first_transaction(&self) -> Option<Vec<OwnedArgs>> {
-        self.decode(0, |envelope, args| {
-            let commands: Vec<_> = executor::commands(envelope.opcode, args).collect();
-            let len: usize = commands.iter().map(|command| 1 + command.len()).sum();
-            let copies = commands.iter().map(|command| OwnedArgs::new(command.from(0)));
-            (2 + len == args.len()).then(|| copies.collect())
+    /// Returns the elements of the first request, which must be a transaction.
+    pub(super) fn first_transaction(&self) -> (Vec<OwnedArgs>, ReadyReplies) {
+        self.decode(0, |_, args| {
+            let steps = executor::steps(args.rest(2)).expect("this batch has encoded it");
+            let mut commands = Vec::new();
+            let mut ready = Vec::new();
+            for (position, step) in steps.into_iter().enumerate() {
+                match step {
+                    Step::Command(args) => commands.push(OwnedArgs::new(args.from(0))),
+                    Step::Reply(reply) => ready.push((position, reply.to_vec())),
+                }
+            }
+            (commands, ready)
         })
     }
 

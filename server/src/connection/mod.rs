@@ -193,6 +193,8 @@ pub struct Connection {
     script_search: Search,
     /// Whether the trial of a prefix has looked at the current request.
     is_tried: bool,
+    /// Whether a request has borrowed a proxy, so the rest of the pipeline needs a new route.
+    is_route_stale: bool,
     randomness: Randomness,
 }
 
@@ -237,6 +239,7 @@ impl Connection {
             reads: ReadState::default(),
             script_search: Search::default(),
             is_tried: false,
+            is_route_stale: false,
             randomness: Randomness::new(),
         }
     }
@@ -292,6 +295,7 @@ impl Connection {
     /// Executes every complete request received. Returns false if the connection must close.
     async fn execute_requests(&mut self) -> bool {
         self.state.route.begin(&self.server);
+        self.is_route_stale = false;
         self.reads.set_clock(self.state.route.now_ms());
         self.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
 
@@ -336,6 +340,9 @@ impl Connection {
 
             if !self.is_collecting() {
                 self.reviewed_version = self.state.login.changes();
+                if self.is_route_stale {
+                    self.refresh_route();
+                }
             }
             let step = self.track_request().unwrap_or_else(|| self.step());
             match self.complete(step).await {

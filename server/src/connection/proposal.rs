@@ -462,7 +462,9 @@ impl Connection {
     fn is_sent_away(&self, failure: &Failure) -> bool {
         let is_losing = match failure {
             Failure::Refused(Refusal::Leaving) => true,
-            Failure::Refused(Refusal::Closed) => self.state.route.is_sharded(),
+            Failure::Refused(Refusal::Closed) => {
+                self.state.route.is_sharded() || forwarding::may_borrow_proxy(self)
+            }
             _ => false,
         };
         let needs_reply = |role: &Role| matches!(role, Role::Unrouted | Role::MaybePublished);

@@ -184,8 +184,9 @@ impl Connection {
         let session = &self.state.session;
         let is_data = command.has_data();
         let is_subscription = command.has(Trait::Subscribes) || command.has(Trait::Unsubscribes);
-        // With a proxy, feeds bring the messages that no replica on this node does.
-        if is_subscription && self.state.proxy.is_some() {
+        // With a proxy, feeds bring the messages that no replica on this node does. Sentinel's
+        // events need no replica.
+        if is_subscription && (self.state.proxy.is_some() || self.state.is_sentinel) {
             return Ok(Target::Current);
         }
         if !route.is_sharded() {
@@ -259,6 +260,12 @@ impl Connection {
         self.send_what_fits();
         self.reads.release_view();
         tokio::time::sleep(WAIT_SLICE).await;
+        self.refresh_route();
+    }
+
+    /// Routes the rest of the pipeline by the present map.
+    pub(super) fn refresh_route(&mut self) {
+        self.is_route_stale = false;
         self.state.route.begin(&self.server);
         self.forget_state();
     }

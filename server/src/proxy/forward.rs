@@ -24,7 +24,7 @@ use strandline_client::{Cause, Failure};
 use strandline_node::clock::{self, Randomness};
 use strandline_node::{GroupId, NodeId};
 use strandline_redis::acl::User;
-use strandline_redis::commands::Command;
+use strandline_redis::commands::{BlockingRequest, Command};
 use strandline_redis::resp::{Protocol, Reply};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use tokio::time::{Instant, sleep, timeout};
@@ -33,12 +33,12 @@ use super::execution::Execution;
 use super::lane::{End, LEAVING, Lane, Opening, Stamp, WITHDRAWN};
 use super::merge::{Merger, Shape};
 use super::plan::{Plan, Scope};
-use super::resp::encode_error;
+use super::resp::{encode, encode_error, for_each_request};
 use super::tunnel::Tunnels;
-use crate::core::Core;
 use crate::core::client::Client;
 use crate::core::memory::MemoryShare;
 use crate::core::routing::{CROSS_SLOT, Division, Miss, Routing, UNKNOWN};
+use crate::core::{CommandId, Core};
 use crate::net::socket::Pipe;
 
 /// The pause before a request is repeated. The first repetition has none.
@@ -171,6 +171,19 @@ impl Request {
 
     pub(super) fn of(command: &Command, slot: u16, bytes: Vec<u8>) -> Self {
         Self { is_read: !command.is_write() && !command.is_scripting(), ..Self::write(slot, bytes) }
+    }
+
+    /// Takes the time of an earlier attempt off the timeout of a blocking command.
+    fn resume(&mut self, waited: Duration) {
+        let mut resumed = None;
+        for_each_request(&self.bytes, |args| {
+            let request = BlockingRequest::parse(CommandId::of(args.at(0)).command(), args);
+            resumed = request.map(|request| request.resume(args, waited));
+        });
+
+        if let Some(command) = resumed {
+            self.bytes = encode(command.args().from(0));
+        }
     }
 }
 
@@ -474,6 +487,9 @@ impl Forwarder {
                 sleep(RETRY_PAUSE).await;
             }
             deadline.get_or_insert_with(|| Instant::now() + core.job_timeout());
+            if is_blocking {
+                calls[0].request.resume(began.elapsed());
+            }
         }
 
         for call in calls {

@@ -40,7 +40,7 @@ pub(super) enum Gather {
     Size,
     /// `KEYS` joins the lists.
     Keys,
-    /// `RANDOMKEY` chooses among the groups' keys.
+    /// `RANDOMKEY` chooses among the groups' keys, by the sizes of the groups.
     RandomKey,
     /// `FLUSHDB` and `FLUSHALL`
     Flush,
@@ -88,11 +88,7 @@ impl Gather {
             Self::Keys => {
                 array(replies.iter().flat_map(|reply| split_array(reply).unwrap_or_default()))
             }
-            Self::RandomKey => {
-                let keys: Vec<_> = replies.iter().filter(|reply| bulk(reply).is_some()).collect();
-                let chosen = (Randomness::new().draw() as usize).checked_rem(keys.len());
-                chosen.map_or(&replies[0], |at| keys[at]).clone()
-            }
+            Self::RandomKey => choose_key(replies, Randomness::new().draw()),
             Self::Wait => {
                 replies.iter().fold(replies[0].clone(), |left, right| lowest(&left, right))
             }
@@ -240,6 +236,26 @@ impl Visitor<'_> {
     }
 }
 
+/// Returns the key of one group, with a chance in proportion to its number of keys. Each reply has
+/// that number and the key, which is null if the group has none.
+fn choose_key(replies: &[Vec<u8>], random: u64) -> Vec<u8> {
+    let weigh = |reply| match split_array(reply).as_deref() {
+        Some(&[count, key]) if bulk(key).is_some() => {
+            (integer(count).map_or(1, i64::unsigned_abs).max(1), key)
+        }
+        Some(&[_, null]) => (0, null),
+        _ => (0, reply),
+    };
+    let keys: Vec<_> = replies.iter().map(Vec::as_slice).map(weigh).collect();
+
+    let mut at = random % keys.iter().map(|(count, _)| count).sum::<u64>().max(1);
+    for (count, key) in &keys {
+        let Some(rest) = at.checked_sub(*count) else { return key.to_vec() };
+        at = rest;
+    }
+    keys[0].1.to_vec()
+}
+
 /// Returns the lower of two integer replies, or of each pair in two arrays, or else the first reply.
 fn lowest(left: &[u8], right: &[u8]) -> Vec<u8> {
     if let (Some(left), Some(right)) = (split_array(left), split_array(right)) {
@@ -265,6 +281,15 @@ mod tests {
     use strandline_redis::clients::OwnedArgs;
 
     use super::*;
+
+    #[test]
+    fn randomkey_weighs_the_groups_by_their_keys() {
+        let replies = ["*2\r\n:0\r\n_\r\n", "*2\r\n:1\r\n$1\r\na\r\n", "*2\r\n:3\r\n$1\r\nb\r\n"];
+        let replies = replies.map(Vec::from);
+        let chosen: Vec<u8> = (0..8).map(|random| choose_key(&replies, random)[4]).collect();
+        assert_eq!(chosen, b"abbbabbb");
+        assert_eq!(choose_key(&replies[..1], 7), b"_\r\n");
+    }
 
     #[test]
     fn a_group_after_the_timeout_gets_time_to_match_the_earlier_ones() {

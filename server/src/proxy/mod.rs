@@ -215,6 +215,40 @@ impl Proxy {
             && !command.has(Trait::NotQueued)
     }
 
+    /// Continues a transaction that the client has begun before it had a proxy.
+    pub fn adopt_transaction<'a>(
+        &mut self,
+        scope: Scope<'_>,
+        commands: impl Iterator<Item = (&'static Command, Args<'a>)>,
+    ) {
+        let transaction = self.transaction.insert(Transaction::default());
+        for (command, args) in commands {
+            transaction.queue(scope, command, args);
+        }
+    }
+
+    /// Makes the next transaction fail, because the client has watched keys before it had a proxy.
+    pub fn adopt_broken_watch(&mut self) {
+        self.watched = Some(Watched::default());
+        self.forwarder.break_watch();
+    }
+
+    /// Passes on the commands that are executed if this one is added: none if it is only queued, and
+    /// the data commands of its transaction before an `EXEC`.
+    pub fn for_each_executed(
+        &self,
+        command: &Command,
+        args: Args<'_>,
+        mut visit: impl FnMut(Args<'_>),
+    ) {
+        match (&self.transaction, command.name) {
+            (Some(transaction), "exec") => transaction.for_each_forwarded(&mut visit),
+            (None, _) | (_, "discard") => {}
+            _ => return,
+        }
+        visit(args);
+    }
+
     /// Makes an open transaction fail, because one of its commands was refused.
     pub fn abort_transaction(&mut self) {
         if let Some(transaction) = &mut self.transaction {

@@ -57,6 +57,15 @@ impl Transaction {
         format!("MULTI; {}; EXEC", example.into_text())
     }
 
+    /// Passes on the commands that only the group executes.
+    pub(super) fn for_each_forwarded(&self, mut visit: impl FnMut(Args<'_>)) {
+        for_each_request(&self.forwarded, |args| {
+            if !CommandId::of(args.at(0)).command().has(Trait::Selects) {
+                visit(args);
+            }
+        });
+    }
+
     pub(super) fn selected(&self) -> Option<usize> {
         self.selected
     }

@@ -7,6 +7,7 @@
 //!
 //! A subscriber gets what the groups deliver either from this node's replicas, or from
 //! [feeds](super::Notice), which can also come from other nodes. It never gets both for one group.
+//! Once prefixes are spread, the replica of their home hands its subscribers over to the feed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -160,8 +161,31 @@ impl Queue {
     }
 }
 
-/// The queues of some clients by client id, each with whether the client uses feeds.
-type Recipients = BTreeMap<u64, (Arc<Mutex<Queue>>, bool)>;
+/// The way in which the messages of the groups reach a subscriber.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Supply {
+    /// They come from this node's replicas, until those hand their subscribers over.
+    Replicas,
+    /// They come from feeds.
+    Feeds,
+    /// It gets none, only those of its node. It therefore outlasts any failure of a group.
+    Node,
+}
+
+/// How far the subscribers of a home's replica have been handed over to the home's feed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Handover {
+    /// The replica serves them.
+    #[default]
+    None,
+    /// The replica has served them up to the mark with this token, which the feed has not reached.
+    At(u64),
+    /// The feed serves them.
+    Done,
+}
+
+/// The queues of some clients by client id.
+type Recipients = BTreeMap<u64, (Arc<Mutex<Queue>>, Supply)>;
 
 /// The subscribers that a message or a loss concerns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -171,11 +195,18 @@ enum Audience {
     OfReplicas,
     /// Those that feeds serve.
     OfFeeds,
+    /// Both of these.
+    OfGroups,
 }
 
 impl Audience {
     fn queues(self, recipients: &Recipients) -> impl Iterator<Item = &Arc<Mutex<Queue>>> {
-        let includes = move |uses_feeds| self == Self::All || uses_feeds == (self == Self::OfFeeds);
+        let includes = move |supply| match self {
+            Self::All => true,
+            Self::OfReplicas => supply == Supply::Replicas,
+            Self::OfFeeds => supply == Supply::Feeds,
+            Self::OfGroups => supply != Supply::Node,
+        };
         recipients.values().filter(move |one| includes(one.1)).map(|(queue, _)| queue)
     }
 }
@@ -211,6 +242,7 @@ struct Registry {
     /// The sum of the [costs](patterns::cost_of) of the patterns.
     patterns_cost: usize,
     flags: NotifyFlags,
+    handover: Handover,
     queue_len_max: Option<usize>,
     replica_queue_len_max: Option<usize>,
     /// The bytes in all frames, and their limit.
@@ -581,14 +613,57 @@ impl Broker {
 
     /// Like [`cut_off`](Self::cut_off), for the subscribers that this node's replica serves.
     pub(crate) fn cut_off_from_replica(&self) {
-        self.cut_off_where(Audience::OfReplicas, |_, _| true);
+        if !self.is_handed_over() {
+            self.cut_off_where(Audience::OfReplicas, |_, _| true);
+        }
+    }
+
+    /// Like [`cut_off`](Self::cut_off), for the subscribers of all groups.
+    pub fn cut_off_from_groups(&self) {
+        self.cut_off_where(Audience::OfGroups, |_, _| true);
+    }
+
+    /// Lets the feed of the home serve the subscribers of its replica, from the mark with this
+    /// token on. The replica must not be delivering.
+    pub(crate) fn hand_over(&self, token: u64) {
+        lock(&self.registry).handover = Handover::At(token);
+    }
+
+    /// Returns whether the replica of the home has stopped serving its subscribers.
+    pub fn is_handed_over(&self) -> bool {
+        lock(&self.registry).handover != Handover::None
+    }
+
+    /// Cuts off the subscribers that wait for a mark in a feed of the home which has ended.
+    pub fn abandon_mark(&self) {
+        let mut registry = lock(&self.registry);
+        if let Handover::At(_) = registry.handover {
+            registry.handover = Handover::Done;
+            drop(registry);
+            self.cut_off_where(Audience::OfReplicas, |_, _| true);
+        }
+    }
+
+    /// Lets a replica of the home serve later subscribers again, because the feeds have ended.
+    pub fn end_handover(&self) {
+        if std::mem::take(&mut lock(&self.registry).handover) != Handover::None {
+            self.cut_off_where(Audience::OfReplicas, |_, _| true);
+        }
+    }
+
+    /// Returns whether any client gets the messages of groups.
+    pub fn has_subscribers(&self) -> bool {
+        let registry = lock(&self.registry);
+        let mut all = registry.topics.iter().flat_map(BTreeMap::values);
+        all.any(|recipients| Audience::OfGroups.queues(recipients).next().is_some())
     }
 
     /// Like [`cut_off`](Self::cut_off), for the subscribers that depend on the feed of a group. It
     /// has these `slots` of a sharded database, or else all of an unsharded one.
     pub fn cut_off_from_feed(&self, slots: Option<&SlotSet>) {
         let has_events = self.flags() != NotifyFlags::default();
-        self.cut_off_where(Audience::OfFeeds, |topic, name| match slots {
+        let audience = if self.is_handed_over() { Audience::OfGroups } else { Audience::OfFeeds };
+        self.cut_off_where(audience, |topic, name| match slots {
             None => true,
             Some(slots) if topic == Topic::Shard => slots.contains(slot_of(name)),
             Some(slots) => has_events && !slots.is_empty() && may_get_events(topic, name),
@@ -613,7 +688,8 @@ impl Broker {
     ) {
         let registry = lock(&self.registry);
         let has_nothing = messages.is_empty() && registry.flags == NotifyFlags::default();
-        if has_nothing || registry.topics.iter().all(BTreeMap::is_empty) {
+        let is_handed_over = registry.handover != Handover::None;
+        if has_nothing || is_handed_over || registry.topics.iter().all(BTreeMap::is_empty) {
             return;
         }
 
@@ -627,10 +703,19 @@ impl Broker {
     /// `is_spread` says that its group has spread prefixes. No replica delivers for such a group, so
     /// its feed serves all subscribers.
     pub fn deliver_from_feed(&self, notices: &[Notice<'_>], is_spread: bool) {
-        let registry = lock(&self.registry);
-        let audience = if is_spread { Audience::All } else { Audience::OfFeeds };
-        let mut sending = registry.begin(Topic::Channel, audience);
-        notices.iter().for_each(|notice| sending.deliver(notice));
+        let mut registry = lock(&self.registry);
+        for part in notices.split_inclusive(|notice| matches!(notice, Notice::Mark(_))) {
+            let is_for_all = is_spread || registry.handover == Handover::Done;
+            let audience = if is_for_all { Audience::OfGroups } else { Audience::OfFeeds };
+            let mut sending = registry.begin(Topic::Channel, audience);
+            part.iter().for_each(|notice| sending.deliver(notice));
+            drop(sending);
+
+            if matches!(part, [.., Notice::Mark(token)] if registry.handover == Handover::At(*token))
+            {
+                registry.handover = Handover::Done;
+            }
+        }
     }
 }
 
@@ -690,7 +775,7 @@ impl ReplicaFeed {
     /// Starts to queue broadcasts. `id` must be unique within the broker.
     pub fn new(broker: Arc<Broker>, id: u64) -> Self {
         let subscriber = Subscriber::new(broker, id);
-        lock(&subscriber.broker.replicas).insert(id, (subscriber.queue.clone(), false));
+        lock(&subscriber.broker.replicas).insert(id, (subscriber.queue.clone(), Supply::Node));
         Self(subscriber)
     }
 
@@ -723,19 +808,19 @@ pub struct Subscriber {
     names: [BTreeSet<Vec<u8>>; 3],
     /// The memory that `names` takes.
     names_len: usize,
-    uses_feeds: bool,
+    supply: Supply,
 }
 
 impl Subscriber {
     /// Creates a subscriber without subscriptions. `id` must be unique within the broker.
     pub fn new(broker: Arc<Broker>, id: u64) -> Self {
         let names = Default::default();
-        Self { broker, id, queue: Arc::default(), names, names_len: 0, uses_feeds: false }
+        Self { broker, id, queue: Arc::default(), names, names_len: 0, supply: Supply::Replicas }
     }
 
-    /// Returns whether feeds serve the subscriptions, and not this node's replicas.
-    pub fn uses_feeds(&self) -> bool {
-        self.uses_feeds
+    /// Returns what serves the subscriptions.
+    pub fn supply(&self) -> Supply {
+        self.supply
     }
 
     /// Chooses what serves the subscriptions.
@@ -743,9 +828,9 @@ impl Subscriber {
     /// # Panics
     ///
     /// If that changes it for an existing subscription.
-    pub fn set_uses_feeds(&mut self, uses_feeds: bool) {
-        assert!(!self.is_subscribed() || uses_feeds == self.uses_feeds, "a client has one source");
-        self.uses_feeds = uses_feeds;
+    pub fn set_supply(&mut self, supply: Supply) {
+        assert!(!self.is_subscribed() || supply == self.supply, "a client has one supply");
+        self.supply = supply;
     }
 
     /// Returns the names that the client has subscribed to.
@@ -799,7 +884,7 @@ impl Subscriber {
                 *names_len += listed_len(name);
                 *patterns_cost += if topic == Topic::Pattern { patterns::cost_of(name) } else { 0 };
             }
-            recipients.insert(self.id, (self.queue.clone(), self.uses_feeds));
+            recipients.insert(self.id, (self.queue.clone(), self.supply));
             self.broker.report_change();
         }
     }
@@ -827,7 +912,7 @@ impl Subscriber {
     pub fn set_monitor(&self, is_on: bool) {
         let mut monitors = lock(&self.broker.monitors);
         if is_on {
-            monitors.insert(self.id, (self.queue.clone(), false))
+            monitors.insert(self.id, (self.queue.clone(), Supply::Node))
         } else {
             monitors.remove(&self.id)
         };

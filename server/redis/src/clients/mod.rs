@@ -17,8 +17,8 @@ mod waiters;
 mod window;
 
 pub use broker::{
-    Broker, CHANNEL_LEN_MAX, Counts, Frame, Message, Outlet, ReplicaFeed, Subscriber, Topic,
-    check_channel, listed_len, may_get_events, subscribed_len,
+    Broker, CHANNEL_LEN_MAX, Counts, Frame, Message, Outlet, ReplicaFeed, Subscriber, Supply,
+    Topic, check_channel, listed_len, may_get_events, subscribed_len,
 };
 pub use events::NotifyFlags;
 pub use message_feed::{FeedQueue, Notice};

@@ -2,8 +2,9 @@
 //! of a transaction or script.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use crate::clients::{Broker, Topic, check_channel};
+use crate::clients::{Broker, OwnedArgs, Topic, check_channel};
 use crate::commands::collections::blocking;
 use crate::commands::object::{help, subcommand_arity, unknown_subcommand};
 use crate::commands::prelude::*;
@@ -180,6 +181,7 @@ pub struct BlockingRequest {
     pub group: Option<usize>,
     /// The timeout, or 0 to wait forever.
     pub timeout_ms: u64,
+    timeout_at: usize,
 }
 
 impl BlockingRequest {
@@ -196,7 +198,21 @@ impl BlockingRequest {
         };
         let kind = if command.group == "list" { Kind::List } else { Kind::SortedSet };
         let timeout_ms = blocking::timeout_ms(args.at(timeout_at)).ok()?;
-        Some(Self { kind, keys, group: None, timeout_ms })
+        Some(Self { kind, keys, group: None, timeout_ms, timeout_at })
+    }
+
+    /// Returns the command `args` for another attempt, after it has `waited`. One whose time is
+    /// over still gets a millisecond, in which it looks at its keys.
+    pub fn resume(&self, args: Args<'_>, waited: Duration) -> OwnedArgs {
+        let left = Duration::from_millis(self.timeout_ms).saturating_sub(waited);
+        let left_ms = left.as_micros().div_ceil(1000).max((self.timeout_ms > 0).into());
+        let text = match self.kind {
+            Kind::Stream => left_ms.to_string(),
+            _ => format!("{}.{:03}", left_ms / 1000, left_ms % 1000),
+        };
+
+        let word = |at| if at == self.timeout_at { text.as_bytes() } else { args.at(at) };
+        OwnedArgs::new((0..args.len()).map(word))
     }
 
     /// Returns about how many bytes the wait of the command `args` takes in the executor.
@@ -211,12 +227,12 @@ impl BlockingRequest {
     /// Parses `[option ...] STREAMS key [key ...] id [id ...]`.
     fn parse_stream_read(args: Args<'_>) -> Option<Self> {
         let mut at = 1;
-        let mut timeout_ms = None;
+        let mut timeout = None;
         let mut group = None;
         while !args.is(at, "streams") {
             let next = args.get(at + 1)?;
             if args.is(at, "block") {
-                timeout_ms = Some(u64::try_from(parse_integer(next)?).ok()?);
+                timeout = Some((u64::try_from(parse_integer(next)?).ok()?, at + 1));
             }
             if args.is(at, "group") {
                 group = Some(at + 1);
@@ -225,6 +241,32 @@ impl BlockingRequest {
         }
         let count = Some(args.len() - at - 1).filter(|count| count.is_multiple_of(2))? / 2;
         let keys = at + 1..at + 1 + count;
-        Some(Self { kind: Kind::Stream, keys, group, timeout_ms: timeout_ms? })
+        let (timeout_ms, timeout_at) = timeout?;
+        Some(Self { kind: Kind::Stream, keys, group, timeout_ms, timeout_at })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::table;
+
+    #[test]
+    fn a_resumed_command_waits_only_for_the_rest_of_its_time() {
+        for (line, expected) in [
+            ("blpop a b 10", "blpop a b 8.500"),
+            ("blpop a 1", "blpop a 0.001"),
+            ("blmove a b left left 0", "blmove a b left left 0.000"),
+            ("bzmpop 2 1 a min", "bzmpop 0.500 1 a min"),
+            ("xread count 1 block 2000 streams a 0", "xread count 1 block 500 streams a 0"),
+            ("xread block 0 streams a 0", "xread block 0 streams a 0"),
+        ] {
+            let words = OwnedArgs::new(line.split(' ').map(str::as_bytes));
+            let args = words.args();
+            let request = BlockingRequest::parse(table::find(args.at(0)).unwrap(), args).unwrap();
+
+            let resumed = request.resume(args, Duration::from_millis(1500));
+            assert!(resumed.args().from(0).eq(expected.split(' ').map(str::as_bytes)), "{line}");
+        }
     }
 }

@@ -134,6 +134,16 @@ impl Shared {
         self.feeds.open(self.slots.ownership().map(|_| slots_notice(&self.published.ledger())))
     }
 
+    /// Hands the subscribers of this replica of a home over to its feed, which must be open. The mark
+    /// with `token` tells the feed's follower which messages they already have.
+    pub fn hand_subscribers_over(&self, token: u64) {
+        let _delivering = lock(&self.broadcasts);
+        self.broker.hand_over(token);
+
+        let mark = SlotNotice { events: 0, messages: 0, notice: Notice::Mark(token) };
+        self.feeds.push((self.broker.flags(), false), &Events::default(), &[], &[mark]);
+    }
+
     /// Takes a broadcast of the leader or the primary. Its messages are delivered once the round
     /// before it is installed. A malformed one is ignored.
     pub fn receive_broadcast(&self, bytes: &[u8]) {

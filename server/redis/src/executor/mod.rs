@@ -42,10 +42,9 @@ use blocked::{Blocked, Waiter};
 use host::UndeclaredReads;
 pub use host::{Calls, Executed, Host, Sender};
 use machine::{Counters, Shared};
-use protocol::Step;
 pub use protocol::{
     OPCODE_COMMAND, OPCODE_MARK, OPCODE_RELEASE, OPCODE_TRANSACTION, OPCODE_WATCH, REPORTS_WRITTEN,
-    Stop, Transaction, commands, take_written,
+    Step, Stop, Transaction, commands, steps, take_written,
 };
 use receipts::Attempt;
 pub use slots::run_without_rows;

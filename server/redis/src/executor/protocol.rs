@@ -54,13 +54,16 @@ impl<'a> Transaction<'a> {
 }
 
 /// One element of a transaction.
-pub(super) enum Step<'a> {
+#[derive(Debug)]
+pub enum Step<'a> {
+    /// A command to execute.
     Command(Args<'a>),
+    /// A reply that takes the place of a command.
     Reply(&'a [u8]),
 }
 
 /// Decodes the result of [`Transaction::arguments`]. Returns `None` if it is malformed.
-pub(super) fn steps(mut args: Args<'_>) -> Option<Vec<Step<'_>>> {
+pub fn steps(mut args: Args<'_>) -> Option<Vec<Step<'_>>> {
     let mut steps = Vec::new();
     while let Some(len) = args.get(0) {
         let len = u32::from_le_bytes(len.try_into().ok()?) as usize;

@@ -105,10 +105,22 @@ impl Followed {
         let routing = core.routing();
         let mut brokers = core.brokers();
         brokers.retain(|(name, broker)| {
-            routing.division(name).is_spreading()
-                && Topic::ALL.into_iter().any(|topic| broker.name_count(topic) > 0)
+            (routing.division(name).is_spreading() || broker.is_handed_over())
+                && broker.has_subscribers()
         });
         brokers.iter().map(|(name, _)| self.feeds_of(core, name)).collect()
+    }
+
+    /// Returns whether this node's subscribers will get all that a group delivers from now on.
+    pub(super) fn is_ready_for(&self, core: &Core, group: GroupId) -> bool {
+        let routing = core.routing();
+        let Some(plan) = routing.map().and_then(|map| map.groups.get(&group)) else { return false };
+
+        let feeds = lock(&self.0).get(&plan.database).and_then(Weak::upgrade);
+        feeds.map_or_else(
+            || !core.broker_of(&plan.database).has_subscribers(),
+            |feeds| feeds.open.borrow().contains_key(&group),
+        )
     }
 
     /// Returns whether the feed with this token is open.
@@ -124,6 +136,12 @@ pub(crate) struct Feeds {
     database: String,
     broker: Arc<Broker>,
     open: Open,
+}
+
+impl Drop for Feeds {
+    fn drop(&mut self) {
+        self.broker.end_handover();
+    }
 }
 
 impl Feeds {
@@ -264,6 +282,7 @@ impl Follower {
         while self.owner.strong_count() > 0 {
             if let Some(source) = self.choose_source() {
                 self.follow(source).await;
+                self.abandon_mark();
             }
 
             // The target of a move may go on once the subscribers have been cut off.
@@ -280,7 +299,7 @@ impl Follower {
 
     fn choose_source(&mut self) -> Option<NodeId> {
         let core = self.core.upgrade()?;
-        let own = core.store(self.group).filter(|own| own.has_data() && !own.group().is_leaving());
+        let own = core.store(self.group).filter(|own| successor::will_last(own));
         let prefers_own = !std::mem::take(&mut self.has_lagged) && own.is_some();
         if prefers_own { Some(self.node.id()) } else { core.routing().leader(self.group) }
     }
@@ -291,13 +310,22 @@ impl Follower {
         let mut progress = Progress { source, token, applied: 0, sealed: 0 };
         loop {
             let next = OnceLock::new();
+            let core = self.core.clone();
             let preparing =
-                successor::prepare(self.node.clone(), self.group, progress.source, &next);
+                successor::prepare(core, self.node.clone(), self.group, progress.source, &next);
             progress = tokio::select! {
                 biased;
                 continued = self.follow_to_mark(progress, &next) => continued?,
                 never = preparing => match never {},
             };
+            self.abandon_mark();
+        }
+    }
+
+    /// Notes that a feed has ended. Only that of a home can have the mark of a handover.
+    fn abandon_mark(&self) {
+        if let Some(feeds) = self.owner.upgrade().filter(|_| !self.is_spread) {
+            feeds.broker.abandon_mark();
         }
     }
 
@@ -345,6 +373,10 @@ impl Follower {
             self.deliver(new, &mut progress).await?;
             progress.applied = end;
             self.report(progress);
+
+            if source == self.node.id() && !is_repeating {
+                successor::take_subscribers(&*self.core.upgrade()?, self.group);
+            }
         }
     }
 
@@ -429,7 +461,7 @@ impl Follower {
             feeds.broker.cut_off_from_feed(Some(&slots));
         } else if !slots.is_empty() {
             // A transaction or a script on spread keys can publish on any channel.
-            feeds.broker.cut_off();
+            feeds.broker.cut_off_from_groups();
         }
     }
 }

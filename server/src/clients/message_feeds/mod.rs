@@ -23,10 +23,11 @@ mod successor;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use strandline_node::{GroupId, Node, NodeId, RequestError, service};
 use strandline_replication::cluster::Health;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use self::backpressure::Backpressure;
 use self::follower::Followed;
@@ -36,6 +37,8 @@ use crate::core::Core;
 
 /// The interval at which a task that waits for another node looks at that node's health.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(50);
+/// The longest time for which a node that cannot open a feed holds up a move.
+const OPENING_MAX: Duration = Duration::from_secs(10);
 
 /// A feed is named by a random token of its follower.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -52,6 +55,8 @@ enum Request {
     Drain { group: u64 },
     /// Logs a mark with this token in the group.
     Mark { group: u64, token: u64 },
+    /// Asks whether the node follows this group, or has no subscribers that need it.
+    Ready { group: u64 },
 }
 
 impl Request {
@@ -73,6 +78,25 @@ async fn until_suspected(node: &Node, peer: NodeId) {
     while peer == node.id() || is_heard() {
         sleep(HEALTH_INTERVAL).await;
     }
+}
+
+/// Waits until the running nodes have opened the feed of a group that is about to get its first
+/// spread keys. A feed that begins after those have arrived disconnects all subscribers.
+pub(crate) async fn wait_until_followed(node: &Node, group: GroupId) {
+    let Some(map) = node.map() else { return };
+    let waits = map.nodes.keys().map(|peer| async move {
+        let asking = async {
+            let request = Request::Ready { group: group.0 };
+            while !request.send(node, *peer).await.is_ok_and(|answer| answer == [1]) {
+                sleep(HEALTH_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = asking => {}
+            () = until_suspected(node, *peer) => {}
+        }
+    });
+    let _ = timeout(OPENING_MAX, join_all(waits)).await;
 }
 
 /// A node's part in the feeds of its cluster.
@@ -106,6 +130,8 @@ impl MessageFeeds {
     /// The waits do not hold `core`, which they would keep from being dropped.
     async fn answer(&self, core: Arc<Core>, from: NodeId, request: Request) -> Option<Vec<u8>> {
         let node = core.node()?.clone();
+        let is_ready = matches!(request, Request::Ready { group }
+            if self.followed.is_ready_for(&core, GroupId(group)));
         let store = match request {
             Request::Poll { group, .. }
             | Request::Drain { group }
@@ -130,6 +156,7 @@ impl MessageFeeds {
                 Some(Vec::new())
             }
             Request::Mark { token, .. } => successor::log_mark(store?, token).await.then(Vec::new),
+            Request::Ready { .. } => Some(vec![is_ready.into()]),
         }
     }
 }

@@ -20,7 +20,7 @@ const POLL_WAIT: Duration = Duration::from_millis(500);
 /// A feed is closed if it has not been polled for this long, which is longer than a request lasts.
 const IDLE_MAX: Duration = Duration::from_secs(15);
 /// A replica counts as current while its state is known to be younger than this.
-const AGE_MAX: Duration = Duration::from_secs(2);
+pub(super) const AGE_MAX: Duration = Duration::from_secs(2);
 /// How long a subscription waits for the replica to get the earlier writes.
 const CATCH_UP_MAX: Duration = Duration::from_millis(250);
 

@@ -8,9 +8,12 @@
 //!   old:  a b c d MARK e           delivers a b c d
 //!   new:      c d MARK e f g       delivers e f g
 //! ```
+//!
+//! Once prefixes are spread, this node's own replica of the home hands its subscribers over to the
+//! feed in the same way. That needs a mark only in its own feed.
 
 use std::convert::Infallible;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use strandline_engine::{EntryHeader, EntryKind};
@@ -18,11 +21,12 @@ use strandline_node::clock::Randomness;
 use strandline_node::{GroupId, Node, NodeId};
 use strandline_redis::executor::OPCODE_MARK;
 use strandline_redis::request::{self, Envelope};
-use tokio::time::sleep;
+use strandline_replication::cluster::GroupPlan;
+use tokio::time::{sleep, timeout};
 
-use super::source::Polled;
+use super::source::{AGE_MAX, Polled};
 use super::{Request, until_suspected};
-use crate::core::Store;
+use crate::core::{Core, Store};
 
 /// The pause before the replicas or the group are asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -36,9 +40,48 @@ pub(super) struct Successor {
     pub(super) skipped: u64,
 }
 
-/// Waits until the map takes the replica of `group` away from `source`. Then it opens a feed on
-/// another replica, stores it in `successor` and has its mark logged.
+/// Returns whether a feed can begin on a replica. One that does not vote yet may still need a
+/// snapshot, which ends its feeds.
+pub(super) fn will_last(store: &Store) -> bool {
+    let votes = store.group().status().cluster.is_some_and(|cluster| {
+        let replica = cluster.replica;
+        replica.membership.get(replica.id).is_some_and(|member| member.role.votes())
+    });
+    votes && store.has_data() && !store.group().is_leaving()
+}
+
+/// Returns the nodes whose feeds should take the place of that of `source`, the best one first.
+fn candidates(core: &Core, own: NodeId, plan: &GroupPlan, feed: (GroupId, NodeId)) -> Vec<NodeId> {
+    let (group, source) = feed;
+    let with_data = plan.replicas.iter().filter(|placement| !placement.is_witness);
+    let mut nodes: Vec<_> = with_data.map(|placement| placement.node()).collect();
+    nodes.sort_by_key(|one| (*one != own, Some(*one) != plan.preferred_leader));
+
+    // A feed from this node's own replica does not fail with another node.
+    if plan.placement_on(source).is_some() {
+        let is_fit = |store: Arc<Store>| {
+            store.is_serving() && will_last(&store) && store.group().is_readable(AGE_MAX)
+        };
+        nodes.retain(|one| *one == own && own != source && core.store(group).is_some_and(is_fit));
+    }
+    nodes
+}
+
+/// Lets the feed serve the subscribers of this node's replica of a home, if prefixes are spread.
+/// The replica may then leave, and only feeds keep the events of a key in order when it returns.
+pub(super) fn take_subscribers(core: &Core, group: GroupId) {
+    if let Some(store) = core.store(group).filter(|store| store.is_home())
+        && core.division(store.database()).is_spread()
+        && !store.redis().broker.is_handed_over()
+    {
+        store.redis().hand_subscribers_over(Randomness::new().draw());
+    }
+}
+
+/// Waits until the map takes the replica of `group` away from `source`, or this node has got one.
+/// Then it opens a feed on another replica, stores it in `successor` and has its mark logged.
 pub(super) async fn prepare(
+    core: Weak<Core>,
     node: Node,
     group: GroupId,
     source: NodeId,
@@ -48,21 +91,19 @@ pub(super) async fn prepare(
     let opened = loop {
         let map = maps.borrow_and_update().clone();
         let plan = map.as_ref().and_then(|map| map.groups.get(&group));
-        let Some(plan) = plan.filter(|plan| plan.placement_on(source).is_none()) else {
-            if maps.changed().await.is_err() {
-                return std::future::pending().await;
-            }
-            continue;
-        };
-
-        let with_data = plan.replicas.iter().filter(|placement| !placement.is_witness);
-        let mut candidates: Vec<_> = with_data.map(|placement| placement.node()).collect();
-        candidates.sort_by_key(|one| (*one != node.id(), Some(*one) != plan.preferred_leader));
-        if let Some(opened) = open(&node, group, candidates).await {
+        let found = core.upgrade().zip(plan);
+        let nodes = found.map(|(core, plan)| candidates(&core, node.id(), plan, (group, source)));
+        if let Some(opened) = open(&node, group, nodes.unwrap_or_default()).await {
             break opened;
         }
-        sleep(RETRY_PAUSE).await;
+
+        if let Ok(Err(_closed)) = timeout(RETRY_PAUSE, maps.changed()).await {
+            return std::future::pending().await;
+        }
     };
+    if let Some(core) = core.upgrade().filter(|_| source == node.id()) {
+        take_subscribers(&core, group);
+    }
     successor.set(opened).expect("a feed has one successor");
 
     // A second mark does no harm, because only the first one counts in both feeds.

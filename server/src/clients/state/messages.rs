@@ -108,10 +108,12 @@ impl ClientState {
     }
 
     /// Sends a command to the clients that have run `MONITOR`. Administrative commands are left out
-    /// and credentials are hidden, because they can contain passwords.
+    /// and credentials are hidden, because they can contain passwords. In an unsharded database, the
+    /// proxy has shown the commands of its lanes.
     pub(crate) fn show_to_monitors(&self, core: &Core, client: &Client, args: Args<'_>) {
         let broker = self.route.broker(core);
         if !broker.has_monitors()
+            || self.is_proxied && !self.route.is_sharded()
             || table::find(args.at(0)).is_none_or(|command| command.flags.contains(&"admin"))
         {
             return;

@@ -3,7 +3,7 @@
 use std::task::Poll;
 
 use strandline_redis::clients::{
-    OwnedArgs, Subscriber, Topic, check_channel, listed_len, subscribed_len,
+    OwnedArgs, Subscriber, Supply, Topic, check_channel, listed_len, subscribed_len,
 };
 use strandline_redis::commands::{describe_subscribers, table};
 use strandline_redis::error::{CommandError, Failure};
@@ -18,18 +18,22 @@ use crate::core::memory::NO_ROOM;
 use crate::core::slow;
 
 impl Context<'_> {
-    /// Returns whether feeds must serve the client's subscriptions. That is so on `forward-port`,
+    /// Returns what must serve the client's subscriptions. Feeds do on `forward-port`,
     /// unless one replica on this node gets all messages of the database. That of a named database
     /// can be moved away, which only a feed outlasts. So can the home of spread prefixes.
-    fn uses_feeds(&self) -> bool {
+    fn supply(&self) -> Supply {
         let route = &self.state.route;
         match self.state.session.subscriber.as_ref().filter(|one| one.is_subscribed()) {
-            Some(subscriber) => subscriber.uses_feeds(),
+            Some(subscriber) => subscriber.supply(),
+            None if self.state.is_sentinel => Supply::Node,
             None => {
                 let has_all =
                     route.is_direct() && route.get().is_some_and(|store| store.has_data());
                 let is_enough = has_all && route.database() == DEFAULT_DATABASE;
-                route.needs_proxy() || self.state.is_forward_port && !is_enough
+                let needs_feeds = route.needs_proxy()
+                    || route.broker(self.core).is_handed_over()
+                    || self.state.is_forward_port && !is_enough;
+                if needs_feeds { Supply::Feeds } else { Supply::Replicas }
             }
         }
     }
@@ -83,9 +87,11 @@ pub(crate) fn subscribe(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
-    let uses_feeds = context.uses_feeds();
-    context.subscriber().set_uses_feeds(uses_feeds);
+    let supply = context.supply();
+    context.subscriber().set_supply(supply);
 
+    let is_handed_over = || context.state.route.broker(context.core).is_handed_over();
+    let uses_feeds = supply == Supply::Feeds || supply == Supply::Replicas && is_handed_over();
     let is_sharded = context.state.route.is_sharded();
     if uses_feeds && Interest::of(is_sharded, topic_of(args).0, args).is_some() {
         return Ok(Next::Subscribe(OwnedArgs::new(args.from(0))));

@@ -75,6 +75,11 @@ impl Tracker {
         !is_broadcast && is_opt_in == self.has_exception
     }
 
+    /// Returns the token under which the lanes of the client's proxy must report its requests.
+    pub(crate) fn token_for_proxy(&self) -> Option<u64> {
+        (self.options.ignores_own || !self.options.is_broadcast).then_some(self.token)
+    }
+
     /// Removes what `user` must not learn from the `messages` that were taken from `inbox`.
     pub(crate) fn hide_forbidden_keys(
         &mut self,
@@ -181,7 +186,7 @@ pub(crate) fn tracking(
     table.join(tracker.token, &context.client.inbox, options.ignores_own, &prefixes);
     tracker.prefixes_len += prefixes.iter().map(Vec::len).sum::<usize>();
     tracker.prefixes.extend(prefixes);
-    let token = (options.ignores_own || !options.is_broadcast).then_some(tracker.token);
+    let token = tracker.token_for_proxy();
     state.proxy.iter_mut().for_each(|proxy| proxy.set_tracking(token));
     let feeds = tracker.feeds.clone();
     state.session.report(context.client);

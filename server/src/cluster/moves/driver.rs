@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
+use crate::clients::message_feeds::wait_until_followed;
 use crate::cluster::state::ClusterState;
 use crate::core::Store;
 
@@ -24,10 +25,6 @@ const IDLE_PERIOD: Duration = Duration::from_millis(200);
 /// move meanwhile, and the end of each move competes with new promises for a version of the map.
 const GATHER_PAUSE: Duration = Duration::from_millis(200);
 const SMALL_MOVE_BYTES: u64 = 1 << 20;
-
-/// The time in which the nodes can open the feed of a new group. A feed that begins after the
-/// group's first keys have arrived disconnects all subscribers.
-const FIRST_MOVE_DELAY: Duration = Duration::from_secs(1);
 
 /// Starts the driver. It ends when the node is closed.
 pub(crate) fn start(cluster: &Arc<ClusterState>, node: &Node) {
@@ -43,11 +40,11 @@ fn is_responsible(store: &Store, map: &ClusterMap) -> bool {
     has_work && !store.group().is_closed() && store.is_leader()
 }
 
-/// Returns the next move out of a group if it brings the first spread keys to its target.
-fn first_move(map: &ClusterMap, store: &Store) -> Option<u64> {
+/// Returns the next move out of a group and its target, if it brings the first spread keys there.
+fn first_move(map: &ClusterMap, store: &Store) -> Option<(u64, GroupId)> {
     let database = map.databases.get(store.database()).filter(|one| !one.is_sharded)?;
     let order = map.next_move_from(store.id())?;
-    database.slots.slots_of(order.to).is_empty().then_some(order.id)
+    database.slots.slots_of(order.to).is_empty().then_some((order.id, order.to))
 }
 
 async fn supervise(weak: Weak<ClusterState>, mut leaders: watch::Receiver<Arc<Liveness>>) {
@@ -80,9 +77,10 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
         && is_responsible(&store, &map)
         && let Some(rate) = weak.upgrade().map(|cluster| cluster.core.config().slot_move_rate)
     {
-        if let Some(id) = first_move(&map, &store).filter(|id| delayed != Some(*id)) {
+        if let Some((id, target)) = first_move(&map, &store).filter(|(id, _)| delayed != Some(*id))
+        {
             delayed = Some(id);
-            sleep(FIRST_MOVE_DELAY).await;
+            wait_until_followed(&node, target).await;
             continue;
         }
 

@@ -85,6 +85,16 @@ fn deadline_after(timeout_ms: u64) -> Option<Instant> {
     (timeout_ms > 0).then(|| Instant::now().checked_add(Duration::from_millis(timeout_ms)))?
 }
 
+/// Returns a blocking command with the time that is left until `deadline`.
+pub(super) fn resume(command: &OwnedArgs, deadline: Option<Instant>) -> OwnedArgs {
+    let args = command.args();
+    let request = BlockingRequest::parse(CommandId::of(args.at(0)).command(), args);
+    let Some((request, deadline)) = request.zip(deadline) else { return command.clone() };
+
+    let left = deadline.saturating_duration_since(Instant::now());
+    request.resume(args, Duration::from_millis(request.timeout_ms).saturating_sub(left))
+}
+
 fn is_null(reply: &[u8]) -> bool {
     matches!(reply, b"*-1\r\n" | b"_\r\n")
 }
@@ -426,7 +436,7 @@ async fn await_entries(
         }
         if let Some(End::Leave) = end {
             if forwarding::may_borrow_proxy(connection) {
-                return Ok(Some(forwarding::forward_read(connection, command).await));
+                return Ok(Some(forwarding::forward_read(connection, command, deadline).await));
             }
             connection.leave().await;
         }
@@ -439,7 +449,7 @@ async fn await_entries(
             connection.read_together(&[(connection.state.database, command.args())], false).await;
         if let Some(closed) = closed {
             if !connection.state.route.is_sharded() && !connection.state.is_proxied {
-                return Ok(Some(forwarding::forward_read(connection, command).await));
+                return Ok(Some(forwarding::forward_read(connection, command, deadline).await));
             }
             connection.wait_until_open(closed).await?;
             continue;

@@ -135,6 +135,15 @@ async fn execute_in_slot(connection: &mut Connection, args: Args<'_>) -> Result<
         Handler::Write { .. } => {
             flush_stores(connection, vec![store.clone()], args.rest(2)).await?
         }
+        // The proxy weighs the keys of the groups, although its client may not use `DBSIZE`.
+        _ if command.name == "randomkey" && connection.state.is_proxied => {
+            let key = read_store(connection, store.clone(), args.rest(2)).await?;
+            connection.encode_reply(|reply| {
+                reply.array(2);
+                reply.unsigned(store.redis().directory.get(0).keys);
+                reply.raw(&key);
+            })
+        }
         _ => read_store(connection, store.clone(), args.rest(2)).await?,
     };
     if !Arc::ptr_eq(&before, &store.redis().slots.owned()) {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use strandline_client::{Cause, Failure};
+use strandline_client::{Cause, Failure, split_array};
 use strandline_redis::clients::{Interrupt, OwnedArgs, Ticket, Waiters};
 use strandline_redis::commands::{BlockingRequest, Command, Trait};
 use strandline_redis::resp::Args;
@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 
 use super::{blocking, transaction};
 use crate::clients::ReplyMode;
-use crate::connection::batch::Role;
+use crate::connection::batch::{ReadyReplies, Role};
 use crate::connection::event_loop::Inbox;
 use crate::connection::{Connection, Step, admission};
 use crate::core::client::Client;
@@ -34,28 +34,48 @@ use crate::proxy::{Caller, Cluster, OK, Opening, OwnCommands, Piece, Proxy, Scop
 /// The interval at which a blocked client that has sent further requests is checked for having left.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-const KEYS_MOVED: &str = "TRYAGAIN the keys have just moved; the transaction was not executed";
-
-/// Gives a client of the ordinary port a proxy, or takes it away, between two transactions.
+/// Gives a client of the ordinary port a proxy, or takes it away.
+///
+/// A new proxy continues an open transaction. It cannot continue a watch, which therefore stays with
+/// the replica for as long as this node has that.
 pub(in crate::connection) fn adjust_proxy(connection: &mut Connection) -> Option<Step> {
     let state = &connection.state;
     let is_fixed = state.is_forward_port || state.is_proxied || state.is_sentinel;
-    let is_watching = state.session.is_watching()
-        || state.proxy.as_ref().is_some_and(|proxy| proxy.is_watching());
-    if is_fixed || is_watching || state.is_in_transaction() {
+    let is_in_use = |proxy: &Proxy| proxy.is_watching() || proxy.in_transaction();
+    let has_watch = state.session.is_watching() && state.route.is_direct();
+    if is_fixed || has_watch || state.proxy.as_deref().is_some_and(is_in_use) {
         return None;
     }
     if connection.is_collecting() || state.proxy.as_ref().is_some_and(|proxy| proxy.has_batch()) {
         return Some(Step::CommitFirst);
     }
 
-    connection.state.proxy = state.route.needs_proxy().then(|| new_proxy(connection));
+    connection.state.proxy = state.route.needs_proxy().then(|| adopting_proxy(connection));
     None
+}
+
+/// Returns a proxy that has taken over the transaction and the watches of the connection.
+fn adopting_proxy(connection: &mut Connection) -> Box<Proxy> {
+    let mut proxy = new_proxy(connection);
+    let was_open = connection.state.session.in_transaction();
+    let (queue, watches) = connection.state.session.end_transaction(&connection.client);
+
+    if !watches.is_empty() {
+        proxy.adopt_broken_watch();
+    }
+    if was_open {
+        proxy.adopt_transaction(scope(connection), queue.commands());
+    }
+    if queue.is_aborted {
+        proxy.abort_transaction();
+    }
+    proxy
 }
 
 fn new_proxy(connection: &Connection) -> Box<Proxy> {
     let mut proxy = Box::<Proxy>::default();
-    proxy.set_tracking(Some(connection.state.tracking_token()));
+    let tracker = connection.state.session.tracker.as_ref();
+    proxy.set_tracking(tracker.and_then(|tracker| tracker.token_for_proxy()));
     proxy
 }
 
@@ -96,8 +116,7 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
 
         // The users, the channels and everything else that server commands need are at home.
         if connection.state.route.is_away_from_home() {
-            connection.state.route.begin(&connection.server);
-            connection.forget_state();
+            connection.refresh_route();
         }
         return None;
     };
@@ -147,9 +166,15 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
     }
 
     // The groups see only the `INSLOT` that encloses such a command.
-    if proxy.visits_groups(scope(connection), command, args) {
+    let visits_groups = proxy.visits_groups(scope(connection), command, args);
+    if visits_groups {
         connection.server.stats.count_call(id.index());
-        connection.show_to_monitors(args);
+    }
+
+    // Unless the database is sharded, a monitor sees the commands of its own node's clients.
+    let route = &connection.state.route;
+    if (visits_groups || !route.is_sharded()) && route.broker(&connection.server).has_monitors() {
+        proxy.for_each_executed(command, args, |args| connection.show_to_monitors(args));
     }
 
     connection.client.last_command.store(id.index() + 1, Ordering::Relaxed);
@@ -232,14 +257,14 @@ pub(in crate::connection) fn may_borrow_proxy(connection: &Connection) -> bool {
     !state.is_proxied
         && !server.shutdown.is_leaving()
         && !slot.is_dismissed()
-        && state.route.get().is_some_and(|store| store.group().is_leaving())
+        && state.route.get().is_some_and(|one| one.group().is_leaving() || one.group().is_closed())
         && matches!(server.division(state.route.database()), Division::Prefixes(_))
 }
 
 /// Executes the first request of the batch with a borrowed proxy. It has had no effect on this node.
 pub(in crate::connection) async fn hand_over_first(connection: &mut Connection) {
     let number = connection.batch.first_header().database.into();
-    let commands = match connection.batch.first_role() {
+    let command = match connection.batch.first_role() {
         // The client repeats its transaction, and has a proxy of its own by then.
         Role::Watch { claim, .. } => {
             connection.state.session.break_watch(claim.ticket());
@@ -250,23 +275,46 @@ pub(in crate::connection) async fn hand_over_first(connection: &mut Connection) 
             return connection.batch.answer(1, &conflict, &mut connection.output);
         }
         Role::Transaction { .. } => {
+            let (commands, ready) = connection.batch.first_transaction();
             let [multi, exec] = ["multi", "exec"].map(|name| OwnedArgs::new([name.as_bytes()]));
-            let Some(commands) = connection.batch.first_transaction() else {
-                return connection.fail_first(KEYS_MOVED);
-            };
-            [multi].into_iter().chain(commands).chain([exec]).collect()
+            let commands: Vec<_> = [multi].into_iter().chain(commands).chain([exec]).collect();
+
+            let reply = forward_borrowed(connection, number, &commands).await;
+            let reply = with_ready_replies(connection, &reply, &ready);
+            return connection.batch.answer(1, &reply, &mut connection.output);
         }
-        _ => vec![connection.batch.first_command()],
+        Role::Blocking { deadline, .. } => {
+            let deadline = *deadline;
+            blocking::resume(&connection.batch.first_command(), deadline)
+        }
+        _ => connection.batch.first_command(),
     };
 
-    let reply = forward_borrowed(connection, number, &commands).await;
+    let reply = forward_borrowed(connection, number, &[command]).await;
     connection.batch.answer(1, &reply, &mut connection.output);
 }
 
+/// Inserts the replies that were made in advance into the reply of a transaction.
+fn with_ready_replies(connection: &Connection, reply: &[u8], ready: &ReadyReplies) -> Vec<u8> {
+    let Some(mut elements) = split_array(reply) else { return reply.to_vec() };
+    for (position, element) in ready {
+        elements.insert(*position, element);
+    }
+
+    connection.encode_reply(|reply| {
+        reply.array(elements.len());
+        elements.iter().for_each(|element| reply.raw(element));
+    })
+}
+
 /// Continues a blocking read with a borrowed proxy, and returns its reply.
-pub(super) async fn forward_read(connection: &mut Connection, command: &OwnedArgs) -> Vec<u8> {
+pub(super) async fn forward_read(
+    connection: &mut Connection,
+    command: &OwnedArgs,
+    deadline: Option<tokio::time::Instant>,
+) -> Vec<u8> {
     let number = connection.state.database;
-    Box::pin(forward_borrowed(connection, number, std::slice::from_ref(command))).await
+    Box::pin(forward_borrowed(connection, number, &[blocking::resume(command, deadline)])).await
 }
 
 /// Forwards one command or one transaction to the database with this `number`.
@@ -275,6 +323,7 @@ async fn forward_borrowed(
     number: usize,
     commands: &[OwnedArgs],
 ) -> Vec<u8> {
+    connection.is_route_stale = true;
     let mut proxy = new_proxy(connection);
     let division = connection.server.division(connection.state.route.database());
     let scope = Scope::new(&connection.server, &division, number);
