@@ -20,6 +20,7 @@ use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::table;
 use strandline_redis::encoding::slot::slot_of;
 
+use crate::cluster::harness::Cluster;
 use crate::common::balancer::Balancer;
 use crate::common::client::Client;
 use crate::common::directory::Directory;
@@ -214,8 +215,8 @@ fn number(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).map_or(otherwise, |text| text.parse().unwrap())
 }
 
-/// Returns whether a command needs neither another numbered database nor two shards at once.
-fn suits_shards(words: &[Vec<u8>]) -> bool {
+/// Returns whether a command needs neither another numbered database nor two slots at once.
+fn suits_groups(words: &[Vec<u8>], slot_of: impl Fn(&[u8]) -> u16) -> bool {
     let args = OwnedArgs::new(words.iter().map(Vec::as_slice));
     let args = args.args();
     let command = table::find(args.at(0)).unwrap();
@@ -242,7 +243,7 @@ pub(super) fn compare_through(balancer: &Balancer, redis_port: u16, is_sharded: 
         let needs_lua = |words: &Vec<Vec<u8>>| table::find(&words[0]).unwrap().is_scripting();
         // In a cluster, this selects a named database.
         if commands == [[&b"SELECT"[..], b"x"]]
-            || is_sharded && !commands.iter().all(|words| suits_shards(words))
+            || is_sharded && !commands.iter().all(|words| suits_groups(words, slot_of))
             || !cfg!(feature = "lua") && commands.iter().any(needs_lua)
         {
             continue;
@@ -269,13 +270,39 @@ pub(super) fn compare_through(balancer: &Balancer, redis_port: u16, is_sharded: 
 fn pipelines_of_edge_cases_get_the_replies_of_redis() {
     let Some((_redis, redis_port)) = start_redis() else { return };
     let server = Node::standalone("--durability memory");
-    let mut connections = [server.port, redis_port].map(connect);
+    compare_pipelines([server.port, redis_port], 1, |_| true);
+}
+
+#[test]
+fn the_replies_stay_the_same_while_a_prefix_is_spread() {
+    let Some((_redis, redis_port)) = start_redis() else { return };
+    let cluster = Cluster::start_with(1, |_| "groups-per-node = 3");
+    let ports = [cluster.ports[0], redis_port];
+
+    // The prefix has the keys `c` and `count`.
+    for step in ["try", "relocate"] {
+        cluster.nodes[0].run(&format!("database spread default c {step}"));
+        compare_pipelines(ports, 10, |words| words != [&b"SELECT"[..], b"x"]);
+    }
+
+    ports.map(Client::connect).iter_mut().flatten().for_each(|client| client.run(&["flushall"]));
+    cluster.run(0, "gather c");
+    cluster.run(0, "spread c --trial 0");
+    let unit = |key: &[u8]| if key.starts_with(b"c") { slot_of(key) } else { 0 };
+    compare_pipelines(ports, 10, |words| suits_groups(words, unit));
+}
+
+/// Compares the server on the first port with the Redis on the second one. It generates one in
+/// `share` of the usual number of commands, and leaves out those that are not `is_wanted`.
+fn compare_pipelines(ports: [u16; 2], share: u64, is_wanted: impl Fn(&[Vec<u8>]) -> bool) {
+    let mut connections = ports.map(connect);
 
     let seed = number("STRANDLINE_SEED", 1);
     let mut generator = Generator { random: Random::new(seed), distinct: 0 };
     let mut slowest = Duration::ZERO;
-    for _ in 0..number("STRANDLINE_DIFF_COMMANDS", 20_000).div_ceil(PIPELINE_LEN as u64) {
-        let commands: Vec<_> = (0..PIPELINE_LEN).map(|_| generator.command()).collect();
+    for _ in 0..number("STRANDLINE_DIFF_COMMANDS", 20_000).div_ceil(share * PIPELINE_LEN as u64) {
+        let commands = (0..PIPELINE_LEN).map(|_| generator.command());
+        let commands: Vec<_> = commands.filter(|words| is_wanted(words)).collect();
         let began = Instant::now();
         let [ours, theirs] = connections.each_mut().map(|one| ask_all(one, &commands));
 

@@ -7,6 +7,8 @@ mod growth;
 pub(crate) mod harness;
 mod lanes;
 mod moves;
+#[cfg(feature = "lua")]
+mod prefixes;
 mod protocol;
 mod proxy;
 
