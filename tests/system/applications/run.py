@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs unmodified Redis applications against one node and against a follower of three.
+"""Runs unmodified Redis applications against one node, a follower of three, and spread prefixes.
 
 Each application has a script in this directory, which connects to REDIS_URL and exits with 0 if
 its checks pass. Applications that are not installed are skipped. `.ci/steps/applications` installs
@@ -10,6 +10,7 @@ and Celery each process N jobs on three nodes while the leader is killed three t
 are the defaults, unless --patient 1 raises timeouts and retries for an overloaded machine.
 """
 
+import concurrent.futures
 import contextlib
 import json
 import os
@@ -38,6 +39,8 @@ APPLICATIONS = {
     "bullmq": ("bullmq_jobs.js", ["node", "-e", "require.resolve('bullmq')"]),
     "sidekiq": ("sidekiq_jobs.rb", ["ruby", "-e", "gem 'sidekiq', '~> 6.0'"]),
 }
+# The arguments of `cluster spread`. Django puts its version before each key.
+PREFIXES = [["sess:"], [":1:", "--split"], ["celery-task-meta-"], ["bull:", "--until", ":"]]
 
 
 def is_installed(name):
@@ -72,13 +75,22 @@ def process_group(command, limit_s, **options):
         process.wait()
 
 
-def run_application(name, topology, server):
-    """Runs one script against an emptied server. Prints its output if it fails."""
-    script, (interpreter, *_) = APPLICATIONS[name]
+def empty(server):
     with contextlib.closing(server.connect()) as client:
         replies = client.ask_all([("FLUSHALL",), ("SCRIPT", "FLUSH")])
     if replies != ["OK", "OK"]:
         raise harness.CannotRun(f"could not empty the server: {replies}")
+
+
+def run_application(name, topology, server):
+    """Runs one script against an emptied server."""
+    empty(server)
+    return run_script(name, topology, server)
+
+
+def run_script(name, topology, server):
+    """Returns whether the script of an application passes. Prints its output if it fails."""
+    script, (interpreter, *_) = APPLICATIONS[name]
     environment = os.environ | {"REDIS_URL": url_of(server)}
     with tempfile.TemporaryFile() as output:
         with process_group([interpreter, script], SCRIPT_MAX_S, env=environment,
@@ -102,6 +114,74 @@ def three_nodes(binary, directory, flags=()):
         cluster.stop()
 
 
+def administer(binary, server, *words):
+    """Runs `strandline cluster ...` through a node, and returns its output as JSON."""
+    command = [binary, "cluster", *words, "--json", "--node", f"127.0.0.1:{server.port}"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=SCRIPT_MAX_S, check=False)
+    if not done.stdout:
+        raise harness.CannotRun(f"cluster {' '.join(words)}: {done.stderr}")
+    return json.loads(done.stdout)
+
+
+def report(what, is_good, details):
+    print(f"{what}: {'ok' if is_good else f'FAILED: {details}'}", flush=True)
+    return is_good
+
+
+def trial_stops_rq(binary, server):
+    """RQ combines all its keys in transactions, which the trial must show without disturbing it."""
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        trial = pool.submit(administer, binary, server, "spread", "rq:")
+        harness.wait_for("the trial of rq: has begun", lambda: any(
+            one["prefix"] == "rq:" and one["is_known_everywhere"]
+            for one in administer(binary, server, "status")["prefixes"]))
+        has_run = run_script("rq", "a prefix on trial", server)
+        verdict = trial.result()
+    is_shown = not verdict["spread"] and "MULTI" in verdict["example"]
+    return report("the trial of rq: shows a transaction", is_shown, verdict) and has_run
+
+
+def queues_get_different_leaders(binary, server):
+    """Each queue stays whole, and two of a few queues are led by different nodes."""
+    empty(server)
+    with contextlib.closing(server.connect()) as client:
+        replies = [client.ask("MSET", f"bull:queue{n}:id", 1, f"bull:queue{n}:meta", 1) for n in range(12)]
+
+    def leaders():
+        status = administer(binary, server, "status")
+        shares = next(one["groups"] for one in status["prefixes"] if one["prefix"] == "bull:")
+        used = {share["group"] for share in shares if share["keys"]}
+        return {group["leader"] for group in status["groups"] if group["id"] in used} - {None}
+
+    harness.wait_for("two queues have different leaders", lambda: len(leaders()) > 1)
+    return report("queues with different leaders", set(replies) == {"OK"}, replies)
+
+
+def run_with_spread_prefixes(binary, cluster, names):
+    """Grows the cluster in place, and runs the applications on the new node's client port."""
+    first = cluster.servers[1]
+    for words in PREFIXES:
+        verdict = administer(binary, first, "spread", *words, "--trial", "0")
+        if not verdict["spread"]:
+            return [report(f"spread {words[0]}", False, verdict)]
+
+    server = cluster.servers[4] = cluster.server(4)
+    server.start()
+    cluster.wait_for(4)
+    administer(binary, first, "status", "--wait")
+
+    # Django empties the database. The others share it, which saves time.
+    topology = "spread prefixes"
+    empty(server)
+    others = [name for name in names if name not in ("django", "rq")]
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        runs = [pool.submit(run_script, name, topology, server) for name in others]
+        runs += [pool.submit(trial_stops_rq, binary, server)] if "rq" in names else []
+        results = [run.result() for run in runs]
+    results += [run_application("django", topology, server)] if "django" in names else []
+    return [*results, queues_get_different_leaders(binary, server)]
+
+
 def run_applications(parsed, directory):
     names = parsed.only.split(",")
     if unknown := set(names) - set(APPLICATIONS):
@@ -122,6 +202,7 @@ def run_applications(parsed, directory):
             leader = cluster.leader()
             follower = next(node for node in cluster.nodes if node != leader)
             results.append(run_application(name, "a follower", cluster.servers[follower]))
+        results += run_with_spread_prefixes(parsed.binary, cluster, names)
     return {"good": all(results), "passed": results.count(True), "failed": results.count(False)}
 
 
