@@ -94,6 +94,12 @@ impl<'a> Execution<'a> {
             }
         };
 
+        // No lane has seen this request, and the operator must learn that a client has one.
+        if let Shape::Ready(reply) = &shape
+            && reply.starts_with(b"-CROSSSLOT")
+        {
+            self.cluster.core.stats.count_error(&String::from_utf8_lossy(&reply[1..]));
+        }
         merger.expect(shape);
     }
 

@@ -382,7 +382,11 @@ impl Proxy {
         if transaction.has_failed() {
             return Plan::Unwatch(encode_error(ABORTED));
         }
-        if watched.is_some_and(|watched| watched.version != scope.division.version()) {
+
+        // Other rules may give the watched keys other slots, so a conflict can be an illusion.
+        let outdated = watched.filter(|watched| watched.version != scope.division.version());
+        if outdated.is_some_and(|watched| watched.slots.and(transaction.slots(scope).0).are_several)
+        {
             self.forwarder.break_watch();
         }
 

@@ -151,7 +151,7 @@ def queues_get_different_leaders(binary, server):
         status = administer(binary, server, "status")
         shares = next(one["groups"] for one in status["prefixes"] if one["prefix"] == "bull:")
         used = {share["group"] for share in shares if share["keys"]}
-        return {group["leader"] for group in status["groups"] if group["id"] in used} - {None}
+        return {group["leader_id"] for group in status["groups"] if group["id"] in used} - {None}
 
     harness.wait_for("two queues have different leaders", lambda: len(leaders()) > 1)
     return report("queues with different leaders", set(replies) == {"OK"}, replies)

@@ -142,7 +142,12 @@ fn keep_writing(ports: &[u16], must_stop: &AtomicBool) -> usize {
             (&format!("strlen {key}"), &len),
             (&format!("mget rounds {key}"), &format!("{} x", count + 1)),
         ]);
-        client.run(&["multi", &format!("publish news {count}"), "exec"]);
+        // Only the message of a transaction can be in the log.
+        let publish = format!("publish news {count}");
+        match count % 3 {
+            0 => client.run(&["multi", &publish, "exec"]),
+            _ => client.run(&[&publish]),
+        }
         count += 1;
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -286,6 +291,9 @@ fn the_trial_finds_what_would_break(site: &Site) {
 
 fn what_would_break_is_refused(client: &mut Client) {
     client.run(&["flushall", "rpush h:list 1 2", "set s:x 1", "set h:x 1"]);
+    client.check(&[("config resetstat", "OK"), (CONFLICTS[0][0], SPREAD_ERROR)]);
+    assert_has(client.ask("info errorstats"), "errorstat_CROSSSLOT:count=1");
+
     for lines in CONFLICTS {
         let replies: Vec<_> = lines.iter().map(|line| client.ask(line)).collect();
         assert_has(replies.join(" "), &SPREAD_ERROR[1..]);
@@ -361,6 +369,13 @@ fn split_requests_use_several_groups(client: &mut Client) {
     client.check(&[("exec", "-CROSSSLOT the keys with the prefix 'c:'")]);
 }
 
+fn another_trial_breaks_no_watch(site: &Site, port: u16) {
+    let mut client = connect(port, &["watch h:watched"]);
+    site.cluster.nodes[0].run("database spread default t: try");
+    site.cluster.run(0, "gather t:");
+    assert_eq!(client.transact(&["incr h:watched"]), "1");
+}
+
 fn users_and_settings_stay_current(site: &Site, away: usize) {
     let cluster = &site.cluster;
     let [mut near, mut far] = [(away + 1) % NODES, away].map(|index| cluster.client(index));
@@ -417,6 +432,7 @@ fn commands_work_on_every_node_while_a_prefix_is_apart() {
         functions_reach_all_groups(client, &name);
     }
 
+    another_trial_breaks_no_watch(&site, site.cluster.ports[near]);
     users_and_settings_stay_current(&site, away);
     a_failover_is_only_a_pause(&mut site, away);
 }

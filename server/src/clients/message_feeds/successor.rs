@@ -57,12 +57,15 @@ fn candidates(core: &Core, own: NodeId, plan: &GroupPlan, feed: (GroupId, NodeId
     let mut nodes: Vec<_> = with_data.map(|placement| placement.node()).collect();
     nodes.sort_by_key(|one| (*one != own, Some(*one) != plan.preferred_leader));
 
-    // A feed from this node's own replica does not fail with another node.
+    // A feed from this node's own replica does not fail with another node. Any other follows the
+    // leader, because a node that is being stopped gives up its groups first.
     if plan.placement_on(source).is_some() {
         let is_fit = |store: Arc<Store>| {
             store.is_serving() && will_last(&store) && store.group().is_readable(AGE_MAX)
         };
-        nodes.retain(|one| *one == own && own != source && core.store(group).is_some_and(is_fit));
+        let leader = || core.routing().leader(group);
+        let best = core.store(group).is_some_and(is_fit).then_some(own).or_else(leader);
+        nodes.retain(|one| source != own && *one != source && Some(*one) == best);
     }
     nodes
 }
@@ -78,7 +81,7 @@ pub(super) fn take_subscribers(core: &Core, group: GroupId) {
     }
 }
 
-/// Waits until the map takes the replica of `group` away from `source`, or this node has got one.
+/// Waits until the map takes the replica of `group` away from `source`, or there is a better one.
 /// Then it opens a feed on another replica, stores it in `successor` and has its mark logged.
 pub(super) async fn prepare(
     core: Weak<Core>,
