@@ -80,7 +80,7 @@ pub use message::codec::{decode, decode_shared, encode};
 pub use message::{Body, Envelope, FileOffer, Message, SnapshotBody, VoteKind};
 pub use options::{LeaseOptions, Options};
 pub use replica::RaftReplica;
-pub use replica::found::{found_group, replication_state_len};
+pub use replica::found::{found_group, replication_state_len, restored_directory};
 pub use replica::open::{SetAside, identity, set_aside};
 pub use snapshot::staging::{Staging, Wrote};
 

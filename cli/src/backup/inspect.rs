@@ -125,7 +125,10 @@ fn problems_of_store(results: &[(Archive, Verified)]) -> Result<Vec<String>> {
         results.iter().any(|(archive, verified)| archive.group() == group && verified.backups > 0)
     };
     let url = archives[0].store_url();
-    let missing = layout.groups().map(|(group, _)| group).filter(|group| !has_backup(*group));
+
+    // A new group needs none until it has slots.
+    let needed = layout.groups().filter(|(group, database)| !database.groups[&group.0].is_empty());
+    let missing = needed.map(|(group, _)| group).filter(|group| !has_backup(*group));
     let missing = missing.map(|group| {
         format!("{url} has no backup of group {group}; all nodes must share the target")
     });

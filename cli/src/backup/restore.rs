@@ -7,7 +7,8 @@ use clap::Args;
 use serde_json::json;
 use strandline_backup::format_time;
 use strandline_node::backup::{Point, Restored};
-use strandline_server::backup::restore::{self, Outcome};
+use strandline_replication::cluster::joining::Part;
+use strandline_server::backup::restore::{self, Kept, Outcome};
 use strandline_server::config::quoted;
 
 use super::{TargetArgs, with_progress};
@@ -31,6 +32,19 @@ pub(crate) struct RestoreArgs {
     source: SourceArgs,
     /// The new data directory.
     dir: PathBuf,
+    /// Keep only a share of the groups, such as 2/3 for the second of three nodes. Restore every
+    /// part with the same --at.
+    #[arg(long, value_name = "NUMBER/COUNT", value_parser = parse_part)]
+    part: Option<Kept>,
+}
+
+fn parse_part(text: &str) -> std::result::Result<Kept, &'static str> {
+    let parse = |(number, count): (&str, &str)| number.parse::<u16>().ok().zip(count.parse().ok());
+    match text.split_once('/').and_then(parse) {
+        Some((1, 1)) => Ok(Kept::All),
+        Some((number, count)) if (1..=count).contains(&number) => Ok(Kept::Part { number, count }),
+        _ => Err("name one of the parts, such as 1/3, 2/3 or 3/3"),
+    }
 }
 
 /// Restore into a temporary directory and compare the digest.
@@ -44,10 +58,19 @@ pub(crate) struct DrillArgs {
 }
 
 pub(super) fn run(args: &RestoreArgs) -> Result<bool> {
-    let (outcome, seconds) = restore_into(&args.source, &args.dir)?;
+    let (outcome, seconds) = restore_into(&args.source, &args.dir, args.part.unwrap_or(Kept::All))?;
     if print(&args.source, &outcome, seconds) {
         let serve = format!("strandline serve --dir {}", quoted(&args.dir));
         let Some(layout) = &outcome.layout else { return Ok(true) };
+        if let Some(Part { state, number, count }) = layout.share.as_ref().map(|share| share.part) {
+            outln!(
+                "this is part {number}/{count} of the state {state:08x}; when all parts are \
+                 restored, start their nodes with the same list:\n  {serve} --join \
+                 HOST:PORT,HOST:PORT,HOST:PORT"
+            );
+            return Ok(true);
+        }
+
         if layout.is_single() {
             outln!("to run it as a single server:\n  {serve}");
         }
@@ -61,7 +84,7 @@ pub(super) fn run(args: &RestoreArgs) -> Result<bool> {
 
 pub(super) fn drill(args: &DrillArgs) -> Result<bool> {
     let dir = temp_dir(args.temp_dir.as_deref(), "drill")?;
-    let (outcome, seconds) = restore_into(&args.source, dir.path())?;
+    let (outcome, seconds) = restore_into(&args.source, dir.path(), Kept::Nothing)?;
     drop(dir);
     if print(&args.source, &outcome, seconds) {
         outln!("the drill passed in {seconds:.1} s: all checksums and digests match");
@@ -69,10 +92,10 @@ pub(super) fn drill(args: &DrillArgs) -> Result<bool> {
     Ok(true)
 }
 
-fn restore_into(args: &SourceArgs, dir: &Path) -> Result<(Outcome, f64)> {
+fn restore_into(args: &SourceArgs, dir: &Path, kept: Kept) -> Result<(Outcome, f64)> {
     let started = Instant::now();
     let outcome = with_progress("restoring", args.target.json, |progress| {
-        restore::run(&args.target.open()?.only_store()?, dir, &args.at, progress)
+        restore::run_keeping(kept, &args.target.open()?.only_store()?, dir, &args.at, progress)
     })?;
     Ok((outcome, started.elapsed().as_secs_f64()))
 }

@@ -196,6 +196,27 @@ impl Restore {
         append().map_err(|error| explain(&self.dir, error))
     }
 
+    /// Deletes the restored groups for which `is_kept` does not hold.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails.
+    pub fn retain(&self, is_kept: impl Fn(GroupId) -> bool) -> Result<()> {
+        let parent = GroupId::parent_dir(&self.dir);
+        if !self.disk.exists(&parent)? {
+            return Ok(());
+        }
+
+        let stored = self.disk.list(&parent)?.into_iter().filter_map(|name| name.parse().ok());
+        for group in stored.map(GroupId).filter(|group| !is_kept(*group)) {
+            remove_files(&*self.disk, &group.dir(&self.dir))?;
+
+            // The empty directories are harmless, and a `Disk` cannot remove them.
+            let _ = std::fs::remove_dir_all(group.dir(&self.dir));
+        }
+        Ok(self.disk.sync_dir(&parent)?)
+    }
+
     /// Makes the directory usable. A `note` is saved as [`RESTORED_FILE`], for the program that
     /// opens the directory first.
     ///

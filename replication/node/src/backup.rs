@@ -25,7 +25,7 @@ pub use strandline_backup::{
 };
 
 #[doc(hidden)]
-pub use crate::node::layout::{DatabaseLayout, Layout};
+pub use crate::node::layout::{DatabaseLayout, Layout, Share};
 
 /// How long a node waits for the leader to confirm that its state is current.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);

@@ -33,8 +33,7 @@ pub fn found_group(
     if db.applied() == Index(0) {
         return Ok(db.close().map(|()| None)?);
     }
-    // No other directory has belonged to this new group, so the id need not be random.
-    let directory = DirectoryId(group.0);
+    let directory = restored_directory(group);
     let state =
         HardState { cluster, id, directory, term: Term(RESTORED_TERM), ..HardState::default() };
     HardStateFile::create(&**disk, &group.dir(dir), state)?;
@@ -50,6 +49,12 @@ pub fn found_group(
     let inner = &saved[replication_state_len(&saved).unwrap_or(0)..];
     db.close_with_machine_state([&replicated.encode(), inner].concat())?;
     Ok(Some(directory))
+}
+
+/// Returns the id that [`found_group`] gives to the directory of `group`. No other directory has
+/// belonged to that new group, so it need not be random.
+pub fn restored_directory(group: GroupId) -> DirectoryId {
+    DirectoryId(group.0)
 }
 
 /// Returns the length of the terms and the membership at the start of a replica's saved machine

@@ -1,12 +1,19 @@
-//! Restores all groups of a store or a cluster into one directory.
+//! Restores the groups of a store or a cluster into one directory, or a part of them into each of
+//! several.
 //!
-//! The groups of a sharded database are archived independently, so their latest states are a few
+//! The groups of a divided database are archived independently, so their latest states are a few
 //! seconds apart. If a slot moved in between, it is in two groups or in none. All groups are then
 //! restored again, to the last moment that every archive covers. The cluster may have had other
 //! groups then.
 //!
 //! A move may be in progress at that moment. Its slots go to the target if that has opened them,
-//! and otherwise stay with the source. One more log entry in each group records the result.
+//! and otherwise stay with the source. One more log entry in each group records the result. The
+//! rules for prefixes are those in the log of the home, because the map only had the wanted ones.
+//!
+//! Only the logs say who owns a slot, so the restore of a part replays all groups too. It deletes
+//! each group of another part before it begins the next. The parts thus reach the same result
+//! without talking to each other, and their nodes compare a checksum of it before they found a
+//! cluster.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,15 +21,17 @@ use std::sync::Arc;
 
 use strandline_backup::{EMBEDDED, Restore, format_time};
 use strandline_disk::RealDisk;
-use strandline_engine::{Db, DbOptions, GroupId, StateMachine};
+use strandline_engine::{Db, DbOptions, GroupId, Index, StateMachine};
 use strandline_node::backup::{
-    Archive, Backup, DatabaseLayout, Error, Layout, Point, Progress, Restored, Result, replaying,
+    Archive, Backup, DatabaseLayout, Error, Layout, Point, Progress, Restored, Result, Share,
+    replaying,
 };
 use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_redis::executor::run_without_rows;
 use strandline_redis::feed::{Feed, FeedError};
-use strandline_redis::slots::{Ownership, Step};
-use strandline_replication::cluster::{NODE_REPLICAS_MAX, SlotSet};
+use strandline_redis::slots::{Ledger, Ownership, Step};
+use strandline_replication::cluster::joining::Part;
+use strandline_replication::cluster::{NODE_REPLICAS_MAX, Rule, SlotSet};
 use strandline_replication::group::round_entry;
 
 use super::PROGRAM;
@@ -30,14 +39,57 @@ use super::PROGRAM;
 /// The result of a restore.
 #[derive(Debug)]
 pub struct Outcome {
-    /// The groups that were restored.
+    /// The groups that were restored. For a part, these are its own.
     pub groups: Vec<Restored>,
     /// `None` for an embedded store.
     pub layout: Option<Layout>,
 }
 
-/// The groups that were restored to one point, and the final state of each one's machine.
-type Attempt = (Vec<Restored>, BTreeMap<u64, Arc<Shared>>);
+/// The groups that a restore leaves in its directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kept {
+    /// All groups.
+    All,
+    /// Those of one part. The groups are dealt out in the order of their ids.
+    Part {
+        /// The number of the part, from 1 to `count`.
+        number: u16,
+        /// The number of parts.
+        count: u16,
+    },
+    /// None, because this is only a drill.
+    Nothing,
+}
+
+impl Kept {
+    /// Returns the number of the part for each group of `layout`.
+    fn deal(self, layout: Option<&Layout>) -> BTreeMap<u64, u16> {
+        let mut ids: Vec<u64> =
+            layout.into_iter().flat_map(Layout::groups).map(|(id, _)| id.0).collect();
+        ids.sort_unstable();
+
+        let count = if let Kept::Part { count, .. } = self { count } else { 1 };
+        ids.into_iter().zip((1..=count).cycle()).collect()
+    }
+
+    fn includes(self, parts: &BTreeMap<u64, u16>, group: GroupId) -> bool {
+        match self {
+            Kept::All => true,
+            Kept::Part { number, .. } => parts.get(&group.0) == Some(&number),
+            Kept::Nothing => false,
+        }
+    }
+}
+
+/// The groups that were restored to one point.
+#[derive(Default)]
+struct Attempt {
+    groups: Vec<Restored>,
+    /// The final state of each one's machine.
+    states: BTreeMap<u64, Arc<Shared>>,
+    /// Why a group that [may be absent](may_be_absent) is, if any.
+    absence: Option<Error>,
+}
 
 /// Restores the archives of one store or cluster into `dir`.
 pub fn run(
@@ -46,45 +98,120 @@ pub fn run(
     point: &Point,
     progress: &Progress,
 ) -> Result<Outcome> {
+    run_keeping(Kept::All, archives, dir, point, progress)
+}
+
+/// Like [`run`], but `dir` needs room only for the groups that are `kept`, or else for the largest.
+pub fn run_keeping(
+    kept: Kept,
+    archives: &[Archive],
+    dir: &Path,
+    point: &Point,
+    progress: &Progress,
+) -> Result<Outcome> {
     let layout = Layout::at(archives, point)?;
-    let wanted = match &layout {
+    let (wanted, absence) = match &layout {
         Some(layout) => select(archives, layout, point)?,
         // This is an embedded store, or restoring the first group explains what is wrong.
-        None => archives.iter().take(1).collect(),
+        None => (archives.iter().take(1).collect(), None),
     };
+    let parts = kept.deal(layout.as_ref());
+    let is_kept = |group| kept.includes(&parts, group);
+    check_count(parts.keys().filter(|id| is_kept(GroupId(**id))).count())?;
 
     let restore = Restore::begin(Arc::new(RealDisk::open(dir, None)?), dir)?;
-    let (groups, states) = restore_groups(&restore, &wanted, layout.as_ref(), point, progress)?;
-    let Some(mut settled) = layout.clone() else {
+    let attempt = restore_groups(&restore, &wanted, &is_kept, layout.as_ref(), point, progress)?;
+    let Attempt { mut groups, states, absence: later_absence } = attempt;
+    let Some(mut layout) = layout else {
+        if matches!(kept, Kept::Part { .. }) {
+            return Err(Error::InvalidInput("an embedded store has no parts".into()));
+        }
         return restore.finish(None).map(|()| Outcome { groups, layout: None });
     };
 
-    let result = settle(&mut settled, &owners(&states));
-    if result.is_err() && *point == Point::Latest {
+    if let Err(slots) = settle(&mut layout, &owners(&states)) {
         drop(restore);
         let earliest_ms = groups.iter().map(|group| group.time_ms).min().unwrap_or(0);
-        return run(archives, dir, &Point::Time(common_time(archives, earliest_ms)?), progress);
-    }
-    result.map_err(|slots| {
-        let time = format_time(groups.iter().map(|group| group.time_ms).min().unwrap_or(0));
-        Error::NoBackup(format!(
-            "at {time} the groups do not agree on the owner of the slots {slots}, which were \
-             moving; restore a slightly earlier time with --at"
-        ))
-    })?;
-
-    let has_ledger = |group: &GroupId| states[&group.0].slots.ownership().is_some();
-    for (group, database) in settled.groups().filter(|(group, _)| has_ledger(group)) {
-        let time_ms = groups.iter().map(|group| group.time_ms).max().unwrap_or(0);
-        let step = Step::Restart(database.groups[&group.0].clone());
-        let mut entry = round_entry(time_ms);
-        run_without_rows(&step, states[&group.0].clone(), time_ms, &mut entry)?;
-        let options = DbOptions { group, ..DbOptions::default() };
-        restore.append(options, machine(group, Some(database)).0, &entry)?;
+        if *point == Point::Latest && !groups.is_empty() {
+            let point = Point::Time(common_time(archives, earliest_ms)?);
+            return run_keeping(kept, archives, dir, &point, progress);
+        }
+        return Err(absence.or(later_absence).unwrap_or_else(|| disagreement(&slots, earliest_ms)));
     }
 
-    restore.finish(Some(&settled.encode()))?;
-    Ok(Outcome { groups, layout: Some(settled) })
+    groups.retain(|one| layout.groups().any(|(id, _)| id == one.group));
+    let time_ms = groups.iter().map(|group| group.time_ms).max().unwrap_or(0);
+    if let Kept::Part { number, count } = kept {
+        let part = Part { state: checksum(&layout, &groups, &parts), number, count };
+        groups.retain(|one| one.index > Index(0));
+        let holders = groups.iter().map(|one| (one.group.0, parts[&one.group.0]));
+        layout.share = Some(Share { part, groups: holders.collect() });
+        groups.retain(|one| is_kept(one.group));
+    }
+
+    let staying: Vec<&Restored> = groups.iter().filter(|one| is_kept(one.group)).collect();
+    for one in staying.iter().filter(|one| one.index > Index(0)) {
+        restart(&restore, &layout, one.group, &states[&one.group.0], time_ms)?;
+    }
+    restore.retain(|group| staying.iter().any(|one| one.group == group))?;
+
+    restore.finish(Some(&layout.encode()))?;
+    Ok(Outcome { groups, layout: Some(layout) })
+}
+
+fn check_count(count: usize) -> Result<()> {
+    if count <= NODE_REPLICAS_MAX {
+        return Ok(());
+    }
+    Err(Error::Incompatible(format!(
+        "this directory would get {count} groups, but one node can start with at most \
+         {NODE_REPLICAS_MAX}; divide them among more nodes with `strandline restore --part`"
+    )))
+}
+
+fn disagreement(slots: &SlotSet, time_ms: u64) -> Error {
+    Error::NoBackup(format!(
+        "at {} the groups do not agree on the owner of the slots {slots}, which were moving; \
+         restore a slightly earlier time with --at",
+        format_time(time_ms)
+    ))
+}
+
+/// Returns a checksum of everything on which the parts of a restore must agree.
+fn checksum(layout: &Layout, groups: &[Restored], parts: &BTreeMap<u64, u16>) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(&layout.encode());
+    for Restored { group, index, digest, .. } in groups {
+        for number in [group.0, index.0, *digest, parts[&group.0].into()] {
+            hasher.update(&number.to_le_bytes());
+        }
+    }
+    hasher.finalize()
+}
+
+/// Makes a group forget the moves and the map's versions of the old cluster, and keep the slots
+/// that it has in `layout`.
+fn restart(
+    restore: &Restore,
+    layout: &Layout,
+    group: GroupId,
+    state: &Arc<Shared>,
+    time_ms: u64,
+) -> Result<()> {
+    // A home remembers those even after its last rule has been removed.
+    let has_history = *state.published.ledger() != Ledger::of_home();
+    let Some(database) = database_of(layout, group).filter(|_| has_history) else { return Ok(()) };
+
+    let step = Step::Restart(database.groups[&group.0].clone());
+    let mut entry = round_entry(time_ms);
+    run_without_rows(&step, state.clone(), time_ms, &mut entry)?;
+
+    let options = DbOptions { group, ..DbOptions::default() };
+    restore.append(options, machine(group, Some(database)).0, &entry)
+}
+
+fn database_of(layout: &Layout, group: GroupId) -> Option<&DatabaseLayout> {
+    layout.groups().find(|(id, _)| *id == group).map(|(_, database)| database)
 }
 
 /// Returns the last time up to `time_ms` until which all groups that existed then are archived. The
@@ -95,7 +222,7 @@ fn common_time(archives: &[Archive], mut time_ms: u64) -> Result<u64> {
         let Some(layout) = Layout::at(archives, &point)? else { return Ok(time_ms) };
 
         let mut covered_ms = time_ms;
-        for archive in select(archives, &layout, &point)? {
+        for archive in select(archives, &layout, &point)?.0 {
             let catalog = archive.catalog()?;
             let until_ms = catalog.latest().map(|backup| catalog.archived_until(backup).1);
             covered_ms = covered_ms.min(until_ms.unwrap_or(u64::MAX));
@@ -127,27 +254,41 @@ pub fn open_feeds(
     database.groups.iter().map(open).collect()
 }
 
-/// Returns the archives of the layout's groups. The archives of removed groups are left out.
-fn select<'a>(archives: &'a [Archive], layout: &Layout, point: &Point) -> Result<Vec<&'a Archive>> {
-    let count = layout.groups().count();
-    if count > 1 && matches!(point, Point::Index(_) | Point::Backup(_)) {
+/// Whether a restore goes on without a group whose archive does not cover the point. That happens
+/// around the creation and the removal of a group, and does no harm if the others have all slots.
+fn may_be_absent(group: GroupId, database: &DatabaseLayout) -> bool {
+    database.groups[&group.0].is_empty() || database.home().is_some_and(|home| home != group.0)
+}
+
+/// Returns the archives of the layout's groups, and the error for one that may be absent and is.
+/// The archives of removed groups are left out.
+fn select<'a>(
+    archives: &'a [Archive],
+    layout: &Layout,
+    point: &Point,
+) -> Result<(Vec<&'a Archive>, Option<Error>)> {
+    if layout.groups().count() > 1 && matches!(point, Point::Index(_) | Point::Backup(_)) {
         let reason = "each group of this cluster has its own indexes and backups; name a time";
         return Err(Error::InvalidInput(reason.into()));
-    } else if count > NODE_REPLICAS_MAX {
-        return Err(Error::Incompatible(format!(
-            "the cluster had {count} groups, but one node can start with at most {NODE_REPLICAS_MAX}"
-        )));
     }
-    let find = |(group, _): (GroupId, _)| {
-        archives.iter().find(|archive| archive.group() == group).ok_or_else(|| {
-            Error::NoBackup(format!(
-                "{} has no backup of group {group}; if the group was new, restore an earlier time \
-                 with --at, and if the target is a directory, all nodes must share it",
-                archives[0].store_url()
-            ))
-        })
+
+    let missing = |group| {
+        Error::NoBackup(format!(
+            "{} has no backup of group {group}; if the group was new, restore an earlier time with \
+             --at, and if the target is a directory, all nodes must share it",
+            archives[0].store_url()
+        ))
     };
-    layout.groups().map(find).collect()
+    let mut found = Vec::new();
+    let mut absence = None;
+    for (group, database) in layout.groups() {
+        match archives.iter().find(|archive| archive.group() == group) {
+            Some(archive) => found.push(archive),
+            None if may_be_absent(group, database) => absence = Some(missing(group)),
+            None => return Err(missing(group)),
+        }
+    }
+    Ok((found, absence))
 }
 
 fn machine(
@@ -165,62 +306,121 @@ fn machine(
 fn restore_groups(
     restore: &Restore,
     archives: &[&Archive],
+    is_kept: &dyn Fn(GroupId) -> bool,
     layout: Option<&Layout>,
     point: &Point,
     progress: &Progress,
 ) -> Result<Attempt> {
-    let (mut groups, mut states) = Attempt::default();
-    for archive in archives {
+    // The groups that are not kept come first, while the disk is still empty.
+    let mut ordered = archives.to_vec();
+    ordered.sort_by_key(|archive| is_kept(archive.group()));
+
+    let mut attempt = Attempt::default();
+    for archive in ordered {
         let group = archive.group();
-        let found = layout.into_iter().flat_map(Layout::groups).find(|(id, _)| *id == group);
-        let (machine, shared) = machine(group, found.map(|(_, database)| database));
+        let database = layout.and_then(|layout| database_of(layout, group));
+        let (machine, shared) = machine(group, database);
         let machine = |backup: &Backup| match backup.program() {
             EMBEDDED => Ok(None),
             PROGRAM => Ok(Some(machine)),
             _ => Err(backup.of_another_program(PROGRAM)),
         };
-        groups.push(restore.group(archive, point, DbOptions::default(), machine, progress)?);
-        states.insert(group.0, shared);
+
+        match restore.group(archive, point, DbOptions::default(), machine, progress) {
+            Ok(restored) => {
+                attempt.groups.push(restored);
+                attempt.states.insert(group.0, shared);
+            }
+            Err(error @ Error::NoBackup(_))
+                if database.is_some_and(|database| may_be_absent(group, database)) =>
+            {
+                attempt.absence = Some(error);
+            }
+            Err(error) => return Err(error),
+        }
+        restore.retain(|other| is_kept(other) && attempt.states.contains_key(&other.0))?;
     }
-    Ok((groups, states))
+
+    let position = |group| archives.iter().position(|archive| archive.group() == group);
+    attempt.groups.sort_by_key(|restored| position(restored.group));
+    Ok(attempt)
 }
 
-/// Returns the slots of each group.
-fn owners(states: &BTreeMap<u64, Arc<Shared>>) -> BTreeMap<u64, Arc<Ownership>> {
+/// The slots and the rules of each group that was restored.
+type Owners = BTreeMap<u64, Arc<Ownership>>;
+
+fn owners(states: &BTreeMap<u64, Arc<Shared>>) -> Owners {
     states.iter().map(|(id, shared)| (*id, shared.slots.owned())).collect()
 }
 
-/// Gives each slot to the group that has it open, or else to the one that has sealed it. Fails with
-/// the slots for which there is not exactly one such group, and then leaves `layout` unchanged.
-fn settle(
-    layout: &mut Layout,
-    owners: &BTreeMap<u64, Arc<Ownership>>,
+/// Gives the databases of `layout` the slots and the rules that the logs have. Fails with the slots
+/// on which those disagree.
+fn settle(layout: &mut Layout, owners: &Owners) -> std::result::Result<(), SlotSet> {
+    layout.databases.values_mut().try_for_each(|database| {
+        settle_slots(database, owners)?;
+        settle_rules(database, owners)
+    })
+}
+
+/// Gives each slot to the group that has it open, or else to the one that has sealed it. There must
+/// be exactly one such group.
+fn settle_slots(
+    database: &mut DatabaseLayout,
+    owners: &Owners,
 ) -> std::result::Result<(), SlotSet> {
     let union = |sets: &mut dyn Iterator<Item = &SlotSet>| {
         SlotSet::from_ranges(sets.flat_map(SlotSet::ranges))
     };
-    let mut databases = layout.databases.clone();
-    for database in databases.values_mut() {
-        let assigned = union(&mut database.groups.values());
-        let open = union(&mut database.groups.keys().map(|id| &owners[id].open));
-        let mut taken = SlotSet::default();
-        for (id, slots) in &mut database.groups {
-            *slots = owners[id].open.union(&owners[id].sealed.difference(&open));
-            if !slots.is_disjoint(&taken) {
-                return Err(slots.intersection(&taken));
-            }
-            taken = taken.union(slots);
+    let assigned = union(&mut database.groups.values());
+    let is_complete = database.groups.keys().all(|id| owners.contains_key(id));
+    database.groups.retain(|id, _| owners.contains_key(id));
+
+    // A group that is absent may have opened any sealed slot.
+    let open = union(&mut database.groups.keys().map(|id| &owners[id].open));
+    let maybe_open = if is_complete { open } else { SlotSet::all() };
+
+    let mut taken = SlotSet::default();
+    for (id, slots) in &mut database.groups {
+        *slots = owners[id].open.union(&owners[id].sealed.difference(&maybe_open));
+        if !slots.is_disjoint(&taken) {
+            return Err(slots.intersection(&taken));
         }
-        if !assigned.is_subset(&taken) {
-            return Err(assigned.difference(&taken));
+        taken = taken.union(slots);
+    }
+    if assigned.is_subset(&taken) { Ok(()) } else { Err(assigned.difference(&taken)) }
+}
+
+/// Takes the rules from the home. Another group may have only slots of a block that is apart, and
+/// under the same rule. If none is apart, the home is the only group that stays.
+fn settle_rules(
+    database: &mut DatabaseLayout,
+    owners: &Owners,
+) -> std::result::Result<(), SlotSet> {
+    let Some(home) = database.home() else { return Ok(()) };
+    let rules_of = |id: u64| owners[&id].rules.iter().flatten().map(|(rule, _)| rule);
+    let is_agreed =
+        |rule: &&Rule| rules_of(home).any(|own| own.stage.is_apart() && own.places_like(rule));
+
+    for (id, slots) in database.groups.iter().filter(|(id, _)| **id != home) {
+        let agreed = rules_of(*id).filter(is_agreed);
+        let disputed = agreed.fold(slots.clone(), |left, rule| left.difference(&rule.slots()));
+        if !disputed.is_empty() {
+            return Err(disputed);
         }
     }
-    layout.databases = databases;
+
+    database.rules = rules_of(home).map(|rule| Rule { version: 0, ..rule.clone() }).collect();
+    if !database.is_spread() {
+        database.groups.retain(|id, _| *id == home);
+    }
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use strandline_redis::slots::Placement;
+    use strandline_replication::cluster::RuleStage;
+
     use super::*;
 
     #[test]
@@ -231,7 +431,7 @@ mod tests {
             let groups = [(1, set(&[1, 2])), (2, set(&[3]))].into();
             let database = DatabaseLayout { is_sharded: true, groups, ..Default::default() };
             let databases = [("default".to_owned(), database)].into();
-            let mut layout = Layout { cluster: None, databases, last_group: 2, users: Vec::new() };
+            let mut layout = Layout { databases, ..Layout::standalone() };
             let owner = |id, open, sealed| {
                 let ownership = Ownership {
                     group: GroupId(id),
@@ -250,5 +450,43 @@ mod tests {
         assert_eq!(settled([&[1], &[]], &[2, 3]), Ok(set(&[1])));
         assert_eq!(settled([&[1], &[]], &[3]), Err(set(&[2])));
         assert_eq!(settled([&[1, 2], &[]], &[2, 3]), Err(set(&[2])));
+    }
+
+    #[test]
+    fn the_log_of_the_home_decides_the_rules_and_the_groups() {
+        use RuleStage::{Apart, Together};
+
+        let rule = |prefix: &str, stage| Rule { stage, ..Rule::new(prefix.as_bytes(), b"", 1) };
+        let owner = |id, open: &SlotSet, sealed: &SlotSet, rule| {
+            let rules = Some(vec![(rule, Placement::Block)]);
+            let group = GroupId(id);
+            (id, Arc::new(Ownership { group, open: open.clone(), sealed: sealed.clone(), rules }))
+        };
+        let none = SlotSet::default();
+        let block = rule("s:", Apart).slots();
+        let rest = block.complement();
+
+        // Returns the number of groups, and whether the database is spread.
+        let settled = |owners: Vec<_>| {
+            let groups = [(1, rest.clone()), (2, block.clone())].into();
+            let database = DatabaseLayout { groups, ..Default::default() };
+            let databases = [("default".to_owned(), database)].into();
+            let mut layout = Layout { databases, ..Layout::standalone() };
+            settle(&mut layout, &owners.into_iter().collect()).ok()?;
+            Some((layout.groups().count(), layout.databases["default"].is_spread()))
+        };
+        let home = |stage| owner(1, &rest, &none, rule("s:", stage));
+        let full_home = |stage| owner(1, &SlotSet::all(), &none, rule("s:", stage));
+        let other = |prefix, open| owner(2, open, &none, rule(prefix, Apart));
+
+        assert_eq!(settled(vec![home(Apart), other("s:", &block)]), Some((2, true)));
+        assert_eq!(settled(vec![home(Apart), other("t:", &block)]), None);
+        assert_eq!(settled(vec![home(Together), other("s:", &block)]), None);
+        assert_eq!(settled(vec![full_home(Together), other("s:", &none)]), Some((1, false)));
+
+        // The second group has no backup.
+        assert_eq!(settled(vec![full_home(Apart)]), Some((1, true)));
+        assert_eq!(settled(vec![home(Apart)]), None);
+        assert_eq!(settled(vec![owner(1, &rest, &block, rule("s:", Apart))]), None);
     }
 }

@@ -4,28 +4,31 @@
 //! |---|---|
 //! | nothing | founds or joins a cluster |
 //! | a standalone store or a restored backup | founds a cluster with that data, and joins none |
+//! | a part of a restored backup | founds a cluster together with the other parts |
 //! | replicas, but no readable map | joins the cluster of those replicas, and founds none |
 //!
 //! A founder with data becomes the only member of each of its groups, and the other founders receive
 //! snapshots. Each step can be repeated after a crash, because the directory stays marked as
 //! restored until the map is saved.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use strandline_backup::RESTORED_FILE;
 use strandline_disk::{Disk, Lock, RealDisk, SyncMethod, replace_file};
 use strandline_engine::{Db, with_reserve};
+use strandline_replication::cluster::joining::Part;
 use strandline_replication::cluster::{
     ClusterMap, ControlConfig, Controller, DEFAULT_DATABASE, Database, DirectoryId, GroupPlan,
     MAP_LOCK_FILE, MapChange, Placement, Rules,
 };
-use strandline_replication::{ReplicaId, found_group, stored_replica};
+use strandline_replication::{ReplicaId, found_group, restored_directory, stored_replica};
 
 use super::waiting::Outcome;
 use crate::clock::Randomness;
 use crate::group::network::control::{CONTROL_TICK, FENCED_FILE};
-use crate::node::layout::Layout;
+use crate::node::layout::{Layout, Share};
 use crate::options::LocalData;
 use crate::{ClusterId, Error, GroupId, NodeId, Result};
 
@@ -45,6 +48,7 @@ pub(super) struct Directory {
 pub(super) struct Contents {
     pub(super) id: DirectoryId,
     pub(super) has_data: bool,
+    pub(super) part: Option<Part>,
     /// The member whose replicas it has.
     pub(super) former: Option<(ClusterId, NodeId)>,
     lock: Box<dyn Lock>,
@@ -86,17 +90,19 @@ impl Directory {
     /// name it in a first map.
     pub(super) fn examine(&self, has_local_data: bool, may_be_founder: bool) -> Result<Contents> {
         let lock = self.disk.lock(&self.path.join(MAP_LOCK_FILE)).map_err(storage)?;
-        let has_data = has_local_data || Layout::of_restored(&self.path)?.is_some();
+        let layout = Layout::of_restored(&self.path)?;
+        let has_data = has_local_data || layout.is_some();
+        let part = layout.and_then(|layout| layout.share).map(|share| share.part);
         let former = if has_data { None } else { self.former_member()? };
 
         let path = self.path.join(ID_FILE);
         let saved = std::fs::read_to_string(&path).ok();
         let saved = saved.and_then(|text| u64::from_str_radix(text.trim(), 16).ok());
         let id = DirectoryId(saved.unwrap_or_else(|| Randomness::new().draw()));
-        if saved.is_none() && may_be_founder && !has_data {
+        if saved.is_none() && may_be_founder && (!has_data || part.is_some()) {
             replace_file(&*self.disk, &path, format!("{id}\n").as_bytes()).map_err(storage)?;
         }
-        Ok(Contents { id, has_data, former, lock })
+        Ok(Contents { id, has_data, part, former, lock })
     }
 
     fn former_member(&self) -> Result<Option<(ClusterId, NodeId)>> {
@@ -122,10 +128,14 @@ impl Directory {
         local: Option<&LocalData>,
     ) -> Result<Controller> {
         let (own, map, verb) = match outcome {
-            Outcome::Founded(own, map) if contents.has_data => {
-                (own, self.bring_data(map, own, local)?, "founded")
+            Outcome::Founded(own, map, holders) if contents.has_data => {
+                (own, self.bring_data(map, own, &holders, local)?, "founded")
             }
-            Outcome::Founded(own, map) => (own, map, "founded"),
+            Outcome::Founded(own, map, _) => (own, map, "founded"),
+            Outcome::Admitted(own, map) if contents.part.is_some() => {
+                self.bring_part(&map, own)?;
+                (own, map, "joined")
+            }
             Outcome::Admitted(own, map) => (own, map, "joined"),
         };
 
@@ -151,27 +161,46 @@ impl Directory {
         Ok(())
     }
 
-    /// Replaces the empty groups of a first map by those that the directory holds.
+    fn layout(&self) -> Result<Layout> {
+        Layout::of_restored(&self.path)?.ok_or_else(|| {
+            let reason = "its data has disappeared while the node was waiting".into();
+            Error::WrongDirectory { dir: self.path.clone(), reason }
+        })
+    }
+
+    /// Makes the groups of this directory's part the replicas that the first map has placed here.
+    fn bring_part(&self, map: &ClusterMap, own: NodeId) -> Result<()> {
+        for group in self.layout()?.share.iter().flat_map(Share::own_groups) {
+            let replica = ReplicaId::new(own, 0);
+            let directory = found_group(&self.disk, &self.path, group, map.cluster.0, replica)?;
+            if directory != Some(restored_directory(group)) {
+                let reason = format!("it has lost group {group}; restore all parts again");
+                return Err(Error::WrongDirectory { dir: self.path.clone(), reason });
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the empty groups of a first map by those that the directory holds, and those that
+    /// the `holders` of the other parts do.
     fn bring_data(
         &self,
         mut map: ClusterMap,
         own: NodeId,
+        holders: &BTreeMap<u16, NodeId>,
         local: Option<&LocalData>,
     ) -> Result<ClusterMap> {
         if let Some(local) = local {
             local.0(&self.path)?;
         }
-        let layout = Layout::of_restored(&self.path)?.ok_or_else(|| {
-            let reason = "its data has disappeared while the node was waiting".into();
-            Error::WrongDirectory { dir: self.path.clone(), reason }
-        })?;
+        let layout = self.layout()?;
+        let parts = layout.share.map(|share| share.groups).unwrap_or_default();
 
         map.last_group = layout.last_group;
         map.users = layout.users;
         map.groups.clear();
         map.databases.clear();
 
-        let replica = ReplicaId::new(own, 0);
         for (name, restored) in layout.databases {
             let is_divided = restored.is_sharded || restored.is_spread();
             let home = restored.home();
@@ -184,13 +213,19 @@ impl Directory {
             };
             for (id, initial_slots) in restored.groups {
                 let group = GroupId(id);
-                let directory = found_group(&self.disk, &self.path, group, map.cluster.0, replica)?;
+                let node = parts.get(&id).and_then(|part| holders.get(part)).map_or(own, |id| *id);
+                let replica = ReplicaId::new(node, 0);
+                let directory = if node == own {
+                    found_group(&self.disk, &self.path, group, map.cluster.0, replica)?
+                } else {
+                    Some(restored_directory(group))
+                };
                 database.slots.assign(&initial_slots, group);
 
                 let plan = GroupPlan {
                     database: name.clone(),
                     initial_slots,
-                    preferred_leader: (home != Some(id)).then_some(own),
+                    preferred_leader: (home != Some(id)).then_some(node),
                     ..GroupPlan::new(vec![Placement { replica, is_witness: false, directory }])
                 };
                 map.groups.insert(group, plan.with_mode(map.default_mode));
@@ -201,8 +236,8 @@ impl Directory {
     }
 }
 
-/// Gives the other founders their replicas of an unsharded default database. The planner places
-/// all other replicas.
+/// Gives the other founders their replicas of a default database that is one group. The planner
+/// places all other replicas.
 fn add_other_founders(mut map: ClusterMap, own: NodeId) -> Result<ClusterMap> {
     assert!(map.databases.contains_key(DEFAULT_DATABASE), "every layout has the default database");
 

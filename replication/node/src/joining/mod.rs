@@ -92,6 +92,7 @@ impl Joining {
         let applicant = Applicant {
             settings: options.settings,
             has_data: contents.has_data,
+            part: contents.part,
             replaces: contents.former,
             slots: options.slots.clone(),
             reason: String::new(),

@@ -3,6 +3,7 @@
 //! One task makes all outgoing calls and all decisions, so the node cannot end up in two clusters.
 //! The tasks that answer calls only leave notes for it.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
@@ -44,7 +45,8 @@ const NO_LIST: &str = "it waits for CLUSTER MEET or for its slots";
 /// The way in which a node gets its first map.
 #[derive(Debug)]
 pub(super) enum Outcome {
-    Founded(NodeId, ClusterMap),
+    /// The last field has the other founders that hold parts of a restore, by the part's number.
+    Founded(NodeId, ClusterMap, BTreeMap<u16, NodeId>),
     Admitted(NodeId, ClusterMap),
 }
 
@@ -240,7 +242,7 @@ impl Waiting {
         match decision {
             Decision::Join(members) => self.join(&members).await,
             Decision::Found(founders) if may_found => {
-                self.found(&founders).map_err(Setback::Refused)
+                self.found(&founders, &replies).map_err(Setback::Refused)
             }
             Decision::Found(_) => Err(Setback::Busy("it is about to found the cluster".into())),
             Decision::Wait(_) if trigger == Trigger::Round && self.is_idle(&replies) => {
@@ -330,16 +332,21 @@ impl Waiting {
         Err(setback)
     }
 
-    fn found(&self, founders: &[NodeEntry]) -> Result<Outcome, String> {
+    fn found(&self, founders: &[NodeEntry], replies: &Replies) -> Result<Outcome, String> {
         let own = self.caller.entry();
         let position = founders.iter().position(|founder| {
             founder.directory == own.directory && founder.peer_address == own.peer_address
         });
         let own = NodeId(1 + position.expect("this node is a founder") as u64);
 
+        let holders = (1..).map(NodeId).zip(founders).filter_map(|(id, founder)| {
+            let node = replies.get(&founder.peer_address)?.as_ref().ok()?;
+            Some((node.applicant()?.part?.number, id))
+        });
+
         let settings = lock(&self.notes).applicant.settings;
         let map = first_map(new_cluster_id(), clock::now_ms(), founders, &settings);
-        Ok(Outcome::Founded(own, map.map_err(|error| error.to_string())?))
+        Ok(Outcome::Founded(own, map.map_err(|error| error.to_string())?, holders.collect()))
     }
 
     async fn found_for_meeting(&self) -> Result<Outcome, Setback> {
@@ -354,7 +361,7 @@ impl Waiting {
         let applicant = &notes.applicant;
         let map =
             applicant.first_map_with_slots(new_cluster_id(), clock::now_ms(), &self.caller.entry());
-        Ok(Outcome::Founded(NodeId(1), map))
+        Ok(Outcome::Founded(NodeId(1), map, BTreeMap::new()))
     }
 
     async fn judge(&self, call: Call) -> Verdict {

@@ -9,6 +9,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use strandline_backup::{Archive, Error, Point, RESTORED_FILE, Result, details_at};
 use strandline_disk::{Disk, RealDisk, SyncMethod};
+use strandline_replication::cluster::joining::Part;
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, Rule, SlotSet};
 
 use crate::GroupId;
@@ -34,6 +35,27 @@ pub struct Layout {
     pub last_group: u64,
     /// See [`ClusterMap::users`].
     pub users: Vec<u8>,
+    /// In a restored directory that has only some of the groups, which ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub share: Option<Share>,
+}
+
+/// The way in which a restore has divided the groups among several directories.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Share {
+    /// The part in this directory.
+    pub part: Part,
+    /// The number of the part that has each group. A group that is not listed has an empty log, and
+    /// starts in part 1.
+    pub groups: BTreeMap<u64, u16>,
+}
+
+impl Share {
+    /// Returns the groups in this directory.
+    pub fn own_groups(&self) -> impl Iterator<Item = GroupId> {
+        let own = self.groups.iter().filter(|(_, number)| **number == self.part.number);
+        own.map(|(id, _)| GroupId(*id))
+    }
 }
 
 /// One database.
@@ -47,7 +69,8 @@ pub struct DatabaseLayout {
     pub copies: u8,
     /// The slots of each group, by the group's id.
     pub groups: BTreeMap<u64, SlotSet>,
-    /// The prefixes that have slots of their own. A restore takes them from the home's log.
+    /// The prefixes that have slots of their own. They are not archived, because a restore takes
+    /// them from the home's log.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<Rule>,
 }
@@ -71,7 +94,8 @@ impl Layout {
         let groups = [(GroupId::FIRST.0, SlotSet::all())].into();
         let database = DatabaseLayout { copies: 1, groups, ..DatabaseLayout::default() };
         let databases = [(DEFAULT_DATABASE.to_owned(), database)].into();
-        Layout { cluster: None, databases, last_group: GroupId::FIRST.0, users: Vec::new() }
+        let last_group = GroupId::FIRST.0;
+        Layout { cluster: None, databases, last_group, users: Vec::new(), share: None }
     }
 
     pub(crate) fn of_map(map: &ClusterMap) -> Layout {
@@ -82,13 +106,14 @@ impl Layout {
                 is_balanced: database.is_balanced,
                 copies: database.copies,
                 groups: groups.collect(),
-                rules: database.rules.list.clone(),
+                rules: Vec::new(),
             };
             (name.clone(), layout)
         });
         let cluster = Some(map.cluster.0);
         let users = map.users.clone();
-        Layout { cluster, databases: databases.collect(), last_group: map.last_group, users }
+        let last_group = map.last_group;
+        Layout { cluster, databases: databases.collect(), last_group, users, share: None }
     }
 
     /// Returns the layout of a store or cluster at `point`. It is `None` for an embedded store, and
@@ -157,11 +182,12 @@ impl Layout {
     }
 
     /// Whether a standalone server can serve everything: there is one database, and it is neither
-    /// sharded nor spread.
+    /// sharded, nor spread, nor restored in parts.
     pub fn is_single(&self) -> bool {
-        self.groups().all(|(id, database)| {
+        let is_plain = |(id, database): (GroupId, &DatabaseLayout)| {
             id == GroupId::FIRST && !database.is_sharded && !database.is_spread()
-        })
+        };
+        self.share.is_none() && self.groups().all(is_plain)
     }
 }
 

@@ -54,6 +54,21 @@ pub fn admit(
     let is_sharded = map.databases.get(DEFAULT_DATABASE).is_some_and(|default| default.is_sharded);
     check_switch("cluster-enabled", is_sharded, applicant.settings.is_sharded)?;
 
+    // A founder's directory is in the first map, which has placed the groups of its part there.
+    if applicant.part.is_some() {
+        let is_founder = |node: &NodeEntry| {
+            node.directory == entry.directory && node.peer_address == entry.peer_address
+        };
+        let founder = map.nodes.iter().find(|(_, node)| is_founder(node));
+        return founder.map(|(id, _)| Admission::Replace(*id)).ok_or_else(|| {
+            MapError::Invalid(
+                "it was not founded with this node's part of a restore, and joining would discard \
+                 that; use an empty directory, or stop the cluster if it is obsolete"
+                    .into(),
+            )
+        });
+    }
+
     let mut at_address =
         map.nodes.iter().filter(|(_, node)| node.peer_address == entry.peer_address);
     let replaced = applicant.replaces.filter(|(cluster, _)| *cluster == map.cluster);

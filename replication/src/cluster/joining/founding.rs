@@ -6,7 +6,8 @@
 //!    operator can overrule this, and the node then founds a cluster alone. Not even an operator
 //!    overrules a node that is running but does not say whether it belongs to a cluster.
 //! 4. At most one founder has data, and that one writes the first map. Without data, it is the
-//!    founder with the lowest address.
+//!    founder with the lowest address. Several founders may have data only if they have exactly
+//!    the parts of one restore. The first part then writes the map, and the others join.
 //! 5. A cluster that calls an empty node's address may only have forgotten to remove an earlier
 //!    node there. It does not get the node if the node's list is evidently meant for another.
 
@@ -14,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use strandline_disk::canary;
 
-use super::{Applicant, ClusterSettings, Introduction, Standing};
+use super::{Applicant, ClusterSettings, Introduction, Part, Standing};
 use crate::cluster::nodes::NodeList;
 use crate::cluster::{
     ClusterMap, DEFAULT_DATABASE, MapChange, MapError, ModeChange, NodeEntry, RoleChange,
@@ -163,7 +164,9 @@ fn join_existing(applicant: &Applicant, replies: &Replies) -> Option<Decision> {
     members.sort_by_key(|(.., member)| std::cmp::Reverse((member.has_leader, member.map_version)));
     let (_, best, member) = members.first()?;
 
-    if applicant.has_data && !canary::is_on(canary::NODE_WITH_DATA_JOINS) {
+    // Only the member knows whether its cluster was founded with this node's part.
+    let is_whole = applicant.has_data && applicant.part.is_none();
+    if is_whole && !canary::is_on(canary::NODE_WITH_DATA_JOINS) {
         return Some(Decision::Wait(format!(
             "{} belongs to a cluster, and joining it would discard this node's data; use an empty \
              directory, and copy the data with `strandline import`, or stop that node if its cluster \
@@ -196,6 +199,47 @@ fn find_former_member(own: &Introduction, replies: &Replies) -> Option<String> {
 
 fn has_data(node: &Introduction) -> bool {
     node.applicant().is_some_and(|applicant| applicant.has_data)
+}
+
+fn part_of(node: &Introduction) -> Option<Part> {
+    node.applicant()?.part
+}
+
+/// Checks that `holders` have each part of the same restore as `first` once, and nothing else.
+/// Returns the holder of part 1.
+fn check_parts<'a>(
+    (first, wanted): (&Introduction, Part),
+    holders: &[&'a Introduction],
+) -> Result<&'a Introduction, String> {
+    let Part { state, count, .. } = wanted;
+    let mut by_number = BTreeMap::new();
+    for holder in holders {
+        let part = part_of(holder).filter(|part| (part.state, part.count) == (state, count));
+        let Some(Part { number, .. }) = part else {
+            return Err(format!(
+                "{} and {} do not have parts of the same restore; restore every part with the \
+                 same --at and the same number of parts",
+                first.label(),
+                holder.label()
+            ));
+        };
+        if let Some(other) = by_number.insert(number, *holder) {
+            return Err(format!(
+                "both {} and {} have part {number}/{count} of the restore; give each part to one \
+                 node",
+                other.label(),
+                holder.label()
+            ));
+        }
+    }
+
+    let missing = (1..=count).find(|number| !by_number.contains_key(number));
+    by_number.remove(&1).filter(|_| missing.is_none()).ok_or_else(|| {
+        let number = missing.unwrap_or(1);
+        format!(
+            "no listed node has part {number}/{count} of the restore; restore it on one of them"
+        )
+    })
 }
 
 fn holds_data(node: &Introduction) -> bool {
@@ -232,6 +276,12 @@ fn sole_founder<'a>(
         && !canary::is_on(canary::INIT_IGNORES_DATA)
     {
         return Err(format!("{} has data; found the cluster there", holder.label()));
+    }
+    if let Some(Part { number, count, .. }) = part_of(own) {
+        return Err(format!(
+            "this node has only part {number}/{count} of a restore; start the nodes of all parts \
+             with the same list in join"
+        ));
     }
     if !holds_data(own) {
         return Err("a witness or a proxy cannot found a cluster alone".into());
@@ -278,11 +328,14 @@ fn agreed_founders<'a>(
         return Err("all listed nodes are witnesses or proxies".into());
     }
 
-    let writer = match founders.iter().filter(|node| has_data(node)).collect::<Vec<_>>()[..] {
-        [] => founders.iter().min_by_key(|node| &node.entry.peer_address),
-        [holder] => Some(holder),
-        [first, ..] if canary::is_on(canary::FOUNDED_WITH_TWO_STORES) => Some(first),
-        [first, second, ..] => {
+    let holders: Vec<_> = founders.iter().copied().filter(|node| has_data(node)).collect();
+    let part = holders.iter().find_map(|node| Some((*node, part_of(node)?)));
+    let writer = match (part, &holders[..]) {
+        (Some(part), _) => Some(check_parts(part, &holders)?),
+        (None, []) => founders.iter().copied().min_by_key(|node| &node.entry.peer_address),
+        (None, [holder]) => Some(*holder),
+        (None, [first, ..]) if canary::is_on(canary::FOUNDED_WITH_TWO_STORES) => Some(*first),
+        (None, [first, second, ..]) => {
             return Err(format!(
                 "both {} and {} have data, and only one founder may; move the directory of one away",
                 first.label(),

@@ -83,6 +83,8 @@ pub struct Applicant {
     pub settings: ClusterSettings,
     /// Whether its directory holds a standalone store or a restored backup.
     pub has_data: bool,
+    /// If that is only a part of a backup, which one.
+    pub part: Option<Part>,
     /// The member that it is known to replace: its directory has that member's replicas, or a
     /// cluster has recently called its address.
     pub replaces: Option<(ClusterId, NodeId)>,
@@ -90,6 +92,17 @@ pub struct Applicant {
     pub slots: SlotSet,
     /// The reason why it waits, as an operator is told.
     pub reason: String,
+}
+
+/// One of several directories into which the groups of a backup have been restored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Part {
+    /// A checksum of the restored state of all groups, which the parts have in common.
+    pub state: u32,
+    /// The number of this part, from 1 to `count`.
+    pub number: u16,
+    /// The number of parts.
+    pub count: u16,
 }
 
 /// The place of a member in its cluster.

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use strandline_disk::{Disk, RealDisk, SyncMethod};
 use strandline_engine::{Db, Error, Result, group_dir, log_dir};
-use strandline_node::backup::{Layout, prepare_founder};
+use strandline_node::backup::{DatabaseLayout, Layout, prepare_founder};
 use strandline_replication::cluster::MAP_FILE;
 
 use crate::core::Store;
@@ -41,15 +41,24 @@ pub fn refuse_cluster_directory(disk: &dyn Disk, dir: &Path) -> Result<()> {
 pub fn check_restored(disk: &dyn Disk, dir: &Path) -> Result<Option<Layout>> {
     Db::refuse_incomplete_restore(disk, dir)?;
     match Layout::of_restored(dir)? {
-        Some(layout) if !layout.is_single() => Err(must_found_cluster()),
+        Some(layout) if !layout.is_single() => Err(must_found_cluster(&layout)),
         layout => Ok(layout),
     }
 }
 
-fn must_found_cluster() -> Error {
-    let reason = "it was restored from a backup and must found a cluster: start it with --join, beside \
-                  nodes with empty directories";
-    Error::WrongDirectory { reason: reason.into() }
+fn must_found_cluster(layout: &Layout) -> Error {
+    let advice = if layout.share.is_some() {
+        "it has only a part of the groups, so start it with --join, beside the nodes with the other \
+         parts"
+    } else if layout.databases.values().any(DatabaseLayout::is_spread) {
+        "some of its keys are spread over several groups, so start it with --join, beside nodes \
+         with empty directories"
+    } else {
+        "start it with --join, beside nodes with empty directories"
+    };
+
+    let reason = format!("it was restored from a backup and must found a cluster: {advice}");
+    Error::WrongDirectory { reason }
 }
 
 /// Returns whether a standalone server has written to the directory. It changes nothing.
