@@ -5,6 +5,9 @@
 //! commands if the server is not sharded, form one transaction. A refused or redirected transaction
 //! can then be sent again without reordering the writes to any key. The [`Router`] does that, and
 //! uses [`Receipts`] so that commands such as `INCR` run exactly once.
+//!
+//! The keys of a spread prefix have slots too, but any node takes them. Its [`Division`] can change
+//! during an import, and is therefore read again from time to time and after a `CROSSSLOT`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,7 +27,8 @@ use strandline_redis::resp::parse_unsigned;
 use strandline_redis::types::STRING_LEN_MAX;
 use strandline_replication::cluster::SlotSet;
 
-use super::receipts::{PREFIX_LEN, Receipts};
+use super::division::Division;
+use super::receipts::{PREFIX_LEN, Receipts, is_idempotent};
 use super::refused;
 use super::resume::MARKER;
 use super::router::{Repeat, Request, Route, Router, field_of};
@@ -37,6 +41,8 @@ pub(super) const WAVE_LEN: usize = 1 << 20;
 const ARGUMENT_OVERHEAD: usize = 64;
 /// Writes are preceded by a look at the marker if the last one is this old.
 pub(super) const MARKER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The rules for prefixes are read again after this long, which is early in a trial.
+const RULES_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of keys that each `SCAN` asks for.
 pub(super) const SCAN_COUNT: &[u8] = b"500";
 
@@ -71,7 +77,9 @@ pub(crate) struct Destination {
     router: Router,
     /// The text of `INFO`, or nothing if the server refuses that.
     info: String,
-    is_sharded: bool,
+    division: Division,
+    /// When `division` was read.
+    divided: Instant,
     database: u64,
     wave: BTreeMap<u16, Vec<Command>>,
     wave_len: usize,
@@ -86,16 +94,17 @@ impl Destination {
             &router
                 .with_connection(&seed.to_string(), 0, |connection| connection.ask(&[b"INFO"]))?,
         );
-        let is_sharded = info.contains("cluster_enabled:1");
+        let division = Division::of(&info);
 
         Ok(Destination {
             router,
             info,
-            is_sharded,
+            division,
+            divided: Instant::now(),
             database: 0,
             wave: BTreeMap::new(),
             wave_len: 0,
-            receipts: Receipts::new(is_sharded),
+            receipts: Receipts::new(),
             marker: None,
         })
     }
@@ -115,14 +124,37 @@ impl Destination {
         self.router.seed().to_string()
     }
 
-    pub(super) fn is_sharded(&self) -> bool {
-        self.is_sharded
+    fn is_sharded(&self) -> bool {
+        self.division.is_sharded()
+    }
+
+    pub(super) fn is_divided(&self) -> bool {
+        self.division.is_divided()
+    }
+
+    /// Reads the rules for prefixes again, and returns whether they have changed.
+    fn read_rules(&mut self) -> Result<bool> {
+        assert!(self.wave.is_empty(), "a wave is divided by one set of rules");
+        self.divided = Instant::now();
+        if self.is_sharded() || self.field("cluster_id").is_none() {
+            return Ok(false);
+        }
+
+        let division = Division::of(&text_of(&self.ask_any(&[b"INFO", b"cluster"])?));
+        let has_changed = division != self.division;
+        if has_changed {
+            self.division = division;
+            self.receipts.retire();
+        }
+        Ok(has_changed)
     }
 
     /// Connects to a source. Each primary of a Redis Cluster is a source of its own.
     pub(super) fn of_source(seed: &Endpoint) -> Result<Destination> {
         let mut source = Destination::connect(seed)?;
-        source.is_sharded &= source.is_strandline();
+        if !source.is_strandline() {
+            source.division = Division::Prefixes(Vec::new());
+        }
         Ok(source)
     }
 
@@ -172,7 +204,7 @@ impl Destination {
     pub(super) fn parts(&mut self) -> Result<Vec<Part>> {
         let nodes = self.nodes()?;
         let is_strandline = self.is_strandline();
-        if self.is_sharded && self.router.routes().len() != usize::from(SLOT_COUNT) {
+        if self.is_sharded() && self.router.routes().len() != usize::from(SLOT_COUNT) {
             let reason = format!("{} does not know a node for every slot", self.router.seed());
             return Err(Error::Resync { reason });
         }
@@ -198,7 +230,7 @@ impl Destination {
 
     /// Returns the addresses of the nodes of a Strandline cluster. This node may be among them.
     pub(super) fn members(&mut self) -> Result<BTreeSet<String>> {
-        if self.is_sharded {
+        if self.is_sharded() {
             return self.nodes();
         }
         if !self.is_strandline() || self.field("cluster_id").is_none() {
@@ -239,7 +271,7 @@ impl Destination {
 
     /// Returns the addresses that together have all keys, and refreshes the routes.
     fn nodes(&mut self) -> Result<BTreeSet<String>> {
-        if !self.is_sharded {
+        if !self.is_sharded() {
             return Ok([self.address()].into());
         }
         for range in self.ask_any(&[b"CLUSTER", b"SLOTS"])?.items() {
@@ -260,11 +292,31 @@ impl Destination {
             return Ok((self.count_selected()? > 0).then_some(0).into_iter().collect());
         }
 
-        let mut databases = BTreeSet::new();
+        self.flush()?;
+        self.read_rules()?;
+        let mut databases = self.databases_of_all_groups()?;
         for node in self.nodes()? {
             // A node's counts can lag behind the leader's until it has served a read.
             self.ask_node(&node, &[b"DBSIZE"])?;
             databases.extend(databases_in(&self.ask_node(&node, &[b"INFO", b"keyspace"])?));
+        }
+        Ok(databases)
+    }
+
+    /// If prefixes are spread, returns the databases that have keys and that the user may select.
+    /// `INFO` need not cover the groups on other nodes.
+    fn databases_of_all_groups(&mut self) -> Result<BTreeSet<u64>> {
+        let mut databases = BTreeSet::new();
+        let count = if self.division.is_spread() { DATABASE_COUNT as u64 } else { 0 };
+        for database in 0..count {
+            let request = Request::single(Route::Slot(0), command(&[b"DBSIZE"]));
+            let reply = match self.router.execute(database, &[request]) {
+                Err(Error::Refused { reason }) if reason.contains("NOPERM") => continue,
+                replies => successful("DBSIZE", replies?.remove(0).remove(0))?,
+            };
+            if matches!(reply, Reply::Integer(1..)) {
+                databases.insert(database);
+            }
         }
         Ok(databases)
     }
@@ -331,10 +383,14 @@ impl Destination {
     /// like it for the sake of the user's key patterns.
     pub(super) fn staging_name(&self, key: &[u8]) -> Vec<u8> {
         let start = &key[..key.len().min(PREFIX_LEN)];
+        if !self.is_sharded() {
+            return self.division.name_beside((self.database, key), start, ":strandline-import:0");
+        }
+
         let slot = slot_of(key);
         (0_u64..)
             .map(|number| [start, format!(":strandline-import:{number}").as_bytes()].concat())
-            .find(|name| !self.is_sharded || slot_of(name) == slot)
+            .find(|name| slot_of(name) == slot)
             .expect("the numbers reach every slot")
     }
 
@@ -348,10 +404,7 @@ impl Destination {
             format!("a name is longer than {USER_KEY_LEN_MAX} bytes")
         } else if command.iter().any(|argument| argument.len() > VALUE_LEN_MAX) {
             format!("an argument is longer than {VALUE_LEN_MAX} bytes")
-        } else if self.is_sharded
-            && stride_of(command).is_none()
-            && keys.iter().any(|key| slot_of(key) != slot_of(first))
-        {
+        } else if stride_of(command).is_none() && self.division.separates(database, &keys) {
             "its keys are in different slots".to_owned()
         } else {
             return Ok(());
@@ -365,7 +418,7 @@ impl Destination {
     }
 
     fn check_database(&self, database: u64) -> Result<()> {
-        let last = if self.is_sharded { 0 } else { DATABASE_COUNT as u64 - 1 };
+        let last = if self.is_sharded() { 0 } else { DATABASE_COUNT as u64 - 1 };
         if database <= last {
             Ok(())
         } else {
@@ -392,19 +445,31 @@ impl Destination {
         if self.wave_len + len + extra_len > WAVE_LEN {
             self.flush()?;
         }
-        self.wave_len += len + extra_len;
+        if self.wave.is_empty() && self.divided.elapsed() >= RULES_CHECK_INTERVAL {
+            self.read_rules()?;
+        }
+
+        // This works while the prefix is only on trial. It must keep its place among all writes.
         let stride = stride_of(&command).unwrap_or(usize::MAX);
-        if self.is_sharded && command.len() - 1 > stride {
+        let is_alone = self.division.is_spread()
+            && stride == usize::MAX
+            && self.division.separates(self.database, &keys_of(&command));
+        if is_alone {
+            self.flush()?;
+        }
+
+        self.wave_len += len + extra_len;
+        if self.is_divided() && command.len() - 1 > stride {
             // The keys may be in different slots.
             for part in command[1..].chunks(stride) {
                 let name: &[u8] = if stride == 1 { b"DEL" } else { b"SET" };
                 let part = [&[name.to_vec()], part].concat();
-                self.wave.entry(slot_of(&part[1])).or_default().push(part);
+                self.wave.entry(self.slot_for(&part)).or_default().push(part);
             }
         } else {
             self.wave.entry(self.slot_for(&command)).or_default().push(command);
         }
-        Ok(())
+        if is_alone { self.flush() } else { Ok(()) }
     }
 
     /// Queues writes to one slot. They form one transaction if they fit into a wave.
@@ -423,7 +488,7 @@ impl Destination {
             arguments.get(at).is_some_and(|found| found.eq_ignore_ascii_case(word.as_bytes()))
         };
         // A sharded server has one database, and explains that best itself.
-        if self.is_sharded && is(0, "swapdb") {
+        if self.is_sharded() && is(0, "swapdb") {
             return self.ask_any(&arguments).map(drop);
         }
         if is(0, "function") {
@@ -463,7 +528,7 @@ impl Destination {
     /// Whether this is a sharded Strandline. Its leaders and slots move by themselves, so a command
     /// that is sent to one node after another can miss some slots.
     fn has_groups(&self) -> bool {
-        self.is_sharded && self.is_strandline()
+        self.is_sharded() && self.is_strandline()
     }
 
     /// Runs a command without keys in the group that has `slot`. Returns the reply, and the slots
@@ -496,10 +561,10 @@ impl Destination {
     }
 
     fn slot_for(&self, command: &Command) -> u16 {
-        if !self.is_sharded {
+        if !self.is_divided() {
             return 0;
         }
-        keys_of(command).first().map_or(0, |key| slot_of(key))
+        keys_of(command).first().map_or(0, |key| self.division.slot_of(self.database, key))
     }
 
     /// Sends the queued writes and waits until all are acknowledged.
@@ -516,10 +581,23 @@ impl Destination {
             self.check_marker()?;
         }
 
-        let wave = std::mem::take(&mut self.wave).into_iter();
-        let request = |(slot, commands)| self.receipts.request(self.database, slot, commands);
-        let requests: Vec<_> = wave.map(request).collect();
-        for (request, replies) in requests.iter().zip(self.execute(&requests)?) {
+        let requests = self.take_wave();
+        let replies = self.execute(&requests)?;
+
+        // Such a request was not executed, and shares no key with the others.
+        let is_refused = |replies: &[Reply]| matches!(replies, [Reply::Error(text)] if text.starts_with("CROSSSLOT"));
+        let has_new_rules = replies.iter().any(|one| is_refused(one)) && self.read_rules()?;
+
+        let mut again = Vec::new();
+        for (mut request, replies) in requests.into_iter().zip(replies) {
+            if has_new_rules && is_refused(&replies) {
+                if matches!(request.repeat, Repeat::WithoutReceipt { .. }) {
+                    request.commands.pop();
+                }
+                again.extend(request.commands);
+                continue;
+            }
+
             for (command, reply) in request.commands.iter().zip(replies) {
                 if let Reply::Error(text) = reply {
                     let name = String::from_utf8_lossy(&command[0]);
@@ -531,7 +609,24 @@ impl Destination {
                 }
             }
         }
-        Ok(())
+
+        self.write_together(again)?;
+        self.flush()
+    }
+
+    /// Turns the queued writes into requests.
+    fn take_wave(&mut self) -> Vec<Request> {
+        let mut requests = Vec::new();
+        for (slot, commands) in std::mem::take(&mut self.wave) {
+            // A node passes single commands on together, but transactions one after the other.
+            if slot != 0 && self.division.is_spread() && are_independent(&commands) {
+                let single = |command| Request::single(Route::Slot(0), command);
+                requests.extend(commands.into_iter().map(single));
+            } else {
+                requests.push(self.receipts.request(&self.division, self.database, slot, commands));
+            }
+        }
+        requests
     }
 
     /// Returns the end of the names of this process's receipts.
@@ -734,7 +829,7 @@ impl Destination {
     }
 
     fn route_of(&self, key: &[u8]) -> Route {
-        Route::Slot(if self.is_sharded { slot_of(key) } else { 0 })
+        Route::Slot(if self.is_sharded() { slot_of(key) } else { 0 })
     }
 
     /// Any node of Strandline answers a command without keys, or names one that has the database.
@@ -766,6 +861,12 @@ pub(super) fn keys_of(command: &Command) -> Vec<&[u8]> {
         None => vec![1],
     };
     positions.into_iter().filter_map(|at| command.get(at)).map(Vec::as_slice).collect()
+}
+
+/// Returns whether commands of one key each can be repeated, and in any order.
+fn are_independent(commands: &[Command]) -> bool {
+    let mut keys = BTreeSet::new();
+    commands.iter().all(|command| is_idempotent(command) && keys.insert(command.get(1)))
 }
 
 /// Returns the number of arguments for each key, if a command can be split by its keys.

@@ -1,9 +1,9 @@
 //! Writes the keys of snapshots that have been checked.
 //!
 //! The snapshot of a Strandline or a Redis Cluster is sorted by slot. In that order it would fill
-//! one group of a sharded destination after another, and the planner would keep moving slots away
-//! from whichever is being filled. For such a destination, the snapshots are cut into chunks, and
-//! those are written in an order that fills all groups at the same pace.
+//! one group of a sharded or spread destination after another, and the planner would keep moving
+//! slots away from whichever is being filled. For such a destination, the snapshots are cut into
+//! chunks, and those are written in an order that fills all groups at the same pace.
 //!
 //! If the destination has keys from an [earlier attempt](super::resume), each is read first, and is
 //! written only if it differs.
@@ -40,11 +40,11 @@ pub(super) fn load(
     report: &mut Report,
     is_wanted: impl Fn(&Record<'_>) -> bool,
 ) -> Result<Vec<u64>> {
-    let is_sharded = destination.is_sharded();
+    let is_divided = destination.is_divided();
     let mut loader = Loader { args, destination, report, batch: Vec::new(), batch_len: 0 };
     let mut each = |record| if is_wanted(&record) { loader.add(record) } else { Ok(()) };
 
-    let databases = if is_sharded {
+    let databases = if is_divided {
         read_spread(args, snapshots, each)?
     } else {
         let files = snapshots.iter().map(|snapshot| snapshot.read("copying", args, &mut each));

@@ -9,7 +9,7 @@
 //!                      +--> spool file --the source's commands (--follow)----> destination
 //! ```
 //!
-//! A sharded Strandline sends one snapshot and one stream from each node.
+//! A sharded or spread Strandline sends a snapshot and a stream from each of several nodes.
 //!
 //! The whole snapshot is checked before anything is written, and the result is compared with the
 //! source. An interrupted import can [`resume`].
@@ -17,6 +17,7 @@
 mod compare;
 pub(crate) mod databases;
 mod destination;
+mod division;
 mod expiry;
 mod extensions;
 mod files;
@@ -35,6 +36,7 @@ mod times;
 mod translate;
 mod verify;
 
+use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -311,8 +313,10 @@ fn download(args: &Options, nodes: &mut Nodes, copied: Option<&Origin>) -> Resul
         // The files stay open after the directory has been removed.
         let dir = temp_dir(args.temp_dir.as_deref(), "import")?;
         let Download { mut snapshots, mut spools, mut origin } = Download::default();
-        for (number, part) in node.parts()?.iter().enumerate() {
-            let path = dir.path().join(format!("{number}.rdb"));
+        let mut parts = VecDeque::from(node.parts()?);
+        let mut rules = None;
+        while let Some(part) = parts.pop_front() {
+            let path = dir.path().join(format!("{}.rdb", snapshots.len()));
             let link =
                 part.download(&path, positions, &progress_bar(args.json)).map_err(|error| {
                     match error {
@@ -323,6 +327,14 @@ fn download(args: &Options, nodes: &mut Nodes, copied: Option<&Origin>) -> Resul
                         error => error,
                     }
                 })?;
+
+            // Under other rules, a key could be in two of the snapshots or in none.
+            if *rules.get_or_insert_with(|| link.rules.clone()) != link.rules {
+                let reason = "a prefix of the source was spread or gathered meanwhile".into();
+                return Err(Error::Resync { reason });
+            }
+            parts.extend(link.rest());
+
             if part.is_strandline {
                 origin.positions.update(&link.id);
             } else {

@@ -11,6 +11,7 @@ use std::sync::LazyLock;
 use strandline_redis::encoding::slot::{SLOT_COUNT, slot_of};
 
 use super::destination::{Command, command, keys_of};
+use super::division::Division;
 use super::router::{Repeat, Request, Route};
 
 /// The most bytes of a key that the name of a temporary key repeats.
@@ -30,16 +31,17 @@ static TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
 pub(super) struct Receipts {
     /// The end of their names, which differs between imports.
     suffix: String,
-    is_sharded: bool,
     /// The receipts that may exist, by database and slot.
     names: BTreeMap<(u64, u16), Vec<u8>>,
+    /// Those that have another slot by now, with their databases.
+    outdated: Vec<(u64, Vec<u8>)>,
     last_number: i64,
 }
 
 impl Receipts {
-    pub(super) fn new(is_sharded: bool) -> Receipts {
+    pub(super) fn new() -> Receipts {
         let suffix = format!(":strandline-import:{}", RandomState::new().hash_one(()));
-        Receipts { suffix, is_sharded, names: BTreeMap::new(), last_number: 0 }
+        Receipts { suffix, names: BTreeMap::new(), outdated: Vec::new(), last_number: 0 }
     }
 
     pub(super) fn suffix(&self) -> &str {
@@ -49,17 +51,20 @@ impl Receipts {
     /// Returns the request for the writes to one slot.
     pub(super) fn request(
         &mut self,
+        division: &Division,
         database: u64,
         slot: u16,
         mut commands: Vec<Command>,
     ) -> Request {
-        let to = Route::Slot(slot);
+        // Any node takes the spread keys, and passes them on.
+        let to = Route::Slot(if division.is_sharded() { slot } else { 0 });
         if commands.iter().all(is_idempotent) {
             return Request { to, commands, repeat: Repeat::Always };
         }
 
         if !self.names.contains_key(&(database, slot)) {
-            let name = self.name(keys_of(&commands[0]).first().map_or(&[], |key| key), slot);
+            let key = commands.iter().flat_map(keys_of).next().unwrap_or_default();
+            let name = self.name(division, (database, key), slot);
             self.names.insert((database, slot), name);
         }
         let key = self.names[&(database, slot)].clone();
@@ -69,10 +74,14 @@ impl Receipts {
     }
 
     /// Returns a name in `slot`. It starts like `key` for the sake of the user's key patterns.
-    fn name(&self, key: &[u8], slot: u16) -> Vec<u8> {
+    fn name(&self, division: &Division, (database, key): (u64, &[u8]), slot: u16) -> Vec<u8> {
         let start = &key[..key.len().min(PREFIX_LEN)];
+        if !division.is_sharded() {
+            return division.name_beside((database, key), start, &self.suffix);
+        }
+
         let name = [start, self.suffix.as_bytes()].concat();
-        if !self.is_sharded || slot_of(&name) == slot {
+        if slot_of(&name) == slot {
             return name;
         }
 
@@ -81,15 +90,21 @@ impl Receipts {
         [start, format!("{{{}}}{}", TAGS[usize::from(slot)], self.suffix).as_bytes()].concat()
     }
 
+    /// Stops using the present receipts, because the keys have got other slots.
+    pub(super) fn retire(&mut self) {
+        let names = std::mem::take(&mut self.names).into_iter();
+        self.outdated.extend(names.map(|((database, _), name)| (database, name)));
+    }
+
     /// Returns the databases and names of the receipts, which the caller must delete.
     pub(super) fn take(&mut self) -> Vec<(u64, Vec<u8>)> {
-        let names = std::mem::take(&mut self.names).into_iter();
-        names.map(|((database, _), name)| (database, name)).collect()
+        self.retire();
+        std::mem::take(&mut self.outdated)
     }
 }
 
 /// Returns whether any series of such commands has the same effect if it runs twice.
-fn is_idempotent(command: &Command) -> bool {
+pub(super) fn is_idempotent(command: &Command) -> bool {
     let is = |word: &[u8], name: &str| word.eq_ignore_ascii_case(name.as_bytes());
     match &command[0].to_ascii_uppercase()[..] {
         b"DEL" | b"UNLINK" | b"MSET" => true,
@@ -117,7 +132,10 @@ mod tests {
             let command: Command = line.split(' ').map(Vec::from).collect();
             let slot = slot_of(&command[1]);
 
-            match (Receipts::new(true).request(0, slot, vec![command]).repeat, start) {
+            match (
+                Receipts::new().request(&Division::Cluster, 0, slot, vec![command]).repeat,
+                start,
+            ) {
                 (Repeat::Always, None) => {}
                 (Repeat::WithoutReceipt { key, .. }, Some(start)) => {
                     assert!(key.starts_with(start.as_bytes()) && slot_of(&key) == slot, "{line}");

@@ -35,6 +35,8 @@ const ACKNOWLEDGE_INTERVAL: Duration = Duration::from_secs(1);
 /// A broken connection is retried this many times, once a second.
 const RECONNECTS_MAX: u32 = 30;
 const LINE_LEN_MAX: usize = 4096;
+/// The reply to `PSYNC` can list every second slot.
+const REPLY_LEN_MAX: usize = 128 << 10;
 /// The length of the random marker that ends a snapshot of unknown size.
 const MARKER_LEN: usize = 40;
 
@@ -52,7 +54,7 @@ pub(crate) struct Endpoint {
 /// A node that sends some or all of the source's keys.
 pub(super) struct Part {
     pub(super) node: Endpoint,
-    /// The first and last slot of each of its ranges, if the source is a sharded Strandline.
+    /// The first and last slot of each of its ranges, unless it is asked for all keys.
     pub(super) slots: Vec<u16>,
     pub(super) is_strandline: bool,
 }
@@ -174,7 +176,7 @@ impl Endpoint {
         loop {
             let received = connection.received();
             let Some(end) = received.iter().position(|byte| *byte == b'\n') else {
-                if received.len() > LINE_LEN_MAX {
+                if received.len() > REPLY_LEN_MAX {
                     return Err(refused(format!("{self} does not reply to PSYNC as Redis does")));
                 }
                 connection.fill().map_err(broken(&self.address))?;
@@ -294,9 +296,8 @@ impl Part {
         let id = if *is_strandline { format!("after:{}", copied.to_list()) } else { "?".into() };
         let (mut stream, mut line) = node.synchronize(&id, "-1", slots)?;
 
-        // An unsharded database may be on other nodes than the one that was named.
+        // A group may be on other nodes than the one that was named.
         if *is_strandline
-            && slots.is_empty()
             && let Failure::NotExecuted(Cause::Moved(address)) =
                 Failure::of(line.trim_start_matches('-'))
         {
@@ -317,9 +318,13 @@ impl Part {
                 )),
             }
         };
-        let ["+FULLRESYNC", id, offset] = line.split(' ').collect::<Vec<_>>()[..] else {
+        let words: Vec<&str> = line.split(' ').collect();
+        let ["+FULLRESYNC", id, offset, ref more @ ..] = words[..] else {
             return Err(unexpected(&line));
         };
+        let rules = more.first().map(|version| (*version).to_owned());
+        let left_out = more.iter().skip(1).map(|slot| slot.parse().ok());
+        let left_out = left_out.collect::<Option<_>>().ok_or_else(|| unexpected(&line))?;
         let id = id.to_owned();
         let offset = offset.parse().map_err(|_| unexpected(&line))?;
         let header = node.read_line(&mut stream)?;
@@ -348,7 +353,15 @@ impl Part {
         }
         file.set_len(received - marker.map_or(0, str::len) as u64).map_err(failed)?;
         bar.finish_and_clear();
-        Ok(Link { source: node, is_strandline: *is_strandline, stream, id, offset })
+        Ok(Link {
+            source: node,
+            is_strandline: *is_strandline,
+            stream,
+            id,
+            offset,
+            rules,
+            left_out,
+        })
     }
 }
 
@@ -361,9 +374,19 @@ pub(super) struct Link {
     pub(super) id: String,
     /// The replication offset of the last byte received.
     offset: u64,
+    /// If this is a part of a spread database, the version of its rules.
+    pub(super) rules: Option<String>,
+    /// The first and last slot of each range that was asked for, but is on other nodes.
+    left_out: Vec<u16>,
 }
 
 impl Link {
+    /// Returns the request for the keys that the node has left out.
+    pub(super) fn rest(&self) -> Option<Part> {
+        let slots = Some(self.left_out.clone()).filter(|slots| !slots.is_empty())?;
+        Some(Part { node: self.source.clone(), slots, is_strandline: true })
+    }
+
     /// Copies the stream to a spool at `path`, until that spool is dropped.
     pub(super) fn spool(mut self, path: &Path) -> Result<Arc<Spool>> {
         let spool = Arc::new(Spool::create(path, self.offset)?);

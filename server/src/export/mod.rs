@@ -13,6 +13,9 @@
 //! The data comes from one [`Feed`] for each group. There is no partial resynchronization, and the
 //! receiver does not count as a replica for `WAIT`. An export sends the [`Position`]s of its copy
 //! in place of `?`, and is refused unless this node has them. See `docs/format/export-stream.md`.
+//!
+//! Of a spread database, a node sends the groups that it has, and names the slots that the export
+//! must fetch elsewhere. A replica of Redis cannot do that, so it is refused.
 
 pub(crate) mod commands;
 mod position;
@@ -57,6 +60,12 @@ const REQUEST_LIMITS: Limits =
 const RECEIVED_LEN_MAX: usize = 1 << 20;
 
 const UNCONFIRMED: &str = "TRYAGAIN this node cannot confirm that its data is up to date";
+
+const SHARDED: &str = "ERR this node has only a part of a sharded database; run `strandline \
+    export` with the client port of any node";
+const SPREAD: &str = "ERR some keys of this database are spread over several groups, so one stream \
+    cannot carry it; run `strandline export --follow`, or `strandline cluster gather` first";
+const NOT_SHARDED: &str = "ERR SLOTS needs a sharded database";
 
 const PING: &[u8] = b"*1\r\n$4\r\nPING\r\n";
 const ACK: &[u8] = b"*3\r\n$8\r\nREPLCONF\r\n$3\r\nACK\r\n$1\r\n0\r\n";
@@ -135,7 +144,7 @@ impl Source {
 pub(crate) struct Export {
     /// Whether the command is `PSYNC` and not `SYNC`.
     pub(crate) is_psync: bool,
-    /// The slots of a sharded database.
+    /// The slots of a sharded database, or those that another node has left out.
     pub(crate) slots: Option<SlotSet>,
     /// If the receiver is `strandline export`, the positions that its copy has reached.
     pub(crate) copied: Option<Vec<Position>>,
@@ -163,13 +172,14 @@ impl Exporter<'_> {
     /// Streams the keys of `slots`, or of an unsharded database, until the connection ends.
     async fn stream_rdb(&mut self, export: Export) -> Result<(), Ended> {
         let Export { is_psync, slots, copied } = export;
+        let is_continued = slots.is_some() && !self.socket.route.is_sharded();
         let permit = STREAMS.try_acquire();
         let opened = match permit {
             Ok(_) => self.open_sources(slots, copied.as_deref()).await,
             Err(_) => Err("TRYAGAIN too many exports are running on this node".to_owned()),
         };
-        let sources = match opened {
-            Ok(sources) => sources,
+        let (sources, elsewhere) = match opened {
+            Ok(opened) => opened,
             Err(text) => return Ok(self.socket.reply(|reply| reply.error(&text)).await?),
         };
 
@@ -182,7 +192,15 @@ impl Exporter<'_> {
         if copied.is_some() {
             let positions = sources.iter().filter_map(|source| source.position.as_ref());
             let positions: Vec<_> = positions.map(Position::to_string).collect();
-            write!(header, "+FULLRESYNC {} 0\r\n", positions.join(","))?;
+            write!(header, "+FULLRESYNC {} 0", positions.join(","))?;
+            if is_continued || !elsewhere.is_empty() {
+                let rules = self.socket.core.division(self.socket.route.database()).version();
+                write!(header, " {rules}")?;
+                for range in elsewhere.ranges() {
+                    write!(header, " {} {}", range.start(), range.end())?;
+                }
+            }
+            write!(header, "\r\n")?;
         } else if is_psync {
             write!(header, "+FULLRESYNC {:040x} 0\r\n", random_id())?;
         }
@@ -196,31 +214,46 @@ impl Exporter<'_> {
             Ok(out.write_all(marker.as_bytes())?)
         };
         let sources = self.produce(sources, snapshot).await?;
-        self.stream_changes(sources).await
+        self.stream_changes(sources, copied.is_some()).await
     }
 
-    /// Opens feeds that have every write which was acknowledged before. An error is the reply.
+    /// Opens feeds that have every write which was acknowledged before. Also returns the slots of a
+    /// spread database that other nodes must send. An error is the reply.
     async fn open_sources(
         &self,
         slots: Option<SlotSet>,
         copied: Option<&[Position]>,
-    ) -> Result<Vec<Source>, String> {
-        let route = self.socket.route;
-        if route.division().is_divided() && slots.is_none() {
-            return Err("ERR this node has only a part of a sharded database; run `strandline \
-                        export` with the client port of any node"
-                .into());
+    ) -> Result<(Vec<Source>, SlotSet), String> {
+        let Socket { core, route, .. } = self.socket;
+        match (route.is_sharded(), &slots) {
+            (true, None) => return Err(SHARDED.into()),
+            (false, _) if copied.is_none() && self.is_spread() => return Err(SPREAD.into()),
+            (false, Some(_)) if copied.is_none() => return Err(NOT_SHARDED.into()),
+            _ => {}
         }
 
         let mut left = slots.unwrap_or_else(SlotSet::all);
+        let mut elsewhere = SlotSet::default();
         let mut sources = Vec::new();
         loop {
-            let Some(slot) = left.iter().next() else { return Ok(sources) };
-            let store = match route.get().filter(|_| !route.is_sharded()) {
-                Some(store) => store.clone(),
-                None => {
-                    route.find(self.socket.core, slot, Need::Leader).map_err(|miss| miss.text)?
+            let Some(slot) = left.iter().next() else { return Ok((sources, elsewhere)) };
+            let found = match route.get() {
+                _ if route.is_sharded() => route.find(core, slot, Need::Leader),
+                Some(store) if store.redis().slots.owned().open.contains(slot) => Ok(store.clone()),
+                _ if slot == 0 => route.find(core, slot, Need::Leader),
+                _ => route.find_spread(core, slot),
+            };
+            let store = match found {
+                Ok(store) => store,
+                // Only an export asks other nodes for the rest.
+                Err(_) if !route.is_sharded() && !sources.is_empty() => {
+                    let absent = left.difference(&self.local_slots());
+                    let absent = absent.union(&SlotSet::range(slot..=slot));
+                    left = left.difference(&absent);
+                    elsewhere = elsewhere.union(&absent);
+                    continue;
                 }
+                Err(miss) => return Err(miss.text),
             };
             if store.group().is_witness() {
                 return Err(NO_REPLICA.into());
@@ -228,12 +261,27 @@ impl Exporter<'_> {
             self.catch_up(&store).await?;
 
             // Including `slot` makes the feed fail if that has just left.
-            let ownership = store.redis().slots.ownership();
-            let open = ownership.map_or_else(SlotSet::all, |owned| owned.open.clone());
+            let open = store.redis().slots.owned().open.clone();
             let slots = left.intersection(&open).union(&SlotSet::range(slot..=slot));
             left = left.difference(&slots);
+            if copied.is_none() && !route.is_sharded() && !left.is_empty() {
+                return Err(SPREAD.into());
+            }
             sources.push(self.open_source(store, slots, copied).await?);
         }
+    }
+
+    /// Whether a prefix is apart by now.
+    fn is_spread(&self) -> bool {
+        self.socket.core.division(self.socket.route.database()).is_spread()
+    }
+
+    /// Returns the slots that are open in this node's replicas of the database.
+    fn local_slots(&self) -> SlotSet {
+        let mut stores = self.socket.core.stores();
+        stores.retain(|store| store.database() == self.socket.route.database());
+        let open = stores.iter().map(|store| store.redis().slots.owned());
+        open.fold(SlotSet::default(), |all, owned| all.union(&owned.open))
     }
 
     /// Opens the feed of one group, if that has what was `copied` from it. An error is the reply.
@@ -279,12 +327,21 @@ impl Exporter<'_> {
         is_current.then_some(()).ok_or_else(|| UNCONFIRMED.into())
     }
 
-    async fn stream_changes(&mut self, mut sources: Vec<Source>) -> Result<(), Ended> {
+    async fn stream_changes(
+        &mut self,
+        mut sources: Vec<Source>,
+        is_export: bool,
+    ) -> Result<(), Ended> {
         let mut input = Vec::new();
         let mut requests = Requests::default();
         let mut pause = PAUSE_MIN;
         let mut pinged = Instant::now();
         while self.receive_for(pause, &mut input, &mut requests).await? {
+            // The replica connects again, and is then told why.
+            if !is_export && self.is_spread() {
+                return Err(SPREAD.into());
+            }
+
             let missing = std::mem::take(&mut requests.missing);
             // A receiver finds the marker only at the end of what it has received.
             if !requests.has_acknowledged {

@@ -94,7 +94,8 @@ impl Division {
         with(RuleStage::is_apart, tried)
     }
 
-    fn apart(&self) -> &[Rule] {
+    /// Returns the rules whose keys are apart.
+    pub fn apart(&self) -> &[Rule] {
         match self {
             Division::Prefixes(prefixes) => &prefixes.apart,
             Division::None | Division::Cluster => &[],

@@ -329,6 +329,22 @@ impl Route {
         self.store.clone().filter(is_fit).or_else(|| core.stores().into_iter().find(is_fit))
     }
 
+    /// Like [`find_replica`](Self::find_replica), for a database whose prefixes are spread.
+    ///
+    /// # Errors
+    ///
+    /// The redirection to a node that has the slot, or the reason why there is none.
+    pub fn find_spread(&self, core: &Core, slot: u16) -> Result<Arc<Store>, Miss> {
+        self.find_replica(core, slot).ok_or_else(|| {
+            let routing = core.routing();
+            let database = routing.database(self.database());
+            match database.and_then(|database| Some((database, database.slots.owner(slot)?))) {
+                Some((database, owner)) => redirect(self, core, &routing, database, slot, owner),
+                None => self.miss_database(core),
+            }
+        })
+    }
+
     /// Returns whether a command may wait longer for a transient miss to pass. The limit is half of
     /// the write timeout. Once it is reached, the rest of the pipeline does not wait either.
     /// Nothing waits on a node that is stopping.
