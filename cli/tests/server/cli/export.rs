@@ -16,14 +16,14 @@ use crate::common::process::{
 use crate::sharding::harness::three_nodes;
 
 /// A running `export --follow`, which is killed when it is dropped.
-struct Export {
+pub(super) struct Export {
     child: Child,
     messages: Lines<BufReader<ChildStderr>>,
 }
 
 impl Export {
     /// Starts the export through `wrapper`, and waits until it follows the node at `port`.
-    fn start(wrapper: &str, port: u16, target: &Node) -> Export {
+    pub(super) fn start(wrapper: &str, port: u16, target: &Node) -> Export {
         Export::start_to(wrapper, port, &format!("redis://127.0.0.1:{}", target.port))
     }
 
@@ -65,7 +65,7 @@ impl Export {
     }
 
     #[track_caller]
-    fn end(mut self, signal: Signal, code: i32) {
+    pub(super) fn end(mut self, signal: Signal, code: i32) {
         self.signal(signal);
         let messages: Vec<_> = self.messages.by_ref().collect();
         assert_eq!(self.child.wait().unwrap().code(), Some(code), "{messages:?}");
@@ -80,7 +80,7 @@ impl Drop for Export {
 }
 
 /// The tests themselves may run under `nohup`.
-const WITH_HANGUP: &str = "--default-signal=HUP";
+pub(super) const WITH_HANGUP: &str = "--default-signal=HUP";
 
 #[test]
 fn an_export_continues_through_another_node() {

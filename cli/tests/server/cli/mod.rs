@@ -7,6 +7,7 @@ mod fuzz;
 mod import;
 mod output;
 mod repair;
+mod spread_data;
 
 use crate::transcript;
 
