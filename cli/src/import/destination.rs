@@ -585,12 +585,11 @@ impl Destination {
         let replies = self.execute(&requests)?;
 
         // Such a request was not executed, and shares no key with the others.
-        let is_refused = |replies: &[Reply]| matches!(replies, [Reply::Error(text)] if text.starts_with("CROSSSLOT"));
-        let has_new_rules = replies.iter().any(|one| is_refused(one)) && self.read_rules()?;
+        let has_new_rules = replies.iter().any(|one| is_cross_slot(one)) && self.read_rules()?;
 
         let mut again = Vec::new();
         for (mut request, replies) in requests.into_iter().zip(replies) {
-            if has_new_rules && is_refused(&replies) {
+            if has_new_rules && is_cross_slot(&replies) {
                 if matches!(request.repeat, Repeat::WithoutReceipt { .. }) {
                     request.commands.pop();
                 }
@@ -861,6 +860,11 @@ pub(super) fn keys_of(command: &Command) -> Vec<&[u8]> {
         None => vec![1],
     };
     positions.into_iter().filter_map(|at| command.get(at)).map(Vec::as_slice).collect()
+}
+
+/// Returns whether a request was refused because its keys are in several slots.
+fn is_cross_slot(replies: &[Reply]) -> bool {
+    matches!(replies, [Reply::Error(text)] if text.starts_with("CROSSSLOT"))
 }
 
 /// Returns whether commands of one key each can be repeated, and in any order.

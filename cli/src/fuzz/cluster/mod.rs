@@ -100,7 +100,8 @@ struct CommonArgs {
     #[arg(long)]
     seed: Option<u64>,
     /// The faults to inject, separated by commas. The default is those up to `misconfigure` that
-    /// the topology and this machine allow; a soak test leaves out `hang`.
+    /// the topology and this machine allow; a soak test leaves out `hang`, and only the topology
+    /// `spread` has `spread`.
     #[arg(long, value_enum, value_delimiter = ',')]
     faults: Vec<Fault>,
     /// Where to create the nodes' temporary directory. The default is the system's, or the current
@@ -126,7 +127,7 @@ impl ClusterArgs {
             return Err(Error::Usage { reason });
         }
 
-        let usual = Fault::value_variants().iter().filter(applies).filter(|one| !one.is_scenario());
+        let usual = Fault::value_variants().iter().filter(|one| one.is_usual_in(self.topology));
         Ok(if faults.is_empty() { usual.copied().collect() } else { faults.clone() })
     }
 
@@ -286,7 +287,8 @@ fn test(
     let unknowns = balancer.map(|balancer| {
         let outages: Vec<_> = nemesis.events.iter().map(outage).collect();
         let stalls = [stalls.all(), balancer.stalls()].concat();
-        check_unknowns(&operations, &outages, &stalls, args.topology.is_sharded(), &mut findings)
+        let is_divided = args.topology.is_sharded() || nemesis.faults.contains(&Fault::Spread);
+        check_unknowns(&operations, &outages, &stalls, is_divided, &mut findings)
     });
 
     let logged = ids.into_iter().filter(|_| !findings.is_empty());

@@ -17,7 +17,7 @@ use crate::common::process::{assert_exit, assert_has, await_true, own_port, run_
 /// The keys that [`fill`] writes to database 0.
 const KEYS: usize = 203;
 
-/// Writes small keys with the prefix `s:`, two that an import must build in pieces, and one at home.
+/// Writes keys with and without the prefix `s:`. An import must build the two lists in pieces.
 fn fill(client: &mut Client) {
     let script = "for n = 1, 200 do redis.call('set', 's:' .. n, n) end \
                   for n = 1, 1100 do redis.call('rpush', 's:list', n) \

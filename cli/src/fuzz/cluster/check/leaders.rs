@@ -1,21 +1,20 @@
-//! Checks that each term of an unsharded cluster had at most one leader, from the nodes' logs.
+//! Checks that each term of a group had at most one leader, from the nodes' logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The nodes that have led in each term.
-type Leaders = BTreeMap<u64, BTreeSet<u64>>;
+/// The nodes that have led, by group and term.
+type Leaders = BTreeMap<(u64, u64), BTreeSet<u64>>;
 
 /// Reads the lines that nodes have logged when they were elected, each with its node.
 pub(in crate::fuzz::cluster) fn from_logs(lines: impl Iterator<Item = (u64, String)>) -> Leaders {
     let mut leaders = Leaders::new();
     for (node, line) in lines {
-        let term = line.split(' ').find_map(|word| word.strip_prefix("term=")?.parse().ok());
+        let field =
+            |name: &str| line.split(' ').find_map(|word| word.strip_prefix(name)?.parse().ok());
 
         // A kill or a full disk can cut a line short, even within the term.
-        if let Some(term) = term
-            && line.contains("group=")
-        {
-            leaders.entry(term).or_default().insert(node);
+        if let Some(group_and_term) = field("group=").zip(field("term=")) {
+            leaders.entry(group_and_term).or_default().insert(node);
         }
     }
     leaders
@@ -24,7 +23,9 @@ pub(in crate::fuzz::cluster) fn from_logs(lines: impl Iterator<Item = (u64, Stri
 /// Describes each term in which several nodes have led.
 pub(in crate::fuzz::cluster) fn shared_terms(leaders: &Leaders) -> Vec<String> {
     let shared = leaders.iter().filter(|(_, nodes)| nodes.len() > 1);
-    shared.map(|(term, nodes)| format!("nodes {nodes:?} led in term {term}")).collect()
+    shared
+        .map(|((group, term), nodes)| format!("nodes {nodes:?} led group {group} in term {term}"))
+        .collect()
 }
 
 #[cfg(test)]
@@ -42,9 +43,10 @@ mod tests {
             (1, "term=2 leader=1 group=1"),
             (2, "term=3 leader=2 group=1"),
             (3, "term=3 leader=3 group=1"),
+            (3, "term=2 leader=3 group=2"),
         ]);
 
-        assert_eq!(found, ["nodes {2, 3} led in term 3"]);
+        assert_eq!(found, ["nodes {2, 3} led group 1 in term 3"]);
     }
 
     #[test]

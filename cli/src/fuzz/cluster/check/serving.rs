@@ -91,7 +91,7 @@ pub(in crate::fuzz::cluster) fn check_unknowns(
     operations: &[Operation],
     outages: &[Outage<'_>],
     stalls: &[Stall],
-    is_sharded: bool,
+    is_divided: bool,
     findings: &mut Findings,
 ) -> BTreeMap<Reason, usize> {
     let mut counts = BTreeMap::new();
@@ -107,7 +107,7 @@ pub(in crate::fuzz::cluster) fn check_unknowns(
             is_near && stall.node.is_none_or(|stalled| stalled == node)
         });
         let is_same_group =
-            |other: &Operation| !is_sharded || tag_of(&other.action) == tag_of(&operation.action);
+            |other: &Operation| !is_divided || tag_of(&other.action) == tag_of(&operation.action);
         let committed = |from| committed_within(operations, from..from + PERIOD, is_same_group);
         let proof = committed(timeout - 2 * PERIOD).zip(committed(timeout - PERIOD));
 
@@ -228,7 +228,7 @@ mod tests {
         operations: Vec<Operation>,
         faults: Vec<(Impact, Range<u64>)>,
         stalls: Vec<Stall>,
-        is_sharded: bool,
+        is_divided: bool,
     }
 
     impl Run {
@@ -239,7 +239,7 @@ mod tests {
                 operations: vec![unknown, push(5550, 5560, 0), push(5750, 5760, 0)],
                 faults: vec![(Impact::on(&[1]), 5001..8000)],
                 stalls: Vec::new(),
-                is_sharded: true,
+                is_divided: true,
             }
         }
 
@@ -256,8 +256,8 @@ mod tests {
             let outages: Vec<_> = outages.collect();
 
             let mut findings = Findings::default();
-            let Run { operations, stalls, is_sharded, .. } = self;
-            let counts = check_unknowns(operations, &outages, stalls, *is_sharded, &mut findings);
+            let Run { operations, stalls, is_divided, .. } = self;
+            let counts = check_unknowns(operations, &outages, stalls, *is_divided, &mut findings);
             (counts.into_keys().collect(), !findings.is_empty())
         }
     }
@@ -289,7 +289,7 @@ mod tests {
             (
                 |run| {
                     run.operations[1] = push(5550, 5560, 1);
-                    run.is_sharded = false;
+                    run.is_divided = false;
                 },
                 Needless,
             ),

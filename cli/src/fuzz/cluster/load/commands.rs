@@ -1,17 +1,22 @@
 //! Turns each [`Action`] into Redis commands, and their replies into its result.
 //!
-//! All keys of an action have the same hash tag, so it runs unchanged on a sharded cluster.
+//! All keys of an action have the same hash tag and the same prefix, so it runs unchanged on a
+//! sharded cluster and while that prefix is spread.
 
 use std::str::FromStr;
 
 use strandline_client::{Connection, Reply};
 
 use super::client::{Answer, ask, eval, transact, unexpected};
-use super::{ACCOUNTS, LEASE, OVERDRAFT_MAX, TAGS, records};
+use super::{ACCOUNTS, LEASE, OVERDRAFT_MAX, PREFIXES, TAGS, records};
 use crate::fuzz::cluster::history::{Action, Outcome, Step};
 
 /// How long a consumer blocks, in seconds.
 const BLOCK_SECONDS: &str = "0.2";
+
+/// Stands for the hash tag of the sessions' counters. They have neither a tag nor a prefix, because
+/// a numbered request cannot use a spread key.
+const NO_TAG: u32 = u32::MAX;
 
 const LISTS_SCRIPT: &str = "
     local results = {}
@@ -44,7 +49,7 @@ pub(in crate::fuzz::cluster) fn tag_of(action: &Action) -> u32 {
         | Action::Pop { queue, .. }
         | Action::Inspect { queue, .. } => queue,
         Action::Acquire { lock, .. } | Action::Release { lock, .. } => lock,
-        Action::Count { counter, .. } => counter,
+        Action::Count { .. } => return NO_TAG,
         Action::Store { record, .. } | Action::Fetch { record, .. } => {
             return records::tag_of(*record);
         }
@@ -54,7 +59,8 @@ pub(in crate::fuzz::cluster) fn tag_of(action: &Action) -> u32 {
 
 /// Returns the name of a key of the list, bank, queue or lock with this number.
 pub(in crate::fuzz::cluster) fn key_name(number: u32, name: &str) -> String {
-    format!("{{{}}}:{number}:{name}", number % TAGS)
+    let tag = number % TAGS;
+    format!("{}{{{tag}}}:{number}:{name}", PREFIXES[tag as usize % PREFIXES.len()])
 }
 
 /// Executes an action and fills in its result. `by_script` selects Lua where there is a choice.
@@ -113,8 +119,8 @@ pub(super) fn execute(to: &mut Connection, action: &mut Action, by_script: bool)
             *session = integer(&ask(to, "STRANDLINE SESSION OPEN")?)?;
         }
         Action::Count { counter, session, request, count } => {
-            let increment = format!("INCR {}", key_name(*counter, "counter"));
-            let command = format!("STRANDLINE SESSION DO {session} {request} {increment}");
+            let command =
+                format!("STRANDLINE SESSION DO {session} {request} INCR counter:{counter}");
             *count = integer(&ask(to, &command)?)?;
         }
         Action::Store { record, version } => records::store(to, *record, *version)?,

@@ -23,6 +23,8 @@ pub(super) use records::{RECORD_LEN, TIME_TO_LIVE};
 
 /// The number of hash tags, each of which is a slot.
 pub(super) const TAGS: u32 = 6;
+/// The prefixes of the keys. Each has two hash tags, and is relocated when it is first spread.
+pub(super) const PREFIXES: [&str; 3] = ["a:", "b:", "c:"];
 /// The number of clients that use a session.
 const SESSIONS: u32 = 3;
 /// How far an account may go below zero.

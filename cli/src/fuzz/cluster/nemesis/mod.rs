@@ -6,6 +6,7 @@
 mod failures;
 mod mistakes;
 mod planned;
+mod prefixes;
 mod scenarios;
 mod stalls;
 
@@ -50,6 +51,8 @@ pub(super) enum Fault {
     Transfer,
     /// Move slots to another group.
     Move,
+    /// Spread a prefix over more groups, or gather it.
+    Spread,
     /// Add a node and remove another.
     Members,
     /// Restart a node with an empty directory, and run `cluster init` on it.
@@ -96,6 +99,8 @@ impl Fault {
             }
             Fault::Transfer => topology != Topology::Single && !topology.is_sharded(),
             Fault::Move => topology.is_sharded(),
+            // `Remove` relies on a replica on each of five nodes, which a spread would take away.
+            Fault::Spread => matches!(topology.node_count(), 3 | 4) && !topology.is_sharded(),
             Fault::Init | Fault::Rollback | Fault::Clone | Fault::Misconfigure => {
                 topology != Topology::Single
             }
@@ -103,6 +108,13 @@ impl Fault {
             Fault::Remove => matches!(topology.node_count(), 3 | 5),
             _ => topology.node_count() == 3 && !topology.is_sharded(),
         }
+    }
+
+    /// Whether a run that names no faults injects this one.
+    pub(super) fn is_usual_in(self, topology: Topology) -> bool {
+        // The other topologies are there to test a database of one group.
+        let is_wanted = self != Fault::Spread || topology == Topology::Spread;
+        self.applies_to(topology) && !self.is_scenario() && is_wanted
     }
 
     pub(super) fn is_scenario(self) -> bool {
@@ -125,7 +137,12 @@ impl Fault {
     pub(super) fn ends_a_process(self) -> bool {
         !matches!(
             self,
-            Fault::Pause | Fault::Partition | Fault::Hang | Fault::Transfer | Fault::Move
+            Fault::Pause
+                | Fault::Partition
+                | Fault::Hang
+                | Fault::Transfer
+                | Fault::Move
+                | Fault::Spread
         )
     }
 
@@ -135,7 +152,10 @@ impl Fault {
     }
 
     pub(super) fn is_planned(self) -> bool {
-        matches!(self, Fault::Restart | Fault::Transfer | Fault::Move | Fault::Members)
+        matches!(
+            self,
+            Fault::Restart | Fault::Transfer | Fault::Move | Fault::Spread | Fault::Members
+        )
     }
 }
 
@@ -189,7 +209,9 @@ pub(super) struct Nemesis<'a> {
 impl Nemesis<'_> {
     /// Injects faults until the time is up or the history has an anomaly.
     pub(super) fn attack(&mut self, time: Duration) -> Step {
-        let mut deck = Vec::new();
+        // Even a short run must spread, inject faults while a prefix is apart, and gather.
+        let mut deck =
+            Vec::from_iter(self.faults.contains(&Fault::Spread).then_some(Fault::Spread));
         let mut checked = 0;
         while self.history.now() < time {
             if self.faults.is_empty() {
@@ -212,11 +234,11 @@ impl Nemesis<'_> {
             if operations.len() > checked + checked / 2 {
                 checked = operations.len();
                 if !check::check(&operations).is_empty() {
-                    break;
+                    return Ok(());
                 }
             }
         }
-        Ok(())
+        self.gather_all()
     }
 
     /// Waits until all replicas work, and all nodes accept writes and are ready.
@@ -393,7 +415,11 @@ impl Nemesis<'_> {
 
         let slot = self.busy_slot();
         let prefers_leader = self.random.chance(750);
-        let group = self.nodes.groups().into_iter().find(|group| group.owns(slot));
+        let groups = self.nodes.groups();
+        // The slots of a spread prefix are others, and clients use most of its groups.
+        let any = || groups.get(usize::from(slot) % groups.len().max(1));
+        let group = groups.iter().find(|group| group.owns(slot) && self.nodes.is_sharded());
+        let group = group.or_else(any);
         let leader = group.and_then(|group| group.leader_id).filter(|_| prefers_leader);
         ids.sort_by_key(|id| Some(*id) != leader);
         ids

@@ -1,7 +1,7 @@
 //! Planned work, done with the commands that an operator uses. It must cause no errors.
 //!
-//! Some slot moves and membership changes are disturbed by a failure on purpose. They may then cause
-//! errors, but must still complete. So may work during which the whole machine stalls.
+//! Some slot moves, spreads and membership changes are disturbed by a failure on purpose. They may
+//! then cause errors, but must still complete. So may work during which the whole machine stalls.
 
 use std::time::{Duration, Instant};
 
@@ -19,10 +19,27 @@ const NEIGHBOURS: u16 = 100;
 
 impl Nemesis<'_> {
     pub(super) fn do_planned_work(&mut self, fault: Fault) -> Step {
-        let failure = self.pick_disturbance(fault);
         if fault == Fault::Members && !self.nodes.can_create() {
             return Ok(());
         }
+
+        self.check_planned_work(fault, |this, failure| match fault {
+            Fault::Restart => this.restart(),
+            Fault::Members => this.replace_member(failure),
+            Fault::Move => this.move_slots(failure),
+            Fault::Spread => this.spread_or_gather(failure),
+            _ => this.transfer(),
+        })
+    }
+
+    /// Runs `work`, which records one event and injects the failure that it is given. Without a
+    /// failure, no client may get an error.
+    pub(super) fn check_planned_work(
+        &mut self,
+        fault: Fault,
+        work: impl FnOnce(&mut Self, Option<Fault>) -> Step,
+    ) -> Step {
+        let failure = self.pick_disturbance(fault);
         if failure.is_none() {
             self.history.begin_period();
         }
@@ -31,12 +48,7 @@ impl Nemesis<'_> {
         self.sleep(self.pace.calm)?;
         let index = self.events.len();
         let begin = self.history.now();
-        match fault {
-            Fault::Restart => self.restart()?,
-            Fault::Members => self.replace_member(failure)?,
-            Fault::Move => self.move_slots(failure)?,
-            _ => self.transfer()?,
-        }
+        work(self, failure)?;
         self.await_health()?;
         if failure.is_some() {
             return Ok(());
@@ -58,7 +70,7 @@ impl Nemesis<'_> {
         let is_passing =
             |candidate: &&Fault| matches!(candidate, Fault::Kill | Fault::Pause | Fault::Partition);
         let failures: Vec<Fault> = self.faults.iter().filter(is_passing).copied().collect();
-        let is_long = matches!(fault, Fault::Move | Fault::Members);
+        let is_long = matches!(fault, Fault::Move | Fault::Spread | Fault::Members);
         (is_long && !failures.is_empty() && self.random.chance(500))
             .then(|| failures[self.random.index(failures.len())])
     }
@@ -155,7 +167,12 @@ impl Nemesis<'_> {
     }
 
     /// Runs `strandline cluster` until it succeeds, and injects `failure` meanwhile.
-    fn administer(&mut self, arguments: &str, through: u64, failure: Option<Fault>) -> Step {
+    pub(super) fn administer(
+        &mut self,
+        arguments: &str,
+        through: u64,
+        failure: Option<Fault>,
+    ) -> Step {
         let mut command = self.nodes.administer(arguments, through)?;
         if let Some(failure) = failure {
             let delay = Duration::from_millis(self.random.below(150));

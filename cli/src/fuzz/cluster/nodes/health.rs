@@ -70,8 +70,9 @@ impl Nodes<'_> {
         }
 
         let is_sharded = self.topology.is_sharded();
+        let is_divided = is_sharded || self.groups().len() > 1;
         for id in self.data_ids() {
-            for tag in 0..if is_sharded { TAGS } else { 1 } {
+            for tag in 0..if is_divided { TAGS } else { 1 } {
                 match self.ask(id, &format!("SET {} 1", key_name(tag, "probe")))? {
                     Reply::Error(text) if is_sharded && text.starts_with("MOVED") => {}
                     reply if reply.is_ok() => {}
@@ -106,7 +107,7 @@ impl Nodes<'_> {
     }
 
     /// Checks that a new node is a member under the expected id, and has its share of the data.
-    pub(in crate::fuzz::cluster) fn check_joined(&self, id: u64) -> Result<(), String> {
+    pub(crate) fn check_joined(&self, id: u64) -> Result<(), String> {
         let snapshot = self.snapshot(id)?;
         if snapshot.node_id != id {
             return Err(format!("node {id} has the id {}: {}", snapshot.node_id, snapshot.summary));
@@ -137,7 +138,8 @@ impl Nodes<'_> {
     }
 
     fn check_group(&self, group: &Group) -> Result<(), String> {
-        let copies = if self.topology.is_sharded() { COPIES } else { self.ids().len() };
+        let is_divided = self.topology.is_sharded() || group.slots.is_some();
+        let copies = if is_divided { COPIES } else { self.ids().len() };
         if group.leader_id.is_none() {
             return Err("has no leader".into());
         }

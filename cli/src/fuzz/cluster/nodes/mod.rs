@@ -274,7 +274,7 @@ impl<'a> Nodes<'a> {
     }
 
     /// Starts `strandline cluster` with these arguments, connected to the node `through`.
-    pub(super) fn administer(&self, arguments: &str, through: u64) -> Result<Administration> {
+    pub(crate) fn administer(&self, arguments: &str, through: u64) -> Result<Administration> {
         let node = self.endpoints.address(through, Port::Client);
         self.spawn(process::program()?, format!("cluster {arguments} --node {node}").split(' '))
     }
@@ -318,6 +318,10 @@ impl<'a> Nodes<'a> {
         self.data_ids().into_iter().map(|id| self.address(id)).collect()
     }
 
+    pub(super) fn is_sharded(&self) -> bool {
+        self.topology.is_sharded()
+    }
+
     pub(super) fn is_witness(&self, id: u64) -> bool {
         self.members[&id].is_witness
     }
@@ -344,8 +348,9 @@ impl<'a> Nodes<'a> {
         })
     }
 
-    /// Returns the nodes of an unsharded cluster that have led in each term, from their logs.
-    pub(super) fn leaders(&self) -> BTreeMap<u64, BTreeSet<u64>> {
+    /// Returns the nodes of an unsharded cluster that have led each group in each term, from their
+    /// logs.
+    pub(super) fn leaders(&self) -> BTreeMap<(u64, u64), BTreeSet<u64>> {
         super::check::leaders::from_logs(self.logged("new role"))
     }
 
@@ -376,18 +381,18 @@ fn remove_dir(path: PathBuf) -> Result<()> {
 }
 
 /// A running command. Dropping it kills the command.
-pub(super) struct Administration {
+pub(crate) struct Administration {
     child: Child,
     output: PathBuf,
 }
 
 impl Administration {
     /// Returns whether the command has succeeded, once it has ended.
-    pub(super) fn has_succeeded(&mut self) -> Option<bool> {
+    pub(crate) fn has_succeeded(&mut self) -> Option<bool> {
         self.child.try_wait().ok().flatten().map(|status| status.success())
     }
 
-    pub(super) fn last_line(&self) -> String {
+    pub(crate) fn last_line(&self) -> String {
         let text = std::fs::read_to_string(&self.output).unwrap_or_default();
         text.lines().last().unwrap_or("it has printed nothing").to_owned()
     }

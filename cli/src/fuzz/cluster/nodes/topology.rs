@@ -43,6 +43,8 @@ pub(crate) enum Topology {
     Pipeline,
     /// Two data nodes that commit on both, and a witness.
     PrimaryBackup,
+    /// Four nodes whose prefixes are spread and gathered. Each then lacks a replica of some groups.
+    Spread,
     /// Four nodes with three copies of each slot, and cluster-aware clients.
     Sharded,
     /// The same, with plain clients that use the proxy. Each node lacks a replica of some slots.
@@ -57,7 +59,7 @@ impl Topology {
             Self::Single => 1,
             Self::Raft | Self::Leases | Self::WriteAll | Self::PrimaryBackup | Self::Small => 3,
             Self::Tls | Self::Witness => 3,
-            Self::Sharded | Self::Proxy => 4,
+            Self::Spread | Self::Sharded | Self::Proxy => 4,
             Self::Chain | Self::Pipeline => 5,
         }
     }
@@ -74,7 +76,7 @@ impl Topology {
     /// Returns the flags that all of its nodes have.
     pub(super) fn flags(self) -> &'static str {
         match self {
-            Self::Single | Self::Raft | Self::Tls | Self::Witness => "",
+            Self::Single | Self::Raft | Self::Tls | Self::Witness | Self::Spread => "",
             Self::Leases => "--leases yes",
             Self::Chain => "--route chain",
             Self::WriteAll | Self::PrimaryBackup => "--commit all",
