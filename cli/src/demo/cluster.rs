@@ -12,6 +12,11 @@ use crate::fuzz::{Endpoints, Nodes, Preset, Sandbox, Topology};
 /// stalled.
 const CHAIN_FLAGS: &str = "--election-ms 1000";
 
+/// The same holds for the nodes that grow. Their clients expect no error, so they wait longer.
+const GROW_FLAGS: &str = "--election-ms 1000 --write-timeout-ms 10000";
+/// A demo starts with at most seven nodes and adds one, or grows to seven.
+const NODE_ID_MAX: u16 = 8;
+
 /// Starts the nodes of a demo on empty directories, and runs `work` once all of them serve reads.
 /// Then kills the nodes and deletes their directories.
 pub(super) fn with_nodes<T>(
@@ -20,10 +25,11 @@ pub(super) fn with_nodes<T>(
 ) -> Result<T> {
     let preset = preset(args)?;
     let sandbox = Sandbox::create(&std::env::temp_dir(), "demo")?;
-    // A demo adds at most one node.
-    let last_id = u16::try_from(preset.node_count + 1).expect("there are few nodes");
-    let endpoints = Endpoints::new(preset.topology, last_id)?;
+    let endpoints = Endpoints::new(preset.topology, NODE_ID_MAX)?;
     let mut nodes = Nodes::found(&preset, &sandbox, &endpoints)?;
+    if preset.node_count == 1 && preset.topology != Topology::Single {
+        administer(&nodes, "init", |_| {})?;
+    }
 
     // A node that joins a cluster under full load may take long to catch up.
     wait_until_readable(&nodes)?;
@@ -42,6 +48,10 @@ fn preset(args: &DemoArgs) -> Result<Preset> {
         (Scenario::Chain | Scenario::Paxos | Scenario::Reshard, 2) => {
             return refuse("this demo needs --nodes 3 or more");
         }
+        (Scenario::Grow, 2 | 3) => {
+            return refuse("each key has three copies, so this demo needs --nodes 4 or more");
+        }
+        (Scenario::Grow, _) => (Topology::Raft, 1),
         (Scenario::Crash | Scenario::Backup | Scenario::Overload, 1) => (Topology::Single, 1),
         (Scenario::Crash | Scenario::Backup | Scenario::Overload, count) => (Topology::Raft, count),
         (Scenario::Failover | Scenario::Sentinel, count) => (Topology::Raft, count.max(3)),
@@ -57,6 +67,9 @@ fn preset(args: &DemoArgs) -> Result<Preset> {
     if topology == Topology::Pipeline {
         flags.insert(CHAIN_FLAGS);
     }
+    if matches!(args.scenario, Scenario::Grow) {
+        flags.insert(GROW_FLAGS);
+    }
     // No demo cuts a link, and relays would lower the throughput that it reports.
     Ok(Preset {
         topology,
@@ -67,6 +80,18 @@ fn preset(args: &DemoArgs) -> Result<Preset> {
         has_hanging_disks: false,
         canary: None,
     })
+}
+
+/// Runs `strandline cluster` on node 1, and passes its latest line of output to `show` meanwhile.
+pub(super) fn administer(nodes: &Nodes<'_>, arguments: &str, show: impl Fn(String)) -> Result<()> {
+    let mut command = nodes.administer(arguments, 1)?;
+    let has_succeeded = wait_for(&format!("`cluster {arguments}` did not end"), || {
+        show(command.last_line());
+        command.has_succeeded()
+    })?;
+
+    let reason = format!("`cluster {arguments}` has failed: {}", command.last_line());
+    if has_succeeded { Ok(()) } else { Err(Error::Refused { reason }) }
 }
 
 /// Waits for a leader and returns its id. A single node counts as the leader.
@@ -99,6 +124,7 @@ mod tests {
             (Scenario::Sentinel, [Some(3), Some(3), Some(4)]),
             (Scenario::Chain, [Some(5), None, Some(4)]),
             (Scenario::Reshard, [Some(3), None, Some(4)]),
+            (Scenario::Grow, [Some(1), None, Some(1)]),
             (Scenario::Paxos, [Some(5), None, Some(4)]),
             (Scenario::Backup, [Some(1), Some(2), Some(4)]),
             (Scenario::Overload, [Some(1), Some(2), Some(4)]),

@@ -33,6 +33,8 @@ const LEADERLESS_MAX: Duration = Duration::from_secs(60);
 /// The state that the clients share with the main thread.
 #[derive(Debug, Default)]
 pub(super) struct Load {
+    /// How long each client rests between two batches.
+    pause: Duration,
     is_stopped: AtomicBool,
     killed: OnceLock<Instant>,
     pub(super) acknowledged: AtomicU64,
@@ -40,6 +42,8 @@ pub(super) struct Load {
     pub(super) refused: AtomicU64,
     /// The first of those replies.
     pub(super) refusal: OnceLock<String>,
+    /// The times that a connection has broken or could not be opened.
+    pub(super) disconnected: AtomicU64,
     /// When a write that was sent after the kill was first acknowledged.
     pub(super) resumed: OnceLock<Instant>,
     /// The longest time that a batch has taken.
@@ -47,6 +51,10 @@ pub(super) struct Load {
 }
 
 impl Load {
+    pub(super) fn with_pause(pause: Duration) -> Load {
+        Load { pause, ..Load::default() }
+    }
+
     /// Lets `clients` write while `scenario` runs, and then waits for their last replies.
     pub(super) fn during<T>(&self, clients: &mut [Client], scenario: impl FnOnce() -> T) -> T {
         std::thread::scope(|scope| {
@@ -123,6 +131,7 @@ impl Client {
         let mut began = Instant::now();
         while !load.is_stopped() {
             if self.open.is_empty() {
+                std::thread::sleep(load.pause);
                 self.open = numbers(self.batches).collect();
                 self.batches += 1;
                 began = Instant::now();
@@ -132,7 +141,10 @@ impl Client {
             let is_after_kill = load.killed.get().is_some();
             let sent = self.open.clone();
             let mut replies = Vec::new();
-            let _ = self.exchange(&sent, true, &mut replies);
+            if self.exchange(&sent, true, &mut replies).is_err() {
+                load.disconnected.fetch_add(1, Relaxed);
+            }
+
             for (number, reply) in sent.into_iter().zip(replies) {
                 if reply.is_ok() {
                     self.open.retain(|open| *open != number);

@@ -19,6 +19,7 @@
 mod backup;
 mod chain;
 mod cluster;
+mod grow;
 mod load;
 mod overload;
 mod paxos;
@@ -59,7 +60,7 @@ pub(crate) struct DemoArgs {
     /// The fault to inject.
     #[arg(value_enum, default_value_t)]
     pub(crate) scenario: Scenario,
-    /// The number of nodes.
+    /// The number of nodes, or for `grow` their final number.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=7))]
     pub(crate) nodes: u32,
     /// How many seconds to write before the kill.
@@ -82,6 +83,8 @@ pub(crate) enum Scenario {
     Sentinel,
     /// Kill a node in the middle of a chain, of five nodes by default.
     Chain,
+    /// Grow from one node to six by default, while clients keep their connections.
+    Grow,
     /// Add a node to a sharded cluster, and kill a leader while slots move.
     Reshard,
     /// Kill acceptors while all nodes, five by default, compete to change the cluster map.
@@ -102,6 +105,7 @@ pub(crate) fn run(args: DemoArgs) -> ExitCode {
         Scenario::Backup => return error::exit("demo", backup::run(&args)),
         Scenario::Overload => return error::exit("demo", overload::run(&args)),
         Scenario::Chain => chain::show(&args),
+        Scenario::Grow => grow::show(&args),
         Scenario::Reshard => reshard::show(&args),
         Scenario::Paxos => paxos::show(&args),
         Scenario::Sentinel => sentinel::show(&args),
@@ -131,14 +135,15 @@ fn under_load(
     fault: impl FnOnce(&mut Nodes<'_>, &Load, &ProgressBar) -> Result<Report>,
 ) -> Result<Report> {
     let bar = progress_bar(args.json).with_message("starting the nodes");
-    let (clients, tags) = match args.scenario {
-        Scenario::Reshard => (reshard::CLIENTS, reshard::TAGS),
-        _ => (CLIENTS, 1),
+    let (clients, tags, pause) = match args.scenario {
+        Scenario::Reshard => (reshard::CLIENTS, reshard::TAGS, Duration::ZERO),
+        Scenario::Grow => (grow::CLIENTS, grow::TAGS, grow::PAUSE),
+        _ => (CLIENTS, 1, Duration::ZERO),
     };
 
     with_nodes(args, |nodes| {
         let mut clients = Client::many(clients, tags, &nodes.addresses());
-        let load = Load::default();
+        let load = Load::with_pause(pause);
         let mut report = load.during(&mut clients, || fault(nodes, &load, &bar))?;
 
         wait_until_readable(nodes)?;
@@ -153,6 +158,7 @@ fn under_load(
             seconds: args.seconds,
             acknowledged: load.acknowledged.load(Relaxed),
             refused: load.refused.load(Relaxed),
+            disconnected: load.disconnected.load(Relaxed),
             check: report.check.plus(check),
             ..report
         })

@@ -36,15 +36,26 @@ pub(crate) struct Report {
     pub(crate) acknowledged: u64,
     /// Writes refused with an error.
     pub(crate) refused: u64,
+    /// The times that a client has lost its connection or could not open one.
+    pub(crate) disconnected: u64,
     /// The result of reading back.
     pub(crate) check: Check,
     /// Further results of the scenario, by their names in the JSON.
     pub(crate) details: Vec<(&'static str, String)>,
+    /// The last line of the table, if the scenario is not about a kill.
+    pub(crate) verdict: Option<&'static str>,
+    /// A further promise of the scenario that was broken.
+    pub(crate) failure: Option<String>,
 }
 
 impl Report {
-    /// Returns whether at least one write was acknowledged and all of them were read back intact.
+    /// Returns whether the demo has shown what it promises.
     pub(crate) fn is_good(&self) -> bool {
+        self.is_intact() && self.failure.is_none()
+    }
+
+    /// Returns whether at least one write was acknowledged and all of them were read back intact.
+    fn is_intact(&self) -> bool {
         let Check { right, lost, wrong } = self.check;
         lost == 0 && wrong == 0 && right == self.acknowledged && right > 0
     }
@@ -58,6 +69,8 @@ impl Report {
             "lost": self.check.lost,
             "wrong": self.check.wrong,
             "refused": self.refused,
+            "disconnected": self.disconnected,
+            "failure": self.failure,
             "writes_per_s": self.writes_per_s,
             "ready_after_ms": milliseconds(self.ready_after),
             "writes_resumed_after_ms": milliseconds(self.resumed_after),
@@ -80,8 +93,9 @@ impl Report {
         let details =
             self.details.iter().map(|(name, value)| (name.replace('_', " "), value.clone()));
         let rows = details.chain(rows.map(|(name, value)| (name.to_owned(), value)));
-        let verdict = if self.is_good() {
-            "kill -9 under full load: lost: 0, every acknowledged write was read back"
+        let verdict = if self.is_intact() {
+            let usual = "kill -9 under full load: lost: 0, every acknowledged write was read back";
+            self.failure.as_deref().or(self.verdict).unwrap_or(usual)
         } else {
             "NOT every acknowledged write was read back: this is a bug, please report it"
         };
