@@ -362,8 +362,8 @@ table! {
         "Rack or data centre of this node. Copies are placed in different zones if possible.")
         .needs(Need::CLUSTER) => zone: String,
     startup("groups-per-node", Number(1, 10), "1",
-        "Groups that each node leads in a sharded database of a new cluster. Change it later with \
-         `cluster set`.")
+        "Groups that each node of a new cluster leads in a spread or sharded database. Change it \
+         later with `cluster set`.")
         .needs(Need::CLUSTER) => groups_per_node: u8,
     startup("rebuild-after-ms", COUNT, "600000",
         "Time for which a node must be down before its replicas are rebuilt elsewhere. 0 disables \
@@ -430,7 +430,8 @@ table! {
         "Divides the keys among the nodes, as Redis Cluster does. Without `join`, the node \
          waits for `CLUSTER MEET`.") => cluster_enabled: bool,
     startup("cluster-copies", Number(1, 9), "3",
-        "Replicas of each slot in a new cluster, and the default for `DATABASE CREATE`.")
+        "Replicas of each slot in a new sharded cluster or after the first `cluster spread`, and \
+         the default for `DATABASE CREATE`.")
         .needs(Need::CLUSTER) => cluster_copies: u8,
     shared("cluster-require-full-coverage", Switch, "yes",
         "Refuses all keys while some slots are not assigned to a node.")

@@ -2,12 +2,16 @@
 """Lives the life of a deployment as docs/guides/scaling.md tells it, and checks that nothing is lost.
 
 Each machine has its own network namespace and directory. There is no plain port and no user
-`default`, and the timeouts have their default values, apart from the ten minutes before a dead node's
-replicas are rebuilt. Clients write throughout, except during the switch to the sharded cluster.
-Every command and setting that the operator types must appear in the guide, apart from its numbers.
+`default`, and the settings are those of the guide, apart from the trial of a prefix and the ten
+minutes before a dead node's replicas are rebuilt. Clients write throughout. Every command and setting
+that the operator types must appear in the guide, apart from its numbers.
 
-The summary has the errors that clients got in each step. They do not fail the test, because a slow
-machine causes timeouts. A step fails if it does not end, or if writes do not resume after it.
+While the cluster grows from one node to six, BullMQ, Celery, Sidekiq and a store of sessions stay
+connected to the first machine, and any error fails the test. `.ci/steps/applications` installs the job
+queues; one that is missing is skipped.
+
+The summary has the errors that clients got in the other steps, which stop or lose nodes. Such a step
+fails if it does not end, or if writes do not resume after it.
 """
 
 import collections
@@ -20,7 +24,6 @@ import random
 import re
 import shlex
 import shutil
-import signal
 import ssl
 import subprocess
 import sys
@@ -29,10 +32,22 @@ import time
 
 from harness import Client, Server, ServerError, arguments, check_all, main, namespaces, value_of, wait_for
 
-GUIDE = pathlib.Path(__file__).resolve().parents[3] / "docs/guides/scaling.md"
+ROOT = pathlib.Path(__file__).resolve().parents[3]
+sys.path.insert(0, str(ROOT / "tests/system/applications"))
+
+from run import is_installed  # noqa: E402
+from steady import Application  # noqa: E402
+
+GUIDE = ROOT / "docs/guides/scaling.md"
 WAIT_MAX_S = 90
 PORT, FORWARD_PORT = 6379, 6380
 PASSWORD = "tide"
+# The port that each job queue uses.
+QUEUES = {"bullmq": PORT, "celery": FORWARD_PORT, "sidekiq": PORT}
+# The sessions that exist before the growth.
+SESSIONS = 10_000
+# The part of all keys that one of six nodes may hold.
+SHARE_MAX = 0.6
 ADMIN = "--tls --cacert authority.pem --user admin"
 # The guide's name for the directory that all machines share.
 BACKUPS = "/mnt/backups"
@@ -53,9 +68,12 @@ EVERY_NODE = f"""\
 cluster-tls-cert node.pem
 cluster-tls-key node.key
 cluster-tls-ca authority.pem
-forward-port {FORWARD_PORT}"""
+forward-port {FORWARD_PORT}
+write-timeout-ms 10000
+backup-to {BACKUPS}"""
 
-SHARDED = f"cluster-enabled yes\nbackup-to {BACKUPS}"
+# A later step replaces this secret.
+SECRET = "cluster-secret-file secret-1"
 
 
 def join_line(machines):
@@ -124,9 +142,9 @@ class Machine(Server):
 class Writer(threading.Thread):
     """Writes numbered keys, or pushes numbered jobs, and never repeats a request."""
 
-    def __init__(self, site, name, database=None):
+    def __init__(self, site, name, database=None, batch=5):
         super().__init__(daemon=True, name=name)
-        self.site, self.database = site, database
+        self.site, self.database, self.batch = site, database, batch
         self.acknowledged = []
         self.sent = 0
         self.is_stopping = threading.Event()
@@ -145,7 +163,7 @@ class Writer(threading.Thread):
 
     def write(self, client):
         while not self.is_stopping.wait(0.02):
-            names = [f"{self.name}:{self.sent + number}" for number in range(5)]
+            names = [f"{self.name}:{self.sent + number}" for number in range(self.batch)]
             self.sent += len(names)
             client.send(map(self.request, names))
             for name in names:
@@ -153,10 +171,35 @@ class Writer(threading.Thread):
                     self.site.errors[reply.text.split()[0]] += 1
                 else:
                     self.acknowledged.append(name)
+            self.after_batch(client, names)
+
+    def after_batch(self, client, names):
+        pass
 
     def stop(self):
         self.is_stopping.set()
         self.join()
+
+
+class SessionStore(Writer):
+    """Keeps one connection to the first machine, and also reads and renews what it has written."""
+
+    def __init__(self, site, name, port):
+        self.client = site.serving[0].connect(port=port)
+        super().__init__(site, name)
+
+    def run(self):
+        try:
+            self.write(self.client)
+        except OSError as error:
+            self.site.errors[repr(error)] += 1
+        self.client.close()
+
+    def after_batch(self, client, names):
+        old = self.site.random.choice(self.acknowledged or names)
+        replies = client.ask_all([("MGET", old, *names), ("EXPIRE", old, 86400)])
+        if replies != [[value_of(name) for name in (old, *names)], 1]:
+            self.site.errors[f"wrong replies for {old}: {replies!r:.200}"] += 1
 
 
 class Site:
@@ -165,15 +208,17 @@ class Site:
     def __init__(self, binary, directory, seed):
         self.binary, self.directory = os.path.abspath(binary), pathlib.Path(directory)
         self.random = random.Random(seed)
-        self.machines, self.writers, self.importer = [], [], None
-        # The nodes of the current cluster, and the port that the application uses.
+        self.machines, self.writers, self.queues = [], [], []
+        # The nodes of the current cluster, and the port that the writers use.
         self.serving, self.client_port = [], PORT
         self.errors = collections.Counter()
         # The settings that all nodes of the current cluster have, beyond those of a single server.
         self.settings = ""
+        self.summary = {}
 
         hosts = " ".join(f"10.0.0.{node}" for node in range(1, 7))
         self.run(f"strandline cluster certificates --dir certificates --host 127.0.0.1 {hosts}")
+        self.new_secret("secret-1")
         self.serving = [self.new_machine(1)]
         # The certificate does not name the machines that are added or moved later.
         self.tls = ssl.create_default_context(cafile=self.directory / "certificates/authority.pem")
@@ -199,6 +244,7 @@ class Site:
         words = machine.shell(command) if machine else self.shell(command, self.directory)
         result = subprocess.run(words, capture_output=True, text=True, timeout=WAIT_MAX_S)
         assert result.returncode == 0, f"{command}: {result.stdout}{result.stderr}"
+        return result.stdout
 
     def start_nodes(self, machines):
         for machine in machines:
@@ -231,9 +277,16 @@ class Site:
 
     def is_balanced(self):
         status = self.serving[0].status()
-        slots = [group["slots"] for group in status["groups"] if group["slots"] is not None]
-        shares = [sum(last - first + 1 for first, last in ranges) for ranges in slots]
+        shares = [group["slots"] for one in status["prefixes"] if one["prefix"] == "sess:" for group in one["groups"]]
         return self.has_all_copies(status) and len(shares) == len(self.serving) and max(shares) <= 1.2 * min(shares)
+
+    def shares(self):
+        """Returns the part of all keys that each node holds, or None if a node has not reported."""
+        status = self.serving[0].status()
+        if all(node["report"] for node in status["nodes"]):
+            total = sum(group["keys"] for group in status["groups"])
+            held = [sum(one["keys"] for one in node["report"]["replicas"]) for node in status["nodes"]]
+            return [round(keys / total, 3) for keys in held]
 
     def wait_until_well(self, machine):
         machine.run("strandline cluster status --wait $ADMIN")
@@ -245,9 +298,12 @@ class Site:
         wait_for(f"machine {machine.node} to report that all is well", is_well)
 
     def wait_for_writes(self):
-        for writer in (writer for writer in self.writers if not writer.is_stopping.is_set()):
-            wanted = len(writer.acknowledged) + 20
-            wait_for(f"writes of {writer.name}", lambda: len(writer.acknowledged) >= wanted)
+        writers = [(one, len(one.acknowledged) + 20) for one in self.writers if one.is_alive()]
+        queues = [(one, one.completed() + 2) for one in self.queues]
+        for writer, wanted in writers:
+            wait_for(f"writes of {writer.name}", lambda: len(writer.acknowledged) >= wanted or not writer.is_alive())
+        for queue, wanted in queues:
+            wait_for(f"jobs of {queue.name}", lambda: queue.completed() >= wanted)
 
     def acknowledged(self):
         """Returns the keys and the jobs that have been acknowledged so far."""
@@ -268,54 +324,66 @@ class Site:
 
 def one_server(site):
     site.serving[0].start()
-    site.writers += [Writer(site, name) for name in ("a", "b")]
+    site.writers += [Writer(site, "sess:a"), Writer(site, "user", batch=1)]
+
+    names = [f"sess:{number}" for number in range(SESSIONS)]
+    with contextlib.closing(site.serving[0].connect()) as client:
+        assert set(client.ask_all([("SET", name, value_of(name)) for name in names])) == {"OK"}
+    site.writers[0].acknowledged.extend(names)
 
 
-def three_nodes(site):
-    first, *new = machines = [*site.serving, site.new_machine(2), site.new_machine(3)]
-    site.settings = f"{join_line(machines)}\n{EVERY_NODE}"
-    site.start_nodes(new)
+def cluster_of_one(site):
+    (first,) = site.serving
+    site.settings = f"{join_line(site.serving)}\n{EVERY_NODE}\n{SECRET}"
     first.stop()
     site.start_nodes([first])
+    first.run("strandline cluster init $ADMIN")
 
-    site.serving, site.client_port = machines, FORWARD_PORT
+    site.client_port = FORWARD_PORT
     site.wait_until_well(first)
 
 
-def shards(site):
-    # This cluster also has a secret, which a later step replaces.
-    site.new_secret("secret-1")
-    machines = [site.new_machine(node) for node in (4, 5, 6)]
-    site.settings = f"{join_line(machines)}\n{EVERY_NODE}\n{SHARDED}\ncluster-secret-file secret-1"
-    site.start_nodes(machines)
-    machines[0].run("strandline cluster status --wait $ADMIN")
+def applications(site):
+    site.writers += [SessionStore(site, f"sess:{port}", port) for port in (PORT, FORWARD_PORT)]
+    for name in filter(is_installed, QUEUES):
+        url = f"rediss://admin:{PASSWORD}@{site.serving[0].host}:{QUEUES[name]}/0"
+        site.queues.append(Application(name, url, str(site.directory / "certificates/authority.pem")))
 
-    log = site.directory / "import.log"
-    command = machines[0].shell("strandline import rediss://admin:PASSWORD@10.0.0.1:6379 --follow $ADMIN")
-    with open(log, "w") as file:
-        site.importer = subprocess.Popen(command, stdout=file, stderr=file)
-    wait_for("the import", lambda: "following" in log.read_text() or site.importer.poll() is not None)
+
+def three_nodes(site):
+    site.settings += "\njoin 10.0.0.1:6379,10.0.0.2:6379,10.0.0.3:6379"
+    site.join(2)
+    site.join(3)
+    site.wait_until_well(site.serving[0])
+
+
+def six_nodes(site):
+    for node in (4, 5, 6):
+        site.join(node)
+    assert "sess:" in site.serving[0].run("strandline cluster spread $ADMIN")
+    site.serving[0].run("strandline cluster spread sess: --trial 1 $ADMIN")
+
+    site.summary["shares"] = shares = wait_for("the reports of all nodes", site.shares)
+    assert len(shares) == 6 and max(shares) < SHARE_MAX, f"the nodes hold {shares} of the keys"
+
+
+def queues_apart_and_back(site):
+    site.serving[0].run("strandline cluster spread bull: --until : --trial 1 $ADMIN")
     site.wait_for_writes()
-
-    for writer in site.writers:
-        writer.stop()
-    site.importer.send_signal(signal.SIGINT)
-    assert site.importer.wait(WAIT_MAX_S) == 0 and "all are equal" in log.read_text(), log.read_text()
-    for machine in site.serving:
-        machine.kill9()
-    site.serving = machines
-    site.writers += [Writer(site, name) for name in ("c", "d")]
+    site.serving[0].run("strandline cluster gather bull: $ADMIN")
 
 
-def job_queue(site):
+def end_of_growth(site):
+    for client in [*site.queues, *(one for one in site.writers if isinstance(one, SessionStore))]:
+        client.stop()
+    site.summary["jobs"] = {queue.name: queue.jobs for queue in site.queues}
+    site.queues = []
+
+
+def named_database(site):
     with contextlib.closing(site.serving[0].connect()) as client:
         assert client.ask(*as_in_guide("database create jobs").split()) == "OK"
     site.writers.append(Writer(site, "job", "jobs"))
-
-
-def fourth_node(site):
-    site.join(7)
-    wait_for("equal shares", site.is_balanced)
 
 
 def dead_node(site):
@@ -330,9 +398,12 @@ def dead_node(site):
     site.serving[0].run("strandline cluster set --rebuild-after-ms 600000 $ADMIN")
 
 
-def replacement(site):
-    site.join(8)
+def removals(site):
     site.serving[0].run("strandline cluster remove 1 $ADMIN")
+
+    *site.serving, last = site.serving
+    site.serving[0].run(f"strandline cluster remove {last.node} $ADMIN")
+    last.kill9()
     wait_for("equal shares", site.is_balanced)
     site.wait_until_well(site.serving[0])
 
@@ -390,7 +461,7 @@ def flush_and_restore(site):
 
     machines = [site.new_machine(node) for node in (9, 10, 11)]
     machines[0].run(f"strandline restore {BACKUPS} data --at {before.isoformat(timespec='milliseconds')}Z")
-    site.settings = f"{join_line(machines)}\n{EVERY_NODE}\n{SHARDED}"
+    site.settings = f"{join_line(machines)}\n{EVERY_NODE}\n{SECRET}"
     site.start_nodes(machines)
     site.serving = machines
 
@@ -398,12 +469,22 @@ def flush_and_restore(site):
     for writer in site.writers:
         kept = set(jobs if writer.database else keys)
         writer.acknowledged = [name for name in writer.acknowledged if name in kept]
-    site.writers += [Writer(site, "e"), Writer(site, "later-job", "jobs")]
+    site.writers += [Writer(site, "sess:b"), Writer(site, "later-job", "jobs")]
     site.wait_until_well(machines[0])
 
 
-STEPS = [one_server, three_nodes, shards, job_queue, fourth_node, dead_node, replacement]
-STEPS += [rolling_restarts_for_a_new_secret, one_new_address, all_new_addresses, flush_and_restore]
+def gather(site):
+    site.serving[0].run("strandline cluster gather sess: $ADMIN")
+    site.wait_until_well(site.serving[0])
+
+    with contextlib.closing(site.serving[-1].connect()) as client:
+        assert client.ask("MSET", "sess:last", 1, "user:last", 1) == "OK"
+
+
+# No client may get an error in these steps.
+GROWTH = [applications, three_nodes, six_nodes, queues_apart_and_back, end_of_growth]
+STEPS = [one_server, cluster_of_one, *GROWTH, named_database, dead_node, removals]
+STEPS += [one_new_address, all_new_addresses, flush_and_restore, rolling_restarts_for_a_new_secret, gather]
 
 
 def work(parsed, directory):
@@ -418,7 +499,8 @@ def work(parsed, directory):
             errors, site.errors = site.errors, collections.Counter()
             steps[step.__name__] = {"seconds": round(time.monotonic() - began, 1), **errors}
             print(time.strftime("%T"), "==", step.__name__, steps[step.__name__], file=sys.stderr)
-        return {"steps": steps, "acknowledged": sum(map(len, site.acknowledged())), "good": True}
+            assert step not in GROWTH or not errors, f"clients got errors during the growth: {errors}"
+        return {"steps": steps, **site.summary, "acknowledged": sum(map(len, site.acknowledged())), "good": True}
     except BaseException:
         for machine in site.serving:
             with contextlib.suppress(OSError, ValueError, TypeError):
@@ -427,8 +509,8 @@ def work(parsed, directory):
                 print(f"--- machine {machine.node}\n{machine.read_log()[-4000:].decode(errors='replace')}", file=sys.stderr)
         raise
     finally:
-        if site.importer:
-            site.importer.kill()
+        for queue in site.queues:
+            queue.kill()
         for machine in site.machines:
             machine.kill9()
 
