@@ -6,6 +6,7 @@ mod init;
 mod query;
 mod recover;
 mod remove;
+mod room;
 mod set;
 mod slots;
 mod spread;

@@ -116,8 +116,12 @@ pub(super) fn spread(args: &SpreadArgs) -> Result<bool> {
 /// Returns when all keys of the prefix are at home.
 pub(super) fn gather(args: &GatherArgs) -> Result<bool> {
     let GatherArgs { target, prefix: text, database } = args;
-    target.member_snapshot()?;
-    Prefix { target, database, text }.gather()?;
+    let snapshot = target.member_snapshot()?;
+    let prefix = Prefix { target, database, text };
+    if let Some(status) = prefix.status(&snapshot).filter(|one| one.stage == RuleStage::Apart) {
+        super::room::check_gather(&snapshot, status)?;
+    }
+    prefix.gather()?;
 
     if target.json {
         outln!("{}", json!({ "prefix": text, "gathered": true }));
@@ -188,11 +192,17 @@ impl Prefix<'_> {
         let mut printed = (answered, String::new());
 
         loop {
-            let reason = match self.target.member_snapshot().and_then(|one| advance(&one)) {
+            let mut room_wait = None;
+            let progress = self.target.member_snapshot().and_then(|snapshot| {
+                room_wait = super::room::describe_wait(&snapshot);
+                advance(&snapshot)
+            });
+
+            let reason = match progress {
                 Ok(Progress::Ended(result)) => return Ok(result),
                 Ok(Progress::Waiting(reason)) => {
                     answered = Instant::now();
-                    reason
+                    room_wait.unwrap_or(reason)
                 }
                 Err(error) if !is_transient(&error) => return Err(error),
                 Err(error) if answered.elapsed() < SILENCE_MAX => error.to_string(),

@@ -12,7 +12,8 @@ use strandline_client::Reply;
 use strandline_redis::moves::Progress;
 use strandline_replication::cluster::{DEFAULT_DATABASE, RuleStage, SlotSet};
 use strandline_server::monitor::status::{
-    Backlog, GroupStatus, Member, MoveStatus, NodeStatus, PrefixStatus, Snapshot,
+    Backlog, GroupStatus, LoadReport, Member, MoveStatus, NodeStatus, PrefixStatus, PrefixUsage,
+    Snapshot,
 };
 
 use super::Target;
@@ -22,6 +23,8 @@ use crate::error::Result;
 /// More ranges than this are left out of a line.
 const RANGES_SHOWN_MAX: usize = 6;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The most prefixes without a rule that are shown. `cluster spread` lists more.
+const PREFIXES_SHOWN_MAX: usize = 5;
 /// Younger backlogs are part of normal operation, and appear only in the JSON.
 const BACKLOG_SHOWN_FROM_MS: u64 = 30_000;
 
@@ -116,6 +119,9 @@ fn lines(snapshot: &Snapshot, problems: &[Problem]) -> Vec<String> {
 
     for group in &snapshot.groups {
         add(&format!("group {}", group.id), &describe_group(group));
+        if let Some(line) = describe_load(group) {
+            add("  load", &line);
+        }
         if !group.members.is_empty() {
             add("  mode", &describe_mode(group));
         }
@@ -129,7 +135,17 @@ fn lines(snapshot: &Snapshot, problems: &[Problem]) -> Vec<String> {
     }
 
     for prefix in &snapshot.prefixes {
-        add("prefix", &describe_prefix(prefix));
+        let is_same = |usage: &&PrefixUsage| {
+            usage.database == prefix.database && usage.prefix == prefix.prefix
+        };
+        let load = snapshot.largest_prefixes.iter().find(is_same).map(describe_prefix_load);
+        add("prefix", &(describe_prefix(prefix) + &load.unwrap_or_default()));
+        prefix.advice.iter().for_each(|advice| add("  advice", advice));
+    }
+
+    let is_plain = |usage: &&PrefixUsage| usage.stage.is_none() && !usage.prefix.is_empty();
+    for usage in snapshot.largest_prefixes.iter().filter(is_plain).take(PREFIXES_SHOWN_MAX) {
+        add("keys", &describe_usage(usage));
     }
 
     for node in &snapshot.nodes {
@@ -163,6 +179,28 @@ pub(super) fn describe_prefix(status: &PrefixStatus) -> String {
     };
     let bytes = HumanBytes(status.groups.iter().map(|share| share.bytes).sum());
     format!("{line}: {stage}, {} keys, {bytes}", status.keys())
+}
+
+fn describe_usage(usage: &PrefixUsage) -> String {
+    let PrefixUsage { prefix, database, keys, bytes, .. } = usage;
+    let place =
+        if database == DEFAULT_DATABASE { String::new() } else { format!(" of {database}") };
+    let load = describe_prefix_load(usage);
+    format!("'{prefix}'{place}: about {keys} keys, {}{load}", HumanBytes(*bytes))
+}
+
+fn describe_prefix_load(usage: &PrefixUsage) -> String {
+    let percent = usage.load_percent.unwrap_or_default();
+    format!(", {} commands/s, {percent}% of the load", usage.commands_per_s)
+}
+
+/// Describes the size and the load of a group, unless its leader has not reported.
+fn describe_load(group: &GroupStatus) -> Option<String> {
+    let stored = HumanBytes(group.stored_bytes?);
+    let LoadReport { commands_per_s, executor_percent, .. } = group.load;
+    Some(format!(
+        "{stored} on disk, {commands_per_s} commands/s, executor {executor_percent}% busy"
+    ))
 }
 
 fn groups_of(status: &PrefixStatus) -> String {

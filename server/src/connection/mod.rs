@@ -1098,7 +1098,10 @@ impl Connection {
         let args = self.input.args();
         let error = done.as_ref().err();
         let sender = Sender::Client(self.client.id);
-        self.server.record(&Executed { place: id.index(), args, sender, elapsed, lookups, error });
+        let database = self.state.database;
+        let executed =
+            Executed { place: id.index(), args, database, sender, elapsed, lookups, error };
+        self.server.record_read(&executed, self.state.route.get());
         if let Some(error) = error {
             self.output.truncate(before);
             self.answer_error(&error.to_string());

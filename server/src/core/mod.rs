@@ -9,6 +9,7 @@ pub mod client;
 mod command_id;
 pub mod events;
 pub mod memory;
+mod room;
 pub mod routing;
 pub mod scripts;
 pub mod shutdown;
@@ -46,7 +47,7 @@ use crate::core::routing::{Division, Routing};
 use crate::core::scripts::Scripts;
 use crate::core::shutdown::Shutdown;
 use crate::core::stats::{SlowCommand, SlowLog, Stats};
-use crate::core::stores::Role;
+use crate::core::stores::{Role, load};
 use crate::core::trials::Trials;
 use crate::net::addresses::{allows_open_access, is_reachable};
 use crate::sync::{lock, read, write};
@@ -161,6 +162,8 @@ pub struct Core {
     /// Whether the default database has ever had a rule. Until then, no request needs `routing`.
     has_had_rules: AtomicBool,
     trials: Trials,
+    /// When the stores were last flushed to make room for a move.
+    room_made: Mutex<Option<Instant>>,
     /// The subscriptions of this node's clients in the default database.
     pub broker: Arc<Broker>,
     /// The subscriptions in each of the other databases.
@@ -237,6 +240,7 @@ impl Core {
             routing: Mutex::new(Arc::new(routing)),
             has_had_rules: AtomicBool::new(false),
             trials: Trials::default(),
+            room_made: Mutex::default(),
             config: RwLock::new(config),
             live: Live::default(),
             scripts: Scripts::default(),
@@ -564,17 +568,27 @@ impl Core {
         self.users.anonymous().is_none()
     }
 
-    /// Adds the time and the outcome of a command to the statistics and to the slow log.
-    pub(crate) fn record(&self, executed: &Executed<'_>) {
-        let Executed { place, args, sender, elapsed, lookups, error } = *executed;
-        self.stats.count_execution(place, elapsed, error.is_some());
+    /// Like [`record`](Self::record), for a command that has not gone through the executor.
+    #[inline]
+    pub(crate) fn record_read(&self, executed: &Executed<'_>, store: Option<&Arc<Store>>) {
+        if let Some((weight, store)) = self.record(executed).zip(store) {
+            store.count_load(executed, weight, false);
+        }
+    }
+
+    /// Adds the time and the outcome of a command to the statistics and to the slow log. Returns
+    /// its weight if it is a sample of the [load](stores::load).
+    pub(crate) fn record(&self, executed: &Executed<'_>) -> Option<Duration> {
+        let Executed { place, args, sender, elapsed, lookups, error, .. } = *executed;
+        let before_ns = self.stats.count_execution(place, elapsed, error.is_some());
         self.stats.count_lookups(lookups);
 
         // As in Redis, a script is reported as slow, but not the commands that it calls.
         if sender == Sender::Script {
-            return;
+            return None;
         }
         error.inspect(|error| self.stats.count_error(&error.to_string()));
+        let weight = load::sample_weight(before_ns, elapsed.as_nanos() as u64);
 
         let microseconds = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
         if (1..=microseconds / 1000).contains(&self.live.spike_ms.load(Ordering::Relaxed)) {
@@ -588,7 +602,7 @@ impl Core {
         if !u64::try_from(slower_than_us).is_ok_and(|limit| microseconds >= limit)
             || COMMANDS[place].flags.contains(&"skip_slowlog")
         {
-            return;
+            return weight;
         }
         let (client, origin) = match sender {
             Sender::Client(id) | Sender::Waiter(None, id) => (self.clients.sender(id), None),
@@ -610,6 +624,7 @@ impl Core {
         if origin.is_some() {
             self.peers.name_slow_clients();
         }
+        weight
     }
 
     /// Returns the error that the client gets for a failed command. A read error is logged too.

@@ -58,14 +58,27 @@ pub(crate) fn info(
     reply: &mut Reply<'_>,
 ) -> Result {
     let covers_all_nodes = |section: &&str| is_asked(args, section, true);
-    if context.state.is_forward_port && SECTIONS_OF_ALL_NODES.iter().any(covers_all_nodes) {
+    let lacks_keys = context.state.route.needs_proxy()
+        && covers_all_nodes(&"keyspace")
+        && !has_all_groups(context.core, context.state.route.database());
+    if lacks_keys
+        || context.state.is_forward_port && SECTIONS_OF_ALL_NODES.iter().any(covers_all_nodes)
+    {
         return Ok(Next::Cluster(strandline_redis::clients::OwnedArgs::new(args.from(0))));
     }
     reply.verbatim(&info_text(monitor, Audience::of(context), args));
     Ok(Next::Continue)
 }
 
-/// `INFO` on `forward-port`, where the figures of the other nodes are added to those of this one.
+/// Returns whether this node has the data of every group of a database.
+fn has_all_groups(core: &Core, database: &str) -> bool {
+    let routing = core.routing();
+    let mut groups = routing.map().into_iter().flat_map(|map| map.groups_of(database));
+    groups.all(|(id, _)| core.store(id).is_some_and(|store| store.has_data()))
+}
+
+/// `INFO` with the keys of all groups. On `forward-port`, the figures of the other nodes are added
+/// to those of this one too.
 pub(crate) async fn info_of_all_nodes(
     monitor: &Monitor,
     context: &Context<'_>,
@@ -75,7 +88,8 @@ pub(crate) async fn info_of_all_nodes(
     let database = context.state.route.database();
     let (keys, others) = peers::totals(context.core, database).await;
 
-    let audience = Audience { others: Some(&others), keys: Some(&keys), ..Audience::of(context) };
+    let others = context.state.is_forward_port.then_some(&others);
+    let audience = Audience { others, keys: Some(&keys), ..Audience::of(context) };
     reply.verbatim(&info_text(monitor, audience, args));
 }
 
@@ -83,9 +97,10 @@ pub(crate) async fn info_of_all_nodes(
 pub(crate) fn status(monitor: &Arc<Monitor>, context: &Context<'_>) -> Next {
     let monitor = monitor.clone();
     let is_tls = context.state.route.is_tls();
+    let user = context.state.login.user().cloned();
 
     let json = async move {
-        let mut status = Snapshot::gather(&monitor).await;
+        let mut status = Snapshot::gather(&monitor).await.shown_to(user.as_deref());
         for node in &mut status.nodes {
             node.address = monitor.core.peers.address(NodeId(node.id), &node.address, is_tls);
         }
@@ -176,7 +191,12 @@ fn persistence(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> s
     write!(out, "aof_last_rewrite_time_sec:-1\r\naof_current_rewrite_time_sec:-1\r\n")?;
     write!(out, "aof_last_bgrewrite_status:ok\r\naof_last_write_status:{status}\r\n")?;
     scrubbing(core, out)?;
-    core.main_store().map_or(Ok(()), |store| log(&store.db().stats().1, out))
+    described_store(core).map_or(Ok(()), |store| log(&store.db().stats().1, out))
+}
+
+/// Returns the store for the fields that describe only one. A node may have only spread keys.
+fn described_store(core: &Core) -> Option<Arc<Store>> {
+    core.main_store().or_else(|| core.stores().into_iter().find(|store| store.is_spread()))
 }
 
 /// Describes the scrubbing of all groups, and the corruption that is known in their files.
@@ -297,7 +317,7 @@ fn strandline(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> st
     {
         write!(out, "{name}_commands:{}\r\n", counter.load(Ordering::Relaxed))?;
     }
-    let Some(store) = core.main_store() else { return Ok(()) };
+    let Some(store) = described_store(core) else { return Ok(()) };
     let engine = store.db().stats().0;
     let stores = core.stores();
     let stopped = stores.iter().find_map(|store| store.group().failure());
@@ -397,7 +417,11 @@ fn cluster(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::R
 }
 
 fn keyspace(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
-    let stores = audience.core.serving(audience.database);
+    let mut stores = audience.core.serving(audience.database);
+    let mut spread = audience.core.stores();
+    spread.retain(|store| store.database() == audience.database && store.is_spread());
+    stores.append(&mut spread);
+
     for number in 0..DATABASE_COUNT {
         let parts = stores.iter().map(|store| store.redis().directory.get(number));
         let own = parts.fold((0, 0), |sum, part| (sum.0 + part.keys, sum.1 + part.expires));

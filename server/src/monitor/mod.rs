@@ -155,6 +155,10 @@ async fn watch(monitor: &Arc<Monitor>) {
         monitor.observed().history.record(totals);
 
         let snapshot = Snapshot::local(monitor);
+        // The alert should name a prefix by the time that it is sent.
+        if snapshot.problems.iter().any(|problem| problem.event.is_advisory()) {
+            status::sample::start(monitor);
+        }
         let activity = snapshot.own().activity;
         monitor.core.stats.calls_per_second.store(activity.commands_per_s, Ordering::Relaxed);
         monitor.overload.tick(clock::steady_us(), activity.sync_p50_us);

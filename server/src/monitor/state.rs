@@ -7,7 +7,7 @@ use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use strandline_node::NodeId;
+use strandline_node::{GroupId, Index, NodeId};
 
 use super::history::History;
 use crate::backup::state::Backups;
@@ -47,8 +47,38 @@ pub(crate) struct Observed {
     /// The start of the probe of the disk, while one is running.
     pub(crate) probing_since: Option<Instant>,
     pub(crate) backlogs: Vec<Backlog>,
+    /// The last sample of each replica's keys, and whether a new one is being taken.
+    pub(crate) samples: BTreeMap<GroupId, KeySample>,
+    pub(crate) is_sampling: bool,
+    /// A summary of the state of each rule in a replica, and since when that has not changed.
+    pub(crate) rules: BTreeMap<(u64, u16), (u64, Instant)>,
     /// When each connection thread last ran.
     heartbeats: HashMap<ThreadId, Instant>,
+}
+
+/// The result of sampling the keys of one replica.
+#[derive(Clone, Debug)]
+pub(crate) struct KeySample {
+    pub(crate) taken: Instant,
+    /// The replica's state at that time: its index, its keys, and the progress of its rules.
+    pub(crate) applied: Index,
+    pub(crate) keys: u64,
+    pub(crate) rules: Vec<(u64, u8)>,
+    pub(crate) prefixes: Vec<SampledPrefix>,
+}
+
+/// The estimates for one prefix in a [`KeySample`].
+#[derive(Clone, Debug)]
+pub(crate) struct SampledPrefix {
+    pub(crate) prefix: Vec<u8>,
+    pub(crate) keys: u64,
+    pub(crate) bytes: u64,
+    /// Whether most of the keys have a further field.
+    pub(crate) has_fields: bool,
+    /// Whether one of those is a list, a sorted set or a stream.
+    pub(crate) has_queue: bool,
+    /// Longer prefixes that many of the keys have.
+    pub(crate) longer: Vec<Vec<u8>>,
 }
 
 /// Whether clients can be served through this node.

@@ -98,6 +98,11 @@ impl Watcher {
             | Event::CopiesMissing { .. }
             | Event::BackupResumed { .. }
             | Event::BackupGapEnded { .. }
+            | Event::DiskFilling { .. }
+            | Event::DiskNoLongerFilling { .. }
+            | Event::ExecutorBusy { .. }
+            | Event::ExecutorNoLongerBusy { .. }
+            | Event::SpreadResumed { .. }
             | Event::DiskLow { .. }
             | Event::DiskNoLongerLow { .. }
             | Event::DiskSlow { .. }

@@ -84,7 +84,11 @@ impl Host for ServerHost {
         if matches!(executed.sender, Sender::Peer(..)) {
             server.stats.count_forwarded(executed.place);
         }
-        server.record(executed);
+        if let Some(weight) = server.record(executed)
+            && let Some(store) = server.store(self.group)
+        {
+            store.count_load(executed, weight, true);
+        }
     }
 
     fn audit(&self, user: Option<&User>, command: &Command, args: Args<'_>) {

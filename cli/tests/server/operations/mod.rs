@@ -5,6 +5,7 @@ mod audit;
 mod backups;
 mod buffers;
 mod cluster_settings;
+mod growth;
 mod hostile;
 mod listening;
 mod memory;

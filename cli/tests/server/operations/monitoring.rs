@@ -34,7 +34,7 @@ pub(super) fn script(dir: &Directory, body: &str) -> PathBuf {
     path
 }
 
-fn assert_documented(metrics: &str) {
+pub(super) fn assert_documented(metrics: &str) {
     let reference = include_str!("../../../../docs/reference/metrics.md");
     for line in metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")) {
         let (name, kind) = line.split_once(' ').unwrap();

@@ -345,6 +345,11 @@ impl Directory {
         self.block_keys.load(Ordering::Acquire)
     }
 
+    /// Returns the number of the database that has this epoch, unless it has been flushed.
+    pub fn number_of(&self, epoch: u32) -> Option<usize> {
+        (0..DATABASE_COUNT).find(|number| self.get(*number).epoch == epoch)
+    }
+
     /// Returns the number of deleted collections whose elements have not been reclaimed yet.
     pub fn garbage(&self) -> u64 {
         self.garbage.load(Ordering::Acquire)

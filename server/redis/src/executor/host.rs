@@ -160,6 +160,8 @@ pub struct Executed<'a> {
     pub place: usize,
     /// Its name and arguments.
     pub args: Args<'a>,
+    /// The number of its database.
+    pub database: usize,
     /// Its sender.
     pub sender: Sender,
     /// How long it took, excluding the wait for its commit.
@@ -277,7 +279,8 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
         }
         let lookups = if command.is_write() { Lookups::default() } else { lookups };
         let elapsed = host.elapsed().saturating_sub(began);
-        host.record(&Executed { place, args, sender, elapsed, lookups, error });
+        let database = self.apply.database;
+        host.record(&Executed { place, args, database, sender, elapsed, lookups, error });
 
         if sender == Sender::Script {
             if let Some(error) = error {

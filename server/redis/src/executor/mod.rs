@@ -799,6 +799,7 @@ impl RedisExecutor {
         host.record(&Executed {
             place: table::index_of(b"exec").expect("the table has EXEC"),
             args: OwnedArgs::new([&b"exec"[..]]).args(),
+            database: 0,
             sender: request.sender(),
             elapsed: host.elapsed().saturating_sub(began),
             lookups: Default::default(),
@@ -997,6 +998,7 @@ impl RedisExecutor {
         host.record(&Executed {
             place: table::index_of(args.at(0)).expect("the command was found before"),
             args,
+            database: waiter.database,
             sender: Sender::Waiter(waiter.origin, waiter.client),
             elapsed: host.elapsed().saturating_sub(began),
             lookups: Default::default(),

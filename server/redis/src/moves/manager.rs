@@ -43,18 +43,32 @@ pub struct SlotManager {
     has_proposed: bool,
     /// Whether such a proposal has just failed.
     has_failed: bool,
+    is_relocating: bool,
 }
 
 impl SlotManager {
     /// Creates the manager for the replica whose machine has `shared`. `token` must be a new random
     /// number.
     pub fn new(group: GroupId, shared: Arc<Shared>, token: u64) -> SlotManager {
-        SlotManager { group, shared, token, mover: None, has_proposed: false, has_failed: false }
+        SlotManager {
+            group,
+            shared,
+            token,
+            mover: None,
+            has_proposed: false,
+            has_failed: false,
+            is_relocating: false,
+        }
     }
 
     /// Returns the id and the progress of the move that is running.
     pub fn progress(&self) -> Option<(u64, Progress)> {
         self.mover.as_ref().map(|mover| (mover.id(), mover.progress()))
+    }
+
+    /// Whether the last action has proposed a slice of a relocation.
+    pub fn is_relocating(&self) -> bool {
+        self.is_relocating
     }
 
     /// Returns the next action. The versions of `map` must not decrease between calls. `db` is the
@@ -66,6 +80,7 @@ impl SlotManager {
     /// If the store cannot be read. The running move is then cancelled.
     pub fn next(&mut self, map: &ClusterMap, db: &Db, now_ms: u64, rate: u64) -> Result<Action> {
         let has_proposed = std::mem::take(&mut self.has_proposed);
+        self.is_relocating = false;
         if let Some(step) = self.overdue_step(map) {
             self.has_proposed = !has_proposed;
             return Ok(if has_proposed {
@@ -91,6 +106,7 @@ impl SlotManager {
         }
         if ledger.held_rules().iter().any(HeldRule::is_relocating) {
             self.has_proposed = true;
+            self.is_relocating = true;
             return Ok(Action::Propose(self.group, Step::Relocate.encode(now_ms).into()));
         }
         Ok(action)

@@ -37,7 +37,7 @@ impl Usage {
     }
 
     /// Returns the usage of a stored key, which is zero if there is no head.
-    pub(crate) fn of_head(data_key: &[u8], head: Option<&Head>) -> Usage {
+    pub fn of_head(data_key: &[u8], head: Option<&Head>) -> Usage {
         head.map_or_else(Usage::default, |head| {
             Usage::of_key(data_key, head.kind(), head.payload(), head.expire_ms().is_some())
         })

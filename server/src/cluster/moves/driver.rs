@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
+use super::pacing::{Pacer, Piece};
 use crate::clients::message_feeds::wait_until_followed;
 use crate::cluster::state::ClusterState;
 use crate::core::Store;
@@ -25,6 +26,11 @@ const IDLE_PERIOD: Duration = Duration::from_millis(200);
 /// move meanwhile, and the end of each move competes with new promises for a version of the map.
 const GATHER_PAUSE: Duration = Duration::from_millis(200);
 const SMALL_MOVE_BYTES: u64 = 1 << 20;
+
+/// The pause before a node without disk space is asked again.
+const ROOM_PAUSE: Duration = Duration::from_millis(50);
+/// A slice of a relocation writes up to about this much.
+const SLICE_LEN: u64 = 1 << 20;
 
 /// Starts the driver. It ends when the node is closed.
 pub(crate) fn start(cluster: &Arc<ClusterState>, node: &Node) {
@@ -71,6 +77,7 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
     let mut maps = node.watch_map();
     let mut manager = SlotManager::new(store.id(), store.redis().clone(), Randomness::new().draw());
 
+    let mut pacer = Pacer::default();
     let mut delayed = None;
 
     while let Some(map) = node.map()
@@ -85,13 +92,27 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
         }
 
         let own = store.clone();
+        let current = map.clone();
         let stepped = spawn_blocking(move || {
-            let action = manager.next(&map, own.db(), own.now_ms(), rate);
+            let action = manager.next(&current, own.db(), own.now_ms(), rate);
             (manager, action)
         });
         let Ok((returned, action)) = stepped.await else { break };
         manager = returned;
         weak.upgrade().inspect(|cluster| cluster.report_move(store.id(), manager.progress()));
+
+        // The manager repeats a proposal that has no answer, unless the map has changed its plans.
+        let Some(cluster) = weak.upgrade() else { break };
+        let lacking = match action.as_ref().ok().and_then(|one| piece_of(&manager, &store, one)) {
+            Some(piece) => pacer.admit(&cluster.core, &map, piece).await.err(),
+            None => None,
+        };
+        cluster.report_room_wait(store.id(), lacking);
+        drop(cluster);
+        if lacking.is_some() {
+            sleep(ROOM_PAUSE).await;
+            continue;
+        }
 
         match action {
             Ok(Action::Propose(group, entry)) => {
@@ -124,7 +145,22 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
         }
     }
 
-    weak.upgrade().inspect(|cluster| cluster.report_move(store.id(), None));
+    if let Some(cluster) = weak.upgrade() {
+        cluster.report_move(store.id(), None);
+        cluster.report_room_wait(store.id(), None);
+    }
+}
+
+/// Returns the rows that an action writes, if it can wait. Clients wait for a sealed move.
+fn piece_of(manager: &SlotManager, store: &Store, action: &Action) -> Option<Piece> {
+    let Action::Propose(target, entry) = action else { return None };
+    if manager.is_relocating() {
+        return Some(Piece { target: *target, len: SLICE_LEN, order: None });
+    }
+
+    let (id, progress) = manager.progress().filter(|(_, progress)| !progress.is_sealed)?;
+    let order = Some((id, progress.bytes_total));
+    (*target != store.id()).then_some(Piece { target: *target, len: entry.len() as u64, order })
 }
 
 /// Records the end of a move in the map. Returns the intent of that move, if this has succeeded.

@@ -6,6 +6,7 @@
 
 pub(crate) mod command;
 mod driver;
+mod pacing;
 
 use std::sync::Arc;
 

@@ -41,10 +41,18 @@ fn own_role(feature: &Replicaof, context: &Context<'_>) -> RoleReply {
     }
 
     let route = &context.state.route;
-    let status = route.get().map(|store| store.group().status());
+    let store = match route.get() {
+        _ if route.is_away_from_home() => context.core.serving(route.database()).pop(),
+        store => store.cloned(),
+    };
+    let status = store.map(|store| store.group().status());
     let Some((applied, cluster)) =
         status.and_then(|status| Some((status.applied, status.cluster?)))
     else {
+        if let Some((_, leader)) = remote_home(Audience::of(context), route.database()) {
+            return RoleReply::Replica(leader, "connected", Index(0));
+        }
+
         // A sharded node without data is a master without slots. Any other node is waiting for its
         // replica, and must not attract the clients that look for the leader.
         let waiting = RoleReply::Replica(Target::default(), "connect", Index(0));
@@ -60,6 +68,18 @@ fn own_role(feature: &Replicaof, context: &Context<'_>) -> RoleReply {
         Some(leader) => RoleReply::Replica(address(leader), "connected", applied),
         None => RoleReply::Replica(Target::default(), "connect", applied),
     }
+}
+
+/// Returns the leader of a database that has or has had spread prefixes. A node without a replica
+/// of its home passes requests on, like a follower.
+fn remote_home(audience: Audience<'_>, name: &str) -> Option<(NodeId, Target)> {
+    let routing = audience.core.routing();
+    let database = routing.database(name).filter(|database| database.rules.version > 0)?;
+    let leader = routing.leader(database.home()?)?;
+
+    let address = audience.core.peers.address(leader, routing.address(leader)?, audience.is_tls);
+    let (host, port) = address.rsplit_once(':')?;
+    Some((leader, Target { host: host.to_owned(), port: port.parse().ok()? }))
 }
 
 fn leader(cluster: &ClusterStatus) -> Option<&NodeInfo> {
@@ -277,6 +297,16 @@ fn group_info(feature: &Replicaof, audience: Audience<'_>, out: &mut String) -> 
 
     let found = core.main_store().and_then(|store| Some((store.group().status().cluster?, store)));
     let Some((cluster, store)) = found else {
+        if let Some((node, (leader, Target { host, port }))) =
+            core.node().zip(remote_home(audience, DEFAULT_DATABASE))
+        {
+            write!(out, "role:slave\r\nmaster_host:{host}\r\nmaster_port:{port}\r\n")?;
+            write!(out, "master_link_status:up\r\nmaster_last_io_seconds_ago:0\r\n")?;
+            write!(out, "master_sync_in_progress:0\r\nconnected_slaves:0\r\n")?;
+            write!(out, "cluster_id:{}\r\nnode_id:{}\r\n", node.cluster_id(), node.id())?;
+            return write!(out, "leader_id:{leader}\r\n");
+        }
+
         // As in `role`, only a sharded node is a master before it has a replica.
         let role = if core.is_sharded(DEFAULT_DATABASE) {
             "role:master"

@@ -7,8 +7,9 @@ pub(crate) mod membership_file;
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Instant;
 
-use strandline_node::GroupId;
+use strandline_node::{GroupId, NodeId};
 use strandline_redis::moves::Progress;
 
 use super::relay::Sender;
@@ -27,6 +28,8 @@ pub struct ClusterState {
     hints: Mutex<Hints>,
     /// The id and the progress of each slot move that this node is carrying out, by its source.
     moves: Mutex<BTreeMap<GroupId, (u64, Progress)>>,
+    /// For each group whose keys wait for disk space, the node that lacks it, and since when.
+    room_waits: Mutex<BTreeMap<GroupId, (NodeId, Instant)>>,
     /// The messages of sharded databases that this node has sent or skipped.
     pub(super) relay: Mutex<Sender>,
     /// Whether the node's replicas have caught up since it started.
@@ -40,6 +43,7 @@ impl ClusterState {
             forming,
             hints: Mutex::default(),
             moves: Mutex::default(),
+            room_waits: Mutex::default(),
             relay: Mutex::default(),
             has_caught_up: AtomicBool::new(false),
         }
@@ -60,6 +64,17 @@ impl ClusterState {
             Some(progress) => lock(&self.moves).insert(source, progress),
             None => lock(&self.moves).remove(&source),
         };
+    }
+
+    /// Returns the groups whose keys wait for disk space, with the node and the start of the wait.
+    pub(crate) fn room_waits(&self) -> BTreeMap<GroupId, (NodeId, Instant)> {
+        lock(&self.room_waits).clone()
+    }
+
+    pub(crate) fn report_room_wait(&self, source: GroupId, node: Option<NodeId>) {
+        let mut waits = lock(&self.room_waits);
+        let since = waits.remove(&source).map_or_else(Instant::now, |(_, since)| since);
+        waits.extend(node.map(|node| (source, (node, since))));
     }
 
     /// Locks the state of the `CLUSTER` command.

@@ -194,7 +194,7 @@ impl<'a> State<'a> {
         let mut spill = Spill::default();
         let mut reply = Reply::spilling(&mut out, self.job.protocol, &mut spill);
 
-        for (at, &(_, args)) in self.commands.iter().enumerate() {
+        for (at, &(selected, args)) in self.commands.iter().enumerate() {
             let id = CommandId::of(args.at(0));
             budget.begin_command(0, id.command().collects());
 
@@ -214,9 +214,10 @@ impl<'a> State<'a> {
             let place = id.index();
             let sender = Sender::Client(self.job.client);
             let elapsed = started.elapsed();
+            let database = self.job.store.redis().directory.number_of(selected.epoch).unwrap_or(0);
             let executed =
-                Executed { place, args, sender, elapsed, lookups, error: error.as_ref() };
-            server.record(&executed);
+                Executed { place, args, database, sender, elapsed, lookups, error: error.as_ref() };
+            server.record_read(&executed, Some(&self.job.store));
             found.errors.push(error);
         }
 

@@ -181,12 +181,12 @@ impl ReadJob {
             if self.is_array {
                 reply.array(commands.len());
             }
-            for (number, &(database, args)) in (0..).zip(commands) {
+            for (number, &(selected, args)) in (0..).zip(commands) {
                 let id = CommandId::of(args.at(0));
                 let Handler::Read(handler) = id.command().handler else {
                     unreachable!("the caller passes only read commands")
                 };
-                let database = redis.directory.get(database);
+                let database = redis.directory.get(selected);
                 let seed = self.seed ^ number;
                 let mut reader = Reader::new(source, database, now_ms, seed, &mut scratch)
                     .owning(redis.slots.ownership())
@@ -206,7 +206,9 @@ impl ReadJob {
                 let elapsed = started.elapsed();
                 let lookups = reader.lookups;
                 let place = id.index();
-                self.server.record(&Executed { place, args, sender, elapsed, lookups, error });
+                let database = selected;
+                let executed = Executed { place, args, database, sender, elapsed, lookups, error };
+                self.server.record_read(&executed, Some(&self.store));
                 if let Some(error) = error {
                     reply.error(&error.to_string());
                 }

@@ -512,7 +512,8 @@ fn run_server_command(connection: &mut Connection, id: CommandId, args: Args<'_>
     let elapsed = started.elapsed();
     let lookups = Default::default();
     let error = done.as_ref().err();
-    server.record(&Executed { place: id.index(), args, sender, elapsed, lookups, error });
+    let database = connection.state.database;
+    server.record(&Executed { place: id.index(), args, database, sender, elapsed, lookups, error });
     done.unwrap_or_else(|error| {
         reply.rewind(mark);
         reply.error(&error.to_string());

@@ -41,6 +41,18 @@ pub enum Event {
     DiskSlow { node: u64, sync_ms: u64 },
     /// They are fast again.
     DiskRecovered { node: u64 },
+    /// A node's disk is so full that the cluster should grow. `step` says how.
+    DiskFilling { node: u64, percent: u64, step: String },
+    /// That is no longer so.
+    DiskNoLongerFilling { node: u64 },
+    /// The executor of a group will soon limit its writes. `step` says how to share the load.
+    ExecutorBusy { group: u64, node: u64, percent: u64, step: String },
+    /// That is no longer so.
+    ExecutorNoLongerBusy { group: u64, node: u64 },
+    /// Keys that are being spread or gathered do not leave a group without an operator's help.
+    SpreadStalled { group: u64, reason: String },
+    /// They move again, or no longer have to.
+    SpreadResumed { group: u64 },
     /// A node's disk will soon be full.
     DiskLow { node: u64, free_bytes: u64 },
     /// It has enough room again.
@@ -171,6 +183,9 @@ impl Event {
             | Event::BacklogStalled { .. }
             | Event::DiskSlow { .. }
             | Event::DiskLow { .. }
+            | Event::DiskFilling { .. }
+            | Event::ExecutorBusy { .. }
+            | Event::SpreadStalled { .. }
             | Event::LoginsFailing { .. }
             | Event::BackupFailed { .. }
             | Event::BackupOverdue { .. }
@@ -180,6 +195,12 @@ impl Event {
             Event::ModeChanged { mode: Mode::Shedding, .. } => Severity::Warning,
             _ => Severity::Info,
         }
+    }
+
+    /// Whether the event asks the operator to plan ahead, while everything still works.
+    pub fn is_advisory(&self) -> bool {
+        use Event::*;
+        matches!(self, DiskFilling { .. } | ExecutorBusy { .. } | SpreadStalled { .. })
     }
 
     /// Returns the name of the lasting condition that the event begins or ends, if there is one.
@@ -207,6 +228,15 @@ impl Event {
             }
             DiskSlow { node, .. } | DiskRecovered { node } => format!("disk-slow/node-{node}"),
             DiskLow { node, .. } | DiskNoLongerLow { node } => format!("disk-low/node-{node}"),
+            DiskFilling { node, .. } | DiskNoLongerFilling { node } => {
+                format!("disk-filling/node-{node}")
+            }
+            ExecutorBusy { group, node, .. } | ExecutorNoLongerBusy { group, node } => {
+                format!("busy/group-{group}/node-{node}")
+            }
+            SpreadStalled { group, .. } | SpreadResumed { group } => {
+                format!("spread/group-{group}")
+            }
             DiskFull { node } | DiskSpaceAvailable { node } => format!("disk-full/node-{node}"),
             StorageFailed { group, node, .. } | StorageRecovered { group, node } => {
                 format!("storage/group-{group}/node-{node}")
@@ -249,6 +279,9 @@ impl Event {
             BacklogStalled { group, node, backlog } => BacklogResumed { group, node, backlog },
             DiskSlow { node, .. } => DiskRecovered { node },
             DiskLow { node, .. } => DiskNoLongerLow { node },
+            DiskFilling { node, .. } => DiskNoLongerFilling { node },
+            ExecutorBusy { group, node, .. } => ExecutorNoLongerBusy { group, node },
+            SpreadStalled { group, .. } => SpreadResumed { group },
             DiskFull { node } => DiskSpaceAvailable { node },
             StorageFailed { group, node, .. } => StorageRecovered { group, node },
             ExecutorStalled { group, node } => ExecutorResumed { group, node },
@@ -288,6 +321,9 @@ impl Event {
             Event::BacklogStalled { .. } => "Check the node's log and disk, and any slot move.",
             Event::DiskSlow { .. } => "Check the disk with `strandline doctor`.",
             Event::DiskLow { .. } => "Enlarge the disk, delete keys or free other space.",
+            Event::DiskFilling { .. } => "Moving keys needs some free space, so do not wait.",
+            Event::ExecutorBusy { .. } => "A group executes its writes on one core.",
+            Event::SpreadStalled { .. } => "Clients are served meanwhile.",
             Event::DiskFull { node: 0 } => {
                 "Delete keys or free space. Writes resume without a restart."
             }
@@ -379,6 +415,23 @@ impl fmt::Display for Event {
                 write!(out, "the disk of {} has only {} MiB left", name(node), free_bytes >> 20)
             }
             DiskNoLongerLow { node } => write!(out, "the disk of {} has enough room", name(node)),
+            DiskFilling { node, percent, step } => {
+                write!(out, "the disk of {} is {percent}% full; {step}", name(node))
+            }
+            DiskNoLongerFilling { node } => {
+                write!(out, "the disk of {} is no longer filling", name(node))
+            }
+            ExecutorBusy { group, node, percent, step } => {
+                let node = name(node);
+                write!(out, "the executor of group {group} is {percent}% busy on {node}; {step}")
+            }
+            ExecutorNoLongerBusy { group, node } => {
+                write!(out, "the executor of group {group} is no longer busy on {}", name(node))
+            }
+            SpreadStalled { group, reason } => write!(out, "in group {group}, {reason}"),
+            SpreadResumed { group } => {
+                write!(out, "no spread is stalled in group {group} any more")
+            }
             DiskFull { node } => write!(out, "the disk of {} is full", name(node)),
             DiskSpaceAvailable { node } => {
                 write!(out, "the disk of {} has space again", name(node))

@@ -66,6 +66,8 @@ enum Request {
     HasClient(u64),
     /// Asks for the [`Names`] of those of these clients that are still connected.
     Names(BTreeSet<u64>),
+    /// Asks for the disk space that moves may use beyond this many bytes, if there is any.
+    Room(u64),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -173,6 +175,7 @@ async fn answer(core: Weak<Core>, request: Vec<u8>) -> Result<Vec<u8>, String> {
             postcard::to_stdvec(&(led_keys(&core, &database), figures::all(&core)))
         }
         Request::HasClient(id) => postcard::to_stdvec(&upgrade()?.clients.sender(id).is_some()),
+        Request::Room(need) => postcard::to_stdvec(&upgrade()?.room_beyond(need)),
         Request::Names(ids) => {
             let core = upgrade()?;
             let names = ids.into_iter().filter_map(|id| {
@@ -336,6 +339,25 @@ pub(crate) async fn has_client(core: &Core, peer: NodeId, id: u64) -> Option<boo
     timeout(ANSWER_MAX, ask(core.node()?, peer, &Request::HasClient(id))).await.ok()?
 }
 
+/// Asks nodes for their [room](Core::room_beyond) beyond the bytes that each needs. Those that are
+/// down or do not answer are left out.
+pub(crate) async fn rooms_beyond(
+    core: &Core,
+    needs: Vec<(NodeId, u64)>,
+) -> Vec<(NodeId, Option<u64>)> {
+    let Some(node) = core.node() else { return Vec::new() };
+    let running = &running_peers(core);
+
+    let answers = needs.into_iter().map(|(peer, need)| async move {
+        if peer == node.id() {
+            return Some((peer, core.room_beyond(need)));
+        }
+        running.iter().find(|id| **id == peer)?;
+        Some((peer, timeout(ANSWER_MAX, ask(node, peer, &Request::Room(need))).await.ok()??))
+    });
+    join_all(answers).await.into_iter().flatten().collect()
+}
+
 /// Asks the leader of a group for its commit index.
 pub(crate) async fn committed_by_leader(node: &Node, group: &GroupHandle) -> Option<Index> {
     let request = Request::Committed(group.id().0);
@@ -421,10 +443,11 @@ mod tests {
             Request::Committed(6),
             Request::HasClient(8),
             Request::Names([3].into()),
+            Request::Room(5),
         ];
         assert_eq!(
             postcard::to_stdvec(&requests).unwrap(),
-            b"\0\x01p\x07\x01\x02\x01d\x03\x09\x04\x06\x05\x08\x06\x01\x03"
+            b"\0\x01p\x07\x01\x02\x01d\x03\x09\x04\x06\x05\x08\x06\x01\x03\x07\x05"
         );
 
         let counts = [[(b"c".to_vec(), 3)].into(), BTreeMap::new(), BTreeMap::new()];

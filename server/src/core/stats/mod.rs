@@ -189,13 +189,16 @@ impl Stats {
         self.own_counts(place).rejected.add(1);
     }
 
-    /// Adds the time and the outcome of an execution.
-    pub(crate) fn count_execution(&self, place: usize, elapsed: Duration, has_failed: bool) {
+    /// Adds the time and the outcome of an execution. Returns the command's earlier time on this
+    /// thread, in nanoseconds.
+    pub(crate) fn count_execution(&self, place: usize, elapsed: Duration, has_failed: bool) -> u64 {
         let counts = self.own_counts(place);
         let nanoseconds = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
+        let before = counts.nanoseconds.total();
         counts.nanoseconds.add(nanoseconds);
         counts.histogram[Histogram::bucket_of(nanoseconds / 1000)].add(1);
         counts.failed.add(has_failed.into());
+        before
     }
 
     /// Returns the name and the counters of each command in the table.

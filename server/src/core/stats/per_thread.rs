@@ -44,6 +44,11 @@ impl Count {
         self.total.store(self.total.load(Relaxed).wrapping_add(amount), Relaxed);
     }
 
+    /// Returns the sum of all additions, whatever has been reset.
+    pub(super) fn total(&self) -> u64 {
+        self.total.load(Relaxed)
+    }
+
     pub(super) fn get(&self) -> u64 {
         self.total.load(Relaxed).saturating_sub(self.at_reset.load(Relaxed))
     }

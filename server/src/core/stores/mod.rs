@@ -1,6 +1,7 @@
 //! The stores of one node.
 
 mod fitness;
+pub(crate) mod load;
 mod role;
 mod store;
 mod watchdog;

@@ -9,13 +9,14 @@ use strandline_disk::{Disk, SyncMethod};
 use strandline_engine::{Db, EntryHeader, EntryKind, View};
 use strandline_node::{GroupHandle, GroupId, MemberRole};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
-use strandline_redis::executor::OPCODE_RELEASE;
 use strandline_redis::executor::expiry::Backlog;
 use strandline_redis::executor::machine::Shared;
+use strandline_redis::executor::{Executed, OPCODE_RELEASE};
 use strandline_redis::request::{self, Envelope};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::fitness::Fitness;
+use super::load::{Load, LoadMeter};
 use super::watchdog::{Sighting, Watchdog};
 use super::{Role, admission_flags};
 use crate::sync::lock;
@@ -69,6 +70,7 @@ pub struct Store {
     large_batches: Arc<Semaphore>,
     watchdog: Watchdog,
     fitness: Fitness,
+    load: LoadMeter,
 }
 
 impl Store {
@@ -97,7 +99,19 @@ impl Store {
             large_batches,
             watchdog,
             fitness: Fitness::default(),
+            load: LoadMeter::default(),
         }
+    }
+
+    /// Adds a sampled command, which stands for the execution time `weight`.
+    #[cold]
+    pub(crate) fn count_load(&self, executed: &Executed<'_>, weight: Duration, is_executor: bool) {
+        self.load.add(executed, weight, is_executor, &self.redis.published.ledger());
+    }
+
+    /// Returns the load of the last seconds.
+    pub(crate) fn load(&self) -> Load {
+        self.load.read()
     }
 
     /// Returns the request that the executor is running, and how long it has been seen.

@@ -30,28 +30,46 @@ pub(super) struct Visitor {
     pub(super) is_known: AtomicBool,
 }
 
+/// The user whose rights decide which names of keys a page shows, if there is one.
+#[derive(Clone, Debug)]
+pub(super) struct Reader(pub(super) Option<Arc<User>>);
+
 /// Answers 401 or 429 unless the request may proceed.
 pub(super) async fn require(
     State(site): State<Arc<Site>>,
     Extension(visitor): Extension<Arc<Visitor>>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
     let monitor = &site.monitor;
     let headers = request.headers();
     let is_open = allows_open_access(&monitor.core.config()) && !monitor.core.needs_password();
-    if is_open || !site.is_public && names_this_machine(headers) {
+
+    // Without a password for clients, a login would add no rights.
+    let anonymous = monitor.core.users.anonymous();
+    let logs_in = anonymous.is_none() && headers.contains_key(AUTHORIZATION);
+    let is_local = !site.is_public && names_this_machine(headers);
+    if is_open || is_local && !logs_in {
+        request.extensions_mut().insert(Reader(anonymous));
         return next.run(request).await;
     }
     if !headers.contains_key(AUTHORIZATION) {
         return challenge();
     }
 
-    let (verdict, delay) = log_in(&monitor.core, visitor.address, headers);
+    let (user, (verdict, delay)) = log_in(&monitor.core, visitor.address, headers);
     visitor.is_known.store(verdict == Verdict::Accepted, Ordering::Relaxed);
     tokio::time::sleep(delay).await;
     match verdict {
-        Verdict::Accepted => next.run(request).await,
+        Verdict::Accepted => {
+            request.extensions_mut().insert(Reader(user));
+            next.run(request).await
+        }
+        // This machine may read the pages anyway.
+        _ if is_local => {
+            request.extensions_mut().insert(Reader(None));
+            next.run(request).await
+        }
         Verdict::Wrong if delay.is_zero() => challenge(),
         Verdict::Wrong | Verdict::Refused => {
             let text = "too many failed logins from this address; check the password\n";
@@ -76,15 +94,20 @@ fn names_this_machine(headers: &HeaderMap) -> bool {
     })
 }
 
-fn log_in(core: &Core, address: IpAddr, headers: &HeaderMap) -> (Verdict, Duration) {
+fn log_in(
+    core: &Core,
+    address: IpAddr,
+    headers: &HeaderMap,
+) -> (Option<Arc<User>>, (Verdict, Duration)) {
     let credentials = basic_credentials(headers);
     let name = credentials.as_ref().map_or("", |(name, _)| name);
     let name = if name.is_empty() { DEFAULT_USER } else { name };
     let user = core.users.get(name);
 
     let attempt = Attempt { port: "http", address, name: name.as_bytes(), is_user: user.is_some() };
-    let pair = user.zip(credentials.as_ref());
-    core.logins.judge(attempt, pair.is_some_and(|(user, (_, password))| may_read(&user, password)))
+    let pair = user.as_ref().zip(credentials.as_ref());
+    let is_right = pair.is_some_and(|(user, (_, password))| may_read(user, password));
+    (user, core.logins.judge(attempt, is_right))
 }
 
 fn may_read(user: &User, password: &[u8]) -> bool {

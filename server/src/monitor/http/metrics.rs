@@ -15,7 +15,7 @@ use prometheus_client::registry::Registry;
 use strandline_engine::{Stats, ThrottleCause};
 
 use crate::core::Store;
-use crate::core::events::Mode;
+use crate::core::events::{Event, Mode};
 use crate::core::stats::histogram::{BOUNDS_US, Histogram};
 use crate::monitor::state::Monitor;
 use crate::monitor::status::{Member, Snapshot};
@@ -50,14 +50,14 @@ struct Metrics {
 }
 
 /// Returns all metrics in the Prometheus text format.
-pub(super) fn render(monitor: &Monitor) -> String {
+pub(super) fn render(monitor: &Monitor, snapshot: &Snapshot) -> String {
     let mut metrics = Metrics::default();
-    let snapshot = Snapshot::local(monitor);
-    metrics.add_node(monitor, &snapshot);
+    metrics.add_node(monitor, snapshot);
     metrics.add_clients(monitor);
-    metrics.add_cluster(&snapshot);
-    metrics.add_replicas(&snapshot);
-    metrics.add_backlogs(&snapshot);
+    metrics.add_cluster(snapshot);
+    metrics.add_replicas(snapshot);
+    metrics.add_backlogs(snapshot);
+    metrics.add_load(snapshot);
     monitor.core.stores().iter().for_each(|store| metrics.add_storage(store));
     let mut registry = Registry::with_prefix("strandline");
     let mut text = String::new();
@@ -232,6 +232,31 @@ impl Metrics {
             self.gauge("corrupt", replica.corruption.is_some(),
                 "Whether the replica has corruption that is not repaired.");
             self.counter("repairs", replica.repairs, "Repairs of corrupt data.");
+        }
+    }
+
+    fn add_load(&mut self, snapshot: &Snapshot) {
+        let is_stalled = |event: &Event| matches!(event, Event::SpreadStalled { .. });
+        self.with(&[]);
+        self.gauge("spread_stalled", snapshot.problems.iter().any(|it| is_stalled(&it.event)),
+            "Whether a spread or a gather needs an operator.");
+
+        for replica in &snapshot.own().replicas {
+            self.with(&[("group", &replica.group)]);
+            self.gauge("group_commands_per_second", replica.load.commands_per_s,
+                "Recent rate of the commands that this replica executes.");
+            self.add("executor_busy_ratio", Value::Ratio(replica.load.executor_percent as f64 / 100.0),
+                "Recent share of the time for which the executor runs commands.");
+
+            for usage in &replica.prefixes {
+                self.with(&[("group", &replica.group), ("prefix", &usage.prefix)]);
+                self.gauge("prefix_keys", usage.keys, "Estimated keys with a prefix.");
+                self.gauge("prefix_bytes", usage.bytes, "Their size before compression.");
+                self.gauge("prefix_commands_per_second", usage.commands_per_s,
+                    "Recent rate of the commands on those keys.");
+                self.add("prefix_busy_ratio", Value::Ratio(seconds(usage.busy_us_per_s)),
+                    "Execution time of those commands in each second.");
+            }
         }
     }
 

@@ -25,7 +25,7 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-use super::status::{Snapshot, exchange};
+use super::status::{Snapshot, exchange, sample};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::monitor::history::Sample;
@@ -34,7 +34,7 @@ use crate::net;
 use crate::net::addresses::allows_open_access;
 use crate::net::socket::Stream;
 use crate::net::tls::ClientTls;
-use access::Visitor;
+use access::{Reader, Visitor};
 
 /// The most connections at once. A new one replaces the oldest that has not logged in, so idle
 /// connections and guesses lock out neither a probe nor a user.
@@ -173,13 +173,22 @@ async fn add_headers(response: Response) -> impl IntoResponse {
     (headers, response)
 }
 
-async fn metrics(State(site): State<Arc<Site>>) -> impl IntoResponse {
-    ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::render(&site.monitor))
+async fn metrics(
+    State(site): State<Arc<Site>>,
+    Extension(Reader(user)): Extension<Reader>,
+) -> impl IntoResponse {
+    sample::refresh(&site.monitor).await;
+    let snapshot = Snapshot::local(&site.monitor).shown_to(user.as_deref());
+    ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::render(&site.monitor, &snapshot))
 }
 
-async fn status(State(site): State<Arc<Site>>) -> impl IntoResponse {
+async fn status(
+    State(site): State<Arc<Site>>,
+    Extension(Reader(user)): Extension<Reader>,
+) -> impl IntoResponse {
     let _permit = site.gathers.acquire().await;
-    ([(CONTENT_TYPE, JSON)], Snapshot::gather(&site.monitor).await.json() + "\n")
+    let snapshot = Snapshot::gather(&site.monitor).await.shown_to(user.as_deref());
+    ([(CONTENT_TYPE, JSON)], snapshot.json() + "\n")
 }
 
 /// `/history.json?from=UNIX_SECONDS`: the combined samples of all nodes.

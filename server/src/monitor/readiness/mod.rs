@@ -132,7 +132,7 @@ impl Judge {
             replica.publish(self.hold, routing.has_several_nodes());
         }
 
-        let faults = self.faults(map, answers);
+        let faults = self.faults(map, answers, core.has_had_rules());
         let failing: BTreeSet<u64> = faults.keys().map(|group| group.0).collect();
         let others = answers.values().filter_map(|answer| answer.failing.as_ref());
         let is_minority = 2 * (answers.len() + 1) < map.nodes.len();
@@ -146,9 +146,14 @@ impl Judge {
     }
 
     /// Returns the groups that fail on this node.
-    fn faults(&self, map: &ClusterMap, answers: &Answers) -> BTreeMap<GroupId, Fault> {
+    fn faults(
+        &self,
+        map: &ClusterMap,
+        answers: &Answers,
+        has_proxy: bool,
+    ) -> BTreeMap<GroupId, Fault> {
         let fault_of = |group: &GroupId| match self.replicas.get(group) {
-            Some(replica) if replica.is_needed() => replica.fault(),
+            Some(replica) if replica.is_needed(has_proxy) => replica.fault(),
             _ if answers.values().any(|answer| answer.committed.contains_key(&group.0)) => None,
             _ => Some(Fault::NoLeader),
         };

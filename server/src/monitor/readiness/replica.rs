@@ -57,10 +57,10 @@ impl Replica {
     }
 
     /// Whether this node's clients depend on the replica. Otherwise they reach the leader by a
-    /// redirection or through the proxy.
-    pub(super) fn is_needed(&self) -> bool {
+    /// redirection or through the proxy, which the default database gets with its first rule.
+    pub(super) fn is_needed(&self, has_proxy: bool) -> bool {
         let store = &self.store;
-        let is_used = store.has_data() || store.database() == DEFAULT_DATABASE;
+        let is_used = store.has_data() || store.database() == DEFAULT_DATABASE && !has_proxy;
         self.is_leader || is_used && store.is_home() && !store.group().is_witness()
     }
 

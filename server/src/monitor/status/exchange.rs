@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use strandline_node::{Node, NodeId, service};
 use tokio::time::timeout;
 
-use super::NodeReport;
 use super::view::View;
+use super::{NodeReport, sample};
 use crate::core::events::Record;
 use crate::monitor::history::Sample;
 use crate::monitor::state::Monitor;
@@ -40,15 +40,19 @@ pub(in crate::monitor) fn serve(monitor: &Arc<Monitor>, node: &Node) {
     let monitor = Arc::downgrade(monitor);
     node.serve(service::STATUS, move |_, request| {
         let monitor = monitor.upgrade().ok_or("the server has stopped");
-        std::future::ready(monitor.map_err(str::to_owned).and_then(|monitor| {
-            answer(&monitor, &request).map_err(|error| format!("invalid status request: {error}"))
-        }))
+        async move {
+            let answer = answer(&monitor?, &request).await;
+            answer.map_err(|error| format!("invalid status request: {error}"))
+        }
     });
 }
 
-fn answer(monitor: &Monitor, request: &[u8]) -> serde_json::Result<Vec<u8>> {
+async fn answer(monitor: &Arc<Monitor>, request: &[u8]) -> serde_json::Result<Vec<u8>> {
     match serde_json::from_slice(request)? {
-        Request::Report => serde_json::to_vec(&NodeReport::of(monitor)),
+        Request::Report => {
+            sample::refresh(monitor).await;
+            serde_json::to_vec(&NodeReport::of(monitor))
+        }
         Request::History(from_s) => serde_json::to_vec(&monitor.observed().history.since(from_s)),
         Request::Events => serde_json::to_vec(&monitor.core.events.known()),
         Request::Event(record) => {

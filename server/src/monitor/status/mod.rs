@@ -10,15 +10,22 @@
 //! A standalone server appears as node 0, which leads the only group.
 
 pub(super) mod exchange;
+mod growth;
 mod prefixes;
 pub(super) mod problems;
 mod report;
+pub(super) mod sample;
+mod usage;
 mod view;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use strandline_node::{GroupId, NodeId, clock};
+use strandline_redis::acl::User;
+use strandline_redis::clients::OwnedArgs;
+use strandline_redis::commands::table;
 use strandline_redis::moves::Progress;
 use strandline_replication::cluster::{CommitRule, GroupPlan, MoveIntent, Route, SlotSet};
 
@@ -30,7 +37,11 @@ pub use crate::monitor::state::Backlog;
 pub use crate::replicaof::Link;
 pub use prefixes::{BlockReport, PrefixShare, PrefixStatus};
 pub use problems::Problem;
-pub use report::{EngineReport, Member, NodeReport, ReplicaReport};
+pub use report::{EngineReport, Member, NodeReport, ReplicaReport, RoomWait};
+pub use usage::{LoadReport, PrefixUsage};
+
+/// The replacement for the name of a key.
+const HIDDEN: &str = "(hidden from this user)";
 
 /// The state of the cluster as one node sees it.
 ///
@@ -73,6 +84,10 @@ pub struct Snapshot {
     pub moves: Vec<MoveStatus>,
     /// The prefixes that have rules.
     pub prefixes: Vec<PrefixStatus>,
+    /// The data and the load of the prefixes with or without a rule, the largest first.
+    pub largest_prefixes: Vec<PrefixUsage>,
+    /// Whether all parts of keys were left out, because the reader may not list the keys.
+    pub hides_key_names: bool,
     /// The state of the backups, or `None` without `backup-to`.
     pub backup: Option<crate::backup::state::Status>,
     /// The newest events of all nodes, newest first.
@@ -150,8 +165,15 @@ pub struct GroupStatus {
     /// The first and last slot of each range that it owns, if its database is sharded or has
     /// spread prefixes.
     pub slots: Option<Vec<[u16; 2]>>,
+    /// Whether it has the keys that no rule has spread, in a database that is not sharded.
+    pub is_home: bool,
     /// The number of keys on the leader.
     pub keys: Option<u64>,
+    /// The size of the leader's tables, value files and log.
+    pub stored_bytes: Option<u64>,
+    /// The commands that its replicas execute.
+    #[serde(flatten)]
+    pub load: LoadReport,
     /// The number of replicas that it should have, including witnesses.
     pub copies_wanted: usize,
     /// Its replicas, in the order of the map.
@@ -184,8 +206,55 @@ impl Snapshot {
     }
 
     /// Takes a snapshot with the reports of all nodes that answer in time.
-    pub async fn gather(monitor: &Monitor) -> Snapshot {
-        Snapshot::assemble(monitor, exchange::reports(monitor).await)
+    pub async fn gather(monitor: &Arc<Monitor>) -> Snapshot {
+        let (reports, ()) = tokio::join!(exchange::reports(monitor), sample::refresh(monitor));
+        Snapshot::assemble(monitor, reports)
+    }
+
+    /// Removes all parts of keys, unless `reader` may list and read every key. The prefix of a rule
+    /// stays, because it is a setting.
+    pub(crate) fn shown_to(mut self, reader: Option<&User>) -> Snapshot {
+        if reader.is_some_and(may_list_keys) {
+            return self;
+        }
+        self.hides_key_names = true;
+
+        let rules = &self.prefixes;
+        let is_rule = |usage: &PrefixUsage| rules.iter().any(|rule| rule.prefix == usage.prefix);
+        let hide = |usages: &mut Vec<PrefixUsage>| {
+            usages.retain(is_rule);
+            usages.iter_mut().for_each(|usage| usage.longer.clear());
+        };
+        hide(&mut self.largest_prefixes);
+
+        for report in self.nodes.iter_mut().filter_map(|node| node.report.as_mut()) {
+            report.findings.clear();
+            for replica in &mut report.replicas {
+                hide(&mut replica.prefixes);
+                replica.blocks.iter_mut().for_each(BlockReport::hide_key);
+            }
+        }
+        for status in &mut self.prefixes {
+            status.example.iter_mut().for_each(|example| *example = HIDDEN.into());
+            status.home.iter_mut().for_each(BlockReport::hide_key);
+        }
+
+        for record in &mut self.events {
+            if let Event::DiskFilling { step, .. } | Event::ExecutorBusy { step, .. } =
+                &mut record.event
+            {
+                *step = "the status names the next step".into();
+                record.description = record.event.to_string();
+            }
+        }
+        self.problems = problems::without_key_names(&self);
+        self.summary = problems::summary(&self);
+        self
+    }
+
+    /// Returns the reports of a group's replicas.
+    fn replicas_of(&self, group: u64) -> impl Iterator<Item = &ReplicaReport> + Clone {
+        self.nodes.iter().filter_map(move |node| node.report.as_ref()?.replica(group))
     }
 
     /// Returns a node by its id.
@@ -239,6 +308,7 @@ impl Snapshot {
         snapshot.has_leader =
             first.is_some() && groups.iter().all(|group| group.leadership.leader_id.is_some());
         snapshot.first_group = first.map(|group| group.leadership.clone()).unwrap_or_default();
+        snapshot.largest_prefixes = PrefixUsage::all_of(&snapshot);
 
         snapshot.problems = problems::find(&snapshot, monitor.core.events.open());
         if let Some(cause) = monitor.core.node().and_then(|node| node.fenced()) {
@@ -258,7 +328,10 @@ impl Snapshot {
             route: Route::Star.to_string(),
             commit: CommitRule::Majority.to_string(),
             leadership: Leadership::of(0, replica),
+            is_home: true,
             keys: Some(replica.keys),
+            stored_bytes: Some(replica.stored_bytes),
+            load: replica.load,
             ..GroupStatus::default()
         }));
     }
@@ -360,7 +433,10 @@ impl GroupStatus {
             slots: database
                 .filter(|one| one.is_divided())
                 .map(|one| ranges(&one.slots.slots_of(id))),
+            is_home: database.is_some_and(|database| database.home() == Some(id)),
             keys: leader.map(|(_, replica)| replica.keys),
+            stored_bytes: leader.map(|(_, replica)| replica.stored_bytes),
+            load: LoadReport::of_group(replicas().map(|(_, replica)| replica)),
             copies_wanted: database.map_or(0, |database| database.copies.into()),
             members,
         }
@@ -420,6 +496,15 @@ fn mark_learners(members: &mut [Member], replicas: &BTreeMap<u64, &ReplicaReport
             member.role = "learner".into();
         }
     }
+}
+
+fn may_list_keys(user: &User) -> bool {
+    let scan = table::find(b"scan").expect("SCAN is in the table");
+    let words = OwnedArgs::new([&b"scan"[..], &b"0"[..]]);
+
+    // Only a pattern that matches everything matches both of these.
+    let reads_all = [&b""[..], &b"*"[..]].iter().all(|key| user.may_read_key(key));
+    reads_all && user.check(scan, words.args(), 0).is_ok()
 }
 
 fn ranges(slots: &SlotSet) -> Vec<[u16; 2]> {

@@ -1,11 +1,14 @@
 //! The part of the status that describes the prefixes with rules.
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use strandline_replication::cluster::{ClusterMap, Database, Rule, RuleStage};
 
-use super::{NodeReport, Snapshot};
+use super::usage::{command_line, escaped};
+use super::{NodeReport, ReplicaReport, Snapshot};
 use crate::core::Store;
 
 /// A prefix that is spread, is on trial, or still has keys after it was gathered.
@@ -31,6 +34,8 @@ pub struct PrefixStatus {
     pub example: Option<String>,
     /// The groups that have its slots, by id.
     pub groups: Vec<PrefixShare>,
+    /// How to complete or cancel a spread or a gather that has not ended.
+    pub advice: Option<String>,
 }
 
 /// The part of a prefix that one group has.
@@ -67,6 +72,12 @@ pub struct BlockReport {
     pub keys: u64,
     /// Their approximate size before compression.
     pub bytes: u64,
+    /// The number of those slots.
+    #[serde(default)]
+    pub slots: usize,
+    /// How long the rule has made no progress in this replica.
+    #[serde(default)]
+    pub unchanged_s: u64,
 }
 
 impl BlockReport {
@@ -87,9 +98,36 @@ impl BlockReport {
                 is_swapped: !redis.directory.get(0).is_ruled,
                 keys: usage.keys,
                 bytes: usage.bytes,
+                slots: ledger.open().intersection(&held.rule.slots()).len(),
+                unchanged_s: 0,
             }
         });
         reports.collect()
+    }
+
+    /// Removes the name of the key at which the relocation has stopped.
+    pub(super) fn hide_key(&mut self) {
+        self.obstacle.iter_mut().for_each(|(key, _)| *key = super::HIDDEN.into());
+    }
+
+    /// Fills in `unchanged_s`. `known` keeps a hash of each rule's progress between the calls.
+    pub(super) fn note_changes(
+        replicas: &mut [ReplicaReport],
+        known: &mut BTreeMap<(u64, u16), (u64, Instant)>,
+    ) {
+        let before = std::mem::take(known);
+        for ReplicaReport { group, blocks, .. } in replicas {
+            for report in blocks {
+                let mut hasher = DefaultHasher::new();
+                (report.version, report.stage, report.percent, report.slots).hash(&mut hasher);
+                let progress = hasher.finish();
+
+                let last = before.get(&(*group, report.block)).filter(|last| last.0 == progress);
+                let since = last.map_or_else(Instant::now, |last| last.1);
+                report.unchanged_s = since.elapsed().as_secs();
+                known.insert((*group, report.block), (progress, since));
+            }
+        }
     }
 }
 
@@ -134,7 +172,7 @@ impl PrefixStatus {
             reports.get(&node).and_then(|report| report.map_version) >= Some(database.rules.version)
         };
         let home = database.home().and_then(|home| block_in(home.0));
-        PrefixStatus {
+        let status = PrefixStatus {
             database: name.to_owned(),
             prefix: escaped(&rule.prefix),
             until: escaped(&rule.until),
@@ -145,6 +183,33 @@ impl PrefixStatus {
             conflicts: findings.iter().map(|one| one.count).sum(),
             example: findings.first().map(|one| one.example.clone()),
             groups: shares.filter(|share| share.slots > 0).collect(),
+            advice: None,
+        };
+        PrefixStatus { advice: status.next_step(), ..status }
+    }
+
+    /// Returns the command that spreads the prefix with its present options.
+    pub(super) fn spread_command(&self) -> String {
+        let command = command_line("spread", &self.database, &self.prefix, &self.until);
+        if self.splits { command + " --split" } else { command }
+    }
+
+    fn next_step(&self) -> Option<String> {
+        let spread = self.spread_command();
+        let gather = command_line("gather", &self.database, &self.prefix, "");
+        let has_obstacle = self.home.as_ref().is_some_and(|home| home.obstacle.is_some());
+
+        match self.stage {
+            RuleStage::Relocating if has_obstacle => {
+                Some(format!("`{spread} --yes` pauses writes to copy it, and `{gather}` cancels"))
+            }
+            RuleStage::Trial | RuleStage::Relocating => {
+                Some(format!("`{spread}` continues if it was interrupted, and `{gather}` cancels"))
+            }
+            RuleStage::Returning => {
+                Some(format!("all nodes of the home must be up and have space; `{spread}` cancels"))
+            }
+            RuleStage::Apart | RuleStage::Together => None,
         }
     }
 
@@ -152,8 +217,4 @@ impl PrefixStatus {
     pub fn keys(&self) -> u64 {
         self.groups.iter().map(|share| share.keys).sum()
     }
-}
-
-fn escaped(bytes: &[u8]) -> String {
-    bytes.escape_ascii().to_string()
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use serde::Serialize;
 use strandline_replication::cluster::SLOT_COUNT;
 
-use super::{Backlog, Member, NodeReport, NodeStatus, Snapshot};
+use super::{Backlog, Member, NodeReport, NodeStatus, Snapshot, growth};
 use crate::core::events::{Event, Mode, Record, Severity};
 use crate::core::stores::Fault;
 use crate::monitor::state::Monitor;
@@ -31,12 +31,12 @@ pub struct Problem {
     /// The problem in one line.
     pub description: String,
     /// The next step for an operator.
-    pub advice: &'static str,
+    pub advice: String,
 }
 
 impl From<Event> for Problem {
     fn from(event: Event) -> Self {
-        let advice = event.advice().unwrap_or_default();
+        let advice = event.advice().unwrap_or_default().to_owned();
         Problem { severity: event.severity(), description: event.to_string(), advice, event }
     }
 }
@@ -87,9 +87,17 @@ pub(in crate::monitor) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Pr
         )
     };
     events.extend(open.into_iter().map(|record| record.event).filter(is_backup));
+    events.extend(growth::find(snapshot));
 
-    events.sort_by_key(|event| std::cmp::Reverse(event.severity()));
+    events.sort_by_key(|event| (std::cmp::Reverse(event.severity()), event.is_advisory()));
     events.into_iter().map(|event| explain(event, snapshot)).collect()
+}
+
+/// Describes the problems of a snapshot again, after the names of keys have been removed from it.
+pub(super) fn without_key_names(snapshot: &Snapshot) -> Vec<Problem> {
+    let events = snapshot.problems.iter().map(|problem| problem.event.clone());
+    let events = events.filter(|event| !event.is_advisory()).chain(growth::find(snapshot));
+    events.map(|event| explain(event, snapshot)).collect()
 }
 
 /// Describes a problem, with what the rest of the snapshot says about its cause and its cure.
@@ -101,7 +109,8 @@ fn explain(event: Event, snapshot: &Snapshot) -> Problem {
         Event::NodeDown { node, .. } => {
             if let Some(reason) = reports.find_map(|report| report.mismatches.get(&node)) {
                 problem.description += &format!(", or is running with other settings: {reason}");
-                problem.advice = "Correct the setting, and restart the node that had it wrong.";
+                problem.advice =
+                    "Correct the setting, and restart the node that had it wrong.".into();
             }
         }
         // Deletions need a majority that can store them.
@@ -109,7 +118,11 @@ fn explain(event: Event, snapshot: &Snapshot) -> Problem {
             if snapshot.nodes.iter().any(|node| !node.is_up) =>
         {
             problem.advice = "Start the nodes that are down, or enlarge this disk. A majority \
-                              must be running and have space, or no write can commit.";
+                              must be running and have space, or no write can commit."
+                .into();
+        }
+        Event::DiskLow { .. } => {
+            problem.advice += &format!(" To grow, {}.", growth::step_for_room(snapshot));
         }
         _ => {}
     }
@@ -163,7 +176,8 @@ fn of_node(node: u64, report: &NodeReport, now_ms: u64, events: &mut Vec<Event>)
 
 /// Returns one sentence that says whether all is well.
 pub(super) fn summary(snapshot: &Snapshot) -> String {
-    let problem = snapshot.problems.first().map(|problem| &problem.description);
+    let problem = snapshot.problems.iter().find(|problem| !problem.event.is_advisory());
+    let problem = problem.map(|problem| &problem.description);
     if let Some(description) = snapshot.absence.as_ref().or(problem) {
         let (first, rest) = description.split_at(1);
         return format!("{}{rest}.", first.to_uppercase());
@@ -177,6 +191,11 @@ pub(super) fn summary(snapshot: &Snapshot) -> String {
 
     if snapshot.backup.as_ref().is_some_and(|backup| backup.awaits_first_backup) {
         return "No complete backup has been reported yet.".into();
+    }
+
+    // Operators must be able to restart and to add nodes while they follow this advice.
+    if let Some(Problem { description, .. }) = snapshot.problems.first() {
+        return format!("All is well for now, but {description}.");
     }
 
     let nodes = snapshot.nodes.len();
@@ -270,6 +289,8 @@ impl Snapshot {
         let is_unknown = self.cluster_id.is_some() && service.failing.is_none();
         let is_copying = own.primary.as_ref().is_some_and(|link| link.state != "online")
             || !own.replicas.is_empty()
+                // The proxy serves the clients of a node that gets the home of spread prefixes.
+                && !monitor.core.has_had_rules()
                 && own.replicas.iter().all(|replica| replica.is_catching_up);
         let is_behind =
             self.cluster_id.is_some() && !monitor.cluster.has_caught_up.load(Ordering::Relaxed);

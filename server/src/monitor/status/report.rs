@@ -1,6 +1,7 @@
 //! The part of the status that only a node itself knows.
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use strandline_replication::{Participation, RecoveryStatus};
 use strandline_wal::Space;
 
 use super::BlockReport;
+use super::usage::{LoadReport, PrefixUsage};
 use crate::cluster::roles::{peer_state, role_name};
 use crate::core::Store;
 use crate::core::events::Mode;
@@ -20,6 +22,10 @@ use crate::monitor::history::Sample;
 use crate::monitor::ports;
 use crate::monitor::state::{Backlog, Certificate, Monitor};
 use crate::replicaof::Link;
+
+/// Finding this reads several files.
+static CORES: LazyLock<usize> =
+    LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
 
 /// A node's description of itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -77,6 +83,33 @@ pub struct NodeReport {
     /// What it has seen in the trials of prefixes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub findings: Vec<Finding>,
+    /// The processors that it may use.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub cores: usize,
+    /// The disk space that moves may use, if it is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub room_bytes: Option<u64>,
+    /// The groups that it leads whose keys cannot move for lack of that space.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub room_waits: Vec<RoomWait>,
+    /// Whether it is still reading a newer sample of its keys.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_sampling: bool,
+}
+
+/// A relocation or a slot move that waits for disk space.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct RoomWait {
+    /// The group that has the keys.
+    pub group: u64,
+    /// The node that lacks the space.
+    pub node: u64,
+    /// How long nothing has been copied.
+    pub waited_s: u64,
+}
+
+fn is_zero(number: &usize) -> bool {
+    *number == 0
 }
 
 /// The state of a group on one node.
@@ -129,6 +162,12 @@ pub struct ReplicaReport {
     /// The rules in its log.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub blocks: Vec<BlockReport>,
+    /// The commands that it executes.
+    #[serde(skip_serializing_if = "LoadReport::is_idle")]
+    pub load: LoadReport,
+    /// The data and the load of its largest prefixes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub prefixes: Vec<PrefixUsage>,
 }
 
 /// The state of one replica's storage engine. Counters start when the replica is opened.
@@ -212,8 +251,10 @@ impl NodeReport {
             unreachable: unreachable.collect(),
             is_checking_addresses: targets.iter().any(|one| !observed.ports.contains_key(one)),
             unready: observed.service.reason().map(|fault| fault.text().to_owned()),
+            is_sampling: observed.is_sampling,
             ..NodeReport::default()
         };
+        let samples = observed.samples.clone();
         drop(observed);
 
         let mismatches = monitor.core.node().map(Node::mismatches).into_iter().flatten();
@@ -230,8 +271,25 @@ impl NodeReport {
             report.disk_free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
         }
 
-        report.replicas =
-            monitor.core.stores().iter().map(|store| ReplicaReport::of(store)).collect();
+        report.cores = *CORES;
+        report.room_bytes = monitor.core.room_to_move();
+        let waits = monitor.cluster.room_waits().into_iter();
+        let waits = waits.map(|(group, (node, since))| RoomWait {
+            group: group.0,
+            node: node.0,
+            waited_s: since.elapsed().as_secs(),
+        });
+        report.room_waits = waits.collect();
+
+        for store in monitor.core.stores() {
+            let load = store.load();
+            report.replicas.push(ReplicaReport {
+                load: LoadReport::of(&load),
+                prefixes: PrefixUsage::of_replica(&store, samples.get(&store.id()), &load),
+                ..ReplicaReport::of(&store)
+            });
+        }
+        BlockReport::note_changes(&mut report.replicas, &mut monitor.observed().rules);
         report.primary = monitor.replicaof.primary_link();
         report.followers = monitor.replicaof.replica_links();
         report

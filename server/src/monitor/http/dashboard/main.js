@@ -82,10 +82,42 @@ function showNodes() {
   ];
   const up = status.nodes.filter((node) => node.is_up).length;
   update(byId("nodes-note"), `${up} of ${status.nodes.length} up`);
-  update(byId("nodes"),
+  showTable("nodes", columns, status.nodes);
+}
+
+/** Fills a table. Each column has a title, a class and a function that gives its cell for a row. */
+function showTable(id, columns, rows) {
+  update(byId(id),
     html("thead", {}, html("tr", {}, columns.map(([name, kind]) => html("th", { class: kind }, name)))),
-    html("tbody", {}, status.nodes.map((node) =>
-      html("tr", {}, columns.map(([, kind, cell]) => html("td", { class: kind }, cell(node)))))));
+    html("tbody", {}, rows.map((row) =>
+      html("tr", {}, columns.map(([, kind, cell]) => html("td", { class: kind }, cell(row)))))));
+}
+
+const STAGES = { trial: "on trial", relocating: "on trial", apart: "spread", returning: "being gathered" };
+const PREFIXES_SHOWN_MAX = 10;
+
+/** Shows the data and the load of each group and of the largest prefixes. */
+function showLoad() {
+  const note = (text) => text && html("span", { class: "zone" }, text);
+  const databaseOf = ({ database }) => note(database !== "default" && database);
+  const hasSpread = ({ is_home, slots }) => is_home && slots != null;
+  showTable("groups", [
+    ["Group", "", (group) => [`${group.id} `, databaseOf(group), note(hasSpread(group) && "home")]],
+    ["Keys", "number", (group) => count(group.keys)],
+    ["On disk", "number", (group) => bytes(group.stored_bytes)],
+    ["Commands/s", "number optional", (group) => count(group.commands_per_s)],
+    ["Executor", "number", (group) => `${group.executor_percent} %`],
+  ], status.groups);
+
+  const nameOf = ({ prefix, stage }) => (prefix ? html("code", {}, prefix) : stage ? "all keys" : "other keys");
+  showTable("prefixes", [
+    [status.hides_key_names ? "Prefix (others are hidden)" : "Prefix", "",
+      (usage) => [nameOf(usage), " ", databaseOf(usage), note(STAGES[usage.stage])]],
+    ["Keys", "number", (usage) => count(usage.keys)],
+    ["Size", "number", (usage) => bytes(usage.bytes)],
+    ["Commands/s", "number optional", (usage) => count(usage.commands_per_s)],
+    ["Load", "number", (usage) => `${usage.load_percent} %`],
+  ], status.largest_prefixes.filter((usage, at) => at < PREFIXES_SHOWN_MAX || usage.stage));
 }
 
 /** Shows what explains each node's speed. Amounts add up over its groups, and the worst ratio counts. */
@@ -171,6 +203,7 @@ function show() {
   showHealth();
   showFigures();
   showNodes();
+  showLoad();
   showStorage();
   showBacklogs();
   showEvents();

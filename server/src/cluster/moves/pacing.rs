@@ -1,0 +1,78 @@
+//! Paces relocations and slot moves by the free space of the disks that they write to.
+//!
+//! Both write a row before they delete it, and compaction returns its space only later. At full
+//! speed they would fill a disk that has little room, and the writes of clients would fail. A group's
+//! leader therefore asks the nodes of the target for their [room](Core::room_to_move), and writes
+//! only a part of the least answer before it asks again.
+
+use std::time::{Duration, Instant};
+
+use strandline_node::{GroupId, NodeId};
+use strandline_replication::cluster::ClusterMap;
+
+use crate::core::Core;
+use crate::core::routing::peers;
+
+/// Clients write too, so an answer is used for at most this long.
+const ANSWER_VALID_FOR: Duration = Duration::from_millis(500);
+/// The part of the room that one answer allows. A row goes to the log and to a table, and other
+/// groups may have got the same answer.
+const ROOM_DIVISOR: u64 = 4;
+
+/// The bytes that one leader may still copy.
+#[derive(Debug, Default)]
+pub(super) struct Pacer {
+    /// The target, the bytes, and the time of the answers.
+    allowance: Option<(GroupId, u64, Instant)>,
+}
+
+/// Rows that are about to be written.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Piece {
+    /// The group that stores them.
+    pub(super) target: GroupId,
+    pub(super) len: u64,
+    /// The id and the estimated size of their move. A relocation has none.
+    pub(super) order: Option<(u64, u64)>,
+}
+
+impl Pacer {
+    /// Charges a piece, or returns a node that has no room for it yet.
+    pub(super) async fn admit(
+        &mut self,
+        core: &Core,
+        map: &ClusterMap,
+        piece: Piece,
+    ) -> Result<(), NodeId> {
+        if let Some((target, left, asked)) = &mut self.allowance
+            && *target == piece.target
+            && *left >= piece.len
+            && asked.elapsed() < ANSWER_VALID_FOR
+        {
+            *left -= piece.len;
+            return Ok(());
+        }
+
+        let replicas = map.groups.get(&piece.target).into_iter().flat_map(|plan| &plan.replicas);
+        let needs = replicas.map(|one| (one.node(), need_on(map, one.node(), piece)));
+        let rooms = peers::rooms_beyond(core, needs.collect()).await;
+
+        self.allowance = None;
+        let mut least = u64::MAX;
+        for (node, room) in rooms {
+            least = least.min(room.ok_or(node)?);
+        }
+        self.allowance = Some((piece.target, least / ROOM_DIVISOR, Instant::now()));
+        Ok(())
+    }
+}
+
+/// Returns the room that a node must have for `piece`.
+///
+/// A move frees nothing until it ends, so several half-done ones could block each other for ever.
+/// Each leaves room for the older moves to that node, which it takes to be as large as itself.
+fn need_on(map: &ClusterMap, node: NodeId, piece: Piece) -> u64 {
+    let (id, len) = piece.order.unwrap_or_default();
+    let older = map.moves().filter(|order| order.id < id && map.hosts(order.to, node));
+    piece.len + older.count() as u64 * len
+}
