@@ -49,6 +49,8 @@ tests:
       - {series: 'strandline_slow_commands_total{job="strandline", instance="a"}', values: 0+90x40}
       - {series: 'strandline_backlog_stalled{job="strandline", instance="a", backlog="log"}', values: 1x40}
       - {series: 'strandline_executor_stalled{job="strandline", instance="a", group="1"}', values: 1x40}
+      - {series: 'strandline_executor_busy_ratio{job="strandline", instance="a", group="1"}', values: 0.9x40}
+      - {series: 'strandline_spread_stalled{job="strandline", instance="a"}', values: 1x40}
       - {series: 'strandline_disk_full{job="strandline", instance="a", group="1"}', values: 1x40}
       - {series: 'strandline_storage_failed{job="strandline", instance="a", group="1"}', values: 1x40}
       - {series: 'strandline_repairs_total{job="strandline", instance="a", group="1"}', values: 0x9 1x30}
@@ -67,4 +69,4 @@ tests:
     promql_expr_test:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 15m
-        exp_samples: [{labels: "{}", value: 23}]
+        exp_samples: [{labels: "{}", value: 26}]

@@ -57,6 +57,18 @@ groups:
 
   - name: strandline-storage
     rules:
+      - alert: StrandlineDiskFilling
+        expr: strandline_disk_free_bytes < 0.25 * strandline_disk_size_bytes
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is 75% full. Add nodes, and see strandline cluster spread."
+      - alert: StrandlineSpreadStalled
+        expr: max by (job) (strandline_spread_stalled) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A spread or a gather does not end. strandline cluster status says how to go on."
       - alert: StrandlineDiskLow
         expr: strandline_disk_free_bytes < 0.1 * strandline_disk_size_bytes
         for: 5m
@@ -119,6 +131,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is shedding load. Reduce the load, set rate limits, or add nodes."
+      - alert: StrandlineExecutorBusy
+        expr: max by (job, group) (avg_over_time(strandline_executor_busy_ratio[5m])) > 0.6
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Group {{ $labels.group }} will soon need more than one core. See strandline cluster spread."
       - alert: StrandlineSlowCommands
         expr: rate(strandline_slow_commands_total[5m]) > 1
         for: 10m

@@ -89,7 +89,8 @@ def check_failover(binary, directory):
         cluster.lead(1)
         with dashboard(https[2]) as expect:
             expect("#health[data-severity=ok]")
-            cluster.client(1).ask("SET", "key", "value")
+            cluster.client(1).ask("SET", "sess:1", "value")
+            expect("#prefixes :text('sess:')")
             check_prometheus(get(https[cluster.leader()], "/metrics"))
             cluster.lead(1)
             expect("[data-node='1'][data-role=leader]")
