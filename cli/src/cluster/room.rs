@@ -1,6 +1,7 @@
-//! Checks that the keys of a prefix fit on the nodes of their home before they are gathered.
+//! Checks that the keys of a prefix fit on the nodes that get them, before they are gathered.
 
 use indicatif::HumanBytes;
+use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_server::monitor::status::{GroupStatus, PrefixStatus, Snapshot};
 
 use crate::error::{Error, Result};
@@ -11,17 +12,28 @@ pub(super) fn check_gather(snapshot: &Snapshot, status: &PrefixStatus) -> Result
     let is_home = |group: &&GroupStatus| group.is_home && group.database == status.database;
     let Some(home) = snapshot.groups.iter().find(is_home) else { return Ok(()) };
 
-    for member in home.members.iter().filter(|member| member.role != "witness") {
-        let report = snapshot.node(member.node).and_then(|node| node.report.as_ref());
-        let Some(room) = report.and_then(|report| report.room_bytes) else { continue };
+    // After the last gather, every node gets the home of the default database again.
+    let is_apart = |one: &&PrefixStatus| one.database == status.database && one.stage.is_apart();
+    let is_last = snapshot.prefixes.iter().filter(is_apart).count() == 1;
+    let is_for_all = is_last && status.database == DEFAULT_DATABASE;
 
-        let need = arriving_bytes(snapshot, status, member.node);
+    for node in &snapshot.nodes {
+        let Some(report) = &node.report else { continue };
+        let Some(room) = report.room_bytes else { continue };
+        let has_keys = report.replicas.iter().any(|replica| replica.keys > 0);
+        let home_bytes = match home.member(node.id) {
+            Some(member) if member.role != "witness" => 0,
+            None if is_for_all && has_keys => table_bytes(snapshot, home),
+            _ => continue,
+        };
+
+        let need = home_bytes + arriving_bytes(snapshot, status, node.id);
         if need > room {
             let reason = format!(
                 "prefix '{}' was not gathered: node {} would need about {} more disk space, and \
                  has room for {}; enlarge its disk or delete keys first",
                 status.prefix,
-                member.node,
+                node.id,
                 HumanBytes(need),
                 HumanBytes(room)
             );
@@ -29,6 +41,14 @@ pub(super) fn check_gather(snapshot: &Snapshot, status: &PrefixStatus) -> Result
         }
     }
     Ok(())
+}
+
+/// Returns the size of a group on its leader without the log, which a new replica does not get.
+fn table_bytes(snapshot: &Snapshot, group: &GroupStatus) -> u64 {
+    let leader = group.leadership.leader_id.and_then(|id| snapshot.node(id)?.report.as_ref());
+    let backlogs = leader.into_iter().flat_map(|report| &report.backlogs);
+    let logs = backlogs.filter(|backlog| backlog.group == group.id && backlog.name == "log");
+    group.stored_bytes.unwrap_or_default().saturating_sub(logs.map(|log| log.size).sum())
 }
 
 /// Estimates the space for the part of a prefix of which `node` has no copy.

@@ -162,8 +162,8 @@ pub struct Core {
     /// Whether the default database has ever had a rule. Until then, no request needs `routing`.
     has_had_rules: AtomicBool,
     trials: Trials,
-    /// When the stores were last flushed to make room for a move.
-    room_made: Mutex<Option<Instant>>,
+    /// The last thread that has freed disk space for a move.
+    room_maker: Mutex<Option<std::thread::JoinHandle<()>>>,
     /// The subscriptions of this node's clients in the default database.
     pub broker: Arc<Broker>,
     /// The subscriptions in each of the other databases.
@@ -240,7 +240,7 @@ impl Core {
             routing: Mutex::new(Arc::new(routing)),
             has_had_rules: AtomicBool::new(false),
             trials: Trials::default(),
-            room_made: Mutex::default(),
+            room_maker: Mutex::default(),
             config: RwLock::new(config),
             live: Live::default(),
             scripts: Scripts::default(),

@@ -1,6 +1,9 @@
 //! The disk space that relocations and slot moves may use on this node.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use strandline_engine::{Db, Range, Result};
+use strandline_redis::encoding::{DATA, ELEMENTS};
 
 use super::Core;
 use crate::sync::lock;
@@ -8,9 +11,11 @@ use crate::sync::lock;
 /// The reserve of an empty store.
 const RESERVE_MIN: u64 = 1 << 20;
 /// This fraction of the reserve's size is left for the writes of clients.
-const CLIENT_DIVISOR: u64 = 4;
-/// The least time between two flushes that make room. More would only add tiny tables.
-const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
+const CLIENT_DIVISOR: u64 = 8;
+/// The pause after room has been made. More flushes would only add tiny tables.
+const PAUSE: Duration = Duration::from_millis(200);
+/// A store is compacted to make room if that frees at least this fraction of it.
+const OBSOLETE_DIVISOR: u64 = 100;
 
 impl Core {
     /// Returns the bytes that can be written before the writes of clients come close to being
@@ -35,13 +40,43 @@ impl Core {
     /// Returns the room that is left beyond `need` bytes. If there is none, it starts to make some.
     pub(crate) fn room_beyond(&self, need: u64) -> Option<u64> {
         let left = self.room_to_move().unwrap_or(u64::MAX).checked_sub(need);
-
-        // Until a flush, neither the log nor the rows that have moved away free their space.
-        let mut flushed = lock(&self.room_made);
-        if left.is_none() && flushed.is_none_or(|time| time.elapsed() >= FLUSH_INTERVAL) {
-            *flushed = Some(Instant::now());
-            self.stores().iter().for_each(|store| store.db().request_room());
+        if left.is_none() {
+            self.make_room();
         }
         left
     }
+
+    /// Frees space on a thread of its own, unless that is under way or has just been done.
+    fn make_room(&self) {
+        let mut last = lock(&self.room_maker);
+        if last.as_ref().is_some_and(|thread| !thread.is_finished()) {
+            return;
+        }
+
+        let stores = self.stores();
+        let spawned = std::thread::Builder::new().name("make-room".into()).spawn(move || {
+            for store in stores {
+                if let Err(error) = reclaim(store.db()) {
+                    tracing::debug!(%error, group = %store.id(), "cannot make room for a move");
+                }
+            }
+            std::thread::sleep(PAUSE);
+        });
+        *last = spawned.ok();
+    }
+}
+
+/// Frees the space of the log and of the rows that have moved away. The engine by itself tolerates
+/// more garbage than a nearly full disk has room for.
+fn reclaim(db: &Db) -> Result<()> {
+    db.flush()?;
+
+    let engine = db.stats().0;
+    let tables: u64 = engine.levels.iter().map(|level| level.bytes).sum();
+    if engine.obsolete_bytes > tables / OBSOLETE_DIVISOR {
+        for keyspace in [DATA, ELEMENTS] {
+            db.compact_range(keyspace, &Range::all())?;
+        }
+    }
+    Ok(())
 }

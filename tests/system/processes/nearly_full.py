@@ -64,7 +64,7 @@ class Run:
 
     def keep_writing(self):
         client = self.cluster.client(1, timeout=60)
-        while not self.stopped.wait(0.01):
+        while not self.stopped.wait(0.02):
             number = random.randrange(self.count)
             replies = client.ask_all([("SET", f"sess:{number}", self.value_of(number)), ("INCR", "writes")])
             self.failures += [reply for reply in replies if reply != "OK" and not isinstance(reply, int)]

@@ -19,6 +19,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crossbeam::channel::{Receiver, Sender};
+use strandline_replication::MemberRole;
 use strandline_replication::cluster::ControlInput;
 use strandline_replication::group::{
     Copies, Effects, GroupId, GroupMember, Input, ModeStatus, NodeId, Now, PeerMessage, Refusal,
@@ -45,6 +46,10 @@ const IDLE_TICKS: u32 = 3;
 
 /// Requests, messages and entries up to this many bytes count as brief.
 pub(super) const BRIEF_LEN_MAX: usize = 32 << 10;
+
+/// A follower retains its log only in case it is elected, and so uses just this fraction of the disk
+/// space that a log may take. On a nearly full disk, moving data to other nodes needs the rest.
+const FOLLOWER_LOG_DIVISOR: u64 = 4;
 
 /// The most requests in one pass, so that a flooded replica still gets its ticks.
 const PASS_REQUESTS_MAX: usize = 4096;
@@ -319,6 +324,21 @@ impl Driver {
         }
     }
 
+    /// Returns the bytes of log that this replica may retain for others.
+    fn retention_share(&self) -> u64 {
+        let share = self.retention_bytes_max / self.network.routes.count().max(1) as u64;
+        let reserve = self.member.replica().db().reserve();
+        let scarce = reserve.map_or(share, |reserve| reserve.log_share() / FOLLOWER_LOG_DIVISOR);
+        if scarce >= share || self.member.followed().is_none() {
+            return share;
+        }
+
+        // A witness has nothing but its log to give to a peer.
+        let status = lock(&self.mailbox.status).0.clone();
+        let own = status.membership.get(status.id);
+        if own.is_some_and(|own| own.role == MemberRole::Voter) { scarce } else { share }
+    }
+
     fn tick(&mut self, now: Instant) {
         // A late tick delays the next one, because leases assume that ticks never run fast.
         self.next_tick = now + TICK;
@@ -327,8 +347,7 @@ impl Driver {
         if age_us_max > 0 {
             self.step(Input::Replica(Event::KeepFresh { age_us_max }));
         }
-        let replicas = self.network.routes.count().max(1) as u64;
-        self.member.set_retention_bytes_max(self.retention_bytes_max / replicas);
+        self.member.set_retention_bytes_max(self.retention_share());
         if let Some(leader) = self.member.followed()
             && !self.peers.is_connected(leader)
         {

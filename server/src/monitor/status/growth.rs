@@ -24,7 +24,7 @@ const PLANNER_S_MAX: u64 = 60;
 /// Compaction usually frees the space for the next piece within this time.
 const ROOM_WAIT_S_MAX: u64 = 10;
 
-/// The groups that a new node of a cluster should share with the others, if it is to add room.
+/// The default of `cluster-copies`. Only the nodes beyond that number add room.
 const COPIES: usize = 3;
 
 /// Returns the events that call for growth, or for the operator of a spread.
@@ -176,6 +176,34 @@ mod tests {
             groups: vec![GroupStatus { is_home, copies_wanted: 3, ..GroupStatus::default() }],
             largest_prefixes: vec![PrefixUsage { command, busy_us_per_s: 1, ..<_>::default() }],
             ..Snapshot::default()
+        }
+    }
+
+    #[test]
+    fn a_prefix_that_stays_in_a_passing_stage_is_reported() {
+        use RuleStage::{Apart, Relocating, Returning, Trial};
+
+        for (stage, conflicts, has_obstacle, unchanged_s, expected) in [
+            (Trial, 0, false, 70, false),
+            (Trial, 0, false, 600, true),
+            (Trial, 1, false, 10, true),
+            (Relocating, 0, true, 10, true),
+            (Returning, 0, false, 60, true),
+            (Apart, 0, false, 9999, false),
+        ] {
+            let home = serde_json::json!({
+                "block": 1, "version": 1, "stage": stage, "percent": 50, "is_swapped": false,
+                "obstacle": has_obstacle.then_some(("big", 7)), "keys": 0, "bytes": 0,
+                "unchanged_s": unchanged_s,
+            });
+            let status = serde_json::json!({
+                "database": "", "prefix": "s:", "until": "", "splits": false, "stage": stage,
+                "is_known_everywhere": true, "home": home, "conflicts": conflicts, "groups": [],
+                "advice": "go on",
+            });
+
+            let stall = stall_of(&snapshot(3, true), &serde_json::from_value(status).unwrap());
+            assert_eq!(stall.is_some(), expected, "{stage:?} for {unchanged_s} s");
         }
     }
 

@@ -129,7 +129,9 @@ impl PrefixUsage {
         let mut sums = BTreeMap::<(&str, &str), PrefixUsage>::new();
         for group in &snapshot.groups {
             let replicas = snapshot.replicas_of(group.id);
-            let fullest = replicas.clone().max_by_key(|replica| replica.applied);
+
+            // A witness has applied everything too.
+            let fullest = replicas.clone().max_by_key(|one| (one.keys > 0, one.applied));
 
             for replica in replicas {
                 let has_data = fullest.is_some_and(|fullest| std::ptr::eq(fullest, replica));
