@@ -57,7 +57,7 @@ fn logged_words(command: &Command, args: Args<'_>) -> Option<Vec<usize>> {
             is_one_of(&["meet", "forget", "reset", "replicate", "failover"])
                 || is_one_of(&["delslots", "delslotsrange", "flushslots", "setslot"])
         }
-        "database" => is_one_of(&["create", "drop", "nodes", "balance"]),
+        "database" => is_one_of(&["create", "drop", "nodes", "balance", "spread", "gather"]),
         "member" => {
             is_one_of(&["remove", "keep", "set", "move", "cancel", "transfer"])
                 || is_one_of(&["mode", "recover"]) && args.len() > 2

@@ -47,7 +47,7 @@ const IDLE_TICKS: u32 = 3;
 /// Requests, messages and entries up to this many bytes count as brief.
 pub(super) const BRIEF_LEN_MAX: usize = 32 << 10;
 
-/// A follower retains its log only in case it is elected, and so uses just this fraction of the disk
+/// A follower retains its log only in case it is elected, and so uses just this fraction of the
 /// space that a log may take. On a nearly full disk, moving data to other nodes needs the rest.
 const FOLLOWER_LOG_DIVISOR: u64 = 4;
 

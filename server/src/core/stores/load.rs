@@ -119,7 +119,9 @@ impl LoadMeter {
 
         let busy = weight.div_duration_f64(WINDOW);
         let is_queueing = command.runs_script()
-            || ["list", "sortedset", "stream"].iter().any(|it| is_in_category(command, None, it));
+            || ["list", "sortedset", "stream"]
+                .iter()
+                .any(|name| is_in_category(command, None, name));
         let rate = Rate {
             commands: busy / executed.elapsed.as_secs_f64(),
             busy,

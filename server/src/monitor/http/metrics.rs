@@ -238,7 +238,7 @@ impl Metrics {
     fn add_load(&mut self, snapshot: &Snapshot) {
         let is_stalled = |event: &Event| matches!(event, Event::SpreadStalled { .. });
         self.with(&[]);
-        self.gauge("spread_stalled", snapshot.problems.iter().any(|it| is_stalled(&it.event)),
+        self.gauge("spread_stalled", snapshot.problems.iter().any(|one| is_stalled(&one.event)),
             "Whether a spread or a gather needs an operator.");
 
         for replica in &snapshot.own().replicas {

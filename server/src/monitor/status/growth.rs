@@ -30,7 +30,8 @@ const COPIES: usize = 3;
 /// Returns the events that call for growth, or for the operator of a spread.
 pub(super) fn find(snapshot: &Snapshot) -> Vec<Event> {
     let mut events = Vec::new();
-    for (node, report) in snapshot.nodes.iter().filter_map(|it| Some((it.id, it.report.as_ref()?)))
+    for (node, report) in
+        snapshot.nodes.iter().filter_map(|one| Some((one.id, one.report.as_ref()?)))
     {
         if let Some(percent) = filled_percent(report) {
             events.push(Event::DiskFilling { node, percent, step: step_for_room(snapshot) });

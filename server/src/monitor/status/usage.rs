@@ -14,7 +14,7 @@ use crate::monitor::state::KeySample;
 /// A prefix that has no keys in the sample is listed from this share of a replica's load.
 const BUSY_SHARE_MIN: f64 = 0.02;
 
-/// The keys with one prefix in database 0. The empty prefix stands for all keys that are not listed.
+/// The keys with one prefix in database 0. The empty prefix stands for all that are not listed.
 ///
 /// In a node's report it describes one replica, and the first four fields are left out.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
