@@ -19,7 +19,7 @@ from full_disk import mounted
 from harness import PATIENT_FLAGS, arguments, main, wait_for
 from harness.nodes import Cluster
 
-BATCH = 64
+BATCH = 16
 FULL_PERCENT = 80
 RELIEVED_PERCENT = 65
 
@@ -65,8 +65,7 @@ class Run:
     def keep_writing(self):
         client = self.cluster.client(1, timeout=60)
         while not self.stopped.wait(0.02):
-            number = random.randrange(self.count)
-            replies = client.ask_all([("SET", f"sess:{number}", self.value_of(number)), ("INCR", "writes")])
+            replies = client.ask_all([("SET", f"sess:small:{random.randrange(1000)}", "x"), ("INCR", "writes")])
             self.failures += [reply for reply in replies if reply != "OK" and not isinstance(reply, int)]
             self.fullest = max(self.fullest, *map(used_percent, list(self.cluster.servers.values())))
 
@@ -139,4 +138,4 @@ def work(parsed, directory):
 
 
 if __name__ == "__main__":
-    main(work, arguments(__doc__, megabytes=128, file_system="tmpfs", nodes=1, value_len=4096))
+    main(work, arguments(__doc__, megabytes=64, file_system="tmpfs", nodes=1, value_len=16384))
