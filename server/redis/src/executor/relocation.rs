@@ -16,6 +16,7 @@ use crate::encoding::head::Head;
 use crate::encoding::{DATA, key};
 use crate::error::{Failure, Result};
 use crate::resp::Reply;
+use crate::slots::rows::SMALL_PIECE_LEN_MAX;
 use crate::slots::{HeldRule, Obstacle, Placement, slot_by_rule};
 use crate::state::apply::Apply;
 use crate::state::budget::{NEW_ROWS_LEN_MAX, Slice};
@@ -29,7 +30,7 @@ const COLLECTION_LEN_MAX: usize = 64 << 20;
 /// Moving a head takes as much of a slice as reading this many.
 const MOVE_COST: usize = 5;
 /// A slice moves no further head once it has written this many bytes.
-const SLICE_LEN_MAX: usize = 1 << 20;
+const SLICE_LEN_MAX: usize = SMALL_PIECE_LEN_MAX;
 
 /// Continues the relocation of a rule by one slice.
 pub(super) fn relocate(

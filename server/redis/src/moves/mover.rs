@@ -253,7 +253,7 @@ impl Mover {
 
     fn copy(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<Option<Action>> {
         let changed = self.capture.count().unwrap_or(0);
-        let mut rows = Rows::default();
+        let mut rows = Rows::of(db);
         if self.unread.is_empty() {
             let (lowest, stalls) = self.stalls;
             self.stalls = if changed < lowest { (changed, 0) } else { (lowest, stalls + 1) };
@@ -285,7 +285,7 @@ impl Mover {
     }
 
     fn drain(&mut self, db: &Db, databases: &Databases, now_ms: u64) -> Result<Option<Action>> {
-        let mut rows = Rows::default();
+        let mut rows = Rows::of(db);
         if canary::is_on(canary::OPENED_BEFORE_TAIL) {
             self.capture.take(usize::MAX);
         }

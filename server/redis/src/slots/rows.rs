@@ -19,6 +19,8 @@ const GARBAGE: u8 = 4;
 pub(crate) const PIECE_ROWS_MAX: usize = 1024;
 /// A piece ends after this many bytes. A single row can be larger.
 const PIECE_LEN_MAX: usize = 256 << 10;
+/// The same while disk space is scarce. A longer entry makes the log switch to larger segments.
+pub(crate) const SMALL_PIECE_LEN_MAX: usize = 64 << 10;
 
 /// A decoded row. A missing value is a deletion.
 pub(crate) enum Row<'a> {
@@ -50,11 +52,18 @@ impl<'a> Row<'a> {
 pub(crate) struct Rows {
     pub(crate) bytes: Vec<u8>,
     count: usize,
+    is_small: bool,
 }
 
 impl Rows {
+    /// Starts a piece that is read from `db`, whose disk its target may share.
+    pub(crate) fn of(db: &strandline_engine::Db) -> Rows {
+        Rows { is_small: db.reserve().is_some_and(|reserve| reserve.is_low()), ..Rows::default() }
+    }
+
     pub(crate) fn is_full(&self) -> bool {
-        self.count >= PIECE_ROWS_MAX || self.bytes.len() >= PIECE_LEN_MAX
+        let len_max = if self.is_small { SMALL_PIECE_LEN_MAX } else { PIECE_LEN_MAX };
+        self.count >= PIECE_ROWS_MAX || self.bytes.len() >= len_max
     }
 
     /// Adds a head or an element row, by its key in the source's engine.

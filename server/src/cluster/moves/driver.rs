@@ -30,7 +30,7 @@ const SMALL_MOVE_BYTES: u64 = 1 << 20;
 /// The pause before a node without disk space is asked again.
 const ROOM_PAUSE: Duration = Duration::from_millis(50);
 /// A slice of a relocation writes up to about this much.
-const SLICE_LEN: u64 = 1 << 20;
+const SLICE_LEN: u64 = 128 << 10;
 
 /// Starts the driver. It ends when the node is closed.
 pub(crate) fn start(cluster: &Arc<ClusterState>, node: &Node) {
