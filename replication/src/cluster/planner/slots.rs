@@ -65,8 +65,7 @@ fn even_out(scope: &Scope<'_>, weights: &Weights<'_>) -> Option<Step> {
     let mut staying: Vec<(u64, GroupId)> =
         receivers(scope).map(|id| (weights.of_group(id), id)).collect();
     staying.sort_unstable();
-    let total = weights.of(&weights.slots);
-    let mean = total.checked_div(staying.len() as u64)?;
+    let mean = weights.mean(staying.len() as u64)?;
     let (target_weight, to) = *staying.iter().find(|(_, id)| is_ready(scope, *id))?;
     let deficit = mean.saturating_sub(target_weight);
     let least = mean * MOVE_PERCENT_MIN / 100;
@@ -160,6 +159,23 @@ impl<'a> Weights<'a> {
 
     fn of(&self, slots: &SlotSet) -> u64 {
         slots.iter().map(|slot| self.of_slot(slot)).sum()
+    }
+
+    /// The weight that each of this many groups should have. A slot of a prefix that weighs more,
+    /// such as a queue, gets a group to itself and does not count. The other groups could not reach
+    /// a mean that included it, and would approach each other in the smallest moves.
+    fn mean(&self, mut groups: u64) -> Option<u64> {
+        let mut weights: Vec<u64> = self.slots.iter().map(|slot| self.of_slot(slot)).collect();
+        let mut total: u64 = weights.iter().sum();
+
+        if self.scope.home.is_some() {
+            weights.sort_unstable();
+            while let Some(heaviest) = weights.pop_if(|last| groups > 1 && *last > total / groups) {
+                total -= heaviest;
+                groups -= 1;
+            }
+        }
+        total.checked_div(groups)
     }
 
     /// The weight that the group will have when the current moves have ended.

@@ -140,6 +140,19 @@ fn two_queues_get_different_leaders() {
 }
 
 #[test]
+fn a_few_queues_are_spread_in_a_few_moves() {
+    for offsets in [&[0][..], &[500], &[1023], &[5, 900], &[300, 301, 700]] {
+        let mut model = Model::ordinary(6);
+        let start = model.spread("bull:", ":", 1).iter().next().unwrap();
+        offsets.iter().for_each(|offset| model.slot_bytes[usize::from(start + offset)] = 100);
+
+        let steps = model.settle();
+        let moves = steps.iter().filter(|step| matches!(step, Step::MoveSlots { .. })).count();
+        assert!(moves <= 24, "{moves} moves for {offsets:?}");
+    }
+}
+
+#[test]
 fn the_last_gather_restores_an_ordinary_cluster() {
     let mut model = Model::ordinary(5);
     let [first, second] = ["a:", "b:"].map(|prefix| model.spread(prefix, "", MIB));
