@@ -251,6 +251,9 @@ impl Spreading<'_> {
         if home.is_swapped {
             return Ok(Progress::Ended(Err(Objection::Swapped)));
         }
+        if let Some((key, len)) = home.obstacle.clone() {
+            return self.pass_obstacle(home, key, len);
+        }
         if status.stage.is_on_trial() {
             return self.continue_trial(snapshot, status, home);
         }
@@ -263,6 +266,20 @@ impl Spreading<'_> {
             }
             left => Progress::Waiting(left.unwrap_or("releasing the slots".into())),
         })
+    }
+
+    /// Lets the relocation copy a large collection, if the operator agrees.
+    fn pass_obstacle(&mut self, home: &BlockReport, key: String, len: u64) -> Result<Verdict> {
+        if home.copies_large {
+            return Ok(Progress::Ended(Err(Objection::TooLarge(key))));
+        }
+
+        self.is_pause_allowed = self.is_pause_allowed || may_pause(&key, len);
+        if !self.is_pause_allowed {
+            return Ok(Progress::Ended(Err(Objection::Large(key, len))));
+        }
+        self.prefix.order(&["RELOCATE", "LARGE"])?;
+        Ok(Progress::Waiting(format!("copying {key}")))
     }
 
     fn continue_trial(
@@ -281,17 +298,6 @@ impl Spreading<'_> {
         } else if status.stage == RuleStage::Trial {
             self.prefix.order(&["RELOCATE"])?;
             "starting the relocation".into()
-        } else if let Some((key, len)) = home.obstacle.clone() {
-            if home.copies_large {
-                return Ok(Progress::Ended(Err(Objection::TooLarge(key))));
-            }
-
-            self.is_pause_allowed = self.is_pause_allowed || may_pause(&key, len);
-            if !self.is_pause_allowed {
-                return Ok(Progress::Ended(Err(Objection::Large(key, len))));
-            }
-            self.prefix.order(&["RELOCATE", "LARGE"])?;
-            format!("copying {key}")
         } else if home.percent < 100 || watched < self.args.trial {
             format!("relocating the keys within their group: {}%", home.percent)
         } else {
@@ -338,7 +344,7 @@ fn print_objection(prefix: &Prefix<'_>, objection: &Objection) {
             None,
         ),
         Objection::TooLarge(key) => {
-            (format!("{key} is too large to be copied in one write; split or delete it"), None)
+            (format!("{key} does not fit into one write; split it, or raise maxmemory"), None)
         }
         Objection::Swapped => ("SWAPDB has moved its keys out of database 0".to_owned(), None),
     };

@@ -14,7 +14,7 @@ const NUMBERS_MAX: u32 = 1 << 16;
 pub(super) enum Division {
     /// Each key has the slot of its hash, as in a Redis Cluster.
     Cluster,
-    /// These prefixes of database 0 are spread or on trial. All other keys are in slot 0.
+    /// These prefixes of database 0 have slots of their own. All other keys are in slot 0.
     Prefixes(Vec<Rule>),
 }
 

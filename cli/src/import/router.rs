@@ -14,6 +14,7 @@ use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
 use strandline_client::{Cause, Connection, Failure, Reply};
+use strandline_server::core::trials::IMPORT_LIBRARY;
 
 use super::destination::{Command, broken, successful, text_of};
 use super::refused;
@@ -109,6 +110,9 @@ impl Router {
         let run_ids = cluster_id.is_none().then(|| [(self.seed.to_string(), run_id)].into());
         self.failover =
             Some(Failover { spares: members.into_iter().collect(), cluster_id, run_ids });
+
+        // The connections that write must have introduced themselves.
+        self.connections.clear();
     }
 
     /// Accepts a server that has restarted. The caller must notice if that has lost its keys.
@@ -302,6 +306,10 @@ impl Router {
             let mut connection = self.seed.at(address).connect()?;
             if let Some(failover) = &mut self.failover {
                 failover.check_identity(address, &mut connection)?;
+
+                // This is only a hint, so a refusal does not matter.
+                let words = [&b"CLIENT"[..], b"SETINFO", b"LIB-NAME", IMPORT_LIBRARY.as_bytes()];
+                connection.ask(&words).map_err(broken(address))?;
             }
             self.connections.insert(address.to_owned(), (connection, 0));
         }

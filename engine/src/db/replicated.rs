@@ -96,6 +96,14 @@ impl Db {
         }
     }
 
+    /// Like [`request_flush`](Db::request_flush), for a caller that asks until the flushed index is
+    /// high enough. It adds no memtable to those that wait, because too many would stall writes.
+    pub fn poll_flush(&self) {
+        if self.inner.engine.state().sealed.is_empty() {
+            self.request_flush();
+        }
+    }
+
     /// Tries to free space when the WAL is full. Flushes the memtables so that the WAL can be
     /// trimmed, and retries background work that failed or was postponed.
     pub fn request_room(&self) {

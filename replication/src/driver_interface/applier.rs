@@ -285,7 +285,7 @@ impl Applier {
         }
         self.task = TaskState::Finished(result.error);
         if std::mem::take(&mut self.wants_flush) {
-            self.db.request_flush();
+            self.db.poll_flush();
         }
         if std::mem::take(&mut self.wants_room) {
             self.db.request_room();
@@ -319,11 +319,12 @@ impl Applier {
         Some(result)
     }
 
-    /// Starts a flush of the memtable, now or when the running task finishes.
+    /// Starts a flush of the memtable, now or when the running task finishes. It does nothing
+    /// while one is pending, so the caller must ask again if that does not suffice.
     pub(crate) fn request_flush(&mut self) {
         match self.task {
             TaskState::Running(_) => self.wants_flush = true,
-            _ => self.db.request_flush(),
+            _ => self.db.poll_flush(),
         }
     }
 

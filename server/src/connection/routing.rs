@@ -338,7 +338,10 @@ impl Connection {
     /// Whether a read needs no confirmation. After `READONLY`, a state of bounded age is enough.
     pub(super) fn is_readable(&self) -> bool {
         // A value that is older than a watch would defeat it.
-        let max_age_us = if self.state.reads_stale && !self.state.session.is_watching() {
+        let ClientState { reads_stale, session, proxy, .. } = &self.state;
+        let is_watching =
+            || session.is_watching() || proxy.as_ref().is_some_and(|proxy| proxy.is_watching());
+        let max_age_us = if *reads_stale && !is_watching() {
             self.server.live.stale_read_max_us.load(Ordering::Relaxed)
         } else {
             0

@@ -34,7 +34,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 use crate::clients::takeover::{Ended, Socket, Streaming, Takeover};
 use crate::core::Store;
-use crate::core::routing::{NO_REPLICA, Need};
+use crate::core::routing::{NO_REPLICA, Need, Slots};
 use crate::export::position::Position;
 use crate::replicaof::store::state::random_id;
 
@@ -276,6 +276,18 @@ impl Exporter<'_> {
         self.socket.core.division(self.socket.route.database()).is_spread()
     }
 
+    /// Counts a replica against the prefixes on trial, unless it `is_counted` already. Returns
+    /// whether there are any.
+    fn try_replica(&self, is_counted: bool) -> bool {
+        let Socket { core, route, .. } = &self.socket;
+        let has_trial = core.division(route.database()).tried().is_some();
+        if has_trial && !is_counted {
+            let slots = Slots { blocks: u16::MAX, ..Slots::default() };
+            core.note_conflict(route.database(), slots, || "PSYNC".into());
+        }
+        has_trial
+    }
+
     /// Returns the slots that are open in this node's replicas of the database.
     fn local_slots(&self) -> SlotSet {
         let mut stores = self.socket.core.stores();
@@ -336,11 +348,13 @@ impl Exporter<'_> {
         let mut requests = Requests::default();
         let mut pause = PAUSE_MIN;
         let mut pinged = Instant::now();
+        let mut is_counted = false;
         while self.receive_for(pause, &mut input, &mut requests).await? {
             // The replica connects again, and is then told why.
             if !is_export && self.is_spread() {
                 return Err(SPREAD.into());
             }
+            is_counted = !is_export && self.try_replica(is_counted);
 
             let missing = std::mem::take(&mut requests.missing);
             // A receiver finds the marker only at the end of what it has received.

@@ -407,8 +407,8 @@ fn cluster(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::R
     write!(out, "cluster_enabled:{}\r\n", u8::from(audience.sees_shards()))?;
 
     // An import keeps each of its transactions within one slot of these rules.
-    let division = audience.core.division(audience.database);
-    for rule in division.tried().unwrap_or(&division).apart() {
+    let routing = audience.core.routing();
+    for rule in routing.database(audience.database).into_iter().flat_map(|one| &one.rules.list) {
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let [prefix, until] = [&rule.prefix, &rule.until].map(|bytes| hex(bytes));
         write!(out, "spread_block{}:prefix_hex={prefix},until_hex={until}\r\n", rule.block)?;

@@ -327,9 +327,24 @@ pub(super) struct Forwarder {
 
 impl Forwarder {
     /// Closes the lanes that were opened in another state than the client's present one.
-    pub(super) fn prepare(&mut self, caller: &Caller) {
-        if self.caller.as_ref() != Some(caller) {
-            self.caller = Some(caller.clone());
+    pub(super) async fn prepare(&mut self, cluster: &Cluster) {
+        let caller = &cluster.caller;
+        if self.caller.as_ref() == Some(caller) {
+            return;
+        }
+
+        // A watch outlasts `SELECT`, so its lane must too.
+        let before = self.caller.replace(caller.clone());
+        let is_select =
+            before.is_some_and(|old| Caller { number: caller.number, ..old } == *caller);
+        let Some(group) = self.watching_group().filter(|_| is_select) else {
+            return self.disconnect();
+        };
+        self.lanes.retain(|own, _| *own == group);
+
+        let select = encode([&b"select"[..], caller.number.to_string().as_bytes()]);
+        let request = Request { is_watched: true, ..Request::read(0, select) };
+        if Box::pin(self.execute_one(cluster, None, request)).await != super::OK {
             self.disconnect();
         }
     }

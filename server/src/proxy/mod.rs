@@ -414,7 +414,7 @@ impl Proxy {
         self.batch_len = 0;
         self.used = Slots::default();
         self.written = Slots::default();
-        self.forwarder.prepare(&cluster.caller);
+        self.forwarder.prepare(cluster).await;
         let _running = cluster.tunnels.delay_removal();
         let is_watched = matches!(&batch[..], [Plan::Single(request)] if request.is_watched);
 

@@ -76,6 +76,7 @@ class Run:
     def note(self, step):
         percents = [used_percent(server) for server in self.cluster.servers.values()]
         print(f"{time.strftime('%T')} {step}: {percents} % in use, at most {self.fullest} %", file=sys.stderr)
+        assert not self.failures, self.failures[:3]
 
 
 def work(parsed, directory):
@@ -138,4 +139,4 @@ def work(parsed, directory):
 
 
 if __name__ == "__main__":
-    main(work, arguments(__doc__, megabytes=64, file_system="tmpfs", nodes=1, value_len=16384))
+    main(work, arguments(__doc__, megabytes=128, file_system="tmpfs", nodes=1, value_len=16384))

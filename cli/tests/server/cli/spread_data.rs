@@ -142,12 +142,16 @@ fn a_spread_database_is_copied_through_any_node_and_restored_in_parts() {
     let copy = Node::standalone("");
     fill(&mut cluster.client(0));
 
-    // An export outlasts the spread, and a replica is sent away.
+    // An export outlasts the spread. A replica stops the trial, and is sent away without one.
     let export = Export::start(WITH_HANGUP, cluster.ports[1], &copy);
     let mut replica = cluster.client(cluster.leader());
     replica.send_raw(encode("psync ? -1"));
     assert_has(replica.reply(), "FULLRESYNC");
 
+    assert_exit(cluster.admin(0, "spread s:"), 1, "PSYNC");
+    for step in ["try", "relocate", "release"] {
+        cluster.nodes[0].run(&format!("database spread default s: {step}"));
+    }
     cluster.run(0, "spread s: --trial 0");
     std::io::copy(&mut replica.0, &mut std::io::sink()).unwrap();
 
@@ -187,7 +191,7 @@ fn a_spread_database_is_copied_through_any_node_and_restored_in_parts() {
     assert_has(succeed(&format!("backup drill {url}")), "the drill passed");
 
     for dir in [cluster.data(0), cluster.data(1), restored.data(1)] {
-        for tool in ["inspect", "verify", "repair"] {
+        for tool in ["verify", "repair"] {
             assert_exit(run_line(&format!("{tool} {}", dir.display())), 0, "");
         }
     }

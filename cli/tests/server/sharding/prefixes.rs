@@ -254,6 +254,9 @@ const CONFLICTS: &[&[&str]] = &[
     &["move s:absent 1"],
     &["copy s:x s:x db 1"],
     &["multi", "swapdb 0 1", "swapdb 0 1", "exec"],
+    &["eval \"redis.call('select', 1) return redis.call('flushdb')\" 1 s:x"],
+    &["eval \"redis.call('select', 1) return redis.call('dbsize')\" 1 s:x"],
+    &["multi", "incr s:x", "swapdb 1 2", "exec"],
 ];
 
 fn the_trial_finds_what_would_break(site: &Site) {
@@ -287,6 +290,45 @@ fn the_trial_finds_what_would_break(site: &Site) {
     });
     assert_eq!(site.prefix(), Value::Null);
     assert_eq!(site.away_from_home(), [0; 0]);
+
+    // An idle worker sends nothing during a trial.
+    for (port, line, example) in [
+        (site.cluster.ports[1], "brpop s:high s:low 0", "BRPOP s:high s:low"),
+        (site.forward_ports[2], "xread block 0 streams s:a h:b $ $", "XREAD s:a h:b"),
+    ] {
+        let _worker = block(port, line);
+        assert_exit(site.cluster.admin(0, "spread s:"), 1, example);
+    }
+}
+
+fn a_watch_outlasts_a_select(client: &mut Client, other: &mut Client) {
+    client.run(&["watch h:selected", "select 1"]);
+    assert_eq!(client.transact(&["set h:selected 1"]), "OK");
+
+    client.run(&["watch h:selected", "select 0"]);
+    other.check(&[("select 1", "OK"), ("incr h:selected", "2"), ("select 0", "OK")]);
+    assert_eq!(client.transact(&["set h:selected 1"]), "(nil)");
+}
+
+fn a_blocked_subscriber_gets_its_messages(port: u16, publisher: &mut Client) {
+    let mut subscriber = connect(port, &["hello 3", "subscribe blocked"]);
+    let listing = format!("client list id {}", subscriber.ask("client id"));
+    subscriber.send("blpop h:nothing 0");
+    connect(port, &[]).await_word(&listing, "cmd=blpop");
+
+    publisher.run(&["publish blocked news"]);
+    assert_has(subscriber.reply(), "message blocked news");
+}
+
+fn a_read_after_a_watch_is_never_stale(site: &Site, writer: &mut Client) {
+    for port in &site.cluster.ports {
+        let mut client = connect(*port, &["readonly"]);
+        for _ in 0..10 {
+            let written = writer.ask("incr h:current");
+            client.run(&["watch h:current"]);
+            client.check(&[("get h:current", &written), ("unwatch", "OK")]);
+        }
+    }
 }
 
 fn what_would_break_is_refused(client: &mut Client) {
@@ -425,6 +467,8 @@ fn commands_work_on_every_node_while_a_prefix_is_apart() {
         commands_cover_all_groups(client);
         numbered_requests_run_at_home(client);
         split_requests_use_several_groups(client);
+        a_watch_outlasts_a_select(client, &mut site.cluster.client(near));
+        a_blocked_subscriber_gets_its_messages(port, client);
 
         let name = format!("after{port}");
         load_function(client, &name);
@@ -432,6 +476,8 @@ fn commands_work_on_every_node_while_a_prefix_is_apart() {
         functions_reach_all_groups(client, &name);
     }
 
+    assert_has(site.cluster.client(away).ask("function stats"), "libraries_count 4");
+    a_read_after_a_watch_is_never_stale(&site, &mut site.cluster.client(near));
     another_trial_breaks_no_watch(&site, site.cluster.ports[near]);
     users_and_settings_stay_current(&site, away);
     a_failover_is_only_a_pause(&mut site, away);

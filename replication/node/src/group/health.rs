@@ -121,7 +121,7 @@ impl Health {
             tracing::info!(
                 replica = status.id.0,
                 "this replica is fenced: the cluster map no longer lists it, so it neither votes nor \
-                 serves; the node can rejoin the group only with an empty directory"
+                 serves"
             );
         }
         self.logged_fence = is_fenced;

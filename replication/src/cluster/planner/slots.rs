@@ -52,9 +52,10 @@ pub(super) fn balance(scope: &Scope<'_>) -> Option<Step> {
     })
 }
 
-/// Starts a move of some slots of a gathered prefix to the home.
+/// Starts a move of some slots of a gathered prefix to the home. Clients may be failing until then,
+/// so it does not wait for a node that is down.
 fn bring_home(scope: &Scope<'_>, weights: &Weights<'_>, home: GroupId) -> Option<Step> {
-    let sources = scope.groups.keys().filter(|id| !scope.is_moving(**id) && is_ready(scope, home));
+    let sources = scope.groups.keys().filter(|id| !scope.is_moving(**id) && scope.is_idle(home));
     let (_, from) = sources.map(|id| (weights.of_group(*id), *id)).max()?;
     let slots = weights.choose(from, u64::MAX, u64::MAX)?;
     Some(Step::MoveSlots { slots, from, to: home })

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use strandline_replication::{Body, Event, SnapshotBody};
+use strandline_replication::{Body, Event, MemberRole, SnapshotBody};
 
 use crate::common;
 use crate::common::Cluster;
@@ -97,6 +97,24 @@ fn a_snapshot_is_installed_while_log_writes_hang() {
         cluster.reopen(away, true);
         cluster.converge();
     }
+}
+
+/// The snapshot must list the new member, and the leader hears from it again and again meanwhile.
+#[test]
+fn a_slow_flush_for_a_new_member_does_not_stall_writes() {
+    let (mut cluster, leader, _) = left_behind(1, 5);
+    cluster.converge();
+    cluster.add(common::options(4, &[], 1));
+    cluster.change(vec![common::set(4, MemberRole::Learner)]);
+
+    for _ in 0..100 {
+        cluster.propose(leader, &[b"small"]);
+        (1..=4).for_each(|id| cluster.step(id, Event::Tick));
+        cluster.exchange();
+        (1..=4).for_each(|id| cluster.turn_applier(id));
+        assert!(!cluster.replica(leader).db().stalled());
+    }
+    cluster.converge();
 }
 
 #[test]

@@ -9,7 +9,7 @@
 
 use std::ops::Bound;
 
-use strandline_engine::Read;
+use strandline_engine::{Read, Value};
 use strandline_replication::cluster::Rule;
 
 use crate::encoding::head::Head;
@@ -19,7 +19,7 @@ use crate::resp::Reply;
 use crate::slots::rows::SMALL_PIECE_LEN_MAX;
 use crate::slots::{HeldRule, Obstacle, Placement, slot_by_rule};
 use crate::state::apply::Apply;
-use crate::state::budget::{NEW_ROWS_LEN_MAX, Slice};
+use crate::state::budget::{NEW_ROWS_LEN_MAX, Slice, range_bounded};
 use crate::state::collection::Collection;
 
 /// A collection is copied without consent up to this many elements and bytes. That pauses the home
@@ -70,15 +70,36 @@ fn find_heads(apply: &Apply<'_>, held: &HeldRule) -> Result<Found> {
     let mut range = key::head_range(epoch, 0..=0);
     range.start = Bound::Included([&key::slot_prefix(epoch, 0)[..], &held.position].concat());
 
+    // The executor's view would skip any number of tombstones, such as those that the relocation
+    // of another prefix has left. The committed rows therefore set a limit first.
+    let committed = range_bounded(apply.changes.base, DATA, range.clone());
+    let (_, limit) = take_slice(committed, &held.rule)?;
+    if let Some(limit) = &limit {
+        range.end = Bound::Excluded(limit.clone());
+    }
+
+    let rows = apply.changes.range(DATA, range);
+    let rows = rows.map(|row| Ok(row.map(|(data_key, value)| (data_key, Some(value)))?));
+    let (heads, next) = take_slice(rows, &held.rule)?;
+    Ok((heads, next.or(limit).map(|data_key| data_key[key::SLOT_END..].to_vec())))
+}
+
+/// Returns the matching heads in one slice of `rows`, and the data key at which the next one begins.
+/// A row without a value is a pause.
+fn take_slice(
+    rows: impl Iterator<Item = Result<(Vec<u8>, Option<Value>)>>,
+    rule: &Rule,
+) -> Result<Found> {
     let mut slice = Slice::default();
     let mut heads = Vec::new();
     let mut len = 0;
-    for row in apply.changes.range(DATA, range) {
+
+    for row in rows {
         let (data_key, value) = row?;
-        if !slice.takes(data_key.len() + value.len()) || len >= SLICE_LEN_MAX {
-            return Ok((heads, Some(data_key[key::SLOT_END..].to_vec())));
-        }
-        if key::user_key(&data_key).starts_with(&held.rule.prefix) {
+        let fits = |value: &Value| slice.takes(data_key.len() + value.len()) && len < SLICE_LEN_MAX;
+        let Some(value) = value.filter(fits) else { return Ok((heads, Some(data_key))) };
+
+        if key::user_key(&data_key).starts_with(&rule.prefix) {
             slice.count(MOVE_COST, 0);
             len += data_key.len() + value.len();
             heads.push((data_key, Head::decode(value)?));

@@ -44,6 +44,7 @@ pub struct SlotManager {
     /// Whether such a proposal has just failed.
     has_failed: bool,
     is_relocating: bool,
+    has_small_pieces: bool,
 }
 
 impl SlotManager {
@@ -58,6 +59,7 @@ impl SlotManager {
             has_proposed: false,
             has_failed: false,
             is_relocating: false,
+            has_small_pieces: false,
         }
     }
 
@@ -69,6 +71,12 @@ impl SlotManager {
     /// Whether the last action has proposed a slice of a relocation.
     pub fn is_relocating(&self) -> bool {
         self.is_relocating
+    }
+
+    /// Says whether the target of a move is short of disk space. Long entries would then make its
+    /// log switch to larger segments.
+    pub fn set_small_pieces(&mut self, is_wanted: bool) {
+        self.has_small_pieces = is_wanted;
     }
 
     /// Returns the next action. The versions of `map` must not decrease between calls. `db` is the
@@ -129,6 +137,7 @@ impl SlotManager {
         if order.intent == MoveIntent::Cancelled {
             mover.cancel();
         }
+        mover.has_small_pieces = self.has_small_pieces;
         mover.next(db, now_ms, rate)
     }
 

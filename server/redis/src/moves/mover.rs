@@ -81,6 +81,8 @@ pub(super) struct Mover {
     /// The proposal that is repeated until it has a conclusive answer.
     pending: Option<Action>,
     must_pause: bool,
+    /// See [`SlotManager::set_small_pieces`](super::SlotManager::set_small_pieces).
+    pub(super) has_small_pieces: bool,
     /// The ranges that the first pass has yet to read.
     unread: VecDeque<(KeyspaceId, Range)>,
     pieces: u64,
@@ -108,6 +110,7 @@ impl Mover {
             phase: Phase::Begin,
             pending: None,
             must_pause: false,
+            has_small_pieces: false,
             unread: VecDeque::new(),
             pieces: 0,
             last_read: (0, 0),
@@ -253,7 +256,7 @@ impl Mover {
 
     fn copy(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<Option<Action>> {
         let changed = self.capture.count().unwrap_or(0);
-        let mut rows = Rows::of(db);
+        let mut rows = Rows::new(self.has_small_pieces);
         if self.unread.is_empty() {
             let (lowest, stalls) = self.stalls;
             self.stalls = if changed < lowest { (changed, 0) } else { (lowest, stalls + 1) };
@@ -285,7 +288,7 @@ impl Mover {
     }
 
     fn drain(&mut self, db: &Db, databases: &Databases, now_ms: u64) -> Result<Option<Action>> {
-        let mut rows = Rows::of(db);
+        let mut rows = Rows::new(self.has_small_pieces);
         if canary::is_on(canary::OPENED_BEFORE_TAIL) {
             self.capture.take(usize::MAX);
         }

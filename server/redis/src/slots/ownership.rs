@@ -238,6 +238,14 @@ impl Ownership {
         Ok(self.check(0)?)
     }
 
+    /// Admits a command on all keys of a database that is not ruled. Those are at home.
+    pub(crate) fn admit_home(&self, footprint: &mut Footprint) -> Result<(), CommandError> {
+        if self.is_sharded() || footprint.extent == Extent::Part {
+            return Ok(());
+        }
+        self.admit(false, b"", footprint).map(drop)
+    }
+
     /// Admits a call of `SCAN` on the ruled database that continues in `slot`. Returns the slot at
     /// which the call must end, because the next one belongs in another group.
     pub(crate) fn admit_scan(

@@ -19,7 +19,7 @@ const GARBAGE: u8 = 4;
 pub(crate) const PIECE_ROWS_MAX: usize = 1024;
 /// A piece ends after this many bytes. A single row can be larger.
 const PIECE_LEN_MAX: usize = 256 << 10;
-/// The same while disk space is scarce. A longer entry makes the log switch to larger segments.
+/// The same while disk space is scarce.
 pub(crate) const SMALL_PIECE_LEN_MAX: usize = 64 << 10;
 
 /// A decoded row. A missing value is a deletion.
@@ -56,9 +56,8 @@ pub(crate) struct Rows {
 }
 
 impl Rows {
-    /// Starts a piece that is read from `db`, whose disk its target may share.
-    pub(crate) fn of(db: &strandline_engine::Db) -> Rows {
-        Rows { is_small: db.reserve().is_some_and(|reserve| reserve.is_low()), ..Rows::default() }
+    pub(crate) fn new(is_small: bool) -> Rows {
+        Rows { is_small, ..Rows::default() }
     }
 
     pub(crate) fn is_full(&self) -> bool {

@@ -167,7 +167,7 @@ pub struct Apply<'a> {
     /// The keys that the current request has used.
     footprint: Cell<Footprint>,
     /// The slot of the last head that was looked up, which a new collection probably belongs to.
-    last_slot: Cell<u16>,
+    last_slot: Cell<Option<u16>>,
     budget: Budget,
     /// The size that the round may reach during this request, apart from the rows of new
     /// collections.
@@ -258,7 +258,7 @@ impl<'a> Apply<'a> {
             single_deletions: 0,
             cache,
             footprint: Cell::default(),
-            last_slot: Cell::new(0),
+            last_slot: Cell::new(None),
             budget,
             expired: RefCell::default(),
             long_strings: Vec::new(),
@@ -456,6 +456,7 @@ impl<'a> Apply<'a> {
     /// Starts a request. All its keys must belong to one unit.
     pub(crate) fn start_request(&self) {
         self.footprint.take();
+        self.last_slot.take();
     }
 
     /// Starts the request of a client, which declares these keys, each with its database.
@@ -510,6 +511,11 @@ impl<'a> Apply<'a> {
         self.check_footprint(|ownership, footprint| ownership.admit_all(None, footprint))
     }
 
+    /// Checks that the current request may change all keys of a database that is not ruled.
+    pub(crate) fn admit_home(&self) -> Result<(), CommandError> {
+        self.check_footprint(Ownership::admit_home)
+    }
+
     /// Checks that the current request may take the keys of the ruled database elsewhere. No proxy
     /// can do that for keys that are apart.
     pub(crate) fn admit_swap(&self) -> Result<(), CommandError> {
@@ -537,6 +543,8 @@ impl<'a> Apply<'a> {
         if is_ruled {
             self.admit_all()?;
             self.check_none_sealed()?;
+        } else {
+            self.admit_home()?;
         }
         if self.state.databases.flush(number) && is_ruled {
             self.effects.usage.push(UsageChange::Flush);
@@ -546,8 +554,12 @@ impl<'a> Apply<'a> {
 
     /// Returns an id for a collection under the last key that was looked up. If the collection is
     /// stored in another slot after all, it is copied there.
+    ///
+    /// A handler must look its key up first. An id in the slot of another group could be that of a
+    /// collection which is being imported.
     pub(crate) fn allocate_id(&mut self) -> u64 {
-        self.allocate_id_in(self.last_slot.get())
+        let slot = self.last_slot.get().expect("a key is looked up before it gets rows");
+        self.allocate_id_in(slot)
     }
 
     fn allocate_id_in(&mut self, slot: u16) -> u64 {
@@ -574,7 +586,7 @@ impl<'a> Apply<'a> {
             stored = self.find_head(&data_key)?;
             key::set_slot(&mut data_key, if stored.is_some() { 0 } else { slot });
         }
-        self.last_slot.set(key::slot_in(&data_key));
+        self.last_slot.set(Some(key::slot_in(&data_key)));
         self.budget
             .count_row(user_key.len() + stored.as_ref().map_or(0, |head| head.encoded().len()))?;
 
@@ -743,6 +755,7 @@ impl<'a> Apply<'a> {
         let Some(old_id) = old_id.filter(|_| !canary::is_on(canary::ID_KEPT_ACROSS_SLOTS)) else {
             return Ok(None);
         };
+        self.grow()?;
 
         let mut rows = Vec::new();
         let mut len = 0;

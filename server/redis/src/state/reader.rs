@@ -175,7 +175,10 @@ impl<'a> Reader<'a> {
     pub(crate) fn admit_all(&mut self, pattern: Option<&[u8]>) -> Result<(), CommandError> {
         match &self.ownership {
             Some(slots) if self.database.is_ruled => slots.admit_all(pattern, &mut self.footprint),
-            Some(slots) => Ok(slots.check(0)?),
+            Some(slots) => {
+                slots.admit_home(&mut self.footprint)?;
+                Ok(slots.check(0)?)
+            }
             None => Ok(()),
         }
     }

@@ -4,11 +4,14 @@ use std::collections::BTreeSet;
 
 use strandline_engine::{Range, Read};
 use strandline_replication::cluster::{Rule, RuleStage, Rules};
+use strandline_replication::group::Executor as _;
 
 use super::fixture::{Fixture, check, flatten};
 use crate::encoding::head::Head;
 use crate::encoding::{DATA, key};
+use crate::error::DISK_FULL;
 use crate::slots::{Answer, HeldRule, Step};
+use crate::state::budget::TOMBSTONES_MAX;
 
 impl Fixture {
     fn take_step(&mut self, step: &Step) {
@@ -107,6 +110,42 @@ fn a_relocation_continues_from_its_position_after_a_restart() {
 
     assert!(moved.len() > 5 && moved.is_sorted_by(|one, next| one < next), "{moved:?}");
     assert_eq!(moved.last(), Some(&600));
+}
+
+#[test]
+fn a_slice_does_not_read_all_the_tombstones_of_an_earlier_relocation() {
+    let mut fixture = relocating(8_000, 5);
+    while fixture.relocate() {}
+
+    fixture.want("other", RuleStage::Relocating);
+    fixture.map.visited.set(0);
+    while fixture.relocate() {
+        assert!(fixture.map.visited.take() < 3 * TOMBSTONES_MAX);
+    }
+    assert_eq!(fixture.heads_in_blocks(), 8_005);
+}
+
+#[test]
+fn a_stored_result_is_written_once_and_in_the_slot_of_its_key() {
+    for command in ["sunionstore s:to s:0", "zunionstore s:to 1 s:0", "sort s:0 alpha store s:to"] {
+        let mut fixture = relocating(1, 1);
+        fixture.run("del s:0");
+        fixture.run("sadd s:0 <for i in 0..500: member${i}>");
+        fixture.reclaim_all();
+
+        check(&mut fixture, &[(command, ":500")]);
+        assert_eq!(fixture.reclaim_all(), 0, "{command} has left garbage");
+    }
+}
+
+#[test]
+fn a_full_disk_refuses_a_rename_that_must_copy_its_collection() {
+    let mut fixture = relocating(1, 1);
+    fixture.run("sadd big <for i in 0..500: member${i}>");
+    fixture.executor.set_disk_full(true);
+
+    check(&mut fixture, &[("rename big large", "+OK")]);
+    assert!(fixture.run("rename large s:large").contains(DISK_FULL));
 }
 
 #[test]

@@ -91,6 +91,7 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
             continue;
         }
 
+        manager.set_small_pieces(!pacer.has_ample_room());
         let own = store.clone();
         let current = map.clone();
         let stepped = spawn_blocking(move || {

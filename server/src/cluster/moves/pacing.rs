@@ -18,12 +18,16 @@ const ANSWER_VALID_FOR: Duration = Duration::from_millis(500);
 /// The part of the room that one answer allows. A row goes to the log and to a table, and other
 /// groups may have got the same answer.
 const ROOM_DIVISOR: u64 = 4;
+/// With this much room, it does not matter that the log of the target grows by a few segments.
+const AMPLE_ROOM: u64 = 128 << 20;
 
 /// The bytes that one leader may still copy.
 #[derive(Debug, Default)]
 pub(super) struct Pacer {
     /// The target, the bytes, and the time of the answers.
     allowance: Option<(GroupId, u64, Instant)>,
+    /// Whether the last answers have all had [`AMPLE_ROOM`].
+    has_ample_room: bool,
 }
 
 /// Rows that are about to be written.
@@ -37,6 +41,10 @@ pub(super) struct Piece {
 }
 
 impl Pacer {
+    pub(super) fn has_ample_room(&self) -> bool {
+        self.has_ample_room
+    }
+
     /// Charges a piece, or returns a node that has no room for it yet.
     pub(super) async fn admit(
         &mut self,
@@ -57,12 +65,13 @@ impl Pacer {
         let needs = replicas.map(|one| (one.node(), need_on(map, one.node(), piece)));
         let rooms = peers::rooms_beyond(core, needs.collect()).await;
 
-        self.allowance = None;
+        *self = Pacer::default();
         let mut least = u64::MAX;
         for (node, room) in rooms {
             least = least.min(room.ok_or(node)?);
         }
         self.allowance = Some((piece.target, least / ROOM_DIVISOR, Instant::now()));
+        self.has_ample_room = least >= AMPLE_ROOM;
         Ok(())
     }
 }

@@ -127,8 +127,10 @@ pub(in crate::connection) async fn await_delivery(
     let input_len_max = begin_blocking(connection, &wait.ticket, &command);
     connection.batch.forget_receivers();
 
+    let mut is_counted = false;
     let mut end = None;
     while end.is_none() && !wait.is_served() {
+        is_counted = forwarding::try_waiter(connection, command.args(), is_counted);
         end = reason_to_end(connection, &wait.ticket, &command, deadline);
         end = end.or_else(|| reason_to_withdraw(connection, &wait, term));
         if end.is_none()
@@ -426,6 +428,7 @@ async fn await_entries(
 ) -> Result<Option<Vec<u8>>, String> {
     let deadline = deadline_after(request.timeout_ms);
     let mut input_len_max = None;
+    let mut is_counted = false;
     loop {
         while connection.server.is_paused(false) {
             connection.sit_out_pause().await;
@@ -470,6 +473,7 @@ async fn await_entries(
 
         let len_max = input_len_max.unwrap_or_else(|| begin_blocking(connection, ticket, command));
         input_len_max = Some(len_max);
+        is_counted = forwarding::try_waiter(connection, command.args(), is_counted);
         if !wait_for_change(connection, ticket, deadline, len_max).await {
             return Ok(None);
         }

@@ -17,6 +17,7 @@ use strandline_client::{Cause, Failure, split_array};
 use strandline_redis::clients::{Interrupt, OwnedArgs, Ticket, Waiters};
 use strandline_redis::commands::{BlockingRequest, Command, Trait};
 use strandline_redis::resp::Args;
+use strandline_replication::cluster::DEFAULT_DATABASE;
 use tokio::sync::mpsc;
 
 use super::{blocking, transaction};
@@ -27,6 +28,7 @@ use crate::connection::{Connection, Step, admission};
 use crate::core::client::Client;
 use crate::core::memory::NO_ROOM;
 use crate::core::routing::{Division, refusal_text};
+use crate::core::trials::{Example, IMPORT_LIBRARY};
 use crate::core::{CommandId, Core};
 use crate::net::socket::Pipe;
 use crate::proxy::{Caller, Cluster, OK, Opening, OwnCommands, Piece, Proxy, Scope, encode_error};
@@ -37,12 +39,13 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Gives a client of the ordinary port a proxy, or takes it away.
 ///
 /// A new proxy continues an open transaction. It cannot continue a watch, which therefore stays with
-/// the replica for as long as this node has that.
+/// the replica until a prefix is apart.
 pub(in crate::connection) fn adjust_proxy(connection: &mut Connection) -> Option<Step> {
     let state = &connection.state;
     let is_fixed = state.is_forward_port || state.is_proxied || state.is_sentinel;
     let is_in_use = |proxy: &Proxy| proxy.is_watching() || proxy.in_transaction();
-    let has_watch = state.session.is_watching() && state.route.is_direct();
+    let may_stay = state.route.is_direct() && !state.route.division().is_spread();
+    let has_watch = state.session.is_watching() && may_stay;
     if is_fixed || has_watch || state.proxy.as_deref().is_some_and(is_in_use) {
         return None;
     }
@@ -90,11 +93,30 @@ fn try_request(connection: &mut Connection, command: &Command) {
     if let Some(proxy) = &connection.state.proxy
         && !connection.is_tried
         && let Some((slots, example)) = proxy.conflict(scope, command, connection.input.args())
+        && connection.client.identity().library != IMPORT_LIBRARY
     {
         let database = connection.state.route.database();
         connection.server.note_conflict(database, slots, || example.clone());
     }
     connection.is_tried = true;
+}
+
+/// Like [`try_request`], for a `command` that may have been blocked since before the trial. Returns
+/// whether it counts in the present trial, which the next call gets as `is_counted`.
+pub(super) fn try_waiter(connection: &Connection, command: Args<'_>, is_counted: bool) -> bool {
+    let Connection { server, state, .. } = connection;
+    let database = state.route.database();
+    if database == DEFAULT_DATABASE && !server.has_had_rules() {
+        return false;
+    }
+
+    let division = server.division(database);
+    let Some(tried) = division.tried() else { return false };
+    let slots = tried.slots_of(state.database, CommandId::of(command.at(0)).command(), command);
+    if slots.are_several && !is_counted {
+        server.note_conflict(database, slots, || Example::of(command));
+    }
+    slots.are_several
 }
 
 /// Adds the current request to the proxy's batch. Returns `None` if this node must execute or
@@ -460,7 +482,7 @@ enum Recall {
     Leave,
 }
 
-/// Forwards a command that may wait without a limit. Meanwhile the client receives invalidations,
+/// Forwards a command that may wait without a limit. Meanwhile the client receives messages,
 /// and can leave, be unblocked or lose its permission.
 async fn forward_blocking(
     connection: &mut Connection,
@@ -502,12 +524,12 @@ async fn forward_blocking(
             () = await_close(connection), if closes_at.is_none() => {
                 closes_at = Some(Instant::now() + linger);
             }
+            () = connection.state.session.message_ready() => {}
             () = connection.state.invalidation_ready(&connection.client) => {}
             () = connection.count_while_blocked() => connection.evict_blocked().await,
             () = tokio::time::sleep(blocking::CHECK_INTERVAL) => {}
         }
-        connection.take_invalidations();
-        if connection.send().await.is_err() {
+        if !connection.take_messages() || connection.send().await.is_err() {
             connection.close().await;
         }
     };

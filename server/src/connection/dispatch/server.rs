@@ -356,7 +356,14 @@ pub(super) fn function(context: &mut Context<'_>, args: Args<'_>, reply: &mut Re
     if functions::needs_executor(args) {
         return Ok(Next::Everywhere(OwnedArgs::new(args.from(0))));
     }
-    let view = context.state.route.get().map(|store| store.view());
+
+    // Every group of a database has its functions.
+    let route = &context.state.route;
+    let spread = || {
+        let mut stores = context.core.stores().into_iter();
+        stores.find(|store| store.is_spread() && store.database() == route.database())
+    };
+    let view = route.get().cloned().or_else(spread).map(|store| store.view());
     let rows = view.as_ref().map(|view| view as &dyn strandline_engine::Read);
     context.core.scripts.manage_functions(rows, args, reply).map(|()| Next::Continue)
 }

@@ -174,6 +174,18 @@ fn the_last_gather_restores_an_ordinary_cluster() {
 }
 
 #[test]
+fn a_prefix_is_gathered_while_a_node_of_the_home_is_down() {
+    let mut model = Model::ordinary(3);
+    let block = model.spread("sess:", "", MIB);
+    model.settle();
+
+    model.down.insert(NodeId(2));
+    model.step_rule("sess:", RuleStep::Gather);
+    model.settle();
+    assert!(block.is_subset(&model.slots(HOME)));
+}
+
+#[test]
 fn a_node_of_a_spread_cluster_can_be_removed_or_lost() {
     let mut model = Model::ordinary(6);
     let block = model.spread("sess:", "", MIB);

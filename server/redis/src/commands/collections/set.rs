@@ -169,10 +169,12 @@ fn store(
     event: &'static str,
 ) -> Result {
     let members = apply.read(|reader| collect(reader, args.rest(2), operation))?;
+    let key = apply.find(args.at(1))?;
+
     let mut set = Dictionary::from(Collection::new(Kind::Set));
     reply.count(members.len());
     members.into_iter().try_for_each(|member| set.append(apply, &member, &[]))?;
-    apply.store(&apply.find(args.at(1))?, &set.rows, event)
+    apply.store(&key, &set.rows, event)
 }
 
 /// `SINTERCARD numkeys key [key ...] [LIMIT limit]`

@@ -205,6 +205,8 @@ fn swapdb(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resul
     apply.check_database(one.max(other))?;
     if one != other && [one, other].contains(&apply.state.databases.ruled()) {
         apply.admit_swap()?;
+    } else {
+        apply.admit_home()?;
     }
 
     apply.state.databases.swap(one, other);

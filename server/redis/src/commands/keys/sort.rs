@@ -281,11 +281,13 @@ fn sort(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result 
         write_values(reply, &values);
         return Ok(());
     };
+
+    let key = apply.find(args.at(store_at))?;
     let mut list = List::default();
     reply.count(values.len());
     for value in values {
         list.push(apply, End::Right, &value.unwrap_or_default())?;
     }
     let rows = list.finish(apply)?;
-    apply.store(&apply.find(args.at(store_at))?, &rows, "sortstore")
+    apply.store(&key, &rows, "sortstore")
 }

@@ -74,11 +74,12 @@ pub(crate) fn store(
     event: &'static str,
     reply: &mut Reply<'_>,
 ) -> Result {
+    let key = apply.find(name)?;
     let mut set = SortedSet::default();
     reply.count(members.len());
     members.into_iter().try_for_each(|one| set.update(apply, &one.name, None, one.score))?;
     let rows = set.finish(apply)?;
-    apply.store(&apply.find(name)?, &rows, event)
+    apply.store(&key, &rows, event)
 }
 
 /// Starts an array whose elements [`write_member`] writes.
