@@ -23,7 +23,7 @@ const COMMANDS_MAX: usize = 12;
 const KEYS_MAX: usize = 6;
 const KEY_LEN_MAX: usize = 100;
 
-/// What one node has seen in the trial of one rule.
+/// The conflicts that one node has seen in the trial of one rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
     /// The name of the rule's database.

@@ -199,7 +199,7 @@ fn a_spread_database_is_copied_through_any_node_and_restored_in_parts() {
     // The part that was restored first has an earlier state.
     (0..3).for_each(|index| restored.restart(index));
     restored.await_summary(2, "do not have parts of the same restore");
-    assert_exit(restored.admin(2, "init"), 3, "has data");
+    assert_exit(restored.admin(2, "init"), 2, "has data");
 
     restored.kill(0);
     std::fs::remove_dir_all(restored.data(0)).unwrap();

@@ -267,6 +267,10 @@ fn the_trial_finds_what_would_break(site: &Site) {
     client.run(&["mget s:x h:x", "del s:a s:b", "keys *", "dbsize", "scan 0", "randomkey"]);
     client.run(&["eval \"return redis.call('keys', 'h:*')\" 0", "rpoplpush s:{a}1 s:{a}2"]);
     client.run(&["select 1", "mset s:y 1 h:y 1", "select 0"]);
+    connect(
+        site.forward_ports[0],
+        &["client setinfo lib-name strandline-import", "mset s:y 1 h:y 1"],
+    );
     assert_eq!(site.prefix()["conflicts"], 0, "{}", site.prefix());
 
     let mut count = 0;

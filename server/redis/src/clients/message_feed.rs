@@ -4,7 +4,7 @@
 //! a feed are numbered, and stay queued until the follower has acknowledged them. A feed that would
 //! miss anything ends instead. See `docs/format/peer-protocol.md` for the encoding.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker};
 
@@ -198,6 +198,17 @@ impl FeedQueue {
         !queue.has_ended && queue.acknowledged < count
     }
 
+    /// Returns whether the feed continues, and no queued batch has a message on these `channels`. A
+    /// long queue is not searched.
+    pub fn is_clear_of(&self, channels: &BTreeSet<Vec<u8>>) -> bool {
+        let is_wanted = |notice: &Notice<'_>| matches!(notice, Notice::Message(_, channel, _) if channels.contains(*channel));
+        let is_clear = |batch| Notice::decode(batch).is_some_and(|all| !all.iter().any(is_wanted));
+
+        let queue = lock(&self.0);
+        let mut batches = queue.batches.iter();
+        !queue.has_ended && queue.len <= RESPONSE_LEN && batches.all(|batch| is_clear(batch))
+    }
+
     /// Is ready when a batch is queued or the feed has ended.
     pub fn poll_ready(&self, context: &Context<'_>) -> Poll<()> {
         let mut queue = lock(&self.0);
@@ -298,6 +309,16 @@ mod tests {
     use strandline_engine::Index;
 
     use super::*;
+
+    #[test]
+    fn a_feed_is_clear_of_a_channel_once_its_messages_are_acknowledged() {
+        let feed = FeedQueues::default().open(Some(Notice::Message(Topic::Channel, b"a", b"b")));
+        let is_clear_of = |channel: &[u8]| feed.is_clear_of(&[channel.to_vec()].into());
+        assert!(!is_clear_of(b"a") && is_clear_of(b"b"));
+
+        feed.acknowledge(1);
+        assert!(is_clear_of(b"a"));
+    }
 
     #[test]
     fn a_feed_has_the_documented_layout_and_repeats_what_is_not_acknowledged() {

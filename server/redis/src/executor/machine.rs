@@ -197,7 +197,7 @@ impl Shared {
             None if self.slots.is_home() || self.slots.is_sharded() => {
                 self.broker.deliver(events, messages, is_charged)
             }
-            // What happens to spread keys reaches all subscribers through the feeds.
+            // The events of spread keys reach all subscribers through the feeds.
             None => {}
         }
     }

@@ -50,7 +50,7 @@ pub enum Extent {
     Part,
 }
 
-/// What a request has used so far.
+/// The units that a request has used so far.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Footprint {
     pub(crate) extent: Extent,

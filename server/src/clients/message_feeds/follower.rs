@@ -17,13 +17,13 @@ use strandline_node::{GroupId, Node, NodeId, RequestError};
 use strandline_redis::clients::{Broker, Notice, NotifyFlags, Topic, may_get_events};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::resp::Args;
-use strandline_replication::cluster::SlotSet;
+use strandline_replication::cluster::{Database, SlotSet};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::source::Polled;
+use super::source::{Polled, Sources};
 use super::successor::{self, Successor};
-use super::{Request, until_suspected};
+use super::{MessageFeeds, Request, until_suspected};
 use crate::core::Core;
 use crate::sync::lock;
 
@@ -36,6 +36,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// A feed fails if its replica is not current for this long although another node leads the group,
 /// or if it has waited this long for the source of a move.
 const LAG_MAX: Duration = Duration::from_secs(5);
+/// Feeds stay open this long after their last subscriber, who may be about to subscribe again.
+const LINGER: Duration = Duration::from_secs(5);
 /// How long a subscription waits for the feeds of events that are turned off.
 const OPTIONAL_WAIT: Duration = Duration::from_millis(500);
 
@@ -48,6 +50,8 @@ const DROPPED: &str = "ERR the selected database has been dropped";
 pub(crate) enum Interest {
     /// Everything in an unsharded database.
     Messages,
+    /// These channels of an unsharded database, which get no keyspace events.
+    Channels(BTreeSet<Vec<u8>>),
     /// The keyspace events of all groups.
     Events,
     /// The shard channels in these slots.
@@ -57,10 +61,12 @@ pub(crate) enum Interest {
 impl Interest {
     /// Returns `None` if the command needs no feed, because its messages are sent to all nodes.
     pub(crate) fn of(is_sharded: bool, topic: Topic, args: Args<'_>) -> Option<Self> {
+        let has_events = || args.from(1).any(|name| may_get_events(topic, name));
         match topic {
-            _ if !is_sharded => Some(Self::Messages),
+            _ if !is_sharded && (topic == Topic::Pattern || has_events()) => Some(Self::Messages),
+            _ if !is_sharded => Some(Self::Channels(args.from(1).map(<[u8]>::to_vec).collect())),
             Topic::Shard => Some(Self::Slots(args.from(1).map(slot_of).collect())),
-            _ => args.from(1).any(|name| may_get_events(topic, name)).then_some(Self::Events),
+            _ => has_events().then_some(Self::Events),
         }
     }
 }
@@ -84,7 +90,7 @@ type Open = watch::Sender<BTreeMap<GroupId, Progress>>;
 pub(crate) struct Followed(Mutex<BTreeMap<String, Weak<Feeds>>>);
 
 impl Followed {
-    /// Returns the feeds of a database, which run until the last reference is dropped.
+    /// Returns the feeds of a database, which run for [`LINGER`] after the last reference has gone.
     pub(crate) fn feeds_of(&self, core: &Arc<Core>, database: &str) -> Arc<Feeds> {
         let mut all = lock(&self.0);
         all.retain(|_, feeds| feeds.strong_count() > 0);
@@ -153,6 +159,7 @@ impl Feeds {
     pub(crate) async fn catch_up(
         &self,
         core: &Core,
+        MessageFeeds { sources, .. }: &MessageFeeds,
         interest: &Interest,
     ) -> Result<(), &'static str> {
         // A group that is down must not refuse a pattern such as `*` while there are no events. If
@@ -164,7 +171,14 @@ impl Feeds {
         let caught_up = timeout(limit, async {
             while !core.shutdown.is_asked() {
                 if let Some((node, groups)) = core.node().zip(self.groups_of(core, interest)?) {
-                    let feeds = groups.into_iter().map(|group| self.catch_up_with(node, group));
+                    let home = core.routing().database(&self.database).and_then(Database::home);
+                    let feeds = groups.into_iter().map(|group| async move {
+                        let feed = self.opened(group).await?;
+                        if may_skip(sources, interest, home == Some(group), feed).await {
+                            return Some(());
+                        }
+                        self.catch_up_with(node, group, feed).await
+                    });
                     if join_all(feeds).await.iter().all(Option::is_some) {
                         return Ok(());
                     }
@@ -188,7 +202,7 @@ impl Feeds {
 
         let is_wanted = |slots: &SlotSet| match interest {
             Interest::Slots(wanted) => !wanted.is_disjoint(slots),
-            Interest::Messages | Interest::Events => true,
+            Interest::Messages | Interest::Channels(_) | Interest::Events => true,
         };
         let owners = database.slots.ranges().map(|(slots, group)| (SlotSet::range(slots), group));
         let targets = database.moves.iter().map(|one| (one.slots.clone(), one.to));
@@ -196,11 +210,17 @@ impl Feeds {
         Ok(Some(wanted.map(|(_, group)| group).collect()))
     }
 
-    /// Returns `None` if the feed fails meanwhile, or does not open soon.
-    async fn catch_up_with(&self, node: &Node, group: GroupId) -> Option<()> {
+    /// Returns the feed of a group, unless it does not open soon.
+    async fn opened(&self, group: GroupId) -> Option<Progress> {
         let mut open = self.open.subscribe();
         let opened = timeout(CHECK_INTERVAL, open.wait_for(|open| open.contains_key(&group)));
-        let Progress { source, token, .. } = opened.await.ok()?.ok()?[&group];
+        Some(opened.await.ok()?.ok()?[&group])
+    }
+
+    /// Returns `None` if the feed fails meanwhile.
+    async fn catch_up_with(&self, node: &Node, group: GroupId, feed: Progress) -> Option<()> {
+        let mut open = self.open.subscribe();
+        let Progress { source, token, .. } = feed;
 
         let applied_of = |open: &BTreeMap<GroupId, Progress>| {
             open.get(&group).filter(|feed| feed.token == token).map(|feed| feed.applied)
@@ -214,6 +234,15 @@ impl Feeds {
         let reached = open.wait_for(|open| applied_of(open).is_none_or(|applied| applied >= end));
         applied_of(&*reached.await.ok()?).map(drop)
     }
+}
+
+/// Returns whether a subscription need not wait for the messages that an open feed has queued.
+///
+/// It would miss the later ones that are delivered with them. That matters to Celery, which sends a
+/// task without waiting for the subscription to its result.
+async fn may_skip(sources: &Sources, interest: &Interest, is_home: bool, feed: Progress) -> bool {
+    let Interest::Channels(channels) = interest else { return false };
+    !is_home || sources.is_clear_of(feed.token, channels).await
 }
 
 /// Waits until the server is part of a cluster, and then follows the feeds on the node's thread.
@@ -232,6 +261,8 @@ async fn start(core: Weak<Core>, feeds: Weak<Feeds>) {
 async fn follow_all(core: Weak<Core>, node: Node, owner: Weak<Feeds>) {
     let mut maps = node.watch_map();
     let mut followed = BTreeSet::new();
+    let mut lingering = owner.upgrade().map(|feeds| (feeds, Instant::now()));
+
     while let Some(feeds) = owner.upgrade() {
         let map = maps.borrow_and_update().clone();
         let home = map.as_ref().and_then(|map| map.databases.get(&feeds.database)?.home());
@@ -249,6 +280,12 @@ async fn follow_all(core: Weak<Core>, node: Node, owner: Weak<Feeds>) {
                 };
                 tokio::spawn(follower.run());
             }
+        }
+
+        // This task's own references do not count as a use.
+        lingering = lingering.filter(|(_, used)| used.elapsed() < LINGER);
+        if Arc::strong_count(&feeds) > 1 + usize::from(lingering.is_some()) {
+            lingering = Some((feeds.clone(), Instant::now()));
         }
 
         drop(feeds);

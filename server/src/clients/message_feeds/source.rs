@@ -1,6 +1,6 @@
 //! Answers the polls for the feeds of this node's replicas.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
@@ -98,6 +98,13 @@ impl Sources {
             lock(&self.feeds).get(&token).map(|one| (one.store.upgrade(), one.queue.clone()))?;
         let _ = timeout(CATCH_UP_MAX, store?.group().confirm_read()).await;
         Some(queue.end())
+    }
+
+    /// Returns whether the feed is on this node, and has no earlier message on these `channels` left
+    /// to deliver.
+    pub(super) async fn is_clear_of(&self, token: u64, channels: &BTreeSet<Vec<u8>>) -> bool {
+        let queue = lock(&self.feeds).get(&token).map(|one| one.queue.clone());
+        self.end(token).await.and(queue).is_some_and(|queue| queue.is_clear_of(channels))
     }
 
     /// Waits until the followers of a group have applied what is queued for them now, apart from

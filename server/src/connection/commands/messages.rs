@@ -18,7 +18,7 @@ pub(in crate::connection) async fn subscribe(connection: &mut Connection, args: 
 
     let database = state.route.database();
     let feeds = server.message_feeds.followed.feeds_of(&server.core, database);
-    if let Err(text) = feeds.catch_up(&server.core, &interest).await {
+    if let Err(text) = feeds.catch_up(&server.core, &server.message_feeds, &interest).await {
         return output.extend(encode_error(text));
     }
 

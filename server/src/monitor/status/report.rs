@@ -80,7 +80,7 @@ pub struct NodeReport {
     /// The version of its cluster map, if it has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub map_version: Option<u64>,
-    /// What it has seen in the trials of prefixes.
+    /// The conflicts that it has seen in the trials of prefixes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub findings: Vec<Finding>,
     /// The processors that it may use.
