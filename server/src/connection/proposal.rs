@@ -73,7 +73,9 @@ impl Connection {
             _ => Role::Write,
         };
 
-        let slot = command.key_positions(args).next().map_or(0, |at| slot_of(args.at(at)));
+        // Only a redirection needs the slot.
+        let first = self.state.route.is_sharded().then(|| command.key_positions(args).next());
+        let slot = first.flatten().map_or(0, |at| slot_of(args.at(at)));
         let start = self.request_start(OPCODE_COMMAND, command.is_brief(args), slot, seed);
         let user = match role {
             Role::Script => self.state.login.description(),

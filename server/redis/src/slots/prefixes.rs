@@ -101,6 +101,7 @@ impl HeldRule {
     }
 
     /// Returns how much of the relocation is done, from 0 to 100.
+    #[expect(clippy::big_endian_bytes, reason = "the hash is stored in the order of keys")]
     pub fn percent(&self) -> u8 {
         let hash = self.position.first_chunk().map_or(0, |start| u16::from_be_bytes(*start));
         match self.placement {
