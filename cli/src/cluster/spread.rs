@@ -328,6 +328,10 @@ fn print_spread(target: &Target, status: &PrefixStatus) {
     }
 
     outln!("prefix {}", describe_prefix(status));
+    if status.keys() == 0 {
+        outln!("no key starts with this text at present; a prefix has no wildcards or escapes");
+    }
+
     let commands =
         if status.splits { "MGET, MSET, DEL, EXISTS and MULTI" } else { "MGET, DEL and EXISTS" };
     outln!("{commands} are not atomic across these keys any more; `cluster gather` undoes this");

@@ -242,7 +242,7 @@ fn the_status_of_every_kind_of_node_has_one_layout() {
     };
 
     let standalone = Node::standalone("");
-    assert_eq!(labels(standalone.port), "cluster node group");
+    assert_eq!(labels(standalone.port), "cluster node group load");
     assert_exit(
         run_line(&format!("cluster init --node 127.0.0.1:{}", standalone.port)),
         2,
@@ -251,6 +251,6 @@ fn the_status_of_every_kind_of_node_has_one_layout() {
 
     for settings in ["", "cluster-enabled = true\ncluster-copies = 1"] {
         let cluster = Cluster::launch(1, |_| settings);
-        assert_eq!(labels(cluster.ports[0]), "cluster map settings node group mode node");
+        assert_eq!(labels(cluster.ports[0]), "cluster map settings node group load mode node");
     }
 }

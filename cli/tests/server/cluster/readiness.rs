@@ -94,7 +94,7 @@ fn init_is_not_advised_while_a_waiting_node_has_data() {
     give_data(&cluster, 1, "tide");
     (0..2).for_each(|index| cluster.restart(index));
 
-    let status = cluster.await_summary(0, "has data");
+    let status = cluster.await_summary(0, "has data, and founds the cluster");
     assert!(!status.to_string().contains("cluster init"), "{status}");
 }
 

@@ -250,6 +250,7 @@ const CONFLICTS: &[&[&str]] = &[
     &["eval \"return redis.call('get', 'h:x')\" 1 s:x"],
     &["eval \"return redis.call('keys', '*')\" 0"],
     &["multi", "dbsize", "exec"],
+    &["multi", "get s:x", "keys h*", "exec"],
     &["sort h:list by s:*"],
     &["move s:absent 1"],
     &["copy s:x s:x db 1"],

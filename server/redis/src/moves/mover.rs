@@ -83,6 +83,8 @@ pub(super) struct Mover {
     must_pause: bool,
     /// See [`SlotManager::set_small_pieces`](super::SlotManager::set_small_pieces).
     pub(super) has_small_pieces: bool,
+    /// The epoch of the heads that are moved. A flush changes it, and cancels the move.
+    epoch: u32,
     /// The ranges that the first pass has yet to read.
     unread: VecDeque<(KeyspaceId, Range)>,
     pieces: u64,
@@ -111,6 +113,7 @@ impl Mover {
             pending: None,
             must_pause: false,
             has_small_pieces: false,
+            epoch: 0,
             unread: VecDeque::new(),
             pieces: 0,
             last_read: (0, 0),
@@ -250,6 +253,7 @@ impl Mover {
         let heads = slots.ranges().map(|range| (DATA, key::head_range(epoch, range)));
         let elements = slots.ranges().map(|range| (ELEMENTS, key::element_range(range)));
         self.unread = heads.chain(elements).collect();
+        self.epoch = epoch;
         self.phase = Phase::Copy;
         Ok(None)
     }
@@ -347,7 +351,11 @@ impl Mover {
         while !rows.is_full()
             && let Some((keyspace, key)) = keys.next()
         {
-            rows.push(keyspace, &key, view.get(keyspace, &key)?.as_deref());
+            // A piece has no epochs. The target would take the deletion of a flushed head for that
+            // of the live key with the same name.
+            if keyspace != DATA || key::epoch_of(&key) == self.epoch {
+                rows.push(keyspace, &key, view.get(keyspace, &key)?.as_deref());
+            }
         }
         self.capture.add(keys);
         Ok(())

@@ -277,6 +277,16 @@ fn scripted_moves_have_the_listed_results() {
 }
 
 #[test]
+fn a_key_that_was_flushed_and_written_again_survives_a_move() {
+    let (source, target) = pair();
+    source.check(&[("set a old", "+OK"), ("flushall", "+OK"), ("set a new", "+OK")]);
+
+    // The flushed head is deleted while the move runs.
+    assert!(Move::new(5, &source, &target, 1).finish());
+    target.check(&[("get a", "$3 new")]);
+}
+
+#[test]
 fn a_successor_cancels_or_completes_a_move_that_was_stopped_at_any_step() {
     let mut outcomes = Vec::new();
     for steps in 0..=5 {

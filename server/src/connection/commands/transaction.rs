@@ -354,6 +354,11 @@ async fn read_transaction(
     if commands.is_empty() {
         return Some(connection.encode_reply(|reply| reply.array(0)));
     }
+
+    // Only the executor sees all the keys that a transaction uses together.
+    if connection.state.route.division().tried().is_some() && connection.may_do_upkeep() {
+        return None;
+    }
     if let Err(text) = connection.make_readable().await {
         lanes::return_if_needed(connection, &text).await;
         return Some(encode_error(&text));

@@ -207,7 +207,7 @@ impl PrefixStatus {
                 Some(format!("`{spread}` continues if it was interrupted, and `{gather}` cancels"))
             }
             RuleStage::Returning => {
-                Some(format!("all nodes of the home must be up and have space; `{spread}` cancels"))
+                Some(format!("the nodes of the home must have space; `{spread}` cancels"))
             }
             RuleStage::Apart | RuleStage::Together => None,
         }
