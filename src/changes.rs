@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use strandline_engine as engine;
-use strandline_engine::{Entry, EntryKind, Index, Join, KeyspaceCommand, KeyspaceId, OpKind};
+use strandline_engine::{
+    Entry, EntryKind, Index, Join, KeyspaceCommand, KeyspaceId, OpKind, Renaming,
+};
 use strandline_wal::Lsn;
 
 use crate::keys::layout::Layout;
@@ -83,6 +85,15 @@ pub enum Change<K = Vec<u8>, V = Value> {
     CreateKeyspace(String),
     /// The keyspace with this name was dropped with all its keys.
     DropKeyspace(String),
+    /// A keyspace was renamed. Every change names its keyspace as it was called at the time.
+    RenameKeyspace {
+        /// The old name.
+        from: String,
+        /// The new name.
+        to: String,
+    },
+    /// The keyspaces with these names have exchanged them.
+    SwapKeyspaces(String, String),
     /// The [load](crate::Db::load_keyspace) of the keyspace with this name is complete. Its pairs
     /// were reported earlier, and become visible with this commit.
     FinishLoad(String),
@@ -361,18 +372,36 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     }
 
     fn decode_keyspace_entry(&self, entry: &Entry<'_>) -> Result<Vec<ChangeOf<K, V>>> {
+        let command = engine::decode_keyspace_command(entry.command)?;
+        if let KeyspaceCommand::Rename(renaming) = command {
+            return Ok(self.decode_renaming(&renaming));
+        }
+
         // Several nodes may have proposed the same change, and only the first had an effect.
-        let changed = self.store.engine()?.keyspace_changed_by(entry)?;
-        let Some(name) = changed.filter(|name| !is_internal(name)) else {
+        let Some(changed) = self.store.engine()?.keyspace_changed_by(entry)? else {
             return Ok(Vec::new());
         };
-
-        let name = Layout::decode(&name).name().to_owned();
-        Ok(match engine::decode_keyspace_command(entry.command)? {
+        let name = self.layout(changed)?.name().to_owned();
+        Ok(match command {
+            _ if is_internal(&name) => Vec::new(),
             KeyspaceCommand::Create(_) if self.only.is_none() => vec![Change::CreateKeyspace(name)],
             KeyspaceCommand::Drop(id) if self.covers(id) => vec![Change::DropKeyspace(name)],
             _ => Vec::new(),
         })
+    }
+
+    /// A renaming without effect is either not logged, or is marked as skipped.
+    fn decode_renaming(&self, renaming: &Renaming<'_>) -> Vec<ChangeOf<K, V>> {
+        if !renaming.iter().any(|rename| self.covers(rename.keyspace)) {
+            return Vec::new();
+        }
+
+        let from = renaming.first.from.to_owned();
+        let to = Layout::decode(renaming.first.to).name().to_owned();
+        match renaming.second {
+            Some(_) => vec![Change::SwapKeyspaces(from, to)],
+            None => vec![Change::RenameKeyspace { from, to }],
+        }
     }
 
     fn covers(&self, keyspace: KeyspaceId) -> bool {
@@ -426,9 +455,17 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         }))
     }
 
+    /// Returns a keyspace with the name that it had at the entry that is being decoded.
     fn layout(&self, keyspace: KeyspaceId) -> Result<Layout> {
-        let layout = self.store.engine()?.keyspace_name(keyspace).map(|name| Layout::decode(&name));
-        layout.ok_or_else(|| malformed(format!("keyspace {} was never created", keyspace.0)))
+        let engine = self.store.engine()?;
+        match engine.keyspace_name_at(keyspace, Index(self.position.0 + 1)) {
+            Some(name) => Ok(Layout::decode(&name)),
+            None if engine.keyspace_name(keyspace).is_some() => {
+                let oldest = Position(engine.applied().0);
+                Err(Error::ChangesTrimmed { position: self.position, oldest })
+            }
+            None => Err(malformed(format!("keyspace {} was never created", keyspace.0))),
+        }
     }
 }
 

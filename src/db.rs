@@ -165,13 +165,18 @@ impl Db {
     fn open_keyspace<K, V>(&self, wanted: &Layout) -> Result<Keyspace<K, V>> {
         wanted.check_name()?;
         let (id, found) = self.find_or_create(wanted)?;
+        found.check(wanted)?;
+        self.handle(id, found)
+    }
+
+    /// Returns a handle of a keyspace that was found.
+    pub(crate) fn handle<K, V>(&self, id: KeyspaceId, found: Layout) -> Result<Keyspace<K, V>> {
         if self.is_loading(&found)? {
             return Err(Error::InvalidArgument(format!(
                 "keyspace {:?} is being loaded; if that load was interrupted, load it again",
-                wanted.name()
+                found.name()
             )));
         }
-        found.check(wanted)?;
 
         if found.expires() {
             self.store().wake_purger();
@@ -181,9 +186,9 @@ impl Db {
 
     /// Returns the keyspace with this name, even if it is hidden.
     pub(crate) fn find(&self, name: &str) -> Result<Option<(KeyspaceId, Layout)>> {
-        let engine = self.store().current()?;
-        let layout = |id| Layout::decode(&engine.keyspace_name(id).unwrap_or_default());
-        Ok(engine.keyspace(name).map(|id| (id, layout(id))))
+        let view = self.store().current()?.view();
+        let layout = |id| Layout::decode(view.keyspace_name(id).unwrap_or_default());
+        Ok(view.keyspace(name).map(|id| (id, layout(id))))
     }
 
     /// Returns the keyspace with the name of `wanted`, which may have other properties.
@@ -228,7 +233,7 @@ impl Db {
 
     /// Durably drops a keyspace with all its keys, in constant time. Its handles then return
     /// [`Error::KeyspaceDropped`], even if the name is used again. Older snapshots can still read
-    /// it.
+    /// it. [`raw_keyspace`](Db::raw_keyspace) gives a handle without the keyspace's types.
     ///
     /// # Errors
     ///

@@ -83,7 +83,8 @@ impl<K, V> Keyspace<K, V> {
         self.store.check_keyspace(self.id)
     }
 
-    /// Returns the name of the keyspace.
+    /// Returns the name under which this handle was opened. The handle stays with its keyspace if
+    /// that is [renamed](crate::Db::rename_keyspace).
     pub fn name(&self) -> &str {
         self.layout.name()
     }

@@ -48,6 +48,7 @@
 //! | use async code, on any runtime | [`Keyspace::put_async`], [`Db::transact_async`] |
 //! | express your logic as commands | [`Machine`] |
 //! | load any amount of data atomically | [`Db::load_keyspace`] |
+//! | migrate data | [`Db::rename_keyspace`], [`Db::swap_keyspaces`], [`Db::raw_keyspace`] |
 //! | delete many keys | [`Keyspace::delete_range`], [`Db::drop_keyspace`] |
 //! | copy a store | [`Db::checkpoint`] |
 //! | read from another process | [`Options::read_only`], [`Db::catch_up`] |
@@ -80,6 +81,7 @@ mod keys;
 mod keyspace;
 mod load;
 mod machine;
+mod migration;
 mod options;
 mod read_only;
 #[cfg(feature = "replicated")]

@@ -335,8 +335,11 @@ fn continues(new: &engine::Db, old: &engine::Db, options: &Options) -> bool {
     let has_same_log = [new.log().id(), options.engine.wal.new_log_id].contains(&old.log().id());
 
     // A copy of the directory has the same log, but may have gone another way.
-    let mut keyspaces = old.view().keyspaces().into_iter();
-    let has_same_keyspaces = keyspaces.all(|(id, name)| new.keyspace_name(id) == Some(name));
+    let view = old.view();
+    let has_same_keyspaces = view.keyspaces().into_iter().all(|(id, name)| {
+        let then = new.keyspace_name_at(id, view.index());
+        then.map_or_else(|| new.keyspace_name(id).is_some(), |then| then == name)
+    });
 
     // Only a stale replica can lose entries, because its log may be uncommitted.
     let is_older = new.applied() < old.applied();

@@ -64,8 +64,8 @@ pub use types::fragment::{Join, decode_fragment, discard_entry, fragment_entry};
 pub use types::group::GroupId;
 pub use types::keyspace::{KEYSPACE_DEFAULT_NAME, KEYSPACE_NAME_LEN_MAX};
 pub use types::keyspace_entry::{
-    Decoded as KeyspaceCommand, create as keyspace_create_entry, decode as decode_keyspace_command,
-    drop as keyspace_drop_entry,
+    Decoded as KeyspaceCommand, Rename, Renaming, create as keyspace_create_entry,
+    decode as decode_keyspace_command, drop as keyspace_drop_entry,
 };
 pub use types::pending::merge_pending;
 pub use types::read::{Direction, Pair, Range, Read, ScanItem, Value};

@@ -254,6 +254,18 @@ impl Store {
         self.call(py, open).map(Keyspace)
     }
 
+    fn raw_keyspace(&self, py: Python<'_>, name: String) -> Result<Option<Keyspace>> {
+        Ok(self.call(py, move |db| db.raw_keyspace(&name))?.map(Keyspace))
+    }
+
+    fn rename_keyspace(&self, py: Python<'_>, old: String, new: String) -> Result<()> {
+        self.call(py, move |db| db.rename_keyspace(&old, &new))
+    }
+
+    fn swap_keyspaces(&self, py: Python<'_>, a: String, b: String) -> Result<()> {
+        self.call(py, move |db| db.swap_keyspaces(&a, &b))
+    }
+
     fn keyspace_names(&self, py: Python<'_>) -> Result<Vec<String>> {
         self.call(py, |db| db.keyspace_names())
     }
@@ -479,6 +491,10 @@ fn fields(change: Change) -> Fields {
         }
         Change::CreateKeyspace(keyspace) => ("create_keyspace", keyspace, None, None, None),
         Change::DropKeyspace(keyspace) => ("drop_keyspace", keyspace, None, None, None),
+        Change::RenameKeyspace { from, to } => {
+            ("rename_keyspace", from, Some(to.into_bytes()), None, None)
+        }
+        Change::SwapKeyspaces(a, b) => ("swap_keyspaces", a, Some(b.into_bytes()), None, None),
         Change::FinishLoad(keyspace) => ("finish_load", keyspace, None, None, None),
     }
 }

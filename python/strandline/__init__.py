@@ -181,8 +181,10 @@ class Transaction(_Atomic, _Reads, MutableMapping[bytes, bytes]):
 
 
 class Change(NamedTuple):
-    """`kind` is put, delete, delete_range, create_keyspace, drop_keyspace or finish_load.
+    """`kind` is put, delete, delete_range, create_keyspace, drop_keyspace, rename_keyspace,
+    swap_keyspaces or finish_load.
 
+    For rename_keyspace and swap_keyspaces, `key` is the new or the other name in UTF-8.
     For delete_range, `key` is the inclusive start and `value` the exclusive end, if there is one.
     `expires_at` is in seconds since the Unix epoch.
     """
@@ -323,6 +325,22 @@ class Db(Keyspace):
     def position(self) -> int:
         """Returns the position of the last commit that this node has applied."""
         return self._source.position()
+
+    def existing_keyspace(self, name: str) -> Keyspace | None:
+        """Returns the keyspace with this name, if there is one.
+
+        A keyspace that a Rust program has given types appears with its encoded keys and values.
+        """
+        found = self._source.raw_keyspace(name)
+        return None if found is None else Keyspace(self._source, found)
+
+    def rename_keyspace(self, old: str, new: str) -> None:
+        """Renames a keyspace atomically. Its handles stay with it."""
+        self._source.rename_keyspace(old, new)
+
+    def swap_keyspaces(self, a: str, b: str) -> None:
+        """Exchanges the names of two keyspaces atomically. Each keeps its pairs and its handles."""
+        self._source.swap_keyspaces(a, b)
 
     def keyspace_names(self) -> list[str]:
         return self._source.keyspace_names()

@@ -35,7 +35,7 @@ use std::time::{Duration, SystemTime};
 use event_listener::Event;
 use strandline_disk::Disk;
 use strandline_engine as engine;
-use strandline_engine::{Index, KeyspaceId, PendingBatch, View, Worked};
+use strandline_engine::{Index, KeyspaceCommand, KeyspaceId, PendingBatch, View, Worked};
 
 use super::journal::Journal;
 use crate::keys::layout::{Deadline, Layout};
@@ -45,7 +45,7 @@ use crate::replicated_log::{ReplicatedLog, proposer::Ticket};
 use crate::write::history::{Footprint, History, ReadSet};
 use crate::write::turns::{Claim, PlaceId, TURN_MIN, Turns};
 use crate::write::waiting::PeriodicSync;
-use crate::write::{Action, Write, lock};
+use crate::write::{Action, Write, command_of, lock};
 use crate::{Durability, Error, Options, Position, Result};
 
 /// A turn on all nodes is longer by this many round trips, in which it begins and commits. Until one
@@ -217,8 +217,10 @@ impl Writer {
     /// Returns `None` if the write `gives_way` and somebody has claimed one of its keys.
     fn try_append(&self, write: &Arc<Write>, gives_way: bool) -> Result<Option<Appended>> {
         let footprint = Footprint::of(write);
-        let is_catalogue =
-            matches!(write.action, Action::CreateKeyspace(_) | Action::DropKeyspace(_));
+        let is_catalogue = matches!(
+            write.action,
+            Action::CreateKeyspace(_) | Action::DropKeyspace(_) | Action::Entry(_)
+        );
         let is_plain = write.reads.is_none() && !is_catalogue;
         let order = (is_plain.then(|| self.shared()), (!is_plain).then(|| self.exclusive()));
 
@@ -249,6 +251,7 @@ impl Writer {
             Action::CreateKeyspace(name) if self.engine.keyspace(name).is_some() => {
                 return Ok(Some(Appended::Unneeded(0)));
             }
+            Action::Entry(entry) => self.check_command(&command_of(entry))?,
             _ => {}
         }
 
@@ -270,6 +273,17 @@ impl Writer {
             return Ok(Some(Appended::Finished(self.finish(appended)?)));
         }
         Ok(Some(appended))
+    }
+
+    /// Fails if the engine would ignore `command`. The caller holds `order` exclusively.
+    fn check_command(&self, command: &KeyspaceCommand<'_>) -> Result<()> {
+        let find = |name: &str| self.engine.keyspace(name);
+        match command {
+            KeyspaceCommand::Rename(renaming) if !renaming.is_possible(find) => {
+                Err(Error::Conflict)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Does the part of a local batch that needs no lock.
@@ -303,6 +317,7 @@ impl Writer {
         let entry = match &write.action {
             Action::CreateKeyspace(name) => engine::keyspace_create_entry(name)?,
             Action::DropKeyspace(keyspace) => engine::keyspace_drop_entry(*keyspace),
+            Action::Entry(entry) => entry.clone(),
             _ => unreachable!("a local store has only batches and changes of the catalogue"),
         };
         let index =

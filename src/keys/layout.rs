@@ -72,13 +72,26 @@ pub(crate) struct Layout {
 
 impl Layout {
     pub(crate) fn new<K, V>(name: &str, expires: bool) -> Self {
-        let mut types = [type_name::<K>(), type_name::<V>()].map(without_paths).join(", ");
+        let types = [type_name::<K>(), type_name::<V>()].map(without_paths).join(", ");
+        Self { name: String::new(), types, expires, load: None }.renamed(name)
+    }
 
+    /// Returns the same properties under another name.
+    pub(crate) fn renamed(&self, name: &str) -> Self {
         // The choice must not depend on the other attributes, which a later caller does not know.
-        if types != UNTYPED && name.len() + FLAGS_LEN_MAX + types.len() > KEYSPACE_NAME_LEN_MAX {
-            types = format!("{:08x}", crc32fast::hash(types.as_bytes()));
+        let is_long = name.len() + FLAGS_LEN_MAX + self.types.len() > KEYSPACE_NAME_LEN_MAX;
+        let types =
+            if is_long && self.types != UNTYPED { self.types_hash() } else { self.types.clone() };
+        Self { name: name.into(), types, ..self.clone() }
+    }
+
+    /// Returns what stands for the types where their names do not fit.
+    fn types_hash(&self) -> String {
+        // The names of two types are separated by a comma, which a hash does not have.
+        if !self.types.contains(',') {
+            return self.types.clone();
         }
-        Self { name: name.into(), types, expires, load: None }
+        format!("{:08x}", crc32fast::hash(self.types.as_bytes()))
     }
 
     pub(crate) fn of_load<K, V>(name: &str, token: u64) -> Self {
@@ -129,7 +142,8 @@ impl Layout {
 
     /// Fails unless this keyspace can be used as `wanted`.
     pub(crate) fn check(&self, wanted: &Layout) -> Result<()> {
-        if self.types != wanted.types {
+        // A keyspace that once had a long name knows only the hash of its types.
+        if self.types != wanted.types && self.types != wanted.types_hash() {
             let found = &self.types;
             let wanted = &wanted.types;
             return Err(self.wrong_type(&format!("it was created as <{found}>, not <{wanted}>")));

@@ -42,7 +42,7 @@ pub(crate) enum Body<'a> {
     Write { proof: &'a [u8], batch: &'a [u8] },
     /// Announces a claim for a turn of this length, or ends it if that is 0. It changes no data.
     Claim { id: PlaceId, length_ms: u32, claim: Claim },
-    /// Creates or drops a keyspace, like a `KEYSPACE` entry with this command.
+    /// Has the effect of a `KEYSPACE` entry with this command.
     Keyspace(&'a [u8]),
 }
 
@@ -114,7 +114,7 @@ pub(crate) fn decode_request(command: &[u8]) -> engine::Result<(Request, u32, Bo
 pub enum Outcome {
     /// The request has taken effect.
     Done = 0,
-    /// The proof of a transaction no longer holds.
+    /// The proof of a transaction no longer holds, or a renaming is no longer possible.
     Conflict = 1,
     /// The detail is the number of a keyspace that does not exist.
     NoKeyspace = 2,

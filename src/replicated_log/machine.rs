@@ -141,11 +141,19 @@ impl RequestMachine {
         command: &[u8],
         changes: &mut Changes<'_>,
     ) -> engine::Result<Verdict> {
-        if let KeyspaceCommand::Drop(keyspace) = engine::decode_keyspace_command(command)? {
-            if !changes.has_keyspace(keyspace) {
-                return Ok((Outcome::NoKeyspace, keyspace.0.to_le_bytes().into()));
+        match engine::decode_keyspace_command(command)? {
+            KeyspaceCommand::Create(_) => {}
+            KeyspaceCommand::Drop(keyspace) => {
+                if !changes.has_keyspace(keyspace) {
+                    return Ok((Outcome::NoKeyspace, keyspace.0.to_le_bytes().into()));
+                }
+                lock(&self.recent).record(Footprint::of_keyspace(keyspace));
             }
-            lock(&self.recent).record(Footprint::of_keyspace(keyspace));
+            KeyspaceCommand::Rename(renaming) => {
+                if !renaming.is_possible(|name| changes.find_keyspace(name)) {
+                    return Ok((Outcome::Conflict, Vec::new()));
+                }
+            }
         }
         changes.change_keyspaces(command).map(|()| DONE)
     }

@@ -74,7 +74,7 @@ impl ReplicatedLog {
     pub(crate) fn propose(&self, write: Arc<Write>, then: impl FnOnce(u64)) -> Result<Ticket> {
         let len = match &write.action {
             Action::Batch(batch) => batch.encoded().len(),
-            Action::Request(request) => request.len(),
+            Action::Request(bytes) | Action::Entry(bytes) => bytes.len(),
             Action::CreateKeyspace(name) => engine::keyspace_create_entry(name)?.len(),
             Action::DropKeyspace(_) => 0,
         };

@@ -445,6 +445,7 @@ fn encode_into(entry: &mut Vec<u8>, write: &Write) {
             engine::keyspace_create_entry(name).expect("the name was checked before it was queued")
         }
         Action::DropKeyspace(keyspace) => engine::keyspace_drop_entry(*keyspace),
+        Action::Entry(enclosed) => enclosed.clone(),
     };
     Body::Keyspace(&enclosed[ENTRY_HEADER_LEN..]).encode_into(entry);
 }

@@ -4,7 +4,7 @@
 
 pub(crate) use strandline_disk::sync::lock;
 use strandline_engine as engine;
-use strandline_engine::{KeyspaceId, Read, View};
+use strandline_engine::{ENTRY_HEADER_LEN, KeyspaceCommand, KeyspaceId, Read, View};
 
 use crate::Durability;
 use crate::keys::layout::Deadline;
@@ -34,6 +34,11 @@ pub(crate) fn is_internal(name: &str) -> bool {
     name == INTERNAL_KEYSPACE || name == LOADS_KEYSPACE
 }
 
+/// Decodes an [`Action::Entry`].
+pub(crate) fn command_of(entry: &[u8]) -> KeyspaceCommand<'_> {
+    engine::decode_keyspace_command(&entry[ENTRY_HEADER_LEN..]).expect("the engine has encoded it")
+}
+
 /// Something that is ready to be committed.
 pub(crate) struct Write {
     pub action: Action,
@@ -47,6 +52,8 @@ pub(crate) enum Action {
     Batch(engine::Batch),
     CreateKeyspace(String),
     DropKeyspace(KeyspaceId),
+    /// The `KEYSPACE` entry of a renaming.
+    Entry(Vec<u8>),
     /// An encoded request that only a replicated store executes, such as announcing a claim.
     #[cfg(feature = "replicated")]
     Request(Vec<u8>),
@@ -84,6 +91,7 @@ impl Write {
         let action = match &self.action {
             Action::Batch(batch) => batch.encoded().len(),
             Action::CreateKeyspace(_) | Action::DropKeyspace(_) => 0,
+            Action::Entry(entry) => entry.len(),
             #[cfg(feature = "replicated")]
             Action::Request(request) => request.len(),
         };

@@ -605,6 +605,7 @@ fn apply_keyspace_entry(engine: &Engine, index: Index, command: &[u8]) -> Result
             Err(Error::UnknownKeyspace { .. }) => Ok(()),
             dropped => dropped,
         },
+        Decoded::Rename(renaming) => engine.rename_keyspaces(index, &renaming),
     }
 }
 

@@ -521,21 +521,27 @@ impl Db {
         self.inner.engine.state().keyspaces.get(keyspace).map(|keyspace| keyspace.name.clone())
     }
 
-    /// Returns the name of the keyspace that an applied `KEYSPACE` entry has created or dropped, or
-    /// `None` if the entry had no effect.
+    /// Returns the name that a keyspace had after the applied entry at `index`. It is `None` if the
+    /// keyspace was never created, or has been renamed 1,024 times since.
+    pub fn keyspace_name_at(&self, keyspace: KeyspaceId, index: Index) -> Option<String> {
+        self.inner.engine.state().keyspaces.get(keyspace)?.name_at(index).map(str::to_owned)
+    }
+
+    /// Returns the keyspace that an applied `KEYSPACE` entry has created or dropped, if any.
     ///
     /// # Errors
     ///
     /// [`Error::Malformed`] if the entry is invalid.
-    pub fn keyspace_changed_by(&self, entry: &Entry<'_>) -> Result<Option<String>> {
+    pub fn keyspace_changed_by(&self, entry: &Entry<'_>) -> Result<Option<KeyspaceId>> {
         let keyspaces = &self.inner.engine.state().keyspaces;
         let changed = match keyspace_entry::decode(entry.command)? {
             keyspace_entry::Decoded::Create(_) => keyspaces.created_at(entry.index),
             keyspace_entry::Decoded::Drop(id) => {
                 keyspaces.get(id).filter(|keyspace| keyspace.dropped == Some(entry.index))
             }
+            _ => None,
         };
-        Ok(changed.map(|keyspace| keyspace.name.clone()))
+        Ok(changed.map(|keyspace| keyspace.id))
     }
 
     /// Returns whether the keyspace exists.

@@ -105,7 +105,8 @@ impl Contents {
 
         for keyspace in &edit.keyspaces {
             let dropped = keyspace.dropped.unwrap_or(flushed);
-            if keyspace.created > dropped || dropped > flushed {
+            let named = keyspace.former.last().map_or(keyspace.created, |(index, _)| *index);
+            if named > dropped || dropped > flushed {
                 let id = keyspace.id.0;
                 return Err(format!("keyspace {id} is inconsistent with flushed index {flushed}"));
             }
@@ -180,9 +181,7 @@ impl Contents {
             self.flushed = flushed.index;
             self.machine_state.clone_from(&flushed.machine_state);
         }
-        for keyspace in &edit.keyspaces {
-            self.keyspaces.put(keyspace.clone())?;
-        }
+        self.keyspaces.put_all(&edit.keyspaces)?;
         self.next_table = self.next_table.max(edit.next_table);
         Ok(())
     }

@@ -19,7 +19,7 @@ use super::replay::NUMBER_MAX;
 use crate::table::{TableId, TableMeta, Written};
 use crate::types::bytes::Bytes;
 use crate::types::key::{FullRange, KEYSPACE_LEN};
-use crate::types::keyspace::{KEYSPACE_NAME_LEN_MAX, Keyspace};
+use crate::types::keyspace::{FORMER_NAMES_MAX, KEYSPACE_NAME_LEN_MAX, Keyspace};
 use crate::types::range_tombstones::RangeTombstone;
 use crate::value::garbage::Usage;
 use crate::{Index, KEY_LEN_MAX, KeyspaceId};
@@ -66,7 +66,7 @@ pub(crate) struct Edit {
     pub next_table: u64,
     /// The new flushed index, if it changes.
     pub flushed: Option<Flushed>,
-    /// The keyspaces created or dropped since the previous flush.
+    /// The keyspaces created, renamed or dropped since the previous flush.
     pub keyspaces: Vec<Keyspace>,
     /// The removed tables, with their levels. Removals take effect before additions.
     pub removed: Vec<(u8, TableId)>,
@@ -138,8 +138,13 @@ impl Edit {
     /// Returns whether the edit might exceed the size limit of a record.
     pub(crate) fn is_large(&self) -> bool {
         let tombstones: usize = self.range_tombstones.iter().map(RangeTombstone::size).sum();
-        let keyspaces = self.keyspaces.len() * KEYSPACE_NAME_LEN_MAX;
+        let keyspaces = self.name_count() * KEYSPACE_NAME_LEN_MAX;
         self.added.len() > ITEMS_PER_EDIT || tombstones + keyspaces > APPENDED_SIZE_MAX
+    }
+
+    /// Returns the number of present and former names of its keyspaces.
+    fn name_count(&self) -> usize {
+        self.keyspaces.iter().map(|keyspace| 1 + keyspace.former.len()).sum()
     }
 
     /// Encodes the edit as the payload of a record.
@@ -152,16 +157,21 @@ impl Edit {
         };
 
         put_u64s(&mut bytes, &[self.next_table, index.0]);
-        for count in [state.len(), self.keyspaces.len(), self.added.len(), self.removed.len()] {
+        for count in [state.len(), self.name_count(), self.added.len(), self.removed.len()] {
             put_count(&mut bytes, count);
         }
         bytes.extend_from_slice(state);
 
         for keyspace in &self.keyspaces {
-            bytes.extend_from_slice(&keyspace.id.0.to_le_bytes());
-            put_count(&mut bytes, keyspace.name.len());
-            put_u64s(&mut bytes, &[keyspace.created.0, keyspace.dropped.unwrap_or_default().0]);
-            bytes.extend_from_slice(keyspace.name.as_bytes());
+            let present =
+                (&keyspace.name, [keyspace.created, keyspace.dropped.unwrap_or_default()]);
+            let former = keyspace.former.iter().map(|(index, name)| (name, [*index, Index(0)]));
+            for (name, indexes) in std::iter::once(present).chain(former) {
+                bytes.extend_from_slice(&keyspace.id.0.to_le_bytes());
+                put_count(&mut bytes, name.len());
+                put_u64s(&mut bytes, &indexes.map(|index| index.0));
+                bytes.extend_from_slice(name.as_bytes());
+            }
         }
 
         for (level, table) in &self.added {
@@ -238,7 +248,7 @@ fn decode_edit(input: &mut Input<'_>, flags: u8) -> Result<Edit, String> {
     Ok(Edit {
         next_table,
         flushed: is_flushed.then_some(Flushed { index, machine_state }),
-        keyspaces: input.list(keyspaces, decode_keyspace)?,
+        keyspaces: with_former_names(input.list(keyspaces, decode_keyspace)?)?,
         added: input.list(added, decode_table)?,
         removed: input.list(removed, decode_removal)?,
         usage: input.u32().and_then(|count| input.list(count, decode_usage))?,
@@ -279,7 +289,26 @@ fn decode_keyspace(input: &mut Input<'_>) -> Result<Keyspace, String> {
     let dropped = Some(Index(input.u64()?)).filter(|index| index.0 != 0);
     let name = String::from_utf8(input.take(name_len)?.to_vec())
         .map_err(|_| "a keyspace name that is not UTF-8".to_owned())?;
-    Ok(Keyspace { id, name, created, dropped })
+    Ok(Keyspace { id, name, created, dropped, former: Vec::new() })
+}
+
+/// Folds each item that repeats the number of the one before it into that keyspace.
+fn with_former_names(items: Vec<Keyspace>) -> Result<Vec<Keyspace>, String> {
+    let mut keyspaces: Vec<Keyspace> = Vec::new();
+    for item in items {
+        let Some(keyspace) = keyspaces.last_mut().filter(|last| last.id == item.id) else {
+            keyspaces.push(item);
+            continue;
+        };
+
+        let since = keyspace.former.last().map_or(keyspace.created, |(index, _)| *index);
+        let has_room = keyspace.former.len() < FORMER_NAMES_MAX;
+        if item.created <= since || item.dropped.is_some() || !has_room {
+            return Err(format!("keyspace {} with an invalid former name", item.id.0));
+        }
+        keyspace.former.push((item.created, item.name));
+    }
+    Ok(keyspaces)
 }
 
 fn decode_table(input: &mut Input<'_>) -> Result<(u8, TableMeta), String> {
@@ -400,6 +429,7 @@ pub(crate) mod tests {
             name: "users".into(),
             created: Index(5),
             dropped: Some(Index(40)),
+            former: Vec::new(),
         };
         let range = |start: &[u8], end: &[u8]| {
             FullRange::new(KeyspaceId::DEFAULT, &crate::Range::half_open(start, Some(end)))

@@ -74,10 +74,13 @@ fn describe_edit(edit: &Edit) -> String {
         let len = flushed.machine_state.len();
         item(format!("flushed up to {}, machine state of {len} bytes", flushed.index));
     }
-    for Keyspace { id: KeyspaceId(id), name, created, dropped } in &edit.keyspaces {
+    for Keyspace { id: KeyspaceId(id), name, created, dropped, former } in &edit.keyspaces {
         let name = name.escape_debug();
         let dropped = dropped.map_or(String::new(), |index| format!(", dropped at {index}"));
         item(format!("keyspace {id} \"{name}\" created at {created}{dropped}"));
+        for (index, name) in former {
+            item(format!("keyspace {id} renamed from \"{name}\" at {index}"));
+        }
     }
 
     for (level, id) in &edit.removed {

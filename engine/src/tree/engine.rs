@@ -46,6 +46,7 @@ use crate::tree::work::compactions::Compactions;
 use crate::tree::work::flushes::Flushes;
 use crate::types::key::{FullRange, full_key};
 use crate::types::keyspace::Keyspaces;
+use crate::types::keyspace_entry::Renaming;
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::{Batch, Index, KeyspaceId, Op, OpKind, Options, Range, Result, Stats, Value, View};
 
@@ -479,6 +480,14 @@ impl Engine {
     pub fn drop_keyspace(&self, index: Index, id: KeyspaceId) -> Result<()> {
         let keys = FullRange::new(id, &Range::all());
         self.change_keyspaces(index, Some(keys), |keyspaces| keyspaces.drop(index, id))
+    }
+
+    /// Renames keyspaces for the entry at `index`, if that is possible.
+    pub(crate) fn rename_keyspaces(&self, index: Index, renaming: &Renaming<'_>) -> Result<()> {
+        self.change_keyspaces(index, None, |keyspaces| {
+            keyspaces.rename(index, renaming);
+            Ok(())
+        })
     }
 
     fn change_keyspaces<T>(

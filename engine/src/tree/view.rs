@@ -269,6 +269,11 @@ impl View {
         self.state.keyspaces.find(name)
     }
 
+    /// Returns the name of a keyspace that exists or was dropped, as of the view's index.
+    pub fn keyspace_name(&self, keyspace: KeyspaceId) -> Option<&str> {
+        self.state.keyspaces.get(keyspace).map(|keyspace| keyspace.name.as_str())
+    }
+
     /// Lists the keyspaces as of the view's index, in order of their numbers.
     pub fn keyspaces(&self) -> Vec<(KeyspaceId, String)> {
         let live = self.state.keyspaces.live();

@@ -32,7 +32,7 @@ impl EntryKind {
     pub const NOOP: EntryKind = EntryKind(0);
     /// An encoded [`Batch`](crate::Batch).
     pub const BATCH: EntryKind = EntryKind(1);
-    /// Creates or drops a keyspace. See `docs/format/entry.md`.
+    /// Creates, renames or drops keyspaces. See `docs/format/entry.md`.
     pub const KEYSPACE: EntryKind = EntryKind(2);
     /// Changes the membership of the replication group. See `docs/format/entry.md`.
     pub const MEMBERSHIP: EntryKind = EntryKind(3);

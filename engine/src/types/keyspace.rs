@@ -1,21 +1,23 @@
 //! The catalogue of keyspaces.
 //!
-//! Creating or dropping a keyspace is a log entry like any other write, so the catalogue is
-//! versioned by index. A change becomes durable in the manifest edit of the flush that covers its
-//! index, and later changes are replayed from the WAL. A replayed entry therefore sees the same
+//! Creating, renaming or dropping a keyspace is a log entry like any other write, so the catalogue
+//! is versioned by index. A change becomes durable in the manifest edit of the flush that covers
+//! its index, and later changes are replayed from the WAL. A replayed entry therefore sees the same
 //! catalogue as it did the first time. If a creation were made durable on its own, an earlier entry
 //! could be replayed against a keyspace that did not exist yet, and losing an unsynced WAL tail
 //! could leave a keyspace that no entry created.
 //!
 //! Numbers are assigned in order of creation and never reused. A dropped keyspace stays in the
-//! catalogue, because readers of the log need its name. Each change works on a copy of the
-//! catalogue, so copies share their records, and lookups by name see only the live ones.
+//! catalogue, and a renamed one keeps its former names, because readers of the log need them. Each
+//! change works on a copy of the catalogue, so copies share their records, and lookups by name see
+//! only the live ones.
 //!
 //! A name may be followed by a NUL byte and *attributes*, which the engine stores but does not
 //! interpret. They are not part of the keyspace's identity, so the first creation decides them.
 
 use std::sync::Arc;
 
+use crate::types::keyspace_entry::Renaming;
 use crate::{Error, Index, KeyspaceId, Result};
 
 /// The name of the keyspace that always exists.
@@ -26,6 +28,14 @@ pub const KEYSPACE_NAME_LEN_MAX: usize = 255;
 
 /// The number of keyspaces in a chunk. A change copies one chunk and one pointer for each other.
 const CHUNK_LEN: usize = 256;
+
+/// The most former names that a keyspace keeps. It bounds the size of a manifest record.
+pub(crate) const FORMER_NAMES_MAX: usize = 1024;
+
+/// Returns a name without its attributes.
+pub(crate) fn bare(name: &str) -> &str {
+    name.split_once('\0').map_or(name, |(name, _)| name)
+}
 
 /// Checks that a name is neither empty nor too long.
 pub(crate) fn check_name(name: &str) -> Result<()> {
@@ -49,6 +59,23 @@ pub(crate) struct Keyspace {
     pub created: Index,
     /// The index of the entry that dropped it.
     pub dropped: Option<Index>,
+    /// Its former names, oldest first, each with the index of the entry that replaced it.
+    pub former: Vec<(Index, String)>,
+}
+
+impl Keyspace {
+    /// Returns its name after the entry at `index`, unless that name may have been forgotten.
+    pub(crate) fn name_at(&self, index: Index) -> Option<&str> {
+        let position = self.former.partition_point(|(replaced, _)| *replaced <= index);
+        let name = self.former.get(position).map_or(&self.name, |(_, name)| name);
+        (position > 0 || self.former.len() < FORMER_NAMES_MAX).then_some(name.as_str())
+    }
+
+    fn renamed(&self, index: Index, name: &str) -> Keyspace {
+        let kept = &self.former[self.former.len().saturating_sub(FORMER_NAMES_MAX - 1)..];
+        let former = kept.iter().cloned().chain([(index, self.name.clone())]).collect();
+        Keyspace { name: name.to_owned(), former, ..*self }
+    }
 }
 
 /// All keyspaces that were ever created.
@@ -71,18 +98,20 @@ impl Keyspaces {
             name: KEYSPACE_DEFAULT_NAME.to_owned(),
             created: Index(0),
             dropped: None,
+            former: Vec::new(),
         };
         Self { chunks: vec![Arc::new(vec![Arc::new(default)])], live: vec![KeyspaceId::DEFAULT] }
     }
 
     /// Looks up a live keyspace by name, whatever its attributes.
     pub(crate) fn find(&self, name: &str) -> Option<KeyspaceId> {
-        let name = name.split_once('\0').map_or(name, |(name, _)| name);
-        let has_name = |keyspace: &&Keyspace| {
-            let rest = keyspace.name.strip_prefix(name);
-            rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('\0'))
-        };
-        self.live().find(has_name).map(|keyspace| keyspace.id)
+        self.named(name).next()
+    }
+
+    /// Iterates over the live keyspaces with this name. There is at most one between changes.
+    fn named(&self, name: &str) -> impl Iterator<Item = KeyspaceId> {
+        let name = bare(name);
+        self.live().filter(move |keyspace| bare(&keyspace.name) == name).map(|keyspace| keyspace.id)
     }
 
     /// Returns whether the keyspace exists and is not dropped.
@@ -147,7 +176,8 @@ impl Keyspaces {
         let Some(id) = next.filter(|id| id.0 < KeyspaceId::FRAGMENTS.0) else {
             return Err(Error::InvalidOption { reason: "all keyspace numbers are used".into() });
         };
-        self.store(Keyspace { id, name: name.to_owned(), created: index, dropped: None });
+        let name = name.to_owned();
+        self.store(Keyspace { id, name, created: index, dropped: None, former: Vec::new() });
         Ok(id)
     }
 
@@ -169,7 +199,18 @@ impl Keyspaces {
         }
     }
 
-    /// Returns the keyspaces that were created or dropped since `older`.
+    /// Renames keyspaces at `index`. This has no effect unless the renaming is possible.
+    pub(crate) fn rename(&mut self, index: Index, renaming: &Renaming<'_>) {
+        if !renaming.is_possible(|name| self.find(name)) {
+            return;
+        }
+        for rename in renaming.iter() {
+            let keyspace = self.get(rename.keyspace).expect("it was found by its name");
+            self.store(keyspace.renamed(index, rename.to));
+        }
+    }
+
+    /// Returns the keyspaces that were created, renamed or dropped since `older`.
     pub(crate) fn changed_since(&self, older: &Keyspaces) -> Vec<Keyspace> {
         let changed = |keyspace: &&Keyspace| older.get(keyspace.id) != Some(*keyspace);
         let keyspaces =
@@ -177,27 +218,38 @@ impl Keyspaces {
         keyspaces.filter(changed).cloned().collect()
     }
 
-    /// Adds or updates a keyspace from a manifest edit.
+    /// Adds or updates the keyspaces of a manifest edit.
     ///
     /// # Errors
     ///
     /// A description of the inconsistency, for a corruption report.
-    pub(crate) fn put(&mut self, keyspace: Keyspace) -> std::result::Result<(), String> {
+    pub(crate) fn put_all(&mut self, keyspaces: &[Keyspace]) -> std::result::Result<(), String> {
+        keyspaces.iter().try_for_each(|keyspace| self.put(keyspace.clone()))?;
+
+        // A keyspace may take the name of one that comes later in the same edit.
+        let is_duplicate = |keyspace: &&Keyspace| self.named(&keyspace.name).count() > 1;
+        match keyspaces.iter().find(is_duplicate) {
+            Some(keyspace) => Err(format!("keyspace {} with a duplicate name", keyspace.id.0)),
+            None => Ok(()),
+        }
+    }
+
+    fn put(&mut self, keyspace: Keyspace) -> std::result::Result<(), String> {
         let position = usize::try_from(keyspace.id.0).unwrap_or(usize::MAX);
-        let has_name = (1..=KEYSPACE_NAME_LEN_MAX).contains(&keyspace.name.len());
-        let is_taken = self.find(&keyspace.name).is_some_and(|id| id != keyspace.id);
-        if !has_name || (is_taken && keyspace.dropped.is_none()) {
-            return Err(format!("keyspace {} with an invalid or duplicate name", keyspace.id.0));
+        if check_name(&keyspace.name).is_err() {
+            return Err(format!("keyspace {} with an invalid name", keyspace.id.0));
         }
         if position == self.len() {
             self.store(keyspace);
             return Ok(());
         }
         let is_fixed = keyspace.id == KeyspaceId::DEFAULT;
+        let is_same = |old: &Keyspace| {
+            old.created == keyspace.created
+                && (old.name == keyspace.name || old.former != keyspace.former)
+        };
         match self.get(keyspace.id) {
-            Some(old)
-                if !is_fixed && old.name == keyspace.name && old.created == keyspace.created =>
-            {
+            Some(old) if !is_fixed && is_same(old) => {
                 self.store(keyspace);
                 Ok(())
             }
@@ -213,6 +265,7 @@ impl Keyspaces {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::keyspace_entry::Rename;
 
     #[test]
     fn numbers_are_sequential_and_never_reused() {
@@ -246,10 +299,31 @@ mod tests {
         keyspaces.create(Index(6), "a").unwrap();
         assert!(copy.is_live(a));
 
-        for keyspace in keyspaces.changed_since(&copy) {
-            copy.put(keyspace).unwrap();
-        }
+        copy.put_all(&keyspaces.changed_since(&copy)).unwrap();
         assert_eq!(copy, keyspaces);
+    }
+
+    #[test]
+    fn swapped_keyspaces_remember_their_latest_names() {
+        let mut keyspaces = Keyspaces::new();
+        let [a, b] = ["a", "b"].map(|name| keyspaces.create(Index(1), name).unwrap());
+        let mut copy = keyspaces.clone();
+        let swap = |keyspaces: &mut Keyspaces, index: u64| {
+            let rename = |from, to| Rename { keyspace: keyspaces.find(from).unwrap(), from, to };
+            let renaming = Renaming { first: rename("a", "b"), second: Some(rename("b", "a")) };
+            keyspaces.rename(Index(index), &renaming);
+        };
+
+        swap(&mut keyspaces, 2);
+        assert_eq!([keyspaces.find("a"), keyspaces.find("b")], [Some(b), Some(a)]);
+        let names = [1, 2].map(|index| keyspaces.get(a).unwrap().name_at(Index(index)));
+        assert_eq!(names, [Some("a"), Some("b")]);
+        copy.put_all(&keyspaces.changed_since(&copy)).unwrap();
+        assert_eq!(copy, keyspaces);
+
+        (3..=FORMER_NAMES_MAX as u64 + 2).for_each(|index| swap(&mut keyspaces, index));
+        let names = [2, 3].map(|index| keyspaces.get(a).unwrap().name_at(Index(index)));
+        assert_eq!(names, [None, Some("a")]);
     }
 
     /// Regression: each change copied and searched every keyspace that had ever been dropped.

@@ -1,4 +1,4 @@
-//! The command of a `KEYSPACE` entry, which creates or drops a keyspace.
+//! The command of a `KEYSPACE` entry, which creates, renames or drops keyspaces.
 //!
 //! ```text
 //! 0     1          5
@@ -8,13 +8,91 @@
 //! ```
 //!
 //! Tag 1 creates a keyspace. Its number field is 0, because the engine assigns the number when it
-//! applies the entry. Tag 2 drops a keyspace, and its name is empty.
+//! applies the entry. Tag 2 drops a keyspace, and its name is empty. Tag 3 is a [`Renaming`]. See
+//! `docs/format/entry.md`.
 
-use crate::types::keyspace::{KEYSPACE_NAME_LEN_MAX, check_name};
+use crate::types::keyspace::{KEYSPACE_NAME_LEN_MAX, bare, check_name};
 use crate::{ENTRY_HEADER_LEN, EntryHeader, EntryKind, Error, KeyspaceId, Result};
 
 const TAG_CREATE: u8 = 1;
 const TAG_DROP: u8 = 2;
+const TAG_RENAME: u8 = 3;
+
+/// The change of one keyspace's name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rename<'a> {
+    /// The keyspace.
+    pub keyspace: KeyspaceId,
+    /// The name that it must have.
+    pub from: &'a str,
+    /// Its new name, with its attributes.
+    pub to: &'a str,
+}
+
+/// Renames one keyspace, or two at once so that they can swap their names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Renaming<'a> {
+    /// The first keyspace.
+    pub first: Rename<'a>,
+    /// The second keyspace, if there is one.
+    pub second: Option<Rename<'a>>,
+}
+
+impl<'a> Renaming<'a> {
+    /// Iterates over the keyspaces.
+    pub fn iter(&self) -> impl Iterator<Item = Rename<'a>> {
+        std::iter::once(self.first).chain(self.second)
+    }
+
+    /// Returns whether each keyspace has the expected name, and all names stay distinct. `find`
+    /// looks up a keyspace by name. The default keyspace cannot be renamed.
+    pub fn is_possible(&self, find: impl Fn(&str) -> Option<KeyspaceId>) -> bool {
+        let is_renamed = |id| self.iter().any(|rename| rename.keyspace == id);
+        let is_valid = |Rename { keyspace, from, to }| {
+            find(from) == Some(keyspace) && find(to).is_none_or(is_renamed)
+        };
+        let is_apart = |second: Rename<'_>| {
+            second.keyspace != self.first.keyspace && bare(second.to) != bare(self.first.to)
+        };
+        !is_renamed(KeyspaceId::DEFAULT)
+            && self.iter().all(is_valid)
+            && self.second.is_none_or(is_apart)
+    }
+
+    /// Encodes the entry.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidOption`] if a name is empty or too long.
+    pub fn encode(&self) -> Result<Vec<u8>> {
+        let mut entry = EntryHeader::of_kind(EntryKind::KEYSPACE).encode().to_vec();
+        entry.push(TAG_RENAME);
+        for Rename { keyspace, from, to } in self.iter() {
+            entry.extend_from_slice(&keyspace.0.to_le_bytes());
+            for name in [from, to] {
+                check_name(name)?;
+                entry.push(u8::try_from(name.len()).expect("the length was checked"));
+                entry.extend_from_slice(name.as_bytes());
+            }
+        }
+        Ok(entry)
+    }
+
+    fn decode(mut input: &'a [u8]) -> Option<Self> {
+        let first = take_rename(&mut input)?;
+        let second = if input.is_empty() { None } else { Some(take_rename(&mut input)?) };
+        input.is_empty().then_some(Self { first, second })
+    }
+}
+
+fn take_rename<'a>(input: &mut &'a [u8]) -> Option<Rename<'a>> {
+    let keyspace = KeyspaceId(u32::from_le_bytes(input.split_off(..4)?.try_into().ok()?));
+    let mut take_name = || {
+        let len = usize::from(*input.split_off_first()?);
+        std::str::from_utf8(input.split_off(..len)?).ok().filter(|name| !name.is_empty())
+    };
+    Some(Rename { keyspace, from: take_name()?, to: take_name()? })
+}
 
 /// Encodes an entry that creates a keyspace.
 ///
@@ -47,6 +125,8 @@ pub enum Decoded<'a> {
     Create(&'a str),
     /// Drops this keyspace.
     Drop(KeyspaceId),
+    /// Renames keyspaces, if that is possible.
+    Rename(Renaming<'a>),
 }
 
 /// Decodes the command of a `KEYSPACE` entry.
@@ -69,6 +149,26 @@ pub fn decode(command: &[u8]) -> Result<Decoded<'_>> {
             }
         }
         TAG_DROP => Ok(Decoded::Drop(keyspace)),
-        _ => Err(malformed("its tag is not 1 or 2")),
+        TAG_RENAME => Renaming::decode(&command[1..])
+            .map(Decoded::Rename)
+            .ok_or_else(|| malformed("it does not have one or two pairs of valid names")),
+        _ => Err(malformed("its tag is unknown")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_renaming_has_a_fixed_encoding() {
+        let first = Rename { keyspace: KeyspaceId(2), from: "a", to: "b\0+" };
+        let second = Some(Rename { keyspace: KeyspaceId(3), from: "b", to: "a" });
+        let entry = Renaming { first, second }.encode().unwrap();
+
+        let command = &entry[ENTRY_HEADER_LEN..];
+        assert_eq!(command, b"\x03\x02\0\0\0\x01a\x03b\0+\x03\0\0\0\x01b\x01a");
+        assert_eq!(decode(command).unwrap(), Decoded::Rename(Renaming { first, second }));
+        assert!(decode(&command[..command.len() - 1]).is_err());
     }
 }

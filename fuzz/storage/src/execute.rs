@@ -22,7 +22,7 @@ use crate::model::{Model, Pairs, State, Version, mismatch};
 use crate::outcome::{Failure, FailureKind, Result, Stop, Tally, ensure};
 use crate::program::{
     Corruption, DEFAULT, EXPIRING, Edit, Filler, LOADED, Place, Planned, Program, Range, Setup,
-    Step, Write, bounds, quoted,
+    Step, TWINS, Write, bounds, quoted,
 };
 
 /// The most snapshots that are open at once.
@@ -133,6 +133,7 @@ impl Runner<'_> {
                 self.compare_and_swap(&db, place, *is_match, *new)?;
             }
             Step::DropKeyspace(name) => self.drop_keyspace(&db, name)?,
+            Step::Rename => self.rename(&db)?,
             Step::Read { place, range } => self.read(&db, place, range)?,
             Step::Snapshot => self.take_snapshot(&db)?,
             Step::Reader => self.read_beside()?,
@@ -402,6 +403,17 @@ impl Runner<'_> {
         let put = with!(keyspace, |keyspace| keyspace.put(Vec::new(), Vec::new()));
         let is_refused = matches!(put, Err(Error::KeyspaceDropped { .. }));
         ensure(is_refused, || format!("the dropped keyspace {name} does not refuse a write"))
+    }
+
+    fn rename(&mut self, db: &Db) -> Result {
+        let [a, b] = TWINS;
+        self.keyspace(db, a)?;
+        let exists = self.model.state().pairs(b).is_some();
+        let is_found = db.raw_keyspace(b)?.is_some();
+        ensure(is_found == exists, || format!("the keyspace {b} is found: {is_found}"))?;
+
+        let outcome = if exists { db.swap_keyspaces(a, b) } else { db.rename_keyspace(a, b) };
+        self.settle(db, self.model.state().swapped(a, b), Durability::Disk, outcome)
     }
 
     fn write(&mut self, db: &Db, write: &Write, is_async: bool) -> Result {

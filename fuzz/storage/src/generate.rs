@@ -85,6 +85,7 @@ impl Generator<'_> {
         match self.choices.below(64) {
             12 => Step::Reader,
             13 => Step::Idle,
+            15 if self.values.is_multiple_of(2) => Step::Rename,
             14 if self.choices.any() => Step::Load {
                 pairs: (0..self.choices.below(4)).map(|_| (self.key(), self.value())).collect(),
                 is_cancelled: self.choices.once_in(4),

@@ -57,6 +57,11 @@ impl State {
         next
     }
 
+    /// Returns this state with two names exchanged, of which one may be unused.
+    pub(crate) fn swapped(&self, a: &str, b: &str) -> State {
+        self.with(a, self.pairs(b).cloned()).with(b, self.pairs(a).cloned())
+    }
+
     pub(crate) fn pairs(&self, keyspace: &str) -> Option<&Pairs> {
         self.0.get(keyspace).map(Rc::as_ref)
     }
@@ -118,6 +123,10 @@ impl State {
                 }
                 Change::CreateKeyspace(name) => drop(next.0.insert(name.clone(), Rc::default())),
                 Change::DropKeyspace(name) => drop(next.0.remove(name)),
+                Change::RenameKeyspace { from, to } => {
+                    next = next.with(to, next.pairs(from).cloned()).with(from, None);
+                }
+                Change::SwapKeyspaces(a, b) => next = next.swapped(a, b),
                 Change::FinishLoad(_) => {}
             }
         }

@@ -16,6 +16,8 @@ pub(crate) const DEFAULT: &str = "default";
 pub(crate) const EXPIRING: &str = "tides";
 /// The keyspace that is only ever loaded.
 pub(crate) const LOADED: &str = "charts";
+/// Two keyspaces of the same kind, which are renamed to each other.
+pub(crate) const TWINS: [&str; 2] = ["moons", "planets"];
 /// The time that [`Step::Idle`] lets pass. All other steps together take far less.
 pub(crate) const IDLE_TIME: Duration = Duration::from_secs(3600);
 /// The times to live. They end at once, at the next [`Step::Idle`], and never.
@@ -77,6 +79,8 @@ pub(crate) enum Step {
         new: Option<Filler>,
     },
     DropKeyspace(&'static str),
+    /// Gives the first twin the name of the second, by a swap if that exists.
+    Rename,
     /// Reads the store and all open snapshots in every way.
     Read {
         place: Place,
@@ -269,6 +273,7 @@ impl Display for Step {
                 write!(out, "compare {place} with {expected} value and swap in {new}")
             }
             Step::DropKeyspace(name) => write!(out, "drop the keyspace {name}"),
+            Step::Rename => write!(out, "rename or swap the keyspaces {}", TWINS.join(" and ")),
             Step::Read { place, range } => write!(out, "get {place} and scan {}", bounds(range)),
             Step::Snapshot => write!(out, "take a snapshot"),
             Step::Reader => write!(out, "read from a read-only store"),

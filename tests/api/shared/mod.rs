@@ -2,6 +2,7 @@
 
 mod basics;
 mod changes;
+mod migrations;
 mod properties;
 mod transactions;
 

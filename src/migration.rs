@@ -1,0 +1,132 @@
+//! The operations with which a program changes how its data is arranged in keyspaces.
+//!
+//! Rows and handles know a keyspace only by its number, so a renaming changes just the catalogue.
+//! Its entry states the names that the keyspaces must have. If another thread or node has changed
+//! those first, the entry has no effect, and the names are looked up again.
+
+use strandline_engine::{KeyspaceId, Rename, Renaming};
+
+use crate::keys::layout::Layout;
+use crate::write::{Action, Write};
+use crate::{Bytes, Db, Error, KeyType, Keyspace, Result, ValueType};
+
+/// A renaming gives up after this many attempts, each of which another one has overtaken.
+const ATTEMPTS_MAX: usize = 1000;
+
+impl Db {
+    /// Like [`typed_keyspace`](Db::typed_keyspace), but returns `None` instead of creating the
+    /// keyspace.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidArgument`] for an invalid name, [`Error::WrongType`], or those of a read
+    /// from a [`Keyspace`](Keyspace#errors).
+    pub fn existing_keyspace<K: KeyType, V: ValueType>(
+        &self,
+        name: &str,
+    ) -> Result<Option<Keyspace<K, V>>> {
+        let Some((id, found)) = self.find_visible(name)? else { return Ok(None) };
+        found.check(&Layout::new::<K, V>(name, false))?;
+        self.handle(id, found).map(Some)
+    }
+
+    /// Opens an existing keyspace of any types as bytes, for example to list or
+    /// [drop](Db::drop_keyspace) it. Returns `None` if there is none with this name.
+    ///
+    /// Typed keys and values appear in their encoded form. Writes through this handle are not
+    /// checked: a pair that its types cannot decode fails typed reads with [`Error::WrongType`].
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidArgument`] for an invalid name, or those of a read from a
+    /// [`Keyspace`](Keyspace#errors).
+    pub fn raw_keyspace(&self, name: &str) -> Result<Option<Keyspace>> {
+        self.find_visible(name)?.map(|(id, found)| self.handle(id, found)).transpose()
+    }
+
+    /// Renames a keyspace of any types, atomically, durably and in constant time. Existing handles
+    /// stay with the keyspace, and snapshots and transactions are not affected.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidArgument`] if `from` does not exist or is `default`, or if `to` exists or is
+    /// not a [valid name](Db::keyspace). Otherwise the error of a write.
+    pub fn rename_keyspace(&self, from: &str, to: &str) -> Result<()> {
+        self.commit_renaming(|| {
+            let (keyspace, stored) = self.plan_rename(from, to)?;
+            self.check_unused(to)?;
+            let first = Rename { keyspace, from, to: &stored };
+            Ok(Renaming { first, second: None }.encode()?)
+        })
+    }
+
+    /// Exchanges the names of two keyspaces, atomically, durably and in constant time. Each keeps
+    /// its pairs, its types and its handles, so open a name again to reach its new data.
+    ///
+    /// ```
+    /// # let db = strandline::Db::temporary()?;
+    /// db.typed_keyspace::<u32, String>("users")?.put(7, "ada".to_owned())?;
+    /// db.typed_keyspace::<u64, String>("new users")?.put(7, "Ada".to_owned())?;
+    /// db.swap_keyspaces("users", "new users")?;
+    /// db.drop_keyspace(&db.raw_keyspace("new users")?.unwrap())?;
+    ///
+    /// let users = db.existing_keyspace::<u64, String>("users")?.unwrap();
+    /// assert_eq!(users.get(7)?.unwrap(), "Ada");
+    /// # Ok::<(), strandline::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidArgument`] if the names are equal, or one does not exist or is `default`.
+    /// Otherwise the error of a write.
+    pub fn swap_keyspaces(&self, a: &str, b: &str) -> Result<()> {
+        if a == b {
+            return Err(Error::InvalidArgument(format!("{a:?} cannot be swapped with itself")));
+        }
+        self.commit_renaming(|| {
+            let (keyspace, stored) = self.plan_rename(a, b)?;
+            let first = Rename { keyspace, from: a, to: &stored };
+            let (keyspace, stored) = self.plan_rename(b, a)?;
+            let second = Some(Rename { keyspace, from: b, to: &stored });
+            Ok(Renaming { first, second }.encode()?)
+        })
+    }
+
+    /// Commits the entry that `plan` makes for the current catalogue.
+    fn commit_renaming(&self, plan: impl Fn() -> Result<Vec<u8>>) -> Result<()> {
+        for _ in 0..ATTEMPTS_MAX {
+            match self.store().commit(Write::durable(Action::Entry(plan()?))) {
+                Err(Error::Conflict) => {}
+                outcome => return outcome.map(drop),
+            }
+        }
+        Err(Error::Conflict)
+    }
+
+    /// Returns the keyspace `from`, and what the catalogue stores for it under the name `to`.
+    fn plan_rename(&self, from: &str, to: &str) -> Result<(KeyspaceId, String)> {
+        let (keyspace, layout) = self.require(from)?;
+        if keyspace == KeyspaceId::DEFAULT {
+            return Err(Error::InvalidArgument("the default keyspace cannot be renamed".into()));
+        }
+        Ok((keyspace, layout.renamed(to).encode()))
+    }
+
+    fn require(&self, name: &str) -> Result<(KeyspaceId, Layout)> {
+        let missing = || Error::InvalidArgument(format!("keyspace {name:?} does not exist"));
+        self.find_visible(name)?.ok_or_else(missing)
+    }
+
+    fn check_unused(&self, name: &str) -> Result<()> {
+        match self.find_visible(name)? {
+            Some(_) => Err(Error::InvalidArgument(format!("keyspace {name:?} exists"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Looks up a name that comes from the program, which must not reach the store's own keyspaces.
+    fn find_visible(&self, name: &str) -> Result<Option<(KeyspaceId, Layout)>> {
+        Layout::new::<Bytes, Bytes>(name, false).check_name()?;
+        self.find(name)
+    }
+}
