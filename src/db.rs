@@ -95,7 +95,7 @@ impl Db {
     }
 
     /// Returns the keyspace with this name, and creates it durably if it does not exist. Keyspaces
-    /// share one WAL and one tree, so a store can have thousands of them.
+    /// share one WAL and one tree, so a store can have tens of thousands of them.
     ///
     /// # Errors
     ///

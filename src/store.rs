@@ -44,6 +44,8 @@ pub(crate) struct Store {
     is_simulated: bool,
     /// The number of tokens that such a store has made.
     tokens: AtomicU64,
+    /// Whether the job that deletes expired keys was woken. It then keeps itself running.
+    is_purging: AtomicBool,
     /// Holds one item for each [`RetryPermit`].
     retries: (async_channel::Sender<()>, async_channel::Receiver<()>),
 }
@@ -90,6 +92,7 @@ impl Store {
             dir: dir.into(),
             is_simulated: options.is_simulated,
             tokens: AtomicU64::new(0),
+            is_purging: AtomicBool::new(false),
             retries: async_channel::bounded(RETRY_THREADS_MAX),
         })
     }
@@ -207,7 +210,9 @@ impl Store {
     }
 
     pub(crate) fn wake_purger(&self) {
-        if let Access::Writing { purger: Some(purger), .. } = &self.access {
+        if let Access::Writing { purger: Some(purger), .. } = &self.access
+            && !self.is_purging.swap(true, Ordering::Relaxed)
+        {
             purger.wake();
         }
     }

@@ -12,6 +12,7 @@ use strandline_disk::pool::{Job, Lane, Next};
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read};
 
+use super::sweep::expiring_keyspaces;
 use super::writer::{Appended, Writer};
 use crate::Result;
 use crate::keys::layout::{Deadline, Layout, due_bounds, split_index_key};
@@ -30,21 +31,15 @@ const PAUSE: Duration = Duration::from_millis(10);
 const STEP_ROWS: usize = 1024;
 const STEP_SIZE: usize = 4 << 20;
 
-/// Starts the job. Wake it when an expiring keyspace has been created.
+/// Starts the job. Wake it when the first expiring keyspace has been created.
 pub(crate) fn start(writer: &Arc<Writer>) -> Result<Job> {
     let weak = Arc::downgrade(writer);
     let slice = move || weak.upgrade().map_or(Next::WhenWoken, |writer| run(&writer));
     let job = Job::new(Lane::Commit, slice)?;
-    if writer.is_replicated() || !expiring_keyspaces(writer).is_empty() {
+    if writer.is_replicated() || !expiring_keyspaces(&writer.engine().view()).is_empty() {
         job.wake();
     }
     Ok(job)
-}
-
-fn expiring_keyspaces(writer: &Writer) -> Vec<(KeyspaceId, Layout)> {
-    let all = writer.engine().view().keyspaces().into_iter();
-    let layouts = all.map(|(id, name)| (id, Layout::decode(&name)));
-    layouts.filter(|(_, layout)| layout.expires()).collect()
 }
 
 /// Reads and writes report the errors of the store, so the job only tries again later.
@@ -54,14 +49,14 @@ fn run(writer: &Writer) -> Next {
 
 /// Deletes some keys that are due in each keyspace. Returns when to continue, and the first error.
 pub(crate) fn step(writer: &Writer, now_ms: u64) -> (Next, Result<()>) {
-    let keyspaces = expiring_keyspaces(writer);
-    if keyspaces.is_empty() && !writer.is_replicated() {
-        return (Next::WhenWoken, Ok(()));
+    if !writer.is_leader() {
+        return (Next::After(INTERVAL), Ok(()));
     }
+    let keyspaces = writer.sweep().step(&writer.engine().view(), now_ms);
 
     let mut next = Next::After(INTERVAL);
     let mut outcome = Ok(());
-    for (keyspace, layout) in keyspaces.iter().filter(|_| writer.is_leader()) {
+    for (keyspace, layout) in &keyspaces {
         let (snapshot, sequence) = writer.begin_visible();
         let write = prepare(writer, &snapshot, sequence, *keyspace, layout, now_ms);
         let appended = write.and_then(|write| write.map(|write| writer.append(write)).transpose());

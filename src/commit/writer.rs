@@ -29,7 +29,7 @@
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, SystemTime};
 
 use event_listener::Event;
@@ -38,6 +38,7 @@ use strandline_engine as engine;
 use strandline_engine::{Index, KeyspaceCommand, KeyspaceId, PendingBatch, View, Worked};
 
 use super::journal::Journal;
+use super::sweep::Sweep;
 use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::{Layered, Overlay};
 #[cfg(feature = "replicated")]
@@ -88,6 +89,7 @@ pub(crate) struct Writer {
     has_listeners: AtomicBool,
     /// The disk whose clock a crash test uses, to be repeatable.
     clock: Option<Arc<dyn Disk>>,
+    sweep: Mutex<Sweep>,
 }
 
 impl Writer {
@@ -116,6 +118,7 @@ impl Writer {
             committed,
             has_listeners: AtomicBool::new(false),
             clock: options.is_simulated.then(|| Arc::clone(disk)),
+            sweep: Mutex::new(Sweep::new()),
         })
     }
 
@@ -154,6 +157,11 @@ impl Writer {
             return replica.group().now_ms();
         }
         SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64)
+    }
+
+    /// Locks the search for expired keys.
+    pub(crate) fn sweep(&self) -> MutexGuard<'_, Sweep> {
+        lock(&self.sweep)
     }
 
     /// Returns whether a key that the transaction saw has expired since.

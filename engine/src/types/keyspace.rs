@@ -29,6 +29,10 @@ pub const KEYSPACE_NAME_LEN_MAX: usize = 255;
 /// The number of keyspaces in a chunk. A change copies one chunk and one pointer for each other.
 const CHUNK_LEN: usize = 256;
 
+/// The number of buckets in the index of names. A change copies one bucket and one pointer for each
+/// other, and a lookup is a binary search in one bucket.
+const BUCKETS: usize = 64;
+
 /// The most former names that a keyspace keeps. It bounds the size of a manifest record.
 pub(crate) const FORMER_NAMES_MAX: usize = 1024;
 
@@ -86,8 +90,14 @@ impl Keyspace {
 pub(crate) struct Keyspaces {
     /// All keyspaces, in chunks of which only the last is not full.
     chunks: Vec<Arc<Vec<Arc<Keyspace>>>>,
-    /// The numbers of the live keyspaces, ascending.
-    live: Vec<KeyspaceId>,
+    /// The hash of the name and the number of each live keyspace, ascending within each bucket.
+    by_name: [Arc<Vec<(u32, KeyspaceId)>>; BUCKETS],
+}
+
+/// Returns the bucket and the hash of a name.
+fn place_of(name: &str) -> (usize, u32) {
+    let hash = crc32fast::hash(bare(name).as_bytes());
+    (hash as usize % BUCKETS, hash)
 }
 
 impl Keyspaces {
@@ -100,7 +110,10 @@ impl Keyspaces {
             dropped: None,
             former: Vec::new(),
         };
-        Self { chunks: vec![Arc::new(vec![Arc::new(default)])], live: vec![KeyspaceId::DEFAULT] }
+        let by_name = std::array::from_fn(|_| Arc::default());
+        let mut keyspaces = Self { chunks: Vec::new(), by_name };
+        keyspaces.store(default);
+        keyspaces
     }
 
     /// Looks up a live keyspace by name, whatever its attributes.
@@ -110,8 +123,18 @@ impl Keyspaces {
 
     /// Iterates over the live keyspaces with this name. There is at most one between changes.
     fn named(&self, name: &str) -> impl Iterator<Item = KeyspaceId> {
-        let name = bare(name);
-        self.live().filter(move |keyspace| bare(&keyspace.name) == name).map(|keyspace| keyspace.id)
+        let candidates = self.candidates(name).iter().filter_map(|(_, id)| self.get(*id));
+        candidates
+            .filter(move |keyspace| bare(&keyspace.name) == bare(name))
+            .map(|keyspace| keyspace.id)
+    }
+
+    /// Returns the live keyspaces whose names have the same hash as `name`.
+    fn candidates(&self, name: &str) -> &[(u32, KeyspaceId)] {
+        let (bucket, hash) = place_of(name);
+        let bucket = &self.by_name[bucket];
+        let from = &bucket[bucket.partition_point(|(other, _)| *other < hash)..];
+        &from[..from.partition_point(|(other, _)| *other == hash)]
     }
 
     /// Returns whether the keyspace exists and is not dropped.
@@ -122,7 +145,10 @@ impl Keyspaces {
 
     /// Iterates over the live keyspaces in order of their numbers.
     pub(crate) fn live(&self) -> impl Iterator<Item = &Keyspace> {
-        self.live.iter().filter_map(|id| self.get(*id))
+        let all = self.by_name.iter().flat_map(|bucket| bucket.iter());
+        let mut live: Vec<_> = all.map(|(_, id)| *id).collect();
+        live.sort_unstable();
+        live.into_iter().filter_map(|id| self.get(id))
     }
 
     /// Looks up a live or dropped keyspace by number.
@@ -144,10 +170,16 @@ impl Keyspaces {
 
     /// Replaces the keyspace with the same number, or adds the next one.
     fn store(&mut self, keyspace: Keyspace) {
-        match (self.live.binary_search(&keyspace.id), keyspace.dropped) {
-            (Ok(position), Some(_)) => drop(self.live.remove(position)),
-            (Err(position), None) => self.live.insert(position, keyspace.id),
-            _ => {}
+        if let Some((bucket, hash)) = self.get(keyspace.id).map(|old| place_of(&old.name))
+            && let Ok(position) = self.by_name[bucket].binary_search(&(hash, keyspace.id))
+        {
+            Arc::make_mut(&mut self.by_name[bucket]).remove(position);
+        }
+        if keyspace.dropped.is_none() {
+            let (bucket, hash) = place_of(&keyspace.name);
+            let bucket = Arc::make_mut(&mut self.by_name[bucket]);
+            let position = bucket.partition_point(|other| *other < (hash, keyspace.id));
+            bucket.insert(position, (hash, keyspace.id));
         }
 
         let position = keyspace.id.0 as usize;
@@ -339,6 +371,23 @@ mod tests {
         assert_eq!(changed.create(Index(2000), "temporary").unwrap(), KeyspaceId(2000));
         let chunks = keyspaces.chunks.iter().zip(&changed.chunks);
         assert_eq!(chunks.filter(|(old, new)| !Arc::ptr_eq(old, new)).count(), 1);
-        assert_eq!(changed.live, [KeyspaceId::DEFAULT, KeyspaceId(2000)]);
+        assert!(changed.live().map(|keyspace| keyspace.id.0).eq([0, 2000]));
+    }
+
+    /// Regression: each creation compared its name with all others, and copied the list of them.
+    #[test]
+    fn a_creation_compares_and_copies_few_of_ten_thousand_names() {
+        let mut keyspaces = Keyspaces::new();
+        for number in 1..=10_000 {
+            keyspaces.create(Index(number), &format!("tenant {number}")).unwrap();
+        }
+        assert_eq!(keyspaces.candidates("tenant 7").len(), 1);
+        assert_eq!(keyspaces.find("tenant 7"), Some(KeyspaceId(7)));
+
+        let mut changed = keyspaces.clone();
+        changed.create(Index(10_001), "last").unwrap();
+        let buckets = keyspaces.by_name.iter().zip(&changed.by_name);
+        let copied = buckets.filter(|(old, new)| !Arc::ptr_eq(old, new));
+        assert!(copied.map(|(_, new)| new.len()).sum::<usize>() < 300);
     }
 }

@@ -1,0 +1,103 @@
+//! Finds the keyspaces that have expired keys, at a cost that follows what the program does.
+//!
+//! A *sweep* reads the earliest deadline of each expiring keyspace, a bounded number of them in
+//! each step. The next sweep begins only when the store has been written since the last one began,
+//! or when the earliest deadline that it found has passed. An idle store therefore reads nothing,
+//! however many keyspaces it has.
+
+use strandline_engine::{Index, KeyspaceId, Read, View};
+
+use crate::keys::layout::{Deadline, Layout, due_bounds, split_index_key};
+
+/// The most keyspaces that a sweep reads in one step. That takes a few milliseconds.
+const STEP_KEYSPACES: usize = 2048;
+
+/// The progress of the current sweep.
+pub(crate) struct Sweep {
+    /// The applied index when it began.
+    began_at: Option<Index>,
+    /// The keyspaces that it has yet to read, last first.
+    unread: Vec<(KeyspaceId, Layout)>,
+    /// The keyspaces that were due in the last step. They are read in each step until they are not.
+    due: Vec<(KeyspaceId, Layout)>,
+    /// The earliest deadline that it has found in the future.
+    earliest: Deadline,
+}
+
+impl Sweep {
+    pub(crate) fn new() -> Self {
+        Self { began_at: None, unread: Vec::new(), due: Vec::new(), earliest: Deadline::NEVER }
+    }
+
+    /// Continues the sweep, and returns the keyspaces that were found to have work.
+    pub(crate) fn step(&mut self, view: &View, now_ms: u64) -> Vec<(KeyspaceId, Layout)> {
+        let is_outdated = self.began_at != Some(view.index()) || self.earliest.has_passed(now_ms);
+        if self.unread.is_empty() && is_outdated {
+            self.began_at = Some(view.index());
+            self.unread = expiring_keyspaces(view);
+            self.unread.reverse();
+            self.earliest = Deadline::NEVER;
+        }
+
+        let mut keyspaces = self.unread.split_off(self.unread.len().saturating_sub(STEP_KEYSPACES));
+        keyspaces.append(&mut self.due);
+        keyspaces.sort_by_key(|(id, _)| *id);
+        keyspaces.dedup_by_key(|(id, _)| *id);
+
+        for (id, layout) in keyspaces {
+            let deadline = earliest_deadline(view, id);
+            if deadline.has_passed(now_ms) {
+                self.due.push((id, layout));
+            } else {
+                self.earliest = self.earliest.min(deadline);
+            }
+        }
+        self.due.clone()
+    }
+}
+
+/// Lists the keyspaces whose keys can expire.
+pub(crate) fn expiring_keyspaces(view: &View) -> Vec<(KeyspaceId, Layout)> {
+    let layouts = view.keyspaces().into_iter().map(|(id, name)| (id, Layout::decode(&name)));
+    layouts.filter(|(_, layout)| layout.expires()).collect()
+}
+
+/// A keyspace whose index cannot be read counts as due, so that the deletion reports the error.
+fn earliest_deadline(view: &View, keyspace: KeyspaceId) -> Deadline {
+    let index = due_bounds(Deadline::NEVER.0 - 1).to_range();
+    let Some(row) = view.range(keyspace, index).next() else { return Deadline::NEVER };
+    row.ok().and_then(|(key, _)| Some(split_index_key(&key)?.0)).unwrap_or(Deadline(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::testing::TestDisk;
+    use crate::{Db, Keyspace};
+
+    /// Regression: an idle store scanned every expiring keyspace once a second.
+    #[test]
+    fn keyspaces_are_read_again_only_after_a_write_or_a_deadline() {
+        let db = TestDisk::new(strandline_disk::SimulatedDisk::new(1)).open("/db").unwrap();
+        let sessions: Keyspace = db.expiring_keyspace("sessions").unwrap();
+        sessions.put_with_ttl("key", "", Duration::from_secs(60)).unwrap();
+        let now_ms = db.store().now_ms();
+        let step = |sweep: &mut Sweep, db: &Db, now_ms| {
+            sweep.step(&db.store().view().unwrap(), now_ms).len()
+        };
+
+        let mut sweep = Sweep::new();
+        assert_eq!(step(&mut sweep, &db, now_ms), 0);
+        let deadline = sweep.earliest;
+        assert_eq!(step(&mut sweep, &db, deadline.0), 1);
+        assert_eq!(step(&mut sweep, &db, now_ms), 0);
+
+        // A sweep that read the keyspace now would find it due.
+        sweep.earliest = Deadline::NEVER;
+        assert_eq!(step(&mut sweep, &db, deadline.0), 0);
+        db.put("other", "").unwrap();
+        assert_eq!(step(&mut sweep, &db, deadline.0), 1);
+    }
+}
