@@ -13,8 +13,8 @@ use strandline_wal::Lsn;
 
 use crate::keys::layout::Layout;
 use crate::store::Store;
+use crate::write::is_internal;
 use crate::write::waiting::block_on;
-use crate::write::{COMPLETE, LOADS_KEYSPACE, is_internal};
 use crate::{Bytes, Error, KeyType, Result, Value, ValueType};
 
 /// A feed copies about this many bytes out of the WAL at a time.
@@ -94,9 +94,17 @@ pub enum Change<K = Vec<u8>, V = Value> {
     },
     /// The keyspaces with these names have exchanged them.
     SwapKeyspaces(String, String),
-    /// The [load](crate::Db::load_keyspace) of the keyspace with this name is complete. Its pairs
-    /// were reported earlier, and become visible with this commit.
-    FinishLoad(String),
+    /// Any keys in a range may have been set or deleted, by a large [ingestion](crate::Db::ingest)
+    /// or a [copy](crate::Db::copy_keyspace). The feed does not have the pairs, so read the range
+    /// from the store. The bounds are bytes, as in [`DeleteRange`](Change::DeleteRange).
+    Ingest {
+        /// The name of the keyspace.
+        keyspace: String,
+        /// The inclusive lower bound.
+        start: Vec<u8>,
+        /// The exclusive upper bound, if there is one.
+        end: Option<Vec<u8>>,
+    },
 }
 
 /// The commits of a store, in order and without omissions.
@@ -106,8 +114,6 @@ pub enum Change<K = Vec<u8>, V = Value> {
 /// as far as [`Options::retain_commits`](crate::Options::retain_commits) asks. A consumer that
 /// falls further behind gets [`Error::ChangesTrimmed`]. It must then take a snapshot, call
 /// [`Db::sync`](crate::Db::sync), copy the snapshot, and follow the changes after its position.
-/// The snapshot lacks a keyspace that was being loaded, so the consumer must start over once more
-/// if it gets [`Change::FinishLoad`] for a keyspace whose creation it has not seen in the feed.
 ///
 /// ```
 /// # let dir = tempfile::tempdir()?;
@@ -373,8 +379,10 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
 
     fn decode_keyspace_entry(&self, entry: &Entry<'_>) -> Result<Vec<ChangeOf<K, V>>> {
         let command = engine::decode_keyspace_command(entry.command)?;
-        if let KeyspaceCommand::Rename(renaming) = command {
-            return Ok(self.decode_renaming(&renaming));
+        match command {
+            KeyspaceCommand::Rename(renaming) => return Ok(self.decode_renaming(&renaming)),
+            KeyspaceCommand::Ingest(ingest) => return self.decode_ingestion(ingest.ranges),
+            _ => {}
         }
 
         // Several nodes may have proposed the same change, and only the first had an effect.
@@ -399,6 +407,12 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         let from = renaming.first.from.to_owned();
         let to = Layout::decode(renaming.first.to).name().to_owned();
         match renaming.second {
+            _ if is_internal(&to) => Vec::new(),
+            // A copy is made under a hidden name.
+            _ if is_internal(&from) => vec![
+                Change::CreateKeyspace(to.clone()),
+                Change::Ingest { keyspace: to, start: Vec::new(), end: None },
+            ],
             Some(_) => vec![Change::SwapKeyspaces(from, to)],
             None => vec![Change::RenameKeyspace { from, to }],
         }
@@ -409,28 +423,23 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     }
 
     fn decode_batch(&self, batch: &[u8]) -> Result<Vec<ChangeOf<K, V>>> {
-        let loads = self.store.engine()?.keyspace(LOADS_KEYSPACE);
         let mut changes = Vec::new();
         for op in engine::Batch::decode(batch) {
             let op = op?;
-            if Some(op.keyspace) == loads && op.kind == OpKind::Put(COMPLETE) {
-                changes.extend(self.decode_completion(op.key)?);
-            } else if self.covers(op.keyspace) {
+            if self.covers(op.keyspace) {
                 changes.extend(self.decode_op(op)?);
             }
         }
         Ok(changes)
     }
 
-    /// Finds the keyspace of a load, which may have been dropped since.
-    fn decode_completion(&self, token: &[u8]) -> Result<Option<ChangeOf<K, V>>> {
-        let engine = self.store.engine()?;
-        let ids = (KeyspaceId::DEFAULT.0 + 1..).map(KeyspaceId);
-        let mut all = ids.map_while(|id| Some((id, Layout::decode(&engine.keyspace_name(id)?))));
-        let found = all.find(|(id, layout)| {
-            self.covers(*id) && layout.load().is_some_and(|own| own.to_le_bytes() == token)
-        });
-        Ok(found.map(|(_, layout)| Change::FinishLoad(layout.name().into())))
+    /// The ranges of an ingestion are encoded like range deletions.
+    fn decode_ingestion(&self, ranges: &[u8]) -> Result<Vec<ChangeOf<K, V>>> {
+        let ingested = |change| match change {
+            Change::DeleteRange { keyspace, start, end } => Change::Ingest { keyspace, start, end },
+            _ => unreachable!("the entry was checked when it was decoded"),
+        };
+        Ok(self.decode_batch(ranges)?.into_iter().map(ingested).collect())
     }
 
     /// Returns `None` for an internal row, or one of the index of deadlines.

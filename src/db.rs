@@ -100,8 +100,7 @@ impl Db {
     /// # Errors
     ///
     /// [`Error::InvalidArgument`] unless the name has 1 to 255 bytes, has no NUL and does not start
-    /// with `strandline.`, or while the keyspace is [being loaded](Db::load_keyspace).
-    /// [`Error::WrongType`] if the keyspace has other types than bytes.
+    /// with `strandline.`. [`Error::WrongType`] if the keyspace has other types than bytes.
     /// Otherwise the error of a write.
     pub fn keyspace(&self, name: &str) -> Result<Keyspace> {
         self.typed_keyspace::<Bytes, Bytes>(name)
@@ -166,22 +165,15 @@ impl Db {
         wanted.check_name()?;
         let (id, found) = self.find_or_create(wanted)?;
         found.check(wanted)?;
-        self.handle(id, found)
+        Ok(self.handle(id, found))
     }
 
     /// Returns a handle of a keyspace that was found.
-    pub(crate) fn handle<K, V>(&self, id: KeyspaceId, found: Layout) -> Result<Keyspace<K, V>> {
-        if self.is_loading(&found)? {
-            return Err(Error::InvalidArgument(format!(
-                "keyspace {:?} is being loaded; if that load was interrupted, load it again",
-                found.name()
-            )));
-        }
-
+    pub(crate) fn handle<K, V>(&self, id: KeyspaceId, found: Layout) -> Keyspace<K, V> {
         if found.expires() {
             self.store().wake_purger();
         }
-        Ok(Keyspace::new(Arc::clone(self.store()), id, found.into()))
+        Keyspace::new(Arc::clone(self.store()), id, found.into())
     }
 
     /// Returns the keyspace with this name, even if it is hidden.
@@ -224,7 +216,7 @@ impl Db {
         let mut names = Vec::new();
         for (_, stored) in self.store().view()?.keyspaces() {
             let layout = Layout::decode(&stored);
-            if !is_internal(layout.name()) && !self.is_loading(&layout)? {
+            if !is_internal(layout.name()) {
                 names.push(layout.name().to_owned());
             }
         }

@@ -153,7 +153,7 @@ impl From<EngineError> for Error {
             }
             EngineError::BatchLength { .. } => {
                 return Error::InvalidArgument(format!(
-                    "{error}; commit several smaller ones, or use `Db::load_keyspace`"
+                    "{error}; commit several smaller ones, or use `Db::ingest`"
                 ));
             }
             EngineError::InvalidOption { reason }

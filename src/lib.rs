@@ -47,8 +47,8 @@
 //! | read and then write safely | [`Db::transact`], [`Keyspace::compare_and_swap`] |
 //! | use async code, on any runtime | [`Keyspace::put_async`], [`Db::transact_async`] |
 //! | express your logic as commands | [`Machine`] |
-//! | load any amount of data atomically | [`Db::load_keyspace`] |
-//! | migrate data | [`Db::rename_keyspace`], [`Db::swap_keyspaces`], [`Db::raw_keyspace`] |
+//! | write any amount of data atomically | [`Db::ingest`] |
+//! | migrate data | [`Db::rename_keyspace`], [`Db::swap_keyspaces`], [`Db::copy_keyspace`] |
 //! | delete many keys | [`Keyspace::delete_range`], [`Db::drop_keyspace`] |
 //! | copy a store | [`Db::checkpoint`] |
 //! | read from another process | [`Options::read_only`], [`Db::catch_up`] |
@@ -77,9 +77,9 @@ mod db;
 mod error;
 mod fork;
 mod handles;
+mod ingest;
 mod keys;
 mod keyspace;
-mod load;
 mod machine;
 mod migration;
 mod options;
@@ -90,6 +90,7 @@ pub mod replicated;
 mod replicated_log;
 mod statistics;
 mod store;
+mod temporary;
 pub mod testing;
 mod write;
 
@@ -103,10 +104,10 @@ pub use handles::iter::Iter;
 pub use handles::snapshot::Snapshot;
 pub use handles::transaction::Transaction;
 pub use handles::view::{Readable, View};
+pub use ingest::Ingestion;
 pub use keys::range::KeyRange;
 pub use keys::types::{AsKey, AsPrefix, AsValue, Bytes, KeyType, ValueType};
 pub use keyspace::Keyspace;
-pub use load::Loader;
 pub use machine::Machine;
 pub use options::Options;
 pub use statistics::Statistics;

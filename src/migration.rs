@@ -4,9 +4,10 @@
 //! Its entry states the names that the keyspaces must have. If another thread or node has changed
 //! those first, the entry has no effect, and the names are looked up again.
 
-use strandline_engine::{KeyspaceId, Rename, Renaming};
+use strandline_engine::{KeyspaceId, Range, Read, Rename, Renaming, keyspace_create_entry};
 
 use crate::keys::layout::Layout;
+use crate::temporary::{Temporary, discard_abandoned};
 use crate::write::{Action, Write};
 use crate::{Bytes, Db, Error, KeyType, Keyspace, Result, ValueType};
 
@@ -27,7 +28,7 @@ impl Db {
     ) -> Result<Option<Keyspace<K, V>>> {
         let Some((id, found)) = self.find_visible(name)? else { return Ok(None) };
         found.check(&Layout::new::<K, V>(name, false))?;
-        self.handle(id, found).map(Some)
+        Ok(Some(self.handle(id, found)))
     }
 
     /// Opens an existing keyspace of any types as bytes, for example to list or
@@ -41,7 +42,7 @@ impl Db {
     /// [`Error::InvalidArgument`] for an invalid name, or those of a read from a
     /// [`Keyspace`](Keyspace#errors).
     pub fn raw_keyspace(&self, name: &str) -> Result<Option<Keyspace>> {
-        self.find_visible(name)?.map(|(id, found)| self.handle(id, found)).transpose()
+        Ok(self.find_visible(name)?.map(|(id, found)| self.handle(id, found)))
     }
 
     /// Renames a keyspace of any types, atomically, durably and in constant time. Existing handles
@@ -90,6 +91,49 @@ impl Db {
             let second = Some(Rename { keyspace, from: b, to: &stored });
             Ok(Renaming { first, second }.encode()?)
         })
+    }
+
+    /// Creates the keyspace `to` as a copy of `from`, with its types and its times to live. The
+    /// copy is of one moment, and appears whole or not at all, also after a crash. It costs as much
+    /// as [ingesting](Db::ingest) the pairs, and other reads and writes continue meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidArgument`] if `from` does not exist, or if `to` exists or is not a
+    /// [valid name](Db::keyspace). Otherwise the error of a read or a write.
+    pub fn copy_keyspace(&self, from: &str, to: &str) -> Result<()> {
+        let (source, layout) = self.require(from)?;
+        let stored = layout.renamed(to).encode();
+        keyspace_create_entry(&stored)?;
+        self.check_unused(to)?;
+
+        self.store().writer()?.check_writable()?;
+        discard_abandoned(self)?;
+        let copy = Temporary::create(self, &layout)?;
+        self.copy_rows(source, copy.id())?;
+
+        self.commit_renaming(|| {
+            self.store().check_keyspace(copy.id())?;
+            self.check_unused(to)?;
+            let first = Rename { keyspace: copy.id(), from: copy.name(), to: &stored };
+            Ok(Renaming { first, second: None }.encode()?)
+        })?;
+        copy.hand_over();
+        Ok(())
+    }
+
+    /// Copies the rows as they are stored, so with their deadlines and the index of those.
+    fn copy_rows(&self, from: KeyspaceId, to: KeyspaceId) -> Result<()> {
+        let view = self.store().view()?;
+        self.store().check_keyspace_in(&view, from)?;
+
+        let rows: Keyspace = self.handle(to, Layout::new::<Bytes, Bytes>("", false));
+        let mut ingestion = self.ingest();
+        for row in view.range(from, Range::all()) {
+            let (key, value) = row?;
+            ingestion.put(&rows, key, &value[..])?;
+        }
+        ingestion.commit().map(drop)
     }
 
     /// Commits the entry that `plan` makes for the current catalogue.

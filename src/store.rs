@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use strandline_disk::Disk;
 use strandline_disk::pool::Job;
@@ -44,6 +44,8 @@ pub(crate) struct Store {
     is_simulated: bool,
     /// The number of tokens that such a store has made.
     tokens: AtomicU64,
+    /// The token that tells this opening of the store from all others.
+    opening: OnceLock<u64>,
     /// Whether the job that deletes expired keys was woken. It then keeps itself running.
     is_purging: AtomicBool,
     /// Holds one item for each [`RetryPermit`].
@@ -92,6 +94,7 @@ impl Store {
             dir: dir.into(),
             is_simulated: options.is_simulated,
             tokens: AtomicU64::new(0),
+            opening: OnceLock::new(),
             is_purging: AtomicBool::new(false),
             retries: async_channel::bounded(RETRY_THREADS_MAX),
         })
@@ -207,6 +210,11 @@ impl Store {
 
         // A crash test must write the same bytes in every run. Its clock outlives the store.
         self.disk.now().as_nanos() as u64 + self.tokens.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Returns a token that stays the same until the store is closed.
+    pub(crate) fn opening(&self) -> u64 {
+        *self.opening.get_or_init(|| self.new_token())
     }
 
     pub(crate) fn wake_purger(&self) {

@@ -298,6 +298,12 @@ pub const CALL_BACK_UNCHECKED: u8 = 240;
 pub const COPIED_LIST_FENCES: u8 = 241;
 /// A cluster of several nodes yields to an unrelated one that has had one of its addresses.
 pub const STRANGER_FENCES: u8 = 242;
+/// Opening removes the tables of an ingestion that is in the WAL but not yet in the manifest.
+pub const INGESTED_TABLES_TAKEN_FOR_ORPHANS: u8 = 245;
+/// The cells of an ingested table are read with the index that the file stores.
+pub const INGESTED_INDEX_IGNORED: u8 = 246;
+/// Scans keep skipping the ranges that were empty before an ingestion.
+pub const DEAD_RANGES_OUTLIVE_INGESTION: u8 = 247;
 /// A lookup ignores slot 0 while the keys of its prefix are being relocated.
 pub const RELOCATION_WITHOUT_FALLBACK: u8 = 170;
 /// A collection keeps its id when its head goes to another slot.

@@ -36,6 +36,7 @@ mod types;
 mod value;
 
 pub use db::changes::Changes;
+pub use db::ingest::TableIngestion;
 pub use db::log_hold::LogHold;
 pub use db::space::{GrowthCheck, with_reserve};
 pub use db::state_machine::StateMachine;
@@ -55,6 +56,7 @@ pub use stats::{LevelStats, ReadStats, Stats, ThrottleCause, ThrottleStats, Valu
 pub use table::fuzzing;
 pub use table::{Compression, MemoryReservation, Miss, inspect as inspect_table};
 pub use tree::engine::Engine;
+pub use tree::ingest::stage_batch;
 pub use tree::verify::VerifyReport;
 pub use tree::view::{Scan, View};
 pub use tree::work::Worked;
@@ -64,8 +66,9 @@ pub use types::fragment::{Join, decode_fragment, discard_entry, fragment_entry};
 pub use types::group::GroupId;
 pub use types::keyspace::{KEYSPACE_DEFAULT_NAME, KEYSPACE_NAME_LEN_MAX};
 pub use types::keyspace_entry::{
-    Decoded as KeyspaceCommand, Rename, Renaming, create as keyspace_create_entry,
-    decode as decode_keyspace_command, drop as keyspace_drop_entry,
+    Decoded as KeyspaceCommand, Ingest, IngestSource, Rename, Renaming,
+    create as keyspace_create_entry, decode as decode_keyspace_command,
+    drop as keyspace_drop_entry,
 };
 pub use types::pending::merge_pending;
 pub use types::read::{Direction, Pair, Range, Read, ScanItem, Value};

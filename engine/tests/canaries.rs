@@ -27,6 +27,7 @@ const CANARIES: &[(u8, u64, Simulation)] = &[
     (canary::INSERTED_IN_SEALED_MEMTABLE, 50, common::writers::run),
     (canary::SEALED_MEMTABLE_SHOWS_LATER_ROWS, 50, common::writers::run),
     (canary::NEXT_MEMTABLE_NOT_STARTED, 50, common::writers::run),
+    (canary::DEAD_RANGES_OUTLIVE_INGESTION, 1, common::ingestion::run),
     (canary::BLOCK_VERIFIED_ONLY_ONCE, 50, |seed| {
         common::bit_rot::run(seed, ".table").map(u64::from)
     }),

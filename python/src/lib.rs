@@ -262,6 +262,10 @@ impl Store {
         self.call(py, move |db| db.rename_keyspace(&old, &new))
     }
 
+    fn copy_keyspace(&self, py: Python<'_>, source: String, new: String) -> Result<()> {
+        self.call(py, move |db| db.copy_keyspace(&source, &new))
+    }
+
     fn swap_keyspaces(&self, py: Python<'_>, a: String, b: String) -> Result<()> {
         self.call(py, move |db| db.swap_keyspaces(&a, &b))
     }
@@ -495,7 +499,7 @@ fn fields(change: Change) -> Fields {
             ("rename_keyspace", from, Some(to.into_bytes()), None, None)
         }
         Change::SwapKeyspaces(a, b) => ("swap_keyspaces", a, Some(b.into_bytes()), None, None),
-        Change::FinishLoad(keyspace) => ("finish_load", keyspace, None, None, None),
+        Change::Ingest { keyspace, start, end } => ("ingest", keyspace, Some(start), end, None),
     }
 }
 

@@ -182,10 +182,11 @@ class Transaction(_Atomic, _Reads, MutableMapping[bytes, bytes]):
 
 class Change(NamedTuple):
     """`kind` is put, delete, delete_range, create_keyspace, drop_keyspace, rename_keyspace,
-    swap_keyspaces or finish_load.
+    swap_keyspaces or ingest.
 
     For rename_keyspace and swap_keyspaces, `key` is the new or the other name in UTF-8.
     For delete_range, `key` is the inclusive start and `value` the exclusive end, if there is one.
+    An ingest has the same bounds. Any key between them may have changed, so read them again.
     `expires_at` is in seconds since the Unix epoch.
     """
 
@@ -337,6 +338,10 @@ class Db(Keyspace):
     def rename_keyspace(self, old: str, new: str) -> None:
         """Renames a keyspace atomically. Its handles stay with it."""
         self._source.rename_keyspace(old, new)
+
+    def copy_keyspace(self, source: str, new: str) -> None:
+        """Creates a copy of a keyspace, which appears whole or not at all."""
+        self._source.copy_keyspace(source, new)
 
     def swap_keyspaces(self, a: str, b: str) -> None:
         """Exchanges the names of two keyspaces atomically. Each keeps its pairs and its handles."""

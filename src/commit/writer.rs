@@ -283,10 +283,13 @@ impl Writer {
         Ok(Some(appended))
     }
 
-    /// Fails if the engine would ignore `command`. The caller holds `order` exclusively.
+    /// Fails if the engine would ignore any of `command`. The caller holds `order` exclusively.
     fn check_command(&self, command: &KeyspaceCommand<'_>) -> Result<()> {
         let find = |name: &str| self.engine.keyspace(name);
         match command {
+            KeyspaceCommand::Ingest(ingest) => {
+                ingest.keyspaces().try_for_each(|id| self.check_keyspace(id))
+            }
             KeyspaceCommand::Rename(renaming) if !renaming.is_possible(find) => {
                 Err(Error::Conflict)
             }

@@ -222,6 +222,11 @@ impl Batch {
         self.ops.encoded().len()
     }
 
+    /// Removes the operations, and returns them.
+    pub(crate) fn take(&mut self) -> engine::Batch {
+        std::mem::take(&mut self.ops)
+    }
+
     pub(crate) fn into_write(self) -> Write {
         Write { action: Action::Batch(self.ops), durability: self.durability, reads: None }
     }

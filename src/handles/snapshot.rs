@@ -7,28 +7,22 @@ use strandline_engine::{KeyspaceId, Read};
 
 use super::iter::Scan;
 use super::view::Source;
-use crate::keys::layout::Layout;
 use crate::keys::overlay::{Layered, Merge, Overlay};
 use crate::keys::range::Bounds;
 use crate::store::Store;
-use crate::write::is_complete;
 use crate::{
     AsKey, AsPrefix, Error, Iter, KeyRange, KeyType, Keyspace, Position, Readable, Result, Value,
     ValueType, View,
 };
-
-/// A number that no keyspace has, so that reading it finds nothing. The next one is
-/// [`KeyspaceId::FRAGMENTS`].
-const NOWHERE: KeyspaceId = KeyspaceId(u32::MAX - 2);
 
 /// All keyspaces of a store at one point in time. Later writes do not affect it, and its keys do
 /// not expire.
 ///
 /// A snapshot is cheap to create and to clone. It keeps the memtables and files that it reads from
 /// being freed, so do not keep one for hours. Its methods fail like those of [`Keyspace`], except
-/// that a keyspace that was created later or was still being loaded is empty, and one that was
-/// dropped later can be read. If the snapshot could not be taken, for example because no majority
-/// of a replicated store answered, every read returns that error.
+/// that a keyspace that was created later is empty, and one that was dropped later can be read. If
+/// the snapshot could not be taken, for example because no majority of a replicated store answered,
+/// every read returns that error.
 ///
 /// ```
 /// # let dir = tempfile::tempdir()?;
@@ -122,16 +116,8 @@ impl Snapshot {
     fn source(&self, keyspace: KeyspaceId) -> Result<&Arc<engine::View>> {
         self.store.lifecycle().check()?;
         let view = self.view.as_ref().map_err(Error::clone)?;
-        if keyspace != NOWHERE {
-            self.store.check_keyspace_in(view, keyspace)?;
-        }
+        self.store.check_keyspace_in(view, keyspace)?;
         Ok(view)
-    }
-
-    /// Returns the keyspace to read, which is an empty one if the snapshot has only part of a load.
-    pub(super) fn unless_loading(&self, id: KeyspaceId, layout: &Layout) -> Result<KeyspaceId> {
-        let Some(token) = layout.load() else { return Ok(id) };
-        Ok(if is_complete(self.source(id)?, token)? { id } else { NOWHERE })
     }
 
     pub(super) fn row(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {

@@ -4,19 +4,19 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use strandline_engine::{Direction, KeyspaceId, Op, OpKind, Read};
+use strandline_engine::{Direction, KeyspaceId, Read};
 
 use super::batch::Edit;
 use super::iter::Scan;
 use super::view::Source;
-use crate::keys::layout::{Deadline, Layout};
+use crate::keys::layout::Deadline;
 use crate::keys::overlay::{Layered, Merge, Overlay};
 use crate::keys::range::Bounds;
 #[cfg(feature = "replicated")]
 use crate::replicated_log::proof;
 use crate::store::Store;
 use crate::write::history::ReadSet;
-use crate::write::{COMPLETE, LOADS_KEYSPACE, Reads, Write, is_complete, lock};
+use crate::write::{Reads, Write, lock};
 use crate::{
     AsKey, AsPrefix, AsValue, Batch, Durability, Error, Iter, KeyRange, KeyType, Keyspace,
     Position, Readable, Result, Value, ValueType, View,
@@ -87,8 +87,6 @@ struct Workspace {
     deadline: Option<Deadline>,
     /// The expiring rows that the transaction has put itself. Reading them depends on nobody.
     own_deadlines: BTreeSet<(KeyspaceId, Deadline, Vec<u8>)>,
-    /// The keyspaces that `writes` has emptied, because the snapshot has only a part of their load.
-    unloaded: BTreeSet<KeyspaceId>,
 }
 
 impl Workspace {
@@ -235,7 +233,6 @@ impl Transaction {
 
     fn write<K, V>(&mut self, keyspace: &Keyspace<K, V>, edit: Edit<'_>) -> Result<()> {
         self.open()?;
-        self.hide_partial_load(keyspace.id_in(self.store())?, keyspace.layout())?;
         self.batch.add(keyspace, edit, |op| lock(&self.workspace).writes.apply(op))
     }
 
@@ -314,28 +311,6 @@ impl Transaction {
     fn source(&self, keyspace: KeyspaceId) -> Result<&OpenSnapshot> {
         let open = self.open()?;
         open.store.check_keyspace_in(&open.snapshot.view, keyspace).map(|()| open)
-    }
-
-    /// Makes a keyspace empty if its load was completed after the snapshot. The transaction has
-    /// then read that it is incomplete, and so cannot commit any write.
-    pub(super) fn hide_partial_load(&self, keyspace: KeyspaceId, layout: &Layout) -> Result<()> {
-        let Some(token) = layout.load() else { return Ok(()) };
-        let open = self.open()?;
-        let view = &open.snapshot.view;
-        if !view.has_keyspace(keyspace) || is_complete(view, token)? {
-            return Ok(());
-        }
-
-        // A speculative transaction can see the completion before it is in the view.
-        let loads = open.store.engine()?.keyspace(LOADS_KEYSPACE).ok_or(Error::Conflict)?;
-        let is_pending = self.row(loads, &token.to_le_bytes())?.is_some_and(|row| row == COMPLETE);
-
-        let mut workspace = lock(&self.workspace);
-        if !is_pending && workspace.unloaded.insert(keyspace) {
-            let kind = OpKind::DeleteRange { end: None };
-            workspace.writes.apply(&Op { keyspace, key: b"", kind });
-        }
-        Ok(())
     }
 
     /// Records that a row was read before its deadline.

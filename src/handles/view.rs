@@ -152,17 +152,11 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
     }
 
     fn id(&self) -> Result<KeyspaceId> {
-        let layout = self.keyspace.layout();
-        match self.source {
-            Source::Latest => self.keyspace.id_in(self.keyspace.store()),
-            Source::Snapshot(snapshot) => {
-                snapshot.unless_loading(self.keyspace.id_in(snapshot.store())?, layout)
-            }
-            Source::Transaction(tx) => {
-                let id = self.keyspace.id_in(tx.store())?;
-                tx.hide_partial_load(id, layout).map(|()| id)
-            }
-        }
+        self.keyspace.id_in(match self.source {
+            Source::Latest => self.keyspace.store(),
+            Source::Snapshot(snapshot) => snapshot.store(),
+            Source::Transaction(tx) => tx.store(),
+        })
     }
 
     fn latest(&self) -> Snapshot {

@@ -20,9 +20,9 @@ const DATA: u8 = b'd';
 const INDEX: u8 = b'i';
 
 /// The names of the store's own keyspaces start with this.
-const RESERVED_PREFIX: &str = "strandline.";
+pub(crate) const RESERVED_PREFIX: &str = "strandline.";
 
-/// The most bytes between a name and its types.
+/// The bytes that are set aside between a name and its types.
 const FLAGS_LEN_MAX: usize = 19;
 
 /// The types of a keyspace that was created without any.
@@ -66,14 +66,12 @@ pub(crate) struct Layout {
     name: String,
     types: String,
     expires: bool,
-    /// The token of the [load](crate::load) that has created the keyspace.
-    load: Option<u64>,
 }
 
 impl Layout {
     pub(crate) fn new<K, V>(name: &str, expires: bool) -> Self {
         let types = [type_name::<K>(), type_name::<V>()].map(without_paths).join(", ");
-        Self { name: String::new(), types, expires, load: None }.renamed(name)
+        Self { name: String::new(), types, expires }.renamed(name)
     }
 
     /// Returns the same properties under another name.
@@ -94,29 +92,20 @@ impl Layout {
         format!("{:08x}", crc32fast::hash(self.types.as_bytes()))
     }
 
-    pub(crate) fn of_load<K, V>(name: &str, token: u64) -> Self {
-        Self { load: Some(token), ..Self::new::<K, V>(name, false) }
-    }
-
     /// Decodes a name from the engine's catalogue.
     pub(crate) fn decode(stored: &str) -> Self {
         let (name, attributes) = stored.split_once('\0').unwrap_or((stored, UNTYPED));
-        let token = attributes.strip_prefix('@').and_then(|rest| rest.split_at_checked(16));
-        let load = token.and_then(|(digits, _)| u64::from_str_radix(digits, 16).ok());
-        let attributes = token.map_or(attributes, |(_, rest)| rest);
-
         let expiring = attributes.strip_prefix('+');
         let types = expiring.unwrap_or(attributes).into();
-        Self { name: name.into(), types, expires: expiring.is_some(), load }
+        Self { name: name.into(), types, expires: expiring.is_some() }
     }
 
     pub(crate) fn encode(&self) -> String {
-        let Self { name, types, expires, load } = self;
-        if !expires && load.is_none() && types == UNTYPED {
+        let Self { name, types, expires } = self;
+        if !expires && types == UNTYPED {
             return name.clone();
         }
-        let load = load.map(|token| format!("@{token:016x}")).unwrap_or_default();
-        format!("{name}\0{load}{}{types}", if *expires { "+" } else { "" })
+        format!("{name}\0{}{types}", if *expires { "+" } else { "" })
     }
 
     /// Fails unless a program may use this name.
@@ -126,10 +115,6 @@ impl Layout {
             return Err(Error::InvalidArgument(format!("{name:?} cannot name a keyspace")));
         }
         Ok(())
-    }
-
-    pub(crate) fn load(&self) -> Option<u64> {
-        self.load
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -251,7 +236,6 @@ mod tests {
             (Layout::new::<Bytes, Bytes>("a", false), "a".into()),
             (Layout::new::<Bytes, Bytes>("a", true), "a\0+Bytes, Bytes".into()),
             (Layout::new::<(String, u8), Vec<i8>>("a", false), "a\0(String, u8), Vec<i8>".into()),
-            (Layout::of_load::<u8, u8>("a", 0x1f), "a\0@000000000000001fu8, u8".into()),
             (Layout::new::<u128, u128>(&long, true), format!("{long}\0+9b5194a1")),
         ];
         for (layout, stored) in golden {

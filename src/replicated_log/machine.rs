@@ -149,6 +149,12 @@ impl RequestMachine {
                 }
                 lock(&self.recent).record(Footprint::of_keyspace(keyspace));
             }
+            KeyspaceCommand::Ingest(ingest) => {
+                if let Some(keyspace) = ingest.keyspaces().find(|id| !changes.has_keyspace(*id)) {
+                    return Ok((Outcome::NoKeyspace, keyspace.0.to_le_bytes().into()));
+                }
+                lock(&self.recent).record(Footprint::of_ops(ingest.ranges()));
+            }
             KeyspaceCommand::Rename(renaming) => {
                 if !renaming.is_possible(|name| changes.find_keyspace(name)) {
                     return Ok((Outcome::Conflict, Vec::new()));
@@ -176,7 +182,10 @@ impl group::Machine for RequestMachine {
                 engine::Batch::decode(batch).flatten().any(|op| matches!(op.kind, OpKind::Put(_)))
             }
             Ok((_, _, Body::Keyspace(command))) => {
-                matches!(engine::decode_keyspace_command(command), Ok(KeyspaceCommand::Create(_)))
+                matches!(
+                    engine::decode_keyspace_command(command),
+                    Ok(KeyspaceCommand::Create(_) | KeyspaceCommand::Ingest(_))
+                )
             }
             Ok((_, _, Body::Claim { .. })) => false,
             Err(_) => entry.header.kind != OPEN_SESSION,

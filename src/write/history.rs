@@ -13,9 +13,9 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use strandline_engine as engine;
-use strandline_engine::{KeyspaceId, Op, OpKind};
+use strandline_engine::{KeyspaceCommand, KeyspaceId, Op, OpKind};
 
-use super::{Action, Write};
+use super::{Action, Write, command_of};
 use crate::keys::range::Bounds;
 
 /// The memory for the history, in bytes. Beyond it the oldest writes are forgotten, and the
@@ -43,6 +43,10 @@ impl Footprint {
         let keys = match &write.action {
             Action::Batch(batch) => Self::of_ops(batch.ops()),
             Action::DropKeyspace(keyspace) => Self::of_keyspace(*keyspace),
+            Action::Entry(entry) => match command_of(entry) {
+                KeyspaceCommand::Ingest(ingest) => Self::of_ops(ingest.ranges()),
+                _ => Self::of_ops([]),
+            },
             _ => Self::of_ops([]),
         };
         Self { write: Arc::downgrade(write), ..keys }

@@ -4,10 +4,10 @@
 
 pub(crate) use strandline_disk::sync::lock;
 use strandline_engine as engine;
-use strandline_engine::{ENTRY_HEADER_LEN, KeyspaceCommand, KeyspaceId, Read, View};
+use strandline_engine::{ENTRY_HEADER_LEN, KeyspaceCommand, KeyspaceId};
 
 use crate::Durability;
-use crate::keys::layout::Deadline;
+use crate::keys::layout::{Deadline, RESERVED_PREFIX};
 use history::ReadSet;
 
 pub(crate) mod closure;
@@ -18,20 +18,8 @@ pub(crate) mod waiting;
 /// The keyspace in which a replicated store keeps its own records. Programs never see it.
 pub(crate) const INTERNAL_KEYSPACE: &str = "strandline.internal";
 
-/// The keyspace that records the outcome of each [load](crate::load). Programs never see it.
-pub(crate) const LOADS_KEYSPACE: &str = "strandline.loads";
-
-/// The row with which that keyspace marks a load as complete.
-pub(crate) const COMPLETE: &[u8] = b"complete";
-
-/// Returns whether the load with this token is complete in `view`.
-pub(crate) fn is_complete(view: &View, token: u64) -> crate::Result<bool> {
-    let Some(loads) = view.keyspace(LOADS_KEYSPACE) else { return Ok(false) };
-    Ok(view.get(loads, &token.to_le_bytes())?.is_some_and(|row| row == COMPLETE))
-}
-
 pub(crate) fn is_internal(name: &str) -> bool {
-    name == INTERNAL_KEYSPACE || name == LOADS_KEYSPACE
+    name.starts_with(RESERVED_PREFIX)
 }
 
 /// Decodes an [`Action::Entry`].
@@ -52,7 +40,7 @@ pub(crate) enum Action {
     Batch(engine::Batch),
     CreateKeyspace(String),
     DropKeyspace(KeyspaceId),
-    /// The `KEYSPACE` entry of a renaming.
+    /// The `KEYSPACE` entry of a renaming or an ingestion.
     Entry(Vec<u8>),
     /// An encoded request that only a replicated store executes, such as announcing a claim.
     #[cfg(feature = "replicated")]

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use strandline::{Db, Error, Keyspace, Loader};
+use strandline::{Db, Error, Keyspace};
 
 /// Names the store that a copy of this program fills until it is killed.
 const CHILD_DIR: &str = "STRANDLINE_FULL_DISK_CHILD";
@@ -172,25 +172,22 @@ fn a_full_disk_is_emptied_five_times() {
     check(&other, 0..1000);
 }
 
-/// Regression: giving up a load needed a put, so its hidden keyspace kept the disk full for ever.
 #[test]
-fn a_load_that_fills_the_disk_gives_its_space_back() {
+fn an_ingestion_that_fills_the_disk_gives_its_space_back() {
     let Some(volume) = Volume::mount() else { return };
     let db = Db::open(volume.0.path().join("store")).unwrap();
-    let is_hidden = |name| matches!(db.keyspace(name), Err(Error::InvalidArgument(_)));
+    let target =
+        strandline::backup::Target::open(volume.0.path().join("backups").to_str().unwrap());
 
-    // A load is dropped by its own call or, as after a crash, by the next load of its name.
-    for name in ["failed", "overtaken"] {
-        let loaded = db.load_keyspace(name, |loader: &mut Loader| {
-            let filled = (0..100_000).try_for_each(|number| loader.put(key(number), value(number)));
-            if name == "overtaken" {
-                assert!(db.load_keyspace(name, |_: &mut Loader| filled.clone()).is_err());
-                assert!(!is_hidden(name));
-            }
-            filled
-        });
-        assert!(matches!(loaded, Err(Error::DiskFull(_))), "{loaded:?}");
-        assert!(!is_hidden(name));
+    // With an archiver, the data is staged in a hidden keyspace.
+    for is_archived in [false, true] {
+        let _archiver = is_archived.then(|| db.archiver(target.as_ref().unwrap()).unwrap());
+        let data = db.keyspace("data").unwrap();
+        let mut ingestion = db.ingest();
+        let filled = (0..100_000).try_for_each(|n| ingestion.put(&data, key(n), value(n)));
+        assert!(matches!(filled, Err(Error::DiskFull(_))), "{filled:?}");
+        assert!(matches!(ingestion.commit(), Err(Error::DiskFull(_))));
+        assert!(data.iter().next().is_none());
         resume(&db);
     }
 }

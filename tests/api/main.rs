@@ -10,6 +10,7 @@ mod directory;
 mod follower;
 mod forming;
 mod full_disk;
+mod ingestion;
 mod local;
 mod maintenance;
 mod model;

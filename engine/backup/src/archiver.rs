@@ -737,9 +737,14 @@ impl Archiver {
         if last < head.index || !fingerprints.contains(&0) && fingerprints[0] != fingerprints[1] {
             return Err(gap());
         }
-        Some(read_log(self.source.db(), head.index + 1, last)?)
-            .filter(|entries| !entries.is_empty())
-            .ok_or_else(gap)
+
+        // The archived log cannot replay an entry whose data is in tables. Only a new base has it.
+        let mut entries = read_log(self.source.db(), head.index + 1, last)?;
+        let needs_tables = |entry: &Vec<u8>| {
+            Entry::decode(Index(0), entry).is_ok_and(|entry| entry.ingested_tables().is_some())
+        };
+        entries.truncate(entries.iter().position(needs_tables).unwrap_or(entries.len()));
+        if entries.is_empty() { Err(gap()) } else { Ok(entries) }
     }
 
     /// Waits until the applied entries `first..=last` can be read, or `first` has been trimmed.

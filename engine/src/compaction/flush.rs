@@ -19,11 +19,11 @@ use crate::manifest::VALUES;
 use crate::manifest::edit::Edit;
 use crate::manifest::version::Version;
 use crate::memtable::{Memtable, MemtableCursor};
-use crate::table::pointer;
+use crate::table::{Table, pointer};
 use crate::types::cursor::Cursor;
 use crate::types::key::{Cell, CellKind};
 use crate::types::keyspace::Keyspaces;
-use crate::types::range_tombstones::RangeTombstones;
+use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::{Index, Options, Result};
 
 /// One key is looked up in the filters of older tables for this many bytes, to estimate how many
@@ -42,6 +42,17 @@ pub(crate) struct Sealed {
     pub keyspaces: Arc<Keyspaces>,
     /// The state machine's state as of that entry.
     pub machine_state: Vec<u8>,
+    /// The ingestion of the next entry, which takes effect with the flush. The catalogue and the
+    /// state machine's state are then as of that entry.
+    pub ingested: Option<Ingested>,
+}
+
+/// The tables and range deletions of an entry that ingests data.
+pub(crate) struct Ingested {
+    /// The index of the entry.
+    pub index: Index,
+    pub tables: Vec<Arc<Table>>,
+    pub range_tombstones: Vec<RangeTombstone>,
 }
 
 /// The work of one part.

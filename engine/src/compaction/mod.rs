@@ -36,6 +36,7 @@ pub(crate) mod plan;
 pub(crate) mod purge;
 pub(crate) mod rewrite;
 pub(crate) mod scheduler;
+pub(crate) mod sorter;
 pub(crate) mod speed;
 
 use claims::Claim;

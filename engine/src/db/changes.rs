@@ -108,7 +108,7 @@ impl<'a> Changes<'a> {
         added.inspect_err(|_| self.batch.truncate(count, len))
     }
 
-    /// Creates or drops a keyspace, given the command of a `KEYSPACE` entry. This is only for
+    /// Changes keyspaces, given the command of a `KEYSPACE` entry. This is only for
     /// [`StateMachine::apply`](crate::StateMachine::apply).
     ///
     /// The change takes effect together with the entry's writes, which must not delete a range. The

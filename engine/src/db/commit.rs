@@ -518,7 +518,7 @@ impl Applier {
             EntryKind::DISCARD => fragment::discard(&mut self.batch)?,
             EntryKind::BATCH | EntryKind::KEYSPACE if !self.keeps_state => {}
             EntryKind::BATCH => self.batch.load(entry.command)?,
-            EntryKind::KEYSPACE => apply_keyspace_entry(engine, index, entry.command)?,
+            EntryKind::KEYSPACE => self.change_keyspaces(engine, index, entry.command)?,
             _ => {
                 let base = AtApplied::new(engine);
                 let mut changes = Changes::new(&base, &mut self.batch);
@@ -526,10 +526,7 @@ impl Applier {
 
                 if let Some(command) = changes.into_keyspace_command().filter(|_| self.keeps_state)
                 {
-                    // The change of the catalogue makes the index visible, so the writes go first.
-                    engine.stage(index, &self.batch);
-                    self.batch.clear();
-                    apply_keyspace_entry(engine, index, &command)?;
+                    self.change_keyspaces(engine, index, &command)?;
                 }
             }
         }
@@ -542,6 +539,31 @@ impl Applier {
             self.batch = Batch::new();
         }
         Ok(())
+    }
+
+    /// Executes a keyspace command, together with the writes that its entry has made.
+    fn change_keyspaces(&mut self, engine: &Engine, index: Index, command: &[u8]) -> Result<()> {
+        let writes = std::mem::take(&mut self.batch);
+        let command = keyspace_entry::decode(command)?;
+        if !matches!(command, Decoded::Ingest(_)) {
+            // The change of the catalogue makes the index visible, so the writes go first.
+            engine.stage(index, &writes);
+        }
+
+        match command {
+            Decoded::Create(name) => engine.create_keyspace(index, name).map(drop),
+            // Dropping a keyspace that does not exist has no effect, on every replica.
+            Decoded::Drop(keyspace) => match engine.drop_keyspace(index, keyspace) {
+                Err(Error::UnknownKeyspace { .. }) => Ok(()),
+                dropped => dropped,
+            },
+            Decoded::Rename(renaming) => engine.rename_keyspaces(index, &renaming),
+            Decoded::Ingest(ingest) => {
+                self.sealed = true;
+                self.log_len = 0;
+                engine.ingest(index, ingest.source, &writes, self.machine.state())
+            }
+        }
     }
 
     /// Returns whether the full memtable stays active for the rows of entries after `applied`. They
@@ -594,19 +616,6 @@ fn catch_panic<T>(index: Index, call: impl FnOnce() -> T) -> Result<T> {
 /// store has stopped either way.
 fn notify_failure(machine: &mut dyn StateMachine, error: &Error) {
     let _ = catch_unwind(AssertUnwindSafe(|| machine.failed(error)));
-}
-
-/// Executes a keyspace command.
-fn apply_keyspace_entry(engine: &Engine, index: Index, command: &[u8]) -> Result<()> {
-    match keyspace_entry::decode(command)? {
-        Decoded::Create(name) => engine.create_keyspace(index, name).map(drop),
-        // Dropping a keyspace that does not exist has no effect, on every replica.
-        Decoded::Drop(keyspace) => match engine.drop_keyspace(index, keyspace) {
-            Err(Error::UnknownKeyspace { .. }) => Ok(()),
-            dropped => dropped,
-        },
-        Decoded::Rename(renaming) => engine.rename_keyspaces(index, &renaming),
-    }
 }
 
 /// Returns the error for a store that stopped because a thread panicked while applying entries.

@@ -94,6 +94,11 @@ impl Db {
         LogHold(hold)
     }
 
+    /// Returns whether a reader [holds](Db::hold_log) the WAL.
+    pub fn is_log_held(&self) -> bool {
+        !self.inner.background.holds.lock().all.is_empty()
+    }
+
     /// Returns the bytes that this store may keep for a slow reader. It is the store's part of the
     /// space that is still free, or `u64::MAX` if that is unknown.
     pub fn reader_share(&self) -> u64 {

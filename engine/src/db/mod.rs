@@ -23,6 +23,7 @@ mod background;
 pub(crate) mod changes;
 mod commit;
 mod driver;
+pub(crate) mod ingest;
 pub(crate) mod log_hold;
 mod maintenance;
 mod open;

@@ -12,6 +12,7 @@ use strandline_wal::{Lsn, Options as WalOptions, Recovery, Wal};
 use super::{Commit, Db, DbOptions, Inner, space};
 use crate::db::background::Background;
 use crate::db::commit::{Committer, panicked};
+use crate::db::ingest::needed_tables;
 use crate::db::throttle::Throttle;
 use crate::{
     Changes, Engine, Entry, Error, GroupId, Index, MemoryBudget, Result, StateMachine, Worked,
@@ -149,7 +150,12 @@ impl Db {
         let engine = if options.allow_corrupt_tail {
             Engine::open_allowing_corruption(disk, &state, options.engine, wal.first())
         } else {
-            Engine::open(disk, &state, options.engine)
+            // Only a standalone store has entries that name tables.
+            let needed = |flushed, unnamed: &[_]| match options.commit {
+                Commit::WhenDurable => needed_tables(&wal, &*disk, &state, flushed, unnamed),
+                _ => Ok(Vec::new()),
+            };
+            Engine::open_keeping(Arc::clone(&disk), &state, options.engine, needed)
         };
         let mut engine = engine?;
         if options.background {

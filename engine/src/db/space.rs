@@ -181,7 +181,10 @@ impl Entry<'_> {
                 Batch::decode(self.command).flatten().any(|op| matches!(op.kind, OpKind::Put(_)))
             }
             EntryKind::KEYSPACE => {
-                matches!(keyspace_entry::decode(self.command), Ok(Decoded::Create(_)))
+                matches!(
+                    keyspace_entry::decode(self.command),
+                    Ok(Decoded::Create(_) | Decoded::Ingest(_))
+                )
             }
             _ => check(self),
         }

@@ -79,6 +79,7 @@ fn describe_edit(edit: &Edit) -> String {
         let dropped = dropped.map_or(String::new(), |index| format!(", dropped at {index}"));
         item(format!("keyspace {id} \"{name}\" created at {created}{dropped}"));
         for (index, name) in former {
+            let name = name.escape_debug();
             item(format!("keyspace {id} renamed from \"{name}\" at {index}"));
         }
     }

@@ -32,6 +32,8 @@ pub(crate) struct TableCursor {
     key: Vec<u8>,
     /// Ascending ranges of blocks that the cursor does not enter when it moves forward.
     passed_over: Vec<Range<usize>>,
+    /// No cell is read with a lower index than this. It affects only an ingested table.
+    index_floor: Index,
 }
 
 /// A cell in a block.
@@ -65,6 +67,7 @@ impl TableCursor {
     /// Creates an invalid cursor.
     pub(super) fn new(table: Arc<Table>, mode: ReadMode) -> Self {
         Self {
+            index_floor: table.meta().index_floor(),
             table,
             mode,
             read_ahead: ReadAhead::default(),
@@ -176,7 +179,9 @@ impl Cursor for TableCursor {
         self.key.extend_from_slice(cell.suffix);
         let cell = cell.into();
         self.at = Some(Position { number, bytes, offset, cell });
-        Ok(())
+
+        // The cell of an ingested table may be newer than its file says.
+        if index < self.index_floor && self.key == key { self.next() } else { Ok(()) }
     }
 
     fn seek_before(&mut self, key: &[u8], index: Index) -> Result<()> {
@@ -229,7 +234,8 @@ impl Cursor for TableCursor {
     fn cell(&self) -> Option<Cell<'_>> {
         let at = self.at.as_ref()?;
         let value = at.bytes.as_slice().get(at.cell.value.clone()).unwrap_or(&[]);
-        Some(Cell { key: &self.key, index: at.cell.index, kind: at.cell.kind, value })
+        let index = at.cell.index.max(self.index_floor);
+        Some(Cell { key: &self.key, index, kind: at.cell.kind, value })
     }
 
     fn value(&self) -> Value {

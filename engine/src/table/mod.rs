@@ -44,6 +44,8 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
+use strandline_disk::canary;
+
 use crate::Index;
 use crate::types::key::CellKind;
 
@@ -57,8 +59,11 @@ pub use format::trailer::Compression;
 pub use load::Miss;
 pub(crate) use load::ReadMode;
 pub(crate) use lookup::look_up;
-pub(crate) use reader::Table;
+pub(crate) use reader::{Table, may_be_ingested};
 pub(crate) use writer::TableWriter;
+
+/// The index in the cells of a table that is written before the entry that ingests it has one.
+pub(crate) const INGESTED: Index = Index(0);
 
 /// Identifies a table. Numbers are never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -88,7 +93,8 @@ pub(crate) struct TableMeta {
     pub smallest: Vec<u8>,
     /// The full key of its last cell.
     pub largest: Vec<u8>,
-    /// The lowest index of a cell.
+    /// The lowest index of a cell. The file of an ingested table stores [`INGESTED`] in every
+    /// cell, and they are all read with this index.
     pub index_min: Index,
     /// The highest index of a cell.
     pub index_max: Index,
@@ -122,6 +128,16 @@ impl TableMeta {
         self.index_max = self.index_max.max(index);
         self.cells += 1;
         self.tombstones += u64::from(kind == CellKind::Delete);
+    }
+
+    /// Returns an ingested table as it is once the entry at `index` has added it.
+    pub(crate) fn ingested_at(&self, index: Index) -> Self {
+        Self { index_min: index, index_max: index, purged: index, ..self.clone() }
+    }
+
+    /// Returns the index to which a reader raises that of a stored cell.
+    fn index_floor(&self) -> Index {
+        if canary::is_on(canary::INGESTED_INDEX_IGNORED) { INGESTED } else { self.index_min }
     }
 
     /// Returns a name derived from the file's contents, which is the same on every node.

@@ -26,7 +26,7 @@ use super::lookup::Lookup;
 use super::metadata::{Metadata, MetadataBytes};
 use super::read_ahead::ReadAhead;
 use super::window::Window;
-use super::{BlockCache, MemoryReservation, TableMeta, file_name};
+use super::{BlockCache, INGESTED, MemoryReservation, TableMeta, file_name};
 use crate::stats::ReadStats;
 use crate::table::or_missing;
 use crate::types::key::{Found, KEYSPACE_LEN, common_prefix_len, compare};
@@ -208,6 +208,11 @@ impl Table {
             lookup.counts.count_block(is_hit);
             found = searched.map_err(|malformed| self.malformed(number, malformed))?;
         }
+
+        if let Some(cell) = &mut found {
+            cell.index = cell.index.max(self.meta.index_floor());
+        }
+        found.take_if(|cell| cell.index > at);
 
         if found.is_none() {
             lookup.counts.filter_false_positives += checks;
@@ -668,6 +673,14 @@ pub(super) fn read_file(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>> {
     Ok(request(&*file, 0..to_usize(file.len()?)).read()?)
 }
 
+/// Returns whether the file at `path` is a complete table of an ingestion, or cannot be read.
+pub(crate) fn may_be_ingested(disk: &dyn Disk, path: &Path) -> bool {
+    let Ok(bytes) = read_file(disk, path) else { return true };
+    let header = decode_header(&bytes[..HEADER_LEN.min(bytes.len())], path).ok();
+    let parts = header.and_then(|header| Parts::decode(&bytes, 0, header).ok());
+    parts.is_some_and(|parts| parts.meta.index_max == INGESTED)
+}
+
 /// The decoded and verified metadata sections of a table.
 #[derive(Debug)]
 pub(super) struct Parts {
@@ -686,6 +699,10 @@ impl Parts {
             TableMeta { id, checksum, digest, pointed, purged, trimmed, ..self.meta.clone() };
         if trimmed > 0 && own.smallest <= meta.smallest {
             own.smallest.clone_from(&meta.smallest);
+        }
+        if own.index_max == INGESTED && meta.index_min == meta.index_max {
+            own.index_min = meta.index_min;
+            own.index_max = meta.index_max;
         }
         own == *meta
     }

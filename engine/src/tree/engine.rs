@@ -23,6 +23,7 @@
 //! `compactions`, `applier`, `next_memtable`, `manifest`, `replacing`, and last the lists, under
 //! which no other lock is taken.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
@@ -30,11 +31,11 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 use arc_swap::{ArcSwap, Guard};
 use strandline_disk::Disk;
 
-use crate::compaction::flush::Sealed;
+use crate::compaction::flush::{Ingested, Sealed};
 use crate::compaction::output::Storage;
-use crate::manifest::Manifest;
 use crate::manifest::edit::{Edit, MACHINE_STATE_LEN_MAX};
 use crate::manifest::version::Version;
+use crate::manifest::{Manifest, table_of_name};
 use crate::memory::{MemoryBudget, MemtableShare};
 use crate::memtable::{Generation, Memtable};
 use crate::table::{BlockCache, ReadMode, Table, TableId, TableMeta, TableOptions, or_missing};
@@ -136,12 +137,33 @@ impl Engine {
     /// If the options are invalid, a file is corrupt or has a newer format, or the disk fails. A
     /// full disk is an error only for a new engine.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<Engine> {
+        Self::open_keeping(disk, dir, options, |_, _| Ok(Vec::new()))
+    }
+
+    /// Like [`open`](Engine::open), but keeps the tables that `needed` returns. It gets the flushed
+    /// index and the tables that the manifest does not name, and is called only if there are any.
+    pub(crate) fn open_keeping(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        options: Options,
+        needed: impl FnOnce(Index, &[TableId]) -> Result<Vec<TableId>>,
+    ) -> Result<Engine> {
         options.validate()?;
         disk.create_dir_all(dir)?;
         let names = disk.list(dir)?;
         let manifest = Manifest::open(&disk, dir, &names)?;
         let contents = manifest.contents();
-        let uncertain = remove_orphans(&*disk, dir, &names, &manifest);
+
+        let is_unnamed = |id: &TableId| contents.levels.iter().all(|level| !level.contains_key(id));
+        let unnamed: Vec<_> =
+            names.iter().filter_map(|name| table_of_name(name)).filter(is_unnamed).collect();
+        let kept =
+            if unnamed.is_empty() { Vec::new() } else { needed(contents.flushed, &unnamed)? };
+        let kept = BTreeSet::from_iter(kept);
+        let mut removable = names.clone();
+        removable.retain(|name| table_of_name(name).is_none_or(|id| !kept.contains(&id)));
+
+        let uncertain = remove_orphans(&*disk, dir, &removable, &manifest);
         let cache = options.block_cache();
         let open = |meta: &TableMeta| open_table(&disk, dir, meta, &cache);
         let version = Arc::new(Version::open(contents, open)?);
@@ -161,7 +183,7 @@ impl Engine {
     ) -> Engine {
         let contents = manifest.contents();
         // Skip the numbers of orphans that could not be removed.
-        let seen = names.iter().filter_map(|name| crate::manifest::table_of_name(name));
+        let seen = names.iter().filter_map(|name| table_of_name(name));
         let unused = seen.map(|id| id.0.saturating_add(1)).max().unwrap_or(0);
         let next_table = Arc::new(AtomicU64::new(contents.next_table.max(unused)));
 
@@ -266,8 +288,8 @@ impl Engine {
     ///
     /// # Panics
     ///
-    /// If `index` is not above [`applied`](Engine::applied), unless the entry created or dropped a
-    /// keyspace.
+    /// If `index` is not above [`applied`](Engine::applied), unless the entry has changed
+    /// keyspaces.
     pub fn apply(&self, index: Index, ops: &Batch) {
         let mut generation = self.applier.lock().expect("an earlier apply panicked");
         let is_new = index > self.applied() || index == self.applied() && ops.is_empty();
@@ -438,9 +460,47 @@ impl Engine {
                 memtable.seal(last);
                 let range_tombstones = std::mem::take(&mut state.range_tombstones);
                 let keyspaces = Arc::clone(&state.keyspaces);
-                let sealed = Sealed { memtable, range_tombstones, last, keyspaces, machine_state };
+                let sealed = Sealed {
+                    memtable,
+                    range_tombstones,
+                    last,
+                    keyspaces,
+                    machine_state,
+                    ingested: None,
+                };
                 state.sealed.insert(0, Arc::new(sealed));
             }
+        });
+    }
+
+    /// Seals the active memtable, even if it is empty, so that its flush also applies the next
+    /// entry. `keyspaces` and `machine_state` are as of that entry.
+    pub(super) fn seal_before(
+        &self,
+        ingested: Ingested,
+        keyspaces: Keyspaces,
+        machine_state: Vec<u8>,
+    ) {
+        let fits = machine_state.len() <= MACHINE_STATE_LEN_MAX;
+        assert!(fits, "the state machine's state exceeds its limit");
+        let _applier = self.applier.lock().expect("an earlier apply panicked");
+        let mut next = self.next_memtable.lock().expect(STATE_LOCK);
+        let last = self.applied();
+        assert!(ingested.index > last, "entries are applied in order, each once");
+
+        self.replace_state(|state| {
+            let next = next.take().unwrap_or_else(|| self.new_memtable());
+            let memtable = std::mem::replace(&mut state.active, next);
+            memtable.seal(last);
+            let sealed = Sealed {
+                memtable,
+                range_tombstones: std::mem::take(&mut state.range_tombstones),
+                last,
+                keyspaces: Arc::new(keyspaces),
+                machine_state,
+                ingested: Some(ingested),
+            };
+            state.sealed.insert(0, Arc::new(sealed));
         });
     }
 
@@ -611,8 +671,8 @@ pub(crate) fn remove_orphans(
     names: &[String],
     manifest: &Manifest,
 ) -> Vec<TableId> {
-    use crate::manifest::{CURRENT_TEMPORARY, manifest_number, table_of_name};
-    let in_use: std::collections::BTreeSet<TableId> =
+    use crate::manifest::{CURRENT_TEMPORARY, manifest_number};
+    let in_use: BTreeSet<TableId> =
         manifest.contents().tables().map(|(_, table)| table.id).collect();
     let mut kept = Vec::new();
     for name in names {

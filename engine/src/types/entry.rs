@@ -12,6 +12,7 @@
 //! ```
 
 use crate::types::bytes::Bytes;
+use crate::types::keyspace_entry::{self, Decoded, Ingest, IngestSource};
 use crate::{BATCH_LEN_MAX, Error, Index, Join, Result, decode_fragment};
 
 /// The length of an encoded [`EntryHeader`], in bytes.
@@ -32,7 +33,7 @@ impl EntryKind {
     pub const NOOP: EntryKind = EntryKind(0);
     /// An encoded [`Batch`](crate::Batch).
     pub const BATCH: EntryKind = EntryKind(1);
-    /// Creates, renames or drops keyspaces. See `docs/format/entry.md`.
+    /// Creates, renames, fills or drops keyspaces. See `docs/format/entry.md`.
     pub const KEYSPACE: EntryKind = EntryKind(2);
     /// Changes the membership of the replication group. See `docs/format/entry.md`.
     pub const MEMBERSHIP: EntryKind = EntryKind(3);
@@ -175,10 +176,24 @@ impl<'a> Entry<'a> {
                 Err(Error::BatchLength { len: self.command.len() })
             }
             EntryKind::BATCH => crate::Batch::decode(self.command).try_for_each(|op| op.map(drop)),
-            EntryKind::KEYSPACE => crate::types::keyspace_entry::decode(self.command).map(drop),
+            EntryKind::KEYSPACE => keyspace_entry::decode(self.command).map(drop),
             EntryKind::FRAGMENT => decode_fragment(self.command).map(drop),
             EntryKind::JOIN => Join::decode(self.command).map(drop),
             _ => Ok(()),
+        }
+    }
+
+    /// Returns the description of the tables that this entry ingests, if it does. Such an entry
+    /// cannot be applied in another directory.
+    pub fn ingested_tables(&self) -> Option<&'a [u8]> {
+        if self.header.kind != EntryKind::KEYSPACE {
+            return None;
+        }
+        match keyspace_entry::decode(self.command) {
+            Ok(Decoded::Ingest(Ingest { source: IngestSource::Tables(tables), .. })) => {
+                Some(tables)
+            }
+            _ => None,
         }
     }
 

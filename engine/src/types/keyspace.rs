@@ -75,6 +75,12 @@ impl Keyspace {
         (position > 0 || self.former.len() < FORMER_NAMES_MAX).then_some(name.as_str())
     }
 
+    /// Returns the index of the entry that has ingested its rows, if one has. Only such an entry
+    /// both renames and drops a keyspace.
+    pub(crate) fn ingested_at(&self) -> Option<Index> {
+        self.dropped.filter(|dropped| self.former.last().is_some_and(|(at, _)| at == dropped))
+    }
+
     fn renamed(&self, index: Index, name: &str) -> Keyspace {
         let kept = &self.former[self.former.len().saturating_sub(FORMER_NAMES_MAX - 1)..];
         let former = kept.iter().cloned().chain([(index, self.name.clone())]).collect();
@@ -229,6 +235,13 @@ impl Keyspaces {
             }
             _ => Err(Error::UnknownKeyspace { keyspace: id.0.to_string() }),
         }
+    }
+
+    /// Drops a live keyspace whose rows the entry at `index` ingests.
+    pub(crate) fn drop_ingested(&mut self, index: Index, id: KeyspaceId) {
+        let keyspace = self.get(id).filter(|keyspace| keyspace.dropped.is_none());
+        let keyspace = keyspace.expect("the staging keyspace exists");
+        self.store(Keyspace { dropped: Some(index), ..keyspace.renamed(index, &keyspace.name) });
     }
 
     /// Renames keyspaces at `index`. This has no effect unless the renaming is possible.

@@ -1,4 +1,4 @@
-//! The command of a `KEYSPACE` entry, which creates, renames or drops keyspaces.
+//! The command of a `KEYSPACE` entry, which creates, renames, fills or drops keyspaces.
 //!
 //! ```text
 //! 0     1          5
@@ -8,15 +8,90 @@
 //! ```
 //!
 //! Tag 1 creates a keyspace. Its number field is 0, because the engine assigns the number when it
-//! applies the entry. Tag 2 drops a keyspace, and its name is empty. Tag 3 is a [`Renaming`]. See
-//! `docs/format/entry.md`.
+//! applies the entry. Tag 2 drops a keyspace, and its name is empty. Tag 3 is a [`Renaming`], and
+//! tag 4 an [`Ingest`]. See `docs/format/entry.md`.
 
 use crate::types::keyspace::{KEYSPACE_NAME_LEN_MAX, bare, check_name};
-use crate::{ENTRY_HEADER_LEN, EntryHeader, EntryKind, Error, KeyspaceId, Result};
+use crate::{
+    BATCH_LEN_MAX, Batch, ENTRY_HEADER_LEN, EntryHeader, EntryKind, Error, KeyspaceId, Op, OpKind,
+    Result,
+};
 
 const TAG_CREATE: u8 = 1;
 const TAG_DROP: u8 = 2;
 const TAG_RENAME: u8 = 3;
+const TAG_INGEST: u8 = 4;
+
+/// Adds any amount of data to any keyspaces in one step. The data is not in the entry itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ingest<'a> {
+    /// The ranges in which keys may change, encoded as a batch that deletes them. The engine does
+    /// not need them, but readers of the log do.
+    pub ranges: &'a [u8],
+    /// Where the data is.
+    pub source: IngestSource<'a>,
+}
+
+/// The place of the data of an [`Ingest`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IngestSource<'a> {
+    /// Tables in the store's directory, which this manifest record describes. No other store can
+    /// apply the entry.
+    Tables(&'a [u8]),
+    /// The rows that earlier entries have [staged](crate::stage_batch) in this keyspace. The entry
+    /// drops it.
+    Staged(KeyspaceId),
+}
+
+impl<'a> Ingest<'a> {
+    /// Iterates over the ranges.
+    pub fn ranges(&self) -> impl Iterator<Item = Op<'a>> + use<'a> {
+        Batch::decode(self.ranges).flatten()
+    }
+
+    /// Iterates over the keyspaces that must exist when the entry is applied.
+    pub fn keyspaces(&self) -> impl Iterator<Item = KeyspaceId> + use<'a> {
+        let staging = match self.source {
+            IngestSource::Staged(keyspace) => Some(keyspace),
+            IngestSource::Tables(_) => None,
+        };
+        self.ranges().map(|range| range.keyspace).chain(staging)
+    }
+
+    /// Encodes the entry.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::BatchLength`] if it would be longer than a batch may be.
+    pub fn encode(&self) -> Result<Vec<u8>> {
+        let (keyspace, tables) = match self.source {
+            IngestSource::Tables(tables) => (KeyspaceId::DEFAULT, tables),
+            IngestSource::Staged(keyspace) => (keyspace, &[][..]),
+        };
+        let len = self.ranges.len() + tables.len();
+        if len > BATCH_LEN_MAX {
+            return Err(Error::BatchLength { len });
+        }
+
+        let ranges_len = u32::try_from(self.ranges.len()).expect("the length was checked");
+        let body = [&ranges_len.to_le_bytes(), self.ranges, tables].concat();
+        Ok(encode(TAG_INGEST, keyspace, &body))
+    }
+
+    fn decode(keyspace: KeyspaceId, body: &'a [u8]) -> Option<Self> {
+        let (len, rest) = body.split_first_chunk()?;
+        let (ranges, tables) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
+        let source = match keyspace {
+            KeyspaceId::DEFAULT if !tables.is_empty() => IngestSource::Tables(tables),
+            KeyspaceId::DEFAULT | KeyspaceId::FRAGMENTS => return None,
+            _ if tables.is_empty() => IngestSource::Staged(keyspace),
+            _ => return None,
+        };
+
+        let is_range = |op: Op<'_>| matches!(op.kind, OpKind::DeleteRange { .. });
+        Batch::decode(ranges).all(|op| op.is_ok_and(is_range)).then_some(Self { ranges, source })
+    }
+}
 
 /// The change of one keyspace's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -127,6 +202,8 @@ pub enum Decoded<'a> {
     Drop(KeyspaceId),
     /// Renames keyspaces, if that is possible.
     Rename(Renaming<'a>),
+    /// Ingests data.
+    Ingest(Ingest<'a>),
 }
 
 /// Decodes the command of a `KEYSPACE` entry.
@@ -152,6 +229,9 @@ pub fn decode(command: &[u8]) -> Result<Decoded<'_>> {
         TAG_RENAME => Renaming::decode(&command[1..])
             .map(Decoded::Rename)
             .ok_or_else(|| malformed("it does not have one or two pairs of valid names")),
+        TAG_INGEST => Ingest::decode(keyspace, name)
+            .map(Decoded::Ingest)
+            .ok_or_else(|| malformed("it does not have valid ranges and one source")),
         _ => Err(malformed("its tag is unknown")),
     }
 }
@@ -159,6 +239,20 @@ pub fn decode(command: &[u8]) -> Result<Decoded<'_>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_ingestion_has_a_fixed_encoding() {
+        let ranges = b"\x03\x07\0\0\0\0\0\0\0\0\0\0\0";
+        for (source, keyspace, tables) in [
+            (IngestSource::Staged(KeyspaceId(9)), 9, &b""[..]),
+            (IngestSource::Tables(b"record"), 0, b"record"),
+        ] {
+            let ingest = Ingest { ranges, source };
+            let command = [&[4, keyspace, 0, 0, 0, 13, 0, 0, 0], &ranges[..], tables].concat();
+            assert_eq!(ingest.encode().unwrap()[ENTRY_HEADER_LEN..], command);
+            assert_eq!(decode(&command).unwrap(), Decoded::Ingest(ingest));
+        }
+    }
 
     #[test]
     fn a_renaming_has_a_fixed_encoding() {

@@ -5,6 +5,7 @@ pub(crate) mod bit_rot;
 pub(crate) mod compactions;
 pub(crate) mod failed_flush;
 pub(crate) mod full_disk;
+pub(crate) mod ingestion;
 pub(crate) mod sustained;
 pub(crate) mod writers;
 

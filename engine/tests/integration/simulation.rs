@@ -3,7 +3,7 @@
 //! `STRANDLINE_SEED` is the first seed and `STRANDLINE_SEEDS` is the number of seeds. A failure
 //! prints its seed.
 
-use crate::common::{bit_rot, compactions, failed_flush, full_disk, sustained, writers};
+use crate::common::{bit_rot, compactions, failed_flush, full_disk, ingestion, sustained, writers};
 
 fn number(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(otherwise)
@@ -85,4 +85,9 @@ fn bit_rot_under_a_running_store_never_gives_a_wrong_answer() {
         println!("{kind}: noticed in {noticed} of {count} seeds");
         assert!(noticed > 0 || count < 10, "the test does not reach the files of kind {kind}");
     }
+}
+
+#[test]
+fn a_scan_finds_a_key_that_was_ingested_among_deleted_ones() {
+    ingestion::run(1).unwrap();
 }

@@ -21,8 +21,8 @@ use crate::machine::{Machine, STORE};
 use crate::model::{Model, Pairs, State, Version, mismatch};
 use crate::outcome::{Failure, FailureKind, Result, Stop, Tally, ensure};
 use crate::program::{
-    Corruption, DEFAULT, EXPIRING, Edit, Filler, LOADED, Place, Planned, Program, Range, Setup,
-    Step, TWINS, Write, bounds, quoted,
+    Corruption, DEFAULT, Edit, Filler, Place, Planned, Program, Range, Setup, Step, TWINS, Write,
+    bounds, quoted,
 };
 
 /// The most snapshots that are open at once.
@@ -77,7 +77,7 @@ struct Runner<'a> {
     snapshots: Vec<(Snapshot, Handles, Rc<Version>)>,
     /// A read-only store, and the version up to which it has caught up.
     reader: Option<(Db, Rc<Version>)>,
-    /// The positions of the commits of loads and purges, which the feed need not show as they are.
+    /// The positions of the commits of copies and purges, which the feed need not show.
     unseen: BTreeSet<u64>,
     /// The expected contents of each checkpoint, and whether it was completed.
     checkpoints: Vec<(Rc<Version>, bool)>,
@@ -137,7 +137,8 @@ impl Runner<'_> {
             Step::Read { place, range } => self.read(&db, place, range)?,
             Step::Snapshot => self.take_snapshot(&db)?,
             Step::Reader => self.read_beside()?,
-            Step::Load { pairs, is_cancelled } => self.load(&db, pairs, *is_cancelled)?,
+            Step::Ingest { writes, is_cancelled } => self.ingest(&db, writes, *is_cancelled)?,
+            Step::Copy => self.copy(&db)?,
             Step::Burst(planned) => self.burst(&db, *planned)?,
             Step::Changes(count) => self.follow_changes(&db, *count)?,
             Step::Sync => db.sync().map(|()| self.model.sync())?,
@@ -481,44 +482,72 @@ impl Runner<'_> {
         ensure(db.position() == after, || "expired keys are left after their deletion".into())
     }
 
-    /// A load makes several commits, of which only the last may change what can be read.
-    fn load(&mut self, db: &Db, pairs: &[(Vec<u8>, Filler)], is_cancelled: bool) -> Result {
-        // This makes the reservation, which precedes the first named keyspace.
-        self.keyspace(db, EXPIRING)?;
-        if self.model.state().pairs(LOADED).is_some() {
-            self.unseen.insert(self.model.current().position + 1);
-            self.drop_keyspace(db, LOADED)?;
-        }
+    fn ingest(&mut self, db: &Db, writes: &[Write], is_cancelled: bool) -> Result {
+        let mut writes = writes.to_vec();
+        writes.sort_by_key(|write| {
+            !matches!(write.edit, Edit::DeleteRange(_) | Edit::DeletePrefix(_))
+        });
+        let keyspaces = self.keyspaces(db, &writes)?;
 
-        let before = self.model.state().clone();
-        let loaded = pairs.iter().map(|(key, value)| (key.clone(), value.bytes().into()));
-        let after = before.with(LOADED, Some(loaded.collect()));
-        let outcome = db.load_keyspace(LOADED, |loader: &mut strandline::Loader| {
-            pairs.iter().try_for_each(|(key, value)| loader.put(key, value.bytes()))?;
-            if is_cancelled { Err(Error::Conflict) } else { Ok(()) }
+        let mut ingestion = db.ingest();
+        let filled = keyspaces.iter().zip(&writes).try_for_each(|(keyspace, write)| {
+            with!(keyspace, |keyspace| match &write.edit {
+                Edit::Put(key, value) => ingestion.put(keyspace, key, value.bytes()),
+                Edit::PutWithTtl(key, value, ttl) =>
+                    ingestion.put_with_ttl(keyspace, key, value.bytes(), *ttl),
+                Edit::Delete(key) => ingestion.delete(keyspace, key),
+                Edit::DeleteRange(range) => ingestion.delete_range(keyspace, range.clone()),
+                Edit::DeletePrefix(prefix) => ingestion.delete_range(keyspace, with_prefix(prefix)),
+            })
         });
 
+        // Filling it discards what a failed copy has left.
+        self.settle_hidden(db, None, filled)?;
+        if is_cancelled {
+            return Ok(());
+        }
+        let outcome = ingestion.commit().map(drop);
+        self.settle(db, self.model.state().after(&writes), Durability::Disk, outcome)
+    }
+
+    fn copy(&mut self, db: &Db) -> Result {
+        let [from, to] = TWINS;
+        self.keyspace(db, from)?;
+        if self.model.state().pairs(to).is_some() {
+            self.drop_keyspace(db, to)?;
+        }
+
+        let next = self.model.state().with(to, self.model.state().pairs(from).cloned());
+        self.settle_hidden(db, Some(next), db.copy_keyspace(from, to))?;
+        self.read_everything(db)
+    }
+
+    /// Like [`settle`](Self::settle), for a call that makes any number of commits. Only the last
+    /// may change what can be read, to `next`.
+    fn settle_hidden(
+        &mut self,
+        db: &Db,
+        next: Option<State>,
+        outcome: strandline::Result<()>,
+    ) -> Result {
+        let before = self.model.state().clone();
         let last = db.position().0;
         for position in self.model.current().position + 1..=last {
-            let is_complete = position == last && outcome.is_ok();
-            self.model.acknowledge(if is_complete { after.clone() } else { before.clone() });
+            let visible = next.as_ref().filter(|_| position == last && outcome.is_ok());
+            self.model.acknowledge(visible.unwrap_or(&before).clone());
             self.model.sync();
             self.unseen.insert(position);
         }
 
-        // A load that fails cleans up, and does not report the errors of that.
+        // A call that fails cleans up, and does not report the errors of that.
         if outcome.is_err() && (self.machine.had_faults() || self.machine.is_corrupt()) {
             self.unseen.insert(last + 1);
             self.model.attempt(before);
-            if matches!(outcome, Err(Error::Storage(_))) && !is_cancelled {
-                self.model.attempt(after);
+            if let (Err(Error::Storage(_)), Some(next)) = (&outcome, next) {
+                self.model.attempt(next);
             }
         }
-        match outcome {
-            Err(error) if !(is_cancelled && matches!(error, Error::Conflict)) => Err(error.into()),
-            _ if self.model.is_uncertain() => Ok(()),
-            _ => self.read_everything(db),
-        }
+        Ok(outcome?)
     }
 
     /// Makes one small, durable commit.
@@ -736,12 +765,10 @@ impl Runner<'_> {
             feed => feed?,
         };
 
-        // It shows the parts of a load before their keyspace exists, so those are not compared.
         let has_types = self.setup.has_types;
-        let visible = |state: &State| state.with(LOADED, None);
         let unseen = &self.unseen;
         let is_unseen = |next: &Version, last: &Version| {
-            unseen.contains(&next.position) && visible(&next.state) == visible(&last.state)
+            unseen.contains(&next.position) && next.state == last.state
         };
 
         while let Some(commit) = feed.try_next()? {
@@ -753,10 +780,11 @@ impl Runner<'_> {
 
             let changes = commit.changes.into_iter().map(|change| decode(change, has_types));
             let changes = changes.collect::<strandline::Result<Vec<Change>>>()?;
-            let found = version.state.after_changes(&changes, has_types, self.machine.now());
             let next = versions.pop().filter(|next| next.position == position);
-            let is_right =
-                next.as_ref().is_some_and(|next| visible(&next.state) == visible(&found));
+            let is_right = next.as_ref().is_some_and(|next| {
+                let now = self.machine.now();
+                next.state == version.state.after_changes(&changes, &next.state, has_types, now)
+            });
             ensure(is_right, || format!("commit {position} of the change feed was never made"))?;
 
             version = next.expect("it was just compared");

@@ -86,9 +86,10 @@ impl Generator<'_> {
             12 => Step::Reader,
             13 => Step::Idle,
             15 if self.values.is_multiple_of(2) => Step::Rename,
-            14 if self.choices.any() => Step::Load {
-                pairs: (0..self.choices.below(4)).map(|_| (self.key(), self.value())).collect(),
-                is_cancelled: self.choices.once_in(4),
+            11 if self.choices.once_in(4) => Step::Copy,
+            11 | 14 if self.choices.any() => Step::Ingest {
+                writes: [self.writes(), self.writes()].concat(),
+                is_cancelled: self.choices.once_in(8),
             },
             14 if self.has_crashes => Step::Burst(self.planned(&[Fault::PowerCut], 8)),
             16..26 => Step::Batch {

@@ -5,7 +5,7 @@
 
 use strandline::{AsKey, Change, Db, KeyType, Keyspace, Result, Value, ValueType};
 
-use crate::program::{DEFAULT, EXPIRING, LOADED};
+use crate::program::{DEFAULT, EXPIRING};
 
 type Typed = Vec<u8>;
 
@@ -28,7 +28,7 @@ pub(crate) use with;
 
 /// Returns whether this keyspace is typed, in a program that `has_types` or not.
 pub(crate) fn is_typed(name: &str, has_types: bool) -> bool {
-    has_types && name != DEFAULT && name != LOADED
+    has_types && name != DEFAULT
 }
 
 impl Handle {

@@ -97,10 +97,12 @@ impl State {
         next
     }
 
-    /// Applies [decoded](crate::handle::decode) changes from the feed.
+    /// Applies [decoded](crate::handle::decode) changes from the feed. An ingested range is read
+    /// from `store`.
     pub(crate) fn after_changes(
         &self,
         changes: &[Change],
+        store: &State,
         has_types: bool,
         now: SystemTime,
     ) -> State {
@@ -127,7 +129,17 @@ impl State {
                     next = next.with(to, next.pairs(from).cloned()).with(from, None);
                 }
                 Change::SwapKeyspaces(a, b) => next = next.swapped(a, b),
-                Change::FinishLoad(_) => {}
+                Change::Ingest { keyspace, start, end } => {
+                    let is_inside = |key: &Vec<u8>| {
+                        let key =
+                            if is_typed(keyspace, has_types) { &encode_key(key) } else { key };
+                        key >= start && end.as_ref().is_none_or(|end| key < end)
+                    };
+                    let stored = store.pairs(keyspace).cloned().unwrap_or_default();
+                    let pairs = next.pairs_mut(keyspace);
+                    pairs.retain(|key, _| !is_inside(key));
+                    pairs.extend(stored.into_iter().filter(|(key, _)| is_inside(key)));
+                }
             }
         }
         next

@@ -14,8 +14,6 @@ use strandline_disk::simulated::{Fault, Random, Survival};
 pub(crate) const DEFAULT: &str = "default";
 /// The keyspace whose keys can expire.
 pub(crate) const EXPIRING: &str = "tides";
-/// The keyspace that is only ever loaded.
-pub(crate) const LOADED: &str = "charts";
 /// Two keyspaces of the same kind, which are renamed to each other.
 pub(crate) const TWINS: [&str; 2] = ["moons", "planets"];
 /// The time that [`Step::Idle`] lets pass. All other steps together take far less.
@@ -89,11 +87,13 @@ pub(crate) enum Step {
     Snapshot,
     /// Opens a read-only store beside the writer, or lets it catch up.
     Reader,
-    /// Replaces a keyspace by loading these pairs. The load may be cancelled after the last one.
-    Load {
-        pairs: Vec<(Vec<u8>, Filler)>,
+    /// Ingests these writes, of which the range deletions go first. It may be cancelled at the end.
+    Ingest {
+        writes: Vec<Write>,
         is_cancelled: bool,
     },
+    /// Replaces the second twin by a copy of the first.
+    Copy,
     /// Commits large writes at level `Memory` and syncs, so that the fault meets several WAL writes.
     Burst(Planned),
     /// Follows the change feed from this many commits ago.
@@ -277,10 +277,12 @@ impl Display for Step {
             Step::Read { place, range } => write!(out, "get {place} and scan {}", bounds(range)),
             Step::Snapshot => write!(out, "take a snapshot"),
             Step::Reader => write!(out, "read from a read-only store"),
-            Step::Load { pairs, is_cancelled } => {
+            Step::Ingest { writes, is_cancelled } => {
+                let writes: Vec<_> = writes.iter().map(Write::to_string).collect();
                 let end = if *is_cancelled { ", and cancel that" } else { "" };
-                write!(out, "load {} pairs as the keyspace {LOADED}{end}", pairs.len())
+                write!(out, "ingest [{}]{end}", writes.join(", "))
             }
+            Step::Copy => write!(out, "copy the keyspace {}", TWINS.join(" to ")),
             Step::Burst(planned) => write!(out, "sync a burst of large writes; {planned}"),
             Step::Changes(count) => write!(out, "read the last {count} commits from the feed"),
             Step::Sync => write!(out, "sync"),

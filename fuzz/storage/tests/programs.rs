@@ -107,6 +107,8 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
         (canary::RESERVE_NOT_HELD, 34),
         (canary::RANGE_TOMBSTONE_FORGOTTEN_EARLY, 2),
         (canary::SEGMENT_BEGINS_EARLY, 682),
+        (canary::INGESTED_TABLES_TAKEN_FOR_ORPHANS, 32),
+        (canary::INGESTED_INDEX_IGNORED, 1),
     ];
 
     let _turn = take_turn();

@@ -2,6 +2,7 @@
 
 mod basics;
 mod changes;
+mod ingestion;
 mod migrations;
 mod properties;
 mod transactions;

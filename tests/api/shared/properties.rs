@@ -1,10 +1,9 @@
 //! Keyspaces with types and with expiry, and the reads that all sources share.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use strandline::{Bytes, Change, Db, Error, Keyspace, Loader, Position, Readable};
+use strandline::{Bytes, Change, Db, Error, Keyspace, Position, Readable};
 
 use super::open;
 use crate::{PATIENCE, keys, wait_for};
@@ -162,41 +161,6 @@ fn the_feed_of_a_keyspace_has_its_types_and_nothing_else() {
 }
 
 #[test]
-fn a_loaded_keyspace_appears_whole_or_not_at_all() {
-    let (place, db) = open();
-    let is_hidden = |db: &Db| {
-        matches!(db.keyspace("loaded"), Err(Error::InvalidArgument(_)))
-            && db.keyspace_names().unwrap() == ["default"]
-    };
-    let fill = |loader: &mut Loader, mut keys: std::ops::Range<u8>| {
-        keys.try_for_each(|key| loader.put([key], vec![key; 1 << 20]))
-    };
-
-    // The store closes after one batch, so the load cannot clean up.
-    let interrupted = db.load_keyspace("loaded", |loader| {
-        fill(loader, 10..15)?;
-        assert!(is_hidden(&place.elsewhere(&db)));
-        db.clone().close()
-    });
-    assert!(matches!(interrupted, Err(Error::Closed)));
-    let db = place.open(&Db::options());
-    assert!(is_hidden(&db));
-
-    let overtaken = db.load_keyspace("loaded", |_: &mut Loader| {
-        db.load_keyspace("loaded", |loader| fill(loader, 0..5)).map(drop)
-    });
-    assert!(matches!(overtaken, Err(Error::KeyspaceDropped { .. })));
-    let again = db.load_keyspace("loaded", |loader| fill(loader, 0..1));
-    assert!(matches!(again, Err(Error::InvalidArgument(_))));
-    assert!(db.load_keyspace("failed", |_: &mut Loader| Err(Error::Conflict)).is_err());
-
-    let other = place.elsewhere(&db);
-    assert_eq!(other.keyspace_names().unwrap(), ["default", "loaded"]);
-    assert_eq!(keys(other.keyspace("loaded").unwrap().iter()), "\0 \x01 \x02 \x03 \x04");
-    other.keyspace("failed").unwrap();
-}
-
-#[test]
 fn a_transaction_conflicts_if_a_key_that_it_saw_has_expired() {
     let (_place, db) = open();
     let leases: Keyspace = db.expiring_keyspace("leases").unwrap();
@@ -224,43 +188,4 @@ fn a_transaction_conflicts_if_a_key_that_it_saw_has_expired() {
     assert!(own.get(&leases, "other").unwrap().is_some());
     own.put(&db, "result", "bob").unwrap();
     own.commit().unwrap();
-}
-
-#[test]
-fn a_load_is_invisible_to_those_who_began_during_it_and_the_feed_marks_its_end() {
-    let (_place, db) = open();
-    let mut during = None;
-    let fill = |loader: &mut Loader| {
-        loader.put("first", vec![0; 4 << 20])?;
-        during = Some((db.snapshot(), db.transaction()));
-        Ok::<_, Error>(())
-    };
-    let loaded = db.load_keyspace("loaded", fill).unwrap();
-    assert_eq!(keys(db.snapshot().iter(&loaded)), "first");
-    assert_eq!(keys(db.transaction().iter(&loaded)), "first");
-
-    let (snapshot, mut tx) = during.unwrap();
-    assert_eq!(keys(snapshot.iter(&loaded)), "");
-    assert!(snapshot.get(&loaded, "first").unwrap().is_none());
-    tx.put(&loaded, "own", "").unwrap();
-    assert!(tx.get(&loaded, "first").unwrap().is_none());
-    assert_eq!(tx.view(&loaded).last().unwrap().unwrap().0, b"own");
-    assert_eq!(keys(tx.iter(&loaded)), "own");
-    assert!(matches!(tx.commit(), Err(Error::Conflict)));
-
-    let commit = db.changes(snapshot.position()).unwrap().next_timeout(PATIENCE).unwrap().unwrap();
-    assert_eq!(commit.changes, [Change::FinishLoad("loaded".into())]);
-}
-
-#[test]
-fn a_load_that_is_nested_or_panics_leaves_its_name_free() {
-    let (_place, db) = open();
-    let nested = db.transact(|_| db.load_keyspace("nested", |l: &mut Loader| l.put("key", "")));
-    assert!(matches!(nested, Err(Error::NestedTransaction)));
-
-    let fill = |_: &mut Loader| -> Result<(), Error> { panic!("the source has failed") };
-    assert!(catch_unwind(AssertUnwindSafe(|| db.load_keyspace("panicked", fill))).is_err());
-    for name in ["nested", "panicked"] {
-        assert_eq!(keys(db.keyspace(name).unwrap().iter()), "");
-    }
 }

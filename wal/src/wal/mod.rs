@@ -383,6 +383,12 @@ impl Wal {
         self.shared.fence()
     }
 
+    /// Returns whether the tail is not [fenced](Wal::fence) yet, so that a later opening may still
+    /// find records after the last one.
+    pub fn needs_fence(&self) -> bool {
+        self.shared.lock().core.fence().is_needed
+    }
+
     /// Does the background work of a log that was opened without [`Options::background`].
     ///
     /// It writes footers, and preallocates, recycles and resizes segments. If `idle`

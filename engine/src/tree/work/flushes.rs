@@ -2,6 +2,8 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 
+use strandline_disk::canary;
+
 use super::{SLICE_LEN, Worked};
 use crate::compaction::flush::Flush;
 use crate::manifest::edit::{Edit, Flushed};
@@ -119,14 +121,31 @@ impl Engine {
         let sealed = &flush.sealed;
         let tables = &added.tables();
         let machine_state = sealed.machine_state.clone();
-        let edit = Edit {
-            flushed: Some(Flushed { index: sealed.last, machine_state }),
+        let index = sealed.ingested.as_ref().map_or(sealed.last, |ingested| ingested.index);
+        let mut edit = Edit {
+            flushed: Some(Flushed { index, machine_state }),
             keyspaces: sealed.keyspaces.changed_since(&self.manifest().contents().keyspaces),
             ..added
         };
-        self.install(edit, tables, |state| {
+
+        let mut ingested_tables = &[][..];
+        if let Some(ingested) = &sealed.ingested {
+            ingested_tables = &ingested.tables;
+            edit.added.extend(ingested.tables.iter().map(|table| (0, table.meta().clone())));
+            edit.range_tombstones.extend_from_slice(&ingested.range_tombstones);
+        }
+
+        self.install_with(edit, tables, ingested_tables, |state| {
             let flushed = state.sealed.pop().expect("the flushed memtable is sealed");
             assert!(Arc::ptr_eq(&flushed, sealed), "memtables are flushed oldest first");
+
+            if sealed.ingested.is_some() {
+                state.keyspaces = Arc::clone(&sealed.keyspaces);
+                state.applied_min = index;
+                if !canary::is_on(canary::DEAD_RANGES_OUTLIVE_INGESTION) {
+                    state.dead_ranges = Arc::default();
+                }
+            }
 
             // The picker of a compaction for the new version must see its obsolete cells.
             self.gauges.note_flush(sealed.memtable.size(), flush.totals.obsolete_cells);

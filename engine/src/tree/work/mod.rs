@@ -114,8 +114,20 @@ impl Engine {
     /// append fails, they must not be removed yet; see [`crate::manifest`].
     pub(crate) fn install<T>(
         &self,
+        edit: Edit,
+        tables: &[TableMeta],
+        change: impl FnOnce(&mut State) -> T,
+    ) -> Result<T> {
+        self.install_with(edit, tables, &[], change)
+    }
+
+    /// Like [`install`](Engine::install), for an edit that also adds the `ingested` tables. They
+    /// may be the only copy of a committed entry's data, so no failure removes them.
+    fn install_with<T>(
+        &self,
         mut edit: Edit,
         tables: &[TableMeta],
+        ingested: &[Arc<Table>],
         change: impl FnOnce(&mut State) -> T,
     ) -> Result<T> {
         let mut manifest = self.manifest();
@@ -123,10 +135,11 @@ impl Engine {
 
         let opened: Result<Vec<Arc<Table>>> =
             tables.iter().map(|table| self.open_table(table)).collect();
-        let opened = opened.inspect_err(|_| {
+        let mut opened = opened.inspect_err(|_| {
             // No manifest names these tables yet.
             tables.iter().for_each(|table| _ = self.storage.remove(table.id));
         })?;
+        opened.extend_from_slice(ingested);
 
         // Versions change only under the manifest's lock, so this one stays current.
         let old = Arc::clone(&self.state().version);

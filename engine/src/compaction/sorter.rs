@@ -1,0 +1,275 @@
+//! Turns the operations of an ingestion into tables that do not overlap, in bounded memory.
+//!
+//! The operations are collected, sorted and written in *runs*. If each keyspace gets its keys in
+//! order, no two tables overlap, and each byte is written once. Tables that do overlap are merged
+//! at the end, where the last operation on a key wins.
+//!
+//! The cells store the index [`INGESTED`]. No manifest names the tables yet, so a crash leaves only
+//! orphans.
+
+use std::sync::Arc;
+
+use super::merge_cursor::MergeCursor;
+use super::output::{OutputWriter, Storage};
+use crate::manifest::edit::Edit;
+use crate::manifest::level_cursor::LevelCursor;
+use crate::table::{BlockCache, INGESTED, ReadMode, Table, TableMeta};
+use crate::types::cursor::Cursor;
+use crate::types::key::{Cell, CellKind, FullRange, KEYSPACE_LEN, write_full_key};
+use crate::types::range_tombstones::RangeTombstone;
+use crate::{Index, Op, OpKind, Result};
+
+/// The most runs in one merge, which bounds its buffers.
+const MERGED_RUNS_MAX: usize = 32;
+
+/// If a run has more sorted streams than this, only the large ones get tables of their own.
+const STREAMS_MAX: usize = 64;
+
+/// Shorter streams than this, in cells and in bytes, also occur by chance in unsorted data.
+const STREAM_CELLS_MIN: usize = 16;
+const STREAM_LEN_MIN: usize = 64 << 10;
+
+/// The place of an operation in the buffer, which holds its full key and then its value.
+#[derive(Clone, Copy)]
+struct Item {
+    start: u32,
+    key_len: u32,
+    value_len: u32,
+    kind: CellKind,
+}
+
+impl Item {
+    fn cell(self, buffer: &[u8]) -> Cell<'_> {
+        let (key, rest) = buffer[self.start as usize..].split_at(self.key_len as usize);
+        Cell { key, index: INGESTED, kind: self.kind, value: &rest[..self.value_len as usize] }
+    }
+}
+
+/// Writes the tables of one ingestion. Dropping it removes those that it has not
+/// [released](Sorter::release). After an error it must be dropped.
+pub(crate) struct Sorter {
+    storage: Storage,
+    cache: Arc<BlockCache>,
+    /// The memory at which a run is written, and the size at which a table ends, in bytes.
+    run_size: usize,
+    table_size: u64,
+    buffer: Vec<u8>,
+    items: Vec<Item>,
+    /// The buffer for a full key.
+    key: Vec<u8>,
+    /// The tables. The number of its run stands in for the index of each.
+    tables: Vec<TableMeta>,
+    runs: u64,
+    deleted: Vec<FullRange>,
+}
+
+impl Sorter {
+    pub(crate) fn new(
+        storage: Storage,
+        cache: Arc<BlockCache>,
+        run_size: usize,
+        table_size: u64,
+    ) -> Self {
+        Self {
+            storage,
+            cache,
+            run_size,
+            table_size,
+            buffer: Vec::new(),
+            items: Vec::new(),
+            key: Vec::new(),
+            tables: Vec::new(),
+            runs: 0,
+            deleted: Vec::new(),
+        }
+    }
+
+    /// Adds an operation. A range deletion affects only the keys from before the ingestion.
+    pub(crate) fn add(&mut self, op: Op<'_>) -> Result<()> {
+        let (kind, value) = match op.kind {
+            OpKind::Put(value) => (CellKind::Put, value),
+            OpKind::Delete => (CellKind::Delete, &[][..]),
+            OpKind::DeleteRange { .. } => {
+                self.deleted.extend(op.deleted_range());
+                return Ok(());
+            }
+        };
+
+        self.key.clear();
+        write_full_key(&mut self.key, op.keyspace, op.key);
+        let [start, key_len, value_len] = [self.buffer.len(), self.key.len(), value.len()]
+            .map(|len| u32::try_from(len).expect("a run and a value are far below 4 GiB"));
+        self.items.push(Item { start, key_len, value_len, kind });
+        self.buffer.extend_from_slice(&self.key);
+        self.buffer.extend_from_slice(value);
+
+        let size = self.buffer.len() + size_of_val(&self.items[..]);
+        if size >= self.run_size { self.write_run() } else { Ok(()) }
+    }
+
+    fn write_run(&mut self) -> Result<()> {
+        let buffer = std::mem::take(&mut self.buffer);
+        let mut items = std::mem::take(&mut self.items);
+        let key = |item: &Item| item.cell(&buffer).key;
+        items.sort_by(|a, b| key(a).cmp(key(b)));
+        items.dedup_by(|later, kept| {
+            let is_same = key(later) == key(kept);
+            if is_same {
+                *kept = *later;
+            }
+            is_same
+        });
+
+        self.runs += 1;
+        for part in divide(&items, &buffer) {
+            let run = Index(self.runs);
+            self.write(run, |output| {
+                part.iter().try_for_each(|item| output.add(item.cell(&buffer)))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Durably writes the cells that `fill` adds, as tables of `run`.
+    fn write(
+        &mut self,
+        run: Index,
+        fill: impl FnOnce(&mut OutputWriter) -> Result<()>,
+    ) -> Result<()> {
+        let _guard = self.storage.lock_for_changes()?;
+        let mut output = OutputWriter::new(self.storage.clone(), self.table_size);
+        let written = fill(&mut output).and_then(|()| output.finish()).map(|written| {
+            self.tables.extend(written.tables.iter().map(|table| table.ingested_at(run)));
+        });
+        written.inspect_err(|_| output.abandon())
+    }
+
+    /// Writes the rest, and returns an edit that adds the tables to level 0 and deletes the ranges.
+    /// All its indexes are [`INGESTED`].
+    pub(crate) fn finish(&mut self) -> Result<Edit> {
+        self.write_run()?;
+        loop {
+            let groups = overlapping_groups(&self.tables);
+            if groups.is_empty() {
+                break;
+            }
+            for group in groups {
+                let runs: Vec<_> = group.chunk_by(|a, b| a.index_max == b.index_max).collect();
+                for runs in runs.chunks(MERGED_RUNS_MAX).filter(|runs| runs.len() > 1) {
+                    self.merge(runs)?;
+                }
+            }
+        }
+
+        let tombstone = |range| RangeTombstone { range, index: INGESTED };
+        Ok(Edit {
+            added: self.tables.iter().map(|table| (0, table.ingested_at(INGESTED))).collect(),
+            range_tombstones: self.deleted.iter().cloned().map(tombstone).collect(),
+            ..Edit::default()
+        })
+    }
+
+    /// Replaces adjacent runs, oldest first, by one with the number of the last.
+    fn merge(&mut self, runs: &[&[TableMeta]]) -> Result<()> {
+        let Storage { disk, dir, .. } = &self.storage;
+        let open = |meta: &TableMeta| Table::open(disk, dir, meta.clone(), Arc::clone(&self.cache));
+        let mut children: Vec<Box<dyn Cursor + Send>> = Vec::new();
+        for run in runs.iter().rev() {
+            let tables = run.iter().map(open).collect::<Result<_>>()?;
+            children.push(Box::new(LevelCursor::new(Arc::new(tables), ReadMode::Uncached)));
+        }
+
+        let mut cursor = MergeCursor::new(children);
+        self.write(runs[runs.len() - 1][0].index_max, |output| {
+            let mut last = Vec::new();
+            cursor.first()?;
+            while let Some(cell) = cursor.cell() {
+                if cell.key != last {
+                    cell.key.clone_into(&mut last);
+                    output.add(Cell { index: INGESTED, ..cell })?;
+                }
+                cursor.next()?;
+            }
+            Ok(())
+        })?;
+        drop(cursor);
+
+        let _guard = self.storage.lock_for_changes()?;
+        for input in runs.iter().copied().flatten() {
+            self.tables.retain(|table| table.id != input.id);
+            // If this fails, the next opening removes the file.
+            let _ = self.storage.remove(input.id);
+        }
+        Ok(())
+    }
+
+    /// Keeps the files, because an entry or a manifest may name them.
+    pub(crate) fn release(&mut self) {
+        self.tables.clear();
+    }
+}
+
+impl Drop for Sorter {
+    fn drop(&mut self) {
+        // If the store is closed or removal fails, the next opening removes the files.
+        let Ok(_guard) = self.storage.lock_for_changes() else { return };
+        self.tables.iter().for_each(|table| _ = self.storage.remove(table.id));
+    }
+}
+
+/// Divides a sorted run into the parts that get separate tables.
+///
+/// The input may interleave several sorted streams, such as keyspaces. A table that held the end of
+/// one and the start of the next would overlap everything that later runs add to the first.
+fn divide<'a>(items: &'a [Item], buffer: &[u8]) -> Vec<&'a [Item]> {
+    let keyspace = |item: &Item| &item.cell(buffer).key[..KEYSPACE_LEN];
+    let streams = || items.chunk_by(move |a, b| a.start < b.start && keyspace(a) == keyspace(b));
+    if streams().nth(STREAMS_MAX).is_none() {
+        return streams().collect();
+    }
+
+    let is_large = |stream: &[Item]| {
+        let len: usize = stream.iter().map(|item| (item.key_len + item.value_len) as usize).sum();
+        len >= STREAM_LEN_MIN.max(buffer.len() / STREAMS_MAX)
+            || stream.len() >= STREAM_CELLS_MIN.max(items.len() / STREAMS_MAX)
+    };
+
+    let mut parts = Vec::new();
+    let mut start = 0;
+    let mut end = 0;
+    for stream in streams() {
+        if is_large(stream) {
+            parts.extend([&items[start..end], stream]);
+            start = end + stream.len();
+        }
+        end += stream.len();
+    }
+    parts.push(&items[start..]);
+    parts.retain(|part| !part.is_empty());
+    parts
+}
+
+/// Returns each set of tables that are connected by overlaps, ordered by run and then by key.
+fn overlapping_groups(tables: &[TableMeta]) -> Vec<Vec<TableMeta>> {
+    let mut tables: Vec<_> = tables.iter().collect();
+    tables.sort_by(|a, b| a.smallest.cmp(&b.smallest));
+
+    let mut groups: Vec<Vec<TableMeta>> = Vec::new();
+    let mut largest: &[u8] = &[];
+    for table in tables {
+        match groups.last_mut() {
+            Some(group) if &table.smallest[..] <= largest => group.push(table.clone()),
+            _ => groups.push(vec![table.clone()]),
+        }
+        largest = largest.max(&table.largest[..]);
+    }
+
+    groups.retain(|group| group.len() > 1);
+    for group in &mut groups {
+        group.sort_by_key(|table| table.index_max);
+        let is_apart =
+            |a: &TableMeta, b: &TableMeta| a.index_max < b.index_max || a.largest < b.smallest;
+        assert!(group.is_sorted_by(is_apart), "the tables of a run do not overlap");
+    }
+    groups
+}

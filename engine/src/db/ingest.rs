@@ -1,0 +1,127 @@
+//! Writes the tables of an ingestion before its entry, so that the data is written only once.
+//!
+//! The tables are durable before the entry is appended, and the entry commits them. Until a
+//! manifest names them, only the WAL tells them from the orphans that opening removes.
+
+use std::path::Path;
+
+use strandline_disk::{Disk, canary};
+use strandline_wal::{Lsn, Wal};
+
+use crate::compaction::sorter::Sorter;
+use crate::table::{TableId, file_name, may_be_ingested};
+use crate::tree::ingest::{decode_tables, encode_tables};
+use crate::{Batch, Db, Entry, Error, Index, Ingest, IngestSource, KeyspaceId, Result};
+
+/// Later writes wait while the entry flushes the memtable. A larger one is flushed beforehand.
+const FLUSHED_EARLY_FROM: usize = 1 << 20;
+
+/// The tables that a standalone store is about to ingest. Dropping this removes them, unless they
+/// were [kept](TableIngestion::keep). After an error it must be dropped.
+pub struct TableIngestion {
+    sorter: Sorter,
+    db: Db,
+}
+
+impl std::fmt::Debug for TableIngestion {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("TableIngestion").finish_non_exhaustive()
+    }
+}
+
+impl TableIngestion {
+    /// Adds operations in any order. The last one on a key wins, but a range deletion affects only
+    /// the keys from before the ingestion.
+    ///
+    /// # Errors
+    ///
+    /// If the disk is full or fails, or the store is closed.
+    pub fn add(&mut self, batch: &Batch) -> Result<()> {
+        self.db.check_room_for_tables(batch.encoded().len() as u64)?;
+        batch.ops().try_for_each(|op| self.sorter.add(op))
+    }
+
+    /// Makes the tables durable, and returns the entry that ingests them. It must be appended at
+    /// [`Durability::Disk`](crate::Durability::Disk), while all their keyspaces exist.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`add`](TableIngestion::add).
+    pub fn finish(&mut self, ranges: &Batch) -> Result<Vec<u8>> {
+        let tables = encode_tables(&self.sorter.finish()?);
+        if self.db.inner.engine.state().active.size() >= FLUSHED_EARLY_FROM {
+            self.db.flush()?;
+        }
+        Ingest { ranges: ranges.encoded(), source: IngestSource::Tables(&tables) }.encode()
+    }
+
+    /// Leaves the tables to the store. This must be called if the entry may have been appended.
+    pub fn keep(mut self) {
+        self.sorter.release();
+    }
+}
+
+impl Db {
+    /// Starts writing tables for an ingestion.
+    pub fn begin_ingestion(&self) -> TableIngestion {
+        TableIngestion { sorter: self.inner.engine.sorter(), db: self.clone() }
+    }
+
+    /// Returns the present size at which a memtable is sealed, in bytes.
+    pub fn memtable_size(&self) -> usize {
+        self.inner.engine.memtable_size()
+    }
+
+    /// Checks that there is disk space for `len` bytes of tables.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::DiskFull`] if there is not.
+    pub fn check_room_for_tables(&self, len: u64) -> Result<()> {
+        // The reserve counts each byte twice, for the WAL and for a table.
+        match self.reserve().filter(|reserve| !reserve.admit(len / 2)) {
+            Some(reserve) => Err(Error::DiskFull { dir: reserve.dir().to_path_buf() }),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the index of the applied entry that has ingested the rows staged in `staging`.
+    pub fn ingested_at(&self, staging: KeyspaceId) -> Option<Index> {
+        self.inner.engine.state().keyspaces.get(staging)?.ingested_at()
+    }
+}
+
+/// Returns the tables that the entries after `flushed` may need, of those in `dir` that are
+/// `unnamed` by the manifest.
+pub(super) fn needed_tables(
+    wal: &Wal,
+    disk: &dyn Disk,
+    dir: &Path,
+    flushed: Index,
+    unnamed: &[TableId],
+) -> Result<Vec<TableId>> {
+    let mut needed = Vec::new();
+    if canary::is_on(canary::INGESTED_TABLES_TAKEN_FOR_ORPHANS) {
+        return Ok(needed);
+    }
+
+    // An entry that is missing now may be back at the next opening.
+    if wal.needs_fence() {
+        needed
+            .extend(unnamed.iter().filter(|id| may_be_ingested(disk, &dir.join(file_name(**id)))));
+    }
+
+    let mut reader = wal.reader(wal.first().max(Lsn(flushed.0 + 1)));
+    while reader.next_lsn() <= wal.durable()
+        && let Some(records) = reader.next_records()?
+    {
+        for record in records.iter() {
+            let (lsn, record) =
+                record.map_err(|refusal| Error::malformed("log record", refusal.to_string()))?;
+            if let Some(tables) = Entry::decode(Index(lsn.0), record.payload)?.ingested_tables() {
+                needed.extend(decode_tables(tables)?.added.iter().map(|(_, table)| table.id));
+            }
+        }
+    }
+    Ok(needed)
+}

@@ -1,0 +1,143 @@
+//! Applies an entry that ingests data, by adding tables to level 0.
+//!
+//! The tables are either in the directory already, or are written now from rows that earlier
+//! entries have *staged* in a keyspace. Their cells all get the index of the entry, so they must
+//! lie above everything older. The active memtable is therefore sealed, and the manifest edit of
+//! its flush also adds the tables and moves the flushed index to the entry. That edit makes the
+//! entry visible. If the process dies before it, the entry is replayed.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use crate::compaction::flush::Ingested;
+use crate::compaction::sorter::Sorter;
+use crate::manifest::edit::{self, Edit, RecordPosition};
+use crate::types::key::FullRange;
+use crate::types::keyspace::Keyspaces;
+use crate::types::range_tombstones::RangeTombstone;
+use crate::{Batch, Engine, Error, Index, IngestSource, KeyspaceId, Range, Read, Result, Worked};
+
+/// The most memory in which an ingestion sorts, in bytes.
+const RUN_SIZE_MAX: usize = 32 << 20;
+
+/// The longest staged row. A batch with a large value takes several.
+const STAGED_ROW_LEN_MAX: usize = 4 << 20;
+
+/// How long to sleep while other threads have all parts of the flush.
+const PAUSE: Duration = Duration::from_millis(1);
+
+/// Returns the writes that stage `batch` in the keyspace `staging`. An
+/// [`Ingest`](crate::Ingest) applies the staged batches in the order of their numbers.
+///
+/// # Errors
+///
+/// [`Error::BatchLength`] if `batch` is within a few hundred bytes of its limit.
+#[expect(clippy::big_endian_bytes, reason = "the rows must sort by number")]
+pub fn stage_batch(staging: KeyspaceId, number: u64, batch: &Batch) -> Result<Batch> {
+    let mut rows = Batch::new();
+    let count = batch.encoded().len().div_ceil(STAGED_ROW_LEN_MAX);
+    for (part, bytes) in (1_u8..).zip(batch.encoded().chunks(STAGED_ROW_LEN_MAX)) {
+        let is_last = usize::from(part) == count;
+        rows.put(staging, &[&number.to_be_bytes()[..], &[part, is_last.into()]].concat(), bytes)?;
+    }
+    Ok(rows)
+}
+
+/// Encodes the result of a [`Sorter`] for an entry.
+pub(crate) fn encode_tables(tables: &Edit) -> Vec<u8> {
+    tables.encode(RecordPosition { number: 0, sequence: 1 }, 0)
+}
+
+/// Reverses [`encode_tables`].
+pub(crate) fn decode_tables(bytes: &[u8]) -> Result<Edit> {
+    let edit = edit::decode(bytes).and_then(|record| record.edit.ok_or_else(|| "a marker".into()));
+    edit.map_err(|found| Error::malformed("keyspace entry", format!("its tables are {found}")))
+}
+
+impl Engine {
+    /// Starts writing the tables of an ingestion.
+    pub(crate) fn sorter(&self) -> Sorter {
+        let run_size = RUN_SIZE_MAX.min(self.memtable_size() / 2);
+        Sorter::new(
+            self.storage.clone(),
+            Arc::clone(&self.cache),
+            run_size,
+            self.options.table_size,
+        )
+    }
+
+    /// Applies the durable entry at `index`, which ingests `source` and also makes the puts and
+    /// deletions in `writes`. `machine_state` is as of that entry.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails or the data is corrupt. No later entry may then be applied.
+    pub(crate) fn ingest(
+        &self,
+        index: Index,
+        source: IngestSource<'_>,
+        writes: &Batch,
+        machine_state: Vec<u8>,
+    ) -> Result<()> {
+        let mut keyspaces = Keyspaces::clone(&self.state().keyspaces);
+        let mut sorter = self.sorter();
+        let mut edit = Edit::default();
+        match source {
+            IngestSource::Tables(tables) => edit = decode_tables(tables)?,
+            IngestSource::Staged(staging) if keyspaces.is_live(staging) => {
+                self.sort_staged(staging, &mut sorter)?;
+                keyspaces.drop_ingested(index, staging);
+                let range = FullRange::new(staging, &Range::all());
+                edit.range_tombstones.push(RangeTombstone { range, index });
+            }
+            IngestSource::Staged(_) => {}
+        }
+
+        // The files of a replayed entry may have appeared after this engine listed the directory.
+        let unused = edit.added.iter().map(|(_, table)| table.id.0.saturating_add(1)).max();
+        self.storage.next_table.fetch_max(unused.unwrap_or(0), Ordering::Relaxed);
+
+        // In the memtable, these writes would give its table the same index as the ingested ones,
+        // and the order of level 0 would be undefined.
+        writes.ops().try_for_each(|op| sorter.add(op))?;
+        let sorted = sorter.finish()?;
+
+        let tables = edit.added.iter().chain(&sorted.added);
+        let tables = tables.map(|(_, table)| self.open_table(&table.ingested_at(index)));
+        let tables = tables.collect::<Result<_>>()?;
+        let deleted = edit.range_tombstones.into_iter().chain(sorted.range_tombstones);
+        let range_tombstones = deleted.map(|deleted| RangeTombstone { index, ..deleted }).collect();
+
+        sorter.release();
+        self.seal_before(Ingested { index, tables, range_tombstones }, keyspaces, machine_state);
+        while self.flushed() < index {
+            if self.flush_work(index)? == Worked::Idle {
+                std::thread::sleep(PAUSE);
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes the staged operations to `sorter`, except those in keyspaces that do not exist.
+    fn sort_staged(&self, staging: KeyspaceId, sorter: &mut Sorter) -> Result<()> {
+        let view = self.view();
+        let mut batch = Vec::new();
+        for row in view.range(staging, Range::all()) {
+            let (key, bytes) = row?;
+            batch.extend_from_slice(&bytes);
+            if key.last() == Some(&0) {
+                continue;
+            }
+
+            for op in Batch::decode(&batch) {
+                let op = op?;
+                if view.has_keyspace(op.keyspace) {
+                    sorter.add(op)?;
+                }
+            }
+            batch.clear();
+        }
+        Ok(())
+    }
+}

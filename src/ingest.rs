@@ -1,0 +1,363 @@
+//! Writes any amount of data to any keyspaces, atomically.
+//!
+//! The operations are collected in a batch. One that stays small is committed like any other.
+//! Otherwise each full batch goes to a *sink*, and one small entry then commits them all:
+//!
+//! - A local store writes them straight into tables, which the entry names.
+//! - Replicas and a log archive get only what is in the log. With either, the batches are logged as
+//!   rows of a [temporary](crate::temporary) keyspace. Applying the entry turns those into tables.
+//!
+//! The entry also states the range of keys that it changes in each keyspace. Transactions are
+//! validated against these ranges, and the change feed reports them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use strandline_engine as engine;
+use strandline_engine::{Ingest, IngestSource, KeyspaceId, Op, OpKind, TableIngestion};
+
+use crate::keys::layout::{Layout, split_index_key};
+use crate::keys::range::Bounds;
+use crate::temporary::{Temporary, discard_abandoned};
+use crate::write::{Action, Write};
+use crate::{AsKey, AsValue, Batch, Bytes, Db, Error, KeyRange, Keyspace, Position, Result};
+
+/// A batch is full at this many bytes, or at this fraction of a memtable if that is less.
+const BATCH_SIZE_MAX: usize = 1 << 20;
+const BATCHES_PER_MEMTABLE: usize = 8;
+
+/// The most range deletions in an ingestion. They stay in memory, and go into one manifest record.
+const RANGE_DELETIONS_MAX: usize = 16 << 10;
+
+/// Replicas are expected to turn at least this many staged bytes into tables in a second.
+const APPLIED_BYTES_PER_SECOND_MIN: u64 = 2 << 20;
+
+/// The pause between attempts to learn whether they have.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Any amount of puts and deletions in any keyspaces that take effect atomically, also across a
+/// crash. Create one with [`Db::ingest`], which has an example. Dropping it discards them.
+///
+/// Keys may come in any order, and the last operation on a key wins. It is fastest to give each
+/// keyspace its keys in ascending order, because other data is written a second time to sort it.
+///
+/// # Errors
+///
+/// An operation that fails with [`Error::InvalidArgument`], as in a [`Batch`], has no effect. Any
+/// operation can also fail like a write to a [`Keyspace`](Keyspace#errors). Nothing is then
+/// ingested, and all later calls return that error.
+#[must_use = "an ingestion does nothing until it is committed"]
+pub struct Ingestion {
+    db: Db,
+    batch: Batch,
+    batch_size: usize,
+    targets: BTreeMap<KeyspaceId, Target>,
+    range_deletions: usize,
+    /// `None` until the first batch is full.
+    sink: Result<Option<Sink>>,
+}
+
+/// A keyspace that an ingestion writes.
+struct Target {
+    layout: Arc<Layout>,
+    /// Whether a key was put or deleted.
+    has_keys: bool,
+    /// The range of the rows that the full batches change, apart from the index of deadlines.
+    changed: Option<Bounds>,
+}
+
+enum Sink {
+    Tables(Box<TableIngestion>),
+    Staged { keyspace: Temporary, batches: u64, size: u64 },
+}
+
+impl std::fmt::Debug for Ingestion {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Ingestion").finish_non_exhaustive()
+    }
+}
+
+impl Db {
+    /// Starts an [`Ingestion`], which is like a [`Batch`] without a limit on its size. Other reads
+    /// and writes continue while it is filled, and do not see it until it is committed.
+    ///
+    /// A local store writes sorted data only once, straight into tables. In a replicated store,
+    /// and while an archiver for backups exists, the data passes through the log first.
+    ///
+    /// ```
+    /// # let db = strandline::Db::temporary()?;
+    /// let squares = db.keyspace("squares")?;
+    /// let mut ingestion = db.ingest();
+    /// ingestion.delete_range(&squares, ..)?; // Replaces what the keyspace holds.
+    /// for n in 0..1000_u64 {
+    ///     ingestion.put(&squares, n.to_be_bytes(), (n * n).to_string())?;
+    /// }
+    /// ingestion.commit()?;
+    /// assert_eq!(squares.iter().try_count()?, 1000);
+    /// # Ok::<(), strandline::Error>(())
+    /// ```
+    pub fn ingest(&self) -> Ingestion {
+        let memtable_size = self.store().engine().map_or(0, |engine| engine.memtable_size());
+        Ingestion {
+            db: self.clone(),
+            batch: self.batch(),
+            batch_size: BATCH_SIZE_MAX.min(memtable_size / BATCHES_PER_MEMTABLE),
+            targets: BTreeMap::new(),
+            range_deletions: 0,
+            sink: Ok(None),
+        }
+    }
+}
+
+impl Ingestion {
+    /// Sets `key` to `value`.
+    pub fn put<K, V>(
+        &mut self,
+        keyspace: &Keyspace<K, V>,
+        key: impl AsKey<K>,
+        value: impl AsValue<V>,
+    ) -> Result<()> {
+        self.add(keyspace, true, |batch| batch.put(keyspace, key, value))
+    }
+
+    /// Sets `key` to `value` until `ttl` has passed, counted from this call. See
+    /// [`Keyspace::put_with_ttl`].
+    pub fn put_with_ttl<K, V>(
+        &mut self,
+        keyspace: &Keyspace<K, V>,
+        key: impl AsKey<K>,
+        value: impl AsValue<V>,
+        ttl: Duration,
+    ) -> Result<()> {
+        self.add(keyspace, true, |batch| batch.put_with_ttl(keyspace, key, value, ttl))
+    }
+
+    /// Deletes `key`.
+    pub fn delete<K, V>(&mut self, keyspace: &Keyspace<K, V>, key: impl AsKey<K>) -> Result<()> {
+        self.add(keyspace, true, |batch| batch.delete(keyspace, key))
+    }
+
+    /// Deletes the keys that are in `range` just before the commit.
+    ///
+    /// # Errors
+    ///
+    /// Also [`Error::InvalidArgument`] after a put or a deletion of a key in the same keyspace, and
+    /// after 16,384 range deletions.
+    pub fn delete_range<K, V>(
+        &mut self,
+        keyspace: &Keyspace<K, V>,
+        range: impl KeyRange<K>,
+    ) -> Result<()> {
+        let target = self.targets.get(&keyspace.id_in(self.db.store())?);
+        if target.is_some_and(|target| target.has_keys) {
+            return Err(Error::InvalidArgument(format!(
+                "an ingestion must delete ranges of keyspace {:?} before it writes keys there",
+                keyspace.name()
+            )));
+        }
+        if self.range_deletions == RANGE_DELETIONS_MAX {
+            let reason = format!("an ingestion can delete at most {RANGE_DELETIONS_MAX} ranges");
+            return Err(Error::InvalidArgument(reason));
+        }
+
+        self.add(keyspace, false, |batch| batch.delete_range(keyspace, range))?;
+        self.range_deletions += 1;
+        Ok(())
+    }
+
+    fn add<K, V>(
+        &mut self,
+        keyspace: &Keyspace<K, V>,
+        is_key: bool,
+        write: impl FnOnce(&mut Batch) -> Result<()>,
+    ) -> Result<()> {
+        self.sink.as_ref().map_err(Error::clone)?;
+        write(&mut self.batch)?;
+
+        let new =
+            || Target { layout: Arc::clone(keyspace.layout()), has_keys: false, changed: None };
+        let target = self.targets.entry(keyspace.id_in(self.db.store())?).or_insert_with(new);
+        target.has_keys |= is_key;
+
+        if self.batch.size() < self.batch_size {
+            return Ok(());
+        }
+
+        // The placeholder keeps an ingestion from being committed in part after a panic.
+        let sink = std::mem::replace(&mut self.sink, Err(given_up()))?;
+        self.sink = self.drain_into(sink).map(Some);
+        self.sink.as_ref().map(drop).map_err(Error::clone)
+    }
+
+    /// Moves the operations of the batch to the sink, which it creates if necessary.
+    fn drain_into(&mut self, sink: Option<Sink>) -> Result<Sink> {
+        let batch = self.batch.take();
+        for op in batch.ops() {
+            self.targets.get_mut(&op.keyspace).expect("each keyspace was recorded").cover(&op);
+        }
+
+        let sink = sink.map_or_else(|| Sink::new(&self.db), Ok);
+        let filled = sink.and_then(|mut sink| sink.add(&self.db, &batch).map(|()| sink));
+
+        // Whatever has become of a staged batch, nothing is going to commit it.
+        filled.map_err(|error| if matches!(error, Error::Unknown) { given_up() } else { error })
+    }
+
+    /// Applies all operations, waits until they are durable, and returns their position. They take
+    /// effect after every write that was committed while the ingestion was being filled.
+    ///
+    /// If they exceed 1 MiB, or an eighth of a memtable, the change feed reports one
+    /// [range](crate::Change::Ingest) for each keyspace instead, from its lowest to its highest
+    /// key. A transaction that has read anything in such a range conflicts.
+    ///
+    /// # Errors
+    ///
+    /// Those of a write to a [`Keyspace`](Keyspace#errors).
+    pub fn commit(mut self) -> Result<Position> {
+        let Some(sink) = std::mem::replace(&mut self.sink, Err(given_up()))? else {
+            return self.db.store().commit(Write::durable(Action::Batch(self.batch.take())));
+        };
+        let sink = self.drain_into(Some(sink))?;
+
+        let mut ranges = engine::Batch::new();
+        for (&keyspace, target) in &self.targets {
+            if let Some(Bounds { start, end }) = &target.changed {
+                let kind = OpKind::DeleteRange { end: end.as_deref() };
+                ranges.push(Op { keyspace, key: start, kind })?;
+            }
+        }
+
+        match sink {
+            Sink::Tables(tables) => commit_tables(&self.db, *tables, &ranges),
+            Sink::Staged { keyspace, size, .. } => commit_staged(&self.db, keyspace, size, &ranges),
+        }
+    }
+}
+
+impl Target {
+    /// Extends the changed range to the rows of `op`.
+    fn cover(&mut self, op: &Op<'_>) {
+        let bounds = match op.kind {
+            OpKind::DeleteRange { end } => {
+                Bounds { start: op.key.to_vec(), end: end.map(<[u8]>::to_vec) }
+            }
+            _ if self.layout.expires() && split_index_key(op.key).is_some() => return,
+            _ => Bounds::of_key(op.key),
+        };
+
+        match &mut self.changed {
+            Some(changed) => {
+                changed.extend_to(bounds.end.as_deref());
+                if bounds.start < changed.start {
+                    changed.start = bounds.start;
+                }
+            }
+            None => self.changed = Some(bounds),
+        }
+    }
+}
+
+impl Sink {
+    fn new(db: &Db) -> Result<Self> {
+        let writer = db.store().writer()?;
+        writer.check_writable()?;
+        discard_abandoned(db)?;
+
+        if writer.is_local() && !writer.engine().is_log_held() {
+            return Ok(Sink::Tables(Box::new(writer.engine().begin_ingestion())));
+        }
+        let keyspace = Temporary::create(db, &Layout::new::<Bytes, Bytes>("", false))?;
+        Ok(Sink::Staged { keyspace, batches: 0, size: 0 })
+    }
+
+    fn add(&mut self, db: &Db, batch: &engine::Batch) -> Result<()> {
+        db.store().lifecycle().check()?;
+        match self {
+            Sink::Tables(tables) => Ok(tables.add(batch)?),
+            Sink::Staged { keyspace, batches, size } => {
+                let rows = engine::stage_batch(keyspace.id(), *batches, batch)?;
+                *batches += 1;
+                *size += batch.encoded().len() as u64;
+                db.store().commit(Write::durable(Action::Batch(rows))).map(drop)
+            }
+        }
+    }
+}
+
+fn commit_tables(db: &Db, mut tables: TableIngestion, ranges: &engine::Batch) -> Result<Position> {
+    let entry = tables.finish(ranges)?;
+    let outcome = db.store().commit(Write::durable(Action::Entry(entry)));
+
+    // After any other error the entry may be in the WAL. The next opening finds out.
+    if !matches!(outcome, Err(Error::KeyspaceDropped { .. } | Error::DiskFull(_))) {
+        tables.keep();
+    }
+    outcome
+}
+
+fn commit_staged(
+    db: &Db,
+    staging: Temporary,
+    size: u64,
+    ranges: &engine::Batch,
+) -> Result<Position> {
+    // A committed entry cannot be refused, so a store without room for its tables would stop.
+    db.store().engine()?.check_room_for_tables(size)?;
+    let source = IngestSource::Staged(staging.id());
+    let entry = Ingest { ranges: ranges.encoded(), source }.encode()?;
+
+    let deadline = Instant::now() + Duration::from_secs(size / APPLIED_BYTES_PER_SECOND_MIN);
+    let outcome = match db.store().commit(Write::durable(Action::Entry(entry))) {
+        Err(Error::Unknown) => resolve(db, &staging, deadline),
+        outcome => outcome,
+    };
+    outcome.inspect(|_| staging.hand_over())
+}
+
+/// Finds out whether a commit that has timed out takes effect. Applying it can take longer than any
+/// request may. It has either happened or never will once the staging keyspace is gone.
+fn resolve(db: &Db, staging: &Temporary, deadline: Instant) -> Result<Position> {
+    loop {
+        let ingested_at = |()| Ok(db.store().current()?.ingested_at(staging.id()));
+        match staging.discard().and_then(ingested_at) {
+            Ok(index) => return index.map(|index| Position(index.0)).ok_or_else(given_up),
+            Err(Error::Unknown | Error::Unavailable(_)) if Instant::now() < deadline => {
+                std::thread::sleep(PAUSE);
+            }
+            Err(_) => return Err(Error::Unknown),
+        }
+    }
+}
+
+fn given_up() -> Error {
+    Error::Unavailable("the ingestion was interrupted; start it again".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_disk::SimulatedDisk;
+
+    use super::*;
+    use crate::testing::TestDisk;
+
+    #[test]
+    fn a_commit_that_has_timed_out_is_found_or_prevented() {
+        for has_arrived in [false, true] {
+            let db = TestDisk::new(SimulatedDisk::new(1)).open("/db").unwrap();
+            let staging = Temporary::create(&db, &Layout::decode("plain")).unwrap();
+            let commit = |action| db.store().commit(Write::durable(action));
+
+            let mut batch = engine::Batch::new();
+            batch.put(KeyspaceId::DEFAULT, b"key", b"").unwrap();
+            commit(Action::Batch(engine::stage_batch(staging.id(), 0, &batch).unwrap())).unwrap();
+            let entry = Ingest { ranges: &[], source: IngestSource::Staged(staging.id()) };
+            let commit = || commit(Action::Entry(entry.encode().unwrap()));
+
+            let position = has_arrived.then(|| commit().unwrap());
+            assert_eq!(resolve(&db, &staging, Instant::now()).ok(), position);
+            assert!(matches!(commit(), Err(Error::KeyspaceDropped { .. })));
+            assert_eq!(db.contains_key("key").unwrap(), has_arrived);
+        }
+    }
+}

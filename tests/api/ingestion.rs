@@ -1,0 +1,141 @@
+//! Ingestion in a local store: what it writes, and how it meets faults and backups.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use strandline::backup::{self, Point, Progress, Target};
+use strandline::testing::TestDisk;
+use strandline::{Db, Keyspace, Result};
+use strandline_disk::SimulatedDisk;
+use strandline_disk::simulated::{Fault, Random};
+
+use crate::keys;
+
+fn open(disk: &Arc<SimulatedDisk>, memtable_size: usize) -> Result<Db> {
+    let options = Db::options().memtable_size(memtable_size);
+    TestDisk::new(Arc::clone(disk)).open_with("/store", &options)
+}
+
+/// Returns the numbers of the tables on the disk. Each table that is written takes the next one.
+fn tables(disk: &SimulatedDisk) -> Vec<u64> {
+    let number = |name: &str| name.strip_suffix(".table")?.parse().ok();
+    disk.files().iter().filter_map(|file| number(file.path.file_name()?.to_str()?)).collect()
+}
+
+#[test]
+fn sorted_data_is_written_once_however_its_keyspaces_are_interleaved() {
+    let disk = SimulatedDisk::new(1);
+    let db = open(&disk, 256 << 10).unwrap();
+    let plain = db.keyspace("plain").unwrap();
+    let expiring: Keyspace = db.expiring_keyspace("expiring").unwrap();
+
+    let mut ingestion = db.ingest();
+    for key in (1000..4000).map(|number: u32| number.to_string()) {
+        ingestion.put_with_ttl(&expiring, &key, [1; 100], Duration::from_secs(60)).unwrap();
+        ingestion.put(&plain, key, [2; 100]).unwrap();
+    }
+    let before = db.position();
+    assert_eq!(ingestion.commit().unwrap().0, before.0 + 1);
+    db.compact_range(..).unwrap();
+
+    let tables = tables(&disk);
+    assert!(tables.len() > 10 && tables.iter().max() == Some(&(tables.len() as u64)), "{tables:?}");
+    assert_eq!([plain.iter().count(), expiring.iter().count()], [3000; 2]);
+}
+
+#[test]
+fn the_last_operation_on_a_key_wins_in_any_order() {
+    let db = open(&SimulatedDisk::new(1), 12 << 10).unwrap();
+    let mut random = Random::new(1);
+    let mut model = BTreeMap::new();
+
+    // There are more runs than one merge takes.
+    let mut ingestion = db.ingest();
+    for step in 0..8000_u32 {
+        let key = random.below(5000).to_string().into_bytes();
+        if random.below(4) == 0 {
+            ingestion.delete(&db, &key).unwrap();
+            model.remove(&key);
+        } else {
+            ingestion.put(&db, &key, step.to_le_bytes()).unwrap();
+            model.insert(key, step.to_le_bytes().to_vec());
+        }
+    }
+    ingestion.commit().unwrap();
+    assert!(db.iter().map(Result::unwrap).map(|(key, value)| (key, value.to_vec())).eq(model));
+}
+
+#[test]
+fn an_ingestion_is_atomic_and_durable_with_any_fault_at_any_operation() {
+    let ingest = |db: &Db| {
+        let mut ingestion = db.ingest();
+        ingestion.delete_range(db, ..)?;
+        ["b", "a", "b"].iter().try_for_each(|key| ingestion.put(db, key, [7; 2100]))?;
+        ingestion.commit()
+    };
+    let prepared = SimulatedDisk::new(1);
+    open(&prepared, 8 << 10).and_then(|db| db.put("old", "").and_then(|()| db.close())).unwrap();
+
+    for fault in Fault::ALL {
+        for after in 1.. {
+            let disk = prepared.fork(after);
+            let db = open(&disk, 8 << 10).unwrap();
+            let at = disk.operations() + after;
+            disk.fail_at(at, fault);
+            let outcome = ingest(&db);
+            let is_reached = disk.operations() >= at;
+
+            disk.clear_faults();
+            disk.power_cut();
+            drop(db);
+            disk.restart();
+
+            let found = keys(open(&disk, 8 << 10).unwrap().iter());
+            let is_right = match &outcome {
+                Ok(_) => found == "a b",
+                Err(strandline::Error::DiskFull(_)) => found == "old",
+                Err(_) => found == "a b" || found == "old",
+            };
+            assert!(is_right, "{fault:?} after {after} operations: {outcome:?} leaves {found:?}");
+            if !is_reached {
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn a_backup_has_an_ingestion_or_reports_the_gap() {
+    let dir = tempfile::tempdir().unwrap();
+    let db = Db::open(dir.path().join("store")).unwrap();
+    let target = Target::open(dir.path().join("backups").to_str().unwrap()).unwrap();
+    let ingest = |key: &str| {
+        let mut ingestion = db.ingest();
+        ingestion.put(&db, key, vec![7; 5 << 20]).and_then(|()| ingestion.commit()).unwrap()
+    };
+    let restored = |position: strandline::Position| {
+        let path = dir.path().join(position.to_string());
+        backup::restore(&target, &path, &Point::Index(position.0)).unwrap();
+        keys(Db::open(path).unwrap().iter())
+    };
+
+    let mut archiver = db.archiver(&target).unwrap();
+    db.put("base", "").unwrap();
+    archiver.backup(&Progress::default()).unwrap();
+    let position = ingest("logged");
+    archiver.archive_log().unwrap();
+    assert_eq!(restored(position), "base logged");
+
+    // An ingestion that begins without an archiver bypasses the log.
+    drop(archiver);
+    let mut ingestion = db.ingest();
+    ingestion.put(&db, "unlogged", vec![7; 1 << 20]).unwrap();
+    let mut archiver = db.archiver(&target).unwrap();
+    archiver.resume().unwrap();
+    let position = ingestion.commit().unwrap();
+    assert!(matches!(archiver.archive_log(), Err(backup::Error::Gap(_))));
+
+    archiver.backup(&Progress::default()).unwrap();
+    assert_eq!(restored(position), "base logged unlogged");
+}
