@@ -125,6 +125,7 @@ fn prepare(
             None => Vec::new(),
         },
         set,
+        snapshot: snapshot.clone(),
         sequence,
         is_speculative: false,
         is_retried: true,

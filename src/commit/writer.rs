@@ -7,6 +7,10 @@
 //! once the write has its index. Concurrent writers therefore write the journal and insert their
 //! rows in parallel, and share an fsync.
 //!
+//! The [history](crate::write::history) may have forgotten some of those writes. The transaction is
+//! then valid if its reads give the same pairs in a later state, and no write has changed them
+//! since.
+//!
 //! Expiry changes a key without a write, so a transaction is also invalid once a key that it saw
 //! has expired.
 //!
@@ -35,17 +39,17 @@ use std::time::{Duration, SystemTime};
 use event_listener::Event;
 use strandline_disk::Disk;
 use strandline_engine as engine;
-use strandline_engine::{Index, KeyspaceId, PendingBatch, View, Worked};
+use strandline_engine::{Index, KeyspaceId, PendingBatch, Read, View, Worked};
 
 use super::journal::Journal;
 use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::{Layered, Overlay};
 #[cfg(feature = "replicated")]
 use crate::replicated_log::{ReplicatedLog, proposer::Ticket};
-use crate::write::history::{Footprint, History, ReadSet};
+use crate::write::history::{Footprint, History, ReadSet, Watch};
 use crate::write::turns::{Claim, PlaceId, TURN_MIN, Turns};
 use crate::write::waiting::PeriodicSync;
-use crate::write::{Action, Write, lock};
+use crate::write::{Action, Reads, Write, lock};
 use crate::{Durability, Error, Options, Position, Result};
 
 /// A turn on all nodes is longer by this many round trips, in which it begins and commits. Until one
@@ -194,8 +198,9 @@ impl Writer {
         let gives_way = is_retried || !self.has_turn();
 
         let mut turn = None;
+        let mut watch = None;
         loop {
-            if let Some(appended) = self.try_append(&write, gives_way)? {
+            if let Some(appended) = self.try_append(&write, gives_way, &mut watch)? {
                 return Ok(appended);
             }
             if is_retried {
@@ -215,7 +220,12 @@ impl Writer {
     }
 
     /// Returns `None` if the write `gives_way` and somebody has claimed one of its keys.
-    fn try_append(&self, write: &Arc<Write>, gives_way: bool) -> Result<Option<Appended>> {
+    fn try_append(
+        &self,
+        write: &Arc<Write>,
+        gives_way: bool,
+        watch: &mut Option<Arc<Watch>>,
+    ) -> Result<Option<Appended>> {
         let footprint = Footprint::of(write);
         let is_catalogue =
             matches!(write.action, Action::CreateKeyspace(_) | Action::DropKeyspace(_));
@@ -223,9 +233,23 @@ impl Writer {
         let order = (is_plain.then(|| self.shared()), (!is_plain).then(|| self.exclusive()));
 
         if let Some(reads) = &write.reads
-            && let Some(other) = lock(&self.history).conflict(reads.sequence, &reads.set)
+            && let Some(other) = self.conflict(reads, watch.as_deref())
         {
             return Ok(Some(Appended::Conflict(if reads.is_retried { 0 } else { other })));
+        }
+        // The replicas of a replicated store compare the pairs anyway.
+        if let Some(reads) = &write.reads
+            && watch.is_none()
+            && self.is_local()
+            && lock(&self.history).forgotten() > reads.sequence
+        {
+            // Reading takes long, so other writes must go on meanwhile.
+            drop(order);
+            *watch = self.read_again(reads)?;
+            if watch.is_none() {
+                return Ok(Some(Appended::Conflict(0)));
+            }
+            return self.try_append(write, gives_way, watch);
         }
         #[cfg(feature = "replicated")]
         if let (Some(replica), Some(reads)) = (self.replica(), &write.reads)
@@ -473,6 +497,28 @@ impl Writer {
         (Arc::new(view), sequence)
     }
 
+    /// Returns a write that is known to have changed what a transaction has read.
+    fn conflict(&self, reads: &Reads, watch: Option<&Watch>) -> Option<u64> {
+        let history = lock(&self.history);
+        history.conflict(reads.sequence, &reads.set).or_else(|| watch?.conflict())
+    }
+
+    /// Validates a transaction against the writes that the history has forgotten. If it is valid so
+    /// far, this returns a watch for those that will be forgotten next.
+    fn read_again(&self, reads: &Reads) -> Result<Option<Arc<Watch>>> {
+        // The watch begins first, so that each write is either in the view or seen by the watch.
+        let watch = Arc::new(Watch::new(reads.sequence, reads.set.clone()));
+        let missed = lock(&self.history).watch(&watch);
+        self.wait_until_visible(missed)?;
+        let view = self.engine.view();
+
+        let old = &reads.snapshot;
+        let is_dropped = |id| old.view.has_keyspace(id) && !view.has_keyspace(id);
+        let is_valid = !reads.set.ranges().iter().any(|(id, _)| is_dropped(*id))
+            && reads.set.is_alike_in(old, &view)?;
+        Ok(is_valid.then_some(watch))
+    }
+
     pub(crate) fn end_transaction(&self, sequence: u64) {
         lock(&self.history).end(sequence);
     }
@@ -575,12 +621,10 @@ impl Drop for Turn<'_> {
 #[cfg(test)]
 mod tests {
     use strandline_disk::SimulatedDisk;
-    use strandline_engine::Read;
 
     use super::*;
     use crate::commit::journal::PageCache;
     use crate::keys::range::Bounds;
-    use crate::write::Reads;
 
     fn open() -> Writer {
         let mut options = Options::default();
@@ -593,9 +637,10 @@ mod tests {
         Writer::new(engine, Log::Local(journal.into()), &disk, &options).unwrap()
     }
 
-    fn reads(set: ReadSet, sequence: u64) -> Reads {
+    fn reads(set: ReadSet, (snapshot, sequence): (Layered, u64)) -> Reads {
         Reads {
             set,
+            snapshot,
             sequence,
             is_speculative: false,
             is_retried: false,
@@ -611,8 +656,10 @@ mod tests {
         let mut batch = engine::Batch::new();
         batch.put(KeyspaceId::DEFAULT, key, &vec![0; len + 1]).unwrap();
         let set = ReadSet::new([(KeyspaceId::DEFAULT, Bounds::of_key(key))].into_iter());
-        let write =
-            Write { reads: Some(reads(set, sequence)), ..Write::durable(Action::Batch(batch)) };
+        let write = Write {
+            reads: Some(reads(set, (snapshot, sequence))),
+            ..Write::durable(Action::Batch(batch))
+        };
         writer.append(Arc::new(write)).unwrap()
     }
 
@@ -641,7 +688,7 @@ mod tests {
     fn a_result_that_depends_on_a_pending_write_waits_for_its_fsync() {
         let writer = open();
         let _pending = extend(&writer, writer.begin().unwrap(), b"key");
-        let reads = reads(ReadSet::default(), writer.begin_speculative().unwrap().1);
+        let reads = reads(ReadSet::default(), writer.begin_speculative().unwrap());
         let reads = Reads { is_speculative: true, is_retried: true, ..reads };
         let empty = Write::durable(Action::Batch(engine::Batch::new()));
         let appended = writer.append(Arc::new(Write { reads: Some(reads), ..empty })).unwrap();

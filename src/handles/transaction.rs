@@ -36,8 +36,8 @@ use crate::{
 ///   that it has seen expires before the commit, that is a conflict like a deletion.
 /// - A transaction that only reads or only writes never conflicts.
 /// - A write that restores the old value can still cause a conflict.
-/// - A transaction also conflicts if it stays open while others write about 32 MiB of keys,
-///   counting 256 bytes more for each commit. Values do not count.
+/// - Writes to other keys cause no conflict, however many there are. After about 8 MiB of them,
+///   counting their keys and 256 bytes for each commit, the commit repeats the transaction's reads.
 ///
 /// Reads fail like those of a [`Snapshot`](crate::Snapshot), and writes like those of a [`Batch`].
 ///
@@ -291,6 +291,7 @@ impl Transaction {
                     None => Vec::new(),
                 },
                 set,
+                snapshot: open.snapshot.clone(),
                 sequence: open.sequence,
                 is_speculative: open.is_speculative,
                 is_retried,

@@ -3,7 +3,8 @@
 use std::borrow::Cow;
 use std::ops::{self, Bound, RangeBounds};
 
-use strandline_engine::Range;
+use strandline_engine as engine;
+use strandline_engine::{KeyspaceId, Pair, Range, Read};
 
 use super::types::{AsKey, Bytes};
 use crate::Result;
@@ -94,6 +95,25 @@ impl Bounds {
 
     pub(crate) fn to_range(&self) -> Range {
         Range::half_open(&self.start, self.end.as_deref())
+    }
+
+    pub(crate) fn is_one_key(&self) -> bool {
+        self.end.as_ref().and_then(|end| end.strip_prefix(&self.start[..])) == Some(&[0])
+    }
+
+    /// Iterates over the pairs that `state` has in this range.
+    pub(crate) fn pairs<'a>(
+        &self,
+        state: &'a dyn Read,
+        keyspace: KeyspaceId,
+    ) -> Box<dyn Iterator<Item = engine::Result<Pair>> + 'a> {
+        if !self.is_one_key() {
+            return state.range(keyspace, self.to_range());
+        }
+
+        // A point lookup can use the Bloom filters, which a scan cannot.
+        let value = state.get(keyspace, &self.start).transpose();
+        Box::new(value.map(|value| Ok((self.start.clone(), value?))).into_iter())
     }
 
     pub(crate) fn ends_after(&self, key: &[u8]) -> bool {

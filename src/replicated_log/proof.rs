@@ -186,15 +186,8 @@ fn pairs<'a>(
     keyspace: KeyspaceId,
     bounds: &Bounds,
 ) -> Box<dyn Iterator<Item = engine::Result<Pair>> + 'a> {
-    // A point lookup can use the Bloom filters, which a scan cannot.
-    let Bounds { start, end } = bounds;
-    if end.as_ref().and_then(|end| end.strip_prefix(&start[..])) == Some(&[0]) {
-        let value = state.get(keyspace, start).transpose();
-        return Box::new(value.map(|value| Ok((start.clone(), value?))).into_iter());
-    }
-
-    if canary::is_on(canary::PROOF_OMITS_SCANS) {
+    if canary::is_on(canary::PROOF_OMITS_SCANS) && !bounds.is_one_key() {
         return Box::new(std::iter::empty());
     }
-    state.range(keyspace, bounds.to_range())
+    bounds.pairs(state, keyspace)
 }

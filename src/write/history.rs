@@ -6,21 +6,29 @@
 //! The history has every write after the snapshot of the oldest open transaction. It also has every
 //! write that is *pending*: appended, but not visible yet. It lives only in memory, because a
 //! transaction does not survive a restart.
+//!
+//! Its memory is bounded, so it may have forgotten writes that a slow transaction needs. That
+//! transaction then starts a [`Watch`], and compares what it has read with a new view:
+//!
+//! ```text
+//! snapshot               new view                               commit
+//!    |-- compared by value --|-- the watch, and the history --------|
+//! ```
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use strandline_engine as engine;
-use strandline_engine::{KeyspaceId, Op, OpKind};
+use strandline_engine::{KeyspaceId, Op, OpKind, Read};
 
 use super::{Action, Write};
 use crate::keys::range::Bounds;
 
 /// The memory for the history, in bytes. Beyond it the oldest writes are forgotten, and the
-/// transactions that needed them conflict.
-const SIZE_MAX: usize = 32 << 20;
+/// transactions that needed them repeat their reads.
+const SIZE_MAX: usize = 8 << 20;
 
 /// The memory charged for a write besides its keys.
 const WRITE_OVERHEAD: usize = 256;
@@ -136,6 +144,22 @@ impl ReadSet {
         })
     }
 
+    /// Returns whether two states have the same pairs in these ranges.
+    pub(crate) fn is_alike_in(&self, old: &dyn Read, new: &dyn Read) -> engine::Result<bool> {
+        for (keyspace, bounds) in &self.0 {
+            let mut found = bounds.pairs(new, *keyspace);
+            for pair in bounds.pairs(old, *keyspace) {
+                if found.next().transpose()? != Some(pair?) {
+                    return Ok(false);
+                }
+            }
+            if found.next().transpose()?.is_some() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     pub(crate) fn intersects(&self, footprint: &Footprint) -> bool {
         self.changed_by(footprint).any(|positions| !positions.is_empty())
     }
@@ -170,6 +194,30 @@ impl ReadSet {
     }
 }
 
+/// The reads of a transaction, against which the history checks each write before it forgets it.
+pub(crate) struct Watch {
+    snapshot: u64,
+    reads: ReadSet,
+    conflict: OnceLock<u64>,
+}
+
+impl Watch {
+    pub(crate) fn new(snapshot: u64, reads: ReadSet) -> Self {
+        Self { snapshot, reads, conflict: OnceLock::new() }
+    }
+
+    /// Returns a write to the reads that the history has forgotten since the watch began.
+    pub(crate) fn conflict(&self) -> Option<u64> {
+        self.conflict.get().copied()
+    }
+
+    fn check(&self, sequence: u64, footprint: &Footprint) {
+        if sequence > self.snapshot && self.reads.intersects(footprint) {
+            self.conflict.get_or_init(|| sequence);
+        }
+    }
+}
+
 /// The footprints of recent writes, and the open transactions that need them.
 #[derive(Default)]
 pub(crate) struct History {
@@ -179,6 +227,7 @@ pub(crate) struct History {
     forgotten: u64,
     /// The number of open transactions with each snapshot.
     snapshots: BTreeMap<u64, usize>,
+    watches: Vec<Weak<Watch>>,
 }
 
 impl History {
@@ -210,17 +259,32 @@ impl History {
         while let Some((sequence, footprint)) = self.writes.front()
             && (*sequence <= oldest || self.size > SIZE_MAX)
         {
+            self.watches.retain(|watch| {
+                watch.upgrade().inspect(|watch| watch.check(*sequence, footprint)).is_some()
+            });
             self.size -= footprint.size();
             self.forgotten = *sequence;
             self.writes.pop_front();
         }
     }
 
-    /// Returns the last write after `snapshot` that may have changed something in `reads`.
+    /// Returns the last write after `snapshot` that has changed something in `reads`, among those
+    /// that are not forgotten.
     pub(crate) fn conflict(&self, snapshot: u64, reads: &ReadSet) -> Option<u64> {
         let found = self.after(snapshot).find(|(_, footprint)| reads.intersects(footprint));
-        let forgotten = (self.forgotten > snapshot).then_some(self.forgotten);
-        found.map(|(sequence, _)| *sequence).or(forgotten)
+        found.map(|(sequence, _)| *sequence)
+    }
+
+    /// Returns the sequence number of the last write that is forgotten.
+    pub(crate) fn forgotten(&self) -> u64 {
+        self.forgotten
+    }
+
+    /// Shows `watch` each write that is forgotten from now on, until it is dropped. Returns the
+    /// last write that it has missed.
+    pub(crate) fn watch(&mut self, watch: &Arc<Watch>) -> u64 {
+        self.watches.push(Arc::downgrade(watch));
+        self.forgotten
     }
 
     /// Returns all writes after `visible` in log order, if they are a few small batches.
@@ -247,5 +311,33 @@ impl History {
     /// Iterates over the writes after `sequence`, newest first.
     fn after(&self, sequence: u64) -> impl Iterator<Item = &(u64, Footprint)> {
         self.writes.iter().rev().take_while(move |(later, _)| *later > sequence)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_watch_notices_a_write_to_its_reads_that_is_forgotten() {
+        let keyspace = KeyspaceId::DEFAULT;
+        let mut history = History::default();
+        history.begin(1);
+        let watches = [b"a", b"b", b"c"].map(|key| {
+            let reads = ReadSet::new([(keyspace, Bounds::of_key(key))].into_iter());
+            let watch = Arc::new(Watch::new(1, reads));
+            history.watch(&watch);
+            watch
+        });
+
+        let long_key = vec![0; engine::KEY_LEN_MAX];
+        let ballast = std::iter::repeat_n(&long_key[..], SIZE_MAX / long_key.len() + 1);
+        for (sequence, key) in (1..).zip([&b"a"[..], b"b"].into_iter().chain(ballast)) {
+            let footprint = Footprint::of_ops([Op { keyspace, key, kind: OpKind::Delete }]);
+            history.record(sequence, footprint, 0);
+        }
+
+        assert!(history.size <= SIZE_MAX && history.forgotten() > 2);
+        assert_eq!(watches.map(|watch| watch.conflict()), [None, Some(2), None]);
     }
 }

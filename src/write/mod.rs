@@ -8,6 +8,7 @@ use strandline_engine::{KeyspaceId, Read, View};
 
 use crate::Durability;
 use crate::keys::layout::Deadline;
+use crate::keys::overlay::Layered;
 use history::ReadSet;
 
 pub(crate) mod closure;
@@ -55,6 +56,8 @@ pub(crate) enum Action {
 /// The reads of a transaction.
 pub(crate) struct Reads {
     pub set: ReadSet,
+    /// The state that it has read.
+    pub snapshot: Layered,
     /// The last write of this process that the transaction could see.
     pub sequence: u64,
     /// Whether it could see writes that were not committed yet.

@@ -74,10 +74,46 @@ fn a_transaction_conflicts_when_its_history_is_forgotten() {
     tx.put(&db, "key", "stale").unwrap();
     db.put("key", "newer").unwrap();
     let (mut batch, long_key) = (db.batch(), vec![0; KEY_LEN_MAX]);
-    (0..520).for_each(|_| batch.delete(&db, &long_key).unwrap());
+    (0..130).for_each(|_| batch.delete(&db, &long_key).unwrap());
     batch.commit().unwrap();
     assert!(matches!(tx.commit(), Err(Error::Conflict)));
     assert!(db.compare_and_swap("key", Some(b"newer"), None).unwrap());
+}
+
+/// Regression: every open transaction conflicted once the history was full.
+#[test]
+fn only_writes_to_its_reads_disturb_a_transaction_that_is_older_than_the_history() {
+    let (place, db) = open();
+    let dropped = db.keyspace("dropped").unwrap();
+    dropped.put("key", "old").unwrap();
+    ["a/1", "b/1", "c/1", "d/1", "e/1"].iter().for_each(|key| db.put(key, "old").unwrap());
+    let begin = |keyspace: &Keyspace, prefix: &str| {
+        let mut tx = db.transaction();
+        tx.get(&db, "absent").unwrap();
+        tx.prefix(keyspace, prefix).try_count().unwrap();
+        tx.put(&db, "result", prefix).unwrap();
+        tx
+    };
+    let disturbed = [begin(&db, "a/"), begin(&db, "b/"), begin(&db, "c/"), begin(&dropped, "")];
+    let undisturbed = begin(&db, "d/");
+    let mut late = db.transaction();
+
+    place.elsewhere(&db).put("a/1", "new").unwrap();
+    db.put("b/2", "new").unwrap();
+    db.delete("c/1").unwrap();
+    db.put("e/1", "new").unwrap();
+    db.drop_keyspace(&dropped).unwrap();
+    let mut batch = db.batch();
+    (0..130).for_each(|_| batch.delete(&db, vec![0; KEY_LEN_MAX]).unwrap());
+    batch.commit().unwrap();
+
+    assert_eq!(late.get(&db, "e/1").unwrap().unwrap(), "old");
+    late.put(&db, "result", "late").unwrap();
+    for tx in disturbed.into_iter().chain([late]) {
+        assert!(matches!(tx.commit(), Err(Error::Conflict)));
+    }
+    block_on(undisturbed.commit_async()).unwrap();
+    assert_eq!(db.get("result").unwrap().unwrap(), "d/");
 }
 
 #[test]
