@@ -670,6 +670,17 @@ impl Transaction {
         self.with(py, |tx| tx.delete_range(&keyspace.0, limits(range)))
     }
 
+    fn set_savepoint(&self, py: Python<'_>) -> Result<()> {
+        self.with(py, |tx| {
+            tx.set_savepoint();
+            Ok(())
+        })
+    }
+
+    fn end_savepoint(&self, py: Python<'_>, keeps: bool) -> Result<()> {
+        self.with(py, |tx| if keeps { tx.pop_savepoint() } else { tx.rollback_to_savepoint() })
+    }
+
     fn end(&self, py: Python<'_>, commits: bool) -> Result<()> {
         let tx = py.detach(|| {
             let mut slot = lock(&self.0);

@@ -179,6 +179,18 @@ class Transaction(_Atomic, _Reads, MutableMapping[bytes, bytes]):
         self[key]
         self.discard(key)
 
+    def set_savepoint(self) -> None:
+        """Marks the writes so far, in all keyspaces. Savepoints form a stack."""
+        self._source.set_savepoint()
+
+    def rollback_to_savepoint(self) -> None:
+        """Undoes the writes since the latest savepoint, and removes that savepoint."""
+        self._source.end_savepoint(False)
+
+    def pop_savepoint(self) -> None:
+        """Removes the latest savepoint, and keeps the writes since then."""
+        self._source.end_savepoint(True)
+
 
 class Change(NamedTuple):
     """`kind` is put, delete, delete_range, create_keyspace, drop_keyspace or finish_load.

@@ -93,6 +93,18 @@ class Store(Case):
             tx[b"copy"] = tx[b"key"]
             db[b"key"] = b"changed"
 
+    def test_a_rollback_undoes_the_writes_since_a_savepoint(self):
+        db = self.open()
+        with db.transaction() as tx:
+            tx.set_savepoint()
+            tx[b"kept"] = b""
+            tx.pop_savepoint()
+            tx.set_savepoint()
+            tx[b"undone"] = b""
+            tx.rollback_to_savepoint()
+            self.assertRaises(ValueError, tx.rollback_to_savepoint)
+        self.assertEqual(list(db), [b"kept"])
+
     def test_threads_lose_no_increment(self):
         db = self.open()
 

@@ -222,6 +222,12 @@ impl Batch {
         self.ops.encoded().len()
     }
 
+    /// Returns to an earlier [`len`](Self::len) and [`size`](Self::size).
+    pub(super) fn truncate(&mut self, len: usize, size: usize) {
+        assert!(len <= self.len() && size <= self.size(), "a batch returns only to its past");
+        self.ops.truncate(len, size);
+    }
+
     pub(crate) fn into_write(self) -> Write {
         Write { action: Action::Batch(self.ops), durability: self.durability, reads: None }
     }

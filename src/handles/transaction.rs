@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use rpds::RedBlackTreeSetSync;
 use strandline_engine::{Direction, KeyspaceId, Op, OpKind, Read};
 
 use super::batch::Edit;
@@ -57,8 +58,20 @@ pub struct Transaction {
     open: Result<OpenSnapshot>,
     workspace: Arc<Mutex<Workspace>>,
     batch: Batch,
+    savepoints: Vec<Savepoint>,
     now_ms: u64,
 }
+
+/// The writes of a transaction at one moment. The large parts are persistent, so a copy is cheap.
+struct Savepoint {
+    batch_len: usize,
+    batch_size: usize,
+    writes: Overlay,
+    own_deadlines: OwnDeadlines,
+    unloaded: BTreeSet<KeyspaceId>,
+}
+
+type OwnDeadlines = RedBlackTreeSetSync<(KeyspaceId, Deadline, Vec<u8>)>;
 
 /// A snapshot for which the writer keeps the history of later writes.
 pub(super) struct OpenSnapshot {
@@ -86,9 +99,11 @@ struct Workspace {
     /// The earliest deadline of the live rows that were read.
     deadline: Option<Deadline>,
     /// The expiring rows that the transaction has put itself. Reading them depends on nobody.
-    own_deadlines: BTreeSet<(KeyspaceId, Deadline, Vec<u8>)>,
+    own_deadlines: OwnDeadlines,
     /// The keyspaces that `writes` has emptied, because the snapshot has only a part of their load.
     unloaded: BTreeSet<KeyspaceId>,
+    /// How often `writes` has returned to a savepoint.
+    rollbacks: u64,
 }
 
 impl Workspace {
@@ -132,7 +147,13 @@ impl Transaction {
             store: Arc::clone(store),
         });
         let batch = Batch::new(Arc::clone(store));
-        Self { open, workspace: Arc::new(workspace.into()), batch, now_ms: store.now_ms() }
+        Self {
+            open,
+            workspace: Arc::new(workspace.into()),
+            batch,
+            savepoints: Vec::new(),
+            now_ms: store.now_ms(),
+        }
     }
 
     pub(super) fn open(&self) -> Result<&OpenSnapshot> {
@@ -215,7 +236,7 @@ impl Transaction {
 
         let id = keyspace.id_in(self.store())?;
         let row_key = keyspace.layout().row_key(key).into_owned();
-        lock(&self.workspace).own_deadlines.insert((id, deadline, row_key));
+        lock(&self.workspace).own_deadlines.insert_mut((id, deadline, row_key));
         Ok(())
     }
 
@@ -237,6 +258,65 @@ impl Transaction {
         self.open()?;
         self.hide_partial_load(keyspace.id_in(self.store())?, keyspace.layout())?;
         self.batch.add(keyspace, edit, |op| lock(&self.workspace).writes.apply(op))
+    }
+
+    /// Marks the writes so far, so that [`rollback_to_savepoint`](Self::rollback_to_savepoint) can
+    /// undo the later ones. Savepoints form a stack. Setting one does not copy the writes.
+    ///
+    /// ```
+    /// # let db = strandline::Db::temporary()?;
+    /// let mut tx = db.transaction();
+    /// tx.put(&db, "order", "placed")?;
+    /// tx.set_savepoint();
+    /// tx.put(&db, "coupon", "used")?;
+    /// tx.rollback_to_savepoint()?;
+    /// tx.commit()?;
+    /// assert!(db.contains_key("order")? && !db.contains_key("coupon")?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn set_savepoint(&mut self) {
+        let workspace = lock(&self.workspace);
+        self.savepoints.push(Savepoint {
+            batch_len: self.batch.len(),
+            batch_size: self.batch.size(),
+            writes: workspace.writes.clone(),
+            own_deadlines: workspace.own_deadlines.clone(),
+            unloaded: workspace.unloaded.clone(),
+        });
+    }
+
+    /// Undoes the writes since the latest savepoint, and removes that savepoint.
+    ///
+    /// The reads since then can still cause a conflict, because the program may have acted on them.
+    /// Existing iterators keep the writes that they were created with.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidArgument`] if there is no savepoint.
+    pub fn rollback_to_savepoint(&mut self) -> Result<()> {
+        let savepoint = self.take_savepoint()?;
+        self.batch.truncate(savepoint.batch_len, savepoint.batch_size);
+
+        let mut workspace = lock(&self.workspace);
+        workspace.writes = savepoint.writes;
+        workspace.own_deadlines = savepoint.own_deadlines;
+        workspace.unloaded = savepoint.unloaded;
+        workspace.rollbacks += 1;
+        Ok(())
+    }
+
+    /// Removes the latest savepoint, and keeps the writes since then.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidArgument`] if there is no savepoint.
+    pub fn pop_savepoint(&mut self) -> Result<()> {
+        self.take_savepoint().map(drop)
+    }
+
+    fn take_savepoint(&mut self) -> Result<Savepoint> {
+        let missing = || Error::InvalidArgument("the transaction has no savepoint".into());
+        self.savepoints.pop().ok_or_else(missing)
     }
 
     /// Overrides the store's [durability](crate::Options::durability) for this transaction.
@@ -398,7 +478,8 @@ impl Transaction {
         let merge = Merge::new(Layered { view, overlay }, keyspace, bounds.clone());
 
         let workspace = Arc::clone(&self.workspace);
-        let recorder = ScanRecorder { workspace, keyspace, bounds, slots: [None; 2] };
+        let rollbacks = lock(&workspace).rollbacks;
+        let recorder = ScanRecorder { workspace, keyspace, bounds, slots: [None; 2], rollbacks };
         Ok(Scan { merge, recorder: Some(recorder), now_ms: self.now_ms })
     }
 }
@@ -411,6 +492,8 @@ pub(crate) struct ScanRecorder {
     bounds: Bounds,
     /// The positions in `ranges_read` of what the front and the back have passed.
     slots: [Option<usize>; 2],
+    /// The transaction's rollbacks when the iterator copied its writes.
+    rollbacks: u64,
 }
 
 impl ScanRecorder {
@@ -422,7 +505,11 @@ impl ScanRecorder {
     /// Records a step of `merge`. Unless it has found a pair, the whole range counts as read.
     pub(crate) fn record(&mut self, merge: &mut Merge, direction: Direction, has_found: bool) {
         let workspace = &mut *lock(&self.workspace);
-        if let Some(skipped) = merge.take_skipped() {
+
+        // After a rollback, the keys that the iterator has skipped may no longer be deleted.
+        if let Some(skipped) = merge.take_skipped()
+            && self.rollbacks == workspace.rollbacks
+        {
             workspace.writes.skip(self.keyspace, skipped);
         }
 

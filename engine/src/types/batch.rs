@@ -199,7 +199,8 @@ impl Batch {
     }
 
     /// Keeps the first `count` operations, which take `encoded_len` bytes.
-    pub(crate) fn truncate(&mut self, count: usize, encoded_len: usize) {
+    #[doc(hidden)]
+    pub fn truncate(&mut self, count: usize, encoded_len: usize) {
         self.bytes.truncate(if count == 0 { 0 } else { ENTRY_HEADER_LEN + encoded_len });
         self.count = count;
     }

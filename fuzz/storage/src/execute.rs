@@ -126,8 +126,8 @@ impl Runner<'_> {
         match step {
             Step::Write { write, is_async } => self.write(&db, write, *is_async)?,
             Step::Batch { writes, durability } => self.batch(&db, writes, *durability)?,
-            Step::Transaction { read, rival, writes, is_retried } => {
-                self.transaction(&db, read, rival.as_ref(), writes, *is_retried)?;
+            Step::Transaction { read, rival, writes, savepoint, is_retried } => {
+                self.transaction(&db, read, rival.as_ref(), writes, *savepoint, *is_retried)?;
             }
             Step::CompareAndSwap { place, is_match, new } => {
                 self.compare_and_swap(&db, place, *is_match, *new)?;
@@ -561,10 +561,12 @@ impl Runner<'_> {
         read: &Place,
         mut rival: Option<&Write>,
         writes: &[Write],
+        savepoint: Option<usize>,
         is_retried: bool,
     ) -> Result {
         let (source, targets) = (self.keyspace(db, read.keyspace)?, self.keyspaces(db, writes)?);
         rival.map(|rival| self.keyspace(db, rival.keyspace)).transpose()?;
+        let (writes, undone) = writes.split_at(savepoint.unwrap_or(writes.len()));
 
         // The version that the last attempt has read, if it got as far as its commit.
         let (mut seen, is_async) = (None, self.setup.commits_async);
@@ -578,6 +580,15 @@ impl Runner<'_> {
                 add_to_transaction(tx, keyspace, &write.edit)?;
             }
             let own = version.state.after(writes);
+            if savepoint.is_some() {
+                tx.set_savepoint();
+                for (keyspace, write) in targets[writes.len()..].iter().zip(undone) {
+                    add_to_transaction(tx, keyspace, &write.edit)?;
+                }
+                let undone = own.after(undone);
+                check_prefix(&undone, read, &source, |source| tx.prefix(source, &read.key))?;
+                tx.rollback_to_savepoint()?;
+            }
             check_prefix(&own, read, &source, |source| tx.prefix(source, &read.key))?;
             with!(source, |source| {
                 check_range(&own, read.keyspace, &with_prefix(&read.key), &tx.view(source))?;

@@ -94,12 +94,7 @@ impl Generator<'_> {
                 writes: self.writes(),
                 durability: self.choices.pick(&[Durability::Disk, Durability::Memory]),
             },
-            26..30 => Step::Transaction {
-                read: self.place(),
-                rival: self.choices.any::<bool>().then(|| self.write()),
-                writes: self.writes(),
-                is_retried: self.choices.any(),
-            },
+            26..30 => self.transaction(),
             30 | 31 => Step::CompareAndSwap {
                 place: self.place(),
                 is_match: !self.choices.once_in(4),
@@ -127,6 +122,16 @@ impl Generator<'_> {
             62 | 63 if self.has_corruption => Step::Corrupt(self.corruption()),
             _ => Step::Write { write: self.write(), is_async: self.choices.once_in(8) },
         }
+    }
+
+    fn transaction(&mut self) -> Step {
+        let read = self.place();
+        let rival = self.choices.any::<bool>().then(|| self.write());
+        let writes = self.writes();
+
+        let bits = usize::from(self.choices.any::<u8>());
+        let savepoint = (bits & 6 == 6).then(|| (bits >> 3) % writes.len());
+        Step::Transaction { read, rival, writes, savepoint, is_retried: bits & 1 == 1 }
     }
 
     fn crash(&mut self) -> Step {

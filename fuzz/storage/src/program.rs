@@ -69,6 +69,8 @@ pub(crate) enum Step {
         read: Place,
         rival: Option<Write>,
         writes: Vec<Write>,
+        /// The first of the writes that follow a savepoint, and are rolled back at the end.
+        savepoint: Option<usize>,
         is_retried: bool,
     },
     CompareAndSwap {
@@ -258,9 +260,12 @@ impl Display for Step {
             Step::Batch { writes, durability } => {
                 write!(out, "commit a batch at level {durability:?}: {}", list(writes))
             }
-            Step::Transaction { read, rival, writes, is_retried } => {
+            Step::Transaction { read, rival, writes, savepoint, is_retried } => {
                 let call = if *is_retried { "transact" } else { "commit a transaction" };
                 write!(out, "{call}: get {read}; {}", list(writes))?;
+                if let Some(kept) = savepoint {
+                    write!(out, "; roll back to a savepoint after {kept} writes")?;
+                }
                 rival.iter().try_for_each(|rival| write!(out, " (meanwhile, {rival})"))
             }
             Step::CompareAndSwap { place, is_match, new } => {

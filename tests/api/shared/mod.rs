@@ -3,6 +3,7 @@
 mod basics;
 mod changes;
 mod properties;
+mod savepoints;
 mod transactions;
 
 use strandline::Db;
