@@ -1,6 +1,6 @@
 //! Keys, values and types that must not be mistaken for others.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fmt::Debug;
 
 use serde::de::DeserializeOwned;
@@ -62,6 +62,16 @@ fn a_value_that_would_be_misread_is_refused() {
     assert!(is_refused(Shape::Round { radius: 0 }));
     assert!(!is_refused(Shape::Open { sides: None }));
     assert!(!is_refused((0..300).collect::<HashSet<u32>>()));
+}
+
+#[test]
+fn a_value_is_hashed_and_ordered_like_its_bytes() {
+    let db = Db::temporary().unwrap();
+    [("1", "b"), ("2", "ab"), ("3", "b")].iter().for_each(|(k, v)| db.put(k, v).unwrap());
+    let values = || db.iter().map(|pair| pair.unwrap().1);
+
+    assert!(values().collect::<HashSet<_>>().contains(&b"ab"[..]));
+    assert_eq!(Vec::from_iter(values().collect::<BTreeSet<_>>()), ["ab", "b"]);
 }
 
 #[test]

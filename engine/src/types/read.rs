@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::{KeyspaceId, Result};
 
 /// A value that was read. It shares memory with the block or memtable that it came from, so cloning
-/// is cheap.
+/// is cheap. It is compared, ordered and hashed like its bytes.
 #[derive(Clone)]
 pub struct Value {
     /// The buffer that holds the bytes.
@@ -86,6 +86,30 @@ impl<T: AsRef<[u8]> + ?Sized> PartialEq<T> for Value {
 }
 
 impl Eq for Value {}
+
+impl PartialOrd for Value {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Value {
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        (**self).cmp(&**other)
+    }
+}
+
+impl std::hash::Hash for Value {
+    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+        (**self).hash(state);
+    }
+}
+
+impl std::borrow::Borrow<[u8]> for Value {
+    fn borrow(&self) -> &[u8] {
+        self
+    }
+}
 
 /// A key and its value.
 pub type Pair = (Vec<u8>, Value);
