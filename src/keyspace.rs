@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use strandline_engine::{KeyspaceId, Range};
 
+use crate::commit::orphans;
 use crate::handles::retry::transact;
 use crate::handles::view::Source;
 use crate::keys::layout::Layout;
@@ -228,10 +229,14 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
     ///
     /// Compaction also runs by itself, so most programs never call this. Data that an open
     /// snapshot, transaction or iterator can see is kept. In a replicated store, this compacts only
-    /// this node's copy.
+    /// this node's copy. For the whole of an expiring keyspace, it first removes the deleted keys
+    /// from the index of deadlines, which is a write.
     pub fn compact_range(&self, range: impl KeyRange<K>) -> Result<()> {
         self.store.writer()?.check_writable()?;
         self.check_exists()?;
+        if self.layout.expires() && Bounds::of(&range)? == Bounds::default() {
+            orphans::run(&**self.store.writer()?, self.id)?;
+        }
         Ok(self.store.engine()?.compact_range(self.id, &self.rows_of(&range)?)?)
     }
 

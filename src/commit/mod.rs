@@ -1,9 +1,10 @@
 //! Commits writes. Every write goes through the [`writer`], which validates it against the history
 //! of recent writes and appends it to the local or the replicated log. Async writes first wait in
 //! the [`queue`]. Writes without a sync are repeated in the [`journal`]. A job in [`purge`] deletes
-//! expired keys.
+//! expired keys, and the index rows that deleted ones leave as [`orphans`].
 
 pub(crate) mod journal;
+pub(crate) mod orphans;
 pub(crate) mod purge;
 pub(crate) mod queue;
 pub(crate) mod writer;

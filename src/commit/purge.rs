@@ -1,9 +1,10 @@
 //! Deletes expired keys in the background.
 //!
-//! A put writes an index row for its deadline, without reading or removing the row of an earlier
-//! put. The job visits the index rows that are due, and deletes a key only if it still has that
-//! deadline. Each step is a transaction, so a key that is renewed meanwhile survives. In a replicated
-//! store only the leader does this, by its own clock.
+//! A put writes an index row for a [time](Deadline::index_time) before its deadline, without
+//! reading or removing the row of an earlier put. The job visits the index rows that are due. If
+//! the key still has the deadline in such a row, it deletes the key or moves the row to that
+//! deadline. Each step is a transaction, so a key that is renewed meanwhile survives. In a
+//! replicated store only the leader does this, by its own clock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +13,12 @@ use strandline_disk::pool::{Job, Lane, Next};
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read};
 
+use super::orphans;
 use super::writer::{Appended, Writer};
 use crate::Result;
-use crate::keys::layout::{Deadline, Layout, due_bounds, split_index_key};
+use crate::keys::layout::{
+    Deadline, Layout, due_bounds, index_key, indexed_deadline, split_index_key,
+};
 use crate::keys::overlay::Layered;
 use crate::keys::range::Bounds;
 use crate::write::history::ReadSet;
@@ -27,8 +31,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// A step ends after this many index rows, or after it has read this many bytes.
-const STEP_ROWS: usize = 1024;
-const STEP_SIZE: usize = 4 << 20;
+pub(super) const STEP_ROWS: usize = 1024;
+pub(super) const STEP_SIZE: usize = 4 << 20;
 
 /// Starts the job. Wake it when an expiring keyspace has been created.
 pub(crate) fn start(writer: &Arc<Writer>) -> Result<Job> {
@@ -49,7 +53,11 @@ fn expiring_keyspaces(writer: &Writer) -> Vec<(KeyspaceId, Layout)> {
 
 /// Reads and writes report the errors of the store, so the job only tries again later.
 fn run(writer: &Writer) -> Next {
-    step(writer, writer.now_ms()).0
+    let next = step(writer, writer.now_ms()).0;
+    if !orphans::step(writer) {
+        return next;
+    }
+    if writer.is_replicated() { Next::After(PAUSE) } else { Next::Now }
 }
 
 /// Deletes some keys that are due in each keyspace. Returns when to continue, and the first error.
@@ -82,7 +90,6 @@ pub(crate) fn step(writer: &Writer, now_ms: u64) -> (Next, Result<()>) {
 }
 
 /// Returns the transaction of one step, unless nothing is due.
-#[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
 fn prepare(
     writer: &Writer,
     snapshot: &Layered,
@@ -93,31 +100,57 @@ fn prepare(
 ) -> Result<Option<Arc<Write>>> {
     let mut batch = engine::Batch::new();
     let mut size = 0;
-    let due = snapshot.view.range(keyspace, due_bounds(now_ms).to_range());
-    for row in due.take(STEP_ROWS) {
-        let (index_key, _) = row?;
-        batch.delete(keyspace, &index_key)?;
-        size += 2 * index_key.len();
+    let mut count = 0;
 
-        if let Some((deadline, key)) = split_index_key(&index_key)
-            && let row_key = layout.row_key(key.into())
-            && let Some(row) = snapshot.get(keyspace, &row_key)?
-        {
-            size += row.len();
-            if layout.split(row)?.0 == deadline {
+    // A full disk refuses to move a row, but must not keep the keys behind that row from expiring.
+    let can_move = !writer.engine().reserve().is_some_and(|reserve| reserve.is_full());
+    for row in snapshot.view.range(keyspace, due_bounds(now_ms).to_range()) {
+        let (index_row, value) = row?;
+        let Some((time, key)) = split_index_key(&index_row) else { continue };
+        let deadline = indexed_deadline(time, &value);
+        if !can_move && !deadline.has_passed(now_ms) {
+            continue;
+        }
+
+        batch.delete(keyspace, &index_row)?;
+        let row_key = layout.row_key(key.into());
+        let row = snapshot.get(keyspace, &row_key)?;
+        size += 2 * index_row.len() + row.as_ref().map_or(0, |row| row.len());
+
+        let current = row.map(|row| layout.split(row)).transpose()?;
+        if current.is_some_and(|(current, _)| current == deadline) {
+            if deadline.has_passed(now_ms) {
                 batch.delete(keyspace, &row_key)?;
+            } else {
+                batch.put(keyspace, &index_key(deadline, key), b"")?;
             }
         }
-        if size >= STEP_SIZE {
+
+        count += 1;
+        if count == STEP_ROWS || size >= STEP_SIZE {
             break;
         }
     }
+
+    // Only the changed rows count as read. A key that is renewed all the time causes no conflict.
+    let set = ReadSet::new(batch.ops().map(|op| (keyspace, Bounds::of_key(op.key))));
+    transaction(writer, snapshot, sequence, set, batch, false)
+}
+
+/// Returns the write of a transaction that has read `set`, unless `batch` is empty.
+#[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
+pub(super) fn transaction(
+    writer: &Writer,
+    snapshot: &Layered,
+    sequence: u64,
+    set: ReadSet,
+    batch: engine::Batch,
+    may_wait: bool,
+) -> Result<Option<Arc<Write>>> {
     if batch.is_empty() {
         return Ok(None);
     }
 
-    // Only the deleted rows count as read. A key that is renewed all the time causes no conflict.
-    let set = ReadSet::new(batch.ops().map(|op| (keyspace, Bounds::of_key(op.key))));
     let reads = Reads {
         #[cfg(feature = "replicated")]
         proof: match writer.replica() {
@@ -128,8 +161,61 @@ fn prepare(
         snapshot: snapshot.clone(),
         sequence,
         is_speculative: false,
-        is_retried: true,
+        is_retried: !may_wait,
         deadline: Deadline::NEVER,
     };
     Ok(Some(Arc::new(Write { reads: Some(reads), ..Write::durable(Action::Batch(batch)) })))
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_disk::SimulatedDisk;
+
+    use super::*;
+    use crate::Keyspace;
+    use crate::testing::TestDisk;
+
+    const TTL: Duration = Duration::from_secs(1000);
+
+    #[test]
+    fn a_key_is_deleted_at_its_deadline_although_its_index_row_is_due_earlier() {
+        let db = TestDisk::new(SimulatedDisk::new(1)).open("/db").unwrap();
+        let sessions: Keyspace = db.expiring_keyspace("sessions").unwrap();
+        let writer = db.store().writer().unwrap();
+        let keyspace = sessions.id_in(db.store()).unwrap();
+        let rows_after_step = |now_ms| {
+            step(&writer, now_ms).1.unwrap();
+            writer.engine().view().range(keyspace, engine::Range::all()).count()
+        };
+
+        let deadline = writer.now_ms() + TTL.as_millis() as u64;
+        let mut batch = db.batch();
+        batch.put_with_ttl(&sessions, "idle", "", TTL).unwrap();
+        batch.put_with_ttl(&sessions, "renewed", "", TTL).unwrap();
+        batch.commit().unwrap();
+        assert_eq!(rows_after_step(deadline - 1), 4);
+
+        sessions.put_with_ttl("renewed", "", 10 * TTL).unwrap();
+        assert_eq!(rows_after_step(deadline + 1000), 2);
+        assert_eq!(rows_after_step(deadline + 10 * TTL.as_millis() as u64), 0);
+    }
+
+    #[test]
+    fn a_row_that_a_full_disk_cannot_move_does_not_keep_other_keys_from_expiring() {
+        let disk = SimulatedDisk::new(1);
+        let db = TestDisk::new(Arc::clone(&disk)).open("/db").unwrap();
+        let sessions: Keyspace = db.expiring_keyspace("sessions").unwrap();
+        let writer = db.store().writer().unwrap();
+        let keyspace = sessions.id_in(db.store()).unwrap();
+
+        let deadline = writer.now_ms() + TTL.as_millis() as u64;
+        sessions.put_with_ttl("alive", "", TTL).unwrap();
+        sessions.put_with_ttl("expired", "", TTL / 2).unwrap();
+        disk.set_capacity(Some(disk.used()));
+        disk.advance_clock(TTL / 10);
+        assert!(matches!(db.put("key", ""), Err(crate::Error::DiskFull(_))));
+
+        step(&writer, deadline - 1).1.unwrap();
+        assert_eq!(writer.engine().view().range(keyspace, engine::Range::all()).count(), 2);
+    }
 }

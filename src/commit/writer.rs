@@ -42,6 +42,7 @@ use strandline_engine as engine;
 use strandline_engine::{Index, KeyspaceId, PendingBatch, Read, View, Worked};
 
 use super::journal::Journal;
+use super::orphans::Orphans;
 use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::{Layered, Overlay};
 #[cfg(feature = "replicated")]
@@ -86,6 +87,7 @@ pub(crate) struct Writer {
     order: RwLock<()>,
     history: Mutex<History>,
     turns: Arc<Turns>,
+    orphans: Orphans,
     /// Notified when a local commit may have become durable and visible, and on closing.
     committed: Arc<Event>,
     /// Whether anyone has ever listened to `committed`. Notifying takes a lock.
@@ -117,6 +119,7 @@ impl Writer {
             order: RwLock::default(),
             history: Mutex::default(),
             turns,
+            orphans: Orphans::default(),
             committed,
             has_listeners: AtomicBool::new(false),
             clock: options.is_simulated.then(|| Arc::clone(disk)),
@@ -125,6 +128,10 @@ impl Writer {
 
     pub(crate) fn engine(&self) -> &engine::Db {
         &self.engine
+    }
+
+    pub(crate) fn orphans(&self) -> &Orphans {
+        &self.orphans
     }
 
     #[cfg(feature = "replicated")]
@@ -277,7 +284,10 @@ impl Writer {
         }
 
         // This runs under the log's lock, which keeps the history in log order.
-        let record = |sequence| lock(&self.history).record(sequence, footprint, self.visible());
+        let record = |sequence| {
+            lock(&self.history).record(sequence, footprint, self.visible());
+            write.orphans_in.iter().for_each(|keyspace| self.orphans.request(*keyspace, sequence));
+        };
 
         if let (Log::Local(journal), Action::Batch(batch)) = (&self.log, &write.action) {
             let pending =

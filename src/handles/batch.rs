@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_engine as engine;
-use strandline_engine::{Op, OpKind};
+use strandline_engine::{KeyspaceId, Op, OpKind};
 
 use crate::keys::layout::{Deadline, index_key};
 use crate::keys::range::Bounds;
@@ -28,6 +28,8 @@ pub(super) enum Edit<'a> {
 pub struct Batch {
     store: Arc<Store>,
     ops: engine::Batch,
+    /// The expiring keyspaces in which it deletes keys.
+    orphans_in: Vec<KeyspaceId>,
     durability: Durability,
 }
 
@@ -39,7 +41,12 @@ impl std::fmt::Debug for Batch {
 
 impl Batch {
     pub(crate) fn new(store: Arc<Store>) -> Self {
-        Self { durability: store.durability(), store, ops: engine::Batch::new() }
+        Self {
+            durability: store.durability(),
+            store,
+            ops: engine::Batch::new(),
+            orphans_in: Vec::new(),
+        }
     }
 
     pub(super) fn store(&self) -> &Arc<Store> {
@@ -55,6 +62,13 @@ impl Batch {
     ) -> Result<()> {
         let layout = keyspace.layout();
         let keyspace = keyspace.id_in(&self.store)?;
+        if layout.expires()
+            && !matches!(edit, Edit::Put(..))
+            && self.orphans_in.last() != Some(&keyspace)
+        {
+            self.orphans_in.push(keyspace);
+        }
+
         let mut push = |key: &[u8], kind: OpKind<'_>| -> Result<()> {
             let op = Op { keyspace, key, kind };
             self.ops.push(op)?;
@@ -69,7 +83,8 @@ impl Batch {
 
                 // An index row alone has no effect, so it comes first in case the other is refused.
                 if deadline != Deadline::NEVER {
-                    push(&index_key(deadline, &key), OpKind::Put(b""))?;
+                    let time = deadline.index_time(&key, self.store.now_ms());
+                    push(&index_key(time, &key), OpKind::Put(&deadline.encode()))?;
                 }
                 push(&layout.row_key(key), OpKind::Put(&[&deadline.encode(), value].concat()))
             }
@@ -81,7 +96,7 @@ impl Batch {
             Edit::Delete(key) => push(&layout.row_key(key), OpKind::Delete),
             Edit::DeleteRange(bounds) if bounds.is_empty() => Ok(()),
             Edit::DeleteRange(bounds) => {
-                let Bounds { start, end } = layout.row_bounds(bounds);
+                let Bounds { start, end } = layout.rows_to_delete(bounds);
                 push(&start, OpKind::DeleteRange { end: end.as_deref() })
             }
         }
@@ -229,6 +244,7 @@ impl Batch {
     }
 
     pub(crate) fn into_write(self) -> Write {
-        Write { action: Action::Batch(self.ops), durability: self.durability, reads: None }
+        let Self { ops, orphans_in, durability, .. } = self;
+        Write { durability, orphans_in, ..Write::durable(Action::Batch(ops)) }
     }
 }

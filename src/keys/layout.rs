@@ -16,7 +16,8 @@ use crate::{Error, KEY_LEN_MAX, Result, VALUE_LEN_MAX, Value};
 
 /// A data row is this tag and the key. Its value is the deadline and the value.
 const DATA: u8 = b'd';
-/// An index row is this tag, the deadline and the key, so that the oldest keys come first.
+/// An index row is this tag, a time and the key, so that the rows that are due come first. Its
+/// value is the deadline, or empty if that is the time.
 const INDEX: u8 = b'i';
 
 /// The names of the store's own keyspaces start with this.
@@ -46,6 +47,19 @@ impl Deadline {
     pub(crate) fn to_time(self) -> Option<SystemTime> {
         let time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(self.0));
         time.filter(|_| self != Self::NEVER)
+    }
+
+    /// Returns the time of the index row for a put of `key`, which is in the second half of its
+    /// time to live.
+    ///
+    /// The time is rounded down, so that a renewal usually overwrites the row of the previous put
+    /// without reading it. A key that is always renewed for the same time has at most five rows.
+    pub(crate) fn index_time(self, key: &[u8], now_ms: u64) -> Self {
+        let step = 1 << (self.0.saturating_sub(now_ms) / 2).max(1).ilog2();
+
+        // Without an offset, the rows of all keys would come due at the same moment.
+        let offset = u64::from(crc32fast::hash(key)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        Self(self.0 - self.0.wrapping_add(offset) % step)
     }
 
     #[expect(clippy::big_endian_bytes, reason = "index rows must sort by deadline")]
@@ -162,7 +176,7 @@ impl Layout {
 
     /// Returns the key of the row that holds `key`.
     pub(crate) fn row_key<'a>(&self, key: Cow<'a, [u8]>) -> Cow<'a, [u8]> {
-        if self.expires { [&[DATA], &*key].concat().into() } else { key }
+        if self.expires { data_key(&key).into() } else { key }
     }
 
     /// Returns the range of the rows that hold the keys in `bounds`.
@@ -172,6 +186,13 @@ impl Layout {
         }
         let tagged = |key: Vec<u8>| self.row_key(key.into()).into_owned();
         Bounds { start: tagged(bounds.start), end: Some(bounds.end.map_or(vec![DATA + 1], tagged)) }
+    }
+
+    /// Returns the rows to delete for the keys in `bounds`. All keys take the index with them.
+    pub(crate) fn rows_to_delete(&self, bounds: Bounds) -> Bounds {
+        let is_all = bounds == Bounds::default();
+        let rows = self.row_bounds(bounds);
+        if is_all { Bounds { end: None, ..rows } } else { rows }
     }
 
     /// Reverses [`row_key`](Self::row_key). An index row has no key, and neither has the bound
@@ -198,6 +219,11 @@ impl Layout {
     }
 }
 
+/// Returns the key of the row that holds `key` in an expiring keyspace.
+pub(crate) fn data_key(key: &[u8]) -> Vec<u8> {
+    [&[DATA], key].concat()
+}
+
 pub(crate) fn index_key(deadline: Deadline, key: &[u8]) -> Vec<u8> {
     [&[INDEX], &deadline.encode()[..], key].concat()
 }
@@ -207,7 +233,17 @@ pub(crate) fn split_index_key(row_key: &[u8]) -> Option<(Deadline, &[u8])> {
     Deadline::decode(row_key.strip_prefix(&[INDEX])?)
 }
 
-/// Returns the range of the index rows whose deadlines have passed.
+/// Returns the deadline for which an index row with this `time` and `value` was written.
+pub(crate) fn indexed_deadline(time: Deadline, value: &[u8]) -> Deadline {
+    Deadline::decode(value).map_or(time, |(deadline, _)| deadline)
+}
+
+/// Returns the range of all index rows.
+pub(crate) fn index_bounds() -> Bounds {
+    Bounds::of_prefix(&[INDEX])
+}
+
+/// Returns the range of the index rows whose times have passed.
 pub(crate) fn due_bounds(now_ms: u64) -> Bounds {
     Bounds { start: vec![INDEX], end: Some(index_key(Deadline(now_ms + 1), b"")) }
 }
@@ -229,6 +265,19 @@ fn without_paths(name: &str) -> String {
 mod tests {
     use super::*;
     use crate::Bytes;
+
+    #[test]
+    fn renewals_share_a_few_index_rows_in_the_second_half_of_the_time_to_live() {
+        for ttl in [0, 1, 7, 4095, 4096, 30 * 86_400_000, u64::MAX / 4] {
+            let mut times = std::collections::BTreeSet::new();
+            for now_ms in (0..1000).map(|step| 1_700_000_000_000 + ttl / 1000 * step) {
+                let time = Deadline(now_ms + ttl).index_time(b"key", now_ms);
+                assert!((now_ms + ttl / 2..=now_ms + ttl).contains(&time.0));
+                times.insert(time);
+            }
+            assert!(times.len() <= 5, "{ttl}: {times:?}");
+        }
+    }
 
     #[test]
     fn attributes_and_rows_have_a_fixed_encoding() {

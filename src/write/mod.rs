@@ -41,6 +41,8 @@ pub(crate) struct Write {
     pub durability: Durability,
     /// The condition of a transaction that has read something.
     pub reads: Option<Reads>,
+    /// The expiring keyspaces in which it may leave index rows without a key.
+    pub orphans_in: Vec<KeyspaceId>,
 }
 
 /// The operation of a [`Write`].
@@ -74,7 +76,7 @@ pub(crate) struct Reads {
 impl Write {
     /// Returns an unconditional write that waits for the disk.
     pub(crate) fn durable(action: Action) -> Self {
-        Self { action, durability: Durability::Disk, reads: None }
+        Self { action, durability: Durability::Disk, reads: None, orphans_in: Vec::new() }
     }
 
     /// Whether it changes nothing, like the commit of a transaction that only reads.

@@ -140,10 +140,7 @@ impl Runner<'_> {
             Step::Burst(planned) => self.burst(&db, *planned)?,
             Step::Changes(count) => self.follow_changes(&db, *count)?,
             Step::Sync => db.sync().map(|()| self.model.sync())?,
-            Step::Compact { keyspace, range } => {
-                with!(self.keyspace(&db, keyspace)?, |keyspace| keyspace
-                    .compact_range(range.clone()))?;
-            }
+            Step::Compact { keyspace, range } => self.compact(&db, keyspace, range)?,
             Step::Checkpoint => self.checkpoint(&db)?,
             Step::Reopen => {
                 self.close(db)?;
@@ -467,6 +464,20 @@ impl Runner<'_> {
         let after = db.position();
         strandline::testing::purge(db)?;
         ensure(db.position() == after, || "expired keys are left after their deletion".into())
+    }
+
+    /// Compacting a whole expiring keyspace may commit the removal of index rows first.
+    fn compact(&mut self, db: &Db, name: &str, range: &Range) -> Result {
+        let outcome = with!(self.keyspace(db, name)?, |it| it.compact_range(range.clone()));
+        let next = self.model.current().position + 1;
+        let has_committed = db.position().0 == next;
+
+        if name == EXPIRING && (has_committed || matches!(outcome, Err(Error::Storage(_)))) {
+            self.unseen.insert(next);
+            let written = if has_committed { Ok(()) } else { outcome.clone() };
+            self.settle(db, self.model.state().clone(), Durability::Disk, written)?;
+        }
+        Ok(outcome?)
     }
 
     /// A load makes several commits, of which only the last may change what can be read.

@@ -18,7 +18,7 @@ use crate::program::{DEFAULT, EXPIRING, Edit, IDLE_TIME, Write, quoted};
 /// The contents of a keyspace.
 pub(crate) type Pairs = BTreeMap<Vec<u8>, Rc<[u8]>>;
 
-/// The contents of all keyspaces, and the time to live with which each expiring key was last put.
+/// The contents of all keyspaces, and the time that each expiring key has left to live.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct State(BTreeMap<String, Rc<Pairs>>, BTreeMap<Vec<u8>, Duration>);
 
@@ -171,6 +171,7 @@ impl Version {
             if *ttl < IDLE_TIME && state.has_ttl(EXPIRING, key) {
                 state.pairs_mut(EXPIRING).remove(key);
             }
+            state.1.insert(key.clone(), ttl.saturating_sub(IDLE_TIME));
         }
         Rc::new(Version { state, previous: self.previous.as_deref().map(Version::aged), ..*self })
     }

@@ -18,9 +18,14 @@ pub(crate) const EXPIRING: &str = "tides";
 pub(crate) const LOADED: &str = "charts";
 /// The time that [`Step::Idle`] lets pass. All other steps together take far less.
 pub(crate) const IDLE_TIME: Duration = Duration::from_secs(3600);
-/// The times to live. They end at once, at the next [`Step::Idle`], and never.
-pub(crate) const TTLS: [Duration; 3] =
-    [Duration::ZERO, Duration::from_secs(1800), Duration::from_secs(100 * 365 * 24 * 3600)];
+/// The times to live. They end at once, at the next [`Step::Idle`], at the one after it, and never.
+/// The third is so short that the first of those steps usually moves its index row.
+pub(crate) const TTLS: [Duration; 4] = [
+    Duration::ZERO,
+    Duration::from_secs(1800),
+    Duration::from_secs(4200),
+    Duration::from_secs(100 * 365 * 24 * 3600),
+];
 
 /// A configuration of the store, and the calls and faults to run against it. After the last step,
 /// the power is cut and the store is checked once more.

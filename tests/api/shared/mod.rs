@@ -3,6 +3,7 @@
 mod basics;
 mod changes;
 mod properties;
+mod renewals;
 mod savepoints;
 mod transactions;
 

@@ -1,0 +1,53 @@
+//! The space that keys with a time to live take.
+
+use std::time::Duration;
+
+use strandline::{Db, Keyspace};
+
+use super::open;
+use crate::wait_for;
+
+const MONTH: Duration = Duration::from_secs(30 * 86_400);
+
+fn key(number: u32) -> String {
+    format!("{:032x}", u128::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835))
+}
+
+/// Puts 100 keys, each with `count` different deadlines.
+fn renew(db: &Db, sessions: &Keyspace, count: u64) {
+    let mut batch = db.batch();
+    for ttl in (0..count).map(|later| MONTH + Duration::from_secs(later)) {
+        (0..100).for_each(|number| batch.put_with_ttl(sessions, key(number), "", ttl).unwrap());
+    }
+    batch.commit().unwrap();
+}
+
+fn compacted_size(sessions: &Keyspace) -> u64 {
+    sessions.compact_range(..).unwrap();
+    sessions.estimate_size(..).unwrap()
+}
+
+/// Regression: each put left an index row until its deadline.
+#[test]
+fn space_follows_the_live_keys() {
+    let (_place, db) = open();
+    let sessions: Keyspace = db.expiring_keyspace("sessions").unwrap();
+    renew(&db, &sessions, 1);
+    let size = compacted_size(&sessions);
+    renew(&db, &sessions, 30);
+    assert!(compacted_size(&sessions) < 2 * size);
+
+    let mut batch = db.batch();
+    (0..100).for_each(|number| batch.delete(&sessions, key(number)).unwrap());
+    batch.commit().unwrap();
+    assert_eq!(compacted_size(&sessions), 0);
+
+    // The background job does the same, in a commit of its own.
+    renew(&db, &sessions, 1);
+    let mut batch = db.batch();
+    batch.delete_range(&sessions, "0"..).unwrap();
+    let deleted = batch.commit().unwrap();
+    wait_for(|| (db.position() > deleted).then_some(()));
+    let swept = db.position();
+    assert_eq!((compacted_size(&sessions), db.position()), (0, swept));
+}
