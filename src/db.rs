@@ -116,11 +116,10 @@ impl Db {
     /// ```
     /// # let db = strandline::Db::temporary()?;
     /// let tides = db.typed_keyspace::<(String, i32), f64>("tides")?;
-    /// let brest = String::from("Brest");
-    /// tides.put((brest.clone(), 10), 6.1)?;
-    /// db.transact(|tx| tx.put(&tides, (brest.clone(), -2), 0.8))?;
+    /// tides.put(("Brest", 10), 6.1)?;
+    /// db.transact(|tx| tx.put(&tides, ("Brest", -2), 0.8))?;
     ///
-    /// let ((_, hour), metres) = tides.prefix(&brest).next().unwrap()?;
+    /// let ((_, hour), metres) = tides.prefix("Brest").next().unwrap()?;
     /// assert_eq!((hour, metres), (-2, 0.8));
     /// assert!(db.typed_keyspace::<(String, u32), f64>("tides").is_err());
     /// # Ok::<(), Box<dyn std::error::Error>>(())

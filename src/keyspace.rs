@@ -257,7 +257,7 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
     }
 }
 
-impl Keyspace {
+impl<K: KeyType> Keyspace<K, Bytes> {
     /// Atomically sets `key` to `new` if its value is `expected`, and returns whether it did.
     /// `None` stands for a key that does not exist. This never fails with [`Error::Conflict`]. Like
     /// a plain put, it removes the key's time to live.
@@ -272,20 +272,60 @@ impl Keyspace {
     /// ```
     pub fn compare_and_swap(
         &self,
-        key: impl AsRef<[u8]>,
+        key: impl AsKey<K>,
         expected: Option<&[u8]>,
         new: Option<&[u8]>,
     ) -> Result<bool> {
+        self.swap_if(&key, |old| old.as_deref() == expected, new)
+    }
+}
+
+#[cfg(feature = "typed")]
+impl<K: KeyType, V> Keyspace<K, V>
+where
+    V: serde::Serialize + serde::de::DeserializeOwned + PartialEq + 'static,
+{
+    /// Atomically sets `key` to `new` if its value is `expected`, and returns whether it did. It
+    /// works like the method for bytes, but compares the decoded values with `==`.
+    ///
+    /// ```
+    /// # let db = strandline::Db::temporary()?;
+    /// let stock = db.typed_keyspace::<String, u32>("stock")?;
+    /// assert!(stock.compare_and_swap("oars", None, Some(&2))?);
+    /// assert!(!stock.compare_and_swap("oars", Some(&3), None)?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn compare_and_swap(
+        &self,
+        key: impl AsKey<K>,
+        expected: Option<&V>,
+        new: Option<&V>,
+    ) -> Result<bool> {
+        self.swap_if(&key, |old| old.as_ref() == expected, new)
+    }
+}
+
+impl<K: KeyType, V: ValueType> Keyspace<K, V> {
+    fn swap_if(
+        &self,
+        key: &impl AsKey<K>,
+        is_expected: impl Fn(Option<V::Owned>) -> bool,
+        new: Option<impl AsValue<V> + Copy>,
+    ) -> Result<bool> {
         self.store.writer()?.check_writable()?;
         self.check_exists()?;
+
+        // Each attempt needs the key, and an argument cannot be copied. Its bytes can.
+        let key = key.to_key()?;
+        let Self { store, id, layout, .. } = self.clone();
+        let by_bytes = Keyspace::<Bytes, V> { store, id, layout, types: PhantomData };
         transact(&self.store, |tx| {
-            let key = key.as_ref();
-            if tx.get(self, key)?.as_deref() != expected {
+            if !is_expected(tx.get(&by_bytes, &key)?) {
                 return Ok(false);
             }
             match new {
-                Some(new) => tx.put(self, key, new)?,
-                None => tx.delete(self, key)?,
+                Some(new) => tx.put(&by_bytes, &key, new)?,
+                None => tx.delete(&by_bytes, &key)?,
             }
             Ok(true)
         })

@@ -13,13 +13,29 @@ pub enum Bytes {}
 
 /// A type that the keys of a [`Keyspace`](crate::Keyspace) can have.
 ///
-/// Besides [`Bytes`], the feature `typed` admits all types that implement `Encode` and `Decode` of
-/// the `storekey` crate, and `PartialEq`. Numbers, strings and tuples of them keep their order.
-/// `-0.0` and `0.0` are different keys.
+/// Besides [`Bytes`], the feature `typed` admits all types that implement `Serialize`,
+/// `Deserialize` and `PartialEq`. Keys sort as they would with a derived `Ord`. `-0.0` and `0.0`
+/// are different keys. Hash tables are refused, and so are the attributes of `serde` that need the
+/// names of fields, such as `flatten`.
 ///
 /// A key that would not be read back as itself is refused, in writes and in reads. That applies to
 /// NaN, and to a sequence with an element that starts with an empty string or sequence. If elements
 /// can be empty, wrap them in `Some`, as in `Vec<Option<String>>`, which keeps their order.
+///
+/// ```
+/// #[derive(serde::Serialize, serde::Deserialize, PartialEq)]
+/// struct Tide {
+///     port: String,
+///     hour: i32,
+/// }
+///
+/// # let db = strandline::Db::temporary()?;
+/// let tides = db.typed_keyspace::<Tide, String>("tides")?;
+/// tides.put(Tide { port: "Brest".into(), hour: 10 }, "high")?;
+/// tides.put(Tide { port: "Brest".into(), hour: -2 }, "low")?;
+/// assert_eq!(tides.iter().next().unwrap()?.0.hour, -2);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub trait KeyType: 'static {
     /// The type that a read returns.
     type Owned;
@@ -54,7 +70,8 @@ pub trait ValueType: 'static {
     fn decode_value(value: Value, keyspace: &str) -> Result<Self::Owned>;
 }
 
-/// An argument that stands for a key of type `K`: a `K` or a reference to one.
+/// An argument that stands for a key of type `K`: a `K` or a reference to one. A `&str` also
+/// stands for a `String`, alone or in a tuple of up to four fields, and a slice for a `Vec`.
 pub trait AsKey<K = Bytes> {
     /// Returns the bytes by which the key is sorted.
     ///
@@ -64,14 +81,16 @@ pub trait AsKey<K = Bytes> {
     fn to_key(&self) -> Result<Cow<'_, [u8]>>;
 }
 
-/// An argument that stands for a value of type `V`: a `V` or a reference to one.
+/// An argument that stands for a value of type `V`: a `V` or a reference to one. A `&str` also
+/// stands for a `String`, and a slice for a `Vec`.
 pub trait AsValue<V = Bytes> {
     #[doc(hidden)]
     fn to_value(&self) -> Result<Cow<'_, [u8]>>;
 }
 
-/// An argument that stands for the start of keys of type `K`: some bytes, or the first field of a
-/// tuple. To select by two fields, nest them, as in `((A, B), C)`.
+/// An argument that stands for the start of keys of type `K`: some bytes, the start of a
+/// `String`, or the first field of a tuple. To select by two fields, nest them, as in
+/// `((A, B), C)`.
 pub trait AsPrefix<K = Bytes> {
     #[doc(hidden)]
     fn to_prefix(&self) -> Result<Cow<'_, [u8]>>;

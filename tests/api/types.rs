@@ -1,6 +1,6 @@
 //! Keys, values and types that must not be mistaken for others.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt::Debug;
 
 use serde::de::DeserializeOwned;
@@ -16,6 +16,8 @@ fn a_key_that_would_be_misread_is_refused() {
     }
 
     assert!(is_refused(f64::NAN));
+    assert!(is_refused(HashSet::from([1, 2])));
+    assert!(is_refused((vec![()], 7_u8)));
     assert!(is_refused(vec![String::from("a"), String::new()]));
     // This has the bytes of `([], 0, "ab")`.
     assert!(is_refused((vec![String::new()], b'a', String::from("b"))));
@@ -42,6 +44,32 @@ fn keys_with_sequences_are_read_back_in_their_order() {
     check(pairs.clone().map(|(bytes, n)| (bytes, String::from("\u{1}"), n)).collect());
     check(pairs.map(|(bytes, n)| (vec![(n, bytes); 2], n)).collect());
     check(["", "a"].map(|part| vec![Some(String::from(part)); 2]).to_vec());
+}
+
+#[test]
+fn a_derived_key_has_a_fixed_encoding_that_keeps_its_order() {
+    #[derive(Clone, Debug, PartialEq, PartialOrd, Serialize, Deserialize)]
+    enum Key {
+        Root,
+        Depth(f32, f64),
+        User { name: String, age: Option<i16> },
+        Flags(BTreeMap<u8, (bool, char)>),
+    }
+
+    let user = |name: &str, age| Key::User { name: name.into(), age };
+    let golden: [(Key, &[u8]); 7] = [
+        (Key::Root, b"\x02"),
+        (Key::Depth(-2.0, 2.0), b"\x03\x3f\xff\xff\xff\xc0\0\0\0\0\0\0\0"),
+        (Key::Depth(2.0, -2.0), b"\x03\xc0\0\0\0\x3f\xff\xff\xff\xff\xff\xff\xff"),
+        (user("a", None), b"\x04a\0\x02"),
+        (user("a", Some(-1)), b"\x04a\0\x03\x7f\xff"),
+        (user("a\0", Some(1)), b"\x04a\x01\0\0\x03\x80\x01"),
+        (Key::Flags([(1, (true, 'a'))].into()), b"\x05\x01\x01\x03\0\0\0a\0"),
+    ];
+    assert!(golden.is_sorted_by(|a, b| a.0 < b.0 && a.1 < b.1));
+    for (key, bytes) in golden {
+        assert_eq!(AsKey::<Key>::to_key(&key).unwrap(), bytes);
+    }
 }
 
 #[test]

@@ -542,6 +542,11 @@ impl Runner<'_> {
             Handle::Bytes(keyspace) if !self.setup.commits_async => {
                 keyspace.compare_and_swap(&key, expected, new.map(Filler::bytes).as_deref())
             }
+            Handle::Typed(keyspace) if !self.setup.commits_async => {
+                let expected = expected.map(<[u8]>::to_vec);
+                let new = new.map(Filler::bytes);
+                keyspace.compare_and_swap(&key[..], expected.as_ref(), new.as_ref())
+            }
             _ => {
                 let expected = expected.map(<[u8]>::to_vec);
                 let edit = edit.clone();

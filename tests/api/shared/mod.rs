@@ -1,5 +1,6 @@
 //! Tests that run unchanged on a local store and on a follower of three.
 
+mod arguments;
 mod basics;
 mod changes;
 mod properties;

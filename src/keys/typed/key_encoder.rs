@@ -1,0 +1,261 @@
+//! Encodes a key so that its bytes sort like the key. See `docs/format/library.md`.
+
+use std::any::type_name;
+
+use serde::Serialize;
+use serde::de::value::Error;
+use serde::ser::{self, Error as _};
+
+/// Ends a string, a sequence or a map.
+pub(super) const END: u8 = 0;
+/// Precedes a byte that could be taken for [`END`] or for itself.
+pub(super) const ESCAPE: u8 = 1;
+/// The tag of the first variant. `false` and `None` count as first variants.
+pub(super) const FIRST_TAG: u8 = 2;
+
+type Result<T = ()> = std::result::Result<T, Error>;
+
+pub(super) fn encode(key: &(impl Serialize + ?Sized)) -> Result<Vec<u8>> {
+    let mut encoder = Encoder { out: Vec::with_capacity(32), is_at_element: false };
+    key.serialize(&mut encoder)?;
+    Ok(encoder.out)
+}
+
+struct Encoder {
+    out: Vec<u8>,
+    /// Whether the next byte starts an element, and so stands where [`END`] could.
+    is_at_element: bool,
+}
+
+impl Encoder {
+    fn fixed(&mut self, bytes: &[u8]) -> Result {
+        if std::mem::take(&mut self.is_at_element) && bytes[0] <= ESCAPE {
+            self.out.push(ESCAPE);
+        }
+        self.out.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn tag(&mut self, variant: u32) -> Result {
+        let tag = u8::try_from(variant).ok().and_then(|variant| variant.checked_add(FIRST_TAG));
+        self.fixed(&[tag.ok_or_else(|| Error::custom("an enum has more than 254 variants"))?])
+    }
+
+    fn element(&mut self, element: &(impl Serialize + ?Sized)) -> Result {
+        self.is_at_element = true;
+        element.serialize(self)
+    }
+
+    fn finish(&mut self) -> Result {
+        self.is_at_element = false;
+        self.out.push(END);
+        Ok(())
+    }
+}
+
+/// Equal hash tables list their entries in different orders, so they would be different keys. Only
+/// the name of the type tells them from sorted collections.
+fn refuse_hash_table<T>() -> Result {
+    let name = type_name::<T>();
+    if name.contains("HashMap<") || name.contains("HashSet<") {
+        return Err(Error::custom("a hash table has no order; use a `BTreeMap` or `BTreeSet`"));
+    }
+    Ok(())
+}
+
+/// Flipping the sign bit puts the negative numbers first. `MIN` is 0 for the unsigned ones.
+macro_rules! integers {
+    ($($method:ident: $type:ty),*) => {$(
+        #[allow(clippy::big_endian_bytes, reason = "keys must sort like numbers")]
+        fn $method(self, number: $type) -> Result {
+            self.fixed(&(number ^ <$type>::MIN).to_be_bytes())
+        }
+    )*};
+}
+
+impl ser::Serializer for &mut Encoder {
+    type Ok = ();
+    type Error = Error;
+    type SerializeSeq = Self;
+    type SerializeTuple = Self;
+    type SerializeTupleStruct = Self;
+    type SerializeTupleVariant = Self;
+    type SerializeMap = Self;
+    type SerializeStruct = Self;
+    type SerializeStructVariant = Self;
+
+    integers!(serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64);
+    integers!(serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64);
+    integers!(serialize_u128: u128, serialize_i128: i128);
+
+    fn serialize_f32(self, number: f32) -> Result {
+        let bits = number.to_bits();
+        self.serialize_u32(if number.is_sign_negative() { !bits } else { bits | 1 << 31 })
+    }
+
+    fn serialize_f64(self, number: f64) -> Result {
+        let bits = number.to_bits();
+        self.serialize_u64(if number.is_sign_negative() { !bits } else { bits | 1 << 63 })
+    }
+
+    fn serialize_bool(self, value: bool) -> Result {
+        self.tag(value.into())
+    }
+
+    fn serialize_char(self, letter: char) -> Result {
+        self.serialize_u32(letter.into())
+    }
+
+    fn serialize_str(self, text: &str) -> Result {
+        self.serialize_bytes(text.as_bytes())
+    }
+
+    fn serialize_bytes(self, bytes: &[u8]) -> Result {
+        for &byte in bytes {
+            if byte <= ESCAPE {
+                self.out.push(ESCAPE);
+            }
+            self.out.push(byte);
+        }
+        self.finish()
+    }
+
+    fn serialize_none(self) -> Result {
+        self.tag(0)
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result {
+        self.tag(1)?;
+        value.serialize(self)
+    }
+
+    fn serialize_unit(self) -> Result {
+        Ok(())
+    }
+
+    fn serialize_unit_struct(self, _: &str) -> Result {
+        Ok(())
+    }
+
+    fn serialize_unit_variant(self, _: &str, variant: u32, _: &str) -> Result {
+        self.tag(variant)
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Result {
+        value.serialize(self)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        _: &str,
+        variant: u32,
+        _: &str,
+        value: &T,
+    ) -> Result {
+        self.tag(variant)?;
+        value.serialize(self)
+    }
+
+    fn serialize_seq(self, _: Option<usize>) -> Result<Self> {
+        Ok(self)
+    }
+
+    fn serialize_tuple(self, _: usize) -> Result<Self> {
+        Ok(self)
+    }
+
+    fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Self> {
+        Ok(self)
+    }
+
+    fn serialize_tuple_variant(self, _: &str, variant: u32, _: &str, _: usize) -> Result<Self> {
+        self.tag(variant).map(|()| self)
+    }
+
+    fn serialize_map(self, _: Option<usize>) -> Result<Self> {
+        Ok(self)
+    }
+
+    fn serialize_struct(self, _: &str, _: usize) -> Result<Self> {
+        Ok(self)
+    }
+
+    fn serialize_struct_variant(self, _: &str, variant: u32, _: &str, _: usize) -> Result<Self> {
+        self.tag(variant).map(|()| self)
+    }
+
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Result {
+        refuse_hash_table::<I>()?;
+        elements.into_iter().try_for_each(|element| self.element(&element))?;
+        self.finish()
+    }
+
+    fn collect_map<K, V, I>(self, entries: I) -> Result
+    where
+        K: Serialize,
+        V: Serialize,
+        I: IntoIterator<Item = (K, V)>,
+    {
+        self.collect_seq(entries)
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+}
+
+impl ser::SerializeSeq for &mut Encoder {
+    type Ok = ();
+    type Error = Error;
+
+    fn serialize_element<T: Serialize + ?Sized>(&mut self, element: &T) -> Result {
+        self.element(element)
+    }
+
+    fn end(self) -> Result {
+        self.finish()
+    }
+}
+
+impl ser::SerializeMap for &mut Encoder {
+    type Ok = ();
+    type Error = Error;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result {
+        self.element(key)
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result {
+        value.serialize(&mut **self)
+    }
+
+    fn end(self) -> Result {
+        self.finish()
+    }
+}
+
+/// Fields follow each other without names or separators.
+macro_rules! fields {
+    ($($trait:ident::$method:ident($($name:ty)?)),*) => {$(
+        impl ser::$trait for &mut Encoder {
+            type Ok = ();
+            type Error = Error;
+
+            fn $method<T: Serialize + ?Sized>(&mut self, $(_: $name,)? field: &T) -> Result {
+                field.serialize(&mut **self)
+            }
+
+            fn end(self) -> Result {
+                Ok(())
+            }
+        }
+    )*};
+}
+
+fields!(
+    SerializeTuple::serialize_element(),
+    SerializeTupleStruct::serialize_field(),
+    SerializeTupleVariant::serialize_field(),
+    SerializeStruct::serialize_field(&str),
+    SerializeStructVariant::serialize_field(&str)
+);

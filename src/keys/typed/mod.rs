@@ -1,0 +1,198 @@
+//! Encodes Rust types through `serde`: keys so that they keep their order, and values as MessagePack.
+
+mod key_decoder;
+mod key_encoder;
+
+use std::borrow::Cow;
+use std::fmt::Display;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::types::{AsKey, AsPrefix, AsValue, KeyType, ValueType};
+use crate::{Error, Result, Value};
+
+impl<K: Serialize + DeserializeOwned + PartialEq + 'static> KeyType for K {
+    type Owned = K;
+
+    fn decode_key(key: Vec<u8>, keyspace: &str) -> Result<K> {
+        key_decoder::decode(&key).map_err(|error| wrong_type(keyspace, error))
+    }
+}
+
+impl<V: Serialize + DeserializeOwned + 'static> ValueType for V {
+    type Owned = V;
+
+    fn decode_value(value: Value, keyspace: &str) -> Result<V> {
+        rmp_serde::from_slice(&value).map_err(|error| wrong_type(keyspace, error))
+    }
+}
+
+/// Lets a type and the pointers to it stand for that type. One implementation for all that `Borrow`
+/// it would rule out the arguments below.
+macro_rules! pointers {
+    ($($argument:ty),*) => {$(
+        impl<T: Serialize + DeserializeOwned + PartialEq> AsKey<T> for $argument {
+            fn to_key(&self) -> Result<Cow<'_, [u8]>> {
+                let key: &T = self;
+                encode_key(key, |read: T| read == *key)
+            }
+        }
+
+        impl<T: Serialize + DeserializeOwned + 'static> AsValue<T> for $argument {
+            fn to_value(&self) -> Result<Cow<'_, [u8]>> {
+                let value: &T = self;
+                encode_value::<T>(value)
+            }
+        }
+    )*};
+}
+
+pointers!(T, &T, &mut T, Box<T>, Rc<T>, Arc<T>);
+
+macro_rules! strings {
+    ($($argument:ty),*) => {$(
+        impl AsKey<String> for $argument {
+            fn to_key(&self) -> Result<Cow<'_, [u8]>> {
+                Ok(key_encoder::encode(&self[..]).map_err(unstorable)?.into())
+            }
+        }
+
+        impl AsValue<String> for $argument {
+            fn to_value(&self) -> Result<Cow<'_, [u8]>> {
+                encode_value::<String>(&self[..])
+            }
+        }
+    )*};
+}
+
+strings!(&str, &&str, Cow<'_, str>, Box<str>, Rc<str>, Arc<str>);
+
+macro_rules! slices {
+    ($($argument:ty $(where $len:ident)?),*) => {$(
+        impl<T, $(const $len: usize)?> AsKey<Vec<T>> for $argument
+        where
+            T: Serialize + DeserializeOwned + PartialEq,
+        {
+            fn to_key(&self) -> Result<Cow<'_, [u8]>> {
+                encode_key(&self[..], |read: Vec<T>| read == self[..])
+            }
+        }
+
+        impl<T, $(const $len: usize)?> AsValue<Vec<T>> for $argument
+        where
+            T: Serialize + DeserializeOwned + 'static,
+        {
+            fn to_value(&self) -> Result<Cow<'_, [u8]>> {
+                encode_value::<Vec<T>>(&self[..])
+            }
+        }
+    )*};
+}
+
+slices!(&[T], &[T; LEN] where LEN);
+
+/// Lets `&str` stand for any of the `String`s in a tuple. The brackets collect a mark for each
+/// `&str`, the generic types, and the position and both types of each field.
+macro_rules! tuples_with_str {
+    ([] $generics:tt $fields:tt) => {};
+    ([$($mark:tt)+] [$($generic:ident)*] [$(($position:tt, $argument:ty, $field:ty))*]) => {
+        impl<$($generic),*> AsKey<($($field),*)> for ($($argument),*)
+        where
+            $($generic: Serialize + DeserializeOwned + PartialEq,)*
+        {
+            fn to_key(&self) -> Result<Cow<'_, [u8]>> {
+                encode_key(self, |read: ($($field),*)| $(read.$position == self.$position)&&*)
+            }
+        }
+    };
+    ([$($mark:tt)*] [$($generic:ident)*] [$($field:tt)*] $at:tt $next:ident $($rest:tt)*) => {
+        tuples_with_str!([$($mark)* x] [$($generic)*] [$($field)* ($at, &str, String)] $($rest)*);
+        tuples_with_str!([$($mark)*] [$($generic)* $next] [$($field)* ($at, $next, $next)] $($rest)*);
+    };
+}
+
+tuples_with_str!([] [] [] 0 A 1 B);
+tuples_with_str!([] [] [] 0 A 1 B 2 C);
+tuples_with_str!([] [] [] 0 A 1 B 2 C 3 D);
+
+macro_rules! prefix_of_tuple {
+    ($($rest:ident),*) => {
+        impl<A: Serialize, $($rest,)* T: AsKey<A>> AsPrefix<(A, $($rest),*)> for T {
+            fn to_prefix(&self) -> Result<Cow<'_, [u8]>> {
+                self.to_key()
+            }
+        }
+    };
+}
+
+prefix_of_tuple!(B);
+prefix_of_tuple!(B, C);
+prefix_of_tuple!(B, C, D);
+
+impl<T: AsRef<str>> AsPrefix<String> for T {
+    fn to_prefix(&self) -> Result<Cow<'_, [u8]>> {
+        let mut bytes = key_encoder::encode(self.as_ref()).map_err(unstorable)?;
+        assert_eq!(bytes.pop(), Some(key_encoder::END), "a string has an end");
+        Ok(bytes.into())
+    }
+}
+
+/// Encodes something that stands for a `K`, and asks whether it `is_same` when it is read back.
+fn encode_key<K: DeserializeOwned>(
+    key: &(impl Serialize + ?Sized),
+    is_same: impl FnOnce(K) -> bool,
+) -> Result<Cow<'static, [u8]>> {
+    let bytes = key_encoder::encode(key).map_err(unstorable)?;
+
+    // An empty element is written like the end of its sequence, so two keys can share bytes.
+    let reason = match key_decoder::decode(&bytes).map(is_same) {
+        Ok(true) => return Ok(bytes.into()),
+        Ok(false) => "it would be read back as another key".into(),
+        Err(error) => format!("it could not be read back ({error})"),
+    };
+    Err(unstorable(format!(
+        "{reason}; a key cannot contain NaN, or a sequence with an element that starts with an \
+         empty string or sequence; wrap such elements in `Some`, as in `Vec<Option<String>>`"
+    )))
+}
+
+/// Encodes something that stands for a `V`.
+fn encode_value<V: Serialize + DeserializeOwned + 'static>(
+    value: &(impl Serialize + ?Sized),
+) -> Result<Cow<'static, [u8]>> {
+    let bytes = rmp_serde::to_vec_named(value).map_err(unstorable)?;
+
+    // Finding out at the next read would be too late. `V` need not be comparable, but its
+    // encodings are. The second shows what MessagePack loses, like the `Some` in `Some(None)`.
+    let read: V = rmp_serde::from_slice(&bytes).map_err(unstorable)?;
+    let again = rmp_serde::to_vec_named(&read).map_err(unstorable)?;
+
+    // `postcard` cannot encode a flattened struct, for which the first comparison must do.
+    let before = postcard::to_stdvec(value).unwrap_or_default();
+    let after = postcard::to_stdvec(&read).unwrap_or_default();
+    if !has_same_bytes(&bytes, &again) || !has_same_bytes(&before, &after) {
+        return Err(unstorable("it would be read back as another value"));
+    }
+    Ok(bytes.into())
+}
+
+/// Ignores the order of the bytes, because two equal hash maps list their entries differently.
+fn has_same_bytes(left: &[u8], right: &[u8]) -> bool {
+    let tally = |bytes: &[u8]| {
+        let mut counts = [0_usize; 256];
+        bytes.iter().for_each(|&byte| counts[usize::from(byte)] += 1);
+        counts
+    };
+    left == right || tally(left) == tally(right)
+}
+
+fn wrong_type(keyspace: &str, reason: impl Display) -> Error {
+    Error::WrongType { keyspace: keyspace.into(), reason: reason.to_string() }
+}
+
+fn unstorable(reason: impl Display) -> Error {
+    Error::InvalidArgument(format!("a key or value cannot be stored: {reason}"))
+}
