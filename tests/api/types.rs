@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt::Debug;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -90,6 +91,63 @@ fn a_value_that_would_be_misread_is_refused() {
     assert!(is_refused(Shape::Round { radius: 0 }));
     assert!(!is_refused(Shape::Open { sides: None }));
     assert!(!is_refused((0..300).collect::<HashSet<u32>>()));
+}
+
+#[test]
+fn earlier_values_do_not_vouch_for_one_that_would_be_misread() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Amount {
+        Small { units: u8 },
+        Large { units: u64, currency: String },
+    }
+
+    #[derive(Serialize, Deserialize)]
+    enum Part {
+        Amounts(Vec<Amount>),
+        Limit(Option<Option<u8>>),
+        Note {
+            #[serde(skip_serializing_if = "String::is_empty")]
+            text: String,
+        },
+        #[serde(skip_deserializing)]
+        Unreadable,
+    }
+
+    let large = |units| Part::Amounts(vec![Amount::Large { units, currency: "EUR".into() }]);
+    let note = |text: &str| Part::Note { text: text.into() };
+    let parts = Db::temporary().unwrap().typed_keyspace::<u8, Part>("parts").unwrap();
+    for part in [Part::Amounts(vec![]), large(1000), Part::Limit(Some(Some(1))), note("a")] {
+        parts.put(0, part).unwrap();
+    }
+    for part in [large(1), Part::Limit(Some(None)), note(""), Part::Unreadable] {
+        assert!(matches!(parts.put(0, part), Err(Error::InvalidArgument(_))));
+    }
+}
+
+/// Regression: each put serialised its value four times, and deserialised it once.
+#[test]
+fn a_put_serialises_a_familiar_value_once() {
+    static CALLS: AtomicUsize = AtomicUsize::new(0);
+
+    fn counted<S: serde::Serializer>(number: &u64, out: S) -> Result<S::Ok, S::Error> {
+        CALLS.fetch_add(1, Ordering::Relaxed);
+        number.serialize(out)
+    }
+
+    #[derive(Serialize, Deserialize)]
+    struct Order {
+        #[serde(serialize_with = "counted")]
+        id: u64,
+        lines: Vec<(String, Option<u32>)>,
+    }
+
+    let order = |id| Order { id, lines: vec![(id.to_string(), Some(1)); id as usize] };
+    let orders = Db::temporary().unwrap().typed_keyspace::<u64, Order>("orders").unwrap();
+    orders.put(1, order(1)).unwrap();
+    CALLS.store(0, Ordering::Relaxed);
+    (0..10).for_each(|id| orders.put(id, order(id)).unwrap());
+    assert_eq!(CALLS.load(Ordering::Relaxed), 10);
 }
 
 #[test]

@@ -1,7 +1,11 @@
-//! Encodes Rust types through `serde`: keys so that they keep their order, and values as MessagePack.
+//! Encodes Rust types through `serde`: keys so that they keep their order, and values as
+//! MessagePack.
 
 mod key_decoder;
 mod key_encoder;
+mod probe;
+mod tracer;
+mod value;
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -44,7 +48,7 @@ macro_rules! pointers {
         impl<T: Serialize + DeserializeOwned + 'static> AsValue<T> for $argument {
             fn to_value(&self) -> Result<Cow<'_, [u8]>> {
                 let value: &T = self;
-                encode_value::<T>(value)
+                value::encode::<T>(value).map(Cow::Owned)
             }
         }
     )*};
@@ -62,7 +66,7 @@ macro_rules! strings {
 
         impl AsValue<String> for $argument {
             fn to_value(&self) -> Result<Cow<'_, [u8]>> {
-                encode_value::<String>(&self[..])
+                value::encode::<String>(&self[..]).map(Cow::Owned)
             }
         }
     )*};
@@ -86,7 +90,7 @@ macro_rules! slices {
             T: Serialize + DeserializeOwned + 'static,
         {
             fn to_value(&self) -> Result<Cow<'_, [u8]>> {
-                encode_value::<Vec<T>>(&self[..])
+                value::encode::<Vec<T>>(&self[..]).map(Cow::Owned)
             }
         }
     )*};
@@ -110,7 +114,9 @@ macro_rules! tuples_with_str {
     };
     ([$($mark:tt)*] [$($generic:ident)*] [$($field:tt)*] $at:tt $next:ident $($rest:tt)*) => {
         tuples_with_str!([$($mark)* x] [$($generic)*] [$($field)* ($at, &str, String)] $($rest)*);
-        tuples_with_str!([$($mark)*] [$($generic)* $next] [$($field)* ($at, $next, $next)] $($rest)*);
+        tuples_with_str!(
+            [$($mark)*] [$($generic)* $next] [$($field)* ($at, $next, $next)] $($rest)*
+        );
     };
 }
 
@@ -157,36 +163,6 @@ fn encode_key<K: DeserializeOwned>(
         "{reason}; a key cannot contain NaN, or a sequence with an element that starts with an \
          empty string or sequence; wrap such elements in `Some`, as in `Vec<Option<String>>`"
     )))
-}
-
-/// Encodes something that stands for a `V`.
-fn encode_value<V: Serialize + DeserializeOwned + 'static>(
-    value: &(impl Serialize + ?Sized),
-) -> Result<Cow<'static, [u8]>> {
-    let bytes = rmp_serde::to_vec_named(value).map_err(unstorable)?;
-
-    // Finding out at the next read would be too late. `V` need not be comparable, but its
-    // encodings are. The second shows what MessagePack loses, like the `Some` in `Some(None)`.
-    let read: V = rmp_serde::from_slice(&bytes).map_err(unstorable)?;
-    let again = rmp_serde::to_vec_named(&read).map_err(unstorable)?;
-
-    // `postcard` cannot encode a flattened struct, for which the first comparison must do.
-    let before = postcard::to_stdvec(value).unwrap_or_default();
-    let after = postcard::to_stdvec(&read).unwrap_or_default();
-    if !has_same_bytes(&bytes, &again) || !has_same_bytes(&before, &after) {
-        return Err(unstorable("it would be read back as another value"));
-    }
-    Ok(bytes.into())
-}
-
-/// Ignores the order of the bytes, because two equal hash maps list their entries differently.
-fn has_same_bytes(left: &[u8], right: &[u8]) -> bool {
-    let tally = |bytes: &[u8]| {
-        let mut counts = [0_usize; 256];
-        bytes.iter().for_each(|&byte| counts[usize::from(byte)] += 1);
-        counts
-    };
-    left == right || tally(left) == tally(right)
 }
 
 fn wrong_type(keyspace: &str, reason: impl Display) -> Error {

@@ -1,0 +1,158 @@
+//! A deserializer that passes everything on, and notices a type that lets the data decide what it
+//! decodes. Such a type calls `deserialize_any`.
+
+use std::fmt;
+
+use serde::de::{
+    self, DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess, VariantAccess, Visitor,
+};
+
+use super::value::Findings;
+
+/// Wraps a deserializer, and everything through which that reaches the parts of a value.
+pub(super) struct Probe<'a, T>(pub T, pub &'a Findings);
+
+type Name = &'static str;
+
+macro_rules! requests {
+    ($($method:ident($($argument:ident: $type:ty),*))*) => {$(
+        fn $method<V>(self, $($argument: $type,)* visitor: V) -> Result<V::Value, Self::Error>
+        where
+            V: Visitor<'de>,
+        {
+            self.0.$method($($argument,)* Probe(visitor, self.1))
+        }
+    )*};
+}
+
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for Probe<'_, D> {
+    type Error = D::Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        self.1.note_dependence_on_data();
+        self.0.deserialize_any(visitor)
+    }
+
+    requests! {
+        deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64() deserialize_u128()
+        deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64() deserialize_i128()
+        deserialize_f32() deserialize_f64() deserialize_bool() deserialize_char()
+        deserialize_str() deserialize_string() deserialize_bytes() deserialize_byte_buf()
+        deserialize_option() deserialize_unit() deserialize_seq() deserialize_map()
+        deserialize_identifier() deserialize_ignored_any()
+        deserialize_unit_struct(name: Name)
+        deserialize_newtype_struct(name: Name)
+        deserialize_tuple(len: usize)
+        deserialize_tuple_struct(name: Name, len: usize)
+        deserialize_struct(name: Name, fields: &'static [Name])
+        deserialize_enum(name: Name, variants: &'static [Name])
+    }
+
+    fn is_human_readable(&self) -> bool {
+        self.0.is_human_readable()
+    }
+}
+
+macro_rules! scalars {
+    ($($method:ident($($argument:ident: $type:ty)?))*) => {$(
+        fn $method<E: de::Error>(self, $($argument: $type)?) -> Result<V::Value, E> {
+            self.0.$method($($argument)?)
+        }
+    )*};
+}
+
+macro_rules! compounds {
+    ($($method:ident($source:ident))*) => {$(
+        fn $method<S: $source<'de>>(self, source: S) -> Result<V::Value, S::Error> {
+            self.0.$method(Probe(source, self.1))
+        }
+    )*};
+}
+
+impl<'de, V: Visitor<'de>> Visitor<'de> for Probe<'_, V> {
+    type Value = V::Value;
+
+    fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.expecting(out)
+    }
+
+    scalars! {
+        visit_u8(n: u8) visit_u16(n: u16) visit_u32(n: u32) visit_u64(n: u64) visit_u128(n: u128)
+        visit_i8(n: i8) visit_i16(n: i16) visit_i32(n: i32) visit_i64(n: i64) visit_i128(n: i128)
+        visit_f32(n: f32) visit_f64(n: f64) visit_bool(value: bool) visit_char(letter: char)
+        visit_str(text: &str) visit_borrowed_str(text: &'de str) visit_string(text: String)
+        visit_bytes(bytes: &[u8]) visit_borrowed_bytes(bytes: &'de [u8])
+        visit_byte_buf(bytes: Vec<u8>) visit_none() visit_unit()
+    }
+
+    compounds! {
+        visit_some(Deserializer) visit_newtype_struct(Deserializer)
+        visit_seq(SeqAccess) visit_map(MapAccess) visit_enum(EnumAccess)
+    }
+}
+
+impl<'de, T: DeserializeSeed<'de>> DeserializeSeed<'de> for Probe<'_, T> {
+    type Value = T::Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, source: D) -> Result<T::Value, D::Error> {
+        self.0.deserialize(Probe(source, self.1))
+    }
+}
+
+macro_rules! parts {
+    ($($method:ident -> $part:ty),*) => {$(
+        fn $method<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<$part, A::Error> {
+            self.0.$method(Probe(seed, self.1))
+        }
+    )*};
+}
+
+impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Probe<'_, A> {
+    type Error = A::Error;
+
+    parts!(next_element_seed -> Option<T::Value>);
+
+    fn size_hint(&self) -> Option<usize> {
+        self.0.size_hint()
+    }
+}
+
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for Probe<'_, A> {
+    type Error = A::Error;
+
+    parts!(next_key_seed -> Option<T::Value>, next_value_seed -> T::Value);
+
+    fn size_hint(&self) -> Option<usize> {
+        self.0.size_hint()
+    }
+}
+
+impl<'a, 'de, A: EnumAccess<'de>> EnumAccess<'de> for Probe<'a, A> {
+    type Error = A::Error;
+    type Variant = Probe<'a, A::Variant>;
+
+    fn variant_seed<T>(self, seed: T) -> Result<(T::Value, Self::Variant), A::Error>
+    where
+        T: DeserializeSeed<'de>,
+    {
+        let (name, variant) = self.0.variant_seed(Probe(seed, self.1))?;
+        Ok((name, Probe(variant, self.1)))
+    }
+}
+
+impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Probe<'_, A> {
+    type Error = A::Error;
+
+    fn unit_variant(self) -> Result<(), A::Error> {
+        self.0.unit_variant()
+    }
+
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, A::Error> {
+        self.0.newtype_variant_seed(Probe(seed, self.1))
+    }
+
+    requests! {
+        tuple_variant(len: usize)
+        struct_variant(fields: &'static [Name])
+    }
+}

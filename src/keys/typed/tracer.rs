@@ -1,0 +1,280 @@
+//! A serializer that passes everything on, and reports the [paths](super::value) of the parts that
+//! one value of a type can have and another can lack.
+
+use serde::ser::{self, Error as _};
+use serde::{Serialize, Serializer};
+
+use super::value::{Findings, MISREAD};
+
+/// The steps of a path other than names and positions.
+const NONE: u64 = u64::MAX;
+const SOME: u64 = u64::MAX - 1;
+const SKIPPED: u64 = u64::MAX - 2;
+
+/// Where a part is within its value.
+#[derive(Clone, Copy)]
+pub(super) struct Place<'a> {
+    /// A hash of the path.
+    path: u64,
+    /// Whether the part is all that a `Some` has. MessagePack has no bytes for that `Some`.
+    is_in_some: bool,
+    findings: &'a Findings,
+}
+
+impl<'a> Place<'a> {
+    pub(super) fn root(path: u64, findings: &'a Findings) -> Self {
+        Self { path, is_in_some: false, findings }.visited()
+    }
+
+    #[inline]
+    fn step(self, step: u64) -> Self {
+        let path = (self.path.rotate_left(29) ^ step).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        Self { path, is_in_some: false, ..self }
+    }
+
+    /// The address of a name identifies it, and is cheaper to hash than its letters.
+    #[inline]
+    fn named(self, name: &'static str) -> Self {
+        self.step(name.as_ptr().addr() as u64).step(name.len() as u64).visited()
+    }
+
+    #[inline]
+    fn visited(self) -> Self {
+        self.findings.visit(self.path);
+        self
+    }
+}
+
+/// A part of a value.
+pub(super) struct Traced<'a, T: ?Sized>(pub &'a T, pub Place<'a>);
+
+impl<T: Serialize + ?Sized> Serialize for Traced<'_, T> {
+    #[inline]
+    fn serialize<S: Serializer>(&self, inner: S) -> Result<S::Ok, S::Error> {
+        self.0.serialize(Tracer::new(inner, self.1))
+    }
+}
+
+/// Wraps a serializer, or one of its states within a compound value.
+struct Tracer<'a, S> {
+    inner: S,
+    place: Place<'a>,
+    /// The number of elements so far.
+    count: u64,
+}
+
+impl<'a, S> Tracer<'a, S> {
+    #[inline]
+    fn new(inner: S, place: Place<'a>) -> Self {
+        Self { inner, place, count: 0 }
+    }
+
+    /// All elements of a sequence or a map have the same path, so only the first is reported.
+    #[inline]
+    fn next_element(&mut self) -> Place<'a> {
+        self.count += 1;
+        let place = self.place.step(0);
+        if self.count == 1 { place.visited() } else { place }
+    }
+
+    /// A tuple always has all its fields, so they are not reported.
+    #[inline]
+    fn next_field(&mut self) -> Place<'a> {
+        self.count += 1;
+        self.place.step(self.count)
+    }
+}
+
+macro_rules! scalars {
+    ($($method:ident: $type:ty),*) => {$(
+        #[inline]
+        fn $method(self, value: $type) -> Result<S::Ok, S::Error> {
+            self.inner.$method(value)
+        }
+    )*};
+}
+
+macro_rules! compounds {
+    ($($method:ident($($arg:ident: $type:ty),*) $(in $variant:ident)? -> $state:ident;)*) => {$(
+        type $state = Tracer<'a, S::$state>;
+
+        fn $method(self, $($arg: $type),*) -> Result<Self::$state, S::Error> {
+            Ok(Tracer::new(self.inner.$method($($arg),*)?, self.place$(.named($variant))?))
+        }
+    )*};
+}
+
+type Name = &'static str;
+
+impl<'a, S: Serializer> Serializer for Tracer<'a, S> {
+    type Ok = S::Ok;
+    type Error = S::Error;
+    type SerializeMap = Tracer<'a, S::SerializeMap>;
+
+    scalars!(serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64);
+    scalars!(serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64);
+    scalars!(serialize_u128: u128, serialize_i128: i128, serialize_f32: f32, serialize_f64: f64);
+    scalars!(serialize_bool: bool, serialize_char: char, serialize_str: &str);
+    scalars!(serialize_bytes: &[u8], serialize_unit_struct: Name);
+
+    compounds! {
+        serialize_seq(len: Option<usize>) -> SerializeSeq;
+        serialize_tuple(len: usize) -> SerializeTuple;
+        serialize_tuple_struct(name: Name, len: usize) -> SerializeTupleStruct;
+        serialize_struct(name: Name, len: usize) -> SerializeStruct;
+        serialize_tuple_variant(name: Name, index: u32, variant: Name, len: usize)
+            in variant -> SerializeTupleVariant;
+        serialize_struct_variant(name: Name, index: u32, variant: Name, len: usize)
+            in variant -> SerializeStructVariant;
+    }
+
+    fn serialize_map(self, len: Option<usize>) -> Result<Self::SerializeMap, S::Error> {
+        // A flattened struct looks like this. The names of its fields are data.
+        if len.is_none() {
+            self.place.findings.note_dependence_on_data();
+        }
+        Ok(Tracer::new(self.inner.serialize_map(len)?, self.place))
+    }
+
+    fn serialize_none(self) -> Result<S::Ok, S::Error> {
+        if self.place.is_in_some {
+            return Err(S::Error::custom(MISREAD));
+        }
+        self.place.step(NONE).visited();
+        self.inner.serialize_none()
+    }
+
+    fn serialize_unit(self) -> Result<S::Ok, S::Error> {
+        if self.place.is_in_some {
+            return Err(S::Error::custom(MISREAD));
+        }
+        self.inner.serialize_unit()
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<S::Ok, S::Error> {
+        let place = Place { is_in_some: true, ..self.place.step(SOME).visited() };
+        self.inner.serialize_some(&Traced(value, place))
+    }
+
+    fn serialize_unit_variant(
+        self,
+        name: Name,
+        index: u32,
+        variant: Name,
+    ) -> Result<S::Ok, S::Error> {
+        self.place.named(variant);
+        self.inner.serialize_unit_variant(name, index, variant)
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(
+        self,
+        name: Name,
+        value: &T,
+    ) -> Result<S::Ok, S::Error> {
+        self.inner.serialize_newtype_struct(name, &Traced(value, self.place))
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        name: Name,
+        index: u32,
+        variant: Name,
+        value: &T,
+    ) -> Result<S::Ok, S::Error> {
+        let value = Traced(value, self.place.named(variant));
+        self.inner.serialize_newtype_variant(name, index, variant, &value)
+    }
+
+    /// A long sequence of numbers should cost nothing for each element.
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Result<S::Ok, S::Error> {
+        let elements = elements.into_iter();
+        let (least, most) = elements.size_hint();
+        let mut inner = self.inner.serialize_seq(most.filter(|most| *most == least))?;
+
+        let place = self.place.step(0);
+        let mut elements = elements.peekable();
+        if elements.peek().is_some() {
+            place.visited();
+        }
+        for element in elements {
+            ser::SerializeSeq::serialize_element(&mut inner, &Traced(&element, place))?;
+        }
+        ser::SerializeSeq::end(inner)
+    }
+
+    fn is_human_readable(&self) -> bool {
+        self.inner.is_human_readable()
+    }
+}
+
+macro_rules! unnamed_parts {
+    ($($trait:ident::$method:ident at $next:ident),*) => {$(
+        impl<S: ser::$trait> ser::$trait for Tracer<'_, S> {
+            type Ok = S::Ok;
+            type Error = S::Error;
+
+            #[inline]
+            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), S::Error> {
+                let place = self.$next();
+                self.inner.$method(&Traced(value, place))
+            }
+
+            fn end(self) -> Result<S::Ok, S::Error> {
+                self.inner.end()
+            }
+        }
+    )*};
+}
+
+unnamed_parts!(
+    SerializeSeq::serialize_element at next_element,
+    SerializeTuple::serialize_element at next_field,
+    SerializeTupleStruct::serialize_field at next_field,
+    SerializeTupleVariant::serialize_field at next_field
+);
+
+macro_rules! named_parts {
+    ($($trait:ident),*) => {$(
+        impl<S: ser::$trait> ser::$trait for Tracer<'_, S> {
+            type Ok = S::Ok;
+            type Error = S::Error;
+
+            #[inline]
+            fn serialize_field<T>(&mut self, name: Name, value: &T) -> Result<(), S::Error>
+            where
+                T: Serialize + ?Sized,
+            {
+                self.inner.serialize_field(name, &Traced(value, self.place.named(name)))
+            }
+
+            fn skip_field(&mut self, name: Name) -> Result<(), S::Error> {
+                self.place.step(SKIPPED).named(name);
+                self.inner.skip_field(name)
+            }
+
+            fn end(self) -> Result<S::Ok, S::Error> {
+                self.inner.end()
+            }
+        }
+    )*};
+}
+
+named_parts!(SerializeStruct, SerializeStructVariant);
+
+impl<S: ser::SerializeMap> ser::SerializeMap for Tracer<'_, S> {
+    type Ok = S::Ok;
+    type Error = S::Error;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), S::Error> {
+        let place = self.next_element();
+        self.inner.serialize_key(&Traced(key, place))
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), S::Error> {
+        self.inner.serialize_value(&Traced(value, self.place.step(1)))
+    }
+
+    fn end(self) -> Result<S::Ok, S::Error> {
+        self.inner.end()
+    }
+}
