@@ -63,6 +63,8 @@ struct Target {
     layout: Arc<Layout>,
     /// Whether a key was put or deleted.
     has_keys: bool,
+    /// Whether a full batch may have left index rows without a key.
+    has_orphans: bool,
     /// The range of the rows that the full batches change, apart from the index of deadlines.
     changed: Option<Bounds>,
 }
@@ -175,8 +177,12 @@ impl Ingestion {
         self.sink.as_ref().map_err(Error::clone)?;
         write(&mut self.batch)?;
 
-        let new =
-            || Target { layout: Arc::clone(keyspace.layout()), has_keys: false, changed: None };
+        let new = || Target {
+            layout: Arc::clone(keyspace.layout()),
+            has_keys: false,
+            has_orphans: false,
+            changed: None,
+        };
         let target = self.targets.entry(keyspace.id_in(self.db.store())?).or_insert_with(new);
         target.has_keys |= is_key;
 
@@ -192,7 +198,11 @@ impl Ingestion {
 
     /// Moves the operations of the batch to the sink, which it creates if necessary.
     fn drain_into(&mut self, sink: Option<Sink>) -> Result<Sink> {
-        let batch = self.batch.take();
+        let (batch, orphans_in) = self.batch.take();
+        for keyspace in orphans_in {
+            // A deletion that was refused has no target.
+            self.targets.entry(keyspace).and_modify(|target| target.has_orphans = true);
+        }
         for op in batch.ops() {
             self.targets.get_mut(&op.keyspace).expect("each keyspace was recorded").cover(&op);
         }
@@ -216,7 +226,9 @@ impl Ingestion {
     /// Those of a write to a [`Keyspace`](Keyspace#errors).
     pub fn commit(mut self) -> Result<Position> {
         let Some(sink) = std::mem::replace(&mut self.sink, Err(given_up()))? else {
-            return self.db.store().commit(Write::durable(Action::Batch(self.batch.take())));
+            let (batch, orphans_in) = self.batch.take();
+            let write = Write { orphans_in, ..Write::durable(Action::Batch(batch)) };
+            return self.db.store().commit(write);
         };
         let sink = self.drain_into(Some(sink))?;
 
@@ -228,9 +240,14 @@ impl Ingestion {
             }
         }
 
+        let orphaned = self.targets.iter().filter(|(_, target)| target.has_orphans);
+        let orphans_in = orphaned.map(|(keyspace, _)| *keyspace).collect();
+        let write = |entry| Write { orphans_in, ..Write::durable(Action::Entry(entry)) };
         match sink {
-            Sink::Tables(tables) => commit_tables(&self.db, *tables, &ranges),
-            Sink::Staged { keyspace, size, .. } => commit_staged(&self.db, keyspace, size, &ranges),
+            Sink::Tables(tables) => commit_tables(&self.db, *tables, &ranges, write),
+            Sink::Staged { keyspace, size, .. } => {
+                commit_staged(&self.db, keyspace, size, &ranges, write)
+            }
         }
     }
 }
@@ -285,9 +302,14 @@ impl Sink {
     }
 }
 
-fn commit_tables(db: &Db, mut tables: TableIngestion, ranges: &engine::Batch) -> Result<Position> {
+fn commit_tables(
+    db: &Db,
+    mut tables: TableIngestion,
+    ranges: &engine::Batch,
+    write: impl FnOnce(Vec<u8>) -> Write,
+) -> Result<Position> {
     let entry = tables.finish(ranges)?;
-    let outcome = db.store().commit(Write::durable(Action::Entry(entry)));
+    let outcome = db.store().commit(write(entry));
 
     // After any other error the entry may be in the WAL. The next opening finds out.
     if !matches!(outcome, Err(Error::KeyspaceDropped { .. } | Error::DiskFull(_))) {
@@ -301,6 +323,7 @@ fn commit_staged(
     staging: Temporary,
     size: u64,
     ranges: &engine::Batch,
+    write: impl FnOnce(Vec<u8>) -> Write,
 ) -> Result<Position> {
     // A committed entry cannot be refused, so a store without room for its tables would stop.
     db.store().engine()?.check_room_for_tables(size)?;
@@ -308,7 +331,7 @@ fn commit_staged(
     let entry = Ingest { ranges: ranges.encoded(), source }.encode()?;
 
     let deadline = Instant::now() + Duration::from_secs(size / APPLIED_BYTES_PER_SECOND_MIN);
-    let outcome = match db.store().commit(Write::durable(Action::Entry(entry))) {
+    let outcome = match db.store().commit(write(entry)) {
         Err(Error::Unknown) => resolve(db, &staging, deadline),
         outcome => outcome,
     };

@@ -8,6 +8,7 @@ use strandline_engine::{ENTRY_HEADER_LEN, KeyspaceCommand, KeyspaceId};
 
 use crate::Durability;
 use crate::keys::layout::{Deadline, RESERVED_PREFIX};
+use crate::keys::overlay::Layered;
 use history::ReadSet;
 
 pub(crate) mod closure;
@@ -33,6 +34,8 @@ pub(crate) struct Write {
     pub durability: Durability,
     /// The condition of a transaction that has read something.
     pub reads: Option<Reads>,
+    /// The expiring keyspaces in which it may leave index rows without a key.
+    pub orphans_in: Vec<KeyspaceId>,
 }
 
 /// The operation of a [`Write`].
@@ -50,6 +53,8 @@ pub(crate) enum Action {
 /// The reads of a transaction.
 pub(crate) struct Reads {
     pub set: ReadSet,
+    /// The state that it has read.
+    pub snapshot: Layered,
     /// The last write of this process that the transaction could see.
     pub sequence: u64,
     /// Whether it could see writes that were not committed yet.
@@ -66,7 +71,7 @@ pub(crate) struct Reads {
 impl Write {
     /// Returns an unconditional write that waits for the disk.
     pub(crate) fn durable(action: Action) -> Self {
-        Self { action, durability: Durability::Disk, reads: None }
+        Self { action, durability: Durability::Disk, reads: None, orphans_in: Vec::new() }
     }
 
     /// Whether it changes nothing, like the commit of a transaction that only reads.

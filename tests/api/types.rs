@@ -1,7 +1,8 @@
 //! Keys, values and types that must not be mistaken for others.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt::Debug;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -16,6 +17,8 @@ fn a_key_that_would_be_misread_is_refused() {
     }
 
     assert!(is_refused(f64::NAN));
+    assert!(is_refused(HashSet::from([1, 2])));
+    assert!(is_refused((vec![()], 7_u8)));
     assert!(is_refused(vec![String::from("a"), String::new()]));
     // This has the bytes of `([], 0, "ab")`.
     assert!(is_refused((vec![String::new()], b'a', String::from("b"))));
@@ -45,6 +48,32 @@ fn keys_with_sequences_are_read_back_in_their_order() {
 }
 
 #[test]
+fn a_derived_key_has_a_fixed_encoding_that_keeps_its_order() {
+    #[derive(Clone, Debug, PartialEq, PartialOrd, Serialize, Deserialize)]
+    enum Key {
+        Root,
+        Depth(f32, f64),
+        User { name: String, age: Option<i16> },
+        Flags(BTreeMap<u8, (bool, char)>),
+    }
+
+    let user = |name: &str, age| Key::User { name: name.into(), age };
+    let golden: [(Key, &[u8]); 7] = [
+        (Key::Root, b"\x02"),
+        (Key::Depth(-2.0, 2.0), b"\x03\x3f\xff\xff\xff\xc0\0\0\0\0\0\0\0"),
+        (Key::Depth(2.0, -2.0), b"\x03\xc0\0\0\0\x3f\xff\xff\xff\xff\xff\xff\xff"),
+        (user("a", None), b"\x04a\0\x02"),
+        (user("a", Some(-1)), b"\x04a\0\x03\x7f\xff"),
+        (user("a\0", Some(1)), b"\x04a\x01\0\0\x03\x80\x01"),
+        (Key::Flags([(1, (true, 'a'))].into()), b"\x05\x01\x01\x03\0\0\0a\0"),
+    ];
+    assert!(golden.is_sorted_by(|a, b| a.0 < b.0 && a.1 < b.1));
+    for (key, bytes) in golden {
+        assert_eq!(AsKey::<Key>::to_key(&key).unwrap(), bytes);
+    }
+}
+
+#[test]
 fn a_value_that_would_be_misread_is_refused() {
     #[derive(Serialize, Deserialize)]
     #[serde(untagged)]
@@ -62,6 +91,73 @@ fn a_value_that_would_be_misread_is_refused() {
     assert!(is_refused(Shape::Round { radius: 0 }));
     assert!(!is_refused(Shape::Open { sides: None }));
     assert!(!is_refused((0..300).collect::<HashSet<u32>>()));
+}
+
+#[test]
+fn earlier_values_do_not_vouch_for_one_that_would_be_misread() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Amount {
+        Small { units: u8 },
+        Large { units: u64, currency: String },
+    }
+
+    #[derive(Serialize, Deserialize)]
+    enum Part {
+        Amounts(Vec<Amount>),
+        Limit(Option<Option<u8>>),
+        Note {
+            #[serde(skip_serializing_if = "String::is_empty")]
+            text: String,
+        },
+        #[serde(skip_deserializing)]
+        Unreadable,
+    }
+
+    let large = |units| Part::Amounts(vec![Amount::Large { units, currency: "EUR".into() }]);
+    let note = |text: &str| Part::Note { text: text.into() };
+    let parts = Db::temporary().unwrap().typed_keyspace::<u8, Part>("parts").unwrap();
+    for part in [Part::Amounts(vec![]), large(1000), Part::Limit(Some(Some(1))), note("a")] {
+        parts.put(0, part).unwrap();
+    }
+    for part in [large(1), Part::Limit(Some(None)), note(""), Part::Unreadable] {
+        assert!(matches!(parts.put(0, part), Err(Error::InvalidArgument(_))));
+    }
+}
+
+/// Regression: each put serialised its value four times, and deserialised it once.
+#[test]
+fn a_put_serialises_a_familiar_value_once() {
+    static CALLS: AtomicUsize = AtomicUsize::new(0);
+
+    fn counted<S: serde::Serializer>(number: &u64, out: S) -> Result<S::Ok, S::Error> {
+        CALLS.fetch_add(1, Ordering::Relaxed);
+        number.serialize(out)
+    }
+
+    #[derive(Serialize, Deserialize)]
+    struct Order {
+        #[serde(serialize_with = "counted")]
+        id: u64,
+        lines: Vec<(String, Option<u32>)>,
+    }
+
+    let order = |id| Order { id, lines: vec![(id.to_string(), Some(1)); id as usize] };
+    let orders = Db::temporary().unwrap().typed_keyspace::<u64, Order>("orders").unwrap();
+    orders.put(1, order(1)).unwrap();
+    CALLS.store(0, Ordering::Relaxed);
+    (0..10).for_each(|id| orders.put(id, order(id)).unwrap());
+    assert_eq!(CALLS.load(Ordering::Relaxed), 10);
+}
+
+#[test]
+fn a_value_is_hashed_and_ordered_like_its_bytes() {
+    let db = Db::temporary().unwrap();
+    [("1", "b"), ("2", "ab"), ("3", "b")].iter().for_each(|(k, v)| db.put(k, v).unwrap());
+    let values = || db.iter().map(|pair| pair.unwrap().1);
+
+    assert!(values().collect::<HashSet<_>>().contains(&b"ab"[..]));
+    assert_eq!(Vec::from_iter(values().collect::<BTreeSet<_>>()), ["ab", "b"]);
 }
 
 #[test]

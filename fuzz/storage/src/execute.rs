@@ -126,8 +126,8 @@ impl Runner<'_> {
         match step {
             Step::Write { write, is_async } => self.write(&db, write, *is_async)?,
             Step::Batch { writes, durability } => self.batch(&db, writes, *durability)?,
-            Step::Transaction { read, rival, writes, is_retried } => {
-                self.transaction(&db, read, rival.as_ref(), writes, *is_retried)?;
+            Step::Transaction { read, rival, writes, savepoint, is_retried } => {
+                self.transaction(&db, read, rival.as_ref(), writes, *savepoint, *is_retried)?;
             }
             Step::CompareAndSwap { place, is_match, new } => {
                 self.compare_and_swap(&db, place, *is_match, *new)?;
@@ -142,10 +142,7 @@ impl Runner<'_> {
             Step::Burst(planned) => self.burst(&db, *planned)?,
             Step::Changes(count) => self.follow_changes(&db, *count)?,
             Step::Sync => db.sync().map(|()| self.model.sync())?,
-            Step::Compact { keyspace, range } => {
-                with!(self.keyspace(&db, keyspace)?, |keyspace| keyspace
-                    .compact_range(range.clone()))?;
-            }
+            Step::Compact { keyspace, range } => self.compact(&db, keyspace, range)?,
             Step::Checkpoint => self.checkpoint(&db)?,
             Step::Reopen => {
                 self.close(db)?;
@@ -482,6 +479,20 @@ impl Runner<'_> {
         ensure(db.position() == after, || "expired keys are left after their deletion".into())
     }
 
+    /// Compacting a whole expiring keyspace may commit the removal of index rows first.
+    fn compact(&mut self, db: &Db, name: &str, range: &Range) -> Result {
+        let outcome = with!(self.keyspace(db, name)?, |it| it.compact_range(range.clone()));
+        let next = self.model.current().position + 1;
+        let has_committed = db.position().0 == next;
+
+        if name == EXPIRING && (has_committed || matches!(outcome, Err(Error::Storage(_)))) {
+            self.unseen.insert(next);
+            let written = if has_committed { Ok(()) } else { outcome.clone() };
+            self.settle(db, self.model.state().clone(), Durability::Disk, written)?;
+        }
+        Ok(outcome?)
+    }
+
     fn ingest(&mut self, db: &Db, writes: &[Write], is_cancelled: bool) -> Result {
         let mut writes = writes.to_vec();
         writes.sort_by_key(|write| {
@@ -572,6 +583,11 @@ impl Runner<'_> {
             Handle::Bytes(keyspace) if !self.setup.commits_async => {
                 keyspace.compare_and_swap(&key, expected, new.map(Filler::bytes).as_deref())
             }
+            Handle::Typed(keyspace) if !self.setup.commits_async => {
+                let expected = expected.map(<[u8]>::to_vec);
+                let new = new.map(Filler::bytes);
+                keyspace.compare_and_swap(&key[..], expected.as_ref(), new.as_ref())
+            }
             _ => {
                 let expected = expected.map(<[u8]>::to_vec);
                 let edit = edit.clone();
@@ -602,10 +618,12 @@ impl Runner<'_> {
         read: &Place,
         mut rival: Option<&Write>,
         writes: &[Write],
+        savepoint: Option<usize>,
         is_retried: bool,
     ) -> Result {
         let (source, targets) = (self.keyspace(db, read.keyspace)?, self.keyspaces(db, writes)?);
         rival.map(|rival| self.keyspace(db, rival.keyspace)).transpose()?;
+        let (writes, undone) = writes.split_at(savepoint.unwrap_or(writes.len()));
 
         // The version that the last attempt has read, if it got as far as its commit.
         let (mut seen, is_async) = (None, self.setup.commits_async);
@@ -619,6 +637,15 @@ impl Runner<'_> {
                 add_to_transaction(tx, keyspace, &write.edit)?;
             }
             let own = version.state.after(writes);
+            if savepoint.is_some() {
+                tx.set_savepoint();
+                for (keyspace, write) in targets[writes.len()..].iter().zip(undone) {
+                    add_to_transaction(tx, keyspace, &write.edit)?;
+                }
+                let undone = own.after(undone);
+                check_prefix(&undone, read, &source, |source| tx.prefix(source, &read.key))?;
+                tx.rollback_to_savepoint()?;
+            }
             check_prefix(&own, read, &source, |source| tx.prefix(source, &read.key))?;
             with!(source, |source| {
                 check_range(&own, read.keyspace, &with_prefix(&read.key), &tx.view(source))?;

@@ -18,9 +18,14 @@ pub(crate) const EXPIRING: &str = "tides";
 pub(crate) const TWINS: [&str; 2] = ["moons", "planets"];
 /// The time that [`Step::Idle`] lets pass. All other steps together take far less.
 pub(crate) const IDLE_TIME: Duration = Duration::from_secs(3600);
-/// The times to live. They end at once, at the next [`Step::Idle`], and never.
-pub(crate) const TTLS: [Duration; 3] =
-    [Duration::ZERO, Duration::from_secs(1800), Duration::from_secs(100 * 365 * 24 * 3600)];
+/// The times to live. They end at once, at the next [`Step::Idle`], at the one after it, and never.
+/// The third is so short that the first of those steps usually moves its index row.
+pub(crate) const TTLS: [Duration; 4] = [
+    Duration::ZERO,
+    Duration::from_secs(1800),
+    Duration::from_secs(4200),
+    Duration::from_secs(100 * 365 * 24 * 3600),
+];
 
 /// A configuration of the store, and the calls and faults to run against it. After the last step,
 /// the power is cut and the store is checked once more.
@@ -69,6 +74,8 @@ pub(crate) enum Step {
         read: Place,
         rival: Option<Write>,
         writes: Vec<Write>,
+        /// The first of the writes that follow a savepoint, and are rolled back at the end.
+        savepoint: Option<usize>,
         is_retried: bool,
     },
     CompareAndSwap {
@@ -262,9 +269,12 @@ impl Display for Step {
             Step::Batch { writes, durability } => {
                 write!(out, "commit a batch at level {durability:?}: {}", list(writes))
             }
-            Step::Transaction { read, rival, writes, is_retried } => {
+            Step::Transaction { read, rival, writes, savepoint, is_retried } => {
                 let call = if *is_retried { "transact" } else { "commit a transaction" };
                 write!(out, "{call}: get {read}; {}", list(writes))?;
+                if let Some(kept) = savepoint {
+                    write!(out, "; roll back to a savepoint after {kept} writes")?;
+                }
                 rival.iter().try_for_each(|rival| write!(out, " (meanwhile, {rival})"))
             }
             Step::CompareAndSwap { place, is_match, new } => {

@@ -1,10 +1,13 @@
 //! Tests that run unchanged on a local store and on a follower of three.
 
+mod arguments;
 mod basics;
 mod changes;
 mod ingestion;
 mod migrations;
 mod properties;
+mod renewals;
+mod savepoints;
 mod transactions;
 
 use strandline::Db;
