@@ -142,6 +142,12 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
         Readable::prefix(self, prefix)
     }
 
+    /// Returns a [`Cursor`](crate::Cursor) that is limited to `range`, as of this moment. Pass `..`
+    /// for all keys.
+    pub fn cursor(&self, range: impl KeyRange<K>) -> crate::Cursor<K, V> {
+        Readable::cursor(self, range)
+    }
+
     /// Returns a feed of this keyspace's changes after the position `after`, with its types. See
     /// [`Db::changes`](crate::Db::changes), which covers all keyspaces.
     ///

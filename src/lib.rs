@@ -43,6 +43,7 @@
 //! | limit memory, or trade durability for speed | [`Options`], [`MemoryBudget`], [`Durability`] |
 //! | read several keys at one point in time | [`Db::snapshot`] |
 //! | read a keyspace, a snapshot or a transaction with the same code | [`Readable`] |
+//! | seek, and change direction | [`Keyspace::cursor`] |
 //! | list keys without reading values | [`Iter::keys`], [`Iter::sizes`] |
 //! | read and then write safely | [`Db::transact`], [`Keyspace::compare_and_swap`] |
 //! | use async code, on any runtime | [`Keyspace::put_async`], [`Db::transact_async`] |
@@ -97,6 +98,7 @@ pub use commit::journal::paths as journal_files;
 pub use db::Db;
 pub use error::{Error, Result, StorageError};
 pub use handles::batch::Batch;
+pub use handles::cursor::Cursor;
 pub use handles::iter::Iter;
 pub use handles::snapshot::Snapshot;
 pub use handles::transaction::Transaction;

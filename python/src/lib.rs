@@ -275,6 +275,10 @@ impl Store {
         self.call_in(py, keyspace, |keyspace| Ok(Pairs::of(keyspace.range(limits(range)))))
     }
 
+    fn cursor(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<Cursor> {
+        self.call_in(py, keyspace, |keyspace| Ok(Cursor(keyspace.cursor(limits(range)).into())))
+    }
+
     fn put(
         &self,
         py: Python<'_>,
@@ -499,6 +503,39 @@ impl Snapshot {
     fn scan(&self, keyspace: &Keyspace, range: Range) -> Pairs {
         Pairs::of(self.0.range(&keyspace.0, limits(range)))
     }
+
+    fn cursor(&self, keyspace: &Keyspace, range: Range) -> Cursor {
+        Cursor(self.0.view(&keyspace.0).cursor(limits(range)).into())
+    }
+}
+
+type Pair = (Py<PyBytes>, Py<PyBytes>);
+
+fn to_pair(py: Python<'_>, (key, value): (Vec<u8>, strandline::Value)) -> Pair {
+    (PyBytes::new(py, &key).into(), PyBytes::new(py, &value).into())
+}
+
+#[pyclass(frozen)]
+struct Cursor(Mutex<strandline::Cursor>);
+
+#[pymethods]
+impl Cursor {
+    /// Without a key, this goes to the end from which a scan in that direction starts.
+    fn seek(&self, py: Python<'_>, is_reverse: bool, key: Option<Bytes>) -> Result<Option<Pair>> {
+        let pair = run(py, || match key {
+            Some(key) if is_reverse => lock(&self.0).seek_for_prev(key),
+            Some(key) => lock(&self.0).seek(key),
+            None if is_reverse => lock(&self.0).seek_to_last(),
+            None => lock(&self.0).seek_to_first(),
+        })?;
+        Ok(pair.map(|pair| to_pair(py, pair)))
+    }
+
+    fn step(&self, py: Python<'_>, is_reverse: bool) -> Result<Option<Pair>> {
+        let pair =
+            run(py, || if is_reverse { lock(&self.0).prev() } else { lock(&self.0).next() })?;
+        Ok(pair.map(|pair| to_pair(py, pair)))
+    }
 }
 
 /// The iterator is `None` once it has been turned into [`Sizes`].
@@ -516,8 +553,7 @@ impl Pairs {
     fn step(&self, py: Python<'_>, is_reverse: bool) -> Result<Option<(Py<PyBytes>, Py<PyBytes>)>> {
         let pair =
             run(py, || lock(&self.0).as_mut().map_or(Ok(None), |all| step(all, is_reverse)))?;
-        Ok(pair
-            .map(|(key, value)| (PyBytes::new(py, &key).into(), PyBytes::new(py, &value).into())))
+        Ok(pair.map(|pair| to_pair(py, pair)))
     }
 
     fn sizes(&self, py: Python<'_>) -> Result<Sizes> {
@@ -643,6 +679,10 @@ impl Transaction {
         self.with(py, |tx| Ok(Pairs::of(tx.range(&keyspace.0, limits(range)))))
     }
 
+    fn cursor(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<Cursor> {
+        self.with(py, |tx| Ok(Cursor(tx.view(&keyspace.0).cursor(limits(range)).into())))
+    }
+
     fn contains(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes) -> Result<bool> {
         self.with(py, |tx| tx.view(&keyspace.0).contains_key(key))
     }
@@ -690,5 +730,7 @@ impl Transaction {
 #[pymodule]
 mod _native {
     #[pymodule_export]
-    use super::{Batch, Feed, Keyspace, Node, Pairs, Sizes, Snapshot, Store, Transaction, restore};
+    use super::{
+        Batch, Cursor, Feed, Keyspace, Node, Pairs, Sizes, Snapshot, Store, Transaction, restore,
+    };
 }

@@ -35,8 +35,8 @@ from .errors import (
 )
 
 __all__ = [
-    "open", "restore", "Batch", "Change", "Commit", "Db", "Feed", "Keyspace", "Node", "Recovery", "Snapshot",
-    "Transaction",
+    "open", "restore", "Batch", "Change", "Commit", "Cursor", "Db", "Feed", "Keyspace", "Node", "Recovery",
+    "Snapshot", "Transaction",
     "BackupError", "ChangesTrimmedError", "ClosedError", "ConflictError", "CorruptionError", "DiskFullError", "Error",
     "ForkedError", "IncompatibleError", "LockedError", "NestedTransactionError", "ReadOnlyError", "StorageError",
     "UnavailableError", "UnknownOutcomeError",
@@ -72,6 +72,33 @@ class _Values(ValuesView[bytes]):
 
     def __iter__(self) -> Iterator[bytes]:
         return (value for _, value in self._mapping.range())
+
+
+class Cursor:
+    """A position among the keys. Each move returns the pair at which it arrives, or `None` beyond the ends."""
+
+    def __init__(self, cursor: _native.Cursor) -> None:
+        self._cursor = cursor
+
+    def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
+        """Moves to the first pair whose key is `key` or higher."""
+        return self._cursor.seek(False, key)
+
+    def seek_for_prev(self, key: bytes) -> tuple[bytes, bytes] | None:
+        """Moves to the last pair whose key is `key` or lower."""
+        return self._cursor.seek(True, key)
+
+    def seek_to_first(self) -> tuple[bytes, bytes] | None:
+        return self._cursor.seek(False, None)
+
+    def seek_to_last(self) -> tuple[bytes, bytes] | None:
+        return self._cursor.seek(True, None)
+
+    def next(self) -> tuple[bytes, bytes] | None:
+        return self._cursor.step(False)
+
+    def prev(self) -> tuple[bytes, bytes] | None:
+        return self._cursor.step(True)
 
 
 class _Reads(_Handle, Mapping[bytes, bytes]):
@@ -116,6 +143,10 @@ class _Reads(_Handle, Mapping[bytes, bytes]):
         """Like `range`, but yields the length of each value. Large values are not read."""
         sizes = self._source.scan(self._keyspace, (start, end)).sizes()
         return iter(lambda: sizes.step(reverse), None)
+
+    def cursor(self, start: bytes | None = None, end: bytes | None = None) -> Cursor:
+        """Returns a cursor over the pairs from `start` up to but excluding `end`, as of this moment."""
+        return Cursor(self._source.cursor(self._keyspace, (start, end)))
 
     def prefix(self, prefix: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """Iterates over the pairs whose keys start with `prefix`."""

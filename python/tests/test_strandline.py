@@ -77,6 +77,16 @@ class Store(Case):
         moons.delete_range(b"b")
         self.assertEqual((list(moons), len(snapshot), len(db)), ([b"a"], 4, 0))
 
+    def test_a_cursor_seeks_and_turns(self):
+        db = self.open()
+        db.update({b"a": b"1", b"c": b"2", b"e": b"3"})
+        with db.transaction() as tx:
+            for source in db, db.snapshot(), tx:
+                cursor = source.cursor(end=b"e")
+                self.assertEqual([cursor.seek(b"b"), cursor.next()], [(b"c", b"2"), None])
+                self.assertEqual([cursor.seek_to_last(), cursor.prev()], [(b"c", b"2"), (b"a", b"1")])
+                self.assertEqual(cursor.seek_for_prev(b"b"), cursor.seek_to_first())
+
     def test_a_block_commits_unless_it_raises(self):
         db = self.open()
         other = db.keyspace("other")

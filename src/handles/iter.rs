@@ -9,6 +9,7 @@ use strandline_engine::Direction;
 use crate::handles::transaction::ScanRecorder;
 use crate::keys::layout::Layout;
 use crate::keys::overlay::{Content, Merge, Row};
+use crate::keys::range::Bounds;
 use crate::store::Lifecycle;
 use crate::{Bytes, Error, KeyType, Result, ValueType};
 
@@ -49,8 +50,16 @@ pub(crate) struct Scan {
 }
 
 impl Scan {
+    /// Starts again on other rows of the same state.
+    pub(super) fn restart(&mut self, bounds: Bounds) {
+        if let Some(recorder) = &mut self.recorder {
+            recorder.restart(&bounds);
+        }
+        self.merge.restart(bounds);
+    }
+
     /// Returns the next key that has not expired.
-    fn step(&mut self, layout: &Layout, direction: Direction) -> Result<Option<Row>> {
+    pub(super) fn step(&mut self, layout: &Layout, direction: Direction) -> Result<Option<Row>> {
         loop {
             let row = self.merge.step(direction).map_err(Error::from);
             if let Some(recorder) = &mut self.recorder {

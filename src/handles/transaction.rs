@@ -418,6 +418,12 @@ impl ScanRecorder {
         lock(&self.workspace).record_live(self.keyspace, row_key, deadline);
     }
 
+    /// Begins to record another range. The keys that were passed so far stay read.
+    pub(crate) fn restart(&mut self, bounds: &Bounds) {
+        self.bounds.clone_from(bounds);
+        self.slots = [None; 2];
+    }
+
     /// Records a step of `merge`. Unless it has found a pair, the whole range counts as read.
     pub(crate) fn record(&mut self, merge: &mut Merge, direction: Direction, has_found: bool) {
         let workspace = &mut *lock(&self.workspace);

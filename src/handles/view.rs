@@ -5,11 +5,12 @@ use std::time::SystemTime;
 
 use strandline_engine::KeyspaceId;
 
+use super::iter::Scan;
 use crate::keys::layout::Deadline;
 use crate::keys::range::Bounds;
 use crate::{
-    AsKey, AsPrefix, Bytes, Iter, KeyRange, KeyType, Keyspace, Result, Snapshot, Transaction,
-    Value, ValueType,
+    AsKey, AsPrefix, Bytes, Cursor, Iter, KeyRange, KeyType, Keyspace, Result, Snapshot,
+    Transaction, Value, ValueType,
 };
 
 /// The reads of one keyspace: at its latest state, in a snapshot, or in a transaction.
@@ -122,6 +123,14 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
     fn prefix(&self, prefix: impl AsPrefix<K>) -> Iter<K, V> {
         self.as_view().scan(prefix.to_prefix().map(|prefix| Bounds::of_prefix(&prefix)))
     }
+
+    /// Returns a [`Cursor`] that is limited to `range`. Pass `..` for all keys.
+    fn cursor(&self, range: impl KeyRange<K>) -> Cursor<K, V> {
+        let view = self.as_view();
+        let lifecycle = Arc::clone(view.keyspace.store().lifecycle());
+        let layout = Arc::clone(view.keyspace.layout());
+        Cursor::new(view.start_scan(Bounds::of(&range)), lifecycle, layout)
+    }
 }
 
 /// One keyspace within a snapshot or a transaction. Its methods are those of [`Readable`], which
@@ -215,8 +224,13 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
     }
 
     fn scan(&self, bounds: Result<Bounds>) -> Iter<K, V> {
+        let lifecycle = Arc::clone(self.keyspace.store().lifecycle());
+        Iter::new(self.start_scan(bounds), lifecycle, Arc::clone(self.keyspace.layout()))
+    }
+
+    fn start_scan(&self, bounds: Result<Bounds>) -> Result<Scan> {
         let layout = self.keyspace.layout();
-        let scan = bounds.and_then(|bounds| {
+        bounds.and_then(|bounds| {
             let id = self.id()?;
             let bounds = layout.row_bounds(bounds);
             match self.source {
@@ -224,7 +238,6 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
                 Source::Snapshot(snapshot) => snapshot.scan(id, bounds),
                 Source::Transaction(tx) => tx.scan(id, bounds),
             }
-        });
-        Iter::new(scan, Arc::clone(self.keyspace.store().lifecycle()), Arc::clone(layout))
+        })
     }
 }

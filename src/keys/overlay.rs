@@ -203,6 +203,13 @@ impl Merge {
         Self { source, keyspace, remaining, front, back, skipped: None, reads_values: true }
     }
 
+    /// Starts again on other keys of the same source.
+    pub(crate) fn restart(&mut self, remaining: Bounds) {
+        self.remaining = remaining;
+        self.front = End::default();
+        self.back = End::default();
+    }
+
     /// Lets later steps return lengths, which needs no value file.
     pub(crate) fn skip_values(&mut self) {
         self.reads_values = false;

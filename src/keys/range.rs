@@ -108,6 +108,17 @@ impl Bounds {
         &self.start[..] <= key && self.ends_after(key)
     }
 
+    /// Returns the keys that are also in `outer`.
+    pub(crate) fn within(mut self, outer: &Bounds) -> Self {
+        if self.start < outer.start {
+            self.start.clone_from(&outer.start);
+        }
+        if outer.end.as_ref().is_some_and(|end| self.ends_after(end)) {
+            self.end.clone_from(&outer.end);
+        }
+        self
+    }
+
     /// Raises the upper bound to `end`, if that is higher.
     pub(crate) fn extend_to(&mut self, end: Option<&[u8]>) {
         if end.is_none_or(|end| !self.ends_after(end)) {

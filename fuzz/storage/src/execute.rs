@@ -16,6 +16,7 @@ use strandline::{
 };
 use strandline_disk::simulated::{Fault, Survival};
 
+use crate::cursor::check_cursor;
 use crate::handle::{Handle, decode, with};
 use crate::machine::{Machine, STORE};
 use crate::model::{Model, Pairs, State, Version, mismatch};
@@ -865,6 +866,12 @@ fn check_range<T: Stored>(
 where
     Vec<u8>: AsKey<T>,
 {
+    let all = state.pairs(keyspace).into_iter().flatten();
+    let targets: Vec<_> = all.clone().map(|(key, _)| &key[..]).collect();
+    let pairs = all.filter(|(key, _)| range.contains(*key));
+    let pairs: Vec<_> = pairs.map(|(key, value)| (&key[..], &value[..])).collect();
+    check_cursor(source.cursor(range.clone()), &pairs, &targets)?;
+
     check_scan(
         state,
         keyspace,

@@ -13,6 +13,7 @@
 //! The store starts no threads and reads no real clock, so the outcome depends only on the program.
 
 mod choices;
+mod cursor;
 mod execute;
 mod generate;
 mod handle;

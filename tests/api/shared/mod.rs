@@ -2,6 +2,7 @@
 
 mod basics;
 mod changes;
+mod cursor;
 mod properties;
 mod transactions;
 

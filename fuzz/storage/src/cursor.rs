@@ -1,0 +1,55 @@
+//! Compares a cursor with the pairs that the model has in its range.
+
+use std::ops::Deref;
+
+use strandline::{AsKey, Cursor, KeyType, ValueType};
+use strandline_disk::simulated::Random;
+
+use crate::outcome::{Result, ensure};
+use crate::program::quoted;
+
+/// The number of moves of one check.
+const MOVES: usize = 8;
+
+/// Makes random moves, which depend only on `pairs`. Seeks go to one of `targets`, or just behind.
+pub(crate) fn check_cursor<T>(
+    mut cursor: Cursor<T, T>,
+    pairs: &[(&[u8], &[u8])],
+    targets: &[&[u8]],
+) -> Result
+where
+    T: KeyType<Owned = Vec<u8>> + ValueType<Owned: Deref<Target = [u8]>>,
+    Vec<u8>: AsKey<T>,
+{
+    let mut random = Random::new(pairs.iter().map(|(_, value)| value.len() as u64).sum());
+    // The pairs are numbered from 1, so that both ends have a place.
+    let end = pairs.len() + 1;
+    let mut place = None;
+    let mut moves = Vec::new();
+
+    for _ in 0..MOVES {
+        let mut key =
+            targets.get(random.index(targets.len() + 1)).map_or(vec![], |key| key.to_vec());
+        key.resize(key.len() + random.index(2), 0);
+        let below = pairs.partition_point(|(other, _)| *other < &key[..]);
+        let up_to = pairs.partition_point(|(other, _)| *other <= &key[..]);
+
+        let target = quoted(&key);
+        let (name, found, next) = match random.index(10) {
+            0 => ("seek_to_first".into(), cursor.seek_to_first(), 1),
+            1 => ("seek_to_last".into(), cursor.seek_to_last(), end - 1),
+            2 => (format!("seek {target}"), cursor.seek(key), below + 1),
+            3 => (format!("seek_for_prev {target}"), cursor.seek_for_prev(key), up_to),
+            4..7 => ("next".into(), cursor.next(), end.min(place.unwrap_or(0) + 1)),
+            _ => ("prev".into(), cursor.prev(), place.unwrap_or(end).saturating_sub(1)),
+        };
+        moves.push(name);
+        place = Some(next);
+
+        let found = found?;
+        let found = found.as_ref().map(|(key, value)| (&key[..], &value[..]));
+        let expected = next.checked_sub(1).and_then(|number| pairs.get(number)).copied();
+        ensure(found == expected, || format!("a cursor is wrong after {}", moves.join(", ")))?;
+    }
+    Ok(())
+}
