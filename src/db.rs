@@ -378,7 +378,8 @@ impl Db {
     /// was opened, and returns the new position. Existing snapshots and iterators keep their state.
     /// Any other store is always current.
     ///
-    /// This takes as long as opening, which replays the writes that have not been flushed.
+    /// This reads only the new writes. If the writer has flushed or compacted meanwhile, it opens
+    /// the new tables and replays the writes that are not in a table yet.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -396,7 +397,7 @@ impl Db {
     /// Those of [`Options::open`], and [`Error::Incompatible`] if the directory now holds
     /// another store, or one that was restored from a backup. The store then keeps its old state.
     pub fn catch_up(&self) -> Result<Position> {
-        self.store().replace_engine(read_only::recover)?;
+        self.store().catch_up_with_files(read_only::recover)?;
         Ok(self.position())
     }
 

@@ -14,6 +14,7 @@ use strandline_engine::{KeyspaceId, Read, View};
 use crate::commit::journal::{Journal, PageCache};
 use crate::commit::purge;
 use crate::commit::queue::Queue;
+use crate::commit::tail::{Descriptors, Progress, Tail};
 use crate::commit::writer::{Log, Writer};
 use crate::fork::{self, NotInherited};
 use crate::write::{Write, closure, lock};
@@ -57,7 +58,11 @@ enum Access {
         _not_inherited: NotInherited,
     },
     /// The state that a read-only store has recovered last, and the options that repeat that.
-    Reading { writer: Arc<Mutex<Arc<Writer>>>, options: Box<Mutex<Options>> },
+    Reading {
+        writer: Arc<Mutex<Arc<Writer>>>,
+        options: Box<Options>,
+        progress: Box<Mutex<Progress>>,
+    },
 }
 
 impl Store {
@@ -70,8 +75,8 @@ impl Store {
     ) -> Result<Self> {
         let writer = Arc::new(Writer::new(engine, log, &disk, options)?);
         let access = if options.is_read_only {
-            let options = Box::new(options.clone().into());
-            Access::Reading { writer: Arc::new(writer.into()), options }
+            let options = Box::new(options.clone());
+            Access::Reading { writer: Arc::new(writer.into()), options, progress: Box::default() }
         } else {
             let purger = options.engine.background.then(|| purge::start(&writer)).transpose()?;
             Access::Writing {
@@ -140,23 +145,47 @@ impl Store {
     #[cfg(feature = "replicated")]
     pub(crate) fn is_stale_replica(&self) -> bool {
         match &self.access {
-            Access::Reading { options, .. } => lock(options).stale_replica.is_some(),
+            Access::Reading { options, .. } => options.stale_replica.is_some(),
             Access::Writing { .. } => false,
         }
     }
 
-    /// Gives a read-only store the engine that `recover` opens with the store's options.
-    pub(crate) fn replace_engine(
+    /// Tells a read-only store how far the recovery of its engine has read.
+    pub(crate) fn with_progress(self, new: Progress) -> Self {
+        if let Access::Reading { progress, .. } = &self.access {
+            *lock(progress) = new;
+        }
+        self
+    }
+
+    /// Gives a read-only store every write that its writer has acknowledged before the call. If
+    /// the new entries are not enough, it gets the engine that `recover` opens.
+    pub(crate) fn catch_up_with_files(
         &self,
-        recover: impl FnOnce(&Arc<dyn Disk>, &Path, &Options) -> Result<engine::Db>,
+        recover: impl FnOnce(
+            &Arc<dyn Disk>,
+            &Path,
+            &Options,
+            &Descriptors,
+        ) -> Result<(engine::Db, Option<Tail>)>,
     ) -> Result<()> {
         self.lifecycle.check()?;
-        let Access::Reading { writer, options } = &self.access else { return Ok(()) };
+        let Access::Reading { writer, options, progress } = &self.access else { return Ok(()) };
 
-        // The options stay locked, so that an older state cannot replace a newer one.
-        let options = lock(options);
-        let engine = recover(&self.disk, &self.dir, &options)?;
-        if !continues(&engine, self.writer_unchecked().engine(), &options) {
+        // This stays locked, so that an older state cannot replace a newer one.
+        let mut progress = lock(progress);
+        let current = self.writer_unchecked();
+        let tail = progress.tail.take();
+        progress.tail = tail.and_then(|tail| tail.follow(&*self.disk, &self.dir, current.engine()));
+        if progress.tail.is_some() {
+            current.notify_listeners();
+            return Ok(());
+        }
+
+        let mut options = Options::clone(options);
+        options.engine.engine.predecessor = current.engine().as_predecessor();
+        let (engine, tail) = recover(&self.disk, &self.dir, &options, &progress.descriptors)?;
+        if !continues(&engine, current.engine(), &options) {
             let expected = "the store that this reader has opened".into();
             let found = "another store, or an older copy; open it again".into();
             let path = self.dir.clone();
@@ -164,6 +193,7 @@ impl Store {
         }
 
         let new = Arc::new(Writer::new(engine, Log::ReadOnly, &self.disk, &options)?);
+        progress.tail = tail;
         let old = std::mem::replace(&mut *lock(writer), new);
         old.notify_listeners();
         Ok(())

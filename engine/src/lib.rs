@@ -45,12 +45,15 @@ pub use db::{
 };
 pub use error::{Error, Result};
 pub use manifest::inspect_manifest;
+pub use manifest::stamp::ManifestStamp;
 pub use memory::{MemoryBudget, MemoryUsage};
 pub use options::Options;
 pub use recovery::checkpoint::{Checkpoint, CheckpointFile};
 pub use recovery::install::{CheckpointInstall, InstallProgress};
 pub use recovery::verify_state::verify_state;
 pub use stats::{LevelStats, ReadStats, Stats, ThrottleCause, ThrottleStats, ValueFileStats};
+#[doc(hidden)]
+pub use table::Predecessor;
 #[doc(hidden)]
 pub use table::fuzzing;
 pub use table::{Compression, MemoryReservation, Miss, inspect as inspect_table};

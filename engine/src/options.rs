@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::table::{BlockCache, TableOptions};
-use crate::{Error, MemoryBudget, Result};
+use crate::{Error, MemoryBudget, Predecessor, Result};
 
 /// The settings of an [`Engine`](crate::Engine). The defaults suit a machine with a few gigabytes
 /// of memory. All sizes are in bytes. On a volume of less than 8 GiB, a [`Db`](crate::Db) lowers
@@ -46,6 +46,10 @@ pub struct Options {
     /// tool clears it while it writes a store for another program, which may lack the feature.
     #[doc(hidden)]
     pub allows_zstd: bool,
+    /// An engine on the same directory, whose open tables and cached blocks this one takes over. A
+    /// reader sets it when it recovers a later state.
+    #[doc(hidden)]
+    pub predecessor: Option<Predecessor>,
 }
 
 impl Default for Options {
@@ -62,6 +66,7 @@ impl Default for Options {
             large_value_len_min: 1 << 10,
             garbage_percent_max: 40,
             allows_zstd: true,
+            predecessor: None,
         }
     }
 }

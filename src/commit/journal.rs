@@ -35,7 +35,7 @@ const VERSION: &str = "v3";
 
 /// A record starts with the salt (4), its checksum (4), the length of its entry (4) and three indexes
 /// (8 each). The salt keeps a stored value from passing as a record.
-const RECORD_HEADER_LEN: usize = 36;
+pub(super) const RECORD_HEADER_LEN: usize = 36;
 
 /// The number of threads that can write at once. A lane creates its files when it is first used.
 const LANES: usize = 4;
@@ -115,6 +115,8 @@ struct Part {
     /// The offset of the next record.
     len: u64,
     highest: Index,
+    /// Whether the last write has failed. A [reader](super::journal_tail) would not look beyond it.
+    has_failed: bool,
 }
 
 impl Journal {
@@ -160,12 +162,15 @@ impl Journal {
         let lane = &mut *lane;
 
         let other = 1 - lane.current;
-        if lane.parts[lane.current].len > TURN_LEN && lane.parts[other].highest <= engine.durable()
+        let part = &lane.parts[lane.current];
+        if (part.len > TURN_LEN || part.has_failed) && lane.parts[other].highest <= engine.durable()
         {
             lane.current = other;
             lane.parts[other].len = 0;
+            lane.parts[other].has_failed = false;
         }
-        if lane.is_closed || lane.parts[lane.current].len > PART_LEN_MAX {
+        let part = &lane.parts[lane.current];
+        if lane.is_closed || part.len > PART_LEN_MAX || part.has_failed {
             return false;
         }
 
@@ -204,6 +209,7 @@ impl Journal {
         // would prove an entry that is missing.
         part.len += (RECORD_HEADER_LEN + record.entry.len()) as u64;
         part.highest = part.highest.max(record.index);
+        part.has_failed = written.is_err();
         written?;
         lane.previous = record.index;
         Ok(())
@@ -319,7 +325,7 @@ fn replay(disk: &dyn Disk, paths: &[PathBuf], engine: &engine::Db) -> Result<()>
 }
 
 /// Returns the page cache and the salt in the name of a file.
-fn parse_name(path: &Path) -> Option<(PageCache, u32)> {
+pub(super) fn parse_name(path: &Path) -> Option<(PageCache, u32)> {
     let fields: Vec<_> = path.file_name()?.to_str()?.strip_prefix(PREFIX)?.split('-').collect();
     let [VERSION, cache, salt, number] = fields[..] else { return None };
     number.parse::<u8>().ok()?;
@@ -327,13 +333,13 @@ fn parse_name(path: &Path) -> Option<(PageCache, u32)> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Record<'a> {
-    index: Index,
+pub(super) struct Record<'a> {
+    pub index: Index,
     /// Every entry up to this index was in the journal or durable before this record was written.
-    applied: Index,
+    pub applied: Index,
     /// The entry that was written to the same lane just before this record, or 0.
-    previous: Index,
-    entry: &'a [u8],
+    pub previous: Index,
+    pub entry: &'a [u8],
 }
 
 impl<'a> Record<'a> {
@@ -350,8 +356,14 @@ impl<'a> Record<'a> {
         sum.copy_from_slice(&crc32fast::hash(covered).to_le_bytes());
     }
 
+    /// Returns the length that the record at the start of `bytes` states, without verifying it.
+    pub(super) fn stated_len(bytes: &[u8]) -> Option<usize> {
+        let len = u32::from_le_bytes(*bytes.get(8..)?.first_chunk()?);
+        RECORD_HEADER_LEN.checked_add(len as usize)
+    }
+
     /// Returns the record at the start of `bytes`, if there is a valid one.
-    fn decode(salt: u32, bytes: &'a [u8]) -> Option<Self> {
+    pub(super) fn decode(salt: u32, bytes: &'a [u8]) -> Option<Self> {
         let (sum, rest) = bytes.strip_prefix(&salt.to_le_bytes())?.split_first_chunk()?;
         let (len, fields) = rest.split_first_chunk()?;
         let (index, fields) = fields.split_first_chunk()?;

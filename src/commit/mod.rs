@@ -4,6 +4,8 @@
 //! expired keys.
 
 pub(crate) mod journal;
+mod journal_tail;
 pub(crate) mod purge;
 pub(crate) mod queue;
+pub(crate) mod tail;
 pub(crate) mod writer;

@@ -12,6 +12,7 @@ use strandline_disk::{
 };
 use strandline_wal::Result as DiskResult;
 
+use crate::commit::tail::Descriptors;
 use crate::write::lock;
 
 const PAGE_LEN: usize = 4096;
@@ -27,11 +28,28 @@ pub(super) struct CopyOnWrite {
     changed: Mutex<BTreeMap<PathBuf, Option<Arc<Shadow>>>>,
     /// The number of tables that were opened.
     tables: AtomicUsize,
+    descriptors: Descriptors,
 }
 
 impl CopyOnWrite {
-    pub(super) fn new(real: Arc<dyn Disk>) -> Self {
-        Self { real, changed: Mutex::default(), tables: AtomicUsize::new(0) }
+    pub(super) fn new(real: Arc<dyn Disk>, descriptors: Descriptors) -> Self {
+        lock(&descriptors).retain(|file| file.strong_count() > 0);
+        Self { real, changed: Mutex::default(), tables: AtomicUsize::new(0), descriptors }
+    }
+
+    /// Opens a table with a descriptor of its own if possible, because the writer may remove it.
+    fn open_table(&self, path: &Path) -> DiskResult<Arc<dyn File>> {
+        // One state opens up to a quarter of the process's descriptors. While it catches up, a
+        // reader has two states.
+        let limit = 2 * descriptors_max();
+        let mut held = lock(&self.descriptors);
+        if self.tables.fetch_add(1, Ordering::Relaxed) >= limit || held.len() >= 2 * limit {
+            return self.real.open(path, OpenMode::Immutable);
+        }
+
+        let file = self.real.open(path, OpenMode::Read)?;
+        held.push(Arc::downgrade(&file));
+        Ok(file)
     }
 
     /// Copies a file that is being appended to into memory. It is read from its end, so that the
@@ -104,20 +122,18 @@ impl Disk for CopyOnWrite {
             }
             OpenMode::Write | OpenMode::Log => Ok(self.shadow(path)?),
             _ if self.is_changed(path) => Ok(self.shadow(path)?),
-            // A table keeps its descriptor, because the writer may remove it. The limit is a
-            // quarter of the process's descriptors, which leaves room for catching up.
-            _ if mode == OpenMode::Immutable
-                && self.tables.fetch_add(1, Ordering::Relaxed) < 2 * descriptors_max() =>
-            {
-                self.real.open(path, OpenMode::Read)
-            }
+            OpenMode::Immutable => self.open_table(path),
             _ => self.real.open(path, mode),
         }
     }
 
     fn exists(&self, path: &Path) -> DiskResult<bool> {
         let known = lock(&self.changed).get(path).map(Option::is_some);
-        known.map_or_else(|| self.real.exists(path), Ok)
+
+        // Recovery has opened all segments of its log. The writer's later ones must not take the
+        // names that the reader needs for its own.
+        let is_segment = path.extension() == Some("segment".as_ref());
+        known.map_or_else(|| Ok(!is_segment && self.real.exists(path)?), Ok)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> DiskResult<()> {
@@ -224,10 +240,11 @@ impl File for Shadow {
                 page[in_page].copy_from_slice(&bytes[in_bytes]);
                 continue;
             }
-            // Most writes repeat what is there, or fill a new file with zeros.
+            // Most writes fill a new file with zeros. A page that equals the original is kept all
+            // the same, because the writer may change that.
             let mut page = vec![0; PAGE_LEN];
             self.read_original(&mut page, start)?;
-            if page[in_page.clone()] != bytes[in_bytes.clone()] {
+            if self.original.is_some() || page[in_page.clone()] != bytes[in_bytes.clone()] {
                 page[in_page].copy_from_slice(&bytes[in_bytes]);
                 pages.written.insert(start, page);
             }

@@ -7,6 +7,9 @@
 //! under it looks corrupt or missing: every record has a checksum and a position, and recovery
 //! accepts no gap. It is then repeated. Once it has succeeded, the reader needs only its memtable
 //! and the tables, which never change and stay readable through its descriptors.
+//!
+//! To catch up, it applies the new entries at the [tail](crate::commit::tail) of the files. After a
+//! flush or compaction it recovers again, but takes over the tables that it has open.
 
 mod disk;
 #[cfg(feature = "replicated")]
@@ -19,6 +22,7 @@ use strandline_disk::{Disk, io_error};
 use strandline_engine as engine;
 
 use crate::commit::journal::{self, PageCache};
+use crate::commit::tail::{Descriptors, Progress, Tail};
 use crate::commit::writer::Log;
 use crate::store::{Store, recover_local};
 use crate::{Error, Options, Result};
@@ -41,16 +45,30 @@ pub(crate) fn open(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Resul
         options.engine.group = group;
     }
 
-    Store::new(recover(&disk, path, &options)?, Log::ReadOnly, disk, path, &options)
+    let descriptors = Descriptors::default();
+    let (engine, tail) = recover(&disk, path, &options, &descriptors)?;
+    let store = Store::new(engine, Log::ReadOnly, disk, path, &options)?;
+    Ok(store.with_progress(Progress { tail, descriptors }))
 }
 
-/// Returns an engine with every write that was acknowledged before the call.
-pub(crate) fn recover(disk: &Arc<dyn Disk>, path: &Path, options: &Options) -> Result<engine::Db> {
+/// Returns an engine with every write that was acknowledged before the call, and the place from
+/// which it can catch up.
+pub(crate) fn recover(
+    real: &Arc<dyn Disk>,
+    path: &Path,
+    options: &Options,
+    descriptors: &Descriptors,
+) -> Result<(engine::Db, Option<Tail>)> {
+    // The log of a replica is truncated in the ordinary course of things.
+    let is_local = !crate::store::is_of_node(&**real, path)?;
+    let tail = is_local.then(|| Tail::find(&**real, path)).flatten();
+
     let mut message = String::new();
     let mut repeats = 0;
     for attempt in 0..ATTEMPTS_MAX {
+        let disk = Arc::new(CopyOnWrite::new(Arc::clone(real), Arc::clone(descriptors)));
         let error = match recover_once(disk, path, options, attempt > 0) {
-            Ok(engine) => return Ok(engine),
+            Ok(engine) => return Ok((engine, tail)),
             Err(error) => error,
         };
 
@@ -64,12 +82,11 @@ pub(crate) fn recover(disk: &Arc<dyn Disk>, path: &Path, options: &Options) -> R
 }
 
 fn recover_once(
-    disk: &Arc<dyn Disk>,
+    disk: Arc<CopyOnWrite>,
     path: &Path,
     options: &Options,
     has_failed: bool,
 ) -> Result<engine::Db> {
-    let disk = Arc::new(CopyOnWrite::new(Arc::clone(disk)));
     let group = options.engine.group;
     if !disk.exists(&group.state_dir(path))? && !crate::store::is_of_node(&*disk, path)? {
         return Err(Error::NotFound { path: path.into() });

@@ -67,6 +67,7 @@ pub use driver::scrub_state::Corruption;
 pub use format::segment::{SegmentHeader, SegmentId};
 pub use format::{frame, parts, record};
 pub use options::Options;
+pub use read::follower::Follower;
 pub use read::reader::{Reader, Records};
 pub use recovery::{Recovery, Tail};
 pub use repair::dump::inspect_segment;

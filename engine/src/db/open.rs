@@ -93,6 +93,16 @@ impl Db {
         Db::open_on(log, disk, dir, options, machine)
     }
 
+    /// Returns the value of `Options::predecessor` for a store that replaces this one. There is
+    /// none if a table is corrupt, because its file may have been replaced.
+    #[doc(hidden)]
+    pub fn as_predecessor(&self) -> Option<crate::Predecessor> {
+        let engine = &self.inner.engine;
+        let version = Arc::clone(&engine.state().version);
+        let is_intact = engine.corruption().is_none();
+        is_intact.then(|| crate::Predecessor::new(Arc::clone(&engine.cache), version.tables()))
+    }
+
     /// Checks that `dir` is not the destination of an unfinished restore. Call it before
     /// opening a directory that the user has named.
     ///

@@ -30,6 +30,7 @@ pub(crate) mod edit;
 mod inspect;
 pub(crate) mod level_cursor;
 pub(crate) mod replay;
+pub(crate) mod stamp;
 pub(crate) mod version;
 
 use contents::Contents;

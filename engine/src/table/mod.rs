@@ -35,6 +35,7 @@ pub mod fuzzing;
 mod load;
 mod lookup;
 mod metadata;
+mod predecessor;
 mod read_ahead;
 mod reader;
 mod verify;
@@ -57,6 +58,7 @@ pub use format::trailer::Compression;
 pub use load::Miss;
 pub(crate) use load::ReadMode;
 pub(crate) use lookup::look_up;
+pub use predecessor::Predecessor;
 pub(crate) use reader::Table;
 pub(crate) use writer::TableWriter;
 

@@ -134,15 +134,20 @@ impl Engine {
     ///
     /// If the options are invalid, a file is corrupt or has a newer format, or the disk fails. A
     /// full disk is an error only for a new engine.
-    pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<Engine> {
+    pub fn open(disk: Arc<dyn Disk>, dir: &Path, mut options: Options) -> Result<Engine> {
         options.validate()?;
         disk.create_dir_all(dir)?;
         let names = disk.list(dir)?;
         let manifest = Manifest::open(&disk, dir, &names)?;
         let contents = manifest.contents();
         let uncertain = remove_orphans(&*disk, dir, &names, &manifest);
-        let cache = options.block_cache();
-        let open = |meta: &TableMeta| open_table(&disk, dir, meta, &cache);
+        // The options are kept, and must not keep the predecessor's tables open.
+        let predecessor = options.predecessor.take();
+        let cache = predecessor.as_ref().map_or_else(|| options.block_cache(), |old| old.cache());
+        let open = |meta: &TableMeta| {
+            let known = predecessor.as_ref().and_then(|old| old.table(meta));
+            known.map_or_else(|| open_table(&disk, dir, meta, &cache), Ok)
+        };
         let version = Arc::new(Version::open(contents, open)?);
         let engine = Self::of(disk, dir, options, (manifest, &names), cache, version);
         engine.uncertain.lock().expect(LIST_LOCK).extend(uncertain);

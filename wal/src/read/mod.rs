@@ -1,4 +1,5 @@
 //! Reads durable records in order.
 
+pub(crate) mod follower;
 pub(crate) mod read_ahead;
 pub(crate) mod reader;

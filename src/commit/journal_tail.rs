@@ -1,0 +1,137 @@
+//! Reads what another process adds to its [journal](super::journal).
+//!
+//! A file holds an unbroken series of records from its start, each of which names the one before.
+//! An empty record ends the series, and the next write replaces it. A reader therefore continues at
+//! that record, or at the start if the first record has changed.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use strandline_disk::{Disk, File, OpenMode};
+use strandline_engine::Index;
+
+use super::journal::{RECORD_HEADER_LEN, Record, parse_name, paths};
+
+/// The size of a read, unless a record is larger.
+const READ_LEN: usize = 64 << 10;
+
+/// A reader's positions in the files of a journal.
+#[derive(Default)]
+pub(crate) struct JournalTail {
+    places: BTreeMap<PathBuf, Place>,
+    /// Every entry up to this one was in the journal or the WAL before the last record read.
+    applied: Index,
+}
+
+#[derive(Default)]
+struct Place {
+    /// The header of the file's first record.
+    first: Vec<u8>,
+    /// The offset of the next record, and the index of the one before it.
+    offset: u64,
+    previous: Option<Index>,
+}
+
+impl JournalTail {
+    /// Passes the new entries to `visit`, in any order. Returns an index up to which every entry
+    /// has been passed by now or is durable in the WAL, or `None` if only a recovery can judge the
+    /// files.
+    pub(crate) fn read(
+        &mut self,
+        disk: &dyn Disk,
+        dir: &Path,
+        visit: &mut impl FnMut(Index, &[u8]),
+    ) -> Option<Index> {
+        // A record can prove an entry that has arrived in another file after that one was read, so
+        // there are two passes. They also tell a write in progress from a corrupt record.
+        let invalid = self.pass(disk, dir, visit)?;
+        let applied = self.applied;
+        let is_stuck = self.pass(disk, dir, visit)?.iter().any(|place| invalid.contains(place));
+        (!is_stuck).then_some(applied)
+    }
+
+    /// Returns whether all files that were read still exist. A new writer removes them, and may
+    /// then give the indexes of their last entries to other writes.
+    pub(crate) fn is_of_current_writer(&self, disk: &dyn Disk, dir: &Path) -> bool {
+        paths(disk, dir).is_ok_and(|paths| self.places.keys().all(|path| paths.contains(path)))
+    }
+
+    /// Reads each file to the end of its series. Returns the places at which one is broken.
+    fn pass(
+        &mut self,
+        disk: &dyn Disk,
+        dir: &Path,
+        visit: &mut impl FnMut(Index, &[u8]),
+    ) -> Option<Vec<(PathBuf, u64)>> {
+        let mut invalid = Vec::new();
+        for path in paths(disk, dir).ok()? {
+            let (_, salt) = parse_name(&path)?;
+            let file = disk.open(&path, OpenMode::Read).ok()?;
+            let place = self.places.entry(path.clone()).or_default();
+
+            let has_ended = place.advance(&*file, salt, |record| {
+                self.applied = self.applied.max(record.applied);
+                visit(record.index, record.entry);
+            })?;
+            if !has_ended {
+                invalid.push((path, place.offset));
+            }
+        }
+        Some(invalid)
+    }
+}
+
+impl Place {
+    /// Passes over the new records. Returns whether it has reached the end of their series.
+    fn advance(
+        &mut self,
+        file: &dyn File,
+        salt: u32,
+        mut visit: impl FnMut(Record<'_>),
+    ) -> Option<bool> {
+        let first = read(file, 0, RECORD_HEADER_LEN)?;
+        if first.is_empty() {
+            return Some(true);
+        }
+        if first != self.first {
+            *self = Self { first, offset: 0, previous: None };
+        }
+
+        let mut len = READ_LEN;
+        loop {
+            let bytes = read(file, self.offset, len)?;
+            let mut rest = &bytes[..];
+
+            // While a write is in progress, a valid record from an earlier use of the file can
+            // follow.
+            while let Some(record) = Record::decode(salt, rest)
+                && self.previous.is_none_or(|previous| previous == record.previous)
+            {
+                if record.entry.is_empty() {
+                    return Some(true);
+                }
+                let record_len = RECORD_HEADER_LEN + record.entry.len();
+                rest = &rest[record_len..];
+                self.offset += record_len as u64;
+                self.previous = Some(record.index);
+                visit(record);
+            }
+
+            // Only a record that the read has cut off deserves another attempt.
+            let needed = Record::stated_len(rest).unwrap_or(RECORD_HEADER_LEN);
+            let is_in_file = self.offset + needed as u64 <= file.len().ok()?;
+            if bytes.len() < len || needed <= rest.len() || !is_in_file {
+                return Some(false);
+            }
+            len = needed.max(READ_LEN);
+        }
+    }
+}
+
+/// Reads `len` bytes at `offset`, or fewer at the end of the file.
+fn read(file: &dyn File, offset: u64, len: usize) -> Option<Vec<u8>> {
+    let mut bytes = vec![0; len];
+    let count = file.read_at(&mut bytes, offset).ok()?;
+    bytes.truncate(count);
+    Some(bytes)
+}

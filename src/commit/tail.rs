@@ -1,0 +1,206 @@
+//! Brings a reader up to date by applying only the entries that its writer has added.
+//!
+//! The entries come from the ends of the writer's journal and WAL. The reader appends them to its
+//! own copy of the WAL, so they are applied and reach its change feed as in any other store.
+//! Whenever the files show more than that, the tail gives up, and the reader recovers again.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Arc, Mutex, Weak};
+
+use strandline_disk::{Disk, File};
+use strandline_engine as engine;
+use strandline_engine::{Entry, EntryKind, Index, ManifestStamp};
+use strandline_wal::Follower;
+
+use super::journal_tail::JournalTail;
+
+/// The most bytes that a reader adds to its WAL, which is in memory, before it recovers again.
+const APPENDED_LEN_MAX: usize = 64 << 20;
+
+/// The padding of one write to the WAL.
+const PADDING_LEN: usize = 4 << 10;
+
+/// The descriptors that the successive states of a reader hold for their tables.
+pub(crate) type Descriptors = Arc<Mutex<Vec<Weak<dyn File>>>>;
+
+/// The state that a reader keeps from one catching up to the next.
+#[derive(Default)]
+pub(crate) struct Progress {
+    /// `None` if the reader has to recover again.
+    pub tail: Option<Tail>,
+    pub descriptors: Descriptors,
+}
+
+/// A reader's place in the files of a local store.
+pub(crate) struct Tail {
+    manifest: ManifestStamp,
+    log: Follower,
+    journal: JournalTail,
+    /// The entries of the journal that have overtaken an earlier one.
+    waiting: BTreeMap<Index, Vec<u8>>,
+    /// The bytes that may still be appended.
+    room: usize,
+}
+
+impl Tail {
+    /// Finds the ends of the files. Call this before the recovery, so that nothing falls between.
+    pub(crate) fn find(disk: &dyn Disk, dir: &Path) -> Option<Self> {
+        Some(Self {
+            manifest: ManifestStamp::read(disk, &engine::state_dir(dir)).ok()?,
+            log: Follower::at_end(disk, &engine::log_dir(dir))?,
+            journal: JournalTail::default(),
+            waiting: BTreeMap::new(),
+            room: APPENDED_LEN_MAX,
+        })
+    }
+
+    /// Applies every write that was acknowledged before the call, or else returns `None`.
+    pub(crate) fn follow(self, disk: &dyn Disk, dir: &Path, engine: &engine::Db) -> Option<Self> {
+        let Self { manifest, log, mut journal, mut waiting, mut room } = self;
+
+        // New tables replace memory and files that the reader would otherwise hold for ever.
+        let has_same_tables =
+            || ManifestStamp::read(disk, &engine::state_dir(dir)).is_ok_and(|now| now == manifest);
+        if log.log_id() != engine.log().id() || !has_same_tables() {
+            return None;
+        }
+
+        // The journal is reused once the WAL has its entries, so it must be read first.
+        let last = engine.log().last().0;
+        let mut required = journal.read(disk, dir, &mut |index, entry| {
+            if index.0 > last {
+                waiting.insert(index, entry.to_vec());
+            }
+        })?;
+        let mut unread = room;
+        let log = log.read(disk, |lsn, entry| {
+            required = required.max(Index(lsn.0));
+            if lsn.0 > last {
+                unread = unread.checked_sub(entry.len())?;
+                waiting.insert(Index(lsn.0), entry.to_vec());
+            }
+            Some(())
+        })?;
+        if !journal.is_of_current_writer(disk, dir) || !has_same_tables() {
+            return None;
+        }
+
+        let entries: Vec<_> = (last + 1..).map_while(|at| waiting.remove(&Index(at))).collect();
+        let end = Index(last + entries.len() as u64);
+        if end < required || !entries.iter().all(|entry| is_self_contained(entry)) {
+            return None;
+        }
+
+        if !entries.is_empty() {
+            room = room.checked_sub(entries.iter().map(Vec::len).sum::<usize>() + PADDING_LEN)?;
+            entries.iter().try_for_each(|entry| engine.log().append(entry).map(drop)).ok()?;
+            engine.wait(end).ok()?;
+        }
+        Some(Self { manifest, log, journal, waiting, room })
+    }
+}
+
+/// Returns whether applying an entry needs neither a state machine nor a file.
+fn is_self_contained(entry: &[u8]) -> bool {
+    let kind = Entry::decode(Index(1), entry).map(|entry| entry.header.kind);
+    matches!(kind, Ok(EntryKind::BATCH | EntryKind::KEYSPACE))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use strandline_disk::SimulatedDisk;
+    use strandline_disk::simulated::Fault;
+
+    use crate::testing::TestDisk;
+    use crate::{Db, Durability, Error, Options};
+
+    fn open(options: Options) -> (Arc<SimulatedDisk>, Db, Db) {
+        let disk = SimulatedDisk::new(1);
+        let open = |options| TestDisk::new(Arc::clone(&disk)).open_with("/db", &options).unwrap();
+        let writer = open(options.clone());
+        writer.put("first", "").unwrap();
+        let reader = open(options.read_only(true));
+        (disk, writer, reader)
+    }
+
+    /// Catches up, and returns whether the reader has kept its engine.
+    fn follows(reader: &Db, writer: &Db) -> bool {
+        let before = reader.store().writer().unwrap().into_owned();
+        assert_eq!(reader.catch_up().unwrap(), writer.position());
+        Arc::ptr_eq(&before, &reader.store().writer().unwrap())
+    }
+
+    #[test]
+    fn a_reader_follows_the_wal_and_the_journal_without_recovering_again() {
+        for durability in [Durability::Disk, Durability::Memory] {
+            let (_disk, writer, reader) = open(Db::options().durability(durability));
+            let first = reader.snapshot();
+            let mut feed = reader.changes(reader.position()).unwrap();
+
+            // This fills several segments, and makes the files of the journal take turns.
+            for key in 0..40_u8 {
+                let value = vec![key; usize::from(key % 3) * 70_000];
+                writer.put([key], &value).unwrap();
+                if key % 7 == 0 {
+                    writer.sync().unwrap();
+                }
+                assert!(follows(&reader, &writer), "{durability:?}, key {key}");
+                assert_eq!(reader.get([key]).unwrap().unwrap(), value);
+                assert_eq!(feed.try_next().unwrap().unwrap().position, writer.position());
+            }
+
+            writer.keyspace("moons").unwrap().put("io", "").unwrap();
+            assert!(follows(&reader, &writer) && follows(&reader, &writer));
+            assert!(reader.keyspace("moons").unwrap().contains_key("io").unwrap());
+            assert_eq!(first.iter(&reader).count(), 1);
+        }
+    }
+
+    #[test]
+    fn after_a_flush_a_reader_keeps_its_open_tables_and_their_cached_blocks() {
+        let (_disk, writer, reader) = open(Db::options());
+        writer.compact_range(..).unwrap();
+        assert!(!follows(&reader, &writer));
+        assert!(reader.contains_key("first").unwrap());
+
+        writer.put("second", "").unwrap();
+        writer.store().engine().unwrap().flush().unwrap();
+        assert!(!follows(&reader, &writer));
+        assert!(reader.contains_key("first").unwrap());
+        let statistics = reader.statistics().unwrap();
+        assert_eq!((statistics.cache_misses, statistics.cache_hits), (1, 1));
+    }
+
+    #[test]
+    fn a_failed_write_to_the_journal_does_not_hide_later_ones() {
+        for fault in [Fault::Enospc, Fault::Eio, Fault::ShortWrite] {
+            let (disk, writer, reader) = open(Db::options().durability(Durability::Memory));
+            disk.fail_at(disk.operations() + 1, fault);
+            for key in ["refused", "last"] {
+                writer.put(key, "").unwrap();
+                follows(&reader, &writer);
+            }
+        }
+    }
+
+    #[test]
+    fn a_reader_does_not_take_a_corrupt_group_for_the_end_of_the_wal() {
+        // The first byte is in the group's header, and the other in its record.
+        for distance in [0, 100] {
+            let (disk, writer, reader) = open(Db::options());
+            writer.put("damaged", [7; 100]).unwrap();
+            writer.put("last", "").unwrap();
+
+            for file in disk.files().iter().filter(|file| file.path.starts_with("/db/groups")) {
+                let bytes = disk.visible_content(&file.path).unwrap();
+                if let Some(offset) = bytes.windows(7).position(|word| word == b"damaged") {
+                    disk.flip_bit(&file.path, 8 * (offset - offset % 4096 + distance) as u64);
+                }
+            }
+            assert!(matches!(reader.catch_up(), Err(Error::Corruption(_))));
+        }
+    }
+}
