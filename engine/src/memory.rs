@@ -22,6 +22,12 @@ const MEMTABLE_SIZE_MIN: usize = 64 << 10;
 /// The WAL buffers of the stores get one part in this many of the limit.
 const WAL_DIVISOR: usize = 8;
 
+/// The hashes that compactions collect for filters take up to one part in this many of the limit.
+const HASHES_DIVISOR: usize = 32;
+
+/// The fewest keys per table that a budget imposes.
+pub(crate) const TABLE_KEYS_MIN: u64 = 64 << 10;
+
 /// A limit on the memory of one or more stores. Clones share the same budget.
 ///
 /// The budget covers memtables, the block cache, the in-memory part of table indexes, and the
@@ -169,6 +175,14 @@ impl MemtableShare {
     pub(crate) fn memtable_size(&self, count: usize) -> usize {
         let members = self.0.0.members.load(Ordering::Relaxed);
         (self.0.limit() / 2 / members / count).max(MEMTABLE_SIZE_MIN)
+    }
+
+    /// Returns the most keys in a table if `writers` tables are written at once. A writer keeps
+    /// the hash of each key, which for tiny pairs takes as much memory as the table takes space.
+    pub(crate) fn table_keys_max(&self, writers: usize) -> u64 {
+        let hashes = self.0.limit() / HASHES_DIVISOR / writers / size_of::<u64>();
+        // The vector of hashes doubles, so any other number would leave a part of it unused.
+        1 << (hashes as u64).max(TABLE_KEYS_MIN).ilog2()
     }
 
     /// Returns the counter to which memtables add their size.

@@ -109,3 +109,19 @@ fn an_interrupted_checkpoint_is_refused_unless_it_is_complete_or_has_left_nothin
         }
     }
 }
+
+/// Regression: a compaction kept the hashes of millions of keys for the filter of one table.
+#[test]
+fn a_small_memory_budget_limits_the_keys_of_a_table() {
+    let disk = strandline::testing::TestDisk::new(SimulatedDisk::new(1));
+    let options = Db::options().memory_budget(strandline::MemoryBudget::new(8 << 20));
+    let db = disk.open_with("/db", &options).unwrap();
+    for part in 0..7_u32 {
+        let mut batch = db.batch();
+        (0..10_000).for_each(|key| batch.put(&db, (key * 7 + part).to_le_bytes(), "").unwrap());
+        batch.commit().unwrap();
+    }
+
+    db.compact_range(..).unwrap();
+    assert_eq!(db.statistics().unwrap().tables_per_level.iter().sum::<usize>(), 2);
+}

@@ -142,7 +142,8 @@ impl OutputWriter {
     }
 
     /// Creates a writer that produces a single table of any size.
-    pub(crate) fn of_one_table(storage: Storage) -> Self {
+    pub(crate) fn of_one_table(mut storage: Storage) -> Self {
+        storage.options.keys_max = u64::MAX;
         Self::new(storage, u64::MAX)
     }
 
@@ -158,7 +159,9 @@ impl OutputWriter {
     ///
     /// If the disk fails. The output must then be abandoned.
     pub(crate) fn add(&mut self, cell: Cell<'_>) -> Result<()> {
-        let is_full = |writer: &TableWriter| writer.weight_estimate() >= self.table_size;
+        let is_full = |writer: &TableWriter| {
+            writer.weight_estimate() >= self.table_size || writer.has_all_keys()
+        };
         if self.writer.as_ref().is_some_and(is_full) {
             self.finish_table()?;
         }

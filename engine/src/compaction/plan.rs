@@ -18,6 +18,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use crate::memory::TABLE_KEYS_MIN;
 use crate::table::{ReadMode, Table, TableId};
 use crate::types::cursor::Cursor;
 use crate::{Index, Result};
@@ -127,9 +128,12 @@ impl Plan {
         let whole = fronts().filter(|(_, table)| table.meta().smallest >= self.start);
         let (position, table) = whole.min_by_key(|(_, table)| &table.meta().smallest)?;
 
-        // A trimmed table is rewritten, which frees the start of its file.
+        // A trimmed table is rewritten, which frees the start of its file. A small one that has
+        // many keys is not, because a memory budget may divide the result in the same way again.
         let meta = table.meta();
-        if meta.weight() < self.sizes.unread_weight_min || meta.trimmed > 0 {
+        let is_small = meta.weight() < self.sizes.unread_weight_min;
+        let is_full = meta.cells >= TABLE_KEYS_MIN / 2 && self.sizes.unread_weight_min < u64::MAX;
+        if (is_small && !is_full) || meta.trimmed > 0 {
             return None;
         }
         let mut others = fronts().filter(|(other, _)| *other != position);

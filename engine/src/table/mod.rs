@@ -165,6 +165,8 @@ pub(crate) struct TableOptions {
     pub compression: Compression,
     /// Whether to write a Bloom filter.
     pub filters: bool,
+    /// The number of keys at which a table is full, if its output may be divided.
+    pub keys_max: u64,
     /// See [`Options::allows_zstd`](crate::Options::allows_zstd).
     pub allows_zstd: bool,
 }
@@ -186,6 +188,7 @@ impl Default for TableOptions {
             block_size: 4096,
             compression: Compression::Lz4,
             filters: true,
+            keys_max: u64::MAX,
             allows_zstd: true,
         }
     }

@@ -139,6 +139,11 @@ impl TableWriter {
         self.size_estimate() + self.meta.pointed
     }
 
+    /// Returns whether the table has [all the keys](TableOptions::keys_max) that it should have.
+    pub(crate) fn has_all_keys(&self) -> bool {
+        self.filter.as_ref().is_some_and(|filter| filter.count() as u64 >= self.options.keys_max)
+    }
+
     /// Finishes the table and syncs the file. The caller must sync the directory.
     ///
     /// # Errors

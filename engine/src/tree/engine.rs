@@ -414,6 +414,11 @@ impl Engine {
         fitting.clamp(MEMTABLE_SIZE_SMALL.max(size / 2), size)
     }
 
+    /// Returns the number of keys at which a compaction starts another table.
+    pub(crate) fn table_keys_max(&self) -> u64 {
+        self.share.as_ref().map_or(u64::MAX, |share| share.table_keys_max(self.threads))
+    }
+
     /// Seals the active memtable so that it can be flushed. `machine_state` is the state machine's
     /// state as of [`applied`](Engine::applied). Call this between entries. It does nothing if no
     /// entry was applied since the last call.

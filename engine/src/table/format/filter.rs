@@ -88,6 +88,11 @@ impl FilterBuilder {
         self.hashes.push(hash);
     }
 
+    /// Returns the number of hashes.
+    pub(in crate::table) fn count(&self) -> usize {
+        self.hashes.len()
+    }
+
     /// Estimates the length of the section.
     pub(in crate::table) fn size_estimate(&self) -> usize {
         self.lines() * LINE_LEN + LINE_LEN + TAIL_LEN

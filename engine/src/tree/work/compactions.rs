@@ -208,7 +208,8 @@ impl Engine {
             Some(Taken::Paused(number, part)) => (number, *part),
             Some(Taken::New(number, share)) => {
                 let version = Arc::clone(&self.state().version);
-                let storage = self.storage.clone();
+                let mut storage = self.storage.clone();
+                storage.options.keys_max = self.table_keys_max();
                 (number, Merge::new(share, job.to, &version, storage, self.options.table_size))
             }
         };
