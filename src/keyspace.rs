@@ -241,13 +241,33 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
         Ok(self.store.engine()?.compact_range(self.id, &self.rows_of(&range)?)?)
     }
 
-    /// Estimates the bytes that `range` occupies, without reading its data.
+    /// Estimates the bytes that `range` occupies. Pass `..` for the size of the keyspace.
     ///
     /// The estimate includes deleted and overwritten values that are not compacted yet, and
-    /// excludes the WAL. Large values and recent writes count with their uncompressed size.
+    /// excludes the WAL. Large values and recent writes count with their uncompressed size. The
+    /// call reads a sample of a few dozen blocks in each level.
     pub fn estimate_size(&self, range: impl KeyRange<K>) -> Result<u64> {
         self.check_exists()?;
-        Ok(self.store.engine()?.estimate_size(self.id, &self.rows_of(&range)?)?)
+        Ok(self.store.engine()?.view().estimate_size(self.id, &self.rows_of(&range)?)?)
+    }
+
+    /// Estimates the number of keys in `range`, from about a thousand lookups in each level.
+    ///
+    /// Overwritten and deleted keys are not counted, but expired ones are until the store has
+    /// deleted them. The result is exact for a range that has seen few writes, and otherwise
+    /// usually within a tenth. [`Iter::try_count`] is always exact.
+    ///
+    /// ```
+    /// # let db = strandline::Db::temporary()?;
+    /// ["io", "europa", "io"].iter().try_for_each(|moon| db.put(moon, ""))?;
+    /// assert_eq!(db.estimate_count(..)?, 2);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn estimate_count(&self, range: impl KeyRange<K>) -> Result<u64> {
+        let view = self.store.view()?;
+        self.check_exists()?;
+        let rows = self.layout.row_bounds(Bounds::of(&range)?).to_range();
+        Ok(view.estimate_count(self.id, &rows)?)
     }
 
     /// Returns the rows that hold `range`. The whole keyspace includes its index of deadlines.

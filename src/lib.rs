@@ -54,7 +54,7 @@
 //! | read from another process | [`Options::read_only`], [`Db::catch_up`] |
 //! | let keys expire | [`Db::expiring_keyspace`] |
 //! | store Rust types | [`Db::typed_keyspace`], with the feature `typed` |
-//! | monitor a store | [`Db::statistics`] |
+//! | monitor a store | [`Db::statistics`], [`Keyspace::estimate_size`], [`Keyspace::estimate_count`] |
 //! | take incremental backups | the module `backup`, behind the feature of that name |
 //! | follow writes | [`Db::changes`], [`Keyspace::changes`] |
 //! | test your own code, also against power cuts | [`Db::temporary`], [`testing::crash_test`] |

@@ -275,6 +275,14 @@ impl Store {
         self.call_in(py, keyspace, |keyspace| Ok(Pairs::of(keyspace.range(limits(range)))))
     }
 
+    fn estimate_size(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<u64> {
+        self.call_in(py, keyspace, |keyspace| keyspace.estimate_size(limits(range)))
+    }
+
+    fn estimate_count(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<u64> {
+        self.call_in(py, keyspace, |keyspace| keyspace.estimate_count(limits(range)))
+    }
+
     fn cursor(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<Cursor> {
         self.call_in(py, keyspace, |keyspace| Ok(Cursor(keyspace.cursor(limits(range)).into())))
     }

@@ -306,6 +306,14 @@ class Keyspace(_Writes, _Reads, MutableMapping[bytes, bytes]):
         with self.batch() as batch:
             MutableMapping.update(batch, other, **named)  # type: ignore[call-overload]
 
+    def estimate_size(self, start: bytes | None = None, end: bytes | None = None) -> int:
+        """Estimates the bytes that the keys from `start` up to but excluding `end` occupy, from a sample."""
+        return self._source.estimate_size(self._keyspace, (start, end))
+
+    def estimate_count(self, start: bytes | None = None, end: bytes | None = None) -> int:
+        """Estimates the number of keys from `start` up to but excluding `end`. Unlike `len`, it reads a sample."""
+        return self._source.estimate_count(self._keyspace, (start, end))
+
     def batch(self) -> Batch:
         """Starts a batch, for use in a `with` statement."""
         return Batch(self._source.batch(), self._keyspace)

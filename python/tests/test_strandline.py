@@ -87,6 +87,11 @@ class Store(Case):
                 self.assertEqual([cursor.seek_to_last(), cursor.prev()], [(b"c", b"2"), (b"a", b"1")])
                 self.assertEqual(cursor.seek_for_prev(b"b"), cursor.seek_to_first())
 
+    def test_a_keyspace_is_measured(self):
+        db = self.open()
+        db.update({b"a": bytes(1000), b"b": b""})
+        self.assertEqual([db.estimate_count(), db.estimate_count(b"b"), db.estimate_size() // 1000], [2, 1, 1])
+
     def test_a_block_commits_unless_it_raises(self):
         db = self.open()
         other = db.keyspace("other")

@@ -76,7 +76,8 @@ impl Db {
     }
 
     /// Estimates the bytes that `range` occupies in tables, value files and memtables, including
-    /// old versions and tombstones. It reads only table indexes.
+    /// old versions and tombstones. It reads only table indexes, and so is cheaper but coarser than
+    /// [`View::estimate_size`](crate::View::estimate_size).
     ///
     /// # Errors
     ///

@@ -174,6 +174,11 @@ impl Version {
         look_up(tables, full_key, at, mode)
     }
 
+    /// Returns all runs, newest first.
+    pub(crate) fn runs(&self) -> &[Level] {
+        &self.runs
+    }
+
     /// Returns the runs of level 0, newest first.
     pub(crate) fn level_0_runs(&self) -> &[Level] {
         &self.runs[..self.level_0_run_count]

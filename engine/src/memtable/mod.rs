@@ -45,7 +45,7 @@ use strandline_disk::canary;
 
 use crate::table::hash;
 use crate::types::cursor::Cursor;
-use crate::types::key::{Cell, CellKind, Found, common_prefix_len, write_full_key};
+use crate::types::key::{Cell, CellKind, Found, FullRange, common_prefix_len, write_full_key};
 use crate::{BATCH_LEN_MAX, Index, Op, OpKind, Result, Value};
 use cells::{Cells, Chunk, NewCell, SearchKey};
 use filter::Filter;
@@ -359,6 +359,32 @@ impl Memtable {
         let mut keys: Vec<_> = (1..parts).filter_map(key).collect();
         keys.dedup();
         keys
+    }
+
+    /// Returns the numbers of the leaves that overlap `range`. Inserts can raise them.
+    pub(crate) fn leaves_of(&self, range: &FullRange) -> std::ops::Range<usize> {
+        let directory = self.directory();
+        let leaf_of = |key: &[u8]| directory.leaf_of(&SearchKey::new(key, Index(u64::MAX)));
+        leaf_of(&range.start)..leaf_of(&range.end) + 1
+    }
+
+    /// Passes the cells of a leaf that are within `range` to `visit`, which must not use the
+    /// memtable.
+    pub(crate) fn visit_leaf(
+        &self,
+        number: usize,
+        range: &FullRange,
+        mut visit: impl FnMut(Cell<'_>),
+    ) {
+        let directory = self.directory();
+        let guard = directory.sorted_leaf(number);
+        let leaf = guard.sorted();
+        for position in 0..leaf.len() {
+            let cell = leaf.cells.cell(leaf.number(position));
+            if cell.index <= self.last() && range.contains(cell.key) {
+                visit(cell);
+            }
+        }
     }
 
     /// Estimates the bytes of the keys and values of the puts that `selects` accepts by their full

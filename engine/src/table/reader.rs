@@ -29,7 +29,7 @@ use super::window::Window;
 use super::{BlockCache, MemoryReservation, TableMeta, file_name};
 use crate::stats::ReadStats;
 use crate::table::or_missing;
-use crate::types::key::{Found, KEYSPACE_LEN, common_prefix_len, compare};
+use crate::types::key::{Cell, Found, FullRange, KEYSPACE_LEN, common_prefix_len, compare};
 use crate::types::range_tombstones::RangeTombstones;
 use crate::{Error, Index, Result, Value};
 
@@ -261,16 +261,52 @@ impl Table {
     }
 
     /// Estimates the bytes of the blocks that overlap `range`, with the values that they point to.
-    pub(crate) fn estimate_size(&self, range: &crate::types::key::FullRange) -> Result<u64> {
+    pub(crate) fn estimate_size(&self, range: &FullRange) -> Result<u64> {
         if !range.overlaps(&self.meta.smallest, &self.meta.largest) {
             return Ok(0);
         }
+        let first = self.find_block(&self.meta.smallest, Index(u64::MAX), ReadMode::Cached)?;
+        let live = self.block_count() - first.unwrap_or(0);
+        Ok(self.meta.weight() / live.max(1) as u64 * self.blocks_of(range)?.len() as u64)
+    }
+
+    /// Returns whether a key of the file belongs to the table and is within `range`.
+    pub(crate) fn has_in(&self, range: &FullRange, full_key: &[u8]) -> bool {
+        range.contains(full_key) && self.covers(full_key)
+    }
+
+    /// Returns the numbers of the blocks that may overlap `range`.
+    pub(crate) fn blocks_of(&self, range: &FullRange) -> Result<Range<usize>> {
         let count = self.block_count();
         let find = |key| self.find_block(key, Index(u64::MAX), ReadMode::Cached);
-        let first = find(&range.start)?.unwrap_or(count);
-        let end = find(&range.end)?.map_or(count, |last| last + 1);
-        let live = count - find(&self.meta.smallest)?.unwrap_or(0);
-        Ok(self.meta.weight() / live.max(1) as u64 * end.saturating_sub(first) as u64)
+        Ok(find(&range.start)?.unwrap_or(count)..find(&range.end)?.map_or(count, |last| last + 1))
+    }
+
+    /// Passes the cells of a block to `visit`, for the engine's own use.
+    pub(crate) fn visit_block(&self, number: usize, mut visit: impl FnMut(Cell<'_>)) -> Result<()> {
+        let bytes = self.block(number, ReadMode::Background, None)?;
+        let malformed = |malformed| self.malformed(number, malformed);
+        let block = Block::new(&bytes).map_err(malformed)?;
+
+        let mut key = Vec::new();
+        let mut offset = 0;
+        while offset < block.cells_len() {
+            let cell = block.step(offset, &mut key).map_err(malformed)?;
+            offset = cell.value.end;
+            visit(Cell {
+                key: &key,
+                index: cell.index,
+                kind: cell.kind,
+                value: &bytes[cell.value],
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns the bytes that a block takes in the file, with an equal share of the metadata.
+    pub(crate) fn stored_len(&self, number: usize) -> Result<usize> {
+        let extent = self.block_entry(number, ReadMode::Cached)?.extent;
+        Ok(extent.with_trailer().len() + self.metadata.range().len() / self.block_count())
     }
 
     /// Estimates the bytes of the file before `key`.

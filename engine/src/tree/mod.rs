@@ -6,6 +6,7 @@
 
 mod dead_ranges;
 pub(crate) mod engine;
+mod estimate;
 mod multi_get;
 mod reclaim;
 pub(crate) mod scrub;

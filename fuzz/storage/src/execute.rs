@@ -643,6 +643,13 @@ impl Runner<'_> {
             check_point_reads(state, place, keyspace)?;
             check_listing(state, name, keyspace)?;
 
+            // Expired keys count until they are deleted. A sample never finds other absent keys.
+            let is_empty = name != EXPIRING && !keys.iter().any(|key| range.contains(key));
+            let count = keyspace.estimate_count(range.clone())?;
+            ensure(!is_empty || count == 0, || {
+                format!("{count} keys are estimated in an empty range")
+            })?;
+
             // The model cannot predict this answer, but it must not fail without a fault.
             keyspace.estimate_size(range.clone())?
         });

@@ -3,6 +3,7 @@
 mod basics;
 mod changes;
 mod cursor;
+mod estimates;
 mod properties;
 mod transactions;
 

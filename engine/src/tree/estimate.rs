@@ -1,0 +1,171 @@
+//! Estimates the size of a key range and the number of its keys, from samples.
+//!
+//! The counts of a table's properties would not do. A table mixes keyspaces whose pairs differ in
+//! size and compression, and it does not know which of its cells have been replaced or deleted. The
+//! estimates therefore read some blocks of each run and some leaves of each memtable, and look up
+//! some of their keys. A range with fewer than that is read completely, so its count is exact.
+
+use std::sync::Arc;
+
+use super::view::{State, View};
+use crate::table::{ReadMode, Table, pointer};
+use crate::types::key::{Cell, CellKind, FullRange};
+use crate::{Index, KeyspaceId, Range, Result};
+
+/// The most blocks or leaves that are read of one run or memtable, and the most keys that are
+/// looked up for them.
+const PIECES_MAX: usize = 32;
+const LOOKUPS_MAX: usize = 1024;
+
+/// The full key and the index of a cell.
+type Position = (Vec<u8>, Index);
+
+impl View {
+    /// Estimates the bytes that `range` occupies in tables, value files and memtables, including
+    /// old versions and tombstones.
+    ///
+    /// # Errors
+    ///
+    /// If a table is corrupt or cannot be read.
+    pub fn estimate_size(&self, keyspace: KeyspaceId, range: &Range) -> Result<u64> {
+        let state = self.state();
+        state.check()?;
+        let range = FullRange::new(keyspace, range);
+
+        let mut size = 0.0;
+        for memtable in state.memtables() {
+            let leaves = memtable.leaves_of(&range);
+            size += sum_of_sample(leaves.len(), PIECES_MAX, |number| {
+                let mut len = 0;
+                memtable.visit_leaf(leaves.start + number, &range, |cell| len += len_of(&cell));
+                Ok(len as f64)
+            })?;
+        }
+        for table in state.version.runs().iter().flat_map(|run| overlapping(run, &range)) {
+            size += size_in_table(table, &range)?;
+        }
+        Ok(size.round() as u64)
+    }
+
+    /// Estimates the number of keys in `range`.
+    ///
+    /// # Errors
+    ///
+    /// If a table is corrupt or cannot be read.
+    pub fn estimate_count(&self, keyspace: KeyspaceId, range: &Range) -> Result<u64> {
+        let state = State { mode: ReadMode::Background, ..self.state().clone() };
+        state.check()?;
+        let range = FullRange::new(keyspace, range);
+
+        let mut count = 0.0;
+        for memtable in state.memtables() {
+            let leaves = memtable.leaves_of(&range);
+            count += count_visible(&state, self.index(), leaves.len(), |number, visit| {
+                memtable.visit_leaf(leaves.start + number, &range, visit);
+                Ok(())
+            })?;
+        }
+
+        for run in state.version.runs() {
+            // The blocks of all tables are numbered consecutively.
+            let mut tables = Vec::new();
+            let mut total = 0;
+            for table in overlapping(run, &range) {
+                let blocks = table.blocks_of(&range)?;
+                total += blocks.len();
+                tables.push((table, blocks.end, total));
+            }
+
+            count += count_visible(&state, self.index(), total, |number, visit| {
+                let (table, end, total) = tables[tables.partition_point(|one| one.2 <= number)];
+                table.visit_block(end - (total - number), |cell| {
+                    if table.has_in(&range, cell.key) {
+                        visit(cell);
+                    }
+                })
+            })?;
+        }
+        Ok(count.round() as u64)
+    }
+}
+
+fn overlapping<'a>(
+    run: &'a [Arc<Table>],
+    range: &'a FullRange,
+) -> impl Iterator<Item = &'a Arc<Table>> {
+    run.iter().filter(|table| range.overlaps(&table.meta().smallest, &table.meta().largest))
+}
+
+fn len_of(cell: &Cell<'_>) -> usize {
+    cell.key.len() + cell.value.len()
+}
+
+fn size_in_table(table: &Table, range: &FullRange) -> Result<f64> {
+    let meta = table.meta();
+    if range.contains(&meta.smallest) && range.contains(&meta.largest) {
+        return Ok(meta.weight() as f64);
+    }
+
+    let blocks = table.blocks_of(range)?;
+    sum_of_sample(blocks.len(), PIECES_MAX, |number| {
+        let mut total = 0;
+        let mut inside = 0;
+        let mut pointed = 0;
+        table.visit_block(blocks.start + number, |cell| {
+            total += len_of(&cell);
+            if table.has_in(range, cell.key) {
+                inside += len_of(&cell);
+                pointed += pointer::pointed(&cell);
+            }
+        })?;
+
+        let stored = table.stored_len(blocks.start + number)?;
+        Ok(stored as f64 * inside as f64 / total as f64 + pointed as f64)
+    })
+}
+
+/// Estimates how many cells in some blocks or leaves a reader at `at` sees. `read` visits the cells
+/// of one of these `pieces`.
+fn count_visible(
+    state: &State,
+    at: Index,
+    pieces: usize,
+    read: impl Fn(usize, &mut dyn FnMut(Cell<'_>)) -> Result<()>,
+) -> Result<f64> {
+    sum_of_sample(pieces, PIECES_MAX, |piece| {
+        let mut cells: Vec<Position> = Vec::new();
+        read(piece, &mut |cell| {
+            if cell.kind != CellKind::Delete && cell.index <= at {
+                cells.push((cell.key.to_vec(), cell.index));
+            }
+        })?;
+
+        sum_of_sample(cells.len(), LOOKUPS_MAX / pieces.min(PIECES_MAX), |number| {
+            let (key, index) = &cells[number];
+            let newest = state.newest(key, at)?.filter(|newest| newest.index == *index);
+            Ok(f64::from(u8::from(state.visible_len(key, newest)?.is_some())))
+        })
+    })
+}
+
+/// Estimates the sum of `measure` over `0..count`, from at most `samples` calls. The first and the
+/// last number stand only for themselves, because a range may cover them in part.
+fn sum_of_sample(
+    count: usize,
+    samples: usize,
+    mut measure: impl FnMut(usize) -> Result<f64>,
+) -> Result<f64> {
+    if count <= samples {
+        return (0..count).map(measure).sum();
+    }
+
+    let mut sum = measure(0)? + measure(count - 1)?;
+    let start = |stratum: usize| 1 + stratum * (count - 2) / (samples - 2);
+    for stratum in 0..samples - 2 {
+        // A fixed place within each stratum could resonate with a pattern in the keys.
+        let len = start(stratum + 1) - start(stratum);
+        let offset = crate::table::hash(&stratum.to_le_bytes()) as usize % len;
+        sum += len as f64 * measure(start(stratum) + offset)?;
+    }
+    Ok(sum)
+}
