@@ -41,6 +41,7 @@
 //! | To | Use |
 //! |---|---|
 //! | limit memory, or trade durability for speed | [`Options`], [`MemoryBudget`], [`Durability`] |
+//! | tune one keyspace | [`Options::compression`], [`Options::cache_priority`], [`Options::prefix_filter`] |
 //! | read several keys at one point in time | [`Db::snapshot`] |
 //! | read a keyspace, a snapshot or a transaction with the same code | [`Readable`] |
 //! | seek, and change direction | [`Keyspace::cursor`] |
@@ -79,6 +80,7 @@ mod fork;
 mod handles;
 mod keys;
 mod keyspace;
+mod keyspace_options;
 mod load;
 mod machine;
 mod options;
@@ -114,6 +116,7 @@ pub use strandline_engine::{
     BATCH_LEN_MAX, Durability, KEY_LEN_MAX, MemoryBudget, MemoryReservation, MemoryUsage,
     ThrottleCause, VALUE_LEN_MAX, Value,
 };
+pub use strandline_engine::{CachePriority, Compression};
 
 /// Compiles and runs the code in the README.
 #[cfg(doctest)]

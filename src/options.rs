@@ -8,6 +8,7 @@ use strandline_disk::{Disk, RealDisk, SyncMethod};
 use strandline_engine::DbOptions;
 
 use crate::commit::journal::PageCache;
+use crate::keyspace_options::PerKeyspace;
 use crate::store::is_of_node;
 use crate::{Db, Durability, Error, MemoryBudget, Result};
 
@@ -30,6 +31,7 @@ pub struct Options {
     pub(crate) sync_interval: Duration,
     pub(crate) is_read_only: bool,
     pub(crate) creates: bool,
+    pub(crate) keyspaces: Arc<PerKeyspace>,
     /// Whether the store is under a crash test.
     pub(crate) is_simulated: bool,
     #[cfg(feature = "replicated")]
@@ -52,6 +54,7 @@ impl Default for Options {
             sync_interval: Duration::from_secs(1),
             is_read_only: false,
             creates: true,
+            keyspaces: Arc::default(),
             is_simulated: false,
             #[cfg(feature = "replicated")]
             node: None,
@@ -217,6 +220,7 @@ impl Options {
         if self.sync_interval < Duration::from_millis(1) {
             return Err(Error::InvalidArgument("sync_interval must be at least 1 ms".into()));
         }
+        self.keyspaces.validate()?;
         Ok(self.engine.engine.validate()?)
     }
 }

@@ -56,6 +56,7 @@ pub use stats::{LevelStats, ReadStats, Stats, ThrottleCause, ThrottleStats, Valu
 pub use table::Predecessor;
 #[doc(hidden)]
 pub use table::fuzzing;
+pub use table::{CachePriority, KeyspaceOptions, KeyspaceRules};
 pub use table::{Compression, MemoryReservation, Miss, inspect as inspect_table};
 pub use tree::engine::Engine;
 pub use tree::verify::VerifyReport;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::table::{BlockCache, TableOptions};
-use crate::{Error, MemoryBudget, Predecessor, Result};
+use crate::{Error, KeyspaceRules, MemoryBudget, Predecessor, Result};
 
 /// The settings of an [`Engine`](crate::Engine). The defaults suit a machine with a few gigabytes
 /// of memory. All sizes are in bytes. On a volume of less than 8 GiB, a [`Db`](crate::Db) lowers
@@ -42,6 +42,8 @@ pub struct Options {
     /// lower value saves space and costs more writes. A value counts as garbage once compaction has
     /// dropped its pointer. Writers slow down if the rewrites fall behind. The default is 40.
     pub garbage_percent_max: u32,
+    /// The options of single keyspaces. With `None`, the default, all are treated alike.
+    pub keyspaces: Option<KeyspaceRules>,
     /// Whether a build with the feature `zstd` uses it for new tables. This is not for tuning. A
     /// tool clears it while it writes a store for another program, which may lack the feature.
     #[doc(hidden)]
@@ -65,6 +67,7 @@ impl Default for Options {
             level_0_max: 24,
             large_value_len_min: 1 << 10,
             garbage_percent_max: 40,
+            keyspaces: None,
             allows_zstd: true,
             predecessor: None,
         }

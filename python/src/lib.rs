@@ -209,6 +209,35 @@ fn not_replicated() -> Error {
     Error::InvalidArgument("the store is not replicated".into())
 }
 
+/// The name of a keyspace, its compression, its cache priority and the length of its prefixes.
+type Tuning = (String, Option<String>, Option<String>, Option<usize>);
+
+fn tune(options: strandline::Options, tuning: Tuning) -> strandline::Result<strandline::Options> {
+    use strandline::{CachePriority, Compression};
+
+    let (name, compression, priority, prefix_len) = tuning;
+    let unknown =
+        |option, value: &str| Error::InvalidArgument(format!("{value:?} is not a {option}"));
+    let options = match compression.as_deref() {
+        None => options,
+        Some("none") => options.compression(&name, Compression::None),
+        Some("lz4") => options.compression(&name, Compression::Lz4),
+        Some("zstd") => options.compression(&name, Compression::Zstd),
+        Some(other) => return Err(unknown("compression", other)),
+    };
+    let options = match priority.as_deref() {
+        None => options,
+        Some("low") => options.cache_priority(&name, CachePriority::Low),
+        Some("normal") => options.cache_priority(&name, CachePriority::Normal),
+        Some("high") => options.cache_priority(&name, CachePriority::High),
+        Some(other) => return Err(unknown("cache priority", other)),
+    };
+    Ok(match prefix_len {
+        Some(len) => options.prefix_filter(&name, len),
+        None => options,
+    })
+}
+
 /// Whether a recovery is needed, the silent nodes, and the stores without a copy.
 type Recovery = (bool, Vec<u64>, Vec<u64>);
 
@@ -222,6 +251,7 @@ impl Store {
         memory_budget: Option<usize>,
         retained_commits: u64,
         node: Option<Py<Node>>,
+        keyspaces: Vec<Tuning>,
     ) -> Result<Self> {
         let (syncs, is_read_only, creates, is_stale) = flags;
         let durability = if syncs { Durability::Disk } else { Durability::Memory };
@@ -229,6 +259,9 @@ impl Store {
         let mut options = options.read_only(is_read_only).create(creates);
         if let Some(limit) = memory_budget {
             options = options.memory_budget(MemoryBudget::new(limit));
+        }
+        for tuning in keyspaces {
+            options = tune(options, tuning)?;
         }
         if is_stale {
             options = options.stale_replica(1);

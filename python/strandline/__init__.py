@@ -35,8 +35,8 @@ from .errors import (
 )
 
 __all__ = [
-    "open", "restore", "Batch", "Change", "Commit", "Cursor", "Db", "Feed", "Keyspace", "Node", "Recovery",
-    "Snapshot", "Transaction",
+    "open", "restore", "Batch", "Change", "Commit", "Cursor", "Db", "Feed", "Keyspace", "KeyspaceOptions", "Node",
+    "Recovery", "Snapshot", "Transaction",
     "BackupError", "ChangesTrimmedError", "ClosedError", "ConflictError", "CorruptionError", "DiskFullError", "Error",
     "ForkedError", "IncompatibleError", "LockedError", "NestedTransactionError", "ReadOnlyError", "StorageError",
     "UnavailableError", "UnknownOutcomeError",
@@ -249,6 +249,17 @@ class Feed(Iterator[Commit]):
         return found and Commit(found[0], [Change(*fields) for fields in found[1]])
 
 
+class KeyspaceOptions(NamedTuple):
+    """`compression` is none, lz4 or zstd, and `cache_priority` is low, normal or high.
+
+    With `prefix_filter`, a scan of a prefix of at least that many bytes skips the tables that lack it.
+    """
+
+    compression: str | None = None
+    cache_priority: str | None = None
+    prefix_filter: int | None = None
+
+
 class Recovery(NamedTuple):
     """Whether a cluster needs a recovery, the nodes that do not answer, and the stores that have no copy left."""
 
@@ -443,6 +454,7 @@ def open(
     memory_budget: int | None = None,
     retain_commits: int = 0,
     replicated: Node | None = None,
+    keyspaces: Mapping[str, KeyspaceOptions] | None = None,
 ) -> Db:
     """Opens the store in the directory `path`, creating it if necessary.
 
@@ -451,12 +463,14 @@ def open(
     `memory_budget` limits caches and buffers to about that many bytes.
     `read_only=True` also works while another process writes. `stale=True` reads a node's directory in
     the same way, without its cluster. A feed can fall `retain_commits` commits behind.
+    `keyspaces` has options by name. A name that ends in `*` stands for all that start like it.
     """
     if replicated is not None and not isinstance(replicated, Node):
         raise TypeError(f"expected a Node, not {type(replicated).__name__}")
 
     flags = (sync, read_only, create, stale)
-    store = _Store(path, flags, memory_budget, retain_commits, replicated._node if replicated else None)
+    tunings = [(name, *options) for name, options in (keyspaces or {}).items()]
+    store = _Store(path, flags, memory_budget, retain_commits, replicated._node if replicated else None, tunings)
     store.path, store.is_replica = os.path.realpath(path), stale or replicated is not None
     if not (read_only or stale):
         _writers[os.getpid(), store.path] = store

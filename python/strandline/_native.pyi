@@ -56,7 +56,13 @@ class Node:
 
 class Store(_Reads, _Writes):
     def __init__(
-        self, path: _Path, flags: tuple[bool, ...], memory_budget: int | None, retained_commits: int, node: Node | None
+        self,
+        path: _Path,
+        flags: tuple[bool, ...],
+        memory_budget: int | None,
+        retained_commits: int,
+        node: Node | None,
+        keyspaces: list[tuple[str, str | None, str | None, int | None]],
     ) -> None: ...
     def default_keyspace(self) -> Keyspace: ...
     def keyspace(self, name: str, expires: bool) -> Keyspace: ...

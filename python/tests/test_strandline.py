@@ -92,6 +92,14 @@ class Store(Case):
         db.update({b"a": bytes(1000), b"b": b""})
         self.assertEqual([db.estimate_count(), db.estimate_count(b"b"), db.estimate_size() // 1000], [2, 1, 1])
 
+    def test_a_keyspace_has_its_own_options(self):
+        db = self.open(keyspaces={"raw": strandline.KeyspaceOptions("none", "low", 2)})
+        raw = db.keyspace("raw")
+        raw[b"key"] = db[b"key"] = bytes(900)
+        db.checkpoint(self.directory())
+        self.assertGreater(raw.estimate_size(), 2 * db.estimate_size())
+        self.assertRaises(ValueError, self.open, keyspaces={"raw": strandline.KeyspaceOptions("gzip")})
+
     def test_a_block_commits_unless_it_raises(self):
         db = self.open()
         other = db.keyspace("other")

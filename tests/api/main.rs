@@ -13,6 +13,7 @@ mod full_disk;
 mod local;
 mod maintenance;
 mod model;
+mod prefix_filter;
 #[path = "../../replication/node/tests/integration/relay.rs"]
 mod relay;
 mod replicated;

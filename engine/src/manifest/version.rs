@@ -203,9 +203,23 @@ impl Version {
         self.levels[first..].iter().filter_map(|level| table_for(level, full_key))
     }
 
-    /// Iterates over cursors that together cover all cells.
-    pub(crate) fn cursors(&self, mode: ReadMode) -> impl Iterator<Item = LevelCursor> {
-        self.runs.iter().map(move |run| LevelCursor::new(Arc::clone(run), mode))
+    /// Iterates over cursors that together cover all cells in `range`. A run gets none if the key
+    /// ranges or the filters of its tables rule it out, because each cursor reads at least a block.
+    pub(crate) fn cursors(
+        &self,
+        range: &FullRange,
+        mode: ReadMode,
+    ) -> impl Iterator<Item = LevelCursor> {
+        let may_hold_any = move |run: &&Level| {
+            let first = run.partition_point(|table| table.meta().largest < range.start);
+            let mut tables =
+                run[first..].iter().take_while(|table| table.meta().smallest < range.end);
+            tables.any(|table| table.may_hold_any(range, mode))
+        };
+        self.runs
+            .iter()
+            .filter(may_hold_any)
+            .map(move |run| LevelCursor::new(Arc::clone(run), mode))
     }
 
     /// Iterates over all tables and value files.

@@ -5,6 +5,9 @@
 //! an unmarked block. A hit therefore needs only a shared lock. New blocks start unmarked, so a
 //! large scan mostly evicts its own blocks.
 //!
+//! Each [priority](CachePriority) has a clock of its own in every shard. The lowest one loses a
+//! block unless it is down to its minimum share, so that no keyspace is left without any cache.
+//!
 //! A block's key is an owner number and its number. A table gets a new owner number each time it is
 //! opened, because table numbers are not unique across restores or across stores that share the
 //! cache.
@@ -12,9 +15,10 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
 use super::corruption_log::CorruptionLog;
+use super::{CachePriority, Tuning};
 use crate::stats::ReadCounters;
 
 /// The maximum number of shards, well above the usual number of concurrent readers.
@@ -29,6 +33,9 @@ const ENTRY_OVERHEAD: usize = 128;
 /// The metadata of tables may be pinned in one part in this many of the capacity.
 const PINNED_DIVISOR: usize = 4;
 
+/// The blocks of each priority may keep one part in this many of a shard.
+const SHARE_DIVISOR: usize = 8;
+
 /// The owner number of a table and the number of a block in it.
 type Key = (u64, u64);
 
@@ -39,6 +46,8 @@ pub(crate) struct BlockCache {
     pub(crate) blocks: Arc<SharedBlocks>,
     pub(crate) reads: ReadCounters,
     pub(crate) corruption_log: CorruptionLog,
+    /// Decides the priorities of blocks, if the engine has options for single keyspaces.
+    pub(crate) tuning: OnceLock<Arc<Tuning>>,
 }
 
 impl BlockCache {
@@ -50,7 +59,12 @@ impl BlockCache {
     /// Uses a cache that other engines may use too.
     pub(crate) fn sharing(blocks: Arc<SharedBlocks>) -> Arc<Self> {
         let reads = ReadCounters::default();
-        Arc::new(Self { blocks, reads, corruption_log: CorruptionLog::default() })
+        Arc::new(Self {
+            blocks,
+            reads,
+            corruption_log: CorruptionLog::default(),
+            tuning: OnceLock::new(),
+        })
     }
 }
 
@@ -101,9 +115,15 @@ impl std::fmt::Debug for MemoryReservation {
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Shard {
-    slots: Vec<Option<Slot>>,
     /// Invariant: maps the key of every occupied slot to that slot.
-    places: HashMap<Key, usize, BuildHasherDefault<KeyHasher>>,
+    places: HashMap<Key, (CachePriority, u32), BuildHasherDefault<KeyHasher>>,
+    /// One for each priority, lowest first.
+    clocks: [Clock; 3],
+}
+
+#[derive(Debug, Default)]
+struct Clock {
+    slots: Vec<Option<Slot>>,
     /// Invariant: lists exactly the empty slots.
     free: Vec<usize>,
     /// The slot that the next eviction examines first.
@@ -134,12 +154,8 @@ pub(super) enum Usage {
 
 impl Slot {
     fn charge(&self) -> usize {
-        charge(&self.block)
+        self.block.capacity() + ENTRY_OVERHEAD
     }
-}
-
-fn charge(block: &Arc<Vec<u8>>) -> usize {
-    block.capacity() + ENTRY_OVERHEAD
 }
 
 impl SharedBlocks {
@@ -194,7 +210,7 @@ impl SharedBlocks {
     /// Returns the bytes in use.
     pub(crate) fn size(&self) -> usize {
         let size =
-            |shard: &RwLock<Shard>| shard.read().unwrap_or_else(PoisonError::into_inner).size;
+            |shard: &RwLock<Shard>| shard.read().unwrap_or_else(PoisonError::into_inner).size();
         self.shards.iter().map(size).sum()
     }
 
@@ -216,7 +232,8 @@ impl SharedBlocks {
         read: impl FnOnce(&Arc<Vec<u8>>) -> T,
     ) -> Option<(T, bool)> {
         let shard = self.shard(key).read().unwrap_or_else(PoisonError::into_inner);
-        let slot = shard.slots[*shard.places.get(&key)?].as_ref()?;
+        let (priority, place) = *shard.places.get(&key)?;
+        let slot = shard.clocks[priority as usize].slots[place as usize].as_ref()?;
         let usage = slot.usage.load(Ordering::Relaxed);
         let is_hit = usage != Usage::Awaited as u8;
 
@@ -229,16 +246,23 @@ impl SharedBlocks {
     }
 
     /// Adds a block, evicting others if necessary. A block larger than a shard is not cached.
-    pub(super) fn insert(&self, key: Key, block: &Arc<Vec<u8>>, usage: Usage) {
+    pub(super) fn insert(
+        &self,
+        key: Key,
+        block: &Arc<Vec<u8>>,
+        usage: Usage,
+        priority: CachePriority,
+    ) {
         let mut shard = self.shard(key).write().unwrap_or_else(PoisonError::into_inner);
-        shard.insert(key, block, usage, self.shard_capacity());
+        let slot = Slot { key, block: Arc::clone(block), usage: AtomicU8::new(usage as u8) };
+        shard.insert(slot, priority, self.shard_capacity());
     }
 
     /// Removes a block if it is cached.
     pub(super) fn remove(&self, key: Key) {
         let mut shard = self.shard(key).write().unwrap_or_else(PoisonError::into_inner);
-        if let Some(place) = shard.places.get(&key).copied() {
-            shard.empty_slot(place);
+        if let Some((priority, place)) = shard.places.remove(&key) {
+            shard.clocks[priority as usize].empty_slot(place as usize);
         }
     }
 
@@ -253,33 +277,48 @@ impl SharedBlocks {
 }
 
 impl Shard {
+    fn size(&self) -> usize {
+        self.clocks.iter().map(|clock| clock.size).sum()
+    }
+
     fn shrink_to(&mut self, size_max: usize) {
-        while self.size > size_max {
-            self.evict_one();
+        while self.size() > size_max {
+            let share = self.size() / SHARE_DIVISOR;
+            let clock = self.clocks.iter_mut().find(|clock| clock.size > share);
+            let evicted = clock.expect("one of three has more than an eighth").evict_one();
+            self.places.remove(&evicted);
         }
     }
 
-    fn insert(&mut self, key: Key, block: &Arc<Vec<u8>>, usage: Usage, size_max: usize) {
-        let charge = charge(block);
+    fn insert(&mut self, slot: Slot, priority: CachePriority, size_max: usize) {
+        let key = slot.key;
         // Another reader may have inserted the same block first.
-        if charge > size_max || self.places.contains_key(&key) {
+        if slot.charge() > size_max || self.places.contains_key(&key) {
             return;
         }
-        self.shrink_to(size_max - charge);
-        let slot = Slot { key, block: Arc::clone(block), usage: AtomicU8::new(usage as u8) };
+        self.shrink_to(size_max - slot.charge());
+
+        let place = self.clocks[priority as usize].add(slot);
+        self.places.insert(key, (priority, u32::try_from(place).expect("a shard has few slots")));
+    }
+}
+
+impl Clock {
+    /// Returns the place of the new slot.
+    fn add(&mut self, slot: Slot) -> usize {
         let place = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);
             self.slots.len() - 1
         });
         assert!(self.slots[place].is_none(), "a free slot is empty");
+        self.size += slot.charge();
         self.slots[place] = Some(slot);
-        self.places.insert(key, place);
-        self.size += charge;
+        place
     }
 
     /// Evicts the first unmarked block from the hand on. This takes at most two rounds, because the
     /// first clears all marks and the lock is exclusive.
-    fn evict_one(&mut self) {
+    fn evict_one(&mut self) -> Key {
         assert!(self.size > 0, "there is a block to drop");
         loop {
             let place = self.hand % self.slots.len();
@@ -293,11 +332,12 @@ impl Shard {
         }
     }
 
-    fn empty_slot(&mut self, place: usize) {
+    /// Returns the key of the block that was there.
+    fn empty_slot(&mut self, place: usize) -> Key {
         let dropped = self.slots[place].take().expect("the slot is occupied");
-        self.places.remove(&dropped.key);
         self.free.push(place);
         self.size -= dropped.charge();
+        dropped.key
     }
 }
 
@@ -335,11 +375,16 @@ mod tests {
             let cache = SharedBlocks::new(capacity);
             for round in 0..2_000_u64 {
                 let len = usize::try_from(round * 7919 % 5_000).unwrap();
-                cache.insert((round % 7, round), &block(len), Usage::Unmarked);
+                cache.insert(
+                    (round % 7, round),
+                    &block(len),
+                    Usage::Unmarked,
+                    CachePriority::Normal,
+                );
                 cache.get((round % 7, round.saturating_sub(3)));
                 assert!(cache.size() <= capacity);
             }
-            cache.insert((9, 9), &block(capacity + 1), Usage::Unmarked);
+            cache.insert((9, 9), &block(capacity + 1), Usage::Unmarked, CachePriority::Normal);
             assert!(cache.get((9, 9)).is_none(), "the block exceeds the cache's capacity");
             assert!(cache.size() <= capacity);
         }
@@ -348,12 +393,25 @@ mod tests {
     #[test]
     fn hot_blocks_stay_and_cold_blocks_are_evicted() {
         let cache = SharedBlocks::new(100_000);
-        cache.insert((1, 0), &block(1_000), Usage::Unmarked);
+        cache.insert((1, 0), &block(1_000), Usage::Unmarked, CachePriority::Normal);
         for offset in 1..1_000 {
-            cache.insert((1, offset), &block(1_000), Usage::Unmarked);
+            cache.insert((1, offset), &block(1_000), Usage::Unmarked, CachePriority::Normal);
             assert!(cache.get((1, 0)).is_some(), "the hot block stays cached");
         }
         assert!(cache.get((1, 1)).is_none(), "the block that was read once is evicted");
         assert!(cache.get((2, 0)).is_none(), "another owner's block is not returned");
+    }
+
+    #[test]
+    fn a_lower_priority_makes_room_but_keeps_a_share() {
+        use CachePriority::{High, Low, Normal};
+
+        let cache = SharedBlocks::new(100 * (1_000 + ENTRY_OVERHEAD));
+        for (owner, priority) in (0..).zip([High, Normal, Low]) {
+            (0..500)
+                .for_each(|n| cache.insert((owner, n), &block(1_000), Usage::Unmarked, priority));
+        }
+        let kept = |owner| (0..500).filter(|n| cache.get((owner, *n)).is_some()).count();
+        assert_eq!([0, 1, 2].map(kept), [75, 12, 13]);
     }
 }

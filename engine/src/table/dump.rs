@@ -154,7 +154,7 @@ impl Dump<'_> {
     }
 
     fn sections(&mut self, parts: &Parts) {
-        if let (Some(filter), Some(extent)) = (parts.filter, parts.footer.filter) {
+        if let (Some(filter), Some(extent)) = (&parts.filter, parts.footer.filter) {
             let Extent { offset, len } = extent;
             let shape = filter.describe();
             self.line(format_args!("{offset} filter ({len} + {TRAILER_LEN} bytes): {shape}"));

@@ -17,7 +17,8 @@
 //! - A value is a copy of the verified block that it came from, or shares memory with that block.
 //!   It never shares memory with the file.
 //!
-//! A table knows nothing about keyspaces, views or versions, and does not delete itself.
+//! A table knows keyspaces only for their [`tuning`]. It knows nothing about views or versions, and
+//! does not delete itself.
 //!
 //! [`writer`] builds a file from the sections in [`format`](mod@format), with the [`compressor`].
 //! [`reader`] and [`cursor`] [`load`] its blocks and [`metadata`] through the [`cache`], with
@@ -38,12 +39,15 @@ mod metadata;
 mod predecessor;
 mod read_ahead;
 mod reader;
+mod tuning;
 mod verify;
 mod window;
 mod writer;
 
 #[cfg(test)]
 mod tests;
+
+use std::sync::Arc;
 
 use crate::Index;
 use crate::types::key::CellKind;
@@ -60,6 +64,8 @@ pub(crate) use load::ReadMode;
 pub(crate) use lookup::look_up;
 pub use predecessor::Predecessor;
 pub(crate) use reader::Table;
+pub(crate) use tuning::Tuning;
+pub use tuning::{CachePriority, KeyspaceOptions, KeyspaceRules};
 pub(crate) use writer::TableWriter;
 
 /// Identifies a table. Numbers are never reused.
@@ -157,7 +163,7 @@ pub(crate) struct Written<'a> {
 }
 
 /// The settings for writing a table. Readers do not need them.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(crate) struct TableOptions {
     /// The maximum size of a block, in bytes. A larger cell gets a block of its own.
     pub block_size: usize,
@@ -169,6 +175,8 @@ pub(crate) struct TableOptions {
     pub keys_max: u64,
     /// See [`Options::allows_zstd`](crate::Options::allows_zstd).
     pub allows_zstd: bool,
+    /// The options of single keyspaces, which take precedence.
+    pub tuning: Option<Arc<Tuning>>,
 }
 
 impl TableOptions {
@@ -190,6 +198,7 @@ impl Default for TableOptions {
             filters: true,
             keys_max: u64::MAX,
             allows_zstd: true,
+            tuning: None,
         }
     }
 }

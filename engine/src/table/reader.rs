@@ -16,7 +16,7 @@ use super::cache::Usage;
 use super::cursor::TableCursor;
 use super::format::block::{Block, Malformed};
 use super::format::corruption::Corruption;
-use super::format::filter::Filter;
+use super::format::filter::{self, Filter};
 use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, Header, decode_header};
 use super::format::index::{BlockEntry, BlockIndex};
 use super::format::trailer::{self, Compression, Extent};
@@ -26,7 +26,7 @@ use super::lookup::Lookup;
 use super::metadata::{Metadata, MetadataBytes};
 use super::read_ahead::ReadAhead;
 use super::window::Window;
-use super::{BlockCache, MemoryReservation, TableMeta, file_name};
+use super::{BlockCache, CachePriority, MemoryReservation, TableMeta, file_name};
 use crate::stats::ReadStats;
 use crate::table::or_missing;
 use crate::types::key::{Cell, Found, FullRange, KEYSPACE_LEN, common_prefix_len, compare};
@@ -152,7 +152,7 @@ impl Table {
             header: self.header,
             meta,
             file: Arc::clone(&self.file),
-            filter: self.filter,
+            filter: self.filter.clone(),
             index: self.index.clone(),
             metadata: self.metadata.clone(),
             cache: Arc::clone(&self.cache),
@@ -226,6 +226,22 @@ impl Table {
     pub(crate) fn may_hold(&self, full_key: &[u8], hash: u64) -> bool {
         // A filter that cannot be read rules nothing out.
         self.covers(full_key) && self.passes_filter(hash, ReadMode::Cached).unwrap_or(true)
+    }
+
+    /// Returns whether the filter admits a key in `range`. It can tell only if it holds a prefix
+    /// that all of them have.
+    pub(crate) fn may_hold_any(&self, range: &FullRange, mode: ReadMode) -> bool {
+        let len = self.filter.as_ref().and_then(|filter| filter.prefix_len(&range.start));
+        let Some(prefix) = len.and_then(|len| range.common_prefix(len)) else { return true };
+
+        // A filter that cannot be read rules nothing out.
+        let passes = self.passes_filter(filter::hash(prefix), mode).unwrap_or(true);
+        let filter_rejections = u64::from(!passes);
+        self.count(
+            &ReadStats { filter_checks: 1, filter_rejections, ..ReadStats::default() },
+            mode,
+        );
+        passes
     }
 
     fn covers(&self, full_key: &[u8]) -> bool {
@@ -546,7 +562,14 @@ impl Table {
         if !self.has_cached.load(Ordering::Relaxed) {
             self.has_cached.store(true, Ordering::Relaxed);
         }
-        self.cache.blocks.insert(self.cache_key(number), bytes, usage);
+        let priority = self.priority_of(part, bytes).unwrap_or_default();
+        self.cache.blocks.insert(self.cache_key(number), bytes, usage, priority);
+    }
+
+    fn priority_of(&self, part: Part, bytes: &[u8]) -> Option<CachePriority> {
+        let tuning = self.cache.tuning.get().filter(|_| matches!(part, Part::Block { .. }))?;
+        let first = Block::new(bytes).and_then(|block| block.cell_at(0)).ok()?;
+        Some(tuning.options_of(first.suffix).cache_priority)
     }
 
     fn canary_skips_check(&self, number: usize) -> bool {

@@ -217,9 +217,12 @@ impl Table {
             if found.map(|(at, _)| at) != Some(offset) {
                 return corruption("every cell to be found by a seek".into());
             }
-            let hash = filter::hash(&key);
-            let passes = |filter: Filter| filter.may_contain(tail.get(&filter.line(hash)), hash);
-            if !tail.parts.filter.is_none_or(passes) {
+            let passes = |filter: &Filter| {
+                let prefix = filter.prefix_len(&key).and_then(|len| key.get(..len));
+                let mut hashes = prefix.into_iter().chain([&key[..]]).map(filter::hash);
+                hashes.all(|hash| filter.may_contain(tail.get(&filter.line(hash)), hash))
+            };
+            if !tail.parts.filter.as_ref().is_none_or(passes) {
                 return corruption(format!("the filter to contain the key {}", key.escape_ascii()));
             }
 

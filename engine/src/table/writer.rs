@@ -22,9 +22,9 @@ use super::format::block::BlockBuilder;
 use super::format::filter::{self, FilterBuilder};
 use super::format::footer::{FOOTER_LEN, Footer, Header, encode_header};
 use super::format::index::IndexBuilder;
-use super::format::properties;
 use super::format::trailer::{self, Compression, Extent};
-use super::{TableId, TableMeta, TableOptions, file_name};
+use super::format::{properties, zstd};
+use super::{KeyspaceOptions, TableId, TableMeta, TableOptions, file_name};
 use crate::table::pointer;
 use crate::types::key::{Cell, KEYSPACE_LEN, common_prefix_len};
 use crate::{KEY_LEN_MAX, Result, VALUE_LEN_MAX};
@@ -47,6 +47,8 @@ pub(crate) struct TableWriter {
     options: TableOptions,
     /// The target size of the block being filled.
     block_size: usize,
+    /// The options of the keyspace being written.
+    keyspace: KeyspaceOptions,
     /// The block being filled.
     block: BlockBuilder,
     /// The buffer for a finished block.
@@ -78,9 +80,10 @@ impl TableWriter {
         Ok(Self {
             disk: Arc::clone(disk),
             path,
-            output: Output::new(file, Header::new(id, options.compression)),
+            output: Output::new(file, header_for(id, options)),
             options: options.clone(),
             block_size: options.block_size,
+            keyspace: KeyspaceOptions::default(),
             block: BlockBuilder::default(),
             encoded: Vec::new(),
             compressor: Compressor::new(options.compression),
@@ -112,6 +115,9 @@ impl TableWriter {
         let order = key_order.then(cell.index.cmp(&last_index));
         assert!(is_first || order.is_lt(), "cells come in strictly ascending order");
 
+        if shared < KEYSPACE_LEN {
+            self.begin_keyspace(cell.key)?;
+        }
         if !self.block.is_empty() && self.block.len_with(&cell) > self.block_size {
             self.write_block(Some(cell.key))?;
         }
@@ -119,11 +125,36 @@ impl TableWriter {
             && (is_first || key_order.is_ne())
         {
             filter.add(filter::hash(cell.key));
+            filter.add_prefix(cell.key, shared);
         }
 
         self.block.add(&cell, shared);
         self.meta.count(cell.key, cell.index, cell.kind);
         self.meta.pointed += pointer::pointed(&cell);
+        Ok(())
+    }
+
+    /// Applies the options of the keyspace whose first key in this table is `full_key`.
+    fn begin_keyspace(&mut self, full_key: &[u8]) -> Result<()> {
+        let Some(tuning) = &self.options.tuning else { return Ok(()) };
+        let keyspace = tuning.options_of(full_key);
+        if let Some(filter) = &mut self.filter {
+            filter.begin_keyspace(full_key, keyspace.prefix_len);
+        }
+        if keyspace == self.keyspace {
+            return Ok(());
+        }
+
+        if !self.block.is_empty() {
+            self.write_block(Some(full_key))?;
+        }
+        let header = self.output.header;
+        assert!(keyspace.prefix_len.is_none() || header.has_prefixes(), "the rules announce it");
+        let is_allowed = |wanted: &Compression| *wanted != Compression::Zstd || header.has_zstd();
+        let compression = keyspace.compression.filter(is_allowed);
+        self.compressor = Compressor::new(compression.unwrap_or(self.options.compression));
+        self.block_size = self.options.block_size;
+        self.keyspace = keyspace;
         Ok(())
     }
 
@@ -186,6 +217,20 @@ impl TableWriter {
         let factor = if compression == Compression::Zstd { ZSTD_BLOCK_FACTOR } else { 1 };
         self.block_size = factor * self.options.block_size;
         Ok(())
+    }
+}
+
+/// Returns the header with the lowest format version that allows all that `options` may ask for.
+fn header_for(id: TableId, options: &TableOptions) -> Header {
+    let rules = options.tuning.as_ref().map(|tuning| tuning.rules());
+    let may_use_zstd =
+        options.allows_zstd && zstd::IS_AVAILABLE && rules.is_some_and(|rules| rules.may_use_zstd);
+    let header =
+        Header::new(id, if may_use_zstd { Compression::Zstd } else { options.compression });
+    if rules.is_some_and(|rules| rules.may_filter_prefixes) {
+        header.with_prefixes()
+    } else {
+        header
     }
 }
 

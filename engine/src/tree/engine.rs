@@ -37,7 +37,9 @@ use crate::manifest::edit::{Edit, MACHINE_STATE_LEN_MAX};
 use crate::manifest::version::Version;
 use crate::memory::{MemoryBudget, MemtableShare};
 use crate::memtable::{Generation, Memtable};
-use crate::table::{BlockCache, ReadMode, Table, TableId, TableMeta, TableOptions, or_missing};
+use crate::table::{
+    BlockCache, ReadMode, Table, TableId, TableMeta, TableOptions, Tuning, or_missing,
+};
 use crate::tree::scrub::Scrub;
 use crate::tree::view::State;
 use crate::tree::work::SLOTS_DEFAULT;
@@ -187,6 +189,12 @@ impl Engine {
             mode: ReadMode::Cached,
         };
 
+        let tuning = options.keyspaces.clone().map(|rules| {
+            Arc::clone(cache.tuning.get_or_init(|| Tuning::new(rules, &state.keyspaces)))
+        });
+        // A cache that was taken over from another engine still has the catalogue of that one.
+        tuning.iter().for_each(|tuning| tuning.set_catalogue(&state.keyspaces));
+
         Engine {
             storage: Storage {
                 disk,
@@ -194,6 +202,7 @@ impl Engine {
                 options: TableOptions {
                     block_size: options.block_size,
                     allows_zstd: options.allows_zstd,
+                    tuning,
                     ..TableOptions::default()
                 },
                 next_table,
@@ -555,6 +564,9 @@ impl Engine {
         let replacing = self.replacing.lock().expect(STATE_LOCK);
         let mut changed = State::clone(&self.state.load());
         let answer = change(&mut changed);
+        if let Some(tuning) = &self.storage.options.tuning {
+            tuning.set_catalogue(&changed.keyspaces);
+        }
 
         let applied_min = changed.applied_min;
         let old = self.state.swap(Arc::new(changed));

@@ -151,10 +151,11 @@ impl State {
         std::iter::once(&self.active).chain(self.sealed.iter().map(|sealed| &sealed.memtable))
     }
 
-    /// Returns a cursor over all memtables and tables for a reader at `at`. It keeps them alive.
-    pub(crate) fn cursor(&self, at: Index) -> MergeCursor {
+    /// Returns a cursor for a reader at `at`, which is complete within `range`. It keeps its
+    /// memtables and tables alive.
+    pub(crate) fn cursor(&self, at: Index, range: &FullRange) -> MergeCursor {
         let in_memory = self.memtables().map(|memtable| Box::new(memtable.cursor(at)) as _);
-        let in_tables = self.version.cursors(self.mode).map(|cursor| Box::new(cursor) as _);
+        let in_tables = self.version.cursors(range, self.mode).map(|cursor| Box::new(cursor) as _);
         MergeCursor::new(in_memory.chain(in_tables).collect())
     }
 }
@@ -243,11 +244,11 @@ impl View {
     /// Like [`Read::range`], but the iterator can outlive the view and move to another thread.
     pub fn scan(&self, keyspace: KeyspaceId, range: &Range) -> Scan {
         let state = Arc::clone(&self.state);
-        Scan(Visible::new(self.state.cursor(self.index), state, self.index(), keyspace, range))
+        Scan(Visible::new(State::cursor, state, self.index, keyspace, range))
     }
 
     fn visible(&self, keyspace: KeyspaceId, range: &Range) -> Visible<&State, MergeCursor> {
-        Visible::new(self.state.cursor(self.index), self.state(), self.index, keyspace, range)
+        Visible::new(State::cursor, self.state(), self.index, keyspace, range)
     }
 
     /// Returns the length of the value of `key`, without reading a value file.

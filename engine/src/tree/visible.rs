@@ -63,15 +63,22 @@ pub(crate) struct Visible<S, C> {
 }
 
 impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
-    /// Prepares to scan `range` as of `at`. `cursor` must be one of `state` for that index.
-    pub(crate) fn new(cursor: C, state: S, at: Index, keyspace: KeyspaceId, range: &Range) -> Self {
+    /// Prepares to scan `range` as of `at`. `cursor` works like [`State::cursor`].
+    pub(crate) fn new(
+        cursor: impl FnOnce(&State, Index, &FullRange) -> C,
+        state: S,
+        at: Index,
+        keyspace: KeyspaceId,
+        range: &Range,
+    ) -> Self {
+        let full_range = FullRange::new(keyspace, range);
         Self {
-            cursor,
+            cursor: cursor(&state, at, &full_range),
             state,
             at,
             keyspace,
             direction: range.direction,
-            range: FullRange::new(keyspace, range),
+            range: full_range,
             key: Vec::new(),
             run_len: 0,
             run_from: Vec::new(),

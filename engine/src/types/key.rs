@@ -27,6 +27,12 @@ pub(crate) fn write_full_key(into: &mut Vec<u8>, keyspace: KeyspaceId, key: &[u8
     into.extend_from_slice(key);
 }
 
+/// Returns the keyspace of a [`full_key`].
+#[expect(clippy::big_endian_bytes, reason = "keys must sort by keyspace")]
+pub(crate) fn keyspace_of(full_key: &[u8]) -> Option<KeyspaceId> {
+    full_key.first_chunk().map(|id| KeyspaceId(u32::from_be_bytes(*id)))
+}
+
 /// The type of a cell. The numbers are part of the table format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CellKind {
@@ -131,6 +137,15 @@ impl FullRange {
     /// Returns whether the range has a key in common with `smallest..=largest`.
     pub(crate) fn overlaps(&self, smallest: &[u8], largest: &[u8]) -> bool {
         self.start < self.end && &self.start[..] <= largest && smallest < &self.end[..]
+    }
+
+    /// Returns the first `len` bytes of the keys in the range, if they are the same in all.
+    pub(crate) fn common_prefix(&self, len: usize) -> Option<&[u8]> {
+        let prefix = self.start.get(..len)?;
+        let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
+        let ends_with_prefix =
+            self.end.split_last() == Some((&(prefix[last] + 1), &prefix[..last]));
+        (ends_with_prefix || self.end.starts_with(prefix)).then_some(prefix)
     }
 
     /// Shrinks the range to the keys that follow `key` in `direction`.

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use strandline::testing::TestDisk;
-use strandline::{Db, Error, Options};
+use strandline::{CachePriority, Compression, Db, Error, Options};
 use strandline_disk::simulated::{Fault, PER_MILLE, Survival};
 use strandline_disk::{ALIGNMENT_MAX, Disk, SimulatedDisk};
 use strandline_engine::{log_dir, state_dir, verify_state};
 
 use crate::outcome::{Result, Tally, ensure};
-use crate::program::{Corruption, CorruptionKind, IDLE_TIME, Planned, Setup};
+use crate::program::{Corruption, CorruptionKind, DEFAULT, EXPIRING, IDLE_TIME, Planned, Setup};
 
 /// The store's directory.
 pub(crate) const STORE: &str = "/store";
@@ -199,6 +199,14 @@ fn options(setup: &Setup) -> Options {
         .durability(setup.durability)
         .memtable_size(setup.memtable_size)
         .retain_commits(setup.retained_commits);
+    let options = match setup.prefix_len() {
+        0 => options,
+        len => options
+            .prefix_filter("*", len)
+            .compression(DEFAULT, Compression::None)
+            .cache_priority(DEFAULT, CachePriority::Low)
+            .cache_priority(EXPIRING, CachePriority::High),
+    };
     options.with_engine(|options| {
         if setup.has_tiny_files {
             options.wal.segment_size = 64 << 10;

@@ -53,6 +53,14 @@ pub(crate) struct Setup {
     pub durability: Durability,
 }
 
+impl Setup {
+    /// Returns the length of the prefixes in filters. Unless it is 0, the keyspaces also differ in
+    /// their compression and cache priority.
+    pub(crate) fn prefix_len(&self) -> usize {
+        (self.disk_seed % 3) as usize
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
     /// One call of a keyspace's own method.
@@ -242,6 +250,8 @@ impl Display for Setup {
             (!self.has_cache, "no block cache"),
             (self.commits_async, "async commits"),
             (self.has_types, "typed keyspaces"),
+            (self.prefix_len() == 1, "keyspace options with prefixes of 1 byte"),
+            (self.prefix_len() == 2, "keyspace options with prefixes of 2 bytes"),
             (self.retained_commits > 0, "retained commits"),
             (self.reorders, "reordered writes"),
             (self.ignores_fsync, "on a disk that ignores fsync"),

@@ -4,6 +4,7 @@ mod basics;
 mod changes;
 mod cursor;
 mod estimates;
+mod keyspace_options;
 mod properties;
 mod transactions;
 

@@ -5,21 +5,32 @@
 //! pass.
 //!
 //! ```text
-//! section: | 0 (pad to a multiple of 64 in the file) | lines, 64 bytes each | probes | 0 (7 bytes) |
+//! section: | 0 (pad to a multiple of 64 in the file) | lines, 64 bytes each | prefixes | tail |
+//! prefix:  | keyspace (4, as in a full key) | length (4) |
+//! tail:    | probes (1) | 0 (3) | number of prefixes (4) |
 //! ```
+//!
+//! For each listed keyspace, the filter also holds the prefixes of that length of its full keys.
 //!
 //! The hash function is part of the format and has no secret. An attacker who chooses keys can make
 //! them all pass, which costs time but never gives a wrong result.
 
+use std::sync::Arc;
+
 use super::corruption::Corruption;
 use super::trailer::Extent;
+use crate::types::key::KEYSPACE_LEN;
 
 /// The length of a line. Lines are aligned in the file, so none spans two pages.
 const LINE_LEN: usize = 64;
 const LINE_BITS: usize = LINE_LEN * 8;
 
-/// The length of the tail: the probe count and seven reserved bytes.
+/// The length of the tail: the probe count, three reserved bytes and the number of prefixes.
 const TAIL_LEN: usize = 8;
+const PREFIX_COUNT_AT: usize = 4;
+
+/// A keyspace and the length of its prefixes, as they are stored.
+type Prefix = [[u8; 4]; 2];
 
 /// The bits of the hash that one probe uses. Seven probes fit in 64 bits.
 const PROBE_BITS: u32 = 9;
@@ -80,12 +91,33 @@ fn probes_of(hash: u64, probes: u32) -> impl Iterator<Item = (usize, u8)> {
 #[derive(Debug, Default)]
 pub(in crate::table) struct FilterBuilder {
     hashes: Vec<u64>,
+    prefixes: Vec<Prefix>,
+    /// The length of the full keys' prefixes in the current keyspace, or 0 if it has none.
+    prefix_len: usize,
 }
 
 impl FilterBuilder {
     /// Adds the hash of a key. Each key should be added once.
     pub(in crate::table) fn add(&mut self, hash: u64) {
         self.hashes.push(hash);
+    }
+
+    /// Starts the keyspace of `full_key`. `prefix_len` does not count the keyspace's number.
+    pub(in crate::table) fn begin_keyspace(&mut self, full_key: &[u8], prefix_len: Option<u16>) {
+        self.prefix_len = 0;
+        if let Some((keyspace, len)) = full_key.first_chunk().zip(prefix_len) {
+            self.prefix_len = KEYSPACE_LEN + usize::from(len);
+            self.prefixes.push([*keyspace, (self.prefix_len as u32).to_le_bytes()]);
+        }
+    }
+
+    /// Adds the prefix of a key, unless it is within the `shared` bytes of the previous key.
+    pub(in crate::table) fn add_prefix(&mut self, full_key: &[u8], shared: usize) {
+        if shared < self.prefix_len
+            && let Some(prefix) = full_key.get(..self.prefix_len)
+        {
+            self.add(hash(prefix));
+        }
     }
 
     /// Returns the number of hashes.
@@ -95,7 +127,7 @@ impl FilterBuilder {
 
     /// Estimates the length of the section.
     pub(in crate::table) fn size_estimate(&self) -> usize {
-        self.lines() * LINE_LEN + LINE_LEN + TAIL_LEN
+        self.lines() * LINE_LEN + LINE_LEN + size_of_val(&self.prefixes[..]) + TAIL_LEN
     }
 
     fn lines(&self) -> usize {
@@ -107,9 +139,12 @@ impl FilterBuilder {
     pub(in crate::table) fn encode(&self, offset: u64) -> Vec<u8> {
         let lines = self.lines();
         let pad = pad_at(offset);
-        let mut section = vec![0; pad + lines * LINE_LEN + TAIL_LEN];
-        let (body, tail) = section.split_at_mut(pad + lines * LINE_LEN);
-        tail[0] = PROBES;
+        let prefixes = self.prefixes.as_flattened().as_flattened();
+        let mut section = vec![0; pad + lines * LINE_LEN + prefixes.len() + TAIL_LEN];
+        let (body, rest) = section.split_at_mut(pad + lines * LINE_LEN);
+        let count = u32::try_from(self.prefixes.len()).expect("keyspace numbers have 32 bits");
+        rest.copy_from_slice(&[prefixes, &[PROBES, 0, 0, 0], &count.to_le_bytes()].concat());
+
         for &hash in &self.hashes {
             let start = pad + line_of(hash, lines) * LINE_LEN;
             for (byte, mask) in probes_of(hash, PROBES.into()) {
@@ -127,7 +162,7 @@ fn pad_at(offset: u64) -> usize {
 }
 
 /// The location and parameters of a table's filter.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(in crate::table) struct Filter {
     /// The file offset of the first line.
     start: usize,
@@ -135,6 +170,8 @@ pub(in crate::table) struct Filter {
     lines: usize,
     /// The number of bits set per key.
     probes: u32,
+    /// Invariant: the keyspaces ascend.
+    prefixes: Arc<[Prefix]>,
 }
 
 impl Filter {
@@ -150,20 +187,30 @@ impl Filter {
             (Some(range), Some(body)) => (range.start + pad, body),
             _ => return Err(corruption("a section that is too short")),
         };
-        let Some((lines, tail)) = body.split_last_chunk::<TAIL_LEN>() else {
+        let Some((lines, prefixes, tail)) = split(body) else {
             return Err(corruption("a section that is too short"));
         };
+        if !prefixes.is_sorted_by(|a, b| a[0] < b[0]) {
+            return Err(corruption("prefixes whose keyspaces do not ascend"));
+        }
         if lines.is_empty() || !lines.len().is_multiple_of(LINE_LEN) {
             return Err(corruption("a missing or incomplete cache line"));
         }
-        if section[..pad].iter().chain(&tail[1..]).any(|&byte| byte != 0) {
+        if section[..pad].iter().chain(&tail[1..PREFIX_COUNT_AT]).any(|&byte| byte != 0) {
             return Err(corruption("reserved bytes that are not 0"));
         }
         let probes = u32::from(tail[0]);
         if probes == 0 || probes > PROBES_MAX {
             return Err(corruption("a probe count outside the range 1 to 7"));
         }
-        Ok(Self { start, lines: lines.len() / LINE_LEN, probes })
+        Ok(Self { start, lines: lines.len() / LINE_LEN, probes, prefixes: prefixes.into() })
+    }
+
+    /// Returns the length of the prefixes that the filter holds for the keyspace of `full_key`.
+    pub(in crate::table) fn prefix_len(&self, full_key: &[u8]) -> Option<usize> {
+        let keyspace = full_key.first_chunk()?;
+        let position = self.prefixes.binary_search_by_key(keyspace, |prefix| prefix[0]).ok()?;
+        usize::try_from(u32::from_le_bytes(self.prefixes[position][1])).ok()
     }
 
     /// Returns the range of the file that holds the line for this hash.
@@ -179,8 +226,22 @@ impl Filter {
 
     /// Describes the filter for a dump.
     pub(in crate::table) fn describe(&self) -> String {
-        format!("{} lines of {LINE_LEN} bytes, {} probes per key", self.lines, self.probes)
+        let shape =
+            format!("{} lines of {LINE_LEN} bytes, {} probes per key", self.lines, self.probes);
+        match self.prefixes.len() {
+            0 => shape,
+            count => format!("{shape}, prefixes of {count} keyspaces"),
+        }
     }
+}
+
+/// Splits a section without its padding into the lines, the prefixes and the tail.
+fn split(body: &[u8]) -> Option<(&[u8], &[Prefix], &[u8; TAIL_LEN])> {
+    let (rest, tail) = body.split_last_chunk::<TAIL_LEN>()?;
+    let count = usize::try_from(u32::from_le_bytes(*tail.last_chunk()?)).ok()?;
+    let (lines, prefixes) =
+        rest.split_at(rest.len().checked_sub(count.checked_mul(size_of::<Prefix>())?)?);
+    Some((lines, prefixes.as_chunks::<4>().0.as_chunks().0, tail))
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@
 //! The header has the same layout in all format versions, so an older program reports a newer file
 //! as too new and not as corrupt. Version 2 differs from version 1 only in that its blocks may be
 //! compressed with zstd. A build without zstd therefore refuses such a table by its header.
+//! Versions 3 and 4 are like 1 and 2, but their filter may hold prefixes.
 
 use std::path::Path;
 
@@ -31,8 +32,12 @@ use strandline_wal::Error;
 /// The format version of a table without zstd blocks.
 const PLAIN_VERSION: u16 = 1;
 
-/// The format version of a table that may have zstd blocks, which is the newest one.
+/// The format version of a table that may have zstd blocks.
 const ZSTD_VERSION: u16 = 2;
+
+/// The amount by which the version is higher if the filter may hold prefixes.
+const PREFIXES_STEP: u16 = 2;
+const NEWEST_VERSION: u16 = ZSTD_VERSION + PREFIXES_STEP;
 
 /// The length of the header, which is also the offset of the first block.
 pub(in crate::table) const HEADER_LEN: usize = 32;
@@ -79,6 +84,19 @@ impl Header {
         let version = if compression == Compression::Zstd { ZSTD_VERSION } else { PLAIN_VERSION };
         Self { id, version }
     }
+
+    /// Allows the filter of a new table to hold prefixes.
+    pub(in crate::table) fn with_prefixes(self) -> Self {
+        Self { version: self.version + PREFIXES_STEP, ..self }
+    }
+
+    pub(in crate::table) fn has_prefixes(self) -> bool {
+        self.version > ZSTD_VERSION
+    }
+
+    pub(in crate::table) fn has_zstd(self) -> bool {
+        [ZSTD_VERSION, ZSTD_VERSION + PREFIXES_STEP].contains(&self.version)
+    }
 }
 
 /// Encodes a header.
@@ -119,18 +137,18 @@ pub(in crate::table) fn decode_header(file: &[u8], path: &Path) -> Result<Header
     }
 
     let version = Bytes(header).u16(VERSION_AT);
-    if version > ZSTD_VERSION {
-        let known = ZSTD_VERSION;
+    if version > NEWEST_VERSION {
+        let known = NEWEST_VERSION;
         return Err(Error::FormatVersion { path: path.to_path_buf(), known, found: version }.into());
     }
 
     // Re-encoding checks the reserved bytes.
     let decoded = Header { id: TableId(Bytes(header).u64(HEADER_ID_AT)), version };
     if version < PLAIN_VERSION || encode_header(decoded) != *header {
-        let expected = "format version 1 or 2, and reserved bytes of 0";
+        let expected = "a format version from 1 to 4, and reserved bytes of 0";
         return Err(Corruption::new(0, expected, "other values").of(path));
     }
-    if version == ZSTD_VERSION && !zstd::IS_AVAILABLE {
+    if decoded.has_zstd() && !zstd::IS_AVAILABLE {
         return Err(crate::Error::NeedsZstd { path: path.to_path_buf() });
     }
     Ok(decoded)
@@ -260,13 +278,13 @@ mod tests {
         let refused = decode_header(&foreign, path);
         assert!(matches!(refused, Err(crate::Error::Wal(Error::Foreign { .. }))));
         let mut newer = header;
-        newer[VERSION_AT] = 3;
+        newer[VERSION_AT] = 5;
         let refused = decode_header(&newer, path);
         assert!(matches!(refused, Err(crate::Error::Wal(Error::Corruption { .. }))));
         let crc = crc32fast::hash(&newer[..HEADER_CRC_AT]);
         newer[HEADER_CRC_AT..].copy_from_slice(&crc.to_le_bytes());
         let refused = decode_header(&newer, path);
-        let version = Error::FormatVersion { path: path.into(), known: 2, found: 3 };
+        let version = Error::FormatVersion { path: path.into(), known: 4, found: 5 };
         assert_eq!(refused.unwrap_err().to_string(), version.to_string());
     }
 }

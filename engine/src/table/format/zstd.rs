@@ -50,6 +50,6 @@ mod backend {
 
     /// This build opens no table that may hold such a block, so finding one is corruption.
     pub(in crate::table) fn decompress(_: &[u8], _: &mut [u8]) -> Result<usize, String> {
-        Err("a zstd block in a table of format version 1".to_owned())
+        Err("a zstd block in a table whose format version has none".to_owned())
     }
 }

@@ -9,19 +9,34 @@
 
 use super::*;
 use crate::KeyspaceId;
+use crate::table::{KeyspaceOptions, KeyspaceRules, Tuning};
 use crate::types::key::full_key;
+use crate::types::keyspace::Keyspaces;
 
 const GOLDEN_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format");
 
-const GOLDEN: [(TableId, Compression, bool); 4] = [
+const GOLDEN: [(TableId, Compression, bool); 5] = [
     (TableId(1), Compression::None, true),
     (TableId(2), Compression::None, false),
     (TableId(3), Compression::Lz4, true),
     (TableId(4), Compression::Zstd, true),
+    (WITH_PREFIXES, Compression::None, true),
 ];
+
+const WITH_PREFIXES: TableId = TableId(5);
+
+/// Gives the first keyspace a filter of prefixes.
+fn tuning() -> Arc<Tuning> {
+    let mut catalogue = Keyspaces::new();
+    catalogue.create(Index(1), "tides").unwrap();
+    let choose = Arc::new(|_: &str| KeyspaceOptions { prefix_len: Some(7), ..Default::default() });
+    let rules = KeyspaceRules { choose, may_use_zstd: false, may_filter_prefixes: true };
+    Tuning::new(rules, &Arc::new(catalogue))
+}
 
 fn golden_path(id: TableId, compression: Compression) -> PathBuf {
     let version = if compression == Compression::Zstd { "v2" } else { "v1" };
+    let version = if id == WITH_PREFIXES { "v3" } else { version };
     Path::new(GOLDEN_DIR).join(version).join(file_name(id))
 }
 
@@ -45,10 +60,11 @@ fn golden_cells() -> Model {
 }
 
 fn written(id: TableId, compression: Compression, filters: bool) -> (TableMeta, Vec<u8>) {
+    let tuning = (id == WITH_PREFIXES).then(tuning);
     encode(
         id,
         &golden_cells(),
-        &TableOptions { block_size: 256, compression, filters, ..TableOptions::default() },
+        &TableOptions { block_size: 256, compression, filters, tuning, ..TableOptions::default() },
     )
 }
 

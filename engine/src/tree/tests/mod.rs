@@ -211,7 +211,8 @@ impl Store {
         assert!(report.is_clean(), "{report:?}");
 
         let mut pointed = 0;
-        for mut cursor in self.engine.state().version.cursors(Default::default()) {
+        let everything = crate::types::key::FullRange::everything();
+        for mut cursor in self.engine.state().version.cursors(&everything, Default::default()) {
             cursor.first().unwrap();
             while let Some(cell) = cursor.cell() {
                 pointed += pointer::pointed(&cell);

@@ -59,7 +59,8 @@ fn scan(view: &View, direction: Direction, limit: usize) -> (Vec<(u32, u32)>, us
     let moves = Counter::new(0);
     let state = view.state();
     let range = Range { direction, ..Range::all() };
-    let cursor = Counting(state.cursor(view.index()), &moves);
+    let cursor =
+        |state: &crate::tree::view::State, at, range: &_| Counting(state.cursor(at, range), &moves);
     let pairs = Visible::new(cursor, state, view.index(), KEYSPACE, &range);
     let pairs = pairs.take(limit).map(Result::unwrap);
     (pairs.map(|(key, value)| (decode(&key), decode(&value))).collect(), moves.get())

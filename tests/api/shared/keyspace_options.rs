@@ -1,0 +1,43 @@
+//! The options of single keyspaces.
+
+use strandline::{CachePriority, Compression, Db, Keyspace};
+
+use super::Place;
+
+fn misses(db: &Db, read: impl FnOnce()) -> u64 {
+    let before = db.statistics().unwrap().cache_misses;
+    read();
+    db.statistics().unwrap().cache_misses - before
+}
+
+#[test]
+fn keyspaces_in_one_table_have_their_own_compression_and_cache_priority() {
+    let options = Db::options()
+        .with_engine(|options| options.engine.block_cache_size = 160 << 10)
+        .compression("*", Compression::None)
+        .compression("small/*", Compression::Lz4)
+        .compression("small/raw", Compression::None)
+        .cache_priority("small/raw", CachePriority::High)
+        .cache_priority("archive", CachePriority::Low);
+    let place = Place::new();
+    let db = place.open(&options);
+
+    let [hot, warm, bulk, archive] =
+        ["small/raw", "small/packed", "bulk", "archive"].map(|name| db.keyspace(name).unwrap());
+    let mut batch = db.batch();
+    for (keyspace, count) in [(&hot, 60_u16), (&warm, 60), (&bulk, 600), (&archive, 600)] {
+        (0..count).for_each(|key| batch.put(keyspace, key.to_le_bytes(), [7; 500]).unwrap());
+    }
+    batch.commit().unwrap();
+    hot.compact_range(..).unwrap();
+    assert!(hot.estimate_size(..).unwrap() > 30_000);
+    assert!(warm.estimate_size(..).unwrap() < 5_000);
+
+    // Either of the large keyspaces is twice the size of the cache.
+    let scan = |keyspace: &Keyspace| misses(&db, || assert!(keyspace.iter().count() > 0));
+    assert!([&hot, &warm, &archive, &archive].map(scan)[3] > 0);
+    assert_eq!([&hot, &warm].map(scan), [0, 0]);
+    assert!([&bulk, &bulk, &bulk].map(scan)[2] > 0);
+    // A scan also looks at the nearest block of each neighbouring keyspace.
+    assert!(scan(&hot) <= 2);
+}
