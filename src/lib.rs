@@ -41,8 +41,10 @@
 //! | To | Use |
 //! |---|---|
 //! | limit memory, or trade durability for speed | [`Options`], [`MemoryBudget`], [`Durability`] |
+//! | tune one keyspace | [`Options::compression`], [`Options::cache_priority`], [`Options::prefix_filter`] |
 //! | read several keys at one point in time | [`Db::snapshot`] |
 //! | read a keyspace, a snapshot or a transaction with the same code | [`Readable`] |
+//! | seek, and change direction | [`Keyspace::cursor`] |
 //! | list keys without reading values | [`Iter::keys`], [`Iter::sizes`] |
 //! | read and then write safely | [`Db::transact`], [`Keyspace::compare_and_swap`] |
 //! | use async code, on any runtime | [`Keyspace::put_async`], [`Db::transact_async`] |
@@ -54,7 +56,7 @@
 //! | read from another process | [`Options::read_only`], [`Db::catch_up`] |
 //! | let keys expire | [`Db::expiring_keyspace`] |
 //! | store Rust types | [`Db::typed_keyspace`], with the feature `typed` |
-//! | monitor a store | [`Db::statistics`] |
+//! | monitor a store | [`Db::statistics`], [`Keyspace::estimate_size`], [`Keyspace::estimate_count`] |
 //! | take incremental backups | the module `backup`, behind the feature of that name |
 //! | follow writes | [`Db::changes`], [`Keyspace::changes`] |
 //! | test your own code, also against power cuts | [`Db::temporary`], [`testing::crash_test`] |
@@ -80,6 +82,7 @@ mod handles;
 mod ingest;
 mod keys;
 mod keyspace;
+mod keyspace_options;
 mod machine;
 mod migration;
 mod options;
@@ -100,6 +103,7 @@ pub use commit::journal::paths as journal_files;
 pub use db::Db;
 pub use error::{Error, Result, StorageError};
 pub use handles::batch::Batch;
+pub use handles::cursor::Cursor;
 pub use handles::iter::Iter;
 pub use handles::snapshot::Snapshot;
 pub use handles::transaction::Transaction;
@@ -115,6 +119,7 @@ pub use strandline_engine::{
     BATCH_LEN_MAX, Durability, KEY_LEN_MAX, MemoryBudget, MemoryReservation, MemoryUsage,
     ThrottleCause, VALUE_LEN_MAX, Value,
 };
+pub use strandline_engine::{CachePriority, Compression};
 
 /// Compiles and runs the code in the README.
 #[cfg(doctest)]

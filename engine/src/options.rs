@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::table::{BlockCache, TableOptions};
-use crate::{Error, MemoryBudget, Result};
+use crate::{Error, KeyspaceRules, MemoryBudget, Predecessor, Result};
 
 /// The settings of an [`Engine`](crate::Engine). The defaults suit a machine with a few gigabytes
 /// of memory. All sizes are in bytes. On a volume of less than 8 GiB, a [`Db`](crate::Db) lowers
@@ -42,10 +42,16 @@ pub struct Options {
     /// lower value saves space and costs more writes. A value counts as garbage once compaction has
     /// dropped its pointer. Writers slow down if the rewrites fall behind. The default is 40.
     pub garbage_percent_max: u32,
+    /// The options of single keyspaces. With `None`, the default, all are treated alike.
+    pub keyspaces: Option<KeyspaceRules>,
     /// Whether a build with the feature `zstd` uses it for new tables. This is not for tuning. A
     /// tool clears it while it writes a store for another program, which may lack the feature.
     #[doc(hidden)]
     pub allows_zstd: bool,
+    /// An engine on the same directory, whose open tables and cached blocks this one takes over. A
+    /// reader sets it when it recovers a later state.
+    #[doc(hidden)]
+    pub predecessor: Option<Predecessor>,
 }
 
 impl Default for Options {
@@ -61,7 +67,9 @@ impl Default for Options {
             level_0_max: 24,
             large_value_len_min: 1 << 10,
             garbage_percent_max: 40,
+            keyspaces: None,
             allows_zstd: true,
+            predecessor: None,
         }
     }
 }

@@ -209,6 +209,35 @@ fn not_replicated() -> Error {
     Error::InvalidArgument("the store is not replicated".into())
 }
 
+/// The name of a keyspace, its compression, its cache priority and the length of its prefixes.
+type Tuning = (String, Option<String>, Option<String>, Option<usize>);
+
+fn tune(options: strandline::Options, tuning: Tuning) -> strandline::Result<strandline::Options> {
+    use strandline::{CachePriority, Compression};
+
+    let (name, compression, priority, prefix_len) = tuning;
+    let unknown =
+        |option, value: &str| Error::InvalidArgument(format!("{value:?} is not a {option}"));
+    let options = match compression.as_deref() {
+        None => options,
+        Some("none") => options.compression(&name, Compression::None),
+        Some("lz4") => options.compression(&name, Compression::Lz4),
+        Some("zstd") => options.compression(&name, Compression::Zstd),
+        Some(other) => return Err(unknown("compression", other)),
+    };
+    let options = match priority.as_deref() {
+        None => options,
+        Some("low") => options.cache_priority(&name, CachePriority::Low),
+        Some("normal") => options.cache_priority(&name, CachePriority::Normal),
+        Some("high") => options.cache_priority(&name, CachePriority::High),
+        Some(other) => return Err(unknown("cache priority", other)),
+    };
+    Ok(match prefix_len {
+        Some(len) => options.prefix_filter(&name, len),
+        None => options,
+    })
+}
+
 /// Whether a recovery is needed, the silent nodes, and the stores without a copy.
 type Recovery = (bool, Vec<u64>, Vec<u64>);
 
@@ -222,6 +251,7 @@ impl Store {
         memory_budget: Option<usize>,
         retained_commits: u64,
         node: Option<Py<Node>>,
+        keyspaces: Vec<Tuning>,
     ) -> Result<Self> {
         let (syncs, is_read_only, creates, is_stale) = flags;
         let durability = if syncs { Durability::Disk } else { Durability::Memory };
@@ -229,6 +259,9 @@ impl Store {
         let mut options = options.read_only(is_read_only).create(creates);
         if let Some(limit) = memory_budget {
             options = options.memory_budget(MemoryBudget::new(limit));
+        }
+        for tuning in keyspaces {
+            options = tune(options, tuning)?;
         }
         if is_stale {
             options = options.stale_replica(1);
@@ -289,6 +322,18 @@ impl Store {
 
     fn scan(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<Pairs> {
         self.call_in(py, keyspace, |keyspace| Ok(Pairs::of(keyspace.range(limits(range)))))
+    }
+
+    fn estimate_size(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<u64> {
+        self.call_in(py, keyspace, |keyspace| keyspace.estimate_size(limits(range)))
+    }
+
+    fn estimate_count(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<u64> {
+        self.call_in(py, keyspace, |keyspace| keyspace.estimate_count(limits(range)))
+    }
+
+    fn cursor(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<Cursor> {
+        self.call_in(py, keyspace, |keyspace| Ok(Cursor(keyspace.cursor(limits(range)).into())))
     }
 
     fn put(
@@ -519,6 +564,39 @@ impl Snapshot {
     fn scan(&self, keyspace: &Keyspace, range: Range) -> Pairs {
         Pairs::of(self.0.range(&keyspace.0, limits(range)))
     }
+
+    fn cursor(&self, keyspace: &Keyspace, range: Range) -> Cursor {
+        Cursor(self.0.view(&keyspace.0).cursor(limits(range)).into())
+    }
+}
+
+type Pair = (Py<PyBytes>, Py<PyBytes>);
+
+fn to_pair(py: Python<'_>, (key, value): (Vec<u8>, strandline::Value)) -> Pair {
+    (PyBytes::new(py, &key).into(), PyBytes::new(py, &value).into())
+}
+
+#[pyclass(frozen)]
+struct Cursor(Mutex<strandline::Cursor>);
+
+#[pymethods]
+impl Cursor {
+    /// Without a key, this goes to the end from which a scan in that direction starts.
+    fn seek(&self, py: Python<'_>, is_reverse: bool, key: Option<Bytes>) -> Result<Option<Pair>> {
+        let pair = run(py, || match key {
+            Some(key) if is_reverse => lock(&self.0).seek_for_prev(key),
+            Some(key) => lock(&self.0).seek(key),
+            None if is_reverse => lock(&self.0).seek_to_last(),
+            None => lock(&self.0).seek_to_first(),
+        })?;
+        Ok(pair.map(|pair| to_pair(py, pair)))
+    }
+
+    fn step(&self, py: Python<'_>, is_reverse: bool) -> Result<Option<Pair>> {
+        let pair =
+            run(py, || if is_reverse { lock(&self.0).prev() } else { lock(&self.0).next() })?;
+        Ok(pair.map(|pair| to_pair(py, pair)))
+    }
 }
 
 /// The iterator is `None` once it has been turned into [`Sizes`].
@@ -536,8 +614,7 @@ impl Pairs {
     fn step(&self, py: Python<'_>, is_reverse: bool) -> Result<Option<(Py<PyBytes>, Py<PyBytes>)>> {
         let pair =
             run(py, || lock(&self.0).as_mut().map_or(Ok(None), |all| step(all, is_reverse)))?;
-        Ok(pair
-            .map(|(key, value)| (PyBytes::new(py, &key).into(), PyBytes::new(py, &value).into())))
+        Ok(pair.map(|pair| to_pair(py, pair)))
     }
 
     fn sizes(&self, py: Python<'_>) -> Result<Sizes> {
@@ -663,6 +740,10 @@ impl Transaction {
         self.with(py, |tx| Ok(Pairs::of(tx.range(&keyspace.0, limits(range)))))
     }
 
+    fn cursor(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<Cursor> {
+        self.with(py, |tx| Ok(Cursor(tx.view(&keyspace.0).cursor(limits(range)).into())))
+    }
+
     fn contains(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes) -> Result<bool> {
         self.with(py, |tx| tx.view(&keyspace.0).contains_key(key))
     }
@@ -721,5 +802,7 @@ impl Transaction {
 #[pymodule]
 mod _native {
     #[pymodule_export]
-    use super::{Batch, Feed, Keyspace, Node, Pairs, Sizes, Snapshot, Store, Transaction, restore};
+    use super::{
+        Batch, Cursor, Feed, Keyspace, Node, Pairs, Sizes, Snapshot, Store, Transaction, restore,
+    };
 }

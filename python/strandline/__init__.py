@@ -35,8 +35,8 @@ from .errors import (
 )
 
 __all__ = [
-    "open", "restore", "Batch", "Change", "Commit", "Db", "Feed", "Keyspace", "Node", "Recovery", "Snapshot",
-    "Transaction",
+    "open", "restore", "Batch", "Change", "Commit", "Cursor", "Db", "Feed", "Keyspace", "KeyspaceOptions", "Node",
+    "Recovery", "Snapshot", "Transaction",
     "BackupError", "ChangesTrimmedError", "ClosedError", "ConflictError", "CorruptionError", "DiskFullError", "Error",
     "ForkedError", "IncompatibleError", "LockedError", "NestedTransactionError", "ReadOnlyError", "StorageError",
     "UnavailableError", "UnknownOutcomeError",
@@ -72,6 +72,33 @@ class _Values(ValuesView[bytes]):
 
     def __iter__(self) -> Iterator[bytes]:
         return (value for _, value in self._mapping.range())
+
+
+class Cursor:
+    """A position among the keys. Each move returns the pair at which it arrives, or `None` beyond the ends."""
+
+    def __init__(self, cursor: _native.Cursor) -> None:
+        self._cursor = cursor
+
+    def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
+        """Moves to the first pair whose key is `key` or higher."""
+        return self._cursor.seek(False, key)
+
+    def seek_for_prev(self, key: bytes) -> tuple[bytes, bytes] | None:
+        """Moves to the last pair whose key is `key` or lower."""
+        return self._cursor.seek(True, key)
+
+    def seek_to_first(self) -> tuple[bytes, bytes] | None:
+        return self._cursor.seek(False, None)
+
+    def seek_to_last(self) -> tuple[bytes, bytes] | None:
+        return self._cursor.seek(True, None)
+
+    def next(self) -> tuple[bytes, bytes] | None:
+        return self._cursor.step(False)
+
+    def prev(self) -> tuple[bytes, bytes] | None:
+        return self._cursor.step(True)
 
 
 class _Reads(_Handle, Mapping[bytes, bytes]):
@@ -116,6 +143,10 @@ class _Reads(_Handle, Mapping[bytes, bytes]):
         """Like `range`, but yields the length of each value. Large values are not read."""
         sizes = self._source.scan(self._keyspace, (start, end)).sizes()
         return iter(lambda: sizes.step(reverse), None)
+
+    def cursor(self, start: bytes | None = None, end: bytes | None = None) -> Cursor:
+        """Returns a cursor over the pairs from `start` up to but excluding `end`, as of this moment."""
+        return Cursor(self._source.cursor(self._keyspace, (start, end)))
 
     def prefix(self, prefix: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """Iterates over the pairs whose keys start with `prefix`."""
@@ -233,6 +264,17 @@ class Feed(Iterator[Commit]):
         return found and Commit(found[0], [Change(*fields) for fields in found[1]])
 
 
+class KeyspaceOptions(NamedTuple):
+    """`compression` is none, lz4 or zstd, and `cache_priority` is low, normal or high.
+
+    With `prefix_filter`, a scan of a prefix of at least that many bytes skips the tables that lack it.
+    """
+
+    compression: str | None = None
+    cache_priority: str | None = None
+    prefix_filter: int | None = None
+
+
 class Recovery(NamedTuple):
     """Whether a cluster needs a recovery, the nodes that do not answer, and the stores that have no copy left."""
 
@@ -289,6 +331,14 @@ class Keyspace(_Writes, _Reads, MutableMapping[bytes, bytes]):
         """Writes all pairs in one batch, which holds up to 128 MiB."""
         with self.batch() as batch:
             MutableMapping.update(batch, other, **named)  # type: ignore[call-overload]
+
+    def estimate_size(self, start: bytes | None = None, end: bytes | None = None) -> int:
+        """Estimates the bytes that the keys from `start` up to but excluding `end` occupy, from a sample."""
+        return self._source.estimate_size(self._keyspace, (start, end))
+
+    def estimate_count(self, start: bytes | None = None, end: bytes | None = None) -> int:
+        """Estimates the number of keys from `start` up to but excluding `end`. Unlike `len`, it reads a sample."""
+        return self._source.estimate_count(self._keyspace, (start, end))
 
     def batch(self) -> Batch:
         """Starts a batch, for use in a `with` statement."""
@@ -439,6 +489,7 @@ def open(
     memory_budget: int | None = None,
     retain_commits: int = 0,
     replicated: Node | None = None,
+    keyspaces: Mapping[str, KeyspaceOptions] | None = None,
 ) -> Db:
     """Opens the store in the directory `path`, creating it if necessary.
 
@@ -447,12 +498,14 @@ def open(
     `memory_budget` limits caches and buffers to about that many bytes.
     `read_only=True` also works while another process writes. `stale=True` reads a node's directory in
     the same way, without its cluster. A feed can fall `retain_commits` commits behind.
+    `keyspaces` has options by name. A name that ends in `*` stands for all that start like it.
     """
     if replicated is not None and not isinstance(replicated, Node):
         raise TypeError(f"expected a Node, not {type(replicated).__name__}")
 
     flags = (sync, read_only, create, stale)
-    store = _Store(path, flags, memory_budget, retain_commits, replicated._node if replicated else None)
+    tunings = [(name, *options) for name, options in (keyspaces or {}).items()]
+    store = _Store(path, flags, memory_budget, retain_commits, replicated._node if replicated else None, tunings)
     store.path, store.is_replica = os.path.realpath(path), stale or replicated is not None
     if not (read_only or stale):
         _writers[os.getpid(), store.path] = store

@@ -4,8 +4,10 @@
 //! expired keys, which a [`sweep`] finds, and the index rows of deleted ones, the [`orphans`].
 
 pub(crate) mod journal;
+mod journal_tail;
 pub(crate) mod orphans;
 pub(crate) mod purge;
 pub(crate) mod queue;
 pub(crate) mod sweep;
+pub(crate) mod tail;
 pub(crate) mod writer;

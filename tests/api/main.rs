@@ -14,6 +14,7 @@ mod ingestion;
 mod local;
 mod maintenance;
 mod model;
+mod prefix_filter;
 #[path = "../../replication/node/tests/integration/relay.rs"]
 mod relay;
 mod replicated;

@@ -16,7 +16,7 @@ use super::cache::Usage;
 use super::cursor::TableCursor;
 use super::format::block::{Block, Malformed};
 use super::format::corruption::Corruption;
-use super::format::filter::Filter;
+use super::format::filter::{self, Filter};
 use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, Header, decode_header};
 use super::format::index::{BlockEntry, BlockIndex};
 use super::format::trailer::{self, Compression, Extent};
@@ -26,10 +26,10 @@ use super::lookup::Lookup;
 use super::metadata::{Metadata, MetadataBytes};
 use super::read_ahead::ReadAhead;
 use super::window::Window;
-use super::{BlockCache, INGESTED, MemoryReservation, TableMeta, file_name};
+use super::{BlockCache, CachePriority, INGESTED, MemoryReservation, TableMeta, file_name};
 use crate::stats::ReadStats;
 use crate::table::or_missing;
-use crate::types::key::{Found, KEYSPACE_LEN, common_prefix_len, compare};
+use crate::types::key::{Cell, Found, FullRange, KEYSPACE_LEN, common_prefix_len, compare};
 use crate::types::range_tombstones::RangeTombstones;
 use crate::{Error, Index, Result, Value};
 
@@ -152,7 +152,7 @@ impl Table {
             header: self.header,
             meta,
             file: Arc::clone(&self.file),
-            filter: self.filter,
+            filter: self.filter.clone(),
             index: self.index.clone(),
             metadata: self.metadata.clone(),
             cache: Arc::clone(&self.cache),
@@ -233,6 +233,22 @@ impl Table {
         self.covers(full_key) && self.passes_filter(hash, ReadMode::Cached).unwrap_or(true)
     }
 
+    /// Returns whether the filter admits a key in `range`. It can tell only if it holds a prefix
+    /// that all of them have.
+    pub(crate) fn may_hold_any(&self, range: &FullRange, mode: ReadMode) -> bool {
+        let len = self.filter.as_ref().and_then(|filter| filter.prefix_len(&range.start));
+        let Some(prefix) = len.and_then(|len| range.common_prefix(len)) else { return true };
+
+        // A filter that cannot be read rules nothing out.
+        let passes = self.passes_filter(filter::hash(prefix), mode).unwrap_or(true);
+        let filter_rejections = u64::from(!passes);
+        self.count(
+            &ReadStats { filter_checks: 1, filter_rejections, ..ReadStats::default() },
+            mode,
+        );
+        passes
+    }
+
     fn covers(&self, full_key: &[u8]) -> bool {
         self.meta.smallest.as_slice() <= full_key && full_key <= self.meta.largest.as_slice()
     }
@@ -266,16 +282,52 @@ impl Table {
     }
 
     /// Estimates the bytes of the blocks that overlap `range`, with the values that they point to.
-    pub(crate) fn estimate_size(&self, range: &crate::types::key::FullRange) -> Result<u64> {
+    pub(crate) fn estimate_size(&self, range: &FullRange) -> Result<u64> {
         if !range.overlaps(&self.meta.smallest, &self.meta.largest) {
             return Ok(0);
         }
+        let first = self.find_block(&self.meta.smallest, Index(u64::MAX), ReadMode::Cached)?;
+        let live = self.block_count() - first.unwrap_or(0);
+        Ok(self.meta.weight() / live.max(1) as u64 * self.blocks_of(range)?.len() as u64)
+    }
+
+    /// Returns whether a key of the file belongs to the table and is within `range`.
+    pub(crate) fn has_in(&self, range: &FullRange, full_key: &[u8]) -> bool {
+        range.contains(full_key) && self.covers(full_key)
+    }
+
+    /// Returns the numbers of the blocks that may overlap `range`.
+    pub(crate) fn blocks_of(&self, range: &FullRange) -> Result<Range<usize>> {
         let count = self.block_count();
         let find = |key| self.find_block(key, Index(u64::MAX), ReadMode::Cached);
-        let first = find(&range.start)?.unwrap_or(count);
-        let end = find(&range.end)?.map_or(count, |last| last + 1);
-        let live = count - find(&self.meta.smallest)?.unwrap_or(0);
-        Ok(self.meta.weight() / live.max(1) as u64 * end.saturating_sub(first) as u64)
+        Ok(find(&range.start)?.unwrap_or(count)..find(&range.end)?.map_or(count, |last| last + 1))
+    }
+
+    /// Passes the cells of a block to `visit`, for the engine's own use.
+    pub(crate) fn visit_block(&self, number: usize, mut visit: impl FnMut(Cell<'_>)) -> Result<()> {
+        let bytes = self.block(number, ReadMode::Background, None)?;
+        let malformed = |malformed| self.malformed(number, malformed);
+        let block = Block::new(&bytes).map_err(malformed)?;
+
+        let mut key = Vec::new();
+        let mut offset = 0;
+        while offset < block.cells_len() {
+            let cell = block.step(offset, &mut key).map_err(malformed)?;
+            offset = cell.value.end;
+            visit(Cell {
+                key: &key,
+                index: cell.index,
+                kind: cell.kind,
+                value: &bytes[cell.value],
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns the bytes that a block takes in the file, with an equal share of the metadata.
+    pub(crate) fn stored_len(&self, number: usize) -> Result<usize> {
+        let extent = self.block_entry(number, ReadMode::Cached)?.extent;
+        Ok(extent.with_trailer().len() + self.metadata.range().len() / self.block_count())
     }
 
     /// Estimates the bytes of the file before `key`.
@@ -515,7 +567,14 @@ impl Table {
         if !self.has_cached.load(Ordering::Relaxed) {
             self.has_cached.store(true, Ordering::Relaxed);
         }
-        self.cache.blocks.insert(self.cache_key(number), bytes, usage);
+        let priority = self.priority_of(part, bytes).unwrap_or_default();
+        self.cache.blocks.insert(self.cache_key(number), bytes, usage, priority);
+    }
+
+    fn priority_of(&self, part: Part, bytes: &[u8]) -> Option<CachePriority> {
+        let tuning = self.cache.tuning.get().filter(|_| matches!(part, Part::Block { .. }))?;
+        let first = Block::new(bytes).and_then(|block| block.cell_at(0)).ok()?;
+        Some(tuning.options_of(first.suffix).cache_priority)
     }
 
     fn canary_skips_check(&self, number: usize) -> bool {

@@ -38,7 +38,9 @@ use crate::manifest::version::Version;
 use crate::manifest::{Manifest, table_of_name};
 use crate::memory::{MemoryBudget, MemtableShare};
 use crate::memtable::{Generation, Memtable};
-use crate::table::{BlockCache, ReadMode, Table, TableId, TableMeta, TableOptions, or_missing};
+use crate::table::{
+    BlockCache, ReadMode, Table, TableId, TableMeta, TableOptions, Tuning, or_missing,
+};
 use crate::tree::scrub::Scrub;
 use crate::tree::view::State;
 use crate::tree::work::SLOTS_DEFAULT;
@@ -145,7 +147,7 @@ impl Engine {
     pub(crate) fn open_keeping(
         disk: Arc<dyn Disk>,
         dir: &Path,
-        options: Options,
+        mut options: Options,
         needed: impl FnOnce(Index, &[TableId]) -> Result<Vec<TableId>>,
     ) -> Result<Engine> {
         options.validate()?;
@@ -164,8 +166,14 @@ impl Engine {
         removable.retain(|name| table_of_name(name).is_none_or(|id| !kept.contains(&id)));
 
         let uncertain = remove_orphans(&*disk, dir, &removable, &manifest);
-        let cache = options.block_cache();
-        let open = |meta: &TableMeta| open_table(&disk, dir, meta, &cache);
+
+        // The options are kept, and must not keep the predecessor's tables open.
+        let predecessor = options.predecessor.take();
+        let cache = predecessor.as_ref().map_or_else(|| options.block_cache(), |old| old.cache());
+        let open = |meta: &TableMeta| {
+            let known = predecessor.as_ref().and_then(|old| old.table(meta));
+            known.map_or_else(|| open_table(&disk, dir, meta, &cache), Ok)
+        };
         let version = Arc::new(Version::open(contents, open)?);
         let engine = Self::of(disk, dir, options, (manifest, &names), cache, version);
         engine.uncertain.lock().expect(LIST_LOCK).extend(uncertain);
@@ -205,6 +213,12 @@ impl Engine {
             mode: ReadMode::Cached,
         };
 
+        let tuning = options.keyspaces.clone().map(|rules| {
+            Arc::clone(cache.tuning.get_or_init(|| Tuning::new(rules, &state.keyspaces)))
+        });
+        // A cache that was taken over from another engine still has the catalogue of that one.
+        tuning.iter().for_each(|tuning| tuning.set_catalogue(&state.keyspaces));
+
         Engine {
             storage: Storage {
                 disk,
@@ -212,6 +226,7 @@ impl Engine {
                 options: TableOptions {
                     block_size: options.block_size,
                     allows_zstd: options.allows_zstd,
+                    tuning,
                     ..TableOptions::default()
                 },
                 next_table,
@@ -432,6 +447,11 @@ impl Engine {
         fitting.clamp(MEMTABLE_SIZE_SMALL.max(size / 2), size)
     }
 
+    /// Returns the number of keys at which a compaction starts another table.
+    pub(crate) fn table_keys_max(&self) -> u64 {
+        self.share.as_ref().map_or(u64::MAX, |share| share.table_keys_max(self.threads))
+    }
+
     /// Seals the active memtable so that it can be flushed. `machine_state` is the state machine's
     /// state as of [`applied`](Engine::applied). Call this between entries. It does nothing if no
     /// entry was applied since the last call.
@@ -614,6 +634,9 @@ impl Engine {
         let replacing = self.replacing.lock().expect(STATE_LOCK);
         let mut changed = State::clone(&self.state.load());
         let answer = change(&mut changed);
+        if let Some(tuning) = &self.storage.options.tuning {
+            tuning.set_catalogue(&changed.keyspaces);
+        }
 
         let applied_min = changed.applied_min;
         let old = self.state.swap(Arc::new(changed));

@@ -16,6 +16,7 @@ use strandline::{
 };
 use strandline_disk::simulated::{Fault, Survival};
 
+use crate::cursor::check_cursor;
 use crate::handle::{Handle, decode, with};
 use crate::machine::{Machine, STORE};
 use crate::model::{Model, Pairs, State, Version, mismatch};
@@ -710,6 +711,13 @@ impl Runner<'_> {
             check_point_reads(state, place, keyspace)?;
             check_listing(state, name, keyspace)?;
 
+            // Expired keys count until they are deleted. A sample never finds other absent keys.
+            let is_empty = name != EXPIRING && !keys.iter().any(|key| range.contains(key));
+            let count = keyspace.estimate_count(range.clone())?;
+            ensure(!is_empty || count == 0, || {
+                format!("{count} keys are estimated in an empty range")
+            })?;
+
             // The model cannot predict this answer, but it must not fail without a fault.
             keyspace.estimate_size(range.clone())?
         });
@@ -932,6 +940,12 @@ fn check_range<T: Stored>(
 where
     Vec<u8>: AsKey<T>,
 {
+    let all = state.pairs(keyspace).into_iter().flatten();
+    let targets: Vec<_> = all.clone().map(|(key, _)| &key[..]).collect();
+    let pairs = all.filter(|(key, _)| range.contains(*key));
+    let pairs: Vec<_> = pairs.map(|(key, value)| (&key[..], &value[..])).collect();
+    check_cursor(source.cursor(range.clone()), &pairs, &targets)?;
+
     check_scan(
         state,
         keyspace,

@@ -3,7 +3,10 @@
 mod arguments;
 mod basics;
 mod changes;
+mod cursor;
+mod estimates;
 mod ingestion;
+mod keyspace_options;
 mod migrations;
 mod properties;
 mod renewals;
