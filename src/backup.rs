@@ -37,7 +37,7 @@ use strandline_backup::{EMBEDDED, Embedded, Restore, standalone_name};
 use strandline_disk::RealDisk;
 use strandline_engine::{DbOptions, GroupId};
 
-use crate::Db;
+use crate::{Db, testing};
 
 /// The program name in the backups of replicated stores.
 #[cfg(feature = "replicated")]
@@ -95,12 +95,22 @@ fn check_default_store(node: &strandline_node::Node) -> Result<()> {
 /// into again.
 pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<Restored> {
     let archive = target.only_store()?.remove(0);
-    let restore = Restore::begin(Arc::new(RealDisk::open(dir.as_ref(), None)?), dir.as_ref())?;
+    let dir = dir.as_ref();
+    let mut options = DbOptions::default();
+    let restore = match testing::disk_for(dir) {
+        Some(disk) => {
+            options.background = false;
+            options.wal.new_log_id = testing::log_id(dir);
+            Restore::begin(disk.mount(), &testing::resolve(dir))?
+        }
+        None => Restore::begin(Arc::new(RealDisk::open(dir, None)?), dir)?,
+    };
+
     let machine = |backup: &Backup| match backup.program() {
         EMBEDDED => Ok(None),
         _ => Err(backup.of_another_program(EMBEDDED)),
     };
     let progress = Progress::default();
-    let restored = restore.group(&archive, point, DbOptions::default(), machine, &progress)?;
+    let restored = restore.group(&archive, point, options, machine, &progress)?;
     restore.finish(None).map(|()| restored)
 }

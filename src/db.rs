@@ -459,23 +459,27 @@ impl Db {
         let engine = self.store().current()?;
         let mut wal = strandline_wal::Options::default();
         let is_writer = !self.store().is_read_only();
-        let disk: Arc<dyn Disk> = match self.store().simulated_disk().filter(|_| is_writer) {
+        let of_test = || Some(crate::testing::disk_for(path)?.mount());
+        let (disk, path) = match self.store().simulated_disk().cloned().or_else(of_test) {
             Some(disk) => {
                 wal.new_log_id = crate::testing::log_id(path);
-                Arc::clone(disk)
+                (disk, crate::testing::resolve(path))
             }
             // The destination may be another file system, and plain fsync works on all of them.
-            None => Arc::new(RealDisk::open(path, Some(SyncMethod::PortableFsync))?),
+            None => {
+                let disk = RealDisk::open(path, Some(SyncMethod::PortableFsync))?;
+                (Arc::new(disk) as Arc<dyn Disk>, path.into())
+            }
         };
 
         // A table that a reader has flushed exists only in memory, so a hard link would get the
         // writer's table of the same name.
-        let index = engine.checkpoint_to(Arc::clone(&disk), path, wal, is_writer)?;
+        let index = engine.checkpoint_to(Arc::clone(&disk), &path, wal, is_writer)?;
 
         // Without the state of replication, the copy is an ordinary store.
         if !engine.machine_state().is_empty() {
             let options = engine::DbOptions { background: false, ..Default::default() };
-            engine::Db::open_on_disk(disk, path, options)?.close_with_machine_state(Vec::new())?;
+            engine::Db::open_on_disk(disk, &path, options)?.close_with_machine_state(Vec::new())?;
         }
         Ok(Position(index.0))
     }

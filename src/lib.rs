@@ -56,7 +56,7 @@
 //! | monitor a store | [`Db::statistics`] |
 //! | take incremental backups | the module `backup`, behind the feature of that name |
 //! | follow writes | [`Db::changes`], [`Keyspace::changes`] |
-//! | test your own code, also against power cuts | [`Db::temporary`], [`testing::crash_test`] |
+//! | test your own code, also against crashes | [`Db::temporary`], [`testing::crash_test`] |
 //! | use less disk space | the feature `zstd`; it needs a C compiler, and builds without it cannot open the store |
 //! | replicate a store with Raft | `Options::replicated`, behind the feature `replicated` |
 //!

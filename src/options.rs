@@ -4,11 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use strandline_disk::{Disk, RealDisk, SyncMethod};
+use strandline_disk::{RealDisk, SyncMethod};
 use strandline_engine::DbOptions;
 
 use crate::commit::journal::PageCache;
-use crate::store::is_of_node;
+use crate::store::check_exists;
 use crate::{Db, Durability, Error, MemoryBudget, Result};
 
 /// A builder for opening a store. No option is saved, so each can change at the next opening.
@@ -186,9 +186,14 @@ impl Options {
     ///
     /// Those of [`Db::open`], [`Error::NotFound`], and [`Error::InvalidArgument`] if an option is out of range.
     pub fn open(&self, path: impl AsRef<Path>) -> Result<Db> {
+        if let Some(disk) = crate::testing::disk_for(path.as_ref()) {
+            return disk.open_with(path, self);
+        }
+
         self.validate()?;
         if !self.creates || self.is_read_only {
-            check_exists(path.as_ref())?;
+            let disk = RealDisk::open(path.as_ref(), Some(SyncMethod::PortableFsync))?;
+            check_exists(&disk, path.as_ref())?;
         }
 
         #[cfg(feature = "replicated")]
@@ -219,12 +224,4 @@ impl Options {
         }
         Ok(self.engine.engine.validate()?)
     }
-}
-
-fn check_exists(path: &Path) -> Result<()> {
-    let disk = RealDisk::open(path, Some(SyncMethod::PortableFsync))?;
-    if disk.exists(&strandline_engine::state_dir(path))? || is_of_node(&disk, path)? {
-        return Ok(());
-    }
-    Err(Error::NotFound { path: path.into() })
 }

@@ -3,35 +3,87 @@
 //! [`crash_test`] runs your code on a simulated disk in memory, and cuts the power at each I/O
 //! operation in turn. For each cut, it tries the ways in which the unsynced writes can be lost.
 //! This finds updates that should have been one batch or transaction, and writes that were
-//! acknowledged before they were durable.
+//! acknowledged before they were durable. [`crash_test_with`] injects other [faults](Fault).
+//!
+//! # What runs on the simulated disk
+//!
+//! The code under test needs no change. During the workload and the check, [`Db::open`] and
+//! [`Options::open`] use the simulated disk, whatever the path, and so do checkpoints and restores.
+//! Backup targets and the program's own files stay on the real disk. A replicated store is refused.
+//!
+//! This applies to the thread of the test. On Linux it also applies to the threads that the test
+//! starts, directly or not, so do not share a thread pool that it starts with other tests. All
+//! other threads keep the real disk, unless they call [`TestDisk::open`]. The test fails if its
+//! workload does no simulated I/O, or if the check opens a store that only such a thread has
+//! opened.
 
+mod cases;
+mod threads;
+
+use std::any::Any;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fmt::Debug;
-use std::path::Path;
-use std::sync::Arc;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Component, Path, PathBuf};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, SystemTime};
 
-use strandline_disk::SimulatedDisk;
-use strandline_disk::simulated::{Fault, PER_MILLE, Survival};
+use strandline_disk::{Disk, SimulatedDisk};
 
 use crate::commit::journal::PageCache;
 use crate::commit::purge;
+use crate::store::{Store, check_exists};
+use crate::write::lock;
 use crate::{Db, Options, Result, read_only};
 
-/// The simulated disk of one run of a [`crash_test`].
+pub use cases::Fault;
+#[doc(hidden)]
+pub use cases::{Failure, Stop, run};
+pub(crate) use threads::disk_for;
+#[doc(hidden)]
+pub use threads::is_running;
+
+/// The simulated disk of one call of the workload or the check of a [`crash_test`].
 ///
-/// Its stores start no threads. They flush and compact during writes, and have no periodic sync.
-/// Keys expire by the clock of the simulated disk, and are not deleted afterwards.
-/// Their [checkpoints](Db::checkpoint) go to the same disk.
-#[derive(Debug)]
-pub struct TestDisk(Arc<SimulatedDisk>);
+/// Its stores start no threads. They flush and compact during writes, and do their periodic work in
+/// [`advance_clock`](Self::advance_clock).
+#[derive(Clone)]
+pub struct TestDisk {
+    disk: Arc<SimulatedDisk>,
+    fault: Option<Fault>,
+    opened: Arc<Mutex<Opened>>,
+}
+
+#[derive(Default)]
+struct Opened {
+    /// Includes the directories that could not be opened.
+    paths: BTreeSet<PathBuf>,
+    writers: Vec<Timer>,
+}
+
+/// Stands in for the thread that syncs a store periodically.
+struct Timer {
+    store: Weak<Store>,
+    interval: Duration,
+    /// The time of the next sync, by the clock of the disk.
+    due: Duration,
+}
+
+impl Debug for TestDisk {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("TestDisk").field("fault", &self.fault).finish_non_exhaustive()
+    }
+}
 
 impl TestDisk {
     /// Wraps a disk into which the caller injects faults itself.
     #[doc(hidden)]
     pub fn new(disk: Arc<SimulatedDisk>) -> Self {
-        Self(disk)
+        Self { disk, fault: None, opened: Arc::default() }
     }
 
-    /// Opens the store at `path`, an absolute path on this disk, with the default options.
+    /// Opens the store at `path` on this disk with the default options, from any thread.
     ///
     /// # Errors
     ///
@@ -50,21 +102,106 @@ impl TestDisk {
         options.validate()?;
         #[cfg(feature = "replicated")]
         if options.node.is_some() {
-            let reason = "a crash test cannot open a replicated store";
-            return Err(crate::Error::InvalidArgument(reason.into()));
+            return Err(replication_refused());
         }
 
+        let path = &resolve(path.as_ref());
+        lock(&self.opened).paths.insert(path.clone());
         let mut options = options.clone();
         options.is_simulated = true;
         if options.is_read_only {
-            return Ok(Db::of(read_only::open(self.0.mount(), path.as_ref(), &options)?.into()));
+            return Ok(Db::of(read_only::open(self.mount(), path, &options)?.into()));
+        }
+        if !options.creates {
+            check_exists(&*self.mount(), path)?;
         }
 
         options.engine.background = false;
-        options.engine.wal.new_log_id = log_id(path.as_ref());
-        let disk = strandline_engine::with_reserve(self.0.mount(), path.as_ref());
-        Db::open_on(disk, path.as_ref(), &options, |_| PageCache::UNKNOWN)
+        options.engine.wal.new_log_id = log_id(path);
+        let disk = strandline_engine::with_reserve(self.mount(), path);
+        let db = Db::open_on(disk, path, &options, |_| PageCache::UNKNOWN)?;
+
+        let interval = options.sync_interval;
+        let due = self.disk.now().saturating_add(interval);
+        lock(&self.opened).writers.push(Timer { store: Arc::downgrade(db.store()), interval, due });
+        Ok(db)
     }
+
+    /// In a check, returns the fault that is being tested. In a workload, returns `None`.
+    pub fn fault(&self) -> Option<Fault> {
+        self.fault
+    }
+
+    /// Returns the time by which keys on this disk expire. It starts at the Unix epoch, and each
+    /// I/O operation takes some microseconds. In a check, it continues from the end of the
+    /// workload.
+    pub fn now(&self) -> SystemTime {
+        SystemTime::UNIX_EPOCH + self.disk.now()
+    }
+
+    /// Lets time pass without waiting. The open stores then delete their expired keys, and sync if
+    /// their [`sync_interval`](Options::sync_interval) has passed.
+    ///
+    /// # Errors
+    ///
+    /// If a fault hits that work. The clock has advanced nevertheless.
+    ///
+    /// # Panics
+    ///
+    /// If the clock overflows a [`Duration`].
+    pub fn advance_clock(&self, by: Duration) -> Result<()> {
+        self.disk.advance_clock(by);
+        let now = self.disk.now();
+
+        let mut stores = Vec::new();
+        for timer in &mut lock(&self.opened).writers {
+            let is_due = timer.due <= now;
+            if is_due {
+                timer.due = now.saturating_add(timer.interval);
+            }
+            stores.extend(timer.store.upgrade().map(|store| (store, is_due)));
+        }
+
+        for (store, is_due) in stores.into_iter().filter(|(store, _)| store.writer().is_ok()) {
+            let db = Db::of(store);
+            let mut position = None;
+            while position.replace(db.position()) != Some(db.position()) {
+                purge(&db)?;
+            }
+            if is_due {
+                db.sync()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a handle that stops working when the simulated process ends.
+    pub(crate) fn mount(&self) -> Arc<dyn Disk> {
+        self.disk.mount()
+    }
+
+    fn opened_paths(&self) -> BTreeSet<PathBuf> {
+        lock(&self.opened).paths.clone()
+    }
+}
+
+#[cfg(feature = "replicated")]
+pub(crate) fn replication_refused() -> crate::Error {
+    crate::Error::InvalidArgument("a crash test cannot open a replicated store".into())
+}
+
+/// Returns the one name of a directory on a simulated disk, which has no working directory and no
+/// `..`.
+pub(crate) fn resolve(path: &Path) -> PathBuf {
+    let mut resolved = PathBuf::new();
+    for component in std::path::absolute(path).as_deref().unwrap_or(path).components() {
+        if component == Component::ParentDir {
+            resolved.pop();
+        } else {
+            resolved.push(component);
+        }
+    }
+    resolved
 }
 
 /// Runs one step of the deletion of expired keys, which a store on a [`TestDisk`] does not do by
@@ -80,32 +217,29 @@ pub(crate) fn log_id(dir: &Path) -> u64 {
     u64::from(crc32fast::hash(dir.as_os_str().as_encoded_bytes())) + 1
 }
 
-/// Runs `workload` once for each of its I/O operations, with a power cut at that operation. A
-/// last run cuts the power after the workload has finished. Returns the number of calls of `check`,
-/// which is called for each of these outcomes of each cut:
-///
-/// - All unsynced writes and directory changes survive.
-/// - Each suffix of them is lost, up to all of them.
-/// - Each one of them is lost, while the later ones survive.
-/// - A random half of their sectors is lost.
+/// Runs `workload` once for each of its I/O operations, with a [power cut](Fault::PowerCut) at that
+/// operation. A last run cuts the power after the workload has finished. `check` is called for each
+/// outcome of each cut. Returns the number of those calls.
 ///
 /// Each run starts with an empty disk and a default `S`. The workload notes in `S` what the store
-/// has acknowledged, and returns at its first error. The check reopens the store and compares it
-/// with `S`. The write that was in progress may or may not have survived.
+/// has acknowledged. After a crash all I/O fails, and the workload must then return or panic, and
+/// end its threads. The check reopens the store and compares it with `S`. The write that was in
+/// progress may or may not have survived.
 ///
 /// The time grows with the square of the workload's length, and with the number of writes between
-/// syncs, so keep it to tens of writes. A failure repeats in every run of the test if the workload
-/// is deterministic and uses one thread.
+/// syncs, so keep it to tens of writes.
 ///
 /// ```
+/// use strandline::Db;
+///
 /// strandline::testing::crash_test(
-///     |disk, is_saved: &mut bool| {
-///         disk.open("/store")?.put("key", "value")?;
+///     |_, is_saved: &mut bool| {
+///         Db::open("store")?.put("key", "value")?;
 ///         *is_saved = true;
 ///         Ok::<_, strandline::Error>(())
 ///     },
-///     |disk, is_saved| {
-///         assert!(disk.open("/store")?.contains_key("key")? || !is_saved);
+///     |_, is_saved| {
+///         assert!(Db::open("store")?.contains_key("key")? || !is_saved);
 ///         Ok(())
 ///     },
 /// );
@@ -113,94 +247,55 @@ pub(crate) fn log_id(dir: &Path) -> u64 {
 ///
 /// # Panics
 ///
-/// If `check` fails or panics, or if `workload` fails while the power is on. The cut and its
-/// outcome are printed to standard error.
+/// If `check` fails or panics, if `workload` does so without a fault, or if the workload does not
+/// [use the simulated disk](self#what-runs-on-the-simulated-disk).
+///
+/// The message names the earliest fault that fails, and a command that sets `STRANDLINE_REPLAY` to
+/// run that case first. It fails again if the workload is deterministic and uses one thread at a
+/// time. If it passes, the whole test runs.
+#[track_caller]
 pub fn crash_test<S: Default, E: Debug>(
+    workload: impl FnMut(&TestDisk, &mut S) -> Result<(), E>,
+    check: impl FnMut(&TestDisk, &S) -> Result<(), E>,
+) -> u64 {
+    crash_test_with(&[Fault::PowerCut], workload, check)
+}
+
+/// Like [`crash_test`], with each of `faults` in turn, for example [`Fault::ALL`]. A run has one
+/// fault, which the check learns from [`TestDisk::fault`].
+///
+/// # Panics
+///
+/// Like [`crash_test`], and if `faults` is empty. After an [I/O error](Fault::IoError) or on a
+/// [full disk](Fault::FullDisk), the workload may return an error but must not panic.
+#[track_caller]
+pub fn crash_test_with<S: Default, E: Debug>(
+    faults: &[Fault],
     mut workload: impl FnMut(&TestDisk, &mut S) -> Result<(), E>,
     mut check: impl FnMut(&TestDisk, &S) -> Result<(), E>,
 ) -> u64 {
-    let mut operation = 0;
-    let mut checks = 0;
-    loop {
-        operation += 1;
-        let disk = TestDisk(SimulatedDisk::new(operation));
-        let mut state = S::default();
-        disk.0.fail_at(operation, Fault::PowerCut);
-        let ended = workload(&disk, &mut state);
-        let has_finished = !disk.0.is_down();
-        if has_finished {
-            ended.expect("the workload failed without a power cut");
-        }
+    let state = RefCell::new(None);
+    let outcome = run(
+        faults,
+        &mut |disk| catch(|| workload(disk, state.borrow_mut().insert(S::default()))),
+        &mut |disk| catch(|| check(disk, state.borrow().as_ref().expect("the workload has run"))),
+    );
 
-        // On a copy, the writes that were in flight count as unsynced too.
-        let cut = disk.0.fork(operation);
-        for loss in Loss::all(&cut.unsynced_operations()) {
-            let _report = ReportOnPanic { operation, loss };
-            let disk = TestDisk(cut.fork(operation));
-            loss.inflict(&disk.0);
-            check(&disk, &state).expect("the check failed after a power cut");
-            checks += 1;
-        }
-
-        if has_finished {
-            return checks;
-        }
+    match outcome {
+        Ok(checks) => checks,
+        Err(failure) => panic!("{failure}"),
     }
 }
 
-/// The effect of a power cut on unsynced changes. The numbers are those of I/O operations.
-#[derive(Clone, Copy)]
-enum Loss {
-    Nothing,
-    Suffix(u64),
-    /// The disk wrote the later changes first.
-    Only(u64),
-    Torn,
-}
-
-impl Loss {
-    /// Lists the outcomes to try, given the unsynced operations in ascending order.
-    fn all(unsynced: &[u64]) -> Vec<Loss> {
-        let mut all: Vec<_> = unsynced.iter().copied().map(Loss::Suffix).collect();
-        all.push(Loss::Nothing);
-        if let Some((_, earlier)) = unsynced.split_last() {
-            all.extend(earlier.iter().copied().map(Loss::Only));
-            all.push(Loss::Torn);
-        }
-        all
-    }
-
-    fn inflict(self, disk: &SimulatedDisk) {
-        match self {
-            Loss::Nothing => disk.power_cut_losing(0..0),
-            Loss::Suffix(first) => disk.power_cut_losing(first..u64::MAX),
-            Loss::Only(operation) => disk.power_cut_losing(operation..operation + 1),
-            Loss::Torn => {
-                disk.set_survival(Survival::of(PER_MILLE / 2));
-                disk.power_cut();
-            }
-        }
+fn catch<E: Debug>(call: impl FnOnce() -> Result<(), E>) -> Result<(), Stop> {
+    // The state that a panic leaves is what a crashed program had acknowledged.
+    match catch_unwind(AssertUnwindSafe(call)) {
+        Ok(ended) => ended.map_err(|error| Stop::Error(format!("{error:?}"))),
+        Err(payload) => Err(Stop::Panic(panic_message(&*payload).into())),
     }
 }
 
-struct ReportOnPanic {
-    operation: u64,
-    loss: Loss,
-}
-
-impl Drop for ReportOnPanic {
-    fn drop(&mut self) {
-        if !std::thread::panicking() {
-            return;
-        }
-
-        let lost = match self.loss {
-            Loss::Nothing => "nothing".into(),
-            Loss::Suffix(first) => format!("all unsynced changes from operation {first} on"),
-            Loss::Only(operation) => format!("only the unsynced change of operation {operation}"),
-            Loss::Torn => "half of the unsynced sectors".into(),
-        };
-        let operation = self.operation;
-        eprintln!("the crash test failed: a power cut at I/O operation {operation} lost {lost}");
-    }
+fn panic_message(payload: &(dyn Any + Send)) -> &str {
+    let formatted = payload.downcast_ref::<String>().map(String::as_str);
+    formatted.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("a panic")
 }

@@ -48,7 +48,7 @@ const RELEASE_MIN: u64 = 64 << 10;
 /// A ballast that is too large shrinks only after this time, because memtables soon fill again.
 const SHRINK_AFTER: Duration = Duration::from_secs(5);
 /// The age at which a measurement is repeated.
-const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The disk space that one store uses, in bytes.
 #[derive(Clone, Copy, Debug, Default)]

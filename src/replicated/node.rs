@@ -96,6 +96,10 @@ impl Node {
     /// [`Error::InvalidArgument`] for invalid options, [`Error::Incompatible`] if the directory
     /// belongs to another program or is fenced, or [`Error::Storage`] if the port is in use.
     pub fn open(dir: impl AsRef<Path>, options: NodeOptions) -> Result<Node> {
+        if crate::testing::is_running() {
+            return Err(crate::testing::replication_refused());
+        }
+
         let node_options = bring_local_store(options.of_node()?, dir.as_ref())?;
         Ok(Node(Arc::new(Inner {
             joining: Arc::new(Joining::start(dir, node_options)?),

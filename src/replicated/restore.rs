@@ -21,6 +21,10 @@ use crate::replicated_log::machine::RequestMachine;
 ///
 /// As for [`backup::restore`](crate::backup::restore).
 pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<Vec<Restored>> {
+    if crate::testing::is_running() {
+        return Err(Error::InvalidInput(crate::testing::replication_refused().to_string()));
+    }
+
     let archives = target.only_store()?;
     let dir = dir.as_ref();
     let layout = Layout::at(&archives, point)?;

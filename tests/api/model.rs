@@ -206,15 +206,20 @@ fn the_store_and_its_snapshots_match_a_sorted_map() {
 }
 
 fn crash_at_every_operation(seed: u64, steps: usize, large_len: usize, options: &Options) {
+    let mut unfinished = 0;
     let runs = crash_test(
         |disk, workload: &mut Workload| {
             *workload = Workload::new(seed, large_len);
-            let db = disk.open_with("/store", options)?;
-            (0..steps).try_for_each(|_| workload.step(&db))
+            unfinished += 1;
+            let opened = disk.open_with("/store", options);
+            let ended = opened.and_then(|db| (0..steps).try_for_each(|_| workload.step(&db)));
+            unfinished -= 1;
+            ended
         },
         |disk, workload| workload.check_after_crash(disk),
     );
     assert!(runs > steps as u64);
+    assert_eq!(unfinished, 0, "the store panicked after a power cut");
 }
 
 #[test]

@@ -26,7 +26,7 @@
 //! | Power cut or killed process | [`power_cut`](SimulatedDisk::power_cut), [`kill`](SimulatedDisk::kill), or [`fail_at`](SimulatedDisk::fail_at) with [`Fault::PowerCut`] or [`Fault::Kill`] |
 //! | Torn or lost writes, length without data | [`Survival`], chosen by the seed or by [`set_survival`](SimulatedDisk::set_survival) |
 //! | Failed sync or durable write | [`Fault::Eio`] |
-//! | Full disk | [`set_full`](SimulatedDisk::set_full), [`set_capacity`](SimulatedDisk::set_capacity), [`Fault::Enospc`] |
+//! | Full disk | [`set_full`](SimulatedDisk::set_full), [`set_capacity`](SimulatedDisk::set_capacity), [`fill_at`](SimulatedDisk::fill_at), [`Fault::Enospc`] |
 //! | Short write | [`Fault::ShortWrite`] |
 //! | Reordered durable writes | [`set_stepped`](SimulatedDisk::set_stepped) and [`complete_one`](SimulatedDisk::complete_one) |
 //! | Bad sector | [`make_unreadable`](SimulatedDisk::make_unreadable), [`fail_reads`](SimulatedDisk::fail_reads) |
@@ -163,6 +163,7 @@ impl SimulatedDisk {
         state.queues.clear();
         state.plan.clear();
         state.failure_burst = (0, 0);
+        state.fills_at = None;
         state.collect_all();
         Arc::new(SimulatedDisk { state: Arc::new(Mutex::new(state)), generation: None })
     }
@@ -209,11 +210,19 @@ impl SimulatedDisk {
         lock_state(&self.state).failure_burst = (operation, count);
     }
 
+    /// Lowers the [capacity](SimulatedDisk::set_capacity) to the used space at the operation with
+    /// this number, as if another program had filled the disk. The clock then advances by 100 ms,
+    /// after which a store measures the free space again.
+    pub fn fill_at(&self, operation: u64) {
+        lock_state(&self.state).fills_at = Some(operation);
+    }
+
     /// Cancels all planned faults.
     pub fn clear_faults(&self) {
         let mut state = lock_state(&self.state);
         state.plan.clear();
         state.failure_burst = (0, 0);
+        state.fills_at = None;
     }
 
     /// Returns whether a planned crash has taken the disk down.

@@ -82,6 +82,8 @@ pub(super) struct DiskState {
     /// The first operation number of a burst of failing durable writes and syncs, and how many
     /// failures remain.
     pub(super) failure_burst: (u64, u64),
+    /// The operation at which all free space is lost.
+    pub(super) fills_at: Option<u64>,
     /// The files that are locked.
     pub(super) locks: BTreeSet<FileId>,
     /// The write queues, in the order of their creation.
@@ -129,6 +131,7 @@ impl DiskState {
             down: None,
             plan: BTreeMap::new(),
             failure_burst: (0, 0),
+            fills_at: None,
             locks: BTreeSet::new(),
             queues: Vec::new(),
             stepped: false,
@@ -163,6 +166,13 @@ impl DiskState {
         // Advance the generator on every operation. Otherwise a given seed would make the same
         // decisions for its first fault, whichever operation that fault hits.
         let _ = self.random.next_u64();
+
+        if self.fills_at == Some(self.counters.operations) {
+            self.capacity = Some(self.used());
+            self.idle_time += crate::reserve::MEASURE_INTERVAL;
+            self.counters.faults += 1;
+        }
+
         let planned = self.plan.remove(&self.counters.operations);
         let fault = planned.filter(|fault| operation.can_fail_with(*fault));
         let fault = fault.or_else(|| self.fault_from_burst(operation));
