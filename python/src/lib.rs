@@ -3,6 +3,7 @@
 //! Every call that can wait releases the global interpreter lock (GIL), so that threads share
 //! fsyncs. Locks of this module are taken only without the GIL, which rules out a deadlock with it.
 
+mod testing;
 mod waiting;
 
 use std::collections::BTreeMap;
@@ -691,4 +692,7 @@ impl Transaction {
 mod _native {
     #[pymodule_export]
     use super::{Batch, Feed, Keyspace, Node, Pairs, Sizes, Snapshot, Store, Transaction, restore};
+
+    #[pymodule_export]
+    use super::testing::{Disk, crash_test, is_in_crash_test};
 }
