@@ -13,7 +13,7 @@ import os
 import weakref
 from collections.abc import Callable, ItemsView, Iterator, Mapping, MutableMapping, ValuesView
 from os import PathLike
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from . import _native
 from .errors import (
@@ -53,6 +53,12 @@ class _Handle:
     def __init__(self, source: Any, keyspace: _native.Keyspace) -> None:
         self._source = source
         self._keyspace = keyspace
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        raise TypeError(f"cannot pickle a {type(self).__name__}: it exists only in this process; pass its keyspace")
+
+    def __copy__(self: _Self) -> _Self:
+        return type(self)(self._source, self._keyspace)
 
     def _on(self: _Self, keyspace: Keyspace) -> _Self:
         if not isinstance(keyspace, Keyspace):
@@ -207,6 +213,9 @@ class Feed(Iterator[Commit]):
     def __init__(self, feed: _native.Feed) -> None:
         self._feed = feed
 
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("cannot pickle a Feed: it exists only in this process; pass its keyspace and a position")
+
     def __next__(self) -> Commit:
         commit = self.poll(None)
         assert commit is not None
@@ -231,31 +240,64 @@ class _Store(_native.Store):
 
     path: str
     is_replica: bool
+    is_stale: bool
+    is_simulated: bool
 
 
 # The stores that are open for writing, by process and path.
 _writers: weakref.WeakValueDictionary[tuple[int, str], _Store] = weakref.WeakValueDictionary()
 
 
-def _unpickle(path: str, is_replica: bool, name: str | None) -> Keyspace:
-    store = _writers.get((os.getpid(), path))
-    if store is None and is_replica:
-        raise ValueError("a replicated store cannot move to another process; open it there with stale=True")
-    db = open(path, read_only=True) if store is None else Db(store, store.default_keyspace())
-    return db if name is None else db.keyspace(name)
+class _Unopened:
+    """Stands in for a store that could not be opened, and raises that error at each use."""
+
+    def __init__(self, error: Exception) -> None:
+        self._error = error
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise self._error
+
+
+def _unpickle(path: str, is_stale: bool, name: str | None) -> Keyspace:
+    try:
+        store = _writers.get((os.getpid(), path))
+        db = open(path, read_only=True, stale=is_stale) if store is None else Db(store, store.default_keyspace())
+        return db if name is None else db.keyspace(name)
+    except (Error, OSError, ValueError) as error:
+        # A worker of a `Pool` dies if it cannot unpickle its task, and the caller then waits for ever.
+        unopened: Any = _Unopened(error)
+        return (Db if name is None else Keyspace)(unopened, unopened)
 
 
 class Keyspace(_Writes, _Reads, MutableMapping[bytes, bytes]):
     """An ordered mapping from bytes to bytes. Each method is atomic.
 
-    The handle can be pickled. In another process, it becomes a read-only view as of its unpickling.
+    The handle can be pickled. In another process, it becomes a read-only view as of its unpickling. Pickling
+    raises `TypeError` if that cannot work: for a replicated store, or one that is closed, removed or simulated.
     """
 
     _source: _Store
 
     def __reduce__(self) -> tuple[Any, ...]:
+        store = self._source
+        if store.is_replica:
+            raise TypeError("cannot pickle a replicated store; open its directory in the worker with stale=True")
+        if store.is_simulated:
+            raise TypeError("cannot pickle a store of a crash test: its disk exists only in this process")
+        if not os.path.isdir(store.path):
+            raise TypeError(f"cannot pickle a store whose directory {store.path} was removed")
+        try:
+            store.contains(self._keyspace, b"")
+        except ForkedError:
+            pass  # The worker opens the directory itself.
+        except ClosedError as error:
+            raise TypeError(f"cannot pickle this handle: {error}") from error
+
         name = None if isinstance(self, Db) else self._keyspace.name()
-        return _unpickle, (self._source.path, self._source.is_replica, name)
+        return _unpickle, (store.path, store.is_stale, name)
+
+    def __deepcopy__(self: _Self, memo: object) -> _Self:
+        return self.__copy__()
 
     def __delitem__(self, key: bytes) -> None:
         self.transact(lambda tx: tx.__delitem__(key))
@@ -418,8 +460,11 @@ def open(
 
     flags = (sync, read_only, create, stale)
     store = _Store(path, flags, memory_budget, retain_commits, replicated._node if replicated else None)
-    store.path, store.is_replica = os.path.realpath(path), stale or replicated is not None
-    if not (read_only or stale):
+    store.path = os.path.realpath(path)
+    store.is_replica = replicated is not None
+    store.is_stale = stale
+    store.is_simulated = _native.is_in_crash_test()
+    if not (read_only or stale or store.is_simulated):
         _writers[os.getpid(), store.path] = store
     return Db(store, store.default_keyspace())
 

@@ -1,6 +1,7 @@
 """Tests of `strandline.testing`."""
 
 import os
+import pickle
 import sys
 import tempfile
 import unittest
@@ -74,6 +75,7 @@ class CrashTest(unittest.TestCase):
             self.assertIn(b"job", leases)
             disk.advance_clock(61)
             self.assertEqual((b"job" in leases, int(disk.now())), (False, 61))
+            self.assertRaisesRegex(TypeError, "crash test", pickle.dumps, leases)
 
         crash_test(workload, lambda *_: None, faults=["bit_rot"])
 

@@ -1,10 +1,12 @@
 """Tests of the Python package. Run `python -m unittest discover python/tests` after installing it."""
 
+import copy
 import multiprocessing
 import operator
 import os
 import pickle
 import shelve
+import shutil
 import signal
 import socket
 import subprocess
@@ -172,6 +174,36 @@ class Store(Case):
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as workers:
             self.assertEqual(workers.submit(operator.getitem, moons, b"io").result(), b"hot")
             self.assertRaises(strandline.ReadOnlyError, workers.submit(operator.setitem, moons, b"io", b"").result)
+
+    def test_a_handle_that_a_worker_cannot_use_fails_when_it_is_pickled(self):
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            address = f"127.0.0.1:{listener.getsockname()[1]}"
+        node_path, removed_path = self.directory(), os.path.join(self.directory(), "removed")
+        replicated = self.open(node_path, replicated=strandline.Node(address, address, init=True))
+        replicated[b"key"] = b"value"
+        db, closed, removed = self.open(), self.open(), strandline.open(removed_path)
+        dropped = db.keyspace("dropped")
+        db.drop_keyspace(dropped)
+        closed.close()
+        shutil.rmtree(removed_path)
+
+        handles = [replicated, replicated.keyspace("other"), closed, removed, dropped]
+        handles += [db.snapshot(), db.batch(), db.transaction(), db.changes(db.position())]
+        with multiprocessing.get_context("spawn").Pool(1) as pool:
+            for handle in handles:
+                self.assertRaisesRegex(TypeError, "cannot pickle", pool.map_async(len, [handle]).get, 60)
+            self.assertEqual(copy.deepcopy(replicated)[b"key"], b"value")
+
+            replicated.close()
+            self.assertEqual(pool.map_async(len, [self.open(node_path, stale=True)]).get(60), [1])
+
+    def test_a_store_that_is_gone_at_unpickling_fails_when_it_is_used(self):
+        path = os.path.join(self.directory(), "store")
+        with strandline.open(path) as db:
+            pickled = pickle.dumps([db, db.keyspace("moons")])
+        shutil.rmtree(path)
+        for handle in pickle.loads(pickled):
+            self.assertRaises(FileNotFoundError, handle.get, b"key")
 
     def test_a_forked_child_cannot_use_the_store(self):
         db = self.open()
