@@ -67,6 +67,8 @@ struct Target {
     has_orphans: bool,
     /// The range of the rows that the full batches change, apart from the index of deadlines.
     changed: Option<Bounds>,
+    /// The range of the index rows that they put. The purge must not delete one for its old value.
+    indexed: Option<Bounds>,
 }
 
 enum Sink {
@@ -103,7 +105,7 @@ impl Db {
         let memtable_size = self.store().engine().map_or(0, |engine| engine.memtable_size());
         Ingestion {
             db: self.clone(),
-            batch: self.batch(),
+            batch: Batch::for_ingestion(Arc::clone(self.store())),
             batch_size: BATCH_SIZE_MAX.min(memtable_size / BATCHES_PER_MEMTABLE),
             targets: BTreeMap::new(),
             range_deletions: 0,
@@ -182,6 +184,7 @@ impl Ingestion {
             has_keys: false,
             has_orphans: false,
             changed: None,
+            indexed: None,
         };
         let target = self.targets.entry(keyspace.id_in(self.db.store())?).or_insert_with(new);
         target.has_keys |= is_key;
@@ -234,7 +237,7 @@ impl Ingestion {
 
         let mut ranges = engine::Batch::new();
         for (&keyspace, target) in &self.targets {
-            if let Some(Bounds { start, end }) = &target.changed {
+            for Bounds { start, end } in target.changed.iter().chain(&target.indexed) {
                 let kind = OpKind::DeleteRange { end: end.as_deref() };
                 ranges.push(Op { keyspace, key: start, kind })?;
             }
@@ -253,24 +256,25 @@ impl Ingestion {
 }
 
 impl Target {
-    /// Extends the changed range to the rows of `op`.
+    /// Extends the ranges to the rows of `op`.
     fn cover(&mut self, op: &Op<'_>) {
         let bounds = match op.kind {
             OpKind::DeleteRange { end } => {
                 Bounds { start: op.key.to_vec(), end: end.map(<[u8]>::to_vec) }
             }
-            _ if self.layout.expires() && split_index_key(op.key).is_some() => return,
             _ => Bounds::of_key(op.key),
         };
 
-        match &mut self.changed {
-            Some(changed) => {
-                changed.extend_to(bounds.end.as_deref());
-                if bounds.start < changed.start {
-                    changed.start = bounds.start;
+        let is_index = self.layout.expires() && split_index_key(op.key).is_some();
+        let range = if is_index { &mut self.indexed } else { &mut self.changed };
+        match range {
+            Some(range) => {
+                range.extend_to(bounds.end.as_deref());
+                if bounds.start < range.start {
+                    range.start = bounds.start;
                 }
             }
-            None => self.changed = Some(bounds),
+            None => *range = Some(bounds),
         }
     }
 }

@@ -89,6 +89,13 @@ impl<K, V> Keyspace<K, V> {
     pub fn name(&self) -> &str {
         self.layout.name()
     }
+
+    /// Returns the name that the keyspace has now, as far as this node or reader knows. For a
+    /// dropped keyspace, that is its last name.
+    pub fn current_name(&self) -> String {
+        let stored = self.store.keyspace_name(self.id);
+        Layout::decode(stored.as_deref().unwrap_or(self.name())).name().into()
+    }
 }
 
 impl<K: KeyType, V: ValueType> Keyspace<K, V> {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use strandline_engine::{KeyspaceOptions, KeyspaceRules};
 
 use crate::keys::layout::Layout;
+use crate::temporary::future_name;
 use crate::{CachePriority, Compression, Error, Options, Result};
 
 /// The longest prefix of a filter, in bytes.
@@ -70,7 +71,8 @@ impl PerKeyspace {
     /// Returns the options for a name from the engine's catalogue.
     fn choose(&self, stored: &str) -> KeyspaceOptions {
         let layout = Layout::decode(stored);
-        let name = layout.name();
+        // The tables of a copy are written before it has its name.
+        let name = future_name(layout.name()).unwrap_or(layout.name());
 
         // The key of a row can have a tag before the program's key.
         let row_len = |len: usize| layout.row_key((&[][..]).into()).len() + len;
@@ -85,7 +87,8 @@ impl PerKeyspace {
 /// The options of keyspaces. Each takes the name of a keyspace, which need not exist yet. A name
 /// that ends in `*` stands for all that start like it, and the most specific one applies.
 ///
-/// Like all options they are not saved, and each node of a replicated store has its own.
+/// Like all options they are not saved, and each node of a replicated store has its own. They
+/// belong to the name, so a renamed keyspace has those of its new one from then on.
 ///
 /// ```
 /// use strandline::{CachePriority, Compression, Db};

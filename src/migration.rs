@@ -109,7 +109,7 @@ impl Db {
 
         self.store().writer()?.check_writable()?;
         discard_abandoned(self)?;
-        let copy = Temporary::create(self, &layout)?;
+        let copy = Temporary::create(self, &layout.renamed(to))?;
         self.copy_rows(source, copy.id())?;
 
         self.commit_renaming(|| {

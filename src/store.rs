@@ -242,6 +242,11 @@ impl Store {
         self.disk.now().as_nanos() as u64 + self.tokens.fetch_add(1, Ordering::Relaxed)
     }
 
+    /// Returns what the catalogue stores for a keyspace, even if the store is closed.
+    pub(crate) fn keyspace_name(&self, keyspace: KeyspaceId) -> Option<String> {
+        self.writer_unchecked().engine().keyspace_name(keyspace)
+    }
+
     /// Returns a token that stays the same until the store is closed.
     pub(crate) fn opening(&self) -> u64 {
         *self.opening.get_or_init(|| self.new_token())

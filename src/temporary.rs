@@ -10,8 +10,11 @@ use crate::keys::layout::Layout;
 use crate::write::{Action, Write};
 use crate::{Db, Error, Result};
 
-/// A name is this prefix, the node, the opening and a token, separated by dots.
+/// A name is this prefix, the node, the opening, a token and the future name, each ended by a dot.
 const PREFIX: &str = "strandline.temporary.";
+
+/// The most bytes of the future name that it includes.
+const FUTURE_NAME_LEN_MAX: usize = 128;
 
 /// Ends the name of a keyspace that is about to be dropped.
 const DISCARDED: char = '~';
@@ -26,11 +29,17 @@ pub(crate) struct Temporary {
 }
 
 impl Temporary {
-    /// Creates a keyspace with the properties of `layout`.
+    /// Creates a keyspace with the properties of `layout`, whose name is the future one.
     pub(crate) fn create(db: &Db, layout: &Layout) -> Result<Self> {
         let store = db.store();
-        let name =
-            format!("{PREFIX}{}.{:x}.{:x}", own_node(db), store.opening(), store.new_token());
+        let future = (0..=FUTURE_NAME_LEN_MAX).rev().find_map(|len| layout.name().get(..len));
+        let name = format!(
+            "{PREFIX}{}.{:x}.{:x}.{}.",
+            own_node(db),
+            store.opening(),
+            store.new_token(),
+            future.unwrap_or_default()
+        );
         let (id, _) = db.find_or_create(&layout.renamed(&name))?;
         Ok(Self { db: db.clone(), id, name, is_owned: true })
     }
@@ -61,6 +70,11 @@ impl Drop for Temporary {
             let _ = self.discard();
         }
     }
+}
+
+/// Returns the name that a hidden keyspace is going to have.
+pub(crate) fn future_name(name: &str) -> Option<&str> {
+    name.strip_prefix(PREFIX)?.splitn(4, '.').nth(3)?.strip_suffix('.')
 }
 
 /// Drops the hidden keyspaces whose owners are gone. This adds no data, so it works on a full disk.

@@ -166,8 +166,8 @@ struct Keyspace(strandline::Keyspace);
 
 #[pymethods]
 impl Keyspace {
-    fn name(&self) -> &str {
-        self.0.name()
+    fn name(&self) -> String {
+        self.0.current_name()
     }
 }
 

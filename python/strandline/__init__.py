@@ -319,7 +319,10 @@ def _unpickle(path: str, is_stale: bool, name: str | None) -> Keyspace:
     try:
         store = _writers.get((os.getpid(), path))
         db = open(path, read_only=True, stale=is_stale) if store is None else Db(store, store.default_keyspace())
-        return db if name is None else db.keyspace(name)
+        found = db if name is None else db.existing_keyspace(name)
+        if found is None:
+            raise ValueError(f"keyspace {name!r} was dropped or renamed after its handle was pickled")
+        return found
     except (Error, OSError, ValueError) as error:
         # A worker of a `Pool` dies if it cannot unpickle its task, and the caller then waits for ever.
         unopened: Any = _Unopened(error)

@@ -210,6 +210,22 @@ class Store(Case):
             self.assertEqual(workers.submit(operator.getitem, moons, b"io").result(), b"hot")
             self.assertRaises(strandline.ReadOnlyError, workers.submit(operator.setitem, moons, b"io", b"").result)
 
+    def test_handles_stay_with_their_keyspaces_through_a_migration_and_pickling(self):
+        db = self.open()
+        moons = db.keyspace("moons")
+        moons[b"io"] = b"hot"
+        self.assertIsNone(db.existing_keyspace("copy"))
+        db.copy_keyspace("moons", "copy")
+        db.existing_keyspace("copy")[b"io"] = b"cold"
+        db.swap_keyspaces("moons", "copy")
+        self.assertEqual(db.keyspace("moons")[b"io"], b"cold")
+
+        pickled = pickle.dumps(moons)
+        self.assertEqual(pickle.loads(pickled)[b"io"], b"hot")
+        db.rename_keyspace("copy", "old")
+        self.assertRaises(ValueError, pickle.loads(pickled).get, b"io")
+        self.assertEqual(sorted(db.keyspace_names()), ["default", "moons", "old"])
+
     def test_a_handle_that_a_worker_cannot_use_fails_when_it_is_pickled(self):
         with socket.create_server(("127.0.0.1", 0)) as listener:
             address = f"127.0.0.1:{listener.getsockname()[1]}"

@@ -196,6 +196,27 @@ mod tests {
     }
 
     #[test]
+    fn a_step_conflicts_with_an_ingestion_that_replaces_one_of_its_index_rows() {
+        let db = TestDisk::new(SimulatedDisk::new(1)).open("/db").unwrap();
+        let sessions: Keyspace = db.expiring_keyspace("sessions").unwrap();
+        let writer = db.store().writer().unwrap();
+        let keyspace = sessions.id_in(db.store()).unwrap();
+        let ingest = || {
+            let mut ingestion = db.ingest();
+            ingestion.put_with_ttl(&sessions, "key", vec![7; 1 << 20], TTL).unwrap();
+            ingestion.commit().unwrap();
+        };
+        ingest();
+        sessions.delete("key").unwrap();
+
+        let (snapshot, sequence) = writer.begin_visible();
+        let later_ms = writer.now_ms() + TTL.as_millis() as u64;
+        let write = prepare(&writer, &snapshot, sequence, keyspace, sessions.layout(), later_ms);
+        ingest();
+        assert!(matches!(writer.append(write.unwrap().unwrap()), Ok(Appended::Conflict(_))));
+    }
+
+    #[test]
     fn a_row_that_a_full_disk_cannot_move_does_not_keep_other_keys_from_expiring() {
         let disk = SimulatedDisk::new(1);
         let db = TestDisk::new(Arc::clone(&disk)).open("/db").unwrap();

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use strandline_disk::{Disk, File};
 use strandline_engine as engine;
-use strandline_engine::{Entry, EntryKind, Index, ManifestStamp};
+use strandline_engine::{Entry, EntryKind, Index, KeyspaceCommand, ManifestStamp};
 use strandline_wal::Follower;
 
 use super::journal_tail::JournalTail;
@@ -103,8 +103,13 @@ impl Tail {
 
 /// Returns whether applying an entry needs neither a state machine nor a file.
 fn is_self_contained(entry: &[u8]) -> bool {
-    let kind = Entry::decode(Index(1), entry).map(|entry| entry.header.kind);
-    matches!(kind, Ok(EntryKind::BATCH | EntryKind::KEYSPACE))
+    Entry::decode(Index(1), entry).is_ok_and(|entry| match entry.header.kind {
+        EntryKind::BATCH => true,
+        // The writer may remove the tables of an ingestion before the reader has opened them.
+        EntryKind::KEYSPACE => engine::decode_keyspace_command(entry.command)
+            .is_ok_and(|command| !matches!(command, KeyspaceCommand::Ingest(_))),
+        _ => false,
+    })
 }
 
 #[cfg(test)]
@@ -157,6 +162,25 @@ mod tests {
             assert!(reader.keyspace("moons").unwrap().contains_key("io").unwrap());
             assert_eq!(first.iter(&reader).count(), 1);
         }
+    }
+
+    #[test]
+    fn a_reader_follows_a_renaming_but_recovers_for_an_ingestion() {
+        let (_disk, writer, reader) = open(Db::options());
+        let moons = writer.keyspace("old").unwrap();
+        writer.rename_keyspace("old", "moons").unwrap();
+        assert!(follows(&reader, &writer));
+
+        let mut ingestion = writer.ingest();
+        ingestion.put(&moons, "io", vec![7; 1 << 20]).unwrap();
+        ingestion.commit().unwrap();
+        assert!(!follows(&reader, &writer));
+        assert!(reader.keyspace("moons").unwrap().contains_key("io").unwrap());
+
+        // The reader may also see the entry before the manifest has changed.
+        let source = strandline_engine::IngestSource::Tables(b"tables");
+        let entry = strandline_engine::Ingest { ranges: &[], source }.encode().unwrap();
+        assert!(!super::is_self_contained(&entry));
     }
 
     #[test]

@@ -30,6 +30,8 @@ pub struct Batch {
     ops: engine::Batch,
     /// The expiring keyspaces in which it deletes keys.
     orphans_in: Vec<KeyspaceId>,
+    /// Whether its index rows come due at different times. Otherwise they sort like their keys.
+    spreads_index: bool,
     durability: Durability,
 }
 
@@ -46,7 +48,13 @@ impl Batch {
             store,
             ops: engine::Batch::new(),
             orphans_in: Vec::new(),
+            spreads_index: true,
         }
+    }
+
+    /// Returns a batch in which sorted keys with the same time to live have sorted index rows.
+    pub(crate) fn for_ingestion(store: Arc<Store>) -> Self {
+        Self { spreads_index: false, ..Self::new(store) }
     }
 
     pub(super) fn store(&self) -> &Arc<Store> {
@@ -83,7 +91,8 @@ impl Batch {
 
                 // An index row alone has no effect, so it comes first in case the other is refused.
                 if deadline != Deadline::NEVER {
-                    let time = deadline.index_time(&key, self.store.now_ms());
+                    let seed = if self.spreads_index { &key[..] } else { &[] };
+                    let time = deadline.index_time(seed, self.store.now_ms());
                     push(&index_key(time, &key), OpKind::Put(&deadline.encode()))?;
                 }
                 push(&layout.row_key(key), OpKind::Put(&[&deadline.encode(), value].concat()))

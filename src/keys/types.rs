@@ -16,7 +16,7 @@ pub enum Bytes {}
 /// Besides [`Bytes`], the feature `typed` admits all types that implement `Serialize`,
 /// `Deserialize` and `PartialEq`. Keys sort as they would with a derived `Ord`. `-0.0` and `0.0`
 /// are different keys. Hash tables are refused, and so are the attributes of `serde` that need the
-/// names of fields, such as `flatten`.
+/// names of fields, such as `flatten`. `serde` supports arrays of up to 32 elements.
 ///
 /// A key that would not be read back as itself is refused, in writes and in reads. That applies to
 /// NaN, and to a sequence with an element that starts with an empty string or sequence. If elements

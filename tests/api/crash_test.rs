@@ -295,3 +295,25 @@ fn the_printed_case_fails_again_in_a_single_run() {
         assert!(output.contains("ok. 1 passed"), "{output}");
     }
 }
+
+#[test]
+fn a_migration_by_copy_ingestion_and_swap_passes() {
+    let open = || Db::options().memtable_size(8 << 10).open("/store");
+    let workload = |_: &TestDisk, is_done: &mut bool| {
+        let db = open()?;
+        db.keyspace("users")?.put("ada", "")?;
+        db.copy_keyspace("users", "next")?;
+        let mut ingestion = db.ingest();
+        ingestion.put(&db.keyspace("next")?, "bob", [7; 2000])?;
+        ingestion.commit()?;
+        db.swap_keyspaces("users", "next").map(|()| *is_done = true)
+    };
+    let check = |_: &TestDisk, is_done: &bool| {
+        let Some(users) = open()?.raw_keyspace("users")? else { return Ok(()) };
+        let count = users.iter().try_count()?;
+        assert_eq!(count == 2, users.contains_key("bob")?);
+        assert!(count == 2 || !is_done);
+        Ok(())
+    };
+    crash_test(workload, check);
+}

@@ -316,7 +316,7 @@ impl Table {
             offset = cell.value.end;
             visit(Cell {
                 key: &key,
-                index: cell.index,
+                index: cell.index.max(self.meta.index_floor()),
                 kind: cell.kind,
                 value: &bytes[cell.value],
             });

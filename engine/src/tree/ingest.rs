@@ -59,12 +59,9 @@ impl Engine {
     /// Starts writing the tables of an ingestion.
     pub(crate) fn sorter(&self) -> Sorter {
         let run_size = RUN_SIZE_MAX.min(self.memtable_size() / 2);
-        Sorter::new(
-            self.storage.clone(),
-            Arc::clone(&self.cache),
-            run_size,
-            self.options.table_size,
-        )
+        let mut storage = self.storage.clone();
+        storage.options.keys_max = self.table_keys_max();
+        Sorter::new(storage, Arc::clone(&self.cache), run_size, self.options.table_size)
     }
 
     /// Applies the durable entry at `index`, which ingests `source` and also makes the puts and

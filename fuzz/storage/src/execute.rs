@@ -22,8 +22,8 @@ use crate::machine::{Machine, STORE};
 use crate::model::{Model, Pairs, State, Version, mismatch};
 use crate::outcome::{Failure, FailureKind, Result, Stop, Tally, ensure};
 use crate::program::{
-    Corruption, DEFAULT, Edit, Filler, Place, Planned, Program, Range, Setup, Step, TWINS, Write,
-    bounds, quoted,
+    Corruption, DEFAULT, EXPIRING, Edit, Filler, Place, Planned, Program, Range, Setup, Step,
+    TWINS, Write, bounds, quoted,
 };
 
 /// The most snapshots that are open at once.

@@ -41,3 +41,27 @@ fn keyspaces_in_one_table_have_their_own_compression_and_cache_priority() {
     // A scan also looks at the nearest block of each neighbouring keyspace.
     assert!(scan(&hot) <= 2);
 }
+
+#[test]
+fn ingested_copied_and_renamed_keyspaces_have_the_options_of_their_names() {
+    let place = Place::new();
+    let db = place.open(&Db::options().compression("raw.*", Compression::None));
+    let fill = |keyspace: &Keyspace| {
+        let mut ingestion = db.ingest();
+        (0..1500_u16).for_each(|key| ingestion.put(keyspace, key.to_le_bytes(), [7; 900]).unwrap());
+        ingestion.commit().unwrap();
+    };
+    let is_raw = |keyspace: &Keyspace| keyspace.estimate_size(..).unwrap() > 1_000_000;
+
+    let source = db.keyspace("packed").unwrap();
+    fill(&source);
+    db.copy_keyspace("packed", "raw.copy").unwrap();
+    let copy = db.keyspace("raw.copy").unwrap();
+    assert!(!is_raw(&source) && is_raw(&copy));
+    assert!(copy.estimate_count(..).unwrap().abs_diff(1500) < 300);
+
+    db.rename_keyspace("packed", "raw.source").unwrap();
+    fill(&source);
+    assert!(is_raw(&source));
+    assert_eq!([source.name(), &source.current_name()], ["packed", "raw.source"]);
+}

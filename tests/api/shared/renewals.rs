@@ -51,3 +51,17 @@ fn space_follows_the_live_keys() {
     let swept = db.position();
     assert_eq!((compacted_size(&sessions), db.position()), (0, swept));
 }
+
+#[test]
+fn the_index_rows_of_keys_that_an_ingestion_deletes_are_removed() {
+    let (_place, db) = open();
+    let sessions: Keyspace = db.expiring_keyspace("sessions").unwrap();
+    for len in [0, 1 << 20] {
+        renew(&db, &sessions, 1);
+        let mut ingestion = db.ingest();
+        ingestion.delete_range(&sessions, "0"..).unwrap();
+        ingestion.put(&db, "other", vec![7; len]).unwrap();
+        let deleted = ingestion.commit().unwrap();
+        wait_for(|| (db.position() > deleted).then_some(()));
+    }
+}

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use strandline::{Error, Keyspace};
+use strandline::{Error, Keyspace, Readable};
 
 use super::open;
 use crate::keys;
@@ -22,10 +22,12 @@ fn a_rollback_undoes_the_writes_since_the_latest_savepoint_but_not_the_reads() {
     tx.put(&db, "d", "").unwrap();
     tx.pop_savepoint().unwrap();
     let earlier = tx.iter(&db);
+    let mut cursor = tx.view(&db).cursor(..);
     tx.rollback_to_savepoint().unwrap();
 
     // The earlier iterator skips the deleted keys, which must not hide them from later ones.
     assert_eq!(keys(earlier), "d");
+    assert_eq!(cursor.seek("a").unwrap().unwrap().0, b"d");
     assert_eq!(keys(tx.iter(&db)), "a b c");
     assert!(matches!(tx.rollback_to_savepoint(), Err(Error::InvalidArgument(_))));
     assert!(matches!(tx.pop_savepoint(), Err(Error::InvalidArgument(_))));
