@@ -13,7 +13,13 @@ fn catch_up(source: &Db, mirror: &Db) -> Result<usize, Error> {
         Some(bytes) => Position(u64::from_le_bytes(bytes[..].try_into()?)),
         None => Position::START,
     };
-    let mut feed = source.keyspace("users")?.changes(saved)?;
+    let mut feed = match source.keyspace("users")?.changes(saved) {
+        Err(strandline::Error::ChangesTrimmed { .. }) => {
+            start_over(source, mirror)?;
+            return catch_up(source, mirror);
+        }
+        feed => feed?,
+    };
     let users = mirror.keyspace("users")?;
 
     let mut count = 0;
@@ -35,6 +41,28 @@ fn catch_up(source: &Db, mirror: &Db) -> Result<usize, Error> {
     Ok(count)
 }
 
+/// Replaces the mirror by a snapshot, for a consumer that has fallen too far behind.
+fn start_over(source: &Db, mirror: &Db) -> Result<(), Error> {
+    let snapshot = source.snapshot();
+    source.sync()?;
+
+    let users = mirror.keyspace("users")?;
+    let mut ingestion = mirror.ingest();
+    ingestion.delete_range(&users, ..)?;
+
+    // By now, `source` may know another keyspace under this name.
+    for keyspace in snapshot.keyspaces()?.iter().filter(|keyspace| keyspace.name() == "users") {
+        for pair in snapshot.iter(keyspace) {
+            let (key, value) = pair?;
+            ingestion.put(&users, key, value)?;
+        }
+    }
+
+    ingestion.put(mirror, "position", snapshot.position().0.to_le_bytes())?;
+    ingestion.commit()?;
+    Ok(())
+}
+
 fn main() -> Result<(), Error> {
     let dir = tempfile::tempdir()?;
     let open_source = || Db::options().retain_commits(100_000).open(dir.path().join("source"));
@@ -51,6 +79,9 @@ fn main() -> Result<(), Error> {
     assert_eq!(catch_up(&source, &mirror)?, 2);
 
     let users = |db: &Db| db.keyspace("users")?.iter().collect::<Result<Vec<_>, _>>();
+    assert_eq!(users(&mirror)?, users(&source)?);
+
+    start_over(&source, &mirror)?;
     assert_eq!(users(&mirror)?, users(&source)?);
     println!("the mirror is at position {}", source.position());
     Ok(())

@@ -178,8 +178,8 @@ impl Db {
     /// Returns the keyspace with this name, even if it is hidden.
     pub(crate) fn find(&self, name: &str) -> Result<Option<(KeyspaceId, Layout)>> {
         let view = self.store().current()?.view();
-        let layout = |id| Layout::decode(view.keyspace_name(id).unwrap_or_default());
-        Ok(view.keyspace(name).map(|id| (id, layout(id))))
+        let Some(id) = view.keyspace(name) else { return Ok(None) };
+        Ok(Some((id, Layout::decode_supported(view.keyspace_name(id).unwrap_or_default())?)))
     }
 
     /// Returns the keyspace with the name of `wanted`, which may have other properties.

@@ -144,6 +144,7 @@ impl From<EngineError> for Error {
     fn from(error: EngineError) -> Self {
         let variant = match &error {
             EngineError::Closed | EngineError::Wal(WalError::Closed) => return Error::Closed,
+            EngineError::IngestionPending => return Error::Unavailable(error.to_string()),
             EngineError::KeyLength { .. } => return Error::InvalidArgument(error.to_string()),
             EngineError::ValueLength { .. } => {
                 return Error::InvalidArgument(format!(

@@ -12,10 +12,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use strandline_engine as engine;
-use strandline_engine::{Ingest, IngestSource, KeyspaceId, Op, OpKind, TableIngestion};
+use strandline_engine::{
+    Ingest, IngestSource, IngestionSize, KeyspaceId, Op, OpKind, TableIngestion,
+};
 
 use crate::keys::layout::{Layout, split_index_key};
 use crate::keys::range::Bounds;
@@ -73,12 +76,21 @@ struct Target {
 
 enum Sink {
     Tables(Box<TableIngestion>),
-    Staged { keyspace: Temporary, batches: u64, size: u64 },
+    Staged { keyspace: Temporary, batches: u64, size: IngestionSize },
 }
 
 impl std::fmt::Debug for Ingestion {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("Ingestion").finish_non_exhaustive()
+    }
+}
+
+impl Drop for Ingestion {
+    fn drop(&mut self) {
+        // After a fork, the tables belong to the parent.
+        if self.db.store().lifecycle().is_forked() {
+            std::mem::forget(std::mem::replace(&mut self.sink, Ok(None)));
+        }
     }
 }
 
@@ -176,6 +188,7 @@ impl Ingestion {
         is_key: bool,
         write: impl FnOnce(&mut Batch) -> Result<()>,
     ) -> Result<()> {
+        self.db.store().lifecycle().check()?;
         self.sink.as_ref().map_err(Error::clone)?;
         write(&mut self.batch)?;
 
@@ -228,6 +241,7 @@ impl Ingestion {
     ///
     /// Those of a write to a [`Keyspace`](Keyspace#errors).
     pub fn commit(mut self) -> Result<Position> {
+        self.db.store().lifecycle().check()?;
         let Some(sink) = std::mem::replace(&mut self.sink, Err(given_up()))? else {
             let (batch, orphans_in) = self.batch.take();
             let write = Write { orphans_in, ..Write::durable(Action::Batch(batch)) };
@@ -249,7 +263,7 @@ impl Ingestion {
         match sink {
             Sink::Tables(tables) => commit_tables(&self.db, *tables, &ranges, write),
             Sink::Staged { keyspace, size, .. } => {
-                commit_staged(&self.db, keyspace, size, &ranges, write)
+                commit_staged(&self.db, keyspace, &size, &ranges, write)
             }
         }
     }
@@ -289,19 +303,35 @@ impl Sink {
             return Ok(Sink::Tables(Box::new(writer.engine().begin_ingestion())));
         }
         let keyspace = Temporary::create(db, &Layout::new::<Bytes, Bytes>("", false))?;
-        Ok(Sink::Staged { keyspace, batches: 0, size: 0 })
+        Ok(Sink::Staged { keyspace, batches: 0, size: IngestionSize::default() })
     }
 
     fn add(&mut self, db: &Db, batch: &engine::Batch) -> Result<()> {
-        db.store().lifecycle().check()?;
         match self {
             Sink::Tables(tables) => Ok(tables.add(batch)?),
             Sink::Staged { keyspace, batches, size } => {
                 let rows = engine::stage_batch(keyspace.id(), *batches, batch)?;
                 *batches += 1;
-                *size += batch.encoded().len() as u64;
+                size.add(batch);
                 db.store().commit(Write::durable(Action::Batch(rows))).map(drop)
             }
+        }
+    }
+}
+
+/// Tables whose entry is being committed. Once that is in the WAL they belong to the store, whatever
+/// error or panic follows. Otherwise dropping this removes them.
+struct Committing {
+    tables: Option<TableIngestion>,
+    write: Arc<Write>,
+}
+
+impl Drop for Committing {
+    fn drop(&mut self) {
+        if self.write.is_appended.load(Ordering::Acquire)
+            && let Some(tables) = self.tables.take()
+        {
+            tables.keep();
         }
     }
 }
@@ -313,28 +343,29 @@ fn commit_tables(
     write: impl FnOnce(Vec<u8>) -> Write,
 ) -> Result<Position> {
     let entry = tables.finish(ranges)?;
-    let outcome = db.store().commit(write(entry));
-
-    // After any other error the entry may be in the WAL. The next opening finds out.
-    if !matches!(outcome, Err(Error::KeyspaceDropped { .. } | Error::DiskFull(_))) {
-        tables.keep();
-    }
-    outcome
+    let committing = Committing { tables: Some(tables), write: Arc::new(write(entry)) };
+    db.store().commit(Arc::clone(&committing.write))
 }
 
 fn commit_staged(
     db: &Db,
     staging: Temporary,
-    size: u64,
+    size: &IngestionSize,
     ranges: &engine::Batch,
     write: impl FnOnce(Vec<u8>) -> Write,
 ) -> Result<Position> {
+    let writer = db.store().writer()?;
+    if writer.is_local() {
+        writer.engine().flush_before_ingestion()?;
+    }
+
     // A committed entry cannot be refused, so a store without room for its tables would stop.
-    db.store().engine()?.check_room_for_tables(size)?;
+    writer.engine().check_room_for_tables(size.peak())?;
     let source = IngestSource::Staged(staging.id());
     let entry = Ingest { ranges: ranges.encoded(), source }.encode()?;
 
-    let deadline = Instant::now() + Duration::from_secs(size / APPLIED_BYTES_PER_SECOND_MIN);
+    let deadline =
+        Instant::now() + Duration::from_secs(size.total() / APPLIED_BYTES_PER_SECOND_MIN);
     let outcome = match db.store().commit(write(entry)) {
         Err(Error::Unknown) => resolve(db, &staging, deadline),
         outcome => outcome,

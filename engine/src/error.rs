@@ -74,6 +74,12 @@ pub enum Error {
         /// The directory of the store's groups.
         dir: std::path::PathBuf,
     },
+    /// A reader has found a large ingestion whose tables the writer has not finished.
+    #[error(
+        "the writer has yet to finish applying a large ingestion; try again, and open the store \
+         for writing if it has no writer"
+    )]
+    IngestionPending,
     /// The store belongs to a replica, so writes must be proposed to the replica.
     #[error("this store belongs to a replica; propose writes to the replica instead")]
     Replicated,

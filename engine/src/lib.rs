@@ -35,8 +35,9 @@ mod tree;
 mod types;
 mod value;
 
+pub use compaction::sorter::IngestionSize;
 pub use db::changes::Changes;
-pub use db::ingest::TableIngestion;
+pub use db::ingest::{TableIngestion, may_name_tables};
 pub use db::log_hold::LogHold;
 pub use db::space::{GrowthCheck, with_reserve};
 pub use db::state_machine::StateMachine;

@@ -52,6 +52,9 @@ pub struct Options {
     /// reader sets it when it recovers a later state.
     #[doc(hidden)]
     pub predecessor: Option<Predecessor>,
+    /// Whether the engine belongs to a reader, whose disk keeps all changes in memory.
+    #[doc(hidden)]
+    pub is_reader: bool,
 }
 
 impl Default for Options {
@@ -70,6 +73,7 @@ impl Default for Options {
             keyspaces: None,
             allows_zstd: true,
             predecessor: None,
+            is_reader: false,
         }
     }
 }

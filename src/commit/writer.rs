@@ -365,8 +365,10 @@ impl Writer {
             Action::Entry(entry) => entry.clone(),
             _ => unreachable!("a local store has only batches and changes of the catalogue"),
         };
-        let index =
-            self.engine.append_then(&[&entry], Durability::Disk, |index| record(index.0))?;
+        let index = self.engine.append_then(&[&entry], Durability::Disk, |index| {
+            write.is_appended.store(true, Ordering::Release);
+            record(index.0);
+        })?;
         Ok(Appended::Local(index, Arc::clone(write)))
     }
 

@@ -7,12 +7,14 @@ use strandline_engine::{KeyspaceId, Read};
 
 use super::iter::Scan;
 use super::view::Source;
+use crate::keys::layout::Layout;
 use crate::keys::overlay::{Layered, Merge, Overlay};
 use crate::keys::range::Bounds;
 use crate::store::Store;
+use crate::write::is_internal;
 use crate::{
-    AsKey, AsPrefix, Error, Iter, KeyRange, KeyType, Keyspace, Position, Readable, Result, Value,
-    ValueType, View,
+    AsKey, AsPrefix, Db, Error, Iter, KeyRange, KeyType, Keyspace, Position, Readable, Result,
+    Value, ValueType, View,
 };
 
 /// All keyspaces of a store at one point in time. Later writes do not affect it, and its keys do
@@ -60,6 +62,20 @@ impl Snapshot {
     /// [`Position::START`] if the snapshot could not be taken.
     pub fn position(&self) -> Position {
         self.view.as_ref().map_or(Position::START, |view| Position(view.index().0))
+    }
+
+    /// Returns the keyspaces of the snapshot in order of creation, as [bytes](Db::raw_keyspace).
+    /// Each has the [name](Keyspace::name) that it had then, even if it was renamed or dropped
+    /// since.
+    pub fn keyspaces(&self) -> Result<Vec<Keyspace>> {
+        let db = Db::of(Arc::clone(&self.store));
+        let mut keyspaces = Vec::new();
+        for (id, stored) in self.source(KeyspaceId::DEFAULT)?.keyspaces() {
+            if !is_internal(&stored) {
+                keyspaces.push(db.handle(id, Layout::decode_supported(&stored)?));
+            }
+        }
+        Ok(keyspaces)
     }
 
     /// Returns `keyspace` as this snapshot sees it, with all reads of [`Readable`].

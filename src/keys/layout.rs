@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 use strandline_engine::KEYSPACE_NAME_LEN_MAX;
 
 use super::range::Bounds;
+use crate::error::StorageError;
 use crate::{Error, KEY_LEN_MAX, Result, VALUE_LEN_MAX, Value};
 
 /// A data row is this tag and the key. Its value is the deadline and the value.
@@ -112,6 +113,21 @@ impl Layout {
         let expiring = attributes.strip_prefix('+');
         let types = expiring.unwrap_or(attributes).into();
         Self { name: name.into(), types, expires: expiring.is_some() }
+    }
+
+    /// Like [`decode`](Self::decode), but refuses a keyspace that an earlier version has bulk
+    /// loaded. It may be incomplete.
+    pub(crate) fn decode_supported(stored: &str) -> Result<Self> {
+        let layout = Self::decode(stored);
+        if layout.types.starts_with('@') {
+            let reason = format!(
+                "keyspace {:?} was bulk loaded by an earlier version; use that version to copy its \
+                 pairs to an ordinary keyspace, and to drop it",
+                layout.name
+            );
+            return Err(Error::Incompatible(StorageError::new(std::io::Error::other(reason))));
+        }
+        Ok(layout)
     }
 
     pub(crate) fn encode(&self) -> String {

@@ -39,6 +39,7 @@ pub(crate) fn open(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Resul
     let mut options = options.clone().memtable_size(1 << 30);
     options.engine.background = false;
     options.engine.shrink_on_close = false;
+    options.engine.engine.is_reader = true;
     options.engine.wal.keep_suspect_tail = true;
     #[cfg(feature = "replicated")]
     if let Some(group) = options.stale_replica {
@@ -69,6 +70,7 @@ pub(crate) fn recover(
         let disk = Arc::new(CopyOnWrite::new(Arc::clone(real), Arc::clone(descriptors)));
         let error = match recover_once(disk, path, options, attempt > 0) {
             Ok(engine) => return Ok((engine, tail)),
+            Err(error @ Error::Unavailable(_)) => return Err(error),
             Err(error) => error,
         };
 

@@ -2,6 +2,8 @@
 //! which it is validated, the [`turns`] that it takes after a conflict, and the [`waiting`] for its
 //! outcome.
 
+use std::sync::atomic::AtomicBool;
+
 pub(crate) use strandline_disk::sync::lock;
 use strandline_engine as engine;
 use strandline_engine::{ENTRY_HEADER_LEN, KeyspaceCommand, KeyspaceId};
@@ -36,6 +38,8 @@ pub(crate) struct Write {
     pub reads: Option<Reads>,
     /// The expiring keyspaces in which it may leave index rows without a key.
     pub orphans_in: Vec<KeyspaceId>,
+    /// Set when a write other than a batch enters the WAL of a local store.
+    pub is_appended: AtomicBool,
 }
 
 /// The operation of a [`Write`].
@@ -71,7 +75,13 @@ pub(crate) struct Reads {
 impl Write {
     /// Returns an unconditional write that waits for the disk.
     pub(crate) fn durable(action: Action) -> Self {
-        Self { action, durability: Durability::Disk, reads: None, orphans_in: Vec::new() }
+        Self {
+            action,
+            durability: Durability::Disk,
+            reads: None,
+            orphans_in: Vec::new(),
+            is_appended: AtomicBool::new(false),
+        }
     }
 
     /// Whether it changes nothing, like the commit of a transaction that only reads.

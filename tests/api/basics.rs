@@ -106,11 +106,18 @@ fn a_forked_child_gets_an_error_and_leaves_the_store_alone() {
     let (dir, db) = open();
     db.put("before", "").unwrap();
 
+    // This much is written to a table at once.
+    let other_dir = tempfile::tempdir().unwrap();
+    let other = Db::options().memtable_size(64 << 10).open(&other_dir).unwrap();
+    let mut ingestion = other.ingest();
+    ingestion.put(&other, "ingested", vec![7; 64 << 10]).unwrap();
+
     // SAFETY: the child only reads atomics and frees memory before it exits.
     let child = unsafe { libc::fork() };
     if child == 0 {
         let is_refused = matches!(db.get("before"), Err(Error::Forked))
             && matches!(db.put("child", ""), Err(Error::Forked))
+            && matches!(ingestion.commit(), Err(Error::Forked))
             && matches!(db.close(), Err(Error::Forked));
         // SAFETY: exiting at once skips the destructors of the parent's other tests.
         unsafe { libc::_exit((!is_refused).into()) };
@@ -119,6 +126,9 @@ fn a_forked_child_gets_an_error_and_leaves_the_store_alone() {
     // SAFETY: `status` is a valid place for the result.
     assert_eq!(unsafe { libc::waitpid(child, &mut status, 0) }, child);
     assert_eq!(status, 0);
+
+    ingestion.commit().unwrap();
+    assert_eq!(keys(other.iter()), "ingested");
 
     db.put("later", "").unwrap();
     db.close().unwrap();

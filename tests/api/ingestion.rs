@@ -6,15 +6,48 @@ use std::time::Duration;
 
 use strandline::backup::{self, Point, Progress, Target};
 use strandline::testing::TestDisk;
-use strandline::{Db, Keyspace, Result};
+use strandline::{Db, Error, Keyspace, Result};
 use strandline_disk::SimulatedDisk;
 use strandline_disk::simulated::{Fault, Random};
+use strandline_engine as engine;
+use strandline_engine::{EntryHeader, EntryKind, Ingest, IngestSource, KeyspaceId, Read};
 
 use crate::keys;
 
 fn open(disk: &Arc<SimulatedDisk>, memtable_size: usize) -> Result<Db> {
     let options = Db::options().memtable_size(memtable_size);
     TestDisk::new(Arc::clone(disk)).open_with("/store", &options)
+}
+
+fn open_engine(disk: &Arc<SimulatedDisk>) -> engine::Db {
+    let options = engine::DbOptions { background: false, ..Default::default() };
+    engine::Db::open_on_disk(disk.mount(), "/store".as_ref(), options).unwrap()
+}
+
+/// Stages `count` batches that each put a value of `len` bytes, and appends the entries that
+/// `commit` makes of their entry and its index, as a writer does that dies before it applies them.
+fn leave_unapplied(
+    disk: &Arc<SimulatedDisk>,
+    (count, len): (u8, usize),
+    commit: impl FnOnce(Vec<u8>, engine::Index) -> Vec<Vec<u8>>,
+) {
+    let db = open_engine(disk);
+    let staging = db.create_keyspace("staging").unwrap();
+    for number in 0..count {
+        let mut batch = engine::Batch::new();
+        batch.put(KeyspaceId::DEFAULT, &[number], &vec![7; len]).unwrap();
+        let rows = engine::stage_batch(staging, number.into(), &batch).unwrap();
+        db.write(&rows, engine::Durability::Disk).unwrap();
+    }
+    db.close().unwrap();
+
+    let options = engine::DbOptions { background: false, ..Default::default() };
+    let (wal, _) = engine::Db::open_log(disk.mount(), "/store".as_ref(), &options).unwrap();
+    let entry = Ingest { ranges: &[], source: IngestSource::Staged(staging) }.encode().unwrap();
+    for entry in commit(entry, engine::Index(db.applied().0 + 1)) {
+        wal.append(&entry).unwrap();
+    }
+    wal.sync().and_then(|_| wal.close()).unwrap();
 }
 
 /// Returns the numbers of the tables on the disk. Each table that is written takes the next one.
@@ -127,6 +160,10 @@ fn a_backup_has_an_ingestion_or_reports_the_gap() {
     archiver.archive_log().unwrap();
     assert_eq!(restored(position), "base logged");
 
+    // The monitor looks at a store only for the start of its log, which is never trimmed here.
+    let untrimmed = open_engine(&SimulatedDisk::new(1));
+    let gap = |archiver: &backup::Archiver| archiver.gap_monitor().gap(&untrimmed);
+
     // An ingestion that begins without an archiver bypasses the log.
     drop(archiver);
     let mut ingestion = db.ingest();
@@ -135,7 +172,76 @@ fn a_backup_has_an_ingestion_or_reports_the_gap() {
     archiver.resume().unwrap();
     let position = ingestion.commit().unwrap();
     assert!(matches!(archiver.archive_log(), Err(backup::Error::Gap(_))));
+    assert_eq!(gap(&archiver), Some(engine::Index(position.0 - 1)));
 
     archiver.backup(&Progress::default()).unwrap();
+    assert_eq!(gap(&archiver), None);
     assert_eq!(restored(position), "base logged unlogged");
+}
+
+#[test]
+fn a_reader_applies_only_a_small_staged_ingestion_itself() {
+    for (count, expected) in [(1, Ok(1)), (17, Err(true))] {
+        let disk = SimulatedDisk::new(1);
+        leave_unapplied(&disk, (count, 1 << 20), |entry, _| vec![entry]);
+        let reader = TestDisk::new(disk).open_with("/store", &Db::options().read_only(true));
+        let found = reader.map(|reader| reader.iter().count());
+        assert_eq!(found.map_err(|error| matches!(error, Error::Unavailable(_))), expected);
+    }
+}
+
+#[test]
+fn a_fragmented_entry_that_ingests_deletes_its_fragments() {
+    let disk = SimulatedDisk::new(1);
+    leave_unapplied(&disk, (1, 1), |entry, first| {
+        let command = &entry[engine::ENTRY_HEADER_LEN..];
+        let len = command.len() as u32;
+        let join = engine::Join { may_grow: true, kind: EntryKind::KEYSPACE, first, count: 1, len };
+        vec![engine::fragment_entry(command, true), join.encode(EntryHeader::of_kind(join.kind))]
+    });
+
+    let view = open_engine(&disk).view();
+    let count = |keyspace| view.range(keyspace, engine::Range::all()).count();
+    assert_eq!([KeyspaceId::DEFAULT, KeyspaceId::FRAGMENTS].map(count), [1, 0]);
+}
+
+#[test]
+fn keyspaces_of_the_former_load_are_refused() {
+    let disk = SimulatedDisk::new(1);
+    let db = open_engine(&disk);
+    db.create_keyspace("loaded\0@000000000000001fBytes, Bytes").unwrap();
+    db.close().unwrap();
+
+    let db = open(&disk, 8 << 10).unwrap();
+    assert!(matches!(db.keyspace("loaded"), Err(Error::Incompatible(_))));
+    assert!(matches!(db.raw_keyspace("loaded"), Err(Error::Incompatible(_))));
+}
+
+#[test]
+fn unsorted_batches_need_room_for_their_tables_twice() {
+    for (keys, factor) in [([b"a", b"b"], 1), ([b"b", b"a"], 2), ([b"a", b"a"], 2)] {
+        let mut size = engine::IngestionSize::default();
+        for key in keys {
+            let mut batch = engine::Batch::new();
+            batch.put(KeyspaceId(2), key, b"").unwrap();
+            batch.put(KeyspaceId(1), key, b"").unwrap();
+            size.add(&batch);
+        }
+        assert_eq!(size.peak(), factor * size.total());
+    }
+}
+
+#[test]
+fn a_log_that_names_ingested_tables_is_recognized() {
+    for is_large in [false, true] {
+        let disk = SimulatedDisk::new(1);
+        let db = open(&disk, 64 << 10).unwrap();
+        let mut ingestion = db.ingest();
+        let value = vec![7; if is_large { 9000 } else { 1 }];
+        ingestion.put(&db.keyspace("data").unwrap(), "key", value).unwrap();
+        ingestion.commit().unwrap();
+
+        let log_dir = engine::log_dir("/store".as_ref());
+        assert_eq!(engine::may_name_tables(&*disk.mount(), &log_dir), is_large);
+    }
 }

@@ -204,7 +204,7 @@ fn move_aside(state: &Path) -> String {
 }
 
 /// Returns advice if all corruption outside the log can be fixed without a backup. Tables can be
-/// rebuilt from a valid log that was never trimmed.
+/// rebuilt from a valid log that was never trimmed, unless some of them were ingested.
 fn remedy(found: &verify::Report, store: &OfflineStore) -> Option<String> {
     let state = store.state();
     let state_path = store.file(state_file::STATE_FILE);
@@ -225,7 +225,7 @@ fn remedy(found: &verify::Report, store: &OfflineStore) -> Option<String> {
              from it: {}, and start the store",
             move_aside(&state)
         ));
-        if !is_whole {
+        if !is_whole || found.names_tables {
             return None;
         }
     }
@@ -237,7 +237,7 @@ fn remedy(found: &verify::Report, store: &OfflineStore) -> Option<String> {
 /// Explains why the log is left untouched while tables are corrupt, and what to do instead.
 fn both_corrupt(found: &verify::Report, state: &Path, command: &str) -> String {
     let from_log = match found.first {
-        0 | 1 => {
+        0 | 1 if !found.names_tables => {
             format!(
                 "; then stop it, move the copy back, run {}, and run `{command}` to see what the \
                  log alone can recover",

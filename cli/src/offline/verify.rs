@@ -58,6 +58,9 @@ pub(crate) struct Report {
     /// The first position in the log.
     pub(crate) first: u64,
     last: u64,
+    /// Whether an entry may name ingested tables, so that the log alone cannot rebuild the state.
+    /// It is checked only if there is corruption outside a log that was never trimmed.
+    pub(crate) names_tables: bool,
     tables: u64,
     cells: u64,
     /// The last position stored in tables, or `None` if the manifest is unavailable.
@@ -143,6 +146,7 @@ pub(crate) fn verify_store(store: &OfflineStore) -> Result<Report> {
         groups: 0,
         first: 0,
         last: 0,
+        names_tables: false,
         tables: 0,
         cells: 0,
         flushed: Some(0),
@@ -212,6 +216,10 @@ pub(crate) fn verify_store(store: &OfflineStore) -> Result<Report> {
     // A replica that stopped during a full sync resumes it at start-up, so a mismatch is expected.
     if !is_being_copied {
         report.compare(store, has_manifest, is_replica);
+    }
+
+    if log.is_dir() && report.first <= 1 && !report.other_corruptions.is_empty() {
+        report.names_tables = strandline_engine::may_name_tables(&**disk, log);
     }
     Ok(report)
 }

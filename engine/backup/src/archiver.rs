@@ -167,16 +167,19 @@ enum Tables {
 pub struct GapMonitor {
     /// The last entry that can be restored, or `u64::MAX` if none is known.
     restorable: Arc<AtomicU64>,
+    /// The last entry that was found to name ingested tables, or 0.
+    ingestion: Arc<AtomicU64>,
 }
 
 impl GapMonitor {
-    /// Returns the last entry that can be restored, if the log of `db` no longer has the next one.
-    /// The next complete backup ends the gap.
+    /// Returns the last entry that can be restored, if the log of `db` no longer has the next one,
+    /// or the archiver has found that it needs tables. The next complete backup ends the gap.
     pub fn gap(&self, db: &Db) -> Option<Index> {
         // The log is read first, because it is trimmed after its entries have been archived.
         let first = db.log().first().0;
         let last = self.restorable.load(Ordering::Acquire);
-        (first > last.saturating_add(1)).then_some(Index(last))
+        let needs_tables = last < self.ingestion.load(Ordering::Acquire);
+        (needs_tables || first > last.saturating_add(1)).then_some(Index(last))
     }
 }
 
@@ -221,7 +224,10 @@ impl Archiver {
             timeline: None,
             details: serde_json::Value::Null,
             hold,
-            monitor: GapMonitor { restorable: Arc::new(AtomicU64::new(u64::MAX)) },
+            monitor: GapMonitor {
+                restorable: Arc::new(AtomicU64::new(u64::MAX)),
+                ingestion: Arc::default(),
+            },
             archived_at: Instant::now(),
             written_at_archive,
             clock_ms: 0,
@@ -743,7 +749,14 @@ impl Archiver {
         let needs_tables = |entry: &Vec<u8>| {
             Entry::decode(Index(0), entry).is_ok_and(|entry| entry.ingested_tables().is_some())
         };
-        entries.truncate(entries.iter().position(needs_tables).unwrap_or(entries.len()));
+        let ingestion = entries.iter().position(needs_tables);
+        if ingestion == Some(0) {
+            self.monitor.ingestion.store(head.index + 1, Ordering::Release);
+            // The log is of no use until the next backup, which holds it again.
+            self.hold.set(Index(u64::MAX));
+        }
+
+        entries.truncate(ingestion.unwrap_or(entries.len()));
         if entries.is_empty() { Err(gap()) } else { Ok(entries) }
     }
 

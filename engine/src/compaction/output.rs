@@ -173,7 +173,8 @@ impl OutputWriter {
         writer.add(cell)
     }
 
-    fn finish_table(&mut self) -> Result<()> {
+    /// Ends the current table, so that the next cell starts another.
+    pub(crate) fn finish_table(&mut self) -> Result<()> {
         if let Some(writer) = self.writer.take() {
             self.finished.push(writer.finish()?);
         }

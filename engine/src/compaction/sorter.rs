@@ -7,17 +7,18 @@
 //! The cells store the index [`INGESTED`]. No manifest names the tables yet, so a crash leaves only
 //! orphans.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::merge_cursor::MergeCursor;
 use super::output::{OutputWriter, Storage};
 use crate::manifest::edit::Edit;
 use crate::manifest::level_cursor::LevelCursor;
-use crate::table::{BlockCache, INGESTED, ReadMode, Table, TableMeta};
+use crate::table::{BlockCache, INGESTED, ReadMode, Table, TableId, TableMeta};
 use crate::types::cursor::Cursor;
 use crate::types::key::{Cell, CellKind, FullRange, KEYSPACE_LEN, write_full_key};
 use crate::types::range_tombstones::RangeTombstone;
-use crate::{Index, Op, OpKind, Result};
+use crate::{Batch, Index, KeyspaceId, Op, OpKind, Result};
 
 /// The most runs in one merge, which bounds its buffers.
 const MERGED_RUNS_MAX: usize = 32;
@@ -45,6 +46,42 @@ impl Item {
     }
 }
 
+/// Predicts the disk space that it takes to turn batches into the tables of an ingestion.
+#[derive(Debug, Default)]
+pub struct IngestionSize {
+    len: u64,
+    /// The last key of each keyspace, as long as no tables need merging.
+    last_keys: BTreeMap<KeyspaceId, Vec<u8>>,
+    needs_merge: bool,
+}
+
+impl IngestionSize {
+    /// Counts the next batch.
+    pub fn add(&mut self, batch: &Batch) {
+        self.len += batch.encoded().len() as u64;
+        for op in batch.ops().filter(|op| !matches!(op.kind, OpKind::DeleteRange { .. })) {
+            if self.needs_merge {
+                return;
+            }
+
+            let last = self.last_keys.entry(op.keyspace).or_default();
+            let is_ascending = op.key > last.as_slice();
+            op.key.clone_into(last);
+            self.needs_merge = !is_ascending || self.last_keys.len() > STREAMS_MAX;
+        }
+    }
+
+    /// Returns the bytes of the batches.
+    pub fn total(&self) -> u64 {
+        self.len
+    }
+
+    /// Returns the most bytes of tables that exist at once. A merge removes its inputs at its end.
+    pub fn peak(&self) -> u64 {
+        if self.needs_merge { 2 * self.len } else { self.len }
+    }
+}
+
 /// Writes the tables of one ingestion. Dropping it removes those that it has not
 /// [released](Sorter::release). After an error it must be dropped.
 pub(crate) struct Sorter {
@@ -58,7 +95,7 @@ pub(crate) struct Sorter {
     /// The buffer for a full key.
     key: Vec<u8>,
     /// The tables. The number of its run stands in for the index of each.
-    tables: Vec<TableMeta>,
+    tables: BTreeMap<TableId, TableMeta>,
     runs: u64,
     deleted: Vec<FullRange>,
 }
@@ -78,7 +115,7 @@ impl Sorter {
             buffer: Vec::new(),
             items: Vec::new(),
             key: Vec::new(),
-            tables: Vec::new(),
+            tables: BTreeMap::new(),
             runs: 0,
             deleted: Vec::new(),
         }
@@ -121,13 +158,13 @@ impl Sorter {
         });
 
         self.runs += 1;
-        for part in divide(&items, &buffer) {
-            let run = Index(self.runs);
-            self.write(run, |output| {
-                part.iter().try_for_each(|item| output.add(item.cell(&buffer)))
-            })?;
-        }
-        Ok(())
+        self.write(Index(self.runs), |output| {
+            for part in divide(&items, &buffer) {
+                part.iter().try_for_each(|item| output.add(item.cell(&buffer)))?;
+                output.finish_table()?;
+            }
+            Ok(())
+        })
     }
 
     /// Durably writes the cells that `fill` adds, as tables of `run`.
@@ -139,7 +176,8 @@ impl Sorter {
         let _guard = self.storage.lock_for_changes()?;
         let mut output = OutputWriter::new(self.storage.clone(), self.table_size);
         let written = fill(&mut output).and_then(|()| output.finish()).map(|written| {
-            self.tables.extend(written.tables.iter().map(|table| table.ingested_at(run)));
+            self.tables
+                .extend(written.tables.iter().map(|table| (table.id, table.ingested_at(run))));
         });
         written.inspect_err(|_| output.abandon())
     }
@@ -163,7 +201,7 @@ impl Sorter {
 
         let tombstone = |range| RangeTombstone { range, index: INGESTED };
         Ok(Edit {
-            added: self.tables.iter().map(|table| (0, table.ingested_at(INGESTED))).collect(),
+            added: self.tables.values().map(|table| (0, table.ingested_at(INGESTED))).collect(),
             range_tombstones: self.deleted.iter().cloned().map(tombstone).collect(),
             ..Edit::default()
         })
@@ -196,7 +234,7 @@ impl Sorter {
 
         let _guard = self.storage.lock_for_changes()?;
         for input in runs.iter().copied().flatten() {
-            self.tables.retain(|table| table.id != input.id);
+            self.tables.remove(&input.id);
             // If this fails, the next opening removes the file.
             let _ = self.storage.remove(input.id);
         }
@@ -213,7 +251,7 @@ impl Drop for Sorter {
     fn drop(&mut self) {
         // If the store is closed or removal fails, the next opening removes the files.
         let Ok(_guard) = self.storage.lock_for_changes() else { return };
-        self.tables.iter().for_each(|table| _ = self.storage.remove(table.id));
+        self.tables.keys().for_each(|id| _ = self.storage.remove(*id));
     }
 }
 
@@ -250,8 +288,8 @@ fn divide<'a>(items: &'a [Item], buffer: &[u8]) -> Vec<&'a [Item]> {
 }
 
 /// Returns each set of tables that are connected by overlaps, ordered by run and then by key.
-fn overlapping_groups(tables: &[TableMeta]) -> Vec<Vec<TableMeta>> {
-    let mut tables: Vec<_> = tables.iter().collect();
+fn overlapping_groups(tables: &BTreeMap<TableId, TableMeta>) -> Vec<Vec<TableMeta>> {
+    let mut tables: Vec<_> = tables.values().collect();
     tables.sort_by(|a, b| a.smallest.cmp(&b.smallest));
 
     let mut groups: Vec<Vec<TableMeta>> = Vec::new();

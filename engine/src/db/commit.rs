@@ -52,6 +52,9 @@ const GROUP_OVERHEAD: usize = 4 << 10;
 /// The buffer of a larger batch is freed, because no memory budget covers it.
 const REUSED_BATCH_LEN_MAX: usize = 64 << 10;
 
+/// A `JOIN` entry, and the command that its fragments make up.
+type Joined = (Join, Vec<u8>);
+
 /// Applies committed entries to the engine and owns the state machine.
 pub(crate) struct Committer {
     engine: Arc<Engine>,
@@ -465,14 +468,14 @@ impl Applier {
         }
 
         self.is_mid_entry = true;
-        let joined = self.join_fragments(engine, &entry)?;
+        let (joined, deletions) = self.join_fragments(engine, &entry)?.unzip();
         let entry = joined.as_ref().map_or(entry, |(join, command)| join.entry(&entry, command));
         catch_panic(index, || self.machine.observe(&entry))?;
         let has_rows = is_active || canary::is_on(canary::INSERTED_IN_SEALED_MEMTABLE);
         if has_rows && slot.is_some_and(|slot| slot.is_inserted) {
             engine.publish(index, entry.command);
         } else {
-            self.execute(engine, &entry)?;
+            self.execute(engine, &entry, deletions)?;
         }
         self.is_mid_entry = false;
         self.log_len += payload.len();
@@ -484,13 +487,12 @@ impl Applier {
         Ok(starts_next || seals)
     }
 
-    /// Returns the whole command if `entry` is a `JOIN`. Its fragments are deleted together with the
-    /// writes of that command.
+    /// Returns the whole command if `entry` is a `JOIN`, and the deletions of its fragments.
     fn join_fragments(
         &self,
         engine: &Engine,
         entry: &Entry<'_>,
-    ) -> Result<Option<(Join, Vec<u8>)>> {
+    ) -> Result<Option<(Joined, Batch)>> {
         if entry.header.kind != EntryKind::JOIN || !self.keeps_state {
             return Ok(None);
         }
@@ -498,12 +500,17 @@ impl Applier {
         let join = Join::decode(entry.command)?;
         let mut deletions = Batch::new();
         let command = join.take_stored(&AtApplied::new(engine), &mut deletions)?;
-        engine.stage(entry.index, &deletions);
-        Ok(Some((join, command)))
+        Ok(Some(((join, command), deletions)))
     }
 
-    /// Computes the writes of an entry and applies them to the engine.
-    fn execute(&mut self, engine: &Engine, entry: &Entry<'_>) -> Result<()> {
+    /// Computes the writes of an entry and applies them to the engine, together with the
+    /// `deletions` of its fragments.
+    fn execute(
+        &mut self,
+        engine: &Engine,
+        entry: &Entry<'_>,
+        mut deletions: Option<Batch>,
+    ) -> Result<()> {
         let index = entry.index;
         self.batch.clear();
         match entry.header.kind {
@@ -518,7 +525,9 @@ impl Applier {
             EntryKind::DISCARD => fragment::discard(&mut self.batch)?,
             EntryKind::BATCH | EntryKind::KEYSPACE if !self.keeps_state => {}
             EntryKind::BATCH => self.batch.load(entry.command)?,
-            EntryKind::KEYSPACE => self.change_keyspaces(engine, index, entry.command)?,
+            EntryKind::KEYSPACE => {
+                self.change_keyspaces(engine, index, entry.command, deletions.take())?
+            }
             _ => {
                 let base = AtApplied::new(engine);
                 let mut changes = Changes::new(&base, &mut self.batch);
@@ -526,13 +535,16 @@ impl Applier {
 
                 if let Some(command) = changes.into_keyspace_command().filter(|_| self.keeps_state)
                 {
-                    self.change_keyspaces(engine, index, &command)?;
+                    self.change_keyspaces(engine, index, &command, deletions.take())?;
                 }
             }
         }
 
         if !self.keeps_state {
             self.batch.clear();
+        }
+        if let Some(deletions) = &deletions {
+            engine.stage(index, deletions);
         }
         engine.apply(index, &self.batch);
         if self.batch.encoded().len() > REUSED_BATCH_LEN_MAX {
@@ -542,8 +554,18 @@ impl Applier {
     }
 
     /// Executes a keyspace command, together with the writes that its entry has made.
-    fn change_keyspaces(&mut self, engine: &Engine, index: Index, command: &[u8]) -> Result<()> {
-        let writes = std::mem::take(&mut self.batch);
+    fn change_keyspaces(
+        &mut self,
+        engine: &Engine,
+        index: Index,
+        command: &[u8],
+        deletions: Option<Batch>,
+    ) -> Result<()> {
+        let mut writes = std::mem::take(&mut self.batch);
+        for op in deletions.iter().flat_map(Batch::ops) {
+            writes.push(op)?;
+        }
+
         let command = keyspace_entry::decode(command)?;
         if !matches!(command, Decoded::Ingest(_)) {
             // The change of the catalogue makes the index visible, so the writes go first.

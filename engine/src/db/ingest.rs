@@ -5,16 +5,21 @@
 
 use std::path::Path;
 
-use strandline_disk::{Disk, canary};
+use strandline_disk::{Disk, OpenMode, canary};
 use strandline_wal::{Lsn, Wal};
 
 use crate::compaction::sorter::Sorter;
 use crate::table::{TableId, file_name, may_be_ingested};
 use crate::tree::ingest::{decode_tables, encode_tables};
-use crate::{Batch, Db, Entry, Error, Index, Ingest, IngestSource, KeyspaceId, Result};
+use crate::{
+    Batch, Db, ENTRY_HEADER_LEN, Entry, Error, Index, Ingest, IngestSource, KeyspaceId, Result,
+};
 
 /// Later writes wait while the entry flushes the memtable. A larger one is flushed beforehand.
 const FLUSHED_EARLY_FROM: usize = 1 << 20;
+
+/// The bytes of a WAL file that are searched at a time.
+const SEARCHED_LEN: usize = 1 << 20;
 
 /// The tables that a standalone store is about to ingest. Dropping this removes them, unless they
 /// were [kept](TableIngestion::keep). After an error it must be dropped.
@@ -49,9 +54,7 @@ impl TableIngestion {
     /// The same as [`add`](TableIngestion::add).
     pub fn finish(&mut self, ranges: &Batch) -> Result<Vec<u8>> {
         let tables = encode_tables(&self.sorter.finish()?);
-        if self.db.inner.engine.state().active.size() >= FLUSHED_EARLY_FROM {
-            self.db.flush()?;
-        }
+        self.db.flush_before_ingestion()?;
         Ingest { ranges: ranges.encoded(), source: IngestSource::Tables(&tables) }.encode()
     }
 
@@ -65,6 +68,19 @@ impl Db {
     /// Starts writing tables for an ingestion.
     pub fn begin_ingestion(&self) -> TableIngestion {
         TableIngestion { sorter: self.inner.engine.sorter(), db: self.clone() }
+    }
+
+    /// Does most of the flushing that the entry of an ingestion needs in a standalone store. A
+    /// failure is harmless now, but stops the store once that entry has been appended.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`flush`](Db::flush).
+    pub fn flush_before_ingestion(&self) -> Result<()> {
+        let state = self.inner.engine.state();
+        let is_due = !state.sealed.is_empty() || state.active.size() >= FLUSHED_EARLY_FROM;
+        drop(state);
+        if is_due { self.flush() } else { Ok(()) }
     }
 
     /// Returns the present size at which a memtable is sealed, in bytes.
@@ -92,13 +108,14 @@ impl Db {
 }
 
 /// Returns the tables that the entries after `flushed` may need, of those in `dir` that are
-/// `unnamed` by the manifest.
+/// `unnamed` by the manifest. A reader removes no real file, so later openings do not concern it.
 pub(super) fn needed_tables(
     wal: &Wal,
     disk: &dyn Disk,
     dir: &Path,
     flushed: Index,
     unnamed: &[TableId],
+    is_reader: bool,
 ) -> Result<Vec<TableId>> {
     let mut needed = Vec::new();
     if canary::is_on(canary::INGESTED_TABLES_TAKEN_FOR_ORPHANS) {
@@ -106,7 +123,7 @@ pub(super) fn needed_tables(
     }
 
     // An entry that is missing now may be back at the next opening.
-    if wal.needs_fence() {
+    if wal.needs_fence() && !is_reader {
         needed
             .extend(unnamed.iter().filter(|id| may_be_ingested(disk, &dir.join(file_name(**id)))));
     }
@@ -124,4 +141,30 @@ pub(super) fn needed_tables(
         }
     }
     Ok(needed)
+}
+
+/// Returns whether an entry of the closed WAL in `log_dir` may name ingested tables. The state then
+/// cannot be rebuilt from that WAL. The answer is also true if a file cannot be read.
+///
+/// This searches the raw bytes, so that it also finds the entries behind a corruption.
+pub fn may_name_tables(disk: &dyn Disk, log_dir: &Path) -> bool {
+    let search = || -> Result<bool> {
+        // All such entries start with the same header, tag and keyspace.
+        let entry = Ingest { ranges: &[], source: IngestSource::Tables(&[]) }.encode()?;
+        let start = &entry[..ENTRY_HEADER_LEN + 1 + size_of::<KeyspaceId>()];
+        let is_start = |bytes: &[u8]| bytes[0] == start[0] && bytes == start;
+
+        let mut buffer = vec![0; SEARCHED_LEN + start.len()];
+        for name in disk.list(log_dir)?.iter().filter(|name| name.ends_with(".segment")) {
+            let file = disk.open(&log_dir.join(name), OpenMode::Read)?;
+            for offset in (0..file.len()?).step_by(SEARCHED_LEN) {
+                let len = file.read_at(&mut buffer, offset)?;
+                if buffer[..len].windows(start.len()).any(is_start) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    };
+    search().unwrap_or(true)
 }

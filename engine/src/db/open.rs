@@ -160,9 +160,12 @@ impl Db {
         let engine = if options.allow_corrupt_tail {
             Engine::open_allowing_corruption(disk, &state, options.engine, wal.first())
         } else {
+            let is_reader = options.engine.is_reader;
             // Only a standalone store has entries that name tables.
             let needed = |flushed, unnamed: &[_]| match options.commit {
-                Commit::WhenDurable => needed_tables(&wal, &*disk, &state, flushed, unnamed),
+                Commit::WhenDurable => {
+                    needed_tables(&wal, &*disk, &state, flushed, unnamed, is_reader)
+                }
                 _ => Ok(Vec::new()),
             };
             Engine::open_keeping(Arc::clone(&disk), &state, options.engine, needed)

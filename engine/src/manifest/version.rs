@@ -299,13 +299,19 @@ pub(crate) type Shape<'a> = [Vec<&'a TableMeta>; LEVELS];
 /// first table that overlaps it, so for any key the runs are ordered newest first too.
 pub(crate) fn split_into_runs(level_0: &[&TableMeta]) -> Vec<Range<usize>> {
     let mut runs: Vec<Range<usize>> = Vec::new();
+    // The largest key of each table of the last run, by its smallest.
+    let mut bounds: BTreeMap<&Vec<u8>, &Vec<u8>> = BTreeMap::new();
     for (position, table) in level_0.iter().enumerate() {
-        let is_apart =
-            |other: &&TableMeta| other.largest < table.smallest || table.largest < other.smallest;
+        let nearest = bounds.range::<&Vec<u8>, _>(..=&table.largest).next_back();
+        let is_apart = nearest.is_none_or(|(_, largest)| **largest < table.smallest);
         match runs.last_mut() {
-            Some(run) if level_0[run.clone()].iter().all(is_apart) => run.end += 1,
-            _ => runs.push(position..position + 1),
+            Some(run) if is_apart => run.end += 1,
+            _ => {
+                runs.push(position..position + 1);
+                bounds.clear();
+            }
         }
+        bounds.insert(&table.smallest, &table.largest);
     }
     runs
 }

@@ -24,6 +24,9 @@ const RUN_SIZE_MAX: usize = 32 << 20;
 /// The longest staged row. A batch with a large value takes several.
 const STAGED_ROW_LEN_MAX: usize = 4 << 20;
 
+/// The most staged bytes that a reader turns into tables, which it can keep only in memory.
+const READER_STAGED_LEN_MAX: usize = 16 << 20;
+
 /// How long to sleep while other threads have all parts of the flush.
 const PAUSE: Duration = Duration::from_millis(1);
 
@@ -83,6 +86,9 @@ impl Engine {
         match source {
             IngestSource::Tables(tables) => edit = decode_tables(tables)?,
             IngestSource::Staged(staging) if keyspaces.is_live(staging) => {
+                if self.options.is_reader {
+                    self.check_fits_reader(staging)?;
+                }
                 self.sort_staged(staging, &mut sorter)?;
                 keyspaces.drop_ingested(index, staging);
                 let range = FullRange::new(staging, &Range::all());
@@ -111,6 +117,18 @@ impl Engine {
         while self.flushed() < index {
             if self.flush_work(index)? == Worked::Idle {
                 std::thread::sleep(PAUSE);
+            }
+        }
+        Ok(())
+    }
+
+    fn check_fits_reader(&self, staging: KeyspaceId) -> Result<()> {
+        let view = self.view();
+        let mut len = 0;
+        for row in view.range(staging, Range::all()) {
+            len += row?.1.len();
+            if len > READER_STAGED_LEN_MAX {
+                return Err(Error::IngestionPending);
             }
         }
         Ok(())

@@ -51,6 +51,20 @@ fn renamed_keyspaces_keep_their_pairs_types_and_handles() {
 }
 
 #[test]
+fn a_snapshot_names_its_keyspaces_as_they_were_called_at_the_time() {
+    let (_place, db) = open();
+    db.keyspace("a").unwrap().put("key", "").unwrap();
+    db.typed_keyspace::<u8, u8>("b").unwrap();
+    let snapshot = db.snapshot();
+    db.swap_keyspaces("a", "b").unwrap();
+    db.drop_keyspace(&db.keyspace("b").unwrap()).unwrap();
+
+    let keyspaces = snapshot.keyspaces().unwrap();
+    let counts = keyspaces.iter().map(|it| (it.name(), snapshot.iter(it).try_count().unwrap()));
+    assert_eq!(counts.collect::<Vec<_>>(), [("default", 0), ("a", 1), ("b", 0)]);
+}
+
+#[test]
 fn the_feed_names_a_keyspace_as_it_was_called_at_the_time() {
     let (place, db) = open();
     let first = db.keyspace("a").unwrap();
