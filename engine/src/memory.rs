@@ -25,8 +25,12 @@ const WAL_DIVISOR: usize = 8;
 /// The hashes that compactions collect for filters take up to one part in this many of the limit.
 const HASHES_DIVISOR: usize = 32;
 
+/// They may instead take a quarter of what the limit has above this many bytes. Only tiny pairs
+/// need that much, so a large budget leaves the size of other tables alone.
+const SMALL_LIMIT: usize = 128 << 20;
+
 /// The fewest keys per table that a budget imposes.
-pub(crate) const TABLE_KEYS_MIN: u64 = 64 << 10;
+const TABLE_KEYS_MIN: u64 = 64 << 10;
 
 /// A limit on the memory of one or more stores. Clones share the same budget.
 ///
@@ -180,7 +184,9 @@ impl MemtableShare {
     /// Returns the most keys in a table if `writers` tables are written at once. A writer keeps
     /// the hash of each key, which for tiny pairs takes as much memory as the table takes space.
     pub(crate) fn table_keys_max(&self, writers: usize) -> u64 {
-        let hashes = self.0.limit() / HASHES_DIVISOR / writers / size_of::<u64>();
+        let limit = self.0.limit();
+        let memory = (limit / HASHES_DIVISOR).max(limit.saturating_sub(SMALL_LIMIT) / 4);
+        let hashes = memory / writers / size_of::<u64>();
         // The vector of hashes doubles, so any other number would leave a part of it unused.
         1 << (hashes as u64).max(TABLE_KEYS_MIN).ilog2()
     }
@@ -195,5 +201,16 @@ impl Drop for MemtableShare {
     fn drop(&mut self) {
         self.0.0.members.fetch_sub(1, Ordering::Relaxed);
         self.0.share_wal_memory();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_small_budget_makes_tables_small() {
+        let keys_max = |limit| MemoryBudget::new(limit).join().table_keys_max(8);
+        assert_eq!([32 << 20, 256 << 20, 1 << 30].map(keys_max), [64 << 10, 512 << 10, 2 << 20]);
     }
 }

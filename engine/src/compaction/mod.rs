@@ -92,13 +92,15 @@ pub(crate) enum Taken {
 }
 
 impl Compaction {
-    /// Prepares to merge `inputs` of `version` on up to `slots` threads.
+    /// Prepares to merge `inputs` of `version` on up to `slots` threads, into tables of up to
+    /// `keys_max` keys.
     pub(crate) fn new(
         version: &Version,
         inputs: &Inputs,
         claim: Claim,
         options: &Options,
         slots: usize,
+        keys_max: u64,
     ) -> Compaction {
         let runs = input_runs(version, inputs);
         let tables = || runs.iter().flat_map(|run| &run.tables).map(|table| table.meta());
@@ -112,6 +114,7 @@ impl Compaction {
         let sizes = Sizes {
             part_len: is_divided.then(|| part_len.clamp(table_size.div_ceil(4), table_size)),
             unread_weight_min: if may_skip { table_size / 8 } else { u64::MAX },
+            unread_cells_min: if may_skip { keys_max / 2 } else { u64::MAX },
         };
 
         Compaction {

@@ -18,7 +18,6 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::memory::TABLE_KEYS_MIN;
 use crate::table::{ReadMode, Table, TableId};
 use crate::types::cursor::Cursor;
 use crate::{Index, Result};
@@ -55,6 +54,8 @@ pub(crate) struct Sizes {
     pub part_len: Option<u64>,
     /// The weight from which a table may stay as it is. Smaller ones are combined.
     pub unread_weight_min: u64,
+    /// The number of cells from which it may stay whatever its weight.
+    pub unread_cells_min: u64,
 }
 
 /// The rest of a merge, for which no part has been started.
@@ -132,7 +133,7 @@ impl Plan {
         // many keys is not, because a memory budget may divide the result in the same way again.
         let meta = table.meta();
         let is_small = meta.weight() < self.sizes.unread_weight_min;
-        let is_full = meta.cells >= TABLE_KEYS_MIN / 2 && self.sizes.unread_weight_min < u64::MAX;
+        let is_full = meta.cells >= self.sizes.unread_cells_min;
         if (is_small && !is_full) || meta.trimmed > 0 {
             return None;
         }

@@ -438,7 +438,9 @@ impl Engine {
             Task::Remove(removed) => self.install(Edit { removed, ..Edit::default() }, &[], |_| ()),
             Task::Move { tables, to } => self.move_down(tables, to),
             Task::Merge(inputs) => {
-                let job = Compaction::new(version, &inputs, claim, &self.options, self.slots);
+                let keys_max = self.table_keys_max();
+                let job =
+                    Compaction::new(version, &inputs, claim, &self.options, self.slots, keys_max);
                 let job = Arc::new(job);
                 started = Arc::downgrade(&job);
                 self.compactions.running.lock().expect(LIST_LOCK).push(job);
