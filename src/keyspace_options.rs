@@ -135,6 +135,7 @@ impl Options {
         self.engine.engine.keyspaces = Some(KeyspaceRules {
             may_use_zstd: self.keyspaces.uses_zstd(),
             may_filter_prefixes: self.keyspaces.prefix_len.values().next().is_some(),
+            may_prioritize: self.keyspaces.cache_priority.values().next().is_some(),
             choose: Arc::new(move |stored| all.choose(stored)),
         });
         self

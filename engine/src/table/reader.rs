@@ -572,7 +572,12 @@ impl Table {
     }
 
     fn priority_of(&self, part: Part, bytes: &[u8]) -> Option<CachePriority> {
-        let tuning = self.cache.tuning.get().filter(|_| matches!(part, Part::Block { .. }))?;
+        let tuning = self.cache.tuning.get().filter(|tuning| tuning.rules().may_prioritize)?;
+        // The reads of all keyspaces need the pages, so no keyspace may crowd them out.
+        if matches!(part, Part::Page(_)) {
+            return Some(CachePriority::High);
+        }
+
         let first = Block::new(bytes).and_then(|block| block.cell_at(0)).ok()?;
         Some(tuning.options_of(first.suffix).cache_priority)
     }

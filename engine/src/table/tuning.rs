@@ -48,6 +48,8 @@ pub struct KeyspaceRules {
     pub may_use_zstd: bool,
     /// Whether it may choose a `prefix_len`, for the same reason.
     pub may_filter_prefixes: bool,
+    /// Whether it may choose a `cache_priority`. Indexes and filters then have the highest one.
+    pub may_prioritize: bool,
 }
 
 impl std::fmt::Debug for KeyspaceRules {

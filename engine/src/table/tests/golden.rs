@@ -30,7 +30,12 @@ fn tuning() -> Arc<Tuning> {
     let mut catalogue = Keyspaces::new();
     catalogue.create(Index(1), "tides").unwrap();
     let choose = Arc::new(|_: &str| KeyspaceOptions { prefix_len: Some(7), ..Default::default() });
-    let rules = KeyspaceRules { choose, may_use_zstd: false, may_filter_prefixes: true };
+    let rules = KeyspaceRules {
+        choose,
+        may_use_zstd: false,
+        may_filter_prefixes: true,
+        may_prioritize: false,
+    };
     Tuning::new(rules, &Arc::new(catalogue))
 }
 
