@@ -16,7 +16,6 @@ use super::journal::{RECORD_HEADER_LEN, Record, parse_name, paths};
 const READ_LEN: usize = 64 << 10;
 
 /// A reader's positions in the files of a journal.
-#[derive(Default)]
 pub(crate) struct JournalTail {
     places: BTreeMap<PathBuf, Place>,
     /// Every entry up to this one was in the journal or the WAL before the last record read.
@@ -33,6 +32,12 @@ struct Place {
 }
 
 impl JournalTail {
+    /// Starts at the beginning of the present files, and notes them as those of the current writer.
+    pub(crate) fn find(disk: &dyn Disk, dir: &Path) -> Option<Self> {
+        let places = paths(disk, dir).ok()?.into_iter().map(|path| (path, Place::default()));
+        Some(Self { places: places.collect(), applied: Index::default() })
+    }
+
     /// Passes the new entries to `visit`, in any order. Returns an index up to which every entry
     /// has been passed by now or is durable in the WAL, or `None` if only a recovery can judge the
     /// files.
@@ -50,7 +55,7 @@ impl JournalTail {
         (!is_stuck).then_some(applied)
     }
 
-    /// Returns whether all files that were read still exist. A new writer removes them, and may
+    /// Returns whether all files that were seen still exist. A new writer removes them, and may
     /// then give the indexes of their last entries to other writes.
     pub(crate) fn is_of_current_writer(&self, disk: &dyn Disk, dir: &Path) -> bool {
         paths(disk, dir).is_ok_and(|paths| self.places.keys().all(|path| paths.contains(path)))

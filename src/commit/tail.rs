@@ -49,7 +49,7 @@ impl Tail {
         Some(Self {
             manifest: ManifestStamp::read(disk, &engine::state_dir(dir)).ok()?,
             log: Follower::at_end(disk, &engine::log_dir(dir))?,
-            journal: JournalTail::default(),
+            journal: JournalTail::find(disk, dir)?,
             waiting: BTreeMap::new(),
             room: APPENDED_LEN_MAX,
         })
@@ -226,5 +226,17 @@ mod tests {
             }
             assert!(matches!(reader.catch_up(), Err(Error::Corruption(_))));
         }
+    }
+
+    #[test]
+    fn a_tail_knows_its_writer_before_it_has_followed() {
+        let (disk, writer, _reader) = open(Db::options().durability(Durability::Memory));
+        let dir = std::path::Path::new("/db");
+        let tail = super::Tail::find(&*disk, dir).unwrap();
+        assert!(tail.journal.is_of_current_writer(&*disk, dir));
+
+        drop(writer);
+        let _writer = TestDisk::new(Arc::clone(&disk)).open("/db").unwrap();
+        assert!(!tail.journal.is_of_current_writer(&*disk, dir));
     }
 }
