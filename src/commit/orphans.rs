@@ -3,14 +3,17 @@
 //! A deletion reads nothing, so it leaves the index rows of its keys behind, which the [purge]
 //! would remove only when they are due. The node that has made the deletion therefore walks once
 //! through the index. That is a *lap*. It advances by one step in each run of the purge's job, and
-//! that job hurries only while the steps find enough to remove. The work thus follows the number of
-//! deletions. A lap that a restart interrupts leaves its rows to the purge.
+//! that job hurries only while the steps find enough to remove.
+//!
+//! Each deletion gives the lap *credit* to pass a few live keys, and without credit it is parked.
+//! The work thus follows the number of deletions. A range deletion pays for a whole lap. A lap that
+//! a restart interrupts leaves its rows to the purge.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
 
 use strandline_engine as engine;
-use strandline_engine::{KeyspaceId, Read};
+use strandline_engine::{KeyspaceId, OpKind, Read};
 
 use super::purge::{self, STEP_ROWS, STEP_SIZE};
 use super::writer::{Appended, Writer};
@@ -18,11 +21,17 @@ use crate::keys::layout::{data_key, index_bounds, split_index_key};
 use crate::keys::overlay::Layered;
 use crate::keys::range::Bounds;
 use crate::write::history::ReadSet;
-use crate::write::lock;
+use crate::write::{Action, Write, lock};
 use crate::{Error, Result};
 
 /// The job hurries after a step that has removed this many rows.
 const HURRY_ROWS: usize = STEP_ROWS / 4;
+
+/// The credit for deleting one key, in index rows.
+const CREDIT_ROWS: usize = 16;
+
+/// The credit for deleting an unknown number of keys.
+const UNLIMITED: usize = usize::MAX;
 
 /// The keyspaces that need a lap.
 #[derive(Default)]
@@ -30,34 +39,99 @@ pub(crate) struct Orphans(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// The sequence number of the last deletion in each keyspace that is in `laps`.
-    deleted_at: BTreeMap<KeyspaceId, u64>,
-    /// The keyspaces take turns, so that a large one does not hold up the others.
+    /// The keyspaces that have a lap.
+    accounts: BTreeMap<KeyspaceId, Account>,
+    /// The laps that have credit. They take turns, so that a large one does not hold up the others.
     laps: VecDeque<Lap>,
+}
+
+#[derive(Default)]
+struct Account {
+    /// The sequence number of the last deletion.
+    deleted_at: u64,
+    /// That of the last range deletion, until a whole lap has followed it.
+    unlimited_at: Option<u64>,
+    /// The rows of live keys that the lap may still pass.
+    credit: usize,
+    /// The lap, while it has no credit.
+    parked: Option<Lap>,
+}
+
+impl Account {
+    /// Returns the most rows that the next step may visit.
+    fn allowance(&self) -> usize {
+        if self.unlimited_at.is_some() { STEP_ROWS } else { self.credit.min(STEP_ROWS) }
+    }
+}
+
+/// Returns the credit that a write earns in each expiring keyspace in which it deletes.
+pub(super) fn credits_of(write: &Write) -> BTreeMap<KeyspaceId, usize> {
+    if write.orphans_in.is_empty() {
+        return BTreeMap::new();
+    }
+    let all = |credit| write.orphans_in.iter().map(move |keyspace| (*keyspace, credit));
+    let Action::Batch(batch) = &write.action else { return all(UNLIMITED).collect() };
+
+    let mut credits: BTreeMap<KeyspaceId, usize> = all(0).collect();
+    for op in batch.ops() {
+        let Some(credit) = credits.get_mut(&op.keyspace) else { continue };
+        match op.kind {
+            OpKind::Put(_) => {}
+            OpKind::Delete => *credit = credit.saturating_add(CREDIT_ROWS),
+            OpKind::DeleteRange { .. } => *credit = UNLIMITED,
+        }
+    }
+    credits.retain(|_, credit| *credit > 0);
+    credits
 }
 
 impl Orphans {
     /// Notes that the write with this sequence number deletes keys in `keyspace`.
-    pub(crate) fn request(&self, keyspace: KeyspaceId, sequence: u64) {
+    pub(super) fn request(&self, keyspace: KeyspaceId, sequence: u64, credit: usize) {
+        assert!(credit > 0, "a lap that is not parked has credit");
         let mut state = lock(&self.0);
-        if state.deleted_at.insert(keyspace, sequence).is_none() {
-            state.laps.push_back(Lap::new(keyspace));
-        }
-    }
+        let State { accounts, laps } = &mut *state;
+        let new = || Account { parked: Some(Lap::new(keyspace)), ..Account::default() };
+        let account = accounts.entry(keyspace).or_insert_with(new);
 
-    fn take(&self) -> Option<Lap> {
-        lock(&self.0).laps.pop_front()
-    }
-
-    /// Puts a lap back. A finished one begins again if it has missed a deletion.
-    fn give_back(&self, lap: Lap) {
-        let mut state = lock(&self.0);
-        if lap.rest.is_some() {
-            state.laps.push_back(lap);
-        } else if state.deleted_at.get(&lap.keyspace) > lap.began_at.as_ref() {
-            state.laps.push_back(Lap::new(lap.keyspace));
+        account.deleted_at = sequence;
+        if credit == UNLIMITED {
+            account.unlimited_at = Some(sequence);
         } else {
-            state.deleted_at.remove(&lap.keyspace);
+            account.credit = account.credit.saturating_add(credit);
+        }
+        laps.extend(account.parked.take());
+    }
+
+    /// Returns the next lap, and the most rows that its step may visit.
+    fn take(&self) -> Option<(Lap, usize)> {
+        let mut state = lock(&self.0);
+        let lap = state.laps.pop_front()?;
+        let allowance = state.accounts[&lap.keyspace].allowance();
+        Some((lap, allowance))
+    }
+
+    /// Puts back a lap that has `passed` some live keys. A finished one begins again if it has
+    /// missed a deletion.
+    fn give_back(&self, mut lap: Lap, passed: usize) {
+        let mut state = lock(&self.0);
+        let State { accounts, laps } = &mut *state;
+        let account = accounts.get_mut(&lap.keyspace).expect("each lap has an account");
+        account.credit = account.credit.saturating_sub(passed);
+
+        if lap.rest.is_none() {
+            if Some(account.deleted_at) <= lap.began_at {
+                accounts.remove(&lap.keyspace);
+                return;
+            }
+            account.unlimited_at.take_if(|sequence| Some(*sequence) <= lap.began_at);
+            lap = Lap::new(lap.keyspace);
+        }
+
+        if account.allowance() == 0 {
+            account.parked = Some(lap);
+        } else {
+            laps.push_back(lap);
         }
     }
 }
@@ -84,12 +158,17 @@ impl Lap {
         Self { keyspace, began_at: None, rest: Some(index_bounds()), may_wait: false }
     }
 
-    /// Visits the next rows, and appends the removal of those without a key. An error ends the lap.
-    fn advance(&mut self, writer: &Writer, counts: &mut Counts) -> Result<Option<Appended>> {
+    /// Visits up to `limit` rows, and appends the removal of the orphans. An error ends the lap.
+    fn advance(
+        &mut self,
+        writer: &Writer,
+        limit: usize,
+        counts: &mut Counts,
+    ) -> Result<Option<Appended>> {
         let (snapshot, sequence) = writer.begin_visible();
         self.began_at.get_or_insert(sequence);
 
-        let appended = self.visit(&snapshot, counts).and_then(|(reads, batch)| {
+        let appended = self.visit(&snapshot, limit, counts).and_then(|(reads, batch)| {
             let write =
                 purge::transaction(writer, &snapshot, sequence, reads, batch, self.may_wait)?;
             write.map(|write| writer.append(write)).transpose()
@@ -101,6 +180,7 @@ impl Lap {
     fn visit(
         &mut self,
         snapshot: &Layered,
+        limit: usize,
         counts: &mut Counts,
     ) -> Result<(ReadSet, engine::Batch)> {
         let keyspace = self.keyspace;
@@ -110,7 +190,7 @@ impl Lap {
 
         for (count, row) in snapshot.view.range(keyspace, rest.to_range()).enumerate() {
             let (index_row, _) = row?;
-            if count == STEP_ROWS || 2 * batch.encoded().len() >= STEP_SIZE {
+            if count == limit || 2 * batch.encoded().len() >= STEP_SIZE {
                 self.rest = Some(Bounds { start: index_row, ..rest });
                 break;
             }
@@ -133,14 +213,15 @@ pub(super) fn step(writer: &Writer) -> bool {
     let mut counts = Counts::default();
     let waiting = lock(&writer.orphans().0).laps.len();
     for _ in 0..waiting.min(STEP_ROWS) {
-        let Some(mut lap) = writer.orphans().take() else { break };
+        let Some((mut lap, limit)) = writer.orphans().take() else { break };
+        let passed_before = counts.visited - counts.removed;
 
         // Reads and writes report the errors of the store, and the rows come due anyway. Closing
         // the store waits for the job, which therefore never waits for other nodes.
-        if let Ok(Some(appended @ Appended::Local(..))) = lap.advance(writer, &mut counts) {
+        if let Ok(Some(appended @ Appended::Local(..))) = lap.advance(writer, limit, &mut counts) {
             let _ = writer.finish(appended);
         }
-        writer.orphans().give_back(lap);
+        writer.orphans().give_back(lap, counts.visited - counts.removed - passed_before);
         if counts.visited >= STEP_ROWS {
             break;
         }
@@ -152,7 +233,7 @@ pub(super) fn step(writer: &Writer) -> bool {
 pub(crate) fn run(writer: &Writer, keyspace: KeyspaceId) -> Result<()> {
     let mut lap = Lap { may_wait: true, ..Lap::new(keyspace) };
     while lap.rest.is_some() {
-        let appended = lap.advance(writer, &mut Counts::default())?;
+        let appended = lap.advance(writer, STEP_ROWS, &mut Counts::default())?;
         match appended.map(|appended| writer.finish(appended)) {
             // Somebody has put one of the keys again. The other rows wait for a later lap.
             None | Some(Ok(_) | Err(Error::Conflict)) => {}
@@ -160,4 +241,35 @@ pub(crate) fn run(writer: &Writer, keyspace: KeyspaceId) -> Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs laps over `rows` live keys until none has credit. Returns the rows that they passed.
+    fn walk(orphans: &Orphans, sequence: u64, rows: usize) -> usize {
+        let mut passed = 0;
+        while let Some((mut lap, limit)) = orphans.take() {
+            lap.began_at.get_or_insert(sequence);
+            passed += limit;
+            lap.rest.take_if(|_| passed >= rows);
+            orphans.give_back(lap, limit);
+        }
+        passed
+    }
+
+    #[test]
+    fn a_lap_goes_only_as_far_as_the_deletions_have_paid() {
+        let orphans = Orphans::default();
+        let rows = 10 * STEP_ROWS;
+        for sequence in 1..3 {
+            orphans.request(KeyspaceId::DEFAULT, sequence, CREDIT_ROWS);
+            assert_eq!(walk(&orphans, sequence, rows), CREDIT_ROWS);
+        }
+
+        orphans.request(KeyspaceId::DEFAULT, 3, UNLIMITED);
+        assert!(walk(&orphans, 3, rows) > rows);
+        assert!(lock(&orphans.0).accounts.is_empty());
+    }
 }

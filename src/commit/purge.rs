@@ -6,7 +6,7 @@
 //! deadline. Each step is a transaction, so a key that is renewed meanwhile survives. In a
 //! replicated store only the leader does this, by its own clock.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use strandline_disk::pool::{Job, Lane, Next};
@@ -81,6 +81,11 @@ pub(crate) fn step(writer: &Writer, now_ms: u64) -> (Next, Result<()>) {
             Err(error) => outcome = outcome.and(Err(error)),
         }
     }
+
+    // A step that has only skipped rows writes nothing, but has more to do.
+    if !matches!(next, Next::Now) && !writer.sweep().resume_at.is_empty() {
+        next = Next::After(PAUSE);
+    }
     (next, outcome)
 }
 
@@ -95,12 +100,25 @@ fn prepare(
 ) -> Result<Option<Arc<Write>>> {
     let mut batch = engine::Batch::new();
     let mut size = 0;
-    let mut count = 0;
 
     // A full disk refuses to move a row, but must not keep the keys behind that row from expiring.
     let can_move = !writer.engine().reserve().is_some_and(|reserve| reserve.is_full());
-    for row in snapshot.view.range(keyspace, due_bounds(now_ms).to_range()) {
+    let mut due = due_bounds(now_ms);
+    let resume_at = writer.sweep().resume_at.remove(&keyspace);
+    if let Some(start) = resume_at.filter(|start| !can_move && due.contains(start)) {
+        due.start = start;
+    }
+
+    for (count, row) in snapshot.view.range(keyspace, due.to_range()).enumerate() {
         let (index_row, value) = row?;
+        if count == STEP_ROWS || size >= STEP_SIZE {
+            if !can_move {
+                writer.sweep().resume_at.insert(keyspace, index_row);
+            }
+            break;
+        }
+
+        size += 2 * index_row.len();
         let Some((time, key)) = split_index_key(&index_row) else { continue };
         let deadline = indexed_deadline(time, &value);
         if !can_move && !deadline.has_passed(now_ms) {
@@ -110,7 +128,7 @@ fn prepare(
         batch.delete(keyspace, &index_row)?;
         let row_key = layout.row_key(key.into());
         let row = snapshot.get(keyspace, &row_key)?;
-        size += 2 * index_row.len() + row.as_ref().map_or(0, |row| row.len());
+        size += row.as_ref().map_or(0, |row| row.len());
 
         let current = row.map(|row| layout.split(row)).transpose()?;
         if current.is_some_and(|(current, _)| current == deadline) {
@@ -119,11 +137,6 @@ fn prepare(
             } else {
                 batch.put(keyspace, &index_key(deadline, key), b"")?;
             }
-        }
-
-        count += 1;
-        if count == STEP_ROWS || size >= STEP_SIZE {
-            break;
         }
     }
 
@@ -158,6 +171,7 @@ pub(super) fn transaction(
         is_speculative: false,
         is_retried: !may_wait,
         deadline: Deadline::NEVER,
+        watch: OnceLock::new(),
     };
     Ok(Some(Arc::new(Write { reads: Some(reads), ..Write::durable(Action::Batch(batch)) })))
 }
@@ -233,5 +247,28 @@ mod tests {
 
         step(&writer, deadline - 1).1.unwrap();
         assert_eq!(writer.engine().view().range(keyspace, engine::Range::all()).count(), 2);
+    }
+
+    #[test]
+    fn the_rows_that_a_full_disk_cannot_move_count_toward_a_step() {
+        let disk = SimulatedDisk::new(1);
+        let db = TestDisk::new(Arc::clone(&disk)).open("/db").unwrap();
+        let sessions: Keyspace = db.expiring_keyspace("sessions").unwrap();
+        let writer = db.store().writer().unwrap();
+
+        let deadline = writer.now_ms() + TTL.as_millis() as u64;
+        let mut batch = db.batch();
+        for key in 0..STEP_ROWS * 3 / 2 {
+            batch.put_with_ttl(&sessions, key.to_string(), "", TTL).unwrap();
+        }
+        batch.commit().unwrap();
+        disk.set_capacity(Some(disk.used()));
+        disk.advance_clock(TTL / 10);
+        assert!(matches!(db.put("key", ""), Err(crate::Error::DiskFull(_))));
+
+        for unfinished in [1, 0] {
+            step(&writer, deadline - 1).1.unwrap();
+            assert_eq!(writer.sweep().resume_at.len(), unfinished);
+        }
     }
 }

@@ -5,6 +5,8 @@
 //! or when the earliest deadline that it found has passed. An idle store therefore reads nothing,
 //! however many keyspaces it has.
 
+use std::collections::BTreeMap;
+
 use strandline_engine::{Index, KeyspaceId, Read, View};
 
 use crate::keys::layout::{Deadline, Layout, due_bounds, split_index_key};
@@ -22,11 +24,19 @@ pub(crate) struct Sweep {
     due: Vec<(KeyspaceId, Layout)>,
     /// The earliest deadline that it has found in the future.
     earliest: Deadline,
+    /// The index row at which the purge of a keyspace continues while the disk is full.
+    pub resume_at: BTreeMap<KeyspaceId, Vec<u8>>,
 }
 
 impl Sweep {
     pub(crate) fn new() -> Self {
-        Self { began_at: None, unread: Vec::new(), due: Vec::new(), earliest: Deadline::NEVER }
+        Self {
+            began_at: None,
+            unread: Vec::new(),
+            due: Vec::new(),
+            earliest: Deadline::NEVER,
+            resume_at: BTreeMap::new(),
+        }
     }
 
     /// Continues the sweep, and returns the keyspaces that were found to have work.
@@ -52,6 +62,8 @@ impl Sweep {
                 self.earliest = self.earliest.min(deadline);
             }
         }
+        let due = &self.due;
+        self.resume_at.retain(|id, _| due.binary_search_by_key(id, |(id, _)| *id).is_ok());
         self.due.clone()
     }
 }

@@ -42,7 +42,7 @@ use strandline_engine as engine;
 use strandline_engine::{Index, KeyspaceCommand, KeyspaceId, PendingBatch, Read, View, Worked};
 
 use super::journal::Journal;
-use super::orphans::Orphans;
+use super::orphans::{self, Orphans};
 use super::sweep::Sweep;
 use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::{Layered, Overlay};
@@ -213,9 +213,8 @@ impl Writer {
         let gives_way = is_retried || !self.has_turn();
 
         let mut turn = None;
-        let mut watch = None;
         loop {
-            if let Some(appended) = self.try_append(&write, gives_way, &mut watch)? {
+            if let Some(appended) = self.try_append(&write, gives_way)? {
                 return Ok(appended);
             }
             if is_retried {
@@ -235,13 +234,9 @@ impl Writer {
     }
 
     /// Returns `None` if the write `gives_way` and somebody has claimed one of its keys.
-    fn try_append(
-        &self,
-        write: &Arc<Write>,
-        gives_way: bool,
-        watch: &mut Option<Arc<Watch>>,
-    ) -> Result<Option<Appended>> {
+    fn try_append(&self, write: &Arc<Write>, gives_way: bool) -> Result<Option<Appended>> {
         let footprint = Footprint::of(write);
+        let credits = orphans::credits_of(write);
         let is_catalogue = matches!(
             write.action,
             Action::CreateKeyspace(_) | Action::DropKeyspace(_) | Action::Entry(_)
@@ -250,23 +245,19 @@ impl Writer {
         let order = (is_plain.then(|| self.shared()), (!is_plain).then(|| self.exclusive()));
 
         if let Some(reads) = &write.reads
-            && let Some(other) = self.conflict(reads, watch.as_deref())
+            && let Some(other) = self.conflict(reads)
         {
             return Ok(Some(Appended::Conflict(if reads.is_retried { 0 } else { other })));
         }
-        // The replicas of a replicated store compare the pairs anyway.
         if let Some(reads) = &write.reads
-            && watch.is_none()
-            && self.is_local()
-            && lock(&self.history).forgotten() > reads.sequence
+            && self.must_read_again(reads)
         {
             // Reading takes long, so other writes must go on meanwhile.
             drop(order);
-            *watch = self.read_again(reads)?;
-            if watch.is_none() {
+            if !self.read_again(reads)? {
                 return Ok(Some(Appended::Conflict(0)));
             }
-            return self.try_append(write, gives_way, watch);
+            return self.try_append(write, gives_way);
         }
         #[cfg(feature = "replicated")]
         if let (Some(replica), Some(reads)) = (self.replica(), &write.reads)
@@ -297,7 +288,9 @@ impl Writer {
         // This runs under the log's lock, which keeps the history in log order.
         let record = |sequence| {
             lock(&self.history).record(sequence, footprint, self.visible());
-            write.orphans_in.iter().for_each(|keyspace| self.orphans.request(*keyspace, sequence));
+            for (keyspace, credit) in credits {
+                self.orphans.request(keyspace, sequence, credit);
+            }
         };
 
         if let (Log::Local(journal), Action::Batch(batch)) = (&self.log, &write.action) {
@@ -536,14 +529,31 @@ impl Writer {
     }
 
     /// Returns a write that is known to have changed what a transaction has read.
-    fn conflict(&self, reads: &Reads, watch: Option<&Watch>) -> Option<u64> {
+    fn conflict(&self, reads: &Reads) -> Option<u64> {
         let history = lock(&self.history);
-        history.conflict(reads.sequence, &reads.set).or_else(|| watch?.conflict())
+        history.conflict(reads.sequence, &reads.set).or_else(|| reads.watch.get()?.conflict())
     }
 
-    /// Validates a transaction against the writes that the history has forgotten. If it is valid so
-    /// far, this returns a watch for those that will be forgotten next.
-    fn read_again(&self, reads: &Reads) -> Result<Option<Arc<Watch>>> {
+    /// The replicas of a replicated store compare the pairs anyway.
+    fn must_read_again(&self, reads: &Reads) -> bool {
+        reads.watch.get().is_none()
+            && self.is_local()
+            && lock(&self.history).forgotten() > reads.sequence
+    }
+
+    /// Does the slow part of validating a transaction that is older than the history, so that
+    /// [`append`](Self::append) need not. Returns `false` if that has found a conflict.
+    pub(crate) fn validate_if_old(&self, write: &Write) -> Result<bool> {
+        let Some(reads) = &write.reads else { return Ok(true) };
+        if write.is_empty() || !self.must_read_again(reads) || self.conflict(reads).is_some() {
+            return Ok(true);
+        }
+        self.read_again(reads)
+    }
+
+    /// Returns whether a transaction is valid against the writes that the history has forgotten. If
+    /// so, it gets a watch for those that will be forgotten next.
+    fn read_again(&self, reads: &Reads) -> Result<bool> {
         // The watch begins first, so that each write is either in the view or seen by the watch.
         let watch = Arc::new(Watch::new(reads.sequence, reads.set.clone()));
         let missed = lock(&self.history).watch(&watch);
@@ -554,7 +564,10 @@ impl Writer {
         let is_dropped = |id| old.view.has_keyspace(id) && !view.has_keyspace(id);
         let is_valid = !reads.set.ranges().iter().any(|(id, _)| is_dropped(*id))
             && reads.set.is_alike_in(old, &view)?;
-        Ok(is_valid.then_some(watch))
+        if is_valid {
+            reads.watch.get_or_init(|| watch);
+        }
+        Ok(is_valid)
     }
 
     pub(crate) fn end_transaction(&self, sequence: u64) {
@@ -683,6 +696,7 @@ mod tests {
             is_speculative: false,
             is_retried: false,
             deadline: Deadline::NEVER,
+            watch: std::sync::OnceLock::new(),
             #[cfg(feature = "replicated")]
             proof: Vec::new(),
         }
@@ -732,5 +746,31 @@ mod tests {
         let appended = writer.append(Arc::new(Write { reads: Some(reads), ..empty })).unwrap();
         writer.finish(appended).unwrap();
         assert_eq!(writer.engine.durable(), Index(1));
+    }
+
+    #[test]
+    fn an_old_transaction_is_validated_before_it_is_appended() {
+        let writer = open();
+        let [kept, changed] = [b"a", b"b"].map(|key| {
+            let mut batch = engine::Batch::new();
+            batch.delete(KeyspaceId::DEFAULT, b"result").unwrap();
+            let set = ReadSet::new([(KeyspaceId::DEFAULT, Bounds::of_key(key))].into_iter());
+            let reads = Some(reads(set, writer.begin().unwrap()));
+            Arc::new(Write { reads, ..Write::durable(Action::Batch(batch)) })
+        });
+
+        // The history cannot hold these keys.
+        let mut batch = engine::Batch::new();
+        batch.put(KeyspaceId::DEFAULT, b"b", b"").unwrap();
+        while batch.encoded().len() <= 8 << 20 {
+            batch.delete(KeyspaceId::DEFAULT, &vec![0; engine::KEY_LEN_MAX]).unwrap();
+        }
+        let appended = writer.append(Arc::new(Write::durable(Action::Batch(batch))));
+        writer.finish(appended.unwrap()).unwrap();
+
+        assert!(!writer.validate_if_old(&changed).unwrap());
+        assert!(writer.validate_if_old(&kept).unwrap());
+        assert!(!writer.must_read_again(kept.reads.as_ref().unwrap()));
+        writer.finish(writer.append(kept).unwrap()).unwrap();
     }
 }

@@ -61,7 +61,8 @@ impl Batch {
         &self.store
     }
 
-    /// Adds the operations on rows that make up `edit`, and calls `then` with each.
+    /// Adds the operations on rows that make up `edit`, and calls `then` with each. After an
+    /// error, it has done neither.
     pub(super) fn add<K, V>(
         &mut self,
         keyspace: &Keyspace<K, V>,
@@ -77,10 +78,15 @@ impl Batch {
             self.orphans_in.push(keyspace);
         }
 
-        let mut push = |key: &[u8], kind: OpKind<'_>| -> Result<()> {
-            let op = Op { keyspace, key, kind };
-            self.ops.push(op)?;
-            then(&op);
+        let ops = &mut self.ops;
+        let mut push = |rows: &[(&[u8], OpKind<'_>)]| -> Result<()> {
+            let len = ops.len();
+            let size = ops.encoded().len();
+            let added = || rows.iter().map(|&(key, kind)| Op { keyspace, key, kind });
+
+            // An index row without its data row would replace that of the key's current deadline.
+            added().try_for_each(|op| ops.push(op)).inspect_err(|_| ops.truncate(len, size))?;
+            added().for_each(|op| then(&op));
             Ok(())
         };
 
@@ -89,24 +95,28 @@ impl Batch {
                 let deadline = deadline.unwrap_or(Deadline::NEVER);
                 layout.check_lengths(&key, value, deadline)?;
 
-                // An index row alone has no effect, so it comes first in case the other is refused.
-                if deadline != Deadline::NEVER {
-                    let seed = if self.spreads_index { &key[..] } else { &[] };
-                    let time = deadline.index_time(seed, self.store.now_ms());
-                    push(&index_key(time, &key), OpKind::Put(&deadline.encode()))?;
+                let row = [&deadline.encode(), value].concat();
+                if deadline == Deadline::NEVER {
+                    return push(&[(&layout.row_key(key)[..], OpKind::Put(&row))]);
                 }
-                push(&layout.row_key(key), OpKind::Put(&[&deadline.encode(), value].concat()))
+
+                let seed = if self.spreads_index { &key[..] } else { &[] };
+                let index_row = index_key(deadline.index_time(seed, self.store.now_ms()), &key);
+                push(&[
+                    (&index_row[..], OpKind::Put(&deadline.encode())),
+                    (&layout.row_key(key)[..], OpKind::Put(&row)),
+                ])
             }
-            Edit::Put(key, value, None) => push(&key, OpKind::Put(value)),
+            Edit::Put(key, value, None) => push(&[(&key[..], OpKind::Put(value))]),
             Edit::Put(..) => Err(Error::InvalidArgument(format!(
                 "the keys of keyspace {:?} cannot expire; create it with `expiring_keyspace`",
                 layout.name()
             ))),
-            Edit::Delete(key) => push(&layout.row_key(key), OpKind::Delete),
+            Edit::Delete(key) => push(&[(&layout.row_key(key)[..], OpKind::Delete)]),
             Edit::DeleteRange(bounds) if bounds.is_empty() => Ok(()),
             Edit::DeleteRange(bounds) => {
                 let Bounds { start, end } = layout.rows_to_delete(bounds);
-                push(&start, OpKind::DeleteRange { end: end.as_deref() })
+                push(&[(&start[..], OpKind::DeleteRange { end: end.as_deref() })])
             }
         }
     }

@@ -370,6 +370,7 @@ impl Transaction {
                 is_speculative: open.is_speculative,
                 is_retried,
                 deadline,
+                watch: std::sync::OnceLock::new(),
             });
         }
         Ok((open, write))

@@ -14,9 +14,11 @@ pub enum Bytes {}
 /// A type that the keys of a [`Keyspace`](crate::Keyspace) can have.
 ///
 /// Besides [`Bytes`], the feature `typed` admits all types that implement `Serialize`,
-/// `Deserialize` and `PartialEq`. Keys sort as they would with a derived `Ord`. `-0.0` and `0.0`
-/// are different keys. Hash tables are refused, and so are the attributes of `serde` that need the
-/// names of fields, such as `flatten`. `serde` supports arrays of up to 32 elements.
+/// `Deserialize` and `PartialEq`. Keys sort by their serialised fields, and variants in the order
+/// of their declaration, whatever the type's `Ord` says. `-0.0` and `0.0` are different keys.
+/// `Reverse` and hash tables, including `IndexMap` and `IndexSet`, are refused. So are the
+/// attributes of `serde` that need the names of fields, such as `flatten`. `serde` supports arrays
+/// of up to 32 elements.
 ///
 /// A key that would not be read back as itself is refused, in writes and in reads. That applies to
 /// NaN, and to a sequence with an element that starts with an empty string or sequence. If elements

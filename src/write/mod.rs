@@ -3,6 +3,7 @@
 //! outcome.
 
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 
 pub(crate) use strandline_disk::sync::lock;
 use strandline_engine as engine;
@@ -11,7 +12,7 @@ use strandline_engine::{ENTRY_HEADER_LEN, KeyspaceCommand, KeyspaceId};
 use crate::Durability;
 use crate::keys::layout::{Deadline, RESERVED_PREFIX};
 use crate::keys::overlay::Layered;
-use history::ReadSet;
+use history::{ReadSet, Watch};
 
 pub(crate) mod closure;
 pub(crate) mod history;
@@ -67,6 +68,8 @@ pub(crate) struct Reads {
     pub is_retried: bool,
     /// When the first key that it saw expires. Others may act on that, so it must commit before.
     pub deadline: Deadline,
+    /// Set once it has been validated against the writes that the history has forgotten.
+    pub watch: OnceLock<Arc<Watch>>,
     /// The keys that were read and a hash of their values, for the other replicas to check.
     #[cfg(feature = "replicated")]
     pub proof: Vec<u8>,

@@ -1,5 +1,6 @@
 //! Keys, values and types that must not be mistaken for others.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,6 +17,13 @@ fn a_key_that_would_be_misread_is_refused() {
         matches!(key.to_key(), Err(Error::InvalidArgument(_)))
     }
 
+    #[derive(Serialize, Deserialize, PartialEq)]
+    struct Newest {
+        time: Box<Reverse<u64>>,
+    }
+
+    assert!(is_refused(Reverse(1)) && is_refused((1, Reverse(1))) && is_refused([Reverse(1)]));
+    assert!(is_refused(vec![Newest { time: Reverse(1).into() }]));
     assert!(is_refused(f64::NAN));
     assert!(is_refused(HashSet::from([1, 2])));
     assert!(is_refused((vec![()], 7_u8)));
@@ -123,6 +131,29 @@ fn earlier_values_do_not_vouch_for_one_that_would_be_misread() {
     for part in [large(1), Part::Limit(Some(None)), note(""), Part::Unreadable] {
         assert!(matches!(parts.put(0, part), Err(Error::InvalidArgument(_))));
     }
+}
+
+#[test]
+fn a_default_does_not_vouch_for_a_field_that_is_never_read() {
+    #[derive(Serialize, Deserialize)]
+    struct Page {
+        #[serde(skip_deserializing)]
+        visits: u8,
+    }
+
+    let pages = Db::temporary().unwrap().typed_keyspace::<u8, Page>("pages").unwrap();
+    pages.put(0, Page { visits: 0 }).unwrap();
+    assert!(matches!(pages.put(0, Page { visits: 1 }), Err(Error::InvalidArgument(_))));
+}
+
+#[test]
+fn a_refused_put_leaves_no_index_row_in_its_batch() {
+    let db = Db::temporary().unwrap();
+    let sessions: Keyspace = db.expiring_keyspace("sessions").unwrap();
+    let value = vec![0; 8 << 20];
+    let mut batch = db.batch();
+    while batch.put_with_ttl(&sessions, "key", &value, PATIENCE).is_ok() {}
+    assert_eq!(batch.len(), 2 * 15);
 }
 
 /// Regression: each put serialised its value four times, and deserialised it once.

@@ -17,7 +17,7 @@ type Result<T = ()> = std::result::Result<T, Error>;
 
 pub(super) fn encode(key: &(impl Serialize + ?Sized)) -> Result<Vec<u8>> {
     let mut encoder = Encoder { out: Vec::with_capacity(32), is_at_element: false };
-    key.serialize(&mut encoder)?;
+    encoder.part(key)?;
     Ok(encoder.out)
 }
 
@@ -41,9 +41,21 @@ impl Encoder {
         self.fixed(&[tag.ok_or_else(|| Error::custom("an enum has more than 254 variants"))?])
     }
 
+    /// `serde` passes a `Reverse` on as its content, so it would sort the wrong way. Only the name
+    /// of the type shows it, also behind a pointer.
+    fn part<T: Serialize + ?Sized>(&mut self, part: &T) -> Result {
+        let name = type_name::<T>();
+        if name.ends_with('>') && name.contains("::cmp::Reverse<") {
+            return Err(Error::custom(
+                "`Reverse` would sort ascending; store `!number`, or iterate with `rev`",
+            ));
+        }
+        part.serialize(self)
+    }
+
     fn element(&mut self, element: &(impl Serialize + ?Sized)) -> Result {
         self.is_at_element = true;
-        element.serialize(self)
+        self.part(element)
     }
 
     fn finish(&mut self) -> Result {
@@ -57,7 +69,7 @@ impl Encoder {
 /// the name of the type tells them from sorted collections.
 fn refuse_hash_table<T>() -> Result {
     let name = type_name::<T>();
-    if name.contains("HashMap<") || name.contains("HashSet<") {
+    if ["HashMap<", "HashSet<", "IndexMap<", "IndexSet<"].iter().any(|table| name.contains(table)) {
         return Err(Error::custom("a hash table has no order; use a `BTreeMap` or `BTreeSet`"));
     }
     Ok(())
@@ -126,7 +138,7 @@ impl ser::Serializer for &mut Encoder {
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result {
         self.tag(1)?;
-        value.serialize(self)
+        self.part(value)
     }
 
     fn serialize_unit(self) -> Result {
@@ -142,7 +154,7 @@ impl ser::Serializer for &mut Encoder {
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Result {
-        value.serialize(self)
+        self.part(value)
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -153,7 +165,7 @@ impl ser::Serializer for &mut Encoder {
         value: &T,
     ) -> Result {
         self.tag(variant)?;
-        value.serialize(self)
+        self.part(value)
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Self> {
@@ -226,7 +238,7 @@ impl ser::SerializeMap for &mut Encoder {
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result {
-        value.serialize(&mut **self)
+        self.part(value)
     }
 
     fn end(self) -> Result {
@@ -242,7 +254,7 @@ macro_rules! fields {
             type Error = Error;
 
             fn $method<T: Serialize + ?Sized>(&mut self, $(_: $name,)? field: &T) -> Result {
-                field.serialize(&mut **self)
+                self.part(field)
             }
 
             fn end(self) -> Result {

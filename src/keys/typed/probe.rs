@@ -1,5 +1,5 @@
 //! A deserializer that passes everything on, and notices a type that lets the data decide what it
-//! decodes. Such a type calls `deserialize_any`.
+//! decodes. Such a type calls `deserialize_any`, or ignores a part that was stored.
 
 use std::fmt;
 
@@ -33,13 +33,19 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Probe<'_, D> {
         self.0.deserialize_any(visitor)
     }
 
+    /// An ignored field is read back as itself only while it has its default.
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        self.1.note_dependence_on_data();
+        self.0.deserialize_ignored_any(visitor)
+    }
+
     requests! {
         deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64() deserialize_u128()
         deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64() deserialize_i128()
         deserialize_f32() deserialize_f64() deserialize_bool() deserialize_char()
         deserialize_str() deserialize_string() deserialize_bytes() deserialize_byte_buf()
         deserialize_option() deserialize_unit() deserialize_seq() deserialize_map()
-        deserialize_identifier() deserialize_ignored_any()
+        deserialize_identifier()
         deserialize_unit_struct(name: Name)
         deserialize_newtype_struct(name: Name)
         deserialize_tuple(len: usize)
