@@ -15,7 +15,7 @@ use crate::keys::layout::Layout;
 use crate::store::Store;
 use crate::write::is_internal;
 use crate::write::waiting::block_on;
-use crate::{Bytes, Error, KeyType, Result, Value, ValueType};
+use crate::{Bytes, Error, KeyType, Keyspace, Result, Value, ValueType};
 
 /// A feed copies about this many bytes out of the WAL at a time.
 const READ_AHEAD_LEN: usize = 1 << 20;
@@ -96,7 +96,8 @@ pub enum Change<K = Vec<u8>, V = Value> {
     SwapKeyspaces(String, String),
     /// Any keys in a range may have been set or deleted, by a large [ingestion](crate::Db::ingest)
     /// or a [copy](crate::Db::copy_keyspace). The feed does not have the pairs, so read the range
-    /// from the store. The bounds are bytes, as in [`DeleteRange`](Change::DeleteRange).
+    /// from [`ChangeFeed::keyspace`]. The bounds are bytes, as in
+    /// [`DeleteRange`](Change::DeleteRange).
     Ingest {
         /// The name of the keyspace.
         keyspace: String,
@@ -195,6 +196,29 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     /// Returns the position after which the feed continues.
     pub fn position(&self) -> Position {
         self.position
+    }
+
+    /// Returns the keyspace that had `name` at the feed's position, without its types. The store
+    /// may know another one under that name by now, so use this to read after a [`Change::Ingest`].
+    ///
+    /// If it has been dropped since, which the feed will report, the result is `None` or a later
+    /// keyspace with that name.
+    ///
+    /// # Errors
+    ///
+    /// The errors of a read.
+    pub fn keyspace(&self, name: &str) -> Result<Option<Keyspace>> {
+        let engine = self.store.engine()?;
+        let had_name = |id| {
+            let then = engine.keyspace_name_at(id, Index(self.position.0));
+            then.is_some_and(|then| !is_internal(&then) && Layout::decode(&then).name() == name)
+        };
+
+        let all = engine.view().keyspaces().into_iter();
+        let found = all.filter(|(id, _)| had_name(*id)).min_by_key(|(id, _)| *id);
+        let Some((id, stored)) = found else { return Ok(None) };
+        let layout = Arc::new(Layout::decode_supported(&stored)?);
+        Ok(Some(Keyspace::new(Arc::clone(&self.store), id, layout)))
     }
 
     /// Returns the next commit, or `None` if there is none yet. Reads of the store already include

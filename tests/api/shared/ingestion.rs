@@ -123,3 +123,22 @@ fn a_copy_has_the_pairs_types_and_deadlines_of_its_source() {
     let changes = feed.next_timeout(PATIENCE).unwrap().unwrap().changes;
     assert_eq!(changes, [Change::CreateKeyspace("copy".into()), filled]);
 }
+
+#[test]
+fn a_feed_finds_an_ingested_keyspace_that_has_been_swapped_since() {
+    let (_place, db) = open();
+    db.keyspace("users").unwrap().put("old", "").unwrap();
+    let new = db.keyspace("users-new").unwrap();
+    let mut feed = db.changes(db.position()).unwrap();
+
+    let mut ingestion = db.ingest();
+    ingestion.put(&new, "new", large()).unwrap();
+    ingestion.commit().unwrap();
+    db.swap_keyspaces("users", "users-new").unwrap();
+
+    for expected in ["new", "old"] {
+        feed.next_timeout(PATIENCE).unwrap().unwrap();
+        assert_eq!(keys(feed.keyspace("users-new").unwrap().unwrap().iter()), expected);
+    }
+    assert!(feed.keyspace("absent").unwrap().is_none());
+}
