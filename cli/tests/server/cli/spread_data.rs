@@ -65,6 +65,11 @@ fn every_stage_of_a_spread_can_be_restored() {
     // Each stage writes its name to a spread key, and notes the time.
     let mut times = Vec::new();
     let mut mark = |stage: &'static str| {
+        // No time can be restored at which a new group had slots, but no backup yet.
+        if matches!(stage, "moving" | "apart") {
+            assert_exit(cluster.nodes[0].admin("backup create"), 0, "");
+        }
+
         cluster.client(0).await_answer(&format!("set s:stage {stage}"), "OK");
         let time_ms = clock::now_ms() + 1;
         await_true("a later time", || clock::now_ms() > time_ms);

@@ -195,7 +195,7 @@ mod tests {
             let home = serde_json::json!({
                 "block": 1, "version": 1, "stage": stage, "percent": 50, "is_swapped": false,
                 "obstacle": has_obstacle.then_some(("big", 7)), "keys": 0, "bytes": 0,
-                "unchanged_s": unchanged_s,
+                "unchanged_s": unchanged_s, "copies_large": false,
             });
             let status = serde_json::json!({
                 "database": "", "prefix": "s:", "until": "", "splits": false, "stage": stage,
