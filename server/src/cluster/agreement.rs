@@ -36,6 +36,9 @@ const ANSWER_MAX: Duration = Duration::from_secs(2);
 const SETTINGS_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The longest pause before a node is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// A poll is first repeated after this long without an answer. One can be lost while a node that
+/// has restarted is being linked again, and clients would give up before its request does.
+const FIRST_POLL_MAX: Duration = Duration::from_millis(250);
 
 /// The reply to a change of settings that some node may not have applied.
 pub(crate) const NOT_EVERYWHERE: &str = "UNKNOWN the settings are stored, but a running node has \
@@ -152,7 +155,17 @@ async fn poll<T: DeserializeOwned>(
     is_wanted: impl Fn(T) -> bool,
 ) {
     let mut pause = Duration::from_millis(1);
-    while !ask(node, peer, request).await.is_ok_and(&is_wanted) {
+    let mut patience = FIRST_POLL_MAX;
+    loop {
+        match timeout(patience, ask(node, peer, request)).await {
+            Ok(answer) => {
+                if answer.is_ok_and(&is_wanted) {
+                    return;
+                }
+            }
+            Err(_) => patience *= 2,
+        }
+
         sleep(pause).await;
         pause = RETRY_PAUSE.min(2 * pause);
     }
