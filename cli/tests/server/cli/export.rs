@@ -4,14 +4,14 @@ use std::io::{BufRead, BufReader, Lines};
 
 use std::process::{Child, ChildStderr, Stdio};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use crate::cluster::harness::Cluster;
 use crate::common::client::encode;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{
-    assert_exit, await_answer, await_true, clean_command, copy_directory,
+    assert_exit, await_answer, await_true, clean_command, copy_directory, send_signal,
 };
 use crate::sharding::harness::three_nodes;
 
@@ -61,7 +61,7 @@ impl Export {
     }
 
     fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
+        send_signal(&self.child, signal);
     }
 
     #[track_caller]

@@ -2,11 +2,13 @@
 
 use std::process::{Child, Command};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use super::client::Client;
 use super::directory::Directory;
-use super::process::{await_answer, await_true, clean_command, own_port, run, serve, strandline};
+use super::process::{
+    await_answer, await_true, clean_command, own_port, run, send_signal, serve, strandline,
+};
 
 /// The data directory, and timeouts that suit a loaded machine.
 const SERVER_FLAGS: &str = "--dir data --write-timeout-ms 60000";
@@ -130,7 +132,7 @@ impl Node {
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(self.child.as_ref().unwrap()), signal).unwrap();
+        send_signal(self.child.as_ref().unwrap(), signal);
     }
 
     /// Sends SIGTERM, without waiting for the node to stop.

@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use strandline_server::config::Config;
 
 use super::directory::Directory;
@@ -140,6 +141,19 @@ pub(crate) fn serve(prepare: impl FnOnce(&mut Command)) -> Child {
     // Drain the log so that the server never blocks on it.
     std::thread::spawn(move || log.map(|mut log| std::io::copy(&mut log, &mut std::io::sink())));
     child
+}
+
+/// Sends a signal. After SIGSTOP, it returns only when all threads of the process have stopped.
+pub(crate) fn send_signal(child: &Child, signal: Signal) {
+    let pid = Pid::from_child(child);
+    kill_process(pid, signal).unwrap();
+
+    // One thread receives the signal and stops the others, which serve requests until it has run.
+    if signal == Signal::STOP {
+        let states = WaitIdOptions::STOPPED | WaitIdOptions::EXITED;
+        let options = states | WaitIdOptions::NOWAIT | WaitIdOptions::NOHANG;
+        await_true("the stop", || waitid(WaitId::Pid(pid), options).unwrap().is_some());
+    }
 }
 
 /// Repeats `ask` until its reply satisfies `is_wanted`, and returns that reply.
