@@ -16,7 +16,7 @@
 //! that is still writing. The ballast grows back as soon as there is room. Its content is never
 //! read, so it needs no protection against crashes.
 //!
-//! See `docs/decisions/0185-disk-space-reserve.md`.
+//! See `docs/internals/disk-reserve.md`.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};

@@ -1,8 +1,7 @@
 //! Adapters for Strandline and the stores that it is compared with.
 //!
 //! Each adapter configures its store for the best speed at which an acknowledged write is still
-//! durable. `docs/decisions/0010-benchmark-peers.md` lists the settings and the system calls
-//! observed with them.
+//! durable. `docs/benchmarks/README.md` lists the settings.
 
 pub mod logs;
 pub mod servers;

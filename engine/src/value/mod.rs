@@ -19,8 +19,8 @@
 //! Invariant: every pointer in a version's tables has its value in the same version's value files.
 //! Views and checkpoints hold a version, so they need nothing else.
 //!
-//! The idea is from Lu et al., *WiscKey*, FAST 2016, section 3.2. Decision 0058 in
-//! `docs/decisions/` explains how this design differs from a value log.
+//! The idea is from Lu et al., *WiscKey*, FAST 2016, section 3.2.
+//! `docs/decisions/storage.md` explains how this design differs from a value log.
 
 pub(crate) mod file;
 pub(crate) mod garbage;

@@ -19,7 +19,7 @@ const OBSOLETE_DIVISOR: u64 = 100;
 
 impl Core {
     /// Returns the bytes that can be written before the writes of clients come close to being
-    /// refused, or `None` if no limit is known. See `docs/decisions/0185-disk-space-reserve.md`.
+    /// refused, or `None` if no limit is known. See `docs/internals/disk-reserve.md`.
     pub(crate) fn room_to_move(&self) -> Option<u64> {
         let stores = self.stores();
         let reserve = stores.iter().find_map(|store| store.db().reserve())?;

@@ -7,7 +7,7 @@
 //! Changed certificate files take effect at the next handshake, without a restart.
 //!
 //! The cryptography needs no C compiler, but it needs a processor from about the last ten years.
-//! See `docs/decisions/0015-tls-without-c.md`.
+//! See `docs/decisions/dependencies.md`.
 
 mod certificates;
 mod expiry;
