@@ -21,7 +21,8 @@ LABELS, OWN_COLUMN, COLUMN, TICK_GAP_MIN = 210, 90, 78, 56
 COLOURS = {
     **dict.fromkeys(("Strandline", "Share", "p50"), "#0072b2"),
     **dict.fromkeys(("Valkey", "p99"), "#d55e00"),
-    **dict.fromkeys(("RocksDB", "etcd", "p99.9"), "#009e73"),
+    **dict.fromkeys(("RocksDB", "p99.9"), "#009e73"),
+    "etcd": "#c2185b",
     **dict.fromkeys(("fjall", "Redis"), "#8e44ad"),
     "Kvrocks": "#8a6d00",
     **dict.fromkeys(("Strandline, zstd", "Three nodes"), "#e69f00"),
@@ -31,6 +32,8 @@ COLOURS = {
 NOISE = 1.1
 # The keys and values that `compare engine` loads by default.
 DATA_MIB = 500_000 * (24 + 150) / 2**20
+# The keys in each write of the heavy clients of `compare sustained-server`.
+MSET_KEYS = 500
 # The share of a fixed rate that a store must reach.
 RATE_SHARE_MIN = 0.9
 
@@ -66,14 +69,17 @@ PHASES = ("load", "overwrite")
 SUSTAINED_TITLES = {"sustained": "Library: latency over time", "large": "Beyond memory: latency over time"}
 # The rows of the README's chart: the comparison, the workload, its clients and their pipeline.
 SUMMARY = {
+    ("cluster", "set", 64, 1): "Three nodes: SET",
+    ("large", "load", 1, 1): "Library: sustained load",
     ("engine", "ycsb-a", 8, 1): "Library: YCSB A with syncs",
     ("engine", "read", 1, 1): "Library: random reads",
     ("engine", "range", 1, 1): "Library: range scans",
+    ("sustained-server", "load", 1, 1): "Server: sustained load",
     ("server", "set", 64, 1): "Server: SET",
     ("server", "get", 64, 1): "Server: GET",
     ("server", "zadd", 64, 16): "Server: pipelined ZADD",
 }
-SUMMARY_PEERS = ("fjall", "rocksdb", "valkey-server", "kvrocks")
+SUMMARY_PEERS = ("fjall", "rocksdb", "valkey-server", "kvrocks", "etcd")
 
 
 def load(name):
@@ -111,7 +117,9 @@ def draw(name, title, note, lines, show=short, tick="{:g}×".format, mark=1, is_
     ends = [mark, *(end for _, _, points in lines for point in points.values() for end in point)]
     has_own = any(own for _, own, _ in lines)
     left = LABELS + OWN_COLUMN * has_own
-    right = WIDTH - 30 - COLUMN * len(series)
+    # With many series, the columns shrink to their headings, which leaves room for the dots.
+    widths = [COLUMN if len(series) < 5 else 16 + 8 * len(key) for key in series]
+    right = WIDTH - 30 - sum(widths)
     bottom = TOP + LINE * len(lines)
 
     if is_log:
@@ -138,7 +146,7 @@ def draw(name, title, note, lines, show=short, tick="{:g}×".format, mark=1, is_
 
     if has_own:
         parts.append(text(left - 14, TOP - 12, "Strandline", "end", more=' font-weight="bold"'))
-    columns = {key: WIDTH - 16 - COLUMN * (len(series) - 1 - at) for at, key in enumerate(series)}
+    columns = {key: WIDTH - 16 - sum(widths[at + 1 :]) for at, key in enumerate(series)}
     colours = {key: COLOURS.get(key, "#555") for key in series}
     for key in series:
         parts.append(text(columns[key], TOP - 12, key, "end", colours[key], ' font-weight="bold"'))
@@ -397,6 +405,21 @@ def sustained_servers(name, runs):
     return "\n\n".join([*charts, by_store(runs, [*figures, ("Elections", "elections", str)])])
 
 
+def sustained_ratios(name):
+    """Returns the rates of a sustained load in keys per second, as rows of a comparison with one round."""
+    rates = {}
+    for run in load(name):
+        if phase := run.get("load"):
+            rates[run["store"]] = phase["pairs"] / phase["seconds"]
+        elif "heavy" in run:
+            rates[run["store"]] = MSET_KEYS * run["heavy"]["writes"] / run["seconds"]
+
+    ours = rates.pop("strandline", None)
+    row = {"suite": name, "workload": "load", "concurrency": 1, "ours_ops_per_s": ours}
+    ratios = ("ratio_median", "ratio_min", "ratio_max")
+    return [row | {"peer": peer} | dict.fromkeys(ratios, ours / rate) for peer, rate in rates.items() if ours]
+
+
 def scaling(steps):
     """Returns the table of `strandline bench` that shows the effect of more threads."""
     lines = [
@@ -473,6 +496,7 @@ def main():
             own = [row for row in own if rate_of(row) or row["concurrency"] == 1]
         blocks[f"{suite}-latency"] = draw_latency(suite, own, ("p50", "p99") if suite == "cluster" else ("p99",))
 
+    peaks += [row for name in ("large", "sustained-server") if name in setup for row in sustained_ratios(name)]
     chosen = [row for key in SUMMARY for row in peaks if key_of(row) == key and row["peer"] in SUMMARY_PEERS]
     draw_throughput("summary", "Throughput at equal durability", chosen, lambda row: SUMMARY[key_of(row)])
 
