@@ -39,8 +39,13 @@ fn space_follows_the_live_keys() {
 
     let mut batch = db.batch();
     (0..100).for_each(|number| batch.delete(&sessions, key(number)).unwrap());
-    batch.commit().unwrap();
-    assert_eq!(compacted_size(&sessions), 0);
+    let deleted = batch.commit().unwrap();
+    let mut left = compacted_size(&sessions);
+    // The background job can delete the same rows, and its tombstones can miss the compaction.
+    if db.position().0 > deleted.0 + 1 {
+        left = compacted_size(&sessions);
+    }
+    assert_eq!(left, 0);
 
     // The background job does the same, in a commit of its own.
     renew(&db, &sessions, 1);

@@ -281,9 +281,10 @@ class Site:
         return self.has_all_copies(status) and len(shares) == len(self.serving) and max(shares) <= 1.2 * min(shares)
 
     def shares(self):
-        """Returns the part of all keys that each node holds, or None if a node has not reported."""
+        """Returns the part of all keys that each node holds, or None if a node or a leader has not reported."""
         status = self.serving[0].status()
-        if all(node["report"] for node in status["nodes"]):
+        has_leaders = all(group["keys"] is not None for group in status["groups"])
+        if has_leaders and all(node["report"] for node in status["nodes"]):
             total = sum(group["keys"] for group in status["groups"])
             held = [sum(one["keys"] for one in node["report"]["replicas"]) for node in status["nodes"]]
             return [round(keys / total, 3) for keys in held]

@@ -115,10 +115,10 @@ def frozen_executor(parsed, directory):
             others = [node for node in cluster.nodes if node != leader]
             wait_for("a new leader", lambda: any(cluster.info(node)["role"] == "master" for node in others))
             successor = cluster.leader(others)
-            wait_for("a write", lambda: cluster.client(successor).ask("INCR", "after") == 1)
+            wait_for("a write", lambda: cluster.client(successor).ask("SET", "after", 1) == "OK")
             assert b"because its executor is stuck" in cluster.servers[leader].read_log(), cluster.tails()
 
-        wait_for("the old leader serves again", lambda: cluster.client(leader).ask("INCR", "later") == 1)
+        wait_for("the old leader serves again", lambda: cluster.client(leader).ask("SET", "later", 1) == "OK")
         assert cluster.client(leader).ask("EXISTS", "undone") == 0
         return {}
 

@@ -67,6 +67,7 @@ fn every_stage_of_a_spread_can_be_restored() {
     let mut mark = |stage: &'static str| {
         // No time can be restored at which a new group had slots, but no backup yet.
         if matches!(stage, "moving" | "apart") {
+            await_status(&cluster, "the new groups", |status| status["has_leader"] == true);
             assert_exit(cluster.nodes[0].admin("backup create"), 0, "");
         }
 

@@ -124,13 +124,18 @@ fn slow_commands_are_merged(balancer: &Balancer) {
 
 fn a_slow_write_names_its_client(balancer: &Balancer) {
     balancer.check(&[("config set slowlog-log-slower-than 0", "OK")]);
-    for number in 0..3 {
-        let mut client = balancer.client();
+    let mut clients = [(); 3].map(|()| balancer.client());
+    for (number, client) in clients.iter_mut().enumerate() {
         client.run(&[&format!("client setname writer-{number}"), "set a slow"]);
-        let address = client.0.get_ref().local_addr().unwrap();
-        client.await_word("slowlog get 20", &format!("set a slow {address} writer-{number}"));
     }
-    balancer.check(&[("config set slowlog-log-slower-than -1", "OK"), ("slowlog reset", "OK")]);
+
+    // The leader learns the names later. Logged polls would push the writes out of the log.
+    balancer.check(&[("config set slowlog-log-slower-than -1", "OK")]);
+    for (number, client) in clients.iter_mut().enumerate() {
+        let address = client.0.get_ref().local_addr().unwrap();
+        client.await_word("slowlog get -1", &format!("set a slow {address} writer-{number}"));
+    }
+    balancer.check(&[("slowlog reset", "OK")]);
 }
 
 fn denials_are_merged(balancer: &Balancer) {

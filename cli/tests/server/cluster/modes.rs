@@ -1,7 +1,7 @@
 //! The replication modes. `tests/system/processes/chain.py` tests a longer chain under load.
 
 use super::harness::Cluster;
-use crate::common::process::assert_exit;
+use crate::common::process::{assert_exit, await_answer};
 
 #[test]
 fn a_backup_takes_over_and_min_in_sync_refuses_writes() {
@@ -39,7 +39,9 @@ fn a_running_cluster_becomes_a_chain() {
     let mut client = cluster.client(middle - 1);
     client.await_word("info replication", &format!("upstream:{head}\r\ndownstream:{tail}\r"));
     client.await_answer("set key value", "OK");
-    let (_, text) = cluster.admin(0, "status");
-    assert!(text.contains("route chain, commit all") && text.contains(" -> "), "{text}");
+
+    // The hops come from the leader's report, which is left out if it is late.
+    let is_chain = |text: &str| text.contains("route chain, commit all") && text.contains(" -> ");
+    await_answer("cluster status", || Some(cluster.admin(0, "status").1), is_chain);
     assert!(client.ask("member mode route ring").contains("expected star or chain"));
 }

@@ -51,7 +51,12 @@ fn a_node_that_is_cut_off_lets_its_waiting_clients_go_and_loses_no_job() {
         (cluster.ports[0], "blpop jobs 0"),
     ]) {
         let mut client = Client::connect(port).unwrap();
-        client.send(line);
+        // A subscription needs the leader, so it must be confirmed before the cut.
+        if matches!(line, "subscribe news" | "monitor" | "client tracking on") {
+            client.run(&[line]);
+        } else {
+            client.send(line);
+        }
         clients.push(client);
     }
     cluster.client(0).await_word("info clients", "blocked_clients:2");

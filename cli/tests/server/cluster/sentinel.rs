@@ -49,6 +49,7 @@ fn only_the_sentinel_port_describes_itself_as_a_sentinel() {
     let [sentinel, forward] = [own_port(), own_port()];
     let ports = format!("sentinel-port = {sentinel}\nforward-port = {forward}");
     let cluster = Cluster::start_with(2, |index| if index == 0 { &ports } else { "" });
+    cluster.await_well(0);
     let [mut sentinel, mut forward] =
         [sentinel, forward].map(|port| Client::connect(port).unwrap());
     let mut plain = cluster.client(0);

@@ -4,7 +4,9 @@ use std::fs;
 
 use crate::cluster::harness::{Cluster, await_member, node_list};
 use crate::common::client::Client;
-use crate::common::process::{assert_has, await_file, clean_command, own_port, run, succeed};
+use crate::common::process::{
+    assert_has, await_file, await_true, clean_command, own_port, run, succeed,
+};
 
 /// A cluster whose nodes all have a forward port.
 struct Fronted {
@@ -110,7 +112,11 @@ fn a_password_locks_all_nodes(front: &Fronted) {
         ("auth high-tide", "OK"),
     ]);
     let parent = front.cluster.nodes[0].dir.sibling("");
-    assert_eq!(run(clean_command("grep").current_dir(parent), "-r -l high-tide .").0, 1);
+    await_true("a search during which no file is renamed or deleted", || {
+        let (code, found) = run(clean_command("grep").current_dir(&parent), "-rls high-tide .");
+        assert_eq!(found, "");
+        code == 1
+    });
 
     admin.check(&[("acl setuser tuner on nopass +config -config|set", "OK")]);
     front.client(0).check(&[("auth tuner any", "OK"), ("config unset requirepass", "-NOPERM")]);
@@ -120,6 +126,11 @@ fn a_password_locks_all_nodes(front: &Fronted) {
 }
 
 fn a_node_that_was_down_does_not_serve_without_the_password(front: &mut Fronted) {
+    // The node restarts with the users in its map, which may still have the previous password.
+    let version = |index: usize| front.cluster.status(index)["map_version"].as_u64().unwrap();
+    let newest = (0..4).map(version).max().unwrap();
+    await_true("the newest map", || version(1) >= newest);
+
     front.cluster.kill(1);
     let mut admin = front.client(0);
     admin.await_answer("config set requirepass tide hz 40", "OK");

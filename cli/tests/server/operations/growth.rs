@@ -35,7 +35,8 @@ fn a_standalone_server_lists_its_prefixes_for_those_who_may_list_its_keys() {
         (0..2000).for_each(|_| client.send("rpush bull:mail:wait 1"));
         (0..2000).for_each(|_| drop(client.reply()));
         listed = serde_json::from_str(&list()).unwrap();
-        usage_of(&listed["prefixes"], "bull:")["load_percent"].as_u64() > Some(60)
+        let queue = usage_of(&listed["prefixes"], "bull:");
+        queue["load_percent"].as_u64() > Some(60) && queue["is_like_queues"] == true
     });
     let sessions = usage_of(&listed["prefixes"], "sess:");
     assert!((5500..6500).contains(&sessions["keys"].as_u64().unwrap()), "{sessions}");
@@ -88,7 +89,9 @@ fn a_node_without_the_home_describes_the_whole_spread_cluster() {
     cluster.run(0, "spread sess: --trial 0");
     let status = cluster.status(0);
     assert_eq!(status["prefixes"][0]["groups"].as_array().unwrap().len(), 2, "{status}");
-    assert_eq!(usage_of(&status["largest_prefixes"], "sess:")["keys"], 500);
+    await_true("a sample from after the relocation", || {
+        usage_of(&cluster.status(0)["largest_prefixes"], "sess:")["keys"] == 500
+    });
     assert_has(client.ask("info keyspace"), "db0:keys=501,");
     cluster.run(0, "set --groups-per-node 1");
 

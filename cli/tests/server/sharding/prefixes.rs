@@ -209,7 +209,7 @@ fn connections_outlast_a_spread_and_a_gather() {
         a_monitor_sees_the_clients_of_its_node(cluster.ports[away]);
         until_gathered.extend(begin("apart"));
 
-        connect(site.sentinel_ports[away], &["sentinel failover mymaster"]);
+        connect(site.sentinel_ports[away], &[]).await_answer("sentinel failover mymaster", "OK");
         cluster.run(away, "gather s:");
         assert_eq!(site.away_from_home(), [0; 0]);
         until_gathered.into_iter().for_each(|pending| pending.finish(&mut writer));
@@ -301,8 +301,12 @@ fn the_trial_finds_what_would_break(site: &Site) {
         (site.cluster.ports[1], "brpop s:high s:low 0", "BRPOP s:high s:low"),
         (site.forward_ports[2], "xread block 0 streams s:a h:b $ $", "XREAD s:a h:b"),
     ] {
-        let _worker = block(port, line);
+        let worker = block(port, line);
         assert_exit(site.cluster.admin(0, "spread s:"), 1, example);
+
+        // The next trial must not find this worker.
+        drop(worker);
+        connect(port, &[]).await_word("info clients", "blocked_clients:0\r");
     }
 }
 
@@ -442,7 +446,8 @@ fn users_and_settings_stay_current(site: &Site, away: usize) {
 fn a_failover_is_only_a_pause(site: &mut Site, away: usize) {
     let mut sentinel = connect(site.sentinel_ports[away], &[]);
     let mut listener = connect(site.sentinel_ports[away], &["subscribe +switch-master"]);
-    let address = sentinel.ask("sentinel get-master-addr-by-name mymaster");
+    let is_address = |reply: &str| reply.starts_with("127.0.0.1 ");
+    let address = sentinel.await_reply("sentinel get-master-addr-by-name mymaster", is_address);
     let leader = site.cluster.ports.iter().position(|port| address == format!("127.0.0.1 {port}"));
 
     let mut waiter = block(site.cluster.ports[away], "blpop h:jobs 0");
