@@ -107,6 +107,9 @@ impl Assignment<'_> {
             if !is_assigned {
                 self.move_now(node).await?;
             }
+        } else if self.promised_group(&map).is_none() {
+            // This node's map may still lack a move that has taken the slot away.
+            self.move_now(node).await?;
         }
 
         let has_room =
