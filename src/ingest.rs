@@ -13,16 +13,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_engine as engine;
-use strandline_engine::{
-    Ingest, IngestSource, IngestionSize, KeyspaceId, Op, OpKind, TableIngestion,
-};
+use strandline_engine::{Index, Ingest, IngestSource, KeyspaceId, Op, OpKind, TableIngestion};
 
 use crate::keys::layout::{Layout, split_index_key};
 use crate::keys::range::Bounds;
 use crate::temporary::{Temporary, discard_abandoned};
+use crate::write::room::Staged;
 use crate::write::{Action, Write};
 use crate::{AsKey, AsValue, Batch, Bytes, Db, Error, KeyRange, Keyspace, Position, Result};
 
@@ -32,12 +31,6 @@ const BATCHES_PER_MEMTABLE: usize = 8;
 
 /// The most range deletions in an ingestion. They stay in memory, and go into one manifest record.
 const RANGE_DELETIONS_MAX: usize = 16 << 10;
-
-/// Replicas are expected to turn at least this many staged bytes into tables in a second.
-const APPLIED_BYTES_PER_SECOND_MIN: u64 = 2 << 20;
-
-/// The pause between attempts to learn whether they have.
-const PAUSE: Duration = Duration::from_millis(100);
 
 /// Any amount of puts and deletions in any keyspaces that take effect atomically, also across a
 /// crash. Create one with [`Db::ingest`], which has an example. Dropping it discards them.
@@ -76,7 +69,7 @@ struct Target {
 
 enum Sink {
     Tables(Box<TableIngestion>),
-    Staged { keyspace: Temporary, batches: u64, size: IngestionSize },
+    Staged { keyspace: Temporary, batches: Staged },
 }
 
 impl std::fmt::Debug for Ingestion {
@@ -239,7 +232,8 @@ impl Ingestion {
     ///
     /// # Errors
     ///
-    /// Those of a write to a [`Keyspace`](Keyspace#errors).
+    /// Those of a write to a [`Keyspace`](Keyspace#errors). [`Error::DiskFull`] also means that
+    /// another replica has no room for the data.
     pub fn commit(mut self) -> Result<Position> {
         self.db.store().lifecycle().check()?;
         let Some(sink) = std::mem::replace(&mut self.sink, Err(given_up()))? else {
@@ -262,8 +256,8 @@ impl Ingestion {
         let write = |entry| Write { orphans_in, ..Write::durable(Action::Entry(entry)) };
         match sink {
             Sink::Tables(tables) => commit_tables(&self.db, *tables, &ranges, write),
-            Sink::Staged { keyspace, size, .. } => {
-                commit_staged(&self.db, keyspace, &size, &ranges, write)
+            Sink::Staged { keyspace, batches } => {
+                commit_staged(&self.db, keyspace, &batches, &ranges, write)
             }
         }
     }
@@ -303,17 +297,17 @@ impl Sink {
             return Ok(Sink::Tables(Box::new(writer.engine().begin_ingestion())));
         }
         let keyspace = Temporary::create(db, &Layout::new::<Bytes, Bytes>("", false))?;
-        Ok(Sink::Staged { keyspace, batches: 0, size: IngestionSize::default() })
+        Ok(Sink::Staged { keyspace, batches: Staged::default() })
     }
 
     fn add(&mut self, db: &Db, batch: &engine::Batch) -> Result<()> {
         match self {
             Sink::Tables(tables) => Ok(tables.add(batch)?),
-            Sink::Staged { keyspace, batches, size } => {
-                let rows = engine::stage_batch(keyspace.id(), *batches, batch)?;
-                *batches += 1;
-                size.add(batch);
-                db.store().commit(Write::durable(Action::Batch(rows))).map(drop)
+            Sink::Staged { keyspace, batches } => {
+                let rows = engine::stage_batch(keyspace.id(), batches.count(), batch)?;
+                let Position(index) = db.store().commit(Write::durable(Action::Batch(rows)))?;
+                batches.add(batch, Index(index));
+                Ok(())
             }
         }
     }
@@ -350,7 +344,7 @@ fn commit_tables(
 fn commit_staged(
     db: &Db,
     staging: Temporary,
-    size: &IngestionSize,
+    batches: &Staged,
     ranges: &engine::Batch,
     write: impl FnOnce(Vec<u8>) -> Write,
 ) -> Result<Position> {
@@ -359,33 +353,27 @@ fn commit_staged(
         writer.engine().flush_before_ingestion()?;
     }
 
-    // A committed entry cannot be refused, so a store without room for its tables would stop.
-    writer.engine().check_room_for_tables(size.peak())?;
+    writer.room().require(staging.id(), batches)?;
+    #[cfg(feature = "replicated")]
+    if let Some(replica) = writer.replica() {
+        crate::replicated_log::room::require(replica, staging.id(), batches)?;
+    }
+
     let source = IngestSource::Staged(staging.id());
     let entry = Ingest { ranges: ranges.encoded(), source }.encode()?;
-
-    let deadline =
-        Instant::now() + Duration::from_secs(size.total() / APPLIED_BYTES_PER_SECOND_MIN);
     let outcome = match db.store().commit(write(entry)) {
-        Err(Error::Unknown) => resolve(db, &staging, deadline),
+        Err(Error::Unknown) => resolve(db, &staging),
         outcome => outcome,
     };
     outcome.inspect(|_| staging.hand_over())
 }
 
-/// Finds out whether a commit that has timed out takes effect. Applying it can take longer than any
-/// request may. It has either happened or never will once the staging keyspace is gone.
-fn resolve(db: &Db, staging: &Temporary, deadline: Instant) -> Result<Position> {
-    loop {
-        let ingested_at = |()| Ok(db.store().current()?.ingested_at(staging.id()));
-        match staging.discard().and_then(ingested_at) {
-            Ok(index) => return index.map(|index| Position(index.0)).ok_or_else(given_up),
-            Err(Error::Unknown | Error::Unavailable(_)) if Instant::now() < deadline => {
-                std::thread::sleep(PAUSE);
-            }
-            Err(_) => return Err(Error::Unknown),
-        }
-    }
+/// Finds out whether a commit that has timed out takes effect. It has either happened or never will
+/// once the staging keyspace is gone.
+fn resolve(db: &Db, staging: &Temporary) -> Result<Position> {
+    let engine = staging.discard().and_then(|()| db.store().current());
+    let index = engine.map_err(|_| Error::Unknown)?.ingested_at(staging.id());
+    index.map(|index| Position(index.0)).ok_or_else(given_up)
 }
 
 fn given_up() -> Error {
@@ -397,6 +385,7 @@ mod tests {
     use strandline_disk::SimulatedDisk;
 
     use super::*;
+    use crate::fixture::{open_replicated, wait_until};
     use crate::testing::TestDisk;
 
     #[test]
@@ -413,9 +402,26 @@ mod tests {
             let commit = || commit(Action::Entry(entry.encode().unwrap()));
 
             let position = has_arrived.then(|| commit().unwrap());
-            assert_eq!(resolve(&db, &staging, Instant::now()).ok(), position);
+            assert_eq!(resolve(&db, &staging).ok(), position);
             assert!(matches!(commit(), Err(Error::KeyspaceDropped { .. })));
             assert_eq!(db.contains_key("key").unwrap(), has_arrived);
         }
+    }
+
+    /// Regression: the writes behind a long ingestion timed out with `Unknown`.
+    #[test]
+    fn applying_an_ingestion_extends_the_timeouts_of_other_requests() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = open_replicated(dir.path());
+        let group = db.store().replica().unwrap().group();
+        assert_eq!(group.since_busy(), None);
+
+        // The replica notices an ingestion only if one of its ticks meets it.
+        wait_until(|| {
+            let mut ingestion = db.ingest();
+            (0..500).for_each(|key| ingestion.put(&db, key.to_string(), [7; 500]).unwrap());
+            ingestion.commit().unwrap();
+            group.since_busy().is_some()
+        });
     }
 }

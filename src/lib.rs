@@ -77,6 +77,8 @@ mod changes;
 mod commit;
 mod db;
 mod error;
+#[cfg(test)]
+mod fixture;
 mod fork;
 mod handles;
 mod ingest;

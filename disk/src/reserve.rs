@@ -188,7 +188,7 @@ impl Reserve {
     }
 
     /// The spare bytes by which the stores may still grow.
-    fn surplus(&self) -> u64 {
+    pub fn surplus(&self) -> u64 {
         self.spare().saturating_sub(self.required())
     }
 

@@ -49,6 +49,7 @@ use crate::keys::overlay::{Layered, Overlay};
 #[cfg(feature = "replicated")]
 use crate::replicated_log::{ReplicatedLog, proposer::Ticket};
 use crate::write::history::{Footprint, History, ReadSet, Watch};
+use crate::write::room::Room;
 use crate::write::turns::{Claim, PlaceId, TURN_MIN, Turns};
 use crate::write::waiting::PeriodicSync;
 use crate::write::{Action, Reads, Write, command_of, lock};
@@ -89,6 +90,7 @@ pub(crate) struct Writer {
     history: Mutex<History>,
     turns: Arc<Turns>,
     orphans: Orphans,
+    room: Arc<Room>,
     /// Notified when a local commit may have become durable and visible, and on closing.
     committed: Arc<Event>,
     /// Whether anyone has ever listened to `committed`. Notifying takes a lock.
@@ -117,6 +119,7 @@ impl Writer {
         Ok(Self {
             periodic_sync: options.engine.background.then(start_sync).transpose()?,
             log,
+            room: Arc::new(Room::new(engine.clone())),
             engine,
             order: RwLock::default(),
             history: Mutex::default(),
@@ -131,6 +134,10 @@ impl Writer {
 
     pub(crate) fn engine(&self) -> &engine::Db {
         &self.engine
+    }
+
+    pub(crate) fn room(&self) -> &Arc<Room> {
+        &self.room
     }
 
     pub(crate) fn orphans(&self) -> &Orphans {

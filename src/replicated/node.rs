@@ -16,6 +16,7 @@ use crate::commit::writer::Log;
 use crate::replicated_log::ReplicatedLog;
 use crate::replicated_log::machine::RequestMachine;
 use crate::replicated_log::proposer::Proposer;
+use crate::replicated_log::room::RoomService;
 use crate::store::{Lifecycle, Store};
 use crate::write::lock;
 use crate::write::turns::Turns;
@@ -48,6 +49,7 @@ struct Inner {
     joining: Arc<Joining>,
     options: NodeOptions,
     stores: Mutex<BTreeMap<GroupId, Weak<Store>>>,
+    rooms: Arc<RoomService>,
     lifecycle: Lifecycle,
 }
 
@@ -105,6 +107,7 @@ impl Node {
             joining: Arc::new(Joining::start(dir, node_options)?),
             options,
             stores: Mutex::default(),
+            rooms: Arc::default(),
             lifecycle: Lifecycle::new(),
         })))
     }
@@ -163,6 +166,7 @@ impl Node {
 
         let store =
             Arc::new(Store::new(engine, Log::Replicated(replica), disk, node.dir(), options)?);
+        self.0.rooms.add(&node, id, store.writer()?.room());
         lock(stores).insert(id, Arc::downgrade(&store));
         Ok(Db::of(store))
     }

@@ -198,7 +198,7 @@ impl<'a> Input<'a> {
         Ok(self.take(N)?.try_into().expect("the length is right"))
     }
 
-    fn u32(&mut self) -> engine::Result<u32> {
+    pub(super) fn u32(&mut self) -> engine::Result<u32> {
         self.array().map(u32::from_le_bytes)
     }
 

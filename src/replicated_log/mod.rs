@@ -7,6 +7,7 @@ pub(crate) mod machine;
 pub(crate) mod proof;
 pub(crate) mod proposer;
 pub(crate) mod recent;
+pub(crate) mod room;
 pub(crate) mod session;
 
 use std::sync::{Arc, Mutex};

@@ -16,6 +16,7 @@ use history::{ReadSet, Watch};
 
 pub(crate) mod closure;
 pub(crate) mod history;
+pub(crate) mod room;
 pub(crate) mod turns;
 pub(crate) mod waiting;
 

@@ -7,7 +7,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use strandline::replicated::Node;
 use strandline::{Db, Error, Keyspace};
+
+use crate::cluster::Cluster;
 
 /// Names the store that a copy of this program fills until it is killed.
 const CHILD_DIR: &str = "STRANDLINE_FULL_DISK_CHILD";
@@ -205,4 +208,27 @@ fn a_value_whose_segments_would_fill_the_disk_is_refused() {
 
     db.put("smaller", &large[..large.len() / 10]).unwrap();
     resume(&db);
+}
+
+/// Regression: only the committing node checked its disk, and a smaller replica stopped.
+#[test]
+fn an_ingestion_is_refused_if_another_replica_has_no_room_for_it() {
+    let Some(volume) = Volume::mount() else { return };
+    let cluster = Cluster::unfounded(2);
+    let small = Node::open(volume.0.path().join("node"), cluster.options(2)).unwrap();
+    let nodes = [cluster.node(1), small];
+
+    // Small batches keep the segments of the WAL small.
+    let options = Db::options().memtable_size(256 << 10);
+    let [db, other] = nodes.each_ref().map(|node| node.store("default", &options).unwrap());
+
+    // The replica can stage 10 MiB, but cannot sort them.
+    let mut ingestion = db.ingest();
+    (0..6500).for_each(|n| ingestion.put(&db, key(n * 997 % 6500), value(n)).unwrap());
+    let error = ingestion.commit().unwrap_err();
+    assert!(matches!(error, Error::DiskFull(_)), "{error}");
+    assert!(error.to_string().contains("node 2 lacks"), "{error}");
+
+    load_patiently(&db, &db, 0..100);
+    check(&other, 0..100);
 }

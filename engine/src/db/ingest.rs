@@ -89,16 +89,18 @@ impl Db {
     }
 
     /// Checks that there is disk space for `len` bytes of tables.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::DiskFull`] if there is not.
-    pub fn check_room_for_tables(&self, len: u64) -> Result<()> {
+    fn check_room_for_tables(&self, len: u64) -> Result<()> {
         // The reserve counts each byte twice, for the WAL and for a table.
         match self.reserve().filter(|reserve| !reserve.admit(len / 2)) {
             Some(reserve) => Err(Error::DiskFull { dir: reserve.dir().to_path_buf() }),
             None => Ok(()),
         }
+    }
+
+    /// While the entry of an ingestion is being applied, returns a number that rises with each table
+    /// that the store writes.
+    pub fn ingestion_progress(&self) -> Option<u64> {
+        self.inner.engine.ingestion_progress()
     }
 
     /// Returns the index of the applied entry that has ingested the rows staged in `staging`.

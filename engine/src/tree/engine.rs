@@ -88,6 +88,8 @@ pub struct Engine {
     pub(crate) confirmed: AtomicU64,
     /// Whether a checkpoint's rows are visible before the state machine has restored its state.
     pub(crate) is_restoring: AtomicBool,
+    /// Whether the entry that is being applied ingests data.
+    pub(crate) is_ingesting: AtomicBool,
     pub(crate) flushes: Flushes,
     pub(crate) compactions: Compactions,
     pub(crate) gauges: Gauges,
@@ -244,6 +246,7 @@ impl Engine {
             manifest: Mutex::new(manifest),
             confirmed: AtomicU64::new(confirmed.0),
             is_restoring: AtomicBool::new(false),
+            is_ingesting: AtomicBool::new(false),
             flushes: Flushes::default(),
             compactions: Compactions::default(),
             gauges,

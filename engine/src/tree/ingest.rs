@@ -80,6 +80,25 @@ impl Engine {
         writes: &Batch,
         machine_state: Vec<u8>,
     ) -> Result<()> {
+        self.is_ingesting.store(true, Ordering::Relaxed);
+        let added = self.add_ingested(index, source, writes, machine_state);
+        self.is_ingesting.store(false, Ordering::Relaxed);
+        added
+    }
+
+    /// See [`Db::ingestion_progress`](crate::Db::ingestion_progress).
+    pub(crate) fn ingestion_progress(&self) -> Option<u64> {
+        let is_ingesting = self.is_ingesting.load(Ordering::Relaxed);
+        is_ingesting.then(|| self.storage.next_table.load(Ordering::Relaxed))
+    }
+
+    fn add_ingested(
+        &self,
+        index: Index,
+        source: IngestSource<'_>,
+        writes: &Batch,
+        machine_state: Vec<u8>,
+    ) -> Result<()> {
         let mut keyspaces = Keyspaces::clone(&self.state().keyspaces);
         let mut sorter = self.sorter();
         let mut edit = Edit::default();

@@ -33,7 +33,7 @@ const UNCOMMITTED_MAX: usize = 4;
 
 /// Waiting for a large entry to be appended, applied or flushed counts as progress for this long,
 /// so that a hung disk is still noticed.
-const APPLY_US_MAX: u64 = 60_000_000;
+pub(super) const APPLY_US_MAX: u64 = 60_000_000;
 
 /// Proposals from one source are logged in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

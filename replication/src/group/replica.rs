@@ -9,7 +9,7 @@ use strandline_engine::{Entry, EntryHeader};
 
 use super::broadcasts::Broadcasts;
 use super::forwarding::Forwarding;
-use super::fragments::{Fragmenter, Source, Step};
+use super::fragments::{APPLY_US_MAX, Fragmenter, Source, Step};
 use super::handover::{Duties, Handover, Probe};
 use super::membership::{self, PlanFollower};
 use super::mode::{ModeLayer, ModeStatus, Timing};
@@ -187,6 +187,8 @@ pub struct GroupMember {
     /// The executor's rounds that wait for the same.
     rounds: VecDeque<Round>,
     fragmenter: Fragmenter,
+    /// The progress of the ingestion that is being applied, and when it last changed.
+    ingestion: (Option<u64>, u64),
     /// The bytes that the current step has appended.
     appended_len: usize,
     /// Reads that wait for the end of the pass or for the leader's time.
@@ -253,6 +255,7 @@ impl GroupMember {
             held: Vec::new(),
             rounds: VecDeque::new(),
             fragmenter,
+            ingestion: (None, 0),
             appended_len: 0,
             reads: Vec::new(),
             error: None,
@@ -757,19 +760,29 @@ impl GroupMember {
     fn report_busy(&mut self, effects: &mut Effects) {
         let now_us = self.now.steady_us;
         let is_fragmenting = self.fragmenter.is_progressing(&self.replica, now_us);
+        let has_slow_entry = self.is_ingesting() || is_fragmenting;
 
         // The leader's replies share a connection with its appends. A slow follower gets them only
         // after the megabytes that were sent earlier, although their writes are long committed.
         let is_reply_queued =
             self.throttle.has_applied_bulk(&self.replica) && self.forwarding.has_unanswered();
-        if is_fragmenting || is_reply_queued {
+        if has_slow_entry || is_reply_queued {
             self.note_busy();
         }
 
         let is_executing = self.execution().is_some_and(|execution| execution.check_busy(now_us));
-        if is_executing || is_fragmenting && self.is_leader() {
+        if is_executing || has_slow_entry && self.is_leader() {
             self.send_to_peers(&PeerMessage::Busy, effects);
         }
+    }
+
+    /// Returns whether an ingestion is being applied, and its disk has not hung.
+    fn is_ingesting(&mut self) -> bool {
+        let progress = self.replica.db().ingestion_progress();
+        if progress != self.ingestion.0 {
+            self.ingestion = (progress, self.now.steady_us);
+        }
+        progress.is_some() && self.now.steady_us < self.ingestion.1 + APPLY_US_MAX
     }
 
     fn note_busy(&self) {

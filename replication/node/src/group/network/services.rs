@@ -57,6 +57,8 @@ pub mod service {
     pub const DEPARTURE: u8 = 15;
     /// Polls for the keys of a group that have changed, for client tracking.
     pub const INVALIDATIONS: u8 = 16;
+    /// Asks a replica of an embedded store for the disk space that an ingestion needs.
+    pub const INGESTION: u8 = 17;
 }
 
 /// The size limit of a request, notification or response in bytes.

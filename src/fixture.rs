@@ -1,0 +1,31 @@
+//! Shared parts of the unit tests.
+
+use std::net::TcpListener;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use crate::Db;
+use crate::replicated::NodeOptions;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+pub(crate) fn wait_until(mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !condition() {
+        assert!(Instant::now() < deadline, "the condition never held");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+/// Opens the only node of a cluster, with a small memtable.
+pub(crate) fn open_replicated(dir: &Path) -> Db {
+    let open = || {
+        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let node = NodeOptions::new("127.0.0.1:1", "127.0.0.1:1").listen(port.to_string());
+        let node = node.init(true).request_timeout(PATIENCE);
+        Db::options().memtable_size(64 << 10).replicated(node).open(dir)
+    };
+
+    // Another process may take the port first.
+    open().or_else(|_| open()).unwrap()
+}
