@@ -18,9 +18,10 @@ use std::time::Duration;
 use strandline_engine as engine;
 use strandline_engine::{Index, Ingest, IngestSource, KeyspaceId, Op, OpKind, TableIngestion};
 
+use crate::commit::abandoned;
 use crate::keys::layout::{Layout, split_index_key};
 use crate::keys::range::Bounds;
-use crate::temporary::{Temporary, discard_abandoned};
+use crate::temporary::Temporary;
 use crate::write::room::Staged;
 use crate::write::{Action, Write};
 use crate::{AsKey, AsValue, Batch, Bytes, Db, Error, KeyRange, Keyspace, Position, Result};
@@ -291,7 +292,8 @@ impl Sink {
     fn new(db: &Db) -> Result<Self> {
         let writer = db.store().writer()?;
         writer.check_writable()?;
-        discard_abandoned(db)?;
+        // An interrupted attempt may still hold the space that this one needs.
+        abandoned::discard(&writer)?;
 
         if writer.is_local() && !writer.engine().is_log_held() {
             return Ok(Sink::Tables(Box::new(writer.engine().begin_ingestion())));

@@ -6,8 +6,9 @@
 
 use strandline_engine::{KeyspaceId, Range, Read, Rename, Renaming, keyspace_create_entry};
 
+use crate::commit::abandoned;
 use crate::keys::layout::Layout;
-use crate::temporary::{Temporary, discard_abandoned};
+use crate::temporary::Temporary;
 use crate::write::{Action, Write};
 use crate::{Bytes, Db, Error, KeyType, Keyspace, Result, ValueType};
 
@@ -107,8 +108,9 @@ impl Db {
         keyspace_create_entry(&stored)?;
         self.check_unused(to)?;
 
-        self.store().writer()?.check_writable()?;
-        discard_abandoned(self)?;
+        let writer = self.store().writer()?;
+        writer.check_writable()?;
+        abandoned::discard(&writer)?;
         let copy = Temporary::create(self, &layout.renamed(to))?;
         self.copy_rows(source, copy.id())?;
 

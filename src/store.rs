@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 
 use strandline_disk::Disk;
 use strandline_disk::pool::Job;
@@ -45,8 +45,6 @@ pub(crate) struct Store {
     is_simulated: bool,
     /// The number of tokens that such a store has made.
     tokens: AtomicU64,
-    /// The token that tells this opening of the store from all others.
-    opening: OnceLock<u64>,
     /// Whether the job that deletes expired keys was woken. It then keeps itself running.
     is_purging: AtomicBool,
     /// Holds one item for each [`RetryPermit`].
@@ -99,7 +97,6 @@ impl Store {
             dir: dir.into(),
             is_simulated: options.is_simulated,
             tokens: AtomicU64::new(0),
-            opening: OnceLock::new(),
             is_purging: AtomicBool::new(false),
             retries: async_channel::bounded(RETRY_THREADS_MAX),
         })
@@ -245,11 +242,6 @@ impl Store {
     /// Returns what the catalogue stores for a keyspace, even if the store is closed.
     pub(crate) fn keyspace_name(&self, keyspace: KeyspaceId) -> Option<String> {
         self.writer_unchecked().engine().keyspace_name(keyspace)
-    }
-
-    /// Returns a token that stays the same until the store is closed.
-    pub(crate) fn opening(&self) -> u64 {
-        *self.opening.get_or_init(|| self.new_token())
     }
 
     pub(crate) fn wake_purger(&self) {

@@ -3,6 +3,7 @@
 //! the [`queue`]. Writes without a sync are repeated in the [`journal`]. A job in [`purge`] deletes
 //! expired keys, which a [`sweep`] finds, and the index rows of deleted ones, the [`orphans`].
 
+pub(crate) mod abandoned;
 pub(crate) mod journal;
 mod journal_tail;
 pub(crate) mod orphans;

@@ -13,9 +13,9 @@ use strandline_disk::pool::{Job, Lane, Next};
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read};
 
-use super::orphans;
 use super::sweep::expiring_keyspaces;
 use super::writer::{Appended, Writer};
+use super::{abandoned, orphans};
 use crate::Result;
 use crate::keys::layout::{
     Deadline, Layout, due_bounds, index_key, indexed_deadline, split_index_key,
@@ -35,12 +35,15 @@ const PAUSE: Duration = Duration::from_millis(10);
 pub(super) const STEP_ROWS: usize = 1024;
 pub(super) const STEP_SIZE: usize = 4 << 20;
 
-/// Starts the job. Wake it when the first expiring keyspace has been created.
+/// Starts the job, which also drops [`abandoned`] keyspaces. Wake it when there is one of those, or
+/// the first expiring one.
 pub(crate) fn start(writer: &Arc<Writer>) -> Result<Job> {
     let weak = Arc::downgrade(writer);
     let slice = move || weak.upgrade().map_or(Next::WhenWoken, |writer| run(&writer));
     let job = Job::new(Lane::Commit, slice)?;
-    if writer.is_replicated() || !expiring_keyspaces(&writer.engine().view()).is_empty() {
+    let view = writer.engine().view();
+    let has_work = !expiring_keyspaces(&view).is_empty() || !abandoned::list(&view).is_empty();
+    if has_work || writer.is_replicated() {
         job.wake();
     }
     Ok(job)
@@ -48,6 +51,7 @@ pub(crate) fn start(writer: &Arc<Writer>) -> Result<Job> {
 
 /// Reads and writes report the errors of the store, so the job only tries again later.
 fn run(writer: &Writer) -> Next {
+    let _ = abandoned::discard(writer);
     let next = step(writer, writer.now_ms()).0;
     if !orphans::step(writer) {
         return next;

@@ -41,6 +41,7 @@ use strandline_disk::Disk;
 use strandline_engine as engine;
 use strandline_engine::{Index, KeyspaceCommand, KeyspaceId, PendingBatch, Read, View, Worked};
 
+use super::abandoned::Temporaries;
 use super::journal::Journal;
 use super::orphans::{self, Orphans};
 use super::sweep::Sweep;
@@ -90,6 +91,7 @@ pub(crate) struct Writer {
     history: Mutex<History>,
     turns: Arc<Turns>,
     orphans: Orphans,
+    temporaries: Temporaries,
     room: Arc<Room>,
     /// Notified when a local commit may have become durable and visible, and on closing.
     committed: Arc<Event>,
@@ -125,6 +127,7 @@ impl Writer {
             history: Mutex::default(),
             turns,
             orphans: Orphans::default(),
+            temporaries: Temporaries::default(),
             committed,
             has_listeners: AtomicBool::new(false),
             clock: options.is_simulated.then(|| Arc::clone(disk)),
@@ -138,6 +141,10 @@ impl Writer {
 
     pub(crate) fn room(&self) -> &Arc<Room> {
         &self.room
+    }
+
+    pub(crate) fn temporaries(&self) -> &Temporaries {
+        &self.temporaries
     }
 
     pub(crate) fn orphans(&self) -> &Orphans {

@@ -1,0 +1,141 @@
+//! Drops the [temporary](crate::temporary) keyspaces whose owners are gone.
+//!
+//! A node drops those that have its id and that it is not using. The leader also drops those of
+//! nodes that have left the store. This adds no data, so it works on a full disk.
+//!
+//! A drop has no condition, and the entry that gives a finished copy its name may be on its way. The
+//! keyspace is therefore *marked* first, by renaming it. Only one of the two renamings takes effect.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use strandline_engine::{KeyspaceId, Rename, Renaming, View};
+
+use super::writer::Writer;
+use crate::keys::layout::Layout;
+use crate::write::{Action, Write, lock};
+use crate::{Error, Result};
+
+/// A name is this prefix, the node, a token and the future name, each ended by a dot.
+pub(crate) const PREFIX: &str = "strandline.temporary.";
+
+/// Ends the name of a marked keyspace.
+const MARK: char = '~';
+
+/// What one process knows about the temporary keyspaces.
+#[derive(Default)]
+pub(crate) struct Temporaries {
+    in_use: Mutex<BTreeSet<String>>,
+    /// An index at which there were none. It spares an idle store the search.
+    none_at: AtomicU64,
+    /// The sequence number of the last write that was proposed for them.
+    #[cfg(feature = "replicated")]
+    proposed: AtomicU64,
+}
+
+impl Temporaries {
+    /// Protects a keyspace that is about to be created.
+    pub(crate) fn hold(&self, name: &str) {
+        lock(&self.in_use).insert(name.into());
+    }
+
+    pub(crate) fn release(&self, name: &str) {
+        lock(&self.in_use).remove(name);
+    }
+}
+
+/// Returns the name that a keyspace has once it is marked, and the write that marks it.
+pub(crate) fn mark(keyspace: KeyspaceId, name: &str) -> Result<(String, Write)> {
+    let marked = format!("{name}{MARK}");
+    let renaming = Renaming { first: Rename { keyspace, from: name, to: &marked }, second: None };
+    let write = Write::durable(Action::Entry(renaming.encode()?));
+    Ok((marked, write))
+}
+
+/// Lists the temporary keyspaces, with their names and their owners.
+pub(super) fn list(view: &View) -> Vec<(KeyspaceId, String, u64)> {
+    let parse = |(id, stored): (KeyspaceId, String)| {
+        let owner = stored.strip_prefix(PREFIX)?.split('.').next()?.parse().ok()?;
+        Some((id, Layout::decode(&stored).name().to_owned(), owner))
+    };
+    view.keyspaces().into_iter().filter_map(parse).collect()
+}
+
+/// Drops the abandoned keyspaces. This never waits for other nodes, so a replicated store needs one
+/// call to mark them and a later one to drop them.
+pub(crate) fn discard(writer: &Writer) -> Result<()> {
+    #[cfg(feature = "replicated")]
+    if let Some(replica) = writer.replica() {
+        let proposed = &writer.temporaries().proposed;
+        let is_settled = replica.proposer().settled() >= proposed.load(Ordering::Relaxed);
+        if is_settled && replica.group().status().leader.is_some() {
+            for write in next_writes(writer)? {
+                replica.propose(write, |sequence| proposed.store(sequence, Ordering::Relaxed))?;
+            }
+        }
+        return Ok(());
+    }
+
+    for _mark_then_drop in 0..2 {
+        for write in next_writes(writer)? {
+            match writer.append(write).and_then(|appended| writer.finish(appended)) {
+                Ok(_) | Err(Error::Conflict | Error::KeyspaceDropped { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the write that marks or drops each abandoned keyspace.
+fn next_writes(writer: &Writer) -> Result<Vec<Arc<Write>>> {
+    let Temporaries { in_use, none_at, .. } = writer.temporaries();
+    let view = writer.engine().view();
+    if none_at.load(Ordering::Relaxed) == view.index().0 {
+        return Ok(Vec::new());
+    }
+    let found = list(&view);
+    if found.is_empty() {
+        none_at.store(view.index().0, Ordering::Relaxed);
+    }
+
+    let mut writes = Vec::new();
+    for (id, name, owner) in found {
+        let is_abandoned = if owner == own_node(writer) {
+            !lock(in_use).contains(name.trim_end_matches(MARK))
+        } else {
+            has_left(writer, owner)
+        };
+        if is_abandoned && name.ends_with(MARK) {
+            writes.push(Arc::new(Write::durable(Action::DropKeyspace(id))));
+        } else if is_abandoned {
+            writes.push(Arc::new(mark(id, &name)?.1));
+        }
+    }
+    Ok(writes)
+}
+
+/// Returns the id of this node, or 0 in a local store.
+#[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
+pub(crate) fn own_node(writer: &Writer) -> u64 {
+    #[cfg(feature = "replicated")]
+    if let Some(replica) = writer.replica() {
+        return replica.node().id().0;
+    }
+    0
+}
+
+/// Returns whether another node is known to have no replica. A follower may not know a new one yet.
+#[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
+fn has_left(writer: &Writer, node: u64) -> bool {
+    #[cfg(feature = "replicated")]
+    if let Some(replica) = writer.replica() {
+        let node = strandline_node::NodeId(node);
+        let status = replica.group().status();
+        return status.is_leader
+            && status.cluster.is_some_and(|own| own.replica.membership.on_node(node).is_none())
+            && replica.node().map().is_some_and(|map| !map.hosts(replica.group().id(), node));
+    }
+    true
+}
