@@ -291,10 +291,6 @@ impl Store {
         match &self.access {
             // The queue may be waiting for this thread's turn to end.
             Access::Writing { queue, .. } if !queue.is_empty() && !writer.has_turn() => {
-                // In the queue, this would hold up all other writes.
-                if !writer.validate_if_old(&write)? {
-                    return Err(Error::Conflict);
-                }
                 queue.submit(write)?.wait()
             }
             _ => {

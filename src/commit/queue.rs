@@ -74,6 +74,12 @@ impl Queue {
     }
 
     pub(crate) fn submit(self: &Arc<Self>, write: Arc<Write>) -> Result<Submitted<'_>> {
+        // In the queue, repeating the reads would hold up all other writes. On any third thread, it
+        // would let the caller's later writes overtake this one.
+        if !self.writer.validate_if_old(&write)? {
+            return Err(Error::Conflict);
+        }
+
         let budget = self.writer.engine().memory_budget();
         let _memory = budget.map(|budget| budget.reserve(write.size()));
         let (reply, outcome) = async_channel::bounded(1);
@@ -232,5 +238,21 @@ mod tests {
 
         engine.limit_write_rate(None);
         block_on(large).unwrap();
+    }
+
+    #[test]
+    fn an_old_transaction_repeats_its_reads_before_it_is_queued() {
+        let db = Db::temporary().unwrap();
+        let mut tx = db.transaction();
+        tx.get(&db, "read").and_then(|_| tx.put(&db, "written", "")).unwrap();
+
+        // The history cannot hold these keys.
+        let mut batch = db.batch();
+        batch.put(&db, "read", "").unwrap();
+        (0..=128).for_each(|_| batch.delete(&db, vec![0; crate::KEY_LEN_MAX]).unwrap());
+        batch.commit().unwrap();
+
+        let outcome = block_on(poll_once(tx.commit_async()));
+        assert!(matches!(outcome, Some(Err(crate::Error::Conflict))));
     }
 }

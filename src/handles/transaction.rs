@@ -328,7 +328,8 @@ impl Transaction {
         open.store.commit(write)
     }
 
-    /// Like [`commit`](Self::commit), but does not block. See [`Batch::commit_async`].
+    /// Like [`commit`](Self::commit), but does not block to write. See [`Batch::commit_async`].
+    /// If the reads must be repeated, the first poll does that.
     ///
     /// # Errors
     ///
