@@ -14,8 +14,8 @@
 //! This applies to the thread of the test. On Linux it also applies to the threads that the test
 //! starts, directly or not, so do not share a thread pool that it starts with other tests. All
 //! other threads keep the real disk, unless they call [`TestDisk::open`]. The test fails if its
-//! workload does no simulated I/O, or if the check opens a store that only such a thread has
-//! opened.
+//! workload does no simulated I/O, if the check opens a store that only such a thread has opened,
+//! or if no call of the check opens a store that exists.
 
 mod cases;
 mod threads;
@@ -59,6 +59,8 @@ pub struct TestDisk {
 struct Opened {
     /// Includes the directories that could not be opened.
     paths: BTreeSet<PathBuf>,
+    /// Whether one of them had files before it was first opened.
+    has_found_store: bool,
     writers: Vec<Timer>,
 }
 
@@ -106,7 +108,7 @@ impl TestDisk {
         }
 
         let path = &resolve(path.as_ref());
-        lock(&self.opened).paths.insert(path.clone());
+        self.note_opening(path);
         let mut options = options.clone();
         options.is_simulated = true;
         if options.is_read_only {
@@ -180,6 +182,18 @@ impl TestDisk {
         self.disk.mount()
     }
 
+    fn note_opening(&self, path: &Path) {
+        let mut opened = lock(&self.opened);
+        if opened.paths.insert(path.into()) {
+            opened.has_found_store |=
+                self.disk.files().iter().any(|file| file.path.starts_with(path));
+        }
+    }
+
+    fn has_found_store(&self) -> bool {
+        lock(&self.opened).has_found_store
+    }
+
     fn opened_paths(&self) -> BTreeSet<PathBuf> {
         lock(&self.opened).paths.clone()
     }
@@ -247,7 +261,7 @@ pub(crate) fn log_id(dir: &Path) -> u64 {
 ///
 /// # Panics
 ///
-/// If `check` fails or panics, if `workload` does so without a fault, or if the workload does not
+/// If `check` fails or panics, if `workload` does so without a fault, or if either does not
 /// [use the simulated disk](self#what-runs-on-the-simulated-disk).
 ///
 /// The message names the earliest fault that fails, and a command that sets `STRANDLINE_REPLAY` to

@@ -34,7 +34,8 @@ def crash_test(
     each outcome of the fault. After bit rot it may raise `CorruptionError`. Returns the number of checks.
 
     Raises `AssertionError` if a check fails, if the workload fails without a fault or fails an assertion without a
-    crash, or if it does no simulated I/O. The message has the command that replays the earliest failure.
+    crash, if it does no simulated I/O, or if no check opens the store. The message has the command that replays the
+    earliest failure.
     """
     current: Any = None
     raised: BaseException | None = None

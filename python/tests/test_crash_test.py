@@ -77,10 +77,12 @@ class CrashTest(unittest.TestCase):
             self.assertEqual((b"job" in leases, int(disk.now())), (False, 61))
             self.assertRaisesRegex(TypeError, "crash test", pickle.dumps, leases)
 
-        crash_test(workload, lambda *_: None, faults=["bit_rot"])
+        crash_test(workload, self.has_both_or_none, faults=["bit_rot"])
 
     def test_mistakes_are_reported(self):
         self.assertRaisesRegex(AssertionError, "seen no I/O", crash_test, lambda *_: None, self.has_both_or_none)
+        with self.assertRaisesRegex(AssertionError, "never opened"):
+            crash_test(self.put_twice, lambda *_: None, faults=["kill"])
         self.assertRaises(ValueError, crash_test, self.put_twice, self.has_both_or_none, faults=["flood"])
 
     def test_ctrl_c_after_a_crash_ends_the_test(self):

@@ -111,7 +111,14 @@ pub fn run<'a>(faults: &[Fault], workload: Call<'a>, check: Call<'a>) -> Result<
         return Err(Failure("it has no fault to inject".into()));
     }
     let scope = Scope::enter();
-    let mut test = Test { scope, workload, check, simulated_paths: BTreeSet::new(), checks: 0 };
+    let mut test = Test {
+        scope,
+        workload,
+        check,
+        simulated_paths: BTreeSet::new(),
+        checks: 0,
+        has_checked_store: false,
+    };
 
     // The variable also reaches other tests, and may stay set. It must not make any of them pass.
     if let Some(case) = std::env::var(REPLAY).ok().filter(|case| !case.is_empty()) {
@@ -137,6 +144,9 @@ pub fn run<'a>(faults: &[Fault], workload: Call<'a>, check: Call<'a>) -> Result<
     if faults.contains(&Fault::BitRot) {
         test.run(Run { fault: Fault::BitRot, operation: 0, keeps_failed_writes: false }, None)?;
     }
+    if !test.has_checked_store {
+        return Err(Failure(NEVER_OPENED.into()));
+    }
     Ok(test.checks)
 }
 
@@ -147,6 +157,8 @@ struct Test<'a> {
     /// The directories that the workload has opened on the simulated disk, in any run.
     simulated_paths: BTreeSet<PathBuf>,
     checks: u64,
+    /// A check may skip the store if nothing was acknowledged, but not every time.
+    has_checked_store: bool,
 }
 
 impl Test<'_> {
@@ -202,6 +214,7 @@ impl Test<'_> {
         self.scope.use_disk(&disk);
         let ended = (self.check)(&disk);
         self.checks += 1;
+        self.has_checked_store |= disk.has_found_store();
 
         let checked = disk.opened_paths();
         let mut unwritten = checked.difference(&self.simulated_paths);
@@ -222,6 +235,9 @@ impl Test<'_> {
         }
     }
 }
+
+const NEVER_OPENED: &str = "the check never opened the store, so it has tested nothing; open the \
+                            workload's path in the check, without asking whether it exists";
 
 const HOW_TO_OPEN: &str = "open the store in each run of the workload, on the test's thread or \
                            through the disk that the workload is given";

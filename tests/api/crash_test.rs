@@ -140,6 +140,16 @@ fn an_older_thread_keeps_the_real_disk_and_the_test_says_so() {
 }
 
 #[test]
+fn a_check_that_never_opens_the_store_is_reported() {
+    for path in [None, Some("/elsewhere")] {
+        let workload = |_: &TestDisk, _: &mut ()| put_twice(Db::open("/store"));
+        let check = |_: &TestDisk, _: &()| path.map(Db::open).map_or(Ok(()), has_both_or_none);
+        let report = failure(|| crash_test_with(&[Fault::Kill], workload, check));
+        assert!(report.contains("never opened the store"), "{report}");
+    }
+}
+
+#[test]
 fn readers_checkpoints_and_restores_use_the_simulated_disk() {
     let (backups, real) = crate::open();
     let target = Target::open(backups.path().join("backups").to_str().unwrap()).unwrap();
@@ -157,7 +167,7 @@ fn readers_checkpoints_and_restores_use_the_simulated_disk() {
         assert!(node.unwrap_err().to_string().contains("crash test"));
         Ok::<_, Error>(())
     };
-    crash_test_with(&[Fault::BitRot], workload, |_, _| Ok(()));
+    crash_test_with(&[Fault::BitRot], workload, |_, _| Db::open("b").map(drop));
     assert!(["a", "b", "c", "d"].iter().all(|name| !std::fs::exists(name).unwrap()));
 }
 
