@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use strandline::{AsKey, Db, Error, KEY_LEN_MAX, KeyType, Keyspace, VALUE_LEN_MAX};
+use strandline::{AsKey, AsValue, Db, Error, KEY_LEN_MAX, KeyType, Keyspace, VALUE_LEN_MAX};
 
 use crate::{PATIENCE, copy_dir};
 
@@ -179,6 +179,106 @@ fn a_put_serialises_a_familiar_value_once() {
     CALLS.store(0, Ordering::Relaxed);
     (0..10).for_each(|id| orders.put(id, order(id)).unwrap());
     assert_eq!(CALLS.load(Ordering::Relaxed), 10);
+}
+
+/// Encodes a value often enough for each of its parts to have had its trial.
+fn make_familiar<V: AsValue<V>>(value: &V) {
+    (0..32).for_each(|_| drop(value.to_value().unwrap()));
+}
+
+/// Regression: each one was read back, which took ten times as long as serialising it.
+#[test]
+fn a_familiar_tagged_enum_is_not_read_back() {
+    static READS: AtomicUsize = AtomicUsize::new(0);
+
+    fn counted<'de, D: serde::Deserializer<'de>>(input: D) -> Result<u64, D::Error> {
+        READS.fetch_add(1, Ordering::Relaxed);
+        u64::deserialize(input)
+    }
+
+    #[derive(Serialize, Deserialize)]
+    struct Id(#[serde(deserialize_with = "counted")] u64);
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    enum Event {
+        Opened,
+        Paid { id: Id, is_final: bool, lines: Vec<(String, Option<f64>)>, state: Result<u8, ()> },
+    }
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "type", content = "body")]
+    enum Message {
+        Events { events: Vec<Event> },
+    }
+
+    let message = |id: u64| {
+        let lines = vec![(id.to_string(), Some(0.1))];
+        let paid = Event::Paid { id: Id(id), is_final: id > 5, lines, state: Ok(1) };
+        Message::Events { events: vec![Event::Opened, paid] }
+    };
+    make_familiar(&message(0));
+    READS.store(0, Ordering::Relaxed);
+    (1..10).for_each(|id| make_familiar(&message(id)));
+    assert_eq!(READS.load(Ordering::Relaxed), 0);
+}
+
+#[test]
+fn a_familiar_tagged_enum_does_not_vouch_for_one_that_would_be_misread() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Amount {
+        Small { units: u8 },
+        Large { units: u64, cents: u8 },
+    }
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    enum Internal {
+        Narrow {
+            value: u8,
+        },
+        Wide {
+            value: u128,
+        },
+        Amount {
+            value: Amount,
+        },
+        Unread {
+            #[serde(skip_deserializing)]
+            value: u8,
+        },
+        Map(BTreeMap<String, u8>),
+    }
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "type", content = "body")]
+    enum Adjacent {
+        Numbers(Vec<u8>),
+        Amounts(Vec<Number>),
+    }
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Number {
+        Real(f64),
+        Whole(u8),
+    }
+
+    fn check<V: AsValue<V>>(familiar: V, misread: V) {
+        make_familiar(&familiar);
+        assert!(matches!(misread.to_value(), Err(Error::InvalidArgument(_))));
+    }
+
+    let amount = |units| Internal::Amount { value: Amount::Large { units, cents: 1 } };
+    let map = |key: &str| Internal::Map([(key.into(), 1)].into());
+    check(Internal::Narrow { value: 1 }, Internal::Wide { value: 1 });
+    check(amount(1000), amount(1));
+    check(Internal::Unread { value: 0 }, Internal::Unread { value: 1 });
+    check(map("kind"), map("type"));
+
+    make_familiar(&Adjacent::Amounts(Vec::new()));
+    check(Adjacent::Numbers(vec![1]), Adjacent::Amounts(vec![Number::Whole(1)]));
 }
 
 #[test]

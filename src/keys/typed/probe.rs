@@ -1,5 +1,5 @@
-//! A deserializer that passes everything on, and notices a type that lets the data decide what it
-//! decodes. Such a type calls `deserialize_any`, or ignores a part that was stored.
+//! A deserializer that passes everything on, and notices a type that may let the data decide what
+//! it decodes. Such a type calls `deserialize_any`, or ignores a part that was stored.
 
 use std::fmt;
 
@@ -29,7 +29,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Probe<'_, D> {
     type Error = D::Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        self.1.note_dependence_on_data();
+        self.1.note_opaque_part();
         self.0.deserialize_any(visitor)
     }
 

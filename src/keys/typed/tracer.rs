@@ -1,15 +1,23 @@
 //! A serializer that passes everything on, and reports the [paths](super::value) of the parts that
 //! one value of a type can have and another can lack.
 
+use std::any::type_name;
+
 use serde::ser::{self, Error as _};
 use serde::{Serialize, Serializer};
 
-use super::value::{Findings, MISREAD};
+use super::value::{Decoy, Findings, MISREAD};
 
 /// The steps of a path other than names and positions.
 const NONE: u64 = u64::MAX;
 const SOME: u64 = u64::MAX - 1;
 const SKIPPED: u64 = u64::MAX - 2;
+
+/// Returns the hash of a path with one more step.
+#[inline]
+pub(super) fn extend(path: u64, step: u64) -> u64 {
+    (path.rotate_left(29) ^ step).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
 
 /// Where a part is within its value.
 #[derive(Clone, Copy)]
@@ -28,14 +36,33 @@ impl<'a> Place<'a> {
 
     #[inline]
     fn step(self, step: u64) -> Self {
-        let path = (self.path.rotate_left(29) ^ step).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        Self { path, is_in_some: false, ..self }
+        Self { path: extend(self.path, step), is_in_some: false, ..self }
     }
 
     /// The address of a name identifies it, and is cheaper to hash than its letters.
     #[inline]
     fn named(self, name: &'static str) -> Self {
         self.step(name.as_ptr().addr() as u64).step(name.len() as u64).visited()
+    }
+
+    /// Only the tag of a derived type is a bare `str`. Its fields have a size.
+    #[inline]
+    fn is_internal_tag<T: ?Sized>(self) -> bool {
+        type_name::<T>() == "str" && self.findings.expects_tags()
+    }
+
+    /// Returns the place of the fields that follow `field`. A tagged enum looks like a struct, but
+    /// each of its variants needs paths of its own.
+    #[inline]
+    fn after<T: ?Sized>(self, field: &T) -> Self {
+        if self.is_internal_tag::<T>() {
+            let address = std::ptr::from_ref(field).addr();
+            self.step(address as u64).step(size_of_val(field) as u64).visited()
+        } else if type_name::<T>().ends_with("::AdjacentlyTaggedEnumVariant") {
+            self.step(self.findings.last_variant())
+        } else {
+            self
+        }
     }
 
     #[inline]
@@ -51,7 +78,11 @@ pub(super) struct Traced<'a, T: ?Sized>(pub &'a T, pub Place<'a>);
 impl<T: Serialize + ?Sized> Serialize for Traced<'_, T> {
     #[inline]
     fn serialize<S: Serializer>(&self, inner: S) -> Result<S::Ok, S::Error> {
-        self.0.serialize(Tracer::new(inner, self.1))
+        match self.1.findings.decoy_for(self.1.path) {
+            None => self.0.serialize(Tracer::new(inner, self.1)),
+            Some(Decoy::Bool) => inner.serialize_bool(true),
+            Some(Decoy::Float) => inner.serialize_f64(0.5),
+        }
     }
 }
 
@@ -162,7 +193,7 @@ impl<'a, S: Serializer> Serializer for Tracer<'a, S> {
         index: u32,
         variant: Name,
     ) -> Result<S::Ok, S::Error> {
-        self.place.named(variant);
+        self.place.findings.note_variant(self.place.named(variant).path);
         self.inner.serialize_unit_variant(name, index, variant)
     }
 
@@ -244,7 +275,9 @@ macro_rules! named_parts {
             where
                 T: Serialize + ?Sized,
             {
-                self.inner.serialize_field(name, &Traced(value, self.place.named(name)))
+                self.inner.serialize_field(name, &Traced(value, self.place.named(name)))?;
+                self.place = self.place.after(value);
+                Ok(())
             }
 
             fn skip_field(&mut self, name: Name) -> Result<(), S::Error> {
@@ -271,6 +304,10 @@ impl<S: ser::SerializeMap> ser::SerializeMap for Tracer<'_, S> {
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), S::Error> {
+        // A variant that holds a map shares it with the tag, whose name a key may repeat.
+        if self.place.is_internal_tag::<T>() {
+            self.place.findings.note_dependence_on_data();
+        }
         self.inner.serialize_value(&Traced(value, self.place.step(1)))
     }
 

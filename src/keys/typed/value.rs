@@ -6,19 +6,24 @@
 //! paths while it encodes.
 //!
 //! That assumes that the type alone decides how a part is decoded. It does not hold for an untagged
-//! enum, for example, which tries its variants on the data. The [probe](super::probe) notices such
-//! a part, and then no path of that value is remembered.
+//! enum, for example, which tries its variants on the data. No path of such a value is remembered.
+//!
+//! The [probe](super::probe) notices an *opaque* part, which serde copies before it decodes it. That
+//! applies to untagged enums, but also to tagged ones. A *trial* tells them apart. It replaces one
+//! part by a *decoy* of another type, and the part is *strict* if decoding reports the wrong type.
+//! Each put runs at most one trial, and the paths are remembered once all parts are known as strict.
 
 use std::any::TypeId;
 use std::cell::{Cell, RefCell};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use rmp_serde::decode::Error as DecodeError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::probe::Probe;
-use super::tracer::{Place, Traced};
+use super::tracer::{Place, Traced, extend};
 use super::unstorable;
 use crate::Result;
 
@@ -32,7 +37,19 @@ const NEW_PATHS_MAX: usize = 256;
 /// The first allocation for a value, in bytes.
 const CAPACITY: usize = 128;
 
+/// A path that is extended by one of these steps records a fact about its part.
+const HAS_OPAQUE_PART: u64 = 1 << 62;
+const STRICT: u64 = HAS_OPAQUE_PART + 1;
+const LENIENT: u64 = HAS_OPAQUE_PART + 2;
+
 pub(super) const MISREAD: &str = "it would be read back as another value";
+
+/// A strict part accepts at most one of these.
+#[derive(Clone, Copy)]
+pub(super) enum Decoy {
+    Bool,
+    Float,
+}
 
 /// The results of tracing and probing one value.
 #[derive(Default)]
@@ -40,12 +57,20 @@ pub(super) struct Findings {
     new_paths: RefCell<Vec<u64>>,
     /// Whether the data, and not only the type, decides how the value is decoded.
     depends_on_data: Cell<bool>,
+    is_opaque: Cell<bool>,
+    /// Whether an earlier value of this type was opaque, so that a string may be a tag.
+    expects_tags: bool,
+    /// The path of the last unit variant.
+    last_variant: Cell<u64>,
+    /// In a trial, the decoy until it has been placed, and then the path of its place.
+    decoy: Cell<Option<Decoy>>,
+    replaced: Cell<Option<u64>>,
 }
 
 impl Findings {
     #[inline]
     pub(super) fn visit(&self, path: u64) {
-        if !bucket(path).iter().any(|slot| slot.load(Ordering::Relaxed) == path) {
+        if !is_proven(path) {
             self.add(path);
         }
     }
@@ -61,6 +86,45 @@ impl Findings {
     pub(super) fn note_dependence_on_data(&self) {
         self.depends_on_data.set(true);
     }
+
+    pub(super) fn note_opaque_part(&self) {
+        self.is_opaque.set(true);
+    }
+
+    #[inline]
+    pub(super) fn expects_tags(&self) -> bool {
+        self.expects_tags
+    }
+
+    #[inline]
+    pub(super) fn note_variant(&self, path: u64) {
+        self.last_variant.set(path);
+    }
+
+    #[inline]
+    pub(super) fn last_variant(&self) -> u64 {
+        self.last_variant.get()
+    }
+
+    /// In a trial, returns the decoy for the first part that is not known to be strict.
+    #[inline]
+    pub(super) fn decoy_for(&self, path: u64) -> Option<Decoy> {
+        self.decoy.get().and_then(|_| self.place_decoy(path))
+    }
+
+    #[cold]
+    fn place_decoy(&self, path: u64) -> Option<Decoy> {
+        if is_proven(extend(path, STRICT)) {
+            return None;
+        }
+        self.replaced.set(Some(path));
+        self.decoy.take()
+    }
+}
+
+#[inline]
+fn is_proven(path: u64) -> bool {
+    bucket(path).iter().any(|slot| slot.load(Ordering::Relaxed) == path)
 }
 
 #[inline]
@@ -78,19 +142,57 @@ fn remember(path: u64) {
 pub(super) fn encode<V: Serialize + DeserializeOwned + 'static>(
     value: &(impl Serialize + ?Sized),
 ) -> Result<Vec<u8>> {
-    let findings = Findings::default();
-    let root = BuildHasherDefault::<DefaultHasher>::default().hash_one(TypeId::of::<V>());
-    let mut bytes = Vec::with_capacity(CAPACITY);
-    let traced = Traced(value, Place::root(root, &findings));
-    rmp_serde::encode::write_named(&mut bytes, &traced).map_err(unstorable)?;
+    let plain_root = BuildHasherDefault::<DefaultHasher>::default().hash_one(TypeId::of::<V>());
+    let opaque = extend(plain_root, HAS_OPAQUE_PART);
+    let expects_tags = is_proven(opaque);
+    let root = if expects_tags { extend(opaque, 0) } else { plain_root };
 
-    if findings.depends_on_data.get() || !findings.new_paths.borrow().is_empty() {
-        read_back::<V>(value, &bytes, &findings)?;
-        if !findings.depends_on_data.get() {
-            findings.new_paths.take().into_iter().for_each(remember);
-        }
+    let findings = Findings { expects_tags, ..Findings::default() };
+    let bytes = trace(value, root, &findings)?;
+    if !findings.depends_on_data.get() && findings.new_paths.borrow().is_empty() {
+        return Ok(bytes);
+    }
+
+    read_back::<V>(value, &bytes, &findings)?;
+    let is_opaque = findings.is_opaque.get();
+    if is_opaque && !expects_tags {
+        remember(opaque);
+    } else if !findings.depends_on_data.get() && (!is_opaque || run_trial::<V>(value, root)) {
+        findings.new_paths.take().into_iter().for_each(remember);
     }
     Ok(bytes)
+}
+
+#[inline]
+fn trace(value: &(impl Serialize + ?Sized), root: u64, findings: &Findings) -> Result<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(CAPACITY);
+    let traced = Traced(value, Place::root(root, findings));
+    rmp_serde::encode::write_named(&mut bytes, &traced).map_err(unstorable)?;
+    Ok(bytes)
+}
+
+/// Tries the first part that is not known to be strict. Returns true if there is none.
+fn run_trial<V: DeserializeOwned>(value: &(impl Serialize + ?Sized), root: u64) -> bool {
+    for decoy in [Decoy::Bool, Decoy::Float] {
+        let findings =
+            Findings { expects_tags: true, decoy: Some(decoy).into(), ..Findings::default() };
+        let Ok(bytes) = trace(value, root, &findings) else { break };
+        let Some(path) = findings.replaced.get() else { return true };
+        if is_proven(extend(path, LENIENT)) {
+            break;
+        }
+
+        // An untagged enum reports instead that no variant matches.
+        let is_strict = match rmp_serde::from_slice::<V>(&bytes) {
+            Err(DecodeError::Syntax(message)) => message.starts_with("invalid type"),
+            outcome => matches!(outcome, Err(DecodeError::TypeMismatch(_))),
+        };
+        if is_strict || matches!(decoy, Decoy::Float) {
+            remember(extend(path, if is_strict { STRICT } else { LENIENT }));
+            break;
+        }
+    }
+    false
 }
 
 /// Finding out at the next read would be too late. `V` need not be comparable, but its encodings
