@@ -304,6 +304,18 @@ pub const INGESTED_TABLES_TAKEN_FOR_ORPHANS: u8 = 245;
 pub const INGESTED_INDEX_IGNORED: u8 = 246;
 /// Scans keep skipping the ranges that were empty before an ingestion.
 pub const DEAD_RANGES_OUTLIVE_INGESTION: u8 = 247;
+/// A transaction is not validated against range deletions.
+pub const RANGE_DELETION_CAUSES_NO_CONFLICT: u8 = 248;
+/// A transaction that is older than the history of writes does not repeat its reads.
+pub const FORGOTTEN_WRITES_IGNORED: u8 = 249;
+/// A transaction commits the writes that a rollback to a savepoint has undone.
+pub const UNDONE_WRITES_COMMITTED: u8 = 250;
+/// A flush does not record the new name of a keyspace.
+pub const RENAME_NOT_IN_MANIFEST: u8 = 251;
+/// A swap renames only one of its keyspaces.
+pub const SWAP_HALF_APPLIED: u8 = 252;
+/// An outdated row of the expiry index deletes a key that has been renewed.
+pub const RENEWED_KEY_PURGED: u8 = 253;
 /// A lookup ignores slot 0 while the keys of its prefix are being relocated.
 pub const RELOCATION_WITHOUT_FALLBACK: u8 = 170;
 /// A collection keeps its id when its head goes to another slot.

@@ -9,6 +9,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use strandline_disk::canary;
 use strandline_disk::pool::{Job, Lane, Next};
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read};
@@ -135,7 +136,8 @@ fn prepare(
         size += row.as_ref().map_or(0, |row| row.len());
 
         let current = row.map(|row| layout.split(row)).transpose()?;
-        if current.is_some_and(|(current, _)| current == deadline) {
+        let is_current = current.is_some_and(|(current, _)| current == deadline);
+        if is_current || canary::is_on(canary::RENEWED_KEY_PURGED) {
             if deadline.has_passed(now_ms) {
                 batch.delete(keyspace, &row_key)?;
             } else {

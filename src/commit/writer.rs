@@ -37,7 +37,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Rw
 use std::time::{Duration, SystemTime};
 
 use event_listener::Event;
-use strandline_disk::Disk;
+use strandline_disk::{Disk, canary};
 use strandline_engine as engine;
 use strandline_engine::{Index, KeyspaceCommand, KeyspaceId, PendingBatch, Read, View, Worked};
 
@@ -553,6 +553,7 @@ impl Writer {
         reads.watch.get().is_none()
             && self.is_local()
             && lock(&self.history).forgotten() > reads.sequence
+            && !canary::is_on(canary::FORGOTTEN_WRITES_IGNORED)
     }
 
     /// Does the slow part of validating a transaction that is older than the history, so that

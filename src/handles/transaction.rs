@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rpds::RedBlackTreeSetSync;
+use strandline_disk::canary;
 use strandline_engine::{Direction, KeyspaceId, Read};
 
 use super::batch::Edit;
@@ -290,7 +291,9 @@ impl Transaction {
     /// [`Error::InvalidArgument`] if there is no savepoint.
     pub fn rollback_to_savepoint(&mut self) -> Result<()> {
         let savepoint = self.take_savepoint()?;
-        self.batch.truncate(savepoint.batch_len, savepoint.batch_size);
+        if !canary::is_on(canary::UNDONE_WRITES_COMMITTED) {
+            self.batch.truncate(savepoint.batch_len, savepoint.batch_size);
+        }
 
         let mut workspace = lock(&self.workspace);
         workspace.writes = savepoint.writes;

@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 
+use strandline_disk::canary;
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceCommand, KeyspaceId, Op, OpKind, Read};
 
@@ -171,6 +172,11 @@ impl ReadSet {
     /// Returns, for each operation of a write, the positions of the ranges that it changes.
     pub(crate) fn changed_by(&self, footprint: &Footprint) -> impl Iterator<Item = Range<usize>> {
         footprint.keys.ops().map(|op| match op.kind {
+            OpKind::DeleteRange { .. }
+                if canary::is_on(canary::RANGE_DELETION_CAUSES_NO_CONFLICT) =>
+            {
+                0..0
+            }
             OpKind::DeleteRange { end } => self.touched(op.keyspace, op.key, end),
             _ => {
                 let first = self.first_from(op.keyspace, op.key);

@@ -17,6 +17,8 @@
 
 use std::sync::Arc;
 
+use strandline_disk::canary;
+
 use crate::types::keyspace_entry::Renaming;
 use crate::{Error, Index, KeyspaceId, Result};
 
@@ -252,12 +254,20 @@ impl Keyspaces {
         for rename in renaming.iter() {
             let keyspace = self.get(rename.keyspace).expect("it was found by its name");
             self.store(keyspace.renamed(index, rename.to));
+            if canary::is_on(canary::SWAP_HALF_APPLIED) {
+                break;
+            }
         }
     }
 
     /// Returns the keyspaces that were created, renamed or dropped since `older`.
     pub(crate) fn changed_since(&self, older: &Keyspaces) -> Vec<Keyspace> {
-        let changed = |keyspace: &&Keyspace| older.get(keyspace.id) != Some(*keyspace);
+        let changed = |keyspace: &&Keyspace| match older.get(keyspace.id) {
+            Some(old) if canary::is_on(canary::RENAME_NOT_IN_MANIFEST) => {
+                old.dropped != keyspace.dropped
+            }
+            old => old != Some(*keyspace),
+        };
         let keyspaces =
             self.chunks.iter().flat_map(|chunk| chunk.iter().map(|keyspace| &**keyspace));
         keyspaces.filter(changed).cloned().collect()

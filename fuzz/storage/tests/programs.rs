@@ -109,6 +109,11 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
         (canary::SEGMENT_BEGINS_EARLY, 784),
         (canary::INGESTED_TABLES_TAKEN_FOR_ORPHANS, 48),
         (canary::INGESTED_INDEX_IGNORED, 1),
+        (canary::RANGE_DELETION_CAUSES_NO_CONFLICT, 0),
+        (canary::UNDONE_WRITES_COMMITTED, 0),
+        (canary::RENAME_NOT_IN_MANIFEST, 0),
+        (canary::SWAP_HALF_APPLIED, 0),
+        (canary::RENEWED_KEY_PURGED, 0),
     ];
 
     let _turn = take_turn();
@@ -122,4 +127,31 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
         println!("canary {number}: caught at seed {seed}: {failure}");
         assert_eq!(failure_of(seed), None, "seed {seed} also fails without the canary");
     }
+}
+
+/// No program writes enough to overflow the history against which transactions are validated.
+#[cfg(debug_assertions)]
+#[test]
+fn the_canary_of_old_transactions_is_caught() {
+    use strandline::{Db, Error, KEY_LEN_MAX};
+    use strandline_disk::canary;
+
+    let commit = || {
+        let db = Db::temporary()?;
+        let mut tx = db.transaction();
+        tx.get(&db, "read")?;
+        tx.put(&db, "written", "")?;
+
+        let mut batch = db.batch();
+        batch.put(&db, "read", "")?;
+        (0..=128).try_for_each(|_| batch.delete(&db, vec![0; KEY_LEN_MAX]))?;
+        batch.commit().and_then(|_| tx.commit())
+    };
+
+    let _turn = take_turn();
+    let outcomes = [canary::FORGOTTEN_WRITES_IGNORED, 0].map(|number| {
+        canary::switch_on(number);
+        commit()
+    });
+    assert!(matches!(outcomes, [Ok(_), Err(Error::Conflict)]), "{outcomes:?}");
 }
