@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use clap::Args;
 use indicatif::HumanCount;
 use serde_json::{Value, json};
-use strandline_storage_fuzzer::{self as fuzzer, Failure, Program, TIMEOUT, Tally};
+use strandline_storage_fuzzer::{self as fuzzer, Failure, FailureKind, Program, TIMEOUT, Tally};
 
 use crate::error::Result;
 use crate::harness::{interrupt, progress_bar};
@@ -62,7 +62,8 @@ pub(super) fn run(args: &StorageArgs) -> Result<bool> {
     let campaign = explore(args, seed);
     let took = started.elapsed();
 
-    let first = campaign.failures.iter().min_by_key(|(number, _)| *number).cloned();
+    let rank = |(number, failure): &&(u64, Failure)| (!ends_search(args, failure), *number);
+    let first = campaign.failures.iter().min_by_key(rank).cloned();
     let finding = first.map(|(number, failure)| reduce(args, seed.wrapping_add(number), failure));
     if args.json {
         outln!("{}", to_json(seed, took, &campaign, finding.as_ref()))
@@ -73,6 +74,13 @@ pub(super) fn run(args: &StorageArgs) -> Result<bool> {
         Some(_) => Ok(false),
         None => interrupt::check().map(|()| true),
     }
+}
+
+/// A disk that ignores fsync breaks a store in many ways, but the point is to show a lost write. Its
+/// other effects are reported only if none is found. It excuses no panic and no hang.
+fn ends_search(args: &StorageArgs, failure: &Failure) -> bool {
+    !args.ignore_fsync
+        || matches!(failure.kind, FailureKind::LostWrite | FailureKind::Panic | FailureKind::Hang)
 }
 
 fn explore(args: &StorageArgs, first_seed: u64) -> Campaign {
@@ -95,11 +103,8 @@ fn explore(args: &StorageArgs, first_seed: u64) -> Campaign {
 
             let program = Program::from_seed(first_seed.wrapping_add(number));
             let (tally, failure) = fuzzer::run(&program.ignoring_fsync(args.ignore_fsync), TIMEOUT);
-            // This disk is known to lose commits. The point is to show a loss of data.
-            let failure = failure.filter(|failure| {
-                !args.ignore_fsync || failure.kind != fuzzer::FailureKind::LostCommit
-            });
-            has_failed.fetch_or(failure.is_some(), Ordering::Relaxed);
+            let is_final = failure.as_ref().is_some_and(|failure| ends_search(args, failure));
+            has_failed.fetch_or(is_final, Ordering::Relaxed);
             campaign.programs += 1;
             campaign.tally += tally;
             campaign.failures.extend(failure.map(|failure| (number, failure)));

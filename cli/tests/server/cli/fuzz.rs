@@ -34,6 +34,18 @@ fn the_printed_command_replays_a_loss_on_a_disk_that_ignores_fsync() {
 }
 
 #[test]
+fn the_guide_shows_the_lost_write_that_its_command_finds() {
+    let arguments = "fuzz --ignore-fsync --seed 1 --seconds 600".split(' ');
+    let output = String::from_utf8(binary().args(arguments).output().unwrap().stdout).unwrap();
+    let finding = &output[output.find("FAILED").unwrap()..];
+    assert!(finding.contains("\nlost write: "), "{finding}");
+
+    let guide = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/fuzzing.md");
+    let is_shown = std::fs::read_to_string(guide).unwrap().contains(finding);
+    assert!(is_shown, "copy this into docs/guides/fuzzing.md:\n{finding}");
+}
+
+#[test]
 fn a_cluster_run_leaves_nothing_behind_however_it_is_stopped() {
     for signal in [Signal::INT, Signal::KILL] {
         stop_run("--topology single --faults pause", signal, |dir| {
