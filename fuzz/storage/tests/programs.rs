@@ -109,11 +109,11 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
         (canary::SEGMENT_BEGINS_EARLY, 784),
         (canary::INGESTED_TABLES_TAKEN_FOR_ORPHANS, 48),
         (canary::INGESTED_INDEX_IGNORED, 1),
-        (canary::RANGE_DELETION_CAUSES_NO_CONFLICT, 0),
-        (canary::UNDONE_WRITES_COMMITTED, 0),
-        (canary::RENAME_NOT_IN_MANIFEST, 0),
-        (canary::SWAP_HALF_APPLIED, 0),
-        (canary::RENEWED_KEY_PURGED, 0),
+        (canary::RANGE_DELETION_CAUSES_NO_CONFLICT, 179),
+        (canary::UNDONE_WRITES_COMMITTED, 3),
+        (canary::RENAME_NOT_IN_MANIFEST, 5),
+        (canary::SWAP_HALF_APPLIED, 8),
+        (canary::RENEWED_KEY_PURGED, 2),
     ];
 
     let _turn = take_turn();
