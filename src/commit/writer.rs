@@ -37,10 +37,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Rw
 use std::time::{Duration, SystemTime};
 
 use event_listener::Event;
-use strandline_disk::Disk;
+use strandline_disk::{Disk, canary};
 use strandline_engine as engine;
 use strandline_engine::{Index, KeyspaceCommand, KeyspaceId, PendingBatch, Read, View, Worked};
 
+use super::abandoned::Temporaries;
 use super::journal::Journal;
 use super::orphans::{self, Orphans};
 use super::sweep::Sweep;
@@ -49,6 +50,7 @@ use crate::keys::overlay::{Layered, Overlay};
 #[cfg(feature = "replicated")]
 use crate::replicated_log::{ReplicatedLog, proposer::Ticket};
 use crate::write::history::{Footprint, History, ReadSet, Watch};
+use crate::write::room::Room;
 use crate::write::turns::{Claim, PlaceId, TURN_MIN, Turns};
 use crate::write::waiting::PeriodicSync;
 use crate::write::{Action, Reads, Write, command_of, lock};
@@ -89,6 +91,8 @@ pub(crate) struct Writer {
     history: Mutex<History>,
     turns: Arc<Turns>,
     orphans: Orphans,
+    temporaries: Temporaries,
+    room: Arc<Room>,
     /// Notified when a local commit may have become durable and visible, and on closing.
     committed: Arc<Event>,
     /// Whether anyone has ever listened to `committed`. Notifying takes a lock.
@@ -117,11 +121,13 @@ impl Writer {
         Ok(Self {
             periodic_sync: options.engine.background.then(start_sync).transpose()?,
             log,
+            room: Arc::new(Room::new(engine.clone())),
             engine,
             order: RwLock::default(),
             history: Mutex::default(),
             turns,
             orphans: Orphans::default(),
+            temporaries: Temporaries::default(),
             committed,
             has_listeners: AtomicBool::new(false),
             clock: options.is_simulated.then(|| Arc::clone(disk)),
@@ -131,6 +137,14 @@ impl Writer {
 
     pub(crate) fn engine(&self) -> &engine::Db {
         &self.engine
+    }
+
+    pub(crate) fn room(&self) -> &Arc<Room> {
+        &self.room
+    }
+
+    pub(crate) fn temporaries(&self) -> &Temporaries {
+        &self.temporaries
     }
 
     pub(crate) fn orphans(&self) -> &Orphans {
@@ -539,6 +553,7 @@ impl Writer {
         reads.watch.get().is_none()
             && self.is_local()
             && lock(&self.history).forgotten() > reads.sequence
+            && !canary::is_on(canary::FORGOTTEN_WRITES_IGNORED)
     }
 
     /// Does the slow part of validating a transaction that is older than the history, so that
