@@ -5,9 +5,10 @@ Each application has a script in this directory, which connects to REDIS_URL and
 its checks pass. Applications that are not installed are skipped. `.ci/steps/applications` installs
 them and passes its arguments to this program.
 
---only takes a comma-separated list of applications. --failover-jobs N runs a different test: BullMQ
-and Celery each process N jobs on three nodes while the leader is killed three times. All settings
-are the defaults, unless --patient 1 raises timeouts and retries for an overloaded machine.
+--only takes a comma-separated list of applications, or `all`, which adds those of libraries.py and
+libraries.js. --failover-jobs N runs a different test: BullMQ and Celery each process N jobs on three
+nodes while the leader is killed three times. All settings are the defaults, unless --patient 1 raises
+timeouts and retries for an overloaded machine.
 """
 
 import concurrent.futures
@@ -38,6 +39,15 @@ APPLICATIONS = {
     "rq": ("rq_jobs.py", [PYTHON, "-c", "import rq"]),
     "bullmq": ("bullmq_jobs.js", ["node", "-e", "require.resolve('bullmq')"]),
     "sidekiq": ("sidekiq_jobs.rb", ["ruby", "-e", "gem 'sidekiq', '~> 6.0'"]),
+}
+DEFAULT_NAMES = ",".join(APPLICATIONS)
+APPLICATIONS |= {
+    name: (f"libraries.py {name}", [PYTHON, "-c", f"import {name}"])
+    for name in ("dramatiq", "arq", "huey", "limits", "flask_session", "channels_redis")
+} | {
+    name: (f"libraries.js {name}", ["node", "-e", f"require.resolve('{name}')"])
+    for name in ("bee-queue", "ioredis", "connect-redis", "@socket.io/redis-adapter", "rate-limiter-flexible",
+                 "@keyv/redis")
 }
 # The arguments of `cluster spread`. Django puts its version before each key.
 PREFIXES = [["sess:"], [":1:", "--split"], ["celery-task-meta-"], ["bull:", "--until", ":"]]
@@ -93,7 +103,7 @@ def run_script(name, topology, server):
     script, (interpreter, *_) = APPLICATIONS[name]
     environment = os.environ | {"REDIS_URL": url_of(server)}
     with tempfile.TemporaryFile() as output:
-        with process_group([interpreter, script], SCRIPT_MAX_S, env=environment,
+        with process_group([interpreter, *script.split()], SCRIPT_MAX_S, env=environment,
                            stdin=subprocess.DEVNULL, stdout=output, stderr=output) as process:
             code = process.wait()
         print(f"{name} on {topology}: {'ok' if code == 0 else f'FAILED with status {code}'}", flush=True)
@@ -183,7 +193,7 @@ def run_with_spread_prefixes(binary, cluster, names):
 
 
 def run_applications(parsed, directory):
-    names = parsed.only.split(",")
+    names = list(APPLICATIONS) if parsed.only == "all" else parsed.only.split(",")
     if unknown := set(names) - set(APPLICATIONS):
         raise harness.CannotRun(f"unknown applications {sorted(unknown)}; there are {list(APPLICATIONS)}")
     names = [name for name in names if is_installed(name)]
@@ -249,5 +259,5 @@ def run_failover(parsed, directory):
 
 
 if __name__ == "__main__":
-    options = harness.arguments(__doc__, only=",".join(APPLICATIONS), failover_jobs=0, patient=0)
+    options = harness.arguments(__doc__, only=DEFAULT_NAMES, failover_jobs=0, patient=0)
     harness.main(run_failover if options.failover_jobs else run_applications, options)
