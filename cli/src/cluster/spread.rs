@@ -258,7 +258,7 @@ impl Spreading<'_> {
             return self.continue_trial(snapshot, status, home);
         }
 
-        let left = self.prefix.planner_work(snapshot)?;
+        let left = self.prefix.planner_work(snapshot)?.or_else(|| postponed_work(snapshot, status));
         let is_moving = snapshot.moves.iter().any(|one| one.database == status.database);
         Ok(match left {
             None if home.stage == RuleStage::Apart && !is_moving => {
@@ -305,6 +305,22 @@ impl Spreading<'_> {
             "releasing the slots".into()
         };
         Ok(Progress::Waiting(reason))
+    }
+}
+
+/// Describes the moves that the planner cannot start yet, and therefore does not report. It gives no
+/// slots to a group that would have too few running copies.
+fn postponed_work(snapshot: &Snapshot, status: &PrefixStatus) -> Option<String> {
+    let has_share = |id: u64| status.groups.iter().any(|share| share.group == id);
+    let mut groups = snapshot.groups.iter().filter(|group| group.database == status.database);
+    let is_at_home = groups.clone().any(|group| group.is_home && has_share(group.id));
+    let has_empty_group = groups.any(|group| !group.is_home && !has_share(group.id));
+
+    match snapshot.nodes.iter().find(|node| !node.is_proxy && (!node.is_up || node.is_suspected)) {
+        Some(node) if is_at_home || has_empty_group => {
+            Some(format!("waiting for node {}, which is down; start it or remove it", node.id))
+        }
+        _ => is_at_home.then(|| "waiting for a group that can take the slots".into()),
     }
 }
 

@@ -2,6 +2,8 @@
 //! loses its replica of the home.
 
 use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -9,7 +11,7 @@ use serde_json::Value;
 
 use crate::cluster::harness::{Cluster, node_list};
 use crate::common::client::Client;
-use crate::common::process::{assert_exit, assert_has, await_true, own_port};
+use crate::common::process::{assert_exit, assert_has, await_true, binary, own_port};
 
 const NODES: usize = 4;
 const SPREAD_ERROR: &str = "-CROSSSLOT the keys with the prefix 's:' are spread";
@@ -224,6 +226,29 @@ fn connections_outlast_a_spread_and_a_gather() {
         receives_all(subscriber, count, *port);
     }
     sentinels.iter_mut().for_each(|sentinel| sentinel.check(&[("ping", "pong ")]));
+}
+
+#[test]
+fn a_spread_does_not_end_while_its_slots_wait_for_a_node() {
+    let mut cluster = Cluster::start(3);
+    cluster.await_well(0);
+    cluster.kill(2);
+    cluster.await_answer(0, "set s:a 1", "OK");
+
+    let address = format!("127.0.0.1:{}", cluster.ports[0]);
+    let mut spread = binary()
+        .args(["cluster", "spread", "s:", "--trial", "0", "--node", &address])
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut messages = BufReader::new(spread.stderr.take().unwrap()).lines();
+    let has_waited = messages.any(|line| line.unwrap().contains("waiting for node 3"));
+
+    cluster.restart(2);
+    let rest: Vec<_> = messages.collect();
+    assert!(spread.wait().unwrap().success() && has_waited, "{rest:?}");
+    assert_ne!(cluster.status(0)["prefixes"][0]["groups"][0]["group"], 1);
 }
 
 fn a_monitor_sees_the_clients_of_its_node(port: u16) {
