@@ -320,6 +320,8 @@ pub const OLD_RULE_KEPT: u8 = 175;
 pub const RULE_REMOVED_WITH_KEYS: u8 = 176;
 /// The home follows rules that are older than those it has seen.
 pub const LATE_RULES_FOLLOWED: u8 = 177;
+/// A slot move sends the deletion of a flushed head, which hits the live key with that name.
+pub const FLUSHED_HEAD_MOVED: u8 = 178;
 
 #[cfg(any(feature = "canary", debug_assertions))]
 static ON: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);

@@ -252,6 +252,9 @@ pub const CANARIES: &[Canary] = &[
         .by(&[Spreading]),
     canary(176, "a rule is removed while its block has keys").within(20, "spread").by(&[Spreading]),
     canary(177, "the home follows rules that arrive late").within(20, "spread").by(&[Spreading]),
+    canary(178, "a move sends the deletion of a flushed head")
+        .within(50, "sharded")
+        .by(&[Durability]),
     canary(211, "a round overtakes the fragments of an earlier round").within(50, "default").by(&[
         Opening,
         Agreement,

@@ -23,7 +23,7 @@ pub(super) const BULK_KEY: &str = "{0}bulk";
 const BULK_LEN: usize = 600;
 /// The client number under which the large hash is written.
 const BULK_CLIENT: usize = usize::MAX;
-const TIMEOUT: u64 = 200 * MILLISECOND;
+pub(super) const TIMEOUT: u64 = 200 * MILLISECOND;
 
 #[derive(Debug, Default)]
 pub(super) struct Client {

@@ -13,10 +13,12 @@
 //! | `clients` | reads and writes registers through stale routing |
 //! | `messages` | writes through scripts, and checks the messages that they publish |
 //! | `checks` | a slot is open in at most one group, and no row is lost or left behind |
+//! | `flush` | ends a run by moving a key that was flushed and written again |
 //! | `spreading` | starts with one group instead, and spreads and gathers prefixes |
 
 mod checks;
 mod clients;
+mod flush;
 mod messages;
 mod moves;
 mod replicas;
@@ -120,6 +122,8 @@ pub(crate) struct Sharded {
     workloads: Workloads<Place>,
     /// The number of fields in the large hash, once it has been written.
     bulk_len: Option<usize>,
+    /// Whether the flush at the end of the run has been acknowledged.
+    has_flushed: bool,
     spreading: Spreading,
 }
 
@@ -145,7 +149,8 @@ impl Scenario for Sharded {
         }
 
         world.state.scripts.check()?;
-        linearizability::check(&world.state.history, &mut world.stats)
+        linearizability::check(&world.state.history, &mut world.stats)?;
+        if world.is_spreading() { Ok(()) } else { world.flush_and_move() }
     }
 
     fn handle(world: &mut World, event: Event) -> CheckResult {
@@ -161,6 +166,7 @@ impl Scenario for Sharded {
             Event::Reply { origin: Origin::Spreading(call), reply } => {
                 world.answer_call(call, reply.as_deref())?;
             }
+            Event::Reply { origin: Origin::Flush, reply } => world.answer_flush(reply.as_deref()),
             Event::Spreading(event) => world.handle_spreading(event)?,
             Event::ChangeMap(change) => world.change_map(&change),
             Event::LearnMap(node, map) => world.learn_map(node, map),

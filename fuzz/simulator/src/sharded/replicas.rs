@@ -26,6 +26,7 @@ pub(crate) enum Origin {
     Client { client: usize, token: u64 },
     Manager { place: Place, token: u64 },
     Spreading(Call),
+    Flush,
 }
 
 /// The state of a process beside its Redis server.

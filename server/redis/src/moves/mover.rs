@@ -353,7 +353,8 @@ impl Mover {
         {
             // A piece has no epochs. The target would take the deletion of a flushed head for that
             // of the live key with the same name.
-            if keyspace != DATA || key::epoch_of(&key) == self.epoch {
+            let is_flushed = keyspace == DATA && key::epoch_of(&key) != self.epoch;
+            if !is_flushed || canary::is_on(canary::FLUSHED_HEAD_MOVED) {
                 rows.push(keyspace, &key, view.get(keyspace, &key)?.as_deref());
             }
         }

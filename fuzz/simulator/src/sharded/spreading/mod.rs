@@ -221,7 +221,7 @@ impl World {
         Observations { running, groups, ..Observations::default() }
     }
 
-    fn leader_of(&self, group: GroupId) -> Option<(Place, &Process)> {
+    pub(super) fn leader_of(&self, group: GroupId) -> Option<(Place, &Process)> {
         self.processes_of(group).find(|(_, process)| process.program.local.manager.is_some())
     }
 
