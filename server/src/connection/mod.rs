@@ -55,6 +55,7 @@ use strandline_redis::state::budget::Budget;
 use strandline_redis::state::reader::Lookups;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
+use crate::clients::message_feeds::PendingSubscription;
 use crate::clients::overload::{Account, Gate, Verdict};
 use crate::clients::state::pubsub::topic_of;
 use crate::clients::takeover::{Socket, Takeover};
@@ -147,6 +148,8 @@ enum Step {
     FetchScripts(Vec<Vec<u8>>),
     /// It is a read that may block.
     Block(BlockingRequest),
+    /// It must wait for the subscriptions that have arrived before it.
+    AwaitSubscriptions,
     /// It needs a further action. `is_muted` suppresses that action's reply.
     Next { next: Next, is_muted: bool },
 }
@@ -195,6 +198,10 @@ pub struct Connection {
     is_tried: bool,
     /// Whether a request has borrowed a proxy, so the rest of the pipeline needs a new route.
     is_route_stale: bool,
+    /// Set during consecutive subscription commands that wait for feeds.
+    subscribing: Option<PendingSubscription>,
+    /// Whether this pipeline has waited for the subscriptions of other clients.
+    has_awaited_subscriptions: bool,
     randomness: Randomness,
 }
 
@@ -240,6 +247,8 @@ impl Connection {
             script_search: Search::default(),
             is_tried: false,
             is_route_stale: false,
+            subscribing: None,
+            has_awaited_subscriptions: false,
             randomness: Randomness::new(),
         }
     }
@@ -363,6 +372,8 @@ impl Connection {
                 tokio::task::yield_now().await;
             }
         }
+        self.subscribing = None;
+        self.has_awaited_subscriptions = false;
         self.commit_batch().await;
         if stays_open {
             self.take_invalidations();
@@ -425,6 +436,7 @@ impl Connection {
             }
             Step::FetchScripts(digests) => Box::pin(scripts::fetch(self, digests)).await,
             Step::Delay(delay) => self.wait_for_rate_limit(delay).await,
+            Step::AwaitSubscriptions => Box::pin(messages::await_subscriptions(self)).await,
             Step::Leave => {
                 self.commit_batch().await;
                 Box::pin(self.leave()).await;
@@ -606,6 +618,12 @@ impl Connection {
     fn step(&mut self) -> Step {
         if self.state.login.is_early()
             && let Some(step) = users::hold_until_confirmed(self)
+        {
+            return step;
+        }
+
+        if !self.server.message_feeds.pending.is_empty()
+            && let Some(step) = messages::keep_behind_subscriptions(self)
         {
             return step;
         }

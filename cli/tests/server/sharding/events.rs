@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::io::ErrorKind;
+use std::time::Duration;
 
 use rustix::process::Signal;
 
@@ -113,6 +114,28 @@ fn a_node_that_lags_keeps_the_order_of_a_slot_that_moves_and_returns(shards: &Sh
     }
 }
 
+/// The subscription needs the frozen node, and the write does not. A write waits only for a limited
+/// time, so a slow machine may need several attempts.
+fn a_write_does_not_overtake_an_unconfirmed_subscription(shards: &Shards) {
+    let channel = "__keyevent@0__:append";
+    await_true("the event of the write", || {
+        let [mut subscriber, mut writer] = [3, 3].map(|index| shards.client(index));
+        let listing = format!("client list id {}", subscriber.ask("client id"));
+        shards.nodes[2].signal(Signal::STOP);
+        subscriber.send(&format!("subscribe {channel}"));
+        shards.nodes[3].await_word(&listing, "cmd=subscribe");
+
+        writer.send("append {b}early x");
+        std::thread::sleep(Duration::from_millis(100));
+        shards.nodes[2].signal(Signal::CONT);
+        subscriber.receives(&[&format!("subscribe {channel} 1")]);
+
+        writer.reply();
+        writer.run(&["append {b}late x"]);
+        subscriber.take().is_ok_and(|event| event == format!("message {channel} {{b}}early"))
+    });
+}
+
 fn a_burst_reaches_every_subscriber(shards: &Shards, database: &str, kind: &str) {
     let mut subscribers = shards.subscribers(database, &format!("{kind}subscribe b"));
     let mut publisher = shards.client(0);
@@ -173,6 +196,7 @@ fn subscribers_on_any_forward_port_hear_of_the_whole_cluster() {
     let shards = Shards::start();
     events_and_shard_messages_follow_their_slot(&shards);
     a_node_that_lags_keeps_the_order_of_a_slot_that_moves_and_returns(&shards);
+    a_write_does_not_overtake_an_unconfirmed_subscription(&shards);
     a_burst_reaches_every_subscriber(&shards, "default", "s");
 
     shards.nodes[0].client().await_answer("database create jobs nodes 1 2 3", "OK");

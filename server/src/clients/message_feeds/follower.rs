@@ -237,9 +237,7 @@ impl Feeds {
 }
 
 /// Returns whether a subscription need not wait for the messages that an open feed has queued.
-///
-/// It would miss the later ones that are delivered with them. That matters to Celery, which sends a
-/// task without waiting for the subscription to its result.
+/// Writes [wait for it](super::pending) in turn.
 async fn may_skip(sources: &Sources, interest: &Interest, is_home: bool, feed: Progress) -> bool {
     let Interest::Channels(channels) = interest else { return false };
     !is_home || sources.is_clear_of(feed.token, channels).await

@@ -17,6 +17,7 @@
 
 mod backpressure;
 mod follower;
+mod pending;
 mod source;
 mod successor;
 
@@ -32,6 +33,8 @@ use tokio::time::{sleep, timeout};
 use self::backpressure::Backpressure;
 use self::follower::Followed;
 pub(crate) use self::follower::{Feeds, Interest};
+pub(crate) use self::pending::PendingSubscription;
+use self::pending::PendingSubscriptions;
 use self::source::Sources;
 use crate::core::Core;
 
@@ -103,6 +106,7 @@ pub(crate) async fn wait_until_followed(node: &Node, group: GroupId) {
 #[derive(Debug, Default)]
 pub(crate) struct MessageFeeds {
     pub(crate) followed: Followed,
+    pub(crate) pending: Arc<PendingSubscriptions>,
     sources: Sources,
     pub(crate) backpressure: Backpressure,
 }
