@@ -45,6 +45,11 @@ const TINY_STORE_LEN: u64 = 256 << 10;
 const RELEASE_DIVISOR: u64 = 16;
 const RELEASE_MIN: u64 = 64 << 10;
 
+/// Moves leave this fraction of the required space free in addition.
+const MOVE_MARGIN_DIVISOR: u64 = 16;
+/// The [loan](Reserve::admit_move) ends this long after a move has last asked for room.
+const LOAN_TIME: Duration = Duration::from_secs(10);
+
 /// A ballast that is too large shrinks only after this time, because memtables soon fill again.
 const SHRINK_AFTER: Duration = Duration::from_secs(5);
 /// The age at which a measurement is repeated.
@@ -76,6 +81,8 @@ pub struct Reserve {
     /// The results of the last measurement, and the time at which they expire, in microseconds.
     spare: AtomicU64,
     required: AtomicU64,
+    /// The part of `required` that writes may use while data moves.
+    lent: AtomicU64,
     floor: AtomicU64,
     log_share: AtomicU64,
     is_full: AtomicBool,
@@ -90,6 +97,8 @@ struct ReserveState {
     stores: Vec<Weak<UsageSource>>,
     /// The last time at which the ballast was not too large.
     needed_at: Duration,
+    /// The end of the [loan](Reserve::admit_move).
+    lent_until: Duration,
 }
 
 impl Usage {
@@ -153,9 +162,37 @@ impl Reserve {
         }
 
         // The write that fills the disk may cross the limit, but must leave most of the reserve.
-        let is_admitted =
-            !self.is_full() && len <= self.spare().saturating_sub(self.required() / 2);
+        let kept = || self.required().saturating_sub(self.lent.load(Ordering::Relaxed)) / 2;
+        let is_admitted = !self.is_full() && len <= self.spare().saturating_sub(kept());
         is_admitted || canary::is_on(canary::RESERVE_SPENT_ON_GROWTH)
+    }
+
+    /// Returns the room beyond `need` bytes for data that is copied before its original is deleted,
+    /// or `None` if that must wait.
+    ///
+    /// Such a move takes all the surplus, and the compactions that return it then run in the
+    /// required space. That would make the disk count as full. While a move goes on, other writes
+    /// may therefore borrow half of the space that is kept for compactions besides the ballast.
+    pub fn admit_move(&self, need: u64) -> Option<u64> {
+        // Within the interval between measurements, a move can write more than a small disk has left.
+        self.measure();
+        let left = self.room_to_move().unwrap_or(u64::MAX).checked_sub(need);
+
+        let mut state = self.lock();
+        let now = self.disk.now();
+        if left.is_some() || now < state.lent_until {
+            state.lent_until = now + LOAN_TIME;
+        }
+        left
+    }
+
+    /// Returns the bytes that [moves](Self::admit_move) may write, or `None` if no limit is known.
+    pub fn room_to_move(&self) -> Option<u64> {
+        if self.is_full() {
+            return Some(0);
+        }
+        let margin = self.required() / MOVE_MARGIN_DIVISOR;
+        (self.spare() != u64::MAX).then(|| self.surplus().saturating_sub(margin))
     }
 
     /// Returns whether the stores must not grow.
@@ -215,6 +252,8 @@ impl Reserve {
         let working = working_space(volume);
         let required = working.min(BALLAST_MIN + stored + unflushed) + unflushed;
         let target = usage.ballast_target(working);
+        let loan = (required - unflushed).saturating_sub(target) / 2;
+        let lent = if now < state.lent_until { loan } else { 0 };
 
         let ballast = self.open_ballast();
         let held = ballast.as_ref().ok().and_then(|file| file.len().ok()).unwrap_or(0);
@@ -233,10 +272,11 @@ impl Reserve {
         let log_share = surplus.max(working / 2) / state.stores.len() as u64;
         self.spare.store(spare, Ordering::Relaxed);
         self.required.store(required, Ordering::Relaxed);
+        self.lent.store(lent, Ordering::Relaxed);
         self.floor.store(target / 2, Ordering::Relaxed);
         self.log_share.store(log_share, Ordering::Relaxed);
         self.allowance.store(i64::try_from(allowance).unwrap_or(i64::MAX), Ordering::Relaxed);
-        self.is_full.store(is_refused || spare < required + margin, Ordering::Relaxed);
+        self.is_full.store(is_refused || spare < required - lent + margin, Ordering::Relaxed);
     }
 
     /// Stops counting the store with this `source`. If it is the last one, the ballast shrinks at
@@ -353,6 +393,7 @@ impl ReservedDisk {
             state: Mutex::default(),
             spare: AtomicU64::new(u64::MAX),
             required: AtomicU64::new(0),
+            lent: AtomicU64::new(0),
             floor: AtomicU64::new(0),
             log_share: AtomicU64::new(u64::MAX),
             is_full: AtomicBool::new(false),

@@ -324,6 +324,8 @@ pub(crate) struct ManualCompaction {
     pub flushed: Index,
     /// Tables from this number on were written after that moment.
     pub first_new_table: TableId,
+    /// The share of garbage that may stay in value files.
+    pub garbage_percent_max: u32,
 }
 
 /// Returns the next task of a manual compaction. It rewrites the range into the last level.

@@ -104,10 +104,11 @@ pub(crate) fn pick_manual(
     options: &Options,
     claims: &Claims,
 ) -> Option<Task> {
+    let wanted = Options { garbage_percent_max: manual.garbage_percent_max, ..options.clone() };
     purge::remove_hidden(version, claims)
         .or_else(|| picker::pick_manual(&version.shape(), manual, options, claims))
         .or_else(|| dead_values(version))
-        .or_else(|| rewrite_values(version, options, false))
+        .or_else(|| rewrite_values(version, &wanted, false))
 }
 
 /// Removes value files that hold only garbage without reading them, which works on a full disk. As

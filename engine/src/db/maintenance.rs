@@ -64,8 +64,46 @@ impl Db {
             range: FullRange::new(keyspace, range),
             flushed: engine.flushed(),
             first_new_table: TableId(engine.storage.next_table.load(Ordering::Relaxed)),
+            garbage_percent_max: engine.options.garbage_percent_max,
         };
-        let compacted = engine.compact_manually(&manual, || self.inner.background.wake_all());
+        self.compact_manually(&manual)
+    }
+
+    /// Flushes the store, and frees some of the garbage that compaction tolerates even on a full
+    /// disk. Repeated calls leave about one percent in value files and in the tables of `keyspaces`.
+    /// Returns whether the store has become smaller.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`compact_range`](Db::compact_range).
+    pub fn free_garbage(&self, keyspaces: &[KeyspaceId]) -> Result<bool> {
+        self.flush()?;
+        let before = self.stats().0;
+        let tables: u64 = before.levels.iter().map(|level| level.bytes).sum();
+        if before.obsolete_bytes > tables / 100 {
+            for keyspace in keyspaces {
+                self.compact_range(*keyspace, &Range::all())?;
+            }
+        }
+
+        // Each further percent costs more writes than the last, so the caller gets one at a time.
+        let values = self.inner.engine.state().version.values.usage();
+        let percent = u32::try_from(values.garbage * 100 / values.bytes.max(1)).unwrap_or(100);
+        if percent > 0 {
+            // No table is as old as this, so only value files are rewritten.
+            self.compact_manually(&ManualCompaction {
+                range: FullRange::new(KeyspaceId(0), &Range::all()),
+                flushed: Index(0),
+                first_new_table: TableId(0),
+                garbage_percent_max: (percent - 1).max(1),
+            })?;
+        }
+        Ok(self.stats().0.stored_bytes() < before.stored_bytes())
+    }
+
+    fn compact_manually(&self, manual: &ManualCompaction) -> Result<()> {
+        let engine = &self.inner.engine;
+        let compacted = engine.compact_manually(manual, || self.inner.background.wake_all());
         self.inner.background.wake();
         compacted
     }

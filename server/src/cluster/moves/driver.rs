@@ -28,7 +28,7 @@ const GATHER_PAUSE: Duration = Duration::from_millis(200);
 const SMALL_MOVE_BYTES: u64 = 1 << 20;
 
 /// The pause before a node without disk space is asked again.
-const ROOM_PAUSE: Duration = Duration::from_millis(50);
+const ROOM_PAUSE: Duration = Duration::from_millis(10);
 /// A slice of a relocation writes up to about this much.
 const SLICE_LEN: u64 = 128 << 10;
 

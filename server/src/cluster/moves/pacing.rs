@@ -2,7 +2,7 @@
 //!
 //! Both write a row before they delete it, and compaction returns its space only later. At full
 //! speed they would fill a disk that has little room, and the writes of clients would fail. A
-//! leader therefore asks the nodes of the target for their [room](Core::room_to_move), and writes
+//! leader therefore asks the nodes of the target for their [room](Core::room_beyond), and writes
 //! only a part of the least answer before it asks again.
 
 use std::time::{Duration, Instant};

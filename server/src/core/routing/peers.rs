@@ -340,7 +340,7 @@ pub(crate) async fn has_client(core: &Core, peer: NodeId, id: u64) -> Option<boo
 }
 
 /// Asks nodes for their [room](Core::room_beyond) beyond the bytes that each needs. Those that are
-/// down or do not answer are left out.
+/// down are left out. One that does not answer is taken to have just what it needs.
 pub(crate) async fn rooms_beyond(
     core: &Core,
     needs: Vec<(NodeId, u64)>,
@@ -353,7 +353,8 @@ pub(crate) async fn rooms_beyond(
             return Some((peer, core.room_beyond(need)));
         }
         running.iter().find(|id| **id == peer)?;
-        Some((peer, timeout(ANSWER_MAX, ask(node, peer, &Request::Room(need))).await.ok()??))
+        let answer = timeout(ANSWER_MAX, ask(node, peer, &Request::Room(need))).await;
+        Some((peer, answer.ok().flatten().unwrap_or(Some(0))))
     });
     join_all(answers).await.into_iter().flatten().collect()
 }

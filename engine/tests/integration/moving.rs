@@ -1,0 +1,94 @@
+//! Data that is copied before its original is deleted, on a disk that is nearly full.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use strandline_disk::reserve::Reserve;
+use strandline_disk::simulated::{Random, SimulatedDisk};
+use strandline_disk::{Disk, OpenMode};
+use strandline_engine::{Batch, Db, Durability, Result, with_reserve};
+
+use crate::common::{DIR, KEYSPACE, defaults, work};
+
+const CAPACITY: u64 = 32 << 20;
+const VALUE_LEN: usize = 8 << 10;
+const KEYS: u64 = 1000;
+
+struct Store {
+    disk: Arc<SimulatedDisk>,
+    db: Db,
+}
+
+impl Store {
+    fn filled() -> Self {
+        let disk = SimulatedDisk::new(1);
+        disk.set_capacity(Some(CAPACITY));
+        let dir = Path::new(DIR);
+        let db = Db::open_on_disk(with_reserve(disk.mount(), dir), dir, defaults()).unwrap();
+
+        let store = Self { disk, db };
+        (0..KEYS).for_each(|key| store.put(key).unwrap());
+        store.db.flush().unwrap();
+        work(&store.db).unwrap();
+        store
+    }
+
+    fn reserve(&self) -> &Reserve {
+        self.db.reserve().unwrap()
+    }
+
+    fn put(&self, key: u64) -> Result<()> {
+        let mut value = vec![0; VALUE_LEN];
+        Random::new(key).fill(&mut value);
+        let mut batch = Batch::new();
+        batch.put(KEYSPACE, &key.to_be_bytes(), &value)?;
+        self.db.write(&batch, Durability::Disk)?;
+        work(&self.db)
+    }
+
+    /// Takes all the room for moves, and `more` bytes. No time passes.
+    fn take_room(&self, more: u64) {
+        let room = self.reserve().admit_move(1).unwrap() + 1;
+        let file = self.disk.open(Path::new("/copies"), OpenMode::Create).unwrap();
+        file.allocate(room + more).unwrap();
+    }
+}
+
+#[test]
+fn the_room_for_a_move_is_never_stale() {
+    let store = Store::filled();
+    store.take_room(0);
+    assert_eq!(store.reserve().admit_move(1), None);
+}
+
+#[test]
+fn a_compaction_beside_a_move_gets_no_write_refused() {
+    let store = Store::filled();
+    store.take_room(store.reserve().working_space() / 4);
+    for key in 0..5 {
+        store.disk.advance_clock(Duration::from_secs(5));
+        assert_eq!(store.reserve().admit_move(1), None);
+        store.put(key).unwrap();
+    }
+
+    // The loan ends with the move, and one that cannot begin does not renew it.
+    store.disk.advance_clock(Duration::from_secs(60));
+    assert_eq!(store.reserve().admit_move(1), None);
+    store.disk.advance_clock(Duration::from_secs(1));
+    assert!(store.put(0).unwrap_err().is_full());
+}
+
+/// Regression: a relocation waited for ever when its room was less than the tolerated garbage.
+#[test]
+fn a_few_percent_of_garbage_in_every_value_file_can_be_freed() {
+    let store = Store::filled();
+    let mut batch = Batch::new();
+    (0..KEYS).step_by(25).for_each(|key| batch.delete(KEYSPACE, &key.to_be_bytes()).unwrap());
+    store.db.write(&batch, Durability::Disk).unwrap();
+
+    while store.db.free_garbage(&[KEYSPACE]).unwrap() {}
+    let values = store.db.stats().0.values;
+    assert!(values.live_bytes < KEYS * VALUE_LEN as u64 / 100 * 97, "{values:?}");
+    assert!(values.garbage_bytes < values.live_bytes / 90, "{values:?}");
+}
