@@ -4,12 +4,17 @@ name: strandline
 x-node: &node
   image: strandline
   restart: unless-stopped
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: [no-new-privileges]
   mem_limit: 1g
   stop_grace_period: 30s
   secrets: [cluster-secret]
   healthcheck:
     test: [CMD, curl, --fail, --silent, "http://127.0.0.1:9121/readyz"]
     interval: 10s
+    # Without it, `up --wait` fails if a recovery takes more than three intervals.
+    start_period: 10m
 
 x-settings: &settings
   STRANDLINE_JOIN: node1:6379,node2:6379,node3:6379
