@@ -64,6 +64,9 @@ def run_isolated(arguments, has_network):
             for name in ("cpuset.cpus", "cpuset.mems"):
                 if (group / name).exists():
                     (group / name).write_text((group.parent / name).read_text())
+            # The group holds a dozen servers. By default, a busy machine would schedule them as one thread.
+            if (group / "cpu.shares").exists():
+                (group / "cpu.shares").write_text(str(12 * 1024))
             (group / "cgroup.procs").write_text("0")
 
     namespaces = ["--mount", "--uts", "--ipc", "--pid"] + ["--cgroup"] * bool(groups) + ["--net"] * (not has_network)
